@@ -1076,9 +1076,11 @@ fn each_code_has_a_name_and_a_message_id_of_its_own() {
 fn the_watcher_names_nothing_that_changes_anything() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let outbox = std::fs::read_to_string(source.join("act/outbox.rs")).unwrap();
-    let programs =
-        (outbox.matches("Command::new(").count(), outbox.matches("path(SENDMAIL)").count());
-    assert_eq!(programs, (1, 1));
+    let tasks = (
+        outbox.matches("DelegatedTask::").count(),
+        outbox.matches("DelegatedTask::SendMail").count(),
+    );
+    assert_eq!(tasks, (1, 1));
 
     let mut files = vec![
         source.join("commands/watch.rs"),

@@ -1,7 +1,6 @@
 //! Proxmox VE's locks of the cluster's files: directories in pmxcfs, which one node at a time can
 //! make (`PVE::Cluster`, `cfs_lock`).
 
-use crate::journal::permit::KeepsOthersOut;
 use crate::sys::reading::Failure;
 use crate::sys::root::Root;
 use nix::sys::stat::utimes;
@@ -52,8 +51,6 @@ impl ClusterLock {
         }
     }
 }
-
-impl KeepsOthersOut for ClusterLock {}
 
 impl Drop for ClusterLock {
     fn drop(&mut self) {

@@ -1,23 +1,19 @@
 //! Changes what features new images get, in ceph.conf or by the monitors.
 
 use super::ceph_conf::{self, CONF};
-use super::permitted::run_command;
+use super::permitted::{back_up_config, run_command, write_config};
 use super::quorum::has_quorum;
-use crate::journal::permit::{Permit, Request};
+use crate::journal::permit::{KeepsOthersOut, Permit, Request};
 use crate::journal::run_lock::RunLock;
 use crate::journal::{Intent, Journal, RunId};
-use crate::sys::command::Command;
+use crate::plan::new_default::NewDefault;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
-use std::path::PathBuf;
 
-/// Where the new default is set.
-#[derive(Clone)]
-pub enum NewDefault {
-    /// A ceph.conf that says `old` now.
-    File { file: PathBuf, old: String, new: String },
-    /// The monitors, by this command.
-    Monitors(Command),
+impl KeepsOthersOut<NewDefault> for RunLock {
+    fn covers(&self, _: &NewDefault) -> bool {
+        self.is_of_keys()
+    }
 }
 
 /// Sets the new default, with a record in the journal before and after. `verify` says whether it
@@ -41,12 +37,13 @@ pub fn set_default(
     };
     let make = |permit: Permit<NewDefault>| {
         match permit.change() {
-            NewDefault::Monitors(command) => run_command(&permit, command)?,
-            NewDefault::File { file, old, new } => {
+            NewDefault::Monitors(_) => run_command(root, &permit)?,
+            NewDefault::File { old, new, .. } => {
                 // Taken last: a lock of the cluster outlives a killed run by two minutes.
                 let _lock = ceph_conf::lock(root)?;
                 has_quorum(root)?;
-                ceph_conf::replace(&permit, file, (old, new), Some(&root.path(backup)))
+                back_up_config(&permit, &root.path(backup))
+                    .and_then(|()| write_config(&permit, old, new))
                     .with_context(|| format!("cannot write {CONF}"))?;
             }
         }

@@ -6,7 +6,6 @@
 //! disks. Beside other work, any other task, such as a start, gets the lock in time: librbd hands
 //! its exclusive lock over, and a rebuild continues beside the guest.
 
-use crate::journal::permit::KeepsOthersOut;
 use crate::observe::pve::lock::{self, HeldLock, Waiting};
 use crate::rbd::action::ActionResult;
 use crate::sys::plain::plain;
@@ -68,8 +67,6 @@ impl GuestLock {
         Ok(Self { _held: None, done: Some(done), keeper: keeper.ok() })
     }
 }
-
-impl KeepsOthersOut for GuestLock {}
 
 impl Drop for GuestLock {
     fn drop(&mut self) {

@@ -2,7 +2,7 @@
 //! guest first, which clears the error once its manager has noticed. Then it is asked to start the
 //! guest, and looks after it as before.
 
-use crate::act::permitted::run_command;
+use crate::act::permitted::{HaRequest, run_command};
 use crate::act::session;
 use crate::journal::permit::{LockedByCommand, Permit, Request};
 use crate::journal::runs::{ChangeState, JournaledChange, JournaledRun};
@@ -10,7 +10,6 @@ use crate::journal::{Journal, RunId};
 use crate::observe::pve::guest::Guest;
 use crate::observe::pve::ha;
 use crate::rbd::identity::Same;
-use crate::sys::command::Command;
 use crate::sys::ending;
 use crate::sys::retry::{until, until_ok};
 use crate::sys::root::Root;
@@ -105,7 +104,7 @@ pub fn hand_back(root: &Root, guest: &Guest) -> Result<()> {
         Ok(())
     };
     let _at_work = ending::at_work();
-    recorded(root, guest, "disabled", is_due, run_change)?;
+    recorded(root, guest, "disabled", is_due, |permit| run_command(root, permit))?;
     let mut seen = Resources::read(root)?;
     let mut is_wanted_down = false;
     until(NOTICE, PAUSE, || {
@@ -131,7 +130,9 @@ fn enable(root: &Root, guest: &Guest) -> Result<()> {
         guest,
         "started",
         || Ok(()),
-        |permit| until_ok(ENABLE, || if is_disabled()? { run_change(permit) } else { Ok(()) }),
+        |permit| {
+            until_ok(ENABLE, || if is_disabled()? { run_command(root, permit) } else { Ok(()) })
+        },
     )
 }
 
@@ -144,27 +145,21 @@ fn is_asked_for(root: &Root, vmid: u32, state: &str) -> Result<bool> {
 fn recorded(
     root: &Root,
     guest: &Guest,
-    state: &str,
+    state: &'static str,
     judge: impl FnOnce() -> Result<()>,
-    make: impl FnOnce(&Permit<Command>) -> Result<()>,
+    make: impl FnOnce(&Permit<HaRequest>) -> Result<()>,
 ) -> Result<()> {
-    let service = guest.kind.service(guest.vmid);
-    let command = Command::new("ha-manager").args(["set", &service, "--state", state]);
+    let wish = HaRequest { service: guest.kind.service(guest.vmid), state };
     let change = json!({ "change": HAND_BACK, "state": state });
     let request = Request {
         journal: &Journal::open(root),
         run: &RunId::begin(),
-        // The HA manager takes the lock of its own files.
         lock: &LockedByCommand,
-        intent: session::intent(guest, change, command.display()),
-        change: command,
+        intent: session::intent(guest, change, wish.command().display()),
+        change: wish,
         is_owed: false,
     };
     request.make(|_| judge(), |permit| make(&permit))
-}
-
-fn run_change(permit: &Permit<Command>) -> Result<()> {
-    run_command(permit, permit.change())
 }
 
 /// Enables the guests that a run was cut off from enabling, such as by a power cut.

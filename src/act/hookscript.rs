@@ -1,7 +1,7 @@
 //! Has Proxmox VE give a guest another hookscript, or disks that pause it at an I/O error.
 
 use super::noted;
-use super::permitted::run_command;
+use super::permitted::{GuestSetting, run_command};
 use super::session::intent;
 use crate::journal::permit::{LockedByCommand, Request};
 use crate::journal::{Intent, Journal, RunId};
@@ -37,13 +37,12 @@ pub fn set_hookscript(
     let request = Request {
         journal: &Journal::open(root),
         run,
-        // `qm set` and `pct set` take the lock of the guest's config.
         lock: &LockedByCommand,
-        change: step.clone(),
+        change: GuestSetting { kind: facts.kind, vmid: facts.vmid, step: step.clone() },
         intent: Intent { before, ..intent(&guest, action, command.display()) },
         is_owed: false,
     };
-    let judge = |_: &AttachStep| {
+    let judge = |_: &GuestSetting| {
         let expected = facts.hookscript.as_ref().map(|hookscript| &hookscript.volid);
         ensure!(
             guest.hookscript.as_ref() == expected,
@@ -51,5 +50,5 @@ pub fn set_hookscript(
         );
         Ok(())
     };
-    request.make(judge, |permit| run_command(&permit, &command))
+    request.make(judge, |permit| run_command(root, &permit))
 }

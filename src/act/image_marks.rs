@@ -1,11 +1,11 @@
 //! Writes this tool's marks on an image ([`crate::observe::ceph::marks`]), by the class `rbd` of
 //! the OSDs: `rbd image-meta` would take the image's lock from the client that has it.
 
-use crate::journal::permit::NotePermit;
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::MarkChange;
 use crate::observe::ceph::connect::place;
 use crate::observe::ceph::deadline;
-use crate::observe::ceph::encoding::encoded_text;
-use crate::observe::ceph::ffi::{MetadataMethod, Pool};
+use crate::observe::ceph::ffi::Pool;
 use crate::observe::ceph::marks::MarkKey;
 use crate::observe::ceph::objects::header;
 use crate::observe::ceph::session::open_own;
@@ -29,7 +29,6 @@ impl Marked {
     /// Writes a mark, or removes it. Returns by `limit` and at most a second.
     pub fn write(
         &self,
-        permit: NotePermit,
         key: MarkKey,
         value: Option<String>,
         limit: Duration,
@@ -37,7 +36,7 @@ impl Marked {
         let what = format!("mark {} through {}", self.spec, place(&self.connection));
         let marked = self.clone();
         deadline::answer(limit, Failure::errno(what, ETIMEDOUT), move |_| {
-            marked.open(limit)?.write(permit, key, value.as_deref())
+            marked.open(limit)?.write(key, value.as_deref())
         })
     }
 
@@ -59,22 +58,10 @@ pub struct OpenMarked {
 
 impl OpenMarked {
     /// Writes a mark, or removes it.
-    pub fn write(
-        &self,
-        permit: NotePermit,
-        key: MarkKey,
-        value: Option<&str>,
-    ) -> Result<(), Failure> {
-        let (method, input) = match value {
-            Some(value) => {
-                let one = 1_u32.to_le_bytes().to_vec();
-                (MetadataMethod::Set, [one, encoded_text(key.name()), encoded_text(value)].concat())
-            }
-            None => (MetadataMethod::Remove, encoded_text(key.name())),
-        };
-        let object = header(&self.marked.id);
-        let written = self.pool.change_metadata(&permit, &object, method, &input);
-        written.map(drop).or_failure(format_args!("mark {}", self.marked.spec))
+    pub fn write(&self, key: MarkKey, value: Option<&str>) -> Result<(), Failure> {
+        let (object, value) = (header(&self.marked.id), value.map(str::to_owned));
+        let permit = Permit::for_mark(MarkChange { object, key: key.name(), value });
+        self.pool.change_metadata(&permit).or_failure(format_args!("mark {}", self.marked.spec))
     }
 
     pub fn watchers(&self) -> Result<Vec<Watcher>, Failure> {

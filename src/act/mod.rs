@@ -16,7 +16,7 @@ pub mod marks;
 mod noted;
 pub mod outbox;
 pub mod own_maps;
-mod permitted;
+pub mod permitted;
 pub mod promises;
 pub mod quorum;
 pub mod rescue;

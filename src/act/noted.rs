@@ -1,8 +1,9 @@
 //! Moves what the first release noted down of a guest's earlier hookscript
 //! ([`crate::observe::noted`]) into the guest's config, or forgets it.
 
-use super::permitted::{remove_file, write_file};
-use crate::journal::permit::NotePermit;
+use super::permitted::{remove_own_file, write_own_file};
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::OwnFile;
 use crate::observe::noted::{GuestPast, NotedSnapshot, SNAPSHOTS, file, read_noted};
 use crate::observe::pve::node::find_guest;
 use crate::observe::pve::own_snippet;
@@ -11,11 +12,16 @@ use anyhow::{Context, Result};
 use std::io::ErrorKind;
 
 pub fn forget(root: &Root, vmid: u32) -> Result<()> {
-    [file(vmid), format!("{SNAPSHOTS}/{vmid}")].iter().try_for_each(|name| remove(root, name))
+    remove_hookscript(root, vmid)?;
+    remove(root, OwnFile::NotedSnapshots { vmid }, &format!("{SNAPSHOTS}/{vmid}"))
 }
 
-fn remove(root: &Root, name: &str) -> Result<()> {
-    match remove_file(&NotePermit::for_own_note(), &root.path(name)) {
+fn remove_hookscript(root: &Root, vmid: u32) -> Result<()> {
+    remove(root, OwnFile::NotedHookscript { vmid }, &file(vmid))
+}
+
+fn remove(root: &Root, file: OwnFile, name: &str) -> Result<()> {
+    match remove_own_file(root, &Permit::for_own_file(file)) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(error).with_context(|| format!("cannot remove {name}"))
         }
@@ -27,7 +33,7 @@ fn remove(root: &Root, name: &str) -> Result<()> {
 /// rollback needs is kept.
 pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
     let Some((volid, written)) = read_noted(root, vmid)? else { return Ok(()) };
-    let Some(guest) = find_guest(root, vmid)? else { return remove(root, &file(vmid)) };
+    let Some(guest) = find_guest(root, vmid)? else { return remove_hookscript(root, vmid) };
     let config = GuestPast::read(root, &guest)?;
     let of_then = config.snapshots.iter().filter(|snapshot| snapshot.plain);
     let line = |snapshot: &NotedSnapshot| {
@@ -36,21 +42,11 @@ pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
     };
     let lines: String = of_then.filter_map(line).collect();
     if let (Some(script), false) = (own_snippet::innermost(&volid), lines.is_empty()) {
-        let name = format!("{SNAPSHOTS}/{vmid}");
-        let write = || -> Result<()> {
-            std::fs::create_dir_all(root.path(SNAPSHOTS))?;
-            let text = format!("{script}\n{lines}");
-            Ok(write_file(
-                &NotePermit::for_own_note(),
-                &root.path(&name),
-                "new.",
-                text.as_bytes(),
-                |_| Ok(()),
-            )?)
-        };
-        write().with_context(|| format!("cannot write {name}"))?;
+        let permit = Permit::for_own_file(OwnFile::NotedSnapshots { vmid });
+        write_own_file(root, &permit, format!("{script}\n{lines}").as_bytes())
+            .with_context(|| format!("cannot write {SNAPSHOTS}/{vmid}"))?;
     }
-    remove(root, &file(vmid))
+    remove_hookscript(root, vmid)
 }
 
 #[cfg(test)]

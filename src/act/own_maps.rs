@@ -11,6 +11,7 @@
 //! that either when it deactivates the volumes of a start that failed.
 
 use super::guest_lock::{GuestLock, WorkLength};
+use super::permitted::RbdRunner;
 use super::run_rbd::{TimeLimit, run_rbd, unless_busy};
 use super::session::GuestSession;
 use crate::diagnose::unmapping::unmap;
@@ -20,12 +21,11 @@ use crate::observe::kernel::{Mapping, sysfs};
 use crate::observe::pve::load::load;
 use crate::observe::pve::node::{find_guest, running};
 use crate::observe::pve::words::Kind;
-use crate::rbd::action::{Action, ActionResult, Target};
+use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::rbd::identity::Same;
 use crate::sys::ending;
 use crate::sys::plain::plain;
 use crate::sys::private_dir::{PrivateDir, RUN, file_name, lock_within};
-use crate::sys::process::System;
 use crate::sys::reading::{Reading, error_text};
 use crate::sys::root::Root;
 use crate::sys::side_by_side::for_each;
@@ -72,6 +72,22 @@ struct OwnMap {
     record: MapRecord,
     /// PVE has called this run and keeps its other tasks from the guest.
     called_by_pve: bool,
+}
+
+/// How Proxmox VE's tasks are kept from a guest whose device is unmapped.
+enum TasksKeptAway {
+    /// Proxmox VE has called this run, and holds the guest's lock meanwhile.
+    ByPve,
+    ByThisRun {
+        _lock: GuestLock,
+    },
+}
+
+/// The image itself is not locked, so nothing but this node's device may be changed.
+impl KeepsOthersOut<Action> for TasksKeptAway {
+    fn covers(&self, action: &Action) -> bool {
+        matches!(action.change, Change::Unmap { .. })
+    }
 }
 
 /// What this process has mapped and not handed over.
@@ -194,10 +210,14 @@ impl OwnMap {
     /// Unmaps the device if no guest runs on it and nobody has it open.
     fn let_go(&self) {
         let Self { root, record, .. } = self;
-        let lock =
-            (!self.called_by_pve).then(|| GuestLock::take(root, record.vmid, WorkLength::Short));
+        let lock = if self.called_by_pve {
+            Ok(TasksKeptAway::ByPve)
+        } else {
+            let lock = GuestLock::take(root, record.vmid, WorkLength::Short);
+            lock.map(|_lock| TasksKeptAway::ByThisRun { _lock })
+        };
         // Another task is working on the guest, perhaps the start that it was mapped for.
-        let Ok(lock) = lock.transpose() else { return };
+        let Ok(lock) = lock else { return };
         match running(root, record.kind, record.vmid) {
             Reading::Known(false) => {}
             Reading::Known(true) => return self.forget(),
@@ -215,7 +235,7 @@ impl OwnMap {
     }
 
     /// Unmaps a device, in the journal before and after. Returns whether the device is gone.
-    fn unmap(&self, mapping: &Mapping, lock: &dyn KeepsOthersOut) -> bool {
+    fn unmap(&self, mapping: &Mapping, lock: &TasksKeptAway) -> bool {
         let Self { root, record, .. } = self;
         let action = unmap(mapping);
         let intent = Intent {
@@ -243,7 +263,7 @@ impl OwnMap {
             Ok(())
         };
         let result = request.make(is_still_ours, |permit| {
-            unless_busy(UDEV, || run_rbd(&permit, &System, root, UNMAP, &|_| ()))
+            unless_busy(UDEV, || run_rbd(&permit, RbdRunner::SYSTEM, root, UNMAP, &|_| ()))
         });
         let line = plain(&result.of(&words));
         errln!("rbd-preflight: {line}: it was mapped for a start that did not take place");

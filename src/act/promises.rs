@@ -2,8 +2,9 @@
 //! ([`crate::observe::pve::promises`]).
 
 use super::cluster_lock::ClusterLock;
-use super::permitted::{remove_file, write_file};
-use crate::journal::permit::NotePermit;
+use super::permitted::{remove_own_file, write_own_file};
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::OwnFile;
 use crate::observe::pve::node::quorate;
 use crate::observe::pve::promises::{self, DIRECTORY, Promise, Promises};
 use crate::sys::reading::Failure;
@@ -36,16 +37,13 @@ pub fn promise_departure(
     if now.iter().any(|(other, promise)| other != node && seen.get(other) != Some(promise)) {
         return Ok(PromiseResult::Overtaken);
     }
-    let directory = root.path(DIRECTORY);
-    let file = directory.join(node);
-    let permit = NotePermit::for_own_note();
+    let file = root.path(DIRECTORY).join(node);
     let failure = |error| Failure::path("write", &file, &error);
-    std::fs::create_dir_all(&directory).map_err(failure)?;
     let text = serde_json::to_vec(promise).map_err(|error| failure(error.into()))?;
-    write_file(&permit, &file, &format!(".{node}."), &text, |_| Ok(())).map_err(failure)?;
+    write_own_file(root, &permit(node), &text).map_err(failure)?;
     for other in spent.iter().filter(|other| *other != node) {
         // One that stays is spent all the same.
-        let _ = remove_file(&permit, &directory.join(other));
+        let _ = remove_own_file(root, &permit(other));
     }
     Ok(PromiseResult::Yes)
 }
@@ -57,9 +55,12 @@ pub fn withdraw_promise(root: &Root, node: &str) -> Result<bool, Failure> {
         return Ok(false);
     }
     let _lock = lock(root)?;
-    remove_file(&NotePermit::for_own_note(), &file)
-        .map_err(|error| Failure::path("remove", &file, &error))?;
+    remove_own_file(root, &permit(node)).map_err(|error| Failure::path("remove", &file, &error))?;
     Ok(true)
+}
+
+fn permit(node: &str) -> Permit<OwnFile> {
+    Permit::for_own_file(OwnFile::Promise { node: node.to_owned() })
 }
 
 fn lock(root: &Root) -> Result<ClusterLock, Failure> {

@@ -6,27 +6,27 @@
 //! run has begun is seen in QEMU and in the kernel, and the next run goes on with it.
 
 use super::guest_lock::{GuestLock, WorkLength};
+use super::permitted::{RbdRunner, ResumeGuest};
 use super::run_rbd::{TimeLimit, failed, run_rbd, still_there, unless_busy};
 use super::session::{GuestSession, intent};
-use crate::journal::permit::{Permit, Request};
-use crate::journal::run_lock::{LockHolder, Name, RunLock, or_busy};
+use crate::journal::permit::{KeepsOthersOut, Permit, Request};
+use crate::journal::run_lock::{LockHolder, Name, RunLock, has_image, or_busy};
 use crate::journal::{Intent, Journal, JournalRecord, RunId};
 use crate::observe::kernel::{device, sysfs};
 use crate::observe::machine::{JOB, Machine, QemuDrive, Unused};
 use crate::observe::pve::connection::Connection;
 use crate::observe::pve::guest::drive_option;
 use crate::observe::pve::node::find_guest;
-use crate::observe::pve::qmp::Qmp;
+use crate::observe::pve::qmp::{ByQemu, Qmp};
 use crate::observe::survey::Survey;
 use crate::plan::rescue::{
     Instead, NewClient, Reopen, RescueRefusal, RescueStep, Scene, Swap, steps,
 };
 use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::sys::exit::{Coded, Exit};
-use crate::sys::process::System;
 use crate::sys::reading::Failure;
 use crate::sys::retry::until;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -138,12 +138,12 @@ pub fn rescue(
     let names = seen.disks.iter().filter_map(|disk| seen.identity(disk)).flat_map(Name::image);
     let holder = LockHolder { pid: std::process::id(), vmid: Some(vmid) };
     let images = RunLock::acquire_all(root, names, holder, LOCK_PATIENCE).map_err(or_busy)?;
-    let _guest = GuestLock::take(root, vmid, WorkLength::Rescue).map_err(|result| {
+    let guest = GuestLock::take(root, vmid, WorkLength::Rescue).map_err(|result| {
         let exit =
             if matches!(result, ActionResult::Busy { .. }) { Exit::Busy } else { Exit::Error };
         Coded::error(exit, result.of("rescue the guest"))
     })?;
-    let work = RescueRun { session, id: RunId::begin(), images, tell };
+    let work = RescueRun { session, id: RunId::begin(), images, _guest: guest, tell };
     let mut look = RescueScene::take(session)?;
     let mut made: Vec<RescueStep> = Vec::new();
     loop {
@@ -182,40 +182,79 @@ struct RescueRun<'a> {
     session: &'a GuestSession,
     id: RunId,
     images: Vec<RunLock>,
+    _guest: GuestLock,
     tell: &'a dyn Fn(&str),
+}
+
+/// One step of a rescue, with the reading that it rests on.
+#[derive(Clone, Copy)]
+struct Turn<'a> {
+    /// The images that were locked when the rescue began. The guest may have other disks by now.
+    images: &'a [RunLock],
+    step: &'a RescueStep,
+    look: &'a RescueScene,
+}
+
+impl KeepsOthersOut<Action> for Turn<'_> {
+    fn covers(&self, action: &Action) -> bool {
+        has_image(self.images, action.target.identity())
+    }
+}
+
+impl KeepsOthersOut<Reopen> for Turn<'_> {
+    fn covers(&self, reopen: &Reopen) -> bool {
+        has_image(self.images, reopen.target.identity())
+    }
+}
+
+impl KeepsOthersOut<Swap> for Turn<'_> {
+    fn covers(&self, swap: &Swap) -> bool {
+        let survey = &self.look.survey;
+        let disk = survey.disks.iter().find(|disk| disk.disk.key == swap.key);
+        let image = disk.and_then(|disk| survey.identity(disk));
+        image.is_some_and(|image| has_image(self.images, image))
+    }
+}
+
+/// A resume changes no image, and every rescue holds the guest's lock.
+impl KeepsOthersOut<ResumeGuest> for Turn<'_> {
+    fn covers(&self, _: &ResumeGuest) -> bool {
+        true
+    }
 }
 
 impl RescueRun<'_> {
     /// Makes one step; it is in the journal before and after.
     fn make(&self, step: &RescueStep, look: &RescueScene) -> Result<()> {
+        let turn = Turn { images: &self.images, step, look };
         let result = match step {
             RescueStep::Map { action, dead } => {
                 let image = Some(&action.target);
                 let intent = self.intent(step, look, json!(action), image, json!({ DEAD: dead }));
-                self.change(intent, action, |permit| self.run_rbd(&permit))
+                self.change(turn, intent, action, |permit| self.run_rbd(&permit))
             }
             RescueStep::Unmap(action) => {
                 let image = Some(&action.target);
                 let intent = self.intent(step, look, json!(action), image, Value::Null);
-                self.change(intent, action, |permit| self.unmap(&permit, &look.machine))
+                self.change(turn, intent, action, |permit| self.unmap(&permit, &look.machine))
             }
             RescueStep::Swap(swap) => {
                 let action =
                     json!({ "change": "swap-device", "disk": swap.key, "device": swap.device });
                 let before = json!({ "file": swap.drive.file });
                 let intent = self.intent(step, look, action, None, before);
-                self.change(intent, swap, |permit| told(self.swap(&permit, &look.machine)))
+                self.change(turn, intent, swap, |permit| told(self.swap(&permit, &look.machine)))
             }
             RescueStep::Reopen(reopen) => {
                 let Reopen { key, target, dead, .. } = reopen;
                 let action = json!({ "change": "reopen", "disk": key, "target": target });
                 let intent = self.intent(step, look, action, Some(target), json!({ DEAD: dead }));
-                self.change(intent, reopen, |permit| told(self.reopen(&permit, look)))
+                self.change(turn, intent, reopen, |permit| told(self.reopen(&permit, look)))
             }
             RescueStep::Resume => {
                 let before = json!({ "status": look.machine.status });
                 let intent = self.intent(step, look, json!({ "change": GO_ON }), None, before);
-                self.change(intent, step, |permit| told(self.resume(&permit)))
+                self.change(turn, intent, &ResumeGuest, |permit| told(self.resume(&permit)))
             }
         };
         let line = result.of(&step.describe());
@@ -238,29 +277,38 @@ impl RescueRun<'_> {
         Intent { image, before, ..intent(&look.survey.guest, action, step.command_line()) }
     }
 
-    /// Makes `change`, the part of a step that says what is changed.
-    fn change<C: Clone>(
+    /// Makes `change`, the part of a step that says what is changed, if the rules ask for that step
+    /// next.
+    fn change<'a, C: Clone>(
         &self,
+        turn: Turn<'a>,
         intent: Intent,
         change: &C,
         make: impl FnOnce(Permit<C>) -> ActionResult,
-    ) -> ActionResult {
+    ) -> ActionResult
+    where
+        Turn<'a>: KeepsOthersOut<C>,
+    {
         let request = Request {
             journal: &Journal::open(&self.session.root),
             run: &self.id,
-            lock: &self.images,
+            lock: &turn,
             change: change.clone(),
             intent,
             is_owed: false,
         };
-        // [`rescue`] has just read the guest anew and chosen the step by that.
-        request.make(|_| Ok(()), make)
+        let is_next = |_: &C| {
+            let left = turn.look.steps(self.session).map_err(|refusal| anyhow!(refusal.why))?;
+            ensure!(left.first() == Some(turn.step), "it is not the next step of the rescue");
+            Ok(())
+        };
+        request.make(is_next, make)
     }
 
     fn run_rbd(&self, permit: &Permit<Action>) -> ActionResult {
         let limit = self.session.policy.settings.command_timeout;
         let time = TimeLimit { limit, cut: false };
-        run_rbd(permit, &System, &self.session.root, time, &|_| ())
+        run_rbd(permit, RbdRunner::SYSTEM, &self.session.root, time, &|_| ())
     }
 
     /// Unmaps a dead device once udev has closed it, and waits until its link leads to the new one.
@@ -270,7 +318,7 @@ impl RescueRun<'_> {
             return ActionResult::withheld("it is no unmap");
         };
         let root = &self.session.root;
-        if let Some(why) = still_there(&sysfs::mapping_now(root, device), action) {
+        if let Err(why) = still_there(&sysfs::mapping_now(root, device), action) {
             return ActionResult::withheld(format!("/dev/rbd{device} {why}"));
         }
         let Target { fsid, spec, .. } = &action.target;
@@ -325,9 +373,9 @@ impl RescueRun<'_> {
     /// Not by `blockdev-add`: QEMU keeps that open until it is told to close it, and Proxmox VE
     /// tells it so only in machine versions from 10.0 on. In older ones, the device could not be
     /// unmapped after the disk was moved to another storage.
-    fn replace<C>(
+    fn replace(
         &self,
-        permit: &Permit<C>,
+        permit: &Permit<impl ByQemu>,
         key: &str,
         drive: &QemuDrive,
         machine: &Machine,
@@ -430,7 +478,7 @@ impl RescueRun<'_> {
     }
 
     /// Resumes the guest, and waits until it runs.
-    fn resume(&self, permit: &Permit<RescueStep>) -> Result<(), Failure> {
+    fn resume(&self, permit: &Permit<ResumeGuest>) -> Result<(), Failure> {
         let mut qmp = Qmp::connect(&self.session.root, self.session.guest.vmid, RESUME)?;
         qmp.change(permit, "cont", json!({}))?;
         let until = Instant::now() + RUNS;
@@ -449,12 +497,12 @@ impl RescueRun<'_> {
 /// Closes a block node that nothing uses any more. QEMU does that by itself only where the node
 /// came as part of another or of a job. A disk that was moved while the guest ran has one that came
 /// alone.
-fn close<C>(permit: &Permit<C>, qmp: &mut Qmp, node: &str) -> Result<(), Failure> {
+fn close(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, node: &str) -> Result<(), Failure> {
     qmp.change(permit, "blockdev-del", json!({ "node-name": node })).map(drop)
 }
 
 /// Has a mirror job put its target in the source's place, and waits for that.
-fn complete<C>(permit: &Permit<C>, qmp: &mut Qmp, job: &str) -> Result<(), Failure> {
+fn complete(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, job: &str) -> Result<(), Failure> {
     let mut completed = false;
     loop {
         let jobs = qmp.ask("query-jobs", json!({}))?;
@@ -477,4 +525,48 @@ fn complete<C>(permit: &Permit<C>, qmp: &mut Qmp, job: &str) -> Result<(), Failu
 
 fn told(result: Result<(), Failure>) -> ActionResult {
     result.map_or_else(|failure| failed(&failure), |()| ActionResult::done())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::act::tests::{action, node};
+    use crate::settings::Settings;
+
+    /// Why a rescue of a stopped guest does not make a step while it has locked the image `locked`.
+    fn refusal(step: &RescueStep, locked: &str) -> String {
+        let (_directory, root) = node("b");
+        let survey = Survey::example();
+        let session = GuestSession::with(&root, survey.guest.clone(), &Settings::default());
+        let locked = action(locked, Change::Unmap { device: 0 }).target;
+        let (names, holder) = (Name::image(locked.identity()), LockHolder { pid: 1, vmid: None });
+        let run = RescueRun {
+            session: &session,
+            id: RunId::begin(),
+            images: RunLock::acquire_all(&root, names, holder, Duration::ZERO).unwrap(),
+            _guest: GuestLock::take(&root, 516, WorkLength::Rescue).unwrap(),
+            tell: &|_| (),
+        };
+        let look = RescueScene { survey, machine: Machine::default(), earlier: Vec::new() };
+        let refusal = run.make(step, &look).unwrap_err().to_string();
+        assert_eq!(Journal::open(&root).read_all().unwrap().0.len(), 0, "{refusal}");
+        refusal
+    }
+
+    #[test]
+    fn a_step_that_the_rules_do_not_ask_for_is_not_begun() {
+        for step in
+            [RescueStep::Resume, RescueStep::Unmap(action("a", Change::Unmap { device: 0 }))]
+        {
+            let why = refusal(&step, "a");
+            assert!(why.contains("the guest is not running on this node"), "{why}");
+        }
+    }
+
+    /// The locks are taken by an earlier reading, and a disk may have been plugged in since.
+    #[test]
+    fn an_image_that_the_rescue_has_not_locked_is_left_alone() {
+        let why = refusal(&RescueStep::Unmap(action("a", Change::Unmap { device: 0 })), "other");
+        assert!(why.contains("this run has not locked what it would change"), "{why}");
+    }
 }

@@ -11,6 +11,7 @@
 //! - the journal cannot be written ([`crate::journal::permit::Request::make`]).
 
 use super::carry_out::{Executor, report_all};
+use super::permitted::RbdRunner;
 use super::run_rbd::TimeLimit;
 use super::session::GuestSession;
 use super::urgency::{Urgency, put_back, urgency};
@@ -30,7 +31,6 @@ use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Severity};
 use crate::rbd::spec::Spec;
 use crate::settings::Mode;
-use crate::sys::process::System;
 use crate::sys::time;
 use crate::sys::{ending, progress};
 use anyhow::Result;
@@ -271,8 +271,14 @@ impl<'a> RepairRun<'a> {
             };
             Ok(Survey { history: history.to_vec(), ..survey })
         };
-        let executor =
-            Executor { session, run: &self.id, source: &*self.source, runner: &System, time, back };
+        let executor = Executor {
+            session,
+            run: &self.id,
+            source: &*self.source,
+            runner: RbdRunner::SYSTEM,
+            time,
+            back,
+        };
         let long = batch.iter().find(|action| action.may_take_long());
         let what = |action: &Action| format!("rebuilding the object map of {}", action.target.spec);
         let bar = progress::bar("{pos} %", long.map(|action| (100, what(action))));

@@ -2,11 +2,12 @@
 //! kept from the guests that name its image.
 
 use super::guest_lock::{GuestLock, WorkLength};
+use super::permitted::RbdRunner;
 use crate::journal::permit::Permit;
 use crate::observe::kernel::{Mapping, device, sysfs};
 use crate::observe::survey::Survey;
 use crate::rbd::action::{Action, ActionResult, Change};
-use crate::sys::process::{Outcome, Runner, Status, Stream};
+use crate::sys::process::{Outcome, Status, Stream};
 use crate::sys::reading::{Failure, Reading, errno_text, error_text};
 use crate::sys::retry::until;
 use crate::sys::root::Root;
@@ -28,25 +29,18 @@ pub struct TimeLimit {
 /// Runs a change's command, and awaits a map's link. `progress` gets a rebuild's percentage.
 pub fn run_rbd(
     permit: &Permit<Action>,
-    runner: &dyn Runner,
+    runner: RbdRunner<'_>,
     root: &Root,
     time: TimeLimit,
     progress: &(dyn Fn(u64) + Sync),
 ) -> ActionResult {
     let action = permit.change();
-    let Some(command) = action.command() else {
-        return ActionResult::withheld("there is no command for it");
-    };
-    let command = command.deadline(time.limit);
-    // A later run finds what is cut off here: a device by its record, an object map by its flag.
-    let can_be_cut_off = action.is_map() || action.may_take_long();
-    let command = if can_be_cut_off { command.can_be_cut_off() } else { command };
     let mut watch = |stream, bytes: &[u8]| {
         if let (Stream::Stderr, Some(percent)) = (stream, percent(bytes)) {
             progress(percent);
         }
     };
-    match runner.run_watched(&command, &mut watch) {
+    match runner.run(permit, time.limit, &mut watch) {
         Ok(outcome) if outcome.success() => {
             if action.is_map() {
                 await_link(root, action);
@@ -69,7 +63,7 @@ fn await_link(root: &Root, action: &Action) {
     let leads_there = || {
         let device = device::linked(root, &target.fsid, &target.spec)?;
         let now = sysfs::mapping_now(root, device::number(&device)?);
-        Some(still_there(&now, action).is_none())
+        Some(still_there(&now, action).is_ok())
     };
     until(LINK_PATIENCE, Duration::from_millis(20), || leads_there() == Some(true));
 }
@@ -154,22 +148,23 @@ pub fn unmap(
         return busy.clone();
     }
     match still_there(&sysfs::mapping_now(root, device), action) {
-        Some(why) => ActionResult::withheld(format!("/dev/rbd{device} {why}")),
-        None => command(),
+        Err(why) => ActionResult::withheld(format!("/dev/rbd{device} {why}")),
+        Ok(()) => command(),
     }
 }
 
-/// Why a device is no longer the image of a planned change; `None` if it is.
-pub fn still_there(now: &Reading<Option<Mapping>>, action: &Action) -> Option<String> {
+/// # Errors
+/// Why a device is no longer the image of a planned change.
+pub fn still_there(now: &Reading<Option<Mapping>>, action: &Action) -> Result<(), String> {
     match now {
         Reading::Known(Some(mapping)) if mapping.identity().may_be(action.target.identity()) => {
-            None
+            Ok(())
         }
         Reading::Known(Some(mapping)) => {
-            Some(format!("now belongs to another image: {}", mapping.spec()))
+            Err(format!("now belongs to another image: {}", mapping.spec()))
         }
-        Reading::Known(None) => Some("is no longer mapped".to_owned()),
-        Reading::Unknown(failure) => Some(format!("cannot be read again: {failure}")),
+        Reading::Known(None) => Err("is no longer mapped".to_owned()),
+        Reading::Unknown(failure) => Err(format!("cannot be read again: {failure}")),
     }
 }
 

@@ -1,6 +1,9 @@
 //! One guest, with the settings for it, and how it is read.
 
+use super::permitted::run_for_outcome;
 use crate::journal::Intent;
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::DelegatedTask;
 use crate::observe::gather::{gather_node, gather_some};
 use crate::observe::pve::guest::{Access, Guest};
 use crate::observe::pve::load::load;
@@ -13,8 +16,7 @@ use crate::rbd::spec::Spec;
 use crate::settings::occasion::Occasion;
 use crate::settings::policy::Policy;
 use crate::settings::{Mode, Problem, Settings, warn_of};
-use crate::sys::command::Command;
-use crate::sys::process::{Runner, Status, System};
+use crate::sys::process::{Outcome, Status};
 use crate::sys::reading::{Reading, error_text};
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
@@ -62,7 +64,7 @@ impl GuestSession {
         self.policy.settings.map &= by_kernel;
         if by_kernel && occasion.comes_before_a_start() && !kernel::gather(&self.root).module_loaded
         {
-            self.load_failure = load_module(&System).err().map(|error| error_text(&error));
+            self.load_failure = load_module(&self.root).err().map(|error| error_text(&error));
         }
         self.changes = occasion.forbids().is_none();
         self.policy.occasion = occasion;
@@ -158,12 +160,14 @@ pub fn intent(guest: &Guest, action: Value, command: String) -> Intent {
 
 /// Loads the kernel's rbd module; harmless if it is loaded. `rbd map` does the same, but names no
 /// cause if that fails. Only a run that is about to map does that, never one that reads.
-///
+fn load_module(root: &Root) -> Result<()> {
+    judge_modprobe(run_for_outcome(root, &Permit::for_task(DelegatedTask::LoadModule)))
+}
+
 /// # Errors
 /// What `modprobe` says. One that cannot be run, or takes too long, says nothing of the module.
-fn load_module(runner: &dyn Runner) -> Result<()> {
-    let command = Command::new("modprobe").arg("rbd").deadline(Duration::from_secs(20));
-    match runner.run(&command) {
+fn judge_modprobe(ran: Result<Outcome>) -> Result<()> {
+    match ran {
         Ok(outcome) if matches!(outcome.status, Status::Exit(_)) => {
             outcome.check().context("the kernel's rbd module cannot be loaded")?;
         }
@@ -177,25 +181,18 @@ fn load_module(runner: &dyn Runner) -> Result<()> {
 mod tests {
     use super::*;
     use crate::act::tests::ended;
-    use crate::sys::process::{Outcome, Stream};
+    use crate::sys::command::Command;
 
-    struct Exits(Status);
-
-    impl Runner for Exits {
-        fn run_watched(
-            &self,
-            command: &Command,
-            _: &mut dyn FnMut(Stream, &[u8]),
-        ) -> Result<Outcome> {
-            Ok(ended(command, self.0, "modprobe: FATAL: Module rbd not found\n"))
-        }
+    fn after(status: Status) -> Result<()> {
+        let command = Command::new("modprobe").arg("rbd");
+        judge_modprobe(Ok(ended(&command, status, "modprobe: FATAL: Module rbd not found\n")))
     }
 
     #[test]
     fn only_what_modprobe_says_itself_is_an_error() {
-        assert!(load_module(&Exits(Status::Exit(0))).is_ok());
-        assert!(load_module(&Exits(Status::TimedOut)).is_ok());
-        let said = format!("{:#}", load_module(&Exits(Status::Exit(1))).unwrap_err());
+        assert!(after(Status::Exit(0)).is_ok());
+        assert!(after(Status::TimedOut).is_ok());
+        let said = format!("{:#}", after(Status::Exit(1)).unwrap_err());
         let expected = "the kernel's rbd module cannot be loaded: modprobe rbd: exit 1: modprobe: \
             FATAL: Module rbd not found";
         assert_eq!(said, expected);

@@ -1,10 +1,12 @@
 //! Asks Proxmox VE to start a guest.
 
 use super::permitted::run_for_outcome;
-use crate::journal::permit::NotePermit;
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::DelegatedTask;
 use crate::observe::pve::guest::Guest;
-use crate::sys::command::Command;
+use crate::observe::pve::words::Kind;
 use crate::sys::process::Outcome;
+use crate::sys::root::Root;
 use anyhow::Result;
 use std::time::Duration;
 
@@ -14,12 +16,12 @@ use std::time::Duration;
 ///
 /// # Errors
 /// The program cannot be run.
-pub fn start_guest(guest: &Guest, managed: bool, limit: Duration) -> Result<Outcome> {
-    let command = if managed {
-        let service = guest.kind.service(guest.vmid);
-        Command::new("ha-manager").args(["set", service.as_str(), "--state", "started"])
-    } else {
-        Command::new(guest.tool()).args(["start", &guest.vmid.to_string()])
+pub fn start_guest(root: &Root, guest: &Guest, managed: bool, limit: Duration) -> Result<Outcome> {
+    let vmid = guest.vmid;
+    let start = match guest.kind {
+        kind if managed => DelegatedTask::StartByHa { service: kind.service(vmid), limit },
+        Kind::Qemu => DelegatedTask::StartVm { vmid, limit },
+        Kind::Lxc => DelegatedTask::StartContainer { vmid, limit },
     };
-    run_for_outcome(&NotePermit::for_task(), &command.deadline(limit))
+    run_for_outcome(root, &Permit::for_task(start))
 }

@@ -121,6 +121,7 @@ fn make(root: &Root, occasion: Occasion, action: Action, runner: &Notes) -> Acti
     let session = GuestSession::with(root, seen().guest, &Settings::default()).on(occasion);
     let (run, source) = (RunId("r".into()), Asks(action.clone()));
     let time = TimeLimit { limit: Duration::from_secs(5), cut: false };
+    let runner = super::permitted::RbdRunner::fake(runner);
     let executor =
         Executor { session: &session, run: &run, source: &source, runner, time, back: None };
     executor.make_all(&[action], &|| Ok(seen()), &|_| ()).remove(0).result

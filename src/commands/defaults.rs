@@ -1,7 +1,7 @@
 //! `defaults`: what features new images get. `--set` changes that in ceph.conf or the monitors.
 
 use crate::act::ceph_conf::CONF;
-use crate::act::default_features::{NewDefault, set_default};
+use crate::act::default_features::set_default;
 use crate::act::quorum::{has_quorum, refuse};
 use crate::commands::cli::Defaults;
 use crate::commands::confirm::confirm;
@@ -17,13 +17,13 @@ use crate::observe::kernel::{self, KernelFacts};
 use crate::observe::pve::connection::{Connection, connection};
 use crate::observe::pve::node::node_name;
 use crate::observe::pve::storage::{self, RbdStorage};
+use crate::plan::new_default::{MonitorDefault, NewDefault};
 use crate::rbd::features::Features;
 use crate::rbd::findings::Advice;
 use crate::report::defaults::{json, report};
 use crate::report::json::SCHEMA;
 use crate::report::layout::lines;
 use crate::settings::Settings;
-use crate::sys::command::Command;
 use crate::sys::exit::{Coded, Exit};
 use crate::sys::plain::plain;
 use crate::sys::reading::{Failure, Reading};
@@ -237,17 +237,15 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
         return Ok(None);
     }
     let keyring = connection.keyring.unwrap_or_default();
-    let command = Command::new("ceph")
-        .args(["-c", &conf, "-n", "client.admin", "--keyring", &keyring])
-        .args(["config", "set", "global", OPTION, &value(wanted).replace(' ', "")]);
-    Ok(Some(NewDefault::Monitors(command)))
+    let value = value(wanted).replace(' ', "");
+    Ok(Some(NewDefault::Monitors(MonitorDefault { conf, keyring, value })))
 }
 
 impl NewDefault {
     /// The command; or what differs in the file and no line more, since ceph.conf may hold keys.
     fn shown(&self) -> String {
         match self {
-            Self::Monitors(command) => format!("{}\n", command.display()),
+            Self::Monitors(default) => format!("{}\n", default.command().display()),
             Self::File { old, new, .. } => {
                 let (line, gone, come) = difference(old, new);
                 let marked = |mark: char, lines: Vec<&str>| {
@@ -267,7 +265,7 @@ impl NewDefault {
                 json!({ "file": CONF, "backup": backup }),
                 format!("rbd-preflight defaults --set {} --yes", value(wanted).replace(' ', "")),
             ),
-            Self::Monitors(command) => (Value::Null, command.display()),
+            Self::Monitors(default) => (Value::Null, default.command().display()),
         };
         let intent = Intent {
             action: json!({ "change": "set-default-features", "features": wanted }),
@@ -289,14 +287,14 @@ impl NewDefault {
     /// Whether new images get what is wanted, now that the change is made.
     fn verify(&self, node: &ThisNode<'_>, wanted: Features, backup: &str) -> Result<()> {
         match self {
-            Self::Monitors(command) => {
+            Self::Monitors(default) => {
                 let connection = admin(node.root).context("client.admin's keyring is missing")?;
                 match read_defaults(&connection, &[], node.limit).cluster {
                     Reading::Known(cluster) if cluster.effective.known() == Some(&wanted) => Ok(()),
                     _ => bail!(
                         "`{}` succeeded, but new images do not get these \
                         features",
-                        command.display()
+                        default.command().display()
                     ),
                 }
             }

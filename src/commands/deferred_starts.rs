@@ -257,7 +257,7 @@ impl<'a> DeferredStarts<'a> {
         if end == End::Runs || is_starting {
             return Ok(Vec::new());
         }
-        bulk_start::end();
+        bulk_start::end(self.root);
         let mut not_started = Vec::new();
         for (vmid, deferred) in asked {
             let has_started = people.last_start(vmid) == Some(End::Done);
@@ -477,7 +477,7 @@ impl<'a> DeferredStarts<'a> {
         }
         let names = listed(&due);
         say("", &format!("Ceph serves the disks of {names}: asking Proxmox VE to start them"));
-        bulk_start::ask(&due)
+        bulk_start::ask(self.root, &due)
     }
 
     /// Publishes how the guests stand, and says it where that has changed.

@@ -275,7 +275,7 @@ fn start(session: &GuestSession, deadline: Instant) -> Result<Option<StartFailur
         own_maps::let_go();
     }
     let tasks = managed.then(|| Tasks::from_now(root));
-    let outcome = start_guest(guest, managed, left())?;
+    let outcome = start_guest(root, guest, managed, left())?;
     if outcome.success() {
         // The HA manager only takes the wish; another node may even fulfil it.
         let until = if managed { deadline } else { Instant::now() + Duration::from_secs(5) };

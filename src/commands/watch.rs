@@ -51,7 +51,7 @@ pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
     // Before there is any other thread: each is to leave signals to the one that waits for them.
     wait_for_the_end(move || drop(stop.send(Input::Stop)))?;
     listen(root, tell);
-    let metrics = options.metrics.clone().map(MetricsFile::new);
+    let metrics = options.metrics.clone().map(|file| MetricsFile::new(root, file));
     let every = Duration::from_secs(options.every);
     let mut watch = Watch::default();
     let to = Some(options.mail.as_str()).filter(|to| !["", "off"].contains(to));

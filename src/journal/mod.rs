@@ -9,6 +9,7 @@ pub mod identity;
 pub mod permit;
 pub mod run_lock;
 pub mod runs;
+pub mod unrecorded;
 pub mod valid_settings;
 
 use crate::rbd::action::ActionResult;

@@ -1,5 +1,6 @@
 //! Permits. Every function that changes something outside this tool's own directories needs one,
-//! so code that has none does not compile.
+//! so code that has none does not compile. A permit names the one change that it allows, and the
+//! function learns from it what to change.
 //!
 //! [`Request::make`] gives a permit for one change of one target. By then the target is locked, it
 //! was read again, the safety rules have agreed, and the change is in the journal:
@@ -14,7 +15,7 @@
 //! }
 //! ```
 //!
-//! Nobody can take a lock without a permit, or make one up:
+//! Nobody can take a lock without a permit or with one for something else, or make one up:
 //!
 //! ```compile_fail,E0061
 //! use rbd_preflight::observe::ceph::ffi::Image;
@@ -25,11 +26,11 @@
 //! ```
 //!
 //! ```compile_fail,E0308
-//! use rbd_preflight::journal::permit::NotePermit;
+//! use rbd_preflight::journal::{permit::Permit, unrecorded::DelegatedTask};
 //! use rbd_preflight::observe::ceph::ffi::Image;
 //!
 //! fn take_lock(image: &Image) {
-//!     let _ = image.acquire_lock(&NotePermit::for_own_note());
+//!     let _ = image.acquire_lock(&Permit::for_task(DelegatedTask::LoadModule));
 //! }
 //! ```
 //!
@@ -39,7 +40,7 @@
 //! let made_up = Permit { change: () };
 //! ```
 //!
-//! Nor can a permit be used twice, since it cannot be copied:
+//! Nor can a permit be copied:
 //!
 //! ```compile_fail,E0382
 //! use rbd_preflight::journal::permit::Permit;
@@ -51,13 +52,12 @@
 //! ```
 
 use super::{ChangeResult, Intent, Journal, RunId};
-use crate::journal::run_lock::RunLock;
+use crate::journal::unrecorded::{DelegatedTask, MarkChange, OwnFile};
 use crate::sys::reading::error_text;
 use crate::sys::time::now;
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 
-/// Allows the change `C`, once. The function that makes the change takes the permit by value, and
-/// learns from it what to change.
+/// Allows one change, of type `C`.
 #[derive(Debug)]
 #[must_use = "a permit that is not used changes nothing"]
 pub struct Permit<C> {
@@ -71,25 +71,39 @@ impl<C> Permit<C> {
     }
 }
 
-/// Something held that keeps others from a target while it is changed.
-pub trait KeepsOthersOut {}
+impl Permit<DelegatedTask> {
+    pub fn for_task(change: DelegatedTask) -> Self {
+        Self { change }
+    }
+}
 
-impl KeepsOthersOut for RunLock {}
-impl<T: KeepsOthersOut> KeepsOthersOut for Vec<T> {}
-/// Without a lock of ours: Proxmox VE called this run, and keeps its own tasks out.
-impl<T: KeepsOthersOut> KeepsOthersOut for Option<T> {}
+impl Permit<OwnFile> {
+    pub fn for_own_file(change: OwnFile) -> Self {
+        Self { change }
+    }
+}
+
+impl Permit<MarkChange> {
+    pub fn for_mark(change: MarkChange) -> Self {
+        Self { change }
+    }
+}
+
+/// Something held that keeps others away while a change of type `C` is made.
+pub trait KeepsOthersOut<C> {
+    /// Whether it keeps them from the target of this very change.
+    fn covers(&self, change: &C) -> bool;
+}
 
 /// The command that makes the change takes Proxmox VE's own lock, as `qm set` does.
 pub struct LockedByCommand;
-
-impl KeepsOthersOut for LockedByCommand {}
 
 /// A change that is about to be made.
 pub struct Request<'a, C> {
     pub journal: &'a Journal,
     pub run: &'a RunId,
     /// Held until the change is over.
-    pub lock: &'a dyn KeepsOthersOut,
+    pub lock: &'a dyn KeepsOthersOut<C>,
     pub change: C,
     /// What the journal records.
     pub intent: Intent,
@@ -99,14 +113,17 @@ pub struct Request<'a, C> {
 }
 
 impl<C> Request<'_, C> {
-    /// Makes the change if `judge` still allows it after a fresh reading of the target, and records
-    /// it in the journal before and after. The compiler cannot know whether `judge` asks the safety
-    /// rules: read it wherever this is called.
+    /// Makes the change if the lock covers it and `judge` still allows it after a fresh reading of
+    /// the target, and records it in the journal before and after. The compiler cannot know whether
+    /// `judge` asks the safety rules: read it wherever this is called.
     pub fn make<T: ChangeResult>(
         self,
         judge: impl FnOnce(&C) -> Result<()>,
         make: impl FnOnce(Permit<C>) -> T,
     ) -> T {
+        if !self.lock.covers(&self.change) {
+            return T::refused(anyhow!("this run has not locked what it would change"));
+        }
         if let Err(refusal) = judge(&self.change) {
             return T::refused(refusal);
         }
@@ -126,30 +143,6 @@ impl<C> Request<'_, C> {
     }
 }
 
-/// Allows what needs no record: a note that this tool keeps for itself outside its own directories,
-/// or a task that Proxmox VE makes and logs itself, such as a start. No image, lock, device, user
-/// or config can be changed with it.
-#[derive(Debug)]
-pub struct NotePermit(());
-
-impl NotePermit {
-    /// For a mark on an image, a file in /etc/pve/rbd-preflight, the snippet, metrics or a mail.
-    pub fn for_own_note() -> Self {
-        Self(())
-    }
-
-    /// For a task of Proxmox VE's, which has its own lock, checks and log.
-    pub fn for_task() -> Self {
-        Self(())
-    }
-}
-
-/// Either kind of permit, for programs and files.
-pub trait AnyPermit {}
-
-impl<C> AnyPermit for Permit<C> {}
-impl AnyPermit for NotePermit {}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -158,9 +151,18 @@ mod tests {
     use anyhow::bail;
     use std::cell::Cell;
 
+    /// The lock of the target with this number.
+    struct LockOf(u8);
+
+    impl KeepsOthersOut<u8> for LockOf {
+        fn covers(&self, change: &u8) -> bool {
+            self.0 == *change
+        }
+    }
+
     fn request<'a>(journal: &'a Journal, run: &'a RunId, is_owed: bool) -> Request<'a, u8> {
         let intent = Intent::default();
-        Request { journal, run, lock: &LockedByCommand, change: 7, intent, is_owed }
+        Request { journal, run, lock: &LockOf(7), change: 7, intent, is_owed }
     }
 
     #[test]
@@ -186,6 +188,16 @@ mod tests {
         let result = request(&journal, &RunId::begin(), true)
             .make(|_| bail!("in use"), |_| -> ActionResult { unreachable!() });
         assert_eq!(result, ActionResult::withheld("in use"));
+        assert_eq!(journal.read_all().unwrap().0.len(), 0);
+    }
+
+    #[test]
+    fn the_lock_of_another_target_allows_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let (journal, run) = (Journal::open(&Root::new(directory.path())), RunId::begin());
+        let request = Request { lock: &LockOf(8), ..request(&journal, &run, true) };
+        let result = request.make(|_| Ok(()), |_| ActionResult::done());
+        assert_eq!(result, ActionResult::withheld("this run has not locked what it would change"));
         assert_eq!(journal.read_all().unwrap().0.len(), 0);
     }
 

@@ -56,6 +56,7 @@ pub struct Busy {
 #[derive(Debug)]
 #[must_use = "the lock is free as soon as this is dropped"]
 pub struct RunLock {
+    name: Name,
     /// The lock itself, and release 0.1.0's of the same image.
     files: Vec<Flock<File>>,
 }
@@ -136,7 +137,7 @@ impl RunLock {
                 log::debug!("cannot write the holder of {name}: {e:#}");
             }
         }
-        Ok(Self { files })
+        Ok(Self { name: name.clone(), files })
     }
 
     /// Takes the lock of the users, keyrings and ceph.conf of this node's storages for a command.
@@ -161,6 +162,18 @@ impl RunLock {
         let left = || timeout.saturating_sub(started.elapsed());
         names.iter().map(|name| Self::acquire(root, name, holder, left())).collect()
     }
+
+    /// Whether this is the lock that [`Self::of_keys`] takes.
+    pub fn is_of_keys(&self) -> bool {
+        self.name == Name::keys()
+    }
+}
+
+/// Whether these locks keep other runs from an image. Each run takes all names of an image, so one
+/// of them is enough.
+pub fn has_image(locks: &[RunLock], image: ImageIdentity<'_>) -> bool {
+    let names = Name::image(image);
+    locks.iter().any(|lock| names.contains(&lock.name))
 }
 
 /// An error of a command that could not take a lock: it ends with [`Exit::Busy`] if that is why.

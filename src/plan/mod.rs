@@ -7,6 +7,7 @@ pub mod deferred_starts;
 pub mod earlier_reasons;
 pub mod guest_clients;
 pub mod left_to_start;
+pub mod new_default;
 pub mod order;
 pub mod renewal;
 pub mod rescue;

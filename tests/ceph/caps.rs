@@ -1,7 +1,7 @@
 //! What a user may do on a real Ceph is what we say of its caps; run with `tests/run`.
 
 use crate::common::node::Node;
-use crate::common::permit::with_permit;
+use crate::common::permit::{ForMonitors, with_permit};
 use crate::common::{Lab, unique};
 use rbd_preflight::observe::ceph::caps::{Caps, caps_command, find_caps, may_blocklist};
 use rbd_preflight::observe::ceph::ffi::Cluster;
@@ -21,8 +21,8 @@ pub fn new_user(lab: &Lab, caps: &[(&str, &str)]) -> String {
     let entity = format!("client.{name}");
     let command = json!({ "prefix": "auth get-or-create", "entity": entity, "caps": caps,
         "format": "plain" });
-    let keyring = with_permit((), |permit| {
-        connected(lab, "admin").unwrap().change_by_monitors(&permit, &command.to_string())
+    let keyring = with_permit(ForMonitors(command.to_string()), |permit| {
+        connected(lab, "admin").unwrap().change_by_monitors(&permit)
     });
     std::fs::write(
         lab.keyring(&name),
@@ -66,7 +66,7 @@ fn blocklists(lab: &Lab, user: &str) -> bool {
     };
     let add = json!({ "prefix": "osd blocklist", "blocklistop": "add", "addr": "192.0.2.1:0/1",
         "expire": 1.0 });
-    match with_permit((), |permit| cluster.change_by_monitors(&permit, &add.to_string())) {
+    match with_permit(ForMonitors(add.to_string()), |permit| cluster.change_by_monitors(&permit)) {
         Ok(_) => true,
         Err(errno) => {
             assert_eq!(errno, 13);

@@ -6,7 +6,7 @@ use super::advice::paste;
 use super::watch::Watcher;
 use crate::common::guest::{Started, TOOLS, USUAL};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
-use crate::common::permit::with_permit;
+use crate::common::permit::{ForQemu, with_permit};
 use crate::common::{Lab, succeed, unique, wait_until};
 use crate::examples::faults;
 use nix::sys::signal::{Signal, kill};
@@ -153,7 +153,7 @@ impl Guest {
     fn ask(&self, command: &str, arguments: Value) -> Value {
         let root = Root::new(self.node.path("/"));
         let mut qmp = Qmp::connect(&root, self.vmid, SOON).unwrap();
-        with_permit((), |permit| qmp.change(&permit, command, arguments)).unwrap()
+        with_permit(ForQemu(command), |permit| qmp.change(&permit, command, arguments)).unwrap()
     }
 
     pub fn status(&self) -> String {

@@ -1,9 +1,38 @@
 //! Permits for tests that change Ceph or QEMU by the product's own functions.
 
-use rbd_preflight::journal::permit::{LockedByCommand, Permit, Request};
+use rbd_preflight::journal::permit::{KeepsOthersOut, Permit, Request};
 use rbd_preflight::journal::{Intent, Journal, RunId};
+use rbd_preflight::observe::ceph::ffi::ByMonitors;
+use rbd_preflight::observe::pve::qmp::ByQemu;
 use rbd_preflight::rbd::action::ActionResult;
 use rbd_preflight::sys::root::Root;
+
+/// A command for the monitors of the lab, in JSON.
+pub struct ForMonitors(pub String);
+
+impl ByMonitors for ForMonitors {
+    fn monitor_command(&self) -> Option<String> {
+        Some(self.0.clone())
+    }
+}
+
+/// A command for a QEMU that the test has started.
+pub struct ForQemu<'a>(pub &'a str);
+
+impl ByQemu for ForQemu<'_> {
+    fn needs(&self, command: &str) -> bool {
+        self.0 == command
+    }
+}
+
+/// A test changes only what it has made itself, so nobody has to be kept away.
+struct OwnLab;
+
+impl<C> KeepsOthersOut<C> for OwnLab {
+    fn covers(&self, _: &C) -> bool {
+        true
+    }
+}
 
 /// Makes a change with a permit, as `act` does, and with a journal of its own.
 pub fn with_permit<C, T>(change: C, make: impl FnOnce(Permit<C>) -> T) -> T {
@@ -11,7 +40,7 @@ pub fn with_permit<C, T>(change: C, make: impl FnOnce(Permit<C>) -> T) -> T {
     let request = Request {
         journal: &Journal::open(&Root::new(directory.path())),
         run: &RunId::begin(),
-        lock: &LockedByCommand,
+        lock: &OwnLab,
         change,
         intent: Intent::default(),
         is_owed: false,

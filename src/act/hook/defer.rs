@@ -3,11 +3,11 @@
 
 use crate::act::permitted::run_command;
 use crate::journal::deferred_starts::{self, DeferredStart, UNIT, service_runs};
-use crate::journal::permit::NotePermit;
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::DelegatedTask;
 use crate::observe::intervention::Interventions;
 use crate::observe::pve::ha;
 use crate::observe::pve::task::Tasks;
-use crate::sys::command::Command;
 use crate::sys::reading::{Failure, error_text};
 use crate::sys::retry::until;
 use crate::sys::root::Root;
@@ -17,8 +17,6 @@ use std::time::Duration;
 /// How long what the service said of a guest's disks holds, in seconds: it says so again after each
 /// look, which takes `check_deadline` at most.
 const FRESH: u64 = 60;
-/// Time limit for systemd.
-const LIMIT: Duration = Duration::from_secs(5);
 /// How long the service may be away while systemd starts it again, after an upgrade or a crash.
 const RESTART: Duration = Duration::from_secs(10);
 
@@ -105,8 +103,9 @@ pub fn look_after(root: &Root, vmid: u32) {
         return;
     }
     if !service_runs(root) {
-        let start = Command::new("systemctl").args(["start", "--no-block", UNIT]).deadline(LIMIT);
-        if let Err(error) = run_command(&NotePermit::for_own_note(), &start) {
+        if let Err(error) =
+            run_command(root, &Permit::for_task(DelegatedTask::StartLateStartService))
+        {
             log::warn!("{UNIT} cannot be started: {}", error_text(&error));
         }
     }

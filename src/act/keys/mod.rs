@@ -4,9 +4,9 @@ mod create_user;
 pub mod storage;
 
 use crate::act::ceph_conf;
-use crate::act::permitted::{run_command, write_file};
+use crate::act::permitted::{run_command, write_config};
 use crate::act::quorum::has_quorum;
-use crate::journal::permit::{Permit, Request};
+use crate::journal::permit::{KeepsOthersOut, Permit, Request};
 use crate::journal::run_lock::RunLock;
 use crate::journal::{Intent, Journal, RunId};
 use crate::observe::ceph::conf::with_setting;
@@ -18,9 +18,15 @@ use crate::observe::pve::connection::Connection;
 use crate::plan::renewal::{KeyStep, with_key};
 use crate::sys::reading::Reading;
 use anyhow::{Context, Result, bail, ensure};
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 use storage::KeyStorage;
+
+impl KeepsOthersOut<KeyStep> for RunLock {
+    fn covers(&self, _: &KeyStep) -> bool {
+        self.is_of_keys()
+    }
+}
 
 /// Makes one step, with a record in the journal before and after. `administrator` is the connection
 /// by which users are made and keys are read.
@@ -67,8 +73,7 @@ fn make_step(
 ) -> Result<()> {
     let administrator =
         || administrator.context("no user on this node may read keys from the monitors");
-    let step = permit.change();
-    match step {
+    match permit.change() {
         KeyStep::CreateUser { key_type, .. } => {
             create_user::create_user(permit, administrator()?, storage.limit).with_context(|| {
                 match key_type {
@@ -84,23 +89,19 @@ fn make_step(
         KeyStep::AddKey { user, file, .. } => {
             let key = key_of(administrator()?, user, storage.limit)?;
             let key = key.with_context(|| format!("client.{user} no longer exists"))?;
-            let file = Path::new(file);
-            let old = if file.exists() { std::fs::read_to_string(file)? } else { String::new() };
-            // A new file has mode 0600, and pmxcfs lets only root read /etc/pve/priv.
-            let new = with_key(&old, user, &key.0);
-            write_file(permit, file, "keyring.new.", new.as_bytes(), |_| Ok(()))?;
-            Ok(())
+            let old = match std::fs::read_to_string(file) {
+                Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+                read => read.with_context(|| format!("cannot read {file}"))?,
+            };
+            write_config(permit, &old, &with_key(&old, user, &key.0))
+                .with_context(|| format!("cannot write {file}"))
         }
         KeyStep::LeadQemu { user, conf, keyring, .. } => {
             lead_qemu(permit, storage, user, Path::new(conf), keyring)
         }
-        KeyStep::MoveCopy { .. } => {
-            step.mv().map_or(Ok(()), |command| run_command(permit, &command))
-        }
+        KeyStep::MoveCopy { .. } => run_command(storage.root, permit),
         KeyStep::UseUser { user, .. } => {
-            if let Some(command) = step.pvesm() {
-                run_command(permit, &command)?;
-            }
+            run_command(storage.root, permit)?;
             let (user, now) = (user.as_deref().unwrap_or(ADMIN), storage.user_now()?);
             let other = "`pvesm` succeeded, but the storage still connects as";
             ensure!(now == user, "{other} client.{now}");
@@ -140,7 +141,7 @@ fn lead_qemu(
         }
     }
     if new != old {
-        ceph_conf::replace(permit, conf, (&old, &new), None)
+        write_config(permit, &old, &new)
             .with_context(|| format!("cannot write {}", conf.display()))?;
     }
     let is_found = qemu_keyring::file(&storage.by(user)).as_ref() == Some(&storage.keyring);

@@ -21,6 +21,12 @@ const LONGEST: usize = 16 << 20;
 /// How often to try to connect.
 const POLL: Duration = Duration::from_millis(20);
 
+/// A change that QEMU makes. Only `act::permitted` may implement this.
+pub trait ByQemu {
+    /// Whether this command of QMP is a part of the change.
+    fn needs(&self, command: &str) -> bool;
+}
+
 /// A connection to a VM's QEMU.
 pub struct Qmp {
     stream: UnixStream,
@@ -73,17 +79,21 @@ impl Qmp {
         self.execute(question, arguments)
     }
 
-    /// Has QEMU change something.
+    /// Has QEMU make a part of the change that the permit names.
     ///
     /// # Errors
     /// QEMU refuses it, in its own words, or does not answer in time: then it may have been carried
     /// out or not.
-    pub fn change<C>(
+    pub fn change(
         &mut self,
-        _permit: &Permit<C>,
+        permit: &Permit<impl ByQemu>,
         command: &str,
         arguments: Value,
     ) -> Result<Value, Failure> {
+        if !permit.change().needs(command) {
+            let what = format!("run QEMU's command {command}");
+            return Err(Failure::new(what, "the permit is for another change"));
+        }
         self.execute(command, arguments)
     }
 

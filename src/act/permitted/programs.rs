@@ -1,0 +1,206 @@
+//! Every program that changes something, by the change that it makes.
+
+use crate::journal::deferred_starts::UNIT;
+use crate::journal::permit::{KeepsOthersOut, LockedByCommand, Permit};
+use crate::journal::unrecorded::DelegatedTask;
+use crate::observe::pve::own_snippet::SNIPPET;
+use crate::observe::pve::peer;
+use crate::observe::pve::starter::{BULK_START, DEFERRED};
+use crate::observe::pve::words::Kind;
+use crate::plan::attach::AttachStep;
+use crate::plan::new_default::NewDefault;
+use crate::plan::renewal::KeyStep;
+use crate::rbd::action::Action;
+use crate::sys::command::Command;
+use crate::sys::process::{Outcome, Runner, Stream, System};
+use crate::sys::quote::quoted;
+use crate::sys::root::Root;
+use anyhow::{Context, Result};
+use std::time::Duration;
+
+/// Every mail transfer agent of Debian's has it.
+pub const SENDMAIL: &str = "/usr/sbin/sendmail";
+/// Time limit for a program that only begins the work or hands it over.
+const HAND_OVER: Duration = Duration::from_secs(20);
+/// The same in the hook, where a start waits for it.
+const HAND_OVER_IN_HOOK: Duration = Duration::from_secs(5);
+/// The message for a permit whose change no program makes.
+const NO_COMMAND: &str = "there is no command for it";
+
+/// A change that a program makes.
+pub trait ByCommand {
+    /// `None` if this one is made in another way.
+    fn to_command(&self, root: &Root) -> Option<Command>;
+}
+
+/// Runs the command of the change that the permit names.
+///
+/// # Errors
+/// The command cannot be run, fails, or takes too long.
+pub fn run_command(root: &Root, permit: &Permit<impl ByCommand>) -> Result<()> {
+    run_for_outcome(root, permit).and_then(Outcome::check).map(drop)
+}
+
+/// The same for a command whose failure is an answer too.
+///
+/// # Errors
+/// The command cannot be run.
+pub fn run_for_outcome(root: &Root, permit: &Permit<impl ByCommand>) -> Result<Outcome> {
+    System.run(&permit.change().to_command(root).context(NO_COMMAND)?)
+}
+
+/// Runs `rbd` for a change of an image, and nothing else.
+#[derive(Clone, Copy)]
+pub struct RbdRunner<'a>(&'a (dyn Runner + Sync));
+
+impl RbdRunner<'_> {
+    pub const SYSTEM: Self = Self(&System);
+
+    /// Runs the command of the permit's change, and passes its output to `watch` as it comes.
+    ///
+    /// # Errors
+    /// The command cannot be run.
+    pub fn run(
+        self,
+        permit: &Permit<Action>,
+        limit: Duration,
+        watch: &mut dyn FnMut(Stream, &[u8]),
+    ) -> Result<Outcome> {
+        let action = permit.change();
+        let command = action.command().context(NO_COMMAND)?.deadline(limit);
+        // A later run finds what is cut off: a device by its record, an object map by its flag.
+        let can_be_cut_off = action.is_map() || action.may_take_long();
+        let command = if can_be_cut_off { command.can_be_cut_off() } else { command };
+        self.0.run_watched(&command, watch)
+    }
+}
+
+#[cfg(test)]
+impl<'a> RbdRunner<'a> {
+    pub(in crate::act) fn fake(runner: &'a (dyn Runner + Sync)) -> Self {
+        Self(runner)
+    }
+}
+
+/// Changes the hookscript or the disks' options in a guest's config.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GuestSetting {
+    pub kind: Kind,
+    pub vmid: u32,
+    pub step: AttachStep,
+}
+
+impl ByCommand for GuestSetting {
+    fn to_command(&self, _: &Root) -> Option<Command> {
+        self.step.command(self.kind, self.vmid)
+    }
+}
+
+/// `qm set` and `pct set` take the lock of the guest's config.
+impl KeepsOthersOut<GuestSetting> for LockedByCommand {
+    fn covers(&self, _: &GuestSetting) -> bool {
+        true
+    }
+}
+
+/// Asks HA for a state of one of its guests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HaRequest {
+    /// The guest's name for HA, such as `vm:100`.
+    pub service: String,
+    pub state: &'static str,
+}
+
+impl HaRequest {
+    pub fn command(&self) -> Command {
+        Command::new("ha-manager").args(["set", &self.service, "--state", self.state])
+    }
+}
+
+impl ByCommand for HaRequest {
+    fn to_command(&self, _: &Root) -> Option<Command> {
+        Some(self.command())
+    }
+}
+
+/// The HA manager takes the lock of its own files.
+impl KeepsOthersOut<HaRequest> for LockedByCommand {
+    fn covers(&self, _: &HaRequest) -> bool {
+        true
+    }
+}
+
+impl ByCommand for KeyStep {
+    fn to_command(&self, _: &Root) -> Option<Command> {
+        self.mv().or_else(|| self.pvesm())
+    }
+}
+
+impl ByCommand for NewDefault {
+    fn to_command(&self, _: &Root) -> Option<Command> {
+        match self {
+            Self::Monitors(default) => Some(default.command()),
+            Self::File { .. } => None,
+        }
+    }
+}
+
+impl ByCommand for DelegatedTask {
+    fn to_command(&self, root: &Root) -> Option<Command> {
+        let start =
+            |kind: Kind, vmid: &u32| Command::new(kind.tool()).args(["start", &vmid.to_string()]);
+        Some(match self {
+            Self::StartVm { vmid, limit } => start(Kind::Qemu, vmid).deadline(*limit),
+            Self::StartContainer { vmid, limit } => start(Kind::Lxc, vmid).deadline(*limit),
+            Self::StartByHa { service, limit } => {
+                HaRequest { service: service.clone(), state: "started" }.command().deadline(*limit)
+            }
+            Self::BulkStart { vmids } => bulk_start(vmids).deadline(HAND_OVER),
+            Self::EndBulkStart => {
+                Command::new("systemctl").args(["stop", "--quiet", BULK_START]).deadline(HAND_OVER)
+            }
+            Self::StartLateStartService => Command::new("systemctl")
+                .args(["start", "--no-block", UNIT])
+                .deadline(HAND_OVER_IN_HOOK),
+            Self::LoadModule => Command::new("modprobe").arg("rbd").deadline(HAND_OVER),
+            Self::SendMail { text } => Command::new(root.path(SENDMAIL).display().to_string())
+                .args(["-i", "-t"])
+                .stdin(text.as_str())
+                .deadline(HAND_OVER),
+            Self::SnippetOnNode { node, address, folders, files, limit } => {
+                peer::command(root, node, *address, &["bash", "-s"], *limit)
+                    .stdin(snippet_script(folders, files))
+            }
+        })
+    }
+}
+
+/// `pvesh` runs in a unit of its own: if somebody stops its task, it hangs for as long as the
+/// guests run that it has started. Proxmox VE starts only those of the guests that start at boot.
+/// `force` would change that, and Proxmox VE 8 does not know `max-workers`.
+fn bulk_start(vmids: &[u32]) -> Command {
+    let guests = vmids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    let environment = format!("--setenv={DEFERRED}=1");
+    let unit = format!("--unit={BULK_START}");
+    // What a hookscript leaves running outlives the unit, as it would outlive any other start.
+    let properties = ["--property=KillMode=process", "--property=TimeoutStopSec=5"];
+    Command::new("systemd-run")
+        .args(["--quiet", "--collect", &unit, &environment])
+        .args(properties)
+        .args(["pvesh", "create", "/nodes/localhost/startall", "--vms", &guests])
+}
+
+/// What bash runs on the other node. Every value in it is quoted.
+fn snippet_script(folders: &[String], files: &[(String, bool)]) -> String {
+    const SCRIPT: &str = include_str!("other_node.sh");
+    /// Ends the snippet in what is sent; no line of it.
+    const END: &str = "END-OF-SNIPPET";
+    let mut script = format!("snippet() {{ cat <<'{END}'\n{SNIPPET}{END}\n}}\n{SCRIPT}\n");
+    let folders: Vec<String> = folders.iter().map(quoted).collect();
+    script.push_str(&format!("program {}\n", folders.join(" ")));
+    for (path, writes) in files {
+        let word = if *writes { "write" } else { "ask" };
+        script.push_str(&format!("file {word} {}\n", quoted(path)));
+    }
+    script
+}

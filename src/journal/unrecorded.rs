@@ -1,0 +1,62 @@
+//! The changes that need no record in the journal. The lists are closed: none of them can change an
+//! image's data, features or lock, a device, a key or a config.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Work that another program does, checks and logs itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DelegatedTask {
+    /// `qm start`, which may take as long as `limit`.
+    StartVm { vmid: u32, limit: Duration },
+    /// `pct start`, which may take as long as `limit`.
+    StartContainer { vmid: u32, limit: Duration },
+    /// Asks HA to start one of its guests, such as `vm:100`.
+    StartByHa { service: String, limit: Duration },
+    /// Proxmox VE's "Bulk Start" of these guests, in a systemd unit of its own.
+    BulkStart { vmids: Vec<u32> },
+    /// Stops that unit. The guests that it has started are in units of their own.
+    EndBulkStart,
+    /// Starts the service that makes deferred starts.
+    StartLateStartService,
+    /// Loads the kernel's rbd module.
+    LoadModule,
+    /// Hands a mail with its headers to this node's mail transfer agent.
+    SendMail { text: String },
+    /// Asks another node whether it has the program, in one of `folders`, and the snippet's
+    /// `files`. A missing file is written if its flag is set.
+    SnippetOnNode {
+        node: String,
+        address: IpAddr,
+        folders: Vec<String>,
+        files: Vec<(String, bool)>,
+        limit: Duration,
+    },
+}
+
+/// A file that this tool keeps for itself outside its own directories.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OwnFile {
+    /// The promise that a node may go down.
+    Promise { node: String },
+    /// The hookscript that a guest had before release 0.1.0 attached it.
+    NotedHookscript { vmid: u32 },
+    /// The snapshots of a guest to which that hookscript belongs.
+    NotedSnapshots { vmid: u32 },
+    /// The snippet, at this path on a storage.
+    Snippet { file: String },
+    /// The metrics, in the file that the administrator has named.
+    Metrics { file: PathBuf },
+}
+
+/// Sets or removes one of this tool's keys in an image's metadata.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MarkChange {
+    /// The image's header object.
+    pub object: String,
+    /// The key. One that is not this tool's is refused.
+    pub key: &'static str,
+    /// `None` removes the key.
+    pub value: Option<String>,
+}
