@@ -14,7 +14,7 @@ use crate::observe::ceph::image::LostClient;
 use crate::observe::ceph::read_image::{read_lock, read_watchers};
 use crate::observe::ceph::session::open_own;
 use crate::observe::pve::connection::Connection;
-use crate::rbd::action::Action;
+use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
 use crate::rbd::lock::{Lock, Locker, Watcher};
 use crate::rbd::spec::Spec;
@@ -76,11 +76,11 @@ impl std::fmt::Display for NotBroken {
 
 impl std::error::Error for NotBroken {}
 
-/// Breaks the lock that `expected` holds on an image, if it is dead: reads lock and watchers anew
-/// and refuses unless the lock is held by `expected` alone, and nobody but this call watches; then
-/// takes the exclusive lock, gives it back and closes. The image is free after that, and
-/// `expected`'s address is on the blocklist. `lost` is the owner if it died with its node's last
-/// boot: then its own watch is no obstacle.
+/// Breaks the lock of the dead owner that the permit names: reads lock and watchers anew and
+/// refuses unless the lock is held by that owner alone, and nobody but this call watches; then
+/// takes the exclusive lock, gives it back and closes. The image is free after that, and the
+/// owner's address is on the blocklist. `lost` is the owner if it died with its node's last boot:
+/// then its own watch is no obstacle.
 ///
 /// Returns by `deadline` and at most a second. The lock is taken in the first half of that or not
 /// at all, and Ceph is given less than the other half for each of the steps: so it has said what
@@ -88,17 +88,20 @@ impl std::error::Error for NotBroken {}
 pub fn break_stale_lock(
     permit: Permit<Action>,
     connection: &Connection,
-    expected: &Locker,
     lost: Option<LostClient>,
     deadline: Duration,
 ) -> Result<(), NotBroken> {
+    let Change::BreakLock { owner: expected } = permit.change().change.clone() else {
+        let failure = Failure::new("break a lock", "the permit is for another change");
+        return Err(NotBroken::Failed(failure));
+    };
     let mut outcome = None;
     let late = late(connection, &permit.change().target.spec);
     let job = LockBreaker {
         permit,
         connection: connection.clone(),
-        expected: expected.clone(),
-        lost: lost.filter(|lost| lost.owns(expected)),
+        lost: lost.filter(|lost| lost.owns(&expected)),
+        expected,
         each: deadline / 2,
         begins_until: Instant::now() + deadline / 2,
     };
@@ -131,14 +134,13 @@ impl LockBreaker {
         let pool = session
             .pool(&spec.pool, spec.namespace.as_deref())
             .map_err(|errno| self.failed("reach the pool of", errno))?;
-        let image = pool.open_for_writing(permit, &spec.image).map_err(NotBroken::Failed)?;
+        let image = pool.open_for_writing(permit).map_err(NotBroken::Failed)?;
         let is_watched = self.judge(&image, session.instance_id())?;
         if !wanted.still() || Instant::now() > self.begins_until {
             return Err(NotBroken::Failed(late(&self.connection, spec)));
         }
         if is_watched {
-            let address = &self.expected.address;
-            return image.break_lock(permit, address).map_err(|errno| self.refused(errno));
+            return image.break_lock(permit).map_err(|errno| self.refused(errno));
         }
         image.acquire_lock(permit).map_err(|errno| self.refused(errno))?;
         image.release_lock(permit).map_err(|errno| self.failed("release the lock of", errno))

@@ -58,13 +58,13 @@ impl GuestLock {
             return Ok(Self { _held: Some(held), done: None, keeper: None });
         }
         let ((done, ended), root) = (channel(), root.clone());
-        // Without a thread the lock is given back at once.
-        let keeper =
-            std::thread::Builder::new().spawn(move || keep(&root, vmid, held, work, &ended));
-        if let Err(error) = &keeper {
-            log::warn!("PVE's lock is not held: {error}");
-        }
-        Ok(Self { _held: None, done: Some(done), keeper: keeper.ok() })
+        let keeper = std::thread::Builder::new()
+            .spawn(move || keep(&root, vmid, held, work, &ended))
+            // Without a thread the lock has been given back already.
+            .map_err(|error| {
+                ActionResult::withheld(format!("cannot hold the lock of guest {vmid}: {error}"))
+            })?;
+        Ok(Self { _held: None, done: Some(done), keeper: Some(keeper) })
     }
 }
 

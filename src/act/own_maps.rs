@@ -273,10 +273,12 @@ impl OwnMap {
     /// Whether Proxmox VE may need the devices of a stopped guest, for the task that has locked its
     /// config (`keepActive`, vzdump).
     fn is_kept_active(&self) -> bool {
-        let here = find_guest(&self.root, self.record.vmid).ok().flatten();
-        here.is_some()
-            && load(&self.root, self.record.vmid)
-                .map_or(true, |(guest, _)| guest.locked().is_some())
+        match find_guest(&self.root, self.record.vmid) {
+            Ok(None) => false,
+            Ok(Some(_)) => load(&self.root, self.record.vmid)
+                .map_or(true, |(guest, _)| guest.locked().is_some()),
+            Err(_) => true,
+        }
     }
 
     fn forget(&self) {
@@ -316,6 +318,22 @@ mod tests {
             "client_address": "10.0.0.1:0/1", "client": 1,
         });
         serde_json::from_value(mapping).unwrap()
+    }
+
+    #[test]
+    fn a_guest_that_cannot_be_looked_up_keeps_its_device() {
+        let (_directory, root) = crate::act::tests::node("a");
+        let file = File::create(root.path("/record")).unwrap();
+        let file = Flock::lock(file, FlockArg::LockExclusiveNonblock).unwrap();
+        let target = action("a", Change::Unmap { device: 0 }).target;
+        let (run, kind) = (RunId("r".into()), Kind::Qemu);
+        let record = MapRecord { run, vmid: 600, kind, target, begun: 1000, others: Vec::new() };
+        let map = OwnMap { root, file, name: String::new(), record, called_by_pve: false };
+        assert!(!map.is_kept_active(), "there is no guest 600");
+        let nodes = map.root.path("/etc/pve/nodes");
+        std::fs::remove_dir_all(&nodes).unwrap();
+        std::os::unix::fs::symlink("nodes", nodes).unwrap();
+        assert!(map.is_kept_active());
     }
 
     /// After a refused start only that goes which the start's own map has made.

@@ -74,7 +74,12 @@ fn seen() -> Survey {
     let stopped = || BTreeMap::from([516, 600].map(|vmid| (vmid, Reading::Known(false))));
     let holders = Reading::Known(Vec::new());
     let users = MappingUsers { holders, guests: stopped(), locked: stopped(), udev: false };
-    let mut survey = Survey::example();
+    // The guest's first disk is the image of `action("a", …)`.
+    let Target { fsid, spec, id, .. } = of_example(Change::Unmap { device: 0 }).target;
+    let text = json!(Survey::example()).to_string().replace(&fsid, "f");
+    let text = text.replace(&spec.image, "a").replace(&json!(id).to_string(), r#""a""#);
+    let mut survey: Survey = serde_json::from_str(&text).unwrap();
+    survey.disks[0].disk.pool = "rbd".to_owned();
     survey.node.mapping_users.insert(0, users);
     survey
 }
@@ -188,7 +193,7 @@ fn what_the_kernel_says_of_another_guests_disk_is_not_this_maps() {
 fn a_lock_is_broken_if_its_owner_is_gone_whatever_the_time_said() {
     let action = of_example(Change::BreakLock { owner: owner() });
     let broken = |errno: i32, lockers: &[Locker]| {
-        let mut survey = json!(seen());
+        let mut survey = json!(Survey::example());
         survey["disks"][0]["reading"]["found"]["lock"]["known"]["lockers"] = json!(lockers);
         let result = ActionResult::Failed { errno: Some(errno), message: "".into() };
         made_all_the_same(&action, &result, &|| Ok(serde_json::from_value(survey.clone())?))

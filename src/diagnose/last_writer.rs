@@ -38,23 +38,25 @@ impl WriterDoubt {
     }
 }
 
-/// Returns why others may have written; `None` if nobody has. `had_lock`: whether the guest's
-/// client has owned the lock since QEMU began, `None` where that is not known. krbd takes the lock
-/// when it maps an image, librbd with the first write. `is_own` knows the guest's clients, living
-/// and dead.
-pub fn doubt(
+/// `had_lock`: whether the guest's client has owned the lock since QEMU began, `None` where that is
+/// not known. krbd takes the lock when it maps an image, librbd with the first write. `is_own`
+/// knows the guest's clients, living and dead.
+///
+/// # Errors
+/// Why others may have written.
+pub fn rule_out_others(
     image: &ImageFacts,
     had_lock: Option<bool>,
     is_own: impl Fn(&Locker) -> bool,
-) -> Option<WriterDoubt> {
+) -> Result<(), WriterDoubt> {
     if !image.features.contains(Features::EXCLUSIVE_LOCK) {
-        return Some(WriterDoubt::NoLock);
+        return Err(WriterDoubt::NoLock);
     }
-    let Reading::Known(lock) = &image.lock else { return Some(WriterDoubt::Unread) };
+    let Reading::Known(lock) = &image.lock else { return Err(WriterDoubt::Unread) };
     match &lock.lockers[..] {
-        [owner] if is_own(owner) => None,
-        [] if had_lock == Some(false) => None,
-        _ => Some(WriterDoubt::LockLost),
+        [owner] if is_own(owner) => Ok(()),
+        [] if had_lock == Some(false) => Ok(()),
+        _ => Err(WriterDoubt::LockLost),
     }
 }
 
@@ -83,21 +85,21 @@ mod tests {
         let is_own = |owner: &Locker| owner.address == OWN;
         let other = "10.0.0.12:0/5";
         for (owners, had_lock, expected) in [
-            (&[OWN][..], Some(true), None),
-            (&[OWN], None, None),
-            (&[], Some(false), None),
-            (&[], Some(true), Some(WriterDoubt::LockLost)),
-            (&[], None, Some(WriterDoubt::LockLost)),
-            (&[other], Some(false), Some(WriterDoubt::LockLost)),
-            (&[OWN, other], Some(true), Some(WriterDoubt::LockLost)),
+            (&[OWN][..], Some(true), Ok(())),
+            (&[OWN], None, Ok(())),
+            (&[], Some(false), Ok(())),
+            (&[], Some(true), Err(WriterDoubt::LockLost)),
+            (&[], None, Err(WriterDoubt::LockLost)),
+            (&[other], Some(false), Err(WriterDoubt::LockLost)),
+            (&[OWN, other], Some(true), Err(WriterDoubt::LockLost)),
         ] {
-            let found = doubt(&image(owners), had_lock, is_own);
+            let found = rule_out_others(&image(owners), had_lock, is_own);
             assert_eq!(found, expected, "{owners:?} {had_lock:?}");
         }
         let unread = Reading::Unknown(Failure::errno("list the lockers", 110));
         let unread = ImageFacts { lock: unread, ..image(&[OWN]) };
-        assert_eq!(doubt(&unread, Some(false), is_own), Some(WriterDoubt::Unread));
+        assert_eq!(rule_out_others(&unread, Some(false), is_own), Err(WriterDoubt::Unread));
         let unlocked = ImageFacts { features: Features::LAYERING, ..image(&[]) };
-        assert_eq!(doubt(&unlocked, Some(false), is_own), Some(WriterDoubt::NoLock));
+        assert_eq!(rule_out_others(&unlocked, Some(false), is_own), Err(WriterDoubt::NoLock));
     }
 }

@@ -77,7 +77,7 @@ pub fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<S
         !by_kernel
             || mapped.iter().any(|mapping| same_client(&mapping.client_address, &owner.address))
     };
-    match last_writer::doubt(facts, had_lock, is_own)? {
+    match last_writer::rule_out_others(facts, had_lock, is_own).err()? {
         WriterDoubt::Unread => None,
         doubt => Some(doubt.why().to_owned()),
     }

@@ -43,7 +43,7 @@ fn break_lock(
     limit: Duration,
 ) -> Result<(), NotBroken> {
     with_permit(lock_break(image, owner), |permit| {
-        break_stale_lock(permit, connection, owner, None, limit)
+        break_stale_lock(permit, connection, None, limit)
     })
 }
 
@@ -306,8 +306,10 @@ fn a_clone_stays_open_for_a_second() {
     // The tool's next look would take its watch for another client's.
     let nobody = Locker { client: String::new(), cookie: String::new(), address: String::new() };
     with_permit(lock_break(&clone, &nobody), |permit| {
-        drop(pool.open_for_writing(&permit, &clone.image).unwrap());
+        drop(pool.open_for_writing(&permit).unwrap());
     });
+    let unmap = Action { change: Change::Unmap { device: 0 }, ..lock_break(&clone, &nobody) };
+    assert!(with_permit(unmap, |permit| pool.open_for_writing(&permit).is_err()));
     assert_eq!(Arc::strong_count(&pool), 1);
 }
 

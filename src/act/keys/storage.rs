@@ -57,11 +57,15 @@ impl<'a> KeyStorage<'a> {
     }
 
     /// The guests' disks that lie on it.
+    ///
+    /// # Errors
+    /// A guest's config cannot be read: it may name such a disk.
     pub fn disks(&self) -> Result<Vec<Disk>> {
         let config = storage::load(self.root)?;
         let files = all_guests(self.root)?;
-        let guests = files.iter().filter_map(|file| guest::load(self.root, file, &config).ok());
-        let disks = guests.flat_map(|guest| guest.disks);
+        let guests = files.iter().map(|file| guest::load(self.root, file, &config));
+        let guests = guests.collect::<Result<Vec<_>, _>>()?;
+        let disks = guests.into_iter().flat_map(|guest| guest.disks);
         Ok(disks.filter(|disk| disk.storage == self.section.id).collect())
     }
 
@@ -158,10 +162,13 @@ impl<'a> KeyStorage<'a> {
         let specs: Vec<Spec> = self.disks()?.iter().filter_map(Disk::spec).collect();
         let read = |connection| read_cluster(connection, &specs, self.limit);
         let (_, images) = read(&new).take()?;
-        let found = |reading: &ImageReading| matches!(reading, ImageReading::Found(_));
-        let old = read(&self.own).known().map(|(_, images)| images.clone()).unwrap_or_default();
-        for (spec, (old, new)) in specs.iter().zip(old.iter().zip(&images)) {
-            ensure!(!found(old) || found(new), "client.{user} cannot open {spec}");
+        let old = read(&self.own).take().map(|(_, images)| images);
+        for (number, (spec, new)) in specs.iter().zip(&images).enumerate() {
+            let old = match &old {
+                Ok(images) => images.get(number).cloned(),
+                Err(failure) => Some(ImageReading::Unknown(failure.clone())),
+            };
+            ensure!(!loses_access(old.as_ref(), new), "client.{user} cannot open {spec}");
         }
         Ok(())
     }
@@ -171,5 +178,57 @@ impl<'a> KeyStorage<'a> {
         let config = storage::load(self.root)?;
         let now = config.rbd(&self.section.id).and_then(|section| section.username.clone());
         Ok(now.unwrap_or_else(|| ADMIN.to_owned()))
+    }
+}
+
+/// Whether an image that the present user reads as `old` may be lost to one who reads it as `new`.
+fn loses_access(old: Option<&ImageReading>, new: &ImageReading) -> bool {
+    let is_unread = matches!(new, ImageReading::Unknown(_));
+    match old {
+        Some(ImageReading::Found(_)) => !matches!(new, ImageReading::Found(_)),
+        // After a timeout, the present user may well be able to open it.
+        Some(ImageReading::Unknown(failure)) => is_unread && !failure.is_refusal(),
+        Some(_) => false,
+        None => is_unread,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::pve::{put, quorate_node};
+    use crate::observe::survey::Survey;
+    use crate::sys::reading::Failure;
+    use nix::libc::{EACCES, EPERM, ETIMEDOUT};
+
+    #[test]
+    fn a_new_user_has_to_open_every_disk_that_the_present_one_may_open() {
+        let found = Survey::example().disks[0].reading.clone().unwrap();
+        let failed = |errno| ImageReading::Unknown(Failure::errno("open it", errno));
+        for (old, new, expected) in [
+            (found.clone(), found.clone(), false),
+            (found.clone(), failed(EPERM), true),
+            (found.clone(), ImageReading::ImageMissing, true),
+            (failed(ETIMEDOUT), failed(EPERM), true),
+            (failed(ETIMEDOUT), found.clone(), false),
+            (failed(ETIMEDOUT), ImageReading::ImageMissing, false),
+            // Nothing is lost where the present user is refused, or there is no image.
+            (failed(EACCES), failed(EPERM), false),
+            (ImageReading::ImageMissing, failed(EPERM), false),
+        ] {
+            assert_eq!(loses_access(Some(&old), &new), expected, "{old:?} {new:?}");
+        }
+    }
+
+    #[test]
+    fn a_guest_that_cannot_be_read_may_have_disks_on_the_storage() {
+        let (_tree, root) = quorate_node();
+        put(&root, "/etc/pve/storage.cfg", "rbd: ceph\n\tpool rbd\n\tmonhost 127.0.0.2\n");
+        put(&root, "/etc/pve/priv/ceph/ceph.keyring", "[client.admin]\n");
+        put(&root, "/etc/pve/nodes/pve1/qemu-server/100.conf", "scsi0: ceph:vm-100-disk-0\n");
+        let storage = KeyStorage::read(&root, "ceph", Duration::ZERO).unwrap();
+        assert_eq!(storage.disks().unwrap().len(), 1);
+        std::fs::create_dir(root.path("/etc/pve/nodes/pve1/qemu-server/101.conf")).unwrap();
+        assert!(storage.disks().is_err());
     }
 }

@@ -19,7 +19,7 @@ const UNFINISHED: &str = ".rbd-preflight.";
 
 /// Writes the file that the permit names. A snippet's directory is created if its storage is there.
 pub fn write_own_file(root: &Root, permit: &Permit<OwnFile>, text: &[u8]) -> Result<()> {
-    let file = own_path(root, permit.change());
+    let file = own_path(root, permit.change())?;
     let directory = file.parent().unwrap_or(Path::new("/"));
     let mode = |mode| move |new: &File| new.set_permissions(Permissions::from_mode(mode));
     match permit.change() {
@@ -44,17 +44,20 @@ pub fn write_own_file(root: &Root, permit: &Permit<OwnFile>, text: &[u8]) -> Res
 
 /// Removes the file that the permit names.
 pub fn remove_own_file(root: &Root, permit: &Permit<OwnFile>) -> Result<()> {
-    std::fs::remove_file(own_path(root, permit.change()))
+    std::fs::remove_file(own_path(root, permit.change())?)
 }
 
-fn own_path(root: &Root, file: &OwnFile) -> PathBuf {
-    match file {
+fn own_path(root: &Root, file: &OwnFile) -> Result<PathBuf> {
+    Ok(match file {
+        OwnFile::Promise { node } if node.contains('/') => {
+            return Err(Error::other("no node has such a name"));
+        }
         OwnFile::Promise { node } => root.path(format!("{}/{node}", promises::DIRECTORY)),
         OwnFile::NotedHookscript { vmid } => root.path(noted::file(*vmid)),
         OwnFile::NotedSnapshots { vmid } => root.path(format!("{}/{vmid}", noted::SNAPSHOTS)),
         OwnFile::Snippet { file } => root.path(file),
         OwnFile::Metrics { file } => file.clone(),
-    }
+    })
 }
 
 /// A change of one of Ceph's files.
@@ -135,4 +138,20 @@ fn copy_mode(from: &Path, to: &File) -> Result<()> {
 
 fn no_file() -> Error {
     Error::other("this change is not made in a file")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::pve::tree;
+
+    #[test]
+    fn the_name_of_a_node_leads_to_no_other_file() {
+        let config = "/etc/pve/storage.cfg";
+        let (_tree, root) = tree(&[(config, "kept"), ("/etc/pve/rbd-preflight/leaving/pve1", "")]);
+        let permit = Permit::for_own_file(OwnFile::Promise { node: "../../storage.cfg".into() });
+        assert!(write_own_file(&root, &permit, b"{}").is_err());
+        assert!(remove_own_file(&root, &permit).is_err());
+        assert_eq!(std::fs::read(root.path(config)).unwrap(), b"kept");
+    }
 }

@@ -3,26 +3,29 @@
 use super::{Outcome, Runner, System};
 use crate::sys::command::Command;
 use anyhow::{Result, bail};
-use std::ffi::OsString;
 
-/// Each program with a word that makes sure that it only reads.
-const READING_PROGRAMS: [(&str, &str); 15] = [
-    ("ceph-conf", "--lookup"),
-    ("corosync-quorumtool", "-s"),
-    ("ip", "get"),
-    ("ls", "-d"),
-    ("modprobe", "--dry-run"),
-    ("ping", "-q"),
-    ("pvesh", "get"),
-    ("rados", "listomapvals"),
-    ("rados", "listwatchers"),
-    ("rbd", "--version"),
-    ("rbd", "info"),
-    ("rbd", "ls"),
-    ("ssh", "--here"),
-    ("systemctl", "is-system-running"),
-    ("timedatectl", "show"),
+/// How each command begins that only reads, apart from the options that say where it connects.
+const READING_COMMANDS: [&str; 16] = [
+    "ceph-conf --lookup",
+    "corosync-quorumtool -s",
+    "ip -j route get",
+    "ls -d",
+    "modprobe --dry-run",
+    "ping -n -q",
+    "pvesh get",
+    "rados listomapvals",
+    "rados listwatchers",
+    "rbd --version",
+    "rbd info",
+    "rbd ls",
+    "ssh rbd-preflight check --here",
+    "ssh rbd-preflight keys --here",
+    "systemctl is-system-running",
+    "timedatectl show",
 ];
+/// The options of Ceph's programs that say where they connect. Each has a value.
+const CEPH_OPTIONS: [&str; 7] =
+    ["-p", "--namespace", "-c", "-m", "--auth_client_required", "-n", "--keyring"];
 
 /// Runs a program that only reads. Everything else needs a permit, and is run by `act`.
 ///
@@ -36,23 +39,34 @@ pub fn ask(command: &Command) -> Result<Outcome> {
 }
 
 fn is_reading(command: &Command) -> bool {
-    let of_program = READING_PROGRAMS.iter().filter(|(program, _)| command.program == *program);
-    let mut words = of_program.map(|(_, word)| *word);
-    if ["rbd", "rados"].contains(&command.program.as_str()) {
-        // An image may be called `info`.
-        return words
-            .any(|word| subcommand(&command.args).is_some_and(|argument| argument == word));
-    }
-    words.any(|word| command.args.iter().any(|argument| argument == word))
+    let arguments: Vec<_> = command.args.iter().map(|word| word.to_string_lossy()).collect();
+    let arguments: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
+    let program = command.program.as_str();
+    let words = match program {
+        "rbd" | "rados" | "ceph-conf" => after(&CEPH_OPTIONS, &arguments),
+        "ssh" => match after(&["-e", "-o"], &arguments) {
+            // A shell reads these words on the other node.
+            [_host, words @ ..] if words.iter().all(|word| is_plain(word)) => words,
+            _ => return false,
+        },
+        _ => &arguments,
+    };
+    READING_COMMANDS.iter().any(|reading| {
+        let reading: Vec<&str> = reading.split(' ').collect();
+        reading[0] == program && words.starts_with(&reading[1..])
+    })
 }
 
-/// The first argument that is neither an option nor an option's value.
-fn subcommand(arguments: &[OsString]) -> Option<&OsString> {
-    if let [only] = arguments {
-        return Some(only);
+/// What follows the leading `options` and their values. An image may be called `info`.
+fn after<'a>(options: &[&str], arguments: &'a [&'a str]) -> &'a [&'a str] {
+    match arguments {
+        [option, _value, rest @ ..] if options.contains(option) => after(options, rest),
+        _ => arguments,
     }
-    let mut pairs = arguments.chunks(2).map(|pair| &pair[0]);
-    pairs.find(|argument| !argument.to_string_lossy().starts_with('-'))
+}
+
+fn is_plain(word: &str) -> bool {
+    word.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
 }
 
 #[cfg(test)]
@@ -69,5 +83,31 @@ mod tests {
         assert!(is_reading(&Command::new("rbd").arg("--version")));
         let refusal = ask(&Command::new("true")).unwrap_err().to_string();
         assert_eq!(refusal, "`true` may change something, and was not run");
+    }
+
+    #[test]
+    fn a_word_that_reads_counts_only_in_its_place() {
+        let is_reading = |line: &&str| {
+            let mut words = line.split(' ');
+            is_reading(&Command::new(words.next().unwrap()).args(words))
+        };
+        let reading = [
+            "rados -p rbd --namespace a -n client.admin listwatchers rbd_header.1",
+            "ssh -e none -o BatchMode=yes root@127.0.0.2 rbd-preflight keys --here",
+            "ssh -e none root@127.0.0.2 rbd-preflight check --here --json --deadline 9",
+            "ceph-conf -c ceph.conf --lookup fsid",
+            "ip -j route get 127.0.0.2",
+            "pvesh get /cluster/tasks",
+        ];
+        assert_eq!(reading.into_iter().filter(is_reading).collect::<Vec<_>>(), reading);
+        let changing = [
+            "rbd --no-progress rm info",
+            "pvesh delete /nodes/localhost/qemu/100 --comment get",
+            "ip link del get",
+            "systemctl stop pve-cluster is-system-running",
+            "ssh root@127.0.0.2 rbd rm vm-100-disk-0 --here",
+            "ssh root@127.0.0.2 rbd-preflight keys --here ;reboot",
+        ];
+        assert_eq!(changing.into_iter().filter(is_reading).collect::<Vec<_>>(), [""; 0]);
     }
 }
