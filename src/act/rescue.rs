@@ -18,7 +18,7 @@ use crate::observe::pve::connection::Connection;
 use crate::observe::pve::guest::drive_option;
 use crate::observe::pve::node::find_guest;
 use crate::observe::pve::qmp::{ByQemu, Qmp};
-use crate::observe::survey::Survey;
+use crate::observe::survey::{DiskFacts, Survey};
 use crate::plan::rescue::{
     Instead, NewClient, Reopen, RescueRefusal, RescueStep, Scene, Swap, steps,
 };
@@ -195,9 +195,24 @@ struct Turn<'a> {
     look: &'a RescueScene,
 }
 
+impl Turn<'_> {
+    /// Whether the image of such a disk is locked.
+    fn has_disk(&self, is_it: impl Fn(&DiskFacts) -> bool) -> bool {
+        let survey = &self.look.survey;
+        let disks = survey.disks.iter().filter(|disk| is_it(disk));
+        disks.filter_map(|disk| survey.identity(disk)).any(|image| has_image(self.images, image))
+    }
+}
+
 impl KeepsOthersOut<Action> for Turn<'_> {
     fn covers(&self, action: &Action) -> bool {
-        has_image(self.images, action.target.identity())
+        // A device keeps the name that its pool had when it was mapped.
+        let has_device = |disk: &DiskFacts| {
+            let survey = &self.look.survey;
+            let mut devices = survey.mappings().filter(|one| survey.is_mapping_of(disk, one));
+            devices.any(|one| action.change == Change::Unmap { device: one.id })
+        };
+        has_image(self.images, action.target.identity()) || self.has_disk(has_device)
     }
 }
 
@@ -209,10 +224,7 @@ impl KeepsOthersOut<Reopen> for Turn<'_> {
 
 impl KeepsOthersOut<Swap> for Turn<'_> {
     fn covers(&self, swap: &Swap) -> bool {
-        let survey = &self.look.survey;
-        let disk = survey.disks.iter().find(|disk| disk.disk.key == swap.key);
-        let image = disk.and_then(|disk| survey.identity(disk));
-        image.is_some_and(|image| has_image(self.images, image))
+        self.has_disk(|disk| disk.disk.key == swap.key)
     }
 }
 
@@ -532,6 +544,7 @@ mod tests {
     use super::*;
     use crate::act::tests::{action, node};
     use crate::settings::Settings;
+    use crate::sys::reading::Reading;
 
     /// Why a rescue of a stopped guest does not make a step while it has locked the image `locked`.
     fn refusal(step: &RescueStep, locked: &str) -> String {
@@ -561,6 +574,30 @@ mod tests {
             let why = refusal(&step, "a");
             assert!(why.contains("the guest is not running on this node"), "{why}");
         }
+    }
+
+    #[test]
+    fn the_lock_of_a_disks_image_covers_its_device_also_after_the_pool_was_renamed() {
+        let (_directory, root) = node("a");
+        let mut survey = json!(Survey::example());
+        survey["disks"][1]["reading"]["found"]["pool_id"] = json!(3);
+        let mut survey: Survey = serde_json::from_value(survey).unwrap();
+        let image = survey.identity(&survey.disks[1]).unwrap();
+        let holder = LockHolder { pid: 1, vmid: None };
+        let images = RunLock::acquire_all(&root, Name::image(image), holder, Duration::ZERO);
+        let device = serde_json::from_value(json!({
+            "id": 0, "pool": "earlier", "pool_id": 3, "namespace": null, "image": image.name,
+            "image_id": image.id, "snapshot": null, "fsid": image.fsid, "options": null,
+            "client_address": "10.0.0.11:0/5", "client": 5,
+        }))
+        .unwrap();
+        let unmap = crate::diagnose::unmapping::unmap(&device);
+        survey.node.kernel.mappings = Reading::Known(vec![device].into());
+        let look = RescueScene { survey, machine: Machine::default(), earlier: Vec::new() };
+        let turn = Turn { images: &images.unwrap(), step: &RescueStep::Resume, look: &look };
+        assert!(turn.covers(&unmap));
+        let is_locked = |key: &str| turn.has_disk(|disk| disk.disk.key == key);
+        assert_eq!(["scsi0", "scsi1"].map(is_locked), [false, true]);
     }
 
     /// The locks are taken by an earlier reading, and a disk may have been plugged in since.
