@@ -29,8 +29,8 @@ pub fn confirm(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
     }
 }
 
-/// Between two looks; Proxmox VE looks as often.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Between two checks. It adds to the time for which the repair at boot holds up all guests.
+const PAUSE: Duration = Duration::from_millis(100);
 /// How long the cluster's members may be unknown though Proxmox VE has quorum. It starts guests
 /// then, so nobody's start waits for longer; the gate before each change asks again.
 const DOUBT: Duration = Duration::from_secs(15);
@@ -38,25 +38,45 @@ const DOUBT: Duration = Duration::from_secs(15);
 /// (`dfsm`, "all data is up to date"): until then /etc/pve is what it was when this node went down.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// Comes back when Proxmox VE would start guests (`PVE::API2::Nodes`, `startall`) and /etc/pve is
-/// the cluster's. As it, without limit: no guest starts before that, whatever this does. A signal
-/// ends the process meanwhile.
+/// Returns when Proxmox VE would start guests and /etc/pve is the cluster's.
 pub fn await_quorum(root: &Root) {
-    let begun = Instant::now();
-    if !pve_has_quorum(root) {
-        errln!("rbd-preflight: waiting for quorum; Proxmox VE starts no guest before that");
+    FreshQuorum::wait(root).settle(root);
+}
+
+/// Proxmox VE has quorum, but /etc/pve may still lack the other nodes' changes.
+pub struct FreshQuorum {
+    since: Instant,
+    /// Whether the cluster's members were known by then.
+    is_confirmed: bool,
+}
+
+impl FreshQuorum {
+    /// Returns when Proxmox VE would start guests (`PVE::API2::Nodes`, `startall`). It waits
+    /// without limit, because no guest starts before that anyway. A signal ends the process.
+    pub fn wait(root: &Root) -> Self {
+        if !pve_has_quorum(root) {
+            let begun = Instant::now();
+            errln!("rbd-preflight: waiting for quorum; Proxmox VE starts no guest before that");
+            while !pve_has_quorum(root) {
+                sleep(PAUSE);
+            }
+            errln!("rbd-preflight: waited {} s for quorum", begun.elapsed().as_secs());
+        }
+        Self { is_confirmed: is_quorate(root), since: Instant::now() }
     }
-    while !pve_has_quorum(root) {
-        sleep(PAUSE);
+
+    /// Returns when /etc/pve is the cluster's. The time since [`Self::wait`] counts towards that.
+    pub fn settle(self, root: &Root) {
+        while !is_quorate(root) && self.since.elapsed() < DOUBT {
+            sleep(PAUSE);
+        }
+        let settled = if self.is_confirmed { self.since.elapsed() } else { Duration::ZERO };
+        if is_clustered(root) {
+            sleep(SETTLE.saturating_sub(settled));
+        }
     }
-    let doubt = Instant::now();
-    while quorate(root) != Reading::Known(true) && doubt.elapsed() < DOUBT {
-        sleep(PAUSE);
-    }
-    if is_clustered(root) {
-        sleep(SETTLE);
-    }
-    if begun.elapsed() > PAUSE + SETTLE {
-        errln!("rbd-preflight: waited {} s for quorum", begun.elapsed().as_secs());
-    }
+}
+
+fn is_quorate(root: &Root) -> bool {
+    quorate(root) == Reading::Known(true)
 }

@@ -14,6 +14,7 @@ macro_rules! outln {
     }};
 }
 
+mod absent_storages;
 mod attach;
 mod check;
 pub mod cli;

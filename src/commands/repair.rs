@@ -3,8 +3,9 @@
 use crate::act::run::{RepairRun, RunEvent};
 use crate::act::session::{self, GuestSession};
 use crate::act::{marks, own_maps};
+use crate::commands::absent_storages::AbsentStorages;
 use crate::commands::cli::{GuestArguments, GuestName, Repair};
-use crate::commands::confirm::{await_quorum, confirm};
+use crate::commands::confirm::{FreshQuorum, confirm};
 use crate::commands::{complain, gravest, guests, many_guests, print_meanwhile, say};
 use crate::diagnose::budget;
 use crate::observe::pve::ha;
@@ -38,16 +39,18 @@ const REBUILD_SHARE: u32 = 2;
 /// Repairs each guest; the exit code is the gravest. One that cannot be looked at stops no other.
 pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     let mut vmids = vmids(root, options)?;
+    let (mut reports, mut exits) = (Vec::new(), Vec::new());
     if options.wait_quorum && !vmids.is_empty() {
-        await_quorum(root);
-        // Others may have moved guests while this node was down.
-        vmids = self::vmids(root, options)?;
+        let skipped;
+        (vmids, skipped) = await_guests(root, options, &vmids)?;
+        if !skipped.is_empty() && !options.manner.dry_run {
+            exits.push(Exit::Stopped);
+        }
     }
     if options.manner.yes && !options.manner.dry_run {
         own_maps::clear_left(root, None, false);
     }
     let mut bounds = Bounds::new(root, options)?;
-    let (mut reports, mut exits) = (Vec::new(), Vec::new());
     let mut first = FirstLook::take(root, &vmids, options, bounds.left());
     for vmid in vmids {
         if bounds.left().is_some_and(|left| left.is_zero()) {
@@ -79,6 +82,24 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
         outln!("{}", json::printed(&value));
     }
     Ok(gravest(exits))
+}
+
+/// Waits for quorum. Returns the guests to repair then, and those that are skipped because their
+/// Ceph is away. `known` has the guests as this node knew them before.
+fn await_guests(root: &Root, options: &Repair, known: &[u32]) -> Result<(Vec<u32>, BTreeSet<u32>)> {
+    let quorum = FreshQuorum::wait(root);
+    // JSON has a report for every guest, which takes a full check.
+    let is_urgent = options.onboot && !options.manner.json;
+    let absent = if is_urgent { AbsentStorages::probe(root, known) } else { Default::default() };
+    if absent.leave_no_work(root, known) {
+        return Ok((Vec::new(), absent.skip_guests(root, known)));
+    }
+    quorum.settle(root);
+    // Others may have moved guests while this node was down.
+    let mut vmids = vmids(root, options)?;
+    let skipped = absent.skip_guests(root, &vmids);
+    vmids.retain(|vmid| !skipped.contains(vmid));
+    Ok((vmids, skipped))
 }
 
 /// How long a run may take. At boot, where no guest starts before the run is over, one guest may

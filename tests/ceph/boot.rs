@@ -1,11 +1,14 @@
 //! The boot unit's command: it waits for quorum as Proxmox VE does, and repairs the guests that are
 //! this node's then.
 
-use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::wait_until;
+use crate::common::link::{self, Link};
+use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
+use crate::common::{Lab, succeed, tool, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
+use std::io::Write;
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -53,7 +56,7 @@ fn has_quorum(node: &Node) {
 fn boot_command(node: &Node) -> Command {
     let mut command = Command::new("unshare");
     command.args(["--uts", "sh", "-c", r#"hostname pve1 && exec "$0" "$@""#]);
-    command.arg(env!("CARGO_BIN_EXE_rbd-preflight")).args(unit_command());
+    command.arg(program()).args(unit_command());
     command.env("RBD_PREFLIGHT_ROOT", node.path("/")).stdin(Stdio::null());
     command
 }
@@ -253,25 +256,105 @@ fn has_quorum_already(node: &Node) {
     has_quorum(node);
 }
 
+/// A cluster that is away and is checked all the same takes 45 s with this setting.
+const PATIENT: &str = "connect_timeout: 60\ncheck_deadline: 60\n";
+
+/// Asserts that the unit's command skips the guests for this reason, and ends before /etc/pve has
+/// settled, which takes 3 s. A busy machine can only make it slower, so the best run counts.
+fn assert_ends_early(node: &Node, reason: &str) {
+    let mut runs = Vec::new();
+    let ends_early = (0..8).any(|_| {
+        let ran = Ran::of(boot_command(node));
+        let is_skipped = ran.stderr.contains(reason) && ran.stderr.contains("left to the hook");
+        let is_early = is_skipped && ran.code == 3 && ran.took < Duration::from_secs(3);
+        runs.push(ran);
+        is_early
+    });
+    assert!(ends_early, "{reason}: {runs:#?}");
+}
+
 /// After a power cut of the whole site Ceph comes up later than the node.
+#[test]
+fn a_ceph_that_is_away_holds_guests_up_for_less_than_three_seconds() {
+    let node = Node::on(Lab::own(&[]));
+    let (_, spec) = guest(&node);
+    has_quorum_already(&node);
+    node.lab.pause("all");
+    assert_ends_early(&node, "too few monitors for a quorum answered");
+    node.lab.resume("mon");
+    assert_ends_early(&node, "osd.0 did not answer");
+    node.lab.resume("osd");
+    assert!(journaled(&node, &spec));
+    succeed(tool("ceph").arg("osd-down").arg(node.lab.directory()));
+    assert_ends_early(&node, "too few of the pool's OSDs are up");
+}
+
+#[test]
+fn one_monitor_of_three_is_a_ceph_that_is_away() {
+    let node = Node::new();
+    // It greets, like a monitor without a quorum, and lets no client in.
+    let lonely = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = lonely.local_addr().unwrap();
+    std::thread::spawn(move || {
+        let greet = |mut stream: TcpStream| stream.write_all(b"ceph v2\n").map(|()| stream);
+        for stream in lonely.incoming().flatten().flat_map(greet) {
+            let _ = stream.shutdown(Shutdown::Write);
+        }
+    });
+    node.storage("away", &format!("monhost {address} 127.0.0.2:1 127.0.0.3:1; pool rbd"));
+    let vmid = new_vmid();
+    node.vm(vmid, &format!("onboot: 1\nscsi0: away:vm-{vmid}-disk-0\n"));
+    // The settings leave this one alone, so it is no reason to wait either.
+    let (off, _) = guest(&node);
+    node.write("/etc/rbd-preflight/config.yaml", &format!("guests: {{{off}: {{mode: off}}}}\n"));
+    has_quorum_already(&node);
+    assert_ends_early(&node, "too few monitors for a quorum answered");
+}
+
 #[test]
 fn a_ceph_that_is_away_holds_nobody_up_for_long_and_the_others_are_repaired() {
     let node = Node::new();
     node.storage("away", "monhost 127.0.0.1:1; pool rbd");
-    node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 10\n");
-    for _ in 0..12 {
-        let vmid = new_vmid();
+    node.write("/etc/rbd-preflight/config.yaml", PATIENT);
+    let away = [new_vmid(), new_vmid()];
+    for vmid in away {
         node.vm(vmid, &format!("onboot: 1\nscsi0: away:vm-{vmid}-disk-0\n"));
     }
     let (_, spec) = guest(&node);
     has_quorum_already(&node);
-    let begun = Instant::now();
     let ran = Ran::of(boot_command(&node));
-    assert!(
-        ran.stdout.contains("cluster-unreachable") && begun.elapsed() < Duration::from_secs(100),
-        "{ran:?}"
+    let line = format!(
+        "rbd-preflight: storage away is not available: too few monitors for a quorum answered \
+            within 2 s; guests {}, {} are not checked now, but left to the hook\n",
+        away[0], away[1]
     );
+    assert!(ran.stderr.contains(&line) && ran.code == 3, "{ran:?}");
+    assert!(ran.took < Duration::from_secs(40), "{ran:?}");
     assert!(!journaled(&node, &spec), "{ran:?}");
+}
+
+/// Over this link the login alone takes longer than a cluster has to show signs of life.
+#[test]
+fn a_ceph_that_answers_slowly_gets_the_repair() {
+    let node = Node::on(Link::lab());
+    let vmid = new_vmid();
+    let spec = format!("rbd/vm-{vmid}-disk-0");
+    let rbd = |words: &[&str]| {
+        let mut rbd = tool("ceph");
+        succeed(
+            rbd.arg("exec").arg(node.lab.directory()).args(["rbd", "--id", "admin"]).args(words),
+        )
+    };
+    link::image(&node.lab, &spec);
+    rbd(&["feature", "disable", &spec, "fast-diff", "object-map"]);
+    rbd(&["feature", "enable", &spec, "object-map"]);
+    assert!(rbd(&["info", &spec]).contains("object map invalid"));
+    node.vm(vmid, &format!("onboot: 1\nscsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
+    node.write("/etc/rbd-preflight/config.yaml", PATIENT);
+    has_quorum_already(&node);
+    let link = Link::to(&node.lab, &["200"]);
+    let ran = Ran::of(link.within(&boot_command(&node)));
+    assert!(ran.code == 0 && !rbd(&["info", &spec]).contains("invalid"), "{ran:?}");
 }
 
 /// What systemd makes of the unit: before everything that starts guests, after what brings quorum,

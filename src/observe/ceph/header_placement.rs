@@ -20,10 +20,10 @@ use std::sync::Arc;
 
 /// `osd map`.
 #[derive(Deserialize)]
-struct ObjectMapping {
+pub(super) struct ObjectMapping {
     pgid: String,
     /// Without OSDs in an erasure-coded group's gaps, which stand for none.
-    acting: Vec<u32>,
+    pub acting: Vec<u32>,
 }
 
 /// `osd dump`.
@@ -33,10 +33,10 @@ struct PoolSizes {
 }
 
 #[derive(Deserialize)]
-struct PoolSize {
-    pool_name: String,
+pub(super) struct PoolSize {
+    pub pool_name: String,
     size: usize,
-    min_size: usize,
+    pub min_size: usize,
     crush_rule: i64,
 }
 
@@ -139,7 +139,11 @@ pub fn read_header_placements(cluster: &Arc<Cluster>, images: Vec<Spec>) -> Vec<
     silent.into_iter().filter_map(place).collect()
 }
 
-fn map_object(cluster: &Cluster, image: &Spec, object: &str) -> Result<ObjectMapping, Failure> {
+pub(super) fn map_object(
+    cluster: &Cluster,
+    image: &Spec,
+    object: &str,
+) -> Result<ObjectMapping, Failure> {
     let mut command =
         json!({ "prefix": "osd map", "pool": image.pool, "object": object, "format": "json" });
     if let Some(namespace) = &image.namespace {

@@ -17,6 +17,7 @@ pub mod image_marks;
 mod image_names;
 pub mod keep;
 pub mod keyring;
+pub mod liveness;
 pub mod manager;
 pub mod map_options;
 pub mod marks;

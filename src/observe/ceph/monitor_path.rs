@@ -1,7 +1,7 @@
 //! How far this node gets on its way to a storage's monitors: its ceph.conf, the line that names
 //! them, whether their names resolve, and what answers at their addresses.
 //!
-//! Read only where a connection failed. Names are taken apart as Ceph does it
+//! Read only where a connection failed or is slow. Names are taken apart as Ceph does it
 //! (`MonMap::build_initial`, `resolve_addrs` in `src/include/addr_parsing.c`; run on 16.2.15): a
 //! list of nothing but addresses is taken as it is; in any other each entry is asked of the
 //! resolver, and one that does not resolve refuses the whole list.
@@ -184,6 +184,11 @@ fn find_path(connection: &Connection, knock: bool) -> MonitorPath {
     let (knocks, lost) = if knock { knock_at(&hosts) } else { (Vec::new(), None) };
     let network_without_us = knock.then(|| network_without_us(&words, &hosts)).flatten();
     MonitorPath { conf, named, hosts, knocks, lost, network_without_us, without_key: None }
+}
+
+/// Returns the hosts of a storage's monitors. Resolving their names takes [`PATIENCE`] at most.
+pub(super) fn monitor_hosts(connection: &Connection) -> Vec<Host> {
+    find_path(connection, false).hosts
 }
 
 /// The monitors' network, if this node has no address in it. Clients behind a router need none.

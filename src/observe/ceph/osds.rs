@@ -24,11 +24,18 @@ struct OsdMap {
 }
 
 #[derive(Deserialize)]
-struct MapOsd {
-    osd: u32,
+pub(super) struct MapOsd {
+    pub osd: u32,
     up: u8,
     #[serde(default)]
     public_addrs: Addresses,
+}
+
+impl MapOsd {
+    /// Returns the addresses at which clients reach the OSD, one for each protocol.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.public_addrs.addrvec.iter().filter_map(|one| one.addr.parse().ok()).collect()
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -97,7 +104,7 @@ fn told(
     let (up, down): (Vec<&MapOsd>, Vec<&MapOsd>) = map.osds.iter().partition(|osd| osd.up == 1);
     let mut seen = BTreeSet::new();
     let doors = up.into_iter().filter_map(|osd| {
-        let address: SocketAddr = osd.public_addrs.addrvec.first()?.addr.parse().ok()?;
+        let address = *osd.addresses().first()?;
         seen.insert(address.ip()).then(|| (name(osd), address))
     });
     let silent = knock_at(doors.take(MOST).collect());

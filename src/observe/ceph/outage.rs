@@ -121,7 +121,7 @@ struct PlacementGroup {
 }
 
 /// Stands for a missing OSD of an erasure-coded group (`CRUSH_ITEM_NONE`).
-const NO_OSD: u32 = 0x7fff_ffff;
+pub(super) const NO_OSD: u32 = 0x7fff_ffff;
 
 /// Asks a cluster which daemons it has on `host`, and what stands still while these are stopped,
 /// and those on the hosts that are `away`: Ceph itself notices up to half a minute later that these

@@ -1,0 +1,102 @@
+//! The storages that Ceph does not serve at boot. All guests wait for the repair at boot, also
+//! those on local disks, so it skips the guests on these storages instead of running into timeouts.
+
+use crate::observe::ceph::liveness::{Absence, find_absent_pools};
+use crate::observe::ceph::sharing::share;
+use crate::observe::pve::connection::connection;
+use crate::observe::pve::guest::{self, Disk};
+use crate::observe::pve::node::all_guests;
+use crate::observe::pve::storage;
+use crate::rbd::spec::Spec;
+use crate::report::layout::listed;
+use crate::settings::policy::Policy;
+use crate::settings::{Mode, Settings};
+use crate::sys::plain::plain;
+use crate::sys::root::Root;
+use crate::sys::side_by_side::for_each;
+use anyhow::Result;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The storages that are away, by their IDs.
+#[derive(Default)]
+pub struct AbsentStorages(BTreeMap<String, Absence>);
+
+impl AbsentStorages {
+    /// Probes all clusters of these guests at once. What cannot be read is not known to be away.
+    pub fn probe(root: &Root, vmids: &[u32]) -> Self {
+        Self(find_absent_storages(root, vmids).unwrap_or_default())
+    }
+
+    /// Whether Ceph is away, and none of these guests has disks that could be repaired.
+    pub fn leave_no_work(&self, root: &Root, vmids: &[u32]) -> bool {
+        let has_work = |disks: &Vec<Disk>| {
+            !disks.is_empty() && !disks.iter().any(|disk| self.0.contains_key(&disk.storage))
+        };
+        !self.0.is_empty() && read_disks(root, vmids).is_ok_and(|all| !all.values().any(has_work))
+    }
+
+    /// Returns the guests that have a disk on one of these storages, and says that they are
+    /// skipped.
+    pub fn skip_guests(&self, root: &Root, vmids: &[u32]) -> BTreeSet<u32> {
+        let mut skipped = BTreeSet::new();
+        if self.0.is_empty() {
+            return skipped;
+        }
+        let all = read_disks(root, vmids).unwrap_or_default();
+        for (storage, absence) in &self.0 {
+            let is_on_it = |disks: &[Disk]| disks.iter().any(|disk| disk.storage == *storage);
+            let guests = all.iter().filter(|(_, disks)| is_on_it(disks)).map(|(vmid, _)| *vmid);
+            let guests: Vec<u32> = guests.collect();
+            let subject = match guests[..] {
+                [] => continue,
+                [vmid] => format!("guest {vmid} is"),
+                _ => format!("guests {} are", listed(&guests)),
+            };
+            errln!(
+                "rbd-preflight: storage {} is not available: {absence}; {subject} not checked now, \
+                    but left to the hook",
+                plain(storage)
+            );
+            skipped.extend(guests);
+        }
+        skipped
+    }
+}
+
+/// Returns the RBD disks of each guest that can be read, except those with `mode: off`.
+fn read_disks(root: &Root, vmids: &[u32]) -> Result<BTreeMap<u32, Vec<Disk>>> {
+    let (config, settings) = (storage::load(root)?, Settings::load(root)?);
+    let files = all_guests(root)?.into_iter().filter(|file| vmids.contains(&file.vmid));
+    let guests = files.filter_map(|file| guest::load(root, &file, &config).ok());
+    let disks = guests.map(|mut guest| {
+        let (policy, _) = Policy::of(&settings, &guest);
+        guest.disks.retain(|disk| policy.disk(&disk.storage).mode != Mode::Off);
+        (guest.vmid, guest.disks)
+    });
+    Ok(disks.collect())
+}
+
+fn find_absent_storages(root: &Root, vmids: &[u32]) -> Result<BTreeMap<String, Absence>> {
+    let config = storage::load(root)?;
+    let mut images: BTreeMap<String, Vec<Spec>> = BTreeMap::new();
+    for disk in read_disks(root, vmids)?.into_values().flatten() {
+        images.entry(disk.storage.clone()).or_default().extend(disk.spec());
+    }
+    let (storages, connections): (Vec<_>, Vec<_>) = images
+        .keys()
+        .filter_map(|id| config.rbd(id))
+        .filter_map(|storage| Some((storage, connection(root, storage).ok()?)))
+        .unzip();
+    let shared = share(&connections);
+    let probed = for_each(shared.connections.iter().enumerate(), usize::MAX, |(index, cluster)| {
+        let own = || storages.iter().zip(&shared.of).filter(|(_, of)| **of == index);
+        let specs = own().filter_map(|(storage, _)| images.get(&storage.id)).flatten();
+        let pools = find_absent_pools(cluster, &specs.cloned().collect::<Vec<_>>());
+        own()
+            .filter_map(|(storage, _)| {
+                Some((storage.id.clone(), pools.get(&storage.pool)?.clone()))
+            })
+            .collect::<Vec<_>>()
+    });
+    Ok(probed.into_iter().flatten().flatten().collect())
+}
