@@ -6,7 +6,7 @@ mod carry_out;
 pub mod ceph_conf;
 mod cluster_lock;
 pub mod default_features;
-mod guest_lock;
+pub(crate) mod guest_lock;
 pub mod ha_hand_back;
 pub mod hook;
 pub mod hookscript;

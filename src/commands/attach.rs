@@ -5,6 +5,7 @@ use crate::act::session;
 use crate::act::snippet::install_snippet;
 use crate::commands::cli::{Attach, ChangeOptions, Detach, GuestArguments};
 use crate::commands::confirm::confirm;
+use crate::commands::guest_clients::record_running_guests;
 use crate::commands::other_nodes::{self, Errand};
 use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show, stderr_width};
@@ -25,7 +26,7 @@ use crate::report::attach::{AttachOutcome, AttachReport, AttachRow};
 use crate::report::layout::listed;
 use crate::report::text;
 use crate::settings::{Mode, Settings};
-use crate::sys::exit::{Coded, Exit};
+use crate::sys::exit::{Coded, Exit, exit_of};
 use crate::sys::process::Failed;
 use crate::sys::reading::{Reading, error_text};
 use crate::sys::root::Root;
@@ -60,7 +61,11 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     if !work.names().is_empty() {
         work.report.notes.extend(against);
     }
-    work.attach(&here, options)
+    let exit = work.attach(&here, options)?;
+    if !options.manner.dry_run {
+        record_running_guests(root, |vmid| here.vmids.contains(&vmid));
+    }
+    Ok(exit)
 }
 
 /// Updates what attached guests use. For a package's upgrade, so quiet if nothing is to do.
@@ -68,6 +73,16 @@ fn update(root: &Root, options: &Attach) -> Result<Exit> {
     if !root.has_pmxcfs() {
         return Ok(Exit::Ready);
     }
+    let updated = update_snippets(root, options);
+    // The records need neither quorum nor the other nodes.
+    let is_declined = updated.as_ref().is_err_and(|error| exit_of(error) == Exit::Usage);
+    if !options.manner.dry_run && !is_declined {
+        record_running_guests(root, |_| true);
+    }
+    updated
+}
+
+fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
     let here = Here::read(root, &GuestArguments { named: Vec::new(), all: true })?;
     let mut work = AttachPlan::plan(&here, |facts| {
         match facts.hookscript.as_ref().and_then(|had| ours(&had.volid)) {

@@ -23,6 +23,7 @@ mod defaults;
 mod deferred_starts;
 mod disks;
 mod doctor;
+mod guest_clients;
 mod guests;
 mod here;
 mod history;

@@ -4,6 +4,7 @@
 //! after (an outcome). So whatever interrupts us, the journal says where it stopped. If an intent
 //! cannot be recorded, the change must not be made.
 
+pub mod boots;
 pub mod deferred_starts;
 pub mod identity;
 pub mod permit;

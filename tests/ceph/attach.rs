@@ -1,10 +1,13 @@
 //! `attach`, `detach` and the hookscripts that ours calls besides: the real binary, with stand-ins
 //! for PVE's programs (`tests/fakes`).
 
+use super::rescue::Guest;
 use crate::common::executable;
-use crate::common::node::{DEFAULT, Node, Ran};
+use crate::common::guest::USUAL;
+use crate::common::node::{DEFAULT, Node, Ran, codes, program};
 use crate::examples::faults;
-use serde_json::Value;
+use nix::fcntl::{Flock, FlockArg};
+use serde_json::{Value, json};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -1184,4 +1187,78 @@ fn perl_is_started_once_for_each_change_and_side_by_side() {
     let mut calls: Vec<String> = tree.read("/calls").lines().map(str::to_owned).collect();
     calls.sort();
     assert_eq!(calls, ["pct", "qm", "qm"]);
+}
+
+/// A VM that was started without the hook, on a disk that was mapped without an object map.
+fn running_on_krbd() -> (Node, u32, String) {
+    let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    node.write("/proc/sys/kernel/random/boot_id", "first\n");
+    assert_eq!(node.qm("start", vmid).code, 0);
+    node.mapped(&spec);
+    node.write("/sys/bus/rbd/devices/0/features", "0x1\n");
+    (node, vmid, spec)
+}
+
+fn recorded_client(node: &Node, spec: &str) -> Option<Value> {
+    let all = node.lab.rbd(&["image-meta", "list", spec, "--format", "json"]);
+    let all: Value = serde_json::from_str(&all).ok()?;
+    serde_json::from_str(all["rbd-preflight.client"].as_str()?).ok()
+}
+
+#[test]
+fn guests_that_already_run_are_recorded() {
+    let (node, vmid, spec) = running_on_krbd();
+    let id = vmid.to_string();
+    let attach = |arguments: &[&str]| {
+        let arguments = [&["attach"], arguments].concat();
+        let ran = Ran::of(on_node(&node.path("/"), &program(), &arguments));
+        assert_eq!(ran.code, 0, "{ran:?}");
+        (recorded_client(&node, &spec), ran.stderr)
+    };
+    assert_eq!(attach(&["--update", "--yes"]).0, None, "it is not attached");
+    let (client, said) = attach(&[&id, "--yes", "--even-if-missing"]);
+    let client = client.unwrap_or_else(|| panic!("no record: {said}"));
+    assert_eq!((&client["client"], &client["features"]), (&json!(4324), &json!(["layering"])));
+    let boots = node.path("/var/lib/rbd-preflight/boots");
+    assert_eq!(std::fs::read_to_string(&boots).unwrap(), "first\n");
+
+    // An upgrade finds a guest that an earlier release has attached, and not recorded.
+    node.lab.rbd(&["image-meta", "remove", &spec, "rbd-preflight.client"]);
+    assert_eq!(attach(&["--update", "--dry-run"]).0, None);
+    node.write("/etc/rbd-preflight/config.yaml", "mode: check\n");
+    assert_eq!(attach(&["--update", "--yes"]).0, None, "the settings forbid changes");
+    node.write("/etc/rbd-preflight/config.yaml", "");
+    let task = std::fs::File::create(node.path(&format!("/var/lock/qemu-server/lock-{vmid}.conf")));
+    let task = Flock::lock(task.unwrap(), FlockArg::LockExclusive).unwrap();
+    let (none, said) = attach(&["--update", "--yes"]);
+    assert!(none.is_none() && said.contains("`rbd-preflight attach --update`"), "{said}");
+    drop(task);
+    assert_eq!(attach(&["--update", "--yes"]), (Some(client), String::new()));
+
+    // The guest loses power, and its device is gone.
+    std::fs::remove_dir_all(node.path("/sys/bus/rbd/devices/0")).unwrap();
+    let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+    node.vm(vmid, &std::fs::read_to_string(node.path(&config)).unwrap().replace("hookscript", "#"));
+    assert_eq!(node.qm("stop", vmid).code, 0);
+    assert!(codes(&node.check(vmid)).contains(&"object-map-incomplete".to_owned()));
+}
+
+/// The other machine has this one's name and IDs, and its guest's client is alive.
+#[test]
+fn a_twin_does_not_fence_the_client_of_a_running_guest() {
+    let guest = Guest::start(1, USUAL);
+    let (node, id) = (&guest.node, guest.vmid.to_string());
+    node.write("/proc/sys/kernel/random/boot_id", "first\n");
+    assert_eq!(node.run(["hook", &id, "post-start"]).code, 0);
+    let client = recorded_client(node, &guest.images[0]).expect("QEMU's client is recorded");
+    assert_eq!(client["boot"], "first");
+
+    let twin = Node::new();
+    std::fs::copy(node.path("/etc/machine-id"), twin.path("/etc/machine-id")).unwrap();
+    twin.write("/proc/sys/kernel/random/boot_id", "second\n");
+    twin.write("/etc/rbd-preflight/config.yaml", "deadline: 4\n");
+    twin.vm(guest.vmid, &format!("scsi0: ceph-librbd:vm-{id}-disk-0\n"));
+    let hook = twin.run(["hook", &id, "pre-start"]);
+    assert!(hook.code == 4 && hook.stderr.contains("in-use-elsewhere"), "{hook:?}");
+    guest.writes_on();
 }

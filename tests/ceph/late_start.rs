@@ -745,6 +745,7 @@ fn a_start_does_not_wait_for_a_client_of_the_nodes_earlier_boot() {
     let node = Node::on(Lab::own(&["--watch-timeout", "30"]));
     let boot_as = |id: &str| node.write("/proc/sys/kernel/random/boot_id", &format!("{id}\n"));
     boot_as("earlier");
+    node.write("/var/lib/rbd-preflight/boots", "earlier\n");
     let vmid = new_vmid();
     let image = format!("rbd/vm-{vmid}-disk-0");
     node.image(&image, DEFAULT);

@@ -529,4 +529,5 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("UndoFirst", Test("ceph/undo", "a_later_run_is_to_be_undone_first")),
     ("RemoveOtherSnippet", Nowhere("an administrator removes the file")),
     ("AttachAfterTask", Nowhere(ONLY_SHOWS)),
+    ("RecordAgain", Test("ceph/attach", "guests_that_already_run_are_recorded")),
 ];

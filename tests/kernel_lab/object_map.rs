@@ -119,6 +119,25 @@ fn a_guest_reads_what_it_wrote_past_its_object_map() {
     });
 }
 
+/// The guest shuts itself down, so no hook sees its device. Only `attach` has.
+#[test]
+fn a_guest_that_was_attached_while_it_ran_reads_what_it_wrote() {
+    on_the_kernel(|kernel| {
+        let guest = Guest::start(kernel, false);
+        guest.enable_features();
+        guest.rebuild();
+        guest.write("written");
+        // The node has no `qm`: the config names the hook already, as it does at an upgrade.
+        let config = format!("/etc/pve/qemu-server/{}.conf", guest.vmid);
+        guest.node.must(&format!("echo 'hookscript: local:snippets/rbd-preflight' >>{config}"));
+        guest.node.must("mkdir -p /var/lib/vz/snippets");
+        let ran = guest.node.preflight("attach --update --yes");
+        assert!(ran.code == 0 && !ran.stderr.contains("not recorded"), "{ran:#?}");
+        guest.stop(false);
+        guest.assert_reads_after_start("written");
+    });
+}
+
 /// What `check` says to run keeps the data of a guest that goes on writing.
 #[test]
 #[ignore = "by hand"]
@@ -132,6 +151,9 @@ fn the_command_that_check_prints_helps_while_the_guest_runs() {
         let finding = &check["findings"][0];
         assert_eq!(finding["code"], "object-map-incomplete", "{check:#}");
         let command = finding["remedy"]["commands"][0].as_str().unwrap();
+        let id = kernel.image_id(&guest.disk.spec());
+        let late = guest.node.run(&command.replacen(&id, "0123456789ab", 1));
+        assert_shown(&late, 1, &["nothing was done"]);
         guest.node.must(command);
         guest.write("after");
         assert!(guest.node.writes(guest.process), "the guest goes on writing");

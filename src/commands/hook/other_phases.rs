@@ -10,6 +10,7 @@ use crate::act::marks;
 use crate::act::run::{RepairRun, RunEvent};
 use crate::act::session::{self, GuestSession};
 use crate::commands::cli::Hook;
+use crate::commands::guest_clients::{AFTER_START, may_record};
 use crate::diagnose::finding::Finding;
 use crate::observe::kernel::{Mapping, sysfs};
 use crate::observe::pve::guest::Guest;
@@ -20,15 +21,11 @@ use crate::plan::earlier_reasons::EarlierReasons;
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, Severity};
 use crate::report::text;
-use crate::settings::Mode;
 use crate::sys::exit::Exit;
 use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::time::{Duration, Instant};
-
-/// Time limit for reading through which clients a guest uses its images after its start.
-const AFTER_START: Duration = Duration::from_secs(5);
 
 /// Notes through which clients a running guest uses its images. Proxmox VE waits for this, and a
 /// failure must not disturb the guest.
@@ -60,7 +57,7 @@ fn session_to_note(root: &Root, options: &Hook) -> Option<GuestSession> {
         return None;
     }
     let session = GuestSession::with(root, guest, &settings);
-    (session.policy.settings.mode == Mode::Repair).then_some(session)
+    may_record(&session.policy).then_some(session)
 }
 
 /// Whether a disk of the guest may be mapped by a client that adds nothing to its object map.

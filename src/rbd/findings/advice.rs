@@ -328,6 +328,8 @@ advice! {
         "choose another --storage, or remove the file if no guest uses it";
     AttachAfterTask Anytime
         "try again when that task has ended";
+    RecordAgain Anytime
+        "`rbd-preflight attach --update` tries again";
     AfterPauseOnError Anytime
         "After an I/O error such a guest stays paused until `rbd-preflight rescue VMID` resumes \
             it. HA considers it running, and does not start it elsewhere. The watcher reports it: \

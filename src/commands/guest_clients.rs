@@ -1,0 +1,122 @@
+//! Records the Ceph clients of guests that are already running when they are attached, as the hook
+//! does after a start ([`crate::plan::guest_clients`]).
+
+use crate::act::guest_lock::{GuestLock, WorkLength};
+use crate::act::marks;
+use crate::act::session::{self, GuestSession};
+use crate::commands::many_guests::{LookOptions, look_at_guests};
+use crate::commands::stderr_width;
+use crate::journal::boots::add_this_boot;
+use crate::observe::pve::guest::Guest;
+use crate::observe::pve::node::{GuestFile, guests_of_node, node_name, running};
+use crate::observe::pve::own_snippet::{is_ours, ours};
+use crate::observe::pve::{snippet, storage};
+use crate::observe::survey::{DiskFacts, Survey};
+use crate::plan::assessment::GuestReport;
+use crate::plan::guest_clients::missing_notes;
+use crate::rbd::findings::Advice;
+use crate::report::layout::hanging;
+use crate::settings::policy::Policy;
+use crate::settings::{Mode, Settings};
+use crate::sys::plain::plain;
+use crate::sys::reading::{Failure, Reading, error_text};
+use crate::sys::root::Root;
+use crate::sys::side_by_side::for_each;
+use anyhow::{Result, bail};
+use std::time::Duration;
+
+/// Time limit for reading the images of one guest, while Proxmox VE's tasks wait for it.
+pub const AFTER_START: Duration = Duration::from_secs(5);
+/// Time limit for reading the images of all guests. The package's upgrade waits 60 s for `attach`.
+const ALL_GUESTS: Duration = Duration::from_secs(30);
+
+/// The number of guests that are recorded at once. Each has its own connection to Ceph.
+const AT_ONCE: usize = 8;
+
+/// Whether the settings allow a record on the guest's images.
+pub fn may_record(policy: &Policy) -> bool {
+    policy.settings.mode == Mode::Repair
+}
+
+/// Records the clients of the `wanted` guests that are attached and run on this node. A failure is
+/// only a warning on stderr: the guest is attached anyway, and its next start records it.
+pub fn record_running_guests(root: &Root, wanted: impl Fn(u32) -> bool) {
+    if let Err(error) = record_all(root, wanted) {
+        warn_of_unrecorded("running guests", &error_text(&error));
+    }
+}
+
+fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
+    let (storages, settings) = (storage::load(root)?, Settings::load(root)?);
+    let is_attached = |guest: &Guest| {
+        guest.hookscript.as_ref().is_some_and(|volid| {
+            let path = snippet::path(&storages, volid);
+            ours(volid).is_some() || path.is_ok_and(|path| is_ours(&root.path(path)))
+        })
+    };
+    let is_due = |file: &GuestFile| {
+        wanted(file.vmid)
+            && running(root, file.kind, file.vmid) == Reading::Known(true)
+            && session::guest(root, file.vmid).is_ok_and(|guest| {
+                let is_allowed = may_record(&Policy::of(&settings, &guest).0);
+                is_attached(&guest) && !guest.disks.is_empty() && is_allowed
+            })
+    };
+    let mut files = guests_of_node(root, &node_name(root)?)?;
+    files.retain(is_due);
+    if files.is_empty() {
+        return Ok(());
+    }
+    // Records that an earlier release wrote in this boot count only once the boot is listed.
+    let listed = add_this_boot(root);
+    // One look at all of them comes first. A cluster that does not answer then costs one timeout,
+    // and guests that have their records are not locked.
+    let look = LookOptions { at_most: Some(ALL_GUESTS), quiet: true, ..LookOptions::default() };
+    let unjudged =
+        |survey, _: &Policy| GuestReport { survey, findings: Vec::new(), actions: Vec::new() };
+    let reports = look_at_guests(root, &files, look, &unjudged)?.reports;
+    let boot = marks::this_boot(root);
+    for_each(&reports, AT_ONCE, |GuestReport { survey, .. }| {
+        let vmid = survey.guest.vmid;
+        let result = match missing_notes(survey, &boot).is_empty() {
+            true => all_read(survey),
+            false => record_under_lock(root, vmid, &settings),
+        };
+        if let Err(error) = result {
+            warn_of_unrecorded(&format!("guest {vmid}"), &error_text(&error));
+        }
+    });
+    listed
+}
+
+/// Holds Proxmox VE's lock of the guest, as the hook does after a start. Otherwise the guest could
+/// be restarted or migrated meanwhile, and this record would replace a newer one.
+fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> {
+    let Ok(_lock) = GuestLock::take(root, vmid, WorkLength::Short) else {
+        bail!("another task is working on the guest");
+    };
+    let session = GuestSession::with(root, session::guest(root, vmid)?, settings);
+    if session.guest.locked() == Some("migrate") {
+        bail!("the guest is being migrated");
+    }
+    let survey = session.observe(AFTER_START)?;
+    if survey.guest.node != survey.node.name || survey.node.running != Reading::Known(true) {
+        return Ok(());
+    }
+    marks::try_note_guest_clients(&session, &survey)?;
+    all_read(&survey)
+}
+
+/// Fails if it is not known for one of the guest's images whether it lacks a record.
+fn all_read(survey: &Survey) -> Result<()> {
+    fn unread(disk: &DiskFacts) -> Option<&Failure> {
+        disk.failure().or_else(|| disk.facts()?.marks.as_ref()?.failure())
+    }
+    survey.disks.iter().find_map(unread).map_or(Ok(()), |failure| Err(failure.clone().into()))
+}
+
+fn warn_of_unrecorded(guests: &str, why: &str) {
+    let again = Advice::RecordAgain.text();
+    let text = format!("the Ceph clients of {guests} were not recorded: {why}; {again}");
+    errln!("{}", hanging("rbd-preflight: ", &plain(&text), stderr_width()));
+}

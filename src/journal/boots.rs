@@ -1,0 +1,69 @@
+//! The boots of this machine in which it has recorded the clients of guests: one boot ID a line.
+//!
+//! Two machines that were made from one disk image can have the same name, machine-id and product
+//! UUID. Only this list tells an earlier boot of this machine from the current boot of its twin.
+//! The package's postinst adds the current boot too, for records that an earlier release wrote.
+
+use super::DIRECTORY;
+use crate::sys::boot;
+use crate::sys::private_dir::PrivateDir;
+use crate::sys::root::Root;
+use crate::sys::write::whole;
+use anyhow::{Context, Result};
+use nix::fcntl::OFlag;
+use std::io::Read;
+
+const FILE: &str = "boots";
+/// The number of boots that are kept. The lock of an older boot's client is broken like any other.
+const KEPT: usize = 100;
+
+/// Adds the current boot to the list. It is on the disk when this returns, because it is needed
+/// after a power cut.
+pub fn add_this_boot(root: &Root) -> Result<()> {
+    let Some(id) = boot::id(root) else { return Ok(()) };
+    let mut boots = own_boots(root);
+    if boots.contains(&id) {
+        return Ok(());
+    }
+    boots.push(id);
+    let text = boots[boots.len().saturating_sub(KEPT)..].join("\n") + "\n";
+    let path = root.path(DIRECTORY);
+    let directory = PrivateDir::create(&path)?;
+    whole(&path.join(FILE), ".boots-", text.as_bytes(), |_| Ok(()))
+        .with_context(|| format!("cannot write {DIRECTORY}/{FILE}"))?;
+    directory.sync()
+}
+
+/// The IDs of the listed boots, the oldest first. Empty if the list cannot be read.
+pub fn own_boots(root: &Root) -> Vec<String> {
+    let read = || {
+        let directory = PrivateDir::open(&root.path(DIRECTORY)).ok()??;
+        let mut text = String::new();
+        directory.try_file(FILE, OFlag::O_RDONLY).ok()??.read_to_string(&mut text).ok()?;
+        Some(text.split_whitespace().map(str::to_owned).collect())
+    };
+    read().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_boot_is_listed_once_and_the_oldest_are_dropped() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        std::fs::create_dir_all(root.path("/proc/sys/kernel/random")).unwrap();
+        let boot_as = |id: &str| {
+            std::fs::write(root.path(boot::ID), format!("{id}\n")).unwrap();
+            add_this_boot(&root).unwrap();
+        };
+        ["a", "a", "b"].into_iter().for_each(boot_as);
+        assert_eq!(own_boots(&root), ["a", "b"]);
+        let full: String = (0..KEPT).map(|number| format!("{number}\n")).collect();
+        std::fs::write(root.path(DIRECTORY).join(FILE), full).unwrap();
+        boot_as("c");
+        let boots = own_boots(&root);
+        assert_eq!((boots.len(), &*boots[0], &*boots[KEPT - 1]), (KEPT, "1", "c"));
+    }
+}
