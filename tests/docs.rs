@@ -68,7 +68,16 @@ fn the_findings_are_the_codes() {
          and `check` says why. The column \"safe\" says when you can follow the advice without \
          losing data or stopping a\n\
          healthy guest. If a condition is not met yet, `check` puts it first and leaves out the \
-         commands.\n",
+         commands.\n\n\
+         A printed command that could do harm later checks its own condition first. It begins with \
+         `if`, or with a test\n\
+         such as `rbd-preflight check 516 --still-advised ID`, which repeats the check and exits \
+         with 0 only if that still\n\
+         gives the same advice. Otherwise the line says \"nothing was done\". Steps that depend on \
+         each other are joined\n\
+         with `&&`. The same holds for `doctor`, `keys` and the output of `--dry-run`. Where the \
+         advice begins with\n\
+         something that only you can find out, no command can check that for you.\n",
     );
     for (severity, meaning) in [
         (Severity::Unsafe, "The start would succeed and put data at risk. Exit code 4."),
@@ -197,7 +206,8 @@ fn every_command_that_is_shown_is_one() {
     for (name, text) in documents() {
         let shown = inline.captures_iter(&text).chain(in_block.captures_iter(&text));
         for line in shown.map(|c| c[1].trim().to_owned()) {
-            let words = line.split(' ').filter(|w| word.is_match(w)).map(|w| match w {
+            let words = line.split(' ').take_while(|w| *w != "&&");
+            let words = words.filter(|w| word.is_match(w)).map(|w| match w {
                 "COMMAND" => "check",
                 "VMID" => "516",
                 "RUN" => "20261123T061500Z-4711",

@@ -221,7 +221,46 @@ fn every_variant_has_a_case() {
 }
 
 /// A command in a sentence that names a guest or a file, and so is one to be pasted.
-const WHOLE_COMMAND: &str = r"`((?:ceph|rbd|rados|qm|pct|pvesm) [^`]*(?:/|\d{3})[^`]*)`";
+const WHOLE_COMMAND: &str =
+    r"`((?:ceph|rbd|rados|qm|pct|pvesm|if) [^`]*(?:/|\d{3})[^`]*|[^`]* --still-advised [^`]*)`";
+
+/// Commands that need no test before them, because they do no harm later or after a failure.
+const ALWAYS_SAFE: [&str; 7] = [
+    // They only show something.
+    r"^(ceph (health|df|osd (df|tree|ok-to-stop|blocklist ls))|pvecm status|qm config|ping|getent)",
+    r"^rbd [^&;|]* (status|lock ls|snap ls|info) [^&;|]*$",
+    // They look again themselves.
+    r"^rbd-preflight (repair|rescue|keys repair) [^&;|]*$",
+    // Where the problem is gone, they change nothing, or are refused.
+    r"^(ceph (osd unpause|osd unset noup|mon enable-msgr2|config rm)|pvesm set \S+ --disable 0)",
+    r"^(rbd (unmap [^/]|[^&;|]* (trash restore|mirror image promote|lock rm) )|pct unmount)",
+    r"^(apt install|\(set -o noclobber; |key=.* >FILE\)$)",
+    // An entry for one instance of a client.
+    r"^ceph osd blocklist add \S+/[1-9]",
+];
+
+/// Rows whose command rests on something that only a person can know, which the text begins with.
+const LEFT_TO_A_PERSON: [&str; 3] = ["CapsUnread", "LockCapsUnread", "UnlockIfLeftBehind"];
+
+#[test]
+fn a_command_that_could_do_harm_later_checks_its_own_condition() {
+    let in_text = Regex::new(WHOLE_COMMAND).unwrap();
+    let always_safe = regex::RegexSet::new(ALWAYS_SAFE).unwrap();
+    let guarded =
+        r"^rbd-preflight check \d+ --still-advised \w{8} && |^if .*nothing was done.* fi$";
+    let guarded = Regex::new(guarded).unwrap();
+    let mut unguarded = BTreeSet::new();
+    for Finding { remedy, .. } in all_findings() {
+        let named = in_text.captures_iter(&remedy.text).map(|found| found[1].to_owned());
+        let lines = remedy.commands.iter().cloned().chain(named);
+        let lines = lines.filter(|line| !line.starts_with('#') && !always_safe.is_match(line));
+        let lines = lines.filter(|line| !guarded.is_match(line));
+        if !LEFT_TO_A_PERSON.contains(&remedy.row) {
+            unguarded.extend(lines.map(|line| format!("{}: {line}", remedy.row)));
+        }
+    }
+    assert!(unguarded.is_empty(), "use `Finding::steps` for {unguarded:#?}");
+}
 
 #[test]
 fn a_test_runs_the_commands_of_every_row_that_prints_one() {

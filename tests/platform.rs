@@ -105,7 +105,7 @@ fn a_lock_that_was_left_behind_is_told_from_one_of_a_task() {
     let migration =
         r#"[{"upid":"UPID:","node":"pve2","type":"qmigrate","id":"516","starttime":1}]"#;
     let left = way_out("[]", 1);
-    assert!(left.contains("`qm unlock 516` removes") && !left.contains("Wait"), "{left}");
+    assert!(left.contains(" && qm unlock 516` removes") && !left.contains("Wait"), "{left}");
     assert!(way_out(migration, 1).ends_with("Wait for the task `qmigrate` on pve2 to end"));
     assert!(way_out("[]", 0).contains("is running: cannot ask pve2 for its tasks: it is offline"));
 }

@@ -28,6 +28,7 @@ use crate::report::text;
 use crate::settings::{Mode, Settings};
 use crate::sys::exit::{Coded, Exit, exit_of};
 use crate::sys::process::Failed;
+use crate::sys::quote::quoted;
 use crate::sys::reading::{Reading, error_text};
 use crate::sys::root::Root;
 use crate::sys::side_by_side::for_each;
@@ -117,7 +118,12 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
     work.elsewhere(&here, "detach");
     work.describe_plan("detached");
     if options.manner.dry_run {
-        show(options.manner.json, || work.report.json(), |width| work.report.script(width));
+        let source = |vmid| format!("detach {vmid}");
+        show(
+            options.manner.json,
+            || work.report.json(),
+            |width| work.report.script(Some(&source), width),
+        );
         return Ok(Exit::Ready);
     }
     work.confirm(&options.manner, false)?;
@@ -255,7 +261,12 @@ impl AttachPlan {
         self.report.snippets = placed("will be written to");
         self.describe_plan("attached");
         if manner.dry_run {
-            show(manner.json, || self.report.json(), |width| self.report.script(width));
+            let source = |vmid| command_for(options, vmid);
+            show(
+                manner.json,
+                || self.report.json(),
+                |width| self.report.script(Some(&source), width),
+            );
             return Ok(Exit::Ready);
         }
         let on_others = places.iter().any(|place| {
@@ -311,7 +322,7 @@ impl AttachPlan {
     fn confirm(&self, manner: &ChangeOptions, files: bool) -> Result<()> {
         if files || self.report.guests.iter().any(|row| row.outcome == AttachOutcome::Planned) {
             confirm(manner.yes, || {
-                format!("This will be done:\n{}", self.report.script(stderr_width()))
+                format!("This will be done:\n{}", self.report.script(None, stderr_width()))
             })?;
         }
         Ok(())
@@ -330,6 +341,18 @@ impl AttachPlan {
         show(manner.json, || self.report.json(), |width| self.report.text(width));
         self.report.exit()
     }
+}
+
+/// The command that plans the same change for one guest.
+fn command_for(options: &Attach, vmid: u32) -> String {
+    let guests = match options.storage.as_str() {
+        _ if options.update => "--update".to_owned(),
+        "local" => vmid.to_string(),
+        storage => format!("{vmid} --storage {}", quoted(storage)),
+    };
+    let pause = if options.pause_on_error { " --pause-on-error" } else { "" };
+    let insist = if options.even_if_missing { " --even-if-missing" } else { "" };
+    format!("attach {guests}{pause}{insist}")
 }
 
 fn pausing(root: &Root, guest: &Guest) -> Result<Pausing> {

@@ -36,6 +36,9 @@ pub struct Cli {
     /// Show notes too, where a command has any
     #[arg(long, short, global = true, hide = true, overrides_with = "verbose")]
     pub verbose: bool,
+    /// Print nothing, and exit with 0 only if the command would still give the advice with this ID
+    #[arg(long, global = true, hide = true, value_name = "ID")]
+    pub still_advised: Option<String>,
     /// Log progress to stderr at this level: off, error, warn, info, debug (debug shows every
     /// command)
     #[arg(

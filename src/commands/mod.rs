@@ -41,6 +41,7 @@ mod rescue;
 mod saved;
 mod snippet;
 mod start;
+mod still_advised;
 mod undo;
 mod waiting_disks;
 mod watch;
@@ -71,35 +72,45 @@ fn show(as_json: bool, json: impl FnOnce() -> Value, text: impl FnOnce(Option<us
 
 /// Runs what the command line asks for, and says on stderr what went wrong.
 pub fn run_command_line(cli: Cli) -> Exit {
-    crate::sys::stdout::keep();
     let root = Root::new(cli.root);
     logging::begin(cli.log);
     if let Some(why) = unfit(&root, &cli.command) {
         errln!("rbd-preflight: {why}");
         return Exit::Error;
     }
-    let result = match &cli.command {
-        CliCommand::Check(options) => check::check_guests(&root, options),
-        CliCommand::Rehearse(options) => rehearse::rehearse(&root, options),
-        CliCommand::Leave(options) => leave::ask_to_leave(&root, options),
-        CliCommand::Repair(options) => repair::repair_guests(&root, options),
-        CliCommand::Start(options) => start::start_by_hand(&root, options),
-        CliCommand::Rescue(options) => rescue::rescue_guest(&root, options),
-        CliCommand::Disks(options) => disks::show_disks(&root, options),
-        CliCommand::Attach(options) => attach::attach(&root, options),
-        CliCommand::Detach(options) => attach::detach(&root, options),
-        CliCommand::History(options) => history::show_history(&root, options),
-        CliCommand::Undo(options) => undo::undo_run(&root, options),
-        CliCommand::Defaults(options) => defaults::show_or_set_defaults(&root, options),
-        CliCommand::Keys(options) => keys::show_or_change_keys(&root, options),
-        CliCommand::Doctor(options) => doctor::run_doctor(&root, options),
-        CliCommand::Watch(options) => watch::watch_disks(&root, options),
-        CliCommand::Hook(options) => Ok(hook::run_hook(&root, options)),
+    let run = || run_subcommand(&root, &cli.command);
+    let result = match &cli.still_advised {
+        Some(id) => still_advised::test_advice(id, &cli.command, run),
+        None => {
+            crate::sys::stdout::keep();
+            run()
+        }
     };
     result.unwrap_or_else(|error| {
         complain(&error);
         exit::exit_of(&error)
     })
+}
+
+fn run_subcommand(root: &Root, command: &CliCommand) -> anyhow::Result<Exit> {
+    match command {
+        CliCommand::Check(options) => check::check_guests(root, options),
+        CliCommand::Rehearse(options) => rehearse::rehearse(root, options),
+        CliCommand::Leave(options) => leave::ask_to_leave(root, options),
+        CliCommand::Repair(options) => repair::repair_guests(root, options),
+        CliCommand::Start(options) => start::start_by_hand(root, options),
+        CliCommand::Rescue(options) => rescue::rescue_guest(root, options),
+        CliCommand::Disks(options) => disks::show_disks(root, options),
+        CliCommand::Attach(options) => attach::attach(root, options),
+        CliCommand::Detach(options) => attach::detach(root, options),
+        CliCommand::History(options) => history::show_history(root, options),
+        CliCommand::Undo(options) => undo::undo_run(root, options),
+        CliCommand::Defaults(options) => defaults::show_or_set_defaults(root, options),
+        CliCommand::Keys(options) => keys::show_or_change_keys(root, options),
+        CliCommand::Doctor(options) => doctor::run_doctor(root, options),
+        CliCommand::Watch(options) => watch::watch_disks(root, options),
+        CliCommand::Hook(options) => Ok(hook::run_hook(root, options)),
+    }
 }
 
 /// Why a command cannot work on this machine or for this user, and what does. `doctor` checks it

@@ -14,10 +14,12 @@ use crate::plan::order::plan;
 use crate::plan::undo::{ImageName, ImageUndo, UndoPlan, UndoVerdict, without_id};
 use crate::rbd::action::{ActionReport, ActionResult, Target};
 use crate::rbd::findings::Advice;
+use crate::rbd::findings::guard::rechecked_script;
 use crate::report::layout::{alike, comments, hanging, lines, listed};
 use crate::report::text;
 use crate::sys::exit::{Coded, Exit};
 use crate::sys::plain::plain;
+use crate::sys::quote::quoted;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use anyhow::{Context, Result};
@@ -41,7 +43,7 @@ pub fn undo_run(root: &Root, options: &cli::UndoOptions) -> Result<Exit> {
     let images = undo.judge(&survey);
     let title = format!("{}: undo of run {}", text::title(&session.guest), run.run);
     if options.dry_run {
-        out!("{}", plan_lines(&title, &images));
+        out!("{}", plan_lines(&title, &run.run.0, &images));
         return Ok(Exit::Ready);
     }
     if images.iter().all(|image| planned(image).is_empty()) {
@@ -117,10 +119,10 @@ fn planned(image: &ImageUndo) -> &[crate::rbd::action::Action] {
 }
 
 /// The commands, ready to paste, and all else as comments.
-fn plan_lines(title: &str, images: &[ImageUndo]) -> String {
-    let commands =
-        images.iter().flat_map(planned).map(|action| plain(&action.command_line()) + "\n");
-    let (commands, mut remarks) = (commands.collect::<String>(), words(images));
+fn plan_lines(title: &str, run: &str, images: &[ImageUndo]) -> String {
+    let commands = images.iter().flat_map(planned).map(|action| plain(&action.command_line()));
+    let commands = rechecked_script(&format!("undo {}", quoted(run)), commands);
+    let mut remarks = words(images);
     if commands.is_empty() {
         remarks.push("nothing will be changed".to_owned());
     }

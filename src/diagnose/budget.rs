@@ -49,7 +49,7 @@ pub fn share_out(findings: &mut [Finding], survey: &Survey, policy: &Policy) {
                 let actions = &mut finding.remedy.actions;
                 actions.truncate(1);
                 actions[0].change = Change::DisableFeatures { features: Features::MAPS };
-                finding.remedy.commands = vec![actions[0].command_line()];
+                // The lines for an administrator stay: a rebuild by hand has time.
             }
             _ => finding.remedy.leave_unrepaired(TOO_LONG.to_owned()),
         }

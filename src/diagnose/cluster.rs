@@ -28,8 +28,9 @@ fn stops_io((code, summary): &(String, String)) -> bool {
 }
 
 pub fn findings(survey: &Survey) -> Vec<Finding> {
+    let vmid = survey.guest.vmid;
     let dropped = survey.storages.values().filter_map(|storage| {
-        let finding = connecting::monhost_dropped(&storage.section)?;
+        let finding = connecting::monhost_dropped(vmid, &storage.section)?;
         Some(Finding { storages: vec![storage.section.id.clone()], ..finding })
     });
     let of_clusters = survey.clusters.iter().enumerate().flat_map(|(index, cluster)| {
@@ -45,12 +46,14 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
                 let service: Vec<Finding> =
                     service::paused(facts).into_iter().chain(full).chain(inactive).collect();
                 let answers = answers(facts, lock_to_break(survey, &names), &service);
-                let service = service.into_iter().chain(silent_osds::pools_without_osds(facts));
+                let service =
+                    service.into_iter().chain(silent_osds::pools_without_osds(vmid, facts));
                 answers.into_iter().chain(service).chain(shut_out(facts)).collect()
             }
             // They share one connection, so what holds of the first does of all.
             (Reading::Unknown(failure), Some(first)) => {
-                vec![connecting::attempt(first, &names.join(", "), failure).why()]
+                let source = format!("check {vmid}");
+                vec![connecting::attempt(&source, first, &names.join(", "), failure).why()]
             }
         };
         findings.into_iter().map(move |finding| Finding { storages: names.clone(), ..finding })

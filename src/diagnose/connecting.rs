@@ -15,6 +15,7 @@ use crate::observe::pve::connection::Connection;
 use crate::observe::pve::keyring::{move_away, rewrite_command};
 use crate::observe::pve::storage::RbdStorage;
 use crate::observe::survey::StorageFacts;
+use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Code, Severity, Variant};
 use crate::sys::command::Command;
 use crate::sys::reading::{Failure, Origin, Reading, is_not_permitted};
@@ -24,6 +25,8 @@ use std::fmt::Display;
 /// A connection that failed, and all that is known of its steps.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt<'a> {
+    /// The command that gives the advice, and is asked again before it is followed: `check 516`.
+    pub source: &'a str,
     /// The ids of the storages that share the connection.
     pub storages: &'a str,
     pub section: &'a RbdStorage,
@@ -35,12 +38,21 @@ pub struct Attempt<'a> {
 }
 
 pub fn attempt<'a>(
+    source: &'a str,
     storage: &'a StorageFacts,
     storages: &'a str,
     failure: &'a Failure,
 ) -> Attempt<'a> {
     let StorageFacts { section, connection, keyring, way, .. } = storage;
-    Attempt { storages, section, connection, keyring: keyring.as_ref(), way: way.as_ref(), failure }
+    Attempt {
+        source,
+        storages,
+        section,
+        connection,
+        keyring: keyring.as_ref(),
+        way: way.as_ref(),
+        failure,
+    }
 }
 
 impl Attempt<'_> {
@@ -193,7 +205,7 @@ impl Attempt<'_> {
             Some(short) => {
                 let set = Command::new("pvesm").args(["set", &section.id, "--username", short]);
                 let variant = Variant::UsernameWithPrefix { short: short.to_owned() };
-                finding.told_as(variant).commands([set.display()])
+                finding.told_as(variant).commands([rechecked(self.source, [set.display()])])
             }
             None => finding.commands(self.key_commands()),
         })
@@ -201,7 +213,12 @@ impl Attempt<'_> {
 
     /// The commands that give the storage its user's key, and keep a keyring that is there.
     fn key_commands(&self) -> Vec<String> {
-        rewrite_command(self.section, &self.connection.user, self.connection.keyring.is_some())
+        rewrite_command(
+            self.source,
+            self.section,
+            &self.connection.user,
+            self.connection.keyring.is_some(),
+        )
     }
 
     fn network(&self) -> Option<Finding> {
@@ -277,7 +294,7 @@ impl Attempt<'_> {
             );
             let finding = self.found(Code::ClusterAuthFailed, detail);
             let finding = finding.told_as(Variant::CephxSwitchedOff);
-            return Some(finding.commands([move_away(self.section)]));
+            return Some(finding.commands([rechecked(self.source, [move_away(self.section)])]));
         }
         let detail = format!("the monitors reject client.{user} with its key: {}", self.failure);
         Some(self.found(Code::ClusterAuthFailed, detail).commands(self.key_commands()))
@@ -346,7 +363,7 @@ fn all_wrong(knocks: &[Knock]) -> bool {
 }
 
 /// PVE ignores the storage's monhost line, and goes to this node's own cluster.
-pub fn monhost_dropped(section: &RbdStorage) -> Option<Finding> {
+pub fn monhost_dropped(vmid: u32, section: &RbdStorage) -> Option<Finding> {
     let dropped = section.monhost_dropped.as_ref()?;
     let detail = format!(
         "storage {}: storage.cfg, line {}: Proxmox VE ignores `monhost {}`, and uses this node's \
@@ -354,8 +371,9 @@ pub fn monhost_dropped(section: &RbdStorage) -> Option<Finding> {
         section.id, dropped.line, dropped.text
     );
     let set = |list: String| Command::new("pvesm").args(["set", &section.id, "--monhost", &list]);
-    let command = as_pve_takes(&dropped.text).map(|list| set(list).display());
-    Some(Finding::new(Code::MonhostDropped, detail).commands(command))
+    let finding = Finding::new(Code::MonhostDropped, detail);
+    let Some(list) = as_pve_takes(&dropped.text) else { return Some(finding) };
+    Some(finding.steps(vmid, [set(list).display()]))
 }
 
 #[cfg(test)]
@@ -379,7 +397,8 @@ mod tests {
         let (section, connection) = (&config.rbd[0], &connection);
         let (keyring, way) = (&from_value(keyring).unwrap(), &from_value(way).unwrap());
         let (keyring, way) = (Some(keyring), Some(way));
-        Attempt { storages: "ceph", section, connection, keyring, way, failure }.why()
+        Attempt { source: "doctor", storages: "ceph", section, connection, keyring, way, failure }
+            .why()
     }
 
     fn way(found: Value, answers: &[Value]) -> Value {

@@ -1,6 +1,7 @@
 //! A finding: what is wrong, where, how grave, and what fixes it.
 
 use crate::rbd::action::Action;
+use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, SafeWhen, Severity, Trait, Variant};
 use serde::Serialize;
 
@@ -136,10 +137,16 @@ impl Finding {
         self
     }
 
-    /// With further commands for an administrator to run.
+    /// With further commands that do no harm whenever they are run, in any order.
     pub fn commands(mut self, commands: impl IntoIterator<Item = String>) -> Self {
         self.remedy.commands.extend(commands);
         self
+    }
+
+    /// With steps that change something, as one line that runs them only while `check` of the guest
+    /// still advises them.
+    pub fn steps(self, vmid: u32, steps: impl IntoIterator<Item = String>) -> Self {
+        self.commands([rechecked(&format!("check {vmid}"), steps)])
     }
 
     /// With advice that several findings share, in place of the code's own remedy.

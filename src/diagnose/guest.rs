@@ -10,6 +10,7 @@ use crate::observe::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts};
 use crate::observe::pve::words::{Kind, Note};
 use crate::observe::pve::{config_lock, firmware};
 use crate::observe::survey::{DiskFacts, Survey};
+use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, Severity, Variant};
 use crate::settings::policy::Policy;
 use crate::sys::command::Command;
@@ -76,7 +77,7 @@ fn detached(guest: &Guest) -> Option<Finding> {
     let boot = format!("qm set {} --boot order=scsi0", guest.vmid);
     // Which of several disks the system is on, only a person knows.
     let is_alone = guest.detached.len() == 1;
-    Some(if is_alone { finding.commands([set.display(), boot]) } else { finding })
+    Some(if is_alone { finding.steps(guest.vmid, [set.display(), boot]) } else { finding })
 }
 
 /// What keeps Proxmox VE from starting the guest, or this tool from changing its images.
@@ -119,7 +120,7 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         let finding = Finding::new(Code::HaError, format!("{service} is in state error"));
         // The manager reads the requested state every few seconds, and must have seen `disabled`.
         let seen = format!("while ha-manager status | grep '{service} .*error'; do sleep 2; done");
-        let finding = finding.commands([set("disabled"), seen, set("started")]);
+        let finding = finding.steps(guest.vmid, [set("disabled"), seen, set("started")]);
         findings.push(if runs.is_some() { finding } else { finding.severity(Severity::Warning) });
     }
     for failure in [node.running.failure(), node.quorate.failure()].into_iter().flatten() {
@@ -137,16 +138,11 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
 /// nodes would run it.
 fn owner_away(survey: &Survey, why: OwnerAway) -> Finding {
     let Guest { vmid, node: owner, kind, .. } = &survey.guest;
-    let (state, certain, is_away) = match why {
-        OwnerAway::Offline => (
-            "is offline",
-            format!("{owner} is off, and stays off"),
-            format!("grep -q '\"{owner}\":.*\"online\": 0' {MEMBERS}"),
-        ),
+    let (state, certain) = match why {
+        OwnerAway::Offline => ("is offline", format!("{owner} is off, and stays off")),
         OwnerAway::NoMember => (
             "is no longer a node of this cluster",
             format!("no machine still runs guests as {owner}"),
-            format!("! grep -q '\"{owner}\": {{' {MEMBERS}"),
         ),
     };
     let (owner, vmid) = (owner.clone(), vmid.to_string());
@@ -173,9 +169,8 @@ fn owner_away(survey: &Survey, why: OwnerAway) -> Finding {
     let from = format!("{}{vmid}.conf", directory(&owner));
     let mv = Command::new("mv").args([from, directory(&survey.node.name)]).display();
     let detail = format!("{detail}; no client has the guest's disks open");
-    // An hour later the node may be back, and the guest with it.
     let variant = Variant::OwnerAway { owner, state, certain };
-    Finding::of(variant, detail).commands([format!("{is_away} && {mv}")])
+    Finding::of(variant, detail).steps(survey.guest.vmid, [mv])
 }
 
 /// Why it is not known who has the guest's disks open.
@@ -257,10 +252,14 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
         Code::HookscriptMissing if ours(&facts.volid).is_some() => {
             finding.told_as(Variant::OwnSnippetMissing { vmid })
         }
-        Code::HookscriptMissing => finding.told_as(Variant::HookscriptFileMissing { tool, vmid }),
+        Code::HookscriptMissing => {
+            let delete = format!("{tool} set {vmid} --delete hookscript");
+            let remove = rechecked(&format!("check {vmid}"), [delete]);
+            finding.told_as(Variant::HookscriptFileMissing { remove })
+        }
         Code::IsoMissing => {
             let empty = format!("{tool} set {vmid} --{} none,media=cdrom", facts.option);
-            finding.commands([empty])
+            finding.steps(guest.vmid, [empty])
         }
         Code::VolumeMissing => finding,
         Code::FirmwareMissing => {

@@ -33,13 +33,13 @@ fn boots_from_no_disk(guest: &Guest, found: &BootOrder) -> Finding {
     };
     // Which of several disks the system is on, only a person knows.
     let [disk] = disks.as_slice() else { return finding };
-    finding.commands([format!("qm set {} --boot order={disk}", guest.vmid)])
+    finding.steps(guest.vmid, [format!("qm set {} --boot order={disk}", guest.vmid)])
 }
 
 fn unfinished_snapshot(guest: &Guest, name: &str) -> Finding {
     let detail = format!("snapshot {name} has a `snapstate`, and the config is not locked");
     let delete = format!("{} delsnapshot {} {name} --force", guest.tool(), guest.vmid);
-    Finding::of(Variant::SnapshotUnfinished, detail).commands([delete])
+    Finding::of(Variant::SnapshotUnfinished, detail).steps(guest.vmid, [delete])
 }
 
 /// What a restore, an import or a move leaves that broke off, or a resize by hand.

@@ -12,6 +12,7 @@ use crate::observe::keys::pending::{HeldKey, KeyChange, held_key};
 use crate::observe::keys::silent::{KeyDoubt, doubts};
 use crate::observe::keys::{KeyFacts, OpenDisk, StorageKeyFacts};
 use crate::rbd::address::host_of;
+use crate::rbd::findings::guard::rechecked;
 use crate::sys::reading::Reading;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -201,7 +202,9 @@ impl KeyFacts {
             ));
         }
         match doubts {
-            [] => UserState::Unused { command: format!("ceph auth rm client.{user}") },
+            [] => UserState::Unused {
+                command: rechecked("keys", [format!("ceph auth rm client.{user}")]),
+            },
             [first, ..] => unknown(first.why.clone()),
         }
     }
@@ -369,7 +372,9 @@ mod tests {
 
     #[test]
     fn a_user_goes_only_when_nobody_can_be_using_it() {
-        let command = || UserState::Unused { command: "ceph auth rm client.vms".to_owned() };
+        let command = || UserState::Unused {
+            command: rechecked("keys", ["ceph auth rm client.vms".to_owned()]),
+        };
         let known = |clients: &[ConnectedClient]| Reading::Known(clients.to_vec());
         assert_eq!(earlier(&facts(known(&[]), vec![])), command());
         let own = [client("pve-aa", 1, "pve1"), client("admin", 2, "pve1")];

@@ -22,7 +22,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
         let disks: Vec<&DiskFacts> = disks.collect();
         if !disks.is_empty() {
             let found = [
-                refused(storage),
+                refused(survey, storage),
                 unsupported(survey, storage, &disks),
                 unfound_by_qemu(storage),
                 second_key(storage),
@@ -35,7 +35,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Proxmox VE's own check refuses the keyring.
-fn refused(storage: &StorageFacts) -> Option<Finding> {
+fn refused(survey: &Survey, storage: &StorageFacts) -> Option<Finding> {
     let facts = storage.keyring.as_ref()?;
     if facts.accepted != Reading::Known(false) {
         return None;
@@ -50,7 +50,7 @@ fn refused(storage: &StorageFacts) -> Option<Finding> {
     if let Some(keyring) = facts.content.known() {
         detail += &format!("; client.{user} has {}", keyring.key);
     }
-    let commands = rewrite_command(section, user, true);
+    let commands = rewrite_command(&format!("check {}", survey.guest.vmid), section, user, true);
     Some(Finding::new(Code::KeyringRefusedByPve, detail).commands(commands))
 }
 
@@ -90,14 +90,15 @@ fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) ->
     if may_use_librbd(survey, &disks) {
         finding = finding.told_as(Variant::KeyTypeOrLibrbd);
     }
-    Some(finding.commands(new_user(storage)))
+    let Some(steps) = new_user(storage) else { return Some(finding) };
+    Some(finding.steps(survey.guest.vmid, steps))
 }
 
 /// Commands that give the storage a new user with a key of type aes and the rights of the old one;
 /// client.admin's are narrowed to what RBD needs. The old user keeps its key: a key that is changed
-/// in place stops running guests when the OSDs restart. Empty if the old user's rights are not
+/// in place stops running guests when the OSDs restart. `None` if the old user's rights are not
 /// known, or if the storage is an external one.
-fn new_user(storage: &StorageFacts) -> Vec<String> {
+fn new_user(storage: &StorageFacts) -> Option<[String; 2]> {
     let StorageFacts { section, connection, caps, .. } = storage;
     let user = format!("{}-aes", section.id);
     let of_rbd = || {
@@ -105,12 +106,12 @@ fn new_user(storage: &StorageFacts) -> Vec<String> {
     };
     let known = caps.as_ref().and_then(Reading::known).cloned();
     let caps = if connection.user == "admin" { Some(of_rbd()) } else { known };
-    let Some(caps) = caps.filter(|_| section.monhost.is_none()) else { return Vec::new() };
+    let caps = caps.filter(|_| section.monhost.is_none())?;
     let create =
         caps_command(&user, &caps).replacen("auth caps", "auth get-or-create --key_type aes", 1);
     let keyring = quoted(format!("/etc/pve/priv/ceph/{}.keyring", section.id));
     let set = Command::new("pvesm").args(["set", &section.id, "--username", &user]);
-    vec![format!("{create} >>{keyring}"), set.display()]
+    Some([format!("{create} >>{keyring}"), set.display()])
 }
 
 /// QEMU looks for the user's key elsewhere than `rbd` is told to, and does not find it.

@@ -205,7 +205,7 @@ pub fn not_permitted(image: &ImageCase, detail: &str) -> Finding {
     );
     let finding = Finding::new(Code::LockBreakNotPermitted, detail);
     if let Some(caps) = caps_of(image) {
-        return finding.commands([caps_command(user, caps)]);
+        return finding.steps(image.survey.guest.vmid, [caps_command(user, caps)]);
     }
     let template = caps_template(user, image.storage().map(|storage| &storage.section));
     let compare = template_remark(user);

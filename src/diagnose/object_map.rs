@@ -15,6 +15,7 @@ use crate::observe::pve::guest::Role;
 use crate::observe::survey::Survey;
 use crate::rbd::action::{Action, ActionReport, Change, is_same_image};
 use crate::rbd::features::Features;
+use crate::rbd::findings::guard::{device_has, has_same_id, only_if};
 use crate::rbd::findings::{Code, Severity, Variant};
 use crate::sys::reading::Reading;
 
@@ -72,8 +73,13 @@ fn is_used_elsewhere(image: &ImageCase) -> bool {
 fn switch_map_off(image: &ImageCase, device: &Mapping) -> String {
     let change = Change::DisableFeatures { features: Features::MAPS & image.facts.features };
     let switch_off = image.action(change).command_line();
-    let features = device.features.unwrap_or(Features::NONE).0;
-    format!("grep -qx {features:#018x} /sys/bus/rbd/devices/{}/features && {switch_off}", device.id)
+    let features = format!("{:#018x}", device.features.unwrap_or(Features::NONE).0);
+    let is_same_device = [("image_id", &image.facts.id), ("features", &features)]
+        .map(|(attribute, value)| device_has(device.id, attribute, value));
+    let conditions: Vec<String> =
+        is_same_device.into_iter().chain(has_same_id(&image.target)).collect();
+    let otherwise = format!("/dev/rbd{} is no longer this image without an object map", device.id);
+    only_if(&conditions, &[switch_off], &otherwise)
 }
 
 fn repaired_before_start(image: &ImageCase, finding: Finding, is_mapped: bool) -> Option<Finding> {

@@ -5,6 +5,7 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::image::{ImageCase, SNAPSHOTS};
 use crate::observe::ceph::image::Parent;
 use crate::rbd::features::Features;
+use crate::rbd::findings::guard::while_closed;
 use crate::rbd::findings::{Code, Variant};
 use crate::sys::reading::Reading;
 
@@ -60,5 +61,5 @@ fn crowded(image: &ImageCase, parent: &Parent) -> Option<Finding> {
 
 fn flattened(image: &ImageCase, finding: Finding) -> Finding {
     let command = image.rbd(&["flatten", &image.spec.image]);
-    finding.commands([command])
+    finding.commands([while_closed(&image.target, &[command])])
 }

@@ -36,7 +36,7 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
     if let Some((DiskFacts { disk, .. }, why)) = survey.disks.iter().find_map(too_late) {
         let commands = [format!("qm stop {vmid}"), format!("rbd-preflight start {vmid}")];
         let detail = format!("{seen}; {}: {why}", disk.key);
-        return Finding::of(Variant::TooLateToRescue, detail).commands(commands);
+        return Finding::of(Variant::TooLateToRescue, detail).steps(vmid, commands);
     }
     let finding =
         Finding::new(Code::GuestPaused, seen).commands([format!("rbd-preflight rescue {vmid}")]);

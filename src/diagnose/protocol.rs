@@ -44,5 +44,5 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
     }
     let (pool, option) = (image.spec.pool.as_str(), "rbd_default_map_options");
     let set = image.rbd_of_pool(&["config", "pool", "set", pool, option, "ms_mode=prefer-crc"]);
-    Some(finding.commands([set]))
+    Some(finding.steps(image.survey.guest.vmid, [set]))
 }

@@ -42,12 +42,12 @@ pub fn findings(survey: &Survey, disk: &DiskFacts, facts: &ImageFacts) -> Vec<Fi
         let (pools, what): (Vec<&str>, Vec<String>) = missing.into_iter().unzip();
         let detail = format!("client.{user} is not allowed to {}", what.join(", or to "));
         let finding = Finding::new(Code::RightsMissing, detail);
-        findings.push(with_line(finding, storage, &pools, namespace));
+        findings.push(with_line(survey, finding, storage, &pools, namespace));
     }
     if caps.is_some_and(|caps| may_blocklist(caps) == Some(false)) && unwatching(disk).is_none() {
         let detail = format!("client.{user} is not allowed to put a client on the OSD blocklist");
         let finding = Finding::new(Code::BlocklistNotPermitted, detail);
-        findings.push(with_line(finding, storage, &[], namespace));
+        findings.push(with_line(survey, finding, storage, &[], namespace));
     }
     findings
 }
@@ -70,11 +70,12 @@ pub fn refused(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<F
     let may_all =
         caps.and_then(|caps| may(caps, PoolAndNamespace { pool, namespace }, ALL)) == Some(true);
     let pools: &[&str] = if may_all { &[] } else { &[pool] };
-    Some(with_line(Finding::new(Code::RightsMissing, detail), storage, pools, namespace))
+    Some(with_line(survey, Finding::new(Code::RightsMissing, detail), storage, pools, namespace))
 }
 
 /// Adds the command that gives the user what is missing, and takes nothing away.
 fn with_line(
+    survey: &Survey,
     finding: Finding,
     storage: &StorageFacts,
     pools: &[&str],
@@ -93,7 +94,8 @@ fn with_line(
         return finding.told_as(Variant::CapsUnread { compare }).commands([template]);
     };
     let wanted: Vec<(&str, Option<&str>)> = pools.iter().map(|pool| (*pool, namespace)).collect();
-    let finding = finding.commands([caps_command(user, &with_pools(caps, &wanted))]);
+    let finding =
+        finding.steps(survey.guest.vmid, [caps_command(user, &with_pools(caps, &wanted))]);
     let broken = broken_grants(caps).join(", ");
     if broken.is_empty() {
         return finding;

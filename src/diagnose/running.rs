@@ -69,7 +69,7 @@ fn saved_by_rescue(image: &ImageCase, finding: Finding) -> Finding {
         Some(qemu) if qemu.is_paused_by_error() => finding.told_as(Variant::RescueWhilePaused),
         Some(qemu) if qemu.pausing.contains(&image.disk.disk.key) || is_variables => finding
             .told_as(Variant::PauseAndRescue)
-            .commands([format!("qm suspend {vmid}"), rescue]),
+            .steps(vmid, [format!("qm suspend {vmid}"), rescue]),
         _ => finding,
     }
 }

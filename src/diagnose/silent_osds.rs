@@ -11,7 +11,7 @@ use crate::sys::reading::{Failure, Reading};
 use std::collections::BTreeMap;
 
 /// Pools whose CRUSH rule finds too few OSDs to serve any data, however many of them are up.
-pub(super) fn pools_without_osds(facts: &ClusterFacts) -> Vec<Finding> {
+pub(super) fn pools_without_osds(vmid: u32, facts: &ClusterFacts) -> Vec<Finding> {
     let mut by_pool: BTreeMap<&str, (&HeaderPlacement, &PoolSpread)> = BTreeMap::new();
     for placement in &facts.header_placements {
         if let Some(spread) = spread_too_thin(placement) {
@@ -19,7 +19,9 @@ pub(super) fn pools_without_osds(facts: &ClusterFacts) -> Vec<Finding> {
         }
     }
     let findings = by_pool.into_iter();
-    findings.map(|(pool, (placement, spread))| too_few_osds(pool, placement, spread)).collect()
+    findings
+        .map(|(pool, (placement, spread))| too_few_osds(vmid, pool, placement, spread))
+        .collect()
 }
 
 /// Whether [`pools_without_osds`] says why nothing in a pool answers.
@@ -36,7 +38,12 @@ fn spread_too_thin(placement: &HeaderPlacement) -> Option<&PoolSpread> {
     is_too_thin.then_some(spread)
 }
 
-fn too_few_osds(pool: &str, placement: &HeaderPlacement, spread: &PoolSpread) -> Finding {
+fn too_few_osds(
+    vmid: u32,
+    pool: &str,
+    placement: &HeaderPlacement,
+    spread: &PoolSpread,
+) -> Finding {
     let PoolSpread { size, min_size, rule, root, device_class, bucket, buckets, left_out, osds } =
         spread;
     let class = device_class.as_ref().map(|class| format!(" of class {class}")).unwrap_or_default();
@@ -70,7 +77,7 @@ fn too_few_osds(pool: &str, placement: &HeaderPlacement, spread: &PoolSpread) ->
         let create = Command::new("ceph").args(rule).args(device_class);
         let set = Command::new("ceph").args(["osd", "pool", "set", &pool, "crush_rule", "per-osd"]);
         let finding = Finding::of(Variant::SingleHostForPool { pool, wanted }, detail);
-        return finding.commands([create.display(), set.display()]);
+        return finding.steps(vmid, [create.display(), set.display()]);
     }
     let found = match buckets {
         _ if are_osds => format!("its rule finds {buckets}"),
@@ -302,8 +309,11 @@ mod tests {
     #[test]
     fn a_pools_rule_is_only_blamed_where_the_image_lacks_osds() {
         let told = |osds: &[&str], spread: Value| {
-            let findings = pools_without_osds(&facts(json!({ "header_placements": {
-                "osds": osds, "spread": spread } })));
+            let findings = pools_without_osds(
+                516,
+                &facts(json!({ "header_placements": {
+                "osds": osds, "spread": spread } })),
+            );
             findings.into_iter().map(|finding| finding.summary).collect::<Vec<_>>().concat()
         };
         let one = ["osd.0 on pve1"];

@@ -50,6 +50,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_package_lists_the_boot_in_which_it_is_installed() {
+        let postinst = include_str!("../../packaging/debian/rbd-preflight.postinst");
+        let (_, function) = postinst.split_once("list_this_boot() (").unwrap();
+        let (function, _) = function.split_once("\n)\n").unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let script = function.replace("/var/lib", &root.path("/var/lib").display().to_string());
+        for _ in 0..2 {
+            let status = std::process::Command::new("sh").args(["-ec", &script]).status();
+            assert!(status.unwrap().success());
+        }
+        assert_eq!(own_boots(&root), [boot::id(&Root::new("/")).unwrap()]);
+    }
+
+    #[test]
     fn each_boot_is_listed_once_and_the_oldest_are_dropped() {
         let directory = tempfile::tempdir().unwrap();
         let root = Root::new(directory.path());

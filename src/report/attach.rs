@@ -5,6 +5,7 @@ use super::layout::{alike, comments, hanging, listed};
 use super::text::{name, table};
 use crate::observe::pve::own_snippet::{OtherNode, Presence};
 use crate::plan::attach::AttachFacts;
+use crate::rbd::findings::guard::rechecked_script;
 use crate::sys::exit::Exit;
 use crate::sys::plain::plain;
 use serde::Serialize;
@@ -106,14 +107,21 @@ impl AttachReport {
         out
     }
 
-    /// The lines that would be run, and the rest as comments.
-    pub fn script(&self, width: Option<usize>) -> String {
+    /// The lines that would be run, and the rest as comments. `source` gives the command that
+    /// plans the lines of a VMID; with it, they are safe to paste later.
+    pub fn script(&self, source: Option<&dyn Fn(u32) -> String>, width: Option<usize>) -> String {
         let comment = |text: &str| comments(&plain(text), width);
         let mut out = String::new();
         for row in &self.guests {
             let name = name(row.guest.kind, row.guest.vmid, row.guest.name.as_deref());
             out += &comment(&format!("{name}: {}", row.text));
-            row.commands.iter().for_each(|line| out.push_str(&format!("{}\n", plain(line))));
+            let lines = row.commands.iter().map(|line| plain(line));
+            match source {
+                Some(source) => {
+                    out += &rechecked_script(&source(row.guest.vmid), lines);
+                }
+                None => out.extend(lines.map(|line| line + "\n")),
+            }
         }
         if self.guests.is_empty() {
             out.push_str("# no guests to change\n");

@@ -9,10 +9,6 @@ use crate::sys::plain::plain;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
-/// Stands below a command that may do harm an hour later.
-const CHECK_FIRST: &str =
-    "\n                 (if this is more than a few minutes old, run `doctor` again first)";
-
 /// What is wrong comes first, with what fixes it; what several checks say alike is said once.
 pub fn doctor_text(checks: &[DoctorCheck], width: Option<usize>) -> String {
     let of = |state| checks.iter().filter(|check| check.gravity == state).count();
@@ -32,15 +28,12 @@ pub fn doctor_text(checks: &[DoctorCheck], width: Option<usize>) -> String {
     };
     for group in alike(gravest, same) {
         let names = listed(group.iter().map(|check| &check.name));
-        let DoctorCheck { gravity, detail, remedy, safe, .. } = group[0];
+        let DoctorCheck { gravity, detail, remedy, .. } = group[0];
         let word = state(*gravity).replace("fail", "FAIL");
         out += &hanging(&format!("{word:<8} "), &plain(&format!("{names}: {detail}")), width);
         if let Some(remedy) = remedy {
             // A command is to be copied, so its line is not broken.
             out += &format!("\n         to do:  {}", plain(remedy));
-            if safe.expires() {
-                out += CHECK_FIRST;
-            }
         }
         out.push('\n');
     }

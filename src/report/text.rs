@@ -9,6 +9,7 @@ use crate::observe::pve::words::Kind;
 use crate::observe::survey::DiskFacts;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::ActionReport;
+use crate::rbd::findings::guard::rechecked_script;
 use crate::rbd::findings::{Advice, Code, Severity, Trait};
 use crate::report::coloured;
 use crate::report::json::word;
@@ -52,11 +53,11 @@ pub fn outcome(report: &GuestReport, detail: Detail, width: Option<usize>) -> St
 /// What a repair would do: the commands, ready to paste, and as comments what it cannot fix.
 pub fn plan(report: &GuestReport, width: Option<usize>) -> String {
     let inner = width.map(|width| width.saturating_sub(2));
-    let commands =
-        report.actions.iter().map(|planned| plain(&planned.action.command_line()) + "\n");
+    let commands = report.actions.iter().map(|planned| plain(&planned.action.command_line()));
+    let commands = rechecked_script(&format!("repair {}", report.survey.guest.vmid), commands);
     let is_left = |f: &Finding| f.severity > Severity::Note && f.remedy.actions.is_empty();
     let left = problems(report, true, is_left, inner).concat();
-    comments(&heading(report, inner), None) + &commands.collect::<String>() + &comments(&left, None)
+    comments(&heading(report, inner), None) + &commands + &comments(&left, None)
 }
 
 /// `VM 516 "web" on pve1: blocked: scsi1: the image does not exist in its pool (and 1 more)`
@@ -182,9 +183,6 @@ pub fn findings<'a>(
     same_problems(findings).iter().map(|group| problem(group, true, true, width)).collect()
 }
 
-/// Stands above commands that may do harm an hour later. It is a comment, so it can be pasted too.
-const CHECK_FIRST: &str = "# if this check is more than a few minutes old, run it again first";
-
 /// `images`: with the disks' images. `summary`: with the sentence that a heading has otherwise.
 fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>) -> String {
     let (finding, remedy) = (group[0], &group[0].remedy);
@@ -222,10 +220,6 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
             group.iter().flat_map(|finding| &finding.remedy.commands).collect();
         commands.dedup();
         commands.retain(|command| !remedy.text.contains(&format!("`{command}`")));
-        let is_run = |line: &&String| !line.starts_with('#');
-        if remedy.safe.expires() && commands.iter().any(is_run) {
-            out += &format!("           {CHECK_FIRST}\n");
-        }
         commands.iter().for_each(|line| out += &format!("           {}\n", plain(line)));
     }
     out

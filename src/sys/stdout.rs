@@ -27,6 +27,14 @@ pub fn keep() {
     }
 }
 
+/// Like [`keep`], and in its place, but our output goes to this file and is not wrapped.
+pub fn divert(file: File) {
+    console::set_colors_enabled(false);
+    if OURS.set((file, None)).is_ok() {
+        let _ = dup2_stdout(io::stderr());
+    }
+}
+
 /// Our standard output, wherever descriptor 1 leads by now. What is written goes out with each line
 /// end, and at the latest when this is dropped.
 pub fn stdout() -> Box<dyn Write> {

@@ -2,7 +2,7 @@
 //! stands, on a node that has the fault, and the finding is gone.
 
 use super::caps::new_user;
-use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
+use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid, program};
 use crate::common::{Lab, unique, wait_until};
 use rbd_preflight::rbd::findings::Code;
 use regex::Regex;
@@ -63,7 +63,8 @@ const RUNS: &[(&str, fn())] = &[
 ];
 
 /// A command in a sentence that names a guest or a file, and so is one to be pasted.
-const WHOLE_COMMAND: &str = r"`((?:ceph|rbd|rados|qm|pct|pvesm) [^`]*(?:/|\d{3})[^`]*)`";
+const WHOLE_COMMAND: &str =
+    r"`((?:ceph|rbd|rados|qm|pct|pvesm|if) [^`]*(?:/|\d{3})[^`]*|[^`]* --still-advised [^`]*)`";
 
 #[test]
 fn what_is_printed_is_run_and_the_finding_is_gone() {
@@ -91,7 +92,9 @@ pub fn paste(node: &Node, line: &str) -> Ran {
         mkdir -p "$RBD_PREFLIGHT_ROOT/root" "$RBD_PREFLIGHT_ROOT/mnt" "$RBD_PREFLIGHT_ROOT/fakes"
         # This repository may be below /root.
         mount --bind "$2" "$RBD_PREFLIGHT_ROOT/fakes"
-        PATH=$RBD_PREFLIGHT_ROOT/fakes:$PATH
+        mkdir -p "$RBD_PREFLIGHT_ROOT/pasted" && : >>"$RBD_PREFLIGHT_ROOT/pasted/rbd-preflight"
+        mount --bind "$3" "$RBD_PREFLIGHT_ROOT/pasted/rbd-preflight"
+        PATH=$RBD_PREFLIGHT_ROOT/fakes:$RBD_PREFLIGHT_ROOT/pasted:$PATH
         mount -t tmpfs etc "$RBD_PREFLIGHT_ROOT/mnt" && cd "$RBD_PREFLIGHT_ROOT/mnt" && mkdir up work
         mount -t overlay -o "lowerdir=/etc,upperdir=$PWD/up,workdir=$PWD/work" etc /etc
         mkdir -p /etc/pve /etc/ceph && rm -f /etc/ceph/ceph.conf && ln -s ../pve/ceph.conf /etc/ceph/
@@ -100,12 +103,26 @@ pub fn paste(node: &Node, line: &str) -> Ran {
         cd /root && exec timeout 60 bash -c "$1""#;
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
     let mut command = Command::new("unshare");
-    command.args(["--mount", "bash", "-euc", AS_NODE, "paste", line, fakes]);
+    command.args(["--mount", "bash", "-euc", AS_NODE, "paste", line, fakes, &program()]);
     command
         .env("RBD_PREFLIGHT_ROOT", node.path("/"))
+        .env("FAKE_PEERS", node.path("/peers"))
         .env_remove("CEPH_CONF")
         .env_remove("CEPH_ARGS");
     Ran::of(command)
+}
+
+/// The steps of a line that asks rbd-preflight first whether they are still advised.
+pub fn steps_of(line: &str) -> &str {
+    let (test, steps) = line.split_once(" && ").unwrap_or_default();
+    assert!(test.starts_with("rbd-preflight ") && test.contains(" --still-advised "), "{line}");
+    steps
+}
+
+/// Pastes a line whose condition no longer holds: it fails, and says that it did nothing.
+pub fn paste_too_late(node: &Node, line: &str) {
+    let ran = paste(node, line);
+    assert!(ran.code != 0 && ran.stderr.contains("nothing was done: "), "{line}: {ran:?}");
 }
 
 /// The commands that a finding shows, and those in its text that name a guest or a file.
@@ -132,12 +149,15 @@ pub fn run_all(node: &Node, found: &Value) -> String {
     commands.iter().map(run).collect()
 }
 
-/// The guest has the finding; its commands are run, and it has it no more.
+/// The guest has the finding; its commands are run, and it has it no more. Those that ask whether
+/// they are still advised then do nothing.
 pub fn cure(node: &Node, vmid: u32, code: Code) -> Value {
     let found = finding(&node.check(vmid), code.name()).clone();
     run_all(node, &found);
     let report = node.check(vmid);
     assert!(!codes(&report).contains(&code.name().to_owned()), "{found:#}: {report:#}");
+    let is_rechecked = |line: &&String| line.contains(" --still-advised ");
+    commands(&found).iter().filter(is_rechecked).for_each(|line| paste_too_late(node, line));
     found
 }
 
@@ -327,6 +347,12 @@ fn a_storage_gets_a_user_with_a_key_of_another_type() {
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
     node.write("/proc/sys/kernel/osrelease", "6.14.8-2-pve\n");
     let old = node.lab.ceph(&["auth", "get", "client.admin"]);
+    // The user cannot be made: the storage keeps the one that it has a key for.
+    let storages = read(&node, "/etc/pve/storage.cfg");
+    for line in commands(finding(&node.check(vmid), "key-type-unsupported")) {
+        paste(&node, &line.replace("ceph auth", "false"));
+    }
+    assert_eq!(read(&node, "/etc/pve/storage.cfg"), storages);
     let found = cure(&node, vmid, Code::KeyTypeUnsupported);
     assert!(!found.to_string().contains("rotate"), "{found:#}");
     assert_eq!(node.check(vmid)["verdict"], "ready");
@@ -494,6 +520,69 @@ fn features_and_object_maps_are_changed_by_hand() {
     cure(&node, vmid, Code::ObjectMapInvalid);
     node.write("/sys/bus/rbd/supported_features", "0x9f\n");
     cure(&node, vmid, Code::FeaturesUnsupported);
+}
+
+/// Features that are enabled under a client of the kernel cost its guest what it writes.
+#[test]
+fn lines_that_change_features_do_nothing_once_the_image_is_in_use_or_replaced() {
+    let (node, vmid, spec) = Node::with_vm("layering");
+    let script = node.run(["repair", &vmid.to_string(), "--dry-run"]).stdout;
+    let line = commands(finding(&node.check(vmid), "lock-features-missing")).join("\n");
+    let writer = node.lab.writer(&spec);
+    paste_too_late(&node, &line);
+    paste_too_late(&node, &script);
+    assert_eq!(node.features(&spec), ["layering"]);
+    node.lab.rbd(&["rename", &spec, &format!("{spec}-old")]);
+    node.image(&spec, "layering");
+    paste_too_late(&node, &line);
+    assert_eq!(node.features(&spec), ["layering"]);
+    writer.kill();
+}
+
+/// An hour later /dev/rbd0 is another guest's, with the same features, and this guest's new device
+/// uses the object map.
+#[test]
+fn an_object_map_is_turned_off_only_under_the_device_that_was_seen() {
+    let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    assert_eq!(node.qm("start", vmid).code, 0);
+    node.mapped(&spec);
+    node.write("/sys/bus/rbd/devices/0/features", "0x0000000000000001\n");
+    let line = commands(finding(&node.check(vmid), "object-map-incomplete")).remove(0);
+    let line = line.replace(" /sys/", &format!(" {}", node.path("/sys/").display()));
+    let (file, has_map) = ("/sys/bus/rbd/devices/0/image_id", || node.features(&spec).len() == 5);
+    let id = read(&node, file);
+    node.write(file, "0123456789ab\n");
+    paste_too_late(&node, &line);
+    assert!(has_map());
+    node.write(file, &id);
+    assert_eq!((paste(&node, &line).code, has_map()), (0, false), "{line}");
+    assert_eq!(node.qm("stop", vmid).code, 0);
+}
+
+/// An image that is mapped twice has to be unmapped by device, and numbers are given out again.
+#[test]
+fn a_device_is_unmapped_by_its_number_only_while_it_has_that_image() {
+    let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    node.mapped(&spec);
+    let devices = node.path("/sys/bus/rbd/devices");
+    let copy = Command::new("cp").args(["-r", "0", "1"]).current_dir(devices).status();
+    assert!(copy.unwrap().success());
+    let report = node.check(vmid);
+    let mut lines = report["findings"].as_array().unwrap().iter().flat_map(commands);
+    let line = lines.find(|line| line.contains("rbd unmap /dev/rbd0")).unwrap();
+    // This machine has no such device.
+    let line = line.replace("rbd unmap", "echo");
+    let line = line.replace(" /sys/", &format!(" {}", node.path("/sys/").display()));
+    assert_eq!(paste(&node, &line).stdout, "/dev/rbd0\n");
+    node.write("/sys/bus/rbd/devices/0/image_id", "0123456789ab\n");
+    paste_too_late(&node, &line);
+}
+
+#[test]
+fn the_test_of_advice_never_runs_a_command_that_changes_something() {
+    let (node, vmid, spec) = Node::with_vm("layering");
+    let ran = node.run(["repair", &vmid.to_string(), "--yes", "--still-advised", "0a1b2c3d"]);
+    assert_eq!((ran.code, node.features(&spec).len()), (2, 1), "{ran:?}");
 }
 
 fn a_demoted_image_is_promoted() {
@@ -699,6 +788,15 @@ fn a_lock_of_the_config_is_taken_off() {
     assert!(commands(&found).contains(&unlock), "{found:#}");
     assert_eq!(paste(&node, &unlock).code, 0);
     node.assert_healthy(vmid);
+    // Where all nodes tell their tasks, the line looks again for one that has set the lock.
+    node.write("/etc/pve/.members", r#"{"nodename": "pve1", "version": 1}"#);
+    node.append(&config(vmid), "lock: backup\n");
+    let report = paste(&node, &format!("rbd-preflight check {vmid} --json")).stdout;
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let unlock_left = commands(finding(&report, "guest-locked")).remove(0);
+    assert_eq!(steps_of(&unlock_left), unlock);
+    assert_eq!(paste(&node, &unlock_left).code, 0);
+    paste_too_late(&node, &unlock_left);
 }
 
 fn a_mounted_container_is_unmounted() {
@@ -723,10 +821,13 @@ fn a_guest_that_ha_gave_up_is_started() {
     node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n"));
     let status = json!({ "service_status": { &service: { "node": "pve1", "state": "error" } } });
     node.write("/etc/pve/ha/manager_status", &status.to_string());
-    cure(&node, vmid, Code::HaError);
+    let found = cure(&node, vmid, Code::HaError);
     wait_until("the HA manager has started the guest", Duration::from_secs(60), || {
         codes(&node.check(vmid)).contains(&"guest-running".to_owned())
     });
+    // `disabled` would now shut down a guest that runs.
+    paste_too_late(&node, &commands(&found)[0]);
+    assert!(read(&node, "/etc/pve/ha/resources.cfg").contains("state started"));
     paste(&node, &format!("qm stop {vmid}"));
 }
 

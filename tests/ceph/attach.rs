@@ -297,7 +297,13 @@ fn nothing_is_changed_without_a_yes() {
     assert!(!tree.path("/etc/pve/rbd-preflight").exists());
     assert!(!tree.path("/var/lib/vz/snippets/rbd-preflight").exists());
     let lines: Vec<&str> = dry.stdout.lines().filter(|line| !line.starts_with('#')).collect();
-    assert_eq!(lines, [format!("qm set 517 --hookscript {WITH_OLD}")]);
+    assert_eq!(lines[1..], [format!("qm set 517 --hookscript {WITH_OLD}")]);
+    let test: Vec<&str> = lines[0].strip_suffix(" &&").unwrap().split(' ').skip(1).collect();
+    tree.good("rbd-preflight", &test);
+    // Pasted after somebody has set another hookscript, the line would replace that one.
+    tree.guest("pve1/qemu-server/517", &WITH.replace("old.sh", "new.sh"));
+    assert_eq!(tree.run("rbd-preflight", &test).code, 4);
+    tree.guest("pve1/qemu-server/517", WITH);
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     assert_eq!(tree.run("rbd-preflight", &["detach", "517"]).code, 2);
     let dry = tree.good("rbd-preflight", &["detach", "--all", "--dry-run"]);
@@ -317,7 +323,7 @@ fn disks_are_told_to_pause_the_guest_and_keep_their_other_options() {
         tree.good("rbd-preflight", &["attach", "518", "--pause-on-error", "--dry-run"]).stdout;
     let line = dry.lines().find(|line| line.contains("--scsi0")).unwrap();
     tree.guest("pve1/qemu-server/518", &config.replace("disk-0", "disk-7"));
-    let words: Vec<&str> = line.split_whitespace().skip(1).collect();
+    let words: Vec<&str> = line.trim_end_matches('&').split_whitespace().skip(1).collect();
     let ran = tree.run("qm", &words);
     assert!(ran.code != 0 && ran.stderr.contains("modified configuration"), "{ran:?}");
     tree.guest("pve1/qemu-server/518", &config);

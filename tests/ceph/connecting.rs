@@ -3,6 +3,7 @@
 //! names, ports and monitors.
 
 use super::advice::run_all;
+use super::advice::steps_of;
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use crate::common::{Lab, executable, succeed, tool};
@@ -184,7 +185,7 @@ fn a_monhost_line_that_pve_ignores_is_told_with_the_form_that_it_takes() {
         "{report:#}"
     );
     let command = format!("pvesm set far --monhost 127.0.0.1:{v2},127.0.0.1:{v1}");
-    assert_eq!(dropped["remedy"]["commands"][0], command);
+    assert_eq!(steps_of(dropped["remedy"]["commands"][0].as_str().unwrap()), command);
     // And on a node that has no cluster of its own.
     std::fs::remove_file(node.path(CONF)).unwrap();
     let report = node.check(vmid);
@@ -205,7 +206,7 @@ fn a_user_whose_prefix_is_doubled_and_a_keyring_of_somebody_else_are_named() {
         "{detail}"
     );
     let remedy = &finding(&report, "keyring-without-user")["remedy"];
-    assert_eq!(remedy["commands"][0], "pvesm set twice --username vms");
+    assert_eq!(steps_of(remedy["commands"][0].as_str().unwrap()), "pvesm set twice --username vms");
     assert!(remedy["text"].as_str().unwrap().contains("write `username vms`"), "{remedy}");
     stops_at_once(&node, vmid, "keyring-without-user");
     run_all(&node, finding(&report, "keyring-without-user"));
@@ -217,7 +218,8 @@ fn a_user_whose_prefix_is_doubled_and_a_keyring_of_somebody_else_are_named() {
     let detail = stopper(&report, "keyring-without-user");
     assert!(detail.contains("no key for client.admin; it has the key of client.poor"), "{detail}");
     let commands = &finding(&report, "keyring-without-user")["remedy"]["commands"];
-    assert_eq!(commands[0], format!("cp --backup=numbered {KEYRING} /root/"));
+    let steps = steps_of(commands[0].as_str().unwrap());
+    assert!(steps.starts_with(&format!("cp --backup=numbered {KEYRING} /root/ && ")), "{steps}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! What `doctor` says of a node, on a real Ceph.
 
-use crate::advice::paste;
+use super::advice::{paste, paste_too_late, steps_of};
 use crate::attach::with_second_node;
 use crate::common::node::{Node, new_vmid};
 use crate::common::{Lab, executable, wait_until};
@@ -241,7 +241,9 @@ fn a_user_that_may_not_break_locks_is_told_with_the_whole_line() {
     let (code, checks) = doctor(&node);
     let (state, detail, remedy) = check(&checks, "caps:ceph-poor");
     assert_eq!((code, state.as_str()), (1, "fail"), "{detail}");
-    assert_eq!(remedy, "ceph auth caps client.poor mon 'profile rbd' osd 'profile rbd'");
+    let caps = "ceph auth caps client.poor mon 'profile rbd' osd 'profile rbd'";
+    assert_eq!(steps_of(&remedy), caps);
+    assert_eq!(paste(&node, remedy.split(" && ").next().unwrap()).code, 0, "{remedy}");
     assert_eq!(check(&checks, "storage:ceph-poor").0, "ok");
 }
 
@@ -413,11 +415,11 @@ fn hookscripts_that_were_lost_or_left_behind_are_told() {
         (gone, "there is no such guest", format!("rm /etc/pve/rbd-preflight/chain/{gone}")),
     ] {
         let told = check(&checks, &format!("earlier-hookscript:{vmid}"));
-        assert!(
-            told.0 == "warn" && told.1.contains(why) && told.2.starts_with(&remedy),
-            "{told:?}"
-        );
+        assert!(told.0 == "warn" && told.1.contains(why) && told.2.contains(&remedy), "{told:?}");
     }
+    let forget = check(&checks, &format!("earlier-hookscript:{gone}")).2;
+    assert_eq!(paste(&node, &forget).code, 0, "{forget}");
+    paste_too_late(&node, &forget);
     assert!(!checks.iter().any(|check| check["name"] == format!("earlier-hookscript:{elsewhere}")));
     let (state, detail, _) = check(&checks, &format!("hookscript-in-snapshots:{snapshots}"));
     assert!(state == "unknown" && detail.contains("local:snippets/y, nas:snippets/x"), "{detail}");

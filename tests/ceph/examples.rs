@@ -64,6 +64,7 @@ fn normal(text: &str) -> String {
         (r"\d+\.\d+\.\d+\.\d+:0/\d+", "ADDRESS"),
         (r"\(\d+\.\d s\)", "(TIME)"),
         (r" in \d+ s", " in TIME"),
+        (r"--still-advised \w+", "--still-advised ID"),
     ] {
         text = Regex::new(pattern).unwrap().replace_all(&text, word).into_owned();
     }

@@ -1,5 +1,6 @@
 //! Guests that start and do not boot, or that Proxmox VE and QEMU refuse whatever Ceph does.
 
+use super::advice::{paste_too_late, steps_of};
 use crate::advice::{cure, paste};
 use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, alarms, codes, finding, new_vmid};
@@ -173,7 +174,7 @@ fn the_guest_of_a_dead_node_is_moved_unless_somebody_has_its_disk_open() {
         finding(&report, "guest-on-other-node")["remedy"]["commands"][0].as_str().unwrap();
     // An hour later the node is back.
     node.write("/etc/pve/.members", &members);
-    assert_ne!(paste(&node, command).code, 0);
+    paste_too_late(&node, command);
     assert!(node.path(&there).exists());
     node.write("/etc/pve/.members", &off);
     assert_eq!(paste(&node, command).code, 0, "{command}");
@@ -233,6 +234,8 @@ fn a_device_that_multipath_has_taken_is_named_with_what_gives_it_back() {
     let report = node.check(vmid);
     let found = finding(&report, Code::MappingBusy.name());
     let commands = found["remedy"]["commands"].as_array().unwrap();
-    assert_eq!(commands[0], "multipath -f mpatha", "{found:#}");
+    let line = commands[0].as_str().unwrap();
+    assert_eq!(steps_of(line), "multipath -f mpatha", "{found:#}");
+    assert_eq!(paste(&node, line.split(" && ").next().unwrap()).code, 0, "{line}");
     assert!(commands[1].as_str().unwrap().starts_with("rbd unmap "), "{found:#}");
 }

@@ -2,6 +2,7 @@
 //! check. The real binary on a real Ceph; and of no key a byte in anything that it prints or
 //! writes.
 
+use super::advice::steps_of;
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use crate::common::{Lab, executable};
 use rbd_preflight::observe::ceph::ffi;
@@ -174,8 +175,9 @@ fn a_pending_key_is_named_and_the_advice_fixes_it() {
     );
     assert!(doctors(&runs, "storage:ceph-krbd").1.contains("cannot read the storage's keyring"));
 
-    // The command that is shown, run as it is shown, but for where the file and the cluster are.
-    let command = found["remedy"]["commands"][1].as_str().unwrap();
+    // The step that writes the keyring, run as it is shown, but for where the file and the cluster are.
+    let steps = steps_of(found["remedy"]["commands"][0].as_str().unwrap());
+    let (_, command) = steps.split_once(" /root/ && ").unwrap();
     let own = node.path(KRBD).display().to_string();
     let command = command.replace(KRBD, &own).replace(LIBRBD, &own);
     let ceph = format!("ceph --conf {} --id admin --keyring {}", lab.conf(), lab.keyring("admin"));

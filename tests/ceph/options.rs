@@ -163,9 +163,9 @@ fn every_argument_that_is_passed_is_listed() {
         .map(|command| command.as_str().unwrap())
         .collect();
     assert!(commands.iter().any(|command| command.contains("feature disable")), "{report:#}");
-    for word in
-        commands.iter().flat_map(|command| command.split(' ')).filter(|word| word.starts_with('-'))
-    {
+    let parts = commands.iter().flat_map(|line| line.split(['|', '&', ';']));
+    let of_rbd = parts.filter(|part| part.contains("rbd -"));
+    for word in of_rbd.flat_map(|part| part.split(' ')).filter(|word| word.starts_with('-')) {
         assert!(listed.iter().any(|known| known == word), "{word} is not in docs/interfaces.md");
     }
 }

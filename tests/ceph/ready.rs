@@ -1,6 +1,7 @@
 //! What "ready" means: Proxmox VE starts this guest now, and its disks work. Each case is seen to
 //! be refused, or to hang, where it is not called ready.
 
+use super::advice::paste;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{Lab, wait_until};
 use std::io::{BufRead, BufReader, Read};
@@ -96,7 +97,7 @@ fn a_hookscript_that_is_missing_or_cannot_be_run_is_a_blocker() {
     );
     assert!(found["detail"].as_str().unwrap().contains(file), "{found:#}");
     let text = found["remedy"]["text"].as_str().unwrap();
-    assert!(text.contains(&format!("`qm set {vmid} --delete hookscript`")), "{text}");
+    assert!(text.contains(&format!(" && qm set {vmid} --delete hookscript`")), "{text}");
     node.write(file, "#!/bin/sh\n");
     assert_blocked(
         &node,
@@ -339,8 +340,8 @@ fn monitors_of_one_protocol_are_seen_before_a_map_fails_at_them() {
         set("prefer-crc");
     } else {
         let command = found["remedy"]["commands"][0].as_str().unwrap();
-        let ran = Command::new("/bin/sh").args(["-c", command]).output().unwrap();
-        assert!(ran.status.success(), "{command}: {ran:?}");
+        let ran = paste(&node, command);
+        assert!(ran.code == 0, "{command}: {ran:?}");
     }
     node.assert_healthy(vmid);
 }

@@ -1,6 +1,7 @@
 //! `keys`: a key that is changed in place freezes whoever has it; a storage that gets a user of its
 //! own freezes nobody. The real binary, with a stand-in for `pvesm`.
 
+use super::advice::steps_of;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{Lab, Writer, succeed, wait_until};
 use crate::examples::{assert_shown, faults};
@@ -221,7 +222,10 @@ fn a_key_changed_in_place_freezes_and_a_renewal_does_not() {
     let keyring = node.path("/etc/pve/priv/ceph/shop.keyring");
     std::fs::copy(keyring, lab.keyring("pve-shop")).unwrap();
     let shop = lab.writer_as("pve-shop", &spec);
-    assert_eq!(old_user(&node)["state"]["command"], "ceph auth rm client.vms");
+    let remove = old_user(&node)["state"]["command"].as_str().unwrap().to_owned();
+    assert_eq!(steps_of(&remove), "ceph auth rm client.vms");
+    let test: Vec<&str> = remove.split(' ').skip(1).take(3).collect();
+    assert_eq!(run(&node, &test).code, 0, "{remove}");
     assert_shown(&[PAGE], &example(&node, &[("keys renew ceph-vm --yes", &renewed)]));
     let listed = run(&node, &["keys"]);
     assert_shown(&[PAGE], &example(&node, &[("keys", &listed)]));
@@ -371,7 +375,11 @@ fn what_stands_in_the_way_is_said_and_changes_nothing() {
     node.write(record, r#"{"staged":"SECRET"}"#);
     refused(&["itself: cannot read /etc/pve/priv/cephx-key-migration.json", program]);
     node.write(record, r#"{"staged":{},"done":{"client.admin":1}}"#);
-    assert_eq!(run(&node, &["keys", "renew", "shop", "--dry-run"]).code, 0);
+    let script = run(&node, &["keys", "renew", "shop", "--dry-run"]).stdout;
+    let lines: Vec<&str> = script.lines().collect();
+    assert!(lines.iter().rev().skip(1).all(|line| line.ends_with(" &&")), "{script}");
+    let test: Vec<&str> = lines[0].trim_end_matches(" &&").split(' ').skip(1).collect();
+    assert_eq!(run(&node, &test).code, 0, "{script}");
     // Without client.admin's key there is nobody who may make users, as for an external cluster.
     std::fs::remove_file(node.path("/etc/pve/priv/ceph.client.admin.keyring")).unwrap();
     refused(&[

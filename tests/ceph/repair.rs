@@ -344,10 +344,8 @@ fn nothing_is_changed_without_a_yes() {
     assert_eq!(dry.code, 0, "{dry:?}");
     assert_eq!(state(&node, &spec), before);
     // What a dry run prints does what repair would have done.
-    let script =
-        dry.stdout.lines().filter(|line| line.starts_with("rbd ")).collect::<Vec<_>>().join("\n");
-    let status = Command::new("sh").args(["-ec", &script]).status().unwrap();
-    assert!(status.success(), "{script}");
+    let ran = paste(&node, &dry.stdout);
+    assert_eq!(ran.code, 0, "{dry:?}: {ran:?}");
     let ran = node.run(["check", &vmid.to_string()]);
     assert_eq!(ran.code, 0, "{ran:?}");
 }

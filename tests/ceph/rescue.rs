@@ -2,7 +2,7 @@
 //! tests/lab/guest: it writes numbered, checksummed records, flushes them, and logs every error
 //! that it is told.
 
-use super::advice::paste;
+use super::advice::{paste, paste_too_late, steps_of};
 use super::watch::Watcher;
 use crate::common::guest::{Started, TOOLS, USUAL};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
@@ -317,11 +317,14 @@ fn a_guest_whose_variables_alone_are_fenced_is_paused_and_saved() {
     assert_eq!(found["disk"], "efidisk0");
     let commands =
         [format!("qm suspend {}", guest.vmid), format!("rbd-preflight rescue {}", guest.vmid)];
-    assert_eq!(found["remedy"]["commands"], json!(commands));
+    let line = found["remedy"]["commands"][0].as_str().unwrap();
+    assert_eq!(steps_of(line), commands.join(" && "));
+    assert_eq!(paste(&guest.node, line.split(" && ").next().unwrap()).code, 0);
     // What `qm suspend` tells QEMU.
     guest.ask("stop", json!({}));
     guest.assert_rescued();
     assert_eq!(guest.node.check(guest.vmid)["verdict"], "ready");
+    paste_too_late(&guest.node, line);
     guest.assert_whole();
 }
 
@@ -403,8 +406,9 @@ fn a_paused_guest_whose_disk_others_have_changed_is_not_resumed() {
     let found = finding(&guest.node.check(guest.vmid), "guest-paused").clone();
     let restart =
         [format!("qm stop {}", guest.vmid), format!("rbd-preflight start {}", guest.vmid)];
-    assert_eq!(found["remedy"]["commands"], json!(restart));
-    assert_eq!(paste(&guest.node, &restart[0]).code, 0);
+    let line = found["remedy"]["commands"][0].as_str().unwrap();
+    assert_eq!(steps_of(line), restart.join(" && "));
+    assert_eq!(paste(&guest.node, line.rsplit_once(" && ").unwrap().0).code, 0);
     // It waits until the killed QEMU's client counts as dead.
     let mut start = guest.node.command(["start", &guest.vmid.to_string(), "--yes"]);
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
@@ -506,10 +510,17 @@ fn a_guest_that_is_too_late_to_rescue_is_stopped_and_keeps_its_records() {
     let found = finding(&guest.node.check(guest.vmid), "guest-paused").clone();
     let stop = format!("qm stop {}", guest.vmid);
     let start = format!("rbd-preflight start {}", guest.vmid);
-    assert_eq!(found["remedy"]["commands"], json!([stop, start]), "{found}");
-    let ran = paste(&guest.node, &stop);
+    let line = found["remedy"]["commands"][0].as_str().unwrap();
+    assert_eq!(steps_of(line), format!("{stop} && {start}"));
+    // `rescue` advises the same, and is asked again itself.
+    let refused = guest.node.run(["rescue", &guest.vmid.to_string(), "--yes"]).stderr;
+    let of_rescue = refused.split('`').find(|part| part.contains(&stop)).unwrap();
+    assert_eq!(steps_of(of_rescue), steps_of(line));
+    assert_eq!(paste(&guest.node, of_rescue.split(" && ").next().unwrap()).code, 0, "{refused}");
+    let ran = paste(&guest.node, line.rsplit_once(" && ").unwrap().0);
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(guest.pid(), None);
+    paste_too_late(&guest.node, of_rescue);
     guest.assert_records();
 }
 

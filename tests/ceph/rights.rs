@@ -1,13 +1,13 @@
 //! What a user may do with an image: what is said is what the real OSDs let it do, nothing is said
 //! that was not read, and the line that is shown gives what is missing and takes nothing.
 
+use super::advice::{paste, steps_of};
 use super::caps::{as_ceph_says, as_user, new_user};
 use crate::common::Lab;
 use crate::common::node::{Node, codes, finding, new_vmid};
 use rbd_preflight::observe::ceph::caps::Caps;
 use rbd_preflight::observe::ceph::osd_caps::{ALL, PoolAndNamespace, READ, may};
 use serde_json::Value;
-use std::process::Command;
 
 const MON: (&str, &str) = ("mon", "profile rbd");
 
@@ -85,9 +85,8 @@ fn guest_of(osd: &str, mon: &str, create: &[&str]) -> (Node, u32, String) {
 
 /// Runs a line as it is shown, as client.admin of the lab.
 fn run(node: &Node, line: &str) {
-    let ran =
-        Command::new("bash").args(["-c", line]).env("CEPH_CONF", node.lab.conf()).output().unwrap();
-    assert!(ran.status.success(), "{line}: {ran:?}");
+    let ran = paste(node, line);
+    assert_eq!(ran.code, 0, "{line}: {ran:?}");
 }
 
 fn line_of(report: &Value, code: &str) -> String {
@@ -128,7 +127,7 @@ fn a_data_pool_that_is_not_in_the_caps_stops_the_start_and_the_line_fixes_it() {
     );
     let line = line_of(&report, "rights-missing");
     assert_eq!(
-        line,
+        steps_of(&line),
         format!(
             "ceph auth caps client.{user} mon 'profile rbd' osd 'profile rbd pool=rbd, profile rbd \
                 pool=pool2'"
@@ -185,6 +184,7 @@ fn a_user_that_may_only_read_cannot_open_a_disk_for_writing() {
     node.vm(vmid, &format!("ide2: mine:vm-{vmid}-disk-0,media=cdrom\n"));
     let report = node.check(vmid);
     assert_eq!(report["verdict"], "ready", "a CD is only read: {report:#}");
+    node.vm(vmid, &format!("scsi0: mine:vm-{vmid}-disk-0\n"));
     run(&node, &line);
     assert!(writes(&node, &user, vmid));
 }

@@ -1,5 +1,6 @@
 //! What `history` tells and what `undo` puts back, on a real Ceph.
 
+use super::advice::paste;
 use crate::common::node::{DEFAULT, Node, Ran};
 use crate::common::wait_until;
 use serde_json::{Value, json};
@@ -85,6 +86,8 @@ fn a_repair_is_told_undone_and_the_undoing_undone() {
         plan.stdout.contains("feature enable") && plan.stdout.contains(" journaling\n"),
         "{plan:?}"
     );
+    let test = plan.stdout.lines().find_map(|line| line.strip_suffix(" &&")).unwrap();
+    assert_eq!(paste(&node, test).code, 0, "{plan:?}");
     let unasked = node.run(["undo", &first]);
     assert_eq!((unasked.code, node.features(&spec)), (2, repaired.clone()), "{unasked:?}");
 

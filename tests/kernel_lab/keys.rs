@@ -152,7 +152,7 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
         // Until then the other guest's disk could not be read, and whether it has this key was not
         // known.
         let told = node.preflight("keys").stdout;
-        assert!(told.contains("`ceph auth rm client.keys`"), "{told}");
+        assert!(told.contains(" && ceph auth rm client.keys`"), "{told}");
         say(&told);
         for option in ["auth_service_ticket_ttl", "auth_mon_ticket_ttl"] {
             kernel.ceph(&["config", "rm", "mon", option]);

@@ -22,6 +22,7 @@ use crate::plan::renewal::{KeyStep, names, own_name};
 use crate::rbd::findings::Advice;
 use crate::sys::exit::Exit;
 use crate::sys::process;
+use crate::sys::quote::quoted;
 use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use crate::sys::side_by_side::{AT_ONCE, for_each};
@@ -65,6 +66,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         storage: &storage,
         steps,
         administrator: Some(administrator),
+        source: format!("keys renew {}", quoted(id)),
         undoes: None,
         meaning: meaning(&storage) + ".",
     };
@@ -235,6 +237,7 @@ pub fn undo(root: &Root, run: &JournaledRun, options: &cli::UndoOptions) -> Resu
         storage: &storage,
         steps,
         administrator: administrator.as_ref(),
+        source: format!("undo {}", quoted(&run.run.0)),
         undoes: Some(&run.run),
         meaning: meaning(&storage) + ".",
     };

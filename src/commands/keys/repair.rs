@@ -12,6 +12,7 @@ use crate::observe::pve::key_migration::is_under_way;
 use crate::plan::renewal::KeyStep;
 use crate::rbd::findings::Advice;
 use crate::sys::exit::Exit;
+use crate::sys::quote::quoted;
 use crate::sys::reading::Reading;
 use crate::sys::root::Root;
 use anyhow::Result;
@@ -42,6 +43,7 @@ pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         storage: &storage,
         steps,
         administrator: Some(&storage.own),
+        source: format!("keys repair {}", quoted(&storage.section.id)),
         undoes: None,
         meaning: "No key changes, and running guests are not affected.".to_owned(),
     };

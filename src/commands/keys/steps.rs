@@ -8,6 +8,7 @@ use crate::journal::{Intent, RunId};
 use crate::observe::ceph::conf::settings;
 use crate::observe::pve::connection::Connection;
 use crate::plan::renewal::KeyStep;
+use crate::rbd::findings::guard::rechecked_script;
 use crate::report::json::printed;
 use crate::report::keys::steps_json;
 use anyhow::Result;
@@ -17,6 +18,8 @@ use serde_json::{Value, json};
 pub struct PlannedKeySteps<'a> {
     pub storage: &'a KeyStorage<'a>,
     pub steps: Vec<KeyStep>,
+    /// The command that plans these steps, quoted for a shell: `keys renew ceph`.
+    pub source: String,
     /// By whom users are made and keys are read, where a step needs that.
     pub administrator: Option<&'a Connection>,
     /// The run that this one undoes.
@@ -32,7 +35,7 @@ impl PlannedKeySteps<'_> {
             if manner.json {
                 outln!("{}", printed(&steps_json("planned", None, &self.steps)));
             } else {
-                self.steps.iter().for_each(|step| outln!("{}", step.command()));
+                out!("{}", rechecked_script(&self.source, self.steps.iter().map(KeyStep::command)));
             }
             return Ok(None);
         }

@@ -1,5 +1,6 @@
 //! The guests of this node: are they started with the hook, and can it help them in time.
 
+use super::SOURCE;
 use super::{DoctorCheck, blocks_if};
 use crate::observe::noted::{self, ScriptOwner};
 use crate::observe::own_node::{
@@ -9,6 +10,7 @@ use crate::observe::pve::guest::{Guest, Role};
 use crate::observe::pve::own_snippet::{ON_LOCAL, OtherNode, Presence, ours};
 use crate::observe::pve::qemu::{SAFE, may_crash};
 use crate::rbd::findings::Advice;
+use crate::rbd::findings::guard::rechecked;
 use crate::sys::quote::quoted;
 use crate::sys::reading::Reading;
 
@@ -140,7 +142,7 @@ fn of_number(facts: &DoctorFacts, of: &NotedFacts) -> DoctorCheck {
     };
     let seen = format!("release 0.1.0 recorded {script} as the hookscript of guest {vmid}");
     let file = noted::file(vmid);
-    let forget = Advice::ForgetHookscript { file: file.to_string() };
+    let forget = Advice::ForgetHookscript { command: rechecked(SOURCE, [format!("rm {file}")]) };
     let (detail, remedy) = match (&of.node, owner) {
         (None, _) => (format!("{seen}, but there is no such guest"), forget),
         (Some(_), _) if !facts.guests().any(is_plain) => {

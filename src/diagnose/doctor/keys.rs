@@ -1,6 +1,7 @@
 //! The key of a storage's user: of which type it is, and who on this node can use it.
 
 use super::{DoctorCheck, blocks_if, rank};
+use super::{SOURCE, in_one_line};
 use crate::diagnose::keys::code_of;
 use crate::observe::ceph::keyring::{KeyType, Keyring};
 use crate::observe::kernel::key_types;
@@ -43,10 +44,7 @@ pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<Docto
             "",
             "Proxmox VE's own check rejects the keyring (\"Not a proper rbd authentication file\")",
         )
-        .remedy_of_finding(
-            with_commands(Code::KeyringRefusedByPve, storage),
-            Code::KeyringRefusedByPve.safe_when(),
-        ),
+        .remedy_text(with_commands(Code::KeyringRefusedByPve, storage)),
         Reading::Unknown(failure) => DoctorCheck::unknown(
             "",
             format!(
@@ -83,13 +81,13 @@ fn joined(name: String, parts: Vec<DoctorCheck>) -> DoctorCheck {
     let told: Vec<&str> = parts.iter().map(|part| part.detail.as_str()).collect();
     let check = DoctorCheck::new(name, worst.unwrap_or(Some(Severity::Unknown)), told.join("; "));
     match parts.into_iter().find(|part| part.remedy.is_some()) {
-        Some(DoctorCheck { remedy, safe, .. }) => DoctorCheck { remedy, safe, ..check },
+        Some(DoctorCheck { remedy, .. }) => DoctorCheck { remedy, ..check },
         None => check,
     }
 }
 
 fn with_commands(code: Code, storage: &StorageCheck) -> String {
-    let commands = rewrite_command(&storage.section, user_of(storage), true).join("; ");
+    let commands = in_one_line(&rewrite_command(SOURCE, &storage.section, user_of(storage), true));
     format!("{}: {commands}", code.remedy())
 }
 
@@ -101,10 +99,7 @@ fn libraries(facts: &DoctorFacts, storage: &StorageCheck, content: &Keyring) -> 
         Reading::Known(_) => DoctorCheck::ok("", format!("{release} can use it")),
         Reading::Unknown(failure) => match content.why_unread(failure) {
             Some(why) => DoctorCheck::fail("", format!("{release} cannot read the keyring: {why}"))
-                .remedy_of_finding(
-                    with_commands(Code::KeyringUnreadable, storage),
-                    Code::KeyringUnreadable.safe_when(),
-                ),
+                .remedy_text(with_commands(Code::KeyringUnreadable, storage)),
             None if content.key == KeyType::Aes => DoctorCheck::ok(
                 "",
                 format!(

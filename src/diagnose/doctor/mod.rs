@@ -6,7 +6,7 @@ mod node;
 mod storages;
 
 use crate::observe::own_node::DoctorFacts;
-use crate::rbd::findings::{Advice, Code, SafeWhen, Severity};
+use crate::rbd::findings::{Advice, Code, Severity};
 use crate::settings::Problem;
 use serde::{Serialize, Serializer};
 
@@ -29,6 +29,18 @@ fn blocks_if(is_grave: bool) -> Option<Severity> {
     Some(if is_grave { Severity::Blocker } else { Severity::Warning })
 }
 
+/// The command that gives this advice, and that a printed line asks again.
+const SOURCE: &str = "doctor";
+
+/// A finding's commands in one line. Of two, the first is for a node of the storage's own cluster
+/// ([`crate::observe::pve::keyring::rewrite_command`]).
+fn in_one_line(commands: &[String]) -> String {
+    match commands {
+        [there, here] => format!("`{there}` on that cluster, then here `{here}`"),
+        commands => commands.join(" && "),
+    }
+}
+
 /// Sorts by gravity. What will not do for everything comes before what could not be found out.
 pub fn rank(gravity: Option<Severity>) -> usize {
     ["ok", "unknown", "warn", "fail"].iter().position(|word| *word == state(gravity)).unwrap_or(0)
@@ -45,20 +57,11 @@ pub struct DoctorCheck {
     pub detail: String,
     /// The command that fixes it, or what to do.
     pub remedy: Option<String>,
-    /// When that does no harm.
-    #[serde(skip)]
-    pub safe: SafeWhen,
 }
 
 impl DoctorCheck {
     fn new(name: impl Into<String>, gravity: Option<Severity>, detail: impl Into<String>) -> Self {
-        Self {
-            name: name.into(),
-            gravity,
-            detail: detail.into(),
-            remedy: None,
-            safe: SafeWhen::Anytime,
-        }
+        Self { name: name.into(), gravity, detail: detail.into(), remedy: None }
     }
 
     fn ok(name: impl Into<String>, detail: impl Into<String>) -> Self {
@@ -78,18 +81,16 @@ impl DoctorCheck {
     }
 
     fn remedy(self, advice: &Advice) -> Self {
-        self.remedy_of_finding(advice.text(), advice.row().safe)
+        self.remedy_text(advice.text())
     }
 
     /// With the code's own remedy, as `check` shows it.
     fn remedy_of(self, code: Code) -> Self {
-        self.remedy_of_finding(code.remedy(), code.safe_when())
+        self.remedy_text(code.remedy())
     }
 
-    /// With the remedy of a finding, whose row says when it is safe.
-    fn remedy_of_finding(mut self, text: impl Into<String>, safe: SafeWhen) -> Self {
+    fn remedy_text(mut self, text: impl Into<String>) -> Self {
         self.remedy = Some(text.into());
-        self.safe = safe;
         self
     }
 }

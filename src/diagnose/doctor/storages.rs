@@ -2,6 +2,7 @@
 
 use super::keys::user_of;
 use super::{DoctorCheck, keys};
+use super::{SOURCE, in_one_line};
 use crate::diagnose::connecting::Attempt;
 use crate::diagnose::finding::Finding;
 use crate::observe::ceph::caps::{caps_command, caps_template, may_blocklist, template_remark};
@@ -10,6 +11,7 @@ use crate::observe::ceph::image::ImageReading;
 use crate::observe::ceph::pool_images::Unlisted;
 use crate::observe::own_node::{DoctorFacts, StorageCheck};
 use crate::observe::pve::connection::rbd_arguments;
+use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::sys::command::Command;
 use crate::sys::reading::{Failure, Reading};
@@ -128,9 +130,10 @@ fn listing(storage: &StorageCheck) -> Option<DoctorCheck> {
     );
     let removed = images.iter().find(|(_, reading)| is_removed(reading));
     let remedy = match removed {
-        Some((name, _)) => {
-            Advice::EndRemoval { name: name.clone(), command: rbd(storage, &["rm", name]) }
-        }
+        Some((name, _)) => Advice::EndRemoval {
+            name: name.clone(),
+            command: rechecked(SOURCE, [rbd(storage, &["rm", name])]),
+        },
         None => Advice::CheckGuestOfImage,
     };
     Some(DoctorCheck::warn(format!("listing:{}", storage.section.id), detail).remedy(&remedy))
@@ -142,6 +145,7 @@ fn unreached(storage: &StorageCheck, name: String, failure: &Failure) -> DoctorC
         return DoctorCheck::unknown(&name, failure.to_string());
     };
     let attempt = Attempt {
+        source: SOURCE,
         storages: &storage.section.id,
         section: &storage.section,
         connection,
@@ -153,13 +157,10 @@ fn unreached(storage: &StorageCheck, name: String, failure: &Failure) -> DoctorC
     let state = Some(if severity == Severity::Unknown { severity } else { Severity::Blocker });
     let text = match remedy.commands.as_slice() {
         [] => remedy.text,
-        [there, here @ ..] if storage.section.monhost.is_some() && !here.is_empty() => {
-            format!("`{there}` on that cluster, then here `{}`", here.join("; "))
-        }
-        commands => commands.join("; "),
+        commands => in_one_line(commands),
     };
     let check = DoctorCheck::new(&name, state, format!("{summary}: {detail}"));
-    check.remedy_of_finding(text, remedy.safe)
+    check.remedy_text(text)
 }
 
 /// Its user may put a dead client on the blocklist, without which no lock of its can be broken.
@@ -188,7 +189,7 @@ fn user(storage: &StorageCheck) -> Option<DoctorCheck> {
                 "client.{user} is not allowed to break the locks that a crashed node leaves \
                     behind: guests of that node will not start"
             );
-            let command = caps_command(user, caps);
+            let command = rechecked(SOURCE, [caps_command(user, caps)]);
             DoctorCheck::fail(&name, detail).remedy(&Advice::ReplaceCaps { command })
         }
         None => unknown(

@@ -6,6 +6,7 @@
 
 use super::words::Kind;
 use crate::rbd::findings::Advice;
+use crate::rbd::findings::guard::rechecked;
 use crate::sys::reading::Reading;
 
 /// Whether Proxmox VE starts a guest of this kind with this lock in its config.
@@ -116,6 +117,7 @@ pub fn way_out(
             return Advice::WaitForLockTask { what, task: task.clone() };
         }
         Some(Reading::Known(None)) => {
+            let unlock = rechecked(&format!("check {vmid}"), [unlock]);
             return Advice::UnlockLeftBehind { what, condition, unlock, after };
         }
         Some(Reading::Unknown(failure)) => format!(

@@ -8,6 +8,7 @@
 //! pattern tried.
 
 use crate::observe::pve::storage::RbdStorage;
+use crate::rbd::findings::guard::rechecked;
 use crate::sys::command::Command;
 use crate::sys::quote::quoted;
 use crate::sys::reading::{Failure, Reading};
@@ -75,8 +76,8 @@ fn pattern_end(test: &str) -> Option<usize> {
 ///
 /// They are for a node of PVE's own cluster; where the storage's cluster is another one
 /// (`monhost`), the first is for a node of that. `keep`: there is a keyring, which may still be
-/// good, and is copied first.
-pub fn rewrite_command(storage: &RbdStorage, user: &str, keep: bool) -> Vec<String> {
+/// good, and is copied first. `source` is the command that gives this advice.
+pub fn rewrite_command(source: &str, storage: &RbdStorage, user: &str, keep: bool) -> Vec<String> {
     let entity = quoted(format!("client.{user}"));
     let path = path(storage);
     let own = quoted(&path);
@@ -91,10 +92,10 @@ pub fn rewrite_command(storage: &RbdStorage, user: &str, keep: bool) -> Vec<Stri
         )
     };
     match storage.monhost {
-        None => copy.into_iter().chain([write(&own)]).collect(),
+        None => vec![rechecked(source, copy.into_iter().chain([write(&own)]))],
         Some(_) => {
             let set = Command::new("pvesm").args(["set", &storage.id, "--keyring", "FILE"]);
-            [write("FILE")].into_iter().chain(copy).chain([set.display()]).collect()
+            vec![write("FILE"), rechecked(source, copy.into_iter().chain([set.display()]))]
         }
     }
 }

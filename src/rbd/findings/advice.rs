@@ -157,10 +157,10 @@ advice! {
     // Instead of a `rescue` that was refused. An hour later the guest may run again.
     MigrateInstead { vmid } Anytime
         "`qm migrate {vmid} NODE --online` moves it to a node whose kernel client is alive";
-    RestartInstead { vmid } JustChecked
-        "It needs a restart: `qm stop {vmid}`, then `rbd-preflight start {vmid}`";
-    SuspendFirst { vmid } JustChecked
-        "`qm suspend {vmid}` pauses it; then run this command again";
+    RestartInstead { command } JustChecked
+        "It needs a restart: `{command}`";
+    SuspendFirst { command } JustChecked
+        "`{command}` pauses it; then run this command again";
     RescueAgain Anytime
         "Run this command again once that is fixed";
     // Instead of a guest's report, where its config is gone.
@@ -207,8 +207,8 @@ advice! {
         "put it back; or, if nobody needs it, use rbd-preflight's own snippet alone: qm set {vmid} \
             --hookscript {ours} (pct for a container)";
     // An hour later the number may be a new guest's.
-    ForgetHookscript { file } JustChecked
-        "rm {file}";
+    ForgetHookscript { command } JustChecked
+        "{command}";
     AttachOrForget { vmid, file } MadeSure
         "if it is this guest's, rbd-preflight attach {vmid}; otherwise rm {file}";
     RunHookscriptToo { vmid } MadeSure

@@ -3,6 +3,7 @@
 
 mod advice;
 mod codes;
+pub mod guard;
 mod remedy_kind;
 mod safe_when;
 mod severity;

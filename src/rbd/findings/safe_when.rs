@@ -2,7 +2,8 @@
 //!
 //! Each piece of advice in the tables beside this file was reviewed with one question: what happens
 //! if somebody follows it now, while the guest runs, while another guest uses the image, or an hour
-//! later? The answer stands next to the text, and the report goes by it.
+//! later? The answer stands next to the text, and the report goes by it. A command that is not safe
+//! at any time checks its own condition ([`super::guard`]).
 
 /// When a piece of advice can be followed without losing data or stopping a healthy guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,10 +32,5 @@ impl SafeWhen {
             Self::ImageClosed => "while no client has the image open",
             Self::MadeSure => "after the checks that the advice begins with",
         }
-    }
-
-    /// Whether commands may do harm an hour after the check that printed them.
-    pub fn expires(self) -> bool {
-        matches!(self, Self::JustChecked | Self::GuestStopped | Self::ImageClosed)
     }
 }

@@ -340,10 +340,9 @@ variants! {
         OwnSnippetMissing { vmid } Anytime
             remedy "this is rbd-preflight's own snippet: `rbd-preflight attach {vmid}` restores \
                 it, `rbd-preflight detach {vmid}` removes it from the guest's config";
-        HookscriptFileMissing { tool, vmid } MadeSure
+        HookscriptFileMissing { remove } MadeSure
             remedy "Copy the file back to this node; another node may have it. Only if nobody \
-                needs the hookscript, remove it from the guest's config: `{tool} set {vmid} \
-                --delete hookscript`";
+                needs the hookscript, remove it from the guest's config: `{remove}`";
     }
     CicustomMissing {
         CicustomUnread Anytime as Note by None

@@ -1,0 +1,114 @@
+//! Commands that are safe whenever they are pasted. Each line checks its own condition first, runs
+//! a step only if the one before it succeeded, and says so if it does nothing.
+
+use crate::rbd::action::{Action, Target};
+use crate::sys::command::Command;
+use crate::sys::quote::quoted;
+use sha2::{Digest, Sha256};
+
+/// The option that turns a command that only reads into a test: it exits with 0 if the command
+/// would still print the advice with this ID.
+pub const STILL_ADVISED: &str = "--still-advised";
+
+/// Returns one line that runs the steps if `rbd-preflight {source}` still advises exactly these.
+/// `source` is already quoted for a shell: `check 516`.
+pub fn rechecked(source: &str, steps: impl IntoIterator<Item = String>) -> String {
+    let steps = steps.into_iter().collect::<Vec<_>>().join(" && ");
+    format!("{} && {steps}", recheck(source, &steps))
+}
+
+/// The same for the output of a `--dry-run`, with each step on a line of its own. Comments stay
+/// where they are.
+pub fn rechecked_script(source: &str, lines: impl IntoIterator<Item = String>) -> String {
+    let mut lines: Vec<String> = lines.into_iter().collect();
+    let is_step = |line: &String| !line.starts_with('#');
+    if let Some(last) = lines.iter().rposition(is_step) {
+        lines.insert(0, recheck(&format!("{source} --dry-run"), &lines.join("\n")));
+        lines[..=last].iter_mut().filter(|line| is_step(line)).for_each(|line| *line += " &&");
+    }
+    lines.iter().map(|line| format!("{line}\n")).collect()
+}
+
+/// Returns one line that runs the steps if all conditions hold, and otherwise fails with the reason.
+/// This is for advice that only a start gives, which `check` would not repeat.
+pub fn only_if(conditions: &[String], steps: &[String], otherwise: &str) -> String {
+    let (conditions, steps) = (conditions.join(" && "), steps.join(" && "));
+    let message = quoted(format!("nothing was done: {otherwise}"));
+    format!("if {conditions}; then {steps}; else echo {message} >&2; false; fi")
+}
+
+/// Returns the lines with which an administrator makes these changes of an image.
+pub fn lines_for(target: &Target, actions: &[Action]) -> Vec<String> {
+    let mut actions: Vec<&Action> = actions.iter().collect();
+    actions.sort_by_key(|action| &action.change);
+    let lines = actions.into_iter().map(Action::command_line);
+    let (mut comments, steps): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with('#'));
+    comments.extend((!steps.is_empty()).then(|| while_closed(target, &steps)));
+    comments
+}
+
+/// Returns one line that runs the steps only if the image is still the same and no client has it
+/// open.
+pub fn while_closed(target: &Target, steps: &[String]) -> String {
+    let is_closed = format!("{} | grep -qx 'Watchers: none'", rbd(target, "status"));
+    let conditions: Vec<String> = has_same_id(target).into_iter().chain([is_closed]).collect();
+    only_if(&conditions, steps, "the image is in use, was replaced, or cannot be read")
+}
+
+/// The condition that an image's name still belongs to that image; format 1 has no ID to tell by.
+pub fn has_same_id(target: &Target) -> Option<String> {
+    let id = target.id.as_ref().filter(|id| !id.is_empty())?;
+    Some(format!("{} | grep -qwF {}", rbd(target, "info"), quoted(format!("id: {id}"))))
+}
+
+fn rbd(target: &Target, subcommand: &str) -> String {
+    Command::new("rbd").args(&target.rbd_arguments).args([subcommand, &target.spec.image]).display()
+}
+
+/// The condition that an attribute of `/dev/rbdN` has this value.
+pub fn device_has(device: u32, attribute: &str, value: &str) -> String {
+    format!("grep -qsxF {} /sys/bus/rbd/devices/{device}/{attribute}", quoted(value))
+}
+
+fn recheck(source: &str, steps: &str) -> String {
+    let id: String = Sha256::digest(steps).iter().take(4).map(|b| format!("{b:02x}")).collect();
+    format!("rbd-preflight {source} {STILL_ADVISED} {id}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a script in which `rbd-preflight` exits with `advised`; returns the code and output.
+    fn pasted(script: &str, advised: u8) -> (Option<i32>, String) {
+        let script = format!("rbd-preflight() {{ return {advised}; }}\nexec 2>&1\n{script}");
+        let output = std::process::Command::new("bash").args(["-c", &script]).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stdout).unwrap())
+    }
+
+    #[test]
+    fn a_step_runs_only_if_all_before_it_succeeded() {
+        let steps = ["echo 1", "false", "echo 3"].map(str::to_owned);
+        let commented = ["# a", "echo 1", "# b", "false", "echo 3", "# c"].map(str::to_owned);
+        for script in [rechecked("doctor", steps), rechecked_script("repair 516", commented)] {
+            assert_eq!(pasted(&script, 0), (Some(1), "1\n".to_owned()), "{script}");
+            assert_eq!(pasted(&script, 4), (Some(4), String::new()), "{script}");
+        }
+        assert_eq!(rechecked_script("repair 516", ["# a".to_owned()]), "# a\n");
+    }
+
+    #[test]
+    fn only_a_condition_that_fails_is_reported_as_nothing_done() {
+        let line = |condition: &str| {
+            only_if(&[condition.to_owned()], &["echo 1", "false"].map(str::to_owned), "it's in use")
+        };
+        assert_eq!(pasted(&line("true"), 0), (Some(1), "1\n".to_owned()));
+        let refused = (Some(1), "nothing was done: it's in use\n".to_owned());
+        assert_eq!(pasted(&line("false"), 0), refused);
+    }
+
+    #[test]
+    fn other_steps_have_another_id() {
+        assert_ne!(recheck("doctor", "rm a"), recheck("doctor", "rm b"));
+    }
+}
