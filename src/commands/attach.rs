@@ -345,14 +345,14 @@ impl AttachPlan {
 
 /// The command that plans the same change for one guest.
 fn command_for(options: &Attach, vmid: u32) -> String {
-    let guests = match options.storage.as_str() {
-        _ if options.update => "--update".to_owned(),
-        "local" => vmid.to_string(),
-        storage => format!("{vmid} --storage {}", quoted(storage)),
+    let command = match options.storage.as_str() {
+        _ if options.update => "attach --update".to_owned(),
+        "local" => format!("attach {vmid}"),
+        storage => format!("attach {vmid} --storage {}", quoted(storage)),
     };
     let pause = if options.pause_on_error { " --pause-on-error" } else { "" };
     let insist = if options.even_if_missing { " --even-if-missing" } else { "" };
-    format!("attach {guests}{pause}{insist}")
+    format!("{command}{pause}{insist}")
 }
 
 fn pausing(root: &Root, guest: &Guest) -> Result<Pausing> {

@@ -354,7 +354,8 @@ pub struct Attach {
     #[arg(long)]
     pub pause_on_error: bool,
     /// After an upgrade: attach no new guests, but update the files that attached guests use (the
-    /// snippet, and hookscripts recorded by release 0.1.0)
+    /// snippet, and hookscripts recorded by release 0.1.0), and record the Ceph clients of those
+    /// that are running
     #[arg(long, conflicts_with_all = ["named", "all", "storage", "pause_on_error"])]
     pub update: bool,
     #[command(flatten)]

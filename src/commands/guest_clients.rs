@@ -23,12 +23,6 @@ use crate::sys::reading::{Failure, Reading, error_text};
 use crate::sys::root::Root;
 use crate::sys::side_by_side::for_each;
 use anyhow::{Result, bail};
-use std::time::Duration;
-
-/// Time limit for reading the images of one guest, while Proxmox VE's tasks wait for it.
-pub const AFTER_START: Duration = Duration::from_secs(5);
-/// Time limit for reading the images of all guests. The package's upgrade waits 60 s for `attach`.
-const ALL_GUESTS: Duration = Duration::from_secs(30);
 
 /// The number of guests that are recorded at once. Each has its own connection to Ceph.
 const AT_ONCE: usize = 8;
@@ -71,7 +65,7 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
     let listed = add_this_boot(root);
     // One look at all of them comes first. A cluster that does not answer then costs one timeout,
     // and guests that have their records are not locked.
-    let look = LookOptions { at_most: Some(ALL_GUESTS), quiet: true, ..LookOptions::default() };
+    let look = LookOptions { quiet: true, ..LookOptions::default() };
     let unjudged =
         |survey, _: &Policy| GuestReport { survey, findings: Vec::new(), actions: Vec::new() };
     let reports = look_at_guests(root, &files, look, &unjudged)?.reports;
@@ -99,11 +93,13 @@ fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> 
     if session.guest.locked() == Some("migrate") {
         bail!("the guest is being migrated");
     }
-    let survey = session.observe(AFTER_START)?;
+    // No start waits for this, so a slow cluster gets more time than it does in the hook.
+    let settings = &session.policy.settings;
+    let survey = session.observe(settings.check_deadline)?;
     if survey.guest.node != survey.node.name || survey.node.running != Reading::Known(true) {
         return Ok(());
     }
-    marks::try_note_guest_clients(&session, &survey)?;
+    marks::try_note_guest_clients(&session, &survey, settings.connect_timeout)?;
     all_read(&survey)
 }
 

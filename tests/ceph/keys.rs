@@ -175,7 +175,7 @@ fn a_pending_key_is_named_and_the_advice_fixes_it() {
     );
     assert!(doctors(&runs, "storage:ceph-krbd").1.contains("cannot read the storage's keyring"));
 
-    // The step that writes the keyring, run as it is shown, but for where the file and the cluster are.
+    // The step that writes the keyring, as shown, but for where the file and the cluster are.
     let steps = steps_of(found["remedy"]["commands"][0].as_str().unwrap());
     let (_, command) = steps.split_once(" /root/ && ").unwrap();
     let own = node.path(KRBD).display().to_string();

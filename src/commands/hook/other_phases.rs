@@ -10,7 +10,7 @@ use crate::act::marks;
 use crate::act::run::{RepairRun, RunEvent};
 use crate::act::session::{self, GuestSession};
 use crate::commands::cli::Hook;
-use crate::commands::guest_clients::{AFTER_START, may_record};
+use crate::commands::guest_clients::may_record;
 use crate::diagnose::finding::Finding;
 use crate::observe::kernel::{Mapping, sysfs};
 use crate::observe::pve::guest::Guest;
@@ -26,6 +26,9 @@ use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::time::{Duration, Instant};
+
+/// Time limit for reading through which clients a guest uses its images after its start.
+const AFTER_START: Duration = Duration::from_secs(5);
 
 /// Notes through which clients a running guest uses its images. Proxmox VE waits for this, and a
 /// failure must not disturb the guest.

@@ -29,8 +29,8 @@ pub fn rechecked_script(source: &str, lines: impl IntoIterator<Item = String>) -
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
 
-/// Returns one line that runs the steps if all conditions hold, and otherwise fails with the reason.
-/// This is for advice that only a start gives, which `check` would not repeat.
+/// Returns one line that runs the steps if all conditions hold, and otherwise fails and says why.
+/// Unlike [`rechecked`], it also works for advice that only a start gives and `check` does not.
 pub fn only_if(conditions: &[String], steps: &[String], otherwise: &str) -> String {
     let (conditions, steps) = (conditions.join(" && "), steps.join(" && "));
     let message = quoted(format!("nothing was done: {otherwise}"));
