@@ -90,6 +90,9 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
         paste(&node, end).code == 0
     });
     assert_eq!(told(), None);
+    // The name is a new disk's by now.
+    node.lab.rbd(&["create", "--size", "8M", &image(1)]);
+    paste_too_late(&node, end);
 }
 
 #[test]
@@ -199,12 +202,12 @@ fn a_wrong_key_is_told_with_the_command_that_gives_the_right_one() {
     let (state, detail, remedy) = check(&checks, "storage:ceph-ns");
     assert_eq!((code, state.as_str()), (1, "fail"), "{detail}");
     assert!(detail.contains("the monitors reject client.admin with its key"), "{detail}");
-    assert!(
-        remedy.starts_with("cp --backup=numbered /etc/pve/priv/ceph/ceph-ns.keyring /root/; "),
-        "{remedy}"
-    );
+    let copy = "cp --backup=numbered /etc/pve/priv/ceph/ceph-ns.keyring /root/ && ";
+    assert!(steps_of(&remedy).starts_with(copy), "{remedy}");
     assert!(remedy.contains("ceph auth get-key client.admin"), "{remedy}");
     assert_eq!(check(&checks, "storage:ceph-krbd").0, "ok");
+    assert_eq!(paste(&node, &remedy).code, 0, "{remedy}");
+    paste_too_late(&node, &remedy);
 }
 
 #[test]
