@@ -3,10 +3,14 @@
 # The same keys in /etc/pve/rbd-preflight.yaml apply to all nodes of the cluster; a node's own file takes precedence.
 # Within one file, `guests` takes precedence over `storages`, and both over the rest. Times are in seconds, or written
 # as `90s` or `2m`. `check`, `doctor` and the task log of each start name every mistake with its file and line. A setting
-# that cannot be understood has no effect. But if it may be meant to forbid changes (`off`, `no` or the like, or a wrong
-# value of `mode` or `change`), the tool changes nothing until you correct it. That applies to the guest or storage
-# whose section it is in, or else to all guests. While a file is not valid YAML, the tool changes nothing for any guest;
-# for everything else, the file's last valid version applies.
+# that cannot be understood has no effect. But if it may be meant to forbid changes (a word such as `off`, `no`,
+# `disable`, `exclude`, `skip` or `read_only`, or a wrong value of `mode` or `change`), the tool changes nothing until you
+# correct it. That applies to the guest or storage whose section it is in, or else to all guests. Any other unknown key,
+# an empty value and a number out of range are only warnings.
+# While a file is not valid YAML, the tool changes nothing for any guest, and the file's last valid version applies.
+# A `mode: off` in the broken file also counts, for its own section, and so do the codes of an `ignore`. If there is no
+# last valid version, the file is read line by line. A file with more than 128 brackets open at once, or whose aliases
+# expand to more than 2 MiB, counts as not valid. A file larger than 1 MiB is not read at all (see `on_error`).
 
 # off: do nothing.  check: check, and refuse a start that would fail or put data at risk, but change nothing.
 # repair: also fix what is safe to fix.

@@ -2,8 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 
+use rbd_preflight::rbd::findings::Code;
+use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, NODE_FILE, Settings};
 use rbd_preflight::sys::root::Root;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
 
 /// Forms that may mean that nothing is to be changed for any guest, or for some that cannot be told
 /// apart.
@@ -80,6 +84,11 @@ const FOR_ALL: &[&str] = &[
     "repair: off",
     "repair: never",
     "deadline: off",
+    "disabled: true",
+    "exclude: [100]",
+    "ignore: 100",
+    "guests: [100, 101]",
+    "storages: [ceph]",
     "features: off",
     "features: none",
     "features: {krbd: off}",
@@ -92,6 +101,7 @@ const FOR_ALL: &[&str] = &[
     "change: never",
     "change: [locks]",
     "change: locks",
+    "change: {locks}",
     "change: [features: false]\nchange: [locks]",
     "change = none",
     "change: {all: false}",
@@ -277,13 +287,6 @@ const FOR_NOBODY: &[&str] = &[
     "storages:\n  ceph:\n    on_error: block",
     "storages:\n  ceph:\n    mode: repair",
     "---\n",
-    // What has no effect and does not say "off".
-    "disabled: true",
-    "exclude: [100]",
-    "ignore: 100",
-    "change: {locks}",
-    "guests: [100, 101]",
-    "storages: [ceph]",
 ];
 
 fn may_change(settings: &Settings, vmid: u32) -> bool {
@@ -409,4 +412,192 @@ fn settings_that_cannot_be_seen_for_a_moment_are_not_forgotten() {
     let settings = Settings::load(&root).unwrap();
     assert!(!settings.general().map, "the last valid version holds");
     assert!(!may_change(&settings, 100));
+}
+
+/// The guests of `tests/settings-data`, with their storages.
+const GUESTS: [(u32, &str); 3] = [(100, "ceph"), (200, "other"), (551, "ceph")];
+
+/// A node as `tests/settings-data` makes it, without a Ceph.
+struct SettingsNode {
+    directory: tempfile::TempDir,
+}
+
+impl SettingsNode {
+    fn new() -> Self {
+        let node = Self { directory: tempfile::tempdir().unwrap() };
+        node.write("/etc/pve/storage.cfg", "rbd: ceph\n\tkrbd 1\n\nrbd: other\n\tkrbd 1\n");
+        for (vmid, _) in GUESTS {
+            node.write(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), "");
+        }
+        node
+    }
+
+    fn write(&self, file: &str, text: &str) {
+        let path = Root::new(self.directory.path()).path(file);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    }
+
+    fn load(&self, file: &str, text: &str) -> Settings {
+        self.write(file, text);
+        Settings::load(&Root::new(self.directory.path())).unwrap()
+    }
+}
+
+/// What the settings do for each of the guests, in the words of `tests/settings-data`.
+fn effects(settings: &Settings) -> [String; 3] {
+    GUESTS.map(|(vmid, storage)| {
+        let policy = Policy::new(settings.for_guest(vmid, [storage]));
+        let disk = policy.disk(storage);
+        let may_change = disk.mode == Mode::Repair;
+        if disk.mode == Mode::Off {
+            return "off".to_owned();
+        }
+        let words = [
+            (may_change && disk.change.features).then_some("features"),
+            (may_change && disk.change.journaling).then_some("journaling"),
+            (!policy.ignored(Some(storage)).contains(&Code::ImageMissing)).then_some("refuses"),
+        ];
+        words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    })
+}
+
+/// Where earlier releases agree about a file, this one agrees with them. Where they differ, it does
+/// what the file's author meant.
+#[test]
+fn a_file_does_what_it_did_in_earlier_releases() {
+    let lines = include_str!("fixtures/settings.jsonl").lines();
+    let files: Vec<Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
+    let mut wrong = Vec::new();
+    for file in &files {
+        let text = file["text"].as_str().unwrap();
+        let (first, second) = (&file["5d89296"], &file["16fc3f21"]);
+        assert!(first.is_array() && second.is_array(), "run tests/settings-data for {text:?}");
+        let expected = if first == second { first } else { &file["meant"] };
+        let found = json!(effects(&SettingsNode::new().load(NODE_FILE, text)));
+        if found != *expected {
+            wrong.push(format!("{text:?}: {found}, not {expected}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{} files:\n{}", wrong.len(), wrong.join("\n"));
+    for text in [FOR_ALL, BROKEN, FOR_ONE, FOR_NOBODY].concat() {
+        let is_recorded = files.iter().any(|file| file["text"] == text);
+        assert!(is_recorded, "add {text:?} to tests/fixtures/settings.jsonl");
+    }
+}
+
+#[test]
+fn off_and_ignore_in_a_broken_file_count_beside_its_last_valid_version() {
+    const OFF: &str = "off";
+    const REFUSES: &str = "refuses";
+    const IGNORES: &str = "";
+    for (valid, broken, expected) in [
+        ("deadline: 5", "mode: off\n on_error: allow", [OFF; 3]),
+        ("guests: {100: {mode: repair}}", "mode = off", [OFF; 3]),
+        ("deadline: 5", "guests:\n  100:\n    mode: off\n\tmap: no", [OFF, REFUSES, REFUSES]),
+        ("deadline: 5", "guests: 100\n  mode: off", [OFF, REFUSES, REFUSES]),
+        ("deadline: 5", "storages:\n  other: off\nmap: 'no", [REFUSES, OFF, REFUSES]),
+        ("deadline: 5", "mode: off\n map: no\nguests: {100: repair}", [REFUSES, OFF, OFF]),
+        ("deadline: 5", "ignore:\n  - image-missing\n - # lock-stale", [IGNORES; 3]),
+        ("ignore: [lock-stale]", "ignore: [image-missing", [IGNORES; 3]),
+        ("ignore: [image-missing]", "ignore: [lock-stale", [IGNORES; 3]),
+        ("guests: {200: {ignore: []}}", "ignore: [image-missing", [IGNORES; 3]),
+        ("deadline: 5", "guests: {200: {ignore: [image-missing", [REFUSES, IGNORES, REFUSES]),
+        ("mode: off", "mode: 'repair", [OFF; 3]),
+        ("deadline: 5", "ignore: [lock-stale # image-missing", [REFUSES; 3]),
+        ("deadline: 5", "# mode: off\n#ignore: [image-missing]\nmap: 'no", [REFUSES; 3]),
+    ] {
+        for file in [CLUSTER_FILE, NODE_FILE] {
+            let node = SettingsNode::new();
+            node.load(file, valid);
+            let settings = node.load(file, broken);
+            assert_eq!(effects(&settings), expected, "{valid:?}, then {broken:?}");
+            assert!(settings.problems()[0].what.contains("last valid version"), "{broken:?}");
+            assert!(settings.general().map, "nothing else of {broken:?} counts");
+        }
+    }
+}
+
+#[test]
+fn a_typing_error_on_a_node_does_not_bring_the_clusters_off_back() {
+    for valid in ["", "mode: repair\nignore: []"] {
+        let node = SettingsNode::new();
+        node.write(CLUSTER_FILE, "mode: off\nignore: [image-missing]");
+        node.load(NODE_FILE, valid);
+        let settings = node.load(NODE_FILE, "mode: repair\n ignore: []");
+        assert_eq!(effects(&settings), ["refuses"; 3], "after {valid:?}");
+    }
+}
+
+/// The file that the package ships is valid and sets nothing.
+#[test]
+fn a_last_valid_version_is_only_named_where_there_is_one() {
+    for valid in ["", include_str!("../packaging/config.yaml")] {
+        let node = SettingsNode::new();
+        node.load(NODE_FILE, valid);
+        let settings = node.load(NODE_FILE, "on_error: allow\n map: false\n");
+        let said = settings.problems()[0].to_string();
+        assert!(said.contains(":2: ") && !said.contains("last valid"), "{said}");
+        assert!(!settings.general().map);
+    }
+}
+
+#[test]
+fn a_file_beyond_the_limits_is_refused_at_once() {
+    let aliases = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a, ".repeat(100));
+    for (text, part) in [
+        (format!("a: {}", "[".repeat(50_000)), ":2: more than 128 brackets"),
+        (format!("a: {}", "{a: ".repeat(50_000)), ":2: more than 128 brackets"),
+        (format!("a: {}", "[']', ".repeat(50_000)), ":2: more than 128 brackets"),
+        (format!("a:{}", " [\n".repeat(5_000)), ":130: more than 128 brackets"),
+        (format!("a:\n{}", "- ".repeat(5_000)), "recursion limit"),
+        (aliases, "its values exceed"),
+    ] {
+        let begun = Instant::now();
+        let settings = Settings::parse([(NODE_FILE, format!("mode: off\n{text}").as_str())]);
+        let said = settings.problems()[0].to_string();
+        assert!(said.contains(part) && settings.problems()[0].forbids, "{part}: {said:.300}");
+        assert!(begun.elapsed() < Duration::from_secs(10), "{part}: {:?}", begun.elapsed());
+        assert_eq!(settings.general().mode, Mode::Off, "{part}");
+    }
+    let harmless = format!("# {0}\nmode: check # {0}\nlater: '{0}'\n", "[".repeat(200));
+    let settings = Settings::parse([(NODE_FILE, harmless.as_str())]);
+    assert!(settings.problems().iter().all(|problem| !problem.forbids), "{settings:?}");
+
+    let node = SettingsNode::new();
+    node.write(NODE_FILE, &"#".repeat((1 << 20) + 1));
+    let error = Settings::load(&Root::new(node.directory.path())).unwrap_err();
+    assert!(error.to_string().contains("larger than 1048576 bytes"), "{error}");
+}
+
+/// The comments in a release's own config.yaml describe that release. Runs postinst with its paths
+/// moved into a directory.
+#[test]
+fn an_upgrade_replaces_settings_that_nobody_has_edited() {
+    let shipped = include_str!("../packaging/config.yaml");
+    let directory = tempfile::tempdir().unwrap();
+    let root = Root::new(directory.path());
+    let mut script = include_str!("../packaging/debian/rbd-preflight.postinst").to_owned();
+    for path in ["/etc/", "/usr/share/", "/run/", "/var/"] {
+        script = script.replace(path, &format!(".{path}"));
+    }
+    for made in ["/etc/rbd-preflight", "/usr/share/rbd-preflight"] {
+        std::fs::create_dir_all(root.path(made)).unwrap();
+    }
+    std::fs::write(root.path("/usr/share/rbd-preflight/config.yaml"), shipped).unwrap();
+    let upgraded = |text: &str| {
+        std::fs::write(root.path(NODE_FILE), text).unwrap();
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", &script, "postinst", "configure", "0.1.0"]);
+        command.env("RBD_PREFLIGHT_ROOT", directory.path());
+        assert!(command.current_dir(directory.path()).status().unwrap().success());
+        std::fs::read_to_string(root.path(NODE_FILE)).unwrap()
+    };
+    let files = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/shipped-settings");
+    for file in std::fs::read_dir(files).unwrap().map(|entry| entry.unwrap().path()) {
+        let old = std::fs::read_to_string(&file).unwrap();
+        assert!(upgraded(&old) == shipped, "{} was not replaced", file.display());
+        let edited = old + "mode: off\n";
+        assert_eq!(upgraded(&edited), edited);
+    }
 }

@@ -5,6 +5,8 @@
 //! which gives [`GuestSettings`]. Within a layer, `guests` takes precedence over `storages`, and
 //! both over the rest. `packaging/config.yaml` describes every key.
 
+mod by_line;
+mod hands_off;
 mod matching;
 pub mod occasion;
 pub mod policy;
@@ -22,12 +24,13 @@ use crate::sys::plain::plain;
 use crate::sys::root::Root;
 use anyhow::{Result, anyhow, bail};
 use matching::KnownNames;
-use read::read_layer;
+use read::{read_broken_layer, read_layer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use yaml::Malformed;
 
 /// The settings of all nodes; pmxcfs carries it around.
 pub const CLUSTER_FILE: &str = "/etc/pve/rbd-preflight.yaml";
@@ -160,6 +163,9 @@ struct Layer {
     general: GuestKeys,
     storages: BTreeMap<String, DiskKeys>,
     guests: BTreeMap<u32, GuestKeys>,
+    /// Whether these are the lines of a broken file that lie over its last valid version. They only
+    /// add their `mode: off` and the codes of their `ignore`.
+    is_addition: bool,
 }
 
 /// What a section says of a whole guest; [`GuestSettings`] says what the keys mean.
@@ -196,9 +202,10 @@ struct DiskKeys {
 }
 
 impl Settings {
-    /// Reads both files; a missing one is like an empty one. While a file is not valid YAML, its
-    /// last valid version holds, and nothing is changed. A wrong setting in a valid file has no
-    /// effect. [`Settings::problems`] has all such mistakes.
+    /// Reads both files; a missing one is like an empty one. While a file is not valid YAML,
+    /// nothing is changed, and its last valid version holds, together with the `mode: off` and
+    /// `ignore` in its lines. A wrong setting in a valid file has no effect.
+    /// [`Settings::problems`] has all such mistakes.
     ///
     /// # Errors
     /// A file is there and cannot be read at all.
@@ -223,11 +230,11 @@ impl Settings {
                     continue;
                 }
             };
-            let is_valid = settings.add(file, &text, cluster.as_ref());
-            if is_valid {
-                valid_settings::keep(root, file, &text);
-            } else {
-                settings.add_last_valid(file, &valid_settings::last(root, file));
+            match settings.add(file, &text, cluster.as_ref()) {
+                Ok(()) => valid_settings::keep(root, file, &text),
+                Err(why) => {
+                    settings.add_broken(file, &text, why, &valid_settings::last(root, file))
+                }
             }
         }
         settings.problems.extend(matching::other_files(root, |file| {
@@ -241,32 +248,55 @@ impl Settings {
     pub fn parse<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut settings = Self::default();
         for (file, text) in files {
-            settings.add(file, text, None);
+            if let Err(why) = settings.add(file, text, None) {
+                settings.add_broken(file, text, why, "");
+            }
         }
         settings
     }
 
-    /// Lays a file over the others. Returns whether it is valid; if not, it only adds the problem.
-    fn add(&mut self, file: &str, text: &str, cluster: Option<&KnownNames>) -> bool {
-        match read_layer(file, text, cluster) {
-            Ok((layer, problems)) => {
-                self.layers.push(layer);
-                self.problems.extend(problems);
-                true
-            }
-            Err(problem) => {
-                self.problems.push(problem);
-                false
-            }
-        }
+    /// Lays a file over the others, if it is valid.
+    fn add(
+        &mut self,
+        file: &str,
+        text: &str,
+        cluster: Option<&KnownNames>,
+    ) -> Result<(), Malformed> {
+        let (layer, problems) = read_layer(file, text, cluster)?;
+        self.layers.push(layer);
+        self.problems.extend(problems);
+        Ok(())
     }
 
-    /// Lays the last valid version of a file over the others. Its own problems no longer matter,
-    /// since the present version forbids all changes.
-    fn add_last_valid(&mut self, file: &str, text: &str) {
-        if let Ok((layer, _)) = read_layer(file, text, None) {
-            self.layers.push(layer);
-        }
+    /// Lays a file that is not valid over the others, and forbids all changes. A typing error must
+    /// neither bring refusals back nor switch them off, so the lines that can be read still count.
+    fn add_broken(&mut self, file: &str, text: &str, error: Malformed, last_valid: &str) {
+        let is_addition = self.add_last_valid(file, last_valid);
+        self.layers.push(Layer { is_addition, ..read_broken_layer(text) });
+        let holds = if is_addition {
+            "the file's last valid version applies, with the `mode: off` and `ignore` of this one"
+        } else {
+            "the file is read line by line"
+        };
+        self.problems.push(Problem {
+            file: file.to_owned(),
+            line: error.line,
+            what: format!(
+                "{}; until this is corrected, nothing is changed, and {holds}",
+                error.why
+            ),
+            concerns: Concerns::All,
+            forbids: true,
+        });
+    }
+
+    /// Lays the last valid version of a file over the others, and returns whether there is one that
+    /// sets anything. Its own problems no longer matter, since no changes are made anyway.
+    fn add_last_valid(&mut self, file: &str, text: &str) -> bool {
+        let layer = read_layer(file, text, None).map(|(layer, _)| layer).unwrap_or_default();
+        let sets_anything = layer != Layer::default();
+        self.layers.push(layer);
+        sets_anything
     }
 
     /// Whether anything in them forbids changes, for whichever guest.
@@ -302,7 +332,7 @@ impl Settings {
         storages: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> GuestSettings {
         let mut resolved = GuestSettings::default();
-        for layer in &self.layers {
+        for layer in self.layers.iter().filter(|layer| !layer.is_addition) {
             resolved.apply(&layer.general);
             layer.guests.get(&vmid).into_iter().for_each(|keys| resolved.apply(keys));
         }
@@ -322,7 +352,17 @@ impl Settings {
             let of_storage = storage.and_then(|storage| layer.of_storage(storage));
             let of_guest = layer.guests.get(&vmid).map(|keys| &keys.disk);
             let all = [Some(&layer.general.disk), of_storage, of_guest];
-            all.into_iter().flatten().for_each(|keys| disk.apply(keys));
+            let apply = |disk: &mut DiskSettings| {
+                all.into_iter().flatten().for_each(|keys| disk.apply(keys));
+            };
+            if layer.is_addition {
+                let mut added = DiskSettings::default();
+                apply(&mut added);
+                disk.mode = disk.mode.min(added.mode);
+                disk.ignore.extend(added.ignore);
+            } else {
+                apply(&mut disk);
+            }
         }
         let forbids =
             |problem: &Problem| problem.forbids && problem.concerns.include(vmid, storage);
@@ -353,13 +393,17 @@ fn read_file(root: &Root, name: &str) -> Result<String> {
     Ok(decode(&bytes))
 }
 
+impl DiskKeys {
+    fn forbids(&self) -> bool {
+        self.mode.is_some_and(|mode| mode < Mode::Repair) || self.change.contains(&Some(false))
+    }
+}
+
 impl Layer {
     fn forbids(&self) -> bool {
         let of_guests = self.guests.values().map(|keys| &keys.disk);
         let mut sections = of_guests.chain(self.storages.values()).chain([&self.general.disk]);
-        sections.any(|keys| {
-            keys.mode.is_some_and(|mode| mode < Mode::Repair) || keys.change.contains(&Some(false))
-        })
+        sections.any(DiskKeys::forbids)
     }
 
     /// The section of a storage. Letter case decides only between two that are there.
@@ -675,7 +719,7 @@ mod tests {
             "deadline: 0",
             "deadline:",
             "deadline: [1, 2]",
-            "no_such_key: 1",
+            "newer_key: 1",
             "change: {object_map: maybe}",
             "features: {krbd: [x]}",
             "---\nmap: x",
@@ -877,7 +921,7 @@ mod tests {
             guests: [516].into(),
         };
         let mut settings = Settings::default();
-        settings.add(NODE, text, Some(&cluster));
+        settings.add(NODE, text, Some(&cluster)).unwrap();
         settings
     }
 

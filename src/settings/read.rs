@@ -1,13 +1,16 @@
 //! Reads a settings file.
 //!
-//! A setting that is not understood is reported and has no effect. If its value looks like an
-//! "off", nothing is changed for the guests that it is about.
+//! A setting that is not understood is reported and has no effect. If it may mean "hands off",
+//! nothing is changed for the guests that it is about.
 
+use super::by_line::read_by_line;
+use super::hands_off::{entry_says_hands_off, says_hands_off};
 use super::matching::KnownNames;
-use super::yaml::{Document, Node, Value};
+use super::yaml::{Document, Malformed, Node, Value, with_ascii_punctuation, yes_or_no};
 use super::{Concerns, DiskKeys, GuestKeys, Layer, Mode, OnError, Problem, TIMES, WantedFeatures};
 use crate::rbd::findings::{Code, RETIRED};
 use crate::sys::nearest::nearest;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// What a file may set; the section of a guest all but the last two.
@@ -32,10 +35,8 @@ const KEYS: [&str; 15] = [
 const OF_STORAGE: [&str; 4] = ["mode", "features", "change", "ignore"];
 /// What `change:` may set, in the order of [`DiskKeys::change`].
 const CHANGES: [&str; 4] = ["features", "journaling", "object_map", "locks"];
-/// Words that look like an "off". `check` is the mode that changes nothing.
-const OFF: [&str; 6] = ["off", "no", "false", "none", "never", "check"];
-/// Only so many problems get a line: the whole file is parsed again for each.
-const MOST_LINES: usize = 30;
+/// Settings whose built-in value allows everything, so that any other is there to forbid something.
+const RESTRICTING: [&str; 4] = ["mode", "change", "storages", "guests"];
 
 /// The keys of a settings file, each with what may stand there.
 pub fn keys() -> impl Iterator<Item = (&'static str, String)> {
@@ -68,59 +69,35 @@ fn possible(key: &str) -> String {
 /// Reads a file. The names of its sections are compared with those in the `cluster`.
 ///
 /// # Errors
-/// The file is not valid. The problem forbids all changes.
+/// The file is not valid YAML, or does not consist of settings.
 pub(super) fn read_layer(
     file: &str,
     text: &str,
     cluster: Option<&KnownNames>,
-) -> Result<(Layer, Vec<Problem>), Problem> {
-    let unreadable = |line, why: &str| Problem {
-        file: file.to_owned(),
-        line,
-        what: format!(
-            "{why}; until this is corrected, nothing is changed, and the settings of the file's \
-                last valid version hold"
-        ),
-        concerns: Concerns::All,
-        forbids: true,
-    };
-    let document = Document::parse(text).map_err(|error| {
-        let line = error.location().map(|location| location.line());
-        unreadable(line, &format!("the file is not valid YAML: {error}"))
-    })?;
+) -> Result<(Layer, Vec<Problem>), Malformed> {
+    let document = Document::parse(text)?;
     let Some(entries) = document.root.entries() else {
-        let line = document.line(&document.root);
-        return Err(unreadable(line, "the file does not consist of `setting: value`"));
+        let why = "the file does not consist of `setting: value`".to_owned();
+        return Err(Malformed { line: document.line(&document.root), why });
     };
-    let mut reader = Reader {
-        file,
-        document: &document,
-        cluster,
-        concerns: Concerns::All,
-        layer: Layer::default(),
-        problems: Vec::new(),
-    };
+    let mut reader = Reader::new(file, Some(&document), cluster);
     reader.read_file(entries);
     reader.problems.sort_by_key(|problem| problem.line.unwrap_or(usize::MAX));
     Ok((reader.layer, reader.problems))
 }
 
-/// Whether a part of the file has a word that looks like an "off".
-fn says_off(node: &Node) -> bool {
-    match &node.value {
-        Value::Nothing => false,
-        Value::Text(text) => {
-            let is_in_word = |c: char| c.is_alphanumeric() || c == '-' || c == '_';
-            text.to_lowercase().split(|c| !is_in_word(c)).any(|word| OFF.contains(&word))
-        }
-        Value::List(items) => items.iter().any(says_off),
-        Value::Map(map) => map.iter().any(|(key, value)| says_off(key) || says_off(value)),
-    }
+/// Reads what can be made out in a file that is not valid.
+pub(super) fn read_broken_layer(text: &str) -> Layer {
+    let root = read_by_line(&with_ascii_punctuation(text));
+    let mut reader = Reader::new("", None, None);
+    reader.read_file(root.entries().unwrap_or_default());
+    reader.layer
 }
 
 struct Reader<'d> {
     file: &'d str,
-    document: &'d Document,
+    /// `None` for a file that is read line by line.
+    document: Option<&'d Document>,
     cluster: Option<&'d KnownNames>,
     /// The guests that the current section is about.
     concerns: Concerns,
@@ -132,16 +109,25 @@ struct Reader<'d> {
 type Entry<'d> = (&'d Node, &'d Node);
 
 impl<'d> Reader<'d> {
+    fn new(file: &'d str, document: Option<&'d Document>, cluster: Option<&'d KnownNames>) -> Self {
+        let (layer, problems) = (Layer::default(), Vec::new());
+        Self { file, document, cluster, concerns: Concerns::All, layer, problems }
+    }
+
+    /// The document, as long as lines may be looked up in it.
+    fn document_for_lines(&self) -> Option<&'d Document> {
+        self.document.filter(|document| document.affords_line(self.problems.len()))
+    }
+
     /// Reports a mistake. If it `forbids` changes, none are made for the guests that the current
     /// section is about.
     fn report(&mut self, node: &Node, mut what: String, forbids: bool) {
         if forbids {
             what += "; until this is corrected, nothing is changed";
         }
-        let has_line = self.problems.len() < MOST_LINES;
         self.problems.push(Problem {
             file: self.file.to_owned(),
-            line: if has_line { self.document.line(node) } else { None },
+            line: self.document_for_lines().and_then(|document| document.line(node)),
             what,
             concerns: self.concerns.clone(),
             forbids,
@@ -156,9 +142,12 @@ impl<'d> Reader<'d> {
             Value::Text(text) => format!("`{key_text}: {text}` is not understood"),
             _ => format!("the value of `{key_text}` is not understood"),
         };
-        // `repair` and `true` are built in: anything else is there to forbid something.
-        let restricts = matches!(name, "mode" | "change" | "locks");
-        let forbids = says_off(value) || restricts && !matches!(value.value, Value::Nothing);
+        let is_time = TIMES.iter().any(|(time, ..)| *time == name);
+        let forbids = match &value.value {
+            Value::Nothing => false,
+            Value::Text(text) if is_time && text.trim().parse::<u64>().is_ok() => false,
+            _ => RESTRICTING.contains(&name) || name == "locks" || says_hands_off(value),
+        };
         self.report(key, format!("{what} (possible: {})", possible(name)), forbids);
     }
 
@@ -175,12 +164,21 @@ impl<'d> Reader<'d> {
         } else {
             format!("this release does not know the setting `{text}`")
         };
+        let is_section = matches!(value.value, Value::Map(_));
+        let forbids = match meant_setting(key, known) {
+            // Each key below `change:` allows or forbids something.
+            _ if known == CHANGES => yes_or_no(&value.word()) != Some(true) || says_hands_off(key),
+            Some("storages" | "guests") if is_section => entry_says_hands_off(key, value),
+            Some(meant) => RESTRICTING.contains(&meant) || says_hands_off(value),
+            None => entry_says_hands_off(key, value),
+        };
         let section = self.concerns.clone();
         // It may be the section of another guest or storage that is indented too far.
-        if is_vmid || matches!(value.value, Value::Map(_)) {
+        let has_vmid = text.matches(|c: char| c.is_ascii_digit()).count() > 2;
+        if is_vmid || has_vmid || is_section {
             self.concerns = Concerns::All;
         }
-        self.report(key, what, says_off(key) || says_off(value));
+        self.report(key, what, forbids);
         self.concerns = section;
     }
 
@@ -203,17 +201,17 @@ impl<'d> Reader<'d> {
         entries: Vec<Entry<'d>>,
         known: &[&'static str],
     ) -> Vec<(&'static str, &'d Node, &'d Node)> {
-        let mut found: Vec<(&'static str, &Node, &Node)> = Vec::new();
+        let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
         for (key, value) in entries {
             let written = setting_name(key);
             let Some(name) = known.iter().find(|name| **name == written) else {
                 self.report_key((key, value), known);
                 continue;
             };
-            if found.iter().any(|(before, ..)| before == name) {
+            if !seen.insert(name) {
                 self.report(key, format!("`{name}` is set twice"), false);
             }
-            found.push((name, key, value));
+            found.push((*name, key, value));
         }
         found
     }
@@ -225,27 +223,40 @@ impl<'d> Reader<'d> {
         let ids: Vec<&str> = sections.iter().map(|(id, _)| id.text()).collect();
         for (id, section) in sections {
             let name = id.text();
-            let is_id = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-            if name.is_empty() || !name.chars().all(is_id) || OF_STORAGE.contains(&name) {
+            if !self.may_be_storage(id) {
                 let what = format!("`{name}` is not the id of a storage");
-                self.report(id, what, says_off(id) || says_off(section));
+                self.report(id, what, entry_says_hands_off(id, section));
                 continue;
             }
-            if let Some(cluster) = self.cluster.filter(|cluster| !cluster.has_storage(name)) {
-                self.report_missing_storage(id, section, cluster.similar_storages(name, &ids));
-            }
+            let problems_before = self.problems.len();
             self.concerns = Concerns::Storage(name.to_owned());
             let disk = self.layer.storages.remove(name).unwrap_or_default();
             let mut keys = GuestKeys { disk, ..GuestKeys::default() };
             self.read_section(&mut keys, id, section, &OF_STORAGE);
+            if let Some(cluster) = self.cluster.filter(|cluster| !cluster.has_storage(name)) {
+                let forbids = keys.disk.forbids()
+                    || self.problems[problems_before..].iter().any(|problem| problem.forbids);
+                self.report_missing_storage(id, forbids, cluster.similar_storages(name, &ids));
+            }
             self.layer.storages.insert(name.to_owned(), keys.disk);
             self.concerns = Concerns::All;
         }
     }
 
-    /// Reports the section of a storage that does not exist. What it forbids holds for the storages
-    /// with a `similar` name.
-    fn report_missing_storage(&mut self, id: &Node, section: &Node, similar: Vec<&str>) {
+    /// Whether a key below `storages:` can be the id of one, and is not a setting too far left.
+    fn may_be_storage(&self, id: &Node) -> bool {
+        let name = id.text();
+        let is_id = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        let is_setting = match self.cluster {
+            Some(cluster) => !cluster.has_storage(name) && meant_setting(id, &OF_STORAGE).is_some(),
+            None => OF_STORAGE.contains(&name),
+        };
+        !name.is_empty() && name.chars().all(is_id) && !is_setting
+    }
+
+    /// Reports the section of a storage that does not exist. If it `forbids` changes, that holds
+    /// for the storages with a `similar` name.
+    fn report_missing_storage(&mut self, id: &Node, forbids: bool, similar: Vec<&str>) {
         let what = format!("there is no storage `{}` in storage.cfg", id.text());
         self.concerns = Concerns::Storage(id.text().to_owned());
         if similar.is_empty() {
@@ -253,7 +264,7 @@ impl<'d> Reader<'d> {
         }
         for storage in similar {
             self.concerns = Concerns::Storage(storage.to_owned());
-            self.report(id, format!("{what}; did you mean `{storage}`?"), says_off(section));
+            self.report(id, format!("{what}; did you mean `{storage}`?"), forbids);
         }
     }
 
@@ -262,9 +273,13 @@ impl<'d> Reader<'d> {
             return self.report_value("guests", key, value);
         };
         for (vmid, section) in sections {
-            let Ok(number) = vmid.text().parse() else {
+            // Proxmox VE gives out no VMID below 100.
+            let may_exist = |number: &u32| {
+                *number >= 100 || self.cluster.is_none_or(|known| known.guests.contains(number))
+            };
+            let Some(number) = vmid.text().parse().ok().filter(may_exist) else {
                 let what = format!("`{}` is not a VMID; write the guest's number", vmid.text());
-                self.report(vmid, what, says_off(vmid) || says_off(section));
+                self.report(vmid, what, entry_says_hands_off(vmid, section));
                 continue;
             };
             self.concerns = Concerns::Guest(number);
@@ -327,7 +342,7 @@ impl<'d> Reader<'d> {
             }
             match WantedFeatures::from_names(&names) {
                 Ok(wanted) => keys.krbd_features = Some(wanted),
-                Err(why) => self.report(key, why, says_off(value)),
+                Err(why) => self.report(key, why, says_hands_off(value)),
             }
         }
     }
@@ -344,6 +359,13 @@ impl<'d> Reader<'d> {
             return self.report_value("change", key, value);
         };
         for (name, key, value) in self.known_entries(entries, &CHANGES) {
+            let has_colon = |document: &Document| document.has_colon(key);
+            let is_empty = matches!(value.value, Value::Nothing);
+            if is_empty && !self.document_for_lines().is_some_and(has_colon) {
+                // Like `[locks]`, `{locks}` may mean that nothing else is to be changed.
+                self.report(key, format!("`{name}` needs `: true` or `: false`"), true);
+                continue;
+            }
             let Some(may_change) = yes_or_no(&value.word()) else {
                 // Each of the four is `true` or `false`, as `locks` is.
                 self.report_value("locks", key, value);
@@ -362,6 +384,10 @@ impl<'d> Reader<'d> {
         let Some(words) = value.words() else {
             return self.report_value("ignore", key, value);
         };
+        let is_nested = |item: &Node| matches!(item.value, Value::List(_) | Value::Map(_));
+        if matches!(&value.value, Value::List(items) if items.iter().any(is_nested)) {
+            self.report_value("ignore", key, value);
+        }
         let codes = keys.ignore.get_or_insert_default();
         if yes_or_no(&value.word()) == Some(false) {
             return;
@@ -375,7 +401,11 @@ impl<'d> Reader<'d> {
                 if let Some(similar) = nearest(&name, Code::all().map(Code::name)) {
                     what += &format!("; did you mean `{similar}`?");
                 }
-                self.report(key, what, says_off(value));
+                // A newer release's code forbids nothing, but `ignore: 100` may mean a guest.
+                let is_code = name.starts_with(|c: char| c.is_ascii_lowercase())
+                    && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+                let is_off = yes_or_no(&word) == Some(false) || word == "check";
+                self.report(key, what, !is_code || is_off);
             }
         }
     }
@@ -384,6 +414,14 @@ impl<'d> Reader<'d> {
 /// The name of a setting as it would be written in the documentation.
 fn setting_name(key: &Node) -> String {
     key.word().replace(['-', ' '], "_")
+}
+
+/// The setting that a key was probably meant for: one that belongs in another section, or the most
+/// similar of the `known` ones.
+fn meant_setting<'n>(key: &Node, known: &[&'n str]) -> Option<&'n str> {
+    let name = setting_name(key);
+    let elsewhere = KEYS.into_iter().find(|setting| *setting == name);
+    elsewhere.or_else(|| nearest(key.text(), known.iter().copied()))
 }
 
 /// Sets what is one word in the file. `None` if the setting cannot have this value.
@@ -421,14 +459,6 @@ fn on_error(word: &str) -> Option<OnError> {
     match word {
         "allow" => Some(OnError::Allow),
         "block" => Some(OnError::Block),
-        _ => None,
-    }
-}
-
-fn yes_or_no(word: &str) -> Option<bool> {
-    match word {
-        "true" | "yes" | "on" | "1" | "all" => Some(true),
-        "false" | "no" | "off" | "0" | "none" | "never" => Some(false),
         _ => None,
     }
 }

@@ -1,10 +1,24 @@
 //! A settings file as a tree of values, each of which has a line.
 
+use super::LARGEST_FILE;
 use crate::sys::plain::is_hidden;
 use serde::Deserializer;
-use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
 use std::cell::Cell;
 use std::fmt;
+
+/// How many brackets may be open at once. The parser has the same limit, but applies it only after
+/// a scan whose time grows with the square of the depth.
+const DEEPEST_BRACKETS: usize = 128;
+/// How many bytes all values may have together, with each alias (`*name`) written out.
+const LARGEST_EXPANSION: usize = 2 * LARGEST_FILE;
+
+/// Why a text is not a settings file.
+#[derive(Debug)]
+pub(super) struct Malformed {
+    pub line: Option<usize>,
+    pub why: String,
+}
 
 /// A settings file that is valid YAML.
 #[derive(Debug)]
@@ -29,15 +43,35 @@ pub(super) enum Value {
     /// A number, a word or a sentence, with or without quotes.
     Text(String),
     List(Vec<Node>),
-    /// GuestKeys and their values. A key may be there twice.
+    /// Keys and their values. A key may be there twice.
     Map(Vec<(Node, Node)>),
 }
 
 impl Document {
-    pub fn parse(text: &str) -> Result<Self, serde_yaml::Error> {
+    pub fn parse(text: &str) -> Result<Self, Malformed> {
         let text = with_ascii_punctuation(text);
-        let root = parse(&text, None)?;
+        if let Some(line) = too_deep_at(&text) {
+            let why = format!("more than {DEEPEST_BRACKETS} brackets are open at once");
+            return Err(Malformed { line: Some(line), why });
+        }
+        let root = parse(&text, None).map_err(|error| Malformed {
+            line: error.location().map(|location| location.line()),
+            why: format!("the file is not valid YAML: {error}"),
+        })?;
         Ok(Self { root, text })
+    }
+
+    /// Whether the line of one more value may be looked up after so many. Each time, the whole file
+    /// is parsed again.
+    pub fn affords_line(&self, looked_up: usize) -> bool {
+        looked_up < 30 && looked_up * self.text.len() < LARGEST_FILE
+    }
+
+    /// Whether a key is followed by a colon in its line, unlike the `locks` in `{locks}`.
+    pub fn has_colon(&self, key: &Node) -> bool {
+        let line = self.line(key).and_then(|line| self.text.lines().nth(line.checked_sub(1)?));
+        let behind = line.and_then(|line| line.split_once(key.text())).map(|(_, behind)| behind);
+        behind.is_some_and(|behind| behind.trim_start_matches([' ', '"', '\'']).starts_with(':'))
     }
 
     /// The line that a value of this file begins in, from 1.
@@ -49,7 +83,12 @@ impl Document {
 }
 
 impl Node {
-    /// GuestKeys and their values. A list of maps is read like one map. `None` if it is neither.
+    /// A value whose line cannot be looked up.
+    pub fn unplaced(value: Value) -> Self {
+        Self { value, number: 0 }
+    }
+
+    /// Keys and their values. A list of maps is read like one map. `None` if it is neither.
     pub fn entries(&self) -> Option<Vec<(&Self, &Self)>> {
         let mut entries = Vec::new();
         match &self.value {
@@ -95,9 +134,18 @@ impl Node {
     }
 }
 
+/// A boolean, as people write it.
+pub(super) fn yes_or_no(word: &str) -> Option<bool> {
+    match word {
+        "true" | "yes" | "on" | "1" | "all" => Some(true),
+        "false" | "no" | "off" | "0" | "none" | "never" => Some(false),
+        _ => None,
+    }
+}
+
 /// Replaces the blanks, quotes and colons of word processors, web pages and Chinese keyboards by
 /// those of ASCII, and removes characters that cannot be seen.
-fn with_ascii_punctuation(text: &str) -> String {
+pub(super) fn with_ascii_punctuation(text: &str) -> String {
     let in_ascii = |c| match c {
         // A file that a crash has filled with NUL bytes is not valid.
         '\n' | '\0' => Some(c),
@@ -114,9 +162,46 @@ fn with_ascii_punctuation(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\t', "        ").chars().filter_map(in_ascii).collect()
 }
 
+/// The line in which too many brackets are open. Those in comments and quotes do not count.
+fn too_deep_at(text: &str) -> Option<usize> {
+    let mut depth = 0_usize;
+    for (number, line) in (1..).zip(text.lines()) {
+        let (mut quote, mut before) = (None, ' ');
+        for c in line.chars() {
+            match c {
+                _ if quote.is_some() => quote = quote.filter(|quote| *quote != c),
+                '"' | '\'' if " [{,:".contains(before) => quote = Some(c),
+                '#' if before == ' ' => break,
+                '[' | '{' => depth += 1,
+                ']' | '}' => depth = depth.saturating_sub(1),
+                _ => {}
+            }
+            if depth > DEEPEST_BRACKETS {
+                return Some(number);
+            }
+            before = c;
+        }
+    }
+    None
+}
+
+/// Parses some lines of a file that is not valid as a whole.
+pub(super) fn parse_part(text: &str) -> Option<Node> {
+    if too_deep_at(text).is_some() {
+        return None;
+    }
+    let (next_number, bytes) = (&Cell::new(0), &Cell::new(0));
+    // The parts of a file share its limit.
+    let most_bytes = LARGEST_EXPANSION.min(4 * text.len());
+    let seed = NodeSeed { next_number, bytes, most_bytes, stop_at: None, skips_tags: true };
+    seed.deserialize(serde_yaml::Deserializer::from_str(text)).ok()
+}
+
 /// Parses a text, or fails at the value with the number `stop_at`.
 fn parse(text: &str, stop_at: Option<usize>) -> Result<Node, serde_yaml::Error> {
-    let seed = NodeSeed { next_number: &Cell::new(0), stop_at };
+    let (next_number, bytes) = (&Cell::new(0), &Cell::new(0));
+    let most_bytes = LARGEST_EXPANSION;
+    let seed = NodeSeed { next_number, bytes, most_bytes, stop_at, skips_tags: false };
     let mut documents = Vec::new();
     for document in serde_yaml::Deserializer::from_str(text) {
         documents.push(seed.deserialize(document)?);
@@ -128,7 +213,13 @@ fn parse(text: &str, stop_at: Option<usize>) -> Result<Node, serde_yaml::Error> 
 #[derive(Clone, Copy)]
 struct NodeSeed<'c> {
     next_number: &'c Cell<usize>,
+    /// The size of the values so far, and its limit.
+    bytes: &'c Cell<usize>,
+    most_bytes: usize,
     stop_at: Option<usize>,
+    /// Whether `!word value` is read as the value. Otherwise it is an error, since the word of
+    /// `mode: !off` would be lost unnoticed.
+    skips_tags: bool,
 }
 
 impl<'de> DeserializeSeed<'de> for NodeSeed<'_> {
@@ -139,7 +230,13 @@ impl<'de> DeserializeSeed<'de> for NodeSeed<'_> {
         if self.stop_at == Some(number) {
             return deserializer.deserialize_any(Stop);
         }
-        Ok(Node { value: deserializer.deserialize_any(self)?, number })
+        let node = Node { value: deserializer.deserialize_any(self)?, number };
+        let length = if let Value::Text(text) = &node.value { text.len() } else { 0 };
+        self.bytes.set(self.bytes.get() + length + 1);
+        if self.bytes.get() > self.most_bytes {
+            return Err(Error::custom(format!("its values exceed {} bytes", self.most_bytes)));
+        }
+        Ok(node)
     }
 }
 
@@ -216,5 +313,13 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
             entries.push(entry);
         }
         Ok(Value::Map(entries))
+    }
+
+    fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<Value, A::Error> {
+        if !self.skips_tags {
+            return Err(Error::custom("a word cannot begin with `!`"));
+        }
+        let (_, content) = tagged.variant::<String>()?;
+        Ok(content.newtype_variant_seed(self)?.value)
     }
 }

@@ -13,6 +13,7 @@ fn a_no_that_is_written_a_little_wrong_changes_nothing_and_its_line_is_named() {
         (format!("on_error: allow\nguests:\n  {vmid}:\n  mode: off\n"), 4),
         (format!("vm{vmid}:\n  mode: off\n"), 1),
         ("change: none at all\n".to_owned(), 1),
+        (format!("guests: {{{vmid}: {{disable: true}}}}\n"), 1),
     ] {
         node.write(file, &text);
         for ran in [hook(), node.run(["check", &vmid.to_string()]), node.run(["doctor"])] {
@@ -28,6 +29,9 @@ fn a_no_that_is_written_a_little_wrong_changes_nothing_and_its_line_is_named() {
     let start = || node.run(["hook", &absent.to_string(), "pre-start"]);
     node.write(file, "deadline: 5\n");
     assert_eq!(start().code, 3);
+    node.write(file, "mode: off\n on_error: allow\n");
+    let ran = start();
+    assert!(ran.code == 0 && ran.stderr.contains(&format!("{file}:2: ")), "{ran:?}");
     node.write(file, "ignore: [image-missing]\n");
     assert_eq!(start().code, 0);
     node.write(file, "ignore: [image-missing\ndeadline: 5\n");

@@ -1,0 +1,41 @@
+//! Whether a part of the settings that is not understood may be meant to forbid changes.
+//!
+//! A word is never taken off this list: somebody's file may rely on it to protect an image.
+
+use super::yaml::{Node, Value, yes_or_no};
+
+/// Words that may mean "hands off", also as a part of a name such as `read_only`.
+const FORBIDDING: [&str; 17] = [
+    "mode", "modes", "change", "changes", "off", "no", "not", "none", "never", "nothing", "false",
+    "disable", "disabled", "only", "readonly", "exclude", "skip",
+];
+
+/// Whether any key or value in it may mean "hands off".
+pub(super) fn says_hands_off(node: &Node) -> bool {
+    has_text(node, &|text| {
+        let text = text.trim().to_lowercase();
+        // `check` is a mode, but `check_deadline` is not.
+        let is_forbidding =
+            |word: &str| word == "check" || word.split('_').any(|part| FORBIDDING.contains(&part));
+        yes_or_no(&text) == Some(false)
+            || text.split(|c: char| !c.is_alphanumeric() && c != '_').any(is_forbidding)
+    })
+}
+
+/// The same for an entry whose key resembles no setting. Letters beyond ASCII count too: no release
+/// has such a setting, so it may be an "off" in another language.
+pub(super) fn entry_says_hands_off(key: &Node, value: &Node) -> bool {
+    let may_forbid = |node| says_hands_off(node) || has_text(node, &|text| !text.is_ascii());
+    may_forbid(key) || may_forbid(value)
+}
+
+fn has_text(node: &Node, is_wanted: &dyn Fn(&str) -> bool) -> bool {
+    match &node.value {
+        Value::Nothing => false,
+        Value::Text(text) => is_wanted(text),
+        Value::List(items) => items.iter().any(|item| has_text(item, is_wanted)),
+        Value::Map(map) => {
+            map.iter().any(|(key, value)| has_text(key, is_wanted) || has_text(value, is_wanted))
+        }
+    }
+}
