@@ -264,7 +264,7 @@ pub struct Start {
     /// Give the guest back to HA first, which has given it up
     #[arg(long, hide = true, conflicts_with = "all")]
     pub from_error: bool,
-    /// How many times to try; if a disk may be the cause of a failure, the last try turns the image
+    /// How many times to try; if an image cannot be opened or mapped, the last try turns the image
     /// features of the guest's disks off and on again
     #[arg(long, value_name = "N", default_value_t = 4,
         value_parser = clap::value_parser!(u32).range(1..=20))]

@@ -45,7 +45,7 @@ struct Try {
     actions: Vec<ActionReport>,
     /// Why it failed; `None` if the guest runs.
     failure: Option<String>,
-    /// What of the failure a disk can explain.
+    /// The line which says that an image could not be opened or mapped.
     by_a_disk: Option<String>,
 }
 
@@ -88,8 +88,8 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         let tries = options.tries;
         let mut text = format!("{title} will be repaired and started, in up to {tries} tries.");
         if tries > 1 {
-            text += " If a disk may be the cause of a failure, the last try first resets the \
-                features of all its disks.";
+            text += " If an image cannot be opened or mapped, the last try first resets the \
+                features of all the guest's disks.";
         }
         hanging("", &text, stderr_width()) + "\n"
     })?;
@@ -138,7 +138,7 @@ fn climb(session: GuestSession, options: &Start) -> Result<(Vec<Try>, Exit)> {
         let last = match rung {
             Rung::FeatureReset => ", the last: the features of every disk are reset first",
             Rung::RepairAgain if number == options.tries && !tries.is_empty() => {
-                ", the last: image features stay as they are, since no disk seems to be the cause"
+                ", the last: image features stay as they are"
             }
             Rung::Repair | Rung::RepairAgain => "",
         };
@@ -172,9 +172,7 @@ fn climb(session: GuestSession, options: &Start) -> Result<(Vec<Try>, Exit)> {
             return Ok((tries, Exit::Stopped));
         }
         let failure = start(&session, deadline)?;
-        by_a_disk = failure
-            .as_ref()
-            .and_then(|failure| failure.by_a_disk(&report.survey, &report.findings));
+        by_a_disk = failure.as_ref().and_then(|failure| failure.by_a_disk(&report.survey));
         attempt.failure = failure.as_ref().map(StartFailure::told);
         attempt.by_a_disk = by_a_disk.clone();
         let done = attempt.failure.is_none();
@@ -185,8 +183,8 @@ fn climb(session: GuestSession, options: &Start) -> Result<(Vec<Try>, Exit)> {
         }
         let is_final = |(now, before): (&StartFailure, &StartFailure)| now.is_final(before);
         if by_a_disk.is_none() && failure.as_ref().zip(earlier.as_ref()).is_some_and(is_final) {
-            let why = "no disk seems to be the cause, so another try would not help";
-            tell(options, &format!("refused twice with the same message, and {why}"));
+            let why = "it is not about opening or mapping an image, so another try would not help";
+            tell(options, &format!("failed twice with the same message; {why}"));
             return Ok((tries, Exit::Stopped));
         }
         earlier = failure;

@@ -1,18 +1,15 @@
-//! What a start that failed says, and whether a disk can explain it. Pure.
+//! What a start that failed says, and whether opening or mapping an image was the cause. Pure.
 //!
-//! The last remedy takes the features off every disk. It is tried only if a disk can explain why
-//! the start failed: by Proxmox VE's error, by what QEMU or the kernel said of the guest's disks,
-//! or, without any reason given, by what was found wrong with a disk. Unknown words explain
-//! nothing.
+//! The last remedy takes the features off every disk, and only such a failure justifies that. It is
+//! not enough that an error names a disk: QEMU repeats the whole option that it rejects, for
+//! whichever reason. Unknown words justify nothing.
 //!
 //! A task's two streams are one (`PVE::RESTEnvironment::fork_worker`), so `qm`'s stdout has what
 //! the hookscript and QEMU print. Its stderr has only the error that the task ended with. The exit
 //! code says no more: 255 for most refusals, 2 for some.
 
-use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::observe::kernel::messages::{About, parse};
 use crate::observe::survey::{DiskFacts, Survey};
-use crate::rbd::findings::Severity;
 use crate::rbd::spec::Spec;
 use regex::Regex;
 use std::sync::LazyLock;
@@ -20,17 +17,39 @@ use std::sync::LazyLock;
 /// How many lines of a start's output are shown: QEMU's reason is among the last.
 const LINES_SHOWN: usize = 12;
 
+/// In Proxmox VE's error if a hookscript has stopped the start.
+const HOOKSCRIPT: &str = "hookscript error for ";
+
 type FailurePattern = LazyLock<Option<Regex>>;
 
-/// The word `rbd` in a message; not in the name of this tool, its snippet or another program.
+/// The word `rbd` in a message; not in a path, or in the name of this tool or another program.
 static RBD: FailurePattern =
-    FailurePattern::new(|| Regex::new(r"(?:^|[^\w.-])(?:k|lib)?rbd(?:[^\w.-]|$)|/dev/rbd").ok());
+    FailurePattern::new(|| Regex::new(r"(?:^|[^\w./-])(?:k|lib)?rbd(?:[^\w.-]|$)|/dev/rbd").ok());
+
+/// How programs say that they could not open or map a disk.
+static NOT_OPENED: FailurePattern = FailurePattern::new(|| {
+    let words = [
+        // QEMU, librbd, swtpm and `rbd`.
+        r"(?:could not|cannot|can't|failed to|unable to) (?:open|map)\b",
+        r"error (?:opening|connecting|reading header|getting image info)|OpenRequest: failed",
+        r"could not (?:read image for determining|refresh total sector count)",
+        r#"failed to get (?:shared )?"[\w ]+" lock|\bmap failed"#,
+        // Proxmox VE, when it prepares an image for the kernel.
+        r"unable to activate volume|could not (?:en|dis)able krbd",
+        // mount, for a container.
+        r"can't read superblock|special device \S+ does not exist",
+    ];
+    Regex::new(&format!("(?i){}", words.join("|"))).ok()
+});
 
 /// QEMU or the container failed; these words do not say why. `command '…'` is of PVE up to 8.
 static LAUNCHED: FailurePattern = FailurePattern::new(|| {
-    let words = r"start failed: (?:QEMU exited|command )|startup for container|QEMU exited|failed to start swtpm";
-    Regex::new(words).ok()
+    Regex::new(r"QEMU exited|start failed: command |startup for container|failed to start swtpm")
+        .ok()
 });
+
+/// The option that QEMU repeats before its reason: `kvm: -device scsi-hd,…: `.
+static OPTION: FailurePattern = FailurePattern::new(|| Regex::new(r"^[\w.-]+: -\w+ .*?: ").ok());
 
 /// Programs that open disks begin their lines with their name.
 static OPENER: FailurePattern = FailurePattern::new(|| {
@@ -69,30 +88,76 @@ impl StartFailure {
         format!("{}, it said: {said}{kernel}", self.ended)
     }
 
-    /// Whether another try is useless: both starts ended with one refusal that does not pass.
+    /// Whether another try is useless: both starts failed for the same reason, and it is not one
+    /// that may pass. The caller has to rule out [`Self::by_a_disk`].
     pub fn is_final(&self, before: &Self) -> bool {
-        let refusal = |line: &str| !matches(&LAUNCHED, line) && !matches(&PASSING, line);
-        self.error == before.error
-            && !self.error.trim().is_empty()
-            && lines(&self.error).all(refusal)
+        let (errors, said) = (self.errors(), self.said_by_programs());
+        let has_reason = !said.is_empty()
+            || !errors.is_empty() && !errors.iter().any(|line| matches(&LAUNCHED, line));
+        let may_pass = errors.iter().any(|line| matches(&PASSING, line))
+            || said.iter().any(|line| matches(&PASSING, without_option(line)));
+        has_reason && !may_pass && self.error == before.error && said == before.said_by_programs()
     }
 
-    /// The part that a disk can explain. `survey` and `findings` are from just before the start.
-    pub fn by_a_disk(&self, survey: &Survey, findings: &[Finding]) -> Option<String> {
-        let names = |line: &str| speaks_of_a_disk(line, survey);
-        let errors: Vec<String> = lines(&self.error).filter_map(reason).collect();
-        let by_kernel = || self.kernel.iter().find(|line| is_trouble_of(line, survey));
-        if let Some(line) = errors.iter().find(|line| names(line)).or_else(by_kernel) {
-            return Some(line.clone());
+    /// The line which says that an image of the guest could not be opened or mapped. `survey` is
+    /// from just before the start.
+    pub fn by_a_disk(&self, survey: &Survey) -> Option<String> {
+        let is_not_opened = |line: &str| {
+            matches(&NOT_OPENED, without_option(line)) && speaks_of_a_disk(line, survey)
+        };
+        let mut own_errors = self.errors().into_iter().filter(|line| !line.contains(HOOKSCRIPT));
+        if let Some(line) = own_errors.find(|line| is_not_opened(line)) {
+            return Some(line);
         }
-        if !errors.is_empty() && !errors.iter().any(|line| matches(&LAUNCHED, line)) {
+        if !self.leaves_reason_to_programs() {
             return None;
         }
-        let mut opener = lines(&self.output).filter(|line| matches(&OPENER, line)).peekable();
-        if opener.peek().is_some() {
-            return opener.find(|line| names(line)).map(str::to_owned);
+        if let Some(line) = self.program_lines().find(|line| is_not_opened(line)) {
+            return Some(line.to_owned());
         }
-        findings.iter().find(|finding| is_left(finding)).map(|finding| finding.summary.clone())
+        // A container's start says only that a script has failed. QEMU gives its own reason.
+        let by_qemu = |line: &str| line.starts_with("kvm") || line.starts_with("qemu-");
+        if self.program_lines().any(by_qemu) {
+            return None;
+        }
+        self.kernel.iter().find(|line| is_failed_map(line, survey)).cloned()
+    }
+
+    /// The lines of Proxmox VE's error, without the commands that they quote: QEMU's names every
+    /// disk of the guest.
+    fn errors(&self) -> Vec<String> {
+        let without_command =
+            |line: &str| match (line.split_once("command '"), line.rsplit_once('\'')) {
+                (Some((before, _)), Some((_, after))) => format!("{before}command{after}"),
+                _ => line.to_owned(),
+            };
+        lines(&self.error).map(without_command).collect()
+    }
+
+    /// Whether Proxmox VE's error only says that a program failed, such as QEMU or the command that
+    /// writes the cloud-init image.
+    fn leaves_reason_to_programs(&self) -> bool {
+        let errors = self.errors();
+        let is_of_program = |line: &String| {
+            (matches(&LAUNCHED, line) || line.contains("command failed"))
+                && !line.contains(HOOKSCRIPT)
+        };
+        errors.is_empty() || errors.iter().any(is_of_program)
+    }
+
+    /// The errors of QEMU and the other programs that open disks.
+    fn program_lines(&self) -> impl Iterator<Item = &str> {
+        lines(&self.output).filter(|line| matches(&OPENER, line) && !line.contains(": warning: "))
+    }
+
+    /// The same where they are the reason, without librbd's log, whose lines differ in their time.
+    fn said_by_programs(&self) -> Vec<&str> {
+        if !self.leaves_reason_to_programs() {
+            return Vec::new();
+        }
+        self.program_lines()
+            .filter(|line| !line.starts_with(|c: char| c.is_ascii_digit()))
+            .collect()
     }
 }
 
@@ -104,24 +169,13 @@ fn matches(pattern: &FailurePattern, line: &str) -> bool {
     pattern.as_ref().is_some_and(|pattern| pattern.is_match(line))
 }
 
-/// A line of an error without the command that it quotes: QEMU's command names every disk of the
-/// guest. `None` if a hookscript has stopped the start, which gives its own reason.
-fn reason(line: &str) -> Option<String> {
-    if line.contains("hookscript error for ") {
-        return None;
-    }
-    Some(match (line.split_once("command '"), line.rsplit_once('\'')) {
-        (Some((before, _)), Some((_, after))) => format!("{before}command{after}"),
-        _ => line.to_owned(),
-    })
+fn without_option(line: &str) -> &str {
+    let option = OPTION.as_ref().and_then(|option| option.find(line));
+    &line[option.map_or(0, |option| option.end())..]
 }
 
 /// Whether a line mentions RBD or a disk of the guest: `drive-scsi0`, its volume or its image.
 fn speaks_of_a_disk(line: &str, survey: &Survey) -> bool {
-    // The file system in the image is damaged, not the image.
-    if line.contains("wrong fs type") {
-        return false;
-    }
     let named = |disk: &DiskFacts| {
         let spec = disk.spec().map(|spec: Spec| spec.to_string()).unwrap_or_default();
         let names = [format!("drive-{}", disk.disk.key), disk.disk.volid.clone(), spec];
@@ -140,9 +194,11 @@ fn has_word(text: &str, name: &str) -> bool {
     })
 }
 
-/// Whether the kernel complains of an image of the guest, or of its device.
-fn is_trouble_of(line: &str, survey: &Survey) -> bool {
-    let Some(line) = parse(line).filter(|line| !line.message.is_ordinary()) else { return false };
+/// Whether the kernel says why it could not map an image of the guest.
+fn is_failed_map(line: &str, survey: &Survey) -> bool {
+    let Some(line) = parse(line).filter(|line| line.message.map_errno().is_some()) else {
+        return false;
+    };
     let own = |disk: &DiskFacts| match &line.about {
         About::Image(image) => disk.disk.image.as_ref() == Some(image),
         About::Disk(number) => {
@@ -153,17 +209,9 @@ fn is_trouble_of(line: &str, survey: &Survey) -> bool {
     survey.disks.iter().any(own)
 }
 
-/// Whether something is wrong with a disk that could not be repaired before the start.
-fn is_left(finding: &Finding) -> bool {
-    let to_do = finding.remedy.unrepaired.is_some()
-        || matches!(finding.remedy.kind, RemedyKind::Automatic | RemedyKind::Wait);
-    finding.disk.is_some() && finding.severity > Severity::Note && to_do
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rbd::findings::Code;
     use serde_json::json;
 
     /// The disk scsi0 is mapped as /dev/rbd3; /dev/rbd4 is another guest's, of the same client.
@@ -184,16 +232,8 @@ mod tests {
         StartFailure { ended, output, error, kernel }
     }
 
-    fn by_a_disk(output: &str, error: &str, kernel: &[&str], findings: &[Finding]) -> bool {
-        failure(output, error, kernel).by_a_disk(&example(), findings).is_some()
-    }
-
-    /// An object map whose rebuild there was no time for.
-    fn left_invalid() -> Finding {
-        let mut finding = Finding::new(Code::ObjectMapInvalid, "");
-        finding.disk = Some("scsi0".into());
-        finding.remedy.unrepaired = Some("it would take too long".into());
-        finding
+    fn by_a_disk(output: &str, error: &str, kernel: &[&str]) -> bool {
+        failure(output, error, kernel).by_a_disk(&example()).is_some()
     }
 
     const HOOK: &str =
@@ -201,6 +241,9 @@ mod tests {
     const EXITED: &str = "start failed: QEMU exited with code 1\n";
     const OLD: &str = "start failed: command '/usr/bin/kvm -id 516 -drive \
         file=/dev/rbd-pve/f/rbd/vm-516-disk-0,id=drive-scsi0' failed: exit code 1\n";
+    const SERIAL: &str = "kvm: -device scsi-hd,bus=scsihw0.0,drive=drive-scsi0,id=scsi0,\
+        serial=lock-4567890123456789012345678901234567890: The serial number can't be longer than \
+        36 characters\n";
     const CORES: &str = "MAX 2 vcpus allowed per VM on this node\n";
     const BRIDGE: &str = "no physical interface on bridge 'vmbr9'\n";
 
@@ -233,14 +276,12 @@ mod tests {
             ("", "unable to open '/var/lib/vz/images/516/vm-516-disk-0.qcow2'\n"),
             (HOOK, "something that nobody has ever seen\n"),
         ] {
-            assert!(!by_a_disk(output, error, &[], &[]), "{output:?} {error:?}");
+            assert!(!by_a_disk(output, error, &[]), "{output:?} {error:?}");
         }
-        // What is wrong with a disk explains no failure of something else.
-        assert!(!by_a_disk(HOOK, CORES, &[], &[left_invalid()]));
     }
 
     #[test]
-    fn what_speaks_of_a_disk_is_explained_by_one() {
+    fn an_image_that_cannot_be_opened_or_mapped_explains_a_failure() {
         for error in [
             "can't map rbd volume vm-516-disk-0: rbd: sysfs write failed\n",
             "rbd error: rbd: error opening image vm-516-disk-0: (108) Cannot send after transport \
@@ -248,9 +289,8 @@ mod tests {
             "could not disable krbd-incompatible image features 'journaling' for rbd image: \
                 vm-516-disk-0\n",
             "unable to activate volume ceph-vm:vm-516-disk-0.\n",
-            "can't unmap rbd device /dev/rbd3: rbd: sysfs write failed\n",
         ] {
-            assert!(by_a_disk("", error, &[], &[]), "{error}");
+            assert!(by_a_disk("", error, &[]), "{error}");
         }
         for output in [
             "kvm: -drive file=rbd:rbd/vm-516-disk-0:conf=/etc/pve/ceph.conf,id=drive-scsi0: error \
@@ -264,7 +304,7 @@ mod tests {
                 image\n",
             "kvm: rbd: error reading header from vm-516-disk-0: No such file or directory\n",
         ] {
-            let found = [EXITED, OLD].map(|error| by_a_disk(output, error, &[], &[]));
+            let found = [EXITED, OLD].map(|error| by_a_disk(output, error, &[]));
             assert_eq!(found, [true; 2], "{output}");
         }
     }
@@ -274,33 +314,79 @@ mod tests {
         for (line, expected) in [
             ("rbd: rbd3: failed to acquire lock: -108", true),
             ("rbd: image vm-516-disk-0: image uses unsupported features: 0x40", true),
-            ("rbd: rbd3: write result -108", true),
-            ("rbd: rbd4: write result -108", false),
-            ("rbd: rbd7: write result -108", false),
+            ("rbd: rbd3: write result -108", false),
+            ("rbd: rbd3: failed to unlock header: -108", false),
+            ("rbd: rbd4: failed to acquire lock: -108", false),
+            ("rbd: rbd7: failed to acquire lock: -108", false),
             ("rbd: image vm-600-disk-0: image uses unsupported features: 0x40", false),
             ("rbd: rbd3: breaking header lock owned by client4127", false),
             ("rbd: rbd3: capacity 8388608 features 0x3d", false),
             ("libceph: osd3 down", false),
             ("libceph: mon0 (2)10.0.0.1:6789 session established", false),
         ] {
-            assert_eq!(by_a_disk("", EXITED, &[line], &[]), expected, "{line}");
+            assert_eq!(by_a_disk("", EXITED, &[line]), expected, "{line}");
         }
     }
 
     #[test]
-    fn where_nobody_gave_a_reason_what_was_left_at_a_disk_may_be_it() {
-        assert!(by_a_disk("", EXITED, &[], &[left_invalid()]));
-        assert!(by_a_disk("", "", &[], &[left_invalid()]));
-        let other = "kvm: -netdev type=tap,id=net0: could not configure /dev/net/tun\n";
-        assert!(!by_a_disk(other, EXITED, &[], &[left_invalid()]), "QEMU gave another reason");
-        let done = Finding { remedy: Finding::new(Code::ImageShared, "").remedy, ..left_invalid() };
-        assert!(!by_a_disk("", EXITED, &[], &[done]));
+    fn an_error_that_only_names_a_disk_resets_nothing() {
+        for output in [
+            SERIAL,
+            "kvm: -drive file=/dev/rbd-pve/f/vms/vm-516-disk-0,id=drive-scsi0,aio=native: \
+                aio=native was specified, but it requires cache.direct=on, which was not \
+                specified.\n",
+            "kvm: -blockdev {\"driver\":\"rbd\",\"x\":1}: Parameter 'x' is unexpected\n",
+            "kvm: -device scsi-hd,drive=drive-scsi0,bootindex=100: The bootindex 100 has already \
+                been used\n",
+            "kvm: -drive file=/mnt/pve/rbd/a.iso,id=drive-ide2: Could not open \
+                '/mnt/pve/rbd/a.iso': No such file or directory\n",
+            "2026-11-29T15:04:42.123+0000 7f0 -1 librbd::object_map::RefreshRequest: object map \
+                smaller than current object count\nkvm: cannot set up guest memory 'pc.ram'\n",
+        ] {
+            for error in [EXITED, OLD] {
+                // Nor does what the kernel says on the side.
+                let kernel = ["rbd: rbd3: failed to acquire lock: -108"];
+                assert!(!by_a_disk(output, error, &kernel), "{output}");
+            }
+        }
+        assert!(!by_a_disk("", CORES, &["rbd: rbd3: failed to acquire lock: -108"]));
+        assert!(!by_a_disk("", "can't unmap rbd device /dev/rbd3: rbd: sysfs write failed", &[]));
+    }
+
+    #[test]
+    fn a_cloud_init_image_or_a_volume_of_a_container_may_be_the_one_that_cannot_be_opened() {
+        let output = "qemu-img: Could not open 'rbd:vms/vm-516-cloudinit': error reading header";
+        let error = "command 'genisoimage | qemu-img dd' failed: exit code 1";
+        assert!(by_a_disk(output, error, &[]));
+        let output = "mount: /x: can't read superblock on /dev/rbd3.";
+        assert!(by_a_disk(output, "startup for container '516' failed", &[]));
+    }
+
+    #[test]
+    fn what_qemu_says_twice_is_final_unless_it_may_pass() {
+        let is_final = |first: &str, second: &str, error: &str| {
+            failure(second, error, &[]).is_final(&failure(first, error, &[]))
+        };
+        for error in [EXITED, OLD] {
+            let later = format!("{}{SERIAL}", HOOK.replace("0.1 s", "0.2 s"));
+            assert!(is_final(&format!("{HOOK}{SERIAL}"), &later, error));
+            assert!(!is_final("kvm: cannot set up guest memory 'pc.ram'", SERIAL, error));
+            for output in [
+                "kvm: warning: host doesn't support requested feature",
+                "kvm: -device vfio-pci,host=0000:01:00.0: Device or resource busy",
+                "kvm: -chardev socket,id=tpmchar: Connection timed out",
+                "kvm: -device ide-hd,drive=drive-ide0: Failed to get \"write\" lock",
+            ] {
+                assert!(!is_final(output, output, error), "{output}");
+            }
+        }
+        assert!(!is_final(SERIAL, SERIAL, &OLD.replace("exit code 1", "got timeout")));
     }
 
     #[test]
     fn a_refusal_that_comes_twice_is_final() {
         let twice = |error| failure("", error, &[]).is_final(&failure("other output", error, &[]));
-        assert!(twice(CORES) && twice(BRIDGE));
+        assert!(twice(CORES) && twice(BRIDGE) && twice("command 'ip link' failed: exit code 2"));
         for error in [
             EXITED,
             OLD,

@@ -1,7 +1,7 @@
 //! What `start` tries next. Pure.
 //!
 //! Each try is a repair and a start. Before the last one, the features of every disk are taken off
-//! and put back, if a disk can explain why the start failed.
+//! and put back, if the start failed because an image could not be opened or mapped.
 
 use crate::observe::pve::config_lock;
 use crate::observe::pve::guest::Guest;
@@ -21,7 +21,8 @@ pub enum Rung {
     FeatureReset,
 }
 
-/// What a try does, counted from 1. `by_a_disk`: a disk can explain why the start before it failed.
+/// What a try does, counted from 1. `by_a_disk`: the start before it could not open or map an
+/// image.
 pub fn rung(number: u32, tries: u32, by_a_disk: bool) -> Rung {
     match number {
         1 => Rung::Repair,

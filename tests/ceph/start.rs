@@ -70,11 +70,15 @@ fn a_reader_that_has_gone_aborts_no_work() {
 /// Seen on a real node: three changes, and the same failure.
 #[test]
 fn a_failure_that_has_nothing_to_do_with_disks_changes_none() {
-    for error in ["MAX 2 vcpus allowed per VM on this node", "something that nobody has ever seen"]
-    {
+    let serial = "kvm: -device scsi-hd,drive=drive-scsi0,id=scsi0,serial=0123456789012345678901234\
+        567890123456789: The serial number can't be longer than 36 characters\n";
+    for (printed, error) in [
+        ("", "MAX 2 vcpus allowed per VM on this node"),
+        (serial, "start failed: QEMU exited with code 1"),
+    ] {
         let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
         let before = state(&node, &spec);
-        fails(&node, vmid, 9, "", error);
+        fails(&node, vmid, 9, printed, error);
         let (ran, told) = start(&node, vmid, "3");
         assert_eq!(ran.code, 3, "{ran:?}");
         let rungs: Vec<&Value> =

@@ -222,16 +222,6 @@ messages! {
         Libceph r"osd(?<osd>\d+)(?: .*)? down";
 }
 
-impl KernelMessage {
-    /// Whether it is said of a disk that is as it should be, or that is being made so.
-    pub fn is_ordinary(&self) -> bool {
-        matches!(
-            self,
-            Self::BreakingLock { .. } | Self::BreakingObjectMapLock { .. } | Self::ObjectMapInvalid
-        )
-    }
-}
-
 /// A field of a message, from the group of its name.
 trait Caught: Sized {
     fn of(group: Option<regex::Match>) -> Option<Self>;
