@@ -8,6 +8,7 @@ use crate::observe::gather::{gather_node, gather_some};
 use crate::observe::pve::guest::{Access, Guest};
 use crate::observe::pve::load::load;
 use crate::observe::pve::own_snippet::ours;
+use crate::observe::pve::start_config::WhichStart;
 use crate::observe::pve::storage::{self, StorageConfig};
 use crate::observe::pve::{config_lock, snippet, tasks};
 use crate::observe::survey::Survey;
@@ -33,6 +34,8 @@ pub struct GuestSession {
     pub settings_problems: Vec<Problem>,
     /// Whether the guest's images are about to be changed, so that the marks of all are read.
     pub changes: bool,
+    /// The start for which the guest's config is read.
+    pub start: WhichStart,
     load_failure: Option<String>,
 }
 
@@ -52,6 +55,7 @@ impl GuestSession {
             policy,
             settings_problems,
             changes: false,
+            start: WhichStart::Next,
             load_failure: None,
         }
     }
@@ -84,7 +88,7 @@ impl GuestSession {
 
     /// Reads the guest again, but not its images; `None` if its config has changed.
     pub fn observe_node(&self, seen: &Survey) -> Result<Option<Survey>> {
-        Ok(gather_node(&self.root, seen)?.map(|survey| self.in_situation(survey)))
+        Ok(gather_node(&self.root, seen, self.start)?.map(|survey| self.in_situation(survey)))
     }
 
     /// Reads the guest and all its images, or `only` one, with `patience` for each cluster, which
@@ -98,7 +102,8 @@ impl GuestSession {
         let usual = self.policy.settings.connect_timeout;
         let off = |storage: &str| self.policy.disk(storage).mode == Mode::Off;
         let limits = (limit.min(patience), limit.min(patience.max(SEARCH)));
-        let survey = gather_some(&self.root, self.guest.vmid, only, limits, self.changes, &off)?;
+        let guest = (self.guest.vmid, self.start);
+        let survey = gather_some(&self.root, guest, only, limits, self.changes, &off)?;
         let survey = self.in_situation(survey);
         // A timeout shorter than `connect_timeout` does not prove that the cluster is down.
         Ok(if limit < usual { survey.timeouts_are_ours() } else { survey })

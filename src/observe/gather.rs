@@ -22,11 +22,12 @@ use crate::observe::place::{ClientPlace, ITS_KERNEL};
 use crate::observe::pve::connection::{Connection, connection};
 use crate::observe::pve::guest::{Access, Disk, Guest};
 use crate::observe::pve::keyring::{self, KeyringPattern};
-use crate::observe::pve::load::{Index, load};
+use crate::observe::pve::load::{Index, load_for};
 use crate::observe::pve::members::{Members, OwnerAway};
 use crate::observe::pve::needs::left_behind;
 use crate::observe::pve::node::{GuestFile, node_name, quorate, running};
 use crate::observe::pve::own_snippet::ours;
+use crate::observe::pve::start_config::WhichStart;
 use crate::observe::pve::storage::{RbdStorage, StorageConfig};
 use crate::observe::pve::words::Kind;
 use crate::observe::pve::{ha, lock, paused, qemu, snippet};
@@ -51,13 +52,13 @@ use std::time::Duration;
 /// limit is for searching all images of the pools. `changes`: see [`Fleet`].
 pub fn gather_some(
     root: &Root,
-    vmid: u32,
+    (vmid, start): (u32, WhichStart),
     only: Option<&Spec>,
     (limit, search_limit): (Duration, Duration),
     changes: bool,
     off: &(dyn Fn(&str) -> bool + Sync),
 ) -> Result<Survey> {
-    let (guest, config) = load(root, vmid)?;
+    let (guest, config) = load_for(root, vmid, start)?;
     let index = if only.is_none() { Index::read(root, &config)? } else { Index::default() };
     let fleet = Fleet {
         config: &config,
@@ -75,8 +76,8 @@ pub fn gather_some(
 
 /// An earlier survey with what PVE's files and the kernel say now; Ceph is not asked. `None` if the
 /// guest's config has changed.
-pub fn gather_node(root: &Root, seen: &Survey) -> Result<Option<Survey>> {
-    let (guest, config) = load(root, seen.guest.vmid)?;
+pub fn gather_node(root: &Root, seen: &Survey, start: WhichStart) -> Result<Option<Survey>> {
+    let (guest, config) = load_for(root, seen.guest.vmid, start)?;
     if guest != seen.guest {
         return Ok(None);
     }

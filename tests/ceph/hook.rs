@@ -104,10 +104,10 @@ fn a_guest_without_rbd_disks_loads_no_ceph() {
 #[test]
 fn faults_of_the_tool_do_not_stop_a_start() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
-    node.write("/etc/rbd-preflight/config.yaml", "mode: repair\nno_such_key: 1\n");
+    node.write("/etc/rbd-preflight/config.yaml", "mode: repair\nnewer_key: 1\n");
     let ran = hook(&node, vmid);
     assert_eq!(ran.code, 0, "{ran:?}");
-    assert!(ran.stderr.contains("config.yaml") && ran.stderr.contains("no_such_key"), "{ran:?}");
+    assert!(ran.stderr.contains("config.yaml") && ran.stderr.contains("newer_key"), "{ran:?}");
 
     let ran = hook(&node, new_vmid());
     assert_eq!(ran.code, 0, "no such guest: {ran:?}");
@@ -165,6 +165,30 @@ fn a_migration_target_changes_nothing() {
     );
     assert!(node.features(&spec).contains(&"journaling".to_owned()));
     assert!(node.journal().is_empty());
+}
+
+/// Proxmox VE applies no pending changes when it resumes a VM, and none after the hook.
+#[test]
+fn the_disks_that_start_are_checked_and_not_the_pending_ones() {
+    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 0\n");
+    let with_pending = |lock: &str, pending: &str| {
+        let disk = format!("scsi0: ceph-librbd:vm-{vmid}-disk-0");
+        node.vm(vmid, &format!("{lock}\n{disk}\n\n[PENDING]\n{pending}\n"));
+    };
+    let check = || node.run(["check", &vmid.to_string()]);
+    with_pending("lock: suspended", &format!("scsi1: ceph-librbd:vm-{vmid}-disk-9"));
+    for ran in [hook(&node, vmid), check()] {
+        assert_eq!(ran.code, 0, "{ran:?}");
+    }
+    let writer = node.lab.writer(&spec);
+    // Without the lock, the change is one that Proxmox VE has failed to apply.
+    for lock in ["lock: suspended", ""] {
+        with_pending(lock, "delete: scsi0");
+        let ran = hook(&node, vmid);
+        assert!(ran.code == 4 && ran.stderr.contains("in-use-elsewhere"), "{lock}: {ran:?}");
+    }
+    writer.stop();
 }
 
 /// The shipped snippet, as PVE calls it on this node, with some program as the tool, under a

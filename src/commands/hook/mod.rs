@@ -13,9 +13,11 @@ mod undecided_end;
 use crate::act::hook::earlier::EarlierScript;
 use crate::act::hook::phase::HookPhase;
 use crate::act::hook::verdict_fd;
-use crate::act::session::{self, GuestSession};
+use crate::act::session::GuestSession;
 use crate::commands::cli::Hook;
+use crate::observe::pve::load::load_for;
 use crate::observe::pve::node::find_guest;
+use crate::observe::pve::start_config::WhichStart;
 use crate::observe::pve::starter::{Starter, starter};
 use crate::settings::occasion::Occasion;
 use crate::settings::{Mode, OnError, Settings};
@@ -96,8 +98,14 @@ fn check_guest(
 
     let is_before_start = occasion_by_phase == Occasion::BeforeStart;
     let patience = if is_before_start { PVE_FILES } else { Duration::ZERO };
-    let guest = match until_ok(patience, || session::guest(root, options.vmid)) {
-        Ok(guest) => guest,
+    let start = match options.phase {
+        HookPhase::PreStart => {
+            WhichStart::of_hook(root, nix::unistd::getpgrp().as_raw().unsigned_abs())
+        }
+        _ => WhichStart::Next,
+    };
+    let guest = match until_ok(patience, || load_for(root, options.vmid, start)) {
+        Ok((guest, _)) => guest,
         Err(error) => {
             // Its disks are not known, but what the settings say of the guest is.
             let (settings, _) = Settings::load_readable(root);
@@ -114,7 +122,8 @@ fn check_guest(
     let Some(occasion) = occasion_for(guest.locked()) else { return Exit::Ready };
 
     let (settings, unread) = load_settings_beside_guest(root, options.vmid, patience);
-    let session = GuestSession::with(root, guest, &settings);
+    let mut session = GuestSession::with(root, guest, &settings);
+    session.start = start;
     on_fault.set(OnFault::on(&occasion, session.policy.settings.on_error));
     // Also an "off" in the last valid version of a file that cannot be read now.
     let is_off = session.policy.settings.mode == Mode::Off;

@@ -62,6 +62,17 @@ impl GuestSection {
     pub fn last(&self, key: &str) -> Option<&KeyValue> {
         self.entries.iter().rfind(|entry| entry.key == key)
     }
+
+    /// A setting as PVE holds it: of a doubled key the last line, in a VM the last that passes its
+    /// check.
+    pub(super) fn setting(&self, kind: Kind, key: &str) -> Option<&[u8]> {
+        let lines = self.entries.iter().filter(|entry| entry.key == key);
+        let mut values = lines.rev().map(|entry| &entry.value[..]);
+        match kind {
+            Kind::Qemu => values.find_map(|value| vm_setting(key, value)),
+            Kind::Lxc => values.next(),
+        }
+    }
 }
 
 /// The pending section's list of settings that are to go.
@@ -72,9 +83,8 @@ impl GuestConfig {
         self.others.iter().any(|section| section.kind == SectionKind::Pending)
     }
 
-    /// The settings that the next start goes by: PVE first makes valid what is pending
-    /// (`vmconfig_apply_pending`).
-    pub fn at_start(mut self, kind: Kind) -> GuestSection {
+    /// The main section with the pending changes applied (`vmconfig_apply_pending`).
+    pub fn with_pending(mut self, kind: Kind) -> GuestSection {
         // Of two such sections the last counts.
         let pending = self.others.into_iter().rfind(|section| section.kind == SectionKind::Pending);
         let pending = pending.map(|section| section.entries).unwrap_or_default().into_iter();
@@ -94,10 +104,21 @@ impl GuestConfig {
                 continue;
             }
             self.main.entries.retain(|old| old.key != new.key);
-            self.main.entries.push(new);
+            if !is_yet_to_be_created(kind, &new) {
+                self.main.entries.push(new);
+            }
         }
         self.main
     }
+}
+
+/// Whether a container's mount point names a size, as in `ceph:8`. Proxmox VE creates the volume
+/// when it applies the line (`apply_pending_mountpoint`).
+fn is_yet_to_be_created(kind: Kind, entry: &KeyValue) -> bool {
+    static SIZE: PerlPattern = PerlPattern::new(r"^[^:\s]+:\d+(\.\d+)?$");
+    let is_size = |bus| SIZE.is_match(drive::read_drive(bus, &entry.value).file);
+    kind == Kind::Lxc
+        && matches!(container_key(&entry.key), DriveOption::Volume(bus, _) if is_size(bus))
 }
 
 /// Whether PVE takes a line's value: one that is cut off or has an unknown option it does not.
@@ -494,7 +515,7 @@ mod tests {
             [snap]\ncores: 8\n";
         let config = parse_config(Kind::Qemu, "f", text.as_bytes());
         assert_eq!(config.notes, []);
-        let entries = config.at_start(Kind::Qemu).entries.into_iter();
+        let entries = config.with_pending(Kind::Qemu).entries.into_iter();
         let entries = entries.map(|entry| format!("{}: {}", entry.key, lossy(&entry.value)));
         assert_eq!(entries.collect::<Vec<_>>(), ["cores: 4", "hostpci1: mapping=nic"]);
     }
@@ -504,7 +525,7 @@ mod tests {
         let at_start = |kind, current: &str, header: &str, pending: &str| {
             let config =
                 parse_config(kind, "f", format!("{current}\n{header}\n{pending}\n").as_bytes());
-            let entries = config.at_start(kind).entries.into_iter();
+            let entries = config.with_pending(kind).entries.into_iter();
             let entries = entries.map(|entry| format!("{}: {}", entry.key, lossy(&entry.value)));
             entries.collect::<Vec<_>>().join("; ")
         };

@@ -6,8 +6,9 @@ use super::drive::{self, Bus, DriveLine, DriveOption, container_key, vm_key};
 use super::firmware;
 use super::node::{GuestFile, node_name, running};
 use super::perl::{boolean, excerpt, is_true, lossy};
+use super::start_config::{WhichStart, start_config};
 use super::storage::{OtherStorage, StorageConfig, allows, volume_type, volume_types};
-use super::vm_setting::{cicustom, vm_setting};
+use super::vm_setting::cicustom;
 use super::volume::{content_type, is_cloudinit, rbd_name, split_volid};
 use super::words::{Dropped, Kind, Note};
 use crate::journal::identity::{GuestIdentity, uid};
@@ -280,17 +281,27 @@ pub struct ConfigSource<'a> {
     pub config: &'a [u8],
 }
 
-/// Reads a guest from its config file, for a start on the node that owns it.
+/// Reads a guest from its config file, for its next start on the node that owns it.
 pub fn load(root: &Root, file: &GuestFile, storages: &StorageConfig) -> Result<Guest, Failure> {
+    load_for(root, file, storages, WhichStart::Next)
+}
+
+/// Reads a guest from its config file, as this start sees it.
+pub(super) fn load_for(
+    root: &Root,
+    file: &GuestFile,
+    storages: &StorageConfig,
+    start: WhichStart,
+) -> Result<Guest, Failure> {
     let text = file.read(root)?;
     let GuestFile { vmid, kind, node, file } = file;
     let source = ConfigSource { vmid: *vmid, kind: *kind, node, file, config: &text };
     let mut config = config::parse_config(*kind, file, &text);
     // Of a guest that runs, or may run on its node, what is pending is not so yet.
     let is_here = || node_name(root).is_ok_and(|own| own == *node);
-    if config.has_pending() && is_here() && running(root, *kind, *vmid) == Reading::Known(false) {
-        config.main = config.clone().at_start(*kind);
-    }
+    let is_stopped = || is_here() && running(root, *kind, *vmid) == Reading::Known(false);
+    let may_run = start == WhichStart::Next && config.has_pending() && !is_stopped();
+    config.main = start_config(*kind, &config, if may_run { WhichStart::Begun } else { start });
     Ok(of_config(&source, storages, config))
 }
 
@@ -309,7 +320,7 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
     let about = |note: &&Note| note.storage.as_deref().is_some_and(|storage| own.contains(storage));
     notes.extend(storages.notes.iter().filter(about).cloned());
     let fatal = parser_dies.as_ref().map(|note| Dropped::wrong(note.text.clone()));
-    let setting = |key: &str| setting(source.kind, &main, key);
+    let setting = |key: &str| main.setting(source.kind, key);
     let flag = |key: &str| setting(key).is_some_and(|text| boolean(text).unwrap_or(is_true(text)));
     let of_vm = |key: &str| setting(key).filter(|_| source.kind == Kind::Qemu);
     let has_cloudinit =
@@ -377,8 +388,8 @@ fn detached(main: &GuestSection, lines: &[VolumeLine<'_>]) -> Vec<String> {
 /// What a config says of who the guest is.
 pub fn identity(kind: Kind, config: &[u8]) -> GuestIdentity {
     let main = config::parse_config(kind, "", config).main;
-    let of_vm = setting(kind, &main, "smbios1").filter(|_| kind == Kind::Qemu);
-    GuestIdentity { uid: setting(kind, &main, "meta").and_then(uid), uuid: of_vm.and_then(uuid) }
+    let of_vm = main.setting(kind, "smbios1").filter(|_| kind == Kind::Qemu);
+    GuestIdentity { uid: main.setting(kind, "meta").and_then(uid), uuid: of_vm.and_then(uuid) }
 }
 
 /// Every volume that PVE starts a guest with, as `(storage, volid)`: cheap, to find guests that
@@ -580,17 +591,6 @@ fn volume_lines(kind: Kind, main: &GuestSection) -> Vec<VolumeLine<'_>> {
     }
     lines.sort_by_key(|line| (line.order, line.trouble.is_some()));
     lines
-}
-
-/// A setting as PVE holds it: of a doubled key the last line, in a VM the last that passes its
-/// check.
-pub(super) fn setting<'c>(kind: Kind, main: &'c GuestSection, key: &str) -> Option<&'c [u8]> {
-    let lines = main.entries.iter().filter(|entry| entry.key == key);
-    let mut values = lines.rev().map(|entry| &entry.value[..]);
-    match kind {
-        Kind::Qemu => values.find_map(|value| vm_setting(key, value)),
-        Kind::Lxc => values.next(),
-    }
 }
 
 /// `32G`, `528K` or a number of bytes (`PVE::JSONSchema::parse_size`).

@@ -2,6 +2,7 @@
 
 use crate::observe::pve::guest::{self, Guest};
 use crate::observe::pve::node::{GuestFile, all_guests, find_guest};
+use crate::observe::pve::start_config::WhichStart;
 use crate::observe::pve::storage::{self, StorageConfig};
 use crate::observe::pve::volume::rbd_name;
 use crate::rbd::spec::Spec;
@@ -12,6 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Reads a guest, on whichever node it is, and the storages of the cluster.
 pub fn load(root: &Root, vmid: u32) -> Result<(Guest, StorageConfig)> {
+    load_for(root, vmid, WhichStart::Next)
+}
+
+/// The same, with the guest as this start sees it.
+pub fn load_for(root: &Root, vmid: u32, start: WhichStart) -> Result<(Guest, StorageConfig)> {
     let Some(file) = find_guest(root, vmid)? else {
         bail!(
             "there is no guest {vmid}: neither /etc/pve/nodes/*/qemu-server/{vmid}.conf nor \
@@ -19,7 +25,7 @@ pub fn load(root: &Root, vmid: u32) -> Result<(Guest, StorageConfig)> {
         );
     };
     let storages = storage::load(root)?;
-    let guest = guest::load(root, &file, &storages)?;
+    let guest = guest::load_for(root, &file, &storages, start)?;
     Ok((guest, storages))
 }
 

@@ -30,6 +30,7 @@ pub mod qemu;
 pub mod qmp;
 pub(crate) mod sections;
 pub mod snippet;
+pub mod start_config;
 pub mod starter;
 pub mod storage;
 pub mod task;

@@ -10,6 +10,7 @@ use super::guest::{Guest, drives};
 use super::perl::lossy;
 use super::sections::{mappings, sections};
 use super::snippet;
+use super::start_config::{WhichStart, start_config};
 use super::storage::StorageConfig;
 use super::volume::{own_file, split_volid};
 use super::words::Kind;
@@ -88,7 +89,7 @@ pub fn needs(
     storages: &StorageConfig,
     earlier: impl Fn(&str) -> Option<String>,
 ) -> Vec<Need> {
-    let main = config::parse_config(kind, "", config).at_start(kind);
+    let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
     let mut needs = Vec::new();
     let mut add = |key: &str, what: What| needs.push(Need { key: key.to_owned(), what });
     if let (Kind::Qemu, Some(number)) = (kind, processors(&main)) {
@@ -148,7 +149,7 @@ fn processors(main: &GuestSection) -> Option<u64> {
 
 /// The memory that a guest is given, in bytes; half a gibibyte where its config does not say it.
 pub fn memory(kind: Kind, config: &[u8]) -> u64 {
-    let main = config::parse_config(kind, "", config).at_start(kind);
+    let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
     let value = main.last("memory").map(|entry| lossy(&entry.value)).unwrap_or_default();
     let number = option(&value, "current").or_else(|| first(&value));
     number.and_then(|number| number.parse().ok()).unwrap_or(512_u64) << 20

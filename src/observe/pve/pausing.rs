@@ -38,7 +38,7 @@ impl Pausing {
             text
         });
         let mut pausing = Self { digest, ..Self::default() };
-        let start = config::parse_config(guest.kind, "", config).at_start(guest.kind);
+        let start = config::parse_config(guest.kind, "", config).with_pending(guest.kind);
         // An EFI disk has no such options, nor has the state of a TPM.
         let can_pause =
             guest.disks.iter().filter(|disk| disk.role == Role::Disk && disk.pve_drops.is_none());
