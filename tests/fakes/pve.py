@@ -211,7 +211,8 @@ class Task:
     follows the task, and into the log. The error that it dies of is not among it: the program itself prints that on stderr.
     """
 
-    def __init__(self, kind, vmid):
+    def __init__(self, kind, vmid, unit=None):
+        self.unit = unit
         now = f"{int(time.time()):08X}"
         with open("/proc/self/stat", encoding="utf-8") as stat:
             begun = int(stat.read().rpartition(")")[2].split()[19])
@@ -220,7 +221,7 @@ class Task:
 
     def __enter__(self):
         os.makedirs(os.path.dirname(at(self.path)), exist_ok=True)
-        link_process(os.getpid(), f"task {os.path.basename(self.path)}" if kind_of(self.path) == "startall" else None)
+        link_process(os.getpid(), f"task {os.path.basename(self.path)}" if self.unit else None, self.unit)
         sys.stdout.flush()
         self.saved = [os.dup(1), os.dup(2)]
         self.tee = subprocess.Popen(["tee", "-a", at(self.path)], stdin=subprocess.PIPE, stdout=self.saved[0])
@@ -240,22 +241,18 @@ class Task:
             file.write("TASK OK\n" if error is None else f"TASK ERROR: {error}\n")
 
 
-def kind_of(log):
-    return os.path.basename(log).split(":")[5]
-
-
-def link_process(pid, title=None):
+def link_process(pid, title=None, unit=None):
     """In a test's tree /proc is the tree's own; in a whole system the process is there already. A task's worker has its
-    UPID as its title, which the hook looks for above itself."""
+    UPID as its title, which the hook looks for above itself, and is in the cgroup of a unit."""
     os.makedirs(at("/proc"), exist_ok=True)
     if os.path.lexists(at(f"/proc/{pid}")):
         return
     if title is None:
         os.symlink(f"/proc/{pid}", at(f"/proc/{pid}"))
         return
-    with open(f"/proc/{pid}/stat", encoding="utf-8") as stat:
-        write(f"/proc/{pid}/stat", stat.read())
     write(f"/proc/{pid}/cmdline", title)
+    write(f"/proc/{pid}/cgroup", f"0::/system.slice/{unit}\n")
+    os.symlink(f"/proc/{pid}/stat", at(f"/proc/{pid}/stat"))
 
 
 def ha_state(sid):

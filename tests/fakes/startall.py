@@ -1,5 +1,6 @@
 """Proxmox VE's bulk start of some guests of this node, as far as tests need it."""
 
+import glob
 import os
 import signal
 import subprocess
@@ -60,41 +61,68 @@ def remove_backup_locks():
                 pve.write(path, text.replace("lock: backup\n", ""))
 
 
+def start_guest(directory, tool, vmid, delay, children):
+    if running(directory, vmid):
+        return
+    print(f"Starting {'VM' if tool == 'qm' else 'CT'} {vmid}", flush=True)
+    begun, workers = time.monotonic(), int(pve.read("/max-workers", "4"))
+    children.append(subprocess.Popen([tool, "start", str(vmid)], stdin=subprocess.DEVNULL,
+                                     stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+    # The delay counts from the beginning of the start.
+    while time.monotonic() < begun + delay or sum(child.poll() is None for child in children) >= workers:
+        time.sleep(0.05)
+
+
 def start(orders):
-    workers = int(pve.read("/max-workers", "4"))
     for guests in orders:
         children = []
-        for directory, tool, vmid, delay in guests:
-            if running(directory, vmid):
-                continue
-            if not pve.has_quorum():
-                raise Died("cluster not ready - no quorum?")
-            print(f"Starting {'VM' if tool == 'qm' else 'CT'} {vmid}", flush=True)
-            begun = time.monotonic()
-            children.append(subprocess.Popen([tool, "start", str(vmid)], stdin=subprocess.DEVNULL,
-                                             stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
-            # The delay counts from the beginning of the start.
-            while time.monotonic() < begun + delay or sum(child.poll() is None for child in children) >= workers:
-                time.sleep(0.05)
-        # A failed start is a line in the log, and no reason to stop.
+        for guest in guests:
+            pve.check_quorum()
+            # A failed start is a line in the log, and no reason to stop. Neither is SIGTERM.
+            try:
+                start_guest(*guest, children)
+            except Died as died:
+                print(died, flush=True)
         for child in children:
             child.wait()
 
 
-def run(vmids):
+def work(vmids, unit):
+    """The task's worker."""
     def interrupt(*_):
         raise Died("received interrupt")
 
     signal.signal(signal.SIGTERM, interrupt)
-    try:
-        with pve.Task("startall", ""):
-            if not pve.read("/backup-runs"):
-                remove_backup_locks()
-            start(wanted(vmids))
-    except Died as died:
-        if str(died) != "received interrupt":
-            raise
-        # pvesh then waits for the guests that the task has started.
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        while True:
-            time.sleep(1)
+    with pve.Task("startall", "", unit):
+        if not pve.read("/backup-runs"):
+            remove_backup_locks()
+        start(wanted(vmids))
+
+
+def run(vmids, unit):
+    """pvesh, in this systemd unit. A worker that is killed stays a zombie, and its log has no last line, for as long as
+    guests run: they have inherited the pipe that pvesh reads."""
+    worker = os.fork()
+    if worker == 0:
+        try:
+            work(vmids, unit)
+        finally:
+            os._exit(0)
+    if os.waitid(os.P_PID, worker, os.WEXITED | os.WNOWAIT).si_code != os.CLD_EXITED:
+        while any(running(directory, vmid) for directory in KINDS for vmid in vmids):
+            time.sleep(0.2)
+        for log in glob.glob(pve.at(f"/var/log/pve/tasks/*/UPID:*:{worker:08X}:*:startall:*")):
+            with open(log, "a", encoding="utf-8") as file:
+                file.write("TASK ERROR: got unexpected control message: \n")
+    os.waitpid(worker, 0)
+
+
+def stop(upid):
+    """The button Stop in the web interface: SIGTERM, and SIGKILL five seconds later."""
+    worker = int(upid.split(":")[2], 16)
+    os.kill(worker, signal.SIGTERM)
+    until = time.monotonic() + 5
+    while pve.alive(worker) and time.monotonic() < until:
+        time.sleep(0.05)
+    if pve.alive(worker):
+        os.kill(worker, signal.SIGKILL)

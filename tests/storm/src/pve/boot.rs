@@ -14,6 +14,9 @@ use std::time::Duration;
 /// for it.
 pub const READY: &str = "/run/storm-ready";
 
+/// There once `pve-guests.service` is through.
+const STARTED_ALL: &str = "/run/storm-started-all";
+
 /// Where that is there, the watchers resume guests.
 pub const RESUMES: &str = "bin/resumes";
 
@@ -49,6 +52,7 @@ pub fn boot() -> ExitCode {
     if let Err(died) = task::run("startall", "", &["startall"]) {
         eprintln!("{died}");
     }
+    let _ = write(STARTED_ALL, "");
     ExitCode::SUCCESS
 }
 
@@ -139,6 +143,18 @@ pub fn run_unit(words: &[&str]) -> Outcome {
     create_dir_all(UNITS)?;
     let unit = option("--unit=").unwrap_or("unnamed");
     Ok(write(Path::new(UNITS).join(unit), child.id().to_string())?)
+}
+
+/// `systemctl show`, of `pve-guests.service` or a unit that was begun by `systemd-run`.
+pub fn show_unit(unit: &str) -> &'static str {
+    let pid = read_to_string(Path::new(UNITS).join(unit));
+    // A zombie has no command line.
+    let runs = pid.and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")));
+    match unit {
+        "pve-guests.service" if !Path::new(STARTED_ALL).exists() => "ActiveState=inactive\nJob=42",
+        _ if runs.is_ok_and(|command| !command.is_empty()) => "ActiveState=active\nJob=",
+        _ => "ActiveState=inactive\nJob=",
+    }
 }
 
 /// `systemctl stop UNIT`, of one that was begun by `systemd-run`.

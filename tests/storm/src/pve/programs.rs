@@ -19,6 +19,10 @@ pub fn run(name: &str, words: &[&str]) -> Outcome {
             boot::late_start();
             Ok(())
         }
+        ("systemctl", ["show", "--property=ActiveState,Job", unit]) => {
+            println!("{}", boot::show_unit(unit));
+            Ok(())
+        }
         ("systemctl", ["stop", "--quiet", unit]) => boot::stop_unit(unit),
         ("systemd-run", words) => boot::run_unit(words),
         ("pvesh", ["create", "/nodes/localhost/startall", "--vms", guests]) => {
