@@ -15,6 +15,7 @@
 //! |---|---|
 //! | [`sys`] | this machine: files, clock, programs, threads; a fact, or why it is not known |
 //! | [`rbd`] | words and rules of RBD, and the table of findings |
+//! | [`flow`] | time and order: when a start is deferred, made or given up; no I/O of its own |
 //! | [`journal`] | what was changed, when and why; which run works on an image |
 //! | [`observe`] | 1. all that is seen, as plain values; in it are `pve`, `kernel` and `ceph` |
 //! | [`settings`] | what the administrator wants, for one guest |
@@ -37,6 +38,7 @@ macro_rules! errln {
 pub mod act;
 pub mod commands;
 pub mod diagnose;
+pub mod flow;
 pub mod journal;
 pub mod observe;
 pub mod plan;

@@ -4,7 +4,7 @@
 
 use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
 use rbd_preflight::diagnose::outlook::{Outlook, WaitReason};
-use rbd_preflight::observe::pve::starter::Starter;
+use rbd_preflight::flow::ledger::Starter;
 use rbd_preflight::observe::survey::Survey;
 use rbd_preflight::plan::tries::{Begin, begin};
 use rbd_preflight::rbd::findings::{Code, Severity};

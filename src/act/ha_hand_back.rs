@@ -13,11 +13,10 @@ use crate::rbd::identity::Same;
 use crate::sys::ending;
 use crate::sys::retry::{until, until_ok};
 use crate::sys::root::Root;
-use crate::sys::time::{now, since_boot};
+use crate::sys::time::now;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 /// How the journal names both changes.
@@ -28,46 +27,8 @@ const NOTICE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(300);
 /// How long to try to enable a guest again: /etc/pve may be read-only for a while.
 const ENABLE: Duration = Duration::from_secs(300);
-/// How long HA may take to start a guest that was handed back to it.
-const HA_STARTS: Duration = Duration::from_secs(300);
 /// A guest that is disabled for longer than this, in seconds, is so by a person's wish.
 const OWED: u64 = 24 * 3600;
-
-/// The guests that this process hands back, and since when.
-#[derive(Debug, Default)]
-pub struct HandBacks(BTreeMap<u32, (Duration, JoinHandle<()>)>);
-
-impl HandBacks {
-    /// Hands a guest back while others are looked after.
-    pub fn begin(
-        &mut self,
-        root: &Root,
-        guest: &Guest,
-        failed: impl FnOnce(anyhow::Error) + Send + 'static,
-    ) {
-        let (root, vmid, guest) = (root.clone(), guest.vmid, guest.clone());
-        let work = move || {
-            if let Err(error) = hand_back(&root, &guest) {
-                failed(error);
-            }
-        };
-        self.0.insert(vmid, (since_boot(), std::thread::spawn(work)));
-    }
-
-    /// Whether the guest is disabled for a moment, by this process.
-    pub fn is_at_work(&self, vmid: u32) -> bool {
-        self.0.get(&vmid).is_some_and(|(_, work)| !work.is_finished())
-    }
-
-    /// Whether HA may still be about to start the guest.
-    pub fn waits(&self, vmid: u32) -> bool {
-        self.0.get(&vmid).is_some_and(|(since, _)| since_boot() < *since + HA_STARTS)
-    }
-
-    pub fn any_at_work(&self) -> bool {
-        self.0.keys().any(|vmid| self.is_at_work(*vmid))
-    }
-}
 
 /// HA's list of guests as it was seen.
 #[derive(Debug, PartialEq, Eq)]

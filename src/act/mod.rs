@@ -1,11 +1,11 @@
 //! Makes changes: reads, judges, plans, changes, and reads again, until nothing is left to do.
 
 pub mod break_lock;
-pub mod bulk_start;
 mod carry_out;
 pub mod ceph_conf;
 mod cluster_lock;
 pub mod default_features;
+pub mod deferred_starts;
 pub(crate) mod guest_lock;
 pub mod ha_hand_back;
 pub mod hook;

@@ -142,6 +142,11 @@ impl<'a> RepairRun<'a> {
         self.deadline = Some(end - LAST_LOOK.min(left / 4));
     }
 
+    /// Gives each cluster all of `check_deadline` to answer.
+    pub fn be_patient(&mut self) {
+        self.patience = self.patience.max(self.session.policy.settings.check_deadline);
+    }
+
     pub fn id(&self) -> &RunId {
         &self.id
     }

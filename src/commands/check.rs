@@ -5,11 +5,11 @@ use crate::act::wait::wait_and_recheck;
 use crate::commands::cli::{CheckFilter, CheckOptions};
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::many_guests::{self, LookOptions};
+use crate::commands::node_files::NodeFiles;
 use crate::commands::{gravest, guests, here, other_nodes, saved, show};
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::outlook::WaitReason;
-use crate::journal::deferred_starts;
 use crate::observe::pve::node::all_guests;
 use crate::observe::survey::Survey;
 use crate::plan::assessment::{GuestReport, assess};
@@ -64,7 +64,7 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
     }
     show(options.json, || json::guest(&report), |_| in_words(&report, options.verbose));
     let is_live = options.survey.is_none() && !options.json;
-    if is_live && deferred_starts::will_be_started_later(root, report.survey.guest.vmid) {
+    if is_live && NodeFiles::new(root).starts_later(report.survey.guest.vmid) {
         let later = report::deferred_starts::starts_later();
         outln!("{}", hanging("", &format!("Its start at boot was deferred: {later}."), width()));
     }
@@ -154,9 +154,12 @@ fn print_many(root: &Root, seen: &GuestReports, options: &CheckOptions) {
     let named = !options.guests.named.is_empty();
     if !named {
         out!("{}", report::many_guests::guests_text(seen, options.quiet, width()));
-        let after_boot = options.guests.all.then(|| deferred_starts::state(root)).flatten();
-        if let Some(state) = after_boot.filter(|state| !state.waiting.is_empty()) {
-            outln!("\n{}", hanging("", &report::deferred_starts::line(&state), width()));
+        let status = options.guests.all.then(|| NodeFiles::new(root).boot_status()).flatten();
+        let lines = status.iter().flat_map(report::deferred_starts::status_lines);
+        let lines: String =
+            lines.map(|line| format!("\n{}", hanging("", &line, width()))).collect();
+        if !lines.is_empty() {
+            outln!("{lines}");
         }
     }
     if named || options.verbose {

@@ -33,8 +33,10 @@ mod leave;
 mod logging;
 mod lost_guest;
 mod many_guests;
+mod node_files;
 mod other_nodes;
 mod post;
+mod real_world;
 mod rehearse;
 mod repair;
 mod rescue;
@@ -43,7 +45,6 @@ mod snippet;
 mod start;
 mod still_advised;
 mod undo;
-mod waiting_disks;
 mod watch;
 
 use crate::act::run::RunEvent;

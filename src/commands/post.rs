@@ -1,8 +1,8 @@
 //! Hands mails to this node's mail transfer agent; for `watch --mail` also keeps what was mailed.
 
 use crate::act::outbox::{SENDMAIL, send_mail};
+use crate::commands::node_files::NodeFiles;
 use crate::diagnose::watch::Watch;
-use crate::journal::deferred_starts;
 use crate::observe::pve::node::node_name;
 use crate::rbd::findings::Advice;
 use crate::report::{self, mail};
@@ -110,8 +110,9 @@ impl Post {
         has_agent(&self.root)?;
         let node = node_name(&self.root).unwrap_or_default();
         let text = |news: &[_]| {
-            let waits =
-                deferred_starts::state(&self.root).filter(|state| !state.waiting.is_empty());
+            let waits = NodeFiles::new(&self.root)
+                .boot_status()
+                .filter(|status| !status.waiting.is_empty());
             let boot = waits.as_ref().map(report::deferred_starts::line);
             mail::mail_text(&node, &self.to, news, boot.as_deref())
         };

@@ -7,10 +7,10 @@ use crate::act::wait::wait_and_recheck;
 use crate::act::{ha_hand_back, own_maps};
 use crate::commands::cli::Start;
 use crate::commands::confirm::confirm;
+use crate::commands::node_files::NodeFiles;
 use crate::commands::{deferred_starts, guests, print_meanwhile, say, stderr_width};
 use crate::diagnose::diagnose;
 use crate::diagnose::outlook::Outlook;
-use crate::journal::deferred_starts::will_be_started_later;
 use crate::observe::kernel::kmsg;
 use crate::observe::pve::ha::{self, StartMethod};
 use crate::observe::pve::node::running;
@@ -105,7 +105,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let state = if end == Exit::Ready { "is running" } else { "was not started" };
     let times = if tries.len() == 1 { "try" } else { "tries" };
     tell(options, &format!("{title} {state}, after {} {times}.", tries.len()));
-    if end != Exit::Ready && will_be_started_later(root, vmid) {
+    if end != Exit::Ready && NodeFiles::new(root).starts_later(vmid) {
         tell(options, &format!("{title}: {}", starts_later()));
     }
     Ok(end)

@@ -6,7 +6,7 @@
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::mapping::has_old_process;
-use crate::observe::pve::starter::Starter;
+use crate::flow::ledger::Starter;
 use crate::observe::survey::Survey;
 use crate::rbd::action::{Action, Change};
 use crate::rbd::findings::{Code, Severity, Trait};

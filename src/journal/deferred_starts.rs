@@ -1,99 +1,40 @@
-//! Guests whose start at boot was deferred because Ceph did not serve their disks.
+//! The files of deferred starts in `/run/rbd-preflight`: the hook's notes, the service's ledger,
+//! and the service's lock. Nothing here outlives a reboot.
 //!
-//! The hook notes each deferred start in `/run/rbd-preflight`. The service, which is
-//! `start --all --onboot --at-boot`, has Proxmox VE make these starts later, and publishes which
-//! guests wait and why. Nothing here outlives a reboot. The files' names are those of the first
-//! release that had them, so that an upgrade loses no guest that waits.
+//! Releases up to 16fc3f21 kept no ledger. Their service wrote into the notes, deleted a note when
+//! it was done with the guest, and listed in `late-start.json` who waited.
 
-use crate::sys::private_dir::{PrivateDir, RUN, file_name, lock_within};
+use crate::flow::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
+use crate::sys::private_dir::{PrivateDir, RUN, lock_within};
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
 use crate::sys::write::unsynced;
 use anyhow::Result;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg, OFlag};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::ErrorKind;
 use std::time::Duration;
 
 /// The service's unit.
 pub const UNIT: &str = "rbd-preflight-late-start.service";
 const LOCK: &str = "late-start";
-const STATE: &str = "late-start.json";
-const NOTE: &str = "put-off";
+const LEDGER: &str = "late-start-ledger.json";
+/// The name of a note, before the guest's VMID.
+const NOTE: &str = "put-off,";
 /// How long to try for the lock: a hook that asks whether the service runs holds it for a moment.
 const MOMENT: Duration = Duration::from_secs(2);
-
-/// A deferred start. Times since the boot are in milliseconds.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeferredStart {
-    /// When it was deferred, in seconds since 1970.
-    pub at: u64,
-    /// The same since the boot; the first release with deferred starts did not note it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub deferred: Option<u64>,
-    /// When Proxmox VE was asked for the start that is under way, since the boot.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub asked: Option<u64>,
-    /// How many starts have failed although Ceph served the disks.
-    #[serde(default)]
-    pub failures: u32,
-    /// Whether the guest was handed back to HA, which had given it up. That happens once.
-    #[serde(default)]
-    pub handed_back: bool,
-}
-
-impl DeferredStart {
-    pub fn now() -> Self {
-        Self::since(since_boot())
-    }
-
-    /// A start that is deferred only now, but was tried at that time since the boot: what people
-    /// have done in between counts.
-    pub fn since(time: Duration) -> Self {
-        Self { at: now().as_secs(), deferred: Some(milliseconds(time)), ..Self::default() }
-    }
-
-    /// When the start was deferred, since the boot. Where only the clock says it, and the clock was
-    /// set since, the answer is too early rather than too late.
-    pub fn since_boot(&self) -> Duration {
-        let by_clock = || match now().as_secs().checked_sub(self.at) {
-            Some(ago) => since_boot().saturating_sub(Duration::from_secs(ago)),
-            None => Duration::ZERO,
-        };
-        self.deferred.map_or_else(by_clock, Duration::from_millis)
-    }
-}
-
-pub fn milliseconds(time: Duration) -> u64 {
-    time.as_millis().try_into().unwrap_or(u64::MAX)
-}
-
-/// What the service says of the guests that should run.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeferredState {
-    /// When it was so, in seconds since the boot.
-    pub at: u64,
-    /// How many should run.
-    pub wanted: usize,
-    pub running: usize,
-    /// Those that wait, by number, each with the reason in words.
-    pub waiting: BTreeMap<u32, String>,
-    /// Whether root got a mail about them.
-    #[serde(default)]
-    pub mailed: bool,
-}
 
 /// The right to have deferred starts made; one process at a time has it.
 #[derive(Debug)]
 #[must_use = "the right is gone as soon as this is dropped"]
-pub struct Service {
+pub struct ServiceLock {
     _lock: Flock<File>,
 }
 
-impl Service {
+impl ServiceLock {
     /// Takes the right; `None` if another process has it.
     pub fn take(root: &Root) -> Result<Option<Self>> {
         let file =
@@ -104,14 +45,8 @@ impl Service {
             Err((_, errno)) => Err(errno.into()),
         }
     }
-
-    pub fn publish(&self, root: &Root, state: &DeferredState) -> Result<()> {
-        let text = serde_json::to_vec(state)?;
-        Ok(unsynced(&root.path(RUN).join(STATE), ".late-start.", &text, |_| Ok(()))?)
-    }
 }
 
-/// Whether the service runs.
 pub fn service_runs(root: &Root) -> bool {
     let file = || PrivateDir::open(&root.path(RUN)).ok()??.try_file(LOCK, OFlag::O_RDWR).ok()?;
     file().is_some_and(|file| {
@@ -119,52 +54,87 @@ pub fn service_runs(root: &Root) -> bool {
     })
 }
 
-/// Whether the service will have the guest started.
-pub fn will_be_started_later(root: &Root, vmid: u32) -> bool {
-    all(root).is_ok_and(|all| all.contains_key(&vmid)) && service_runs(root)
+/// A note of any release.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct NoteFile {
+    /// When it was written, in seconds since 1970. A service without a ledger needs it.
+    at: u64,
+    note: Option<HookNote>,
+    /// The rest is only in old notes. Times are in milliseconds since the boot.
+    #[serde(skip_serializing)]
+    deferred: Option<u64>,
+    #[serde(skip_serializing)]
+    asked: Option<u64>,
+    #[serde(skip_serializing)]
+    handed_back: bool,
 }
 
-/// What the service said last; `None` if it does not run.
-pub fn state(root: &Root) -> Option<DeferredState> {
-    last_state(root).filter(|_| service_runs(root))
+pub fn write_note(root: &Root, vmid: u32, note: &HookNote) -> Result<()> {
+    let file = NoteFile { at: now().as_secs(), note: Some(note.clone()), ..NoteFile::default() };
+    write_json(root, &format!("{NOTE}{vmid}"), &file)
 }
 
-/// What the service said last, whether it still runs or not.
-pub fn last_state(root: &Root) -> Option<DeferredState> {
-    let text = root.read(format!("{RUN}/{STATE}")).ok().flatten()?;
-    serde_json::from_slice(&text).ok()
+/// The notes, by VMID. What an old note says is in the ledger.
+pub fn read_notes(root: &Root) -> Result<BTreeMap<u32, HookNote>> {
+    let files = read_note_files(root)?.into_iter();
+    Ok(files.map(|(vmid, file)| (vmid, file.note.unwrap_or_default())).collect())
 }
 
-/// Writes the note of a deferred start.
-pub fn note(root: &Root, vmid: u32, deferred: &DeferredStart) -> Result<()> {
-    PrivateDir::create(&root.path(RUN))?;
-    let text = serde_json::to_vec(deferred)?;
-    Ok(unsynced(&root.path(RUN).join(file(vmid)), ".put-off.", &text, |_| Ok(()))?)
+fn read_note_files(root: &Root) -> Result<BTreeMap<u32, NoteFile>> {
+    let note = |name: &String| {
+        Some((name.strip_prefix(NOTE)?.parse().ok()?, read_json(root, name).ok()??))
+    };
+    Ok(root.names(RUN)?.iter().filter_map(note).collect())
 }
 
-/// Removes the note: the guest runs, or is not to be started any more.
-pub fn forget(root: &Root, vmid: u32) {
-    if let Ok(Some(directory)) = PrivateDir::open(&root.path(RUN)) {
-        let _ = directory.remove(&file(vmid));
+pub fn write_ledger(root: &Root, ledger: &Ledger) -> Result<()> {
+    write_json(root, LEDGER, ledger)
+}
+
+pub fn read_ledger(root: &Root) -> Result<Ledger> {
+    read_json(root, LEDGER)?.map_or_else(|| ledger_of_old_files(root), Ok)
+}
+
+/// Turns what a service without a ledger has left into one. It is empty if there was none.
+fn ledger_of_old_files(root: &Root) -> Result<Ledger> {
+    #[derive(Deserialize)]
+    struct OldState {
+        waiting: BTreeMap<u32, String>,
     }
+    let mut ledger = Ledger::default();
+    for (vmid, old) in read_note_files(root)?.into_iter().filter(|(_, it)| it.note.is_none()) {
+        // If the clock was set since, too early is better than too late.
+        let age = now().as_secs().checked_sub(old.at).map(Duration::from_secs);
+        let by_clock = since_boot().saturating_sub(age.unwrap_or(Duration::MAX));
+        let mut entry = LedgerEntry::waiting(
+            old.deferred.map_or(by_clock, Duration::from_millis),
+            String::new(),
+        );
+        if old.handed_back {
+            entry.state = EntryState::Closed { closure: Closure::Failed(None), is_reported: true };
+        }
+        ledger.entries.insert(vmid, entry);
+        ledger.asked = ledger.asked.max(old.asked.map(Duration::from_millis));
+    }
+    // Containers that failed before the hook may be missing there. A service that takes over an
+    // open ledger repeats all failed starts.
+    let state = read_json::<OldState>(root, "late-start.json").ok().flatten();
+    ledger.is_open = !ledger.entries.is_empty() || state.is_some_and(|it| !it.waiting.is_empty());
+    // So that no bulk start of the past is taken for the boot's.
+    ledger.is_start_all_over = ledger.is_open;
+    Ok(ledger)
 }
 
-/// The deferred starts, by the guests' numbers.
-pub fn all(root: &Root) -> Result<BTreeMap<u32, DeferredStart>> {
-    let entries = match std::fs::read_dir(root.path(RUN)) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        Err(error) => return Err(error.into()),
-    };
-    let note = |entry: std::fs::DirEntry| {
-        let vmid = entry.file_name().to_str()?.strip_prefix(NOTE)?.strip_prefix(',')?.parse();
-        Some((vmid.ok()?, serde_json::from_slice(&std::fs::read(entry.path()).ok()?).ok()?))
-    };
-    Ok(entries.flatten().filter_map(note).collect())
+pub fn read_json<T: DeserializeOwned>(root: &Root, name: &str) -> Result<Option<T>> {
+    let text = root.read(format!("{RUN}/{name}"))?;
+    Ok(text.map(|text| serde_json::from_slice(&text)).transpose()?)
 }
 
-fn file(vmid: u32) -> String {
-    file_name(&[NOTE.to_owned(), vmid.to_string()])
+pub fn write_json(root: &Root, name: &str, value: &impl Serialize) -> Result<()> {
+    PrivateDir::create(&root.path(RUN))?;
+    let text = serde_json::to_vec(value)?;
+    Ok(unsynced(&root.path(RUN).join(name), ".late-start.", &text, |_| Ok(()))?)
 }
 
 #[cfg(test)]
@@ -178,39 +148,43 @@ mod tests {
     }
 
     #[test]
-    fn one_process_is_the_service_and_says_who_waits() {
+    fn one_process_is_the_service() {
         let (_directory, root) = node();
-        assert!(!service_runs(&root) && state(&root).is_none());
-        let service = Service::take(&root).unwrap().unwrap();
-        let said = DeferredState { wanted: 3, running: 1, ..DeferredState::default() };
-        service.publish(&root, &said).unwrap();
+        assert!(!service_runs(&root));
+        let lock = ServiceLock::take(&root).unwrap().unwrap();
         assert!(service_runs(&root));
-        assert_eq!(state(&root), Some(said));
-        drop(service);
-        assert_eq!(state(&root), None, "what it said may not be true any more");
+        drop(lock);
+        assert!(!service_runs(&root));
     }
 
     #[test]
-    fn a_deferred_start_is_noted_until_it_is_forgotten() {
+    fn a_new_note_opens_no_ledger() {
         let (_directory, root) = node();
-        assert_eq!(all(&root).unwrap(), BTreeMap::new());
-        let deferred = DeferredStart { failures: 1, ..DeferredStart::now() };
-        for vmid in [516, 517] {
-            note(&root, vmid, &deferred).unwrap();
-        }
-        forget(&root, 517);
-        forget(&root, 518);
-        assert_eq!(all(&root).unwrap(), BTreeMap::from([(516, deferred)]));
+        assert_eq!(read_notes(&root).unwrap(), BTreeMap::new());
+        let note = HookNote { at: Duration::from_secs(7), ..HookNote::default() };
+        write_note(&root, 516, &note).unwrap();
+        assert_eq!(read_notes(&root).unwrap(), BTreeMap::from([(516, note)]));
+        assert_eq!(read_ledger(&root).unwrap(), Ledger::default());
     }
 
     #[test]
-    fn the_notes_of_the_first_release_are_read() {
+    fn the_notes_of_earlier_releases_become_a_ledger() {
         let (_directory, root) = node();
         std::fs::create_dir_all(root.path(RUN)).unwrap();
-        std::fs::write(root.path(RUN).join("put-off,516"), "{\"at\":1}").unwrap();
-        let deferred = &all(&root).unwrap()[&516];
-        assert_eq!(deferred.since_boot(), Duration::ZERO, "the clock was set since");
-        let ahead = DeferredStart { at: u64::MAX, ..DeferredStart::default() };
-        assert_eq!(ahead.since_boot(), Duration::ZERO);
+        for (vmid, text) in [
+            (516, r#"{"at":1}"#),
+            (517, r#"{"at":18446744073709551615}"#),
+            (518, r#"{"at":1,"deferred":9000,"asked":12000,"failures":1,"handed_back":false}"#),
+            (519, r#"{"at":1,"deferred":9000,"failures":0,"handed_back":true}"#),
+        ] {
+            std::fs::write(root.path(RUN).join(format!("put-off,{vmid}")), text).unwrap();
+        }
+        let ledger = read_ledger(&root).unwrap();
+        let state = |entry: &LedgerEntry| {
+            (entry.episode.as_secs(), matches!(entry.state, EntryState::Waiting(_)))
+        };
+        let states: Vec<_> = ledger.entries.values().map(state).collect();
+        assert_eq!(states, [(0, true), (0, true), (9, true), (9, false)]);
+        assert!(ledger.is_open && ledger.asked == Some(Duration::from_secs(12)));
     }
 }

@@ -3,7 +3,6 @@
 pub mod assessment;
 pub mod attach;
 pub mod change_source;
-pub mod deferred_starts;
 pub mod earlier_reasons;
 pub mod guest_clients;
 pub mod left_to_start;

@@ -1,7 +1,8 @@
-//! What people read of guests whose start was deferred at boot.
+//! What people read about guests whose start was deferred at boot.
 
 use crate::diagnose::finding::Finding;
-use crate::journal::deferred_starts::DeferredState;
+use crate::flow::ledger::{Closure, DiskState};
+use crate::flow::world::BootStatus;
 use crate::rbd::findings::Code;
 use crate::report::layout::{first_clause, listed};
 use crate::report::mail;
@@ -25,64 +26,117 @@ pub fn starts_later() -> &'static str {
     "the guest will be started automatically as soon as Ceph serves its disks"
 }
 
-/// `12 of 41 guests that start at boot are running; 29 wait for Ceph: …`, with the reason that most
-/// have.
-pub fn line(state: &DeferredState) -> String {
-    let DeferredState { wanted, running, waiting, .. } = state;
-    let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
-    waiting.values().for_each(|reason| *reasons.entry(reason).or_default() += 1);
-    let most = reasons.iter().max_by_key(|(_, guests)| **guests).map(|(reason, _)| *reason);
-    let waits = match waiting.len() {
-        0 => String::new(),
-        1 => "; 1 waits for Ceph".to_owned(),
-        n => format!("; {n} wait for Ceph"),
-    };
-    let why = most.map(|reason| format!(": {reason}")).unwrap_or_default();
-    plain(&format!("{running} of {wanted} guests that start at boot are running{waits}{why}"))
+/// Why a guest is not started, in words that follow a colon.
+pub fn why_not_started(closure: &Closure) -> String {
+    plain(&match closure {
+        Closure::HasRun => "it has been started in the meantime".to_owned(),
+        Closure::Gone => "it was removed, or moved to another node".to_owned(),
+        Closure::Unwanted => "it is no longer set to start automatically".to_owned(),
+        Closure::GuestStopped => "it was stopped, restored or rolled back".to_owned(),
+        Closure::StartStopped => "its start task was stopped".to_owned(),
+        Closure::BulkStartStopped => "the bulk start was stopped".to_owned(),
+        Closure::SharesDisk(other) => {
+            format!("guest {other} has one of its disks too, and may be used to work on it")
+        }
+        Closure::Mapped(id) => {
+            format!("one of its disks is mapped at /dev/rbd{id}, not by Proxmox VE")
+        }
+        Closure::InUse => "another client keeps one of its disks open".to_owned(),
+        Closure::Failed(Some(error)) => format!("its start keeps failing: {error}"),
+        Closure::Failed(None) => "Proxmox VE was asked to start it, and did not".to_owned(),
+        Closure::TimedOut => "the time for deferred starts is over (`late_start`)".to_owned(),
+    })
 }
 
-/// `2 of 3 guests that start at boot are running, 7 min 12 s after the boot; down: VM 101 on pve1`.
-pub fn summary(wanted: usize, down: &[String], uptime: Duration) -> String {
-    let took = lasted(uptime);
-    if down.is_empty() {
-        return format!(
-            "all guests that start at boot are running ({wanted}), {took} after the \
-            boot"
-        );
+/// What has become of a guest that no longer waits.
+pub fn closed_line(vmid: u32, closure: &Closure) -> String {
+    match closure {
+        Closure::HasRun => format!("guest {vmid} is running"),
+        _ => format!("guest {vmid} stays down: {}", why_not_started(closure)),
     }
-    let (running, down) = (wanted - down.len(), down.join(", "));
-    format!(
-        "{running} of {wanted} guests that start at boot are running, {took} after the boot; down: \
-            {down}"
-    )
+}
+
+/// `12 of 41 guests that start at boot are running; 29 wait for Ceph: …; down: 101`, with the
+/// reason that most of the waiting guests have.
+pub fn line(status: &BootStatus) -> String {
+    let BootStatus { wanted, running, waiting, down } = status;
+    let mut line = format!("{running} of {wanted} guests that start at boot are running");
+    let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
+    for disks in waiting.values() {
+        if let DiskState::Away(reason) | DiskState::InUse(reason) = disks {
+            *reasons.entry(reason).or_default() += 1;
+        }
+    }
+    let for_ceph: usize = reasons.values().sum();
+    let most = reasons.iter().max_by_key(|(reason, guests)| (!reason.is_empty(), **guests));
+    if let Some((reason, _)) = most {
+        line += &format!("; {} for Ceph", wait(for_ceph));
+        line.extend((!reason.is_empty()).then(|| format!(": {reason}")));
+    }
+    if waiting.len() > for_ceph {
+        line += &format!("; {} to be started", wait(waiting.len() - for_ceph));
+    }
+    line.extend((!down.is_empty()).then(|| format!("; down: {}", listed(down.keys()))));
+    plain(&line)
+}
+
+fn wait(guests: usize) -> String {
+    format!("{guests} {}", if guests == 1 { "waits" } else { "wait" })
+}
+
+/// The [`line`], and a line for each guest that was given up; none if all is well.
+pub fn status_lines(status: &BootStatus) -> Vec<String> {
+    let closed =
+        status.down.iter().filter_map(|(vmid, why)| Some(closed_line(*vmid, why.as_ref()?)));
+    let is_well = status.waiting.is_empty() && status.down.is_empty();
+    (!is_well).then(|| line(status)).into_iter().chain(closed).collect()
+}
+
+/// The service's last line: `7 min 12 s after the boot, 2 of 3 guests that start at boot are …`.
+pub fn summary(status: &BootStatus, uptime: Duration) -> String {
+    let took = match (uptime.as_secs() / 60, uptime.as_secs() % 60) {
+        (0, seconds) => format!("{seconds} s"),
+        (minutes, seconds) => format!("{minutes} min {seconds} s"),
+    };
+    match status.wanted {
+        all if all == status.running => {
+            format!("all guests that start at boot are running ({all}), {took} after the boot")
+        }
+        _ => format!("{took} after the boot, {}", line(status)),
+    }
 }
 
 /// The mail to the administrator of a node whose guests have waited for some minutes.
-pub fn down_mail(node: &str, to: &str, state: &DeferredState) -> String {
-    let subject = match state.waiting.len() {
+pub fn waiting_mail(node: &str, to: &str, status: &BootStatus) -> String {
+    let subject = match status.waiting.len() {
         1 => "1 guest waits for Ceph".to_owned(),
         n => format!("{n} guests wait for Ceph"),
     };
-    let guests = listed(state.waiting.keys());
+    let (line, guests) = (line(status), listed(status.waiting.keys()));
     let body = format!(
-        "{}. These guests will be started automatically as soon as Ceph serves their disks: \
-            {guests}.",
-        line(state)
+        "{line}. These guests will be started automatically as soon as Ceph serves their disks: \
+            {guests}."
     );
     mail::short(node, to, &subject, &body, LOG)
 }
 
 /// The mail that follows it once all have had their turn.
-pub fn up_mail(node: &str, to: &str, summary: &str) -> String {
+pub fn finished_mail(node: &str, to: &str, summary: &str) -> String {
     mail::short(node, to, "no guest is waiting for Ceph any more", &format!("{summary}."), LOG)
 }
 
-/// `7 min 12 s`.
-fn lasted(time: Duration) -> String {
-    match (time.as_secs() / 60, time.as_secs() % 60) {
-        (0, seconds) => format!("{seconds} s"),
-        (minutes, seconds) => format!("{minutes} min {seconds} s"),
-    }
+/// The mail about guests that the service has given up.
+pub fn given_up_mail(node: &str, to: &str, guests: &[&(u32, Closure)]) -> String {
+    let subject = match guests {
+        [(vmid, _)] => format!("guest {vmid} stays down"),
+        _ => format!("{} guests stay down", guests.len()),
+    };
+    let each = guests
+        .iter()
+        .map(|(vmid, why)| format!("Guest {vmid} stays down: {}. ", why_not_started(why)));
+    let body =
+        each.collect::<String>() + "`rbd-preflight check VMID` shows the state of a guest's disks.";
+    mail::short(node, to, &subject, &body, LOG)
 }
 
 #[cfg(test)]
@@ -92,17 +146,28 @@ mod tests {
     #[test]
     fn the_line_has_the_reason_that_most_wait_for() {
         let waiting = |reasons: &[&str]| {
-            let reasons = reasons.iter().map(|reason| (*reason).to_owned());
+            let reasons = reasons.iter().map(|reason| DiskState::Away((*reason).to_owned()));
             let waiting = (101..).zip(reasons).collect();
-            line(&DeferredState { wanted: 4, running: 1, waiting, ..DeferredState::default() })
+            line(&BootStatus { wanted: 4, running: 1, waiting, ..BootStatus::default() })
         };
-        assert_eq!(waiting(&[]), "1 of 4 guests that start at boot are running");
-        let three = "1 of 4 guests that start at boot are running; 3 wait for Ceph: b";
-        assert_eq!(waiting(&["a", "b", "b"]), three);
-        assert_eq!(
-            waiting(&["a"]),
-            "1 of 4 guests that start at boot are running; 1 waits for Ceph: a"
-        );
+        let running = "1 of 4 guests that start at boot are running";
+        assert_eq!(waiting(&[]), running);
+        assert_eq!(waiting(&["a", "b", "b"]), format!("{running}; 3 wait for Ceph: b"));
+        assert_eq!(waiting(&["", "", "a"]), format!("{running}; 3 wait for Ceph: a"));
+        assert_eq!(waiting(&[""]), format!("{running}; 1 waits for Ceph"));
+    }
+
+    #[test]
+    fn guests_that_are_down_are_named_with_the_reason() {
+        let mut status = BootStatus { wanted: 4, running: 1, ..BootStatus::default() };
+        assert_eq!(status_lines(&status), [""; 0]);
+        status.waiting.insert(101, DiskState::Ready);
+        status.down.extend([(102, None), (103, Some(Closure::InUse))]);
+        let expected = [
+            "1 of 4 guests that start at boot are running; 1 waits to be started; down: 102, 103",
+            "guest 103 stays down: another client keeps one of its disks open",
+        ];
+        assert_eq!(status_lines(&status), expected);
     }
 
     #[test]

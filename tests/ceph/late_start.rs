@@ -1,10 +1,13 @@
 //! Power cuts after which Ceph comes back late: on stand-ins for Proxmox VE's programs
 //! (`tests/fakes`), which start all guests at boot and again when they are asked to, and a real
-//! Ceph.
+//! Ceph. These tests show that the real node is read and changed as `flow` assumes. Timings are
+//! played by `tests/sim`.
 
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
 use crate::common::{Lab, executable, succeed, tool};
+use rbd_preflight::flow::ledger::Ledger;
+use rbd_preflight::journal::deferred_starts::write_ledger;
 use rbd_preflight::sys::boot;
 use rbd_preflight::sys::root::Root;
 use rbd_preflight::sys::time::since_boot;
@@ -47,6 +50,8 @@ impl Boot {
         let node = Node::on(lab);
         node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 3\nwatcher_grace: 8\n");
         std::fs::create_dir_all(node.path("/sys/bus")).unwrap();
+        let sendmail = "#!/bin/sh\ncat >>\"$RBD_PREFLIGHT_ROOT/mails\"\n";
+        executable(&node.path("/usr/sbin/sendmail"), sendmail);
         let snippet = format!("#!/bin/sh\nexec '{}' hook \"$@\"\n", program());
         executable(&node.path("/var/lib/vz/snippets/rbd-preflight"), &snippet);
         Self { node, children: Vec::new() }
@@ -57,6 +62,12 @@ impl Boot {
         let vmid = new_vmid();
         self.node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
         self.node.vm(vmid, &self.config(vmid, startup));
+        vmid
+    }
+
+    fn local_guest(&self, startup: &str) -> u32 {
+        let vmid = new_vmid();
+        self.node.vm(vmid, &format!("onboot: 1\nstartup: {startup}\n"));
         vmid
     }
 
@@ -100,6 +111,9 @@ impl Boot {
     }
 
     fn begin_service(&mut self) {
+        if self.logs("startall").is_empty() {
+            self.node.write("/units/pve-guests.service", "queued");
+        }
         self.begin(self.service(), "/service.log");
     }
 
@@ -148,6 +162,33 @@ impl Boot {
         std::fs::read_to_string(self.node.path("/service.log")).unwrap_or_default()
     }
 
+    /// The mails to root, as one line.
+    fn mails(&self) -> String {
+        let mails = std::fs::read_to_string(self.node.path("/mails")).unwrap_or_default();
+        mails.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    fn check_all(&self) -> String {
+        self.run(&program(), &["check", "--all"]).stdout
+    }
+
+    /// The service has ended, as the first of the test's processes.
+    fn await_end(&mut self) {
+        let mut service = self.children.remove(0);
+        self.wait_for("the service to end", |_| service.try_wait().unwrap().is_some());
+    }
+
+    /// Stops the latest bulk start, as the web interface does.
+    fn stop_bulk_start(&self) {
+        let directories = std::fs::read_dir(self.node.path("/var/log/pve/tasks")).unwrap();
+        let logs = directories.flat_map(|it| std::fs::read_dir(it.unwrap().path()).unwrap());
+        let upids = logs.map(|log| log.unwrap().file_name().into_string().unwrap());
+        let upids = upids.filter(|upid| upid.contains(":startall:"));
+        let upid = upids.max_by_key(|upid| upid.split(':').nth(3).map(str::to_owned)).unwrap();
+        let stop = self.run("pvesh", &["delete", &format!("/nodes/localhost/tasks/{upid}")]);
+        assert_eq!(stop.code, 0, "{stop:?}");
+    }
+
     /// What the tasks of this type have said, and for which guest.
     fn logs(&self, kind: &str) -> Vec<(String, String)> {
         let directories = std::fs::read_dir(self.node.path("/var/log/pve/tasks"));
@@ -180,6 +221,11 @@ impl Boot {
         self.node.path(&format!("/run/rbd-preflight/put-off,{vmid}")).exists()
     }
 
+    /// Whether the service has added a guest that the hook has not deferred.
+    fn is_awaited(&self) -> bool {
+        self.said().contains("1 waits for Ceph")
+    }
+
     fn runs(&self, vmid: u32) -> bool {
         self.run("qm", &["status", &vmid.to_string()]).stdout.contains("running")
     }
@@ -208,13 +254,26 @@ fn guests_start_in_order_once_ceph_is_back() {
     let (web, db, mail) =
         (boot.guest("order=2,up=0"), boot.guest("order=1,up=4"), boot.guest("order=2,up=0"));
     boot.defer(&[web, db, mail]);
-    let line = boot.run(&program(), &["check", "--all"]).stdout;
+    let line = boot.check_all();
     assert!(
         line.contains("0 of 3 guests that start at boot are running; 3 wait for Ceph: "),
         "{line}"
     );
     boot.recover(&[web, db, mail]);
     assert_eq!(boot.started()[0], db, "{}", boot.said());
+    assert!(!boot.check_all().contains("that start at boot") && boot.mails().is_empty());
+}
+
+/// The service is in the middle of a check while the hook defers the guests, and Ceph comes back
+/// before that check ends.
+#[test]
+fn guests_that_are_deferred_during_a_check_of_the_service_are_started() {
+    let mut boot = Boot::new();
+    std::fs::remove_file(boot.node.path("/etc/rbd-preflight/config.yaml")).unwrap();
+    let local = boot.local_guest("order=1,up=15");
+    let on_ceph = ["order=2,up=0"; 3].map(|startup| boot.guest(startup));
+    boot.defer(&on_ceph);
+    boot.recover(&[&[local][..], &on_ceph].concat());
 }
 
 /// The monitors answer at once, the OSDs do not.
@@ -266,138 +325,188 @@ fn a_backup_that_fails_for_want_of_ceph_starts_no_guest_later() {
     boot.node.lab.resume("all");
 }
 
-/// Proxmox VE still starts guests when Ceph comes back.
+/// Guests wait, and their administrator does something about each but the last.
 #[test]
-fn no_later_guest_overtakes_one_that_waits() {
+fn what_people_do_to_a_waiting_guest_keeps_it_down() {
     let mut boot = Boot::new();
-    let (db, local, web) =
-        (boot.guest("order=1,up=0"), boot.guest("order=2,up=5"), boot.guest("order=3,up=0"));
-    let config = boot.config(local, "order=2,up=5").replace("scsi0: ceph-librbd", "#");
-    boot.node.vm(local, &config);
+    let guests = ["order=1,up=0"; 8].map(|startup| boot.guest(startup));
+    let [disabled, stopped, restored, moved, shared, mapped, has_run, untouched] = guests;
+    boot.defer(&guests);
+
+    let config = std::fs::read_to_string(boot.config_file(disabled)).unwrap();
+    boot.node.vm(disabled, &config.replace("onboot: 1", "onboot: 0"));
+    boot.run("qm", &["stop", &stopped.to_string()]);
+    boot.task("qmrestore", &restored.to_string(), "TASK OK\n");
+    let other_node = boot.node.path(&format!("/etc/pve/nodes/pve2/qemu-server/{moved}.conf"));
+    std::fs::rename(boot.config_file(moved), other_node).unwrap();
+    // A VM that rescues its data has the disk, and may itself be down for a moment.
+    let rescuer = new_vmid();
+    boot.node.vm(rescuer, &format!("scsi1: ceph-krbd:vm-{shared}-disk-0,size=8M\n"));
+    // It was started by hand and shut down from inside. Its last task does not show that.
+    let done = boot.task("qmstart", &has_run.to_string(), "TASK OK\n");
+    // A device that appears while a task is working on the guest is the task's.
+    std::thread::sleep(Duration::from_secs(3));
+    boot.task("qmstart", &has_run.to_string(), "TASK ERROR: VM already running\n");
+    let image = format!("vm-{mapped}-disk-0");
+    for (attribute, value) in [
+        ("pool", "rbd"),
+        ("name", &image),
+        ("current_snap", "-"),
+        ("cluster_fsid", "8a1c"),
+        ("client_addr", "10.0.0.1:0/7"),
+        ("client_id", "client7"),
+    ] {
+        boot.node.write(&format!("/sys/bus/rbd/devices.new/0/{attribute}"), &format!("{value}\n"));
+    }
+    boot.node.write("/dev/rbd0", "");
+    let devices = boot.node.path("/sys/bus/rbd/devices");
+    std::fs::rename(devices.with_extension("new"), devices).unwrap();
+
+    boot.node.lab.resume("all");
+    boot.await_end();
+    std::fs::remove_file(done).unwrap();
+    assert_eq!(boot.started(), [untouched], "{}", boot.said());
+    for (vmid, why) in [
+        (disabled, "it is no longer set to start automatically"),
+        (stopped, "it was stopped, restored or rolled back"),
+        (restored, "it was stopped, restored or rolled back"),
+        (moved, "it was removed, or moved to another node"),
+        (shared, &format!("guest {rescuer} has one of its disks too")),
+        (mapped, "one of its disks is mapped at /dev/rbd0"),
+    ] {
+        let line = format!("uest {vmid} stays down: {why}");
+        assert!(boot.said().contains(&line), "{line}\n{}", boot.said());
+        let is_mailed = [shared, mapped].contains(&vmid);
+        assert_eq!(boot.mails().contains(&line), is_mailed, "{line}\n{}", boot.mails());
+    }
+}
+
+/// Three stopped guests name the disks of three that start at boot. The first one's config is older
+/// than that guest's last start, and the second one starts at boot itself.
+#[test]
+fn only_a_config_that_may_be_new_holds_a_guest_back() {
+    let mut boot = Boot::new();
+    boot.node.append("/etc/rbd-preflight/config.yaml", "check_deadline: 4\n");
+    let guests = ["order=1,up=0", "order=1,up=0", "order=2,up=0"].map(|it| boot.guest(it));
+    let [copied, in_a_pair, doubtful] = guests;
+    let others = guests.map(|vmid| {
+        let (other, onboot) = (new_vmid(), u8::from(vmid == in_a_pair));
+        let disk = format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M");
+        boot.node.vm(other, &format!("onboot: {onboot}\nstartup: order=3,up=0\n{disk}\n"));
+        let config = std::fs::File::options().append(true).open(boot.config_file(other)).unwrap();
+        config.set_modified(UNIX_EPOCH + Duration::from_secs(0x6000_0000)).unwrap();
+        other
+    });
+    let earlier_boot = format!("UPID:pve1:00000001:00000001:60000010:qmstart:{copied}:root@pam:");
+    boot.node.write(&format!("/var/log/pve/tasks/0/{earlier_boot}"), "TASK OK\n");
+    boot.defer(&[copied, in_a_pair]);
+    boot.node.lab.resume("all");
+    boot.await_end();
+    assert!(boot.runs(copied) && boot.runs(in_a_pair) && !boot.runs(doubtful), "{}", boot.said());
+    let why = format!("guest {} has one of its disks too", others[2]);
+    let log = boot.logs("qmstart").into_iter().find(|it| it.0.ends_with(&format!(":{doubtful}")));
+    let log = log.unwrap().1;
+    assert!(log.contains(&why) && !log.contains("start deferred"), "{log}");
+    assert!(boot.mails().contains(&why) && boot.check_all().contains(&why), "{}", boot.mails());
+    let by_hand = boot.run(&program(), &["start", "--all", "--onboot", "--yes"]);
+    assert!(by_hand.code == 0 && boot.runs(doubtful), "{by_hand:?}");
+}
+
+/// Another client has the disk open, and closes it for a moment after the guest was given up.
+#[test]
+fn a_guest_whose_disk_was_in_use_is_not_started_when_that_client_closes_it() {
+    let mut boot = Boot::new();
+    boot.node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 3\nwatcher_grace: 2\n");
+    let vmid = boot.guest("order=1,up=0");
+    // It keeps Proxmox VE's start of all guests going, and with it the service.
+    boot.local_guest("order=2,up=600");
+    let writer = boot.node.lab.writer(&format!("rbd/vm-{vmid}-disk-0"));
+    boot.begin_service();
+    boot.begin_starts();
+    boot.wait_for("the guest to be given up", |boot| boot.said().contains("stays down"));
+    writer.kill();
+    let status = ["status", &format!("rbd/vm-{vmid}-disk-0")];
+    boot.wait_for("the client to be gone", |boot| {
+        boot.node.lab.rbd_json(&status)["watchers"].as_array().is_some_and(Vec::is_empty)
+    });
+    // Several rounds of the service.
+    std::thread::sleep(Duration::from_secs(10));
+    assert!(!boot.runs(vmid) && boot.logs("startall").len() == 1, "{}", boot.said());
+    let line = format!("uest {vmid} stays down: another client keeps one of its disks open");
+    assert!(boot.mails().contains(&line) && boot.check_all().contains(&line), "{}", boot.mails());
+}
+
+/// Each start leaves a watcher behind, as a QEMU does that exits after it has opened its disks.
+#[test]
+fn a_guest_whose_qemu_exits_is_given_up_with_its_error() {
+    let mut boot = Boot::new();
+    let vmid = boot.guest("order=1,up=0");
+    let error = "kvm: cannot set up guest memory\n---\nstart failed: QEMU exited with code 1\n";
+    boot.node.write(&format!("/fakes.fail/{vmid}"), &format!("99\n{error}"));
+    // The last step of the hookscript stands for QEMU.
+    let image = format!("rbd.Image(cluster.open_ioctx('rbd'), 'vm-{vmid}-disk-0')");
+    let conf = boot.node.lab.directory().join("ceph.conf");
+    let qemu = format!(
+        "import os, rados, rbd; cluster = rados.Rados(conffile='{}'); cluster.connect(); \
+            image = {image}; os._exit(0)",
+        conf.display()
+    );
+    let snippet = format!(
+        "#!/bin/sh\nln -s /proc/$$ \"$RBD_PREFLIGHT_ROOT/proc/$$\"\n\
+            '{}' hook \"$@\" && /usr/bin/python3 -c \"{qemu}\"\n",
+        program()
+    );
+    executable(&boot.node.path("/var/lib/vz/snippets/rbd-preflight"), &snippet);
+    boot.defer(&[vmid]);
+    boot.node.lab.resume("all");
+    boot.await_end();
+    assert_eq!(boot.log("qmstart").matches("QEMU exited").count(), 3, "{}", boot.said());
+    let line = format!(
+        "uest {vmid} stays down: its start keeps failing: kvm: cannot set up guest memory; start \
+            failed: QEMU exited with code 1"
+    );
+    for text in [boot.said(), boot.mails(), boot.check_all()] {
+        assert!(text.contains(&line), "{text}");
+    }
+    boot.task("qmstart", &vmid.to_string(), "TASK OK\n");
+    assert!(!boot.check_all().contains("stays down"), "it has been started since");
+}
+
+#[test]
+fn stopping_the_start_of_all_guests_at_boot_ends_the_deferred_starts() {
+    let mut boot = Boot::new();
+    let vmid = boot.guest("order=1,up=0");
+    let (local, _) = (boot.local_guest("order=2,up=600"), boot.local_guest("order=3,up=600"));
     boot.node.lab.pause("all");
     boot.begin_service();
     boot.begin_starts();
-    boot.wait_for("the guest on a local disk to run", |boot| boot.runs(local));
-    boot.recover(&[local, db, web]);
-    assert_eq!(boot.started(), [local, db, web], "{}", boot.said());
+    boot.wait_for("the first local guest to run", |boot| boot.runs(local));
+    boot.stop_bulk_start();
+    boot.node.lab.resume("all");
+    boot.await_end();
+    let line = format!("guest {vmid} stays down: the bulk start was stopped");
+    assert!(!boot.runs(vmid) && boot.check_all().contains(&line), "{}", boot.said());
 }
 
-/// A guest waits, and its administrator does something about it: it stays down, and the other one
-/// starts.
-fn stays_down(change: impl FnOnce(&Boot, u32)) {
-    let mut boot = Boot::new();
-    let (changed, other) = (boot.guest("order=1,up=0"), boot.guest("order=2,up=0"));
-    boot.defer(&[changed, other]);
-    change(&boot, changed);
-    boot.recover(&[other]);
-    assert!(!boot.runs(changed));
-}
-
-#[test]
-fn a_guest_stays_down_that_no_longer_starts_at_boot() {
-    stays_down(|boot, vmid| {
-        let config = std::fs::read_to_string(boot.config_file(vmid)).unwrap();
-        boot.node.vm(vmid, &config.replace("onboot: 1", "onboot: 0"));
-    });
-}
-
-#[test]
-fn a_guest_stays_down_that_somebody_has_stopped() {
-    stays_down(|boot, vmid| drop(boot.run("qm", &["stop", &vmid.to_string()])));
-}
-
-#[test]
-fn a_guest_stays_down_that_was_restored_from_a_backup() {
-    stays_down(|boot, vmid| {
-        let id = vmid.to_string();
-        boot.run("qm", &["destroy", &id]);
-        boot.task("qmrestore", &id, "TASK OK\n");
-        boot.node.vm(vmid, "onboot: 1\nmemory: 512\n");
-    });
-}
-
-#[test]
-fn a_guest_stays_down_that_was_moved_to_another_node() {
-    stays_down(|boot, vmid| {
-        let other = boot.node.path(&format!("/etc/pve/nodes/pve2/qemu-server/{vmid}.conf"));
-        std::fs::rename(boot.config_file(vmid), other).unwrap();
-    });
-}
-
-/// A VM that somebody rescues its data with has the disk, and may itself be down for a moment.
-#[test]
-fn a_guest_stays_down_whose_disk_another_one_has() {
-    stays_down(|boot, vmid| {
-        let disk = format!("scsi1: ceph-krbd:vm-{vmid}-disk-0,size=8M\n");
-        boot.node.vm(new_vmid(), &disk);
-    });
-}
-
-/// As after `rbd map`, to repair the file system.
-#[test]
-fn a_guest_stays_down_whose_disk_somebody_has_mapped() {
-    stays_down(|boot, vmid| {
-        // What appears while a task is at work on the guest is the task's.
-        std::thread::sleep(Duration::from_secs(3));
-        let image = format!("vm-{vmid}-disk-0");
-        for (attribute, value) in [
-            ("pool", "rbd"),
-            ("name", &image),
-            ("current_snap", "-"),
-            ("cluster_fsid", "8a1c"),
-            ("client_addr", "10.0.0.1:0/7"),
-            ("client_id", "client7"),
-        ] {
-            boot.node.write(&format!("/sys/bus/rbd/devices/0/{attribute}"), &format!("{value}\n"));
-        }
-        boot.node.write("/dev/rbd0", "");
-    });
-}
-
-/// A person stops Proxmox VE's task in the web interface while it waits between two guests.
+/// A person stops Proxmox VE's task in the web interface while it waits between two guests. It goes
+/// on with the second guest, is killed, and stays a zombie.
 #[test]
 fn a_stopped_bulk_start_stays_stopped() {
     let mut boot = Boot::new();
-    let (first, second) = (boot.guest("order=1,up=20"), boot.guest("order=2,up=0"));
-    boot.defer(&[first, second]);
+    let guests = ["order=1,up=0", "order=2,up=0", "order=3,up=0"].map(|it| boot.guest(it));
+    boot.defer(&guests);
+    for (order, vmid) in (1..).zip(guests) {
+        boot.node.vm(vmid, &boot.config(vmid, &format!("order={order},up=600")));
+    }
     boot.node.lab.resume("all");
-    boot.wait_for("the first guest to run", |boot| boot.runs(first));
-    let unit = std::fs::read_dir(boot.node.path("/units")).unwrap().next().unwrap().unwrap();
-    let pid = std::fs::read_to_string(unit.path()).unwrap();
-    Command::new("kill").args(["-TERM", pid.trim()]).status().unwrap();
-    boot.recover(&[first]);
-    assert!(!boot.runs(second));
-}
-
-/// Between two guests of the bulk start a person stops the one whose turn has not come yet, which
-/// does nothing to a guest that is down.
-#[test]
-fn a_guest_that_is_stopped_before_its_turn_stays_down() {
-    let mut boot = Boot::new();
-    let (first, second) = (boot.guest("order=1,up=6"), boot.guest("order=2,up=0"));
-    boot.defer(&[first, second]);
-    boot.node.lab.resume("all");
-    boot.wait_for("the first guest to run", |boot| boot.runs(first));
-    boot.run("qm", &["stop", &second.to_string()]);
-    boot.recover(&[first]);
-    assert!(!boot.runs(second));
-}
-
-/// While others wait, a guest that was started by hand is shut down from inside.
-#[test]
-fn a_guest_that_has_run_since_is_not_started_again() {
-    let mut boot = Boot::new();
-    let (once, other) = (boot.guest("order=1,up=0"), boot.guest("order=2,up=0"));
-    boot.defer(&[once, other]);
-    let id = once.to_string();
-    boot.task("qmstart", &id, "TASK OK\n");
-    // The last task says nothing of how the guest stands: asked for once more, a start is refused.
-    std::thread::sleep(Duration::from_millis(50));
-    boot.task("qmstart", &id, &format!("TASK ERROR: VM {id} already running\n"));
-    boot.node.lab.resume("all");
-    boot.wait_for("the other guest to run", |boot| boot.runs(other));
-    boot.wait_for("the end", |boot| boot.said().contains("after the boot"));
-    assert!(!boot.runs(once), "{}", boot.said());
+    boot.wait_for("the first guest to start", |boot| boot.started() == guests[..1]);
+    boot.stop_bulk_start();
+    boot.await_end();
+    assert_eq!(boot.started(), guests[..1], "{}", boot.said());
+    assert!(boot.log("qmstart").contains("not started: the bulk start was stopped"));
+    guests.iter().for_each(|vmid| boot.node.vm(*vmid, &boot.config(*vmid, "order=1,up=0")));
+    let by_hand = boot.run(&program(), &["start", "--all", "--onboot", "--yes"]);
+    assert!(by_hand.code == 0 && boot.started().len() == 3, "{by_hand:?}");
 }
 
 #[test]
@@ -419,32 +528,6 @@ fn no_guest_starts_while_the_node_goes_down() {
     boot.wait_for("the service to end", |boot| boot.said().contains("the node is shutting down"));
     boot.node.lab.resume("all");
     assert!(!boot.runs(vmid));
-}
-
-/// QEMU runs, paused, while a stopped VM is backed up. Its config is locked meanwhile.
-#[test]
-fn a_guest_starts_after_the_backup_that_was_made_of_it_while_it_waited() {
-    let mut boot = Boot::new();
-    let vmid = boot.guest("order=1,up=0");
-    boot.defer(&[vmid]);
-    let config = std::fs::read_to_string(boot.config_file(vmid)).unwrap();
-    boot.node.vm(vmid, &(config.clone() + "lock: backup\n"));
-    boot.node.write("/backup-runs", "yes");
-    let backup = boot.task("vzdump", &vmid.to_string(), "");
-    let sleep = ["-c", "import time; time.sleep(600)", "-id", &vmid.to_string()];
-    let mut paused = Command::new("python3").args(sleep).spawn().unwrap();
-    let process = format!("/proc/{}", paused.id());
-    std::os::unix::fs::symlink(&process, boot.node.path(&process)).unwrap();
-    boot.node.write(&format!("/run/qemu-server/{vmid}.pid"), &format!("{}\n", paused.id()));
-    boot.node.lab.resume("all");
-    std::thread::sleep(Duration::from_secs(8));
-    assert!(boot.started().is_empty() && boot.is_deferred(vmid), "{}", boot.said());
-    paused.kill().unwrap();
-    paused.wait().unwrap();
-    std::fs::write(backup, "TASK OK\n").unwrap();
-    std::fs::remove_file(boot.node.path("/backup-runs")).unwrap();
-    boot.node.vm(vmid, &config);
-    boot.recover(&[vmid]);
 }
 
 /// An upgrade or a removal of the package replaces the program under the service.
@@ -482,21 +565,6 @@ fn an_upgrade_loses_no_guest_that_waits() {
     boot.recover(&[noted, container]);
 }
 
-/// A service that is killed while Proxmox VE starts the guests goes on where it was.
-#[test]
-fn a_killed_service_starts_no_guest_twice() {
-    let mut boot = Boot::new();
-    let (first, second) = (boot.guest("order=1,up=5"), boot.guest("order=2,up=0"));
-    boot.defer(&[first, second]);
-    boot.node.lab.resume("all");
-    boot.wait_for("the first guest to run", |boot| boot.runs(first));
-    let mut service = boot.children.remove(0);
-    service.kill().unwrap();
-    service.wait().unwrap();
-    boot.begin_service();
-    boot.recover(&[first, second]);
-}
-
 #[test]
 fn a_stopped_service_stays_stopped() {
     let mut boot = Boot::new();
@@ -531,21 +599,16 @@ fn a_dead_client_is_waited_for_before_the_start() {
 fn root_is_told_when_guests_wait_and_again_when_they_run() {
     let mut boot = Boot::new();
     let vmid = boot.guest("order=1,up=0");
-    let sendmail = "#!/bin/sh\ncat >>\"$RBD_PREFLIGHT_ROOT/mails\"\n";
-    executable(&boot.node.path("/usr/sbin/sendmail"), sendmail);
+    // As if guests had been waiting since the machine's boot, some minutes ago.
+    let ledger = Ledger { waiting_since: Some(Duration::ZERO), ..Ledger::default() };
+    write_ledger(&Root::new(boot.node.path("/")), &ledger).unwrap();
+    std::thread::sleep(Duration::from_secs(300).saturating_sub(since_boot()));
     boot.defer(&[vmid]);
-    let mails = |boot: &Boot| std::fs::read_to_string(boot.node.path("/mails")).unwrap_or_default();
-    std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(mails(&boot), "", "some minutes are no news");
-    // As if it had waited since the machine's boot, some minutes ago.
-    let note = format!("/run/rbd-preflight/put-off,{vmid}");
-    boot.node.write(&note, "{\"at\":1,\"deferred\":0}");
-    boot.wait_for("the first mail", |boot| mails(boot).contains("pve1: 1 guest waits for Ceph"));
+    boot.wait_for("the first mail", |boot| boot.mails().contains("pve1: 1 guest waits for Ceph"));
     boot.recover(&[vmid]);
-    boot.wait_for("the second mail", |boot| {
-        mails(boot).contains("Subject: pve1: no guest is waiting for Ceph any more")
-    });
-    assert_eq!(mails(&boot).matches("To: root").count(), 2);
+    boot.await_end();
+    assert!(boot.mails().contains("Subject: pve1: no guest is waiting for Ceph any more"));
+    assert_eq!(boot.mails().matches("To: root").count(), 2);
 }
 
 #[test]
@@ -609,11 +672,11 @@ fn container(boot: &Boot) -> u32 {
 #[test]
 fn a_container_starts_that_failed_before_its_hook_was_called() {
     let mut boot = Boot::new();
-    let vmid = container(&boot);
+    container(&boot);
     boot.node.lab.pause("all");
     boot.begin_service();
     boot.begin_starts();
-    boot.wait_for("the container to be deferred", |boot| boot.is_deferred(vmid));
+    boot.wait_for("the service to notice", Boot::is_awaited);
     assert!(boot.log("vzstart").contains("can't map rbd volume"));
     boot.node.lab.resume("all");
     boot.wait_for("the container to start", |boot| boot.log("vzstart").contains("TASK OK"));
@@ -631,7 +694,7 @@ fn given_up(boot: &mut Boot, kind: &str, vmid: u32) {
     boot.wait_for("HA to give up", |boot| {
         boot.run("ha-manager", &["status"]).stdout.contains("error")
     });
-    boot.wait_for("the service to notice", |boot| boot.is_deferred(vmid));
+    boot.wait_for("the service to notice", Boot::is_awaited);
 }
 
 fn resources(boot: &Boot) -> String {
@@ -643,6 +706,8 @@ fn a_container_of_ha_is_handed_back_once() {
     let mut boot = Boot::new();
     let vmid = container(&boot);
     given_up(&mut boot, "ct", vmid);
+    // The old name of `started`.
+    boot.node.write("/etc/pve/ha/resources.cfg", &format!("ct: {vmid}\n\tstate enabled\n\n"));
     boot.node.lab.resume("all");
     boot.wait_for("the container to start", |boot| boot.log("vzstart").contains("TASK OK"));
     assert!(resources(&boot).contains("state started"));
@@ -650,6 +715,31 @@ fn a_container_of_ha_is_handed_back_once() {
     let history = boot.run(&program(), &["history"]).stdout;
     let disabled = format!("ha-manager set ct:{vmid} --state disabled");
     assert!(history.contains(&disabled), "{history}");
+}
+
+/// Long after the boot, a start by HA finds no disks.
+#[test]
+fn a_start_by_ha_brings_back_a_service_that_has_ended_but_not_one_that_was_stopped() {
+    let boot = Boot::new();
+    let settings = "connect_timeout: 1\ndeadline: 3\nwatcher_grace: 2\n";
+    boot.node.write("/etc/rbd-preflight/config.yaml", settings);
+    let unit = "/etc/systemd/system/multi-user.target.wants/rbd-preflight-late-start.service";
+    boot.node.write(unit, "");
+    let vmid = boot.guest("order=1");
+    boot.node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n\n"));
+    boot.node.write(&format!("/fakes.fail/{vmid}"), "2\ngot timeout\n");
+    boot.node.lab.pause("all");
+    for is_open in [true, false] {
+        let ledger = Ledger { is_open, is_past_boot: true, ..Ledger::default() };
+        write_ledger(&Root::new(boot.node.path("/")), &ledger).unwrap();
+        let mut start = boot.command("qm", &["start", &vmid.to_string()]);
+        start.env("FAKE_HA", "1");
+        let start = Ran::of(start);
+        let calls = std::fs::read_to_string(boot.node.path("/fakes.log")).unwrap();
+        assert!(boot.is_deferred(vmid), "{start:?}");
+        assert_eq!(calls.contains("systemctl start --no-block"), !is_open, "{calls}");
+    }
+    boot.node.lab.resume("all");
 }
 
 /// HA notices every ten seconds that a guest was disabled.
@@ -706,6 +796,8 @@ fn a_guest_that_a_killed_run_has_left_disabled_is_enabled_once() {
         (",\"result\":{\"result\":\"done\"}", ",\"result\":{\"result\":\"failed\"}");
     let off = ",\"state\":\"disabled\"";
     boot.task("startall", "", "TASK OK\n");
+    // Otherwise the service would wait for HA to start the guest.
+    boot.node.write("/etc/rbd-preflight/config.yaml", "mode: off\n");
     for (records, is_ours) in [
         (record("intent", 1, "", ""), true),
         (record("intent", 2, off, "") + &record("outcome", 2, off, done), true),

@@ -38,8 +38,8 @@ pub fn assert_watches(node: &KernelNode<'_>) {
     assert_eq!(state, "active\n0\n", "{}", node.must(&format!("journalctl --no-pager -u {WATCH}")));
 }
 
-/// The hook has deferred a guest's start, and Proxmox VE is through with all guests: the service
-/// has Proxmox VE start it, and the guest outlives both units.
+/// The hook has deferred a guest's start: the service has Proxmox VE start it, and stays until
+/// Proxmox VE is through with all guests. The guest outlives both units.
 fn start_what_waited_for_ceph(node: &KernelNode<'_>) {
     let (vmid, _) = node.guest_with(&[(LIBRBD, DEFAULT)]);
     let config = node.must(&format!("cat /etc/pve/qemu-server/{vmid}.conf"));
@@ -50,20 +50,27 @@ fn start_what_waited_for_ceph(node: &KernelNode<'_>) {
         let text = format!("#!/bin/sh\nRBD_PREFLIGHT_ROOT=/./ exec {fake} \"$@\"\n");
         node.put(&format!("/usr/sbin/{program}"), &text);
     }
+    // As early in a boot: the start of all guests has a job, and waits for another unit.
+    let oneshot = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -c";
+    let gate = format!("{oneshot} 'until test -e /run/gate; do sleep 1; done'\n");
+    node.put("/etc/systemd/system/gate.service", &gate);
+    let start_all = format!("[Unit]\nWants=gate.service\nAfter=gate.service\n{oneshot} true\n");
+    node.put("/etc/systemd/system/pve-guests.service", &start_all);
     node.must(&format!(
-        "chmod +x /usr/sbin/qm /usr/sbin/pvesh
+        "systemctl daemon-reload
+         chmod +x /usr/sbin/qm /usr/sbin/pvesh
          mkdir -p /run/rbd-preflight /var/log/pve/tasks/0
          echo '{{\"at\":1}}' >/run/rbd-preflight/put-off,{vmid}
-         begun=$(sed 's/[.]//; s/ .*//' /proc/uptime)
-         upid=$(printf 'UPID:pve1:00000001:%08X:%08X:startall::root@pam:' $begun $(date +%s))
-         echo 'TASK OK' >/var/log/pve/tasks/0/$upid
+         systemctl start --no-block pve-guests.service
          systemctl start {unit}"
     ));
+    let said = || node.must(&format!("journalctl --no-pager -u {unit}"));
+    wait_until("the guest's start", SOON, || said().contains(&format!("guest {vmid} is running")));
+    std::thread::sleep(Duration::from_secs(10));
+    node.must(&format!("systemctl is-active {unit} && touch /run/gate"));
     wait_until("the unit's end", SOON, || {
         node.run(&format!("systemctl is-active {unit}")).stdout.trim() == "inactive"
     });
-    let said = node.must(&format!("journalctl --no-pager -u {unit}"));
-    assert!(said.contains(&format!("guest {vmid} is running")), "{said}");
     node.must(&format!("kill -9 $(cat /var/run/qemu-server/{vmid}.pid)"));
 }
 

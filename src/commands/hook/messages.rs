@@ -6,7 +6,7 @@ use crate::act::run::RunEvent;
 use crate::commands::stderr_width;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::outlook::Verdict;
-use crate::observe::pve::starter::Starter;
+use crate::flow::ledger::Starter;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::{ActionReport, Change};
 use crate::rbd::findings::{Advice, Severity};

@@ -15,10 +15,12 @@ use crate::act::hook::phase::HookPhase;
 use crate::act::hook::verdict_fd;
 use crate::act::session::GuestSession;
 use crate::commands::cli::Hook;
+use crate::flow::hook::PVE_FILES;
+use crate::flow::ledger::Starter;
 use crate::observe::pve::load::load_for;
 use crate::observe::pve::node::find_guest;
 use crate::observe::pve::start_config::WhichStart;
-use crate::observe::pve::starter::{Starter, starter};
+use crate::observe::pve::starter::starter;
 use crate::settings::occasion::Occasion;
 use crate::settings::{Mode, OnError, Settings};
 use crate::sys::exit::Exit;
@@ -37,9 +39,6 @@ const MIGRATION: Duration = Duration::from_secs(5);
 const LAST_GRACE: Duration = Duration::from_secs(2);
 /// Time limit until the settings are read, which have the limit.
 const FIRST_LIMIT: Duration = Duration::from_secs(30);
-/// How long to try to read Proxmox VE's files before a start. Proxmox VE has just read them itself,
-/// so they come back: /etc/pve is empty while `pve-cluster` restarts.
-const PVE_FILES: Duration = Duration::from_secs(15);
 
 /// Runs our part and the earlier hookscript, in the order of the phase. If our part refuses a
 /// start, the earlier script is not run: Proxmox VE would call it for no later phase, which could

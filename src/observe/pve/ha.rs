@@ -101,7 +101,9 @@ fn parse(text: &str) -> BTreeMap<u32, Resource> {
             "ct" => Kind::Lxc,
             _ => return None,
         };
-        let state = section.get("state").unwrap_or("started").to_owned();
+        // `enabled` is the old name of `started`.
+        let state = section.get("state").filter(|state| *state != "enabled");
+        let state = state.unwrap_or("started").to_owned();
         let is_managed = state != "ignored";
         Some((section.id.parse().ok()?, Resource { kind, state })).filter(|_| is_managed)
     };
@@ -134,10 +136,13 @@ mod tests {
     #[test]
     fn managed_guests_and_what_is_asked_of_them() {
         let text = "vm: 100\n\tstate stopped\n\tmax_restart 2\n\nct: 101\n\tgroup a\n\n\
-            vm: 102\n\tstate ignored\n\nfoo: 103\n";
+            vm: 102\n\tstate ignored\n\nfoo: 103\n\nvm: 104\n\tstate enabled\n";
         let resource = |kind, state: &str| Resource { kind, state: state.into() };
-        let expected =
-            [(100, resource(Kind::Qemu, "stopped")), (101, resource(Kind::Lxc, "started"))];
+        let expected = [
+            (100, resource(Kind::Qemu, "stopped")),
+            (101, resource(Kind::Lxc, "started")),
+            (104, resource(Kind::Qemu, "started")),
+        ];
         assert_eq!(parse(text), BTreeMap::from(expected));
     }
 }

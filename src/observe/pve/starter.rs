@@ -5,21 +5,10 @@
 //! `PVE::HA::Resources::PVEVM`, `PVE::VZDump::QemuServer`, `PVE::CLI::qm` (`cleanup`, which
 //! `qmeventd` runs after a guest's own reboot).
 
+use crate::flow::ledger::Starter;
 use crate::observe::pve::ha;
 use crate::observe::pve::lock::title;
 use crate::sys::root::Root;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Starter {
-    /// An administrator, by the command line or the web interface.
-    Person,
-    /// The start of all guests at boot, which holds the later ones up until this one has ended.
-    Boot,
-    /// Proxmox VE, asked by our service for a start that was deferred at boot.
-    Deferred,
-    /// The HA manager, a backup, or a guest's own reboot. Nobody is there to try again.
-    Program,
-}
 
 /// The transient unit in which our service has Proxmox VE start guests.
 pub const BULK_START: &str = "rbd-preflight-bulk-start.service";
@@ -38,7 +27,7 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
     for pid in above(root, parent) {
         let Some(title) = title(root, pid) else { break };
         match program(&title) {
-            Some(Starter::Boot) => return of_bulk_start(root, pid),
+            Some(Starter::Boot) => return bulk_starter(root, pid),
             Some(starter) => return starter,
             None => {}
         }
@@ -54,12 +43,12 @@ fn above(root: &Root, pid: u32) -> impl Iterator<Item = u32> {
 }
 
 /// Returns who asked for a start of many guests, by the service that its task belongs to.
-fn of_bulk_start(root: &Root, pid: u32) -> Starter {
+pub fn bulk_starter(root: &Root, pid: u32) -> Starter {
     let group = root.read_text(format!("/proc/{pid}/cgroup")).ok().flatten().unwrap_or_default();
     if group.contains(BULK_START) {
         Starter::Deferred
-    } else if group.contains("/pvedaemon.service") {
-        // "Bulk Start" in the web interface.
+    } else if group.contains("/pvedaemon.service") || group.contains("/user.slice/") {
+        // "Bulk Start" in the web interface, or `pvenode startall` in a shell.
         Starter::Person
     } else {
         Starter::Boot
@@ -136,6 +125,7 @@ mod tests {
         for (service, starter_then) in [
             ("pve-guests", Starter::Boot),
             ("pvedaemon", Starter::Person),
+            ("user.slice/user@0", Starter::Person),
             ("rbd-preflight-bulk-start", Starter::Deferred),
         ] {
             let group = format!("0::/system.slice/{service}.service\n");

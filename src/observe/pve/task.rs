@@ -3,46 +3,35 @@
 //! START, the second in which it began, and PSTART when its process did, in hundredths of a second
 //! since the boot, all in hexadecimal (`PVE::Tools::upid_decode`, `PVE::RESTEnvironment`).
 //!
-//! A node that lost its power may boot with a clock that is years behind, and is set right while
-//! guests start. So the order of tasks is that of PSTART, and the clock only tells which logs are
-//! of earlier boots.
+//! A node that lost its power may boot with a clock that is years off, and is set right while
+//! guests start. So the order of tasks is that of PSTART. The clock only tells which logs are of
+//! earlier boots, and the service writes that down before the first guest starts.
 
+use super::starter::bulk_starter;
+use crate::flow::world::{TaskFacts, TaskKind, TaskStatus};
+use crate::journal::deferred_starts::{read_json, write_json};
+use crate::sys::process::masked;
+use crate::sys::retry::until;
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
-use std::collections::BTreeSet;
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 const TASKS: &str = "/var/log/pve/tasks";
-/// What a task's error says when somebody has stopped it (`PVE::RESTEnvironment::fork_worker`).
-const INTERRUPTED: [&str; 2] = ["received interrupt", "interrupted by signal"];
-
-/// A task of this node, by the name of its log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Task {
-    /// When it began, since the boot.
-    pub begun: Duration,
-    /// When it began, in seconds since 1970.
-    at: u64,
-    /// `qmstart`, `vzstop`, `startall`, …
-    pub kind: String,
-    /// The guest's number; empty for a task of many guests.
-    id: String,
-    pid: String,
-    path: PathBuf,
-}
-
-/// What came of a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    Runs,
-    Done,
-    /// It ended with an error.
-    Failed,
-    /// Somebody has stopped it.
-    Stopped,
-}
-
+/// The file in `/run/rbd-preflight` that holds [`EarlierTasks`].
+const EARLIER: &str = "late-start-earlier-tasks.json";
+/// The errors of a task that somebody has stopped. `pvesh` writes the last one for a worker that
+/// was killed (`PVE::RESTEnvironment::fork_worker`).
+const INTERRUPTED: [&str; 3] =
+    ["received interrupt", "interrupted by signal", "got unexpected control message"];
+/// How long the last line of a log may take after its worker has gone: its parent writes it.
+const LAST_LINE: Duration = Duration::from_secs(2);
+/// How many characters of a line are quoted. A timeout's has QEMU's whole command line.
+const QUOTED: usize = 200;
 /// Tasks by which a person decides that a stopped guest is not to start by itself: it was stopped,
 /// or is not what it was. Each has `qm`, `vz` or `ha` before it.
 const AGAINST_START: [&str; 7] =
@@ -52,14 +41,22 @@ const AGAINST_START: [&str; 7] =
 #[derive(Debug)]
 pub struct Tasks {
     root: Root,
-    /// The logs of those before.
-    earlier: BTreeSet<PathBuf>,
+    earlier: EarlierTasks,
+    /// The status of each task that is known to have ended.
+    ended: RefCell<BTreeMap<PathBuf, TaskStatus>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct EarlierTasks {
+    /// When the node booted, since 1970, by the clock as it was when the list was made.
+    booted: Duration,
+    logs: BTreeSet<PathBuf>,
 }
 
 impl Tasks {
     /// Those that begin from now on.
     pub fn from_now(root: &Root) -> Self {
-        Self { root: root.clone(), earlier: logs(root).collect() }
+        Self::after(root, EarlierTasks { booted: Duration::ZERO, logs: logs(root).collect() })
     }
 
     /// Those of this boot, and all that begin from now on.
@@ -68,22 +65,99 @@ impl Tasks {
     }
 
     fn of_boot(root: &Root, uptime: Duration, now: Duration) -> Self {
-        let booted = now.saturating_sub(uptime);
-        let is_of_this = |log: &PathBuf| {
-            fields(log).is_some_and(|Fields { begun, at, .. }| {
-                begun <= uptime && (booted..=now).contains(&at)
-            })
+        let by_clock = || {
+            let booted = now.saturating_sub(uptime);
+            let is_of_this = |task: Task| task.begun <= uptime && (booted..=now).contains(&task.at);
+            let logs = logs(root).filter(|log| !Task::of(log).is_some_and(is_of_this));
+            EarlierTasks { booted, logs: logs.collect() }
         };
-        let earlier = logs(root).filter(|log| !is_of_this(log)).collect();
-        Self { root: root.clone(), earlier }
+        Self::after(root, read_json(root, EARLIER).ok().flatten().unwrap_or_else(by_clock))
+    }
+
+    fn after(root: &Root, earlier: EarlierTasks) -> Self {
+        Self { root: root.clone(), earlier, ended: RefCell::default() }
+    }
+
+    /// Writes down which tasks are of earlier boots, so that a jump of the clock changes nothing.
+    pub fn keep_boot(&self) -> Result<()> {
+        write_json(&self.root, EARLIER, &self.earlier)
     }
 
     /// They, the oldest first. What cannot be read is left out.
     pub fn read(&self) -> Vec<Task> {
-        let logs = logs(&self.root).filter(|log| !self.earlier.contains(log));
-        let mut tasks: Vec<Task> = logs.filter_map(Task::of).collect();
+        let logs = logs(&self.root).filter(|log| !self.earlier.logs.contains(log));
+        let mut tasks: Vec<Task> = logs.filter_map(|log| Task::of(&log)).collect();
         tasks.sort_by_key(|task| task.begun);
         tasks
+    }
+
+    /// Those that start, stop or back up guests, and how each one is doing.
+    pub fn facts(&self) -> Vec<TaskFacts> {
+        let facts = |task: &Task| {
+            let kind = match task.vmid {
+                Some(vmid) if task.is_start(vmid) => TaskKind::Start(vmid),
+                Some(vmid) if task.is_against_start(vmid) => TaskKind::Stop(vmid),
+                _ if task.kind == "vzdump" => TaskKind::Backup,
+                _ if task.kind == "startall" => {
+                    let starter = bulk_starter(&self.root, task.pid);
+                    TaskKind::BulkStart(Some(starter).filter(|_| task.is_alive(&self.root)))
+                }
+                _ => return None,
+            };
+            Some(TaskFacts { kind, begun: task.begun, status: self.status(task) })
+        };
+        self.read().iter().filter_map(facts).collect()
+    }
+
+    /// A worker that is gone without a last line was killed.
+    fn status(&self, task: &Task) -> TaskStatus {
+        if let Some(status) = self.ended.borrow().get(&task.path) {
+            return status.clone();
+        }
+        let mut status = task.logged_status();
+        if status.is_none() && task.is_alive(&self.root) {
+            return TaskStatus::Running;
+        }
+        until(LAST_LINE, LAST_LINE / 20, || {
+            status = status.take().or_else(|| task.logged_status());
+            status.is_some()
+        });
+        let status = status.unwrap_or(TaskStatus::Stopped);
+        self.ended.borrow_mut().insert(task.path.clone(), status.clone());
+        status
+    }
+
+    /// Whether a task was working on this guest at that time, in seconds since 1970.
+    pub fn was_working_on(&self, vmid: u32, time: u64) -> bool {
+        let time = Duration::from_secs(time);
+        let mut tasks =
+            self.read().into_iter().filter(|it| it.vmid == Some(vmid) || it.kind == "vzdump");
+        tasks.any(|task| {
+            let end = modified(&task.path).filter(|_| self.status(&task) != TaskStatus::Running);
+            let end = end.unwrap_or_else(now) + Duration::from_secs(1);
+            // If the clock was set back in between, the time is after one or before the other.
+            match end < task.at {
+                true => time >= task.at || time <= end,
+                false => time >= task.at && time <= end,
+            }
+        })
+    }
+
+    /// When a file was last written, since the boot, or zero if before. `None` if the guest has
+    /// started since, in this boot or an earlier one.
+    pub fn written_since_last_start(&self, vmid: u32, file: &Path) -> Option<Duration> {
+        let uptime = since_boot();
+        let Some(written) = modified(file) else { return Some(uptime) };
+        // With a clock that is behind, a file that is written now looks old.
+        let by_boot_clock = written.checked_sub(self.earlier.booted).filter(|at| *at <= uptime);
+        let is_later_start = |task: &Task| {
+            let is_comparable = by_boot_clock.is_none() || !self.earlier.logs.contains(&task.path);
+            task.is_start(vmid) && task.at > written && is_comparable
+        };
+        let mut starts = logs(&self.root).filter_map(|log| Task::of(&log)).filter(is_later_start);
+        let is_old = starts.any(|task| task.logged_status() == Some(TaskStatus::Done));
+        let by_clock = uptime.saturating_sub(now().saturating_sub(written));
+        (!is_old).then_some(by_boot_clock.unwrap_or(by_clock))
     }
 }
 
@@ -92,40 +166,42 @@ fn logs(root: &Root) -> impl Iterator<Item = PathBuf> + use<> {
     list(root.path(TASKS)).flat_map(move |directory| list(directory.path())).map(|log| log.path())
 }
 
-/// What a log's name says.
-struct Fields<'a> {
-    pid: u32,
-    /// When its process began, since the boot.
-    begun: Duration,
-    /// When it began, since 1970.
-    at: Duration,
-    kind: &'a str,
-    id: &'a str,
+/// When a file was last written, since 1970.
+fn modified(file: &Path) -> Option<Duration> {
+    std::fs::metadata(file).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()
 }
 
-fn fields(log: &Path) -> Option<Fields<'_>> {
-    let fields: Vec<&str> = log.file_name()?.to_str()?.split(':').collect();
-    let ["UPID", _, pid, begun, at, kind, id, ..] = fields[..] else { return None };
-    let number = |text| u64::from_str_radix(text, 16).ok();
-    Some(Fields {
-        pid: u32::from_str_radix(pid, 16).ok()?,
-        begun: Duration::from_millis(number(begun)?.checked_mul(10)?),
-        at: Duration::from_secs(number(at)?),
-        kind,
-        id,
-    })
+/// A task of this node, by the name of its log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Task {
+    /// When it began: since the boot, and since 1970.
+    begun: Duration,
+    at: Duration,
+    /// `qmstart`, `vzstop`, `startall`, …
+    pub kind: String,
+    vmid: Option<u32>,
+    pid: u32,
+    path: PathBuf,
 }
 
 impl Task {
-    fn of(path: PathBuf) -> Option<Self> {
-        let Fields { pid, begun, at, kind, id } = fields(&path)?;
-        let (kind, id, pid) = (kind.to_owned(), id.to_owned(), pid.to_string());
-        Some(Self { begun, at: at.as_secs(), kind, id, pid, path })
+    fn of(log: &Path) -> Option<Self> {
+        let fields: Vec<&str> = log.file_name()?.to_str()?.split(':').collect();
+        let ["UPID", _, pid, begun, at, kind, id, ..] = fields[..] else { return None };
+        let number = |text| u64::from_str_radix(text, 16).ok();
+        Some(Self {
+            begun: Duration::from_millis(number(begun)?.checked_mul(10)?),
+            at: Duration::from_secs(number(at)?),
+            kind: kind.to_owned(),
+            vmid: id.parse().ok(),
+            pid: u32::from_str_radix(pid, 16).ok()?,
+            path: log.to_owned(),
+        })
     }
 
     /// Whether it starts this guest.
     pub fn is_start(&self, vmid: u32) -> bool {
-        ["qmstart", "vzstart"].contains(&self.kind.as_str()) && self.id == vmid.to_string()
+        ["qmstart", "vzstart"].contains(&self.kind.as_str()) && self.vmid == Some(vmid)
     }
 
     /// Whether a person decided by it that this guest is not to start by itself. A shutdown of many
@@ -133,26 +209,7 @@ impl Task {
     pub fn is_against_start(&self, vmid: u32) -> bool {
         let mut tools = ["qm", "vz", "ha"].iter();
         let what = tools.find_map(|tool| self.kind.strip_prefix(tool));
-        what.is_some_and(|what| AGAINST_START.contains(&what)) && self.id == vmid.to_string()
-    }
-
-    /// Whether it backs up guests.
-    pub fn is_backup(&self) -> bool {
-        self.kind == "vzdump"
-    }
-
-    /// Whether it was at work on this guest at that time, in seconds since 1970.
-    pub fn was_at(&self, root: &Root, vmid: u32, time: u64) -> bool {
-        let is_its = self.id == vmid.to_string() || self.is_backup();
-        let written = std::fs::metadata(&self.path).and_then(|log| log.modified()).ok();
-        let written = written.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let has_ended = || written.is_none_or(|end| time > end.as_secs() + 1);
-        is_its && time >= self.at && (self.end(root) == End::Runs || !has_ended())
-    }
-
-    /// Whether it starts all guests, as at boot.
-    pub fn is_start_of_all(&self) -> bool {
-        self.kind == "startall"
+        what.is_some_and(|what| AGAINST_START.contains(&what)) && self.vmid == Some(vmid)
     }
 
     /// What it has said, and the error that it ended with.
@@ -165,26 +222,66 @@ impl Task {
         })
     }
 
-    /// What came of it. A worker that is gone without a last line was killed.
-    pub fn end(&self, root: &Root) -> End {
-        let (said, error) = self.said().unwrap_or_default();
-        let last = said.trim_end().lines().next_back().unwrap_or_default();
-        if let Some(error) = error {
-            let is_stopped = INTERRUPTED.iter().any(|words| error.contains(words));
-            if is_stopped { End::Stopped } else { End::Failed }
-        } else if last.starts_with("TASK OK") || last.starts_with("TASK WARNINGS") {
-            End::Done
-        } else if root.exists(format!("/proc/{}", self.pid)).unwrap_or(true) {
-            End::Runs
-        } else {
-            End::Stopped
+    /// How it has ended, if its log says so.
+    fn logged_status(&self) -> Option<TaskStatus> {
+        let (said, error) = self.said()?;
+        // `startall` catches the signal of a stop, prints it, and goes on until it is killed.
+        let has_caught_stop =
+            self.kind == "startall" && said.lines().any(|line| INTERRUPTED.contains(&line));
+        let is_stop = |error: &String| INTERRUPTED.iter().any(|words| error.contains(words));
+        if has_caught_stop || error.as_ref().is_some_and(is_stop) {
+            return Some(TaskStatus::Stopped);
         }
+        let last = said.trim_end().lines().next_back().unwrap_or_default();
+        let is_done = last.starts_with("TASK OK") || last.starts_with("TASK WARNINGS");
+        let failed = error.map(|error| TaskStatus::Failed(quote_error(&said, &error)));
+        failed.or(is_done.then_some(TaskStatus::Done))
+    }
+
+    /// Whether its worker may still run. As for Proxmox VE, a zombie does not, nor does a later
+    /// process with the same ID (`PVE::ProcFSTools::check_process_running`).
+    fn is_alive(&self, root: &Root) -> bool {
+        let stat = match root.read_text(format!("/proc/{}/stat", self.pid)) {
+            Ok(Some(stat)) => stat,
+            missing => return missing.is_err(),
+        };
+        // The program's name, in parentheses, may hold blanks and `)`.
+        let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
+        let fields: Vec<&str> = fields.split_whitespace().collect();
+        let ticks = fields.get(19).and_then(|ticks| ticks.parse::<u128>().ok());
+        !matches!(fields.first(), Some(&"Z" | &"X"))
+            && ticks.is_none_or(|ticks| ticks == self.begun.as_millis() / 10)
+    }
+}
+
+/// A task's error in one line. If it only says that QEMU or a hookscript failed, the cause is in an
+/// earlier line.
+fn quote_error(said: &str, error: &str) -> String {
+    let short = |text: &str| {
+        let line = masked(&text.split_whitespace().collect::<Vec<_>>().join(" "));
+        let characters: Vec<char> = line.chars().collect();
+        match characters.len().checked_sub(QUOTED / 2).filter(|_| characters.len() > QUOTED) {
+            Some(end) => {
+                characters[..QUOTED / 2].iter().chain(&['…']).chain(&characters[end..]).collect()
+            }
+            None => line,
+        }
+    };
+    // Our own hook ends a refusal with advice.
+    let is_cause = |line: &&str| {
+        !line.is_empty() && (!line.starts_with("rbd-preflight: ") || line.contains("start refused"))
+    };
+    let is_bare = error.contains("QEMU exited") || error.starts_with("hookscript error");
+    match said.lines().rfind(is_cause).filter(|_| is_bare) {
+        Some(cause) => format!("{}; {}", short(cause), short(error)),
+        None => short(error),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::flow::ledger::Starter;
     use crate::observe::pve::{put, tree};
 
     /// Writes the log of a task that began so many seconds after a boot, which was at that second.
@@ -196,9 +293,15 @@ mod tests {
 
     /// A node whose tasks began at these seconds, are these, and have said this.
     fn node(tasks: &[(u64, &str, &str)]) -> (tempfile::TempDir, Root) {
-        let (directory, root) = tree(&[("/proc/43981/cmdline", "task")]);
+        let (directory, root) = tree::<&str>(&[]);
         tasks.iter().for_each(|(begun, what, text)| write(&root, 1_000_000, *begun, what, text));
         (directory, root)
+    }
+
+    /// Gives the tasks a worker in this state, which began so many seconds after the boot.
+    fn worker(root: &Root, state: &str, begun: u64) {
+        let stat = format!("43981 (task UPID:a) b) {state} {}{} 0", "1 ".repeat(18), begun * 100);
+        put(root, "/proc/43981/stat", stat);
     }
 
     fn of_boot(root: &Root, uptime: u64, now: u64) -> Tasks {
@@ -209,20 +312,30 @@ mod tests {
         tasks.read().iter().map(|task| task.begun.as_secs()).collect()
     }
 
+    fn only_task(root: &Root) -> TaskFacts {
+        of_boot(root, 60, 1_000_060).facts().remove(0)
+    }
+
+    fn set_modified(file: &Path, time: u64) {
+        let file = std::fs::File::options().append(true).open(file).unwrap();
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(time)).unwrap();
+    }
+
     #[test]
     fn a_clock_that_is_set_right_hides_no_task_of_this_boot_and_shows_none_of_another() {
-        let (_directory, root) = node(&[(30, "startall:", "TASK OK\n")]);
         // It boots with a clock that is days behind, or a year ahead, and soon right again.
         for booted in [500_000, 32_000_000] {
-            let tasks = of_boot(&root, 20, booted + 20);
-            assert_eq!(begun(&tasks), [0; 0], "the start of all guests was another boot's");
+            let (_directory, root) = node(&[(30, "startall:", "TASK OK\n")]);
+            let of_service = of_boot(&root, 20, booted + 20);
+            of_service.keep_boot().unwrap();
+            assert_eq!(begun(&of_service), [0; 0], "the start of all guests was another boot's");
             write(&root, booted, 25, "qmstart:516", "");
             write(&root, 1_000_900, 40, "qmstart:517", "");
-            assert_eq!(begun(&tasks), [25, 40]);
-            std::fs::remove_dir_all(root.path(TASKS)).unwrap();
-            write(&root, 1_000_000, 30, "startall:", "TASK OK\n");
+            assert_eq!(begun(&of_service), [25, 40]);
+            assert_eq!(begun(&of_boot(&root, 50, 1_000_950)), [25, 40], "a hook after the jump");
         }
-        assert_eq!(begun(&of_boot(&root, 600, 1_000_600)), [30], "by hand, later on");
+        let (_directory, root) = node(&[(30, "startall:", "TASK OK\n")]);
+        assert_eq!(begun(&of_boot(&root, 600, 1_000_600)), [30], "without a service");
         assert_eq!(begun(&of_boot(&root, 600, 1_000_620)), [30], "and set by 20 s since");
         // Without a battery each boot has the same date.
         assert_eq!(begun(&of_boot(&root, 20, 1_000_020)), [0; 0]);
@@ -233,41 +346,78 @@ mod tests {
         let (_directory, root) = node(&[(30, "qmstart:516", "TASK OK\n")]);
         let tasks = Tasks::from_now(&root);
         assert_eq!(begun(&tasks), [0; 0]);
-        write(
-            &root,
-            1_000_000,
-            7,
-            "qmstart:516",
-            "kvm: no\nTASK ERROR: start failed:\nQEMU exited\n",
-        );
+        let log = "kvm: no\nTASK ERROR: start failed:\nQEMU exited\n";
+        write(&root, 1_000_000, 7, "qmstart:516", log);
         let said = ("kvm: no\n".to_owned(), Some("start failed:\nQEMU exited".to_owned()));
         assert_eq!(tasks.read()[0].said(), Some(said));
     }
 
     #[test]
-    fn a_task_runs_until_its_log_ends_or_its_process_is_gone() {
-        let (_directory, root) = node(&[
-            (1, "startall:", "Starting VM 516\n"),
-            (2, "qmstop:516", "TASK OK\n"),
-            (3, "qmstart:516", "TASK ERROR: no\n"),
-            (4, "stopall:", "TASK WARNINGS: 1\n"),
-        ]);
-        let tasks = of_boot(&root, 60, 1_000_060).read();
-        let ends: Vec<End> = tasks.iter().map(|task| task.end(&root)).collect();
-        assert_eq!(ends, [End::Runs, End::Done, End::Failed, End::Done]);
-        assert!(tasks[0].is_start_of_all() && tasks[2].is_start(516));
-        assert!(!tasks[1].is_start(516) && !tasks[2].is_start(517));
-        std::fs::remove_dir_all(root.path("/proc/43981")).unwrap();
-        assert_eq!(tasks[0].end(&root), End::Stopped, "its process was killed");
-        let (_directory, root) = node(&[(1, "startall:", "TASK ERROR: received interrupt\n")]);
-        assert_eq!(of_boot(&root, 60, 1_000_060).read()[0].end(&root), End::Stopped);
+    fn a_task_runs_until_its_worker_is_gone_a_zombie_or_another_process() {
+        let (_directory, root) = node(&[(1, "startall:", "Starting VM 516\n")]);
+        put(&root, "/proc/43981/cgroup", "0::/system.slice/pvedaemon.service\n");
+        worker(&root, "S", 1);
+        let TaskFacts { kind, status, .. } = only_task(&root);
+        assert_eq!(
+            (kind, status),
+            (TaskKind::BulkStart(Some(Starter::Person)), TaskStatus::Running)
+        );
+        for (state, begun) in [("Z", 1), ("S", 50)] {
+            worker(&root, state, begun);
+            let TaskFacts { kind, status, .. } = only_task(&root);
+            assert_eq!((kind, status), (TaskKind::BulkStart(None), TaskStatus::Stopped), "{state}");
+        }
+    }
+
+    #[test]
+    fn a_last_line_that_comes_after_the_worker_has_gone_counts() {
+        let (_directory, root) = node(&[(1, "startall:", "Starting VM 516\n")]);
+        let writer = root.clone();
+        let parent = std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(100));
+            write(&writer, 1_000_000, 1, "startall:", "Starting VM 516\nTASK OK\n");
+        });
+        assert_eq!(only_task(&root).status, TaskStatus::Done);
+        parent.join().unwrap();
+    }
+
+    #[test]
+    fn a_log_says_how_its_task_has_ended() {
+        let failed = |error: &str| TaskStatus::Failed(error.to_owned());
+        let timeout =
+            format!("TASK ERROR: command 'kvm {}' failed: got timeout\n", "x".repeat(500));
+        let short =
+            format!("command 'kvm {}…{}' failed: got timeout", "x".repeat(87), "x".repeat(79));
+        let refusal = "rbd-preflight: start refused (image-missing)\nrbd-preflight: see more\n\
+            TASK ERROR: hookscript error for 516\n";
+        for (what, log, status) in [
+            ("qmstop:516", "TASK OK\n", TaskStatus::Done),
+            ("qmstart:516", "TASK WARNINGS: 1\n", TaskStatus::Done),
+            ("qmstart:516", "note\nTASK ERROR: no such bridge\n", failed("no such bridge")),
+            ("qmstart:516", "kvm: no\nTASK ERROR: QEMU exited\n", failed("kvm: no; QEMU exited")),
+            ("qmstart:516", &timeout, failed(&short)),
+            (
+                "qmstart:516",
+                refusal,
+                failed("rbd-preflight: start refused (image-missing); hookscript error for 516"),
+            ),
+            ("qmstart:516", "TASK ERROR: received interrupt\n", TaskStatus::Stopped),
+            ("startall:", "TASK ERROR: got unexpected control message: \n", TaskStatus::Stopped),
+            ("startall:", "received interrupt\nStarting VM 517\n", TaskStatus::Stopped),
+            ("startall:", "received interrupt\nTASK OK\n", TaskStatus::Stopped),
+            ("startall:", "Starting VM 5 failed: received interrupt\nTASK OK\n", TaskStatus::Done),
+        ] {
+            let (_directory, root) = node(&[(1, what, log)]);
+            worker(&root, "S", 1);
+            assert_eq!(only_task(&root).status, status, "{log}");
+        }
     }
 
     #[test]
     fn a_person_decides_against_a_start_by_tasks_of_that_guest_alone() {
         let is_against = |what: &str| {
             let (_directory, root) = node(&[(1, what, "TASK OK\n")]);
-            of_boot(&root, 60, 1_000_060).read()[0].is_against_start(516)
+            of_boot(&root, 60, 1_000_060).facts().iter().any(|it| it.kind == TaskKind::Stop(516))
         };
         for what in ["qmstop:516", "vzshutdown:516", "qmrestore:516", "vzcreate:516", "hastop:516"]
         {
@@ -281,11 +431,30 @@ mod tests {
     #[test]
     fn a_task_was_at_work_on_its_guest_from_its_beginning_to_its_last_line() {
         let (_directory, root) = node(&[(5, "vzstart:516", "TASK ERROR: no\n")]);
-        let task = &of_boot(&root, 60, 1_000_060).read()[0];
-        let log = std::fs::File::options().append(true).open(&task.path).unwrap();
-        log.set_modified(UNIX_EPOCH + Duration::from_secs(1_000_020)).unwrap();
-        let was_at = |vmid, second: u64| task.was_at(&root, vmid, 1_000_000 + second);
-        assert!(was_at(516, 5) && was_at(516, 20));
-        assert!(!was_at(516, 4) && !was_at(516, 30) && !was_at(517, 10));
+        let tasks = of_boot(&root, 60, 1_000_060);
+        set_modified(&tasks.read()[0].path, 1_000_020);
+        let was_at = |vmid, time| tasks.was_working_on(vmid, time);
+        assert!(was_at(516, 1_000_005) && was_at(516, 1_000_020));
+        assert!(!was_at(516, 1_000_004) && !was_at(516, 1_000_030) && !was_at(517, 1_000_010));
+        set_modified(&tasks.read()[0].path, 20);
+        assert!(was_at(516, 1_000_006) && was_at(516, 19) && !was_at(516, 30), "set back");
+    }
+
+    #[test]
+    fn a_config_is_an_old_copy_only_if_the_guest_has_started_since() {
+        let (_directory, root) =
+            node(&[(100, "qmstart:516", "TASK OK\n"), (200, "qmstart:516", "TASK ERROR: no\n")]);
+        put(&root, "/copy.conf", "");
+        let written = |tasks: &Tasks, vmid, time| {
+            set_modified(&root.path("/copy.conf"), time);
+            tasks.written_since_last_start(vmid, &root.path("/copy.conf"))
+        };
+        let tasks = Tasks::of_this_boot(&root);
+        assert_eq!(written(&tasks, 516, 1_000_050), None);
+        assert_eq!(written(&tasks, 516, 1_000_150), Some(Duration::ZERO), "that start failed");
+        assert_eq!(written(&tasks, 517, 1_000_050), Some(Duration::ZERO), "no start is known");
+        assert!(written(&tasks, 516, now().as_secs()) > Some(Duration::ZERO));
+        let behind = of_boot(&root, 10, 5010);
+        assert_eq!(written(&behind, 516, 5001), Some(Duration::from_secs(1)), "written just now");
     }
 }

@@ -5,7 +5,7 @@ use crate::sys::command::Command;
 use anyhow::{Result, bail};
 
 /// How each command begins that only reads, apart from the options that say where it connects.
-const READING_COMMANDS: [&str; 16] = [
+const READING_COMMANDS: [&str; 17] = [
     "ceph-conf --lookup",
     "corosync-quorumtool -s",
     "ip -j route get",
@@ -21,6 +21,7 @@ const READING_COMMANDS: [&str; 16] = [
     "ssh rbd-preflight check --here",
     "ssh rbd-preflight keys --here",
     "systemctl is-system-running",
+    "systemctl show",
     "timedatectl show",
 ];
 /// The options of Ceph's programs that say where they connect. Each has a value.

@@ -1,0 +1,174 @@
+//! The hook's part: whether a start goes on, is deferred, or is called off.
+
+use super::ledger::{Closure, DiskState, HookNote, Starter};
+use super::node::NodeReading;
+use super::world::{FlowEvent, NodeReader, World};
+use anyhow::Result;
+use std::time::Duration;
+
+/// How long the service may be away while systemd restarts it, after an upgrade or a crash.
+const RESTART: Duration = Duration::from_secs(10);
+/// How long to try to read /etc/pve, which is empty while `pve-cluster` restarts.
+pub const PVE_FILES: Duration = Duration::from_secs(15);
+const POLL: Duration = Duration::from_millis(200);
+
+/// How long the hook's own check waits for Ceph, and for clients that may be dead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Patience {
+    /// One check, in which Ceph has `connect_timeout` to answer.
+    Brief,
+    /// One check, in which Ceph has `check_deadline` to answer.
+    OneCheck,
+    /// It checks again and again, until `deadline`.
+    Deadline,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HookAnswer {
+    /// The last check of the disks decides, as in any start.
+    ByDisks,
+    /// The start is refused for this reason, and the service makes it later.
+    Deferred(String),
+    CalledOff(Closure),
+    /// The service asked for this start, and has been stopped since.
+    ServiceStopped,
+}
+
+/// Decides on a start. `check` checks and repairs the guest's disks.
+pub fn decide_start(
+    world: &impl World,
+    vmid: u32,
+    starter: Starter,
+    check: &mut impl FnMut(Patience) -> DiskState,
+) -> HookAnswer {
+    let answer = match starter {
+        Starter::Boot => start_at_boot(world, vmid, check),
+        Starter::Deferred => deferred_start(world, vmid, check),
+        Starter::Person | Starter::Program => None,
+    };
+    answer.unwrap_or_else(|| {
+        if let (DiskState::Away(reason), Starter::Program) = (check(Patience::Deadline), starter) {
+            look_after_ha_guest(world, vmid, reason);
+        }
+        HookAnswer::ByDisks
+    })
+}
+
+/// Waiting for Ceph would hold up all later guests, so the start is deferred instead. Returns
+/// `None` if that cannot be promised.
+fn start_at_boot(
+    world: &impl World,
+    vmid: u32,
+    check: &mut impl FnMut(Patience) -> DiskState,
+) -> Option<HookAnswer> {
+    // A boot with a healthy Ceph reads nothing but the notes.
+    let has_notes = world.node().notes().is_ok_and(|notes| !notes.is_empty());
+    let node = has_notes.then(|| read_node(world).ok()).flatten();
+    if let Some(first) = node.and_then(|node| guest_to_follow(&node, vmid)) {
+        service_is_there(world).then_some(())?;
+        let reason = format!("guest {first} comes first, and had to wait for Ceph");
+        return defer(world, vmid, reason);
+    }
+    let disks = check(Patience::Brief);
+    let (DiskState::Away(reason) | DiskState::InUse(reason)) = &disks else {
+        return Some(HookAnswer::ByDisks);
+    };
+    service_is_there(world).then_some(())?;
+    let node = read_node(world).ok().filter(|node| !node.ledger.is_past_boot)?;
+    match node.objection(vmid) {
+        None => defer(world, vmid, reason.clone()),
+        Some(stop @ (Closure::GuestStopped | Closure::BulkStartStopped)) => {
+            Some(HookAnswer::CalledOff(stop))
+        }
+        // Proxmox VE alone would make this start, and give Ceph half a minute. So does the hook.
+        Some(doubt @ (Closure::SharesDisk(_) | Closure::Mapped(_))) => {
+            world.report(FlowEvent::NoPromise(vmid, &doubt));
+            matches!(check(Patience::OneCheck), DiskState::Away(_)).then_some(())?;
+            // The service finds the same objection, and tells root.
+            defer(world, vmid, reason.clone()).map(|_| HookAnswer::CalledOff(doubt))
+        }
+        Some(_) => None,
+    }
+}
+
+/// Returns an earlier guest whose start was deferred, if this one can be started after it.
+fn guest_to_follow(node: &NodeReading, vmid: u32) -> Option<u32> {
+    // The delay after a guest (`up=`) lasts until the end of our bulk start.
+    let is_bulk_start = node.is_bulk_start_running(Starter::Deferred);
+    let is_ahead = |other: &u32| {
+        let has_ha = node.guests.get(other).is_none_or(|guest| guest.ha.is_some());
+        *other != vmid && !has_ha && (is_bulk_start || node.objection(*other).is_none())
+    };
+    let first = node.notes.keys().copied().find(is_ahead);
+    first.filter(|_| !node.ledger.is_past_boot && node.objection(vmid).is_none())
+}
+
+/// People may have decided otherwise since the service asked for this start, also during the check.
+fn deferred_start(
+    world: &impl World,
+    vmid: u32,
+    check: &mut impl FnMut(Patience) -> DiskState,
+) -> Option<HookAnswer> {
+    // Another guest's hookscript may start this one, and pass the service's environment on.
+    let ledger = world.node().ledger();
+    if ledger.is_ok_and(|ledger| !ledger.entries.contains_key(&vmid)) {
+        return None;
+    }
+    // Without its note, a refusal only uses up a try.
+    let again = |why: String| defer(world, vmid, why.clone()).or(Some(HookAnswer::Deferred(why)));
+    let refusal = || match service_is_there(world).then(|| read_node(world)) {
+        None => again(String::new()).and(Some(HookAnswer::ServiceStopped)),
+        Some(Ok(node)) => node.objection(vmid).map(HookAnswer::CalledOff),
+        Some(Err(error)) => again(format!("cannot tell whether it is still wanted: {error}")),
+    };
+    refusal().or_else(|| match check(Patience::OneCheck) {
+        DiskState::Away(reason) | DiskState::InUse(reason) => again(reason),
+        DiskState::Ready => refusal().or(Some(HookAnswer::ByDisks)),
+    })
+}
+
+/// A start by HA goes on without its disks, and HA may give the guest up for that. This opens an
+/// episode, in which the service hands the guest back.
+fn look_after_ha_guest(world: &impl World, vmid: u32, reason: String) {
+    let Ok(node) = read_node(world) else { return };
+    let is_of_ha = node.guests.get(&vmid).is_some_and(|it| it.ha.is_some() && it.may_be_deferred);
+    // A backup also calls the hook, but has no start task.
+    let Some(start) = node.last_start(vmid).filter(|_| is_of_ha && node.is_starting(vmid)) else {
+        return;
+    };
+    let note = HookNote { episode: start.begun, at: world.now(), reason };
+    let written = world.write_note(vmid, &note);
+    // With an open ledger the service runs, is about to, or was stopped and has to stay so.
+    let served =
+        written.and_then(|()| if node.ledger.is_open { Ok(()) } else { world.start_service() });
+    served.unwrap_or_else(|error| world.report(FlowEvent::Error(&error)));
+}
+
+fn defer(world: &impl World, vmid: u32, reason: String) -> Option<HookAnswer> {
+    let note = HookNote { episode: Duration::ZERO, at: world.now(), reason };
+    let written = world.write_note(vmid, &note);
+    written.inspect_err(|error| world.report(FlowEvent::Error(error))).ok()?;
+    Some(HookAnswer::Deferred(note.reason))
+}
+
+/// Whether the service runs, or is back within the time of a restart.
+fn service_is_there(world: &impl World) -> bool {
+    let end = world.now() + RESTART;
+    while !world.node().service_runs() {
+        if world.now() >= end || !world.node().ledger().is_ok_and(|ledger| ledger.is_open) {
+            return false;
+        }
+        world.sleep(POLL);
+    }
+    true
+}
+
+fn read_node(world: &impl World) -> Result<NodeReading> {
+    let end = world.now() + PVE_FILES;
+    loop {
+        match NodeReading::read(world.node()) {
+            Err(_) if world.now() < end => world.sleep(POLL),
+            node => return node,
+        }
+    }
+}

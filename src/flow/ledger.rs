@@ -1,0 +1,147 @@
+//! What the hook and the service write down. All times are since the boot.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The hook has found that a guest has to wait. Only the hook writes notes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HookNote {
+    /// A later time than [`LedgerEntry::episode`] opens a new episode.
+    pub episode: Duration,
+    /// When the hook wrote it.
+    pub at: Duration,
+    pub reason: String,
+}
+
+/// What the service knows. Only the service writes it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    pub entries: BTreeMap<u32, LedgerEntry>,
+    /// Whether a service has begun, and has not ended by itself. If none runs then, it is
+    /// restarting, or a person has stopped it.
+    pub is_open: bool,
+    /// Whether a service has seen the boot through. From then on, only HA and people add guests.
+    pub is_past_boot: bool,
+    /// Whether systemd has been seen to be done with the boot's "Start all".
+    pub is_start_all_over: bool,
+    /// When the service last asked for a bulk start.
+    pub asked: Option<Duration>,
+    /// Who asked for each bulk start, by the time at which its task began. The task's cgroup only
+    /// says so while it runs.
+    pub bulk_starts: Vec<(Duration, Starter)>,
+    /// Since when guests have been waiting, and whether root got a mail about it.
+    pub waiting_since: Option<Duration>,
+    pub is_mailed: bool,
+}
+
+impl Ledger {
+    pub fn starter_at(&self, begun: Duration) -> Option<Starter> {
+        self.bulk_starts.iter().find(|(at, _)| *at == begun).map(|(_, starter)| *starter)
+    }
+
+    /// Opens a new episode for the guests that a person has asked for at that time.
+    pub fn open_episodes(&mut self, vmids: &[u32], at: Duration) {
+        let entry = LedgerEntry { by_person: true, ..LedgerEntry::waiting(at, String::new()) };
+        self.entries.extend(vmids.iter().map(|vmid| (*vmid, entry.clone())));
+    }
+}
+
+/// A guest's way through one episode: first it waits, then it is closed for good.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LedgerEntry {
+    /// When the episode began: with the boot, with `start --all --onboot`, or with a start by HA
+    /// that found no disks. What people did before that is no objection.
+    pub episode: Duration,
+    /// Whether a person opened the episode, so that the guest does not wait for its turn.
+    pub by_person: bool,
+    pub state: EntryState,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EntryState {
+    Waiting(WaitingGuest),
+    Closed { closure: Closure, is_reported: bool },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingGuest {
+    pub disks: DiskState,
+    /// Since when the disks have been in that state. After a try, when the next one is due.
+    pub since: Duration,
+    /// When the service asked for the try that is under way.
+    pub asked: Option<Duration>,
+    /// How many tries have failed for another reason than Ceph.
+    pub failures: u32,
+}
+
+impl LedgerEntry {
+    pub fn waiting(episode: Duration, reason: String) -> Self {
+        let disks = DiskState::Away(reason);
+        let state =
+            EntryState::Waiting(WaitingGuest { disks, since: episode, asked: None, failures: 0 });
+        Self { episode, by_person: false, state }
+    }
+}
+
+/// What a check says about a guest's disks, with the reason in words.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DiskState {
+    /// There is nothing to wait for. That includes disks that could not be checked, and faults that
+    /// do not pass by themselves: the start reports those.
+    Ready,
+    /// Ceph does not serve them.
+    Away(String),
+    /// Another client has one of them open. It may have died in the power cut.
+    InUse(String),
+}
+
+impl DiskState {
+    pub fn is_away(&self) -> bool {
+        matches!(self, Self::Away(_))
+    }
+}
+
+/// Why the service does not start a guest, or not any more.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Closure {
+    HasRun,
+    /// It was removed, or moved to another node.
+    Gone,
+    /// Its config, HA's config or the settings no longer ask for the start.
+    Unwanted,
+    /// Somebody stopped it, restored it or rolled it back.
+    GuestStopped,
+    StartStopped,
+    BulkStartStopped,
+    /// The config of this other guest names one of its disks.
+    SharesDisk(u32),
+    /// Somebody has mapped one of its disks, at the device with this number.
+    Mapped(u32),
+    InUse,
+    /// Its last try failed, with this error of Proxmox VE.
+    Failed(Option<String>),
+    /// `late_start` has expired.
+    TimedOut,
+}
+
+impl Closure {
+    /// Whether the guest is down although nobody has said that they want just this guest down.
+    pub fn needs_attention(&self) -> bool {
+        use Closure::{Gone, GuestStopped, HasRun, StartStopped, Unwanted};
+        !matches!(self, HasRun | Gone | Unwanted | GuestStopped | StartStopped)
+    }
+}
+
+/// The person or program that has Proxmox VE start a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Starter {
+    /// An administrator, by the command line or the web interface.
+    Person,
+    /// The start of all guests at boot, which holds the later ones up until this one has ended.
+    Boot,
+    /// Proxmox VE, asked by our service for a start that was deferred at boot.
+    Deferred,
+    /// The HA manager, a backup, or a guest's own reboot. Nobody is there to try again.
+    Program,
+}

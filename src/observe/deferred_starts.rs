@@ -1,0 +1,122 @@
+//! The real node as [`crate::flow`] reads it: its guests, and systemd's units.
+
+use crate::flow::world::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
+use crate::observe::kernel::{Mapping, sysfs};
+use crate::observe::pve::config::parse_config;
+use crate::observe::pve::guest::{self, Disk, Guest};
+use crate::observe::pve::ha::{self, StartMethod};
+use crate::observe::pve::load::Index;
+use crate::observe::pve::node::{
+    GuestFile, guests_of_node, node_name, nodes, pve_has_quorum, running,
+};
+use crate::observe::pve::starter::BULK_START;
+use crate::observe::pve::storage;
+use crate::observe::pve::task::Tasks;
+use crate::sys::boot::is_going_down;
+use crate::sys::command::Command;
+use crate::sys::process::ask;
+use crate::sys::reading::Reading;
+use crate::sys::root::Root;
+use anyhow::{Context, Result};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Time limit for systemd's answer.
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// Reads all guests of this node. `adjust` applies what only the caller knows.
+pub fn read_guests(
+    root: &Root,
+    tasks: &Tasks,
+    adjust: impl Fn(&Guest, &mut GuestFacts),
+) -> Result<BTreeMap<u32, GuestFacts>> {
+    let (node, storages, managed) = (node_name(root)?, storage::load(root)?, ha::managed(root)?);
+    let (index, mappings) = (Index::read(root, &storages)?, sysfs::mappings(root).take()?);
+    let is_ha_armed = ha::way(true, &ha::disarm(root)) == StartMethod::Manager;
+    let load = |file: &GuestFile| guest::load(root, file, &storages);
+    let runs = |file: &GuestFile| {
+        file.node == node && running(root, file.kind, file.vmid) == Reading::Known(true)
+    };
+    let should_run = |guest: &Guest| {
+        let resource = managed.get(&guest.vmid);
+        !guest.template && resource.map_or(guest.onboot, |resource| resource.state == "started")
+    };
+    let mut guests = BTreeMap::new();
+    for file in guests_of_node(root, &node)? {
+        let vmid = file.vmid;
+        let Ok(guest) = load(&file) else {
+            // It keeps its place until its config can be read.
+            let (should_run, may_be_deferred, lock) = (true, true, Some(ConfigLock::Other));
+            guests.insert(
+                vmid,
+                GuestFacts { should_run, may_be_deferred, lock, ..Default::default() },
+            );
+            continue;
+        };
+        let written = guest.disks.iter().filter(|disk| disk.is_written());
+        let specs: Vec<_> = written.filter_map(Disk::spec).collect();
+        // While a guest is down, only its tasks and backups leave devices behind.
+        let is_foreign = |mapping: &&Mapping| {
+            specs.contains(&mapping.spec())
+                && !mapping.made_at.is_some_and(|at| tasks.was_working_on(vmid, at))
+        };
+        let others = specs.iter().flat_map(|spec| index.naming(spec)).map(|(other, _)| other);
+        let others =
+            others.filter(|it| it.vmid != vmid && !load(it).is_ok_and(|it| should_run(&it)));
+        let sharer = |other: &GuestFile| DiskSharer {
+            vmid: other.vmid,
+            runs: runs(other),
+            written: tasks.written_since_last_start(vmid, &root.path(&other.file)),
+        };
+        let mut facts = GuestFacts {
+            order: startup_order(root, &file).unwrap_or(u32::MAX),
+            is_on_ceph: !guest.disks.is_empty(),
+            should_run: should_run(&guest),
+            may_be_deferred: true,
+            ha: managed.contains_key(&vmid).then(|| match is_ha_armed {
+                false => HaState::Frozen,
+                true if ha::gave_up(root, file.kind, vmid) => HaState::GaveUp,
+                true => HaState::Active,
+            }),
+            lock: guest.locked().filter(|lock| *lock != "suspended").map(|lock| match lock {
+                "backup" => ConfigLock::Backup,
+                _ => ConfigLock::Other,
+            }),
+            has_process: runs(&file),
+            mapped: mappings.iter().find(is_foreign).map(|mapping| mapping.id),
+            sharers: others.map(sharer).collect(),
+        };
+        adjust(&guest, &mut facts);
+        guests.insert(vmid, facts);
+    }
+    // If /etc/pve went away meanwhile, a missing guest was not removed.
+    nodes(root)?;
+    Ok(guests)
+}
+
+/// `startup: order=2,up=30`, or `startup: 2,up=30`.
+fn startup_order(root: &Root, file: &GuestFile) -> Option<u32> {
+    let config = parse_config(file.kind, &file.file, &file.read(root).ok()?);
+    let startup = String::from_utf8_lossy(&config.main.last("startup")?.value).into_owned();
+    startup.split(',').find_map(|part| part.strip_prefix("order=").unwrap_or(part).parse().ok())
+}
+
+pub fn read_units(root: &Root) -> Result<Units> {
+    Ok(Units {
+        has_quorum: pve_has_quorum(root),
+        is_shutting_down: is_going_down() == Some(true),
+        is_booting: is_at_work("pve-guests.service", "activating")?,
+        has_bulk_start: is_at_work(BULK_START, "active")?,
+    })
+}
+
+/// Whether a unit is in this state, or has a job. Early in the boot `pve-guests.service` is still
+/// `inactive`, and only its job shows that it is going to run.
+fn is_at_work(unit: &str, state: &str) -> Result<bool> {
+    let show = Command::new("systemctl").args(["show", "--property=ActiveState,Job", unit]);
+    let said = ask(&show.deadline(LIMIT))?.check()?.stdout;
+    let said = String::from_utf8_lossy(&said);
+    let value = |key: &str| said.lines().find_map(|line| line.strip_prefix(key));
+    let active = value("ActiveState=").with_context(|| format!("no state of {unit} in: {said}"))?;
+    Ok(active == state || value("Job=").is_some_and(|job| !job.is_empty()))
+}
