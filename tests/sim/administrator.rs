@@ -1,0 +1,209 @@
+//! What people do to the node while it boots, and what else happens to it.
+
+use crate::flow::ledger::{Closure, EntryState, Ledger, LedgerEntry, Starter};
+use crate::flow::node::NodeReading;
+use crate::flow::world::{TaskKind, TaskStatus};
+use crate::invariants::Wish;
+use crate::machine::Machine;
+use crate::pve::{begin_task, end_task, lock_config, run_by_ha, spawn_start, start_all};
+use crate::scenario::{Event, seconds};
+use crate::scheduler::Process;
+use crate::systemd::{await_quorum, kill_service, run_service, start_service};
+
+pub fn act(p: &Process, event: Event) {
+    await_quorum(p);
+    trace!(p, "{event:?}");
+    let now = p.time();
+    let by_ha = |vmid| p.machine().guest(vmid).plan.by_ha;
+    let is_on_ceph = |vmid| p.machine().guest(vmid).plan.pool.is_some();
+    let object = |vmid, wish| p.machine().guest(vmid).history.object(wish, now);
+    match event {
+        Event::Start(vmid) | Event::BulkStart(vmid) if by_ha(vmid) => {}
+        Event::AttachDiskElsewhere(vmid) | Event::MapDisk(vmid) if !is_on_ceph(vmid) => {}
+        Event::Start(vmid) => {
+            p.machine().guest(vmid).history.is_disturbed = true;
+            spawn_start(p, vmid, Starter::Person);
+        }
+        Event::BulkStart(vmid) => {
+            p.machine().guest(vmid).history.is_disturbed = true;
+            start_all(p, Starter::Person, vec![vmid]);
+        }
+        Event::Stop(vmid) => {
+            begin_task(p, TaskKind::Stop(vmid), p.pid, Starter::Person);
+            object(vmid, Wish::Stop);
+            if by_ha(vmid) {
+                p.machine().guest(vmid).should_run = false;
+            }
+            if lock_config(p, vmid) {
+                p.machine().guest(vmid).has_process = false;
+            }
+            end_task(p, p.pid, TaskStatus::Done);
+        }
+        Event::TurnOnbootOff(vmid) => {
+            p.machine().guest(vmid).should_run = false;
+            object(vmid, Wish::OnbootOff);
+        }
+        Event::AttachDiskElsewhere(vmid) => {
+            p.machine().guest(vmid).shared_since = Some(now);
+            object(vmid, Wish::AttachDisk);
+        }
+        Event::MapDisk(vmid) => {
+            p.machine().guest(vmid).is_mapped = true;
+            object(vmid, Wish::MapDisk);
+        }
+        Event::MoveToAnotherNode(vmid) => {
+            if p.machine().guest(vmid).locked_by.is_none() {
+                p.machine().guest(vmid).is_here = false;
+                object(vmid, Wish::Move);
+            }
+        }
+        Event::PowerOffInside(vmid) => power_off_inside(p, vmid),
+        Event::Backup(vmid) => back_up(p, vmid),
+        Event::StopSomeTask => stop_some_task(p),
+        Event::StartAllOnboot => start_all_onboot(p),
+        Event::StopService => {
+            // Before its first write, a service cannot be told from one that never ran.
+            let has_begun = p.machine().ledger.is_open;
+            if has_begun && kill_service(p) {
+                let machine = &mut *p.machine();
+                machine.is_service_stopped = true;
+                machine.guests.iter_mut().for_each(|it| it.history.object(Wish::StopService, now));
+            }
+        }
+        // These only restart the unit.
+        Event::Upgrade | Event::UpgradeFromNotes | Event::KillService
+            if p.machine().is_service_by_hand => {}
+        Event::Upgrade | Event::UpgradeFromNotes | Event::KillService => {
+            if kill_service(p) {
+                if matches!(event, Event::UpgradeFromNotes) {
+                    keep_only_notes(&mut p.machine());
+                }
+                let restart_sec = if matches!(event, Event::KillService) { 3 } else { 0 };
+                start_service(p, seconds(restart_sec));
+            }
+        }
+    }
+}
+
+/// HA starts such a guest again.
+fn power_off_inside(p: &Process, vmid: u32) {
+    let is_starting = |machine: &Machine| {
+        let mut tasks = machine.tasks.iter();
+        tasks.any(|task| task.kind == TaskKind::Start(vmid) && task.status == TaskStatus::Running)
+    };
+    let by_ha = {
+        let machine = &mut *p.machine();
+        let is_starting = is_starting(machine);
+        let is_served = machine.next_up(vmid, p.time()) == p.time();
+        let guest = machine.guest(vmid);
+        // A QEMU that has outlived its timeout has yet to boot its guest.
+        let has_booted = !guest.plan.outlives_timeout || guest.plan.by_ha && is_served;
+        if !guest.has_process || guest.is_backed_up || is_starting || !has_booted {
+            return;
+        }
+        guest.has_process = false;
+        guest.plan.by_ha
+    };
+    if by_ha {
+        run_by_ha(p, vmid, 20);
+    }
+}
+
+/// For the backup of a stopped VM, QEMU runs paused.
+fn back_up(p: &Process, vmid: u32) {
+    let was_down = {
+        let machine = &mut *p.machine();
+        let is_served = machine.next_up(vmid, p.time()) == p.time();
+        let guest = machine.guest(vmid);
+        if guest.is_backed_up || guest.locked_by.is_some() || !is_served {
+            return;
+        }
+        guest.history.is_disturbed = true;
+        guest.is_backed_up = true;
+        !std::mem::replace(&mut guest.has_process, true)
+    };
+    begin_task(p, TaskKind::Backup, p.pid, Starter::Person);
+    p.pause_between(10_000, 300_000);
+    p.machine().guest(vmid).has_process &= !was_down;
+    p.machine().guest(vmid).is_backed_up = false;
+    end_task(p, p.pid, TaskStatus::Done);
+}
+
+/// Watches the web interface for a minute, and stops a start that is running. A bulk start catches
+/// the signal, and goes on until it is killed five seconds later. The starts that it has begun are
+/// processes of their own.
+fn stop_some_task(p: &Process) {
+    for _ in 0..20 {
+        let picked = {
+            let machine = &mut *p.machine();
+            let running = machine.tasks.iter().filter(|task| {
+                let is_start = matches!(task.kind, TaskKind::Start(_) | TaskKind::BulkStart(_));
+                is_start && task.status == TaskStatus::Running
+            });
+            let running: Vec<_> = running.map(|task| (task.kind, task.pid, task.starter)).collect();
+            machine.rng.choice(running)
+        };
+        if let Some((kind, pid, starter)) = picked {
+            trace!(p, "stops the task {kind:?} of {starter:?}");
+            p.machine().record_stopped_task(pid, p.time());
+            end_task(p, pid, TaskStatus::Stopped);
+            if matches!(kind, TaskKind::BulkStart(_)) {
+                p.pause_between(0, 5000);
+            }
+            return p.kill(pid);
+        }
+        p.pause(seconds(3));
+    }
+}
+
+/// `rbd-preflight start --all --onboot`, as `commands::deferred_starts` does it.
+fn start_all_onboot(p: &Process) {
+    if !p.machine().has_tool || p.machine().service.is_some() {
+        return;
+    }
+    let episode = p.time();
+    let Ok(node) = NodeReading::read(p) else { return };
+    let startable = node.startable(episode).into_iter();
+    let chosen: Vec<u32> = startable.filter(|it| it.1.is_none()).map(|it| it.0).collect();
+    {
+        let machine = &mut *p.machine();
+        if chosen.is_empty() || machine.service.is_some() {
+            return;
+        }
+        (machine.service, machine.holds_service_lock) = (Some(p.pid), true);
+        machine.is_service_by_hand = true;
+        machine.record_person_episode(&chosen, episode);
+    }
+    run_service(p, &chosen, episode);
+}
+
+/// Leaves what `journal::deferred_starts` makes of the files of a service without a ledger, which
+/// deleted the note of each guest that it was done with.
+fn keep_only_notes(machine: &mut Machine) {
+    let old = &machine.ledger;
+    let is_given_up = |entry: &LedgerEntry| match &entry.state {
+        EntryState::Closed { closure, .. } => *closure != Closure::HasRun,
+        EntryState::Waiting(_) => false,
+    };
+    let was_handed_back = machine.guests.iter().any(|guest| guest.history.handed_back.is_some());
+    let was_stopped = machine.tasks.iter().any(|task| task.status == TaskStatus::Stopped);
+    // That release forgot all this, and took no notice if the boot's "Start all" was stopped.
+    let is_lost = old.entries.values().any(is_given_up) || was_handed_back || was_stopped;
+    if is_lost || old.is_past_boot || machine.is_booting {
+        return;
+    }
+    let is_waiting =
+        |(_, entry): &(&u32, &LedgerEntry)| matches!(entry.state, EntryState::Waiting(_));
+    let fresh = |(vmid, entry): (&u32, &LedgerEntry)| {
+        (*vmid, LedgerEntry::waiting(entry.episode, String::new()))
+    };
+    let entries = old.entries.iter().filter(is_waiting).map(fresh).collect();
+    machine.ledger = Ledger {
+        entries,
+        is_open: true,
+        asked: old.asked,
+        is_start_all_over: true,
+        ..Ledger::default()
+    };
+    machine.guests.iter_mut().for_each(|guest| guest.history.deferred_qemu_exits = 0);
+}

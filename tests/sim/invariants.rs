@@ -1,0 +1,413 @@
+//! The promises of docs/usage.md, "After a power cut", held against what really happened. Nothing
+//! here reads the notes or the ledger.
+//!
+//! 1. A guest that was told "start deferred" runs in the end, unless a person objected, its pool
+//!    stays dead, its disk stays in use, or it failed three times for another reason. So does a
+//!    guest that failed for want of Ceph before the hook was called.
+//! 2. No guest starts against a wish that was made before the hook's last check. No guest starts
+//!    that has already run. None is handed back to HA twice.
+//! 3. "The guest stays down" stays true, and is said of every guest that the service gives up.
+//! 4. No guest overtakes a deferred one of the same pool.
+//! 5. With a healthy Ceph nothing is deferred. There is one bulk start at a time. The service ends,
+//!    and so do the tries of a guest that keeps failing.
+//! 6. Every guest that Proxmox VE alone starts safely also starts with the tool, unless a person
+//!    objected.
+
+use crate::flow::hook::HookAnswer;
+use crate::flow::ledger::{Closure, DiskState, Starter};
+use crate::flow::world::{FlowEvent, TaskKind, TaskStatus};
+use crate::machine::{Guest, Machine, Task, WATCHER_GRACE};
+use crate::scenario::{FIRST, NEVER, OtherConfig, seconds};
+use crate::scheduler::Pid;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long it may take from the service's reading of the node to its request, if every call
+/// stalls.
+const STALLS: Duration = seconds(20);
+/// The service learns of an outage from its own checks. It can miss one that is this short.
+const SHORT_OUTAGE: Duration = seconds(15);
+/// An outage that is shorter than two checks may not show as one, so it can use up a try.
+const TWO_CHECKS: Duration = seconds(60);
+
+#[derive(Debug, Default)]
+pub struct Outcome {
+    pub violations: BTreeSet<String>,
+    /// The guests whose pool came back, against which nobody objected, and that had no fault of
+    /// their own; those of them that stayed down; and those that a doubtful config held back.
+    pub guests: u64,
+    pub left_down: u64,
+    pub held_back: u64,
+    /// From when the first deferred guest's disks could be opened, to its start.
+    pub delay: Option<Duration>,
+}
+
+/// Why a start failed.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Cause {
+    CephAway {
+        from: Duration,
+        until: Duration,
+    },
+    QemuExited,
+    Refused,
+    /// No quorum, a lock, or a guest that already runs.
+    Other,
+}
+
+impl Cause {
+    pub fn error(self) -> &'static str {
+        match self {
+            Self::CephAway { .. } => "got timeout",
+            Self::QemuExited => "QEMU exited with code 1",
+            Self::Refused => "hookscript error",
+            Self::Other => "locked, running, or no quorum",
+        }
+    }
+}
+
+/// What a person has done against a start.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Wish {
+    Stop,
+    OnbootOff,
+    AttachDisk,
+    MapDisk,
+    Move,
+    StopStart,
+    StopBulkStart,
+    StopService,
+}
+
+/// What has happened to one guest in its episode.
+#[derive(Debug, Clone, Default)]
+pub struct History {
+    /// Somebody has started it by hand or backed it up, which takes it out of the order.
+    pub is_disturbed: bool,
+    episode: Duration,
+    wishes: Vec<(Wish, Duration)>,
+    /// Whether a person has ever objected, in any episode.
+    was_objected_to: bool,
+    /// When it was first told "start deferred".
+    promised: Option<Duration>,
+    /// Whether the service has to look after it without such a promise.
+    has_missed_ceph: bool,
+    has_missed_short_outage: bool,
+    has_run: bool,
+    /// Until when later guests have to wait after its deferred start (`up=`).
+    holds_up_until: Duration,
+    has_ever_run: bool,
+    /// Whether Proxmox VE or HA started it by themselves, and no living client had its disk open.
+    has_started_safely: bool,
+    /// When its hook last heard from Ceph, and whether the disks were not ready in some check.
+    checked: Duration,
+    was_late_at_boot: Option<Duration>,
+    /// Starts that failed for another reason than Ceph and the guest itself.
+    other_failures: u32,
+    /// Deferred starts that failed: all, those that may count as tries, and those of QEMU itself.
+    deferred_failures: u32,
+    tries: u32,
+    pub deferred_qemu_exits: u32,
+    pub handed_back: Option<Duration>,
+    said: Option<Closure>,
+}
+
+impl History {
+    pub fn object(&mut self, wish: Wish, now: Duration) {
+        self.wishes.push((wish, now));
+        self.was_objected_to = true;
+    }
+
+    fn wish_before(&self, time: Duration) -> Option<Wish> {
+        self.wishes.iter().find(|(_, at)| *at < time).map(|(wish, _)| *wish)
+    }
+
+    fn begin_episode(&mut self, at: Duration) {
+        let lasts = |wish: &Wish| matches!(wish, Wish::OnbootOff | Wish::MapDisk | Wish::Move);
+        let mut wishes = std::mem::take(&mut self.wishes);
+        wishes.retain(|(wish, since)| *since >= at || lasts(wish));
+        let Self { was_objected_to, has_ever_run, .. } = *self;
+        *self = Self { episode: at, wishes, was_objected_to, has_ever_run, ..Self::default() };
+        (self.is_disturbed, self.has_missed_ceph) = (true, true);
+    }
+}
+
+impl Machine {
+    fn violation(&mut self, what: impl Into<String>) {
+        let what = what.into();
+        if self.is_traced {
+            println!("VIOLATION of {what}");
+        }
+        self.outcome.violations.insert(what);
+    }
+
+    pub fn record_check(&mut self, vmid: u32, starter: Starter, disks: &DiskState, now: Duration) {
+        let history = &mut self.guest(vmid).history;
+        history.checked = now;
+        if starter == Starter::Boot && *disks != DiskState::Ready {
+            history.was_late_at_boot.get_or_insert(now);
+        }
+    }
+
+    pub fn record_answer(
+        &mut self,
+        vmid: u32,
+        starter: Starter,
+        answer: &HookAnswer,
+        disks: &DiskState,
+        now: Duration,
+    ) {
+        if matches!(answer, HookAnswer::Deferred(_)) {
+            if starter == Starter::Boot {
+                self.check_ceph_was_late();
+            }
+            self.guest(vmid).history.promised.get_or_insert(now);
+        }
+        if starter == Starter::Program && matches!(disks, DiskState::Away(_)) {
+            let task = self.tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid));
+            let (begun, is_stopped) =
+                (task.map_or(now, |task| task.begun), self.is_service_stopped);
+            let history = &mut self.guest(vmid).history;
+            history.begin_episode(begun);
+            if is_stopped {
+                history.object(Wish::StopService, begun);
+            }
+        }
+    }
+
+    pub fn record_person_episode(&mut self, vmids: &[u32], at: Duration) {
+        vmids.iter().for_each(|vmid| self.guest(*vmid).history.begin_episode(at));
+        // The command is a service too, so it goes on with what a stopped one has left.
+        for guest in &mut self.guests {
+            guest.history.wishes.retain(|(wish, _)| *wish != Wish::StopService);
+            guest.history.is_disturbed = true;
+        }
+    }
+
+    pub fn record_failure(&mut self, vmid: u32, starter: Starter, cause: Cause, begun: Duration) {
+        let history = &mut self.guest(vmid).history;
+        history.other_failures += u32::from(cause == Cause::Other);
+        let mut counts = cause != Cause::Refused;
+        if let (Cause::CephAway { from, until }, true) = (cause, starter != Starter::Person) {
+            let is_long = until >= from + SHORT_OUTAGE;
+            // After HA has run it once, nobody looks after a start that fails before the hook.
+            history.has_missed_ceph |= is_long && !history.has_ever_run;
+            history.has_missed_short_outage |= !is_long;
+            counts = until < begun + TWO_CHECKS;
+        }
+        if starter == Starter::Program && history.handed_back.is_some() {
+            // HA's start may also have been refused for a client that its own first try has left.
+            history.tries += u32::from(counts || cause == Cause::Refused);
+        }
+        history.tries += u32::from(starter == Starter::Person);
+        if starter == Starter::Deferred {
+            history.deferred_failures += 1;
+            history.tries += u32::from(counts);
+            history.deferred_qemu_exits += u32::from(cause == Cause::QemuExited);
+            let exits = history.deferred_qemu_exits.saturating_sub(history.is_disturbed.into());
+            // An outage during a try makes it void, and so may the end of the service.
+            let outages = self.outages(vmid).len().saturating_sub(1) as u32;
+            if exits > 3 + outages + self.service_kills {
+                self.violation("5: a guest whose QEMU exits is tried again and again");
+            }
+        }
+    }
+
+    /// A bulk start has lost the quorum.
+    pub fn record_abort(&mut self, starter: Starter, vmids: &[u32]) {
+        vmids.iter().for_each(|it| self.record_failure(*it, starter, Cause::Other, Duration::ZERO));
+    }
+
+    pub fn record_stopped_task(&mut self, pid: Pid, now: Duration) {
+        let task = self.tasks.iter().find(|task| task.pid == pid).expect("it is running");
+        let Task { kind, starter, begun, .. } = *task;
+        match kind {
+            TaskKind::Start(vmid) => self.guest(vmid).history.object(Wish::StopStart, now),
+            _ if starter == Starter::Person && task.was_seen_running => {}
+            _ => {
+                let is_meant = |it: &&mut Guest| !it.plan.by_ha && it.history.episode <= begun;
+                for guest in self.guests.iter_mut().filter(is_meant) {
+                    if starter == Starter::Person {
+                        // The service may have to take it for the one that it was waiting for.
+                        guest.history.was_objected_to = true;
+                    } else {
+                        guest.history.object(Wish::StopBulkStart, now);
+                    }
+                }
+            }
+        }
+    }
+
+    pub fn record_report(&mut self, event: FlowEvent<'_>) {
+        match event {
+            FlowEvent::Closed(closed) => {
+                for (vmid, closure) in closed {
+                    self.guest(*vmid).history.said = Some(closure.clone());
+                }
+            }
+            FlowEvent::Finished(status, _) => {
+                for vmid in status.down.keys() {
+                    let guest = self.guest(*vmid);
+                    if guest.plan.by_ha && !guest.ha_gave_up && guest.history.wishes.is_empty() {
+                        self.violation("3: called down before HA has tried it");
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    pub fn check_ceph_was_late(&mut self) {
+        // A restarted service cannot know that Ceph was healthy, and repeats failed starts.
+        let is_quiet =
+            self.service_kills == 0 && self.guests.iter().all(|guest| !guest.history.is_disturbed);
+        if self.scenario.is_ceph_healthy() && is_quiet {
+            self.violation("5: a start was deferred although Ceph was healthy");
+        }
+    }
+
+    pub fn check_bulk_start_has_ended(&mut self, pid: Pid) {
+        let task = self.tasks.iter().find(|task| task.pid == pid);
+        if task.is_none_or(|task| task.status == TaskStatus::Running) {
+            self.violation("5: two bulk starts at once");
+        }
+    }
+
+    pub fn check_hand_back(&mut self, vmid: u32, now: Duration) {
+        let earlier = self.guest(vmid).history.handed_back.replace(now);
+        let history = self.guest(vmid).history.clone();
+        // A start by HA that finds no disks begins a new episode.
+        let mut outages = self.outages(vmid).iter();
+        if earlier.is_some_and(|at| !outages.any(|it| it.end > at && it.start < now)) {
+            self.violation("2: handed back to HA twice");
+        }
+        self.check_is_wanted(&history, now.saturating_sub(STALLS), "handed back");
+    }
+
+    fn check_is_wanted(&mut self, history: &History, checked: Duration, what: &str) {
+        if let Some(wish) = history.wish_before(checked) {
+            self.violation(format!("2: {what} against the wish {wish:?}"));
+        } else if history.has_run {
+            self.violation(format!("2: {what} after it had run"));
+        } else if let Some(said) = &history.said {
+            self.violation(format!("3: {what} after it was given up: {said:?}"));
+        }
+    }
+
+    pub fn record_start(&mut self, vmid: u32, starter: Starter, now: Duration) {
+        let task = self.tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid));
+        let begun = task.map_or(now, |task| task.begun);
+        let guest = self.guest(vmid);
+        let (plan, history, watched) = (guest.plan, guest.history.clone(), guest.watched_until);
+        (guest.history.has_run, guest.history.has_ever_run) = (true, true);
+        guest.history.has_started_safely |= starter != Starter::Person && now >= plan.in_use_until;
+        if starter == Starter::Deferred {
+            guest.history.holds_up_until = begun + plan.up;
+        }
+        if !self.has_tool {
+            return;
+        }
+        if matches!(starter, Starter::Boot | Starter::Deferred)
+            && self.overtakes(vmid, &history, begun)
+        {
+            self.violation(format!("4: a start by {starter:?} overtook a deferred guest"));
+        }
+        let was_stopped = |at| history.wishes.iter().any(|it| it.0 == Wish::Stop && it.1 < at);
+        let is_served = self.service.is_some() && self.service_kills == 0 && !history.is_disturbed;
+        if starter == Starter::Boot
+            && is_served
+            && history.was_late_at_boot.is_some_and(was_stopped)
+        {
+            self.violation("2: the hook waited for Ceph, and started a guest that was stopped");
+        }
+        if starter != Starter::Deferred {
+            return;
+        }
+        // Without the hook, the service's reading is the last check.
+        let bulk = self
+            .tasks
+            .iter()
+            .rfind(|it| it.starter == starter && it.kind == TaskKind::BulkStart(None));
+        let asked = bulk.map_or(begun, |task| task.begun).saturating_sub(STALLS);
+        if plan.has_hook {
+            self.check_is_wanted(&history, history.checked, "started");
+        } else if history.said != Some(Closure::BulkStartStopped) {
+            self.check_is_wanted(&history, asked, "started");
+        }
+        if let (None, Some(promised)) = (self.outcome.delay, history.promised) {
+            let served =
+                self.outages(vmid).iter().map(|outage| outage.end).filter(|end| *end <= now).max();
+            let ready =
+                [served, watched, Some(promised), Some(plan.in_use_until)].into_iter().max();
+            self.outcome.delay = Some(begun.saturating_sub(ready.flatten().unwrap_or_default()));
+        }
+    }
+
+    /// Whether an earlier guest of the same pool still waits, with no trouble of its own. Proxmox
+    /// VE goes on with a bulk start if one guest fails, and only the hook can hold a guest back.
+    fn overtakes(&mut self, vmid: u32, own: &History, begun: Duration) -> bool {
+        let plan = self.guest(vmid).plan;
+        let waits = |Guest { plan: other, history, .. }: &Guest| {
+            let has_trouble = !other.in_use_until.is_zero()
+                || history.deferred_failures > 0
+                || history.is_disturbed
+                || history.was_objected_to;
+            let is_before = other.pool == plan.pool && other.order < plan.order;
+            let is_through = history.has_run && history.holds_up_until <= begun + seconds(10);
+            is_before && history.promised.is_some() && !is_through && !has_trouble
+        };
+        let is_queued = plan.has_hook
+            && plan.other_config != Some(OtherConfig::OfUnknownAge)
+            && !own.was_objected_to
+            && !own.is_disturbed;
+        is_queued && self.guests.iter().any(waits)
+    }
+
+    /// Judges a boot that is over, beside the same boot without the tool.
+    pub fn judge(mut self, without_tool: &Self) -> Outcome {
+        for (vmid, alone) in self.vmids().zip(&without_tool.guests) {
+            let is_pool_dead = self.next_up(vmid, Duration::ZERO) >= NEVER;
+            let Guest { plan, history, .. } = self.guest(vmid);
+            let (plan, history) = (*plan, history.clone());
+            let is_owed = history.promised.is_some() || history.has_missed_ceph;
+            let is_down = !history.has_run && history.wishes.is_empty() && !history.was_objected_to;
+            if is_down && is_owed && history.said.is_none() && history.promised.is_some() {
+                self.violation("3: a deferred guest stays down, and nobody is told");
+            }
+            if is_pool_dead || history.was_objected_to || plan.in_use_until > WATCHER_GRACE * 5 {
+                continue;
+            }
+            let has_fault = self.scenario.guests[(vmid - FIRST) as usize].own_failures > 0
+                || history.other_failures > 0
+                || !plan.in_use_until.is_zero();
+            let is_held_back = plan.other_config == Some(OtherConfig::OfUnknownAge);
+            if !has_fault && plan.pool.is_some() {
+                self.outcome.guests += 1;
+                let count = match is_held_back {
+                    true => &mut self.outcome.held_back,
+                    false => &mut self.outcome.left_down,
+                };
+                *count += u64::from(!history.has_ever_run);
+            }
+            // HA gets one more chance, not three.
+            let tries = if plan.by_ha { 1 } else { 3 };
+            if history.has_run || is_held_back || history.tries >= tries {
+                continue;
+            }
+            if history.promised.is_some() {
+                self.violation("1: promised, and never started");
+            } else if history.has_missed_ceph {
+                self.violation("1: failed for want of Ceph, and never started");
+            } else if alone.history.has_started_safely && !history.has_ever_run {
+                // A start that comes a second later may meet a lock or the loss of quorum.
+                if !has_fault && !history.has_missed_short_outage {
+                    self.violation("6: it starts without the tool, but not with it");
+                }
+            }
+        }
+        if self.service.is_some() {
+            self.violation("5: the service does not end");
+        }
+        self.outcome
+    }
+}

@@ -1,0 +1,182 @@
+//! The simulated node and its Ceph, as they really are.
+
+use crate::flow::ledger::{DiskState, HookNote, Ledger, Starter};
+use crate::flow::world::{TaskKind, TaskStatus};
+use crate::invariants::{History, Outcome};
+use crate::scenario::{FIRST, GuestPlan, OtherConfig, Scenario, seconds};
+use crate::scheduler::{Pid, Process};
+use fastrand::Rng;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+/// The built-in settings, but for `late_start`.
+pub const DEADLINE: Duration = seconds(120);
+pub const WATCHER_GRACE: Duration = seconds(40);
+pub const CONNECT_TIMEOUT: Duration = seconds(10);
+pub const CHECK_DEADLINE: Duration = seconds(30);
+pub const LATE_START: Duration = seconds(3000);
+/// How long an OSD keeps the watch of a dead client.
+pub const WATCH_TIMEOUT: Duration = seconds(30);
+
+pub struct Machine {
+    pub has_tool: bool,
+    pub is_traced: bool,
+    pub rng: Rng,
+    pub scenario: Scenario,
+    pub guests: Vec<Guest>,
+    pub tasks: Vec<Task>,
+    /// The process of the service's unit or of `start --all --onboot`, and its threads.
+    pub service: Option<Pid>,
+    pub service_threads: Vec<Pid>,
+    pub is_service_by_hand: bool,
+    pub holds_service_lock: bool,
+    /// Whether `pve-guests.service` is queued or running, and the process in our bulk start's unit.
+    pub is_booting: bool,
+    pub bulk_start_unit: Option<Pid>,
+    pub notes: BTreeMap<u32, HookNote>,
+    pub ledger: Ledger,
+    // The rest is for the invariants.
+    pub service_kills: u32,
+    pub is_service_stopped: bool,
+    pub outcome: Outcome,
+}
+
+pub struct Guest {
+    pub plan: GuestPlan,
+    pub is_here: bool,
+    /// `onboot`, or HA's state `started`.
+    pub should_run: bool,
+    pub ha_gave_up: bool,
+    /// Whether the service has disabled it in HA for a moment, as its journal says.
+    pub is_being_handed_back: bool,
+    /// The process that has its `lock_config`.
+    pub locked_by: Option<Pid>,
+    pub is_backed_up: bool,
+    pub has_process: bool,
+    pub is_mapped: bool,
+    /// When another config came to name its disk, as far as the node can tell.
+    pub shared_since: Option<Duration>,
+    /// Until when Ceph has the watch of a dead client; `None` before the image was touched.
+    pub watched_until: Option<Duration>,
+    pub history: History,
+}
+
+pub struct Task {
+    pub kind: TaskKind,
+    pub begun: Duration,
+    pub status: TaskStatus,
+    pub pid: Pid,
+    pub starter: Starter,
+    /// Whether the service has recorded who asked for it while it ran.
+    pub was_seen_running: bool,
+}
+
+impl Machine {
+    pub fn new(scenario: Scenario, seed: u64, has_tool: bool, is_traced: bool) -> Self {
+        let guest = |plan: &GuestPlan| Guest {
+            plan: *plan,
+            is_here: true,
+            should_run: true,
+            ha_gave_up: false,
+            is_being_handed_back: false,
+            locked_by: None,
+            is_backed_up: false,
+            has_process: false,
+            is_mapped: false,
+            shared_since: (plan.other_config == Some(OtherConfig::OfUnknownAge))
+                .then_some(Duration::ZERO),
+            watched_until: (!plan.dead_client).then_some(Duration::ZERO),
+            history: History::default(),
+        };
+        Self {
+            has_tool,
+            is_traced,
+            rng: Rng::with_seed(seed),
+            guests: scenario.guests.iter().map(guest).collect(),
+            scenario,
+            tasks: Vec::new(),
+            service: None,
+            service_threads: Vec::new(),
+            is_service_by_hand: false,
+            holds_service_lock: false,
+            is_booting: true,
+            bulk_start_unit: None,
+            notes: BTreeMap::new(),
+            ledger: Ledger::default(),
+            service_kills: 0,
+            is_service_stopped: false,
+            outcome: Outcome::default(),
+        }
+    }
+
+    pub fn guest(&mut self, vmid: u32) -> &mut Guest {
+        &mut self.guests[(vmid - FIRST) as usize]
+    }
+
+    pub fn vmids(&self) -> Range<u32> {
+        FIRST..FIRST + self.guests.len() as u32
+    }
+
+    pub fn has_quorum(&self, now: Duration) -> bool {
+        !self.scenario.no_quorum.contains(&now) && !self.scenario.no_etc_pve.contains(&now)
+    }
+
+    pub fn outages(&self, vmid: u32) -> &[Range<Duration>] {
+        let pool = self.guests[(vmid - FIRST) as usize].plan.pool;
+        pool.map_or(&[], |pool| &self.scenario.pools[pool].0)
+    }
+
+    /// When Ceph next serves a guest's disks.
+    pub fn next_up(&self, vmid: u32, time: Duration) -> Duration {
+        let pool = self.guests[(vmid - FIRST) as usize].plan.pool;
+        pool.map_or(time, |pool| self.scenario.pools[pool].next_up(time))
+    }
+
+    /// Opens a guest's image, and returns whether a client has a watch on it.
+    pub fn touch(&mut self, vmid: u32, at: Duration) -> bool {
+        let guest = self.guest(vmid);
+        let until = *guest.watched_until.get_or_insert(at + WATCH_TIMEOUT);
+        at < until.max(guest.plan.in_use_until) || guest.has_process
+    }
+}
+
+impl Process<'_> {
+    /// One call to the outside: it takes a moment, in which others may run, and then has its
+    /// effect.
+    pub fn call<T>(&self, effect: impl FnOnce(&mut Machine) -> T) -> T {
+        let stalls = {
+            let machine = &mut *self.machine();
+            machine.rng.u32(0..machine.scenario.stall_one_in) == 0
+        };
+        self.pause_between(1, if stalls { 2000 } else { 4 });
+        effect(&mut self.machine())
+    }
+
+    /// Checks disks as the product does: Ceph gets three quarters of the limit, and the check ends
+    /// when the last image has answered.
+    pub fn ask_ceph(&self, vmids: &[u32], limit: Duration) -> BTreeMap<u32, DiskState> {
+        if vmids.is_empty() {
+            return BTreeMap::new();
+        }
+        let begun = self.call(|_| self.time());
+        let (timeout, mut end, mut disks) = (begun + limit * 3 / 4, begun, BTreeMap::new());
+        for &vmid in vmids {
+            let machine = &mut *self.machine();
+            let asked = machine.next_up(vmid, begun);
+            let answered = machine.next_up(vmid, asked + machine.scenario.ceph_latency);
+            end = end.max(answered.min(timeout));
+            let state = if answered > timeout {
+                DiskState::Away(String::new())
+            } else if machine.touch(vmid, answered) {
+                DiskState::InUse(String::new())
+            } else {
+                DiskState::Ready
+            };
+            disks.insert(vmid, state);
+        }
+        self.pause_until(end);
+        trace!(self, "has checked for {:.1?}: {disks:?}", end - begun);
+        disks
+    }
+}

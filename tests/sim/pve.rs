@@ -1,0 +1,248 @@
+//! Proxmox VE and HA: tasks, bulk starts, and the start of one guest with its hook.
+
+use crate::flow::hook::{HookAnswer, Patience, decide_start};
+use crate::flow::ledger::{DiskState, Starter};
+use crate::flow::world::{TaskKind, TaskStatus};
+use crate::invariants::Cause;
+use crate::machine::{
+    CHECK_DEADLINE, CONNECT_TIMEOUT, DEADLINE, Task, WATCH_TIMEOUT, WATCHER_GRACE,
+};
+use crate::scenario::seconds;
+use crate::scheduler::{Pid, Process};
+use crate::systemd::await_quorum;
+use std::time::Duration;
+
+/// How long Proxmox VE waits for QEMU to open its disks.
+const QEMU_TIMEOUT: Duration = seconds(30);
+
+pub fn begin_task(p: &Process, kind: TaskKind, pid: Pid, starter: Starter) -> usize {
+    trace!(p, "begins the task {kind:?}");
+    let tasks = &mut p.machine().tasks;
+    // Two processes may begin within one tick of the kernel's clock, but not two bulk starts.
+    let begun = p.time() + Duration::from_nanos(tasks.len() as u64);
+    tasks.push(Task {
+        kind,
+        begun,
+        status: TaskStatus::Running,
+        pid,
+        starter,
+        was_seen_running: false,
+    });
+    tasks.len() - 1
+}
+
+/// Ends a process's task, unless it was stopped before, and frees what the process held.
+pub fn end_task(p: &Process, pid: Pid, status: TaskStatus) {
+    trace!(p, "ends a task: {status:?}");
+    let machine = &mut *p.machine();
+    let is_its = |task: &&mut Task| task.pid == pid && task.status == TaskStatus::Running;
+    if let Some(task) = machine.tasks.iter_mut().find(is_its) {
+        task.status = status;
+    }
+    for guest in &mut machine.guests {
+        guest.locked_by.take_if(|owner| *owner == pid);
+    }
+}
+
+/// `pvesh create /nodes/localhost/startall`. If its task is killed, its unit hangs.
+pub fn start_all(p: &Process, starter: Starter, mut vmids: Vec<u32>) {
+    p.pause_between(500, 3000);
+    begin_task(p, TaskKind::BulkStart(None), p.pid, starter);
+    let max_workers = p.machine().scenario.max_workers;
+    let plan = |vmid: u32| p.machine().guest(vmid).plan;
+    vmids.retain(|vmid| p.machine().guest(*vmid).should_run);
+    vmids.sort_by_key(|vmid| (plan(*vmid).order, *vmid));
+    let mut workers = Vec::new();
+    let mut status = TaskStatus::Done;
+    'orders: for order in vmids.chunk_by(|a, b| plan(*a).order == plan(*b).order) {
+        for &vmid in order {
+            if !p.machine().has_quorum(p.time()) {
+                status = TaskStatus::Failed("no quorum".to_owned());
+                p.machine().record_abort(starter, &vmids);
+                break 'orders;
+            }
+            if !p.machine().guest(vmid).has_process {
+                workers.push(spawn_start(p, vmid, starter));
+                p.pause(plan(vmid).up);
+                await_fewer(p, &workers, max_workers);
+            } else if p.machine().guest(vmid).is_backed_up {
+                p.machine().record_failure(vmid, starter, Cause::Other, p.time());
+            }
+        }
+        await_fewer(p, &workers, 1);
+    }
+    end_task(p, p.pid, status);
+    p.pause_between(10, 1000);
+    let machine = &mut *p.machine();
+    machine.bulk_start_unit.take_if(|unit| *unit == p.pid);
+    machine.is_booting &= starter != Starter::Boot;
+}
+
+fn await_fewer(p: &Process, tasks: &[usize], than: usize) {
+    let is_running = |id: &&usize| p.machine().tasks[**id].status == TaskStatus::Running;
+    while tasks.iter().filter(is_running).count() >= than {
+        p.pause(seconds(1));
+    }
+}
+
+pub fn spawn_start(p: &Process, vmid: u32, starter: Starter) -> usize {
+    let pid = p.spawn(("start", vmid), move |p| {
+        let begun = p.time();
+        let status = match start(p, vmid, starter) {
+            Ok(()) => TaskStatus::Done,
+            Err(cause) => {
+                p.machine().record_failure(vmid, starter, cause, begun);
+                TaskStatus::Failed(cause.error().to_owned())
+            }
+        };
+        p.pause_between(10, 300);
+        end_task(p, p.pid, status);
+    });
+    begin_task(p, TaskKind::Start(vmid), pid, starter)
+}
+
+/// `qmstart` or `vzstart`.
+fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
+    let plan = p.machine().guest(vmid).plan;
+    p.pause_between(100, 1000);
+    let is_free = p.machine().has_quorum(p.time()) && lock_config(p, vmid) && {
+        let machine = &mut *p.machine();
+        let guest = machine.guest(vmid);
+        guest.is_here && !guest.has_process && !guest.is_backed_up
+    };
+    if !is_free {
+        return Err(Cause::Other);
+    }
+    if let Some(timeout) = plan.maps_first {
+        open_disks(p, vmid, timeout)?;
+    }
+    let is_hooked = plan.has_hook && p.machine().has_tool;
+    if is_hooked {
+        run_hook(p, vmid, starter)?;
+    }
+    p.pause_between(300, 2000);
+    if let Err(cause) = open_disks(p, vmid, QEMU_TIMEOUT) {
+        if plan.outlives_timeout && plan.own_failures == 0 {
+            p.machine().guest(vmid).has_process = true;
+            p.machine().record_start(vmid, starter, p.time());
+        }
+        return Err(cause);
+    }
+    p.machine().touch(vmid, p.time());
+    p.machine().guest(vmid).has_process = true;
+    if p.machine().guest(vmid).plan.own_failures > 0 {
+        p.pause_between(100, 500);
+        let machine = &mut *p.machine();
+        let guest = machine.guest(vmid);
+        guest.has_process = false;
+        guest.plan.own_failures -= 1;
+        guest.watched_until = Some(p.time() + WATCH_TIMEOUT);
+        return Err(Cause::QemuExited);
+    }
+    trace!(p, "the guest runs");
+    p.machine().record_start(vmid, starter, p.time());
+    Ok(())
+}
+
+/// What `commands::hook::pre_start` makes of the answer of `flow`.
+fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
+    let (deadline, mut disks) = (p.time() + DEADLINE, DiskState::Ready);
+    let answer = decide_start(p, vmid, starter, &mut |patience| {
+        disks = match patience {
+            Patience::Brief => check_once(p, vmid, CONNECT_TIMEOUT),
+            Patience::OneCheck => check_once(p, vmid, CHECK_DEADLINE),
+            Patience::Deadline => check_until(p, vmid, starter, deadline),
+        };
+        p.machine().record_check(vmid, starter, &disks, p.time());
+        disks.clone()
+    });
+    trace!(p, "the hook answers {answer:?}");
+    p.machine().record_answer(vmid, starter, &answer, &disks, p.time());
+    match (answer, disks) {
+        (HookAnswer::ByDisks, DiskState::Ready) => Ok(()),
+        (HookAnswer::ByDisks, DiskState::Away(_)) if starter != Starter::Person => Ok(()),
+        _ => Err(Cause::Refused),
+    }
+}
+
+fn check_once(p: &Process, vmid: u32, limit: Duration) -> DiskState {
+    p.ask_ceph(&[vmid], limit).remove(&vmid).expect("each guest has an answer")
+}
+
+/// Checks until the disks are ready or the time is over, as `act::wait` does.
+fn check_until(p: &Process, vmid: u32, starter: Starter, deadline: Duration) -> DiskState {
+    let end = if starter == Starter::Person { deadline } else { deadline + WATCHER_GRACE };
+    let (mut pause, mut limit, mut in_use) = (Duration::from_millis(500), CONNECT_TIMEOUT, None);
+    loop {
+        let disks = check_once(p, vmid, limit);
+        let until = match disks {
+            DiskState::Ready => return disks,
+            DiskState::Away(_) => {
+                (limit, in_use) = ((limit * 2).min(CHECK_DEADLINE), None);
+                deadline
+            }
+            DiskState::InUse(_) => end.min(*in_use.get_or_insert(p.time()) + WATCHER_GRACE),
+        };
+        if p.time() + pause >= until {
+            return disks;
+        }
+        p.pause(pause);
+        pause = (pause * 2).min(seconds(5));
+    }
+}
+
+/// `lock_config`, which waits ten seconds.
+pub fn lock_config(p: &Process, vmid: u32) -> bool {
+    (0..20).any(|_| {
+        let has_it = *p.machine().guest(vmid).locked_by.get_or_insert(p.pid) == p.pid;
+        if !has_it {
+            p.pause(Duration::from_millis(500));
+        }
+        has_it
+    })
+}
+
+fn open_disks(p: &Process, vmid: u32, timeout: Duration) -> Result<(), Cause> {
+    let (served, end) = (p.machine().next_up(vmid, p.time()), p.time() + timeout);
+    p.pause_until(served.min(end));
+    if served <= end { Ok(()) } else { Err(Cause::CephAway { from: end - timeout, until: served }) }
+}
+
+/// Tries twice (`max_restart: 1`, no other node), the first time within so many seconds, and then
+/// gives the guest up.
+pub fn run_by_ha(p: &Process, vmid: u32, within: u64) {
+    let is_due = |p: &Process| {
+        while p.machine().guest(vmid).is_backed_up || !p.machine().has_quorum(p.time()) {
+            p.pause(seconds(10));
+        }
+        let machine = &mut *p.machine();
+        let guest = machine.guest(vmid);
+        guest.is_here && guest.should_run && !guest.has_process
+    };
+    for most in [within, 10] {
+        p.pause_between(5000, most * 1000);
+        if !is_due(p) {
+            return;
+        }
+        let task = spawn_start(p, vmid, Starter::Program);
+        await_fewer(p, &[task], 1);
+        if p.machine().tasks[task].status == TaskStatus::Done {
+            return;
+        }
+    }
+    p.pause_between(1000, 10_000);
+    if is_due(p) {
+        trace!(p, "gives the guest up");
+        p.machine().guest(vmid).ha_gave_up = true;
+    }
+}
+
+/// The second half of handing a guest back: once HA has noticed that it is disabled, it is enabled.
+pub fn enable_in_ha(p: &Process, vmid: u32) {
+    p.pause_between(1000, 10_000);
+    await_quorum(p);
+    trace!(p, "enables {vmid} in HA");
+    p.machine().guest(vmid).ha_gave_up = false;
+    p.machine().guest(vmid).is_being_handed_back = false;
+    p.spawn(("HA", vmid), move |p| run_by_ha(p, vmid, 20));
+}

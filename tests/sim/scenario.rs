@@ -1,0 +1,232 @@
+//! One boot, drawn from a seed. Each kind of trouble is off in most boots, so that none hides the
+//! others. Nothing here aims at a known bug.
+
+use fastrand::Rng;
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+pub const NEVER: Duration = Duration::from_secs(1 << 40);
+/// The VMID of the first guest.
+pub const FIRST: u32 = 101;
+
+pub const fn seconds(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+#[derive(Debug, Clone)]
+pub struct Scenario {
+    pub guests: Vec<GuestPlan>,
+    pub pools: [Pool; 2],
+    /// When Proxmox VE begins to start all guests.
+    pub start_all_at: Duration,
+    pub max_workers: usize,
+    /// How long Ceph takes to answer when it is up.
+    pub ceph_latency: Duration,
+    /// One call in so many stalls for up to two seconds, as on a node that is busy booting.
+    pub stall_one_in: u32,
+    pub no_quorum: Range<Duration>,
+    /// While `pve-cluster` restarts, /etc/pve is empty.
+    pub no_etc_pve: Range<Duration>,
+    pub events: Vec<(Duration, Event)>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct GuestPlan {
+    /// `None` for local disks.
+    pub pool: Option<usize>,
+    pub order: u32,
+    pub up: Duration,
+    pub by_ha: bool,
+    pub has_hook: bool,
+    /// How long Proxmox VE waits for Ceph before it calls the hook, as for a container on krbd.
+    pub maps_first: Option<Duration>,
+    /// Whether QEMU stays, and goes on once Ceph is back, if its start times out.
+    pub outlives_timeout: bool,
+    pub other_config: Option<OtherConfig>,
+    /// A client from before the power cut, which Ceph drops 30 s after the image is touched.
+    pub dead_client: bool,
+    /// A living client elsewhere has the disk open until then.
+    pub in_use_until: Duration,
+    /// So many starts fail because QEMU exits. Each leaves a watch for 30 s.
+    pub own_failures: u32,
+}
+
+/// The config of a stopped guest that names the same disk.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum OtherConfig {
+    OldCopy,
+    /// It may have been written since the power cut.
+    OfUnknownAge,
+}
+
+/// When a pool does not serve its images.
+#[derive(Debug, Clone)]
+pub struct Pool(pub Vec<Range<Duration>>);
+
+#[derive(Debug, Clone, Copy)]
+pub enum Event {
+    Stop(u32),
+    Start(u32),
+    TurnOnbootOff(u32),
+    AttachDiskElsewhere(u32),
+    MapDisk(u32),
+    MoveToAnotherNode(u32),
+    PowerOffInside(u32),
+    Backup(u32),
+    BulkStart(u32),
+    StopSomeTask,
+    StartAllOnboot,
+    StopService,
+    Upgrade,
+    /// From the release whose service kept no ledger.
+    UpgradeFromNotes,
+    KillService,
+}
+
+impl Pool {
+    /// The first time from `time` on at which the pool serves.
+    pub fn next_up(&self, time: Duration) -> Duration {
+        self.0
+            .iter()
+            .fold(time, |time, outage| if outage.contains(&time) { outage.end } else { time })
+    }
+}
+
+fn between(rng: &mut Rng, from: u64, to: u64) -> Duration {
+    Duration::from_millis(rng.u64(from * 1000..=to * 1000))
+}
+
+fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.usize(0..choices.len())]
+}
+
+impl Scenario {
+    pub fn draw(seed: u64) -> Self {
+        let rng = &mut Rng::with_seed(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut one_in = |n| rng.u32(0..n) == 0;
+        let [two_pools, flaps, slow, loses_quorum, restarts_pmxcfs] =
+            [3, 4, 10, 12, 12].map(&mut one_in);
+        let [ha, no_hook, containers, lingering, shared, dead, living, failing] =
+            [4, 8, 4, 8, 8, 3, 8, 6].map(&mut one_in);
+
+        let pool = |rng: &mut Rng, may_be_dead: bool| {
+            let back_at = match rng.u32(0..20) {
+                0..=2 => Duration::ZERO,
+                3 if may_be_dead => NEVER,
+                3..=13 => between(rng, 0, 60),
+                _ => between(rng, 0, 500),
+            };
+            let mut outages = vec![Duration::ZERO..back_at; 1];
+            for _ in 0..if flaps { rng.u32(1..=2) } else { 0 } {
+                let (served, away) = (pick(rng, &[20, 60, 300]), pick(rng, &[30, 200, 500]));
+                let from = outages[outages.len() - 1].end + between(rng, 1, served);
+                outages.push(from..from + between(rng, 1, away));
+            }
+            Pool(outages)
+        };
+        let pools = [pool(rng, false), pool(rng, true)];
+
+        let guest = |rng: &mut Rng| {
+            let mut some = |is_on: bool| is_on && rng.u32(0..3) == 0;
+            let [local, by_ha, no_hook, maps_first, outlives_timeout] =
+                [true, ha, no_hook, containers, lingering].map(&mut some);
+            let [shares, dead_client, in_use, fails] =
+                [shared, dead, living, failing].map(&mut some);
+            let pool = (!local).then(|| usize::from(two_pools && rng.bool()));
+            let other_config = pick(rng, &[OtherConfig::OldCopy, OtherConfig::OfUnknownAge]);
+            GuestPlan {
+                pool,
+                order: rng.u32(1..=3),
+                up: seconds(pick(rng, &[3, 3, 0, 15])),
+                by_ha,
+                has_hook: !no_hook && !local,
+                maps_first: (maps_first && !local).then(|| seconds(pick(rng, &[5, 300]))),
+                outlives_timeout,
+                other_config: (shares && !local).then_some(other_config),
+                dead_client: dead_client && !local,
+                in_use_until: if in_use && !local { between(rng, 0, 900) } else { Duration::ZERO },
+                own_failures: if fails { pick(rng, &[1, 2, 99]) } else { 0 },
+            }
+        };
+        let guests: Vec<GuestPlan> = (0..rng.usize(1..=6)).map(|_| guest(rng)).collect();
+        let latest = pick(rng, &[12, 12, 12, 12, 12, 120]);
+        let start_all_at = between(rng, 1, latest);
+
+        // Most things happen while guests are being started.
+        let moment = |rng: &mut Rng| match rng.u32(0..4) {
+            0 => start_all_at + between(rng, 0, 40),
+            1 => pools[0].0[0].end + between(rng, 0, 40),
+            2 => pools[0].0[pools[0].0.len() - 1].start + between(rng, 0, 40),
+            _ => between(rng, 1, 600),
+        };
+        let period = |rng: &mut Rng, is_on: bool, longest| {
+            let from = if is_on { moment(rng) } else { NEVER };
+            from..from + between(rng, 1, longest)
+        };
+        let (no_quorum, no_etc_pve) =
+            (period(rng, loses_quorum, 90), period(rng, restarts_pmxcfs, 8));
+        let event = |rng: &mut Rng| {
+            let vmid = FIRST + rng.u32(0..guests.len() as u32);
+            let events = [
+                Event::Stop(vmid),
+                Event::Start(vmid),
+                Event::TurnOnbootOff(vmid),
+                Event::AttachDiskElsewhere(vmid),
+                Event::MapDisk(vmid),
+                Event::MoveToAnotherNode(vmid),
+                Event::PowerOffInside(vmid),
+                Event::PowerOffInside(vmid),
+                Event::Backup(vmid),
+                Event::BulkStart(vmid),
+                Event::StopSomeTask,
+                Event::StartAllOnboot,
+                Event::StopService,
+                Event::Upgrade,
+                Event::UpgradeFromNotes,
+                Event::KillService,
+            ];
+            (moment(rng), pick(rng, &events))
+        };
+        let events = (0..pick(rng, &[0, 0, 1, 1, 2, 4])).map(|_| event(rng)).collect();
+        let ceph_latency =
+            if slow { between(rng, 5, 15) } else { Duration::from_millis(rng.u64(50..=1000)) };
+        Self {
+            max_workers: pick(rng, &[1, 4]),
+            stall_one_in: pick(rng, &[20, 500, 5000]),
+            guests,
+            pools,
+            start_all_at,
+            ceph_latency,
+            no_quorum,
+            no_etc_pve,
+            events,
+        }
+    }
+
+    /// Whether Ceph serves every image at once, all the time, and nobody else has one open.
+    pub fn is_ceph_healthy(&self) -> bool {
+        self.pools.iter().flat_map(|pool| &pool.0).all(Range::is_empty)
+            && self.ceph_latency <= seconds(1)
+            && self.guests.iter().all(|plan| !plan.dead_client && plan.in_use_until.is_zero())
+    }
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (vmid, plan) in (FIRST..).zip(&self.guests) {
+            writeln!(f, "guest {vmid}: {plan:?}")?;
+        }
+        for (number, pool) in self.pools.iter().enumerate() {
+            writeln!(f, "pool {number} is away: {:?}", pool.0)?;
+        }
+        for (what, when) in [("no quorum", &self.no_quorum), ("no /etc/pve", &self.no_etc_pve)] {
+            if when.start < NEVER {
+                writeln!(f, "{what}: {when:?}")?;
+            }
+        }
+        let Self { ceph_latency, max_workers, stall_one_in, .. } = self;
+        write!(f, "Ceph answers after {ceph_latency:?}, max_workers is {max_workers}, ")?;
+        write!(f, "one call in {stall_one_in} stalls")
+    }
+}

@@ -1,0 +1,77 @@
+//! The boot, and the life of the service's process.
+
+use crate::flow::ledger::Starter;
+use crate::flow::service::Service;
+use crate::machine::{LATE_START, WATCHER_GRACE};
+use crate::scenario::seconds;
+use crate::scheduler::Process;
+use crate::{administrator, pve};
+use std::time::Duration;
+
+pub fn power_on(p: &Process) {
+    let scenario = p.machine().scenario.clone();
+    if p.machine().has_tool {
+        start_service(p, Duration::ZERO);
+    }
+    for (at, event) in scenario.events {
+        p.spawn(("administrator", 0), move |p| {
+            p.pause_until(at);
+            administrator::act(p, event);
+        });
+    }
+    p.pause_until(scenario.start_all_at);
+    await_quorum(p);
+    let vmids = p.machine().vmids();
+    let (by_ha, others) = vmids.partition(|vmid| p.machine().guest(*vmid).plan.by_ha);
+    p.spawn(("Start all", 0), move |p| pve::start_all(p, Starter::Boot, others));
+    for vmid in by_ha {
+        p.spawn(("HA", vmid), move |p| pve::run_by_ha(p, vmid, 120));
+    }
+}
+
+pub fn await_quorum(p: &Process) {
+    while !p.machine().has_quorum(p.time()) {
+        p.pause(seconds(1));
+    }
+}
+
+pub fn start_service(p: &Process, after: Duration) {
+    let pid = p.spawn(("service", 0), move |p| {
+        p.pause(after);
+        p.pause_between(20, 500);
+        p.machine().holds_service_lock = true;
+        run_service(p, &[], Duration::ZERO);
+    });
+    let machine = &mut *p.machine();
+    (machine.service, machine.is_service_by_hand) = (Some(pid), false);
+}
+
+/// What `commands::deferred_starts` does once it has the service's lock.
+pub fn run_service(p: &Process, chosen: &[u32], episode: Duration) {
+    trace!(p, "begins");
+    let service = Service::open(p, WATCHER_GRACE, (chosen, episode)).expect("/run can be written");
+    p.machine().is_service_stopped = false;
+    await_quorum(p);
+    if !p.machine().is_service_by_hand {
+        p.pause(seconds(3));
+    }
+    let vmids = p.machine().vmids();
+    for vmid in vmids {
+        if p.machine().guest(vmid).is_being_handed_back {
+            pve::enable_in_ha(p, vmid);
+        }
+    }
+    let end = service.run(p, LATE_START);
+    p.call(|machine| (machine.service, machine.holds_service_lock) = (None, false));
+    trace!(p, "ends: {end:?}");
+}
+
+/// Returns whether there was a service to kill.
+pub fn kill_service(p: &Process) -> bool {
+    let machine = &mut *p.machine();
+    let Some(pid) = machine.service.take() else { return false };
+    machine.service_threads.drain(..).chain([pid]).for_each(|pid| p.kill(pid));
+    machine.holds_service_lock = false;
+    machine.service_kills += 1;
+    true
+}

@@ -1,0 +1,169 @@
+//! What the hook and the service see of the simulated node.
+
+use crate::flow::ledger::{DiskState, HookNote, Ledger, Starter};
+use crate::flow::world::{
+    ConfigLock, DiskSharer, FlowEvent, GuestFacts, HaState, NodeReader, TaskFacts, TaskKind,
+    TaskStatus, Units, World,
+};
+use crate::machine::{CHECK_DEADLINE, Guest, Machine, Task};
+use crate::scenario::{FIRST, OtherConfig};
+use crate::scheduler::Process;
+use crate::{pve, systemd};
+use anyhow::{Result, bail};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+impl Machine {
+    pub fn task_facts(&self) -> Vec<TaskFacts> {
+        let facts = |task: &Task| {
+            let starter = Some(task.starter).filter(|_| task.status == TaskStatus::Running);
+            let kind = match task.kind {
+                TaskKind::BulkStart(_) => TaskKind::BulkStart(starter),
+                kind => kind,
+            };
+            TaskFacts { kind, begun: task.begun, status: task.status.clone() }
+        };
+        self.tasks.iter().map(facts).collect()
+    }
+
+    /// Only the service knows that a guest which HA has as disabled is being handed back.
+    pub fn guest_facts(&self, for_service: bool) -> BTreeMap<u32, GuestFacts> {
+        let facts = |guest: &Guest| {
+            let is_handed_back = guest.is_being_handed_back && for_service;
+            let has_given_up = guest.ha_gave_up && !is_handed_back;
+            let is_shared = guest.shared_since.is_some()
+                || guest.plan.other_config == Some(OtherConfig::OldCopy);
+            let sharer = DiskSharer { vmid: 999, runs: false, written: guest.shared_since };
+            GuestFacts {
+                order: guest.plan.order,
+                is_on_ceph: guest.plan.pool.is_some(),
+                should_run: guest.should_run && (is_handed_back || !guest.is_being_handed_back),
+                may_be_deferred: true,
+                ha: (guest.plan.by_ha).then_some(if has_given_up {
+                    HaState::GaveUp
+                } else {
+                    HaState::Active
+                }),
+                lock: guest.is_backed_up.then_some(ConfigLock::Backup),
+                has_process: guest.has_process,
+                mapped: guest.is_mapped.then_some(0),
+                sharers: Vec::from_iter(is_shared.then_some(sharer)),
+            }
+        };
+        let here = (FIRST..).zip(&self.guests).filter(|(_, guest)| guest.is_here);
+        here.map(|(vmid, guest)| (vmid, facts(guest))).collect()
+    }
+}
+
+impl NodeReader for Process<'_> {
+    fn tasks(&self) -> Vec<TaskFacts> {
+        self.call(|machine| machine.task_facts())
+    }
+
+    fn notes(&self) -> Result<BTreeMap<u32, HookNote>> {
+        Ok(self.call(|machine| machine.notes.clone()))
+    }
+
+    fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
+        self.call(|machine| {
+            if machine.scenario.no_etc_pve.contains(&self.time()) {
+                bail!("/etc/pve is empty");
+            }
+            Ok(machine.guest_facts(machine.service == Some(self.pid)))
+        })
+    }
+
+    fn ledger(&self) -> Result<Ledger> {
+        Ok(self.call(|machine| machine.ledger.clone()))
+    }
+
+    fn service_runs(&self) -> bool {
+        self.call(|machine| machine.holds_service_lock)
+    }
+}
+
+impl World for Process<'_> {
+    fn now(&self) -> Duration {
+        self.time()
+    }
+
+    fn sleep(&self, time: Duration) {
+        self.pause(time);
+    }
+
+    fn node(&self) -> &impl NodeReader {
+        self
+    }
+
+    fn units(&self) -> Result<Units> {
+        Ok(self.call(|machine| Units {
+            has_quorum: machine.has_quorum(self.time()),
+            is_shutting_down: false,
+            is_booting: machine.is_booting,
+            has_bulk_start: machine.bulk_start_unit.is_some(),
+        }))
+    }
+
+    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
+        self.ask_ceph(vmids, CHECK_DEADLINE)
+    }
+
+    fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {
+        self.call(|machine| machine.notes.insert(vmid, note.clone()));
+        trace!(self, "writes {note:?}");
+        Ok(())
+    }
+
+    fn write_ledger(&self, ledger: &Ledger) -> Result<()> {
+        let before = self.call(|machine| std::mem::replace(&mut machine.ledger, ledger.clone()));
+        for task in &mut self.machine().tasks {
+            task.was_seen_running |= ledger.starter_at(task.begun) == Some(Starter::Person);
+        }
+        if self.machine().is_traced {
+            let is_new = |(vmid, entry): &(&u32, _)| before.entries.get(vmid) != Some(*entry);
+            for (vmid, entry) in ledger.entries.iter().filter(is_new) {
+                trace!(self, "records {vmid}: {:?}", entry.state);
+            }
+        }
+        Ok(())
+    }
+
+    fn start_service(&self) -> Result<()> {
+        if self.call(|machine| machine.service.is_none()) {
+            systemd::start_service(self, Duration::ZERO);
+        }
+        Ok(())
+    }
+
+    fn start_guests(&self, vmids: &[u32]) -> Result<()> {
+        // The product first stops the unit, which may hang.
+        if let Some(pid) = self.call(|machine| machine.bulk_start_unit.take()) {
+            self.kill(pid);
+            self.machine().check_bulk_start_has_ended(pid);
+        }
+        self.call(Machine::check_ceph_was_late);
+        let vmids = vmids.to_vec();
+        let pid =
+            self.spawn(("our bulk start", 0), |p| pve::start_all(p, Starter::Deferred, vmids));
+        self.machine().bulk_start_unit = Some(pid);
+        Ok(())
+    }
+
+    fn hand_back_to_ha(&self, vmid: u32) {
+        let is_due = self.call(|machine| {
+            let guest = machine.guest(vmid);
+            guest.ha_gave_up && guest.should_run && guest.is_here
+        });
+        if is_due {
+            self.machine().check_hand_back(vmid, self.time());
+            self.machine().guest(vmid).is_being_handed_back = true;
+            let thread = self.spawn(("service", 0), move |p| pve::enable_in_ha(p, vmid));
+            self.machine().service_threads.push(thread);
+        }
+    }
+
+    fn report(&self, event: FlowEvent<'_>) {
+        self.call(|machine| machine.record_report(event));
+        trace!(self, "says {event:?}");
+    }
+}
