@@ -17,7 +17,7 @@ use super::session::GuestSession;
 use super::urgency::{Urgency, put_back, urgency};
 use super::{marks, own_maps};
 use crate::diagnose::finding::{Finding, RemedyKind};
-use crate::diagnose::{budget, device, diagnose};
+use crate::diagnose::{budget, device};
 use crate::journal::RunId;
 use crate::observe::lock_owner::{self, Life};
 use crate::observe::survey::Survey;
@@ -159,7 +159,7 @@ impl<'a> RepairRun<'a> {
         let mut round = 0;
         loop {
             let survey = Survey { history: history.clone(), ..self.observe()? };
-            let mut findings = standing.judge(&survey, diagnose(&survey, policy));
+            let mut findings = standing.judge(&survey, policy);
             if self.leaves_locks {
                 leave_locks(&survey, &mut findings);
             }

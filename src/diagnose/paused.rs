@@ -60,7 +60,9 @@ pub fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<S
     if let Some(entry) = entries.iter().find(ends) {
         return Some(format!("its dead client is on the OSD blocklist only until {}", entry.until));
     }
-    if entries.is_empty() && disk.unwatched_for.is_some_and(|seconds| seconds >= LOST_AFTER) {
+    if entries.is_empty()
+        && disk.unwatched_for.found().is_some_and(|seconds| *seconds >= LOST_AFTER)
+    {
         return Some(
             "its client has lost its watch on the image, and would write without a \
             lock"

@@ -10,7 +10,7 @@ use crate::sys::reading::Reading;
 /// The mismatch, if the monitors' map, the image's default map options and the release of `rbd`
 /// were read. It is a warning before a map, which is more certain.
 pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
-    let only = image.survey.cluster_facts(image.disk)?.only_protocol.as_deref()?;
+    let only = image.survey.cluster_facts(image.disk)?.only_protocol.found()?.as_str();
     // PVE maps nothing that is mapped, and a map that was tried has a finding of its own.
     let unmapped = matches!(&image.mapped, Reading::Known(mapped) if mapped.is_empty());
     let read = image.survey.node.rbd_release.as_ref()?.known().is_some();

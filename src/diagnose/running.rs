@@ -28,7 +28,7 @@ pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
         );
         return Some(saved_by_rescue(image, Finding::new(Code::DiskDead, detail)));
     }
-    let seconds = image.disk.unwatched_for?;
+    let seconds = *image.disk.unwatched_for.found()?;
     if let Some((owner, entry)) = fenced_owner(image.survey, image.disk) {
         let detail = format!(
             "no client of this node watches the image, and the owner of its lock, {owner}, is on \

@@ -52,7 +52,7 @@ fn concerned(survey: &Survey) -> Vec<usize> {
         let cluster = survey.cluster_facts(disk);
         disk.disk.access == Access::Krbd
             && cluster.is_some_and(|facts| {
-                dead.contains(facts.fsid.as_str()) || facts.only_protocol.is_some()
+                dead.contains(facts.fsid.as_str()) || facts.only_protocol.found().is_some()
             })
     };
     (0..survey.disks.len()).filter(|disk| concerned(&survey.disks[*disk])).collect()

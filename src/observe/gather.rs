@@ -37,6 +37,7 @@ use crate::observe::{
     taken_off, write_rights,
 };
 use crate::rbd::spec::Spec;
+use crate::sys::lookup::Lookup;
 use crate::sys::reading::{Failure, Reading, error_text};
 use crate::sys::root::Root;
 use crate::sys::side_by_side::for_each;
@@ -96,7 +97,7 @@ pub fn gather_node(root: &Root, seen: &Survey, start: WhichStart) -> Result<Opti
     for disk in 0..survey.disks.len() {
         // Ceph was asked for the watchers before this was mapped.
         if survey.mapped(&survey.disks[disk]) != seen.mapped(&seen.disks[disk]) {
-            survey.disks[disk].unwatched_for = None;
+            survey.disks[disk].unwatched_for = Lookup::Absent;
         }
     }
     Ok(Some(survey))
@@ -241,10 +242,10 @@ impl Gathering<'_> {
             disk: disk.clone(),
             reading: None,
             namesakes: Vec::new(),
-            lost_data_pool: None,
+            lost_data_pool: Lookup::Unknown,
             linked_device: None,
-            file_at_link: None,
-            unwatched_for: None,
+            file_at_link: Lookup::Unknown,
+            unwatched_for: Lookup::Unknown,
             own_run: None,
             map_options: None,
             lock_owner: None,
@@ -457,16 +458,20 @@ fn look_for_qemus_keys(root: &Root, surveys: &mut [Survey], limit: Duration) {
 /// (`get_rbd_dev_path` of its RBDPlugin), with that of each cluster. Ceph itself does not need it
 /// there.
 fn look_for_device_fsids(root: &Root, surveys: &mut [Survey]) {
-    let text = LazyCell::new(|| root.read_text("/etc/pve/ceph.conf").ok().flatten());
+    let text = LazyCell::new(|| root.read_text("/etc/pve/ceph.conf"));
     for Survey { storages, clusters, .. } in surveys {
         let own = storages.values_mut().filter(|storage| storage.connection.mon_host.is_none());
         for storage in own {
             let cluster = clusters.get(storage.cluster).and_then(Reading::known);
-            let (Some(cluster), Some(text)) = (cluster, text.as_ref()) else { continue };
+            let (Some(cluster), Ok(text)) = (cluster, &*text) else {
+                storage.device_fsid = Lookup::Unknown;
+                continue;
+            };
+            let Some(text) = text else { continue };
             let mut lines = settings(text, "fsid").into_iter();
             let named = lines.rfind(|setting| setting.section == "global");
             let named = named.map(|setting| setting.value).unwrap_or_default();
-            storage.device_fsid = (named != cluster.fsid).then_some(named);
+            storage.device_fsid = Lookup::known((named != cluster.fsid).then_some(named));
         }
     }
 }
@@ -583,7 +588,8 @@ fn link_devices(root: &Root, survey: &mut Survey) {
         let disk = &survey.disks[index];
         let place = survey.cluster_facts(disk).map(|cluster| &cluster.fsid).zip(disk.spec());
         let device = place.as_ref().and_then(|(fsid, spec)| device::linked(root, fsid, spec));
-        let file = place.and_then(|(fsid, spec)| device::file_at_link(root, fsid, &spec));
+        let file =
+            place.map_or(Lookup::Unknown, |(fsid, spec)| device::file_at_link(root, fsid, &spec));
         let disk = &mut survey.disks[index];
         (disk.linked_device, disk.file_at_link) = (device, file);
     }
@@ -618,7 +624,7 @@ fn storage(
         keyring,
         qemu_keyring: None,
         second_key: None,
-        device_fsid: None,
+        device_fsid: Lookup::Absent,
         way: None,
         keyring_written: None,
     }

@@ -6,6 +6,7 @@ use crate::observe::pve::guest::Access;
 use crate::observe::sightings::{forget, silent_for};
 use crate::observe::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
+use crate::sys::lookup::Lookup;
 use crate::sys::reading::Reading;
 use crate::sys::root::Root;
 use crate::sys::time;
@@ -24,29 +25,64 @@ pub fn add_lost_watches(root: &Root, surveys: &mut [Survey]) {
     }
 }
 
-fn of_disk(root: &Root, survey: &Survey, disk: &DiskFacts) -> Option<u64> {
-    let facts = disk.facts()?;
-    let watchers = facts.watchers.known()?;
-    let mapped = survey.mapped(disk).known().cloned().unwrap_or_default();
+fn of_disk(root: &Root, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
+    let (Some(facts), Some(cluster)) = (disk.facts(), survey.cluster_facts(disk)) else {
+        return if disk.failure().is_some() { Lookup::Unknown } else { Lookup::Absent };
+    };
+    let Reading::Known(watchers) = &facts.watchers else { return Lookup::Unknown };
     let runs = survey.node.running == Reading::Known(true) && survey.guest.locked().is_none();
     let watched = match disk.disk.access {
         Access::Librbd if runs && disk.disk.is_written() => {
             watchers.iter().any(|watcher| survey.node.has_client(&watcher.address))
         }
         _ => {
+            let Reading::Known(mapped) = survey.mapped(disk) else { return Lookup::Unknown };
             let old = |made: u64| survey.taken_at.saturating_sub(made) > YOUNG;
             let counts = |m: &&Mapping| m.read_only != Some(true) && m.made_at.is_none_or(old);
             let mut clients = mapped.iter().filter(counts).map(|m| &m.client_address).peekable();
-            clients.peek()?;
+            if clients.peek().is_none() {
+                return Lookup::Absent;
+            }
             clients
                 .all(|client| watchers.iter().any(|watcher| same_client(&watcher.address, client)))
         }
     };
     let image = format!("image {}", facts.id);
-    let watch = (survey.cluster_facts(disk)?.fsid.as_str(), image.as_str());
+    let watch = (cluster.fsid.as_str(), image.as_str());
     if watched {
         forget(root, [watch]);
-        return None;
+        return Lookup::Absent;
     }
-    Some(silent_for(root, watch, "", time::since_boot()).as_secs())
+    Lookup::Found(silent_for(root, watch, "", time::since_boot()).as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::ceph::image::ImageReading;
+    use crate::sys::reading::Failure;
+    use serde_json::json;
+
+    #[test]
+    fn a_watch_that_could_not_be_checked_is_unknown_also_in_the_saved_survey() {
+        let failures: [fn(&mut Survey); 3] = [
+            |survey| survey.node.kernel.mappings = Reading::Unknown(Failure::late("read sysfs")),
+            |survey| survey.disks[1].reading = Some(ImageReading::Unknown(Failure::late("open"))),
+            |survey| {
+                if let Some(ImageReading::Found(facts)) = &mut survey.disks[1].reading {
+                    facts.watchers = Reading::Unknown(Failure::late("read the watchers"));
+                }
+            },
+        ];
+        let directory = tempfile::tempdir().unwrap();
+        let saved_after = |fail: fn(&mut Survey)| {
+            let mut surveys = [Survey::example()];
+            fail(&mut surveys[0]);
+            add_lost_watches(&Root::new(directory.path()), &mut surveys);
+            let saved: Survey = serde_json::from_value(json!(surveys[0])).unwrap();
+            saved.disks[1].unwatched_for
+        };
+        assert_eq!(saved_after(|_| ()), Lookup::Absent);
+        assert_eq!(failures.map(saved_after), [Lookup::Unknown; 3]);
+    }
 }

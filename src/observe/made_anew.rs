@@ -1,9 +1,11 @@
 //! Whether Proxmox VE can make a missing image of cloud-init anew, in the data pool that the
 //! storage's section names. Only asked where such an image is missing.
 
+use crate::observe::ceph::image::ImageReading;
 use crate::observe::ceph::pool_images::is_pool;
 use crate::observe::pve::guest::Role;
 use crate::observe::survey::{DiskFacts, Survey};
+use crate::sys::lookup::Lookup;
 use crate::sys::reading::Reading;
 use std::time::Duration;
 
@@ -16,11 +18,18 @@ pub fn add_lost_data_pools(surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-fn lost_data_pool(survey: &Survey, disk: &DiskFacts, limit: Duration) -> Option<String> {
-    let is_gone = disk.reading.as_ref().is_some_and(|reading| reading.is_gone());
-    let storage =
-        survey.storage_of(disk).filter(|_| is_gone && disk.disk.role == Role::Cloudinit)?;
-    let pool = storage.section.data_pool.as_ref()?;
-    let is_lost = is_pool(&storage.connection, pool, limit) == Reading::Known(false);
-    is_lost.then(|| pool.clone())
+fn lost_data_pool(survey: &Survey, disk: &DiskFacts, limit: Duration) -> Lookup<String> {
+    let storage = survey.storage_of(disk).filter(|_| disk.disk.role == Role::Cloudinit);
+    let place = storage.and_then(|storage| Some((storage, storage.section.data_pool.as_ref()?)));
+    match (place, &disk.reading) {
+        (Some(_), Some(ImageReading::Unknown(_))) => Lookup::Unknown,
+        (Some((storage, pool)), Some(reading)) if reading.is_gone() => {
+            match is_pool(&storage.connection, pool, limit) {
+                Reading::Known(true) => Lookup::Absent,
+                Reading::Known(false) => Lookup::Found(pool.clone()),
+                Reading::Unknown(_) => Lookup::Unknown,
+            }
+        }
+        _ => Lookup::Absent,
+    }
 }

@@ -24,6 +24,7 @@ use crate::rbd::features::Features;
 use crate::rbd::identity::{ImageIdentity, Same};
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
+use crate::sys::lookup::Lookup;
 use crate::sys::reading::{Failure, Origin, Reading};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -150,8 +151,10 @@ pub struct StorageFacts {
     pub second_key: Option<SecondKey>,
     /// The cluster's id as `[global]` of /etc/pve/ceph.conf has it, by which Proxmox VE looks for
     /// devices, where that is not the cluster's own; empty where the file has none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub device_fsid: Option<String>,
+    /// `null` if that is not known.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub device_fsid: Lookup<String>,
     /// How far this node gets on the way to its monitors; only looked for where they could not be
     /// asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -176,9 +179,11 @@ pub struct DiskFacts {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub namesakes: Vec<Namesake>,
     /// The data pool in which Proxmox VE would make the image anew, where the cluster has no such
-    /// pool; only looked for where the image of cloud-init is missing.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost_data_pool: Option<String>,
+    /// pool; only looked for where the image of cloud-init is missing. `null` if that is not
+    /// known.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub lost_data_pool: Lookup<String>,
     /// The device that PVE's link to the image leads to: `rbd0`.
     #[serde(default)]
     pub linked_device: Option<String>,
@@ -186,14 +191,17 @@ pub struct DiskFacts {
     /// where the kernel opens it and a kernel client of its cluster is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_options: Option<Reading<String>>,
-    /// The size of a regular file that lies where Proxmox VE looks for the device, in bytes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub file_at_link: Option<u64>,
+    /// The size of a regular file that lies where Proxmox VE looks for the device, in bytes. `null`
+    /// if that place could not be checked, neither for a file nor for a link.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
+    pub file_at_link: Lookup<u64>,
     /// For how many seconds no client of this node has been seen to watch the image, although the
-    /// kernel has it mapped for writing or the guest runs on it; `None` where one does, or none
-    /// should.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unwatched_for: Option<u64>,
+    /// kernel has it mapped for writing or the guest runs on it; absent where one does, or none
+    /// should. `null` if that is not known.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
+    pub unwatched_for: Lookup<u64>,
     /// Another run of this tool on this node that is at work on the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_run: Option<LockHolder>,

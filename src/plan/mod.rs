@@ -5,6 +5,7 @@ pub mod attach;
 pub mod change_source;
 pub mod earlier_reasons;
 pub mod guest_clients;
+mod last_read;
 pub mod left_to_start;
 pub mod new_default;
 pub mod order;

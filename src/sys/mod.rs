@@ -9,6 +9,7 @@ pub mod decode;
 pub(crate) mod deferred_drop;
 pub mod ending;
 pub mod exit;
+pub mod lookup;
 pub mod memory;
 pub mod nearest;
 pub mod plain;

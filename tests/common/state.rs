@@ -17,6 +17,7 @@ use rbd_preflight::rbd::lock::{Lock, Locker as LockOwner, Watcher};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::occasion::Occasion;
 use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::sys::lookup::Lookup;
 use rbd_preflight::sys::reading::{Failure, Reading};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -422,9 +423,9 @@ impl State {
         };
         survey.disks[0].linked_device = Some("rbd0".into());
         survey.disks[0].unwatched_for = match self.mapped {
-            Mapped::Unwatched if self.is_unwatched() => Some(60),
-            Mapped::UnwatchedAtFirst if self.is_unwatched() => Some(0),
-            _ => None,
+            Mapped::Unwatched if self.is_unwatched() => Lookup::Found(60),
+            Mapped::UnwatchedAtFirst if self.is_unwatched() => Lookup::Found(0),
+            _ => Lookup::Absent,
         };
         let holders = Reading::Known(if busy { vec![self.holder()] } else { Vec::new() });
         survey.node.mapping_users.insert(

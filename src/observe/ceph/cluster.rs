@@ -5,6 +5,7 @@ use crate::rbd::address::host_of;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of_host};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
+use crate::sys::lookup::Lookup;
 use crate::sys::reading::Reading;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
@@ -230,10 +231,11 @@ pub struct ClusterFacts {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub header_placements: Vec<HeaderPlacement>,
     /// `v1` or `v2`: the only protocol at which a monitor has an address in the monitors' own map,
-    /// which `rbd map` takes its addresses from, whatever ceph.conf says (run on 16.2.15). None
-    /// where they have both, or that could not be read.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub only_protocol: Option<String>,
+    /// which `rbd map` takes its addresses from, whatever ceph.conf says (run on 16.2.15). Absent
+    /// where they have both, `null` if that could not be read.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub only_protocol: Lookup<String>,
     /// The OSD blocklist (`osd blocklist ls`).
     pub blocklist: Reading<Vec<BlocklistEntry>>,
     /// What the monitors say of the cluster's health (`health`).

@@ -5,6 +5,7 @@ use crate::observe::ceph::ffi::Cluster;
 use crate::rbd::address::bare_address;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::features::Features;
+use crate::sys::lookup::Lookup;
 use crate::sys::reading::{Failure, OrFailure, Reading};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -131,10 +132,9 @@ fn parse_groups_with_unfound_objects(answer: &[u8]) -> JsonResult<BTreeSet<Strin
     Ok(details.filter_map(group).collect())
 }
 
-/// The only protocol at which any monitor has an address (`mon dump`); `None` where they have both,
-/// or it is not known.
-pub fn read_only_protocol(cluster: &Cluster) -> Option<String> {
-    ask_for(cluster, "mon dump", parse_only_protocol).ok().flatten()
+/// The only protocol at which any monitor has an address (`mon dump`); absent where they have both.
+pub fn read_only_protocol(cluster: &Cluster) -> Lookup<String> {
+    ask_for(cluster, "mon dump", parse_only_protocol).map_or(Lookup::Unknown, Lookup::known)
 }
 
 fn parse_only_protocol(answer: &[u8]) -> JsonResult<Option<String>> {

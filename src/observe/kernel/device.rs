@@ -1,7 +1,9 @@
 //! The links by which PVE finds a mapped image (`PVE::Storage::RBDPlugin::get_rbd_dev_path`).
 
 use crate::rbd::spec::Spec;
+use crate::sys::lookup::Lookup;
 use crate::sys::root::Root;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 
 /// Where PVE looks for the device of an image.
 pub fn link(fsid: &str, spec: &Spec) -> String {
@@ -18,9 +20,12 @@ pub fn linked(root: &Root, fsid: &str, spec: &Spec) -> Option<String> {
 
 /// The size of a regular file that lies where Proxmox VE looks for the device: udev puts no link
 /// over it. Something wrote there while the image was not mapped.
-pub fn file_at_link(root: &Root, fsid: &str, spec: &Spec) -> Option<u64> {
-    let found = std::fs::symlink_metadata(root.path(link(fsid, spec))).ok()?;
-    found.is_file().then_some(found.len())
+pub fn file_at_link(root: &Root, fsid: &str, spec: &Spec) -> Lookup<u64> {
+    match std::fs::symlink_metadata(root.path(link(fsid, spec))) {
+        Ok(found) => Lookup::known(found.is_file().then_some(found.len())),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Lookup::Absent,
+        Err(_) => Lookup::Unknown,
+    }
 }
 
 /// `N` of `rbdN`; `None` for any other device, and for a partition.
