@@ -132,7 +132,8 @@ fn licences_are_allowed_and_sources_known() {
         assert!(is_met(licence, &allowed), "{name} is {licence:?}, which deny.toml does not allow");
         let source = text(package, "source");
         assert!(
-            name == "rbd-preflight" || source.starts_with("registry+"),
+            ["rbd-preflight", "rbd-preflight-sim"].contains(&name)
+                || source.starts_with("registry+"),
             "{name} comes from {source:?}"
         );
         assert_ne!(name, "serde_yaml", "deny.toml bans it");

@@ -107,12 +107,11 @@ impl World for RealWorld {
             FlowEvent::WaitingLong(status) => {
                 mail_root(root, |node, to| words::waiting_mail(node, to, status));
             }
-            FlowEvent::Starting(vmids) => say(&format!(
-                "Ceph serves the disks of {}: asking Proxmox VE to start them",
-                listed(vmids)
-            )),
+            FlowEvent::Starting(vmids) => {
+                say(&format!("the disks are ready: asking Proxmox VE to start {}", listed(vmids)));
+            }
             FlowEvent::HandingBack(vmid) => {
-                say(&format!("Ceph serves the disks of guest {vmid}: it is handed back to HA"));
+                say(&format!("the disks are ready: guest {vmid} is handed back to HA"));
             }
             FlowEvent::TryFailed(vmid, error) => say(&format!(
                 "guest {vmid} did not start, and will be tried again: {}",

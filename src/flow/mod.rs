@@ -7,7 +7,7 @@
 //!
 //! 1. **Each file has one writer, and nothing is deleted.** The hook writes notes. The service
 //!    keeps the [`ledger`], in which a guest only moves forward. The reboot cleans up.
-//! 2. **Ask Ceph, then read the node, then decide without I/O** ([`node::NodeReading::read`], [`round`]).
+//! 2. **Ask Ceph, then read the node, then decide without I/O** ([`round`]).
 //! 3. **One function says whether a guest may start without a person:**
 //!    [`node::NodeReading::objection`].
 //! 4. **The hook does not wait for Ceph in a deferred start.** If it refuses, the service asks

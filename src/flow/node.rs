@@ -180,9 +180,10 @@ fn record_bulk_starts(ledger: &mut Ledger, tasks: &[TaskFacts]) {
     let asked = ledger.asked.filter(|asked| !is_known(Starter::Deferred, *asked));
     let lacks_boot = !ledger.is_start_all_over && !is_known(Starter::Boot, Duration::ZERO);
     ledger.bulk_starts.extend(unread.iter().map(|task| match asked {
-        Some(asked) if task.begun >= asked => (task.begun, Starter::Deferred),
         // One that has succeeded changes nothing, and must not hide one that is yet to come.
-        _ if lacks_boot && task.status != TaskStatus::Done => (task.begun, Starter::Boot),
+        _ if task.status == TaskStatus::Done => (task.begun, Starter::Person),
+        Some(asked) if task.begun >= asked => (task.begun, Starter::Deferred),
+        _ if lacks_boot => (task.begun, Starter::Boot),
         _ => (task.begun, Starter::Person),
     }));
 }

@@ -84,7 +84,7 @@ fn wait(guests: usize) -> String {
     format!("{guests} {}", if guests == 1 { "waits" } else { "wait" })
 }
 
-/// The [`line`], and a line for each guest that was given up; none if all is well.
+/// The [`line()`], and a line for each guest that was given up; none if all is well.
 pub fn status_lines(status: &BootStatus) -> Vec<String> {
     let closed =
         status.down.iter().filter_map(|(vmid, why)| Some(closed_line(*vmid, why.as_ref()?)));
