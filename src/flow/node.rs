@@ -17,11 +17,11 @@ pub struct NodeReading {
 }
 
 impl NodeReading {
-    /// Reads each writer before what it writes: the tasks, then the notes of their hooks. So if a
-    /// task is read as ended, all that it wrote is there.
+    /// Reads each writer before what it writes: the service's ledger, the tasks that it asks for,
+    /// the notes of their hooks. So if a task is read as ended, all that it wrote is there.
     pub fn read(reader: &impl NodeReader) -> Result<Self> {
-        let (tasks, notes) = (reader.tasks(), reader.notes()?);
-        let (guests, mut ledger) = (reader.guests()?, reader.ledger()?);
+        let (mut ledger, tasks) = (reader.ledger()?, reader.tasks());
+        let (notes, guests) = (reader.notes()?, reader.guests()?);
         for (vmid, note) in &notes {
             if ledger.entries.get(vmid).is_none_or(|entry| entry.episode < note.episode) {
                 ledger

@@ -53,7 +53,10 @@ fn one_name_in_two_clusters_is_two_images() {
     assert_eq!(finding(&report, "lock-features-missing")["disk"], "scsi1");
 
     let ran = repair(&node, vmid);
-    assert!(ran.stdout.contains("FAILED") && !ran.stdout.contains("done:"), "{ran:?}");
+    assert!(
+        ran.stdout.contains("FAILED") && !ran.stdout.lines().any(|line| line.starts_with("done:")),
+        "{ran:?}"
+    );
     let records = node.journal();
     let [intent, outcome] = records.as_slice() else { panic!("{records:#?}") };
     assert_eq!(intent["before"]["features"], json!(["layering"]), "{records:#?}");

@@ -94,6 +94,7 @@ pub struct History {
     has_missed_ceph: bool,
     has_missed_short_outage: bool,
     has_run: bool,
+    started: Duration,
     /// Until when later guests have to wait after its deferred start (`up=`).
     holds_up_until: Duration,
     has_ever_run: bool,
@@ -300,6 +301,7 @@ impl Machine {
         let guest = self.guest(vmid);
         let (plan, history, watched) = (guest.plan, guest.history.clone(), guest.watched_until);
         (guest.history.has_run, guest.history.has_ever_run) = (true, true);
+        guest.history.started = now;
         guest.history.has_started_safely |= starter != Starter::Person && now >= plan.in_use_until;
         if starter == Starter::Deferred {
             guest.history.holds_up_until = begun + plan.up;
@@ -307,8 +309,10 @@ impl Machine {
         if !self.has_tool {
             return;
         }
+        // Proxmox VE counts a delay from the beginning of the task, give or take a few seconds.
+        let started = now.max(begun + seconds(10));
         if matches!(starter, Starter::Boot | Starter::Deferred)
-            && self.overtakes(vmid, &history, begun)
+            && self.overtakes(vmid, &history, started)
         {
             self.violation(format!("4: a start by {starter:?} overtook a deferred guest"));
         }
@@ -323,7 +327,7 @@ impl Machine {
         if starter != Starter::Deferred {
             return;
         }
-        // Without the hook, the service's reading is the last check.
+        // Without the hook, nothing can stop a start once the service has asked for it.
         let bulk = self
             .tasks
             .iter()
@@ -331,7 +335,7 @@ impl Machine {
         let asked = bulk.map_or(begun, |task| task.begun).saturating_sub(STALLS);
         if plan.has_hook {
             self.check_is_wanted(&history, history.checked, "started");
-        } else if history.said != Some(Closure::BulkStartStopped) {
+        } else if history.said != Some(Closure::BulkStartStopped) && history.started < asked {
             self.check_is_wanted(&history, asked, "started");
         }
         if let (None, Some(promised)) = (self.outcome.delay, history.promised) {
@@ -345,7 +349,7 @@ impl Machine {
 
     /// Whether an earlier guest of the same pool still waits, with no trouble of its own. Proxmox
     /// VE goes on with a bulk start if one guest fails, and only the hook can hold a guest back.
-    fn overtakes(&mut self, vmid: u32, own: &History, begun: Duration) -> bool {
+    fn overtakes(&mut self, vmid: u32, own: &History, started: Duration) -> bool {
         let plan = self.guest(vmid).plan;
         let waits = |Guest { plan: other, history, .. }: &Guest| {
             let has_trouble = !other.in_use_until.is_zero()
@@ -353,7 +357,7 @@ impl Machine {
                 || history.is_disturbed
                 || history.was_objected_to;
             let is_before = other.pool == plan.pool && other.order < plan.order;
-            let is_through = history.has_run && history.holds_up_until <= begun + seconds(10);
+            let is_through = history.has_run && history.holds_up_until <= started;
             is_before && history.promised.is_some() && !is_through && !has_trouble
         };
         let is_queued = plan.has_hook
