@@ -351,7 +351,11 @@ fn with_on_error_block_a_fault_stops_a_start_and_no_migration() {
     // With some of these limits Ceph's library aborts the process.
     for memory in [300_000, 600_000] {
         let crash = format!("ulimit -v {memory};");
-        assert_ne!(snippet(&node, vmid, TOOL, &crash).code, 0, "{memory}");
+        let ran = snippet(&node, vmid, TOOL, &crash);
+        println!("{memory}: {ran:?}");
+        // The higher limit is sometimes enough for the whole check.
+        let is_checked = memory > 300_000 && ran.stderr.contains("1 RBD disk checked, continuing");
+        assert!(ran.code != 0 || is_checked, "{memory}: {ran:?}");
         let migrated =
             snippet(&node, vmid, TOOL, &format!("export PVE_MIGRATED_FROM=pve2; {crash}"));
         assert_eq!(migrated.code, 0, "{memory}: {migrated:?}");
