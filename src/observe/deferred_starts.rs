@@ -18,6 +18,7 @@ use crate::sys::process::ask;
 use crate::sys::reading::Reading;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ pub fn read_guests(
     let (node, storages, managed) = (node_name(root)?, storage::load(root)?, ha::managed(root)?);
     let (index, mappings) = (Index::read(root, &storages)?, sysfs::mappings(root).take()?);
     let is_ha_armed = ha::way(true, &ha::disarm(root)) == StartMethod::Manager;
+    // A node may have hundreds of devices, and tens of thousands of task logs.
+    let logs = LazyCell::new(|| tasks.read());
     let load = |file: &GuestFile| guest::load(root, file, &storages);
     let runs = |file: &GuestFile| {
         file.node == node && running(root, file.kind, file.vmid) == Reading::Known(true)
@@ -58,7 +61,7 @@ pub fn read_guests(
         // While a guest is down, only its tasks and backups leave devices behind.
         let is_foreign = |mapping: &&Mapping| {
             specs.contains(&mapping.spec())
-                && !mapping.made_at.is_some_and(|at| tasks.was_working_on(vmid, at))
+                && !mapping.made_at.is_some_and(|at| tasks.was_working_on(&logs, vmid, at))
         };
         let others = specs.iter().flat_map(|spec| index.naming(spec)).map(|(other, _)| other);
         let others =

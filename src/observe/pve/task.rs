@@ -127,13 +127,12 @@ impl Tasks {
         status
     }
 
-    /// Whether a task was working on this guest at that time, in seconds since 1970.
-    pub fn was_working_on(&self, vmid: u32, time: u64) -> bool {
+    /// Whether one of `tasks` was working on this guest at that time, in seconds since 1970.
+    pub fn was_working_on(&self, tasks: &[Task], vmid: u32, time: u64) -> bool {
         let time = Duration::from_secs(time);
-        let mut tasks =
-            self.read().into_iter().filter(|it| it.vmid == Some(vmid) || it.kind == "vzdump");
+        let mut tasks = tasks.iter().filter(|it| it.vmid == Some(vmid) || it.kind == "vzdump");
         tasks.any(|task| {
-            let end = modified(&task.path).filter(|_| self.status(&task) != TaskStatus::Running);
+            let end = modified(&task.path).filter(|_| self.status(task) != TaskStatus::Running);
             let end = end.unwrap_or_else(now) + Duration::from_secs(1);
             // If the clock was set back in between, the time is after one or before the other.
             match end < task.at {
@@ -433,7 +432,7 @@ mod tests {
         let (_directory, root) = node(&[(5, "vzstart:516", "TASK ERROR: no\n")]);
         let tasks = of_boot(&root, 60, 1_000_060);
         set_modified(&tasks.read()[0].path, 1_000_020);
-        let was_at = |vmid, time| tasks.was_working_on(vmid, time);
+        let was_at = |vmid, time| tasks.was_working_on(&tasks.read(), vmid, time);
         assert!(was_at(516, 1_000_005) && was_at(516, 1_000_020));
         assert!(!was_at(516, 1_000_004) && !was_at(516, 1_000_030) && !was_at(517, 1_000_010));
         set_modified(&tasks.read()[0].path, 20);
