@@ -65,8 +65,9 @@
 #  object_map: true
 #  locks: true
 
-# Codes of findings that should not stop a start, such as `in-use-elsewhere`. They are still shown, as warnings, and
-# every safety rule still applies: an image that somebody uses is never changed. A code also covers those that later
+# Codes of findings that should not stop a start, such as `kernel-too-old`. They are still shown, as warnings, and
+# every safety rule still applies: an image that somebody uses is never changed. Do not list `in-use-elsewhere`, or
+# another code whose severity is `unsafe`: the start would then put data at risk. A code also covers those that later
 # releases split off from it: `cluster-auth-failed` covers `keyring-missing`, `cluster-unreachable` covers
 # `monitor-name-unresolved`. A code that only a newer release knows is skipped with a warning.
 # The most specific list applies alone: one for a guest replaces the general one, and one in the node's file replaces

@@ -38,12 +38,12 @@ fn assert_said(ran: &Ran, code: i32, words: &[&str]) {
     assert_eq!(ran.stdout, "", "the hook speaks on stderr only");
 }
 
-/// README, the guide or the usage shows this, but for what no two runs have in common; disks that
-/// are fixed at once come in any order. The example is the one that has this word in it.
+/// README, the incident or the usage shows this, but for what no two runs have in common; disks
+/// that are fixed at once come in any order. The example is the one that has this word in it.
 fn assert_documented(word: &str, shown: &str) {
     let documents = concat!(
         include_str!("../../README.md"),
-        include_str!("../../docs/when-a-guest-does-not-start.md"),
+        include_str!("../../docs/incident.md"),
         include_str!("../../docs/usage.md")
     );
     let example =
