@@ -6,7 +6,7 @@ use crate::diagnose::outlook::{NextStep, Verdict};
 use crate::observe::ceph::image::{ImageFacts, ImageReading};
 use crate::observe::pve::guest::{Disk, Guest, Role};
 use crate::observe::pve::words::Kind;
-use crate::observe::survey::DiskFacts;
+use crate::observe::survey::{DiskFacts, Survey};
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::ActionReport;
 use crate::rbd::findings::guard::rechecked_script;
@@ -16,6 +16,7 @@ use crate::report::json::word;
 use crate::report::layout::{alike, columns, comments, hanging, listed, steps};
 use crate::sys::bytes::shown_size;
 use crate::sys::plain::plain;
+use crate::sys::reading::Reading;
 use std::fmt::Write as _;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,13 +68,36 @@ pub fn heading(report: &GuestReport, width: Option<usize>) -> String {
         same_problems(report.findings.iter().filter(|finding| finding.severity > Severity::Note));
     let more =
         if others.len() > 1 { format!(" (and {} more)", others.len() - 1) } else { String::new() };
-    let (but, why) = match gravest_problem(report) {
-        Some((_, why)) if verdict == Verdict::Ready => (", with a warning", why),
-        Some((_, why)) => ("", why),
-        None => ("", "nothing stops a start".to_owned()),
+    let why = gravest_problem(report).map(|(_, why)| why + &more);
+    let text = match why {
+        Some(why) if verdict != Verdict::Ready => {
+            format!("{}: {why}", coloured(verdict, &verdict.to_string()))
+        }
+        warning => without_obstacle(&report.survey, warning),
     };
-    let text = format!("{}{but}: {why}{more}", coloured(verdict, &verdict.to_string()));
     hanging(&format!("{}: ", title(&report.survey.guest)), &text, width) + "\n"
+}
+
+/// What the heading says if nothing was found that stops a start. It speaks of the disks only,
+/// since a start can fail for many reasons that are not checked.
+fn without_obstacle(survey: &Survey, warning: Option<String>) -> String {
+    let Survey { guest, node, disks, .. } = survey;
+    let state = match () {
+        () if guest.template => Some("a template"),
+        () if guest.node != node.name => Some("a guest of another node"),
+        () if node.running == Reading::Known(true) => Some("running"),
+        () => None,
+    };
+    let ready = format!("its disks are {}", coloured(Verdict::Ready, "ready"));
+    match (state, guest.disks.is_empty() && disks.is_empty(), warning) {
+        (Some(state), _, Some(why)) => format!("{state}, with a warning: {why}"),
+        (Some(state), true, None) => format!("{state}; it has no RBD disks"),
+        (Some(state), false, None) => format!("{state}; no problem found with its disks"),
+        (None, true, Some(why)) => format!("it has no RBD disks, but there is a warning: {why}"),
+        (None, true, None) => "it has no RBD disks".to_owned(),
+        (None, false, Some(why)) => format!("{ready}, with a warning: {why}"),
+        (None, false, None) => ready,
+    }
 }
 
 /// The gravest problem by its code, and in words with its disks; `None` if all is well.
