@@ -9,6 +9,7 @@ mod by_line;
 mod hands_off;
 mod matching;
 pub mod occasion;
+pub mod origin;
 pub mod policy;
 mod read;
 pub(crate) use read::seconds as seconds_in;
@@ -24,13 +25,14 @@ use crate::sys::plain::plain;
 use crate::sys::root::Root;
 use anyhow::{Result, anyhow, bail};
 use matching::KnownNames;
+use origin::{FileVersion, LayerSource};
 use read::{read_broken_layer, read_layer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
-use yaml::Malformed;
+use yaml::{Malformed, NodeNumber};
 
 /// The settings of all nodes; pmxcfs carries it around.
 pub const CLUSTER_FILE: &str = "/etc/pve/rbd-preflight.yaml";
@@ -141,7 +143,7 @@ pub struct Problem {
 }
 
 /// The guests that a part of the settings is about.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Concerns {
     All,
     Storage(String),
@@ -166,6 +168,7 @@ struct Layer {
     /// Whether these are the lines of a broken file that lie over its last valid version. They only
     /// add their `mode: off` and the codes of their `ignore`.
     is_addition: bool,
+    source: LayerSource,
 }
 
 /// What a section says of a whole guest; [`GuestSettings`] says what the keys mean.
@@ -199,6 +202,9 @@ struct DiskKeys {
     /// In the order of the fields of [`MayChange`].
     change: [Option<bool>; 4],
     ignore: Option<Vec<Code>>,
+    /// The key that gave each setting of the section its value, by the setting's full name, such
+    /// as `change.locks`. It includes those in [`GuestKeys`].
+    set_by: BTreeMap<&'static str, NodeNumber>,
 }
 
 impl Settings {
@@ -263,7 +269,8 @@ impl Settings {
         cluster: Option<&KnownNames>,
     ) -> Result<(), Malformed> {
         let (layer, problems) = read_layer(file, text, cluster)?;
-        self.layers.push(layer);
+        let source = LayerSource::new(file, FileVersion::Valid(text.to_owned()));
+        self.layers.push(Layer { source, ..layer });
         self.problems.extend(problems);
         Ok(())
     }
@@ -272,7 +279,8 @@ impl Settings {
     /// neither bring refusals back nor switch them off, so the lines that can be read still count.
     fn add_broken(&mut self, file: &str, text: &str, error: Malformed, last_valid: &str) {
         let is_addition = self.add_last_valid(file, last_valid);
-        self.layers.push(Layer { is_addition, ..read_broken_layer(text) });
+        let source = LayerSource::new(file, FileVersion::Broken);
+        self.layers.push(Layer { is_addition, source, ..read_broken_layer(text) });
         let holds = if is_addition {
             "the file's last valid version applies, with the `mode: off` and `ignore` of this one"
         } else {
@@ -295,7 +303,8 @@ impl Settings {
     fn add_last_valid(&mut self, file: &str, text: &str) -> bool {
         let layer = read_layer(file, text, None).map(|(layer, _)| layer).unwrap_or_default();
         let sets_anything = layer != Layer::default();
-        self.layers.push(layer);
+        let source = LayerSource::new(file, FileVersion::LastValid);
+        self.layers.push(Layer { source, ..layer });
         sets_anything
     }
 
@@ -349,11 +358,8 @@ impl Settings {
     fn for_disk(&self, vmid: u32, storage: Option<&str>) -> DiskSettings {
         let mut disk = DiskSettings::default();
         for layer in &self.layers {
-            let of_storage = storage.and_then(|storage| layer.of_storage(storage));
-            let of_guest = layer.guests.get(&vmid).map(|keys| &keys.disk);
-            let all = [Some(&layer.general.disk), of_storage, of_guest];
             let apply = |disk: &mut DiskSettings| {
-                all.into_iter().flatten().for_each(|keys| disk.apply(keys));
+                layer.sections(vmid, storage).for_each(|keys| disk.apply(keys));
             };
             if layer.is_addition {
                 let mut added = DiskSettings::default();
@@ -364,12 +370,16 @@ impl Settings {
                 apply(&mut disk);
             }
         }
-        let forbids =
-            |problem: &Problem| problem.forbids && problem.concerns.include(vmid, storage);
-        if self.problems.iter().any(forbids) {
+        if self.forbidding_problem(vmid, storage).is_some() {
             disk.mode = disk.mode.min(Mode::Check);
         }
         disk
+    }
+
+    /// The first mistake that keeps changes off a guest's disks on a storage.
+    fn forbidding_problem(&self, vmid: u32, storage: Option<&str>) -> Option<&Problem> {
+        let mut problems = self.problems.iter();
+        problems.find(|problem| problem.forbids && problem.concerns.include(vmid, storage))
     }
 }
 
@@ -404,6 +414,13 @@ impl Layer {
         let of_guests = self.guests.values().map(|keys| &keys.disk);
         let mut sections = of_guests.chain(self.storages.values()).chain([&self.general.disk]);
         sections.any(DiskKeys::forbids)
+    }
+
+    /// The sections that apply to a guest's disks on a storage, the weakest first.
+    fn sections(&self, vmid: u32, storage: Option<&str>) -> impl Iterator<Item = &DiskKeys> {
+        let of_storage = storage.and_then(|storage| self.of_storage(storage));
+        let of_guest = self.guests.get(&vmid).map(|keys| &keys.disk);
+        [Some(&self.general.disk), of_storage, of_guest].into_iter().flatten()
     }
 
     /// The section of a storage. Letter case decides only between two that are there.
@@ -985,7 +1002,7 @@ mod tests {
         assert_eq!(complaint(&text), "");
         let (layer, _) = read_layer(NODE, &text, None).unwrap();
         let GuestKeys { on_error, times, map, disk } = &layer.general;
-        let DiskKeys { mode, krbd_features, change, ignore } = disk;
+        let DiskKeys { mode, krbd_features, change, ignore, .. } = disk;
         assert!(on_error.is_some() && map.is_some() && mode.is_some());
         assert_eq!(times.len(), TIMES.len());
         assert!(krbd_features.is_some() && change.iter().all(Option::is_some) && ignore.is_some());

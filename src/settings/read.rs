@@ -35,6 +35,9 @@ const KEYS: [&str; 15] = [
 const OF_STORAGE: [&str; 4] = ["mode", "features", "change", "ignore"];
 /// What `change:` may set, in the order of [`DiskKeys::change`].
 const CHANGES: [&str; 4] = ["features", "journaling", "object_map", "locks"];
+/// The full names of [`CHANGES`].
+pub(super) const CHANGE_NAMES: [&str; 4] =
+    ["change.features", "change.journaling", "change.object_map", "change.locks"];
 /// Settings whose built-in value allows everything, so that any other is there to forbid something.
 const RESTRICTING: [&str; 4] = ["mode", "change", "storages", "guests"];
 
@@ -320,11 +323,11 @@ impl<'d> Reader<'d> {
             "features" => self.read_features(&mut keys.disk, key, value),
             "change" => self.read_change(&mut keys.disk, key, value),
             "ignore" => self.read_ignore(&mut keys.disk, key, value),
-            _ => {
-                if set_word(keys, name, &value.word()).is_none() {
-                    self.report_value(name, key, value);
-                }
-            }
+            _ => match set_word(keys, name, &value.word()) {
+                Some(true) => keys.disk.note(name, key),
+                Some(false) => {}
+                None => self.report_value(name, key, value),
+            },
         }
     }
 
@@ -341,7 +344,10 @@ impl<'d> Reader<'d> {
                 continue;
             }
             match WantedFeatures::from_names(&names) {
-                Ok(wanted) => keys.krbd_features = Some(wanted),
+                Ok(wanted) => {
+                    keys.krbd_features = Some(wanted);
+                    keys.note("features.krbd", key);
+                }
                 Err(why) => self.report(key, why, says_hands_off(value)),
             }
         }
@@ -350,9 +356,7 @@ impl<'d> Reader<'d> {
     fn read_change(&mut self, keys: &mut DiskKeys, key: &'d Node, value: &'d Node) {
         // `change: false` forbids every change.
         if let Some(may_change) = yes_or_no(&value.word()) {
-            for change in &mut keys.change {
-                set_stricter(change, may_change);
-            }
+            (0..CHANGES.len()).for_each(|index| keys.set_change(index, may_change, key));
             return;
         }
         let Some(entries) = value.entries() else {
@@ -372,7 +376,7 @@ impl<'d> Reader<'d> {
                 continue;
             };
             if let Some(index) = CHANGES.iter().position(|change| *change == name) {
-                set_stricter(&mut keys.change[index], may_change);
+                keys.set_change(index, may_change, key);
             }
         }
     }
@@ -388,6 +392,7 @@ impl<'d> Reader<'d> {
         if matches!(&value.value, Value::List(items) if items.iter().any(is_nested)) {
             self.report_value("ignore", key, value);
         }
+        keys.note("ignore", key);
         let codes = keys.ignore.get_or_insert_default();
         if yes_or_no(&value.word()) == Some(false) {
             return;
@@ -411,6 +416,19 @@ impl<'d> Reader<'d> {
     }
 }
 
+impl DiskKeys {
+    /// Notes that this key has given a setting its value.
+    fn note(&mut self, name: &'static str, key: &Node) {
+        self.set_by.insert(name, key.number);
+    }
+
+    fn set_change(&mut self, index: usize, may_change: bool, key: &Node) {
+        if set_stricter(&mut self.change[index], may_change) {
+            self.note(CHANGE_NAMES[index], key);
+        }
+    }
+}
+
 /// The name of a setting as it would be written in the documentation.
 fn setting_name(key: &Node) -> String {
     key.word().replace(['-', ' '], "_")
@@ -424,11 +442,12 @@ fn meant_setting<'n>(key: &Node, known: &[&'n str]) -> Option<&'n str> {
     elsewhere.or_else(|| nearest(key.text(), known.iter().copied()))
 }
 
-/// Sets what is one word in the file. `None` if the setting cannot have this value.
-fn set_word(keys: &mut GuestKeys, name: &'static str, word: &str) -> Option<()> {
+/// Sets what is one word in the file, and returns whether it holds. `None` if the setting cannot
+/// have this value.
+fn set_word(keys: &mut GuestKeys, name: &'static str, word: &str) -> Option<bool> {
     match name {
-        "mode" => set_stricter(&mut keys.disk.mode, mode(word)?),
-        "map" => set_stricter(&mut keys.map, yes_or_no(word)?),
+        "mode" => return Some(set_stricter(&mut keys.disk.mode, mode(word)?)),
+        "map" => return Some(set_stricter(&mut keys.map, yes_or_no(word)?)),
         "on_error" => keys.on_error = Some(on_error(word)?),
         _ => {
             let (_, possible, _) = TIMES.iter().find(|(time, ..)| *time == name)?;
@@ -436,13 +455,17 @@ fn set_word(keys: &mut GuestKeys, name: &'static str, word: &str) -> Option<()> 
             keys.times.insert(name, Duration::from_secs(seconds));
         }
     }
-    Some(())
+    Some(true)
 }
 
 /// Sets a value that may be set already, since a file may have two sections for one guest. The one
-/// that allows less holds.
-fn set_stricter<T: Copy + Ord>(setting: &mut Option<T>, value: T) {
-    *setting = Some(setting.map_or(value, |before| before.min(value)));
+/// that allows less holds. Returns whether that is the new one.
+fn set_stricter<T: Copy + Ord>(setting: &mut Option<T>, value: T) -> bool {
+    let is_stricter = setting.is_none_or(|before| value < before);
+    if is_stricter {
+        *setting = Some(value);
+    }
+    is_stricter
 }
 
 /// `off` is a "no" to YAML 1.1, and programs write it as `false`.

@@ -32,9 +32,11 @@ pub(super) struct Document {
 #[derive(Debug)]
 pub(super) struct Node {
     pub value: Value,
-    /// Its place in the order in which the file's values are read, from 0.
-    number: usize,
+    pub number: NodeNumber,
 }
+
+/// A value's place in the order in which the values of its file are read, from 0.
+pub(super) type NodeNumber = usize;
 
 #[derive(Debug)]
 pub(super) enum Value {
@@ -76,10 +78,15 @@ impl Document {
 
     /// The line that a value of this file begins in, from 1.
     pub fn line(&self, node: &Node) -> Option<usize> {
-        // The parser only gives lines in its errors, so it is made to fail at this value.
-        let error = parse(&self.text, Some(node.number)).err()?;
-        Some(error.location()?.line())
+        line_in(&self.text, node.number)
     }
+}
+
+/// The line that a value begins in, from 1. The text is that of [`with_ascii_punctuation`].
+pub(super) fn line_in(text: &str, number: NodeNumber) -> Option<usize> {
+    // The parser only gives lines in its errors, so it is made to fail at this value.
+    let error = parse(text, Some(number)).err()?;
+    Some(error.location()?.line())
 }
 
 impl Node {

@@ -1,0 +1,277 @@
+//! Where the settings that apply come from. Looking up a line parses its file again, so this is
+//! done only when an administrator asks.
+
+use super::read::CHANGE_NAMES;
+use super::yaml::{NodeNumber, line_in, with_ascii_punctuation};
+use super::{Concerns, DiskKeys, Layer, MayChange, Mode, Settings, TIMES, WantedFeatures};
+use std::fmt;
+
+/// Where a setting has its value from. It prints as `/etc/pve/rbd-preflight.yaml:3`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SettingOrigin {
+    pub file: String,
+    /// The line, from 1; `None` while the file is not valid.
+    pub line: Option<usize>,
+    /// Why the value is not simply what the file says.
+    pub remark: Option<&'static str>,
+}
+
+/// A setting with the value that applies, written as in a settings file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AppliedSetting {
+    /// The full name, such as `change.locks`.
+    pub name: &'static str,
+    pub value: String,
+    /// `None` for a built-in value.
+    pub origin: Option<SettingOrigin>,
+}
+
+/// A `mode: off` that is meant for all guests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SwitchedOff {
+    pub origin: SettingOrigin,
+    /// Each `mode` that takes precedence over it on this node, and whom it is for.
+    pub overrides: Vec<(Concerns, Mode, SettingOrigin)>,
+}
+
+/// What a layer was read from.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct LayerSource {
+    file: String,
+    version: FileVersion,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) enum FileVersion {
+    /// The file as it is now, with its text.
+    Valid(String),
+    /// The copy that holds while the file is broken or cannot be read.
+    LastValid,
+    /// What can be made out in a file that is not valid YAML.
+    #[default]
+    Broken,
+}
+
+impl LayerSource {
+    pub fn new(file: &str, version: FileVersion) -> Self {
+        Self { file: file.to_owned(), version }
+    }
+
+    fn origin(&self, key: NodeNumber) -> SettingOrigin {
+        let (line, remark) = match &self.version {
+            FileVersion::Valid(text) => (line_in(&with_ascii_punctuation(text), key), None),
+            FileVersion::LastValid => (None, Some("its last valid version")),
+            FileVersion::Broken => (None, Some("not valid YAML")),
+        };
+        SettingOrigin { file: self.file.clone(), line, remark }
+    }
+}
+
+impl Settings {
+    /// Where `mode` comes from for a guest's disks on a storage, or without a storage for the guest
+    /// itself. `None` if it has its built-in value.
+    pub fn origin_of_mode(&self, vmid: u32, storage: Option<&str>) -> Option<SettingOrigin> {
+        let written = self.written_mode(vmid, storage);
+        let allows_changes = written.is_none_or(|(mode, ..)| mode == Mode::Repair);
+        match self.forbidding_problem(vmid, storage).filter(|_| allows_changes) {
+            Some(problem) => Some(SettingOrigin {
+                file: problem.file.clone(),
+                line: problem.line,
+                remark: Some("a mistake there forbids changes"),
+            }),
+            None => written.map(|(_, layer, key)| layer.source.origin(key)),
+        }
+    }
+
+    /// The `mode` that the files give, with its layer and key.
+    fn written_mode(&self, vmid: u32, storage: Option<&str>) -> Option<(Mode, &Layer, NodeNumber)> {
+        let mut written: Option<(Mode, &Layer, NodeNumber)> = None;
+        for layer in &self.layers {
+            let said = layer.sections(vmid, storage).filter_map(DiskKeys::mode_and_key).last();
+            let Some((mode, key)) = said else { continue };
+            let before = written.map_or(Mode::Repair, |(mode, ..)| mode);
+            if !layer.is_addition || mode < before {
+                written = Some((mode, layer, key));
+            }
+        }
+        written
+    }
+
+    /// Where any other setting comes from.
+    fn origin_of(&self, name: &str, vmid: u32, storage: Option<&str>) -> Option<SettingOrigin> {
+        self.layers.iter().rev().find_map(|layer| {
+            let sections = layer.sections(vmid, storage);
+            let keys = sections.filter(|keys| keys.set_by.contains_key(name)).last()?;
+            let adds_codes = name == "ignore" && keys.ignore.iter().flatten().next().is_some();
+            let key = keys.set_by.get(name).filter(|_| !layer.is_addition || adds_codes)?;
+            Some(layer.source.origin(*key))
+        })
+    }
+
+    /// Every setting that applies to a guest's disks on a storage. The VMID 0 stands for a guest,
+    /// and `None` for a storage, that the files do not name.
+    pub fn applied(&self, vmid: u32, storage: Option<&str>) -> Vec<AppliedSetting> {
+        let (mut guest, disk) = (self.for_guest(vmid, [""; 0]), self.for_disk(vmid, storage));
+        let mut values = vec![("on_error", guest.on_error.to_string())];
+        for (name, _, time) in &TIMES {
+            values.push((name, time(&mut guest).as_secs().to_string()));
+        }
+        values.push(("map", guest.map.to_string()));
+        let krbd = match disk.krbd_features {
+            WantedFeatures::Pve => "pve".to_owned(),
+            WantedFeatures::Set(features) => format!("[{features}]"),
+        };
+        values.push(("features.krbd", krbd));
+        let MayChange { features, journaling, object_map, locks } = disk.change;
+        let changes = [features, journaling, object_map, locks].map(|may| may.to_string());
+        values.extend(CHANGE_NAMES.into_iter().zip(changes));
+        let mut codes: Vec<&str> = disk.ignore.iter().map(|code| code.name()).collect();
+        codes.sort_unstable();
+        codes.dedup();
+        values.push(("ignore", format!("[{}]", codes.join(", "))));
+
+        let origin = self.origin_of_mode(vmid, storage);
+        let mode = AppliedSetting { name: "mode", value: disk.mode.to_string(), origin };
+        let others = values.into_iter().map(|(name, value)| AppliedSetting {
+            name,
+            value,
+            origin: self.origin_of(name, vmid, storage),
+        });
+        [mode].into_iter().chain(others).collect()
+    }
+
+    /// The storages and guests that have a section in either file, each once.
+    pub fn sections(&self) -> Vec<Concerns> {
+        let storages = self.layers.iter().flat_map(|layer| layer.storages.keys());
+        let guests = self.layers.iter().flat_map(|layer| layer.guests.keys());
+        let storages = storages.map(|id| Concerns::Storage(id.clone()));
+        let mut sections: Vec<_> = storages.chain(guests.map(|id| Concerns::Guest(*id))).collect();
+        sections.sort();
+        sections.dedup();
+        sections
+    }
+
+    /// The `mode: off` at the top of a file, if there is one, and what takes precedence over it.
+    pub fn switched_off(&self) -> Option<SwitchedOff> {
+        let origin = self.layers.iter().rev().find_map(|layer| {
+            let (mode, key) = layer.general.disk.mode_and_key()?;
+            (mode == Mode::Off).then(|| layer.source.origin(key))
+        })?;
+        let mut keys = Vec::new();
+        let mut overrides = Vec::new();
+        for concerns in [Concerns::All].into_iter().chain(self.sections()) {
+            let (vmid, storage) = concerns.guest_and_storage();
+            let Some((mode, layer, key)) = self.written_mode(vmid, storage) else { continue };
+            // A section without a `mode` of its own has the one that is named already.
+            if mode != Mode::Off && !keys.contains(&(&layer.source.file, key)) {
+                keys.push((&layer.source.file, key));
+                overrides.push((concerns, mode, layer.source.origin(key)));
+            }
+        }
+        Some(SwitchedOff { origin, overrides })
+    }
+}
+
+impl Concerns {
+    /// The arguments of [`Settings::applied`] for this section.
+    pub fn guest_and_storage(&self) -> (u32, Option<&str>) {
+        match self {
+            Self::All => (0, None),
+            Self::Storage(id) => (0, Some(id)),
+            Self::Guest(vmid) => (*vmid, None),
+        }
+    }
+}
+
+impl DiskKeys {
+    fn mode_and_key(&self) -> Option<(Mode, NodeNumber)> {
+        self.mode.zip(self.set_by.get("mode").copied())
+    }
+}
+
+impl fmt::Display for SettingOrigin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.file)?;
+        if let Some(line) = self.line {
+            write!(f, ":{line}")?;
+        }
+        self.remark.map_or(Ok(()), |remark| write!(f, " ({remark})"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::pve::tree;
+    use crate::settings::{NODE_FILE, keys};
+
+    /// The settings that do not have their built-in value, a line each.
+    fn written(settings: &Settings, vmid: u32, storage: Option<&str>) -> Vec<String> {
+        let applied = settings.applied(vmid, storage).into_iter();
+        applied.filter_map(|it| Some(format!("{} {} {}", it.name, it.value, it.origin?))).collect()
+    }
+
+    #[test]
+    fn each_setting_names_the_line_that_holds() {
+        let cluster = "# all nodes\nmode: check\ndeadline: 2m\nchange:\n  features: true\n  locks: \
+            no\nstorages:\n  Ceph: off\nguests:\n  7:\n    ignore: [lock-stale]\n    mode: repair";
+        let node = "deadline: 90\nfeatures:\n  krbd: pve\nmap: maybe";
+        let settings = Settings::parse([("c", cluster), ("n", node)]);
+        let shared = [
+            "deadline 90 n:1",
+            "features.krbd pve n:3",
+            "change.features true c:5",
+            "change.locks false c:6",
+        ];
+        assert_eq!(written(&settings, 8, None), [&["mode check c:2"][..], &shared].concat());
+        assert_eq!(written(&settings, 8, Some("ceph"))[0], "mode off c:8");
+        let of_guest = [&["mode repair c:12"][..], &shared, &["ignore [lock-stale] c:11"]];
+        assert_eq!(written(&settings, 7, Some("ceph")), of_guest.concat());
+    }
+
+    #[test]
+    fn of_two_lines_for_one_setting_the_one_that_holds_is_named() {
+        for (text, line) in [("mode: off\nmode: repair", 1), ("mode: repair\nmode: off", 2)] {
+            let settings = Settings::parse([("n", text)]);
+            assert_eq!(written(&settings, 7, None), [format!("mode off n:{line}")]);
+        }
+    }
+
+    #[test]
+    fn every_key_of_the_file_is_shown() {
+        let applied = Settings::default().applied(7, None);
+        for (key, _) in keys().filter(|(key, _)| !["storages", "guests"].contains(key)) {
+            assert!(applied.iter().any(|it| it.name.split('.').next() == Some(key)), "{key}");
+        }
+    }
+
+    #[test]
+    fn a_mistake_or_a_broken_file_is_named_as_the_origin() {
+        let settings = Settings::parse([("n", "mode: repair\nread_only: yes")]);
+        let mode = "mode check n:2 (a mistake there forbids changes)";
+        assert_eq!(written(&settings, 7, None), [mode]);
+
+        let (_dir, root) = tree(&[(NODE_FILE, "map: false")]);
+        Settings::load(&root).unwrap();
+        std::fs::write(root.path(NODE_FILE), "mode: off\nmap: true\ndeadline: '").unwrap();
+        let expected = [
+            format!("mode off {NODE_FILE} (not valid YAML)"),
+            format!("map false {NODE_FILE} (its last valid version)"),
+        ];
+        assert_eq!(written(&Settings::load(&root).unwrap(), 7, None), expected);
+    }
+
+    #[test]
+    fn what_overrides_an_off_for_all_is_named() {
+        let named = |cluster: &str, node: &str| {
+            let off = Settings::parse([("c", cluster), ("n", node)]).switched_off()?;
+            let overrides = off.overrides.iter().map(|(_, mode, at)| format!(", {mode} {at}"));
+            Some(off.origin.to_string() + &overrides.collect::<String>())
+        };
+        let cluster = "mode: off\nguests:\n  7: repair\n  8: {map: no}\nstorages:\n  a: check";
+        assert_eq!(named(cluster, "").unwrap(), "c:1, check c:6, repair c:3");
+        assert_eq!(named(cluster, "\nmode: repair").unwrap(), "c:1, repair n:2");
+        assert_eq!(named(cluster, "\nmode: off").unwrap(), "n:2");
+        assert_eq!(named("guests: {7: off}", ""), None);
+    }
+}
