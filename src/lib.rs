@@ -15,13 +15,13 @@
 //! |---|---|
 //! | [`sys`] | this machine: files, clock, programs, threads; a fact, or why it is not known |
 //! | [`rbd`] | words and rules of RBD, and the table of findings |
-//! | [`flow`] | time and order: when a start is deferred, made or given up; no I/O of its own |
 //! | [`journal`] | what was changed, when and why; which run works on an image |
 //! | [`observe`] | 1. all that is seen, as plain values; in it are `pve`, `kernel` and `ceph` |
 //! | [`settings`] | what the administrator wants, for one guest |
 //! | [`diagnose`] | 2. what is wrong with guest, node or cluster, and what must not be touched |
 //! | [`plan`] | 3. which changes, in which order, in how many tries; what takes them back |
-//! | [`act`] | 4. makes them, each after a fresh look; then again from 1 |
+//! | [`flow`] | time and order: the loop over 1 to 4, its deadlines, deferred starts; no I/O |
+//! | [`act`] | 4. makes the changes, each with a permit |
 //! | [`report`] | what people see: text, JSON, metrics, mail |
 //! | [`commands`] | the command line; one file a subcommand: gathers, calls the core, shows |
 

@@ -4,7 +4,8 @@
 
 use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
 use rbd_preflight::diagnose::outlook::{Outlook, WaitReason};
-use rbd_preflight::flow::ledger::Starter;
+use rbd_preflight::flow::deadlines::longest_wait;
+use rbd_preflight::journal::ledger::Starter;
 use rbd_preflight::observe::survey::Survey;
 use rbd_preflight::plan::tries::{Begin, begin};
 use rbd_preflight::rbd::findings::{Code, Severity};
@@ -22,7 +23,9 @@ fn healthy() -> Value {
 /// What a start waits for after so many readings of a guest.
 fn wait_reason(guest: &Value, findings: &[Finding], readings: u32) -> Option<WaitReason> {
     let survey: Survey = serde_json::from_value(guest.clone()).unwrap();
-    Outlook::of(findings).wait_reason(&survey, readings)
+    let waits =
+        |it: &WaitReason| !longest_wait(*it, readings, &Policy::default().settings).is_zero();
+    Outlook::of(findings).wait_reason(&survey).filter(waits)
 }
 
 fn finding(code: Code, fixed_by: RemedyKind) -> Finding {
@@ -176,7 +179,7 @@ fn a_reading_that_failed_is_repeated_twice_where_that_may_help() {
 #[test]
 fn a_start_waits_as_long_as_it_takes_to_pass() {
     let settings = Policy::default().settings;
-    let patience = |passing: WaitReason| passing.patience(&settings);
+    let patience = |passing: WaitReason| longest_wait(passing, 1, &settings);
     assert!(patience(WaitReason::Watcher) > Duration::from_secs(30));
     assert!(patience(WaitReason::Answer) > patience(WaitReason::Watcher));
     assert!(patience(WaitReason::OldProcess) > patience(WaitReason::Holder));
@@ -201,6 +204,7 @@ fn the_hook_refuses_for_reasons_and_not_for_failed_readings() {
         (vec![Finding::new(Code::ImageMissing, ""), unread()], Exit::Stopped, Exit::Stopped),
         // The repair was not made.
         (vec![repaired(Code::JournalingOnKrbd)], Exit::Stopped, Exit::Stopped),
+        (vec![repaired(Code::JournalingOnKrbd), unread()], Exit::Stopped, Exit::Error),
         (vec![waits(Code::InUseElsewhere)], Exit::Refused, Exit::Refused),
         (vec![unread(), waits(Code::InUseElsewhere)], Exit::Refused, Exit::Refused),
     ] {

@@ -1,4 +1,4 @@
-//! Makes changes: reads, judges, plans, changes, and reads again, until nothing is left to do.
+//! Makes changes, each with a permit. [`crate::flow`] decides when.
 
 pub mod break_lock;
 mod carry_out;
@@ -19,15 +19,13 @@ pub mod own_maps;
 pub mod permitted;
 pub mod promises;
 pub mod quorum;
+pub mod real_guest;
 pub mod rescue;
-pub mod run;
 mod run_rbd;
 pub mod session;
 pub mod snippet;
 pub mod start_guest;
 #[cfg(test)]
 pub(crate) mod tests;
-mod urgency;
-pub mod wait;
 
 pub use crate::journal::run_lock;

@@ -12,9 +12,10 @@
 
 use super::guest_lock::{GuestLock, WorkLength};
 use super::permitted::RbdRunner;
-use super::run_rbd::{TimeLimit, run_rbd, unless_busy};
+use super::run_rbd::{run_rbd, unless_busy};
 use super::session::GuestSession;
 use crate::diagnose::unmapping::unmap;
+use crate::flow::deadlines::TimeLimit;
 use crate::journal::permit::{KeepsOthersOut, Request};
 use crate::journal::{Intent, Journal, RunId};
 use crate::observe::kernel::{Mapping, sysfs};

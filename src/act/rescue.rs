@@ -7,8 +7,9 @@
 
 use super::guest_lock::{GuestLock, WorkLength};
 use super::permitted::{RbdRunner, ResumeGuest};
-use super::run_rbd::{TimeLimit, failed, run_rbd, still_there, unless_busy};
+use super::run_rbd::{failed, run_rbd, still_there, unless_busy};
 use super::session::{GuestSession, intent};
+use crate::flow::deadlines::TimeLimit;
 use crate::journal::permit::{KeepsOthersOut, Permit, Request};
 use crate::journal::run_lock::{LockHolder, Name, RunLock, has_image, or_busy};
 use crate::journal::{Intent, Journal, JournalRecord, RunId};

@@ -3,6 +3,7 @@
 
 use super::guest_lock::{GuestLock, WorkLength};
 use super::permitted::RbdRunner;
+use crate::flow::deadlines::TimeLimit;
 use crate::journal::permit::Permit;
 use crate::observe::kernel::{Mapping, device, sysfs};
 use crate::observe::survey::Survey;
@@ -17,14 +18,6 @@ use std::time::{Duration, Instant};
 
 /// How long udev may take to make the link to a device.
 const LINK_PATIENCE: Duration = Duration::from_secs(10);
-
-/// How long one command may take.
-#[derive(Clone, Copy)]
-pub struct TimeLimit {
-    pub limit: Duration,
-    /// Whether that is less than the settings give a command.
-    pub cut: bool,
-}
 
 /// Runs a change's command, and awaits a map's link. `progress` gets a rebuild's percentage.
 pub fn run_rbd(

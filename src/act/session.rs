@@ -1,6 +1,7 @@
 //! One guest, with the settings for it, and how it is read.
 
 use super::permitted::run_for_outcome;
+use crate::flow::world::SurveyLimits;
 use crate::journal::Intent;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::DelegatedTask;
@@ -20,8 +21,10 @@ use crate::settings::{Mode, Problem, Settings, warn_of};
 use crate::sys::process::{Outcome, Status};
 use crate::sys::reading::{Reading, error_text};
 use crate::sys::root::Root;
+use crate::sys::time::since_boot;
 use anyhow::{Context, Result};
 use serde_json::Value;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// How long all images of the pools, some thousands, may be searched for the owner of a lock.
@@ -36,7 +39,7 @@ pub struct GuestSession {
     pub changes: bool,
     /// The start for which the guest's config is read.
     pub start: WhichStart,
-    load_failure: Option<String>,
+    load_failure: OnceLock<Option<String>>,
 }
 
 impl GuestSession {
@@ -56,23 +59,29 @@ impl GuestSession {
             settings_problems,
             changes: false,
             start: WhichStart::Next,
-            load_failure: None,
+            load_failure: OnceLock::new(),
         }
     }
 
-    /// Prepares for an occasion. A start needs the kernel's module, so that is loaded first.
+    /// The same session for another occasion.
     #[must_use]
-    pub fn on(mut self, occasion: Occasion) -> Self {
-        let by_kernel = self.root.is_system()
-            && self.guest.disks.iter().any(|disk| disk.access == Access::Krbd);
-        self.policy.settings.map &= by_kernel;
-        if by_kernel && occasion.comes_before_a_start() && !kernel::gather(&self.root).module_loaded
-        {
-            self.load_failure = load_module(&self.root).err().map(|error| error_text(&error));
-        }
+    pub fn for_occasion(mut self, occasion: Occasion) -> Self {
+        self.policy.settings.map &= self.uses_krbd();
         self.changes = occasion.forbids().is_none();
         self.policy.occasion = occasion;
         self
+    }
+
+    fn uses_krbd(&self) -> bool {
+        self.root.is_system() && self.guest.disks.iter().any(|disk| disk.access == Access::Krbd)
+    }
+
+    /// Loads the kernel's rbd module if a disk needs it; a session tries that once.
+    pub fn load_module(&self) {
+        self.load_failure.get_or_init(|| {
+            let is_needed = self.uses_krbd() && !kernel::gather(&self.root).module_loaded;
+            is_needed.then(|| modprobe(&self.root))?.err().map(|error| error_text(&error))
+        });
     }
 
     /// Why Proxmox VE refuses every start of the guest because of its hookscript.
@@ -91,9 +100,15 @@ impl GuestSession {
         Ok(gather_node(&self.root, seen, self.start)?.map(|survey| self.in_situation(survey)))
     }
 
-    /// Reads the guest and all its images, or `only` one, with `patience` for each cluster, which
-    /// is `connect_timeout` or more.
-    pub fn observe_some(
+    /// Reads the guest and all its images, or `only` one.
+    pub fn observe_until(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey> {
+        let limit =
+            self.policy.settings.check_deadline.min(limits.end.saturating_sub(since_boot()));
+        self.observe_some(only, limit, limits.connect_timeout)
+    }
+
+    /// Each cluster has `patience` to answer, which is `connect_timeout` or more.
+    fn observe_some(
         &self,
         only: Option<&Spec>,
         limit: Duration,
@@ -117,8 +132,8 @@ impl GuestSession {
     /// Adds what only this run knows: that the module could not be loaded, and that the task on the
     /// guest is this run. Only then is it known which devices the kernel may be asked about.
     pub fn in_situation(&self, mut survey: Survey) -> Survey {
-        if self.load_failure.is_some() {
-            survey.node.kernel.load_failure.clone_from(&self.load_failure);
+        if let Some(Some(failure)) = self.load_failure.get() {
+            survey.node.kernel.load_failure = Some(failure.clone());
         }
         if self.is_called_by_pve() {
             survey.forget_task(self.guest.vmid);
@@ -165,7 +180,7 @@ pub fn intent(guest: &Guest, action: Value, command: String) -> Intent {
 
 /// Loads the kernel's rbd module; harmless if it is loaded. `rbd map` does the same, but names no
 /// cause if that fails. Only a run that is about to map does that, never one that reads.
-fn load_module(root: &Root) -> Result<()> {
+fn modprobe(root: &Root) -> Result<()> {
     judge_modprobe(run_for_outcome(root, &Permit::for_task(DelegatedTask::LoadModule)))
 }
 

@@ -1,6 +1,7 @@
-use super::carry_out::{Executor, attribute, made_all_the_same};
-use super::run_rbd::TimeLimit;
+use super::carry_out::{Executor, attribute, lock_batch, made_all_the_same};
 use super::session::GuestSession;
+use crate::flow::deadlines::TimeLimit;
+use crate::flow::world::{ChangeBatch, SurveyLimits};
 use crate::journal::RunId;
 use crate::journal::run_lock::{LockHolder, Name, RunLock};
 use crate::observe::kernel::kmsg::LogLine;
@@ -31,7 +32,7 @@ pub(crate) fn action(image: &str, change: Change) -> Action {
 }
 
 /// A change of the example's first image.
-pub(super) fn of_example(change: Change) -> Action {
+pub(crate) fn of_example(change: Change) -> Action {
     let survey = Survey::example();
     let image = survey.identity(&survey.disks[0]).unwrap();
     let (fsid, id) = (image.fsid.to_owned(), image.id.map(str::to_owned));
@@ -40,7 +41,7 @@ pub(super) fn of_example(change: Change) -> Action {
 }
 
 /// The owner of a lock.
-pub(super) fn owner() -> Locker {
+pub(crate) fn owner() -> Locker {
     let (client, cookie) = ("client.4".into(), "auto 7".into());
     Locker { client, cookie, address: "10.0.0.1:0/1".into() }
 }
@@ -123,13 +124,21 @@ pub(super) fn ended(command: &Command, status: Status, stderr: &str) -> Outcome 
 
 /// Makes a change for guest 516.
 fn make(root: &Root, occasion: Occasion, action: Action, runner: &Notes) -> ActionResult {
-    let session = GuestSession::with(root, seen().guest, &Settings::default()).on(occasion);
+    let session =
+        GuestSession::with(root, seen().guest, &Settings::default()).for_occasion(occasion);
     let (run, source) = (RunId("r".into()), Asks(action.clone()));
     let time = TimeLimit { limit: Duration::from_secs(5), cut: false };
     let runner = super::permitted::RbdRunner::fake(runner);
-    let executor =
-        Executor { session: &session, run: &run, source: &source, runner, time, back: None };
-    executor.make_all(&[action], &|| Ok(seen()), &|_| ()).remove(0).result
+    let recheck = SurveyLimits { end: Duration::MAX, connect_timeout: time.limit };
+    let batch =
+        ChangeBatch { actions: &[action], source: &source, run, time, puts_back: None, recheck };
+    let mut survey = seen();
+    survey.forget_task(516);
+    let executor = Executor { session: &session, batch: &batch, survey: &survey, runner };
+    match lock_batch(&session, batch.actions, time.limit) {
+        Ok(locks) => executor.make_all(locks, &|_| ()).remove(0).result,
+        Err(refusal) => refusal,
+    }
 }
 
 /// Unmaps /dev/rbd0 as the image 12ab; what came of it, and for each command whether PVE was shut
@@ -196,7 +205,7 @@ fn a_lock_is_broken_if_its_owner_is_gone_whatever_the_time_said() {
         let mut survey = json!(Survey::example());
         survey["disks"][0]["reading"]["found"]["lock"]["known"]["lockers"] = json!(lockers);
         let result = ActionResult::Failed { errno: Some(errno), message: "".into() };
-        made_all_the_same(&action, &result, &|| Ok(serde_json::from_value(survey.clone())?))
+        made_all_the_same(&action, &result, || Ok(serde_json::from_value(survey.clone())?))
     };
     assert!(broken(110, &[]));
     assert!(!broken(110, &[owner()]));

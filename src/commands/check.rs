@@ -1,7 +1,6 @@
 //! `check`: what would stop a start, and what repair would do. Reads only.
 
 use crate::act::session::GuestSession;
-use crate::act::wait::wait_and_recheck;
 use crate::commands::cli::{CheckFilter, CheckOptions};
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::many_guests::{self, LookOptions};
@@ -9,7 +8,6 @@ use crate::commands::node_files::NodeFiles;
 use crate::commands::{gravest, guests, here, other_nodes, saved, show};
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::outlook::WaitReason;
 use crate::observe::pve::node::all_guests;
 use crate::observe::survey::Survey;
 use crate::plan::assessment::{GuestReport, assess};
@@ -31,8 +29,9 @@ use std::cmp::Reverse;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a process to close a disk's device.
-const MOMENT: Duration = Duration::from_secs(5);
+/// How long to wait for a process to close a disk's device, and the pause between two looks.
+const MOMENT: Duration = Duration::from_secs(4);
+const PAUSE: Duration = Duration::from_millis(500);
 /// How long a storage may take to list its images.
 const LISTING: Duration = Duration::from_secs(10);
 /// A second look is taken a little later than it may be: what was seen is counted in whole seconds.
@@ -185,21 +184,15 @@ fn of_guest(root: &Root, vmid: u32, options: &CheckOptions) -> Result<GuestRepor
     let session = GuestSession::open(root, vmid)?;
     let deadline =
         options.deadline.map_or(session.policy.settings.check_deadline, Duration::from_secs);
-    let end = Instant::now() + deadline;
-    let look = |last: Option<GuestReport>| {
-        let Some(last) = last else {
-            return Ok(assess(session.observe(deadline)?, &session.policy));
-        };
-        // Where the config has changed meanwhile, the report is true of the guest as it was.
-        Ok(match session.observe_node(&last.survey)? {
-            Some(survey) => assess(survey, &session.policy),
-            None => last,
-        })
-    };
-    let moment = |report: &GuestReport, _| {
-        report.findings.iter().any(Finding::is_a_moment).then_some((WaitReason::Holder, MOMENT))
-    };
-    let mut report = wait_and_recheck(|_| end, look, moment, |_, _| ())?;
+    let end = time::since_boot() + deadline;
+    let mut report = assess(session.observe(deadline)?, &session.policy);
+    let end = end.min(time::since_boot() + MOMENT);
+    while report.findings.iter().any(Finding::is_a_moment) && time::since_boot() + PAUSE < end {
+        std::thread::sleep(PAUSE);
+        // If the config has changed meanwhile, the report is true of the guest as it was.
+        let Some(survey) = session.observe_node(&report.survey)? else { break };
+        report = assess(survey, &session.policy);
+    }
     let second = report.survey.disks.iter().filter_map(device::second_look_in).max();
     let second = second.map(|seconds| Duration::from_secs(seconds) + CLOCKS);
     if let Some(wait) = second.filter(|wait| *wait < deadline) {

@@ -47,8 +47,8 @@ mod still_advised;
 mod undo;
 mod watch;
 
-use crate::act::run::RunEvent;
 use crate::commands::cli::{Cli, CliCommand};
+use crate::flow::world::RunEvent;
 use crate::rbd::findings::Advice;
 use crate::report::json::printed;
 use crate::report::layout::hanging;

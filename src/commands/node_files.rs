@@ -1,9 +1,10 @@
 //! The real node's files as [`crate::flow`] reads them, with the settings applied.
 
-use crate::flow::ledger::{HookNote, Ledger};
 use crate::flow::node::NodeReading;
-use crate::flow::world::{BootStatus, GuestFacts, HaState, NodeReader, TaskFacts};
+use crate::flow::world::{BootStatus, NodeReader};
 use crate::journal::deferred_starts::{read_ledger, read_notes, service_runs};
+use crate::journal::ledger::{HookNote, Ledger};
+use crate::observe::boot_facts::{GuestFacts, HaState, TaskFacts};
 use crate::observe::deferred_starts::read_guests;
 use crate::observe::pve::task::Tasks;
 use crate::settings::{Mode, Settings};

@@ -20,12 +20,12 @@ const KEPT: (&str, &str) = ("/var/lib/rbd-preflight", "watch.json");
 
 /// The clock that says when to mail.
 #[derive(Debug, Clone, Copy)]
-pub struct Clock {
+pub struct MailClock {
     start: Duration,
     speed: u32,
 }
 
-impl Clock {
+impl MailClock {
     /// One that goes so many times as fast as time from now on, so that a test can play an hour.
     pub fn new(speed: u32) -> Self {
         Self { start: time::now(), speed }
@@ -63,7 +63,7 @@ fn has_agent(root: &Root) -> Result<()> {
 pub struct Post {
     root: Root,
     to: String,
-    clock: Clock,
+    clock: MailClock,
     boot: String,
     /// What the file holds.
     kept: String,
@@ -71,7 +71,7 @@ pub struct Post {
 
 impl Post {
     /// Gives the watcher what an earlier run of it has kept.
-    pub fn open(root: &Root, to: &str, clock: Clock, watch: &mut Watch) -> Self {
+    pub fn open(root: &Root, to: &str, clock: MailClock, watch: &mut Watch) -> Self {
         let read = |file: &str| root.read_text(file).ok().flatten().unwrap_or_default();
         let (boot, kept) = (read(boot::ID), read(&format!("{}/{}", KEPT.0, KEPT.1)));
         // One that is not whole, or not there, costs a mail too many.

@@ -4,10 +4,11 @@ use crate::act::{deferred_starts, ha_hand_back, session};
 use crate::commands::many_guests::{LookOptions, look_at_guests};
 use crate::commands::node_files::NodeFiles;
 use crate::commands::post::mail_root;
-use crate::flow::hook::PVE_FILES;
-use crate::flow::ledger::{DiskState, HookNote, Ledger};
-use crate::flow::world::{FlowEvent, NodeReader, Units, World};
+use crate::flow::deadlines::PVE_FILES;
+use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
 use crate::journal::deferred_starts::{write_ledger, write_note};
+use crate::journal::ledger::{DiskState, HookNote, Ledger};
+use crate::observe::boot_facts::Units;
 use crate::observe::deferred_starts::read_units;
 use crate::observe::pve::node::all_guests;
 use crate::observe::survey::Survey;
@@ -38,7 +39,7 @@ impl RealWorld {
     }
 }
 
-impl World for RealWorld {
+impl Clock for RealWorld {
     fn now(&self) -> Duration {
         since_boot()
     }
@@ -46,7 +47,9 @@ impl World for RealWorld {
     fn sleep(&self, time: Duration) {
         std::thread::sleep(time);
     }
+}
 
+impl World for RealWorld {
     fn node(&self) -> &impl NodeReader {
         &self.files
     }

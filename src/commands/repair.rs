@@ -1,6 +1,6 @@
 //! `repair`: fixes what is safe to fix, shows it first, and asks.
 
-use crate::act::run::{RepairRun, RunEvent};
+use crate::act::real_guest::RealGuest;
 use crate::act::session::{self, GuestSession};
 use crate::act::{marks, own_maps};
 use crate::commands::absent_storages::AbsentStorages;
@@ -8,10 +8,12 @@ use crate::commands::cli::{GuestArguments, GuestName, Repair};
 use crate::commands::confirm::{FreshQuorum, confirm};
 use crate::commands::{complain, gravest, guests, many_guests, print_meanwhile, say};
 use crate::diagnose::budget;
+use crate::flow::deadlines::Deadlines;
+use crate::flow::repair::{Patience, RepairRun};
+use crate::flow::world::RunEvent;
 use crate::observe::pve::ha;
 use crate::observe::pve::node::nodes;
 use crate::plan::assessment::{GuestReport, assess};
-use crate::plan::earlier_reasons::EarlierReasons;
 use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Severity;
 use crate::report::layout::{hanging, listed};
@@ -24,10 +26,11 @@ use crate::sys::exit::{self, Exit};
 use crate::sys::plain::plain;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
+use crate::sys::time::since_boot;
 use crate::sys::watchdog::Watchdog;
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a look at many guests may be relied on, where somebody is asked about what was seen.
 const FRESH: Duration = Duration::from_secs(30);
@@ -105,7 +108,7 @@ fn await_guests(root: &Root, options: &Repair, known: &[u32]) -> Result<(Vec<u32
 /// How long a run may take. At boot, where no guest starts before the run is over, one guest may
 /// take no longer than its hook might, and all rebuilds share one budget.
 struct Bounds {
-    end: Option<Instant>,
+    end: Option<Duration>,
     /// What is left for rebuilds at boot; `None` by hand.
     rebuilds: Option<Duration>,
 }
@@ -122,13 +125,13 @@ impl Bounds {
             });
         }
         Ok(Self {
-            end: limit.map(|limit| Instant::now() + limit),
+            end: limit.map(|limit| since_boot() + limit),
             rebuilds: options.onboot.then_some(general.rebuild_deadline),
         })
     }
 
     fn left(&self) -> Option<Duration> {
-        self.end.map(|end| end.saturating_duration_since(Instant::now()))
+        self.end.map(|end| end.saturating_sub(since_boot()))
     }
 
     /// What a guest may take of it.
@@ -169,7 +172,7 @@ fn vmids(root: &Root, options: &Repair) -> Result<Vec<u32>> {
 
 /// A look over one connection to each cluster, to show and ask. Repair itself looks anew.
 struct FirstLook {
-    at: Instant,
+    at: Duration,
     /// Nobody is asked at boot, and a guest that needed nothing then is not looked at once more.
     boot: bool,
     reports: BTreeMap<u32, GuestReport>,
@@ -190,12 +193,12 @@ impl FirstLook {
         };
         let reports = if vmids.len() > 1 { look().unwrap_or_default() } else { Vec::new() };
         let by_guest = reports.into_iter().map(|report| (report.survey.guest.vmid, report));
-        Self { at: Instant::now(), boot: options.onboot, reports: by_guest.collect() }
+        Self { at: since_boot(), boot: options.onboot, reports: by_guest.collect() }
     }
 
     /// What was seen of a guest, while it is fresh: repairs of others may have taken long.
     fn of(&mut self, vmid: u32) -> Option<GuestReport> {
-        self.reports.remove(&vmid).filter(|_| self.boot || self.at.elapsed() < FRESH)
+        self.reports.remove(&vmid).filter(|_| self.boot || since_boot() < self.at + FRESH)
     }
 }
 
@@ -216,9 +219,13 @@ fn of_guest(
                 Some(why) => Occasion::LookOnly(format!("its start will be refused: {why}")),
                 None => Occasion::AtBoot { rebuilds },
             };
-            session.on(occasion)
+            session.for_occasion(occasion)
         }
     };
+    if session.policy.occasion.comes_before_a_start() {
+        // A guest that cannot start without the module is not worth a change.
+        session.load_module();
+    }
     let check = session.policy.settings.check_deadline;
     let before = match seen {
         // At boot it is judged by what is left to do it in, and by whether it can start at all.
@@ -246,12 +253,13 @@ fn of_guest(
         return Ok(before);
     }
     confirm(options.manner.yes, || question(&before, options))?;
-    let tell = |event: RunEvent<'_>| {
+    let world = RealGuest::new(&session, |event: RunEvent<'_>| {
         if !options.manner.json {
             super::print_event(event)
         }
-    };
-    let after = RepairRun::new(&session, limit, tell).repair(&mut EarlierReasons::default())?;
+    });
+    let deadlines = Deadlines::within(since_boot(), limit.unwrap_or(Duration::MAX));
+    let after = RepairRun::new(&world, &session.policy, deadlines).repair(Patience::Brief)?;
     bounds.spend(&after.actions);
     if !options.manner.json && !options.quiet {
         print_meanwhile("\n");
@@ -321,7 +329,7 @@ mod tests {
     }
 
     fn bounds(limit: Option<u64>, rebuilds: u64) -> Bounds {
-        let end = limit.map(|limit| Instant::now() + seconds(limit));
+        let end = limit.map(|limit| since_boot() + seconds(limit));
         Bounds { end, rebuilds: Some(seconds(rebuilds)) }
     }
 

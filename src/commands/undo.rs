@@ -1,10 +1,13 @@
 //! `undo`: puts the features back that a run has changed.
 
-use crate::act::run::RepairRun;
+use crate::act::real_guest::RealGuest;
 use crate::act::session::GuestSession;
 use crate::commands::cli;
 use crate::commands::confirm::confirm;
 use crate::commands::{history, keys, stderr_width};
+use crate::flow::deadlines::Deadlines;
+use crate::flow::repair::RepairRun;
+use crate::flow::world::Clock;
 use crate::journal::runs::{self, ChangeState};
 use crate::observe::ceph::name_given::read_names;
 use crate::observe::pve::own_snippet::ours;
@@ -23,6 +26,7 @@ use crate::sys::quote::quoted;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use anyhow::{Context, Result};
+use std::time::Duration;
 
 /// Puts back the features that a run has changed, after a question unless `--yes`.
 pub fn undo_run(root: &Root, options: &cli::UndoOptions) -> Result<Exit> {
@@ -51,9 +55,11 @@ pub fn undo_run(root: &Root, options: &cli::UndoOptions) -> Result<Exit> {
         return Ok(exit_code(&images, &[]));
     }
     confirm(options.yes, || told(&title, &images, stderr_width()))?;
-    let mut work = RepairRun::new(&session, None, super::print_event).by_source(undo);
-    let (after, done) = work.once()?;
-    let name = work.id().clone();
+    let world = RealGuest::new(&session, super::print_event);
+    let deadlines = Deadlines::within(world.now(), Duration::MAX);
+    let mut work = RepairRun::new(&world, &session.policy, deadlines);
+    let (after, done) = work.apply(&undo)?;
+    let name = work.id;
     let made = done.iter().any(ActionReport::done);
     // What was refused before is told as it was judged then.
     let left = undo.judge(&after);

@@ -3,7 +3,7 @@
 
 use crate::act::outbox::MetricsFile;
 use crate::commands::cli::WatchOptions as Options;
-use crate::commands::post::{Clock, Post};
+use crate::commands::post::{MailClock, Post};
 use crate::commands::rescue;
 use crate::diagnose::watch::Watch;
 use crate::diagnose::watch::trouble::TroubleEvent;
@@ -55,7 +55,7 @@ pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
     let every = Duration::from_secs(options.every);
     let mut watch = Watch::default();
     let to = Some(options.mail.as_str()).filter(|to| !["", "off"].contains(to));
-    let post = to.map(|to| Post::open(root, to, Clock::new(options.mail_speed), &mut watch));
+    let post = to.map(|to| Post::open(root, to, MailClock::new(options.mail_speed), &mut watch));
     let mut watcher = WatchService {
         root: root.clone(),
         json: options.json,

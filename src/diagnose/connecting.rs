@@ -476,10 +476,7 @@ mod tests {
         let lost = why(110, way);
         assert_eq!((lost.code, lost.remedy.kind), (Code::PacketsLost, RemedyKind::Wait));
         assert_eq!(lost.remedy.commands, ["ping -c 3 -W 1 -M do -s 8972 10.0.0.1"]);
-        assert_eq!(
-            Outlook::of(&[lost]).wait_reason(&Survey::example(), 1),
-            Some(WaitReason::Answer)
-        );
+        assert_eq!(Outlook::of(&[lost]).wait_reason(&Survey::example()), Some(WaitReason::Answer));
     }
 
     #[test]

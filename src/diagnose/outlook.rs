@@ -1,21 +1,19 @@
-//! Whether findings stop a start, what of that passes by itself and how long it takes, and what to
-//! do next. Pure.
+//! Whether findings stop a start, what of that passes by itself, and what to do next. Pure.
 //!
 //! The only place that answers these questions, for the hook, `start`, `repair`, `check`, a
 //! rehearsal and the report.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::mapping::has_old_process;
-use crate::flow::ledger::Starter;
+use crate::journal::ledger::Starter;
 use crate::observe::survey::Survey;
 use crate::rbd::action::{Action, Change};
 use crate::rbd::findings::{Code, Severity, Trait};
+use crate::settings::OnError;
 use crate::settings::occasion::Occasion;
-use crate::settings::{GuestSettings, OnError};
 use crate::sys::exit::Exit;
 use clap::ValueEnum;
 use serde::Serialize;
-use std::time::Duration;
 
 /// Whether the guest can start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
@@ -52,7 +50,7 @@ impl Verdict {
     }
 }
 
-/// What the hook waits for, since it passes by itself.
+/// What a start waits for, since it passes by itself. `flow/deadlines.rs` says for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitReason {
     /// A process that has a disk open for a moment.
@@ -69,25 +67,16 @@ pub enum WaitReason {
     Reading,
 }
 
-/// How long to wait for a process to close the disk before refusing the start.
-const HOLDER: Duration = Duration::from_secs(10);
-/// Proxmox VE waits as long for the scope of the guest's earlier process
-/// (`PVE::Systemd::wait_for_unit_removed`).
-const OLD_PROCESS: Duration = Duration::from_secs(20);
-/// How often a guest is read whose disks could not be read.
-const READINGS: u32 = 3;
-/// The pauses between those readings, added up.
-const BETWEEN_READINGS: Duration = Duration::from_secs(4);
-
-impl WaitReason {
-    pub fn patience(self, settings: &GuestSettings) -> Duration {
-        match self {
-            Self::Holder => HOLDER,
-            Self::OldProcess => OLD_PROCESS,
-            Self::Watcher | Self::Repair => settings.watcher_grace,
-            Self::Answer => settings.deadline,
-            Self::Reading => BETWEEN_READINGS + settings.connect_timeout * READINGS,
-        }
+impl std::fmt::Display for WaitReason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Holder => "a process to close a disk",
+            Self::OldProcess => "the guest's last process to exit",
+            Self::Watcher => "another client to let go of a disk",
+            Self::Repair => "a repair to become possible",
+            Self::Answer => "Ceph to serve the disks",
+            Self::Reading => "a failed reading to succeed",
+        })
     }
 }
 
@@ -171,12 +160,26 @@ impl<'a> Outlook<'a> {
     /// so, a failed reading stops no start, nor does a cluster that is not ready yet where a
     /// program starts the guest ([`Self::awaits_cluster`]).
     pub fn exit_of_hook(self, on_error: OnError, starter: Starter) -> Exit {
-        match self.exit() {
-            exit if on_error == OnError::Block => exit,
-            Exit::Error => Exit::Ready,
-            Exit::Stopped if starter != Starter::Person && self.awaits_cluster() => Exit::Ready,
-            exit => exit,
+        match self.exit_by_reasons() {
+            _ if on_error == OnError::Block => self.exit(),
+            Some(Exit::Stopped) if starter != Starter::Person && self.awaits_cluster() => {
+                Exit::Ready
+            }
+            refusal => refusal.unwrap_or(Exit::Ready),
         }
+    }
+
+    /// The exit code of a start that is refused now; `None` if no reason stands against it. A
+    /// failed reading beside a reason does not outweigh it.
+    pub fn exit_by_reasons(self) -> Option<Exit> {
+        let exit = if self.verdict() == Verdict::Refused { Exit::Refused } else { Exit::Stopped };
+        self.stops().then_some(exit)
+    }
+
+    /// The reasons against the start in one line: `scsi0: in-use-elsewhere`.
+    pub fn reasons_in_short(self) -> String {
+        let place = |reason: &Finding| reason.disk.clone().unwrap_or_else(|| "guest".to_owned());
+        Vec::from_iter(self.reasons().map(|it| format!("{}: {}", place(it), it.code))).join(", ")
     }
 
     /// Whether the only reason against the start is a cluster that does not serve the disks yet.
@@ -189,13 +192,13 @@ impl<'a> Outlook<'a> {
 
     /// Whether Ceph does not serve the disks yet, and may soon.
     pub fn awaits_disks(self, survey: &Survey) -> bool {
-        self.awaits_cluster() || self.wait_reason(survey, 1) == Some(WaitReason::Answer)
+        self.awaits_cluster() || self.wait_reason(survey) == Some(WaitReason::Answer)
     }
 
     /// Whether the disks may be ready soon without anybody doing anything: Ceph does not serve them
     /// yet, or has not dropped a client that died with the node. At boot, such a start is deferred.
     pub fn may_be_ready_later(self, survey: &Survey) -> bool {
-        self.awaits_disks(survey) || self.wait_reason(survey, 1) == Some(WaitReason::Watcher)
+        self.awaits_disks(survey) || self.wait_reason(survey) == Some(WaitReason::Watcher)
     }
 
     /// The reasons against the start; without those that `repair` can fix if it cannot fix all.
@@ -266,8 +269,8 @@ impl<'a> Outlook<'a> {
         stopping.flat_map(|finding| &finding.remedy.actions).any(is_wanted)
     }
 
-    /// What the hook waits for; `None` if waiting changes nothing. `looks`: how often it looked.
-    pub fn wait_reason(self, survey: &Survey, looks: u32) -> Option<WaitReason> {
+    /// What the hook waits for; `None` if waiting changes nothing.
+    pub fn wait_reason(self, survey: &Survey) -> Option<WaitReason> {
         let mut failed = self.0.iter().filter(|finding| finding.severity == Severity::Unknown);
         match self.verdict() {
             Verdict::Refused | Verdict::Blocked => {
@@ -276,7 +279,7 @@ impl<'a> Outlook<'a> {
             Verdict::Unknown => {
                 let may_succeed = survey.is_unanswered()
                     || !failed.all(|finding| finding.code.has(Trait::OfThisNode));
-                (looks < READINGS && may_succeed).then_some(WaitReason::Reading)
+                may_succeed.then_some(WaitReason::Reading)
             }
             Verdict::Repairable | Verdict::Ready => None,
         }

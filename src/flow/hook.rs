@@ -1,27 +1,16 @@
 //! The hook's part: whether a start goes on, is deferred, or is called off.
 
-use super::ledger::{Closure, DiskState, HookNote, Starter};
+use super::deadlines::PVE_FILES;
 use super::node::NodeReading;
+use super::repair::Patience;
 use super::world::{FlowEvent, NodeReader, World};
+use crate::journal::ledger::{Closure, DiskState, HookNote, Starter};
 use anyhow::Result;
 use std::time::Duration;
 
 /// How long the service may be away while systemd restarts it, after an upgrade or a crash.
 const RESTART: Duration = Duration::from_secs(10);
-/// How long to try to read /etc/pve, which is empty while `pve-cluster` restarts.
-pub const PVE_FILES: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(200);
-
-/// How long the hook's own check waits for Ceph, and for clients that may be dead.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
-    /// One check, in which Ceph has `connect_timeout` to answer.
-    Brief,
-    /// One check, in which Ceph has `check_deadline` to answer.
-    OneCheck,
-    /// It checks again and again, until `deadline`.
-    Deadline,
-}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HookAnswer {

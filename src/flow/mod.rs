@@ -1,21 +1,26 @@
-//! Time and order: when a start is deferred, when it is made, and when the guest is given up.
+//! Time and order. Begin here: [`repair`] has the loop that checks and repairs a guest's disks, and
+//! [`deadlines`] says what it waits for, and for how long. [`start`] has the tries of `start`. All
+//! of it reaches the outside only through the traits of [`world`], so `tests/sim` can run this very
+//! code in virtual time.
 //!
 //! Proxmox VE tries each guest once at boot, and Ceph may need minutes to come back. So the
 //! [`hook`] defers a start whose disks are not ready, and the [`service`] has Proxmox VE make it
-//! later. Both reach the outside only through [`world::World`], so `tests/sim` can run this very
-//! code in virtual time. Four rules keep them from racing each other:
+//! later. Four rules keep them from racing each other:
 //!
 //! 1. **Each file has one writer, and nothing is deleted.** The hook writes notes. The service
-//!    keeps the [`ledger`], in which a guest only moves forward. The reboot cleans up.
+//!    keeps the [ledger](crate::journal::ledger), in which a guest only moves forward. The reboot
+//!    cleans up.
 //! 2. **Ask Ceph, then read the node, then decide without I/O** ([`round`]).
 //! 3. **One function says whether a guest may start without a person:**
 //!    [`node::NodeReading::objection`].
 //! 4. **The hook does not wait for Ceph in a deferred start.** If it refuses, the service asks
 //!    again.
 
+pub mod deadlines;
 pub mod hook;
-pub mod ledger;
 pub mod node;
+pub mod repair;
 pub mod round;
 pub mod service;
+pub mod start;
 pub mod world;

@@ -1,8 +1,11 @@
 //! One reading of the node. It is a plain value: asking it reads nothing.
 
-use super::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry, Starter, WaitingGuest};
-use super::world::{
-    BootStatus, ConfigLock, GuestFacts, HaState, NodeReader, TaskFacts, TaskKind, TaskStatus,
+use super::world::{BootStatus, NodeReader};
+use crate::journal::ledger::{
+    Closure, EntryState, HookNote, Ledger, LedgerEntry, Starter, WaitingGuest,
+};
+use crate::observe::boot_facts::{
+    ConfigLock, GuestFacts, HaState, TaskFacts, TaskKind, TaskStatus,
 };
 use anyhow::Result;
 use std::collections::BTreeMap;

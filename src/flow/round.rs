@@ -1,8 +1,8 @@
 //! One round of the service: what becomes of each guest, and which ones start now. Pure.
 
-use super::ledger::{Closure, DiskState, EntryState, LedgerEntry, Starter, WaitingGuest};
 use super::node::NodeReading;
-use super::world::{HaState, TaskFacts, TaskStatus, Units};
+use crate::journal::ledger::{Closure, DiskState, EntryState, LedgerEntry, Starter, WaitingGuest};
+use crate::observe::boot_facts::{HaState, TaskFacts, TaskStatus, Units};
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! The service's life: it opens the ledger, plays [`Round`]s until no guest waits, and ends.
 
-use super::ledger::{Closure, DiskState, EntryState};
 use super::node::NodeReading;
 use super::round::{Round, ServiceFacts};
 use super::world::{BootStatus, FlowEvent, NodeReader, World};
+use crate::journal::ledger::{Closure, DiskState, EntryState};
 use anyhow::Result;
 use std::time::Duration;
 

@@ -1,10 +1,29 @@
-//! All that the hook and the service can do to the outside. Every call blocks, and other processes
-//! run between any two calls. All times are since the boot.
+//! All that `flow` can do to the outside: to the node ([`World`]), to one guest's disks
+//! ([`GuestWorld`]), and to its start ([`StartWorld`]). Every call blocks, and other processes run
+//! between any two calls.
 
-use super::ledger::{Closure, DiskState, HookNote, Ledger, Starter};
+use super::deadlines::TimeLimit;
+use crate::diagnose::finding::Finding;
+use crate::journal::RunId;
+use crate::journal::ledger::{Closure, DiskState, HookNote, Ledger};
+use crate::observe::boot_facts::{GuestFacts, TaskFacts, Units};
+use crate::observe::survey::Survey;
+use crate::plan::assessment::GuestReport;
+use crate::plan::change_source::ChangeSource;
+use crate::plan::start_failure::StartFailure;
+use crate::plan::tries::Rung;
+use crate::rbd::action::{Action, ActionReport, ActionResult};
+use crate::rbd::features::Features;
+use crate::rbd::spec::Spec;
 use anyhow::Result;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+pub trait Clock {
+    /// The time since the boot, like all times in `flow`.
+    fn now(&self) -> Duration;
+    fn sleep(&self, time: Duration);
+}
 
 /// The node's files. Reading them changes nothing.
 pub trait NodeReader {
@@ -17,9 +36,8 @@ pub trait NodeReader {
     fn service_runs(&self) -> bool;
 }
 
-pub trait World {
-    fn now(&self) -> Duration;
-    fn sleep(&self, time: Duration);
+/// The node, for deferred starts.
+pub trait World: Clock {
     fn node(&self) -> &impl NodeReader;
     fn units(&self) -> Result<Units>;
     /// Asks Ceph, and gives it `check_deadline` to answer. This is the slow call.
@@ -32,97 +50,120 @@ pub trait World {
     /// Asks Proxmox VE for a bulk start, and does not wait for it.
     fn start_guests(&self, vmids: &[u32]) -> Result<()>;
     /// Asks HA to try a guest again that it has given up, and does not wait for it. From now on the
-    /// guest reads as [`HaState::Active`], until HA gives it up again.
+    /// guest reads as active, until HA gives it up again.
     fn hand_back_to_ha(&self, vmid: u32);
     fn report(&self, event: FlowEvent<'_>);
 }
 
-/// What systemd and the cluster say.
-#[derive(Debug, Clone, Copy)]
-pub struct Units {
-    pub has_quorum: bool,
-    pub is_shutting_down: bool,
-    /// Whether the boot's "Start all" (`pve-guests.service`) is queued or running.
-    pub is_booting: bool,
-    /// Whether the unit of our bulk start is active. After a stop it outlives its task.
-    pub has_bulk_start: bool,
+/// One guest and its disks, for a run that repairs them.
+pub trait GuestWorld: Clock {
+    /// They keep other runs off images, and Proxmox VE's tasks off the guest, until dropped.
+    type Locks;
+
+    /// Reads the guest, the node, and all its images or `only` one. What Ceph does not tell in time
+    /// is unknown in the survey; an error means that the guest's own files cannot be read.
+    fn survey(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey>;
+    /// Reads the guest and the node again, but no image; `None` if the config has changed.
+    fn survey_node(&self, last: &Survey) -> Result<Option<Survey>>;
+
+    /// Loads the kernel's rbd module if a disk needs it. Later surveys say if that failed.
+    fn load_module(&self);
+    /// Unmaps what earlier runs on this node have mapped for starts that never came.
+    fn unmap_leftovers(&self);
+    /// Waits for other runs for as long as `patience`. The error is the result of all the actions.
+    fn lock(&self, actions: &[Action], patience: Duration) -> Result<Self::Locks, ActionResult>;
+    /// Makes those changes that [`crate::plan::change_source::allow_now`] allows by a survey taken
+    /// under the locks, each with a record in the journal before and after.
+    fn change(
+        &self,
+        locks: Self::Locks,
+        batch: &ChangeBatch<'_>,
+        survey: &Survey,
+    ) -> Vec<ActionReport>;
+    /// Removes the image metadata of runs that have ended.
+    fn remove_outdated_marks(&self, survey: &Survey);
+
+    /// Until the result is dropped, only SIGKILL ends the process.
+    fn hold_signals(&self) -> impl Sized;
+    /// Whether a signal or the watchdog is ending the process.
+    fn is_ending(&self) -> bool;
+    fn new_run_id(&self) -> RunId;
+    /// Up to half a second by chance, so that guests that fail together do not retry together.
+    fn jitter(&self) -> Duration;
+    fn report(&self, event: RunEvent<'_>);
 }
 
-/// A task of Proxmox VE.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TaskFacts {
-    pub kind: TaskKind,
-    pub begun: Duration,
-    pub status: TaskStatus,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TaskKind {
-    /// `startall`. Who asked for it can only be read while it runs.
-    BulkStart(Option<Starter>),
-    Start(u32),
-    /// A task that stops a guest, or replaces it by a restore or a rollback.
-    Stop(u32),
-    Backup,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TaskStatus {
-    Running,
-    Done,
-    /// It ended with this error.
-    Failed(String),
-    /// Somebody stopped it, or it was killed.
-    Stopped,
-}
-
-/// A guest of this node.
-#[derive(Debug, Clone, Default)]
-pub struct GuestFacts {
-    /// `startup: order`; `u32::MAX` without one.
-    pub order: u32,
-    pub is_on_ceph: bool,
-    /// Whether it starts at boot or HA is asked to run it, and the settings do not say `mode: off`.
-    pub should_run: bool,
-    /// Whether `late_start` is more than 0 for it.
-    pub may_be_deferred: bool,
-    /// `None` if HA does not manage it.
-    pub ha: Option<HaState>,
-    pub lock: Option<ConfigLock>,
-    /// Whether its process runs. QEMU also does, paused, for the backup of a stopped VM.
-    pub has_process: bool,
-    /// The number of a device that somebody other than Proxmox VE has mapped from one of its disks.
-    pub mapped: Option<u32>,
-    /// The guests that name one of its disks, and start neither at boot nor by HA.
-    pub sharers: Vec<DiskSharer>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HaState {
-    /// HA runs the guest, or is going to try.
-    Active,
-    /// State `error`.
-    GaveUp,
-    /// HA is disarmed, and starts nothing.
-    Frozen,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConfigLock {
-    /// A bulk start removes it, unless a backup is running.
-    Backup,
-    /// Any other lock that prevents a start, or a config that cannot be read.
-    Other,
+/// Proxmox VE, as `start` uses it for one guest.
+pub trait StartWorld {
+    /// What a person has done against the start since the first try began. Until Proxmox VE is
+    /// asked for the start, stopping the guest has no other effect.
+    fn stop_by_a_person(&self) -> Option<String>;
+    /// Asks Proxmox VE or HA for the start, and waits for it until `end`. `None` if the guest runs.
+    fn start_guest(&self, end: Duration) -> Result<Option<StartFailure>>;
+    /// The guest runs: the devices that this process has mapped are Proxmox VE's now.
+    fn hand_over_maps(&self);
+    fn unmap_own_maps(&self);
+    fn report(&self, event: StartEvent<'_>);
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct DiskSharer {
-    pub vmid: u32,
-    /// Whether it runs on this node. On another node, its watch shows that.
-    pub runs: bool,
-    /// When its config was last written, zero if before the boot. `None` if it is an old copy: the
-    /// guest that it shares the disk with has started since.
-    pub written: Option<Duration>,
+pub struct SurveyLimits {
+    /// When it has to be over. It never takes longer than `check_deadline`.
+    pub end: Duration,
+    /// How long each cluster has to answer.
+    pub connect_timeout: Duration,
+}
+
+/// Changes that are made at once: one change of an image, or several maps, or several unmaps.
+pub struct ChangeBatch<'a> {
+    pub actions: &'a [Action],
+    /// Must still ask for them after a fresh survey.
+    pub source: &'a dyn ChangeSource,
+    pub run: RunId,
+    pub time: TimeLimit,
+    /// The features that the change takes off, and that the next one puts back.
+    pub puts_back: Option<Features>,
+    /// For the survey before the change, and for one after a failure that leaves a doubt.
+    pub recheck: SurveyLimits,
+}
+
+impl ChangeBatch<'_> {
+    /// The image, if no other has to be read to judge the batch.
+    pub fn only_image(&self) -> Option<&Spec> {
+        match self.actions {
+            [action] if !action.is_kernels() => Some(&action.target.spec),
+            _ => None,
+        }
+    }
+}
+
+/// What a run says while it is at work.
+#[derive(Debug, Clone, Copy)]
+pub enum RunEvent<'a> {
+    /// The reasons against the start, after each survey.
+    Reasons(&'a [Finding]),
+    /// This finding is going to be repaired.
+    Found(&'a Finding),
+    /// The next change waits so long for a second look at a client that seems dead.
+    SecondLook(Duration),
+    /// A change was made, or why it was not.
+    Changed(&'a ActionReport),
+    /// The run begins to wait, at most so long, for what this check has found.
+    Waits(&'a GuestReport, Duration),
+    /// A later check has failed, so the last one still holds.
+    NotChecked(&'a anyhow::Error),
+}
+
+/// What `start` says of its tries.
+#[derive(Debug, Clone, Copy)]
+pub enum StartEvent<'a> {
+    /// A try begins, counted from 1.
+    Try(u32, Rung),
+    Checked(&'a GuestReport),
+    Failed(&'a str),
+    /// Another try would not help.
+    SameFailure,
+    Started,
 }
 
 /// How the guests that should run are doing.
@@ -136,7 +177,7 @@ pub struct BootStatus {
     pub down: BTreeMap<u32, Option<Closure>>,
 }
 
-/// What people are told.
+/// What people are told of deferred starts.
 #[derive(Debug, Clone, Copy)]
 pub enum FlowEvent<'a> {
     /// The hook cannot promise a later start of its guest.

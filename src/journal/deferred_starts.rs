@@ -4,7 +4,7 @@
 //! Releases up to 16fc3f21 kept no ledger. Their service wrote into the notes, deleted a note when
 //! it was done with the guest, and listed in `late-start.json` who waited.
 
-use crate::flow::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
+use crate::journal::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
 use crate::sys::private_dir::{PrivateDir, RUN, lock_within};
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};

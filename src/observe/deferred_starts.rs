@@ -1,6 +1,6 @@
 //! The real node as [`crate::flow`] reads it: its guests, and systemd's units.
 
-use crate::flow::world::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
+use crate::observe::boot_facts::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
 use crate::observe::kernel::{Mapping, sysfs};
 use crate::observe::pve::config::parse_config;
 use crate::observe::pve::guest::{self, Disk, Guest};

@@ -1,12 +1,12 @@
 //! What justifies a change: asked before it is planned, and again on a fresh look just before it is
 //! made. Pure.
 
-use crate::diagnose::diagnose;
 use crate::diagnose::outlook::Outlook;
+use crate::diagnose::{device, diagnose, lock_takeover};
 use crate::journal::RunId;
 use crate::observe::survey::Survey;
 use crate::plan::order::plan;
-use crate::rbd::action::Action;
+use crate::rbd::action::{Action, is_same_image};
 use crate::settings::policy::Policy;
 
 pub trait ChangeSource: Sync {
@@ -20,6 +20,24 @@ pub trait ChangeSource: Sync {
     fn undoes(&self) -> Option<&RunId> {
         None
     }
+}
+
+/// Whether a change may be made, by the survey that was taken under its image's lock. `wanted` is
+/// what the source asks for by that survey.
+///
+/// # Errors
+/// Why it may not.
+pub fn allow_now(
+    (source, wanted): (&dyn ChangeSource, &[Action]),
+    survey: &Survey,
+    action: &Action,
+) -> Result<(), String> {
+    if !wanted.iter().any(|it| is_same_image(it, action) && it.change == action.change) {
+        let gone = || "a fresh check of the image shows that it is no longer needed".to_owned();
+        return Err(source.why_not(survey, action).unwrap_or_else(gone));
+    }
+    lock_takeover::allow_now(survey, action)?;
+    device::allow_now(survey, action)
 }
 
 /// The changes that the findings ask for: those of `repair` and the hook.

@@ -14,3 +14,4 @@ pub mod rescue;
 pub mod start_failure;
 pub mod tries;
 pub mod undo;
+pub mod urgency;

@@ -1,8 +1,8 @@
 //! What people read about guests whose start was deferred at boot.
 
 use crate::diagnose::finding::Finding;
-use crate::flow::ledger::{Closure, DiskState};
 use crate::flow::world::BootStatus;
+use crate::journal::ledger::{Closure, DiskState};
 use crate::rbd::findings::Code;
 use crate::report::layout::{first_clause, listed};
 use crate::report::mail;

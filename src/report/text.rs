@@ -1,8 +1,8 @@
 //! What people read. `width` is the terminal's, in columns; without one, lines stay whole.
 
-use crate::act::run::RunEvent;
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::outlook::{NextStep, Verdict};
+use crate::flow::world::RunEvent;
 use crate::observe::ceph::image::{ImageFacts, ImageReading};
 use crate::observe::pve::guest::{Disk, Guest, Role};
 use crate::observe::pve::words::Kind;
@@ -16,7 +16,7 @@ use crate::report::json::word;
 use crate::report::layout::{alike, columns, comments, hanging, listed, steps};
 use crate::sys::bytes::shown_size;
 use crate::sys::plain::plain;
-use crate::sys::reading::Reading;
+use crate::sys::reading::{Reading, error_text};
 use std::fmt::Write as _;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -279,9 +279,16 @@ pub fn action(report: &ActionReport) -> String {
 pub fn event(event: RunEvent<'_>) -> Option<String> {
     match event {
         RunEvent::Changed(report) => Some(action(report)),
-        RunEvent::Waits(wait) => {
+        RunEvent::SecondLook(wait) => {
             let why = "one check is not enough to call a client dead";
             Some(format!("checking again in {} s: {why}", wait.as_secs_f32().ceil()))
+        }
+        RunEvent::Waits(report, longest) => {
+            let (why, seconds) = (report.outlook().reasons_in_short(), longest.as_secs());
+            Some(format!("{why}: checking again for up to {seconds} s"))
+        }
+        RunEvent::NotChecked(error) => {
+            Some(format!("could not check again: {}", error_text(error)))
         }
         RunEvent::Found(_) | RunEvent::Reasons(_) => None,
     }

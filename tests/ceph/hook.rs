@@ -19,6 +19,26 @@ fn a_healthy_guest_gets_one_line_on_stderr() {
 }
 
 #[test]
+fn the_log_says_who_starts_the_guest_what_is_waited_for_and_why_the_check_ends() {
+    let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 5\n");
+    let _writer = node.lab.writer(&spec);
+    let ran = node.run(["--log", "info", "hook", &vmid.to_string(), "pre-start"]);
+    let prefix = format!("rbd-preflight: info: guest {vmid}: ");
+    let lines: Vec<&str> = ran.stderr.lines().filter_map(|it| it.strip_prefix(&prefix)).collect();
+    let expected = [
+        r"^started by a person; the hook has \d+ s",
+        r"^waiting up to [45] s for another client to let go of a disk \[in-use-elsewhere\]$",
+        r"^the check ends as refused after [\d.]+ s: the time to wait for another client .* is over",
+        r"^start refused$",
+    ];
+    assert_eq!(lines.len(), expected.len(), "{ran:?}");
+    for (line, pattern) in lines.iter().zip(expected) {
+        assert!(regex::Regex::new(pattern).unwrap().is_match(line), "{pattern}: {ran:?}");
+    }
+}
+
+#[test]
 fn what_is_safe_to_fix_is_fixed_before_the_start() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
     let ran = hook(&node, vmid);

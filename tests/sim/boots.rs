@@ -8,11 +8,6 @@
 //! RBD_PREFLIGHT_SIM=39 cargo test --test sim -- --nocapture           # one, with its timeline
 //! ```
 
-// It compiles here only as long as it names nothing else of the product.
-#[path = "../../src/flow/mod.rs"]
-#[allow(dead_code, reason = "some of it is only read by the code that prints")]
-mod flow;
-
 /// Prints a line of the timeline, if one is asked for.
 macro_rules! trace {
     ($process:expr, $($words:tt)*) => {

@@ -13,12 +13,13 @@
 //! 6. Every guest that Proxmox VE alone starts safely also starts with the tool, unless a person
 //!    objected.
 
-use crate::flow::hook::HookAnswer;
-use crate::flow::ledger::{Closure, DiskState, Starter};
-use crate::flow::world::{FlowEvent, TaskKind, TaskStatus};
 use crate::machine::{Guest, Machine, Task, WATCHER_GRACE};
 use crate::scenario::{FIRST, NEVER, OtherConfig, seconds};
 use crate::scheduler::Pid;
+use rbd_preflight::flow::hook::HookAnswer;
+use rbd_preflight::flow::world::FlowEvent;
+use rbd_preflight::journal::ledger::{Closure, DiskState, Starter};
+use rbd_preflight::observe::boot_facts::{TaskKind, TaskStatus};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
 //! The simulated node and its Ceph, as they really are.
 
-use crate::flow::ledger::{DiskState, HookNote, Ledger, Starter};
-use crate::flow::world::{TaskKind, TaskStatus};
 use crate::invariants::{History, Outcome};
 use crate::scenario::{FIRST, GuestPlan, OtherConfig, Scenario, seconds};
 use crate::scheduler::{Pid, Process};
 use fastrand::Rng;
+use rbd_preflight::journal::ledger::{DiskState, HookNote, Ledger, Starter};
+use rbd_preflight::observe::boot_facts::{TaskKind, TaskStatus};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;

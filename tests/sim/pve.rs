@@ -1,8 +1,5 @@
 //! Proxmox VE and HA: tasks, bulk starts, and the start of one guest with its hook.
 
-use crate::flow::hook::{HookAnswer, Patience, decide_start};
-use crate::flow::ledger::{DiskState, Starter};
-use crate::flow::world::{TaskKind, TaskStatus};
 use crate::invariants::Cause;
 use crate::machine::{
     CHECK_DEADLINE, CONNECT_TIMEOUT, DEADLINE, Task, WATCH_TIMEOUT, WATCHER_GRACE,
@@ -10,6 +7,10 @@ use crate::machine::{
 use crate::scenario::seconds;
 use crate::scheduler::{Pid, Process};
 use crate::systemd::await_quorum;
+use rbd_preflight::flow::hook::{HookAnswer, decide_start};
+use rbd_preflight::flow::repair::Patience;
+use rbd_preflight::journal::ledger::{DiskState, Starter};
+use rbd_preflight::observe::boot_facts::{TaskKind, TaskStatus};
 use std::time::Duration;
 
 /// How long Proxmox VE waits for QEMU to open its disks.
@@ -169,7 +170,7 @@ fn check_once(p: &Process, vmid: u32, limit: Duration) -> DiskState {
     p.ask_ceph(&[vmid], limit).remove(&vmid).expect("each guest has an answer")
 }
 
-/// Checks until the disks are ready or the time is over, as `act::wait` does.
+/// Checks until the disks are ready or the time is over, as `flow::repair` does.
 fn check_until(p: &Process, vmid: u32, starter: Starter, deadline: Duration) -> DiskState {
     let end = if starter == Starter::Person { deadline } else { deadline + WATCHER_GRACE };
     let (mut pause, mut limit, mut in_use) = (Duration::from_millis(500), CONNECT_TIMEOUT, None);

@@ -1,11 +1,11 @@
 //! The boot, and the life of the service's process.
 
-use crate::flow::ledger::Starter;
-use crate::flow::service::Service;
 use crate::machine::{LATE_START, WATCHER_GRACE};
 use crate::scenario::seconds;
 use crate::scheduler::Process;
 use crate::{administrator, pve};
+use rbd_preflight::flow::service::Service;
+use rbd_preflight::journal::ledger::Starter;
 use std::time::Duration;
 
 pub fn power_on(p: &Process) {

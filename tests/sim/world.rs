@@ -1,15 +1,15 @@
 //! What the hook and the service see of the simulated node.
 
-use crate::flow::ledger::{DiskState, HookNote, Ledger, Starter};
-use crate::flow::world::{
-    ConfigLock, DiskSharer, FlowEvent, GuestFacts, HaState, NodeReader, TaskFacts, TaskKind,
-    TaskStatus, Units, World,
-};
 use crate::machine::{CHECK_DEADLINE, Guest, Machine, Task};
 use crate::scenario::{FIRST, OtherConfig};
 use crate::scheduler::Process;
 use crate::{pve, systemd};
 use anyhow::{Result, bail};
+use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
+use rbd_preflight::journal::ledger::{DiskState, HookNote, Ledger, Starter};
+use rbd_preflight::observe::boot_facts::{
+    ConfigLock, DiskSharer, GuestFacts, HaState, TaskFacts, TaskKind, TaskStatus, Units,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -82,7 +82,7 @@ impl NodeReader for Process<'_> {
     }
 }
 
-impl World for Process<'_> {
+impl Clock for Process<'_> {
     fn now(&self) -> Duration {
         self.time()
     }
@@ -90,7 +90,9 @@ impl World for Process<'_> {
     fn sleep(&self, time: Duration) {
         self.pause(time);
     }
+}
 
+impl World for Process<'_> {
     fn node(&self) -> &impl NodeReader {
         self
     }

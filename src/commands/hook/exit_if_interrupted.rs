@@ -2,7 +2,7 @@
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::outlook::Outlook;
-use crate::flow::ledger::Starter;
+use crate::journal::ledger::Starter;
 use crate::settings::OnError;
 use crate::sys::exit::Exit;
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -1,18 +1,16 @@
 //! What the hook says in the task log.
 
-use super::exit_if_interrupted::refuse_from_now_on;
 use crate::act::hook::verdict_fd;
-use crate::act::run::RunEvent;
 use crate::commands::stderr_width;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::outlook::Verdict;
-use crate::flow::ledger::Starter;
+use crate::flow::world::RunEvent;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::{ActionReport, Change};
 use crate::rbd::findings::{Advice, Severity};
 use crate::report::layout::{hanging, listed};
 use crate::report::text;
-use crate::settings::{NODE_FILE, OnError, Problem};
+use crate::settings::{NODE_FILE, Problem};
 use crate::sys::exit::Exit;
 use crate::sys::plain::plain;
 use std::collections::BTreeSet;
@@ -52,7 +50,7 @@ pub fn tell_settings_problems(problems: &[Problem]) {
 }
 
 /// Says what a run does. An ordinary map is part of every start; the last line counts those.
-pub fn teller(on_error: OnError, starter: Starter) -> impl FnMut(RunEvent<'_>) {
+pub fn teller() -> impl FnMut(RunEvent<'_>) {
     let is_ordinary = |report: &ActionReport| {
         report.done() && matches!(report.action.change, Change::Map { noshare: false, .. })
     };
@@ -66,7 +64,6 @@ pub fn teller(on_error: OnError, starter: Starter) -> impl FnMut(RunEvent<'_>) {
                 None => say(&format!("found: {}", text::finding_line(finding))),
             }
         }
-        RunEvent::Reasons(reasons) => refuse_from_now_on(reasons, on_error, starter),
         event => text::event(event).iter().for_each(|line| say(line)),
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! [`run_hook`] has the order of things: our part, and the hookscript that the guest had before.
 //! [`check_guest`] reads guest and settings, and [`pre_start`] decides on a start.
+//! [`crate::flow::deadlines`] has all time limits.
 
 mod exit_if_interrupted;
 mod messages;
@@ -15,8 +16,7 @@ use crate::act::hook::phase::HookPhase;
 use crate::act::hook::verdict_fd;
 use crate::act::session::GuestSession;
 use crate::commands::cli::Hook;
-use crate::flow::hook::PVE_FILES;
-use crate::flow::ledger::Starter;
+use crate::flow::deadlines::{Deadlines, PVE_FILES, UNTIL_SETTINGS};
 use crate::observe::pve::load::load_for;
 use crate::observe::pve::node::find_guest;
 use crate::observe::pve::start_config::WhichStart;
@@ -26,19 +26,10 @@ use crate::settings::{Mode, OnError, Settings};
 use crate::sys::exit::Exit;
 use crate::sys::retry::until_ok;
 use crate::sys::root::Root;
+use crate::sys::time::since_boot;
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use undecided_end::{OnFault, end_after, report_fault, with_faults_reported};
-
-/// Time limit of a hook after a stop. Proxmox VE holds the guest's lock meanwhile, and a start
-/// waits 10 s for it (`PVE::QemuConfig`, `lock_config`).
-const AFTER_STOP: Duration = Duration::from_secs(4);
-/// Time limit of a hook for a guest that is alive on another node: its memory waits for this one.
-const MIGRATION: Duration = Duration::from_secs(5);
-/// How long after its deadline a hook is ended that still works.
-const LAST_GRACE: Duration = Duration::from_secs(2);
-/// Time limit until the settings are read, which have the limit.
-const FIRST_LIMIT: Duration = Duration::from_secs(30);
 
 /// Runs our part and the earlier hookscript, in the order of the phase. If our part refuses a
 /// start, the earlier script is not run: Proxmox VE would call it for no later phase, which could
@@ -88,12 +79,12 @@ fn check_guest(
     earlier: &EarlierScript,
     on_fault: &Cell<OnFault>,
 ) -> Exit {
-    let begun = Instant::now();
+    let begun = since_boot();
     let migrated_from = std::env::var("PVE_MIGRATED_FROM").ok();
     let occasion_for = |lock| options.phase.occasion(migrated_from.as_deref(), lock);
     let Some(occasion_by_phase) = occasion_for(None) else { return Exit::Ready };
     on_fault.set(OnFault::on(&occasion_by_phase, OnError::Allow));
-    let first_watchdog = end_after(earlier, FIRST_LIMIT, Exit::Ready);
+    let first_watchdog = end_after(earlier, UNTIL_SETTINGS, Exit::Ready);
 
     let is_before_start = occasion_by_phase == Occasion::BeforeStart;
     let patience = if is_before_start { PVE_FILES } else { Duration::ZERO };
@@ -142,24 +133,16 @@ fn check_guest(
         verdict_fd::confirm_exit_code();
         exit_at_deadline = Exit::Deadline;
     }
-    // The limit is for all that the hook does from its beginning: PVE's files, the kernel's module.
     let starter = starter(root, options.vmid, std::os::unix::process::parent_id());
-    let (limit, grace) = match occasion {
-        Occasion::AfterStop => {
-            (session.policy.settings.deadline.min(AFTER_STOP), Duration::from_secs(1))
-        }
-        Occasion::LookOnly(_) => (MIGRATION, Duration::ZERO),
-        _ => (start_limit(&session, starter), LAST_GRACE),
-    };
-    let left = (limit + grace).saturating_sub(begun.elapsed());
-    end_after(earlier, left, exit_at_deadline);
+    let session = session.for_occasion(occasion.clone());
+    let deadlines = Deadlines::of_hook(begun, &session.policy, starter);
+    end_after(earlier, deadlines.watchdog.saturating_sub(since_boot()), exit_at_deadline);
     first_watchdog.call_off();
 
-    let session = session.on(occasion.clone());
     let result = match occasion {
-        Occasion::AfterStop => Ok(other_phases::repair_after_stop(&session, begun + limit)),
-        Occasion::LookOnly(_) => other_phases::warn_of_living_guest(&session, begun + limit),
-        _ => pre_start::decide_on_start(&session, begun, starter),
+        Occasion::AfterStop => Ok(other_phases::repair_after_stop(&session, deadlines)),
+        Occasion::LookOnly(_) => other_phases::warn_of_living_guest(&session, deadlines),
+        _ => pre_start::decide_on_start(&session, (begun, deadlines), starter),
     };
     result.unwrap_or_else(|error| report_fault(&error, on_fault.get()))
 }
@@ -177,17 +160,4 @@ fn load_settings_beside_guest(
         find_guest(root, vmid).ok().flatten().ok_or(())
     });
     last.unwrap_or_else(|| Settings::load_readable(root))
-}
-
-/// Time limit for the hook before a start. A cluster that answers just before the deadline still
-/// names the clients that died with it, for up to `watcher_grace`. A program does not try again, so
-/// the hook waits for that too.
-fn start_limit(session: &GuestSession, starter: Starter) -> Duration {
-    let settings = &session.policy.settings;
-    match starter {
-        Starter::Person => settings.deadline,
-        Starter::Boot | Starter::Deferred | Starter::Program => {
-            settings.deadline + settings.watcher_grace
-        }
-    }
 }

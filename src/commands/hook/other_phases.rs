@@ -1,31 +1,32 @@
 //! What the hook does when the guest has started, is about to stop, has stopped, or is alive on
 //! another node.
 
+use super::load_settings_beside_guest;
 use super::messages::{described, say, tell, teller};
 use super::undecided_end::end_after;
-use super::{FIRST_LIMIT, LAST_GRACE, load_settings_beside_guest};
 use crate::act::hook::earlier::EarlierScript;
 use crate::act::hook::phase::HookPhase;
 use crate::act::marks;
-use crate::act::run::{RepairRun, RunEvent};
+use crate::act::real_guest::RealGuest;
 use crate::act::session::{self, GuestSession};
 use crate::commands::cli::Hook;
 use crate::commands::guest_clients::may_record;
 use crate::diagnose::finding::Finding;
-use crate::flow::ledger::Starter;
+use crate::flow::deadlines::{Deadlines, UNTIL_SETTINGS};
+use crate::flow::repair::{Patience, RepairRun};
 use crate::observe::kernel::{Mapping, sysfs};
 use crate::observe::pve::guest::Guest;
 use crate::observe::pve::node::node_name;
 use crate::plan::assessment::assess;
-use crate::plan::earlier_reasons::EarlierReasons;
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, Severity};
 use crate::report::text;
 use crate::sys::exit::Exit;
 use crate::sys::reading::error_text;
 use crate::sys::root::Root;
+use crate::sys::time::since_boot;
 use anyhow::Result;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time limit for reading through which clients a guest uses its images after its start.
 const AFTER_START: Duration = Duration::from_secs(5);
@@ -33,7 +34,7 @@ const AFTER_START: Duration = Duration::from_secs(5);
 /// Notes through which clients a running guest uses its images. Proxmox VE waits for this, and a
 /// failure must not disturb the guest.
 pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
-    let first_watchdog = end_after(earlier, FIRST_LIMIT, Exit::Ready);
+    let first_watchdog = end_after(earlier, UNTIL_SETTINGS, Exit::Ready);
     let session = session_to_note(root, options);
     first_watchdog.call_off();
     let Some(session) = session else { return };
@@ -42,7 +43,8 @@ pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
         // Without the note the guest would read zeros after its next start.
         _ => session.policy.settings.check_deadline,
     };
-    let last_watchdog = end_after(earlier, limit + LAST_GRACE, Exit::Ready);
+    let last_watchdog =
+        end_after(earlier, Deadlines::within(Duration::ZERO, limit).watchdog, Exit::Ready);
     match session.observe(limit) {
         Ok(survey) => marks::note_guest_clients(&session, &survey),
         Err(error) => log::warn!("the guest's clients were not recorded: {}", error_text(&error)),
@@ -77,12 +79,12 @@ fn has_device_without_map(root: &Root, guest: &Guest) -> bool {
 }
 
 /// Warns of a guest that may be alive elsewhere, and lets it go on.
-pub fn warn_of_living_guest(session: &GuestSession, end: Instant) -> Result<Exit> {
+pub fn warn_of_living_guest(session: &GuestSession, deadlines: Deadlines) -> Result<Exit> {
     let why = session.policy.occasion.forbids().unwrap_or_default();
     // The guest's config is still in the directory of the node that it comes from.
     let node = node_name(&session.root).unwrap_or_else(|_| session.guest.node.clone());
     say(&format!("{}: checking only: {why}", text::title_on(&session.guest, &node)));
-    let left = end.saturating_duration_since(Instant::now());
+    let left = deadlines.answer.saturating_sub(since_boot());
     let report = assess(session.observe(left / 2)?, &session.policy);
     // The clients that have the disks open are those that the guest comes from.
     let counts = |f: &&Finding| f.severity > Severity::Note && f.code != Code::InUseElsewhere;
@@ -93,15 +95,9 @@ pub fn warn_of_living_guest(session: &GuestSession, end: Instant) -> Result<Exit
 /// Repairs after a stop what the hook before the next start would come too late for. Only a guest
 /// of this node is touched: a migration that failed calls this on the target, while the guest runs
 /// on the source. It never fails a stop, and says nothing where there was nothing to do.
-pub fn repair_after_stop(session: &GuestSession, end: Instant) -> Exit {
-    let left = end.saturating_duration_since(Instant::now());
-    let mut tell_event = teller(session.policy.settings.on_error, Starter::Person);
-    let mut run = RepairRun::new(session, Some(left), |event| {
-        if !matches!(event, RunEvent::Reasons(_)) {
-            tell_event(event);
-        }
-    });
-    if let Err(error) = run.repair(&mut EarlierReasons::default()) {
+pub fn repair_after_stop(session: &GuestSession, deadlines: Deadlines) -> Exit {
+    let world = RealGuest::new(session, teller());
+    if let Err(error) = RepairRun::new(&world, &session.policy, deadlines).repair(Patience::Brief) {
         say(&format!("could not check the guest after its stop: {}", error_text(&error)));
     }
     Exit::Ready

@@ -5,7 +5,7 @@
 //! `PVE::HA::Resources::PVEVM`, `PVE::VZDump::QemuServer`, `PVE::CLI::qm` (`cleanup`, which
 //! `qmeventd` runs after a guest's own reboot).
 
-use crate::flow::ledger::Starter;
+use crate::journal::ledger::Starter;
 use crate::observe::pve::ha;
 use crate::observe::pve::lock::title;
 use crate::sys::root::Root;

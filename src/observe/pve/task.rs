@@ -8,8 +8,8 @@
 //! earlier boots, and the service writes that down before the first guest starts.
 
 use super::starter::bulk_starter;
-use crate::flow::world::{TaskFacts, TaskKind, TaskStatus};
 use crate::journal::deferred_starts::{read_json, write_json};
+use crate::observe::boot_facts::{TaskFacts, TaskKind, TaskStatus};
 use crate::sys::process::masked;
 use crate::sys::retry::until;
 use crate::sys::root::Root;
@@ -280,7 +280,7 @@ fn quote_error(said: &str, error: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::flow::ledger::Starter;
+    use crate::journal::ledger::Starter;
     use crate::observe::pve::{put, tree};
 
     /// Writes the log of a task that began so many seconds after a boot, which was at that second.

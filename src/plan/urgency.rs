@@ -1,12 +1,12 @@
 //! How much of the time before a start a change may take. Pure.
 
-use super::marks::is_owed;
 use crate::diagnose::budget;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::outlook::Outlook;
 use crate::observe::survey::Survey;
 use crate::rbd::action::{Action, ActionReport, Change, is_same_image};
 use crate::rbd::features::Features;
+use crate::rbd::identity::Same;
 use std::time::Duration;
 
 /// The least time to take features off and put them back: two commands, and a reading in between.
@@ -47,6 +47,14 @@ pub fn urgency(
         true => Urgency::Required(Duration::ZERO),
         false => Urgency::Optional(budget::needed(survey, action)),
     }
+}
+
+/// Whether a change gives an image its exclusive lock back that an earlier change has taken off.
+pub fn is_owed(survey: &Survey, action: &Action) -> bool {
+    let Change::EnableFeatures { features } = action.change else { return false };
+    let image = action.target.identity();
+    let disk = survey.disks.iter().find(|disk| survey.is_of(disk, image) == Same::Yes);
+    features.contains(Features::EXCLUSIVE_LOCK) && disk.is_some_and(|disk| disk.taken_off.is_some())
 }
 
 /// The features that the same plan puts back after a change has taken them off with the exclusive

@@ -145,3 +145,14 @@ pub enum Starter {
     /// The HA manager, a backup, or a guest's own reboot. Nobody is there to try again.
     Program,
 }
+
+impl std::fmt::Display for Starter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Person => "a person",
+            Self::Boot => "the bulk start at boot",
+            Self::Deferred => "the service for deferred starts",
+            Self::Program => "a program (HA, a backup or a reboot)",
+        })
+    }
+}

@@ -1,0 +1,267 @@
+//! What a run waits for, for how long, and what happens when its time is over. Pure.
+//!
+//! Names in backticks are settings (docs/settings.md has their defaults). All times are read from
+//! one clock, the time since the boot.
+//!
+//! # What the hook waits for before a start
+//!
+//! Only for what passes by itself: [`longest_wait`] lists the causes, each with its time. It checks
+//! again after each of the [`PAUSES`], so it answers at most 5 s and one check after the cause has
+//! gone. Anything else is refused at once. Within a check it also waits
+//!
+//! - for each cluster: `connect_timeout`, twice as long each time that one did not answer, and for
+//!   the whole survey at most `check_deadline`;
+//! - before it breaks a lock or unmaps a device without a watch, for a second look at the client: a
+//!   watch timeout (30 s) after the first for a lock, 10 s for a device ([`Deadlines::has_time`]);
+//! - for its changes: `command_timeout` each, and `rebuild_deadline` for all rebuilds of object
+//!   maps ([`Deadlines::time_for`]);
+//! - for another run that works on the same image ([`OTHER_RUN`]), and for /etc/pve while
+//!   `pve-cluster` restarts ([`PVE_FILES`]).
+//!
+//! At boot it does not wait for Ceph or for a dead client, but defers the start ([`super::hook`]).
+//!
+//! # For how long
+//!
+//! All of it ends `deadline` after the hook began. If a program such as HA starts the guest, a wait
+//! for anything but Ceph's answer may take `watcher_grace` longer ([`Deadlines::of_hook`]).
+//!
+//! # What happens at the deadline
+//!
+//! 1. Shortly before it ([`LAST_SURVEY`]) no further change is begun. Only features that this run
+//!    has taken off are still put back.
+//! 2. The last survey decides ([`crate::diagnose::outlook::Outlook::exit_of_hook`]). A reason that
+//!    still stands refuses the start, and what the run has mapped is unmapped. The start goes on if
+//!    a reading merely failed, or if a program starts the guest and Ceph is merely late; with
+//!    `on_error: block` these refuse it too.
+//! 3. If the hook still has not answered 2 s later ([`Deadlines::watchdog`]), a watchdog ends it
+//!    with the same answer, from the reasons that were seen last.
+//!
+//! A hookscript that the guest had before runs after all this, and has no time limit.
+
+use crate::diagnose::budget;
+use crate::diagnose::outlook::WaitReason;
+use crate::journal::ledger::Starter;
+use crate::plan::urgency::Urgency;
+use crate::rbd::action::{Action, ActionReport};
+use crate::settings::GuestSettings;
+use crate::settings::occasion::Occasion;
+use crate::settings::policy::Policy;
+use std::time::Duration;
+
+/// The first and the longest pause between two checks. It doubles each time.
+pub const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// How long the hook tries to read /etc/pve before a start.
+pub const PVE_FILES: Duration = Duration::from_secs(15);
+/// How long a change waits for another run that has locked its image.
+pub const OTHER_RUN: Duration = Duration::from_secs(20);
+/// The hook's time limit until it has read the settings, which have `deadline`.
+pub const UNTIL_SETTINGS: Duration = Duration::from_secs(30);
+/// The time that is reserved for the last survey, or a quarter of the time if that is less.
+const LAST_SURVEY: Duration = Duration::from_secs(12);
+/// No change is begun with less time left.
+const SHORTEST_CHANGE: Duration = Duration::from_secs(1);
+/// How long the rebuild of one object map may take by hand; terabytes take minutes.
+const LONGEST_REBUILD: Duration = Duration::from_secs(3600);
+/// How often a guest is checked if nothing is wrong but a failed reading.
+const READINGS: u32 = 3;
+
+/// How long a run waits for a cause, from when it first saw it. `checks` counts its checks so far.
+pub fn longest_wait(reason: WaitReason, checks: u32, settings: &GuestSettings) -> Duration {
+    let seconds = Duration::from_secs;
+    match reason {
+        // Ceph does not answer, or a pool is full.
+        WaitReason::Answer => settings.deadline,
+        // Another client has the image open. If it is dead, Ceph drops its watch within 30 s.
+        WaitReason::Watcher => settings.watcher_grace,
+        // A repair needs quorum, or a reading that has failed.
+        WaitReason::Repair => settings.watcher_grace,
+        // The guest's own last process is still exiting. Proxmox VE waits as long for its scope
+        // (`PVE::Systemd::wait_for_unit_removed`).
+        WaitReason::OldProcess => seconds(20),
+        // Another process has the device open, perhaps for a moment.
+        WaitReason::Holder => seconds(10),
+        // A reading has failed: time for all tries, and the pauses between them.
+        WaitReason::Reading if checks < READINGS => {
+            settings.connect_timeout * READINGS + seconds(4)
+        }
+        WaitReason::Reading => Duration::ZERO,
+    }
+}
+
+/// The deadlines of one run, as times since the boot. [`Duration::MAX`] is never.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Deadlines {
+    /// Changes end by then, in time for the last survey.
+    changes: Duration,
+    /// Surveys end by then.
+    surveys: Duration,
+    /// The wait for Ceph ends by then.
+    pub ceph: Duration,
+    /// The run answers by then.
+    pub answer: Duration,
+    /// A hook that is still at work then is ended.
+    pub watchdog: Duration,
+}
+
+/// How long a command may take.
+#[derive(Debug, Clone, Copy)]
+pub struct TimeLimit {
+    pub limit: Duration,
+    /// Whether that is less than the settings give a command.
+    pub cut: bool,
+}
+
+impl Deadlines {
+    /// For a run that has `limit` from `now`.
+    pub fn within(now: Duration, limit: Duration) -> Self {
+        let end = now.saturating_add(limit);
+        Self {
+            changes: end - LAST_SURVEY.min(limit / 4),
+            surveys: end,
+            ceph: end,
+            answer: end,
+            watchdog: end.saturating_add(Duration::from_secs(2)),
+        }
+    }
+
+    /// For a hook that has `begun` then.
+    pub fn of_hook(begun: Duration, policy: &Policy, starter: Starter) -> Self {
+        let (settings, seconds) = (&policy.settings, Duration::from_secs);
+        match policy.occasion {
+            // Proxmox VE holds the guest's lock meanwhile, and a start waits 10 s for that
+            // (`PVE::QemuConfig`, `lock_config`).
+            Occasion::AfterStop => {
+                let usual = Self::within(begun, settings.deadline.min(seconds(4)));
+                Self { watchdog: usual.answer + seconds(1), ..usual }
+            }
+            // The guest is alive on another node, and its migration waits for this one.
+            Occasion::LookOnly(_) => {
+                let usual = Self::within(begun, seconds(5));
+                Self { watchdog: usual.answer, ..usual }
+            }
+            _ if starter == Starter::Person => Self::within(begun, settings.deadline),
+            // A cluster that answers at the last moment still lists the clients that died with it.
+            // A program does not try again, so the hook waits until they are dropped.
+            _ => {
+                let usual = Self::within(begun, settings.deadline);
+                let longer = Self::within(begun, settings.deadline + settings.watcher_grace);
+                Self { answer: longer.answer, watchdog: longer.watchdog, ..usual }
+            }
+        }
+    }
+
+    /// Ceph has answered, so the checks that follow may take until the run has to answer.
+    pub fn ceph_has_answered(&mut self, now: Duration) {
+        let rest = Self::within(now, self.answer.saturating_sub(now));
+        (self.changes, self.surveys) = (rest.changes, rest.surveys);
+    }
+
+    /// When the wait for a cause ends at the latest.
+    pub fn end_of_wait(&self, reason: WaitReason) -> Duration {
+        match reason {
+            WaitReason::Answer | WaitReason::Reading => self.ceph,
+            _ => self.answer,
+        }
+    }
+
+    /// When a survey has to end. One for a change that is owed may take its full time.
+    pub fn end_of_survey(&self, is_owed: bool) -> Duration {
+        if is_owed { Duration::MAX } else { self.surveys }
+    }
+
+    /// Whether a change may be begun at that time.
+    pub fn has_time(&self, at: Duration) -> bool {
+        at + SHORTEST_CHANGE < self.changes
+    }
+
+    /// What is left for changes.
+    pub fn left_for_changes(&self, now: Duration) -> Duration {
+        self.changes.saturating_sub(now)
+    }
+
+    /// How long changes may take that begin after `wait`; `None` if they are not to be made.
+    /// `rebuilds` are those that the run has tried.
+    pub fn time_for(
+        &self,
+        (batch, urgency): (&[Action], Urgency),
+        (now, wait): (Duration, Duration),
+        rebuilds: &[ActionReport],
+        policy: &Policy,
+    ) -> Option<TimeLimit> {
+        let is_rebuild = batch.iter().any(Action::may_take_long);
+        let usual = if is_rebuild {
+            let budget = budget::left_after(rebuilds, policy);
+            budget.map_or(LONGEST_REBUILD, |budget| budget.min(LONGEST_REBUILD))
+        } else {
+            policy.settings.command_timeout
+        };
+        // An `rbd` that is killed keeps its image in use for `watcher_grace`. So a change that the
+        // start does not need ends that long before the last survey.
+        let may_delay_start = policy.occasion.starts() && !batch.iter().all(Action::is_kernels);
+        let (reserved, least) = match urgency {
+            Urgency::Owed => return Some(TimeLimit { limit: usual, cut: false }),
+            Urgency::Required(least) => (Duration::ZERO, least),
+            Urgency::Optional(takes) if may_delay_start => {
+                (wait + policy.settings.watcher_grace, takes.max(SHORTEST_CHANGE))
+            }
+            Urgency::Optional(_) => (Duration::ZERO, Duration::ZERO),
+        };
+        let limit = usual.min(self.left_for_changes(now).saturating_sub(reserved));
+        let is_too_late = is_rebuild && limit.is_zero();
+        (limit >= least && !is_too_late).then_some(TimeLimit { limit, cut: limit < usual })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::act::tests::action;
+    use crate::rbd::action::Change;
+    use crate::rbd::features::Features;
+
+    fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn before_start() -> Policy {
+        let mut policy = Policy::default().on(Occasion::BeforeStart);
+        (policy.settings.deadline, policy.settings.watcher_grace) = (seconds(100), seconds(40));
+        policy.settings.command_timeout = seconds(30);
+        policy
+    }
+
+    #[test]
+    fn only_a_program_waits_past_the_deadline_and_only_once_ceph_has_answered() {
+        let of = |starter| Deadlines::of_hook(seconds(1000), &before_start(), starter);
+        let ends = |deadlines: Deadlines| {
+            [WaitReason::Answer, WaitReason::Watcher].map(|it| deadlines.end_of_wait(it).as_secs())
+        };
+        assert_eq!(ends(of(Starter::Person)), [1100, 1100]);
+        assert_eq!(of(Starter::Person).watchdog, seconds(1102));
+        let mut by_ha = of(Starter::Program);
+        assert_eq!((ends(by_ha), by_ha.watchdog), ([1100, 1140], seconds(1142)));
+        assert!(!by_ha.has_time(seconds(1090)));
+        by_ha.ceph_has_answered(seconds(1090));
+        assert!(by_ha.has_time(seconds(1090)));
+        assert_eq!(by_ha.end_of_survey(false), seconds(1140));
+    }
+
+    #[test]
+    fn the_later_it_is_the_more_urgent_a_change_has_to_be() {
+        let (policy, deadlines) = (before_start(), Deadlines::within(seconds(0), seconds(100)));
+        let batch = [action("a", Change::EnableFeatures { features: Features::EXCLUSIVE_LOCK })];
+        let urgencies =
+            [Urgency::Optional(seconds(0)), Urgency::Required(seconds(20)), Urgency::Owed];
+        let limits = |now| {
+            urgencies.map(|urgency| {
+                let time = (seconds(now), Duration::ZERO);
+                let limit = deadlines.time_for((&batch, urgency), time, &[], &policy);
+                limit.map(|it| it.limit.as_secs())
+            })
+        };
+        assert_eq!(limits(0), [Some(30), Some(30), Some(30)]);
+        assert_eq!(limits(40), [Some(8), Some(30), Some(30)]);
+        assert_eq!(limits(60), [None, Some(28), Some(30)]);
+        assert_eq!(limits(200), [None, None, Some(30)]);
+    }
+}

@@ -1,0 +1,447 @@
+//! The life of a run on one guest: survey, diagnose, plan, change, wait, answer.
+//!
+//! [`RepairRun::repair`] is the loop of the hook, `repair`, each try of `start`, and the repair at
+//! boot. They differ in their [`Policy`] and their [`Deadlines`]; that file says what is waited
+//! for, and for how long.
+//!
+//! What `diagnose` leaves unrepaired is never planned. A change that was planned is not made if
+//!
+//! - the run has no time for it, is being ended, or has just failed at the same image;
+//! - another run works on the image, Proxmox VE works on the guest, or the fresh survey fails;
+//! - that survey no longer allows it ([`crate::plan::change_source::allow_now`]);
+//! - the journal cannot be written ([`crate::journal::permit::Request::make`]).
+
+use super::deadlines::{Deadlines, OTHER_RUN, PAUSES, PVE_FILES, TimeLimit, longest_wait};
+use super::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
+use crate::diagnose::device;
+use crate::diagnose::finding::{Finding, RemedyKind};
+use crate::diagnose::outlook::WaitReason;
+use crate::journal::RunId;
+use crate::observe::lock_owner::{self, Life};
+use crate::observe::survey::Survey;
+use crate::plan::assessment::GuestReport;
+use crate::plan::change_source::{ChangeSource, RepairFindings};
+use crate::plan::earlier_reasons::EarlierReasons;
+use crate::plan::left_to_start::leave_locks;
+use crate::plan::order::plan;
+use crate::plan::urgency::{Urgency, put_back, urgency};
+use crate::rbd::action::{Action, ActionReport, ActionResult, is_same_image};
+use crate::rbd::findings::{Advice, Code, Severity};
+use crate::rbd::spec::Spec;
+use crate::settings::Mode;
+use crate::settings::occasion::Occasion;
+use crate::settings::policy::Policy;
+use crate::sys::reading::error_text;
+use anyhow::Result;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How many plans one check carries out at most. Four fix all that can be fixed, and three more are
+/// for repeated maps. If more are needed, another program undoes the changes.
+const MAX_PLANS: usize = 8;
+/// How old a survey of the images may be when this run maps them. It is older after a wait for
+/// another run at the same image.
+const BEFORE_MAPS: Duration = Duration::from_secs(2);
+/// How old it may be after maps that all succeeded: a map does not change its image.
+const AFTER_MAPS: Duration = Duration::from_secs(30);
+/// How much later than due a second look is taken: the first was noted in whole seconds.
+const ROUNDING: Duration = Duration::from_millis(1100);
+
+/// How long a run before a start waits for Ceph, and for clients that may be dead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Patience {
+    /// One check, in which Ceph has `connect_timeout` to answer.
+    Brief,
+    /// One check, in which Ceph has `check_deadline` to answer.
+    OneCheck,
+    /// It checks again and again, until the deadline.
+    Deadline,
+}
+
+pub struct RepairRun<'a, W> {
+    world: &'a W,
+    policy: &'a Policy,
+    deadlines: Deadlines,
+    pub id: RunId,
+    /// Whether the start that follows is to break the locks that it can.
+    pub leaves_locks: bool,
+    /// The reasons against a start that this run has seen, and has not seen go.
+    pub reasons: EarlierReasons,
+    /// How long a cluster has to answer. Doubles if one did not: node or network may be slow.
+    connect_timeout: Duration,
+    /// The last survey, while no image was changed since.
+    last_survey: Option<TimedSurvey>,
+    /// The images whose client needs a second look before a change, and when that is due.
+    second_looks: Vec<(Spec, Duration)>,
+    /// The rebuilds of object maps that this run has tried.
+    rebuilds: Vec<ActionReport>,
+}
+
+struct TimedSurvey {
+    at: Duration,
+    survey: Survey,
+    /// Whether maps have succeeded since, and nothing else was tried.
+    is_mapped: bool,
+}
+
+/// What one check has done so far. After a wait the next one begins afresh, and so tries again what
+/// has failed.
+#[derive(Default)]
+struct CheckProgress {
+    changes: Vec<ActionReport>,
+    plans: usize,
+    announced: BTreeSet<(Code, Option<String>)>,
+}
+
+/// What a run is waiting for.
+struct CurrentWait {
+    reason: WaitReason,
+    since: Duration,
+    pause: Duration,
+    /// The check that found the cause last.
+    report: GuestReport,
+}
+
+impl<'a, W: GuestWorld> RepairRun<'a, W> {
+    pub fn new(world: &'a W, policy: &'a Policy, deadlines: Deadlines) -> Self {
+        Self {
+            world,
+            policy,
+            deadlines,
+            id: world.new_run_id(),
+            leaves_locks: false,
+            reasons: EarlierReasons::default(),
+            connect_timeout: policy.settings.connect_timeout,
+            last_survey: None,
+            second_looks: Vec::new(),
+            rebuilds: Vec::new(),
+        }
+    }
+
+    /// Repairs what can be repaired and, before a start, waits for what passes by itself. Returns
+    /// the last check.
+    pub fn repair(&mut self, patience: Patience) -> Result<GuestReport> {
+        let (world, policy) = (self.world, self.policy);
+        self.prepare_node();
+        if patience == Patience::OneCheck {
+            self.connect_timeout = self.connect_timeout.max(policy.settings.check_deadline);
+        }
+        let (begun, mut checks) = (world.now(), 0);
+        let (mut check, mut waiting) = (CheckProgress::default(), None::<CurrentWait>);
+        loop {
+            // Survey.
+            let report = match self.survey() {
+                Ok(survey) => {
+                    // Diagnose.
+                    let survey = Survey { history: check.changes.clone(), ..survey };
+                    let findings = self.diagnose(&survey);
+
+                    // Plan and change, and then survey again.
+                    let planned = plan(&findings, policy);
+                    if !planned.is_empty() && check.plans < MAX_PLANS && self.may_change() {
+                        self.announce(&findings, &mut check);
+                        let urgency = |action: &Action, done: &[ActionReport]| {
+                            urgency(&survey, &findings, &planned, action, done)
+                        };
+                        self.carry_out(&planned, &RepairFindings(policy), urgency, &mut check);
+                        continue;
+                    }
+                    if self.may_clean_up() {
+                        world.remove_outdated_marks(&survey);
+                    }
+                    GuestReport { survey, findings, actions: std::mem::take(&mut check).changes }
+                }
+                // The guest's files cannot be read.
+                Err(error) => {
+                    check = CheckProgress::default();
+                    let may_come_back = policy.occasion == Occasion::BeforeStart
+                        && world.now() + PAUSES.0 < begun + PVE_FILES;
+                    match &waiting {
+                        None if may_come_back => {
+                            world.sleep(PAUSES.0);
+                            continue;
+                        }
+                        // That does not show that a reason against the start is gone.
+                        Some(waiting) if !self.reasons.reasons().is_empty() => {
+                            world.report(RunEvent::NotChecked(&error));
+                            waiting.report.clone()
+                        }
+                        _ => return Err(error),
+                    }
+                }
+            };
+
+            // Wait, or answer.
+            checks += 1;
+            match self.next_wait(&report, patience, checks, waiting.take()) {
+                Ok((reason, since, pause)) => {
+                    world.sleep(pause);
+                    if !report.survey.is_unanswered() {
+                        self.deadlines.ceph_has_answered(world.now());
+                    }
+                    waiting = Some(CurrentWait { reason, since, pause, report });
+                }
+                Err(why) => {
+                    log_end(&report, &why, world.now() - begun);
+                    return Ok(report);
+                }
+            }
+        }
+    }
+
+    /// Makes the changes that `source` asks for, once. Returns the survey after them, and them.
+    pub fn apply(&mut self, source: &dyn ChangeSource) -> Result<(Survey, Vec<ActionReport>)> {
+        self.prepare_node();
+        let (planned, mut check) = (source.wanted(&self.survey()?), CheckProgress::default());
+        self.carry_out(&planned, source, |_, _| Urgency::Required(Duration::ZERO), &mut check);
+        Ok((self.survey()?, check.changes))
+    }
+
+    /// Loads the kernel's module for a start, and unmaps what earlier runs have mapped in vain.
+    fn prepare_node(&self) {
+        if self.policy.occasion.comes_before_a_start() {
+            self.world.load_module();
+        }
+        if self.may_clean_up() {
+            self.world.unmap_leftovers();
+        }
+    }
+
+    fn survey(&mut self) -> Result<Survey> {
+        if self.last_survey.as_mut().is_some_and(|last| std::mem::take(&mut last.is_mapped)) {
+            if let Some(survey) = self.survey_node(self.last_survey.as_ref(), AFTER_MAPS)? {
+                return Ok(survey);
+            }
+        }
+        let survey = self.world.survey(None, self.survey_limits(false))?;
+        if survey.is_unanswered() {
+            let most = self.policy.settings.check_deadline.max(self.connect_timeout);
+            self.connect_timeout = most.min(self.connect_timeout * 2);
+        }
+        let at = self.world.now();
+        let due = second_looks(&survey).map(|(spec, wait)| (spec, at + wait + ROUNDING));
+        self.second_looks = due.collect();
+        self.last_survey = Some(TimedSurvey { at, survey: survey.clone(), is_mapped: false });
+        Ok(survey)
+    }
+
+    /// Reads only the node again, if the survey of the images is younger than `age`.
+    fn survey_node(&self, last: Option<&TimedSurvey>, age: Duration) -> Result<Option<Survey>> {
+        match last {
+            Some(last) if self.world.now() < last.at + age => self.world.survey_node(&last.survey),
+            _ => Ok(None),
+        }
+    }
+
+    fn survey_limits(&self, is_owed: bool) -> SurveyLimits {
+        let end = self.deadlines.end_of_survey(is_owed);
+        SurveyLimits { end, connect_timeout: self.connect_timeout }
+    }
+
+    fn diagnose(&mut self, survey: &Survey) -> Vec<Finding> {
+        let mut findings = self.reasons.judge(survey, self.policy);
+        if self.leaves_locks {
+            leave_locks(survey, &mut findings);
+        }
+        self.world.report(RunEvent::Reasons(&self.reasons.reasons()));
+        findings
+    }
+
+    /// Says once what is going to be repaired.
+    fn announce(&self, findings: &[Finding], check: &mut CheckProgress) {
+        for finding in findings {
+            let is_repaired =
+                finding.remedy.kind == RemedyKind::Automatic && finding.severity > Severity::Note;
+            if is_repaired && check.announced.insert((finding.code, finding.disk.clone())) {
+                self.world.report(RunEvent::Found(finding));
+            }
+        }
+    }
+
+    /// Carries out a plan: all unmaps at once, then change after change, then all maps at once.
+    fn carry_out(
+        &mut self,
+        planned: &[Action],
+        source: &dyn ChangeSource,
+        urgency: impl Fn(&Action, &[ActionReport]) -> Urgency,
+        check: &mut CheckProgress,
+    ) {
+        let world = self.world;
+        check.plans += 1;
+        // No signal ends this process between "off" and "on".
+        let takes_off = planned.iter().any(|action| put_back(planned, action).is_some());
+        let _signals = takes_off.then(|| world.hold_signals());
+        let mut failed: Vec<Action> = Vec::new();
+        for mut actions in batches(planned) {
+            // An image's next change was planned on the belief that the one before it succeeds.
+            actions.retain(|action| !failed.iter().any(|other| is_same_image(other, action)));
+            let Some(first) = actions.first() else { continue };
+            let urgency = urgency(first, &check.changes);
+            if urgency != Urgency::Owed && !self.may_change() {
+                continue;
+            }
+            let has_failed = |it: &&ActionReport| !it.done() && actions.contains(&it.action);
+            let failures = check.changes.iter().filter(has_failed).count();
+            if failures > 0 {
+                let pause = Duration::from_secs(1 << failures.min(4)) + world.jitter();
+                world.sleep(pause.min(self.deadlines.left_for_changes(world.now())));
+            }
+            let reports = match self.await_second_look(&actions, urgency) {
+                Some(time) => {
+                    let (run, puts_back) = (self.id.clone(), put_back(planned, first));
+                    let recheck = self.survey_limits(urgency == Urgency::Owed);
+                    let actions = &actions;
+                    let batch = ChangeBatch { actions, source, run, time, puts_back, recheck };
+                    self.change(&batch, &check.changes)
+                }
+                // The finding, which stays, says so.
+                None => report_all(&actions, &ActionResult::withheld(Advice::RepairMakesIt.text())),
+            };
+            failed.extend(reports.iter().filter(|it| !it.done()).map(|it| it.action.clone()));
+            check.changes.extend(reports);
+        }
+    }
+
+    /// Waits for the second look that the changes need, if there is time. Returns how long they may
+    /// then take; `None` if they are not to be made.
+    fn await_second_look(&self, actions: &[Action], urgency: Urgency) -> Option<TimeLimit> {
+        let world = self.world;
+        let time_after = |wait| {
+            let time = (world.now(), wait);
+            self.deadlines.time_for((actions, urgency), time, &self.rebuilds, self.policy)
+        };
+        let is_of_batch = |spec: &Spec| actions.iter().any(|action| action.target.spec == *spec);
+        let due = self.second_looks.iter().filter(|(spec, _)| is_of_batch(spec)).map(|it| it.1);
+        let wait = due.max().unwrap_or_default().saturating_sub(world.now());
+        time_after(wait)?;
+        if !wait.is_zero() && self.deadlines.has_time(world.now() + wait) {
+            let (image, seconds) = (&actions[0].target.spec, wait.as_secs_f32());
+            log::info!("{image}: waiting {seconds:.0} s for a second look at its client");
+            world.report(RunEvent::SecondLook(wait));
+            world.sleep(wait);
+        }
+        time_after(Duration::ZERO)
+    }
+
+    /// Locks the images and the guest, surveys them again, and makes the changes that this survey
+    /// allows. `done` is what this check has done before.
+    fn change(&mut self, batch: &ChangeBatch<'_>, done: &[ActionReport]) -> Vec<ActionReport> {
+        let (world, actions) = (self.world, batch.actions);
+        let are_maps = actions.iter().all(Action::is_map);
+        let last = self.last_survey.take().filter(|_| are_maps);
+        let reports = match world.lock(actions, OTHER_RUN.min(batch.time.limit)) {
+            Err(refusal) => report_all(actions, &refusal),
+            Ok(locks) => match self.survey_for(batch, last.as_ref()) {
+                Err(error) => report_all(actions, &ActionResult::withheld(error_text(&error))),
+                Ok(mut survey) => {
+                    // The task that holds the guest's lock is this run, or has called it.
+                    survey.forget_task(survey.guest.vmid);
+                    world.change(locks, batch, &Survey { history: done.to_vec(), ..survey })
+                }
+            },
+        };
+        if reports.iter().all(ActionReport::done) {
+            self.last_survey = last.map(|last| TimedSurvey { is_mapped: true, ..last });
+        }
+        self.rebuilds.extend(reports.iter().filter(|it| it.action.may_take_long()).cloned());
+        reports.iter().for_each(|report| world.report(RunEvent::Changed(report)));
+        reports
+    }
+
+    /// The fresh survey that each change needs. It may use the time reserved for the last survey.
+    fn survey_for(&self, batch: &ChangeBatch<'_>, last: Option<&TimedSurvey>) -> Result<Survey> {
+        match self.survey_node(last, BEFORE_MAPS)? {
+            Some(survey) => Ok(survey),
+            None => self.world.survey(batch.only_image(), batch.recheck),
+        }
+    }
+
+    /// Returns what to wait for, since when, and the pause before the next check.
+    ///
+    /// # Errors
+    /// Why the run ends instead.
+    fn next_wait(
+        &self,
+        report: &GuestReport,
+        patience: Patience,
+        checks: u32,
+        before: Option<CurrentWait>,
+    ) -> Result<(WaitReason, Duration, Duration), String> {
+        let (outlook, now) = (report.outlook(), self.world.now());
+        let reason = outlook.wait_reason(&report.survey).ok_or("there is nothing to wait for")?;
+        if !self.policy.occasion.starts() {
+            return Err(format!("only a start waits for {reason}"));
+        }
+        if patience != Patience::Deadline && outlook.may_be_ready_later(&report.survey) {
+            return Err(format!("a start that can be deferred does not wait for {reason}"));
+        }
+        let pause = before.as_ref().map_or(PAUSES.0, |before| PAUSES.1.min(before.pause * 2));
+        // Each cause has its own time from when it was seen: a rebuild before may have taken long.
+        let same = before.filter(|before| before.reason == reason);
+        let since = same.as_ref().filter(|_| !leaves_a_client(report)).map_or(now, |it| it.since);
+        let longest = longest_wait(reason, checks, &self.policy.settings);
+        let until = (since + longest).min(self.deadlines.end_of_wait(reason));
+        if now + pause >= until {
+            return Err(format!("the time to wait for {reason} is over"));
+        }
+        if same.is_none() {
+            let (vmid, seconds) = (report.survey.guest.vmid, (until - now).as_secs());
+            log::info!("guest {vmid}: waiting up to {seconds} s for {reason} [{}]", codes(report));
+            self.world.report(RunEvent::Waits(report, until - now));
+        }
+        Ok((reason, since, pause))
+    }
+
+    fn may_change(&self) -> bool {
+        self.deadlines.has_time(self.world.now()) && !self.world.is_ending()
+    }
+
+    /// Whether the run may remove what earlier runs have left behind.
+    fn may_clean_up(&self) -> bool {
+        self.policy.settings.mode == Mode::Repair && self.policy.occasion.forbids().is_none()
+    }
+}
+
+/// Splits a plan into the changes that are made at once.
+fn batches(planned: &[Action]) -> impl Iterator<Item = Vec<Action>> {
+    let (maps, rest): (Vec<Action>, Vec<Action>) =
+        planned.iter().cloned().partition(Action::is_map);
+    let (unmaps, changes): (Vec<Action>, Vec<Action>) =
+        rest.into_iter().partition(Action::is_kernels);
+    std::iter::once(unmaps).chain(changes.into_iter().map(|action| vec![action])).chain([maps])
+}
+
+fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {
+    actions.iter().map(|action| ActionReport::new(action.clone(), result.clone())).collect()
+}
+
+/// The images whose lock's owner or device's watch needs a second look, and after how long.
+fn second_looks(survey: &Survey) -> impl Iterator<Item = (Spec, Duration)> {
+    survey.disks.iter().filter_map(|disk| {
+        let owner = match lock_owner::life(survey, disk) {
+            Some(Life::NotYet(seconds)) => Some(seconds),
+            _ => None,
+        };
+        let seconds = owner.max(device::second_look_in(disk))?;
+        Some((disk.spec()?, Duration::from_secs(seconds)))
+    })
+}
+
+/// Whether a change was cut off: its client has the image open for half a minute more.
+fn leaves_a_client(report: &GuestReport) -> bool {
+    let failed = |action: &ActionReport| matches!(action.result, ActionResult::Failed { .. });
+    report.actions.iter().any(|action| !action.action.is_kernels() && failed(action))
+}
+
+/// The codes of the reasons against the start, and of the readings that failed.
+fn codes(report: &GuestReport) -> String {
+    let codes = report.outlook().reasons_and_failures().map(|finding| finding.code.name());
+    Vec::from_iter(codes.collect::<BTreeSet<_>>()).join(", ")
+}
+
+fn log_end(report: &GuestReport, why: &str, took: Duration) {
+    let (vmid, verdict, seconds) = (report.survey.guest.vmid, report.verdict(), took.as_secs_f32());
+    let codes = Some(codes(report)).filter(|codes| !codes.is_empty());
+    let codes = codes.map_or(String::new(), |codes| format!(" [{codes}]"));
+    log::info!("guest {vmid}: the check ends as {verdict} after {seconds:.1} s: {why}{codes}");
+}

@@ -1,0 +1,132 @@
+//! The tries of `start`: each is a [`RepairRun`] and a start by Proxmox VE.
+
+use super::deadlines::Deadlines;
+use super::repair::{Patience, RepairRun};
+use super::world::{GuestWorld, StartEvent, StartWorld};
+use crate::observe::survey::{DiskFacts, Survey};
+use crate::plan::earlier_reasons::EarlierReasons;
+use crate::plan::start_failure::StartFailure;
+use crate::plan::tries::{Rung, pause_before, rung};
+use crate::rbd::action::ActionReport;
+use crate::settings::occasion::Occasion;
+use crate::settings::policy::Policy;
+use crate::sys::exit::Exit;
+use anyhow::Result;
+use std::time::Duration;
+
+#[derive(Debug, Clone, Copy)]
+pub struct TryOptions {
+    pub tries: u32,
+    /// No further try begins after this time.
+    pub limit: Duration,
+    /// Whether the start is to break the locks that it can.
+    pub leaves_locks: bool,
+}
+
+#[derive(Debug)]
+pub struct Try {
+    pub number: u32,
+    pub rung: Rung,
+    pub actions: Vec<ActionReport>,
+    /// Why it failed; `None` if the guest runs.
+    pub failure: Option<String>,
+    /// The line which says that an image could not be opened or mapped.
+    pub by_a_disk: Option<String>,
+}
+
+/// Starts the guest. If it does not run in the end, what was mapped for it is unmapped.
+pub fn start_with_tries(
+    world: &impl GuestWorld,
+    pve: &impl StartWorld,
+    policy: &Policy,
+    options: TryOptions,
+) -> Result<(Vec<Try>, Exit)> {
+    let mut tries = Vec::new();
+    let end = try_until_it_runs(world, pve, policy, options, &mut tries);
+    match end {
+        Ok(Exit::Ready) => pve.hand_over_maps(),
+        _ => pve.unmap_own_maps(),
+    }
+    Ok((tries, end?))
+}
+
+/// Tries until the guest runs, nothing is left to try, or the time is over.
+fn try_until_it_runs(
+    world: &impl GuestWorld,
+    pve: &impl StartWorld,
+    policy: &Policy,
+    options: TryOptions,
+    tries: &mut Vec<Try>,
+) -> Result<Exit> {
+    let end = world.now().saturating_add(options.limit);
+    let mut reasons = EarlierReasons::default();
+    let (mut by_a_disk, mut last_failure) = (None, None::<StartFailure>);
+    for number in 1..=options.tries {
+        let pause = if number > 1 { pause_before(number) + world.jitter() } else { Duration::ZERO };
+        if world.now() + pause >= end {
+            return Ok(Exit::Deadline);
+        }
+        world.sleep(pause);
+        let rung = rung(number, options.tries, by_a_disk.is_some());
+        pve.report(StartEvent::Try(number, rung));
+
+        let policy = policy.clone().on(Occasion::Start { reset: rung == Rung::FeatureReset });
+        let now = world.now();
+        let mut run =
+            RepairRun::new(world, &policy, Deadlines::within(now, end.saturating_sub(now)));
+        (run.leaves_locks, run.reasons) = (options.leaves_locks, reasons);
+        let report = run.repair(Patience::Deadline)?;
+        reasons = run.reasons;
+        pve.report(StartEvent::Checked(&report));
+
+        let mut record = |failure, by_a_disk| {
+            tries.push(Try { number, rung, actions: report.actions.clone(), failure, by_a_disk });
+        };
+        let outlook = report.outlook();
+        if let Some(refusal) = outlook.exit_by_reasons() {
+            record(Some(outlook.reasons_in_short()), None);
+            // Waiting has not helped, or would not.
+            if outlook.stops_for_good() {
+                return Ok(refusal);
+            }
+            continue;
+        }
+        if let Some(owed) = owed_features(&report.survey) {
+            pve.report(StartEvent::Failed(&owed));
+            record(Some(owed), None);
+            continue;
+        }
+        if let Some(stop) = pve.stop_by_a_person() {
+            pve.report(StartEvent::Failed(&stop));
+            record(Some(stop), None);
+            return Ok(Exit::Stopped);
+        }
+
+        let Some(failure) = pve.start_guest(end)? else {
+            pve.report(StartEvent::Started);
+            record(None, None);
+            return Ok(Exit::Ready);
+        };
+        by_a_disk = failure.by_a_disk(&report.survey);
+        pve.report(StartEvent::Failed(&failure.told()));
+        record(Some(failure.told()), by_a_disk.clone());
+        if by_a_disk.is_none() && last_failure.is_some_and(|last| failure.is_final(&last)) {
+            pve.report(StartEvent::SameFailure);
+            return Ok(Exit::Stopped);
+        }
+        last_failure = Some(failure);
+    }
+    Ok(Exit::Stopped)
+}
+
+/// The features that a run of this tool has taken off and could not put back yet. Without
+/// exclusive-lock nothing keeps two clients from writing, so no start of ours follows.
+fn owed_features(survey: &Survey) -> Option<String> {
+    let of_disk = |disk: &DiskFacts| {
+        let features = disk.taken_off.as_ref()?.features;
+        Some(format!("{}: {features} could not be put back", disk.disk.key))
+    };
+    let owed: Vec<String> = survey.disks.iter().filter_map(of_disk).collect();
+    (!owed.is_empty())
+        .then(|| format!("{}; the guest is not started without them", owed.join("; ")))
+}
