@@ -115,6 +115,7 @@ fn ten_times_the_usual_is_read_in_no_time_and_what_no_pmxcfs_holds_is_refused() 
         refused.status.code() == Some(1) && said.contains("storage.cfg: error 27 (EFBIG"),
         "{said}"
     );
+    assert!(said.contains("the limit is 4 MiB") && !said.contains("pmxcfs"), "{said}");
 }
 
 proptest! {

@@ -24,6 +24,15 @@ pub fn read_config(path: &Path) -> IoResult<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Returns the failure for an error of [`read_config`], with the limit if that is why.
+pub fn unread_config(path: &Path, error: &Error) -> Failure {
+    let mut failure = Failure::path("read", path, error);
+    if failure.errno == Some(nix::libc::EFBIG) {
+        failure.message += &format!("; the limit is {} MiB", LARGEST_FILE >> 20);
+    }
+    failure
+}
+
 /// The names in a directory that can be written as text, sorted.
 ///
 /// # Errors
@@ -153,7 +162,7 @@ impl Root {
         match read_config(&self.path(&absolute)) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == NotFound => self.missing("read", absolute.as_ref(), None),
-            Err(error) => Err(Failure::path("read", absolute, &error)),
+            Err(error) => Err(unread_config(absolute.as_ref(), &error)),
         }
     }
 

@@ -7,7 +7,9 @@
 //! of any user, and the whole file is refused. A key is base64 of: type (le16), time of
 //! creation (2 × le32), length (le16), secret.
 
-use crate::observe::ceph::conf::{SectionType, bad_encoding, first_refused, lines, settings};
+use crate::observe::ceph::conf::{
+    SectionType, bad_encoding, first_odd_character, first_refused, lines, settings,
+};
 use crate::sys::reading::{Failure, Origin};
 use nix::libc::{EIO, ENOENT};
 use serde::{Deserialize, Serialize};
@@ -60,7 +62,7 @@ pub struct Keyring {
     /// Where the file has no key of the user: of whom it has one, `client.admin`. The first few.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
-    /// The first line that Ceph 16 and 18 do not read past, and what is wrong with it.
+    /// The first line that some releases of Ceph do not read past, and what is wrong with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub odd: Option<(usize, String)>,
 }
@@ -114,7 +116,9 @@ pub fn read_key(text: &[u8], user: &str) -> Keyring {
     if keyring.key != KeyType::NoKey {
         keyring.others.clear();
     }
-    keyring.odd = first_refused(&String::from_utf8_lossy(text));
+    // Unlike `lines`, Ceph does not take a no-break space for a blank.
+    keyring.odd =
+        first_odd_character(text).or_else(|| first_refused(&String::from_utf8_lossy(text)));
     keyring
 }
 
@@ -266,6 +270,21 @@ impl fmt::Display for KeyType {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_no_break_space_is_named_where_the_keyring_was_not_read() {
+        let key = "AQAAAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAA==";
+        for (line, text) in [
+            (1, format!("[client.admin]\u{a0}\n\tkey = {key}\n")),
+            (2, format!("[client.admin]\n\u{a0}key = {key}\n")),
+            (2, format!("[client.admin]\n\tkey =\u{a0}{key}\n")),
+        ] {
+            // What Ceph 20 answers.
+            let failure = Failure::errno("connect", ENOENT);
+            let why = read_key(text.as_bytes(), "admin").why_unread(&failure).unwrap_or_default();
+            assert!(why.starts_with(&format!("line {line}: it has a no-break space")), "{why}");
+        }
+    }
 
     /// A key: its type, the length that it names, and as many bytes of a secret.
     fn coded(number: u16, named: u16, secret: usize) -> String {

@@ -196,7 +196,8 @@ impl ConfigReader<'_> {
                 self.note(number, "Proxmox VE ignores `delete` outside the pending section", line)
             }
             ConfigLine::Unparsable => {
-                self.note(number, "Proxmox VE ignores this line: it is not `key: value`", line);
+                let text = format!("Proxmox VE ignores this line: {}", why_unparsable(line));
+                self.note(number, &text, line);
                 // What another section drops is no disk of the next start.
                 let disk = self.config.others.is_empty().then(|| meant_disk(self.kind, line));
                 if let Some(note) = self.config.notes.last_mut() {
@@ -338,6 +339,23 @@ fn meant_disk(kind: Kind, line: &[u8]) -> Option<String> {
     (matches!(meant, DriveOption::Volume(..)) && names_a_volume).then(|| key.to_owned())
 }
 
+/// What is wrong with a line that is not `key: value`, though it may look just like that.
+fn why_unparsable(line: &[u8]) -> &'static str {
+    let line = lossy(line);
+    let key = line.split_once(':').map_or("", |(key, _)| key);
+    let name = key.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+    let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    match key {
+        _ if !is_name => "it is not `key: value`",
+        _ if key.starts_with('\u{feff}') => "it begins with an invisible byte order mark",
+        _ if !key.starts_with(name) => "it begins with a space or a tab",
+        _ if key != name => "there is a space before the colon",
+        _ if key.chars().any(|c| c.is_ascii_uppercase()) => "its key has capital letters",
+        _ if line.len() == key.len() + 1 => "it has no value",
+        _ => "it is not `key: value`",
+    }
+}
+
 /// `[name]` with nothing but blanks behind it.
 fn bracketed(line: &[u8]) -> Option<&[u8]> {
     let name = trim_end(line).strip_prefix(b"[")?.strip_suffix(b"]")?;
@@ -416,6 +434,21 @@ mod tests {
 
     fn keys(kind: Kind, text: &str) -> Vec<String> {
         main_of(kind, text).into_iter().map(|(key, _)| key).collect()
+    }
+
+    #[test]
+    fn a_line_that_looks_right_is_told_with_what_is_wrong() {
+        for (line, why) in [
+            (" scsi0: a:b", "it begins with a space or a tab"),
+            ("SCSI0: a:b", "its key has capital letters"),
+            ("scsi0 : a:b", "there is a space before the colon"),
+            ("\u{feff}scsi0: a:b", "it begins with an invisible byte order mark"),
+            ("scsi0:", "it has no value"),
+            ("scsi0 = a:b", "it is not `key: value`"),
+        ] {
+            let notes = parse_config(Kind::Qemu, "f", format!("{line}\n").as_bytes()).notes;
+            assert!(notes[0].text.contains(why), "{line}: {notes:?}");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use super::members::{self, Members};
 use super::perl::lossy;
 use super::words::Kind;
 use crate::sys::reading::{Failure, Reading};
-use crate::sys::root::{Root, read_config};
+use crate::sys::root::{Root, read_config, unread_config};
 use nix::libc::{ENOENT, ESRCH};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +25,7 @@ impl GuestFile {
     /// Reads the config's bytes; they need not be UTF-8.
     pub fn read(&self, root: &Root) -> Result<Vec<u8>, Failure> {
         let path = root.path(&self.file);
-        read_config(&path).map_err(|error| Failure::path("read", &path, &error))
+        read_config(&path).map_err(|error| unread_config(&path, &error))
     }
 }
 

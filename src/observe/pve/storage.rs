@@ -1,12 +1,15 @@
 //! storage.cfg, read as PVE reads it.
 
 use super::hosts::{host_and_port, is_node_name, is_server};
-use super::perl::{PerlPattern, excerpt, is_blank, leading_digits, lossy, split_list, trim_end};
+use super::perl::{
+    PerlPattern, excerpt, is_blank, leading_digits, lossy, split_list, trim_end, trim_start,
+};
 use super::sections::{Block, blocks, property, typed};
 use super::volume::{is_lvm_name, is_storage_id};
 use super::words::Note;
 use crate::sys::reading::Failure;
-use crate::sys::root::{Root, read_config};
+use crate::sys::root::{Root, read_config, unread_config};
+use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -194,8 +197,11 @@ pub fn load(root: &Root) -> Result<StorageConfig, Failure> {
     const FILE: &str = "/etc/pve/storage.cfg";
     let path = root.path(FILE);
     let bytes = read_config(&path).map_err(|error| {
-        let mut failure = Failure::path("read", &path, &error);
-        failure.message.push_str("; is pmxcfs (pve-cluster.service) running?");
+        let mut failure = unread_config(&path, &error);
+        // The file system is not mounted, or the program behind it is gone.
+        if failure.is_one_of(&[Errno::ENOENT, Errno::ENOTCONN, Errno::ECONNABORTED, Errno::EIO]) {
+            failure.message.push_str("; is pmxcfs (pve-cluster.service) running?");
+        }
         failure
     })?;
     let text = String::from_utf8_lossy(&bytes);
@@ -214,20 +220,32 @@ fn parse_as(file: &str, bytes: &[u8], knows_types: Option<bool>) -> StorageConfi
     let (known, foreign) = (BTreeMap::new(), BTreeMap::new());
     let mut reader = StorageReader { file, knows_types, known, foreign, notes: Vec::new() };
     let mut ignored = Vec::new();
+    // The lines at which a section begins or was meant to, with its id if Proxmox VE reads it.
+    let mut headers = BTreeMap::new();
     for block in blocks(bytes, typed, |number, line| ignored.push((number, line))) {
+        headers.insert(block.line, is_storage_id(block.id).then(|| lossy(block.id)));
         reader.section(block);
     }
     for (number, line) in ignored {
-        let meant = header_meant(line);
-        let right =
-            meant.as_ref().map(|(kind, id)| format!("; a section begins with `{kind}: {id}`"));
-        let text = format!(
-            "Proxmox VE ignores this line: \
-            {}{}",
-            excerpt(line),
-            right.unwrap_or_default()
-        );
-        reader.note(number, meant.as_ref().map(|(_, id)| id.as_str()), text);
+        let above = headers.range(..number).next_back().and_then(|(_, id)| id.clone());
+        let (storage, why) = match (header_meant(line), above) {
+            (Some((kind, id)), _) => {
+                headers.insert(number, None);
+                let why = format!("; a section begins with `{kind}: {id}`");
+                (Some(id), why)
+            }
+            (None, Some(id)) if property(line).is_some() => {
+                let why = format!("; an empty line above it ends the section of {id}");
+                (Some(id), why)
+            }
+            (None, _) if trim_start(line).is_empty() => (None, String::new()),
+            (None, _) => {
+                headers.insert(number, None);
+                (None, String::new())
+            }
+        };
+        let text = format!("Proxmox VE ignores this line: {}{why}", excerpt(trim_start(line)));
+        reader.note(number, storage.as_deref(), text);
     }
     reader.notes.sort_by_key(|note| note.line);
     reader.finish()
@@ -282,7 +300,10 @@ impl StorageReader<'_> {
         let Block { line: number, kind: name, id, body } = block;
         if !is_storage_id(id) {
             let text = format!("{} is not a storage ID; Proxmox VE skips the section", excerpt(id));
-            return self.note(number, None, text);
+            // As in `rbd: "ceph"` and `rbd: ceph,`.
+            let meant = lossy(id);
+            let meant = meant.trim_matches(|c: char| !c.is_ascii_alphanumeric());
+            return self.note(number, is_storage_id(meant.as_bytes()).then_some(meant), text);
         }
         let id = lossy(id);
         let Some(kind) = TYPES.iter().find(|kind| kind.name == name) else {
@@ -786,6 +807,20 @@ mod tests {
         }
         for name in ["vm-1-state-a", "1/vm-1-state-a.raw"] {
             assert_eq!(volume_type(name.as_bytes()), "vm-state");
+        }
+    }
+
+    #[test]
+    fn a_line_that_was_meant_for_a_storage_is_noted_for_it() {
+        for (text, storages) in [
+            ("rbd: ceph\n\tpool p\n\n\tkrbd 1\n", vec![Some("ceph")]),
+            ("rbd: \"ceph\"\n\tpool p\n", vec![Some("ceph")]),
+            ("rbd: ceph\n\nrbd : far\n\tpool p\n", vec![Some("far"), None]),
+            ("rbd: ceph\n\nfar\n\tpool p\n", vec![None, None]),
+        ] {
+            let notes = parse("f", text.as_bytes()).notes;
+            let noted: Vec<_> = notes.iter().map(|note| note.storage.as_deref()).collect();
+            assert_eq!(noted, storages, "{text}");
         }
     }
 
