@@ -18,7 +18,7 @@ use rbd_preflight::observe::pve::needs::Lack;
 use rbd_preflight::observe::survey::Survey;
 use rbd_preflight::plan::assessment::GuestReport;
 use rbd_preflight::plan::order::plan;
-use rbd_preflight::rbd::findings::{Advice, Code, Severity, Variant};
+use rbd_preflight::rbd::findings::{Advice, Code, Severity, Variant, inspection};
 use rbd_preflight::report::text::{self, Detail};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
@@ -260,6 +260,22 @@ fn a_command_that_could_do_harm_later_checks_its_own_condition() {
         }
     }
     assert!(unguarded.is_empty(), "use `Finding::steps` for {unguarded:#?}");
+}
+
+#[test]
+fn a_command_that_only_shows_something_says_what() {
+    let only_shows = regex::RegexSet::new(&ALWAYS_SAFE[..2]).unwrap();
+    for line in all_findings().iter().flat_map(|finding| &finding.remedy.commands) {
+        let is_explained = !only_shows.is_match(line) || inspection::shows(line).is_some();
+        assert!(is_explained, "add a row for `{line}` to src/rbd/findings/inspection.rs");
+    }
+}
+
+#[test]
+fn advice_to_repair_names_the_guest() {
+    for (name, text) in texts() {
+        assert!(!text.contains("`rbd-preflight repair`"), "{name}: {text}");
+    }
 }
 
 #[test]

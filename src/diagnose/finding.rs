@@ -64,6 +64,14 @@ pub struct Finding {
 }
 
 impl Remedy {
+    /// Completes the advice to run `repair`, so that it can be pasted. The tables know no guest.
+    pub fn name_guest(&mut self, vmid: u32) {
+        for text in std::iter::once(&mut self.text).chain(&mut self.unrepaired) {
+            *text =
+                text.replace("`rbd-preflight repair`", &format!("`rbd-preflight repair {vmid}`"));
+        }
+    }
+
     /// Leaves to an administrator what `repair` would have done, and says why.
     pub fn leave_unrepaired(&mut self, why: String) {
         if self.kind == RemedyKind::Automatic {

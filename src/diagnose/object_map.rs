@@ -48,9 +48,10 @@ fn incomplete_map(image: &ImageCase) -> Option<Finding> {
     if image.survey.node.running == Reading::Known(false) && !is_used_elsewhere(image) {
         return repaired_before_start(image, finding, device.is_some());
     }
+    let is_here = !mapped.is_empty() || image.survey.node.running == Reading::Known(true);
     Some(match (device, earlier) {
         (Some(device), _) => finding.commands([switch_map_off(image, device)]),
-        (None, Some(client)) if mapped.is_empty() && client.node != image.survey.node.name => {
+        (None, Some(client)) if !is_here && client.node != image.survey.node.name => {
             let (vmid, node) = (image.survey.guest.vmid.to_string(), client.node.clone());
             finding.told_as(Variant::IncompleteMapElsewhere { vmid, node })
         }
@@ -72,12 +73,12 @@ fn is_used_elsewhere(image: &ImageCase) -> bool {
 /// the same device.
 fn switch_map_off(image: &ImageCase, device: &Mapping) -> String {
     let change = Change::DisableFeatures { features: Features::MAPS & image.facts.features };
-    let switch_off = image.action(change).command_line();
+    let target = image.target_by_hand();
+    let switch_off = Action { target: target.clone(), change }.command_line();
     let features = format!("{:#018x}", device.features.unwrap_or(Features::NONE).0);
     let is_same_device = [("image_id", &image.facts.id), ("features", &features)]
         .map(|(attribute, value)| device_has(device.id, attribute, value));
-    let conditions: Vec<String> =
-        is_same_device.into_iter().chain(has_same_id(&image.target)).collect();
+    let conditions: Vec<String> = is_same_device.into_iter().chain(has_same_id(&target)).collect();
     let otherwise = format!("/dev/rbd{} is no longer this image without an object map", device.id);
     only_if(&conditions, &[switch_off], &otherwise)
 }

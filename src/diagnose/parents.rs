@@ -61,5 +61,5 @@ fn crowded(image: &ImageCase, parent: &Parent) -> Option<Finding> {
 
 fn flattened(image: &ImageCase, finding: Finding) -> Finding {
     let command = image.rbd(&["flatten", &image.spec.image]);
-    finding.commands([while_closed(&image.target, &[command])])
+    finding.commands([while_closed(&image.target_by_hand(), &[command])])
 }

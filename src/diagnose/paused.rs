@@ -38,6 +38,11 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
         let detail = format!("{seen}; {}: {why}", disk.key);
         return Finding::of(Variant::TooLateToRescue, detail).steps(vmid, commands);
     }
+    let is_fenced = survey.disks.iter().any(|disk| !entries(survey, disk).is_empty());
+    if qemu.only_lacks_space() && !is_fenced {
+        // A new client would find no more room than the old one.
+        return Finding::of(Variant::PausedWithoutSpace, seen);
+    }
     let finding =
         Finding::new(Code::GuestPaused, seen).commands([format!("rbd-preflight rescue {vmid}")]);
     let entries = survey.disks.iter().flat_map(|disk| entries(survey, disk));

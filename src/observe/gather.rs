@@ -5,6 +5,7 @@ use crate::journal::run_lock;
 use crate::observe::ceph::caps::{Caps, find_caps, find_caps_as_admin};
 use crate::observe::ceph::cluster::ClusterFacts;
 use crate::observe::ceph::conf::settings;
+use crate::observe::ceph::default_client::is_reached_by_default;
 use crate::observe::ceph::image::ImageReading;
 use crate::observe::ceph::monitor_path;
 use crate::observe::ceph::qemu_keyring::{self, NoKeyForQemu, SecondKey};
@@ -617,6 +618,7 @@ fn storage(
     let keyring = keyring_facts(&connection, check);
     StorageFacts {
         section: section.clone(),
+        reached_by_default: is_reached_by_default(&connection),
         connection,
         cluster,
         caps: None,

@@ -4,6 +4,7 @@ use crate::journal::run_lock::LockHolder;
 use crate::observe::ceph::caps::Caps;
 use crate::observe::ceph::cluster::ClusterFacts;
 use crate::observe::ceph::image::{ImageFacts, ImageReading, Namesake};
+use crate::observe::ceph::keyring::ADMIN;
 use crate::observe::ceph::manager::Manager;
 use crate::observe::ceph::monitor_path::MonitorPath;
 use crate::observe::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
@@ -11,7 +12,7 @@ use crate::observe::kernel::holders;
 use crate::observe::kernel::{KernelFacts, Mapping, device};
 use crate::observe::keyring::KeyringFacts;
 use crate::observe::place::ClientPlace;
-use crate::observe::pve::connection::Connection;
+use crate::observe::pve::connection::{Connection, rbd_arguments};
 use crate::observe::pve::guest::{Disk, Guest};
 use crate::observe::pve::members::OwnerAway;
 use crate::observe::pve::paused::QemuFacts;
@@ -163,6 +164,23 @@ pub struct StorageFacts {
     /// of the cluster is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyring_written: Option<u64>,
+    /// On this node, `rbd` reaches its cluster with its key even without Proxmox VE's options.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reached_by_default: bool,
+}
+
+impl StorageFacts {
+    /// The arguments of `rbd` and `rados` in a command that an administrator runs on this node:
+    /// Proxmox VE's own, without those that only repeat the node's defaults.
+    pub fn arguments_by_hand(&self) -> Vec<String> {
+        let all = rbd_arguments(&self.section, &self.connection);
+        let is_needed = |pair: &&[String]| match pair[0].as_str() {
+            "-p" | "--namespace" => true,
+            "-n" if self.connection.user != ADMIN => true,
+            _ => !self.reached_by_default,
+        };
+        all.chunks(2).filter(is_needed).flatten().cloned().collect()
+    }
 }
 
 /// A disk and what Ceph says of its image.

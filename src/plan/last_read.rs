@@ -161,6 +161,7 @@ fn fill_storage(storage: &mut StorageFacts, last: &StorageFacts, has_unread_user
         connection: _,
         cluster: _,
         qemu_keyring: _,
+        reached_by_default: _,
     } = storage;
     if !has_caps {
         fill_or_add(may_write, &last.may_write);

@@ -10,6 +10,7 @@ use crate::observe::survey::{DiskFacts, Survey};
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::ActionReport;
 use crate::rbd::findings::guard::rechecked_script;
+use crate::rbd::findings::inspection::shows;
 use crate::rbd::findings::{Advice, Code, Severity, Trait};
 use crate::report::coloured;
 use crate::report::json::word;
@@ -179,11 +180,11 @@ pub fn next_step(report: &GuestReport) -> Option<String> {
             let repair = Advice::RepairMarked { vmid }.text();
             format!("{repair} The other problems need an administrator.")
         }
-        NextStep::CheckAgain => Advice::CheckOncePassed { vmid }.text(),
-        NextStep::Administrator => match rescue(report) {
-            Some(command) => Advice::SaveWhilePaused { command: command.clone() }.text(),
-            None => Advice::CheckOnceDone { vmid }.text(),
-        },
+        // The findings have said all there is to do.
+        NextStep::CheckAgain => return None,
+        NextStep::Administrator => {
+            Advice::SaveWhilePaused { command: rescue(report)?.clone() }.text()
+        }
         NextStep::Unknown => {
             "It is not known whether the guest can start; the hook lets it start, unless the \
                 settings say `on_error: block`."
@@ -244,7 +245,22 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
             group.iter().flat_map(|finding| &finding.remedy.commands).collect();
         commands.dedup();
         commands.retain(|command| !remedy.text.contains(&format!("`{command}`")));
-        commands.iter().for_each(|line| out += &format!("           {}\n", plain(line)));
+        out += &command_lines(&commands, width);
+    }
+    out
+}
+
+/// The commands that carry out the steps, and then those that only show something, under a line
+/// that says what.
+fn command_lines(commands: &[&String], width: Option<usize>) -> String {
+    let mut groups = alike(commands, |one, other| shows(one) == shows(other));
+    groups.sort_by_key(|group| shows(group[0]).is_some());
+    let mut out = String::new();
+    for group in groups {
+        if let Some(shown) = shows(group[0]) {
+            let _ = writeln!(out, "{}", hanging("         to see ", &format!("{shown}:"), width));
+        }
+        group.iter().for_each(|line| out += &format!("           {}\n", plain(line)));
     }
     out
 }

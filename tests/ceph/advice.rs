@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 const RUNS: &[(&str, fn())] = &[
     ("a_guest_whose_saved_memory_is_gone_boots", a_guest_whose_saved_memory_is_gone_boots),
     ("an_image_comes_back_from_the_trash", an_image_comes_back_from_the_trash),
+    ("a_command_leaves_out_the_nodes_defaults", a_command_leaves_out_the_nodes_defaults),
     ("one_of_two_in_the_trash_comes_back", one_of_two_in_the_trash_comes_back),
     ("a_lost_name_leads_to_its_image_again", a_lost_name_leads_to_its_image_again),
     ("a_storage_is_enabled", a_storage_is_enabled),
@@ -197,6 +198,24 @@ fn an_image_comes_back_from_the_trash() {
     let (node, vmid, spec) = healthy();
     node.lab.rbd(&["trash", "mv", &spec]);
     cure(&node, vmid, Code::ImageInTrash);
+    node.assert_healthy(vmid);
+}
+
+fn a_command_leaves_out_the_nodes_defaults() {
+    let (node, vmid, spec) = healthy();
+    let id = node.lab.rbd_json(&["info", &spec])["id"].as_str().unwrap().to_owned();
+    node.lab.rbd(&["trash", "mv", &spec]);
+    let advised = |environment: &str| {
+        // The link leads to the very path that the tool reads under its root, as on a real node.
+        let link = r#"ln -sfn "$RBD_PREFLIGHT_ROOT/etc/pve/ceph.conf" /etc/ceph/ceph.conf"#;
+        let ran = paste(&node, &format!("{link} && {environment} rbd-preflight check {vmid}"));
+        let line = ran.stdout.lines().find(|line| line.contains(" trash restore "));
+        line.unwrap_or_else(|| panic!("{ran:?}")).trim().to_owned()
+    };
+    assert!(advised("CEPH_CONF=/root/other.conf").contains(" --keyring "));
+    let short = advised("");
+    assert_eq!(short, format!("rbd -p rbd trash restore {id}"));
+    assert_eq!(paste(&node, &short).code, 0);
     node.assert_healthy(vmid);
 }
 

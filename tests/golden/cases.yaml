@@ -353,6 +353,11 @@ cases:
       disks: { scsi1: { linked_device: rbd0, reading: { found: { marks: *written-past-map-here } } } }
   - name: object-map-incomplete-of-a-guest-that-runs-elsewhere
     finds: object-map-incomplete
+    survey:
+      guest: { node: pve2 }
+      disks: { scsi1: { reading: { found: { marks: *written-past-map, watchers: { known: [ { address: "10.0.0.12:0/2210944", client: 803977, cookie: 1 } ] } } } } }
+  - name: object-map-incomplete-of-a-guest-that-has-moved-here
+    finds: object-map-incomplete
     survey: { node: { running: { known: true } }, disks: { scsi1: { reading: { found: { marks: *written-past-map } } } } }
   - name: object-map-incomplete-of-a-container
     finds: object-map-incomplete
@@ -790,6 +795,10 @@ cases:
   - name: guest-running
     survey: { node: { running: { known: true } } }
   - name: guest-paused
+    survey:
+      node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1] } } }
+  - name: guest-paused-without-space
+    finds: guest-paused
     survey:
       node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi1: nospace }, pausing: [scsi1] } } }
   - name: guest-paused-too-late-to-rescue

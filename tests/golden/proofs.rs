@@ -466,8 +466,6 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("LeaveAndReboot", Test("ceph/leave", "nodes_that_would_reboot_at_once_go_one_after_another")),
     ("InstallProgram", Nowhere("it copies this program to /usr/sbin")),
     ("RepairMarked", Test("ceph/repair", "a_guest_with_everything")),
-    ("CheckOncePassed", Nowhere(ONLY_SHOWS)),
-    ("CheckOnceDone", Nowhere(ONLY_SHOWS)),
     (
         "SaveWhilePaused",
         Test("ceph/rescue", "a_guest_whose_variables_alone_are_fenced_is_paused_and_saved"),

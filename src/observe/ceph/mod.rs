@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod conf;
 pub(crate) mod connect;
 pub(crate) mod deadline;
+pub mod default_client;
 pub mod defaults;
 pub(crate) mod encoding;
 pub mod ffi;

@@ -65,6 +65,11 @@ impl QemuFacts {
         more && self.is_paused_by_error() && before.is_paused_by_error()
     }
 
+    /// Whether requests have failed, and all of them for lack of space.
+    pub fn only_lacks_space(&self) -> bool {
+        !self.failed.is_empty() && self.failed.values().all(|status| status == "nospace")
+    }
+
     /// `requests have failed at scsi0, scsi1 (no space)`.
     pub fn failures(&self) -> String {
         let disks = self.failed.iter().map(|(key, status)| match status.as_str() {

@@ -289,10 +289,6 @@ advice! {
     // After `check`.
     RepairMarked { vmid } Anytime
         "`rbd-preflight repair {vmid}` fixes what is marked `repair:`; --dry-run shows how.";
-    CheckOncePassed { vmid } Anytime
-        "Once that is done, or the problem is gone, run `rbd-preflight check {vmid}` again.";
-    CheckOnceDone { vmid } Anytime
-        "Once that is done, run `rbd-preflight check {vmid}` again.";
     SaveWhilePaused { command } Anytime
         "`{command}` saves the guest while it is paused.";
     // Of a change that was not made.

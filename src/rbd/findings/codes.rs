@@ -342,8 +342,8 @@ codes! { findings {
             hang until they are active again"
         Anytime
         "Bring back the OSDs that hold them (`ceph health detail`, `ceph osd tree`, `ceph pg ID \
-            query`). The data in them is not lost, and can be used again as soon as they are \
-            active";
+            query`). Do not mark an OSD as lost, and do not wipe one: it may have the only \
+            copy of their data";
     ClusterHealth "cluster-health" Warning/Note {MayExplain Quiet}
         "the Ceph cluster is not healthy"
         Anytime
@@ -697,7 +697,8 @@ codes! { findings {
     HaRuleForbids "ha-rule-forbids" Blocker/Unknown
         "an HA rule keeps the guest off this node"
         Anytime
-        "if that is not intended, change the rule (`ha-manager rules list`)";
+        "if that is not intended, change the rule (`ha-manager rules list`), or on Proxmox VE 8 \
+            the group (`ha-manager groupconfig`)";
     HaError "ha-error" Blocker/Warning {ByProxmoxVe}
         "the HA manager has given up on the guest after failed starts, and refuses to start it"
         GuestStopped

@@ -4,6 +4,7 @@
 mod advice;
 mod codes;
 pub mod guard;
+pub mod inspection;
 mod remedy_kind;
 mod safe_when;
 mod severity;

@@ -179,6 +179,10 @@ variants! {
         TooLateToRescue JustChecked
             remedy "If the guest is still paused, stop it and start it again. Do not resume it, \
                 and do not back it up: a backup resumes it too";
+        PausedWithoutSpace Anytime
+            summary "the guest is paused because a disk's storage has no space left"
+            remedy "Make room on that storage (`pvesm status`, `ceph df`). Then resume the guest, \
+                if this check still says the same: QEMU repeats the failed write";
         RescueUntil { until } Anytime
             remedy "Give dead disks a new Ceph client and resume the guest. QEMU repeats the \
                 failed request, so the guest sees no error. This is possible until {until}. After \

@@ -1,0 +1,62 @@
+//! What the commands are for that only show something. A report says so above each of them, because
+//! a bare command below the steps is easily taken for the cure.
+
+/// The words that a command begins with, without `rbd`'s options, and what it shows.
+const SHOWS: &[(&str, &str)] = &[
+    ("ceph df", "how full the pools are"),
+    ("ceph health detail", "what Ceph itself reports"),
+    ("ceph osd blocklist ls", "the OSD blocklist"),
+    ("ceph osd df", "how full the OSDs are"),
+    ("ceph osd ok-to-stop", "whether the cluster can do without that OSD"),
+    ("ceph osd tree", "which OSDs are up, and where they are"),
+    ("getent ahosts", "whether the name resolves"),
+    ("pct config", "the guest's config"),
+    ("ping", "whether large packets get through"),
+    ("pvecm status", "which nodes this one can reach"),
+    ("qm config", "the guest's config"),
+    ("rbd info", "which image that is"),
+    ("rbd lock ls", "who owns the image's lock"),
+    ("rbd snap ls", "all snapshots of the image"),
+    ("rbd status", "which clients have the image open"),
+];
+
+/// Returns what a command line shows; `None` if it may change something.
+pub fn shows(line: &str) -> Option<&'static str> {
+    if line.contains(['&', ';', '|', '>']) {
+        return None;
+    }
+    let words: Vec<&str> = line.split(' ').collect();
+    let (program, mut rest) = words.split_first()?;
+    // Each option before the subcommand has a value.
+    while let [
+        "-p" | "-c" | "-m" | "-n" | "--namespace" | "--keyring" | "--auth_client_required",
+        _,
+        after @ ..,
+    ] = rest
+    {
+        rest = after;
+    }
+    let command = format!("{program} {} ", rest.join(" "));
+    let begins =
+        |words: &str| command.strip_prefix(words).is_some_and(|rest| rest.starts_with(' '));
+    SHOWS.iter().find(|(words, _)| begins(words)).map(|(_, shown)| *shown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_line_that_changes_nothing_shows_something() {
+        let open = Some("which clients have the image open");
+        assert_eq!(shows("rbd -p vms -n client.vms status vm-516-disk-0"), open);
+        for line in [
+            "rbd -p status trash restore 5e2c",
+            "rbd -p vms lock rm status 1 client.4",
+            "rbd -p vms status a && rbd -p vms flatten a",
+            "ceph osd unpause",
+        ] {
+            assert_eq!(shows(line), None, "{line}");
+        }
+    }
+}
