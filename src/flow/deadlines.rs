@@ -1,42 +1,55 @@
 //! What a run waits for, for how long, and what happens when its time is over. Pure.
 //!
-//! Names in backticks are settings (docs/settings.md has their defaults). All times are read from
-//! one clock, the time since the boot.
+//! Names in backticks are settings, with their defaults in brackets. A *survey* reads the guest and
+//! its images once. A *check* surveys and repairs until nothing is left to change.
 //!
 //! # What the hook waits for before a start
 //!
-//! Only for what passes by itself: [`longest_wait`] lists the causes, each with its time. It checks
-//! again after each of the [`PAUSES`], so it answers at most 5 s and one check after the cause has
-//! gone. Anything else is refused at once. Within a check it also waits
+//! It repairs what it can, refuses at once what needs an administrator, and waits for what passes
+//! by itself ([`longest_wait`]):
+//!
+//! | it waits for | at most |
+//! |---|---|
+//! | Ceph to answer, or a full pool to get room | `deadline` (120 s) |
+//! | another client to close the image, or Ceph to drop a dead one | `watcher_grace` (40 s) |
+//! | quorum or a reading that a repair needs | `watcher_grace` |
+//! | the guest's own last process to exit | 20 s |
+//! | another process to close the disk's device | 10 s |
+//! | a failed reading to succeed | three checks |
+//!
+//! It checks again after each of the [`PAUSES`], so it answers at most 5 s and one check after the
+//! cause has gone. A new cause gets its own time. Within a check it also waits
 //!
 //! - for each cluster: `connect_timeout`, twice as long each time that one did not answer, and for
 //!   the whole survey at most `check_deadline`;
-//! - before it breaks a lock or unmaps a device without a watch, for a second look at the client: a
-//!   watch timeout (30 s) after the first for a lock, 10 s for a device ([`Deadlines::has_time`]);
-//! - for its changes: `command_timeout` each, and `rebuild_deadline` for all rebuilds of object
-//!   maps ([`Deadlines::time_for`]);
-//! - for another run that works on the same image ([`OTHER_RUN`]), and for /etc/pve while
-//!   `pve-cluster` restarts ([`PVE_FILES`]).
+//! - before it calls a client dead, to look at it a second time: 30 s after the first look if its
+//!   lock is to be broken, 10 s if its device is to be unmapped;
+//! - for its changes: `command_timeout` each, `rebuild_deadline` for all rebuilds of object maps
+//!   ([`Deadlines::time_for`]), and a pause before one that has failed ([`pause_after`]);
+//! - 20 s for another run at the same image, and 15 s for /etc/pve while `pve-cluster` restarts.
 //!
-//! At boot it does not wait for Ceph or for a dead client, but defers the start ([`super::hook`]).
+//! At boot it waits neither for Ceph nor for another client, if the service for deferred starts can
+//! make the start later ([`super::hook`]). Otherwise it waits as in any start.
 //!
-//! # For how long
+//! # For how long in all
 //!
-//! All of it ends `deadline` after the hook began. If a program such as HA starts the guest, a wait
-//! for anything but Ceph's answer may take `watcher_grace` longer ([`Deadlines::of_hook`]).
+//! Until `deadline` after the hook began. If it is not a person who starts the guest (HA, the boot,
+//! a backup), the four middle rows may go on for `watcher_grace` after that: 160 s in all. The
+//! target of a migration gets 5 s, changes nothing and always goes on ([`Deadlines::of_hook`]).
 //!
 //! # What happens at the deadline
 //!
-//! 1. Shortly before it ([`LAST_SURVEY`]) no further change is begun. Only features that this run
-//!    has taken off are still put back.
-//! 2. The last survey decides ([`crate::diagnose::outlook::Outlook::exit_of_hook`]). A reason that
-//!    still stands refuses the start, and what the run has mapped is unmapped. The start goes on if
-//!    a reading merely failed, or if a program starts the guest and Ceph is merely late; with
-//!    `on_error: block` these refuse it too.
-//! 3. If the hook still has not answered 2 s later ([`Deadlines::watchdog`]), a watchdog ends it
-//!    with the same answer, from the reasons that were seen last.
+//! 1. 12 s before it no further change is begun, except the second half of turning features off and
+//!    on again.
+//! 2. The last check decides, as it does when the time for one cause is over. A reason that still
+//!    stands refuses the start, and what the run has mapped is unmapped. The start goes on if a
+//!    reading merely failed, or if Ceph is merely late and it is not a person who starts the guest.
+//! 3. If the hook still has not answered 2 s later, a watchdog ends it, and decides the same way by
+//!    the reasons that were seen last.
 //!
-//! A hookscript that the guest had before runs after all this, and has no time limit.
+//! With `on_error: block`, only a check that has succeeded lets the start go on. A hook that cannot
+//! even read its settings within 30 s lets the start go on. A hookscript that the guest had before
+//! runs after all this, and has no time limit.
 
 use crate::diagnose::budget;
 use crate::diagnose::outlook::WaitReason;
@@ -56,6 +69,10 @@ pub const PVE_FILES: Duration = Duration::from_secs(15);
 pub const OTHER_RUN: Duration = Duration::from_secs(20);
 /// The hook's time limit until it has read the settings, which have `deadline`.
 pub const UNTIL_SETTINGS: Duration = Duration::from_secs(30);
+/// The time for reading, after a start, through which clients the guest uses its images.
+pub const AFTER_START: Duration = Duration::from_secs(5);
+/// How long the hook waits for the service for deferred starts while systemd restarts it.
+pub const SERVICE_RESTART: Duration = Duration::from_secs(10);
 /// The time that is reserved for the last survey, or a quarter of the time if that is less.
 const LAST_SURVEY: Duration = Duration::from_secs(12);
 /// No change is begun with less time left.
@@ -65,27 +82,27 @@ const LONGEST_REBUILD: Duration = Duration::from_secs(3600);
 /// How often a guest is checked if nothing is wrong but a failed reading.
 const READINGS: u32 = 3;
 
-/// How long a run waits for a cause, from when it first saw it. `checks` counts its checks so far.
+/// How long a run waits for a cause, from when it saw it. `checks` counts its checks so far.
 pub fn longest_wait(reason: WaitReason, checks: u32, settings: &GuestSettings) -> Duration {
     let seconds = Duration::from_secs;
     match reason {
-        // Ceph does not answer, or a pool is full.
         WaitReason::Answer => settings.deadline,
-        // Another client has the image open. If it is dead, Ceph drops its watch within 30 s.
-        WaitReason::Watcher => settings.watcher_grace,
-        // A repair needs quorum, or a reading that has failed.
-        WaitReason::Repair => settings.watcher_grace,
-        // The guest's own last process is still exiting. Proxmox VE waits as long for its scope
-        // (`PVE::Systemd::wait_for_unit_removed`).
+        // Ceph drops the watch of a dead client within 30 s.
+        WaitReason::Watcher | WaitReason::Repair => settings.watcher_grace,
+        // Proxmox VE waits as long for its scope (`PVE::Systemd::wait_for_unit_removed`).
         WaitReason::OldProcess => seconds(20),
-        // Another process has the device open, perhaps for a moment.
         WaitReason::Holder => seconds(10),
-        // A reading has failed: time for all tries, and the pauses between them.
+        // Time for all tries, and the pauses between them.
         WaitReason::Reading if checks < READINGS => {
             settings.connect_timeout * READINGS + seconds(4)
         }
         WaitReason::Reading => Duration::ZERO,
     }
+}
+
+/// The pause before a change that has failed so often: 2 s, doubling, 16 s at most.
+pub fn pause_after(failures: usize) -> Duration {
+    Duration::from_secs(1 << failures.min(4))
 }
 
 /// The deadlines of one run, as times since the boot. [`Duration::MAX`] is never.
@@ -244,6 +261,21 @@ mod tests {
         by_ha.ceph_has_answered(seconds(1090));
         assert!(by_ha.has_time(seconds(1090)));
         assert_eq!(by_ha.end_of_survey(false), seconds(1140));
+    }
+
+    #[test]
+    fn the_table_above_has_the_defaults() {
+        let GuestSettings { deadline, watcher_grace, .. } = GuestSettings::default();
+        let (deadline, grace) = (deadline.as_secs(), watcher_grace.as_secs());
+        let all = deadline + grace;
+        let text = include_str!("deadlines.rs");
+        for said in [
+            format!("`deadline` ({deadline} s)"),
+            format!("` ({grace} s)"),
+            format!("{all} s in all"),
+        ] {
+            assert!(text.contains(&said), "{said}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The hook's part: whether a start goes on, is deferred, or is called off.
 
-use super::deadlines::PVE_FILES;
+use super::deadlines::{PVE_FILES, SERVICE_RESTART};
 use super::node::NodeReading;
 use super::repair::Patience;
 use super::world::{FlowEvent, NodeReader, World};
@@ -8,8 +8,6 @@ use crate::journal::ledger::{Closure, DiskState, HookNote, Starter};
 use anyhow::Result;
 use std::time::Duration;
 
-/// How long the service may be away while systemd restarts it, after an upgrade or a crash.
-const RESTART: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -142,7 +140,7 @@ fn defer(world: &impl World, vmid: u32, reason: String) -> Option<HookAnswer> {
 
 /// Whether the service runs, or is back within the time of a restart.
 fn service_is_there(world: &impl World) -> bool {
-    let end = world.now() + RESTART;
+    let end = world.now() + SERVICE_RESTART;
     while !world.node().service_runs() {
         if world.now() >= end || !world.node().ledger().is_ok_and(|ledger| ledger.is_open) {
             return false;

@@ -11,7 +11,9 @@
 //! - that survey no longer allows it ([`crate::plan::change_source::allow_now`]);
 //! - the journal cannot be written ([`crate::journal::permit::Request::make`]).
 
-use super::deadlines::{Deadlines, OTHER_RUN, PAUSES, PVE_FILES, TimeLimit, longest_wait};
+use super::deadlines::{
+    Deadlines, OTHER_RUN, PAUSES, PVE_FILES, TimeLimit, longest_wait, pause_after,
+};
 use super::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
 use crate::diagnose::device;
 use crate::diagnose::finding::{Finding, RemedyKind};
@@ -32,12 +34,12 @@ use crate::settings::Mode;
 use crate::settings::occasion::Occasion;
 use crate::settings::policy::Policy;
 use crate::sys::reading::error_text;
-use anyhow::Result;
+use anyhow::{Error, Result};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How many plans one check carries out at most. Four fix all that can be fixed, and three more are
-/// for repeated maps. If more are needed, another program undoes the changes.
+/// How many plans one check carries out at most. Four fix all that can be fixed, and a map that
+/// fails is planned again. If they do not suffice, another program undoes the changes.
 const MAX_PLANS: usize = 8;
 /// How old a survey of the images may be when this run maps them. It is older after a wait for
 /// another run at the same image.
@@ -47,14 +49,15 @@ const AFTER_MAPS: Duration = Duration::from_secs(30);
 /// How much later than due a second look is taken: the first was noted in whole seconds.
 const ROUNDING: Duration = Duration::from_millis(1100);
 
-/// How long a run before a start waits for Ceph, and for clients that may be dead.
+/// How long a run before a start waits for Ceph, and for clients that may be dead. The first two
+/// are for starts that can be deferred. All three wait for other causes alike.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patience {
-    /// One check, in which Ceph has `connect_timeout` to answer.
+    /// Ceph is asked once, and has `connect_timeout` to answer.
     Brief,
-    /// One check, in which Ceph has `check_deadline` to answer.
+    /// Ceph is asked once, and has `check_deadline` to answer.
     OneCheck,
-    /// It checks again and again, until the deadline.
+    /// Ceph is asked again and again, until the deadline.
     Deadline,
 }
 
@@ -94,12 +97,18 @@ struct CheckProgress {
 }
 
 /// What a run is waiting for.
+#[derive(Clone, Copy)]
 struct CurrentWait {
     reason: WaitReason,
     since: Duration,
+    /// Until the next check.
     pause: Duration,
-    /// The check that found the cause last.
-    report: GuestReport,
+}
+
+enum AfterCheck {
+    Wait(CurrentWait),
+    /// The run ends, and why.
+    Answer(String),
 }
 
 impl<'a, W: GuestWorld> RepairRun<'a, W> {
@@ -127,63 +136,42 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             self.connect_timeout = self.connect_timeout.max(policy.settings.check_deadline);
         }
         let (begun, mut checks) = (world.now(), 0);
-        let (mut check, mut waiting) = (CheckProgress::default(), None::<CurrentWait>);
+        let (mut last, mut waiting) = (None::<GuestReport>, None);
         loop {
-            // Survey.
-            let report = match self.survey() {
-                Ok(survey) => {
-                    // Diagnose.
-                    let survey = Survey { history: check.changes.clone(), ..survey };
-                    let findings = self.diagnose(&survey);
-
-                    // Plan and change, and then survey again.
-                    let planned = plan(&findings, policy);
-                    if !planned.is_empty() && check.plans < MAX_PLANS && self.may_change() {
-                        self.announce(&findings, &mut check);
-                        let urgency = |action: &Action, done: &[ActionReport]| {
-                            urgency(&survey, &findings, &planned, action, done)
-                        };
-                        self.carry_out(&planned, &RepairFindings(policy), urgency, &mut check);
-                        continue;
-                    }
+            // One check: survey, diagnose, plan and change, until nothing is left to change.
+            let mut check = CheckProgress::default();
+            let report = loop {
+                let survey = match self.survey(last.is_none().then_some(begun)) {
+                    Ok(survey) => Survey { history: check.changes.clone(), ..survey },
+                    Err(error) => break self.keep_refusal(last, error)?,
+                };
+                let findings = self.diagnose(&survey);
+                let planned = plan(&findings, policy);
+                if planned.is_empty() || check.plans == MAX_PLANS || !self.may_change() {
                     if self.may_clean_up() {
                         world.remove_outdated_marks(&survey);
                     }
-                    GuestReport { survey, findings, actions: std::mem::take(&mut check).changes }
+                    break GuestReport { survey, findings, actions: check.changes };
                 }
-                // The guest's files cannot be read.
-                Err(error) => {
-                    check = CheckProgress::default();
-                    let may_come_back = policy.occasion == Occasion::BeforeStart
-                        && world.now() + PAUSES.0 < begun + PVE_FILES;
-                    match &waiting {
-                        None if may_come_back => {
-                            world.sleep(PAUSES.0);
-                            continue;
-                        }
-                        // That does not show that a reason against the start is gone.
-                        Some(waiting) if !self.reasons.reasons().is_empty() => {
-                            world.report(RunEvent::NotChecked(&error));
-                            waiting.report.clone()
-                        }
-                        _ => return Err(error),
-                    }
-                }
+                self.announce(&findings, &mut check);
+                let urgency = |action: &Action, done: &[ActionReport]| {
+                    urgency(&survey, &findings, &planned, action, done)
+                };
+                self.carry_out(&planned, &RepairFindings(policy), urgency, &mut check);
             };
-
-            // Wait, or answer.
             checks += 1;
-            match self.next_wait(&report, patience, checks, waiting.take()) {
-                Ok((reason, since, pause)) => {
-                    world.sleep(pause);
+
+            match self.wait_or_answer(&report, patience, checks, waiting) {
+                AfterCheck::Answer(why) => {
+                    log_end(&report, &why, world.now() - begun);
+                    return Ok(report);
+                }
+                AfterCheck::Wait(wait) => {
+                    world.sleep(wait.pause);
                     if !report.survey.is_unanswered() {
                         self.deadlines.ceph_has_answered(world.now());
                     }
-                    waiting = Some(CurrentWait { reason, since, pause, report });
-                }
-                Err(why) => {
-                    log_end(&report, &why, world.now() - begun);
-                    return Ok(report);
+                    (last, waiting) = (Some(report), Some(wait));
                 }
             }
         }
@@ -192,9 +180,9 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Makes the changes that `source` asks for, once. Returns the survey after them, and them.
     pub fn apply(&mut self, source: &dyn ChangeSource) -> Result<(Survey, Vec<ActionReport>)> {
         self.prepare_node();
-        let (planned, mut check) = (source.wanted(&self.survey()?), CheckProgress::default());
+        let (planned, mut check) = (source.wanted(&self.survey(None)?), CheckProgress::default());
         self.carry_out(&planned, source, |_, _| Urgency::Required(Duration::ZERO), &mut check);
-        Ok((self.survey()?, check.changes))
+        Ok((self.survey(None)?, check.changes))
     }
 
     /// Loads the kernel's module for a start, and unmaps what earlier runs have mapped in vain.
@@ -207,9 +195,24 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    fn survey(&mut self) -> Result<Survey> {
-        if self.last_survey.as_mut().is_some_and(|last| std::mem::take(&mut last.is_mapped)) {
-            if let Some(survey) = self.survey_node(self.last_survey.as_ref(), AFTER_MAPS)? {
+    /// Surveys the guest. The hook's first check, which has `begun` then, waits for /etc/pve.
+    fn survey(&mut self, begun: Option<Duration>) -> Result<Survey> {
+        let begun = begun.filter(|_| self.policy.occasion == Occasion::BeforeStart);
+        let until =
+            begun.map_or(Duration::ZERO, |begun| self.deadlines.ceph.min(begun + PVE_FILES));
+        loop {
+            match self.survey_once() {
+                Err(_) if self.world.now() + PAUSES.0 < until => self.world.sleep(PAUSES.0),
+                result => return result,
+            }
+        }
+    }
+
+    fn survey_once(&mut self) -> Result<Survey> {
+        if let Some(last) = self.last_survey.take_if(|last| last.is_mapped) {
+            let survey = self.survey_node(Some(&last), AFTER_MAPS)?;
+            self.last_survey = Some(TimedSurvey { is_mapped: false, ..last });
+            if let Some(survey) = survey {
                 return Ok(survey);
             }
         }
@@ -236,6 +239,16 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     fn survey_limits(&self, is_owed: bool) -> SurveyLimits {
         let end = self.deadlines.end_of_survey(is_owed);
         SurveyLimits { end, connect_timeout: self.connect_timeout }
+    }
+
+    /// A check that fails does not show that a reason against the start is gone, so the `last` one
+    /// holds if it has such a reason.
+    fn keep_refusal(&self, last: Option<GuestReport>, error: Error) -> Result<GuestReport> {
+        let Some(last) = last.filter(|_| !self.reasons.reasons().is_empty()) else {
+            return Err(error);
+        };
+        self.world.report(RunEvent::NotChecked(&error));
+        Ok(last)
     }
 
     fn diagnose(&mut self, survey: &Survey) -> Vec<Finding> {
@@ -283,7 +296,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             let has_failed = |it: &&ActionReport| !it.done() && actions.contains(&it.action);
             let failures = check.changes.iter().filter(has_failed).count();
             if failures > 0 {
-                let pause = Duration::from_secs(1 << failures.min(4)) + world.jitter();
+                let pause = pause_after(failures) + world.jitter();
                 world.sleep(pause.min(self.deadlines.left_for_changes(world.now())));
             }
             let reports = match self.await_second_look(&actions, urgency) {
@@ -294,7 +307,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                     let batch = ChangeBatch { actions, source, run, time, puts_back, recheck };
                     self.change(&batch, &check.changes)
                 }
-                // The finding, which stays, says so.
+                // There is no time for it. The next survey finds the problem again.
                 None => report_all(&actions, &ActionResult::withheld(Advice::RepairMakesIt.text())),
             };
             failed.extend(reports.iter().filter(|it| !it.done()).map(|it| it.action.clone()));
@@ -313,6 +326,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         let is_of_batch = |spec: &Spec| actions.iter().any(|action| action.target.spec == *spec);
         let due = self.second_looks.iter().filter(|(spec, _)| is_of_batch(spec)).map(|it| it.1);
         let wait = due.max().unwrap_or_default().saturating_sub(world.now());
+        // Do not wait for a change that there would be no time for afterwards.
         time_after(wait)?;
         if !wait.is_zero() && self.deadlines.has_time(world.now() + wait) {
             let (image, seconds) = (&actions[0].target.spec, wait.as_secs_f32());
@@ -356,40 +370,39 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Returns what to wait for, since when, and the pause before the next check.
-    ///
-    /// # Errors
-    /// Why the run ends instead.
-    fn next_wait(
+    /// Decides what follows a check, the run's `checks`th, and says if a new wait begins.
+    fn wait_or_answer(
         &self,
         report: &GuestReport,
         patience: Patience,
         checks: u32,
         before: Option<CurrentWait>,
-    ) -> Result<(WaitReason, Duration, Duration), String> {
+    ) -> AfterCheck {
         let (outlook, now) = (report.outlook(), self.world.now());
-        let reason = outlook.wait_reason(&report.survey).ok_or("there is nothing to wait for")?;
+        let Some(reason) = outlook.wait_reason(&report.survey) else {
+            return AfterCheck::Answer("there is nothing to wait for".to_owned());
+        };
         if !self.policy.occasion.starts() {
-            return Err(format!("only a start waits for {reason}"));
+            return AfterCheck::Answer(format!("only a start waits for {reason}"));
         }
         if patience != Patience::Deadline && outlook.may_be_ready_later(&report.survey) {
-            return Err(format!("a start that can be deferred does not wait for {reason}"));
+            return AfterCheck::Answer(format!("a start at boot does not wait for {reason}"));
         }
-        let pause = before.as_ref().map_or(PAUSES.0, |before| PAUSES.1.min(before.pause * 2));
+        let pause = before.map_or(PAUSES.0, |before| PAUSES.1.min(before.pause * 2));
         // Each cause has its own time from when it was seen: a rebuild before may have taken long.
         let same = before.filter(|before| before.reason == reason);
-        let since = same.as_ref().filter(|_| !leaves_a_client(report)).map_or(now, |it| it.since);
+        let since = same.filter(|_| !leaves_a_client(report)).map_or(now, |it| it.since);
         let longest = longest_wait(reason, checks, &self.policy.settings);
         let until = (since + longest).min(self.deadlines.end_of_wait(reason));
         if now + pause >= until {
-            return Err(format!("the time to wait for {reason} is over"));
+            return AfterCheck::Answer(format!("the time to wait for {reason} is over"));
         }
         if same.is_none() {
             let (vmid, seconds) = (report.survey.guest.vmid, (until - now).as_secs());
             log::info!("guest {vmid}: waiting up to {seconds} s for {reason} [{}]", codes(report));
             self.world.report(RunEvent::Waits(report, until - now));
         }
-        Ok((reason, since, pause))
+        AfterCheck::Wait(CurrentWait { reason, since, pause })
     }
 
     fn may_change(&self) -> bool {
@@ -427,7 +440,7 @@ fn second_looks(survey: &Survey) -> impl Iterator<Item = (Spec, Duration)> {
     })
 }
 
-/// Whether a change was cut off: its client has the image open for half a minute more.
+/// Whether an `rbd` has failed. If it was killed, its watch stays for half a minute more.
 fn leaves_a_client(report: &GuestReport) -> bool {
     let failed = |action: &ActionReport| matches!(action.result, ActionResult::Failed { .. });
     report.actions.iter().any(|action| !action.action.is_kernels() && failed(action))

@@ -33,7 +33,8 @@ use undecided_end::{OnFault, end_after, report_fault, with_faults_reported};
 
 /// Runs our part and the earlier hookscript, in the order of the phase. If our part refuses a
 /// start, the earlier script is not run: Proxmox VE would call it for no later phase, which could
-/// undo what it did.
+/// undo what it did. What we have mapped for the start is unmapped if either of them refuses it
+/// ([`EarlierScript::run_last`]).
 pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     verdict_fd::open();
     let (vmid, phase) = (options.vmid, &options.phase);

@@ -12,7 +12,7 @@ use crate::act::session::{self, GuestSession};
 use crate::commands::cli::Hook;
 use crate::commands::guest_clients::may_record;
 use crate::diagnose::finding::Finding;
-use crate::flow::deadlines::{Deadlines, UNTIL_SETTINGS};
+use crate::flow::deadlines::{AFTER_START, Deadlines, UNTIL_SETTINGS};
 use crate::flow::repair::{Patience, RepairRun};
 use crate::observe::kernel::{Mapping, sysfs};
 use crate::observe::pve::guest::Guest;
@@ -27,9 +27,6 @@ use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use anyhow::Result;
 use std::time::Duration;
-
-/// Time limit for reading through which clients a guest uses its images after its start.
-const AFTER_START: Duration = Duration::from_secs(5);
 
 /// Notes through which clients a running guest uses its images. Proxmox VE waits for this, and a
 /// failure must not disturb the guest.
