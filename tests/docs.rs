@@ -108,6 +108,13 @@ fn the_findings_are_the_codes() {
         }
     }
     text.push_str(
+        "\n## What `start --ignore` refuses\n\nA guest that starts despite one of these may \
+            lose its writes, or damage another client's:\n\n",
+    );
+    for code in Code::all().filter(|code| code.risks_data()) {
+        let _ = writeln!(text, "- `{code}`");
+    }
+    text.push_str(
         "\n## Particular cases\n\n`check` is more specific where it can be. These are some of its \
             texts; words in capitals\n\
          stand for a name or a number.\n\n| code | meaning | what fixes it | safe \
@@ -210,6 +217,7 @@ fn every_command_that_is_shown_is_one() {
             let words = words.filter(|w| word.is_match(w)).map(|w| match w {
                 "COMMAND" => "check",
                 "VMID" => "516",
+                "CODE" => "map-failed",
                 "RUN" => "20261123T061500Z-4711",
                 w => w,
             });

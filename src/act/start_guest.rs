@@ -1,27 +1,66 @@
 //! Asks Proxmox VE to start a guest.
 
 use super::permitted::run_for_outcome;
-use crate::journal::permit::Permit;
+use super::session::{GuestSession, intent};
+use crate::journal::permit::{LockedByCommand, Permit, Request};
 use crate::journal::unrecorded::DelegatedTask;
-use crate::observe::pve::guest::Guest;
+use crate::journal::{Journal, RunId};
 use crate::observe::pve::words::Kind;
+use crate::settings::ignore_once::{IgnoreOnce, joined};
 use crate::sys::process::Outcome;
-use crate::sys::root::Root;
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
 use std::time::Duration;
+
+/// What the journal calls a start with `--ignore`.
+pub const START_IGNORING: &str = "start-ignoring";
 
 /// Asks for the start of a guest: the HA manager if it is `managed`, which only notes the wish, or
 /// `qm` or `pct`, which return when the guest runs or has failed to start. Proxmox VE locks the
 /// guest, checks it, and keeps a log of the task.
 ///
 /// # Errors
-/// The program cannot be run.
-pub fn start_guest(root: &Root, guest: &Guest, managed: bool, limit: Duration) -> Result<Outcome> {
-    let vmid = guest.vmid;
-    let start = match guest.kind {
+/// The program cannot be run, or a start that ignores findings cannot be recorded.
+pub fn start_guest(session: &GuestSession, managed: bool, limit: Duration) -> Result<Outcome> {
+    let (vmid, codes) = (session.guest.vmid, &session.policy.ignore_once);
+    let is_ignoring = !managed && !codes.is_empty();
+    let once = || IgnoreOnce { vmid, pid: std::process::id(), codes: codes.clone() }.to_string();
+    let ignore = is_ignoring.then(once);
+    let start = match session.guest.kind {
         kind if managed => DelegatedTask::StartByHa { service: kind.service(vmid), limit },
-        Kind::Qemu => DelegatedTask::StartVm { vmid, limit },
-        Kind::Lxc => DelegatedTask::StartContainer { vmid, limit },
+        Kind::Qemu => DelegatedTask::StartVm { vmid, limit, ignore },
+        Kind::Lxc => DelegatedTask::StartContainer { vmid, limit, ignore },
     };
-    run_for_outcome(root, &Permit::for_task(start))
+    match is_ignoring {
+        true => start_recorded(session, start),
+        false => run_for_outcome(&session.root, &Permit::for_task(start)),
+    }
+}
+
+/// Makes a start that ignores findings, with a record in the journal before and after.
+fn start_recorded(session: &GuestSession, start: DelegatedTask) -> Result<Outcome> {
+    let (root, guest, codes) = (&session.root, &session.guest, &session.policy.ignore_once);
+    let command = format!("rbd-preflight start {} --ignore {}", guest.vmid, joined(codes));
+    let request = Request {
+        journal: &Journal::open(root),
+        run: &RunId::begin(),
+        lock: &LockedByCommand,
+        change: start,
+        intent: intent(guest, json!({ "change": START_IGNORING, "codes": codes }), command),
+        is_owed: false,
+    };
+    let mut outcome = None;
+    let recorded: Result<()> = request.make(
+        |_| Ok(()),
+        |permit| {
+            let outcome = outcome.insert(run_for_outcome(root, &permit)?);
+            ensure!(outcome.success(), "the start failed: {}", outcome.status);
+            Ok(())
+        },
+    );
+    // A start that has failed is an answer, not an error.
+    if outcome.is_none() {
+        recorded?;
+    }
+    outcome.context("the start was not made")
 }

@@ -165,9 +165,12 @@ pub struct CheckFilter {
 fn code(text: &str) -> Result<Code, String> {
     // On such kernels these features are unsupported as well.
     let retired = || RETIRED.contains(&text).then_some(Code::FeaturesUnsupported);
-    Code::from_name(text)
-        .or_else(retired)
-        .ok_or_else(|| "there is no such finding; docs/findings.md lists them".to_owned())
+    Code::from_name(text).or_else(retired).ok_or_else(|| {
+        match nearest(text, Code::all().map(Code::name)) {
+            Some(meant) => format!("there is no such finding; did you mean `{meant}`?"),
+            None => "there is no such finding; docs/findings.md lists them".to_owned(),
+        }
+    })
 }
 
 #[derive(Debug, Args)]
@@ -264,6 +267,11 @@ pub struct Start {
     /// Give the guest back to HA first, which has given it up
     #[arg(long, hide = true, conflicts_with = "all")]
     pub from_error: bool,
+    /// Do not let this finding stop this one start; may be given more than once. Findings that can
+    /// put data at risk are refused, and so are guests that HA manages
+    #[arg(long, value_name = "CODE", value_parser = code, value_delimiter = ',',
+        conflicts_with_all = ["all", "from_error"])]
+    pub ignore: Vec<Code>,
     /// How many times to try; if an image cannot be opened or mapped, the last try turns the image
     /// features of the guest's disks off and on again
     #[arg(long, value_name = "N", default_value_t = 4,

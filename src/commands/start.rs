@@ -9,21 +9,24 @@ use crate::commands::confirm::confirm;
 use crate::commands::node_files::NodeFiles;
 use crate::commands::{deferred_starts, guests, print_meanwhile, say, stderr_width};
 use crate::diagnose::diagnose;
-use crate::diagnose::outlook::Outlook;
+use crate::diagnose::finding::RemedyKind;
 use crate::flow::start::{Try, TryOptions, start_with_tries};
 use crate::flow::world::{RunEvent, StartEvent, StartWorld};
 use crate::observe::kernel::kmsg;
 use crate::observe::pve::ha::{self, StartMethod};
 use crate::observe::pve::node::running;
 use crate::observe::pve::task::Tasks;
+use crate::plan::assessment::GuestReport;
 use crate::plan::start_failure::StartFailure;
 use crate::plan::tries::{Begin, Rung, begin};
-use crate::rbd::findings::Severity;
+use crate::rbd::findings::{Advice, Code, Severity};
 use crate::report::deferred_starts::starts_later;
-use crate::report::layout::hanging;
+use crate::report::layout::{hanging, listed};
 use crate::report::{json, text};
+use crate::settings::CLUSTER_FILE;
 use crate::settings::occasion::Occasion;
 use crate::sys::exit::{Coded, Exit};
+use crate::sys::plain::plain;
 use crate::sys::process::masked;
 use crate::sys::reading::Reading;
 use crate::sys::root::Root;
@@ -31,6 +34,7 @@ use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
 use anyhow::Result;
 use serde_json::json;
+use std::cell::RefCell;
 use std::time::Duration;
 
 /// No further try begins after this.
@@ -40,13 +44,17 @@ const LIMIT: Duration = Duration::from_secs(600);
 pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let Some(guest) = &options.guest else { return deferred_starts::start_all(root, options) };
     let vmid = guests::vmid(root, guest)?;
-    let session = GuestSession::open(root, vmid)?;
+    let mut session = GuestSession::open(root, vmid)?;
     if options.from_error {
         ha_hand_back::hand_back(root, &session.guest)?;
         let is_up = await_running(&session, since_boot() + limit(options), true);
         return Ok(if is_up { Exit::Ready } else { Exit::Stopped });
     }
     let title = text::title(&session.guest);
+    if let Some(why) = why_not_ignored(&session, &options.ignore)? {
+        return Err(not_started(&session, Exit::Refused, &why));
+    }
+    session.policy.ignore_once.clone_from(&options.ignore);
     let first = session.observe(session.policy.settings.check_deadline)?;
     match begin(&first) {
         Begin::Go => {}
@@ -57,11 +65,14 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         Begin::No(why) => return Err(Coded::error(Exit::Refused, why)),
     }
     let findings = diagnose(&first, &session.policy);
-    let refused = text::findings(Outlook::of(&findings).refused_by_pve(), stderr_width());
-    if !refused.is_empty() {
-        errln!("{}", refused.trim_end());
-        let message = format!("{title} cannot be started; nothing was changed");
-        return Err(Coded::error(Exit::Stopped, message));
+    let first = GuestReport { survey: first, findings, actions: Vec::new() };
+    let outlook = first.outlook();
+    if outlook.refused_by_pve().next().is_some() {
+        return refuse(&session, options, &first, Exit::Stopped);
+    }
+    // Nobody is asked about a start that cannot happen. With `--yes`, the first try says the same.
+    if !options.yes && outlook.needs_administrator() {
+        return refuse(&session, options, &first, outlook.exit());
     }
     // What is certain to be refused is not worth a change.
     let nobody = match way(&session)? {
@@ -69,22 +80,19 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         StartMethod::Direct | StartMethod::Manager => session.hookscript_refuses(),
     };
     if let Some(why) = nobody {
-        return Err(cannot(&session, &why));
+        return Err(not_started(&session, Exit::Stopped, &why));
     }
-    confirm(options.yes, || {
-        let tries = options.tries;
-        let mut text = format!("{title} will be repaired and started, in up to {tries} tries.");
-        if tries > 1 {
-            text += " If an image cannot be opened or mapped, the last try first resets the \
-                features of all the guest's disks.";
-        }
-        hanging("", &text, stderr_width()) + "\n"
-    })?;
+    confirm(options.yes, || question(&first, options.tries))?;
     let session = session.for_occasion(Occasion::Start { reset: false });
     let world = RealGuest::new(&session, |event: RunEvent<'_>| {
         text::event(event).iter().for_each(|line| tell(options, line));
     });
-    let pve = RealStart { session: &session, options, tasks: Tasks::from_now(root) };
+    let pve = RealStart {
+        session: &session,
+        options,
+        tasks: Tasks::from_now(root),
+        last: RefCell::default(),
+    };
     let how = TryOptions {
         tries: options.tries,
         limit: limit(options),
@@ -94,9 +102,19 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     if options.json {
         outln!("{}", json::printed(&to_json(vmid, &tries, end)));
     }
-    let state = if end == Exit::Ready { "is running" } else { "was not started" };
-    let times = if tries.len() == 1 { "try" } else { "tries" };
-    tell(options, &format!("{title} {state}, after {} {times}.", tries.len()));
+    let tried =
+        if tries.len() == 1 { "1 try".to_owned() } else { format!("{} tries", tries.len()) };
+    match pve.last.take().filter(|report| report.outlook().stops()) {
+        _ if end == Exit::Ready => tell(options, &format!("{title} is running, after {tried}.")),
+        Some(report) => {
+            tell(options, &answer(&session, &text::first_reason(&report)));
+            way_past(&session, &report).iter().for_each(|way| tell(options, way));
+        }
+        None if end == Exit::Deadline => {
+            tell(options, &answer(&session, &format!("the time was up after {tried}")));
+        }
+        None => tell(options, &answer(&session, &format!("gave up after {tried}"))),
+    }
     if end != Exit::Ready && NodeFiles::new(root).starts_later(vmid) {
         tell(options, &format!("{title}: {}", starts_later()));
     }
@@ -107,8 +125,78 @@ fn limit(options: &Start) -> Duration {
     options.deadline.map_or(LIMIT, Duration::from_secs)
 }
 
-fn cannot(session: &GuestSession, why: &str) -> anyhow::Error {
-    Coded::error(Exit::Stopped, format!("{} cannot be started: {why}", text::title(&session.guest)))
+/// Why `--ignore` cannot be used for this start.
+fn why_not_ignored(session: &GuestSession, codes: &[Code]) -> Result<Option<String>> {
+    if let Some(code) = codes.iter().find(|code| code.risks_data()) {
+        let meaning = code.summary();
+        return Ok(Some(format!("ignoring {code} can put data at risk ({meaning})")));
+    }
+    if codes.is_empty() || way(session)? == StartMethod::Direct {
+        return Ok(None);
+    }
+    let (vmid, codes) = (session.guest.vmid.to_string(), listed(codes));
+    let advice = Advice::IgnoreReasons { vmid, codes, file: CLUSTER_FILE.to_owned() }.text();
+    Ok(Some(format!(
+        "HA manages it, and --ignore cannot reach a start that HA makes later, on any node. \
+            {advice}"
+    )))
+}
+
+/// What the check has found, and what `start` is about to do.
+fn question(report: &GuestReport, tries: u32) -> String {
+    let is_repaired = report.findings.iter().any(|finding| {
+        finding.severity > Severity::Note && finding.remedy.kind == RemedyKind::Automatic
+    });
+    let what = if is_repaired { "repaired and started" } else { "started" };
+    let mut text = format!("It will be {what}.");
+    if tries > 1 {
+        text = format!(
+            "It will be {what}, in up to {tries} tries. If an image cannot be opened or mapped, \
+                the last try first resets the features of all the guest's disks."
+        );
+    }
+    if report.survey.disks.iter().any(|disk| disk.failure().is_some()) {
+        text += " A disk could not be read, so it is not known whether another client has it open.";
+    }
+    text::heading(report, stderr_width()) + &hanging("", &text, stderr_width()) + "\n"
+}
+
+/// The one wording of every no.
+fn answer(session: &GuestSession, why: &str) -> String {
+    format!("{} was not started: {why}", text::title(&session.guest))
+}
+
+fn not_started(session: &GuestSession, exit: Exit, why: &str) -> anyhow::Error {
+    Coded::error(exit, answer(session, why))
+}
+
+/// Says that the guest is not started, then why in full, and how to get past that.
+fn refuse(
+    session: &GuestSession,
+    options: &Start,
+    report: &GuestReport,
+    exit: Exit,
+) -> Result<Exit> {
+    let (outlook, width) = (report.outlook(), stderr_width());
+    let findings = text::findings(outlook.reasons().chain(outlook.causes()), width);
+    let why = text::first_reason(report);
+    if options.json {
+        errln!("{}", findings.trim_end());
+        return Err(not_started(session, exit, &why));
+    }
+    errln!("{}\n\n{}", hanging("", &plain(&answer(session, &why)), width), findings.trim_end());
+    if let Some(way) = way_past(session, report) {
+        errln!("\n{}", hanging("", &way, width));
+    }
+    if NodeFiles::new(&session.root).starts_later(session.guest.vmid) {
+        errln!("\n{}", hanging("", starts_later(), width));
+    }
+    Ok(exit)
+}
+
+fn way_past(session: &GuestSession, report: &GuestReport) -> Option<String> {
+    let is_managed = way(session).is_ok_and(|way| way != StartMethod::Direct);
+    text::way_past(report, session.policy.settings.on_error, is_managed)
 }
 
 /// The [`StartWorld`] of a real node.
@@ -117,6 +205,8 @@ struct RealStart<'a> {
     options: &'a Start,
     /// Those since the first try began.
     tasks: Tasks,
+    /// What the last try has found.
+    last: RefCell<Option<GuestReport>>,
 }
 
 impl StartWorld for RealStart<'_> {
@@ -158,6 +248,7 @@ impl StartWorld for RealStart<'_> {
             }
             StartEvent::Checked(_) if options.json => {}
             StartEvent::Checked(report) => {
+                self.last.replace(Some(report.clone()));
                 let grave = report.findings.iter().filter(|it| it.severity > Severity::Note);
                 print_meanwhile(&text::findings(grave, width()));
             }
@@ -167,7 +258,8 @@ impl StartWorld for RealStart<'_> {
                 "failed twice with the same message; it is not about opening or mapping an image, \
                     so another try would not help",
             ),
-            StartEvent::Started => tell(options, "started"),
+            // The last line says so.
+            StartEvent::Started => {}
         }
     }
 }
@@ -187,14 +279,14 @@ fn start(session: &GuestSession, deadline: Duration) -> Result<Option<StartFailu
     let managed = match way(session)? {
         StartMethod::Direct => false,
         StartMethod::Manager => true,
-        StartMethod::Nobody(why) => return Err(cannot(session, &why)),
+        StartMethod::Nobody(why) => return Err(not_started(session, Exit::Stopped, &why)),
     };
     if managed {
         // The manager may start it on another node.
         own_maps::let_go();
     }
     let tasks = managed.then(|| Tasks::from_now(root));
-    let outcome = start_guest(root, guest, managed, left())?;
+    let outcome = start_guest(session, managed, left())?;
     if outcome.success() {
         // The HA manager only takes the wish; another node may even fulfil it.
         let until = if managed { deadline } else { since_boot() + Duration::from_secs(5) };

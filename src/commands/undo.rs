@@ -2,6 +2,7 @@
 
 use crate::act::real_guest::RealGuest;
 use crate::act::session::GuestSession;
+use crate::act::start_guest::START_IGNORING;
 use crate::commands::cli;
 use crate::commands::confirm::confirm;
 use crate::commands::{history, keys, stderr_width};
@@ -85,7 +86,8 @@ fn of_config(run: &runs::JournaledRun) -> Option<String> {
         let lines = Advice::ShowLinesOfBefore.text();
         format!("the guest still pauses on an I/O error of a disk; {lines}")
     });
-    let parts: Vec<String> = hookscript.into_iter().chain(disks).collect();
+    let start = last(START_IGNORING).map(|_| "it ignored findings for one start".to_owned());
+    let parts: Vec<String> = hookscript.into_iter().chain(disks).chain(start).collect();
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 

@@ -58,9 +58,12 @@ pub struct Finding {
     pub detail: String,
     /// What fixes it, and who does that.
     pub remedy: Remedy,
-    /// The settings say that this shall not stop the guest.
+    /// The settings or `start --ignore` say that this shall not stop the guest.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignored: bool,
+    /// It is only `start --ignore` that says so.
+    #[serde(skip)]
+    pub ignored_once: bool,
 }
 
 impl Remedy {
@@ -111,6 +114,7 @@ impl Finding {
                 actions: Vec::new(),
             },
             ignored: false,
+            ignored_once: false,
         }
     }
 

@@ -14,6 +14,7 @@ use crate::settings::occasion::Occasion;
 use crate::sys::exit::Exit;
 use clap::ValueEnum;
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 /// Whether the guest can start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
@@ -86,8 +87,6 @@ pub enum NextStep {
     Repair,
     /// `repair` fixes some of it; the rest needs an administrator.
     RepairAndMore,
-    /// Check again once the reasons have passed.
-    CheckAgain,
     /// An administrator has to fix it.
     Administrator,
     /// A reading failed, and the guest starts all the same.
@@ -236,6 +235,30 @@ impl<'a> Outlook<'a> {
                     || self.reasons().any(|other| other.waits() && same_disk(other)))
     }
 
+    /// The codes that have to be ignored for the guest to start, with those that are ignored once
+    /// already. `None` if one of them would make the start fail all the same, or put data at risk.
+    pub fn codes_to_ignore(self, on_error: OnError) -> Option<BTreeSet<Code>> {
+        let is_unknown = |finding: &Finding| finding.severity == Severity::Unknown;
+        let counts = |finding: &&Finding| !is_unknown(finding) || on_error == OnError::Block;
+        let reasons: Vec<&Finding> = self.reasons_and_failures().filter(counts).collect();
+        let may_start = |reason: &&Finding| {
+            (is_unknown(reason) || reason.code.has(Trait::MayStartAnyway))
+                && !reason.code.risks_data()
+        };
+        let is_offered = !reasons.is_empty() && reasons.iter().all(may_start);
+        let all = reasons.into_iter().chain(self.0.iter().filter(|finding| finding.ignored_once));
+        is_offered.then(|| all.map(|finding| finding.code).collect())
+    }
+
+    /// Whether a reason against the start is one that only an administrator can remove, whatever
+    /// is repaired or waited for.
+    pub fn needs_administrator(self) -> bool {
+        let is_manual = |reason: &Finding| {
+            reason.remedy.kind == RemedyKind::Manual && reason.remedy.unrepaired.is_none()
+        };
+        self.reasons().any(is_manual)
+    }
+
     /// What Proxmox VE itself refuses the start for, whatever is repaired.
     pub fn refused_by_pve(self) -> impl Iterator<Item = &'a Finding> {
         self.0.iter().filter(|finding| finding.stops() && finding.code.has(Trait::ByProxmoxVe))
@@ -310,7 +333,7 @@ impl<'a> Outlook<'a> {
         match (self.verdict(), self.0.iter().any(Finding::is_repaired)) {
             (Verdict::Unknown, false) => Some(NextStep::Unknown),
             (Verdict::Ready, _) => None,
-            (_, false) if self.reasons().all(Finding::waits) => Some(NextStep::CheckAgain),
+            (_, false) if self.reasons().all(Finding::waits) => None,
             (_, false) => Some(NextStep::Administrator),
             (_, true) if self.stops_for_good() => Some(NextStep::RepairAndMore),
             (_, true) => Some(NextStep::Repair),
@@ -321,6 +344,21 @@ impl<'a> Outlook<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ignoring_is_offered_only_where_the_guest_may_then_start_safely() {
+        let offered = |codes: &[Code], on_error| {
+            let findings: Vec<Finding> = codes.iter().map(|code| Finding::new(*code, "")).collect();
+            Outlook::of(&findings).codes_to_ignore(on_error).map(Vec::from_iter)
+        };
+        let (old, unread) = (Code::KernelTooOld, Code::ImageUnreadable);
+        assert_eq!(offered(&[old, unread], OnError::Allow), Some(vec![old]));
+        assert_eq!(offered(&[old, unread], OnError::Block), Some(vec![unread, old]));
+        for other in [Code::ImageMissing, Code::InUseElsewhere, Code::InUseUnknown] {
+            assert_eq!(offered(&[old, other], OnError::Block), None, "{other}");
+        }
+        assert_eq!(offered(&[], OnError::Block), None);
+    }
 
     #[test]
     fn what_is_unrepaired_for_what_passes_leaves_hope() {

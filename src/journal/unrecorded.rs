@@ -8,10 +8,11 @@ use std::time::Duration;
 /// Work that another program does, checks and logs itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DelegatedTask {
-    /// `qm start`, which may take as long as `limit`.
-    StartVm { vmid: u32, limit: Duration },
-    /// `pct start`, which may take as long as `limit`.
-    StartContainer { vmid: u32, limit: Duration },
+    /// `qm start`, which may take as long as `limit`. `ignore` is for the guest's hook; a start
+    /// with it is recorded in the journal after all.
+    StartVm { vmid: u32, limit: Duration, ignore: Option<String> },
+    /// The same with `pct start`.
+    StartContainer { vmid: u32, limit: Duration, ignore: Option<String> },
     /// Asks HA to start one of its guests, such as `vm:100`.
     StartByHa { service: String, limit: Duration },
     /// Proxmox VE's "Bulk Start" of these guests, in a systemd unit of its own.

@@ -15,6 +15,8 @@ use crate::rbd::findings::{Advice, Code, Severity, Trait};
 use crate::report::coloured;
 use crate::report::json::word;
 use crate::report::layout::{alike, columns, comments, hanging, listed, steps};
+use crate::settings::ignore_once::joined;
+use crate::settings::{CLUSTER_FILE, OnError};
 use crate::sys::bytes::shown_size;
 use crate::sys::plain::plain;
 use crate::sys::reading::{Reading, error_text};
@@ -180,8 +182,6 @@ pub fn next_step(report: &GuestReport) -> Option<String> {
             let repair = Advice::RepairMarked { vmid }.text();
             format!("{repair} The other problems need an administrator.")
         }
-        // The findings have said all there is to do.
-        NextStep::CheckAgain => return None,
         NextStep::Administrator => {
             Advice::SaveWhilePaused { command: rescue(report)?.clone() }.text()
         }
@@ -191,6 +191,28 @@ pub fn next_step(report: &GuestReport) -> Option<String> {
                 .to_owned()
         }
     })
+}
+
+/// The first reason against the start in words, with its disk.
+pub fn first_reason(report: &GuestReport) -> String {
+    let groups = same_problems(report.outlook().reasons());
+    let Some(group) = groups.first() else { return String::new() };
+    let place = Some(place(group, false)).filter(|place| !place.is_empty());
+    let more =
+        if groups.len() > 1 { format!(" (and {} more)", groups.len() - 1) } else { String::new() };
+    format!("{}{}{more}", place.map(|place| place + ": ").unwrap_or_default(), group[0].summary)
+}
+
+/// How to get past a refusal, if that can help and risks no data. `start --ignore` cannot reach a
+/// start by HA, so a guest that HA manages needs the settings.
+pub fn way_past(report: &GuestReport, on_error: OnError, is_managed: bool) -> Option<String> {
+    let codes = report.outlook().codes_to_ignore(on_error)?;
+    let vmid = report.survey.guest.vmid.to_string();
+    let advice = match is_managed {
+        true => Advice::IgnoreReasons { vmid, codes: listed(codes), file: CLUSTER_FILE.to_owned() },
+        false => Advice::StartIgnoring { vmid, codes: joined(&codes) },
+    };
+    Some(advice.text())
 }
 
 /// The command that saves a paused guest, where it can be saved.
@@ -214,7 +236,11 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
     let place = Some(place(group, images)).filter(|place| !place.is_empty());
     let summary = summary.then(|| finding.summary.clone());
     let text = place.into_iter().chain(summary).collect::<Vec<_>>().join(": ");
-    let ignored = if finding.ignored { ", ignored by the settings" } else { "" };
+    let ignored = match (finding.ignored, finding.ignored_once) {
+        (false, _) => "",
+        (true, false) => ", ignored by the settings",
+        (true, true) => ", ignored for this start",
+    };
     let text = format!("{text} [{}{ignored}]", finding.code);
     let mut out = hanging(&format!("{:<8} ", finding.severity), text.trim_start(), width) + "\n";
     let mut line = |label: &str, text: &str| {

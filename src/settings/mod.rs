@@ -7,6 +7,7 @@
 
 mod by_line;
 mod hands_off;
+pub mod ignore_once;
 mod matching;
 pub mod occasion;
 pub mod origin;

@@ -712,7 +712,7 @@ fn who_has_an_image_open_is_shown_and_can_be_shut_out() {
     assert!(writer.alive(), "what was pasted has harmed it");
     // A setting that lets this start through would let every later one through too.
     let hook = node.run(["hook", &vmid.to_string(), "pre-start"]);
-    assert_eq!((hook.code, hook.stderr.contains("ignore: [")), (4, false), "{hook:?}");
+    assert_eq!((hook.code, hook.stderr.contains("If you are sure")), (4, false), "{hook:?}");
     // What is shown where the client is on another host, which this lab does not have.
     let detail = found["detail"].as_str().unwrap();
     let address = Regex::new(r" at (\S+:0/\d+)").unwrap().captures(detail).unwrap()[1].to_owned();

@@ -48,14 +48,14 @@ fn what_is_safe_to_fix_is_fixed_before_the_start() {
 }
 
 #[test]
-fn a_start_that_is_certain_to_fail_is_stopped_with_the_reason_and_the_way_out() {
+fn a_start_that_is_certain_to_fail_is_stopped_with_the_reason_unless_that_is_ignored() {
     let (node, vmid) = (Node::new(), new_vmid());
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
     let ran = hook(&node, vmid);
     assert_eq!(ran.code, 3, "{ran:?}");
     assert!(
-        ran.stderr.contains("image-missing") && ran.stderr.contains("ignore: [image-missing]"),
-        "{ran:?}"
+        ran.stderr.contains("[image-missing]") && !ran.stderr.contains("ignore"),
+        "ignoring it cannot help: {ran:?}"
     );
     node.write(
         "/etc/rbd-preflight/config.yaml",

@@ -1,9 +1,10 @@
 //! `start` on stand-ins for Proxmox VE's programs (`tests/fakes`) and a real Ceph: what it makes of
 //! a start that fails.
 
-use crate::common::executable;
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
+use crate::common::{executable, wait_until};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// Each disk of the guest, and what it is given as: name, features.
 const JOURNALED: &str = "layering,exclusive-lock,journaling";
@@ -268,4 +269,102 @@ fn of_a_guest_of_the_ha_manager_the_tasks_log_is_told() {
         failure.contains("ha-manager set") && failure.contains("kvm: warning | MAX 2 vcpus"),
         "{failure}"
     );
+}
+
+/// A guest with the hook whose start is refused, though the stand-in for `qm` could start it.
+fn refused_by_a_prediction() -> (Node, u32, String) {
+    let (node, vmid, spec) = Node::with_vm_on("ceph-poor", "rbd", DEFAULT);
+    let status = "Package: pve-qemu-kvm\nStatus: install ok installed\nVersion: 10.0.2-4\n\n";
+    node.write("/var/lib/dpkg/status", status);
+    std::fs::remove_file(node.path("/etc/pve/priv/ceph/ceph-poor.conf")).unwrap();
+    let snippet = include_str!("../../hooks/rbd-preflight");
+    executable(&node.path("/var/lib/vz/snippets/rbd-preflight"), snippet);
+    let config = format!("/etc/pve/qemu-server/{vmid}.conf");
+    node.append(&config, "hookscript: local:snippets/rbd-preflight\n");
+    (node, vmid, spec)
+}
+
+/// Runs a line in a shell that has the stand-ins and the program on its path.
+fn in_shell(node: &Node, line: &str) -> Ran {
+    let program = env!("CARGO_BIN_EXE_rbd-preflight");
+    let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
+    let ours = program.trim_end_matches("/rbd-preflight");
+    let mut command = std::process::Command::new("bash");
+    command.args(["-c", line]).stdin(std::process::Stdio::null());
+    command.env("RBD_PREFLIGHT_ROOT", node.path("/")).env("RBD_PREFLIGHT", program);
+    command.env("PATH", format!("{fakes}:{ours}:{}", std::env::var("PATH").unwrap()));
+    Ran::of(command)
+}
+
+/// The text in backquotes that begins with these words.
+fn quoted(ran: &Ran, words: &str) -> String {
+    let said = format!("{}{}", ran.stdout, ran.stderr);
+    let found = said.split('`').find(|part| part.starts_with(words));
+    found.unwrap_or_else(|| panic!("{words}: {ran:?}")).to_owned()
+}
+
+#[test]
+fn one_start_is_let_through_past_the_hook() {
+    let (node, vmid, _) = refused_by_a_prediction();
+    let offered = quoted(&node.qm("start", vmid), "rbd-preflight start");
+    assert_eq!(offered, format!("rbd-preflight start {vmid} --ignore qemu-key-missing"));
+    // The answer comes first, and there is no question.
+    let ran = in_shell(&node, &format!("rbd-preflight start {vmid}"));
+    assert_eq!((ran.code, quoted(&ran, "rbd-preflight start")), (3, offered.clone()));
+    assert!(ran.stderr.lines().next().unwrap().contains(" was not started: "), "{ran:?}");
+
+    let ran = in_shell(&node, &format!("{offered} --yes"));
+    assert!(ran.code == 0 && ran.stdout.contains("ignored for this start"), "{ran:?}");
+    assert_eq!(node.qm("stop", vmid).code, 0);
+    let history = node.run(["history", &vmid.to_string()]).stdout;
+    assert!(history.contains(&format!("done: {offered}")), "{history}");
+    assert_ne!(node.qm("start", vmid).code, 0, "the next start is refused again");
+}
+
+/// Proxmox VE's task outlives `start`, and so does whatever a hookscript has left running.
+#[test]
+fn what_start_has_ignored_ends_with_its_process() {
+    let (node, vmid, _) = refused_by_a_prediction();
+    let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
+    let (tools, log) = (node.path("/tools"), node.path("/task.log"));
+    let qm = format!(
+        "#!/bin/bash\nstart=$PPID\nsetsid -f bash -c \"kill -KILL $start; while grep -qs \
+         'State:.[^Z]' /proc/$start/status; do sleep 0.1; done; {fakes}/qm $*; echo ended \\$?\" \
+         >{} 2>&1\nsleep 60\n",
+        log.display()
+    );
+    executable(&tools.join("qm"), &qm);
+    let start = format!("rbd-preflight start {vmid} --ignore qemu-key-missing --yes");
+    in_shell(&node, &format!("PATH={}:$PATH {start}", tools.display()));
+    let said = || std::fs::read_to_string(&log).unwrap_or_default();
+    wait_until("the task has ended", Duration::from_secs(120), || said().contains("ended "));
+    assert!(said().contains("start refused (qemu-key-missing)"), "{}", said());
+    let history = node.run(["history", &vmid.to_string()]).stdout;
+    assert!(history.contains("INTERRUPTED"), "{history}");
+}
+
+#[test]
+fn a_second_writer_is_ignored_neither_by_start_nor_by_the_hook() {
+    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 0\n");
+    let _writer = node.lab.writer(&spec);
+    let ran = in_shell(&node, &format!("rbd-preflight start {vmid} --ignore in-use-elsewhere -y"));
+    assert!(ran.code == 4 && ran.stderr.contains("can put data at risk"), "{ran:?}");
+    let wish = format!("RBD_PREFLIGHT_IGNORE={vmid}:$$:in-use-elsewhere");
+    let ran = in_shell(&node, &format!("{wish} rbd-preflight hook {vmid} pre-start; exit $?"));
+    assert!(ran.code == 4 && ran.stderr.contains("in-use-elsewhere is not ignored"), "{ran:?}");
+    assert!(node.journal().is_empty(), "{:?}", node.journal());
+}
+
+#[test]
+fn a_guest_of_the_ha_manager_is_sent_to_the_settings() {
+    let (node, vmid, _) = refused_by_a_prediction();
+    node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate stopped\n"));
+    let ran = in_shell(&node, &format!("rbd-preflight start {vmid} --ignore qemu-key-missing -y"));
+    assert!(ran.code == 4 && ran.stderr.contains("HA manages it"), "{ran:?}");
+    let hook = || node.run(["hook", &vmid.to_string(), "pre-start"]);
+    let setting = quoted(&hook(), "guests:");
+    assert_eq!(setting, quoted(&ran, "guests:"));
+    node.write("/etc/pve/rbd-preflight.yaml", &setting);
+    assert_eq!(hook().code, 0);
 }

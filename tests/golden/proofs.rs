@@ -357,13 +357,8 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("QemuBreaksLock", Nowhere(ONLY_SHOWS)),
     ("RestartOnDeadClient", Test("ceph/rescue", "a_fenced_guest_goes_on_without_an_error")),
     ("CheckForMore", Nowhere(ONLY_SHOWS)),
-    (
-        "IgnoreReasons",
-        Test(
-            "ceph/hook",
-            "a_start_that_is_certain_to_fail_is_stopped_with_the_reason_and_the_way_out",
-        ),
-    ),
+    ("StartIgnoring", Test("ceph/start", "one_start_is_let_through_past_the_hook")),
+    ("IgnoreReasons", Test("ceph/start", "a_guest_of_the_ha_manager_is_sent_to_the_settings")),
     (
         "RemoveUnusedUser",
         Test("ceph/renew", "a_key_changed_in_place_freezes_and_a_renewal_does_not"),

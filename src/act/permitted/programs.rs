@@ -11,6 +11,7 @@ use crate::plan::attach::AttachStep;
 use crate::plan::new_default::NewDefault;
 use crate::plan::renewal::KeyStep;
 use crate::rbd::action::Action;
+use crate::settings::ignore_once;
 use crate::sys::command::Command;
 use crate::sys::process::{Outcome, Runner, Stream, System};
 use crate::sys::quote::quoted;
@@ -145,13 +146,26 @@ impl ByCommand for NewDefault {
     }
 }
 
+/// `qm start` and `pct start` take the lock of the guest's config.
+impl KeepsOthersOut<DelegatedTask> for LockedByCommand {
+    fn covers(&self, task: &DelegatedTask) -> bool {
+        matches!(task, DelegatedTask::StartVm { .. } | DelegatedTask::StartContainer { .. })
+    }
+}
+
 impl ByCommand for DelegatedTask {
     fn to_command(&self, root: &Root) -> Option<Command> {
-        let start =
-            |kind: Kind, vmid: &u32| Command::new(kind.tool()).args(["start", &vmid.to_string()]);
+        let start = |kind: Kind, vmid: &u32, ignore: &Option<String>| {
+            let start = Command::new(kind.tool()).args(["start", &vmid.to_string()]);
+            ignore.iter().fold(start, |start, value| start.env(ignore_once::VARIABLE, value))
+        };
         Some(match self {
-            Self::StartVm { vmid, limit } => start(Kind::Qemu, vmid).deadline(*limit),
-            Self::StartContainer { vmid, limit } => start(Kind::Lxc, vmid).deadline(*limit),
+            Self::StartVm { vmid, limit, ignore } => {
+                start(Kind::Qemu, vmid, ignore).deadline(*limit)
+            }
+            Self::StartContainer { vmid, limit, ignore } => {
+                start(Kind::Lxc, vmid, ignore).deadline(*limit)
+            }
             Self::StartByHa { service, limit } => {
                 HaRequest { service: service.clone(), state: "started" }.command().deadline(*limit)
             }

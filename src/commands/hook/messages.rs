@@ -1,16 +1,18 @@
 //! What the hook says in the task log.
 
 use crate::act::hook::verdict_fd;
+use crate::act::session::GuestSession;
 use crate::commands::stderr_width;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::outlook::Verdict;
 use crate::flow::world::RunEvent;
+use crate::observe::pve::ha;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::{ActionReport, Change};
 use crate::rbd::findings::{Advice, Severity};
 use crate::report::layout::{hanging, listed};
 use crate::report::text;
-use crate::settings::{NODE_FILE, Problem};
+use crate::settings::Problem;
 use crate::sys::exit::Exit;
 use crate::sys::plain::plain;
 use std::collections::BTreeSet;
@@ -69,7 +71,13 @@ pub fn teller() -> impl FnMut(RunEvent<'_>) {
 }
 
 /// Says that the guest may start, or why not. What was `told` before is not repeated.
-pub fn tell_decision(report: &GuestReport, exit: Exit, told: &str, took: Duration) {
+pub fn tell_decision(
+    session: &GuestSession,
+    report: &GuestReport,
+    exit: Exit,
+    told: &str,
+    took: Duration,
+) {
     let is_stopped = exit != Exit::Ready;
     if is_stopped || report.outlook().stops() {
         let stoppers = describe_stoppers(report);
@@ -78,7 +86,7 @@ pub fn tell_decision(report: &GuestReport, exit: Exit, told: &str, took: Duratio
         }
     }
     if is_stopped {
-        tell_refusal(report, exit);
+        tell_refusal(session, report);
     } else if report.outlook().stops() {
         let title = text::title(&report.survey.guest);
         say(&format!(
@@ -91,17 +99,17 @@ pub fn tell_decision(report: &GuestReport, exit: Exit, told: &str, took: Duratio
     }
 }
 
-fn tell_refusal(report: &GuestReport, exit: Exit) {
+fn tell_refusal(session: &GuestSession, report: &GuestReport) {
     verdict_fd::confirm_exit_code();
     let reasons = report.outlook().reasons_and_failures().map(|finding| finding.code.name());
     let codes = listed(reasons.collect::<BTreeSet<&str>>());
     say(&format!("{}: start refused ({codes})", text::title(&report.survey.guest)));
-    let vmid = report.survey.guest.vmid.to_string();
-    let advice = match exit {
-        Exit::Refused => Advice::CheckForMore { vmid },
-        _ => Advice::IgnoreReasons { vmid, codes, file: NODE_FILE.to_owned() },
-    };
-    say(&advice.text());
+    let vmid = report.survey.guest.vmid;
+    say(&Advice::CheckForMore { vmid: vmid.to_string() }.text());
+    let is_managed = ha::managed(&session.root).is_ok_and(|managed| managed.contains_key(&vmid));
+    if let Some(way) = text::way_past(report, session.policy.settings.on_error, is_managed) {
+        say(&way);
+    }
 }
 
 fn tell_start(report: &GuestReport, took: Duration) {

@@ -20,7 +20,9 @@ use crate::flow::deadlines::{Deadlines, PVE_FILES, UNTIL_SETTINGS};
 use crate::observe::pve::load::load_for;
 use crate::observe::pve::node::find_guest;
 use crate::observe::pve::start_config::WhichStart;
-use crate::observe::pve::starter::starter;
+use crate::observe::pve::starter::{above, starter};
+use crate::rbd::findings::Code;
+use crate::settings::ignore_once::{self, IgnoreOnce};
 use crate::settings::occasion::Occasion;
 use crate::settings::{Mode, OnError, Settings};
 use crate::sys::exit::Exit;
@@ -135,6 +137,9 @@ fn check_guest(
         exit_at_deadline = Exit::Deadline;
     }
     let starter = starter(root, options.vmid, std::os::unix::process::parent_id());
+    if occasion == Occasion::BeforeStart {
+        session.policy.ignore_once = ignored_once(options.vmid);
+    }
     let session = session.for_occasion(occasion.clone());
     let deadlines = Deadlines::of_hook(begun, &session.policy, starter);
     end_after(earlier, deadlines.watchdog.saturating_sub(since_boot()), exit_at_deadline);
@@ -146,6 +151,19 @@ fn check_guest(
         _ => pre_start::decide_on_start(&session, (begun, deadlines), starter),
     };
     result.unwrap_or_else(|error| report_fault(&error, on_fault.get()))
+}
+
+/// The codes of the `start --ignore` that has asked for this start, if one has.
+fn ignored_once(vmid: u32) -> Vec<Code> {
+    let given = std::env::var(ignore_once::VARIABLE).ok().and_then(|text| IgnoreOnce::parse(&text));
+    // The processes are this machine's, whatever the root is.
+    let (system, parent) = (Root::new("/"), std::os::unix::process::parent_id());
+    let given = given.filter(|given| given.is_for(vmid, above(&system, parent)));
+    let codes = given.map(|given| given.codes).unwrap_or_default();
+    for code in codes.iter().filter(|code| code.risks_data()) {
+        messages::say(&format!("{code} is not ignored: that can put data at risk"));
+    }
+    codes
 }
 
 /// The settings, read while the guest's config was there: an empty /etc/pve has no settings, and a

@@ -61,7 +61,7 @@ pub fn decide_on_start(
             let exit = report.outlook().exit_of_hook(settings.on_error, starter);
             let answer = if exit == Exit::Ready { "the start goes on" } else { "start refused" };
             log::info!("guest {vmid}: {answer}");
-            tell_decision(&report, exit, &told.borrow(), world.now() - begun);
+            tell_decision(session, &report, exit, &told.borrow(), world.now() - begun);
             if exit == Exit::Ready && settings.mode == Mode::Repair {
                 marks::note_guest_clients(session, &report.survey);
             }

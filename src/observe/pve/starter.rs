@@ -37,7 +37,7 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
 }
 
 /// A process and those above it.
-fn above(root: &Root, pid: u32) -> impl Iterator<Item = u32> {
+pub fn above(root: &Root, pid: u32) -> impl Iterator<Item = u32> {
     let above = std::iter::successors(Some(pid), |pid| parent_of(root, *pid));
     above.take_while(|pid| *pid > 1).take(MOST)
 }

@@ -142,14 +142,16 @@ advice! {
     RestartOnDeadClient JustChecked
         "Guests that run on the dead client cannot write. Run `rbd-preflight rescue VMID` for \
             those that are paused, and shut down and restart the others";
-    // After a start that was stopped. The setting lets later starts through too, so it is not
-    // offered where a start would put data at risk.
+    // After a start that was stopped. Ignoring is not offered where it would put data at risk.
     CheckForMore { vmid } Anytime
         "`rbd-preflight check {vmid}` shows more";
+    StartIgnoring { vmid, codes } MadeSure
+        "If you are sure that the guest can start anyway, `rbd-preflight start {vmid} --ignore \
+            {codes}` lets it through once";
     IgnoreReasons { vmid, codes, file } MadeSure
-        "`rbd-preflight check {vmid}` shows more. If you are sure that the guest can start anyway, \
-            add `guests: {{{vmid}: {{ignore: [{codes}]}}}}` to {file}, and remove it afterwards: \
-            it lets every later start through too";
+        "If you are sure that the guest can start anyway, add `guests: {{{vmid}: {{ignore: \
+            [{codes}]}}}}` to {file}, and remove it afterwards: it lets every later start through \
+            too";
     // `keys`, of an earlier user of a storage.
     RemoveUnusedUser { command } MadeSure
         "Programs that connect only now and then, such as a nightly backup, are not visible here. \

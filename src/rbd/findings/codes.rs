@@ -19,6 +19,12 @@ pub enum Trait {
     OfThisNode,
     /// As a warning it may be why reads, writes or maps fail or wait, or why nothing is repaired.
     MayExplain,
+    /// A guest that does start despite it may lose its writes, or take the disk from a client that
+    /// is alive. Every code that can be `unsafe` has this, and some blockers.
+    RisksData,
+    /// It predicts a failure that a newer Proxmox VE, a patched kernel or another try may not have,
+    /// so a refusal offers to ignore it.
+    MayStartAnyway,
     /// Nothing can be done about it.
     NeedsNothing,
     /// As a note it is so common that only `--verbose` shows it.
@@ -209,12 +215,13 @@ codes! { findings {
         "Rewrite the keyring so that it contains only the key. If the key is of type aes256k, \
             install Ceph 19.2.6, 20.2.4 or later on this node, or give the storage a new user with \
             a key of type aes. Never change the key of a user that running guests use";
-    KeyringRefusedByPve "keyring-refused-by-pve" Blocker
+    KeyringRefusedByPve "keyring-refused-by-pve" Blocker {MayStartAnyway}
         "Proxmox VE's own check rejects the storage's keyring, so Proxmox VE cannot use the storage"
         Anytime
         "Rewrite the keyring so that it contains only `[client.USER]` and, directly below, `key = \
             …`. For a key of type aes256k, install libpve-storage-perl 9.1.9 or later";
-    KeyTypeUnsupported "key-type-unsupported" Blocker/Unknown/Warning {OfThisNode MayExplain}
+    KeyTypeUnsupported "key-type-unsupported" Blocker/Unknown/Warning
+        {OfThisNode MayExplain MayStartAnyway}
         was MapFailed
         "this node's kernel cannot use the type of key that the storage's user has"
         Anytime
@@ -233,7 +240,7 @@ codes! { findings {
         "Correct the line: it has to be a section `[name]`, `name = value`, or a comment after \
             `#`. The file has to be UTF-8, and Ceph 16 accepts only ASCII outside comments and \
             quotes";
-    FsidWrong "fsid-wrong" Blocker
+    FsidWrong "fsid-wrong" Blocker {MayStartAnyway}
         "Proxmox VE does not find the disk's device, because /etc/pve/ceph.conf does not have the \
             cluster's `fsid`"
         Anytime
@@ -296,12 +303,12 @@ codes! { findings {
         "the storage's keyring has no key for the storage's user"
         Anytime
         "correct the storage's `username`, or write that user's key to the keyring";
-    QemuKeyMissing "qemu-key-missing" Blocker/Note
+    QemuKeyMissing "qemu-key-missing" Blocker/Note {MayStartAnyway}
         "QEMU does not find the key of the storage's user: as of machine version 10.0, Proxmox VE \
             no longer passes it a keyring"
         Anytime
         "set `keyring` in the ceph.conf that QEMU reads";
-    QemuKeyOutdated "qemu-key-outdated" Blocker/Unknown
+    QemuKeyOutdated "qemu-key-outdated" Blocker/Unknown {MayStartAnyway}
         "Ceph rejects the key that QEMU uses, which is not the one in the storage's own keyring"
         Anytime
         "make QEMU read the storage's own keyring, with `rbd-preflight keys repair`";
@@ -317,7 +324,7 @@ codes! { findings {
         "`seen` shows which step failed, and why. `rbd-preflight doctor` checks what the tool \
             needs on this node (memory, files, options, libraries). Until that is fixed, the \
             guest's disks are not checked";
-    NodeBlocklisted "node-blocklisted" Blocker
+    NodeBlocklisted "node-blocklisted" Blocker {RisksData}
         "this node's address is on the OSD blocklist, so Ceph rejects every client on it"
         Anytime
         "Find out who put it there and why (an administrator, a fence agent). Until the entry \
@@ -336,7 +343,8 @@ codes! { findings {
         "Make room (`ceph df`, `ceph osd df`): delete what nobody needs, add OSDs, or raise the \
             pool's quota (`ceph osd pool get-quota POOL`). The start continues by itself once \
             there is room";
-    PlacementGroupsInactive "placement-groups-inactive" Blocker {AwaitsCluster MayExplain}
+    PlacementGroupsInactive "placement-groups-inactive" Blocker
+        {AwaitsCluster MayExplain MayStartAnyway}
         was ClusterUnreachable
         "placement groups of the image's pool are inactive: reads and writes of the data in them \
             hang until they are active again"
@@ -379,7 +387,7 @@ codes! { findings {
         "the object map is flagged invalid and therefore not used; only a rebuild fixes that"
         ImageClosed
         "rebuild the object map";
-    ObjectMapIncomplete "object-map-incomplete" Unsafe/Warning
+    ObjectMapIncomplete "object-map-incomplete" Unsafe/Warning {RisksData}
         "the image's object map lacks data that the guest has written: after the next start, and \
             in snapshots, backups and clones, that data reads as zeros"
         Anytime
@@ -396,28 +404,28 @@ codes! { findings {
             without it"
         Anytime
         "nothing to do";
-    ImageNonPrimary "image-non-primary" Blocker
+    ImageNonPrimary "image-non-primary" Blocker {RisksData}
         "the image is the non-primary copy of a mirrored image and cannot be written"
         MadeSure
         "Find out where the guest runs. If the other site is up, start the guest there. Promote \
             the image here only if it was demoted there, or if that site is definitely down: \
             promoting it with `--force` loses what the other site has written since the last sync";
-    ImageMigrating "image-migrating" Blocker/Warning
+    ImageMigrating "image-migrating" Blocker/Warning {RisksData}
         "a live migration of the image is in progress"
         Anytime
         "finish it with `rbd migration execute` and `rbd migration commit`; `rbd migration abort` \
             would lose everything that was written since the migration began";
-    SnapshotsTooMany "snapshots-too-many" Blocker
+    SnapshotsTooMany "snapshots-too-many" Blocker {MayStartAnyway}
         "the image has more snapshots than the kernel supports, so it cannot be mapped"
         MadeSure
         "delete snapshots that nobody needs (`qm listsnapshot`, `qm delsnapshot`), or set `krbd 0` \
             on the storage: librbd can open the image";
-    DataPoolMissing "data-pool-missing" Blocker
+    DataPoolMissing "data-pool-missing" Blocker {RisksData}
         "the pool with the image's data is gone; the image can be opened, but every read fails"
         Anytime
         "Find out which pool it was. Only a backup brings the data back, or the pool itself if it \
             still exists in another cluster";
-    UnwrittenCache "unwritten-cache" Unsafe
+    UnwrittenCache "unwritten-cache" Unsafe {RisksData}
         "the image's last writes are in a persistent write-back cache on another host, not yet in \
             the cluster"
         ImageClosed
@@ -449,19 +457,19 @@ codes! { findings {
         "a client that is gone still owns the image's exclusive lock"
         ImageClosed
         "let librbd break the lock";
-    LockOwnerAlive "lock-owner-alive" Unsafe
+    LockOwnerAlive "lock-owner-alive" Unsafe {RisksData}
         "the owner of the image's lock no longer watches this image, but it is alive and has other \
             images open: breaking the lock would put that client on the OSD blocklist, and its \
             other disks would fail"
         MadeSure
         "Shut down the guests whose disks that client has open, and unmap what is left. Once the \
             client is gone, the lock can be broken";
-    LockBreakNotPermitted "lock-break-not-permitted" Blocker
+    LockBreakNotPermitted "lock-break-not-permitted" Blocker {RisksData}
         "the storage's user is not allowed to put the lock's dead owner on the OSD blocklist, so \
             the lock cannot be broken"
         JustChecked
         "give the user `profile rbd` on the monitors";
-    RightsMissing "rights-missing" Blocker
+    RightsMissing "rights-missing" Blocker {RisksData}
         "the storage's user has no access to one of the pools that hold the disk; the guest's \
             reads or writes would fail"
         JustChecked
@@ -471,23 +479,23 @@ codes! { findings {
             the lock that it leaves behind cannot be broken"
         JustChecked
         "give the user `profile rbd` on the monitors";
-    InUseElsewhere "in-use-elsewhere" Unsafe
+    InUseElsewhere "in-use-elsewhere" Unsafe {RisksData}
         "another client has the image open; starting now would put a second writer on the disk"
         MadeSure
         "If that client has just crashed, Ceph drops it within 30 s. If it is alive, stop it where \
             it runs, then start the guest";
-    InUseUnknown "in-use-unknown" Unknown
+    InUseUnknown "in-use-unknown" Unknown {RisksData}
         "it is not known whether another client has the image open"
         Anytime
         "`check` tells you what to do for each error number, as for `image-unreadable`. To check \
             by hand, run `rbd status IMAGE`";
-    LockExternal "lock-external" Blocker/Warning
+    LockExternal "lock-external" Blocker/Warning {RisksData}
         "the image has a lock that was set by hand or by a script"
         MadeSure
         "Find out who set the lock and why. Once you are sure that it is no longer needed, remove \
             it with \
             `rbd lock rm`";
-    BlocklistExpireSet "blocklist-expire-set" Warning/Blocker {MayExplain}
+    BlocklistExpireSet "blocklist-expire-set" Warning/Blocker {MayExplain RisksData}
         "rbd_blocklist_expire_seconds is set, so librbd cannot break a stale lock (Ceph tracker \
             54613)"
         Anytime
@@ -502,7 +510,7 @@ codes! { findings {
         MadeSure
         "before you remove it, find out whether it belongs to another cluster that uses the pool, \
             to a backup, or to a guest that is being restored";
-    LockDying "lock-dying" Blocker
+    LockDying "lock-dying" Blocker {RisksData}
         "a client that has just died still has the image open; Ceph will drop it soon"
         Anytime
         "Ceph drops a dead client within 30 s, or a little more";
@@ -512,18 +520,18 @@ codes! { findings {
         JustChecked
         "Unmap what is still mapped through it, or map with a separate client (noshare). Never \
             remove the blocklist entry: old writes could still reach the disks";
-    MappingDead "mapping-dead" Blocker
+    MappingDead "mapping-dead" Blocker {RisksData}
         "the image is mapped here through a dead kernel client; Proxmox VE would use that device, \
             and every write would fail"
         Anytime
         "unmap it";
-    MappingUnwatched "mapping-unwatched" Unsafe
+    MappingUnwatched "mapping-unwatched" Unsafe {RisksData}
         "the image is mapped here, but this node's kernel no longer watches it; Proxmox VE would \
             use that device, and the guest would write without a lock and overwrite the data of \
             its own snapshots"
         Anytime
         "unmap it after a second check; the start maps it again";
-    GuestPaused "guest-paused" Blocker
+    GuestPaused "guest-paused" Blocker {RisksData}
         "the guest is paused because of an I/O error, and stays paused until it is resumed"
         Anytime
         "Give dead disks a new Ceph client and resume the guest. QEMU repeats the failed request, \
@@ -535,7 +543,7 @@ codes! { findings {
         "the guest runs again, or was stopped"
         "`rbd-preflight rescue VMID` gives dead disks a new Ceph client and resumes the guest, or \
             says what prevents that";
-    DiskDead "disk-dead" Blocker
+    DiskDead "disk-dead" Blocker {RisksData}
         "the guest is running, but this disk is dead"
         JustChecked
         "shut the guest down and start it again; a reboot inside the guest does not help"
@@ -546,21 +554,21 @@ codes! { findings {
         "the disk is no longer used through the dead client"
         "`rbd-preflight check VMID` says whether the guest can be saved while it runs. If it \
             cannot, and the disk is still dead, shut the guest down and start it again";
-    DevicePathTaken "device-path-taken" Blocker
+    DevicePathTaken "device-path-taken" Blocker {RisksData}
         "there is a regular file where Proxmox VE expects the disk's device; it may contain data \
             that was meant for the disk"
         GuestStopped
         "Move the file away before the node reboots, since it exists only in memory, and look at \
             what it contains. The next start then creates the link to the device";
-    MappingBusy "mapping-busy" Unsafe/Warning
+    MappingBusy "mapping-busy" Unsafe/Warning {RisksData}
         "the image is mapped on this node, and something other than the guest has the device open"
         Anytime
         "unmount or stop whatever has it open, then unmap it";
-    MappingOtherImage "mapping-other-image" Unsafe/Warning
+    MappingOtherImage "mapping-other-image" Unsafe/Warning {RisksData}
         "the device that Proxmox VE would use for the disk belongs to another image"
         Anytime
         "unmap it, so that the start maps the disk's own image; no data is changed";
-    MappingReadOnly "mapping-read-only" Blocker/Warning
+    MappingReadOnly "mapping-read-only" Blocker/Warning {RisksData}
         "the image is mapped here read-only; Proxmox VE would use that device, and the guest could \
             not write to it"
         Anytime
@@ -574,19 +582,19 @@ codes! { findings {
         "the image is not mapped yet"
         Anytime
         "map it";
-    MapFailed "map-failed" Blocker
+    MapFailed "map-failed" Blocker {MayStartAnyway}
         "the kernel could not map the image"
         Anytime
         "`check` tells you what to do for each error number. If the cause is unknown, it lists \
             what was ruled out and what to include in a bug report";
-    KernelTooOld "kernel-too-old" Blocker was ClusterUnreachable MapFailed
+    KernelTooOld "kernel-too-old" Blocker {MayStartAnyway} was ClusterUnreachable MapFailed
         "this node's kernel lacks features of Ceph's protocol that the cluster requires of its \
             clients"
         Anytime
         "Boot a newer kernel, or turn off in the cluster what requires them (`seen` names it: \
             `ceph osd crush show-tunables`, `ceph osd dump | grep upmap`). Changing other tunables \
             moves data";
-    MapOptionUnknown "map-option-unknown" Blocker was MapFailed
+    MapOptionUnknown "map-option-unknown" Blocker {MayStartAnyway} was MapFailed
         "`rbd map` is given an option that this node's rbd or kernel does not support"
         Anytime
         "remove the option from `rbd_default_map_options` (`rbd config image ls`, `rbd config pool \
@@ -597,7 +605,8 @@ codes! { findings {
         "check the quota for root's keys (`cat /proc/key-users`, `sysctl kernel.keys.root_maxkeys \
             kernel.keys.root_maxbytes`), and whether a container or a security module forbids \
             add_key(2)";
-    MsModeMismatch "ms-mode-mismatch" Blocker/Warning was ClusterUnreachable MapFailed
+    MsModeMismatch "ms-mode-mismatch" Blocker/Warning
+        {MayStartAnyway} was ClusterUnreachable MapFailed
         "no monitor has an address for the protocol that `rbd map` asks for (ms_mode)"
         Anytime
         "If the monitors have msgr1 (v1) only, run `ceph mon enable-msgr2`. If they have msgr2 \
@@ -610,7 +619,7 @@ codes! { findings {
         Anytime
         "This does not stop the start. Update rbd-preflight, or open an issue with the text \
             after `seen` and the release (`rbd --version`)";
-    ObjectMapBroken "object-map-broken" Blocker
+    ObjectMapBroken "object-map-broken" Blocker {RisksData}
         "the image's object map is missing or has the wrong size, so the kernel cannot map the \
             image"
         ImageClosed
@@ -619,7 +628,7 @@ codes! { findings {
         "the kernel's rbd module cannot be loaded on this node"
         Anytime
         "boot a kernel that has it, or install the running kernel's modules";
-    UdevLinkMissing "udev-link-missing" Blocker
+    UdevLinkMissing "udev-link-missing" Blocker {MayStartAnyway}
         "the image is mapped, but the link in /dev/rbd-pve that Proxmox VE looks for is missing"
         Anytime
         "check that systemd-udevd is running and that 50-rbd-pve.rules and ceph-rbdnamer-pve are \
@@ -873,6 +882,11 @@ impl Code {
         self.row().traits.contains(&one)
     }
 
+    /// Whether ignoring it can put data at risk. `start --ignore` refuses such a code.
+    pub fn risks_data(self) -> bool {
+        self.has(Trait::RisksData)
+    }
+
     pub fn from_name(name: &str) -> Option<Self> {
         Self::all().find(|code| code.name() == name)
     }
@@ -902,6 +916,24 @@ impl<'de> Deserialize<'de> for Code {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+
+    #[test]
+    fn a_code_that_is_unsafe_in_any_case_risks_data_and_is_never_offered() {
+        for code in Code::all() {
+            let variants =
+                crate::rbd::findings::Variant::ROWS.iter().filter(|row| row.code == code);
+            let mut all = vec![code.severity()];
+            all.extend(code.other_severities());
+            all.extend(variants.filter_map(|row| row.severity));
+            assert!(
+                !all.contains(&Severity::Unsafe) || code.risks_data(),
+                "{code} lacks RisksData"
+            );
+        }
+        for code in Code::all().filter(|code| code.has(Trait::MayStartAnyway)) {
+            assert!(!code.risks_data(), "{code}");
+        }
+    }
 
     /// A mail is read when there is time for it.
     #[test]
