@@ -8,7 +8,7 @@ use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
 use rbd_preflight::act::run_lock;
 use rbd_preflight::commands::cli::Cli;
-use rbd_preflight::observe::noted;
+use rbd_preflight::observe::{attach_record, noted};
 use rbd_preflight::{journal, settings};
 use std::path::Path;
 
@@ -31,11 +31,23 @@ pub fn write_all(directory: &Path) -> Result<()> {
         let text = man_page(&command, page)?;
         std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
+    for shell in [Shell::Zsh, Shell::Fish] {
         clap_complete::generate_to(shell, &mut Cli::command(), "rbd-preflight", directory)
             .with_context(|| format!("cannot write the completions of {shell}"))?;
     }
-    Ok(())
+    std::fs::write(directory.join("rbd-preflight.bash"), bash_completion()?)
+        .context("cannot write the completions of bash")
+}
+
+/// For a program with a hyphen in its name, clap_complete spells the name of each subcommand's
+/// state in two ways, and the script then completes nothing after a subcommand (clap's issue 6421).
+/// So it is generated for a name without one.
+fn bash_completion() -> Result<String> {
+    const STAND_IN: &str = "rbdpreflight";
+    let mut script = Vec::new();
+    clap_complete::generate(Shell::Bash, &mut Cli::command().name(STAND_IN), STAND_IN, &mut script);
+    // The name ends a line only where the function is registered for it.
+    Ok(String::from_utf8(script)?.replace(&format!(" {STAND_IN}\n"), " rbd-preflight\n"))
 }
 
 /// The command and every subcommand below it, such as `keys` and `keys renew`.
@@ -73,6 +85,7 @@ fn man_page(command: &Command, page: &Command) -> Result<Vec<u8>> {
     let mut roff = Roff::new();
     exit_status(&mut roff, command);
     files(&mut roff);
+    examples(&mut roff, page);
     see_also(&mut roff, command, page);
     roff.to_writer(&mut text)?;
     Ok(text)
@@ -94,6 +107,16 @@ fn files(roff: &mut Roff) {
             "Settings of all nodes of the cluster; a node's own settings take precedence.",
         ),
         (
+            "/var/lib/vz/snippets/rbd-preflight",
+            "The snippet that Proxmox VE calls as a guest's hookscript, on the storage local. \
+                Removing the package leaves it, since guests do not start without it.",
+        ),
+        (
+            attach_record::DIRECTORY,
+            "The guests that have been attached or detached, which rbd-preflight-attach.timer \
+                leaves alone.",
+        ),
+        (
             noted::DIRECTORY,
             "Hookscripts that guests had before release 0.1.0 was attached, by VMID. They are run \
                 if the guest is known to be the same one.",
@@ -103,10 +126,64 @@ fn files(roff: &mut Roff) {
             run_lock::RUN,
             "Locks of running changes, and since when the owners of locks have had no watch.",
         ),
+        ("/usr/share/doc/rbd-preflight", "The manual; begin with README.md."),
     ] {
         roff.control("TP", []);
         roff.text([bold(path)]);
         roff.text([roman(what)]);
+    }
+}
+
+/// What an administrator wants, the subcommand on whose page it is shown too, and the command.
+pub const EXAMPLES: [(&str, &str, &str); 12] = [
+    ("Find out why VM 516 does not start", "check", "rbd-preflight check 516"),
+    ("See which guests of this node could start now", "check", "rbd-preflight check --all"),
+    (
+        "Print the commands that would repair its disks",
+        "repair",
+        "rbd-preflight repair 516 --dry-run",
+    ),
+    ("Repair its disks and start it", "start", "rbd-preflight start 516"),
+    ("Have every start of this node's guests checked", "attach", "rbd-preflight attach --all"),
+    (
+        "Attach one guest that has no hookscript, once every node has the package",
+        "attach",
+        "qm set 516 --hookscript local:snippets/rbd-preflight",
+    ),
+    (
+        "Attach guests that are created from now on (on each node)",
+        "attach",
+        "systemctl enable --now rbd-preflight-attach.timer",
+    ),
+    ("See what this node lacks", "doctor", "rbd-preflight doctor"),
+    (
+        "See which settings apply to VM 516, and why",
+        "doctor",
+        "rbd-preflight doctor --settings 516",
+    ),
+    (
+        "Switch the hook off on all nodes",
+        "doctor",
+        r"printf '\nmode: off # for now\n' >>/etc/pve/rbd-preflight.yaml",
+    ),
+    (
+        "Switch it on again",
+        "doctor",
+        "sed -i '/^mode: off # for now$/d' /etc/pve/rbd-preflight.yaml",
+    ),
+    ("See what was changed in the last two days", "history", "rbd-preflight history --since 2d"),
+];
+
+fn examples(roff: &mut Roff, page: &Command) {
+    let is_shown = |subcommand: &str| [subcommand, "rbd-preflight"].contains(&page.get_name());
+    let shown = EXAMPLES.iter().filter(|(_, subcommand, _)| is_shown(subcommand));
+    for (place, (what, _, command)) in shown.enumerate() {
+        if place == 0 {
+            roff.control("SH", ["EXAMPLES"]);
+        }
+        roff.control("TP", []);
+        roff.text([roman(format!("{what}:"))]);
+        roff.text([bold(*command)]);
     }
 }
 

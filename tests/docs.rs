@@ -269,6 +269,50 @@ fn every_man_page_that_another_one_names_is_there() {
 }
 
 #[test]
+fn the_man_page_has_examples_that_work() {
+    let directory = tempfile::tempdir().unwrap();
+    docgen::write_all(directory.path()).unwrap();
+    let page = std::fs::read_to_string(directory.path().join("rbd-preflight.8")).unwrap();
+    assert!(page.contains(".SH EXAMPLES") && page.contains(".SH FILES"));
+    let manual: String = documents().into_iter().map(|(_, text)| text).collect();
+    for (_, subcommand, command) in docgen::EXAMPLES {
+        assert!(directory.path().join(format!("rbd-preflight-{subcommand}.8")).exists());
+        match command.starts_with("rbd-preflight ") {
+            true => assert!(Cli::try_parse_from(command.split(' ')).is_ok(), "{command}"),
+            false => assert!(manual.contains(command), "the manual does not have: {command}"),
+        }
+    }
+}
+
+/// Calls the function that the script registers, as bash does at a Tab.
+#[test]
+fn bash_completes_commands_options_and_values() {
+    const TAB: &str = r#"
+        . "$1"
+        shift
+        COMP_WORDS=("$@") COMP_CWORD=$(($# - 1))
+        function=$(complete -p rbd-preflight) && function=${function#*-F }
+        "${function%% *}" "$1" "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"
+        echo "${COMPREPLY[@]}""#;
+    let directory = tempfile::tempdir().unwrap();
+    docgen::write_all(directory.path()).unwrap();
+    for (typed, offered) in [
+        ("rbd-preflight che", "check"),
+        ("rbd-preflight check --sa", "--save-survey"),
+        ("rbd-preflight check 516 --js", "--json"),
+        ("/usr/sbin/rbd-preflight attach --dr", "--dry-run"),
+        ("rbd-preflight check --only bl", "blocked"),
+        ("rbd-preflight keys ren", "renew"),
+        ("rbd-preflight keys renew ceph --y", "--yes"),
+    ] {
+        let mut bash = std::process::Command::new("bash");
+        bash.args(["-c", TAB, "bash"]).arg(directory.path().join("rbd-preflight.bash"));
+        let output = bash.args(typed.split(' ')).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), offered, "{typed}: {output:?}");
+    }
+}
+
+#[test]
 fn settings_that_are_shown_are_understood() {
     for (name, text) in documents() {
         for block in blocks(&text, "yaml") {

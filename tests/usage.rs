@@ -178,6 +178,107 @@ fn a_survey_is_read_as_it_was_attached() {
     assert!(code == 1 && said.contains("is cut off at line"), "{said}");
 }
 
+#[test]
+fn the_help_begins_with_the_everyday_commands() {
+    let (_, shown, _) = Node::new().run("--help");
+    let lines = shown.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let commands = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let first: Vec<&str> = commands.filter(|word| !word.is_empty()).take(5).collect();
+    assert_eq!(first, ["check", "repair", "start", "attach", "doctor"]);
+}
+
+const CLUSTER_FILE: &str = "/etc/pve/rbd-preflight.yaml";
+const NODE_FILE: &str = "/etc/rbd-preflight/config.yaml";
+
+#[test]
+fn the_settings_that_apply_are_shown_with_file_and_line() {
+    let node = Node::new();
+    let cluster = "deadline: 2m\nstorages:\n  vm-pool: check\n  other: off\n\
+        guests:\n  100:\n    map: no\n  101:\n    colour: red\n";
+    node.write(CLUSTER_FILE, cluster);
+    node.write(NODE_FILE, "\ndeadline: 90\n");
+    // The lines that are not built in, with single blanks.
+    let shown = |line: &str| {
+        let (code, shown, said) = node.run(line);
+        assert!(code == 0 && shown.contains("  built in\n"), "{shown}{said}");
+        let lines = shown.lines().filter(|line| !line.is_empty() && !line.ends_with("built in"));
+        lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>()
+    };
+    let of_guest = [
+        "Settings for VM 100 \"web1\", when it starts on pve1:",
+        "deadline: 90 /etc/rbd-preflight/config.yaml:2",
+        "map: false /etc/pve/rbd-preflight.yaml:7",
+        "Different for disks on the storage vm-pool:",
+        "mode: check /etc/pve/rbd-preflight.yaml:3",
+    ];
+    assert_eq!(shown("doctor --settings web1"), of_guest);
+    let general = [
+        "Settings on pve1:",
+        of_guest[1],
+        "Different for disks on the storage other:",
+        "mode: off /etc/pve/rbd-preflight.yaml:4",
+        of_guest[3],
+        of_guest[4],
+        "Different for guest 100:",
+        of_guest[2],
+        "Mistakes:",
+        "/etc/pve/rbd-preflight.yaml:9: this release does not know the setting `colour`",
+    ];
+    assert_eq!(shown("doctor --settings"), general);
+    assert_eq!(node.run("doctor --settings 999").0, 1);
+}
+
+/// With the guide's own two commands.
+#[test]
+fn the_hook_is_switched_off_and_on_again_and_no_setting_is_lost() {
+    let node = Node::new();
+    // Without a storage of Ceph, `doctor` asks no cluster.
+    node.write("/etc/pve/storage.cfg", "");
+    let guide = include_str!("../docs/when-a-guest-does-not-start.md");
+    let [off, on] = ["printf ", "sed -i "].map(|program| {
+        let is_it = |line: &&str| line.starts_with(program) && line.contains(CLUSTER_FILE);
+        guide.lines().find(is_it).unwrap().replace(CLUSTER_FILE, &format!(".{CLUSTER_FILE}"))
+    });
+    let paste = |line: &str| {
+        let status = Command::new("sh").args(["-c", line]).current_dir(node.0.path()).status();
+        assert!(status.unwrap().success(), "{line}");
+        let (_, shown, _) = node.run("doctor");
+        shown.lines().find_map(|line| line.strip_prefix("warn     mode: ")).map(str::to_owned)
+    };
+    let everywhere = "the hook is off for every guest on this node: `mode: off` in ";
+    assert_eq!(paste(&off).unwrap(), format!("{everywhere}{CLUSTER_FILE}:2"));
+    assert_eq!(paste(&on), None);
+    // The file has a `mode` already, and no line break at its end.
+    node.write(CLUSTER_FILE, "mode: check\nguests:\n  100: repair\n  101:\n    map: no");
+    let before = node.run("doctor --settings");
+    let but = format!("but that is overridden for guest 100 by `mode: repair` in {CLUSTER_FILE}:3");
+    assert_eq!(
+        paste(&off).unwrap(),
+        format!("the hook is off (`mode: off` in {CLUSTER_FILE}:6), {but}")
+    );
+    node.write(NODE_FILE, "mode: repair\n");
+    let said = paste("true").unwrap();
+    assert!(
+        said.starts_with("the hook is still on: ") && said.ends_with("config.yaml:1"),
+        "{said}"
+    );
+    node.write(NODE_FILE, "");
+    assert_eq!(paste(&on), None);
+    assert_eq!(node.run("doctor --settings"), before);
+}
+
+#[test]
+fn doctor_only_counts_what_is_ok_unless_asked() {
+    let node = Node::new();
+    node.write("/etc/pve/storage.cfg", "");
+    let ok = |line: &str| -> Vec<String> {
+        node.run(line).1.lines().filter(|it| it.starts_with("ok ")).map(str::to_owned).collect()
+    };
+    let all = ok("doctor --verbose").len();
+    assert_eq!(ok("doctor"), [format!("ok       {all} checks; --verbose lists them")]);
+    assert_eq!(ok("-v doctor").len(), all);
+}
+
 /// What a command prints where this is the root, and its exit code.
 fn in_root(root: &Path, line: &str) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rbd-preflight"));

@@ -5,6 +5,7 @@ use super::permitted::{GuestSetting, run_command};
 use super::session::intent;
 use crate::journal::permit::{LockedByCommand, Request};
 use crate::journal::{Intent, Journal, RunId};
+use crate::observe::attach_record::RecordedGuest;
 use crate::observe::pve::load::load;
 use crate::plan::attach::{AttachFacts, AttachStep};
 use crate::sys::root::Root;
@@ -47,6 +48,10 @@ pub fn set_hookscript(
         ensure!(
             guest.hookscript.as_ref() == expected,
             "somebody has just changed its hookscript; nothing was changed"
+        );
+        ensure!(
+            guest.template == facts.is_template && RecordedGuest::of(&guest) == facts.identity,
+            "it has just become a template, or another guest has got its VMID; nothing was changed"
         );
         Ok(())
     };

@@ -1,5 +1,6 @@
 //! Makes changes, each with a permit. [`crate::flow`] decides when.
 
+pub mod attach_record;
 pub mod break_lock;
 mod carry_out;
 pub mod ceph_conf;

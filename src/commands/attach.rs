@@ -1,5 +1,6 @@
 //! `attach` and `detach`: make our snippet a guest's hookscript, and give back the one that it had.
 
+use crate::act::attach_record::add_to_record;
 use crate::act::hookscript::set_hookscript;
 use crate::act::session;
 use crate::act::snippet::install_snippet;
@@ -10,11 +11,12 @@ use crate::commands::other_nodes::{self, Errand};
 use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show, stderr_width};
 use crate::journal::RunId;
+use crate::observe::attach_record::{AttachRecord, RecordedGuest};
 use crate::observe::noted;
-use crate::observe::pve::guest::Guest;
+use crate::observe::pve::guest::{Guest, RefusalKind};
 use crate::observe::pve::load::load;
 use crate::observe::pve::node::{all_guests, find_guest, node_name, quorate};
-use crate::observe::pve::own_snippet::{is_ours, ours};
+use crate::observe::pve::own_snippet::{ON_LOCAL, is_ours, ours};
 use crate::observe::pve::pausing::Pausing;
 use crate::observe::pve::snippet;
 use crate::observe::pve::storage::{self, StorageConfig};
@@ -22,17 +24,19 @@ use crate::plan::attach::{
     self, AttachDecision, AttachFacts, AttachStep, Extent, Hookscript, with_earlier, with_pause,
 };
 use crate::rbd::findings::Advice;
+use crate::rbd::identity::Same;
 use crate::report::attach::{AttachOutcome, AttachReport, AttachRow};
-use crate::report::layout::listed;
+use crate::report::layout::{hanging, listed};
 use crate::report::text;
 use crate::settings::{Mode, Settings};
 use crate::sys::exit::{Coded, Exit, exit_of};
+use crate::sys::plain::plain;
 use crate::sys::process::Failed;
 use crate::sys::quote::quoted;
 use crate::sys::reading::{Reading, error_text};
 use crate::sys::root::Root;
 use crate::sys::side_by_side::for_each;
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use std::collections::BTreeSet;
 
 /// So many guests are changed at once: `qm set` takes a second or two, most of it Perl's start.
@@ -43,13 +47,33 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     if options.update {
         return update(root, options);
     }
+    if options.snippet_only {
+        return place_snippet(root, options);
+    }
     let here = Here::read(root, &options.guests)?;
     let against = SnippetPlace::on(&here.storages, &options.storage)?.1;
     let mut work = AttachPlan::plan(&here, |facts| {
-        let decision = attach::attach(facts, &options.storage, &here.extent);
-        if options.pause_on_error { with_pause(decision, facts) } else { decision }
+        let decide = if options.new { attach::attach_if_new } else { attach::attach };
+        match decide(facts, &options.storage, &here.extent) {
+            decision @ AttachDecision::Nothing(_) if options.new => decision,
+            decision if options.pause_on_error => with_pause(decision, facts),
+            decision => decision,
+        }
     })?;
-    work.elsewhere(&here, "attach");
+    work.only_new = options.new;
+    // The timer runs every few minutes, and most runs have nothing to say or to ask other nodes.
+    if options.new && !options.manner.dry_run && !options.manner.json {
+        work.guests.retain(|(_, decision)| {
+            matches!(decision, AttachDecision::Change(_) | AttachDecision::Refuse(_))
+        });
+        if work.guests.is_empty() {
+            outln!("No new guests to attach.");
+            return Ok(record_guests(root, &work.attached));
+        }
+    }
+    if !options.new {
+        work.elsewhere(&here, "attach");
+    }
     if options.pause_on_error {
         work.report.notes.push(Advice::AfterPauseOnError.text());
     }
@@ -62,11 +86,49 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     if !work.names().is_empty() {
         work.report.notes.extend(against);
     }
+    let meant: BTreeSet<u32> = work.guests.iter().map(|(facts, _)| facts.vmid).collect();
     let exit = work.attach(&here, options)?;
     if !options.manner.dry_run {
-        record_running_guests(root, |vmid| here.vmids.contains(&vmid));
+        record_running_guests(root, |vmid| meant.contains(&vmid));
     }
     Ok(exit)
+}
+
+/// Puts the snippet on this node's storage. The package's installation does this, so it needs
+/// neither quorum nor the other nodes.
+fn place_snippet(root: &Root, options: &Attach) -> Result<Exit> {
+    let manner = &options.manner;
+    let (place, against) = SnippetPlace::on(&storage::load(root)?, &options.storage)?;
+    // It may lead to a storage that is not mounted at the moment.
+    ensure!(!place.is_dangling_link(root), "{} is a broken link; it is left as it is", place.path);
+    let done = match place.is_there(root)? {
+        true => "is at",
+        false if manner.dry_run => "will be written to",
+        false => {
+            confirm(manner.yes, || format!("The snippet will be written to {}.\n", place.path))?;
+            install_snippet(root, &place.storage, &place.path)?;
+            "was written to"
+        }
+    };
+    let snippets = vec![place.placed(format!("{done} {}", place.path))];
+    let report =
+        AttachReport { snippets, notes: against.into_iter().collect(), ..AttachReport::default() };
+    show(manner.json, || report.json(), |width| report.text(width));
+    Ok(Exit::Ready)
+}
+
+/// Records guests, so that `attach --all --new` leaves them alone from now on. Warns, and returns
+/// an error, if one cannot be recorded.
+fn record_guests<'a>(root: &Root, guests: impl IntoIterator<Item = &'a AttachFacts>) -> Exit {
+    let mut exit = Exit::Ready;
+    for AttachFacts { vmid, identity, .. } in guests {
+        if let Err(error) = add_to_record(root, *vmid, identity) {
+            let why = plain(&error_text(&error));
+            errln!("rbd-preflight: the attach timer may take guest {vmid} for a new one: {why}");
+            exit = Exit::Error;
+        }
+    }
+    exit
 }
 
 /// Updates what attached guests use. For a package's upgrade, so quiet if nothing is to do.
@@ -96,13 +158,17 @@ fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
         }
     })?;
     work.guests.retain(|(_, decision)| !matches!(decision, AttachDecision::Nothing(_)));
-    // A name on a storage that is gone is `doctor`'s business.
-    work.asked = here
-        .asked()?
-        .into_iter()
-        .filter(|volid| SnippetPlace::of(&here.storages, volid).is_ok())
-        .collect();
-    if work.guests.is_empty() && work.asked.is_empty() && !options.manner.json {
+    for volid in here.asked()? {
+        // A name on a storage that is gone is `doctor`'s business.
+        let Ok(place) = SnippetPlace::of(&here.storages, &volid) else { continue };
+        // One file that somebody has edited does not keep the others from being updated.
+        match place.is_there(root) {
+            Ok(_) => drop(work.asked.insert(volid)),
+            Err(error) => work.report.notes.push(error_text(&error)),
+        }
+    }
+    let is_empty = work.guests.is_empty() && work.asked.is_empty() && work.report.notes.is_empty();
+    if is_empty && !options.manner.json {
         return Ok(Exit::Ready);
     }
     work.attach(&here, options)
@@ -112,6 +178,8 @@ fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
 pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
     let here = Here::read(root, &options.guests)?;
     let mut work = AttachPlan::plan(&here, |facts| attach::detach(facts, &here.extent))?;
+    let own = work.guests.iter().filter(|(facts, _)| facts.node == here.extent.node);
+    let own: Vec<AttachFacts> = own.map(|(facts, _)| facts.clone()).collect();
     if here.extent.all {
         work.guests.retain(|(_, decision)| !matches!(decision, AttachDecision::Nothing(_)));
     }
@@ -127,7 +195,10 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
         return Ok(Exit::Ready);
     }
     work.confirm(&options.manner, false)?;
-    Ok(work.carry_out(root, &options.manner, "detached"))
+    // First, so that the timer never finds a detached guest without its record.
+    record_guests(root, &own);
+    work.carry_out(root, "detached");
+    Ok(work.show(&options.manner))
 }
 
 /// What is read before anything is decided.
@@ -166,15 +237,22 @@ impl<'a> Here<'a> {
 
     fn facts(&self, vmid: u32) -> Result<AttachFacts> {
         let guest = load(self.root, vmid)?.0;
-        let storages = guest.disks.iter().map(|disk| &disk.storage);
-        let off = self.settings.for_guest(vmid, storages).mode == Mode::Off;
+        let storages: Vec<&str> = guest.disks.iter().map(|disk| disk.storage.as_str()).collect();
+        let off = self.settings.for_guest(vmid, &storages).mode == Mode::Off;
+        let is_held = self.settings.problems_of(vmid, &storages).iter().any(|it| it.forbids);
+        let identity = RecordedGuest::of(&guest);
         Ok(AttachFacts {
             pausing: pausing(self.root, &guest)?,
             vmid,
             kind: guest.kind,
             lock: guest.locked().map(str::to_owned),
             has_rbd: !guest.disks.is_empty(),
+            unseen_disks: unseen_disks(&guest),
+            is_template: guest.template,
             off,
+            is_held,
+            recorded: is_recorded(self.root, vmid, &identity),
+            identity,
             hookscript: self.hookscript(&guest),
             noted: noted::noted(self.root, vmid).map_err(|error| error_text(&error)),
             node: guest.node,
@@ -194,19 +272,64 @@ impl<'a> Here<'a> {
     }
 }
 
+fn is_recorded(root: &Root, vmid: u32, guest: &RecordedGuest) -> Result<Same, String> {
+    AttachRecord::read(root, vmid).map(|record| record.has(guest)).map_err(|why| why.to_string())
+}
+
+/// Why a guest's config may name RBD disks that are not among its disks.
+fn unseen_disks(guest: &Guest) -> Option<String> {
+    if guest.parser_dies.is_some() {
+        return Some("Proxmox VE cannot read its config".to_owned());
+    }
+    let mut refusals = guest.refusals.iter();
+    let missing =
+        refusals.find(|it| it.kind == RefusalKind::StorageUnknown && it.foreign_type.is_none())?;
+    Some(format!("the storage `{}` of {} is missing in storage.cfg", missing.storage, missing.key))
+}
+
 /// What is to be done, and the report that it becomes.
 struct AttachPlan {
     guests: Vec<(AttachFacts, AttachDecision)>,
     /// Names of our snippet that guests ask for besides.
     asked: BTreeSet<String>,
+    /// This node's guests that are attached, whether or not anything is to be done for them.
+    attached: Vec<AttachFacts>,
+    /// Whether a guest is only changed as long as it is not in the record.
+    only_new: bool,
     report: AttachReport,
 }
 
 impl AttachPlan {
     fn plan(here: &Here<'_>, decide: impl Fn(&AttachFacts) -> AttachDecision) -> Result<Self> {
         let decided = |vmid: &u32| here.facts(*vmid).map(|facts| (facts.clone(), decide(&facts)));
-        let guests = here.vmids.iter().map(decided).collect::<Result<_>>()?;
-        Ok(Self { guests, asked: BTreeSet::new(), report: AttachReport::default() })
+        let guests: Vec<_> = here.vmids.iter().map(decided).collect::<Result<_>>()?;
+        let all = guests.iter().map(|(facts, _)| facts);
+        let attached = all.filter(|it| it.is_attached() && it.node == here.extent.node);
+        let (attached, report) = (attached.cloned().collect(), AttachReport::default());
+        Ok(Self { guests, asked: BTreeSet::new(), attached, only_new: false, report })
+    }
+
+    /// What to know before templates are attached, if any is to be.
+    fn template_warning(&self) -> Option<String> {
+        let is_to_attach = |(facts, decision): &&(AttachFacts, AttachDecision)| {
+            facts.is_template
+                && !facts.is_attached()
+                && matches!(decision, AttachDecision::Change(_))
+        };
+        let templates = self.guests.iter().filter(is_to_attach).map(|(facts, _)| facts.vmid);
+        let templates: Vec<u32> = templates.collect();
+        let (is, guests) = (
+            if templates.len() == 1 { "is a template" } else { "are templates" },
+            listed(&templates),
+        );
+        (!templates.is_empty()).then(|| {
+            format!(
+                "Warning: {guests} {is}. Clones inherit the hookscript, and Terraform and OpenTofu \
+                    then try to delete it: with an API token the clone fails (\"only root can set \
+                    'hookscript' config\"), and with a password it loses the hook. See \
+                    \"Terraform\" in the manual (docs/usage.md)."
+            )
+        })
     }
 
     /// The names of our snippet that guests ask for, or are to ask for.
@@ -239,6 +362,9 @@ impl AttachPlan {
     fn attach(mut self, here: &Here<'_>, options: &Attach) -> Result<Exit> {
         let (root, manner) = (here.root, &options.manner);
         self.report.nodes = other_nodes::ask(root, &self.places(&here.storages)?, Errand::Ask);
+        if self.only_new {
+            self.wait_for_offline_nodes();
+        }
         let not_found = not_found(root)
             .map(|(why, command)| format!("{why}: {}", Advice::InstallProgram { command }.text()));
         if !options.even_if_missing {
@@ -260,6 +386,13 @@ impl AttachPlan {
         };
         self.report.snippets = placed("will be written to");
         self.describe_plan("attached");
+        match self.template_warning() {
+            // With --yes, the report comes only after the change.
+            Some(warning) if manner.yes && !manner.dry_run && !manner.json => {
+                errln!("{}", hanging("", &warning, stderr_width()));
+            }
+            warning => self.report.notes.extend(warning),
+        }
         if manner.dry_run {
             let source = |vmid| command_for(options, vmid);
             show(
@@ -284,7 +417,25 @@ impl AttachPlan {
                 self.describe_plan("attached");
             }
         }
-        Ok(self.carry_out(root, manner, "attached"))
+        self.carry_out(root, "attached");
+        let done = self.report.guests.iter().filter(|row| row.outcome == AttachOutcome::Done);
+        let recorded = record_guests(root, done.map(|row| &row.guest).chain(&self.attached));
+        let exit = self.show(manner);
+        Ok(if self.only_new && exit == Exit::Ready { recorded } else { exit })
+    }
+
+    /// Leaves out the guests that need another copy of the snippet than the package's, while a node
+    /// is offline: they might not start there, and nobody reads the timer's warnings.
+    fn wait_for_offline_nodes(&mut self) {
+        let Some(offline) = self.report.nodes.iter().find(|node| !node.online) else { return };
+        let needs_copy = |step: &AttachStep| step.sets().is_some_and(|volid| volid != ON_LOCAL);
+        for (_, decision) in &mut self.guests {
+            if matches!(decision, AttachDecision::Change(steps) if steps.iter().any(needs_copy)) {
+                let node = &offline.node;
+                let why = format!("{node} is offline, and may lack the snippet that it would need");
+                *decision = AttachDecision::Skip(why);
+            }
+        }
     }
 
     /// Takes back what would make guests ask for a snippet that a node does not have.
@@ -328,16 +479,25 @@ impl AttachPlan {
         Ok(())
     }
 
-    fn carry_out(mut self, root: &Root, manner: &ChangeOptions, done: &str) -> Exit {
+    fn carry_out(&mut self, root: &Root, done: &str) {
+        let only_new = self.only_new;
         let guests = self.guests.iter().zip(&mut self.report.guests);
         for_each(guests, AT_ONCE, |((facts, decision), row)| {
-            if let AttachDecision::Change(steps) = decision {
+            let AttachDecision::Change(steps) = decision else { return };
+            // Asking the other nodes takes time, in which somebody may have detached it.
+            if only_new && is_recorded(root, facts.vmid, &facts.identity) != Ok(Same::No) {
+                row.outcome = AttachOutcome::Skipped;
+                row.text = "it has just been attached or detached".to_owned();
+            } else {
                 // Until it has said itself how it went.
                 row.outcome = AttachOutcome::Failed;
                 row.text = "rbd-preflight itself failed; see stderr".to_owned();
                 take_all(root, facts, steps, done, row);
             }
         });
+    }
+
+    fn show(&self, manner: &ChangeOptions) -> Exit {
         show(manner.json, || self.report.json(), |width| self.report.text(width));
         self.report.exit()
     }

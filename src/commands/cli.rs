@@ -54,38 +54,39 @@ pub struct Cli {
     pub command: CliCommand,
 }
 
+// `--help` lists them in this order: the everyday ones first, then by subject.
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
     /// Show what would stop a start, and what repair would do; changes nothing
     Check(CheckOptions),
-    /// Show which guest could start on which node now; asks every node over ssh, changes nothing
-    Rehearse(Rehearse),
-    /// Say whether a node may go down now (exit code 0) or not (3), and why
-    Leave(Leave),
     /// Show what is safe to fix, ask, and fix it
     Repair(Repair),
     /// Repair and start a guest, and retry if that can help
     Start(Start),
-    /// Save a paused VM whose disks are dead, without shutting it down
-    Rescue(Rescue),
-    /// List a guest's RBD disks and how each is opened; does not need Ceph
-    Disks(DisksOptions),
+    /// Make Proxmox VE call this tool before guests start; a guest's existing hookscript still runs
+    Attach(Attach),
+    /// Check whether this node has what the tool needs, or show the settings that apply
+    Doctor(Doctor),
+    /// Undo `attach`, and restore the hookscript that a guest had before
+    Detach(Detach),
     /// Show what was changed, when, and with what result
     History(History),
     /// Restore the image features that a run changed
     Undo(UndoOptions),
-    /// Make Proxmox VE call this tool before guests start; a guest's existing hookscript still runs
-    Attach(Attach),
-    /// Undo `attach`, and restore the hookscript that a guest had before
-    Detach(Detach),
+    /// List a guest's RBD disks and how each is opened; does not need Ceph
+    Disks(DisksOptions),
+    /// Save a paused VM whose disks are dead, without shutting it down
+    Rescue(Rescue),
+    /// Report failing disks of running guests, until stopped
+    Watch(WatchOptions),
+    /// Show which guest could start on which node now; asks every node over ssh, changes nothing
+    Rehearse(Rehearse),
+    /// Say whether a node may go down now (exit code 0) or not (3), and why
+    Leave(Leave),
     /// Show or set the features that new images get
     Defaults(Defaults),
     /// Show who uses the key of each RBD storage; `keys renew` gives a storage a new key
     Keys(KeysOptions),
-    /// Check whether this node has what the tool needs, and show how to fix what is missing
-    Doctor(Doctor),
-    /// Report failing disks of running guests, until stopped
-    Watch(WatchOptions),
     /// Called by the hookscript; not meant to be run by hand
     Hook(Hook),
 }
@@ -366,6 +367,16 @@ pub struct Attach {
     /// that are running
     #[arg(long, conflicts_with_all = ["named", "all", "storage", "pause_on_error"])]
     pub update: bool,
+    /// Only guests that were never attached or detached, and no templates or locked guests. New
+    /// guests do not get the hook by themselves; `systemctl enable --now
+    /// rbd-preflight-attach.timer` runs this every five minutes
+    #[arg(long, requires = "all", conflicts_with_all = ["named", "update"])]
+    pub new: bool,
+    /// Attach no guest; only put the snippet on this node, so that `qm set VMID --hookscript
+    /// local:snippets/rbd-preflight` works. Installing the package does this
+    #[arg(long, conflicts_with_all = ["named", "all", "new", "update", "pause_on_error",
+        "even_if_missing"])]
+    pub snippet_only: bool,
     #[command(flatten)]
     pub manner: ChangeOptions,
 }
@@ -447,6 +458,14 @@ pub struct Renew {
 
 #[derive(Debug, Args)]
 pub struct Doctor {
+    /// Instead of checking, show the settings that apply on this node, or to this guest, each with
+    /// its file and line. `mode: off` in /etc/pve/rbd-preflight.yaml switches the hook off on all
+    /// nodes
+    #[arg(long, value_name = "VMID", num_args = 0..=1, value_parser = guest)]
+    pub settings: Option<Option<GuestName>>,
+    /// Show the checks that are ok too
+    #[arg(long, short, overrides_with = "verbose")]
+    pub verbose: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,

@@ -5,7 +5,7 @@ use crate::act::snippet::{SnippetFile, check_snippet_on};
 use crate::commands::snippet::{FOLDERS, SnippetPlace, program};
 use crate::observe::pve::members::{Member, Members};
 use crate::observe::pve::node::{guests_of_node, is_clustered, node_name};
-use crate::observe::pve::own_snippet::{NAME, OtherNode, Presence, ours};
+use crate::observe::pve::own_snippet::{NAME, NOT_RELEASED, OtherNode, Presence, ours};
 use crate::observe::pve::{guest, peer, storage};
 use crate::rbd::findings::Advice;
 use crate::sys::process::{Outcome, Status};
@@ -35,6 +35,8 @@ enum File {
     Runs,
     /// It can be written.
     Missing,
+    /// Proxmox VE can run it, but it is no snippet that this release knows.
+    Unknown,
     /// It cannot be written, and why.
     Failed(String),
 }
@@ -180,6 +182,7 @@ impl Question<'_> {
             // Without the program it is brought there when that is installed.
             File::Missing if answer.program.is_none() => {}
             File::Missing => texts.push("rbd-preflight attach --update".to_owned()),
+            File::Unknown => texts.push(format!("{} there {NOT_RELEASED}", quoted(&place.path))),
             File::Failed(why) => {
                 texts.push(format!("{} cannot be put there: {why}", quoted(&place.path)))
             }
@@ -189,7 +192,11 @@ impl Question<'_> {
             node: node.to_owned(),
             online: true,
             volid: place.volid.clone(),
-            snippet: is(*file == File::Runs),
+            snippet: if *file == File::Unknown {
+                Presence::Unknown
+            } else {
+                is(*file == File::Runs)
+            },
             program: is(answer.program.is_some()),
             release: answer.release.clone(),
             is_writable: *file == File::Missing && self.errand == Errand::Ask,
@@ -222,11 +229,8 @@ fn file(line: &str) -> Result<File> {
     Ok(match line.split_once(' ').unwrap_or((line, "")) {
         ("there", _) => File::Runs,
         ("missing", _) => File::Missing,
-        ("foreign", _) => File::Failed(
-            "a file of this name exists there, but it is not from \
-                rbd-preflight"
-                .to_owned(),
-        ),
+        ("foreign", "runs") => File::Unknown,
+        ("foreign", _) => File::Failed(format!("the file that has this name there {NOT_RELEASED}")),
         ("failed", why) => File::Failed(why.to_owned()),
         _ => bail!("its answer was not understood: {line}"),
     })

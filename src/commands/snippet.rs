@@ -1,6 +1,6 @@
 //! Our snippet on this node, where Proxmox VE takes hookscripts from, and the program it calls.
 
-use crate::observe::pve::own_snippet::{NAME, is_ours};
+use crate::observe::pve::own_snippet::{NAME, NOT_RELEASED, is_ours, is_released};
 use crate::observe::pve::snippet;
 use crate::observe::pve::storage::StorageConfig;
 use crate::rbd::findings::Advice;
@@ -53,27 +53,31 @@ impl SnippetPlace {
         Placed { volid: self.volid.clone(), path: self.path.clone(), text }
     }
 
-    /// The file is there as it should be. Somebody else's file of this name is an error.
+    /// Whether the file is there as it should be; if not, it may be written. Any file of this name
+    /// but a released snippet is an error.
     pub fn is_there(&self, root: &Root) -> Result<bool> {
         let path = root.path(&self.path);
-        let meta = match std::fs::symlink_metadata(&path) {
-            Ok(meta) => meta,
+        match std::fs::symlink_metadata(&path) {
+            Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot look at {}", self.path));
             }
-        };
+        }
         if is_ours(&path) {
             return Ok(snippet::check(root, &self.path, &self.volid).is_ok());
         }
-        let mentions = |text: String| text.contains(NAME);
-        let older = meta.is_file() && std::fs::read_to_string(&path).is_ok_and(mentions);
-        let dangling = meta.is_symlink() && !path.exists();
-        if !older && !dangling {
+        if !is_released(&path) && !self.is_dangling_link(root) {
             let how = Advice::RemoveOtherSnippet.text();
-            bail!("{} is not from rbd-preflight: {how}", self.path);
+            bail!("{} {NOT_RELEASED}, so it is left as it is: {how}", self.path);
         }
         Ok(false)
+    }
+
+    /// Whether a link is there that leads nowhere.
+    pub fn is_dangling_link(&self, root: &Root) -> bool {
+        let path = root.path(&self.path);
+        path.is_symlink() && !path.exists()
     }
 }
 

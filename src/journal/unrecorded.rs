@@ -45,6 +45,8 @@ pub enum OwnFile {
     NotedHookscript { vmid: u32 },
     /// The snapshots of a guest to which that hookscript belongs.
     NotedSnapshots { vmid: u32 },
+    /// The guests of this VMID that have been attached or detached.
+    AttachRecord { vmid: u32 },
     /// The snippet, at this path on a storage.
     Snippet { file: String },
     /// The metrics, in the file that the administrator has named.

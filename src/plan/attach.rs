@@ -1,10 +1,12 @@
 //! What `attach` and `detach` do to a guest, by its config and the settings. Pure.
 
+use crate::observe::attach_record::{AttachRecord, RecordedGuest};
 use crate::observe::noted::{self, Noted, ScriptOwner};
 use crate::observe::pve::config_lock;
 use crate::observe::pve::pausing::Pausing;
 use crate::observe::pve::words::Kind;
 use crate::rbd::findings::Advice;
+use crate::rbd::identity::Same;
 use crate::sys::command::Command;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -24,9 +26,22 @@ pub struct AttachFacts {
     pub lock: Option<String>,
     #[serde(skip)]
     pub has_rbd: bool,
+    /// Why it may have RBD disks although none was found.
+    #[serde(skip)]
+    pub unseen_disks: Option<String>,
+    #[serde(skip)]
+    pub is_template: bool,
     /// The settings say `mode: off`.
     #[serde(skip)]
     pub off: bool,
+    /// A mistake in the settings forbids changes for it.
+    #[serde(skip)]
+    pub is_held: bool,
+    #[serde(skip)]
+    pub identity: RecordedGuest,
+    /// Whether it has been attached or detached before, or why the record cannot be read.
+    #[serde(skip)]
+    pub recorded: Result<Same, String>,
     #[serde(skip)]
     pub hookscript: Option<Hookscript>,
     /// The earlier hookscript that the first release noted down for this number, or why it is not
@@ -36,6 +51,13 @@ pub struct AttachFacts {
     /// Its disks that can pause it at an I/O error.
     #[serde(skip)]
     pub pausing: Pausing,
+}
+
+impl AttachFacts {
+    /// Whether its hookscript is our snippet.
+    pub fn is_attached(&self) -> bool {
+        self.hookscript.as_ref().is_some_and(|script| script.ours)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,7 +115,10 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDeci
         return elsewhere(facts, "attach");
     }
     if extent.all && !facts.has_rbd {
-        return AttachDecision::Skip("it has no RBD disks".to_owned());
+        return AttachDecision::Skip(match &facts.unseen_disks {
+            Some(why) => format!("it is not known whether it has RBD disks: {why}"),
+            None => "it has no RBD disks".to_owned(),
+        });
     }
     if extent.all && facts.off {
         return AttachDecision::Skip("the settings say `mode: off`".to_owned());
@@ -125,6 +150,26 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDeci
         Some(step) => AttachDecision::Change(vec![step]),
         None => AttachDecision::Nothing(with_earlier("already attached", earlier.as_deref())),
     }
+}
+
+/// The same where no person asks for it, so that it must not undo what a person or a program such
+/// as Terraform has done.
+pub fn attach_if_new(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDecision {
+    let vmid = facts.vmid;
+    AttachDecision::Skip(match (&facts.recorded, &facts.lock) {
+        _ if facts.is_attached() => return AttachDecision::Nothing("already attached".to_owned()),
+        (Ok(Same::Yes), _) => "it has been attached or detached before".to_owned(),
+        (Ok(Same::Unknown), _) => format!(
+            "a guest with this VMID has been attached or detached before, and it may be this one \
+                ({})",
+            AttachRecord::file(vmid)
+        ),
+        (Err(why), _) => format!("it is not known whether it has been attached before: {why}"),
+        _ if facts.is_template => "it is a template".to_owned(),
+        (_, Some(lock)) => format!("Proxmox VE has locked its config ({lock})"),
+        _ if facts.is_held => "a mistake in the settings forbids changes".to_owned(),
+        (Ok(Same::No), None) => return attach(facts, storage, extent),
+    })
 }
 
 /// The earlier hookscript of an attached guest, and what is to be done about the first release's
@@ -313,7 +358,12 @@ mod tests {
             name: None,
             lock: None,
             has_rbd: true,
+            unseen_disks: None,
+            is_template: false,
             off: false,
+            is_held: false,
+            identity: RecordedGuest { kind: Kind::Qemu, uid: None, uuid: None },
+            recorded: Ok(Same::No),
             hookscript: hookscript.map(script),
             noted: Ok(None),
         }
@@ -418,6 +468,27 @@ mod tests {
                 other => panic!("{facts:?}: {other:?}"),
             });
             assert_eq!(found.join(" "), expected, "{facts:?}");
+        }
+    }
+
+    #[test]
+    fn unasked_only_a_guest_that_is_known_to_be_new_is_attached() {
+        let all = Extent { node: "pve1".to_owned(), all: true };
+        let decide = |facts: &AttachFacts| attach_if_new(facts, "local", &all);
+        assert_eq!(decide(&facts(None)), Change(vec![set(OURS)]));
+        assert_eq!(decide(&facts(Some(OLD))), Change(vec![set(WITH_OLD)]));
+        assert!(matches!(decide(&facts(Some(ON_NAS))), Nothing(_)), "somebody chose that storage");
+        for left_out in [
+            AttachFacts { recorded: Ok(Same::Yes), ..facts(None) },
+            AttachFacts { recorded: Ok(Same::Unknown), ..facts(None) },
+            AttachFacts { recorded: Err("EIO".to_owned()), ..facts(None) },
+            AttachFacts { is_template: true, ..facts(None) },
+            AttachFacts { lock: Some("clone".to_owned()), ..facts(None) },
+            AttachFacts { off: true, ..facts(None) },
+            AttachFacts { is_held: true, ..facts(None) },
+            AttachFacts { has_rbd: false, ..facts(None) },
+        ] {
+            assert!(matches!(decide(&left_out), Skip(_)), "{left_out:?}");
         }
     }
 

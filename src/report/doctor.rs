@@ -9,8 +9,9 @@ use crate::sys::plain::plain;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
-/// What is wrong comes first, with what fixes it; what several checks say alike is said once.
-pub fn doctor_text(checks: &[DoctorCheck], width: Option<usize>) -> String {
+/// What is wrong comes first, with what fixes it; what several checks say alike is said once. Those
+/// that are ok are only counted, unless `verbose`.
+pub fn doctor_text(checks: &[DoctorCheck], verbose: bool, width: Option<usize>) -> String {
     let of = |state| checks.iter().filter(|check| check.gravity == state).count();
     let verdict =
         if fails(checks) { "This node is not ready" } else { "This node has what it needs" };
@@ -21,7 +22,8 @@ pub fn doctor_text(checks: &[DoctorCheck], width: Option<usize>) -> String {
         count(of(Some(Severity::Warning)), "warning"),
         of(Some(Severity::Unknown))
     );
-    let mut gravest: Vec<&DoctorCheck> = checks.iter().collect();
+    let mut gravest: Vec<&DoctorCheck> =
+        checks.iter().filter(|check| verbose || check.gravity.is_some()).collect();
     gravest.sort_by_key(|check| Reverse(rank(check.gravity)));
     let same = |one: &&DoctorCheck, other: &&DoctorCheck| {
         (one.gravity, &one.detail, &one.remedy) == (other.gravity, &other.detail, &other.remedy)
@@ -36,6 +38,9 @@ pub fn doctor_text(checks: &[DoctorCheck], width: Option<usize>) -> String {
             out += &format!("\n         to do:  {}", plain(remedy));
         }
         out.push('\n');
+    }
+    if !verbose && of(None) > 0 {
+        out += &format!("ok       {}; --verbose lists them\n", count(of(None), "check"));
     }
     out
 }

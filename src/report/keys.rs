@@ -9,36 +9,67 @@ use crate::observe::pve::key_migration::PROGRAM;
 use crate::plan::renewal::KeyStep;
 use crate::rbd::findings::Advice;
 use crate::report::json::SCHEMA;
-use crate::report::layout::{hanging, listed};
+use crate::report::layout::{alike, hanging, listed};
 use crate::report::text::count;
 use crate::sys::plain::plain;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A block for each storage.
+/// A block for each key: storages that share one, and of which the same is to say, share a block.
 pub fn keys_text(storages: &[StorageKeys], width: Option<usize>) -> String {
-    match storages {
-        [] => "storage.cfg has no rbd storage\n".to_owned(),
-        all => all.iter().map(|storage| block(storage, width)).collect::<Vec<_>>().join("\n"),
+    if storages.is_empty() {
+        return "storage.cfg has no rbd storage\n".to_owned();
     }
+    let groups = alike(storages, |one, other| is_said_alike(one, other));
+    groups.iter().map(|group| block(group, width)).collect::<Vec<_>>().join("\n")
 }
 
-fn block(storage: &StorageKeys, width: Option<usize>) -> String {
-    let StorageKeys { storage: id, user, key, shared_with, users, renew, unknown } = storage;
-    let Some(key) = key else {
-        return plain(&format!("{id}: no keyring; Proxmox VE connects without a key")) + "\n";
+/// How [`StorageKeys::shared_with`] names a storage.
+fn as_sharer(storage: &StorageKeys) -> String {
+    format!("storage {}", storage.storage)
+}
+
+/// Whether two storages differ only in their names and their open disks.
+fn is_said_alike(one: &StorageKeys, other: &StorageKeys) -> bool {
+    let said = |it: &StorageKeys| {
+        let users = it.users.iter().map(|user| UserKeys { disks: Vec::new(), ..user.clone() });
+        let sharers: BTreeSet<_> = it.shared_with.iter().cloned().chain([as_sharer(it)]).collect();
+        (sharers, it.key.clone(), users.collect::<Vec<_>>(), it.renew.clone(), it.unknown.clone())
     };
-    let mut page = Page { text: plain(&format!("{id}: client.{user}, {key}")) + "\n", width };
-    if !shared_with.is_empty() {
-        page.line(1, &format!("also used by {}", shared_with.join(", ")));
+    said(one) == said(other)
+}
+
+fn block(group: &[&StorageKeys], width: Option<usize>) -> String {
+    let [StorageKeys { storage: id, user, key, shared_with, users, renew, unknown }, rest @ ..] =
+        group
+    else {
+        return String::new();
+    };
+    let ids = listed(group.iter().map(|it| &it.storage));
+    let Some(key) = key else {
+        return plain(&format!("{ids}: no keyring; Proxmox VE connects without a key")) + "\n";
+    };
+    let mut page = Page { text: plain(&format!("{ids}: client.{user}, {key}")) + "\n", width };
+    let others = shared_with.iter().filter(|name| !rest.iter().any(|it| as_sharer(it) == **name));
+    let others = listed(others);
+    if !others.is_empty() {
+        page.line(1, &format!("also used by {others}"));
     }
     if let Some(why) = unknown {
         page.line(1, &format!("it is not known who uses it: {why}"));
     }
-    users.iter().for_each(|one| page.user(one));
+    for (place, user) in users.iter().enumerate() {
+        let of_each = group.iter().filter_map(|it| it.users.get(place));
+        let disks = of_each.flat_map(|user| user.disks.clone()).collect();
+        page.user(&UserKeys { disks, ..user.clone() });
+    }
     if let Some(why) = renew {
-        let renew = Advice::RenewKey { storage: id.to_string(), why: why.to_string() };
-        page.line(1, &format!("to do: {}", renew.text()));
+        let renew = Advice::RenewKey { storage: id.to_string(), why: why.to_string() }.text();
+        let same = match rest {
+            [] => String::new(),
+            _ => format!("; then the same for {}", listed(rest.iter().map(|it| &it.storage))),
+        };
+        page.line(1, &format!("to do: {renew}{same}"));
     }
     page.text
 }
@@ -290,6 +321,30 @@ mod tests {
         assert!(text.starts_with(first), "{text}");
         assert!(text.contains("\n    pve1: VM 102, 105,") && text.contains("; CT 120\n"), "{text}");
         assert!(text.lines().count() < 12, "{text}");
+    }
+
+    #[test]
+    fn storages_that_share_a_key_share_a_block() {
+        let sharing = |id: &str, other: &str, guest| {
+            let user = user("admin", vec![disk(guest, None)], UserState::Current);
+            StorageKeys {
+                storage: id.into(),
+                shared_with: vec![format!("storage {other}"), "/etc/admin.keyring".into()],
+                renew: Some("it is shared".into()),
+                ..storage(vec![UserKeys { guests: 2, ..user }])
+            }
+        };
+        // The third has the same user on another cluster.
+        let all = [sharing("a", "b", 101), sharing("b", "a", 104), sharing("far", "c", 102)];
+        let text = keys_text(&all, None);
+        let (shared, far) = text.split_once("\n\n").unwrap();
+        let lines: Vec<&str> = shared.lines().collect();
+        assert!(lines[0].starts_with("a, b: client.admin, "), "{text}");
+        assert_eq!(lines[1], "  also used by /etc/admin.keyring");
+        let to_do =
+            "  to do: `rbd-preflight keys renew a`, because it is shared; then the same for b";
+        assert_eq!(lines[3..], ["    pve3: VM 101, 104", to_do]);
+        assert!(far.starts_with("far: ") && far.contains("keys renew far`"), "{text}");
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub mod mail;
 pub mod many_guests;
 pub mod prometheus;
 pub mod rehearsal;
+pub mod settings;
 pub mod text;
 pub mod watch;
 

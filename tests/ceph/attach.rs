@@ -7,6 +7,7 @@ use crate::common::guest::USUAL;
 use crate::common::node::{DEFAULT, Node, Ran, codes, program};
 use crate::examples::faults;
 use nix::fcntl::{Flock, FlockArg};
+use rbd_preflight::sys::quote::quoted;
 use serde_json::{Value, json};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -17,6 +18,12 @@ const FAKES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
 const OURS: &str = "local:snippets/rbd-preflight";
 /// Ours for a guest that had `old.sh`.
 const WITH_OLD: &str = "local:snippets/rbd-preflight+local+old.sh";
+/// The snippet of the first release.
+pub const FIRST_SNIPPET: &str =
+    include_str!("../fixtures/released/0.1.0-d63060a/node/var/lib/vz/snippets/rbd-preflight");
+const SHIPPED: &str = include_str!("../../hooks/rbd-preflight");
+/// An administrator's own script, which has our name in it.
+pub const WRAPPER: &str = "#!/bin/sh\nlogger start\nexec rbd-preflight hook \"$@\"\n";
 /// Where earlier versions remembered the hookscript of a guest of the number 517.
 const LEFT_BEHIND: &str = "/etc/pve/rbd-preflight/chain/517";
 const WITHOUT: &str = "#a note\ncores: 2\nname: web\nscsi0: \
@@ -26,9 +33,8 @@ const WITH: &str = "cores: 2\nhookscript: local:snippets/old.sh\nname: db\n";
 /// A command as on a node: the stand-ins first on the path, the real binary where the snippet looks
 /// for it.
 fn on_node(root: &Path, program: &str, arguments: &[&str]) -> Command {
-    let program =
-        if program == "rbd-preflight" { env!("CARGO_BIN_EXE_rbd-preflight") } else { program };
-    let mut command = Command::new(program);
+    let ours = crate::common::node::program();
+    let mut command = Command::new(if program == "rbd-preflight" { &ours } else { program });
     command
         .args(arguments)
         .env("PATH", format!("{FAKES}:{}", std::env::var("PATH").unwrap()))
@@ -193,7 +199,8 @@ fn a_life_with_the_hook_leaves_the_config_as_it_was() {
         tree.good("rbd-preflight", &["detach", &number, "--yes"]);
         assert_eq!(tree.config(vmid), before, "{vmid}");
     }
-    assert!(!tree.path("/etc/pve/rbd-preflight").exists(), "nothing is kept besides the configs");
+    let kept = std::fs::read_dir(tree.path("/etc/pve/rbd-preflight")).unwrap().flatten();
+    assert_eq!(kept.map(|entry| entry.file_name()).collect::<Vec<_>>(), ["attach-records"]);
 }
 
 #[test]
@@ -222,7 +229,6 @@ fn history_tells_what_was_attached_and_detached_and_undo_names_the_way_back() {
 fn the_snippet_is_what_pve_takes() {
     let tree = Tree::new();
     let snippet = tree.path("/var/lib/vz/snippets/rbd-preflight");
-    // An older one of ours, as a link: the link goes, its target stays.
     let target = tree.path("/target");
     write(&target, "#!/bin/sh\nexec rbd-preflight hook \"$@\"\n");
     symlink(&target, &snippet).unwrap();
@@ -240,6 +246,127 @@ fn the_snippet_is_what_pve_takes() {
     let ran = tree.run("rbd-preflight", &["attach", "517", "--yes"]);
     assert!(ran.code == 1 && ran.stderr.contains("not from rbd-preflight"), "{ran:?}");
     assert_eq!(tree.config(517), WITH);
+}
+
+/// What the package's installation calls.
+#[test]
+fn the_installation_places_the_snippet_over_nothing_but_a_released_one() {
+    let tree = Tree::new();
+    let place = ["attach", "--snippet-only", "--yes"];
+    let local = "dir: local\n\tpath /var/lib/vz\n\tcontent iso\n\tcontent-dirs snippets=hooks\n";
+    write(&tree.path("/etc/pve/storage.cfg"), local);
+    let members = tree.read("/etc/pve/.members");
+    write(&tree.path("/etc/pve/.members"), &members.replace("\"quorate\":1", "\"quorate\":0"));
+    let file = "/var/lib/vz/hooks/rbd-preflight";
+    tree.good("rbd-preflight", &["attach", "--snippet-only", "--dry-run"]);
+    assert_eq!(tree.run("rbd-preflight", &place[..2]).code, 2);
+    assert!(!tree.path(file).exists());
+    tree.good("rbd-preflight", &place);
+    assert!(!tree.path("/peers/log").exists(), "no other node is asked");
+    write(&tree.path("/etc/pve/.members"), &members);
+    tree.good("qm", &["set", "516", "--hookscript", OURS]);
+    tree.good("qm", &["start", "516"]);
+    tree.good("qm", &["stop", "516"]);
+    let edited = format!("{SHIPPED}# mine\n");
+    for (before, code, after) in
+        [(FIRST_SNIPPET, 0, SHIPPED), (WRAPPER, 1, WRAPPER), (&edited, 1, &edited)]
+    {
+        write(&tree.path(file), before);
+        let ran = tree.run("rbd-preflight", &place);
+        assert_eq!((ran.code, tree.read(file).as_str()), (code, after), "{ran:?}");
+    }
+    std::fs::remove_file(tree.path(file)).unwrap();
+    symlink("/nonexistent", tree.path(file)).unwrap();
+    assert_eq!(tree.run("rbd-preflight", &place).code, 1);
+    assert!(tree.path(file).is_symlink());
+}
+
+/// A VM with an RBD disk, which its uuid tells from others of its number.
+fn vm_with_uuid(digit: char) -> String {
+    format!(
+        "{DISK}smbios1: uuid={}\n",
+        "00000000-0000-4000-8000-00000000000x".replace('x', &digit.to_string())
+    )
+}
+
+#[test]
+fn the_timer_attaches_each_guest_at_most_once() {
+    let unit = include_str!("../../packaging/rbd-preflight-attach.service");
+    let command = unit.lines().find_map(|it| it.strip_prefix("ExecStart=/usr/sbin/rbd-preflight "));
+    let command: Vec<&str> = command.unwrap().split(' ').collect();
+    let tree = Tree::new();
+    let vm = |vmid: u32, text: &str| tree.guest(&format!("pve1/qemu-server/{vmid}"), text);
+    let after_timer = || -> Vec<u32> {
+        tree.good("rbd-preflight", &command);
+        (530..=537).filter(|vmid| tree.config(*vmid).contains(OURS)).collect()
+    };
+    let config = vm_with_uuid('1');
+    (530..=537).for_each(|vmid| vm(vmid, &config));
+    vm(531, &format!("{config}template: 1\n"));
+    vm(532, &format!("lock: clone\n{config}"));
+    write(&tree.path("/etc/pve/rbd-preflight.yaml"), "guests: {533: off, 537: {read_only: yes}}");
+    tree.good("rbd-preflight", &["detach", "534"]);
+    tree.good("rbd-preflight", &["attach", "535", "--yes"]);
+    vm(535, &config);
+    // Attached with `qm set`, or as the clone of an attached guest.
+    vm(536, &format!("hookscript: {OURS}\n{config}"));
+    assert_eq!(after_timer(), [530, 536]);
+
+    // Terraform takes the hookscript away.
+    [530, 536].into_iter().for_each(|vmid| vm(vmid, &config));
+    std::fs::remove_file(tree.path("/peers/log")).unwrap();
+    assert_eq!(after_timer(), [0; 0]);
+    assert!(!tree.path("/peers/log").exists(), "without a new guest, no other node is asked");
+    tree.move_vm(530, "pve1", "pve2");
+    assert_eq!(tree.on_second("rbd-preflight", &command).stdout, "No new guests to attach.\n");
+    tree.move_vm(530, "pve2", "pve1");
+
+    // Another guest gets the number, and the clone is finished. It has all the checks of `attach`.
+    vm(530, &vm_with_uuid('2'));
+    vm(532, &config);
+    std::fs::rename(tree.path("/peers/pve2"), tree.path("/peers/away")).unwrap();
+    assert_eq!(tree.run("rbd-preflight", &command).code, 4);
+    std::fs::rename(tree.path("/peers/away"), tree.path("/peers/pve2")).unwrap();
+    assert_eq!(after_timer(), [530, 532]);
+    // The earlier guest comes back from a backup.
+    vm(530, &config);
+    assert_eq!(after_timer(), [532]);
+
+    // This one could not start on pve3, which is offline and cannot be given its snippet.
+    vm(530, &format!("hookscript: local:snippets/old.sh\n{}", vm_with_uuid('3')));
+    assert_eq!(after_timer(), [532]);
+    let members = tree.read("/etc/pve/.members");
+    let (two_nodes, _) = members.split_once(r#","pve3""#).unwrap();
+    write(&tree.path("/etc/pve/.members"), &(two_nodes.to_owned() + "}}"));
+    assert_eq!(after_timer(), [530, 532]);
+}
+
+#[test]
+fn a_guest_that_is_detached_while_the_timer_asks_the_other_nodes_stays_so() {
+    let tree = Tree::new();
+    tree.guest("pve1/qemu-server/530", &vm_with_uuid('1'));
+    let detach = format!("{} detach 530 </dev/null >/dev/null\nexec env", quoted(program()));
+    let peer = tree.read("/peers/pve2").replace("exec env", &detach);
+    executable(&tree.path("/peers/pve2"), &peer);
+    let ran = tree.good("rbd-preflight", &["attach", "--all", "--new", "--yes"]);
+    assert!(ran.stdout.contains("skipped: it has just been attached or detached"), "{ran:?}");
+    assert_eq!(tree.config(530), vm_with_uuid('1'));
+}
+
+#[test]
+fn templates_are_named_before_they_are_attached_and_a_missing_storage_is_not_no_disk() {
+    let tree = Tree::new();
+    tree.guest("pve1/qemu-server/530", &format!("{DISK}template: 1\n"));
+    tree.guest("pve1/qemu-server/531", "scsi0: gone:vm-531-disk-0\n");
+    let warning = "Warning: 530 is a template. Clones inherit the hookscript, and Terraform";
+    let dry = tree.good("rbd-preflight", &["attach", "--all", "--dry-run"]).stdout;
+    assert!(dry.contains(warning), "{dry}");
+    let unknown = "VM 531: it is not known whether it has RBD disks: the storage `gone` of scsi0";
+    assert!(dry.contains(unknown), "{dry}");
+    let attach = ["attach", "--all", "--yes"];
+    assert!(tree.good("rbd-preflight", &attach).stderr.contains(warning));
+    assert!(tree.config(530).contains(OURS));
+    assert_eq!(tree.good("rbd-preflight", &attach).stderr, "", "it is attached already");
 }
 
 #[test]
@@ -465,6 +592,14 @@ fn no_guest_is_attached_while_an_online_node_lacks_something() {
     let snippet = tree.path("/pve2/var/lib/vz/snippets/rbd-preflight");
     write(&snippet, "#!/bin/sh\necho mine\n");
     refused("somebody else's file", "not from rbd-preflight");
+    write(&snippet, WRAPPER);
+    refused("a file that only has our name in it", "has been edited");
+    executable(&snippet, WRAPPER);
+    refused("the same, ready to run", "has been edited");
+    assert_eq!(std::fs::read_to_string(&snippet).unwrap(), WRAPPER);
+    executable(&snippet, FIRST_SNIPPET);
+    let ran = tree.good("rbd-preflight", &["attach", "516", "--dry-run"]);
+    assert!(ran.stdout.contains(&format!("pve2: {OURS}: there\n")), "{ran:?}");
     std::fs::remove_dir_all(tree.path("/pve2/var/lib/vz")).unwrap();
     refused("no such storage there", "/var/lib/vz/snippets/rbd-preflight cannot be put there");
     std::fs::remove_file(tree.path("/peers/pve2")).unwrap();
@@ -945,12 +1080,18 @@ fn an_upgrade_brings_the_snippet_up_to_date_and_attaches_nobody() {
     let files = [OURS, WITH_OLD].map(|volid| tree.path(&volid.replace("local:", "/var/lib/vz/")));
     let shipped = std::fs::read_to_string(&files[0]).unwrap();
     for file in &files {
-        std::fs::write(file, "#!/bin/sh\nexec rbd-preflight hook \"$@\"\n").unwrap();
+        std::fs::write(file, FIRST_SNIPPET).unwrap();
     }
     tree.good("rbd-preflight", &update);
     for file in &files {
         assert_eq!(std::fs::read_to_string(file).unwrap(), shipped);
     }
+    // A file that somebody has edited stays, and does not keep the others as they are.
+    std::fs::write(&files[0], WRAPPER).unwrap();
+    std::fs::write(&files[1], FIRST_SNIPPET).unwrap();
+    let ran = tree.good("rbd-preflight", &update);
+    assert_eq!(files.map(|file| std::fs::read_to_string(file).unwrap()), [WRAPPER, SHIPPED]);
+    assert!(ran.stdout.contains("has been edited"), "{ran:?}");
     assert_eq!(tree.config(518), "scsi0: ceph:vm-518-disk-0\n");
     assert!(tree.config(516).contains(&format!("hookscript: {OURS}\n")));
     std::fs::remove_dir_all(tree.path("/etc/pve")).unwrap();

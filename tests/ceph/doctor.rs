@@ -1,7 +1,7 @@
 //! What `doctor` says of a node, on a real Ceph.
 
 use super::advice::{paste, paste_too_late, steps_of};
-use crate::attach::with_second_node;
+use crate::attach::{FIRST_SNIPPET, WRAPPER, with_second_node};
 use crate::common::node::{Node, new_vmid};
 use crate::common::{Lab, executable, wait_until};
 use serde_json::Value;
@@ -342,7 +342,10 @@ fn a_program_that_the_hook_does_not_find_is_grave_once_a_guest_is_attached() {
 #[test]
 fn a_snippet_of_another_version_is_told() {
     let node = healthy();
-    executable(&node.path(SNIPPET), "#!/bin/sh\nexec rbd-preflight hook \"$@\"\n");
+    executable(&node.path(SNIPPET), WRAPPER);
+    let (state, detail, remedy) = check(&doctor(&node).1, "snippet");
+    assert!(state == "warn" && detail.contains("has been edited") && remedy.is_empty(), "{detail}");
+    executable(&node.path(SNIPPET), FIRST_SNIPPET);
     let (code, checks) = doctor(&node);
     let (state, detail, remedy) = check(&checks, "snippet");
     assert_eq!(

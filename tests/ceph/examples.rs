@@ -290,6 +290,7 @@ fn what_is_printed_as_json_is_as_the_schema_says() {
     let history = valid("history", &node.run(["history", "--json"]));
     assert!(!history["runs"].as_array().unwrap().is_empty(), "{history:#}");
     valid("doctor", &node.run(["doctor", "--json"]));
+    valid("settings", &node.run(["doctor", "--settings", &id, "--json"]));
     valid("attach", &node.run(["attach", &id, "--dry-run", "--json"]));
 }
 

@@ -3,6 +3,7 @@
 
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::OwnFile;
+use crate::observe::attach_record::AttachRecord;
 use crate::observe::noted;
 use crate::observe::pve::promises;
 use crate::plan::new_default::NewDefault;
@@ -34,6 +35,7 @@ pub fn write_own_file(root: &Root, permit: &Permit<OwnFile>, text: &[u8]) -> Res
             whole(&file, UNFINISHED, text, mode(0o755))
         }
         OwnFile::Promise { .. }
+        | OwnFile::AttachRecord { .. }
         | OwnFile::NotedHookscript { .. }
         | OwnFile::NotedSnapshots { .. } => {
             std::fs::create_dir_all(directory)?;
@@ -55,6 +57,7 @@ fn own_path(root: &Root, file: &OwnFile) -> Result<PathBuf> {
         OwnFile::Promise { node } => root.path(format!("{}/{node}", promises::DIRECTORY)),
         OwnFile::NotedHookscript { vmid } => root.path(noted::file(*vmid)),
         OwnFile::NotedSnapshots { vmid } => root.path(format!("{}/{vmid}", noted::SNAPSHOTS)),
+        OwnFile::AttachRecord { vmid } => root.path(AttachRecord::file(*vmid)),
         OwnFile::Snippet { file } => root.path(file),
         OwnFile::Metrics { file } => file.clone(),
     })

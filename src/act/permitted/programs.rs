@@ -3,7 +3,7 @@
 use crate::journal::deferred_starts::UNIT;
 use crate::journal::permit::{KeepsOthersOut, LockedByCommand, Permit};
 use crate::journal::unrecorded::DelegatedTask;
-use crate::observe::pve::own_snippet::SNIPPET;
+use crate::observe::pve::own_snippet::{RELEASED, SNIPPET};
 use crate::observe::pve::peer;
 use crate::observe::pve::starter::{BULK_START, DEFERRED};
 use crate::observe::pve::words::Kind;
@@ -209,7 +209,8 @@ fn snippet_script(folders: &[String], files: &[(String, bool)]) -> String {
     const SCRIPT: &str = include_str!("other_node.sh");
     /// Ends the snippet in what is sent; no line of it.
     const END: &str = "END-OF-SNIPPET";
-    let mut script = format!("snippet() {{ cat <<'{END}'\n{SNIPPET}{END}\n}}\n{SCRIPT}\n");
+    let printing = |name, text| format!("{name}() {{ cat <<'{END}'\n{text}{END}\n}}\n");
+    let mut script = printing("snippet", SNIPPET) + &printing("released", RELEASED) + SCRIPT;
     let folders: Vec<String> = folders.iter().map(quoted).collect();
     script.push_str(&format!("program {}\n", folders.join(" ")));
     for (path, writes) in files {

@@ -7,7 +7,7 @@ use crate::observe::own_node::{
     DoctorFacts, NotedFacts, PausingFacts, QemuState, Snippet, SnippetState, Works,
 };
 use crate::observe::pve::guest::{Guest, Role};
-use crate::observe::pve::own_snippet::{ON_LOCAL, OtherNode, Presence, ours};
+use crate::observe::pve::own_snippet::{NOT_RELEASED, ON_LOCAL, OtherNode, Presence, ours};
 use crate::observe::pve::qemu::{SAFE, may_crash};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
@@ -86,6 +86,11 @@ fn snippet(facts: &DoctorFacts, snippet: &SnippetState) -> DoctorCheck {
         Snippet::Other => {
             let detail = format!("{path} is from another release");
             DoctorCheck::warn(name, detail).remedy(&Advice::UpdateSnippets)
+        }
+        Snippet::Foreign => {
+            let detail =
+                format!("{path} {NOT_RELEASED}; neither `attach` nor an upgrade replaces it");
+            DoctorCheck::warn(name, detail)
         }
         Snippet::NotExecutable => {
             DoctorCheck::new(name, state, format!("{path} is not executable: {meaning}"))

@@ -8,6 +8,7 @@ mod storages;
 use crate::observe::own_node::DoctorFacts;
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::settings::Problem;
+use crate::settings::origin::SwitchedOff;
 use serde::{Serialize, Serializer};
 
 /// How a check came out, in a word; without a gravity it is as it should be.
@@ -101,6 +102,8 @@ pub struct OwnSettings {
     pub files: Vec<&'static str>,
     /// What does not hold as it is written; else why they cannot be read.
     pub problems: Result<Vec<Problem>, String>,
+    /// A `mode: off` for all guests, and what overrides it.
+    pub switched_off: Option<SwitchedOff>,
     /// An entry of the cluster's file that release 0.1.0 does not understand: its place, what is
     /// written, and what to write.
     pub unknown_to_0_1_0: Option<(String, String, String)>,

@@ -6,7 +6,8 @@ use crate::journal::{self, deferred_starts::UNIT};
 use crate::observe::own_node::{DoctorFacts, PROGRAMS};
 use crate::observe::pve::own_snippet::OtherNode;
 use crate::rbd::findings::{Advice, Severity};
-use crate::settings::NODE_FILE;
+use crate::settings::origin::SwitchedOff;
+use crate::settings::{Concerns, NODE_FILE};
 use crate::sys::reading::Reading;
 use std::collections::BTreeSet;
 
@@ -49,6 +50,7 @@ pub(super) fn checks(facts: &DoctorFacts, own: &OwnSettings) -> Vec<DoctorCheck>
     });
     checks.extend(clock(facts));
     checks.push(settings(facts, own));
+    checks.extend(own.switched_off.as_ref().map(switched_off));
     checks.extend(settings_of_older_nodes(facts, own));
     checks.push(match &facts.journal {
         Ok(()) => DoctorCheck::ok("journal", format!("{} can be written", journal::DIRECTORY)),
@@ -150,6 +152,26 @@ fn clock(facts: &DoctorFacts) -> Option<DoctorCheck> {
     }
     let detail = "it is not synchronized: if it is off, Ceph rejects keys";
     Some(DoctorCheck::warn("clock", detail).remedy(&Advice::KeepTime))
+}
+
+fn switched_off(SwitchedOff { origin, overrides }: &SwitchedOff) -> DoctorCheck {
+    let is_on = overrides.iter().any(|(concerns, ..)| *concerns == Concerns::All);
+    let overrides = overrides.iter().map(|(concerns, mode, origin)| {
+        let whom = match concerns {
+            Concerns::All => "this whole node".to_owned(),
+            Concerns::Storage(id) => format!("the storage {id}"),
+            Concerns::Guest(vmid) => format!("guest {vmid}"),
+        };
+        format!("for {whom} by `mode: {mode}` in {origin}")
+    });
+    let overrides = overrides.collect::<Vec<_>>().join("; ");
+    let off = format!("`mode: off` in {origin}");
+    let detail = match (is_on, overrides.is_empty()) {
+        (true, _) => format!("the hook is still on: {off} is overridden {overrides}"),
+        (false, true) => format!("the hook is off for every guest on this node: {off}"),
+        (false, false) => format!("the hook is off ({off}), but that is overridden {overrides}"),
+    };
+    DoctorCheck::warn("mode", detail)
 }
 
 /// Nodes that are not upgraded yet read the cluster's settings too.

@@ -23,7 +23,7 @@ use crate::observe::pve::ha_rules;
 use crate::observe::pve::keyring::{self, KeyringPattern};
 use crate::observe::pve::node::{find_guest, guests_of_node, node_name, qemu_command, running};
 use crate::observe::pve::own_snippet::ON_LOCAL;
-use crate::observe::pve::own_snippet::OtherNode;
+use crate::observe::pve::own_snippet::{OtherNode, is_released};
 use crate::observe::pve::pausing::{Pausing, started_drives};
 use crate::observe::pve::qemu;
 use crate::observe::pve::snippet;
@@ -355,7 +355,8 @@ fn snippet(root: &Root, config: &Result<StorageConfig, Failure>, volid: String) 
         (Ok(()), _) if crate::observe::pve::own_snippet::is_ours(&root.path(&path)) => {
             Snippet::Runs
         }
-        (Ok(()), _) => Snippet::Other,
+        (Ok(()), _) if is_released(&root.path(&path)) => Snippet::Other,
+        (Ok(()), _) => Snippet::Foreign,
         (Err(_), true) => Snippet::NotExecutable,
         (Err(_), false) => Snippet::Missing,
     };

@@ -144,6 +144,8 @@ pub enum Snippet {
     Runs,
     /// It is there and can be run, and is another version's.
     Other,
+    /// It is there and can be run, but it is no snippet that has been released.
+    Foreign,
     NotExecutable,
     Missing,
 }

@@ -6,6 +6,7 @@
 
 use crate::observe::pve::snippet;
 use serde::Serialize;
+use sha2::{Digest, Sha256};
 use std::io::Read;
 use std::path::Path;
 
@@ -20,6 +21,16 @@ const LONGEST_NAME: usize = 255;
 
 /// The text of the snippet that becomes guests' hookscript (`hooks/rbd-preflight`).
 pub const SNIPPET: &str = include_str!("../../../hooks/rbd-preflight");
+
+/// The SHA-256 of each snippet that has been released, one a line.
+pub const RELEASED: &str = include_str!("../../../hooks/released.sha256");
+
+/// What messages say of a file that has the snippet's name and none of those checksums.
+pub const NOT_RELEASED: &str =
+    "is not from rbd-preflight, has been edited, or is from a later release";
+
+/// No snippet is longer, in bytes.
+const LONGEST_SNIPPET: u64 = 1 << 16;
 
 /// What our snippet is called on a storage for a guest that had this hookscript before, as a volume
 /// id.
@@ -88,15 +99,24 @@ pub const ON_LOCAL: &str = "local:snippets/rbd-preflight";
 pub fn is_ours(path: &Path) -> bool {
     let this =
         || Some(path.canonicalize().ok()? == std::env::current_exe().ok()?.canonicalize().ok()?);
-    holds_snippet(path) || this() == Some(true)
+    read_snippet(path).is_some_and(|bytes| bytes == SNIPPET.as_bytes()) || this() == Some(true)
 }
 
-fn holds_snippet(path: &Path) -> bool {
-    let mut bytes = Vec::new();
-    let limit = SNIPPET.len() as u64 + 1;
-    let mut read = || std::fs::File::open(path)?.take(limit).read_to_end(&mut bytes);
+/// Whether the file equals the snippet of this release or an earlier one. Any other may be an
+/// administrator's work, also if it calls this program.
+pub fn is_released(path: &Path) -> bool {
+    read_snippet(path).is_some_and(|bytes| {
+        let sum: String = Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
+        RELEASED.lines().any(|line| line == sum)
+    })
+}
+
+fn read_snippet(path: &Path) -> Option<Vec<u8>> {
     // Opening a fifo would wait for its other end.
-    path.is_file() && read().is_ok() && bytes == SNIPPET.as_bytes()
+    let file = path.is_file().then(|| std::fs::File::open(path))?.ok()?;
+    let mut bytes = Vec::new();
+    file.take(LONGEST_SNIPPET).read_to_end(&mut bytes).ok()?;
+    Some(bytes)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -171,14 +191,24 @@ mod tests {
     }
 
     #[test]
+    fn the_snippet_of_every_release_is_known() {
+        let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/released");
+        for release in std::fs::read_dir(releases).unwrap() {
+            let path = release.unwrap().path().join("node/var/lib/vz/snippets").join(NAME);
+            assert!(is_released(&path), "{}", path.display());
+        }
+    }
+
+    #[test]
     fn our_snippet_is_known_under_any_name() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("other");
         assert!(!is_ours(&path));
         std::fs::write(&path, SNIPPET).unwrap();
         assert!(is_ours(&path));
+        assert!(is_released(&path), "add the snippet's SHA-256 to hooks/released.sha256");
         std::fs::write(&path, format!("{SNIPPET}x")).unwrap();
-        assert!(!is_ours(&path));
+        assert!(!is_ours(&path) && !is_released(&path));
         let link = directory.path().join("link");
         std::os::unix::fs::symlink(std::env::current_exe().unwrap(), &link).unwrap();
         assert!(is_ours(&link));

@@ -54,8 +54,12 @@ pub(crate) fn lossy(bytes: &[u8]) -> String {
 pub(crate) fn excerpt(bytes: &[u8]) -> String {
     const LIMIT: usize = 80;
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * LIMIT)]);
-    let mut short: String =
-        text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).take(LIMIT).collect();
+    let shown = |c: char| match c {
+        '\t' => ' ',
+        c if c.is_control() => '\u{fffd}',
+        c => c,
+    };
+    let mut short: String = text.chars().map(shown).take(LIMIT).collect();
     if bytes.len() > 4 * LIMIT || text.chars().count() > LIMIT {
         short.push('…');
     }
@@ -128,6 +132,7 @@ mod tests {
     #[test]
     fn excerpts_are_short() {
         assert_eq!(excerpt(b"a\x01b"), "a\u{fffd}b");
+        assert_eq!(excerpt(b"\tpool\trbd"), " pool rbd");
         assert_eq!(excerpt(&[b'x'; 1 << 20]).chars().count(), 81);
     }
 }
