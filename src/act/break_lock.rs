@@ -3,8 +3,8 @@
 //! [`crate::diagnose::lock_takeover`].
 //!
 //! Never `rbd lock rm`, which does not look whether the owner lives. `rbd_lock_break` does not look
-//! either, so it is used only for an owner that died when its node lost power, and whose watch Ceph
-//! still has.
+//! either, so it is used only for an owner that is proven dead, and whose watch Ceph still has
+//! ([`crate::observe::lost_clients`]).
 
 use crate::journal::permit::Permit;
 use crate::observe::ceph::connect::place;
@@ -79,7 +79,7 @@ impl std::error::Error for NotBroken {}
 /// Breaks the lock of the dead owner that the permit names: reads lock and watchers anew and
 /// refuses unless the lock is held by that owner alone, and nobody but this call watches; then
 /// takes the exclusive lock, gives it back and closes. The image is free after that, and the
-/// owner's address is on the blocklist. `lost` is the owner if it died with its node's last boot:
+/// owner's address is on the blocklist. `lost` is the owner if it died with its QEMU or its node:
 /// then its own watch is no obstacle.
 ///
 /// Returns by `deadline` and at most a second. The lock is taken in the first half of that or not

@@ -13,6 +13,7 @@ pub mod hook;
 pub mod hookscript;
 mod image_marks;
 pub mod keys;
+pub mod last_start;
 pub mod marks;
 mod noted;
 pub mod outbox;

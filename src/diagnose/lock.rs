@@ -8,17 +8,19 @@ use crate::diagnose::users::{ClientDoubt, User, Who};
 use crate::observe::ceph::caps::{
     Caps, caps_command, caps_template, may_blocklist, template_remark,
 };
-use crate::observe::lock_owner::{Life, is_to_be_open, life, unwatching};
+use crate::observe::ceph::image::LostClient;
+use crate::observe::lock_owner::{Life, blocklist_of, is_to_be_open, life, lost_owner, unwatching};
 use crate::observe::place::{ClientPlace, ITS_KERNEL};
 use crate::rbd::action::Change;
 use crate::rbd::address::same_client;
+use crate::rbd::blocklist::entry_of;
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Code, Severity, Variant};
 use crate::rbd::lock::{Locker, Watcher};
 use crate::sys::reading::{Failure, Reading, is_not_permitted};
 
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = in_use(image).into_iter().collect();
+    let mut findings: Vec<Finding> = in_use(image).into_iter().chain(left_watches(image)).collect();
     if let Reading::Known(lock) = &image.facts.lock {
         match lock.set_by_hand() {
             Some(locker) => findings.push(external(image, locker)),
@@ -66,6 +68,39 @@ fn in_use(image: &ImageCase) -> Option<Finding> {
             Finding::new(Code::LockDying, detail).fixed_by(RemedyKind::Wait).commands([command])
         }),
     }
+}
+
+/// The watches of the guest's own QEMU that has exited. One that owns the lock is reported with it.
+fn left_watches(image: &ImageCase) -> Option<Finding> {
+    if is_to_be_open(image.survey) {
+        return None;
+    }
+    let is_fenced = |address: &str| {
+        blocklist_of(image.survey, image.disk).is_some_and(|list| entry_of(address, list).is_some())
+    };
+    let lost = image.facts.lost_client.as_ref().filter(|lost| lost.watches && lost.qemu.is_some());
+    let lost = lost.filter(|lost| lost_owner(image.disk).is_none() && !is_fenced(&lost.address));
+    let failed = image.users.all().into_iter().flatten().filter_map(|User { watcher, who }| {
+        let Who::FailedStart(age) = who else { return None };
+        let (Watcher { client, address, .. }, age) = (watcher, age.as_secs());
+        Some(format!(
+            "client.{client} at {address}, left by the guest's own QEMU, whose start failed \
+                {age} s ago"
+        ))
+    });
+    let all: Vec<String> =
+        lost.map(|lost| lost_client(image, lost)).into_iter().chain(failed).collect();
+    (!all.is_empty()).then(|| Finding::of(Variant::WatchOfExitedQemu, all.join("; ")))
+}
+
+/// `client.4127 at 10.0.0.1:0/77, left by the guest's own QEMU (process 4711), which has exited`.
+fn lost_client(image: &ImageCase, lost: &LostClient) -> String {
+    let whose = if image.disk.shared_with.is_empty() { "the guest's own" } else { "a guest's" };
+    let how = match lost.qemu {
+        Some(pid) => format!("left by {whose} QEMU (process {pid}), which has exited"),
+        None => "left from before this node's reboot".to_owned(),
+    };
+    format!("client.{} at {}, {how}", lost.client, lost.address)
 }
 
 /// How to stop the clients. Commands are pasted, so none of them fences a client that may live, and
@@ -147,7 +182,10 @@ fn stale(image: &ImageCase) -> Option<Finding> {
     if with_device || !image.facts.features.contains(Features::EXCLUSIVE_LOCK) {
         return None;
     }
-    let detail = format!("{} at {} has no watch on the image", owner.client, owner.address);
+    let detail = match lost_owner(image.disk) {
+        Some(lost) => lost_client(image, lost),
+        None => format!("{} at {} has no watch on the image", owner.client, owner.address),
+    };
     let life = if is_to_be_open(image.survey) { None } else { life(image.survey, image.disk) };
     let lock_ls = || [image.rbd(&["lock", "ls", &image.spec.image])];
     if let Some(Life::Alive(open)) = &life {

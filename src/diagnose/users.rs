@@ -1,6 +1,7 @@
 //! The clients that have an image open, and what that means for a guest that is to start from it.
 //! Every decision about other users rests on this value. Pure.
 
+use crate::diagnose::failed_start::left_by_failed_start;
 use crate::journal::run_lock::LockHolder;
 use crate::observe::ceph::image::ImageFacts;
 use crate::observe::kernel::Mapping;
@@ -10,6 +11,7 @@ use crate::rbd::address::same_client;
 use crate::rbd::blocklist::entry_of;
 use crate::rbd::lock::Watcher;
 use crate::sys::reading::{Failure, Reading};
+use std::time::Duration;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Who {
@@ -25,6 +27,9 @@ pub enum Who {
     Manager,
     /// A client on the OSD blocklist: Ceph drops its watch within half a minute.
     Dead,
+    /// By all evidence the guest's own QEMU, whose start failed so long ago. It keeps no guest from
+    /// starting, but without a proof it still forbids changes.
+    FailedStart(Duration),
     /// It may be harmless; why that is not known.
     Unsure(ClientDoubt),
     /// A second user of the disk.
@@ -88,7 +93,8 @@ impl<'a> ImageClients<'a> {
 
     /// Those that a start has to wait for, or must not join. None if they could not be read.
     pub fn in_the_way(&self) -> impl Iterator<Item = &User<'a>> {
-        self.0.iter().flatten().filter(|user| user.who != Who::Kernel && !user.who.lets_map())
+        let is_harmless = |who: &Who| matches!(who, Who::Kernel | Who::FailedStart(_));
+        self.0.iter().flatten().filter(move |user| !is_harmless(&user.who) && !user.who.lets_map())
     }
 
     /// The watches of one kind of user.
@@ -138,7 +144,8 @@ impl Evidence<'_, '_> {
             () if mirror => Who::MirrorDaemon,
             () if manager => Who::Manager,
             () if dead() => Who::Dead,
-            () => Who::Other,
+            () => left_by_failed_start(self.survey, self.disk, watcher)
+                .map_or(Who::Other, Who::FailedStart),
         }
     }
 

@@ -7,6 +7,7 @@
 pub mod boots;
 pub mod deferred_starts;
 pub mod identity;
+pub mod last_start;
 pub mod ledger;
 pub mod permit;
 pub mod run_lock;

@@ -12,6 +12,7 @@ use crate::observe::ceph::qemu_keyring::{self, NoKeyForQemu, SecondKey};
 use crate::observe::ceph::read_cluster::{PoolName, Wish, read_all};
 use crate::observe::ceph::session;
 use crate::observe::ceph::sharing::share;
+use crate::observe::client_evidence::ClientEvidence;
 use crate::observe::fsids::Fsids;
 use crate::observe::kernel::holders::holders_of;
 use crate::observe::kernel::programs::{self, Programs};
@@ -35,7 +36,7 @@ use crate::observe::pve::{ha, lock, paused, qemu, snippet};
 use crate::observe::survey::{DiskFacts, MappingUsers, NodeFacts, SCHEMA, StorageFacts, Survey};
 use crate::observe::{
     claims, clients, daemons, lost_clients, lost_watch, made_anew, namesakes, owner_search,
-    taken_off, write_rights,
+    read_evidence, taken_off, write_rights,
 };
 use crate::rbd::spec::Spec;
 use crate::sys::lookup::Lookup;
@@ -88,6 +89,7 @@ pub fn gather_node(root: &Root, seen: &Survey, start: WhichStart) -> Result<Opti
         whereabouts: seen.node.whereabouts.clone(),
         rbd_release: seen.node.rbd_release.clone(),
         qemu: seen.node.qemu.clone(),
+        client_evidence: seen.node.client_evidence.clone(),
         ..node_facts(root, &config, &guest, &seen.node.name, (quorate(root), kernel::gather(root)))
     };
     let mut survey =
@@ -200,7 +202,8 @@ impl Gathering<'_> {
                 history: Vec::new(),
             });
         }
-        lost_clients::add_lost_clients(root, &mut surveys);
+        read_evidence::add_client_evidence(root, &mut surveys, limit);
+        surveys.iter_mut().for_each(lost_clients::add_lost_clients);
         let fsids = Fsids::read(root, config, &storages, &clusters);
         let named = ImageUsers { index, fsids: &fsids };
         look_at_mappings(root, &named, &mut surveys);
@@ -374,6 +377,7 @@ fn node_facts(
         whereabouts: BTreeMap::new(),
         rbd_release: None,
         qemu: None,
+        client_evidence: ClientEvidence::default(),
     }
 }
 

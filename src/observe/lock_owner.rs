@@ -18,7 +18,7 @@ pub enum Life {
     Fenced,
     /// The signs of its life.
     Alive(Vec<String>),
-    /// Two readings, far enough apart, show no sign of life, or its node has booted since.
+    /// Two readings, far enough apart, show no sign of life, or it is a lost client.
     Dead,
     /// One reading shows no sign of life; the second is due in so many seconds.
     NotYet(u64),
@@ -50,7 +50,7 @@ pub fn to_be_looked_for(survey: &Survey) -> Vec<usize> {
     (0..survey.disks.len()).filter(|disk| !is_to_be_open(survey) && is_unknown(disk)).collect()
 }
 
-/// The owner of a disk's lock if it died when this node lost power; no second look is needed.
+/// The owner of a disk's lock if it died with its QEMU or its node; no second look is needed.
 pub fn lost_owner(disk: &DiskFacts) -> Option<&LostClient> {
     let owner = unwatching(disk)?;
     disk.facts()?.lost_client.as_ref().filter(|lost| lost.owns(owner))

@@ -1,75 +1,112 @@
-//! Clients that died when this node lost its power. Ceph keeps such a client's watch for 30 s after
-//! the image is first touched again, and its lock until somebody breaks it.
+//! Clients that are proven dead: this node has booted since, or their QEMU has exited. Ceph keeps
+//! such a client's watch for 30 s, and its lock until somebody breaks it. Pure.
 //!
 //! The client's address proves nothing: it may have been given out again, or be another program's.
-//! But the hook has noted on the image which client the guest used, on which machine and in which
-//! boot of it ([`crate::observe::ceph::marks::GuestClient`]). No client outlives its machine's
-//! boot.
+//! But the hook has noted on the image which client the guest used, on which machine, in which boot
+//! and, for librbd, in which process ([`GuestClient`]). No client outlives its machine's boot, and
+//! none of librbd its process. A kernel's client does outlive the guest, and serves others too.
 //!
-//! A machine from the same disk image may have this one's name and IDs. So the boot has to be in
-//! this machine's own list. If the image was taken of a running machine, it has that list too, and
-//! only the client's address shows that it is another machine's.
+//! A machine from the same disk image may have this one's name and IDs. So an earlier boot has to
+//! be in this machine's own list. If the image was taken of a running machine, it has that list and
+//! the boot's ID too, and only the client's address shows that it is another machine's.
 
-use crate::journal::boots::own_boots;
-use crate::observe::ceph::image::{ImageFacts, ImageReading, LostClient};
+use crate::observe::ceph::image::{ImageReading, LostClient};
 use crate::observe::ceph::marks::GuestClient;
-use crate::observe::node_addresses::Whereabouts;
-use crate::observe::survey::Survey;
+use crate::observe::client_evidence::ClientEvidence;
+use crate::observe::pve::guest::Access;
+use crate::observe::survey::{DiskFacts, Survey};
+use crate::rbd::address::same_client;
 use crate::rbd::lock::Watcher;
-use crate::sys::boot;
+use crate::sys::procfs::ProcessIdentity;
 use crate::sys::reading::Reading;
-use crate::sys::root::Root;
-use std::cell::LazyCell;
 
 /// Tells the lost clients from the watchers, of which each may be alive.
-pub fn add_lost_clients(root: &Root, surveys: &mut [Survey]) {
-    let (Some(boot), Some(machine)) = (boot::id(root), boot::machine(root)) else { return };
-    let (boots, places) =
-        (LazyCell::new(|| own_boots(root)), LazyCell::new(|| Whereabouts::read(root)));
-    for survey in surveys {
-        // Behind NAT, the cluster knows this node by the address of the tool's own client.
-        let is_here = |address: &str| {
-            let mut clusters = survey.clusters.iter().filter_map(Reading::known);
-            clusters.any(|cluster| cluster.is_of_this_node(address)) || places.is_own(address)
-        };
-        let is_lost = |noted: &GuestClient| {
-            let is_of_this_machine =
-                noted.node == survey.node.name && noted.machine.as_ref() == Some(&machine);
-            is_of_this_machine
-                && noted.boot != boot
-                && boots.contains(&noted.boot)
-                && is_here(&noted.address)
-        };
-        for disk in &mut survey.disks {
-            if let Some(ImageReading::Found(facts)) = &mut disk.reading {
-                facts.lost_client = lost_client(facts, is_lost);
-                forget_watch(facts);
-            }
+pub fn add_lost_clients(survey: &mut Survey) {
+    let lost: Vec<_> = survey.disks.iter().map(|disk| lost_client(survey, disk)).collect();
+    for (disk, lost) in survey.disks.iter_mut().zip(lost) {
+        let Some(ImageReading::Found(facts)) = &mut disk.reading else { continue };
+        if let (Some(lost), Reading::Known(watchers)) = (&lost, &mut facts.watchers) {
+            watchers.retain(|watcher| !lost.is(watcher.client, &watcher.address));
         }
+        facts.lost_client = lost;
     }
 }
 
-fn lost_client(facts: &ImageFacts, is_lost: impl Fn(&GuestClient) -> bool) -> Option<LostClient> {
-    let noted = facts.marks()?.client_of(&facts.id).filter(|noted| is_lost(noted))?;
+fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
+    let (facts, evidence) = (disk.facts()?, &survey.node.client_evidence);
+    let noted = facts.marks()?.client_of(&facts.id)?;
+    if !is_of_this_machine(survey, noted) || is_address_in_use(survey, noted) {
+        return None;
+    }
+    let qemu = if noted.boot == *evidence.boot.as_ref()? {
+        let may_be_kernels =
+            disk.disk.access != Access::Librbd || survey.node.kernel.mappings.failure().is_some();
+        Some(noted.process.as_ref().filter(|qemu| !may_be_kernels && is_gone(evidence, qemu))?.pid)
+    } else if evidence.own_boots.contains(&noted.boot) {
+        None
+    } else {
+        return None;
+    };
     let watches = facts.watchers.known()?.iter().any(|watcher| noted.is(watcher));
-    let (client, address) = (noted.client, noted.address.clone());
-    Some(LostClient { client, address, watches })
+    Some(LostClient { client: noted.client, address: noted.address.clone(), watches, qemu })
 }
 
-fn forget_watch(facts: &mut ImageFacts) {
-    let Some(lost) = &facts.lost_client else { return };
-    if let Reading::Known(watchers) = &mut facts.watchers {
-        watchers.retain(|watcher: &Watcher| !lost.is(watcher.client, &watcher.address));
-    }
+fn is_of_this_machine(survey: &Survey, noted: &GuestClient) -> bool {
+    let evidence = &survey.node.client_evidence;
+    // Behind NAT, the cluster knows this node by the address of the tool's own client.
+    let mut clusters = survey.clusters.iter().filter_map(Reading::known);
+    let is_here = evidence.own_addresses.contains(&noted.address)
+        || clusters.any(|cluster| cluster.is_of_this_node(&noted.address));
+    let is_same_machine = noted.machine.is_some() && noted.machine == evidence.machine;
+    noted.node == survey.node.name && is_same_machine && is_here
+}
+
+/// Whether a kernel mapping or another client has the address. The blocklist goes by addresses.
+fn is_address_in_use(survey: &Survey, noted: &GuestClient) -> bool {
+    let is_other = |it: &Watcher| same_client(&it.address, &noted.address) && !noted.is(it);
+    let watchers = survey.disks.iter().filter_map(|disk| disk.facts()?.watchers.known());
+    survey.is_kernels(&noted.address) || watchers.flatten().any(is_other)
+}
+
+/// Whether a process of this boot is certain to have exited with all its threads.
+fn is_gone(evidence: &ClientEvidence, process: &ProcessIdentity) -> bool {
+    let now = evidence.processes.get(&process.pid).and_then(Reading::known);
+    process.namespace == evidence.pid_namespace
+        && now.is_some_and(|now| {
+            now.is_none_or(|it| it.started != process.started || it.has_exited())
+        })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::diagnose::diagnose;
     use crate::journal::boots::add_this_boot;
+    use crate::observe::ceph::image::ImageFacts;
+    use crate::observe::pve::{put, tree};
+    use crate::observe::read_evidence::add_client_evidence;
+    use crate::plan::guest_clients::{ThisBoot, missing_notes};
+    use crate::plan::order::plan;
+    use crate::rbd::action::Change;
+    use crate::settings::Settings;
+    use crate::settings::policy::Policy;
+    use crate::sys::boot;
+    use crate::sys::procfs::stat_text;
+    use crate::sys::root::Root;
     use serde_json::{Value, json};
+    use std::time::Duration;
 
     const HERE: &str = "10.0.0.11:0/7";
+    /// Another client with this node's host: a program here, or a machine behind the same NAT.
+    const OTHER: &str = "10.0.0.11:0/8";
+    const AWAY: &str = "10.0.0.12:0/9";
+    /// Cookies in the memory of QEMU, and of another process.
+    const IN_QEMU: u64 = 0x7f00_0000_1000;
+    const ELSEWHERE: u64 = 0x7e00_0000_1000;
+
+    fn watch(client: u64, address: &str, cookie: u64) -> Value {
+        json!({ "client": client, "address": address, "cookie": cookie })
+    }
 
     /// What is left of a client that was noted on this node in this boot and still watches.
     fn seen(node: &str, boot: &str, machine: &str, address: &str) -> ImageFacts {
@@ -90,14 +127,19 @@ mod tests {
         let mut survey: Value = json!(Survey::example());
         let facts = &mut survey["disks"][0]["reading"]["found"];
         let client = 7;
-        let watcher = |client| json!({ "client": client, "address": address, "cookie": 1 });
-        facts["watchers"] = json!({ "known": [watcher(client), watcher(8)] });
+        facts["watchers"] = json!({ "known": [watch(client, address, 1), watch(8, OTHER, 1)] });
         let mark = json!({ "image": facts["id"], "node": node, "machine": noted, "boot": boot,
             "client": client, "address": address });
         facts["marks"] = json!({ "known": { "client": mark } });
-        let mut surveys = [serde_json::from_value(survey).unwrap()];
-        add_lost_clients(&root, &mut surveys);
-        surveys[0].disks[0].facts().unwrap().clone()
+        read(&root, &survey).disks[0].facts().unwrap().clone()
+    }
+
+    fn read(root: &Root, survey: &Value) -> Survey {
+        let mut surveys = [serde_json::from_value(survey.clone()).unwrap()];
+        add_client_evidence(root, &mut surveys, Duration::ZERO);
+        let [mut survey] = surveys;
+        add_lost_clients(&mut survey);
+        survey
     }
 
     #[test]
@@ -123,5 +165,154 @@ mod tests {
             assert_eq!(alive.lost_client, None, "{node} {boot} {machine} {address}");
             assert_eq!(alive.watchers.known().unwrap().len(), 2);
         }
+    }
+
+    /// VM 516 on a node's tree. Its QEMU is process 4711, and has scsi0 open as client 7.
+    struct RunningVm {
+        _directory: tempfile::TempDir,
+        root: Root,
+        survey: Value,
+    }
+
+    impl RunningVm {
+        fn new() -> Self {
+            let (_directory, root) = tree(&[
+                (boot::ID, "now\n"),
+                ("/etc/machine-id", "this\n"),
+                ("/var/run/qemu-server/516.pid", "4711\n"),
+                ("/proc/4711/stat", &stat_text('S', 1, 30, 900)),
+                ("/proc/4711/cmdline", "kvm\0-drive\0file=rbd:vms/vm-516-disk-0:id=admin\0"),
+                ("/proc/4711/maps", "7f0000000000-7f0000021000 rw-p 00000000 00:00 0\n"),
+            ]);
+            let mut vm = Self { _directory, root, survey: json!(Survey::example()) };
+            vm.survey["node"]["running"] = json!({ "known": true });
+            vm.survey["node"]["whereabouts"] = json!({ HERE: "this node", OTHER: "this node" });
+            vm.image()["marks"] = json!({ "known": {} });
+            vm.opened_by(&[watch(7, HERE, IN_QEMU)]);
+            vm
+        }
+
+        fn image(&mut self) -> &mut Value {
+            &mut self.survey["disks"][0]["reading"]["found"]
+        }
+
+        /// The first of these clients owns the lock.
+        fn opened_by(&mut self, watches: &[Value]) {
+            let Value::Object(first) = &watches[0] else { return };
+            let owner = json!({ "client": format!("client.{}", first["client"]),
+                "cookie": format!("auto {}", first["cookie"]), "address": first["address"] });
+            self.image()["watchers"] = json!({ "known": watches });
+            self.image()["lock"] =
+                json!({ "known": { "tag": "internal", "exclusive": true, "lockers": [owner] } });
+        }
+
+        /// What the hook does after the start. Returns the client that is recorded with a process.
+        fn record(&mut self) -> Option<u64> {
+            let boot = ThisBoot { machine: boot::machine(&self.root), id: "now".to_owned() };
+            let (_, note) = missing_notes(&read(&self.root, &self.survey), &boot).pop()?;
+            self.image()["marks"]["known"]["client"] = json!(note);
+            note.process.map(|_| note.client)
+        }
+
+        fn kill(&mut self) {
+            std::fs::remove_dir_all(self.root.path("/proc/4711")).unwrap();
+            self.survey["node"]["running"] = json!({ "known": false });
+        }
+
+        fn killed() -> Self {
+            let mut vm = Self::new();
+            assert_eq!(vm.record(), Some(7));
+            vm.kill();
+            vm
+        }
+
+        /// The address that a repair would put on the blocklist.
+        fn fenced(&self) -> Option<String> {
+            let policy = Policy::new(Settings::default().for_guest(516, ["ceph-vm", "ceph-krbd"]));
+            let findings = diagnose(&read(&self.root, &self.survey), &policy);
+            plan(&findings, &policy).into_iter().find_map(|action| match action.change {
+                Change::BreakLock { owner } => Some(owner.address),
+                _ => None,
+            })
+        }
+    }
+
+    #[test]
+    fn a_client_is_dead_once_its_qemu_is_certain_to_be_gone() {
+        assert_eq!(RunningVm::killed().fenced().as_deref(), Some(HERE));
+        for (what, stat, is_dead) in [
+            ("another process has its ID", stat_text('S', 1, 30, 5000), true),
+            ("a zombie", stat_text('Z', 1, 1, 900), true),
+            ("a zombie with threads", stat_text('Z', 1, 2, 900), false),
+            ("stuck in the kernel", stat_text('D', 1, 1, 900), false),
+            ("alive without its pid file", stat_text('S', 1, 30, 900), false),
+            ("unreadable", String::new(), false),
+        ] {
+            let vm = RunningVm::killed();
+            put(&vm.root, "/proc/4711/stat", stat);
+            assert_eq!(vm.fenced().is_some(), is_dead, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_missing_process_proves_nothing_of_any_other_client_or_machine() {
+        fn record(vm: &mut RunningVm) -> &mut Value {
+            &mut vm.image()["marks"]["known"]["client"]
+        }
+        type Case = (&'static str, fn(&mut RunningVm));
+        let cases: [Case; 12] = [
+            ("an earlier release's record", |vm| record(vm)["process"] = Value::Null),
+            ("a clone's copy of the record", |vm| record(vm)["image"] = json!("parent")),
+            ("another namespace", |vm| record(vm)["process"]["namespace"] = json!("pid:[1]")),
+            ("a machine behind the same NAT", |vm| put(&vm.root, "/etc/machine-id", "other\n")),
+            ("a twin behind the same NAT", |vm| put(&vm.root, boot::ID, "of-the-twin\n")),
+            ("a copy of the running machine", |vm| {
+                vm.survey["clusters"][0]["known"]["own_addresses"] = json!([AWAY]);
+            }),
+            ("the guest has migrated away", |vm| vm.opened_by(&[watch(9, AWAY, IN_QEMU)])),
+            ("a backup", |vm| vm.opened_by(&[watch(7, HERE, IN_QEMU), watch(8, OTHER, ELSEWHERE)])),
+            ("the address again", |vm| {
+                vm.survey["disks"][1]["reading"]["found"]["watchers"] =
+                    json!({ "known": [watch(8, HERE, ELSEWHERE)] });
+            }),
+            ("a disk of krbd", |vm| vm.survey["disks"][0]["access"] = json!("krbd")),
+            ("a mapping has the address", |vm| {
+                vm.survey["node"]["kernel"]["mappings"] = json!({ "known": [{ "id": 0,
+                    "pool": "vms", "image": "other", "fsid": "f", "client_address": HERE,
+                    "client": 3, "image_id": "1", "options": "" }] });
+            }),
+            ("the mappings are unknown", |vm| {
+                vm.survey["node"]["kernel"]["mappings"] =
+                    json!({ "unknown": { "what": "read sysfs", "message": "no" } });
+            }),
+        ];
+        for (what, change) in cases {
+            let mut vm = RunningVm::killed();
+            change(&mut vm);
+            assert_eq!(vm.fenced(), None, "{what}");
+        }
+    }
+
+    #[test]
+    fn only_a_client_in_qemus_memory_is_recorded_with_its_process() {
+        let (own, kernel) = (watch(7, HERE, IN_QEMU), watch(8, OTHER, 0xffff_0000_0000_0001));
+        let (other, by_chance) = (watch(8, OTHER, ELSEWHERE), watch(8, OTHER, IN_QEMU + 64));
+        for (what, watches, recorded) in [
+            ("a migration's source", vec![watch(9, AWAY, ELSEWHERE), own.clone()], Some(7)),
+            ("the same behind NAT, or a backup", vec![other.clone(), own.clone()], Some(7)),
+            ("two cookies lie in QEMU", vec![by_chance, own], None),
+            ("a masqueraded machine", vec![other], None),
+            ("`rbd map` by hand", vec![kernel], None),
+            ("another node's cookie lies in QEMU", vec![watch(9, AWAY, IN_QEMU)], None),
+        ] {
+            let mut vm = RunningVm::new();
+            vm.opened_by(&watches);
+            assert_eq!(vm.record(), recorded, "{what}");
+            vm.kill();
+            assert_eq!(vm.fenced(), None, "{what}");
+        }
+        let mut vm = RunningVm::new();
+        put(&vm.root, "/proc/4711/cmdline", "kvm\0");
+        assert_eq!(vm.record(), None, "a disk that was added later");
     }
 }

@@ -7,6 +7,7 @@ use crate::observe::pve::paused::{ask_disks, device_of, has_written, key_of, sta
 use crate::observe::pve::pausing::pausing_drives;
 use crate::observe::pve::qmp::Qmp;
 use crate::rbd::spec::Spec;
+use crate::sys::procfs::own_memory;
 use crate::sys::reading::Failure;
 use crate::sys::root::Root;
 use serde_json::{Value, json};
@@ -111,7 +112,7 @@ impl Machine {
         })?;
         // Without it no client of Ceph is known to be this QEMU's.
         let maps = qemu_file(root, vmid, "smaps").unwrap_or_default();
-        Ok(Self { memory: own_pieces(&String::from_utf8_lossy(&maps)), ..machine })
+        Ok(Self { memory: own_memory(&String::from_utf8_lossy(&maps)), ..machine })
     }
 
     /// Whether a client of Ceph is this QEMU's own, by the cookie of its watch: librbd's is an
@@ -131,27 +132,6 @@ impl QemuDrive {
     pub fn device(&self) -> Option<u32> {
         device::number(self.file.as_deref()?.strip_prefix("/dev/")?)
     }
-}
-
-/// What QEMU's process has in memory by `/proc/PID/smaps`, less the guest's memory, which is not
-/// copied at a fork (`dc`).
-fn own_pieces(smaps: &str) -> Vec<Range<u64>> {
-    let (mut pieces, mut last) = (Vec::new(), None);
-    for line in smaps.lines() {
-        match line.strip_prefix("VmFlags:") {
-            Some(flags) => {
-                pieces.extend(last.take().filter(|_| !flags.split(' ').any(|flag| flag == "dc")))
-            }
-            None => last = piece(line).or(last),
-        }
-    }
-    pieces
-}
-
-/// `7f21c0000000-7f21c4000000 rw-p …`.
-fn piece(line: &str) -> Option<Range<u64>> {
-    let (start, end) = line.split(' ').next()?.split_once('-')?;
-    Some(u64::from_str_radix(start, 16).ok()?..u64::from_str_radix(end, 16).ok()?)
 }
 
 /// The block nodes on QEMU's command line, each with those below it. Proxmox VE gives them there
@@ -354,16 +334,6 @@ mod tests {
         said.pausing = pausing_drives(command).collect();
         said.started_with = blockdevs(command);
         said.understood().unwrap()
-    }
-
-    #[test]
-    fn the_guests_memory_is_not_qemus() {
-        let smaps = "7f34e9200000-7f34fbe00000 rw-p 00000000 00:00 0 \nSize:  307200 kB\n\
-            VmFlags: rd wr mr mw me dc ac hg mg \n\
-            7f353c021000-7f3540000000 rw-p 00000000 00:00 0 \nSize:   65404 kB\n\
-            VmFlags: rd wr mr mw me nr \n";
-        let own = own_pieces(smaps);
-        assert_eq!((own.len(), own[0].start, own[0].end), (1, 0x7f35_3c02_1000, 0x7f35_4000_0000));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! owners of locks that do not watch their own image.
 
 use crate::observe::ceph::read_cluster::PoolName;
-use crate::observe::ceph::watches::{Search, read_watches};
+use crate::observe::ceph::watches::{Search, WATCH_TIMEOUT, read_watches};
 use crate::observe::fsids::Fsids;
 use crate::observe::lock_owner::{to_be_looked_for, unwatching};
 use crate::observe::pve::connection::{Connection, connection};
@@ -17,9 +17,6 @@ use crate::sys::root::Root;
 use crate::sys::time;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
-
-/// Ceph's default of `osd_client_watch_timeout`.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to search the images that the owner has not locked, before something is changed.
 const OTHERS: Duration = Duration::from_secs(1);

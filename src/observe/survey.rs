@@ -8,6 +8,7 @@ use crate::observe::ceph::keyring::ADMIN;
 use crate::observe::ceph::manager::Manager;
 use crate::observe::ceph::monitor_path::MonitorPath;
 use crate::observe::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
+use crate::observe::client_evidence::ClientEvidence;
 use crate::observe::kernel::holders;
 use crate::observe::kernel::{KernelFacts, Mapping, device};
 use crate::observe::keyring::KeyringFacts;
@@ -101,6 +102,10 @@ pub struct NodeFacts {
     /// What QEMU says of the guest; only asked where it is a VM that runs here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub qemu: Option<Reading<QemuFacts>>,
+    /// What shows whether clients of this node are alive; only looked for where an image of the
+    /// guest is watched or locked.
+    #[serde(default, skip_serializing_if = "ClientEvidence::is_empty")]
+    pub client_evidence: ClientEvidence,
 }
 
 /// The users of a mapping of this node.

@@ -2,7 +2,7 @@
 //!
 //! The next start needs two things that nothing shows any more by then: whether krbd has added to
 //! the object map what the guest wrote ([`crate::diagnose::object_map`]), and which client has died
-//! if the node lost power.
+//! if QEMU was killed or the node lost power.
 
 use crate::diagnose::object_map::writes_past_map;
 use crate::observe::ceph::image::ImageFacts;
@@ -10,6 +10,7 @@ use crate::observe::ceph::marks::GuestClient;
 use crate::observe::pve::guest::Access;
 use crate::observe::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
+use crate::rbd::lock::Watcher;
 use crate::sys::reading::Reading;
 
 /// The machine that this node is, and its boot.
@@ -25,7 +26,7 @@ pub fn missing_notes<'a>(survey: &'a Survey, boot: &ThisBoot) -> Vec<(&'a DiskFa
         let facts = disk.facts()?;
         let client = match disk.disk.access {
             Access::Krbd => kernel_client(survey, disk, facts, boot),
-            Access::Librbd => qemu_client(survey, facts, boot),
+            Access::Librbd => qemu_client(survey, disk, facts, boot),
         }?;
         let is_noted = facts.marks()?.client.as_ref() == Some(&client);
         (!is_noted).then_some((disk, client))
@@ -51,13 +52,29 @@ fn kernel_client(
         client: mapping.client,
         address: mapping.client_address.clone(),
         features: Some(features),
+        process: None,
     })
 }
 
-/// QEMU's client is only known for certain while the guest runs, and no other client has the image
-/// open.
-fn qemu_client(survey: &Survey, facts: &ImageFacts, boot: &ThisBoot) -> Option<GuestClient> {
-    let [watcher] = facts.watchers.known()?.as_slice() else { return None };
+/// QEMU's client is only known for certain while the guest runs: it is the one in QEMU's memory, or
+/// else the only one that has the image open. Only the former ends with QEMU for certain.
+fn qemu_client(
+    survey: &Survey,
+    disk: &DiskFacts,
+    facts: &ImageFacts,
+    boot: &ThisBoot,
+) -> Option<GuestClient> {
+    let watchers = facts.watchers.known()?;
+    // A disk that was added later may not be open in QEMU, and a cookie may lie in it by chance.
+    let qemu = survey.node.client_evidence.qemu.as_ref();
+    let qemu = qemu.filter(|qemu| qemu.disks.contains(&disk.disk.key));
+    let is_in_qemu = |it: &&Watcher| qemu.is_some_and(|qemu| qemu.cookies.contains(&it.cookie));
+    let in_qemu: Vec<&Watcher> = watchers.iter().filter(is_in_qemu).collect();
+    let (watcher, process) = match (&in_qemu[..], &watchers[..]) {
+        ([watcher], _) => (*watcher, qemu.map(|qemu| qemu.identity.clone())),
+        (_, [watcher]) => (watcher, None),
+        _ => return None,
+    };
     let runs = survey.node.running == Reading::Known(true);
     (runs && survey.node.has_client(&watcher.address)).then(|| GuestClient {
         image: facts.id.clone(),
@@ -67,6 +84,7 @@ fn qemu_client(survey: &Survey, facts: &ImageFacts, boot: &ThisBoot) -> Option<G
         client: watcher.client,
         address: watcher.address.clone(),
         features: without_object_map(facts),
+        process,
     })
 }
 

@@ -102,6 +102,8 @@ fn fill_node(node: &mut NodeFacts, last: &NodeFacts) {
         owner_away: _,
         left_behind: _,
         ha_error: _,
+        // It can only remove a reason, and a process or a start of the past must not do that.
+        client_evidence: _,
     } = node;
     if running.failure().is_some() {
         add(qemu, &last.qemu);

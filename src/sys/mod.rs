@@ -15,6 +15,7 @@ pub mod nearest;
 pub mod plain;
 pub(crate) mod private_dir;
 pub mod process;
+pub mod procfs;
 pub mod progress;
 pub mod quote;
 pub mod reading;

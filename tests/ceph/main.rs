@@ -13,6 +13,7 @@ mod causes;
 mod ceph_facts;
 mod connecting;
 mod cost;
+mod dead_qemu;
 mod defaults;
 mod doctor;
 mod endurance;

@@ -1,4 +1,5 @@
-//! What the tool is worth: README's table of faults is what `tests/worth` prints.
+//! What the tool is worth: README's table of faults begins with what `tests/worth` prints. The rows
+//! about QEMU that follow are measured by `tests/bench`.
 
 use std::process::Command;
 
@@ -15,6 +16,7 @@ fn the_table_of_faults_is_what_comes_out() {
     let heading = table.lines().next().unwrap();
     let begin = readme.find(heading).unwrap_or_else(|| panic!("README has no table `{heading}`"));
     let shown = readme[begin..].split_inclusive("\n\n").next().unwrap().trim_end();
+    let shown = shown.split("\n| QEMU ").next().unwrap();
     if std::env::var_os("RBD_PREFLIGHT_WRITE_DOCS").is_some() {
         std::fs::write(&file, readme.replacen(shown, table.trim_end(), 1)).unwrap();
     } else {

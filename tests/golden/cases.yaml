@@ -453,6 +453,31 @@ cases:
     survey:
       clusters: { "0": { known: { blocklist: { known: [ { address: "10.0.0.12:0/1794231507", until: "2026-11-23T06:00:00.000000+0000", range: false } ] } } } }
       disks: { scsi1: { reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: lock-dying-after-a-failed-start
+    finds: lock-dying
+    survey:
+      node:
+        whereabouts: { "10.0.0.11:0/2907551482": "this node, where no process has it open" }
+        client_evidence:
+          failed_start:
+            note: { at: { secs: 7200, nanos: 0 }, images: { c0c55799-7178-41aa-804e-6e900331f900/vms/5e1b6b8b4567: [] } }
+            failed_at: { secs: 7201, nanos: 0 }
+            now: { secs: 7211, nanos: 0 }
+            watch_timeout: { known: { secs: 30, nanos: 0 } }
+            unowned_cookies: { known: [140192430251296] }
+      disks: { scsi0: { reading: { found: { watchers: { known: [ { address: "10.0.0.11:0/2907551482", client: 804633, cookie: 140192430251296 } ] } } } } }
+  - name: lock-dying-of-a-killed-qemu
+    finds: lock-dying
+    survey: { disks: { scsi0: { reading: { found: { lost_client: &killed { client: 804633, address: "10.0.0.11:0/2907551482", watches: true, qemu: 4711 } } } } } }
+  - name: lock-stale-of-a-killed-qemu
+    finds: lock-stale
+    survey:
+      disks:
+        scsi0:
+          reading:
+            found:
+              lost_client: *killed
+              lock: { known: { tag: internal, exclusive: true, lockers: [ { client: client.804633, cookie: auto 140192430251296, address: "10.0.0.11:0/2907551482" } ] } }
   - name: lock-stale
     survey: { disks: { scsi1: { lock_owner: *gone, reading: { found: { lock: *lock } } } } }
   - name: lock-stale-of-a-fenced-owner

@@ -6,6 +6,7 @@ use super::messages::{described, say, tell, teller};
 use super::undecided_end::end_after;
 use crate::act::hook::earlier::EarlierScript;
 use crate::act::hook::phase::HookPhase;
+use crate::act::last_start::forget_start;
 use crate::act::marks;
 use crate::act::real_guest::RealGuest;
 use crate::act::session::{self, GuestSession};
@@ -32,6 +33,7 @@ use std::time::Duration;
 /// failure must not disturb the guest.
 pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
     let first_watchdog = end_after(earlier, UNTIL_SETTINGS, Exit::Ready);
+    forget_start(root, options.vmid);
     let session = session_to_note(root, options);
     first_watchdog.call_off();
     let Some(session) = session else { return };

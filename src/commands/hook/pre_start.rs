@@ -5,6 +5,7 @@
 use super::exit_if_interrupted::refuse_from_now_on;
 use super::messages::{describe_stoppers, say, tell, tell_decision, teller};
 use crate::act::hook::verdict_fd;
+use crate::act::last_start::note_start;
 use crate::act::marks;
 use crate::act::real_guest::RealGuest;
 use crate::act::session::GuestSession;
@@ -62,8 +63,11 @@ pub fn decide_on_start(
             let answer = if exit == Exit::Ready { "the start goes on" } else { "start refused" };
             log::info!("guest {vmid}: {answer}");
             tell_decision(session, &report, exit, &told.borrow(), world.now() - begun);
-            if exit == Exit::Ready && settings.mode == Mode::Repair {
-                marks::note_guest_clients(session, &report.survey);
+            if exit == Exit::Ready {
+                if settings.mode == Mode::Repair {
+                    marks::note_guest_clients(session, &report.survey);
+                }
+                note_start(&session.root, &report.survey);
             }
             if exit != Exit::Ready && starter == Starter::Person && world.files.starts_later(vmid) {
                 say(starts_later());

@@ -117,12 +117,12 @@ pub struct ImageFacts {
     /// place for notes, or a survey of an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub marks: Option<Reading<Marks>>,
-    /// The client that a guest of this node had at the image before the node's last boot.
+    /// The client that a guest of this node had at the image, if it is proven dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_client: Option<LostClient>,
 }
 
-/// A guest's client that died when its node lost power.
+/// A guest's client that died with its QEMU, or when its node went down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LostClient {
@@ -132,6 +132,9 @@ pub struct LostClient {
     pub address: String,
     /// Ceph still has its watch, which is not among the watchers.
     pub watches: bool,
+    /// The process ID of the QEMU that it died with; `None` if the node has booted since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub qemu: Option<u32>,
 }
 
 impl LostClient {

@@ -4,6 +4,7 @@
 
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
+use crate::sys::procfs::ProcessIdentity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -96,6 +97,10 @@ pub struct GuestClient {
     /// they change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub features: Option<Features>,
+    /// For librbd: the QEMU process that has the client in its memory. The client does not outlive
+    /// it. `None` for krbd, whose client lives on in the kernel, and where it was not certain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process: Option<ProcessIdentity>,
 }
 
 impl GuestClient {

@@ -16,7 +16,7 @@ use crate::observe::ceph::ffi::{Cluster, Pool};
 use crate::observe::ceph::image_names;
 use crate::observe::ceph::objects::header;
 use crate::observe::ceph::read_cluster::{PoolName, side_by_side};
-use crate::observe::ceph::session::open;
+use crate::observe::ceph::session::{ask, open};
 use crate::observe::pve::connection::{Connection, arguments};
 use crate::rbd::address::bare_address;
 use crate::rbd::lock::Watcher;
@@ -106,6 +106,24 @@ pub fn read_watches(
     }
 }
 
+/// Ceph's default of `osd_client_watch_timeout`.
+pub const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long an OSD keeps the watch of a dead client. Returns by `limit` and at most a second.
+pub fn read_watch_timeout(connection: &Connection, limit: Duration) -> Result<Duration, Failure> {
+    let late = Failure::errno(format!("connect to {}", place(connection)), ETIMEDOUT);
+    let own = connection.clone();
+    ask(connection, limit, late, move |session| {
+        Ok(watch_timeout(&own, session).unwrap_or(WATCH_TIMEOUT))
+    })
+}
+
+fn watch_timeout(connection: &Connection, session: &Cluster) -> Option<Duration> {
+    connection.conf.as_ref()?;
+    let told = session.option("osd_client_watch_timeout").ok()?;
+    told.trim().parse().ok().map(Duration::from_secs)
+}
+
 enum SearchNews {
     Connected(Result<(String, Option<Duration>), Failure>),
     Image(Spec, Vec<Watcher>),
@@ -135,7 +153,8 @@ impl WatchSearch {
             Ok(session) => session,
             Err(failure) => return drop(tell.send(SearchNews::Connected(Err(failure)))),
         };
-        let connected = session.fsid().map(|fsid| (fsid, self.watch_timeout(&session)));
+        let timeout = watch_timeout(&self.connection, &session);
+        let connected = session.fsid().map(|fsid| (fsid, timeout));
         let _ = tell.send(SearchNews::Connected(connected));
         let images = self.images(&session, tell, wanted);
         let (found, locks) = channel();
@@ -209,12 +228,6 @@ impl WatchSearch {
         });
         drop(found);
         images.into_iter().flatten().collect()
-    }
-
-    fn watch_timeout(&self, session: &Cluster) -> Option<Duration> {
-        self.connection.conf.as_ref()?;
-        let told = session.option("osd_client_watch_timeout").ok()?;
-        told.trim().parse().ok().map(Duration::from_secs)
     }
 
     /// Reads the owner of an image's lock, and reports the lock if a client owns it that is looked

@@ -8,6 +8,7 @@
 //! to unmap the device with EBUSY.
 
 use crate::observe::kernel::device;
+use crate::sys::procfs::ProcessStat;
 use crate::sys::reading::{Failure, Reading};
 use crate::sys::root::Root;
 use nix::libc::{EACCES, ENODEV, ENOENT, ESRCH};
@@ -501,13 +502,11 @@ fn of_process<T>(result: io::Result<T>, directory: &Path) -> Result<Option<T>, F
     }
 }
 
-/// Whether a process is gone, or a zombie, which has closed all its files. The state stands after
-/// the name (proc_pid_stat(5)): `77 (a) b) Z 1 …`.
+/// Whether a process is gone, or a zombie, which has closed all its files.
 fn has_ended(directory: &Path) -> bool {
     match fs::read(directory.join("stat")) {
         Ok(stat) => {
-            let end = stat.iter().rposition(|&byte| byte == b')').unwrap_or_default();
-            matches!(stat.get(end + 2), Some(b'Z' | b'X'))
+            ProcessStat::parse(&String::from_utf8_lossy(&stat)).is_some_and(ProcessStat::is_zombie)
         }
         Err(e) => matches!(e.raw_os_error(), Some(ENOENT | ESRCH)),
     }
@@ -528,6 +527,7 @@ fn is_partition(name: &str, disk: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sys::procfs::stat_text;
     use nix::sys::stat::minor;
     use std::os::unix::fs::symlink;
     use std::process::Command;
@@ -743,8 +743,8 @@ mod tests {
         let tree = Tree::new();
         let refused = || Err::<(), _>(io::Error::from_raw_os_error(EACCES));
         let read = |pid: u32| of_process(refused(), &tree.root().path(format!("/proc/{pid}")));
-        tree.write("/proc/90/stat", "90 (a) b) S 1 90");
-        tree.write("/proc/91/stat", "91 (a) b) Z 1 91");
+        tree.write("/proc/90/stat", &stat_text('S', 1, 1, 0));
+        tree.write("/proc/91/stat", &stat_text('Z', 1, 1, 0));
         assert_eq!(read(90).unwrap_err().errno, Some(EACCES));
         assert_eq!([91, 92].map(|pid| read(pid).unwrap()), [None, None]);
     }

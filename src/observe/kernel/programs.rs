@@ -110,15 +110,19 @@ fn list(programs: &[&Program]) -> String {
 }
 
 impl Program {
-    /// Whether its command line has the image, and not as a device of the kernel's, which has a
-    /// client of its own.
     fn names(&self, image: &Spec) -> bool {
-        self.arguments.iter().any(|word| {
-            !word.contains("/dev/rbd")
-                && holds_name(word, &image.image)
-                && !is_of_another_pool(word, &image.pool)
-        })
+        names_image(self.arguments.iter().map(String::as_str), image)
     }
+}
+
+/// Whether a command line has the image, and not as a device of the kernel's, which has a client of
+/// its own.
+pub fn names_image<'a>(mut arguments: impl Iterator<Item = &'a str>, image: &Spec) -> bool {
+    arguments.any(|word| {
+        !word.contains("/dev/rbd")
+            && holds_name(word, &image.image)
+            && !is_of_another_pool(word, &image.pool)
+    })
 }
 
 /// Whether a word of QEMU's command line (`"pool":"vms"`) is about an image of another pool.

@@ -203,9 +203,15 @@ pub fn qemu_command(root: &Root, vmid: u32) -> Result<Vec<u8>, Failure> {
 
 /// A file that `/proc` has of a running VM's QEMU.
 pub fn qemu_file(root: &Root, vmid: u32, name: &str) -> Result<Vec<u8>, Failure> {
-    let pid = root.read_text(format!("/var/run/qemu-server/{vmid}.pid"))?.unwrap_or_default();
-    let path = root.path(format!("/proc/{}/{name}", pid.trim()));
+    let path = root.path(format!("/proc/{}/{name}", qemu_pid(root, vmid)?));
     std::fs::read(&path).map_err(|error| Failure::path("read", &path, &error))
+}
+
+/// The process ID of a running VM's QEMU.
+pub fn qemu_pid(root: &Root, vmid: u32) -> Result<u32, Failure> {
+    let file = format!("/var/run/qemu-server/{vmid}.pid");
+    let pid = root.read_text(&file)?.and_then(|text| text.trim().parse().ok());
+    pid.ok_or_else(|| Failure::new(format!("read {file}"), "it holds no process number"))
 }
 
 /// The container's monitor listens on its command socket (`PVE::LXC::list_active_containers`). A

@@ -8,6 +8,7 @@
 use crate::journal::ledger::Starter;
 use crate::observe::pve::ha;
 use crate::observe::pve::lock::title;
+use crate::sys::procfs::ProcessStat;
 use crate::sys::root::Root;
 
 /// The transient unit in which our service has Proxmox VE start guests.
@@ -38,7 +39,8 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
 
 /// A process and those above it.
 pub fn above(root: &Root, pid: u32) -> impl Iterator<Item = u32> {
-    let above = std::iter::successors(Some(pid), |pid| parent_of(root, *pid));
+    let parent = |pid: &u32| Some(ProcessStat::read(root, *pid).ok()??.parent);
+    let above = std::iter::successors(Some(pid), parent);
     above.take_while(|pid| *pid > 1).take(MOST)
 }
 
@@ -53,12 +55,6 @@ pub fn bulk_starter(root: &Root, pid: u32) -> Starter {
     } else {
         Starter::Boot
     }
-}
-
-/// The fourth field of `/proc/PID/stat`; the second, the program's name, may hold blanks and `)`.
-fn parent_of(root: &Root, pid: u32) -> Option<u32> {
-    let stat = root.read_text(format!("/proc/{pid}/stat")).ok()??;
-    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// The program that a process of this title is, if it starts guests.
@@ -86,14 +82,14 @@ fn program(title: &str) -> Option<Starter> {
 mod tests {
     use super::*;
     use crate::observe::pve::{put, tree};
+    use crate::sys::procfs::stat_text;
 
     /// The starter where these processes are above the hookscript, the nearest first.
     fn below(titles: &[&str]) -> Starter {
         let (_directory, root) = tree::<&str>(&[]);
-        for (n, title) in titles.iter().enumerate() {
-            let pid = 100 + n;
+        for (pid, title) in (100..).zip(titles) {
             put(&root, &format!("/proc/{pid}/cmdline"), title.replace(' ', "\0"));
-            put(&root, &format!("/proc/{pid}/stat"), format!("{pid} (a) b) S {} 1 1 0", pid + 1));
+            put(&root, &format!("/proc/{pid}/stat"), stat_text('S', pid + 1, 1, 0));
         }
         starter(&root, 516, 100)
     }

@@ -11,6 +11,7 @@ use super::starter::bulk_starter;
 use crate::journal::deferred_starts::{read_json, write_json};
 use crate::observe::boot_facts::{TaskFacts, TaskKind, TaskStatus};
 use crate::sys::process::masked;
+use crate::sys::procfs::ProcessStat;
 use crate::sys::retry::until;
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
@@ -30,6 +31,8 @@ const INTERRUPTED: [&str; 3] =
     ["received interrupt", "interrupted by signal", "got unexpected control message"];
 /// How long the last line of a log may take after its worker has gone: its parent writes it.
 const LAST_LINE: Duration = Duration::from_secs(2);
+/// How far the time of a file may be behind the clock: the kernel takes it at its ticks.
+const FILE_TIMES: Duration = Duration::from_millis(20);
 /// How many characters of a line are quoted. A timeout's has QEMU's whole command line.
 const QUOTED: usize = 200;
 /// Tasks by which a person decides that a stopped guest is not to start by itself: it was stopped,
@@ -142,6 +145,23 @@ impl Tasks {
         })
     }
 
+    /// When a start failed that was let through at a time since the boot, and after which the guest
+    /// did not run. `None` if its task has succeeded or still runs. A backup or a rollback starts a
+    /// guest without a task of that kind; such a start counts as having failed at once.
+    pub fn start_failed_at(&self, vmid: u32, let_through: Duration) -> Option<Duration> {
+        let is_earlier_start = |task: &Task| task.is_start(vmid) && task.begun <= let_through;
+        let Some(task) = self.read().into_iter().rfind(is_earlier_start) else {
+            return Some(let_through);
+        };
+        let status = task.logged_status()?;
+        let ended = since_boot().saturating_sub(now().checked_sub(modified(&task.path)?)?);
+        match status {
+            _ if ended + FILE_TIMES < let_through => Some(let_through),
+            TaskStatus::Done => None,
+            _ => Some(ended.max(let_through)),
+        }
+    }
+
     /// When a file was last written, since the boot, or zero if before. `None` if the guest has
     /// started since, in this boot or an earlier one.
     pub fn written_since_last_start(&self, vmid: u32, file: &Path) -> Option<Duration> {
@@ -240,16 +260,10 @@ impl Task {
     /// Whether its worker may still run. As for Proxmox VE, a zombie does not, nor does a later
     /// process with the same ID (`PVE::ProcFSTools::check_process_running`).
     fn is_alive(&self, root: &Root) -> bool {
-        let stat = match root.read_text(format!("/proc/{}/stat", self.pid)) {
-            Ok(Some(stat)) => stat,
-            missing => return missing.is_err(),
+        let is_worker = |stat: ProcessStat| {
+            !stat.is_zombie() && u128::from(stat.started) == self.begun.as_millis() / 10
         };
-        // The program's name, in parentheses, may hold blanks and `)`.
-        let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-        let fields: Vec<&str> = fields.split_whitespace().collect();
-        let ticks = fields.get(19).and_then(|ticks| ticks.parse::<u128>().ok());
-        !matches!(fields.first(), Some(&"Z" | &"X"))
-            && ticks.is_none_or(|ticks| ticks == self.begun.as_millis() / 10)
+        ProcessStat::read(root, self.pid).map_or(true, |stat| stat.is_some_and(is_worker))
     }
 }
 
@@ -437,6 +451,25 @@ mod tests {
         assert!(!was_at(516, 1_000_004) && !was_at(516, 1_000_030) && !was_at(517, 1_000_010));
         set_modified(&tasks.read()[0].path, 20);
         assert!(was_at(516, 1_000_006) && was_at(516, 19) && !was_at(516, 30), "set back");
+    }
+
+    #[test]
+    fn a_start_has_failed_when_its_task_did() {
+        // The task ended 4 s ago. Returns how long ago the start failed.
+        let age = |what: &str, log: &str, let_through: u64| {
+            let (_directory, root) = node(&[(1, what, log)]);
+            let tasks = of_boot(&root, 60, 1_000_060);
+            let file = std::fs::File::options().append(true).open(&tasks.read()[0].path).unwrap();
+            file.set_modified(UNIX_EPOCH + now() - Duration::from_secs(4)).unwrap();
+            let uptime = since_boot();
+            let failed = tasks.start_failed_at(516, uptime - Duration::from_secs(let_through))?;
+            Some((uptime - failed).as_secs_f32().round())
+        };
+        assert_eq!(age("qmstart:516", "TASK ERROR: QEMU exited\n", 9), Some(4.0));
+        assert_eq!(age("qmstart:516", "TASK OK\n", 9), None);
+        assert_eq!(age("qmstart:516", "still starting\n", 9), None);
+        assert_eq!(age("qmstart:517", "TASK OK\n", 9), Some(9.0), "it has no task");
+        assert_eq!(age("qmstart:516", "TASK OK\n", 2), Some(2.0), "that was an earlier start");
     }
 
     #[test]

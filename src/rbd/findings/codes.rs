@@ -510,7 +510,7 @@ codes! { findings {
         MadeSure
         "before you remove it, find out whether it belongs to another cluster that uses the pool, \
             to a backup, or to a guest that is being restored";
-    LockDying "lock-dying" Blocker {RisksData}
+    LockDying "lock-dying" Blocker/Warning {RisksData}
         "a client that has just died still has the image open; Ceph will drop it soon"
         Anytime
         "Ceph drops a dead client within 30 s, or a little more";

@@ -447,6 +447,11 @@ variants! {
             remedy "let librbd break the lock; this puts {owner} on the OSD blocklist, for an hour \
                 unless `mon_osd_blocklist_default_expire` says otherwise";
     }
+    LockDying {
+        WatchOfExitedQemu Anytime as Warning by Hint
+            summary "Ceph still lists the client of a QEMU that has exited"
+            remedy "this does not stop a start; Ceph drops a dead client within 30 s";
+    }
     LockBreakNotPermitted {
         LockCapsUnread { compare } MadeSure
             remedy "{compare}. Then give the user `profile rbd` on the monitors";

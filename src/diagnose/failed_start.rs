@@ -1,0 +1,243 @@
+//! The watch that a QEMU leaves when it exits during its start. Pure.
+//!
+//! Its client was never recorded, so there is no proof that it is dead, only strong evidence. That
+//! is enough to let the next start go on, as it would without this tool. The watch stays among the
+//! image's watchers, so it still forbids every change.
+
+use crate::journal::last_start::{EarlierWatch, StartNote};
+use crate::observe::pve::guest::Access;
+use crate::observe::survey::{DiskFacts, Survey};
+use crate::rbd::features::Features;
+use crate::rbd::lock::Watcher;
+use crate::sys::reading::Reading;
+use std::ops::Range;
+use std::time::Duration;
+
+/// Where a process can have memory. Any other cookie is a kernel's, or a counter, and it means
+/// nothing that no process has it.
+const USER_SPACE: Range<u64> = 1 << 22..1 << 56;
+
+/// How long ago the start failed that has left this watch; `None` if there is any doubt that one
+/// did.
+pub fn left_by_failed_start(
+    survey: &Survey,
+    disk: &DiskFacts,
+    watch: &Watcher,
+) -> Option<Duration> {
+    let now = survey.node.client_evidence.failed_start.as_ref()?.now;
+    now.checked_sub(left_at(survey, disk, watch)?)
+}
+
+/// The same as a time since the boot.
+fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duration> {
+    let (node, facts) = (&survey.node, disk.facts()?);
+    let start = node.client_evidence.failed_start.as_ref()?;
+    let is_stopped_here = survey.guest.node == node.name && node.running == Reading::Known(false);
+    // A client needs the lock to write.
+    let has_no_writer =
+        facts.features.contains(Features::EXCLUSIVE_LOCK) && facts.lock.known()?.lockers.is_empty();
+    let (_, unowned) = (node.kernel.mappings.known()?, start.unowned_cookies.known()?);
+    let has_no_process = |watch: &Watcher| {
+        node.has_client(&watch.address)
+            && !survey.is_kernels(&watch.address)
+            && USER_SPACE.contains(&watch.cookie)
+            && unowned.contains(&watch.cookie)
+    };
+    if !is_stopped_here || !has_no_writer || !has_no_process(watch) {
+        return None;
+    }
+    let before = start.note.images.get(&image_key(survey, disk)?)?;
+    let earlier = |watch: &Watcher| before.iter().find(|earlier| earlier.watcher == *watch);
+    let failed_at = match earlier(watch) {
+        // Two starts in a row have failed. The first one's watch gets no more time by that.
+        Some(earlier) => earlier.left_at?,
+        None => {
+            // QEMU opens an image once, so one of two new watches is another client's.
+            let is_new = |watch: &&Watcher| earlier(watch).is_none() && has_no_process(watch);
+            (facts.watchers.known()?.iter().filter(is_new).count() == 1)
+                .then_some(start.failed_at)?
+        }
+    };
+    (start.now.checked_sub(failed_at)? <= *start.watch_timeout.known()?).then_some(failed_at)
+}
+
+/// The name of a disk's image in a [`StartNote`]; `None` unless QEMU opens it with librbd.
+fn image_key(survey: &Survey, disk: &DiskFacts) -> Option<String> {
+    let image = survey.identity(disk).filter(|_| disk.disk.access == Access::Librbd)?;
+    Some(format!("{}/{}/{}", image.fsid, image.pool, image.id?))
+}
+
+/// What to note of a start that is let through `at` a time since the boot.
+pub fn start_note(survey: &Survey, at: Duration) -> StartNote {
+    let of_disk = |disk: &DiskFacts| {
+        let earlier = |watcher: &Watcher| EarlierWatch {
+            watcher: watcher.clone(),
+            left_at: left_at(survey, disk, watcher),
+        };
+        let watches = disk.facts()?.watchers.known()?.iter().map(earlier).collect();
+        Some((image_key(survey, disk)?, watches))
+    };
+    StartNote { at, images: survey.disks.iter().filter_map(of_disk).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnose::diagnose;
+    use crate::diagnose::finding::Finding;
+    use crate::diagnose::outlook::{Outlook, WaitReason};
+    use crate::observe::client_evidence::FailedStart;
+    use crate::plan::earlier_reasons::EarlierReasons;
+    use crate::plan::order::plan;
+    use crate::rbd::findings::Code;
+    use crate::settings::Settings;
+    use crate::settings::policy::Policy;
+    use serde_json::{Value, json};
+
+    const COOKIE: u64 = 0x7f00_0000_1000;
+    const HERE: &str = "10.0.0.11:0/7";
+    const SECOND: &str = "10.0.0.11:0/8";
+
+    fn image(survey: &mut Value) -> &mut Value {
+        &mut survey["disks"][0]["reading"]["found"]
+    }
+
+    fn start(survey: &mut Value) -> &mut Value {
+        &mut survey["node"]["client_evidence"]["failed_start"]
+    }
+
+    fn unread() -> Value {
+        json!({ "unknown": { "what": "read it", "errno": 5, "message": "I/O error" } })
+    }
+
+    fn parsed(survey: &Value) -> Survey {
+        serde_json::from_value(survey.clone()).unwrap()
+    }
+
+    /// A start is let through at this second and fails in the next. Its QEMU leaves a watch, and
+    /// the survey is taken ten seconds later.
+    fn fail(survey: &mut Value, at: u64, address: &str) {
+        let note = start_note(&parsed(survey), Duration::from_secs(at));
+        let watch = json!({ "client": at, "address": address, "cookie": COOKIE });
+        image(survey)["watchers"]["known"].as_array_mut().unwrap().push(watch);
+        survey["node"]["whereabouts"][address] = json!("this node");
+        *start(survey) = json!(FailedStart {
+            note,
+            failed_at: Duration::from_secs(at + 1),
+            now: Duration::from_secs(at + 11),
+            watch_timeout: Reading::Known(Duration::from_secs(30)),
+            unowned_cookies: Reading::Known([COOKIE].into()),
+        });
+    }
+
+    fn after_failure() -> Value {
+        let mut survey = json!(Survey::example());
+        fail(&mut survey, 100, HERE);
+        survey
+    }
+
+    fn policy() -> Policy {
+        Policy::new(Settings::default().for_guest(516, ["ceph-vm", "ceph-krbd"]))
+    }
+
+    fn findings(survey: &Value) -> Vec<Finding> {
+        diagnose(&parsed(survey), &policy())
+    }
+
+    fn is_in_use(survey: &Value) -> bool {
+        findings(survey).iter().any(|finding| finding.code == Code::InUseElsewhere)
+    }
+
+    #[test]
+    fn the_watch_of_a_failed_start_stops_no_start_and_permits_no_change() {
+        let mut survey = after_failure();
+        image(&mut survey)["flags"]["known"]["object_map_invalid"] = json!(true);
+        let found = findings(&survey);
+        assert!(!Outlook::of(&found).stops(), "{found:#?}");
+        assert_eq!(plan(&found, &policy()), []);
+        let said = "left by the guest's own QEMU, whose start failed 10 s ago";
+        assert!(found.iter().any(|finding| finding.detail.ends_with(said)), "{found:#?}");
+    }
+
+    #[test]
+    fn a_start_that_needs_a_change_waits_for_the_watch_to_go() {
+        let mut survey = after_failure();
+        let record = json!({ "image": image(&mut survey)["id"], "node": "pve1", "boot": "b",
+            "client": 3, "address": SECOND, "features": ["layering"] });
+        image(&mut survey)["marks"] = json!({ "known": { "client": record } });
+        let wait = Outlook::of(&findings(&survey)).wait_reason(&parsed(&survey));
+        assert_eq!(wait, Some(WaitReason::Repair));
+    }
+
+    #[test]
+    fn any_doubt_makes_it_another_client() {
+        fn cookie(survey: &mut Value, cookie: u64) {
+            image(survey)["watchers"]["known"][0]["cookie"] = json!(cookie);
+            start(survey)["unowned_cookies"]["known"] = json!([cookie]);
+        }
+        type Case = (&'static str, fn(&mut Value));
+        let cases: [Case; 18] = [
+            ("no start has failed", |it| *start(it) = Value::Null),
+            ("it failed too long ago", |it| start(it)["now"]["secs"] = json!(132)),
+            ("the timeout is shorter", |it| start(it)["watch_timeout"]["known"]["secs"] = json!(9)),
+            ("the timeout is unknown", |it| start(it)["watch_timeout"] = unread()),
+            ("a script has the cookie", |it| start(it)["unowned_cookies"]["known"] = json!([])),
+            ("a process cannot be read", |it| start(it)["unowned_cookies"] = unread()),
+            ("a kernel's cookie", |it| cookie(it, 0xffff_0000_0000_0001)),
+            ("a counter as a cookie", |it| cookie(it, 1)),
+            ("another host", |it| it["node"]["whereabouts"] = json!({})),
+            ("the guest may run", |it| it["node"]["running"] = unread()),
+            ("a disk of krbd", |it| it["disks"][0]["access"] = json!("krbd")),
+            ("the mappings are unknown", |it| it["node"]["kernel"]["mappings"] = unread()),
+            ("a mapping has the address", |it| {
+                it["node"]["kernel"]["mappings"] = json!({ "known": [{ "id": 0, "pool": "vms",
+                    "image": "other", "fsid": "f", "client_address": HERE, "client": 3,
+                    "image_id": "1", "options": "" }] });
+            }),
+            ("a disk that was added later", |it| image(it)["id"] = json!("another")),
+            ("no exclusive-lock", |it| image(it)["features"] = json!(["layering"])),
+            ("the lock is unknown", |it| image(it)["lock"] = unread()),
+            ("the lock is held", |it| {
+                let owner = json!({ "client": "client.4", "cookie": "auto 4", "address": SECOND });
+                image(it)["lock"]["known"] =
+                    json!({ "tag": "internal", "exclusive": true, "lockers": [owner] });
+            }),
+            ("a masqueraded machine has come too", |it| {
+                let note = start(it)["note"].clone();
+                fail(it, 100, SECOND);
+                start(it)["note"] = note;
+            }),
+        ];
+        assert!(!is_in_use(&after_failure()));
+        for (what, change) in cases {
+            let mut survey = after_failure();
+            change(&mut survey);
+            assert!(is_in_use(&survey), "{what}");
+        }
+    }
+
+    #[test]
+    fn an_earlier_watch_is_only_a_failed_starts_if_it_was_then_and_for_no_longer() {
+        let mut survey = after_failure();
+        fail(&mut survey, 111, SECOND);
+        assert!(!is_in_use(&survey), "two starts have failed");
+        start(&mut survey)["now"]["secs"] = json!(132);
+        assert!(is_in_use(&survey), "the first watch has outlived the timeout");
+
+        let mut survey = after_failure();
+        *start(&mut survey) = Value::Null;
+        fail(&mut survey, 111, SECOND);
+        assert!(is_in_use(&survey), "nothing explained the first watch");
+    }
+
+    #[test]
+    fn earlier_evidence_removes_no_reason() {
+        let (mut locked, mut unreadable) = (after_failure(), json!(Survey::example()));
+        image(&mut locked)["lock"] = unread();
+        image(&mut unreadable)["watchers"] = unread();
+        let mut earlier = EarlierReasons::default();
+        let stops = [locked, unreadable, after_failure()]
+            .map(|survey| Outlook::of(&earlier.judge(&parsed(&survey), &policy())).stops());
+        assert_eq!(stops, [true, true, false]);
+    }
+}

@@ -1,0 +1,51 @@
+//! The watches that a VM's images had when its last start was let through:
+//! `/run/rbd-preflight/last-start,VMID`. The note is removed once the VM runs. No hook is called
+//! after a start that fails, so a note that is still there is all that the next start has.
+
+use super::deferred_starts::{read_json, write_json};
+use crate::rbd::lock::Watcher;
+use crate::sys::private_dir::{PrivateDir, RUN};
+use crate::sys::root::Root;
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// What was there when a start was let through.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StartNote {
+    /// When that was, since the boot.
+    pub at: Duration,
+    /// The watches of each image that QEMU was to open, by `FSID/POOL/ID`. An image whose watches
+    /// could not be read is missing.
+    pub images: BTreeMap<String, Vec<EarlierWatch>>,
+}
+
+/// A watch that an image had before a start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct EarlierWatch {
+    /// Its client and cookie.
+    pub watcher: Watcher,
+    /// If the start before that one had left it behind: when that start failed, since the boot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_at: Option<Duration>,
+}
+
+fn file_of(vmid: u32) -> String {
+    format!("last-start,{vmid}")
+}
+
+pub fn write_start_note(root: &Root, vmid: u32, note: &StartNote) -> Result<()> {
+    write_json(root, &file_of(vmid), note)
+}
+
+/// `None` if there is no note, or none that can be read.
+pub fn read_start_note(root: &Root, vmid: u32) -> Option<StartNote> {
+    read_json(root, &file_of(vmid)).ok()?
+}
+
+pub fn remove_start_note(root: &Root, vmid: u32) -> Result<()> {
+    PrivateDir::open(&root.path(RUN))?.map_or(Ok(()), |directory| directory.remove(&file_of(vmid)))
+}

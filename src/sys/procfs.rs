@@ -1,0 +1,218 @@
+//! Processes as `/proc` shows them: whether one still runs, and what lies in its memory.
+
+use crate::sys::reading::Failure;
+use crate::sys::root::Root;
+use nix::libc::{ENOENT, ESRCH};
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// The size of a heap that the C library makes for threads (`HEAP_MAX_SIZE` in glibc's
+/// `malloc/arena.c`). A larger mapping may be a guest's memory.
+const HEAP: u64 = 64 << 20;
+
+/// Some fields of `/proc/PID/stat` (proc_pid_stat(5)).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ProcessStat {
+    /// The state of its first thread: `R`, `S`, `D`, `Z` and so on.
+    pub state: char,
+    /// The ID of its parent.
+    pub parent: u32,
+    /// The number of its threads, including a first one that is a zombie.
+    pub threads: u32,
+    /// When it started, in hundredths of a second since the boot.
+    pub started: u64,
+}
+
+impl ProcessStat {
+    /// Reads it; `None` if there is no such process.
+    ///
+    /// # Errors
+    /// It cannot be read or understood, or `/proc` may hide the process.
+    pub fn read(root: &Root, pid: u32) -> Result<Option<Self>, Failure> {
+        let Some(text) = read_file(root, pid, "stat")? else {
+            return shows_all(root).map(|()| None);
+        };
+        let failure = || Failure::new(format!("read /proc/{pid}/stat"), "it is not understood");
+        Self::parse(&text).map(Some).ok_or_else(failure)
+    }
+
+    /// Parses the file. Its second field, the program's name, may hold blanks and `)`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
+        let field = |number: usize| fields.get(number - 3);
+        Some(Self {
+            state: field(3)?.parse().ok()?,
+            parent: field(4)?.parse().ok()?,
+            threads: field(20)?.parse().ok()?,
+            started: field(22)?.parse().ok()?,
+        })
+    }
+
+    /// Whether its first thread has exited. Others may still run.
+    pub fn is_zombie(self) -> bool {
+        matches!(self.state, 'Z' | 'X')
+    }
+
+    /// Whether all its threads have exited, so that it has no memory and no connections.
+    pub fn has_exited(self) -> bool {
+        self.is_zombie() && self.threads <= 1
+    }
+}
+
+/// One process in one boot. Its ID alone may be given out again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ProcessIdentity {
+    /// Its ID.
+    pub pid: u32,
+    /// When it started, in hundredths of a second since the boot.
+    pub started: u64,
+    /// The namespace in which it has that ID: `pid:[4026531836]`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+}
+
+/// The PID namespace of this process. In another one, the same IDs mean other processes.
+pub fn pid_namespace(root: &Root) -> Option<String> {
+    std::fs::read_link(root.path("/proc/self/ns/pid")).ok()?.to_str().map(str::to_owned)
+}
+
+/// The IDs of all processes.
+///
+/// # Errors
+/// `/proc` cannot be listed, or may hide some.
+pub fn pids(root: &Root) -> Result<Vec<u32>, Failure> {
+    shows_all(root)?;
+    Ok(root.names("/proc")?.iter().filter_map(|name| name.parse().ok()).collect())
+}
+
+/// With the mount option `hidepid`, a process that may not be inspected seems not to exist. A
+/// test's tree has only the processes that were put there.
+fn shows_all(root: &Root) -> Result<(), Failure> {
+    let failure = || Failure::new("read /proc", "it does not show all processes");
+    (!root.is_system() || root.exists("/proc/1")?).then_some(()).ok_or_else(failure)
+}
+
+/// A file of a process; `None` if the process is gone.
+fn read_file(root: &Root, pid: u32, name: &str) -> Result<Option<String>, Failure> {
+    let path = root.path(format!("/proc/{pid}/{name}"));
+    match std::fs::read(&path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(error) if matches!(error.raw_os_error(), Some(ENOENT | ESRCH)) => Ok(None),
+        Err(error) => Err(Failure::path("read", &path, &error)),
+    }
+}
+
+/// Returns those of the addresses that lie in a process's [`own_memory`]. Address spaces are laid
+/// out at random, so another process rarely has something at the same address.
+///
+/// # Errors
+/// The process may still run, and its memory cannot be listed.
+pub fn in_memory(root: &Root, pid: u32, addresses: &[u64]) -> Result<Vec<u64>, Failure> {
+    let maps = read_file(root, pid, "maps")?.unwrap_or_default();
+    // The list is the first thread's, which may have exited before the others.
+    if maps.is_empty() && ProcessStat::read(root, pid)?.is_some_and(|stat| stat.threads > 1) {
+        return Err(Failure::new(format!("read /proc/{pid}/maps"), "the process is exiting"));
+    }
+    let mut memory = own_memory(&maps);
+    memory.retain(|piece| addresses.iter().any(|address| piece.contains(address)));
+    // Only `smaps` tells a guest's memory from a heap, but the kernel counts every page for it.
+    if memory.iter().any(|piece| piece.end - piece.start > HEAP) {
+        memory = own_memory(&read_file(root, pid, "smaps")?.unwrap_or_default());
+    }
+    let is_there = |address: &u64| memory.iter().any(|piece| piece.contains(address));
+    Ok(addresses.iter().copied().filter(is_there).collect())
+}
+
+/// The writable memory in `/proc/PID/maps` or `smaps`. The latter also shows which of it is a
+/// guest's, which is left out: QEMU marks that as not to be copied at a fork (`dc`).
+pub fn own_memory(maps: &str) -> Vec<Range<u64>> {
+    let mut pieces: Vec<(Range<u64>, bool)> = Vec::new();
+    for line in maps.lines() {
+        match (line.strip_prefix("VmFlags:"), pieces.last_mut()) {
+            (Some(flags), Some((_, is_own))) => *is_own &= !flags.split(' ').any(|it| it == "dc"),
+            _ => pieces.extend(piece(line)),
+        }
+    }
+    pieces.into_iter().filter(|(_, is_own)| *is_own).map(|(piece, _)| piece).collect()
+}
+
+/// The addresses of `7f21c0000000-7f21c4000000 rw-p …`, and whether they are writable.
+fn piece(line: &str) -> Option<(Range<u64>, bool)> {
+    let (addresses, rest) = line.split_once(' ')?;
+    let (start, end) = addresses.split_once('-')?;
+    let [start, end] = [start, end].map(|hex| u64::from_str_radix(hex, 16).ok());
+    (start? < end?).then_some((start?..end?, rest.starts_with("rw")))
+}
+
+/// The text of `/proc/PID/stat` for a test's tree.
+#[cfg(test)]
+pub fn stat_text(state: char, parent: u32, threads: u32, started: u64) -> String {
+    format!("12 (a) S 1 (b) {state} {parent} {}{threads} 0 {started} 0\n", "1 ".repeat(15))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::pve::{put, tree};
+    use crate::sys::retry::until;
+    use std::process::{Command, Stdio};
+    use std::time::Duration;
+
+    #[test]
+    fn a_programs_name_may_look_like_the_rest_of_its_line() {
+        let stat = ProcessStat { state: 'D', parent: 42, threads: 7, started: 900 };
+        assert_eq!(ProcessStat::parse(&stat_text('D', 42, 7, 900)), Some(stat));
+        assert_eq!(ProcessStat::parse("12 (a) S 1 12"), None);
+    }
+
+    #[test]
+    fn a_process_that_cannot_be_read_is_not_missing() {
+        let (_directory, root) = tree::<&str>(&[]);
+        put(&root, "/proc/8/stat", "");
+        put(&root, "/proc/9/stat/x", "");
+        assert_eq!(ProcessStat::read(&root, 7), Ok(None));
+        assert!(ProcessStat::read(&root, 8).is_err() && ProcessStat::read(&root, 9).is_err());
+    }
+
+    /// Its first thread exits, and a second one waits for the end of the input.
+    #[test]
+    fn a_zombie_has_not_exited_while_it_has_threads() {
+        let script = "import ctypes, os, threading\n\
+            threading.Thread(target=lambda: (os.read(0, 1), os._exit(0))).start()\n\
+            ctypes.CDLL(None).pthread_exit(0)";
+        let mut python = Command::new("python3");
+        let mut child = python.args(["-c", script]).stdin(Stdio::piped()).spawn().unwrap();
+        let (root, pid) = (Root::new("/"), child.id());
+        let stat = || ProcessStat::read(&root, pid).unwrap().unwrap();
+        let soon = |is: &dyn Fn() -> bool| {
+            assert!(until(Duration::from_secs(60), Duration::from_millis(10), is));
+        };
+        soon(&|| stat().is_zombie());
+        assert_eq!((stat().parent, stat().has_exited()), (std::process::id(), false));
+        assert!(in_memory(&root, pid, &[4096]).is_err());
+        drop(child.stdin.take());
+        soon(&|| stat().has_exited());
+        assert_eq!(in_memory(&root, pid, &[4096]), Ok(Vec::new()));
+        child.wait().unwrap();
+        assert_eq!(ProcessStat::read(&root, pid), Ok(None));
+    }
+
+    #[test]
+    fn neither_a_guests_memory_nor_reserved_addresses_are_a_processs_own() {
+        let pieces = [
+            ("100000000-200000000 rw-p 00000000 00:00 0", "rd wr mr mw me dc ac hg mg"),
+            ("200000000-300000000 rw-p 00000000 00:00 0 [heap]", "rd wr mr mw me ac"),
+            ("300000000-300021000 rw-p 00000000 00:00 0", "rd wr mr mw me nr"),
+            ("300021000-304000000 ---p 00000000 00:00 0", "mr mw me nr"),
+        ];
+        let maps = pieces.map(|(line, _)| format!("{line}\n")).concat();
+        let smaps = pieces.map(|(line, flags)| format!("{line}\nSize: 4 kB\nVmFlags: {flags} \n"));
+        let (_directory, root) = tree(&[("/proc/7/maps", &maps)]);
+        let [guest, heap, arena, reserved] = [1 << 32, 2 << 32, 3 << 32, (3 << 32) + (1 << 20)];
+        assert_eq!(in_memory(&root, 7, &[arena, reserved]), Ok(vec![arena]), "without smaps");
+        put(&root, "/proc/7/smaps", smaps.concat());
+        assert_eq!(in_memory(&root, 7, &[guest, heap, arena, reserved]), Ok(vec![heap, arena]));
+    }
+}

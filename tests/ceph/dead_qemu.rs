@@ -1,0 +1,213 @@
+//! Starts after a real QEMU has died: its clients hold up nothing, and no living client is taken
+//! for one of them. The tree's /proc shows only the processes that are linked into it; any other
+//! client is like that of a machine behind the same NAT.
+
+use crate::common::guest::TOOLS;
+use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
+use crate::common::{Lab, succeed, wait_until};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use rbd_preflight::sys::procfs::ProcessStat;
+use rbd_preflight::sys::root::Root;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// A VM whose disks QEMU opens itself. The guest writes to each.
+struct Vm<'a> {
+    node: &'a Node,
+    vmid: u32,
+    images: Vec<String>,
+    qemu: Option<u32>,
+}
+
+impl<'a> Vm<'a> {
+    fn new(node: &'a Node) -> Self {
+        let mut vm = Self { node, vmid: new_vmid(), images: Vec::new(), qemu: None };
+        vm.add_disk();
+        vm
+    }
+
+    fn add_disk(&mut self) {
+        let vmid = self.vmid;
+        self.images.push(format!("rbd/vm-{vmid}-disk-{}", self.images.len()));
+        self.node.image(self.images.last().unwrap(), DEFAULT);
+        let line = |n| format!("scsi{n}: ceph-librbd:vm-{vmid}-disk-{n},size=8M\n");
+        self.node.vm(vmid, &(0..self.images.len()).map(line).collect::<String>());
+    }
+
+    fn hook(&self, phase: &str) -> Ran {
+        self.node.run(["hook", &self.vmid.to_string(), phase])
+    }
+
+    /// Runs QEMU with further options; returns whether it has started.
+    fn run_qemu(&self, options: &str) -> bool {
+        let rom = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
+        succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
+        let (conf, keyring) = (self.node.lab.conf(), self.node.lab.keyring("admin"));
+        let url = |image| format!("rbd:{image}:conf={conf}:id=admin:keyring={keyring}");
+        let mut qemu = Command::new("unshare");
+        qemu.args(["--mount", "sh", "-euc", "mount --bind \"$0\" /run; exec \"$@\""])
+            .arg(self.node.path("/run"))
+            .args([&format!("{TOOLS}/run"), &self.vmid.to_string(), rom.to_str().unwrap()])
+            .args(["drive", "none", "default"])
+            .args(self.images.iter().map(url))
+            .env("LAB_QEMU", format!("qemu-system-x86_64 {options}"));
+        qemu.output().unwrap().status.success()
+    }
+
+    fn pid_file(&self) -> std::path::PathBuf {
+        self.node.path(&format!("/run/qemu-server/{}.pid", self.vmid))
+    }
+
+    /// Starts it as Proxmox VE does; returns what the hook said before.
+    fn start(&mut self) -> String {
+        let before = self.hook("pre-start");
+        assert!(before.code == 0 && self.run_qemu(""), "{before:?}");
+        let pid = std::fs::read_to_string(self.pid_file()).unwrap().trim().parse().unwrap();
+        self.qemu = Some(pid);
+        show_process(self.node, pid, pid);
+        assert_eq!(self.hook("post-start").code, 0);
+        self.writes_on();
+        before.stderr
+    }
+
+    fn fail_to_start(&self) {
+        let before = self.hook("pre-start");
+        assert!(before.code == 0 && !self.run_qemu("-device no-such-device"), "{before:?}");
+    }
+
+    fn writes_on(&self) {
+        let file = self.node.path(&format!("/run/lab-guest.{}", self.vmid));
+        let log = || std::fs::read_to_string(&file).unwrap();
+        let before = log().lines().count();
+        wait_until("the guest to write", SOON, || log().lines().count() > before + 20);
+        assert!(!log().contains("error"), "{}", log());
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.qemu.unwrap().try_into().unwrap()), signal).unwrap();
+    }
+
+    /// Returns the ID that its QEMU had.
+    fn kill(&mut self) -> u32 {
+        self.signal(Signal::SIGKILL);
+        let pid = self.qemu.take().unwrap();
+        let stat = || ProcessStat::read(&Root::new("/"), pid).unwrap();
+        wait_until("QEMU to exit", SOON, || stat().is_none_or(ProcessStat::has_exited));
+        pid
+    }
+
+    fn clients(&self) -> Vec<String> {
+        let status = self.node.lab.rbd_json(&["status", &self.images[0]]);
+        let watchers = status["watchers"].as_array().unwrap().iter();
+        watchers.map(|watcher| watcher["address"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// The hook does not let it start, and fences nothing.
+    fn assert_refused(&self, why: &str) {
+        let (before, settings) = (blocklist(self.node), "/etc/rbd-preflight/config.yaml");
+        self.node.write(settings, "watcher_grace: 1\n");
+        let hook = self.hook("pre-start");
+        self.node.write(settings, "");
+        assert!(hook.code == 4 && hook.stderr.contains("in-use-elsewhere"), "{why}: {hook:?}");
+        assert_eq!(blocklist(self.node), before, "{why}");
+    }
+
+    fn seen(&self, code: &str) -> String {
+        finding(&self.node.check(self.vmid), code)["detail"].as_str().unwrap().to_owned()
+    }
+}
+
+impl Drop for Vm<'_> {
+    fn drop(&mut self) {
+        if self.qemu.is_some() {
+            self.signal(Signal::SIGKILL);
+        }
+    }
+}
+
+/// Makes a real process appear in the node's /proc, under an ID.
+fn show_process(node: &Node, real: u32, id: u32) {
+    let link = node.path(&format!("/proc/{id}"));
+    let _ = std::fs::remove_file(&link);
+    std::os::unix::fs::symlink(format!("/proc/{real}"), link).unwrap();
+}
+
+fn blocklist(node: &Node) -> Vec<String> {
+    let list = node.lab.ceph(&["osd", "blocklist", "ls"]);
+    list.split_whitespace().filter(|word| word.contains('/')).map(str::to_owned).collect()
+}
+
+/// A script on the node that has an image open, and takes no lock, until its input ends.
+fn open_by_script(node: &Node, image: &str) -> Child {
+    let script = "import rados, rbd, sys\n\
+        with rados.Rados(conffile=sys.argv[1], rados_id='admin') as c, c.open_ioctx('rbd') as io:\n\
+        \twith rbd.Image(io, sys.argv[2]) as image:\n\
+        \t\tprint(flush=True); sys.stdin.read(); image.read(0, 512)";
+    let mut python = Command::new("/usr/bin/python3");
+    python.args(["-c", script, &node.lab.conf(), image.trim_start_matches("rbd/")]);
+    let mut child = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    show_process(node, child.id(), child.id());
+    child
+}
+
+/// The script could still read the image.
+fn close(mut script: Child) {
+    assert!(script.wait().unwrap().success());
+}
+
+/// Ceph keeps a dead client's watch for longer than the test takes, however slow the machine is.
+#[test]
+fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
+    let node = Node::on(Lab::own(&["--watch-timeout", "900"]));
+    node.write("/proc/sys/kernel/random/boot_id", "only\n");
+    let mut vm = Vm::new(&node);
+
+    vm.fail_to_start();
+    assert!(vm.seen("lock-dying").contains("the guest's own QEMU, whose start failed"));
+    let script = open_by_script(&node, &vm.images[0]);
+    vm.assert_refused("a script has the image open");
+    close(script);
+    vm.fail_to_start();
+    let said = vm.start();
+    assert!(said.contains("the guest's own QEMU, whose start failed"), "{said}");
+    assert_eq!((vm.clients().len(), blocklist(&node).len(), node.journal().len()), (3, 0, 0));
+    let record = node.lab.rbd(&["image-meta", "get", &vm.images[0], "rbd-preflight.client"]);
+    assert!(record.contains(&format!(r#""pid":{},"#, vm.qemu.unwrap())), "{record}");
+
+    let mut vm = Vm::new(&node);
+    vm.start();
+    let own = vm.clients();
+    vm.signal(Signal::SIGSTOP);
+    std::fs::remove_file(vm.pid_file()).unwrap();
+    vm.assert_refused("QEMU is stuck, and Proxmox VE has lost track of it");
+    vm.signal(Signal::SIGCONT);
+    vm.writes_on();
+
+    let backup = open_by_script(&node, &vm.images[0]);
+    let pid = vm.kill();
+    vm.assert_refused("a backup has the image open");
+    close(backup);
+
+    show_process(&node, std::process::id(), pid);
+    let left = format!("left by the guest's own QEMU (process {pid}), which has exited");
+    assert!(vm.seen("lock-stale").ends_with(&left), "another process has its ID");
+    let said = vm.start();
+    assert!(said.contains(&left) && !said.contains("checking again"), "{said}");
+    assert_eq!(blocklist(&node), own);
+
+    // QEMU does not have the second disk, and its client is the only one there. A migration's
+    // target takes over the first one.
+    vm.add_disk();
+    let masqueraded = node.lab.writer(&vm.images[1]);
+    assert_eq!(vm.hook("post-start").code, 0);
+    let target = node.lab.writer(&vm.images[0]);
+    vm.kill();
+    vm.assert_refused("other machines write to the disks");
+    assert!(masqueraded.alive() && target.alive());
+}
