@@ -31,12 +31,16 @@ const BY_FILES: &[Code] = &[
     Code::GuestLocked,
     Code::QemuKeyMissing,
     Code::DiskOptionsRefused,
+    Code::DiskDropped,
+    // A survey has these only where they were read.
+    Code::ResourceMissing,
+    Code::ShareOffline,
     // By the list of the cluster's members; without it, the finding does not stop a start.
     Code::GuestOnOtherNode,
 ];
 
 /// Only a rehearsal finds these, and it looks once.
-const OF_A_REHEARSAL: &[Code] = &[Code::ResourceMissing, Code::HaRuleForbids];
+const OF_A_REHEARSAL: &[Code] = &[Code::HaRuleForbids];
 
 /// The reasons against the start after these surveys, taken one after another.
 fn reasons_after(surveys: &[&Value], policy: &Policy) -> BTreeSet<Code> {

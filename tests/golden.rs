@@ -11,14 +11,12 @@ mod proofs;
 use cases::{Case, NOTHING, When, base, cases};
 use proofs::{PROOFS, Proof};
 use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::rehearsal;
 use rbd_preflight::diagnose::{diagnose, orphans};
 use rbd_preflight::observe::gather::ListedPool;
-use rbd_preflight::observe::pve::needs::Lack;
 use rbd_preflight::observe::survey::Survey;
 use rbd_preflight::plan::assessment::GuestReport;
 use rbd_preflight::plan::order::plan;
-use rbd_preflight::rbd::findings::{Advice, Code, Severity, Variant, inspection};
+use rbd_preflight::rbd::findings::{Advice, Code, Variant, inspection};
 use rbd_preflight::report::text::{self, Detail};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
@@ -37,7 +35,6 @@ const OTHERWISE: &[Otherwise] = &[
             --verbose`)",
         orphaned,
     ),
-    (Code::ResourceMissing, "only a rehearsal looks at what else a guest needs of a node", lacking),
     (Code::HaRuleForbids, "only a rehearsal asks HA's rules", forbidden),
     (Code::SnapshotsTooMany, "511 snapshots are no text to be read", many_snapshots),
 ];
@@ -60,15 +57,6 @@ fn with_snapshots(count: u32) -> Vec<Finding> {
     let survey: Survey = serde_json::from_value(survey).unwrap();
     let settings = Settings::default().for_guest(516, survey.storages.keys());
     diagnose(&survey, &Policy::new(settings))
-}
-
-fn lacking() -> Vec<Finding> {
-    let lack = Lack {
-        key: "net0".to_owned(),
-        text: "bridge 'vmbr7' does not exist".to_owned(),
-        severity: Severity::Blocker,
-    };
-    vec![rehearsal::lacking(&lack, &["scsi0"])]
 }
 
 fn forbidden() -> Vec<Finding> {

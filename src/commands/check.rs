@@ -1,10 +1,10 @@
 //! `check`: what would stop a start, and what repair would do. Reads only.
 
 use crate::act::session::GuestSession;
+use crate::commands::checker::Checker;
 use crate::commands::cli::{CheckFilter, CheckOptions};
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::many_guests::{self, LookOptions};
-use crate::commands::node_files::NodeFiles;
 use crate::commands::{gravest, guests, here, other_nodes, saved, show};
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
@@ -16,8 +16,8 @@ use crate::report::layout::hanging;
 use crate::report::many_guests::GuestReports;
 use crate::report::text::Detail;
 use crate::report::{self, json, text};
-use crate::settings::Settings;
 use crate::settings::policy::Policy;
+use crate::settings::{Mode, Settings};
 use crate::sys::exit::{Coded, Exit};
 use crate::sys::plain::plain;
 use crate::sys::root::Root;
@@ -40,15 +40,18 @@ const CLOCKS: Duration = Duration::from_millis(1100);
 /// Checks each guest and prints its report; the exit code is the gravest.
 pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
     let asks_for_many = [options.guests.all, options.cluster, options.here, options.prometheus];
+    // An administrator who names a guest wants it checked, whatever its mode.
+    let despite_mode = !options.guests.named.is_empty() && !options.prometheus;
+    let checker = Checker::new(root, despite_mode);
     if asks_for_many.contains(&true) || options.guests.named.len() > 1 {
-        return many(root, options);
+        return many(root, &checker, options);
     }
     let report = match &options.survey {
         Some(file) => of_saved(file)?,
         None => match guests::vmids(root, &options.guests)?.first() {
             Some(vmid) => {
                 refuse_lost_guest(root, *vmid, LISTING)?;
-                of_guest(root, *vmid, options)?
+                of_guest(root, &checker, *vmid, options)?
             }
             None => return Ok(Exit::Ready),
         },
@@ -63,7 +66,7 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
     }
     show(options.json, || json::guest(&report), |_| in_words(&report, options.verbose));
     let is_live = options.survey.is_none() && !options.json;
-    if is_live && NodeFiles::new(root).starts_later(report.survey.guest.vmid) {
+    if is_live && checker.files.starts_later(report.survey.guest.vmid) {
         let later = report::deferred_starts::starts_later();
         outln!("{}", hanging("", &format!("Its start at boot was deferred: {later}."), width()));
     }
@@ -95,7 +98,7 @@ fn is_on(report: &GuestReport, storage: &str) -> bool {
 }
 
 /// Checks many guests over one connection to each cluster.
-fn many(root: &Root, options: &CheckOptions) -> Result<Exit> {
+fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> {
     ensure!(options.save_survey.is_none(), "--save-survey works for one guest at a time");
     let (began, at) = (Instant::now(), time::now().as_secs());
     let manner = LookOptions {
@@ -103,6 +106,7 @@ fn many(root: &Root, options: &CheckOptions) -> Result<Exit> {
         deadline: options.deadline.filter(|_| !options.here).map(Duration::from_secs),
         at_most: options.deadline.filter(|_| options.here).map(Duration::from_secs),
         patient: false,
+        despite_mode: checker.despite_mode,
         orphans: options.guests.all || options.cluster,
         quiet: options.quiet || options.json || options.prometheus,
     };
@@ -113,7 +117,8 @@ fn many(root: &Root, options: &CheckOptions) -> Result<Exit> {
             true => all_guests(root)?,
             false => guests::files(root, &options.guests)?,
         };
-        many_guests::look_at_guests(root, &files, manner, &assess)?
+        let judge = |survey, policy: &Policy| checker.judge(survey, policy);
+        many_guests::look_at_guests(root, &files, manner, &judge)?
     };
     refuse_unmatched_storage(root, &seen.reports, options)?;
     seen.reports.retain(|report| wanted(report, &options.filter));
@@ -135,7 +140,7 @@ fn many(root: &Root, options: &CheckOptions) -> Result<Exit> {
         out!("{}", report::prometheus::metrics_text(&seen, &nodes, at, took));
         return Ok(Exit::Ready);
     } else {
-        print_many(root, &seen, options);
+        print_many(checker, &seen, options);
     }
     let unread = if seen.unread.is_empty() { Exit::Ready } else { Exit::Error };
     Ok(gravest(seen.reports.iter().map(|report| report.outlook().exit()).chain([unread])))
@@ -143,17 +148,17 @@ fn many(root: &Root, options: &CheckOptions) -> Result<Exit> {
 
 fn wanted(report: &GuestReport, filter: &CheckFilter) -> bool {
     let found = |code: Code| report.findings.iter().any(|finding| finding.code == code);
-    (filter.only.is_empty() || filter.only.contains(&report.verdict()))
+    (filter.only.is_empty() || filter.only.contains(&report.reported_verdict()))
         && filter.storage.as_ref().is_none_or(|storage| is_on(report, storage))
         && filter.code.is_none_or(found)
 }
 
 /// The table, then with `--verbose` each guest's report; of named guests the reports alone.
-fn print_many(root: &Root, seen: &GuestReports, options: &CheckOptions) {
+fn print_many(checker: &Checker, seen: &GuestReports, options: &CheckOptions) {
     let named = !options.guests.named.is_empty();
     if !named {
         out!("{}", report::many_guests::guests_text(seen, options.quiet, width()));
-        let status = options.guests.all.then(|| NodeFiles::new(root).boot_status()).flatten();
+        let status = options.guests.all.then(|| checker.files.boot_status()).flatten();
         let lines = status.iter().flat_map(report::deferred_starts::status_lines);
         let lines: String =
             lines.map(|line| format!("\n{}", hanging("", &line, width()))).collect();
@@ -180,8 +185,19 @@ fn print_many(root: &Root, seen: &GuestReports, options: &CheckOptions) {
     }
 }
 
-fn of_guest(root: &Root, vmid: u32, options: &CheckOptions) -> Result<GuestReport> {
-    let session = GuestSession::open(root, vmid)?;
+fn of_guest(
+    root: &Root,
+    checker: &Checker,
+    vmid: u32,
+    options: &CheckOptions,
+) -> Result<GuestReport> {
+    let mut session = GuestSession::open(root, vmid)?;
+    // The disks are read as with `mode: check`, and judged by the settings as they are.
+    let policy = session.policy.clone();
+    let settings = &mut session.policy.settings;
+    for disks in settings.storages.values_mut().chain([&mut settings.general]) {
+        disks.mode = disks.mode.max(Mode::Check);
+    }
     let deadline =
         options.deadline.map_or(session.policy.settings.check_deadline, Duration::from_secs);
     let end = time::since_boot() + deadline;
@@ -199,6 +215,7 @@ fn of_guest(root: &Root, vmid: u32, options: &CheckOptions) -> Result<GuestRepor
         std::thread::sleep(wait);
         report = assess(session.observe(deadline)?, &session.policy);
     }
+    let report = checker.judge(report.survey, &policy);
     if let Some(file) = &options.save_survey {
         save(file, &report.survey)?;
     }

@@ -12,9 +12,13 @@ use crate::commands::{history, say};
 use crate::flow::node::NodeReading;
 use crate::flow::service::{Service, ServiceEnd};
 use crate::journal::deferred_starts::{ServiceLock, service_runs};
+use crate::observe::pve::node::{guests_of_node, node_name};
+use crate::observe::pve::{guest, ha, storage};
+use crate::rbd::findings::Code;
 use crate::report::deferred_starts::closed_line;
 use crate::report::text::title;
-use crate::settings::Settings;
+use crate::settings::policy::Policy;
+use crate::settings::{Mode, Settings};
 use crate::sys::exit::{Coded, Exit};
 use crate::sys::reading::error_text;
 use crate::sys::root::Root;
@@ -35,6 +39,7 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
     // Before the lock is taken: a hook would take a command that waits for an answer for the
     // service.
     if !options.at_boot && !service_runs(root) {
+        name_unchecked_guests(root);
         chosen = choose_guests(&world.files, asked_at, options.yes)?;
         if chosen.is_empty() {
             return Ok(Exit::Ready);
@@ -50,6 +55,7 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
     let service = Service::open(&world, settings.watcher_grace, (&chosen, asked_at))?;
     if options.at_boot {
         await_quorum(root);
+        name_unchecked_guests(root);
     }
     if let Err(error) = history::read_runs(root).and_then(|runs| ha_hand_back::finish(root, &runs))
     {
@@ -69,6 +75,20 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
     }
     end_bulk_start(root);
     Ok(if end == ServiceEnd::StartsFailed { Exit::Stopped } else { Exit::Ready })
+}
+
+/// Names the guests on Ceph that start at boot or by HA, and that `mode: off` leaves to Proxmox VE.
+fn name_unchecked_guests(root: &Root) {
+    let (settings, _) = Settings::load_readable(root);
+    let managed = ha::managed(root).unwrap_or_default();
+    let Ok(storages) = storage::load(root) else { return };
+    let files = node_name(root).and_then(|node| guests_of_node(root, &node)).unwrap_or_default();
+    let guests = files.iter().filter_map(|file| guest::load(root, file, &storages).ok());
+    for guest in guests.filter(|guest| guest.onboot || managed.contains_key(&guest.vmid)) {
+        if !guest.disks.is_empty() && Policy::of(&settings, &guest).0.settings.mode == Mode::Off {
+            say("", &format!("guest {}: {}", guest.vmid, Code::NotChecked.summary()));
+        }
+    }
 }
 
 /// Returns the guests that should run and are down, once a person has agreed to start them.

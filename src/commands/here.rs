@@ -2,14 +2,13 @@
 
 use crate::commands::many_guests::{self, LookOptions};
 use crate::diagnose::finding::Finding;
-use crate::diagnose::rehearsal::{as_rehearsed, lacking};
+use crate::diagnose::rehearsal::as_rehearsed;
+use crate::observe::beyond_disks::NodeResources;
 use crate::observe::kernel::{self, daemons, module};
 use crate::observe::pve::ha_rules::Rules;
-use crate::observe::pve::needs::{self, NodeEquipment};
 use crate::observe::pve::node::{GuestFile, all_guests, node_name, nodes};
 use crate::observe::pve::own_snippet::ours;
-use crate::observe::pve::storage::{self, StorageConfig};
-use crate::observe::pve::{ha, snippet};
+use crate::observe::pve::{ha, storage};
 use crate::observe::rehearsed::as_if_stopped_here;
 use crate::observe::survey::Survey;
 use crate::plan::assessment::{GuestReport, assess};
@@ -32,9 +31,8 @@ pub fn look_at_this_node(root: &Root, manner: LookOptions) -> Result<GuestReport
         homes.values().map(|file| GuestFile { node: node.clone(), ..file.clone() }).collect();
     let unloadable = module::loadable(root, &kernel::gather(root)).and_then(Result::err);
     let rehearsal = Rehearsal {
-        root,
-        storages: storage::load(root)?,
-        place: NodeEquipment::look(root, &node),
+        resources: NodeResources::new(root, &node, storage::load(root)?),
+        node,
         managed: ha::resources(root)?.into_keys().collect(),
         rules: nodes(root).and_then(|nodes| Rules::read(root, &nodes)),
         at: homes.values().map(|file| (file.kind.service(file.vmid), file.node.clone())).collect(),
@@ -64,9 +62,8 @@ pub fn speaker(root: &Root) -> Result<Speaker> {
 
 /// What all guests are judged by.
 struct Rehearsal<'a> {
-    root: &'a Root,
-    storages: StorageConfig,
-    place: NodeEquipment,
+    node: String,
+    resources: NodeResources<'a>,
     managed: BTreeSet<u32>,
     rules: Result<Rules, Failure>,
     at: BTreeMap<String, String>,
@@ -81,13 +78,12 @@ impl Rehearsal<'_> {
         let running = survey.node.running.clone();
         let mut survey = as_if_stopped_here(survey, &home);
         survey.node.kernel.load_failure.clone_from(&self.unloadable);
+        if let Some(file) = self.homes.get(&vmid) {
+            survey.node.beyond_disks = self.resources.for_rehearsal(&survey.guest, file);
+        }
         let GuestReport { mut survey, mut findings, .. } = assess(survey, policy);
-        // The guest's own hookscript has a finding of its own.
-        let has_hookscript = findings.iter().any(|finding| finding.code == Code::HookscriptMissing);
         findings.retain(|finding| finding.code != Code::CloudinitBeforeHook);
-        let more =
-            self.lacks(&survey, &home, has_hookscript).into_iter().chain(self.forbidden(vmid));
-        findings.extend(more.map(|finding| ignore(finding, policy)));
+        findings.extend(self.forbidden(vmid).into_iter().map(|finding| ignore(finding, policy)));
         let hook = survey.guest.hookscript.as_deref().and_then(ours).is_some();
         let is_late = |finding: &Finding| {
             let mut late = survey.disks.iter().filter(|disk| disk.disk.before_hook);
@@ -104,27 +100,6 @@ impl Rehearsal<'_> {
         GuestReport { survey, findings, actions: Vec::new() }
     }
 
-    /// What this node does not have that the guest needs.
-    fn lacks(&self, survey: &Survey, home: &str, has_hookscript: bool) -> Vec<Finding> {
-        let Some(file) = self.homes.get(&survey.guest.vmid) else { return Vec::new() };
-        let config = match file.read(self.root) {
-            Ok(config) => config,
-            Err(failure) => {
-                let finding = Finding::new(Code::ResourceMissing, failure.to_string());
-                return vec![finding.severity(Severity::Unknown)];
-            }
-        };
-        let earlier = |volid: &str| ours(volid)?.earlier;
-        let needs = needs::needs(file.kind, &config, &self.storages, earlier);
-        let there = |path: &str| snippet::exists(self.root, path);
-        let runs = |path: &str, volid: &str| snippet::check(self.root, path, volid);
-        let guest = (survey.guest.vmid, home);
-        let disks: Vec<&str> = survey.disks.iter().map(|disk| disk.disk.key.as_str()).collect();
-        let lacks = needs::lacks(&needs, guest, &self.place, &there, &runs);
-        let own = |lack: &&needs::Lack| !(has_hookscript && lack.key == "hookscript");
-        lacks.iter().filter(own).map(|lack| lacking(lack, &disks)).collect()
-    }
-
     /// The rules of HA that keep a guest off this node.
     fn forbidden(&self, vmid: u32) -> Vec<Finding> {
         let managed = self.homes.get(&vmid).filter(|_| self.managed.contains(&vmid));
@@ -132,7 +107,7 @@ impl Rehearsal<'_> {
         let finding = |why: String| Finding::new(Code::HaRuleForbids, why);
         match &self.rules {
             Ok(rules) => {
-                let why = rules.forbid(&file.kind.service(file.vmid), &self.place.node, &self.at);
+                let why = rules.forbid(&file.kind.service(file.vmid), &self.node, &self.at);
                 why.into_iter().map(finding).collect()
             }
             Err(failure) => vec![finding(failure.to_string()).severity(Severity::Unknown)],

@@ -106,7 +106,8 @@ fn judge(root: &Root, node: &str, limit: Duration, promises: bool) -> Option<Lea
         Ok(found) => found,
         Err(error) => {
             let (node, reasons) = (node.to_owned(), vec![unknown(error_text(&error))]);
-            return Some(LeaveDecision { node, reasons, away: Vec::new(), promised: false });
+            let (away, unchecked) = Default::default();
+            return Some(LeaveDecision { node, reasons, away, promised: false, unchecked });
         }
     };
     let mut decision = decide(&look);

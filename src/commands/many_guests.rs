@@ -31,6 +31,8 @@ pub struct LookOptions {
     pub patient: bool,
     /// Look for images that belong to no guest.
     pub orphans: bool,
+    /// Read disks with `mode: off` too.
+    pub despite_mode: bool,
     /// No progress bar, on a terminal either.
     pub quiet: bool,
 }
@@ -73,7 +75,8 @@ pub fn look_at_guests(
     };
     let policies: BTreeMap<u32, Policy> = guests.iter().map(policy).collect();
     let off = |vmid: u32, storage: &str| {
-        policies.get(&vmid).is_some_and(|policy| policy.disk(storage).mode == Mode::Off)
+        let is_off = |policy: &Policy| policy.disk(storage).mode == Mode::Off;
+        !manner.despite_mode && policies.get(&vmid).is_some_and(is_off)
     };
     let fleet = Fleet {
         config: &config,

@@ -17,6 +17,7 @@ macro_rules! outln {
 mod absent_storages;
 mod attach;
 mod check;
+mod checker;
 pub mod cli;
 mod confirm;
 mod defaults;

@@ -18,17 +18,28 @@ pub struct NodeFiles {
     pub root: Root,
     /// Most hooks never need them.
     tasks: OnceCell<Tasks>,
+    list_tasks: fn(&Root) -> Tasks,
     /// The threads that hand guests back to HA. Such a guest is disabled for a moment.
     pub hand_backs: RefCell<BTreeMap<u32, JoinHandle<()>>>,
 }
 
 impl NodeFiles {
     pub fn new(root: &Root) -> Self {
-        Self { root: root.clone(), tasks: OnceCell::new(), hand_backs: RefCell::default() }
+        Self {
+            root: root.clone(),
+            tasks: OnceCell::new(),
+            list_tasks: Tasks::of_this_boot,
+            hand_backs: RefCell::default(),
+        }
+    }
+
+    /// The same for a report, which goes by [`Tasks::latest`].
+    pub fn for_report(root: &Root) -> Self {
+        Self { list_tasks: Tasks::latest, ..Self::new(root) }
     }
 
     pub fn task_logs(&self) -> &Tasks {
-        self.tasks.get_or_init(|| Tasks::of_this_boot(&self.root))
+        self.tasks.get_or_init(|| (self.list_tasks)(&self.root))
     }
 
     /// How the guests that start at boot are doing; `None` if no service has run since the boot.

@@ -72,8 +72,9 @@ pub(super) fn rehearse_starts(
 
 fn wanted(row: &RehearsalRow, options: &Rehearse) -> bool {
     let filter = &options.filter;
-    let reasons = || row.cells.iter().flat_map(|cell| &cell.reasons);
-    (filter.only.is_empty() || row.cells.iter().any(|cell| filter.only.contains(&cell.verdict)))
+    let reasons = || row.cells.iter().flat_map(|cell| cell.reasons.iter().chain(&cell.remarks));
+    (filter.only.is_empty()
+        || row.cells.iter().any(|cell| filter.only.contains(&cell.reported_verdict())))
         && filter.storage.as_ref().is_none_or(|storage| row.storages.contains(storage))
         && filter.code.is_none_or(|code| reasons().any(|said| said.code == code.name()))
 }

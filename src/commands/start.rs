@@ -82,6 +82,9 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     if let Some(why) = nobody {
         return Err(not_started(&session, Exit::Stopped, &why));
     }
+    if let Some(skipped) = text::not_checked(&first.findings) {
+        tell(options, &format!("{title}: {skipped}"));
+    }
     confirm(options.yes, || question(&first, options.tries))?;
     let session = session.for_occasion(Occasion::Start { reset: false });
     let world = RealGuest::new(&session, |event: RunEvent<'_>| {

@@ -1,9 +1,9 @@
 //! Findings about the guest itself, its config and its node.
 
 use crate::diagnose::finding::Finding;
-use crate::diagnose::paused;
 use crate::diagnose::safety::HARMLESS_LOCKS;
-use crate::observe::pve::guest::{Guest, Refusal, RefusalKind};
+use crate::diagnose::{mode_off, paused};
+use crate::observe::pve::guest::{Guest, Refusal, RefusalKind, Role};
 use crate::observe::pve::members::{FILE as MEMBERS, OwnerAway};
 use crate::observe::pve::own_snippet::ours;
 use crate::observe::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts};
@@ -25,17 +25,57 @@ pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     findings.extend(detached(&survey.guest));
     findings.extend(state(survey, policy));
     findings.extend(shared(survey));
-    findings.extend(survey.guest.notes.iter().map(noted));
+    // The refusal of a storage behind a byte order mark says what its note does.
+    let is_told = |note: &&Note| {
+        note.storage.as_ref().is_some_and(|id| survey.guest.storages_behind_mark.contains(id))
+    };
+    let notes = survey.guest.notes.iter().filter(|note| !is_told(note));
+    findings.extend(notes.map(|note| noted(survey, policy, note)));
+    if survey.guest.template && policy.occasion.foresees_pve() {
+        findings.extend(survey.disks.iter().filter_map(without_base_snapshot));
+    }
     findings
 }
 
-fn noted(note: &Note) -> Finding {
+fn noted(survey: &Survey, policy: &Policy, note: &Note) -> Finding {
     let code = match (&note.disk, &note.storage) {
         (Some(_), _) => Code::DiskDropped,
         (None, Some(_)) => Code::StorageLineDropped,
         (None, None) => Code::ConfigLineDropped,
     };
-    Finding { disk: note.disk.clone(), ..Finding::new(code, at(note)) }
+    let finding = Finding { disk: note.disk.clone(), ..Finding::new(code, at(note)) };
+    if survey.guest.kind != Kind::Lxc || note.disk.as_deref() != Some("rootfs") {
+        return finding;
+    }
+    // `PVE::LXC::update_lxc_config` fails before the hook is called.
+    let is_to_start = policy.occasion.foresees_pve()
+        && !survey.guest.template
+        && may_run(survey) != Some(true)
+        && !mode_off::skips_guest(survey, policy);
+    let finding = finding.told_as(Variant::RootfsUnread);
+    if is_to_start { finding.severity(Severity::Blocker) } else { finding }
+}
+
+/// Linked clones are made of the snapshot `__base__` of each image (`RBDPlugin::create_base`).
+fn without_base_snapshot(disk: &DiskFacts) -> Option<Finding> {
+    let is_cloned =
+        matches!(disk.disk.role, Role::Disk | Role::Efi | Role::Rootfs | Role::Mountpoint);
+    let spec = disk.spec().filter(|spec| is_cloned && spec.image.starts_with("base-"))?;
+    let snapshots = disk.facts()?.snapshots.known()?;
+    if snapshots.iter().any(|snapshot| snapshot.name == "__base__") {
+        return None;
+    }
+    let finding = Finding::new(Code::BaseSnapshotMissing, "the image has no snapshot `__base__`");
+    Some(Finding { disk: Some(disk.disk.key.clone()), image: Some(spec.to_string()), ..finding })
+}
+
+/// A volume on a storage that Proxmox VE skips for a byte order mark; `None` for any other.
+fn behind_mark(guest: &Guest, option: &str, volid: &str) -> Option<Finding> {
+    let (storage, _) = volid.split_once(':')?;
+    let storage = guest.storages_behind_mark.get(storage)?.clone();
+    let detail = format!("{option} is {volid}: storage '{storage}' does not exist");
+    let remove = r"LC_ALL=C sed -i 's/^\xEF\xBB\xBF//' /etc/pve/storage.cfg".to_owned();
+    Some(Finding::of(Variant::StorageBehindMark { storage }, detail).steps(guest.vmid, [remove]))
 }
 
 fn at(note: &Note) -> String {
@@ -43,6 +83,9 @@ fn at(note: &Note) -> String {
 }
 
 fn refusal(guest: &Guest, refusal: &Refusal) -> Finding {
+    if let Some(finding) = behind_mark(guest, &refusal.key, &refusal.volid) {
+        return Finding { disk: Some(refusal.key.clone()), ..finding };
+    }
     let code = match refusal.kind {
         RefusalKind::StorageUnknown => Code::StorageUnknown,
         RefusalKind::StorageDisabled => Code::StorageDisabled,
@@ -130,7 +173,16 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     if guest.template {
         findings.push(Finding::new(Code::GuestTemplate, "template: 1"));
     }
-    findings.extend(node.snippets.iter().map(|facts| snippet(guest, facts, to_start)));
+    // A file on a share that is offline has a finding of its own.
+    let offline = &node.beyond_disks.offline_files;
+    let snippets =
+        node.snippets.iter().filter(|it| !offline.iter().any(|file| file.volid == it.volid));
+    let is_checked = to_start && !mode_off::skips_guest(survey, policy);
+    findings.extend(snippets.map(|facts| match behind_mark(guest, &facts.option, &facts.volid) {
+        Some(finding) if is_checked => finding,
+        Some(_) => snippet(guest, facts, false),
+        None => snippet(guest, facts, to_start),
+    }));
     findings
 }
 

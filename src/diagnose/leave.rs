@@ -180,6 +180,8 @@ pub struct LeaveDecision {
     pub away: Vec<Away>,
     /// The other nodes know of the yes and count this one as down.
     pub promised: bool,
+    /// The node's running guests whose start elsewhere was not checked (`mode: off`).
+    pub unchecked: Vec<GuestTitle>,
 }
 
 impl Why {
@@ -219,7 +221,13 @@ pub fn decide(look: &LeaveSurvey) -> LeaveDecision {
     let of_clusters = of_quorum(&look.quorum).into_iter().chain(of_ceph(look, names_guests));
     let of_clusters = of_clusters.map(|why| LeaveReason { guest: None, why });
     let reasons = of_clusters.chain(frozen).chain(tied(look)).collect();
-    LeaveDecision { node: look.node.clone(), reasons, away: look.away.clone(), promised: false }
+    let is_unchecked = |row: &&RehearsalRow| {
+        row.guest.node == look.node && row.running != Some(false) && row.is_unchecked
+    };
+    let unchecked = look.rows.iter().filter(is_unchecked);
+    let unchecked = unchecked.map(|row| (row.guest.clone(), row.name.clone())).collect();
+    let (node, away) = (look.node.clone(), look.away.clone());
+    LeaveDecision { node, reasons, away, promised: false, unchecked }
 }
 
 fn of_quorum(quorum: &Reading<QuorumVotes>) -> Option<Why> {
@@ -411,11 +419,19 @@ mod tests {
         let said: ReportedFinding = from_value(said).unwrap();
         let cell = |verdict| {
             let reasons = if verdict == Blocked { vec![said.clone()] } else { Vec::new() };
-            Cell { verdict, reasons, silent: None }
+            Cell { verdict, reasons, silent: None, remarks: Vec::new() }
         };
         let guest = ListedGuest { vmid, kind: Kind::Qemu, node: "pve1".to_owned(), ha: false };
         let (storages, cells) = (Default::default(), verdicts.map(cell).into());
-        RehearsalRow { guest, name: None, running, storages, cells, elsewhere: None }
+        RehearsalRow {
+            guest,
+            name: None,
+            running,
+            storages,
+            cells,
+            elsewhere: None,
+            is_unchecked: false,
+        }
     }
 
     fn look(rows: Vec<RehearsalRow>) -> LeaveSurvey {

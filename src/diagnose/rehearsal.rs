@@ -3,7 +3,6 @@
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::outlook::Verdict;
 use crate::observe::kernel::daemons::Daemons;
-use crate::observe::pve::needs::Lack;
 use crate::observe::pve::words::Kind;
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::sys::boot::Boot;
@@ -155,6 +154,15 @@ pub struct RehearsalRow {
     pub cells: Vec<Cell>,
     /// Whether it could start on another node; `None` if that is not known, or no other was asked.
     pub elsewhere: Option<bool>,
+    /// Whether that rests only on nodes that did not check all its disks (`mode: off`).
+    pub is_unchecked: bool,
+}
+
+impl RehearsalRow {
+    /// What is reported of [`Self::elsewhere`]. The exit code does not go by this.
+    pub fn reported_elsewhere(&self) -> Option<bool> {
+        self.elsewhere.filter(|_| !self.is_unchecked)
+    }
 }
 
 /// What a start of one guest on one node would meet.
@@ -166,6 +174,21 @@ pub struct Cell {
     pub reasons: Vec<ReportedFinding>,
     /// Why there is no report of the node.
     pub silent: Option<NodeSilence>,
+    /// What decides nothing, but was not checked or may be too little for the guest.
+    pub remarks: Vec<ReportedFinding>,
+}
+
+impl Cell {
+    /// Whether nothing was found, but disks were left out for `mode: off`.
+    pub fn is_unchecked(&self) -> bool {
+        let is_skipped = |said: &ReportedFinding| said.code == Code::NotChecked.name();
+        self.verdict == Verdict::Ready && self.remarks.iter().any(is_skipped)
+    }
+
+    /// The verdict for programs, in which "ready" never stands for "not checked".
+    pub fn reported_verdict(&self) -> Verdict {
+        if self.is_unchecked() { Verdict::Unknown } else { self.verdict }
+    }
 }
 
 /// Findings about the users of an image. Only the guest's own node can judge them.
@@ -208,6 +231,7 @@ fn row(guest: &ListedGuest, columns: &[Column]) -> Option<RehearsalRow> {
     });
     let cells: Vec<Cell> = cells.collect();
     let others = columns.iter().zip(&cells).filter(|(column, _)| !is_home(column));
+    let is_checked = others.clone().any(|(_, cell)| cell.reported_verdict() == Verdict::Ready);
     let others: Vec<Verdict> = others.map(|(_, cell)| cell.verdict).collect();
     let is_unknown = others.is_empty() || others.contains(&Verdict::Unknown);
     let is_ready = others.contains(&Verdict::Ready);
@@ -219,6 +243,7 @@ fn row(guest: &ListedGuest, columns: &[Column]) -> Option<RehearsalRow> {
         storages: disks.map(|disk| disk.storage.clone()).collect(),
         cells,
         elsewhere: (is_ready || !is_unknown).then_some(is_ready),
+        is_unchecked: is_ready && !is_checked,
     })
 }
 
@@ -226,7 +251,8 @@ fn cell(guest: &ListedGuest, column: &Column, told: Option<&Told>, home: Option<
     let answer = match &column.answer {
         Ok(answer) => answer,
         Err((silence, _)) => {
-            return Cell { verdict: Verdict::Unknown, reasons: Vec::new(), silent: Some(*silence) };
+            let (reasons, remarks) = Default::default();
+            return Cell { verdict: Verdict::Unknown, reasons, silent: Some(*silence), remarks };
         }
     };
     let mut reasons = match (told, answer.unread.iter().find(|unread| unread.vmid == guest.vmid)) {
@@ -246,10 +272,15 @@ fn cell(guest: &ListedGuest, column: &Column, told: Option<&Told>, home: Option<
             home.findings.iter().filter(|said| is_of_users(said) && !reasons.contains(said));
         reasons.extend(words.cloned().collect::<Vec<_>>());
     }
+    let is_remark = |said: &&ReportedFinding| {
+        said.code == Code::NotChecked.name()
+            || said.code == Code::ResourceMissing.name() && said.severity == Severity::Warning
+    };
+    let remarks = reasons.iter().filter(is_remark).cloned().collect();
     reasons.retain(|said| said.severity > Severity::Warning);
     reasons.sort_by_key(|said| Reverse(said.severity));
     let verdict = Verdict::by_gravest(reasons.first().map(|said| said.severity));
-    Cell { verdict, reasons, silent: None }
+    Cell { verdict, reasons, silent: None, remarks }
 }
 
 impl Told {
@@ -315,12 +346,6 @@ pub fn as_rehearsed(mut finding: Finding, hooked: bool) -> Finding {
         _ => {}
     }
     finding
-}
-
-pub fn lacking(lack: &Lack, disks: &[&str]) -> Finding {
-    let mut finding = Finding::new(Code::ResourceMissing, format!("{}: {}", lack.key, lack.text));
-    finding.disk = disks.contains(&lack.key.as_str()).then(|| lack.key.clone());
-    finding.severity(lack.severity)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use crate::journal::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
 use crate::sys::private_dir::{PrivateDir, RUN, lock_within};
+use crate::sys::reading::Failure;
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
 use crate::sys::write::unsynced;
@@ -127,8 +128,13 @@ fn ledger_of_old_files(root: &Root) -> Result<Ledger> {
 }
 
 pub fn read_json<T: DeserializeOwned>(root: &Root, name: &str) -> Result<Option<T>> {
-    let text = root.read(format!("{RUN}/{name}"))?;
-    Ok(text.map(|text| serde_json::from_slice(&text)).transpose()?)
+    // The list of a node's task logs may be larger than any configuration file.
+    let file = root.path(RUN).join(name);
+    match std::fs::read(&file) {
+        Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Failure::path("read", &file, &error).into()),
+    }
 }
 
 pub fn write_json(root: &Root, name: &str, value: &impl Serialize) -> Result<()> {

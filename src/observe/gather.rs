@@ -33,7 +33,9 @@ use crate::observe::pve::start_config::WhichStart;
 use crate::observe::pve::storage::{RbdStorage, StorageConfig};
 use crate::observe::pve::words::Kind;
 use crate::observe::pve::{ha, lock, paused, qemu, snippet};
-use crate::observe::survey::{DiskFacts, MappingUsers, NodeFacts, SCHEMA, StorageFacts, Survey};
+use crate::observe::survey::{
+    BeyondDisks, DiskFacts, MappingUsers, NodeFacts, SCHEMA, StorageFacts, Survey,
+};
 use crate::observe::{
     claims, clients, daemons, lost_clients, lost_watch, made_anew, namesakes, owner_search,
     read_evidence, taken_off, write_rights,
@@ -200,6 +202,7 @@ impl Gathering<'_> {
                 clusters,
                 disks,
                 history: Vec::new(),
+                checked_despite: Vec::new(),
             });
         }
         read_evidence::add_client_evidence(root, &mut surveys, limit);
@@ -378,6 +381,7 @@ fn node_facts(
         rbd_release: None,
         qemu: None,
         client_evidence: ClientEvidence::default(),
+        beyond_disks: BeyondDisks::default(),
     }
 }
 

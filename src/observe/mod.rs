@@ -1,6 +1,7 @@
 //! Looking: everything that is seen of a guest, as one plain value. Reads only.
 
 pub mod attach_record;
+pub mod beyond_disks;
 pub mod boot_facts;
 pub mod ceph;
 pub mod claims;

@@ -14,11 +14,15 @@ use crate::observe::kernel::{KernelFacts, Mapping, device};
 use crate::observe::keyring::KeyringFacts;
 use crate::observe::place::ClientPlace;
 use crate::observe::pve::connection::{Connection, rbd_arguments};
+use crate::observe::pve::failed_start::LastStartFailure;
+use crate::observe::pve::file_server::OfflineFile;
 use crate::observe::pve::guest::{Disk, Guest};
 use crate::observe::pve::members::OwnerAway;
+use crate::observe::pve::needs::Lack;
 use crate::observe::pve::paused::QemuFacts;
 use crate::observe::pve::snippet::SnippetFacts;
 use crate::observe::pve::storage::RbdStorage;
+use crate::observe::pve::stuck_process::StuckProcess;
 use crate::rbd::action::ActionReport;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
@@ -55,6 +59,41 @@ pub struct Survey {
     /// What this run has done so far, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<ActionReport>,
+    /// The settings that switch the tool off for the guest or some of its disks, if these were read
+    /// all the same because an administrator asked for this guest.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checked_despite: Vec<ModeOff>,
+}
+
+/// A `mode: off` in the settings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ModeOff {
+    /// The storage that it holds for; `None` if it holds for the whole guest.
+    pub storage: Option<String>,
+    /// Its file and line.
+    pub origin: String,
+}
+
+/// What a start needs besides the guest's RBD disks, and how the last one ended.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct BeyondDisks {
+    /// What the guest needs and the node does not have.
+    pub lacks: Vec<Lack>,
+    /// The guest's files on shares whose servers do not answer.
+    pub offline_files: Vec<OfflineFile>,
+    /// The guest's last start, if it failed and nothing shows that the failure is over.
+    pub failed_start: Option<LastStartFailure>,
+    /// Processes of the stopped VM that cannot end.
+    pub stuck_processes: Vec<StuckProcess>,
+}
+
+impl BeyondDisks {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// What was seen of the node that was looked from.
@@ -106,6 +145,9 @@ pub struct NodeFacts {
     /// guest is watched or locked.
     #[serde(default, skip_serializing_if = "ClientEvidence::is_empty")]
     pub client_evidence: ClientEvidence,
+    /// Only read by `check`, for a stopped guest of this node, and by `rehearse`.
+    #[serde(default, skip_serializing_if = "BeyondDisks::is_empty")]
+    pub beyond_disks: BeyondDisks,
 }
 
 /// The users of a mapping of this node.

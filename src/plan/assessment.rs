@@ -6,6 +6,7 @@ use crate::diagnose::outlook::{Outlook, Verdict};
 use crate::observe::survey::Survey;
 use crate::plan::order::plan;
 use crate::rbd::action::{ActionReport, ActionResult};
+use crate::rbd::findings::Code;
 use crate::settings::policy::Policy;
 
 #[derive(Debug, Clone)]
@@ -24,6 +25,22 @@ impl GuestReport {
 
     pub fn verdict(&self) -> Verdict {
         self.outlook().verdict()
+    }
+
+    /// Whether nothing was found, but disks were left out for `mode: off`.
+    pub fn is_unchecked(&self) -> bool {
+        self.verdict() == Verdict::Ready && self.finding(Code::NotChecked).is_some()
+    }
+
+    /// The verdict for programs, in which "ready" never stands for "not checked". No exit code goes
+    /// by this.
+    pub fn reported_verdict(&self) -> Verdict {
+        if self.is_unchecked() { Verdict::Unknown } else { self.verdict() }
+    }
+
+    /// The first finding with this code.
+    pub fn finding(&self, code: Code) -> Option<&Finding> {
+        self.findings.iter().find(|finding| finding.code == code)
     }
 }
 

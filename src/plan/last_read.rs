@@ -104,6 +104,8 @@ fn fill_node(node: &mut NodeFacts, last: &NodeFacts) {
         ha_error: _,
         // It can only remove a reason, and a process or a start of the past must not do that.
         client_evidence: _,
+        // Never read before a start.
+        beyond_disks: _,
     } = node;
     if running.failure().is_some() {
         add(qemu, &last.qemu);

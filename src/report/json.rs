@@ -44,7 +44,7 @@ pub fn guest(report: &GuestReport) -> Value {
             "lock": survey.guest.lock,
             "template": survey.guest.template,
         },
-        "verdict": report.verdict(),
+        "verdict": report.reported_verdict(),
         "disks": survey.disks.iter().map(disk_facts).collect::<Vec<_>>(),
         "findings": report.findings,
         "actions": report.actions.iter().map(action).collect::<Vec<_>>(),

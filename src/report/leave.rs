@@ -1,6 +1,7 @@
 //! Whether a node may go down: text for people, JSON for programs.
 
 use crate::diagnose::leave::{Away, Gone, LeaveDecision, LeaveReason, Why};
+use crate::rbd::findings::Code;
 use crate::report::json::SCHEMA;
 use crate::report::layout::{lines, listed};
 use crate::report::text::{self, count};
@@ -21,6 +22,10 @@ pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
         decision.away.iter().for_each(|away| out += &(counted(away).1 + "\n"));
     }
     out += &decision.reasons.iter().map(|reason| sentence(reason).1 + "\n").collect::<String>();
+    for (guest, title) in &decision.unchecked {
+        let title = text::name(guest.kind, guest.vmid, title.as_deref());
+        out += &format!("{title} on {node}: {}\n", Code::NotChecked.summary());
+    }
     lines(&out, width)
 }
 
@@ -130,5 +135,6 @@ pub fn json(decision: &LeaveDecision) -> Value {
         "promised": decision.promised,
         "reasons": reasons.collect::<Vec<_>>(),
         "away": away.collect::<Vec<_>>(),
+        "not_checked": decision.unchecked.iter().map(|(guest, _)| guest.vmid).collect::<Vec<_>>(),
     })
 }

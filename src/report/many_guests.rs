@@ -6,9 +6,10 @@ use crate::observe::kernel::daemons::Daemons;
 use crate::observe::pve::load::UnreadGuest;
 use crate::observe::pve::node::GuestFile;
 use crate::plan::assessment::GuestReport;
+use crate::rbd::findings::Code;
 use crate::report::layout::{alike, columns, first_clause, hanging, listed};
-use crate::report::text::{count, gravest_problem, name};
-use crate::report::{coloured, json};
+use crate::report::text::{count, gravest_problem, name, not_checked};
+use crate::report::{NOT_CHECKED, coloured, json};
 use crate::sys::boot::Boot;
 use crate::sys::plain::plain;
 use crate::sys::reading::Reading;
@@ -53,12 +54,13 @@ pub fn guests_text(seen: &GuestReports, quiet: bool, width: Option<usize>) -> St
 const REASONS: usize = 3;
 
 /// What matters of a table, at its end:
-/// `Running or able to start now: 39 of 41 guests. Cannot start: db, mail (…).`
+/// `Disks ready or repairable: 39 of 41 guests. Cannot start: db, mail (…).`
 fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     let of = |verdicts: &[Verdict]| -> Vec<&GuestReport> {
         reports.iter().filter(|report| verdicts.contains(&report.verdict())).collect()
     };
-    let can = of(&[Verdict::Ready, Verdict::Repairable]).len();
+    let unchecked = reports.iter().filter(|report| report.is_unchecked()).count();
+    let can = of(&[Verdict::Ready, Verdict::Repairable]).len() - unchecked;
     let unknown = of(&[Verdict::Unknown]).len() + unread.len();
     let why = |report: &GuestReport| {
         let reason = report.outlook().reasons().next().map(|reason| reason.summary.clone());
@@ -71,7 +73,7 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     let cannot =
         alike(of(&[Verdict::Refused, Verdict::Blocked]), |one, other| why(one) == why(other));
     let guests = count(reports.len() + unread.len(), "guest");
-    let mut out = format!("Running or able to start now: {can} of {guests}.");
+    let mut out = format!("Disks ready or repairable: {can} of {guests}.");
     let named = cannot.iter().take(REASONS);
     let mut reasons: Vec<String> = named
         .map(|group| format!("{} ({})", listed(group.iter().map(name)), why(group[0])))
@@ -83,6 +85,14 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     if !reasons.is_empty() {
         out += &format!(" Cannot start: {}.", reasons.join("; "));
     }
+    let mut failed = of(&[Verdict::Ready, Verdict::Repairable, Verdict::Unknown]);
+    failed.retain(|report| report.finding(Code::LastStartFailed).is_some());
+    if !failed.is_empty() {
+        out += &format!(" Last start failed: {}.", listed(failed.iter().map(name)));
+    }
+    if unchecked > 0 {
+        out += &format!(" Not checked (mode: off): {unchecked}.");
+    }
     if unknown > 0 {
         out += &format!(" Not known: {unknown}.");
     }
@@ -91,9 +101,11 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
 
 /// `12 guests: 1 refused, 2 repairable, 9 ready`.
 fn summary(GuestReports { reports, unread, .. }: &GuestReports) -> String {
-    let of = |verdict| reports.iter().filter(|report| report.verdict() == verdict).count();
+    let checked = || reports.iter().filter(|report| !report.is_unchecked());
+    let of = |verdict| checked().filter(|report| report.verdict() == verdict).count();
     let verdicts = WORST_FIRST.map(|verdict| (of(verdict), verdict.to_string()));
     let counts = [(unread.len(), "not readable".to_owned())].into_iter().chain(verdicts);
+    let counts = counts.chain([(reports.len() - checked().count(), NOT_CHECKED.to_owned())]);
     let counts = counts.filter(|(number, _)| *number > 0);
     match reports.len() + unread.len() {
         0 => "no guests to show".to_owned(),
@@ -114,13 +126,19 @@ fn unread_row(guest: &UnreadGuest) -> Vec<String> {
 fn row(report: &GuestReport) -> Vec<String> {
     let (guest, verdict) = (&report.survey.guest, report.verdict());
     let worst = gravest_problem(report).map(|(code, words)| format!("{code}: {words}"));
+    let worst =
+        worst.into_iter().chain(not_checked(&report.findings)).collect::<Vec<_>>().join("; ");
+    let verdict = match report.is_unchecked() {
+        true => NOT_CHECKED.to_owned(),
+        false => coloured(verdict, &verdict.to_string()),
+    };
     vec![
         name(guest.kind, guest.vmid, None),
         plain(guest.name.as_deref().unwrap_or_default()),
         state(report),
-        report.survey.disks.len().to_string(),
-        coloured(verdict, &verdict.to_string()),
-        plain(&worst.unwrap_or_default()),
+        report.survey.disks.len().max(guest.disks.len()).to_string(),
+        verdict,
+        plain(&worst),
     ]
 }
 

@@ -19,6 +19,9 @@ pub mod watch;
 
 use crate::diagnose::outlook::Verdict;
 
+/// What stands in place of "ready" if disks were left out for `mode: off`.
+const NOT_CHECKED: &str = "not checked";
+
 /// A text in the colour of its verdict where stdout is a terminal and NO_COLOR is not set.
 pub(crate) fn coloured(verdict: Verdict, text: &str) -> String {
     let style = console::Style::new();

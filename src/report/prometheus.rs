@@ -17,7 +17,7 @@ pub fn metrics_text(seen: &GuestReports, nodes: &[OtherNode], at: u64, took: f64
     for report in reports {
         let labels = labels(report);
         for verdict in WORST_FIRST {
-            let is = u8::from(report.verdict() == verdict);
+            let is = u8::from(report.reported_verdict() == verdict);
             verdicts.push((format!("{labels},verdict=\"{verdict}\""), is.to_string()));
         }
     }

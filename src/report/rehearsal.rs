@@ -5,7 +5,7 @@ use crate::diagnose::rehearsal::{Cell, Column, RehearsalRow, ReportedFinding};
 use crate::report::layout::{self, alike, hanging, listed};
 use crate::report::prometheus::{escaped, family, gauge, labels_of};
 use crate::report::text::{count, name, sentence};
-use crate::report::{coloured, json};
+use crate::report::{NOT_CHECKED, coloured, json};
 use crate::sys::plain::plain;
 use serde_json::{Value, json};
 
@@ -50,13 +50,15 @@ pub fn rehearsal_text(
     if lines.is_empty() { out } else { out + "\n" + &lines }
 }
 
-/// Each reason of a row with its node.
+/// Each reason and remark of a row with its node.
 fn reasons<'a>(
     row: &'a RehearsalRow,
     columns: &'a [Column],
 ) -> impl Iterator<Item = (&'a str, &'a ReportedFinding)> {
     let cells = columns.iter().zip(&row.cells);
-    cells.flat_map(|(column, cell)| cell.reasons.iter().map(|said| (column.node.as_str(), said)))
+    cells.flat_map(|(column, cell)| {
+        cell.reasons.iter().chain(&cell.remarks).map(|said| (column.node.as_str(), said))
+    })
 }
 
 fn table(rows: &[&RehearsalRow], nodes: &[Column], width: Option<usize>) -> String {
@@ -67,6 +69,7 @@ fn table(rows: &[&RehearsalRow], nodes: &[Column], width: Option<usize>) -> Stri
         let title = plain(row.name.as_deref().unwrap_or_default());
         let verdict = |cell: &Cell| match cell.silent {
             Some(silence) => silence.word().to_owned(),
+            None if cell.is_unchecked() => NOT_CHECKED.to_owned(),
             None => coloured(cell.verdict, &cell.verdict.to_string()),
         };
         [guest, title, state(row)].into_iter().chain(row.cells.iter().map(verdict)).collect()
@@ -94,12 +97,14 @@ fn summary(rows: &[RehearsalRow], managed: bool, columns: &[Column]) -> String {
     let guests =
         if rows.is_empty() { "No guests to show".to_owned() } else { count(rows.len(), "guest") };
     let mut out = format!("{guests}, {} asked, {answered} answered", count(columns.len(), "node"));
-    let of = |wanted: Option<bool>| {
+    let of = |wanted: Option<bool>, is_unchecked: bool| {
         let guests = rows.iter().filter(|row| row.elsewhere == wanted && row.guest.ha);
+        let guests = guests.filter(|row| row.is_unchecked == is_unchecked);
         guests.map(|row| name(row.guest.kind, row.guest.vmid, None)).collect::<Vec<_>>()
     };
-    let (could, could_not, unknown) = (of(Some(true)), of(Some(false)), of(None));
-    match could.len() + could_not.len() + unknown.len() {
+    let [could, could_not, unknown] = [Some(true), Some(false), None].map(|it| of(it, false));
+    let unchecked = of(Some(true), true);
+    match could.len() + could_not.len() + unknown.len() + unchecked.len() {
         0 if rows.is_empty() => return out + ".",
         0 if managed => return out + ". None of the guests shown is managed by HA.",
         0 => return out + ". No guest is managed by HA.",
@@ -108,7 +113,9 @@ fn summary(rows: &[RehearsalRow], managed: bool, columns: &[Column]) -> String {
             out += " on a node other than its own";
         }
     }
-    for (guests, words) in [(could_not, "could not"), (unknown, "not known")] {
+    for (guests, words) in
+        [(could_not, "could not"), (unknown, "not known"), (unchecked, NOT_CHECKED)]
+    {
         if !guests.is_empty() {
             out += &format!("; {words}: {}", guests.join(", "));
         }
@@ -134,7 +141,7 @@ pub fn json(rows: &[RehearsalRow], columns: &[Column]) -> Value {
     });
     let guests = rows.iter().map(|row| {
         let on = columns.iter().zip(&row.cells).map(|(column, cell)| {
-            let reasons = cell.reasons.iter().map(|said| {
+            let finding = |said: &ReportedFinding| {
                 json!({
                     "code": said.code,
                     "severity": said.severity,
@@ -142,9 +149,13 @@ pub fn json(rows: &[RehearsalRow], columns: &[Column]) -> Value {
                     "summary": said.summary,
                     "detail": said.detail,
                 })
-            });
-            let reasons = reasons.collect::<Vec<_>>();
-            json!({ "node": column.node, "verdict": cell.verdict, "reasons": reasons })
+            };
+            json!({
+                "node": column.node,
+                "verdict": cell.reported_verdict(),
+                "reasons": cell.reasons.iter().map(finding).collect::<Vec<_>>(),
+                "remarks": cell.remarks.iter().map(finding).collect::<Vec<_>>(),
+            })
         });
         json!({
             "vmid": row.guest.vmid,
@@ -153,7 +164,7 @@ pub fn json(rows: &[RehearsalRow], columns: &[Column]) -> Value {
             "node": row.guest.node,
             "running": row.running,
             "ha": row.guest.ha,
-            "elsewhere": row.elsewhere,
+            "elsewhere": row.reported_elsewhere(),
             "on": on.collect::<Vec<_>>(),
         })
     });
@@ -173,7 +184,8 @@ pub fn prometheus(rows: &[RehearsalRow], columns: &[Column], at: u64, took: f64)
         });
         each.collect::<Vec<_>>()
     };
-    let elsewhere = rows.iter().filter(|row| row.guest.ha);
+    // A guest that is left alone on purpose raises no alert.
+    let elsewhere = rows.iter().filter(|row| row.guest.ha && !row.is_unchecked);
     let elsewhere =
         elsewhere.map(|row| (guest(row), u8::from(row.elsewhere == Some(true)).to_string()));
     let answered = columns.iter().map(|column| {
@@ -185,12 +197,12 @@ pub fn prometheus(rows: &[RehearsalRow], columns: &[Column], at: u64, took: f64)
             "rehearse_ready",
             "Whether the guest could start on the node `target` now: 1 if so, 0 if not or not \
                 known.",
-            cells(&|cell| cell.verdict == Verdict::Ready),
+            cells(&|cell| cell.reported_verdict() == Verdict::Ready),
         ),
         family(
             "rehearse_unknown",
             "Whether it is not known if the guest could start on the node `target`.",
-            cells(&|cell| cell.verdict == Verdict::Unknown),
+            cells(&|cell| cell.reported_verdict() == Verdict::Unknown),
         ),
         family(
             "rehearse_ha_elsewhere",

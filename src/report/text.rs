@@ -33,8 +33,10 @@ pub enum Detail {
 /// A guest's report: how it stands, its disks, what is wrong with them.
 pub fn guest(report: &GuestReport, detail: Detail, width: Option<usize>) -> String {
     let disks = &report.survey.disks;
-    let mut out =
-        heading(report, width) + "\n" + &table(disks.iter().map(disk_row).collect(), width);
+    let mut out = heading(report, width);
+    if !disks.is_empty() {
+        out = out + "\n" + &table(disks.iter().map(disk_row).collect(), width);
+    }
     if detail == Detail::Full {
         let images = disks.iter().filter_map(|facts| match &facts.reading {
             Some(ImageReading::Found(image)) => Some((&facts.disk.key, image.features)),
@@ -71,45 +73,58 @@ pub fn heading(report: &GuestReport, width: Option<usize>) -> String {
         same_problems(report.findings.iter().filter(|finding| finding.severity > Severity::Note));
     let more =
         if others.len() > 1 { format!(" (and {} more)", others.len() - 1) } else { String::new() };
-    let why = gravest_problem(report).map(|(_, why)| why + &more);
-    let text = match why {
-        Some(why) if verdict != Verdict::Ready => {
+    let problem = gravest_problem(report).map(|(code, why)| (code, why + &more));
+    let text = match problem {
+        Some((_, why)) if verdict != Verdict::Ready => {
             format!("{}: {why}", coloured(verdict, &verdict.to_string()))
         }
-        warning => without_obstacle(&report.survey, warning),
+        Some((Code::LastStartFailed, why)) => format!("{}, but {why}", without_obstacle(report)),
+        Some((_, why)) => format!("{}, with a warning: {why}", without_obstacle(report)),
+        None => without_obstacle(report),
     };
     hanging(&format!("{}: ", title(&report.survey.guest)), &text, width) + "\n"
 }
 
 /// What the heading says if nothing was found that stops a start. It speaks of the disks only,
 /// since a start can fail for many reasons that are not checked.
-fn without_obstacle(survey: &Survey, warning: Option<String>) -> String {
-    let Survey { guest, node, disks, .. } = survey;
+fn without_obstacle(report: &GuestReport) -> String {
+    let Survey { guest, node, disks, .. } = &report.survey;
     let state = match () {
         () if guest.template => Some("a template"),
         () if guest.node != node.name => Some("a guest of another node"),
         () if node.running == Reading::Known(true) => Some("running"),
         () => None,
     };
-    let ready = format!("its disks are {}", coloured(Verdict::Ready, "ready"));
-    match (state, guest.disks.is_empty() && disks.is_empty(), warning) {
-        (Some(state), _, Some(why)) => format!("{state}, with a warning: {why}"),
-        (Some(state), true, None) => format!("{state}; it has no RBD disks"),
-        (Some(state), false, None) => format!("{state}; no problem found with its disks"),
-        (None, true, Some(why)) => format!("it has no RBD disks, but there is a warning: {why}"),
-        (None, true, None) => "it has no RBD disks".to_owned(),
-        (None, false, Some(why)) => format!("{ready}, with a warning: {why}"),
-        (None, false, None) => ready,
-    }
+    let has_warning = report.findings.iter().any(|finding| finding.severity > Severity::Note);
+    let of_disks = match not_checked(&report.findings) {
+        Some(words) => Some(words),
+        None if state.is_some() && has_warning => None,
+        None if guest.disks.is_empty() && disks.is_empty() => Some("no RBD disks".to_owned()),
+        None if state.is_some() => Some("no problem found with its disks".to_owned()),
+        None => Some(format!("its disks are {}", coloured(Verdict::Ready, "ready"))),
+    };
+    state.map(str::to_owned).into_iter().chain(of_disks).collect::<Vec<_>>().join("; ")
+}
+
+/// `not checked: mode: off`, after the disks that this holds for unless it is the whole guest.
+pub fn not_checked(findings: &[Finding]) -> Option<String> {
+    let skipped = findings.iter().filter(|finding| finding.code == Code::NotChecked);
+    let skipped: Vec<&Finding> = skipped.collect();
+    (!skipped.is_empty()).then(|| with_place(&skipped))
+}
+
+/// The summary of findings that are alike, after their disks.
+fn with_place(group: &[&Finding]) -> String {
+    let place = place(group, false);
+    let place = if place.is_empty() { place } else { place + ": " };
+    place + &group[0].summary
 }
 
 /// The gravest problem by its code, and in words with its disks; `None` if all is well.
 pub fn gravest_problem(report: &GuestReport) -> Option<(Code, String)> {
     let groups = same_problems(&report.findings);
     let group = &groups[gravest(&groups, report.verdict())?];
-    let (place, summary) = (place(group, false), &group[0].summary);
-    let place = if place.is_empty() { place } else { place + ": " };
-    Some((group[0].code, place + summary))
+    Some((group[0].code, with_place(group)))
 }
 
 /// The findings, and how many more notes there are.

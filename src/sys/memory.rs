@@ -1,23 +1,32 @@
-//! How much memory this machine has left for further guests.
+//! How much memory this machine has, and how much is left for further guests.
 
 use crate::sys::root::Root;
 
 /// Bytes that programs can still have: what the kernel says, and what ZFS would give back, which
 /// the kernel counts as used. `None` where the kernel does not say.
 pub fn available(root: &Root) -> Option<u64> {
-    // A test's own tree need not have it.
-    let read = |path: &str| {
-        let own = root.path(path);
-        std::fs::read_to_string(if own.exists() { own } else { path.into() }).ok()
-    };
-    let field = |text: &str, name: &str, column: usize| {
-        let line = text.lines().find(|line| line.split_whitespace().next() == Some(name))?;
-        line.split_whitespace().nth(column)?.parse::<u64>().ok()
-    };
-    let kernel = field(&read("/proc/meminfo")?, "MemAvailable:", 1)? * 1024;
-    let cache = read("/proc/spl/kstat/zfs/arcstats")
+    let kernel = field(&kernel_file(root, "/proc/meminfo")?, "MemAvailable:", 1)? * 1024;
+    let cache = kernel_file(root, "/proc/spl/kstat/zfs/arcstats")
         .and_then(|text| Some(field(&text, "size", 2)?.saturating_sub(field(&text, "c_min", 2)?)));
     Some(kernel + cache.unwrap_or(0))
+}
+
+/// Bytes of memory and swap together, used or not. By default the kernel refuses to allocate more
+/// than that at once. `None` where the kernel does not say.
+pub fn with_swap(root: &Root) -> Option<u64> {
+    let text = kernel_file(root, "/proc/meminfo")?;
+    Some((field(&text, "MemTotal:", 1)? + field(&text, "SwapTotal:", 1)?) * 1024)
+}
+
+/// A test's own tree need not have it.
+fn kernel_file(root: &Root, path: &str) -> Option<String> {
+    let own = root.path(path);
+    std::fs::read_to_string(if own.exists() { own } else { path.into() }).ok()
+}
+
+fn field(text: &str, name: &str, column: usize) -> Option<u64> {
+    let line = text.lines().find(|line| line.split_whitespace().next() == Some(name))?;
+    line.split_whitespace().nth(column)?.parse().ok()
 }
 
 #[cfg(test)]

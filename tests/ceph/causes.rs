@@ -175,11 +175,14 @@ fn an_image_with_more_snapshots_than_the_kernel_takes_is_not_ready() {
 #[test]
 fn a_disk_on_a_storage_that_is_not_mounted_is_named_and_a_silent_server_keeps_nobody_waiting() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
-    node.append(
-        "/etc/pve/storage.cfg",
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let storages = format!(
         "dir: usb\n\tpath /mnt/usb\n\tcontent images\n\tis_mountpoint yes\n\n\
-         nfs: nas\n\tpath /mnt/pve/nas\n\tserver 10.0.0.9\n\texport /e\n\tcontent images\n\n",
+         nfs: nas\n\tpath /mnt/pve/nas\n\tserver 127.0.0.1\n\texport /e\n\tcontent images\n\
+         \toptions port={}\n\n",
+        server.local_addr().unwrap().port()
     );
+    node.append("/etc/pve/storage.cfg", &storages);
     let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
     let own = std::fs::read_to_string(node.path(&config)).unwrap();
     let mounted = |usb: &str| {
@@ -207,7 +210,7 @@ fn a_disk_on_a_storage_that_is_not_mounted_is_named_and_a_silent_server_keeps_no
     // Proxmox VE mounts a share by itself; whether it can is not known.
     node.write(&config, &line("nas"));
     node.assert_healthy(vmid);
-    mounted("30 22 0:40 / /mnt/pve/nas rw - nfs4 10.0.0.9:/e rw\n");
+    mounted("30 22 0:40 / /mnt/pve/nas rw - nfs4 127.0.0.1:/e rw\n");
     assert!(codes(&node.check(vmid)).contains(&"volume-missing".to_owned()));
     // A look at it does not end.
     crate::common::executable(&node.path("/bin/ls"), "#!/bin/sh\nexec sleep 60\n");

@@ -114,7 +114,7 @@ fn two_hundred_guests_are_told_right_at_once() {
     let healthy = node.run(["check", "--all"]);
     assert_eq!(healthy.code, 0, "{healthy:?}");
     assert!(healthy.stdout.starts_with("200 guests: 200 ready\n"), "{}", healthy.stdout);
-    let last = "\nRunning or able to start now: 200 of 200 guests.\n";
+    let last = "\nDisks ready or repairable: 200 of 200 guests.\n";
     assert!(healthy.stdout.ends_with(last), "{}", healthy.stdout);
     let ratio = times_as_fast(&node, ["check", "--all"]);
     let memory = peak_memory(&node);

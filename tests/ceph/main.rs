@@ -7,6 +7,7 @@ mod common;
 
 mod advice;
 mod attach;
+mod beyond_disks;
 mod boot;
 mod caps;
 mod causes;

@@ -260,11 +260,16 @@ impl Ran {
     }
 }
 
+/// What a report says of the guest as it is now. A start that failed is quoted until one succeeds,
+/// also after its cause is gone.
+fn present_findings(report: &Value) -> impl Iterator<Item = &Value> {
+    report["findings"].as_array().unwrap().iter().filter(|f| f["code"] != "last-start-failed")
+}
+
 /// The codes of the findings in a report, each once, in order of the alphabet.
 pub fn codes(report: &Value) -> Vec<String> {
-    let findings = report["findings"].as_array().unwrap();
     let mut codes: Vec<String> =
-        findings.iter().map(|f| f["code"].as_str().unwrap().to_owned()).collect();
+        present_findings(report).map(|f| f["code"].as_str().unwrap().to_owned()).collect();
     codes.sort();
     codes.dedup();
     codes
@@ -278,6 +283,6 @@ pub fn finding<'a>(report: &'a Value, code: &str) -> &'a Value {
 
 /// The codes of the findings that are more than a note.
 pub fn alarms(report: &Value) -> Vec<&str> {
-    let findings = report["findings"].as_array().unwrap().iter();
+    let findings = present_findings(report);
     findings.filter(|f| f["severity"] != "note").map(|f| f["code"].as_str().unwrap()).collect()
 }

@@ -135,6 +135,17 @@ cases:
     survey: { disks: [], guest: { disks: [], detached: ["ceph-vm:vm-516-disk-0"] } }
   - name: disk-dropped
     survey: { guest: { notes: [ { disk: scsi2, file: /etc/pve/nodes/pve1/qemu-server/516.conf, line: 9, text: "Proxmox VE ignores scsi2: no option is called ` size`" } ] } }
+  - name: disk-dropped-of-a-containers-root
+    finds: disk-dropped
+    survey:
+      disks: []
+      guest: { kind: lxc, notes: [ { disk: rootfs, file: /etc/pve/nodes/pve1/lxc/516.conf, line: 4, text: "Proxmox VE ignores rootfs: `8m` is no size" } ] }
+  - name: storage-unknown-behind-a-byte-order-mark
+    finds: storage-unknown
+    survey:
+      guest:
+        storages_behind_mark: [ceph-old]
+        refusals: [ { key: scsi2, volid: "ceph-old:vm-516-disk-2", storage: ceph-old, kind: storage-unknown, message: storage 'ceph-old' does not exist } ]
   - name: storage-line-dropped
     survey: { guest: { notes: [ { storage: ceph-krbd, file: /etc/pve/storage.cfg, line: 12, text: "Proxmox VE ignores krbd of the storage ceph-krbd: `yes` is not valid" } ] } }
   - name: config-line-dropped
@@ -871,6 +882,55 @@ cases:
     survey: { guest: { lock: migrate }, node: { running: { known: true } } }
   - name: guest-template
     survey: { guest: { template: true }, disks: { scsi1: { reading: { found: { features: [layering] } } } } }
+  - name: base-snapshot-missing
+    survey: { guest: { template: true }, disks: { scsi0: { volid: "ceph-vm:base-516-disk-0", image: base-516-disk-0 } } }
+  - name: not-checked
+    settings: { mode: "off" }
+  - name: not-checked-on-one-storage
+    finds: not-checked
+    settings: { storages: { ceph-krbd: { mode: "off" } } }
+  - name: hook-off
+    settings: { mode: "off" }
+    survey: { checked_despite: [ { origin: "/etc/pve/rbd-preflight.yaml:3" } ] }
+  - name: hook-off-for-one-storage
+    finds: hook-off
+    settings: { storages: { ceph-krbd: { mode: "off" } } }
+    survey:
+      checked_despite: [ { storage: ceph-krbd, origin: "/etc/pve/rbd-preflight.yaml:3" } ]
+      disks: { scsi1: { reading: { found: { features: [layering, deep-flatten] } } } }
+  - name: last-start-failed
+    survey:
+      node:
+        beyond_disks:
+          failed_start:
+            age: 200
+            error: "start failed: QEMU exited with code 1"
+            cause: "kvm: cannot set up guest memory 'pc.ram': Cannot allocate memory"
+            log: "/var/log/pve/tasks/0/UPID:pve1:0000ABCD:00012345:6B03C850:qmstart:516:root@pam:"
+            config_changed: true
+  - name: process-stuck
+    survey: { node: { beyond_disks: { stuck_processes: [ { pid: 4711, command: kvm, function: rpc_wait_bit_killable, modules: [sunrpc, nfsv4] } ] } } }
+  - name: share-offline
+    survey: { node: { beyond_disks: { offline_files: [ { option: hookscript, volid: "nas:snippets/mine.pl", failure: &nas-is-off { what: "connect to 10.0.0.9:2049", errno: 113, message: No route to host } } ] } } }
+  - name: share-offline-with-an-iso-image
+    finds: share-offline
+    survey:
+      guest: { isos: { ide2: "nas:iso/debian.iso" } }
+      node: { beyond_disks: { offline_files: [ { option: ide2, volid: "nas:iso/debian.iso", failure: *nas-is-off } ] } }
+  - name: resource-missing
+    survey: { node: { beyond_disks: { lacks: [ { key: net0, kind: other, severity: blocker, text: "bridge 'vmbr7' does not exist" } ] } } }
+  - name: resource-missing-kvm
+    finds: resource-missing
+    survey: { node: { beyond_disks: { lacks: [ { key: kvm, kind: kvm, severity: blocker, text: there is no /dev/kvm } ] } } }
+  - name: resource-missing-memory
+    finds: resource-missing
+    survey: { node: { beyond_disks: { lacks: [ { key: memory, kind: memory, severity: warning, text: "the guest needs 512 GiB, but this node has 70.7 GiB of memory and swap" } ] } } }
+  - name: resource-missing-newer-qemu
+    finds: resource-missing
+    survey: { node: { beyond_disks: { lacks: [ { key: machine, kind: newer-qemu, severity: blocker, text: "the guest needs pc-q35-10.1, but this node's QEMU has the versions 2.4 to 9.2" } ] } } }
+  - name: resource-missing-older-qemu
+    finds: resource-missing
+    survey: { node: { beyond_disks: { lacks: [ { key: machine, kind: older-qemu, severity: blocker, text: "the guest needs pc-i440fx-2.11, but this node's QEMU has the versions 5.0 to 11.0" } ] } } }
   - name: quorum-missing
     survey: { node: { quorate: { known: false } }, disks: { scsi1: { reading: { found: { features: [layering] } } } } }
   - name: guest-state-unknown

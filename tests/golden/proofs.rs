@@ -170,6 +170,11 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("quorum-missing", Nowhere("`pvecm status` is Proxmox VE's own, and only shows")),
     ("hookscript-missing", Test("ceph/advice", "a_hookscript_is_taken_out")),
     ("cicustom-missing", Test("ceph/advice", "a_hookscript_is_taken_out")),
+    ("IsoShareOffline", Test("ceph/beyond_disks", "a_share_that_is_offline_is_a_blocker")),
+    (
+        "StorageBehindMark",
+        Test("ceph/beyond_disks", "a_byte_order_mark_in_storage_cfg_is_named_and_removed"),
+    ),
     ("iso-missing", Test("ceph/advice", "a_drive_is_left_empty")),
     ("disk-detached", Test("ceph/advice", "a_detached_disk_is_attached")),
     ("ha-rule-forbids", Nowhere("`ha-manager rules list` is Proxmox VE's own, and only shows")),

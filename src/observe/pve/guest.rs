@@ -234,6 +234,9 @@ pub struct Guest {
     pub disks: Vec<Disk>,
     /// Why PVE would refuse the start before it opens anything, in PVE's order.
     pub refusals: Vec<Refusal>,
+    /// The storages that PVE skips, because storage.cfg has a byte order mark before their section.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub storages_behind_mark: BTreeSet<String>,
     /// What else is odd in the files.
     pub notes: Vec<Note>,
     /// PVE's own parser dies on this config, and why: no start can succeed, and to PVE the guest
@@ -362,6 +365,7 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
             .map(|disk| Disk { unopened: is_unopened(disk.role, flag("template"), &of_vm), ..disk })
             .collect(),
         refusals: if fatal.is_none() { refusals(source, storages, &lines) } else { Vec::new() },
+        storages_behind_mark: storages.behind_mark.clone(),
         notes,
         parser_dies,
     }
@@ -609,7 +613,7 @@ fn parse_size(text: &[u8]) -> Option<u64> {
 }
 
 /// The type in `machine: q35`, `machine: type=pc-q35-9.2+pve1,viommu=virtio`.
-fn machine(value: &[u8]) -> Option<String> {
+pub(super) fn machine(value: &[u8]) -> Option<String> {
     let mut parts = value.split(|byte| *byte == b',');
     let named = parts.clone().find_map(|part| part.strip_prefix(b"type="));
     named.or_else(|| parts.find(|part| !part.contains(&b'='))).map(lossy)

@@ -1,23 +1,27 @@
 //! What a guest needs on the node where it starts, besides its RBD disks.
 //! [`needs`] and [`lacks`] are pure; [`NodeEquipment::look`] reads what a node has.
 //!
-//! From `PVE::QemuServer` (`config_to_command`: processors), `PVE::Network` (`tap_plug`: bridges),
-//! `PVE::QemuServer::PCI` and `USB`, `PVE::Mapping::*` (devices), `PVE::Storage` (volumes),
-//! `PVE::GuestHelpers` (hookscripts).
+//! From `PVE::QemuServer` (`config_to_command`: processors, KVM, machine version), `PVE::Network`
+//! (`tap_plug`: bridges), `PVE::QemuServer::PCI` and `USB`, `PVE::Mapping::*` (devices),
+//! `PVE::Storage` (volumes).
 
 use super::config::{self, GuestSection};
-use super::guest::{Guest, drives};
-use super::perl::lossy;
+use super::guest::{Guest, drives, machine};
+use super::perl::{boolean, lossy};
+use super::qemu::pinned;
 use super::sections::{mappings, sections};
-use super::snippet;
 use super::start_config::{WhichStart, start_config};
 use super::storage::StorageConfig;
-use super::volume::{own_file, split_volid};
+use super::volume::{is_cloudinit, own_file, split_volid};
 use super::words::Kind;
 use crate::rbd::findings::Severity;
+use crate::sys::bytes::shown_size;
+use crate::sys::memory::with_swap;
 use crate::sys::reading::{Failure, Reading};
 use crate::sys::root::{Root, names};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::env::consts::ARCH;
 use std::path::Path;
 
 /// The type of storage whose volumes Proxmox VE replicates.
@@ -34,6 +38,12 @@ pub struct Need {
 pub enum What {
     /// At least so many processors: PVE starts no VM with more than the node has.
     Processors(u64),
+    /// Hardware virtualization.
+    Kvm,
+    /// So many bytes of memory.
+    Memory(u64),
+    /// A machine version in the QEMU for an architecture.
+    Machine { arch: String, name: String, version: (u32, u32) },
     /// A bridge, or a VNet of the software-defined network.
     Bridge(String),
     /// PCI devices by their addresses on one node.
@@ -53,8 +63,6 @@ pub enum What {
     },
     /// A volume on a storage that each node has for itself, and that is no directory.
     Local { volid: String, storage: String, storage_type: String },
-    /// A hookscript that Proxmox VE can call; the first of two calls the other.
-    Hookscript(Result<String, String>, String),
 }
 
 /// What is mapped for the whole cluster under one name.
@@ -82,26 +90,16 @@ impl MappedResource {
     }
 }
 
-/// What a guest's config asks for. `earlier` returns the hookscript that ours calls.
-pub fn needs(
-    kind: Kind,
-    config: &[u8],
-    storages: &StorageConfig,
-    earlier: impl Fn(&str) -> Option<String>,
-) -> Vec<Need> {
+/// What a guest's config asks for.
+pub fn needs(kind: Kind, config: &[u8], storages: &StorageConfig) -> Vec<Need> {
     let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
     let mut needs = Vec::new();
     let mut add = |key: &str, what: What| needs.push(Need { key: key.to_owned(), what });
-    if let (Kind::Qemu, Some(number)) = (kind, processors(&main)) {
-        add("cores", What::Processors(number));
+    if kind == Kind::Qemu {
+        of_qemu(&main).for_each(|(key, what)| add(key, what));
     }
     for entry in last_of_each(&main) {
-        let value = lossy(&entry.value);
-        if entry.key == "hookscript" {
-            for volid in [Some(value.clone()), earlier(&value)].into_iter().flatten() {
-                add(&entry.key, What::Hookscript(snippet::path(storages, &volid), volid.clone()));
-            }
-        } else if let Some(what) = device(kind, &entry.key, &value) {
+        if let Some(what) = device(kind, &entry.key, &lossy(&entry.value)) {
             add(&entry.key, what);
         }
     }
@@ -111,6 +109,24 @@ pub fn needs(
         }
     }
     needs
+}
+
+/// What QEMU itself needs for a VM. A container's cores and memory are only limits.
+fn of_qemu(main: &GuestSection) -> impl Iterator<Item = (&'static str, What)> + use<> {
+    let setting = |key| main.setting(Kind::Qemu, key);
+    let arch = setting("arch").map_or_else(|| ARCH.to_owned(), lossy);
+    let uses_kvm = setting("kvm").and_then(boolean).unwrap_or(arch == ARCH);
+    let machine = setting("machine").and_then(machine).and_then(|name| {
+        let version = pinned(&name)?;
+        Some(What::Machine { arch, name, version })
+    });
+    let needs = [
+        ("cores", processors(main).map(What::Processors)),
+        ("kvm", uses_kvm.then_some(What::Kvm)),
+        ("memory", named_memory(main).map(What::Memory)),
+        ("machine", machine),
+    ];
+    needs.into_iter().filter_map(|(key, what)| Some((key, what?)))
 }
 
 /// What a line about a network, a device or a shared directory asks for.
@@ -150,9 +166,13 @@ fn processors(main: &GuestSection) -> Option<u64> {
 /// The memory that a guest is given, in bytes; half a gibibyte where its config does not say it.
 pub fn memory(kind: Kind, config: &[u8]) -> u64 {
     let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
-    let value = main.last("memory").map(|entry| lossy(&entry.value)).unwrap_or_default();
-    let number = option(&value, "current").or_else(|| first(&value));
-    number.and_then(|number| number.parse().ok()).unwrap_or(512_u64) << 20
+    named_memory(&main).unwrap_or(512 << 20)
+}
+
+fn named_memory(main: &GuestSection) -> Option<u64> {
+    let value = lossy(&main.last("memory")?.value);
+    let mebibytes: u64 = option(&value, "current").or_else(|| first(&value))?.parse().ok()?;
+    mebibytes.checked_mul(1 << 20)
 }
 
 /// `key=value` of a property string.
@@ -189,7 +209,14 @@ fn drive(file: &str, storages: &StorageConfig) -> Option<What> {
     if matches!(name.split_once('/')?.0, "iso" | "vztmpl") {
         return None;
     }
-    let path = format!("{path}/images/{}", own_file(name));
+    // Proxmox VE creates it at the start.
+    if is_cloudinit(file.as_bytes()) {
+        return None;
+    }
+    let mut path = format!("{path}/images/{}", own_file(name));
+    if let Some(subvolume) = path.strip_suffix(".raw").filter(|_| other.storage_type == "btrfs") {
+        path = format!("{subvolume}/disk.raw");
+    }
     Some(What::File { path, volid: Some(volid), own: !other.shared })
 }
 
@@ -198,6 +225,12 @@ pub struct NodeEquipment {
     pub node: String,
     /// How many processors it has (`/proc/cpuinfo`).
     pub processors: Reading<u64>,
+    /// Whether it has /dev/kvm; `None` if that is not known, or Proxmox VE's QEMU is not installed.
+    pub has_kvm: Option<bool>,
+    /// Its memory and swap together, in bytes.
+    pub memory: Option<u64>,
+    /// The machine versions that its QEMU has, by architecture; only where their list was read.
+    pub machines: BTreeMap<String, BTreeSet<(u32, u32)>>,
     /// Its network devices, with the bridges (`/sys/class/net`).
     pub networks: Reading<BTreeSet<String>>,
     /// Its PCI devices: `VENDOR:DEVICE` by address, `0000:01:00.0`.
@@ -248,8 +281,14 @@ impl NodeEquipment {
         let mapped = |mapping: MappedResource| {
             (mapping, text(&mapping.file()).map(|text| entries(&text, node)).into())
         };
+        let versions = |arch: &str| Some((arch.to_owned(), machine_versions(root, arch)?));
+        let machines: BTreeMap<_, _> =
+            ["x86_64", "aarch64"].into_iter().filter_map(versions).collect();
         Self {
             node: node.to_owned(),
+            has_kvm: root.exists("/dev/kvm").ok().filter(|_| !machines.is_empty()),
+            memory: with_swap(root),
+            machines,
             processors: std::fs::read_to_string(&cpuinfo)
                 .map(processors)
                 .map_err(|error| Failure::path("read", &cpuinfo, &error))
@@ -266,12 +305,21 @@ impl NodeEquipment {
     }
 }
 
+/// The machine versions in the list that pve-qemu-kvm installs:
+/// `[{"id":"pc-q35-10.1","type":"q35","version":"10.1"},…]`.
+fn machine_versions(root: &Root, arch: &str) -> Option<BTreeSet<(u32, u32)>> {
+    let list = root.read(format!("/usr/share/kvm/machine-versions-{arch}.json")).ok()??;
+    let list: Vec<serde_json::Value> = serde_json::from_slice(&list).ok()?;
+    let versions = list.iter().filter_map(|machine| pinned(machine["id"].as_str()?));
+    Some(versions.collect()).filter(|versions: &BTreeSet<_>| !versions.is_empty())
+}
+
 /// `map node=pve1,path=0000:01:00.0,id=10de:1eb8`: of each name the entries for a node.
 fn entries(text: &str, node: &str) -> BTreeMap<String, Vec<MappingEntry>> {
     let of = |section: super::sections::Section| {
         let here = section.all("map").filter(|map| option(map, "node") == Some(node));
         let entries = here.map(|map| MappingEntry {
-            path: option(map, "path").unwrap_or_default().to_lowercase(),
+            path: option(map, "path").unwrap_or_default().to_owned(),
             id: option(map, "id").map(|id| id.replace("0x", "").to_lowercase()),
         });
         (section.id.clone(), entries.collect())
@@ -311,27 +359,66 @@ fn replicated_guests(text: &str, node: &str) -> BTreeSet<u32> {
     jobs.filter_map(|job| job.id.split('-').next()?.parse().ok()).collect()
 }
 
-/// Something that a node does not have.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Something that a guest needs and a node does not have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Lack {
+    /// The config's key that asks for it: `net0`, `cores`.
     pub key: String,
+    /// What is missing, in words.
     pub text: String,
+    /// What that does to a start.
     pub severity: Severity,
+    /// What sort of thing it is.
+    pub kind: LackKind,
+}
+
+/// What sort of thing a node lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum LackKind {
+    /// Processors.
+    Processors,
+    /// Hardware virtualization.
+    Kvm,
+    /// Memory.
+    Memory,
+    /// A QEMU that already has the VM's machine version.
+    NewerQemu,
+    /// A QEMU that still has the VM's machine version.
+    OlderQemu,
+    /// A bridge, a device, a file or a volume.
+    Other,
+}
+
+impl Lack {
+    pub fn new(key: &str, severity: Severity, text: String) -> Self {
+        Self { key: key.to_owned(), text, severity, kind: LackKind::Other }
+    }
+
+    /// Makes it a warning if a hookscript can provide it before the start, as those do that mount a
+    /// directory or set up a bridge.
+    pub fn allow_for_hookscript(&mut self) {
+        if let (LackKind::Other, Severity::Blocker) = (self.kind, self.severity) {
+            self.severity = Severity::Warning;
+            self.text += "; the start fails unless the guest's hookscript provides it";
+        }
+    }
 }
 
 /// What a guest needs and a place does not have. `home` is the guest's own node; `there` says
-/// whether a file exists, `runs` whether Proxmox VE would call a snippet.
+/// whether a file exists.
 pub fn lacks(
     needs: &[Need],
     (vmid, home): (u32, &str),
     place: &NodeEquipment,
     there: &dyn Fn(&str) -> Reading<bool>,
-    runs: &dyn Fn(&str, &str) -> Result<(), String>,
 ) -> Vec<Lack> {
-    let judge = Judge { vmid, home, place, there, runs };
+    let judge = Judge { vmid, home, place, there };
     let lack = |need: &Need| {
         let (severity, text) = judge.find(&need.what).err()?;
-        Some(Lack { key: need.key.clone(), text, severity })
+        Some(Lack { kind: judge.kind_of(&need.what), ..Lack::new(&need.key, severity, text) })
     };
     needs.iter().filter_map(lack).collect()
 }
@@ -341,7 +428,6 @@ struct Judge<'a> {
     home: &'a str,
     place: &'a NodeEquipment,
     there: &'a dyn Fn(&str) -> Reading<bool>,
-    runs: &'a dyn Fn(&str, &str) -> Result<(), String>,
 }
 
 /// What is missing, and what that does to a start.
@@ -356,6 +442,21 @@ fn ensure(is_fine: bool, severity: Severity, text: String) -> Result<(), Missing
 }
 
 impl Judge<'_> {
+    fn kind_of(&self, what: &What) -> LackKind {
+        match what {
+            What::Processors(_) => LackKind::Processors,
+            What::Kvm => LackKind::Kvm,
+            What::Memory(_) => LackKind::Memory,
+            What::Machine { arch, version, .. } => {
+                match self.place.machines.get(arch).and_then(BTreeSet::last) > Some(version) {
+                    true => LackKind::OlderQemu,
+                    false => LackKind::NewerQemu,
+                }
+            }
+            _ => LackKind::Other,
+        }
+    }
+
     fn find(&self, what: &What) -> Result<(), Missing> {
         let NodeEquipment { node, processors, networks, pci, usb, .. } = self.place;
         let is_home = self.home == node;
@@ -367,6 +468,31 @@ impl Judge<'_> {
                     {there}"
                 );
                 ensure(number <= there, Severity::Blocker, text)
+            }
+            What::Kvm => {
+                let text = "there is no /dev/kvm".to_owned();
+                ensure(self.place.has_kvm != Some(false), Severity::Blocker, text)
+            }
+            What::Memory(bytes) => {
+                let Some(there) = self.place.memory else { return Ok(()) };
+                let text = format!(
+                    "the guest needs {}, but this node has {:.1} GiB of memory and swap",
+                    shown_size(*bytes),
+                    there as f64 / f64::from(1 << 30)
+                );
+                // The kernel may be set to overcommit.
+                ensure(*bytes <= there, Severity::Warning, text)
+            }
+            What::Machine { arch, name, version } => {
+                let Some(all) = self.place.machines.get(arch) else { return Ok(()) };
+                let [oldest, newest] = [all.first(), all.last()].map(|it| {
+                    it.map(|(major, minor)| format!("{major}.{minor}")).unwrap_or_default()
+                });
+                let text = format!(
+                    "the guest needs {name}, but this node's QEMU has the versions {oldest} to \
+                        {newest}"
+                );
+                ensure(all.contains(version), Severity::Blocker, text)
             }
             What::Bridge(name) => {
                 let text = format!("bridge '{name}' does not exist");
@@ -399,10 +525,6 @@ impl Judge<'_> {
             What::Local { volid, storage, storage_type } => {
                 self.local(volid, storage, storage_type)
             }
-            What::Hookscript(path, volid) => {
-                let runs = path.clone().and_then(|path| (self.runs)(&path, volid));
-                runs.map_err(|why| (Severity::Blocker, why))
-            }
         }
     }
 
@@ -433,7 +555,11 @@ impl Judge<'_> {
                 let at = |path: &str| {
                     devices.iter().find(|(at, _)| is_at(at, path)).map(|(_, seen)| seen)
                 };
-                entry.path.split(';').try_for_each(|path| is_same(path, at(path)))
+                // The ID is that of the first device. The others only have to be there.
+                let paths = entry.path.to_lowercase();
+                let mut paths = paths.split(';');
+                paths.next().into_iter().try_for_each(|path| is_same(path, at(path)))?;
+                paths.filter(|path| at(path).is_none()).try_for_each(|path| is_same(path, None))
             }
             (MappedResource::Usb, Some(id)) if entry.path.is_empty() => {
                 is_same(id, known(&self.place.usb)?.values().find(|seen| *seen == id))
@@ -457,7 +583,7 @@ impl Judge<'_> {
     fn local(&self, volid: &str, storage: &str, storage_type: &str) -> Result<(), Missing> {
         if storage_type == REPLICATED && known(&self.place.replicas)?.contains(&self.vmid) {
             let text = format!("{volid} is a replica here, as old as the last replication");
-            return Err((Severity::Warning, text));
+            return Err((Severity::Note, text));
         }
         let text = format!(
             "{volid} is on {}: the storage '{storage}' ({storage_type}) is not shared, each node \
@@ -489,10 +615,7 @@ mod tests {
 
     fn asked(kind: Kind, config: &str) -> Vec<Need> {
         let storages = storage::parse("storage.cfg", STORAGES.as_bytes());
-        let earlier = |volid: &str| {
-            (volid == "local:snippets/ours").then(|| "local:snippets/first".to_owned())
-        };
-        needs(kind, config.as_bytes(), &storages, earlier)
+        needs(kind, config.as_bytes(), &storages)
     }
 
     fn known<V: Clone, const N: usize>(pairs: [(&str, V); N]) -> Reading<BTreeMap<String, V>> {
@@ -512,6 +635,9 @@ mod tests {
         NodeEquipment {
             node: "pve2".to_owned(),
             processors: Reading::Known(8),
+            has_kvm: Some(true),
+            memory: Some(64 << 30),
+            machines: BTreeMap::new(),
             networks: Reading::Known(["lo", "vmbr0"].map(str::to_owned).into()),
             pci: known([("0000:01:00.0", "10de:1eb8".to_owned())]),
             usb: known([("1-2", "0529:0001".to_owned())]),
@@ -523,11 +649,7 @@ mod tests {
     /// What a guest of pve1 lacks on pve2, or one of pve2 itself.
     fn lack(kind: Kind, home: &str, config: &str) -> Vec<(Severity, String)> {
         let there = |path: &str| Reading::Known(path.contains("there") || path == "/srv/share");
-        let runs = |path: &str, volid: &str| match path.ends_with("/ours") {
-            true => Ok(()),
-            false => Err(format!("script '{volid}' does not exist")),
-        };
-        let lacks = lacks(&asked(kind, config), (100, home), &place(), &there, &runs).into_iter();
+        let lacks = lacks(&asked(kind, config), (100, home), &place(), &there).into_iter();
         lacks.map(|lack| (lack.severity, format!("{}: {}", lack.key, lack.text))).collect()
     }
 
@@ -559,7 +681,6 @@ mod tests {
             ),
             ("hostpci0: mapping=gone", "the PCI mapping 'gone': there is no 0000:07:00.0"),
             ("hostpci0: 0000:02:00,pcie=1", "no PCI device found for '0000:02:00'"),
-            ("hookscript: local:snippets/ours", "script 'local:snippets/first' does not exist"),
         ] {
             let (key, _) = config.split_once(':').unwrap();
             assert_eq!(one(config), (Severity::Blocker, format!("{key}: {text}")));
@@ -570,9 +691,35 @@ mod tests {
     }
 
     #[test]
+    fn what_proxmox_ve_finds_or_creates_is_not_called_missing() {
+        let storages = storage::parse("", b"btrfs: tree\n\tpath /tree\n");
+        let paths = |config: &str| -> Vec<String> {
+            let needs = needs(Kind::Qemu, config.as_bytes(), &storages).into_iter();
+            let path = |need: Need| match need.what {
+                What::File { path, .. } => Some(path),
+                _ => None,
+            };
+            needs.filter_map(path).collect()
+        };
+        assert_eq!(paths("scsi0: tree:1/vm-1-disk-0.raw"), ["/tree/images/1/vm-1-disk-0/disk.raw"]);
+        assert_eq!(paths("ide2: local:1/vm-1-cloudinit.qcow2,media=cdrom"), [""; 0]);
+        let directory = entries("share\n\tmap node=a,path=/srv/Share\n", "a");
+        assert_eq!(directory["share"][0].path, "/srv/Share");
+
+        // A graphics card and its sound device.
+        let mut place = place();
+        place.pci = known([("0000:0a:00.0", "10de:1eb8"), ("0000:0a:00.1", "10de:10f8")])
+            .map(|all| all.iter().map(|(at, id)| (at.clone(), id.to_string())).collect());
+        let both = entries("gpu\n\tmap node=a,path=0000:0A:00.0;0000:0a:00.1,id=10de:1eb8\n", "a");
+        place.mapped.insert(MappedResource::Pci, Reading::Known(both));
+        let needs = asked(Kind::Qemu, "hostpci0: mapping=gpu");
+        assert_eq!(lacks(&needs, (100, "pve2"), &place, &|_| Reading::Known(true)), []);
+    }
+
+    #[test]
     fn devices_by_mapping_and_by_address() {
         let missing = "hostpci0: mapping=none|usb0: mapping=lost|virtiofs0: dirid=none";
-        for config in missing.split('|').chain(["hookscript: none:snippets/x"]) {
+        for config in missing.split('|') {
             assert_eq!(one(config).0, Severity::Blocker, "{config}");
         }
         let (severity, text) = one("hostpci0: 01:00\n");
@@ -587,7 +734,7 @@ mod tests {
         assert!(text.contains("local-lvm:vm-100-disk-0 is on pve1"), "{text}");
         assert_eq!(severity, Severity::Blocker);
         assert_eq!(lack(Kind::Qemu, "pve2", "scsi0: local-lvm:vm-100-disk-0\n"), []);
-        assert_eq!(one("scsi0: tank:vm-100-disk-0\n").0, Severity::Warning, "replicated");
+        assert_eq!(one("scsi0: tank:vm-100-disk-0\n").0, Severity::Note, "replicated");
         // A file of that name, but whose?
         assert_eq!(one("scsi0: local:100/there.qcow2\n").0, Severity::Unknown);
         assert_eq!(one("scsi0: /dev/disk/by-id/ata-x\n").0, Severity::Blocker);
@@ -647,7 +794,7 @@ mod tests {
         let (processors, replicas) = (Reading::Unknown(failure()), Reading::Unknown(failure()));
         let place = NodeEquipment { processors, replicas, ..place() };
         let needs = asked(Kind::Qemu, "cores: 2\nscsi0: /dev/x\nscsi1: tank:vm-100-disk-0\n");
-        let all = lacks(&needs, (100, "pve1"), &place, &none, &|_, _| Ok(()));
+        let all = lacks(&needs, (100, "pve1"), &place, &none);
         let severities = all.iter().map(|lack| lack.severity);
         assert_eq!(severities.collect::<Vec<_>>(), [Severity::Unknown; 3]);
     }

@@ -31,7 +31,7 @@ pub fn by_blockdev(guest: &Guest, installed: &Reading<String>) -> Option<bool> {
 }
 
 /// The version in `pc-i440fx-9.2+pve1`, `pc-q35-10.0`; none in `q35`.
-fn pinned(machine: &str) -> Option<(u32, u32)> {
+pub(super) fn pinned(machine: &str) -> Option<(u32, u32)> {
     let mut kinds = ["pc-i440fx-", "pc-q35-", "pc-", "virt-"].into_iter();
     let rest = kinds.find_map(|kind| machine.strip_prefix(kind))?;
     rest.starts_with(|c: char| c.is_ascii_digit()).then(|| version::parse(rest))?

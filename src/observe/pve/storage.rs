@@ -7,6 +7,7 @@ use super::perl::{
 use super::sections::{Block, blocks, property, typed};
 use super::volume::{is_lvm_name, is_storage_id};
 use super::words::Note;
+use crate::sys::plain::character;
 use crate::sys::reading::Failure;
 use crate::sys::root::{Root, read_config, unread_config};
 use nix::errno::Errno;
@@ -63,6 +64,9 @@ pub struct StorageConfig {
     /// Ids of sections of a type that PVE itself does not have, with the type: a plugin may know
     /// it.
     pub foreign: BTreeMap<String, String>,
+    /// Ids of sections that PVE skips because a byte order mark stands before their header.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub behind_mark: BTreeSet<String>,
     /// What is odd or dropped.
     pub notes: Vec<Note>,
 }
@@ -99,6 +103,35 @@ pub struct OtherStorage {
     /// Where its files are, if it is a directory that is laid out as PVE does it by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
+    /// Its server, if it is an NFS or CIFS share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<FileServer>,
+}
+
+/// The server of an NFS or CIFS share.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct FileServer {
+    /// Its name or address.
+    pub host: String,
+    /// The TCP ports at which Proxmox VE may find it online.
+    pub ports: Vec<u16>,
+}
+
+impl FileServer {
+    /// `check_connection` of NFS asks the portmapper or NFS's own port, that of CIFS runs
+    /// `smbclient`. A share whose `options` name a TCP port is of no use without that one.
+    fn of(storage_type: &str, host: &str, options: &str) -> Option<Self> {
+        let usual = match storage_type {
+            "nfs" => [2049, 111],
+            "cifs" => [445, 139],
+            _ => return None,
+        };
+        let is_tcp = !options.contains("rdma") && !options.contains("udp");
+        let named = options.split(',').find_map(|it| it.strip_prefix("port=")?.parse().ok());
+        let ports = named.filter(|port| is_tcp && *port != 0).map_or(usual.into(), |it| vec![it]);
+        Some(Self { host: host.trim_matches(['[', ']']).to_owned(), ports })
+    }
 }
 
 /// What decides whether a volume of a storage may be used, for every type of storage alike.
@@ -218,7 +251,14 @@ pub fn parse(file: &str, bytes: &[u8]) -> StorageConfig {
 /// not known, a storage may hold what either PVE would let it hold: that refuses no start.
 fn parse_as(file: &str, bytes: &[u8], knows_types: Option<bool>) -> StorageConfig {
     let (known, foreign) = (BTreeMap::new(), BTreeMap::new());
-    let mut reader = StorageReader { file, knows_types, known, foreign, notes: Vec::new() };
+    let mut reader = StorageReader {
+        file,
+        knows_types,
+        known,
+        foreign,
+        behind_mark: BTreeSet::new(),
+        notes: Vec::new(),
+    };
     let mut ignored = Vec::new();
     // The lines at which a section begins or was meant to, with its id if Proxmox VE reads it.
     let mut headers = BTreeMap::new();
@@ -268,6 +308,7 @@ struct StorageReader<'f> {
     knows_types: Option<bool>,
     known: BTreeMap<String, Option<Storage>>,
     foreign: BTreeMap<String, String>,
+    behind_mark: BTreeSet<String>,
     notes: Vec<Note>,
 }
 
@@ -306,6 +347,15 @@ impl StorageReader<'_> {
             return self.note(number, is_storage_id(meant.as_bytes()).then_some(meant), text);
         }
         let id = lossy(id);
+        // No plugin has such a type, and an editor may not show the character.
+        if let Some(odd) = name.chars().find(|c| !c.is_ascii_graphic()) {
+            let is_mark = name.starts_with('\u{feff}');
+            let what = if is_mark { "a byte order mark".to_owned() } else { character(odd) };
+            let text = format!("Proxmox VE skips the storage {id}: its first line has {what}");
+            self.note(number, Some(&id), text);
+            self.behind_mark.extend(is_mark.then_some(id));
+            return;
+        }
         let Some(kind) = TYPES.iter().find(|kind| kind.name == name) else {
             let kind = excerpt(name.as_bytes());
             let text = format!("Proxmox VE itself has no storage type {kind}; it skips {id}");
@@ -383,6 +433,8 @@ impl StorageReader<'_> {
         // a section of a foreign type does not touch one of the same id that PVE knows
         self.foreign.retain(|id, _| config.rules(id).is_none());
         config.foreign = self.foreign;
+        self.behind_mark.retain(|id| config.rules(id).is_none());
+        config.behind_mark = self.behind_mark;
         config
     }
 }
@@ -597,6 +649,9 @@ fn build(
                 _ => true,
             },
             path: path.clone().filter(|_| is_usual),
+            server: text("server").and_then(|host| {
+                FileServer::of(kind.name, &host, &text("options").unwrap_or_default())
+            }),
         };
         return Ok(Storage::Other(other, path));
     }

@@ -8,9 +8,9 @@
 //! earlier boots, and the service writes that down before the first guest starts.
 
 use super::starter::bulk_starter;
+use super::task_log::TaskLog;
 use crate::journal::deferred_starts::{read_json, write_json};
 use crate::observe::boot_facts::{TaskFacts, TaskKind, TaskStatus};
-use crate::sys::process::masked;
 use crate::sys::procfs::ProcessStat;
 use crate::sys::retry::until;
 use crate::sys::root::Root;
@@ -18,6 +18,7 @@ use crate::sys::time::{now, since_boot};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -33,8 +34,8 @@ const INTERRUPTED: [&str; 3] =
 const LAST_LINE: Duration = Duration::from_secs(2);
 /// How far the time of a file may be behind the clock: the kernel takes it at its ticks.
 const FILE_TIMES: Duration = Duration::from_millis(20);
-/// How many characters of a line are quoted. A timeout's has QEMU's whole command line.
-const QUOTED: usize = 200;
+/// How many tasks of each kind a report goes by for each guest.
+const LATEST: usize = 5;
 /// Tasks by which a person decides that a stopped guest is not to start by itself: it was stopped,
 /// or is not what it was. Each has `qm`, `vz` or `ha` before it.
 const AGAINST_START: [&str; 7] =
@@ -47,6 +48,17 @@ pub struct Tasks {
     earlier: EarlierTasks,
     /// The status of each task that is known to have ended.
     ended: RefCell<BTreeMap<PathBuf, TaskStatus>>,
+    /// The list of [`Tasks::latest`], which is not read again.
+    latest: Option<LatestTasks>,
+}
+
+/// The latest tasks of each guest, and those of no guest.
+#[derive(Debug)]
+struct LatestTasks {
+    /// The newest first.
+    by_guest: BTreeMap<Option<u32>, Vec<Task>>,
+    /// Whether the service has written down which tasks are of earlier boots.
+    knows_boot: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +67,23 @@ struct EarlierTasks {
     booted: Duration,
     logs: BTreeSet<PathBuf>,
 }
+
+/// [`EarlierTasks`] as text, since paths are slow to compare.
+#[derive(Deserialize)]
+struct EarlierNames {
+    booted: Duration,
+    logs: Vec<String>,
+}
+
+impl EarlierNames {
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.logs.iter().filter_map(|log| log.rsplit('/').next())
+    }
+}
+
+/// What makes a task the later one: its time since the boot if it is known to be of this boot, that
+/// its date is not in the future, its date, and its time since its boot.
+type TaskOrder = (Option<Duration>, bool, Duration, Duration);
 
 impl Tasks {
     /// Those that begin from now on.
@@ -67,10 +96,72 @@ impl Tasks {
         Self::of_boot(root, since_boot(), now())
     }
 
+    /// The latest few of each kind for each guest, as they are now. That is enough for a report,
+    /// which then lists the logs once, and reads no more of them however many there are.
+    pub fn latest(root: &Root) -> Self {
+        Self::latest_at(root, since_boot(), now())
+    }
+
+    fn latest_at(root: &Root, uptime: Duration, now: Duration) -> Self {
+        let kept: Option<EarlierNames> = read_json(root, EARLIER).ok().flatten();
+        let booted = kept.as_ref().map_or(now.saturating_sub(uptime), |kept| kept.booted);
+        let mut earlier_names: Vec<&str> = kept.iter().flat_map(EarlierNames::names).collect();
+        earlier_names.sort_unstable();
+        let listed: Vec<(PathBuf, Vec<String>)> = directories(root).map(with_names).collect();
+        let mut kinds: BTreeMap<_, Vec<(TaskOrder, &Path, &str)>> = BTreeMap::new();
+        for (directory, names) in &listed {
+            for name in names {
+                let Some(task) = TaskName::parse(name) else { continue };
+                let is_new = kept.is_some() && earlier_names.binary_search(&&**name).is_err();
+                let order = (is_new.then_some(task.begun), task.at <= now, task.at, task.begun);
+                let latest = kinds.entry((task.vmid, task.kind)).or_default();
+                if latest.get(LATEST - 1).is_none_or(|(oldest, ..)| *oldest < order) {
+                    let place = latest.partition_point(|(other, ..)| *other > order);
+                    latest.insert(place, (order, directory, name));
+                    latest.truncate(LATEST);
+                }
+            }
+        }
+        let mut all: Vec<_> = kinds.into_values().flatten().collect();
+        all.sort_by_key(|(order, ..)| Reverse(*order));
+        let mut earlier = EarlierTasks { booted, logs: BTreeSet::new() };
+        let mut latest = LatestTasks { by_guest: BTreeMap::new(), knows_boot: kept.is_some() };
+        for ((in_this_boot, ..), directory, name) in all {
+            let Some(task) = Task::of(&directory.join(name)) else { continue };
+            let by_clock = kept.is_none() && task.fits_boot(uptime, now);
+            if in_this_boot.is_none() && !by_clock {
+                earlier.logs.insert(task.path.clone());
+            }
+            latest.by_guest.entry(task.vmid).or_default().push(task);
+        }
+        Self { latest: Some(latest), ..Self::after(root, earlier) }
+    }
+
+    /// A guest's tasks among the [`Tasks::latest`], of any boot, the newest first.
+    pub fn latest_of(&self, vmid: u32) -> impl Iterator<Item = &Task> {
+        self.latest.iter().filter_map(move |latest| latest.by_guest.get(&Some(vmid))).flatten()
+    }
+
+    /// How long ago one of the [`Tasks::latest`] began; `None` if its date is in the future.
+    pub fn age_of(&self, task: &Task) -> Option<Duration> {
+        let knows_boot = self.latest.as_ref().is_some_and(|latest| latest.knows_boot);
+        let is_of_this_boot = knows_boot && !self.earlier.logs.contains(&task.path);
+        let by_uptime = since_boot().checked_sub(task.begun).filter(|_| is_of_this_boot);
+        by_uptime.or_else(|| now().checked_sub(task.at))
+    }
+
+    /// The tasks of all boots, in no order.
+    fn of_all_boots(&self) -> Vec<Task> {
+        match &self.latest {
+            Some(latest) => latest.by_guest.values().flatten().cloned().collect(),
+            None => logs(&self.root).filter_map(|log| Task::of(&log)).collect(),
+        }
+    }
+
     fn of_boot(root: &Root, uptime: Duration, now: Duration) -> Self {
         let by_clock = || {
             let booted = now.saturating_sub(uptime);
-            let is_of_this = |task: Task| task.begun <= uptime && (booted..=now).contains(&task.at);
+            let is_of_this = |task: Task| task.fits_boot(uptime, now);
             let logs = logs(root).filter(|log| !Task::of(log).is_some_and(is_of_this));
             EarlierTasks { booted, logs: logs.collect() }
         };
@@ -78,7 +169,7 @@ impl Tasks {
     }
 
     fn after(root: &Root, earlier: EarlierTasks) -> Self {
-        Self { root: root.clone(), earlier, ended: RefCell::default() }
+        Self { root: root.clone(), earlier, ended: RefCell::default(), latest: None }
     }
 
     /// Writes down which tasks are of earlier boots, so that a jump of the clock changes nothing.
@@ -88,8 +179,8 @@ impl Tasks {
 
     /// They, the oldest first. What cannot be read is left out.
     pub fn read(&self) -> Vec<Task> {
-        let logs = logs(&self.root).filter(|log| !self.earlier.logs.contains(log));
-        let mut tasks: Vec<Task> = logs.filter_map(|log| Task::of(&log)).collect();
+        let mut tasks = self.of_all_boots();
+        tasks.retain(|task| !self.earlier.logs.contains(&task.path));
         tasks.sort_by_key(|task| task.begun);
         tasks
     }
@@ -121,7 +212,9 @@ impl Tasks {
         if status.is_none() && task.is_alive(&self.root) {
             return TaskStatus::Running;
         }
-        until(LAST_LINE, LAST_LINE / 20, || {
+        // A report decides nothing, and would wait for each task that was ever killed.
+        let patience = if self.latest.is_some() { Duration::ZERO } else { LAST_LINE };
+        until(patience, LAST_LINE / 20, || {
             status = status.take().or_else(|| task.logged_status());
             status.is_some()
         });
@@ -169,24 +262,40 @@ impl Tasks {
         let Some(written) = modified(file) else { return Some(uptime) };
         // With a clock that is behind, a file that is written now looks old.
         let by_boot_clock = written.checked_sub(self.earlier.booted).filter(|at| *at <= uptime);
-        let is_later_start = |task: &Task| {
+        let is_later_start = |task: &&Task| {
             let is_comparable = by_boot_clock.is_none() || !self.earlier.logs.contains(&task.path);
             task.is_start(vmid) && task.at > written && is_comparable
         };
-        let mut starts = logs(&self.root).filter_map(|log| Task::of(&log)).filter(is_later_start);
+        let tasks = match self.latest {
+            Some(_) => self.latest_of(vmid).cloned().collect(),
+            None => self.of_all_boots(),
+        };
+        let mut starts = tasks.iter().filter(is_later_start);
         let is_old = starts.any(|task| task.logged_status() == Some(TaskStatus::Done));
         let by_clock = uptime.saturating_sub(now().saturating_sub(written));
         (!is_old).then_some(by_boot_clock.unwrap_or(by_clock))
     }
 }
 
+fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {
+    std::fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+fn directories(root: &Root) -> impl Iterator<Item = PathBuf> + use<> {
+    entries(&root.path(TASKS)).map(|directory| directory.path())
+}
+
+fn with_names(directory: PathBuf) -> (PathBuf, Vec<String>) {
+    let names = entries(&directory).filter_map(|log| log.file_name().into_string().ok()).collect();
+    (directory, names)
+}
+
 fn logs(root: &Root) -> impl Iterator<Item = PathBuf> + use<> {
-    let list = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
-    list(root.path(TASKS)).flat_map(move |directory| list(directory.path())).map(|log| log.path())
+    directories(root).flat_map(|directory| entries(&directory)).map(|log| log.path())
 }
 
 /// When a file was last written, since 1970.
-fn modified(file: &Path) -> Option<Duration> {
+pub(super) fn modified(file: &Path) -> Option<Duration> {
     std::fs::metadata(file).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()
 }
 
@@ -203,19 +312,49 @@ pub struct Task {
     path: PathBuf,
 }
 
+/// The fields of a [`Task`], as the name of its log has them.
+struct TaskName<'n> {
+    begun: Duration,
+    at: Duration,
+    kind: &'n str,
+    vmid: Option<u32>,
+    pid: &'n str,
+}
+
+impl<'n> TaskName<'n> {
+    fn parse(name: &'n str) -> Option<Self> {
+        let mut fields = name.strip_prefix("UPID:")?.split(':').skip(1);
+        let number = |text: Option<&str>| u64::from_str_radix(text?, 16).ok();
+        Some(Self {
+            pid: fields.next()?,
+            begun: Duration::from_millis(number(fields.next())?.checked_mul(10)?),
+            at: Duration::from_secs(number(fields.next())?),
+            kind: fields.next()?,
+            vmid: fields.next()?.parse().ok(),
+        })
+    }
+}
+
 impl Task {
     fn of(log: &Path) -> Option<Self> {
-        let fields: Vec<&str> = log.file_name()?.to_str()?.split(':').collect();
-        let ["UPID", _, pid, begun, at, kind, id, ..] = fields[..] else { return None };
-        let number = |text| u64::from_str_radix(text, 16).ok();
-        Some(Self {
-            begun: Duration::from_millis(number(begun)?.checked_mul(10)?),
-            at: Duration::from_secs(number(at)?),
-            kind: kind.to_owned(),
-            vmid: id.parse().ok(),
-            pid: u32::from_str_radix(pid, 16).ok()?,
-            path: log.to_owned(),
-        })
+        let TaskName { begun, at, kind, vmid, pid } = TaskName::parse(log.file_name()?.to_str()?)?;
+        let pid = u32::from_str_radix(pid, 16).ok()?;
+        Some(Self { begun, at, kind: kind.to_owned(), vmid, pid, path: log.to_owned() })
+    }
+
+    /// When it began, since 1970.
+    pub fn began_at(&self) -> Duration {
+        self.at
+    }
+
+    /// The file of its log.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether the clock says that it is of the boot that has lasted this long.
+    fn fits_boot(&self, uptime: Duration, now: Duration) -> bool {
+        self.begun <= uptime && (now.saturating_sub(uptime)..=now).contains(&self.at)
     }
 
     /// Whether it starts this guest.
@@ -231,30 +370,32 @@ impl Task {
         what.is_some_and(|what| AGAINST_START.contains(&what)) && self.vmid == Some(vmid)
     }
 
-    /// What it has said, and the error that it ended with.
-    pub fn said(&self) -> Option<(String, Option<String>)> {
-        let log = std::fs::read(&self.path).ok()?;
-        let log = String::from_utf8_lossy(&log).into_owned();
-        Some(match log.split_once("TASK ERROR: ") {
-            Some((said, error)) => (said.to_owned(), Some(error.trim_end().to_owned())),
-            None => (log, None),
-        })
+    /// The end of its log; `None` if that cannot be read.
+    pub fn log(&self) -> Option<TaskLog> {
+        TaskLog::read(&self.path)
     }
 
-    /// How it has ended, if its log says so.
-    fn logged_status(&self) -> Option<TaskStatus> {
-        let (said, error) = self.said()?;
+    /// What it has said, and the error that it ended with.
+    pub fn said(&self) -> Option<(String, Option<String>)> {
+        self.log().map(|TaskLog { said, error }| (said, error))
+    }
+
+    /// Whether its log says that somebody has stopped it.
+    pub fn was_stopped(&self, TaskLog { said, error }: &TaskLog) -> bool {
         // `startall` catches the signal of a stop, prints it, and goes on until it is killed.
         let has_caught_stop =
             self.kind == "startall" && said.lines().any(|line| INTERRUPTED.contains(&line));
         let is_stop = |error: &String| INTERRUPTED.iter().any(|words| error.contains(words));
-        if has_caught_stop || error.as_ref().is_some_and(is_stop) {
+        has_caught_stop || error.as_ref().is_some_and(is_stop)
+    }
+
+    /// How it has ended, if its log says so.
+    fn logged_status(&self) -> Option<TaskStatus> {
+        let log = self.log()?;
+        if self.was_stopped(&log) {
             return Some(TaskStatus::Stopped);
         }
-        let last = said.trim_end().lines().next_back().unwrap_or_default();
-        let is_done = last.starts_with("TASK OK") || last.starts_with("TASK WARNINGS");
-        let failed = error.map(|error| TaskStatus::Failed(quote_error(&said, &error)));
-        failed.or(is_done.then_some(TaskStatus::Done))
+        log.quote_error().map(TaskStatus::Failed).or(log.is_done().then_some(TaskStatus::Done))
     }
 
     /// Whether its worker may still run. As for Proxmox VE, a zombie does not, nor does a later
@@ -264,30 +405,6 @@ impl Task {
             !stat.is_zombie() && u128::from(stat.started) == self.begun.as_millis() / 10
         };
         ProcessStat::read(root, self.pid).map_or(true, |stat| stat.is_some_and(is_worker))
-    }
-}
-
-/// A task's error in one line. If it only says that QEMU or a hookscript failed, the cause is in an
-/// earlier line.
-fn quote_error(said: &str, error: &str) -> String {
-    let short = |text: &str| {
-        let line = masked(&text.split_whitespace().collect::<Vec<_>>().join(" "));
-        let characters: Vec<char> = line.chars().collect();
-        match characters.len().checked_sub(QUOTED / 2).filter(|_| characters.len() > QUOTED) {
-            Some(end) => {
-                characters[..QUOTED / 2].iter().chain(&['…']).chain(&characters[end..]).collect()
-            }
-            None => line,
-        }
-    };
-    // Our own hook ends a refusal with advice.
-    let is_cause = |line: &&str| {
-        !line.is_empty() && (!line.starts_with("rbd-preflight: ") || line.contains("start refused"))
-    };
-    let is_bare = error.contains("QEMU exited") || error.starts_with("hookscript error");
-    match said.lines().rfind(is_cause).filter(|_| is_bare) {
-        Some(cause) => format!("{}; {}", short(cause), short(error)),
-        None => short(error),
     }
 }
 
@@ -355,6 +472,24 @@ mod tests {
     }
 
     #[test]
+    fn a_report_goes_by_the_latest_tasks_whatever_the_clock_said() {
+        let latest = |root: &Root| {
+            let tasks =
+                Tasks::latest_at(root, Duration::from_secs(600), Duration::from_secs(2_000_000));
+            let of_guest = tasks.latest_of(516).map(|task| task.begun.as_secs()).collect();
+            (of_guest, begun(&tasks))
+        };
+        let (_directory, root) = node(&[(1, "qmstop:516", ""), (2, "qmstart:517", "")]);
+        (10..100).for_each(|begun| write(&root, 1_000_000, begun, "qmstart:516", ""));
+        write(&root, 32_000_000, 3, "qmstart:516", "");
+        assert_eq!(latest(&root), (vec![99, 98, 97, 96, 95, 1], vec![]), "none is of next year");
+        // This boot's clock is days behind.
+        of_boot(&root, 0, 500_000).keep_boot().unwrap();
+        write(&root, 500_000, 7, "qmstart:516", "");
+        assert_eq!(latest(&root), (vec![7, 99, 98, 97, 96, 1], vec![7]));
+    }
+
+    #[test]
     fn what_begins_from_now_on_is_new() {
         let (_directory, root) = node(&[(30, "qmstart:516", "TASK OK\n")]);
         let tasks = Tasks::from_now(&root);
@@ -399,8 +534,7 @@ mod tests {
         let failed = |error: &str| TaskStatus::Failed(error.to_owned());
         let timeout =
             format!("TASK ERROR: command 'kvm {}' failed: got timeout\n", "x".repeat(500));
-        let short =
-            format!("command 'kvm {}…{}' failed: got timeout", "x".repeat(87), "x".repeat(79));
+        let short = "command 'kvm …' failed: got timeout";
         let refusal = "rbd-preflight: start refused (image-missing)\nrbd-preflight: see more\n\
             TASK ERROR: hookscript error for 516\n";
         for (what, log, status) in [
@@ -408,7 +542,7 @@ mod tests {
             ("qmstart:516", "TASK WARNINGS: 1\n", TaskStatus::Done),
             ("qmstart:516", "note\nTASK ERROR: no such bridge\n", failed("no such bridge")),
             ("qmstart:516", "kvm: no\nTASK ERROR: QEMU exited\n", failed("kvm: no; QEMU exited")),
-            ("qmstart:516", &timeout, failed(&short)),
+            ("qmstart:516", &timeout, failed(short)),
             (
                 "qmstart:516",
                 refusal,

@@ -698,8 +698,37 @@ codes! { findings {
         Anytime
         "check that /etc/pve is mounted and responds (`systemctl status pve-cluster corosync`), \
             then try again";
-    ResourceMissing "resource-missing" Blocker/Unknown/Warning
-        "this node lacks something else that the guest needs to start"
+    NotChecked "not-checked" Note {Quiet}
+        "not checked: mode: off"
+        Anytime
+        "`rbd-preflight check VMID` checks the guest all the same";
+    HookOff "hook-off" Note
+        "the hook is off for this guest: nothing is checked or repaired before it starts"
+        Anytime
+        "if that is not intended, remove the setting";
+    LastStartFailed "last-start-failed" Warning
+        "the guest's last start failed, and it has not been started since"
+        Anytime
+        "Fix what the error names, unless you have already, and start the guest. This warning \
+            stays until a start succeeds";
+    ProcessStuck "process-stuck" Warning
+        "a process from the VM's last run is stuck in the kernel; until it ends, every start fails \
+            with \"timeout waiting on systemd\""
+        Anytime
+        "Bring back the storage or device that the process waits for: no signal ends it before \
+            that. If that is not possible, move the other guests away and reboot the node";
+    ShareOffline "share-offline" Blocker
+        was HookscriptMissing CicustomMissing IsoMissing VolumeMissing
+        "a file of the guest is on a share whose server does not answer; Proxmox VE refuses to \
+            start the guest"
+        Anytime
+        "bring back the server, or the network to it (`pvesm status`)";
+    BaseSnapshotMissing "base-snapshot-missing" Warning
+        "the template's image lacks its base snapshot, so no linked clone can be made"
+        Anytime
+        "make full clones instead; one of them can become a new template";
+    ResourceMissing "resource-missing" Blocker/Unknown/Warning/Note
+        "this node lacks something that the guest needs"
         Anytime
         "provide what is missing, or let the guest start on other nodes only (HA: a strict node \
             affinity rule)";
@@ -713,7 +742,7 @@ codes! { findings {
         GuestStopped
         "Fix what made the starts fail. Then clear the error: set the guest to disabled, and start \
             it";
-    DiskDropped "disk-dropped" Warning
+    DiskDropped "disk-dropped" Warning/Blocker {ByProxmoxVe}
         "Proxmox VE ignores this disk's line in the config, and starts the guest without the disk"
         Anytime
         "correct the line";

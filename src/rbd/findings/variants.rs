@@ -305,7 +305,52 @@ variants! {
                 to it"
             remedy "delete the snapshot";
     }
+    NotChecked {
+        CheckByName { vmid } Anytime
+            remedy "`rbd-preflight check {vmid}` checks the guest all the same";
+    }
+    HookOff {
+        HookOffForStorage { storage } Anytime
+            summary "the hook is off for this guest's disks on {storage}: they are not checked or \
+                repaired before it starts";
+    }
+    LastStartFailed {
+        StartFailedWith { age, why } Anytime summary "its last start failed {age} ago: {why}";
+    }
+    ShareOffline {
+        IsoShareOffline JustChecked
+            summary "an ISO image in one of the guest's drives is on a share whose server does not \
+                answer; Proxmox VE refuses to start the guest"
+            remedy "bring back the server or the network to it, or leave the drive empty";
+    }
+    ResourceMissing {
+        KvmMissing Anytime
+            summary "this node has no KVM; Proxmox VE refuses to start the VM"
+            remedy "Enable virtualization (VT-x or AMD-V) in the node's firmware, or nested \
+                virtualization if the node is a VM itself. `journalctl -k -g kvm` shows why the \
+                module did not load. With `kvm: 0` the VM runs without KVM, but very slowly";
+        MemoryTooSmall Anytime
+            summary "the VM has more memory than this node; QEMU fails unless the kernel is set to \
+                overcommit"
+            remedy "give the VM less memory, or start it on a larger node";
+        MachineTooNew Anytime
+            summary "this node's QEMU is too old for the VM's machine version"
+            remedy "upgrade this node, or start the VM on a node that is upgraded already";
+        MachineTooOld MadeSure
+            summary "this node's QEMU no longer has the VM's machine version"
+            remedy "Make sure that you have a backup, and choose a newer machine version: Windows \
+                may then see new devices, and lose its network settings. Saved memory of a \
+                suspended VM or a snapshot can only be resumed on a node with an older QEMU";
+    }
+    DiskDropped {
+        RootfsUnread Anytime
+            summary "Proxmox VE cannot read the container's `rootfs` line, and refuses to start it";
+    }
     StorageUnknown {
+        StorageBehindMark { storage } Anytime
+            summary "Proxmox VE skips the storage {storage}, because storage.cfg has a byte order \
+                mark (U+FEFF) before it"
+            remedy "remove the mark; some editors write it, and few show it";
         StorageLineUnread Anytime
             remedy "correct the line of storage.cfg that Proxmox VE does not read as intended";
     }

@@ -1,0 +1,69 @@
+//! Reads what a start needs besides the guest's RBD disks, and how the last one ended. Only `check`
+//! and `rehearse` do that: Proxmox VE refuses such starts itself, so the hook need not spend time.
+
+use crate::observe::pve::failed_start::failed_start;
+use crate::observe::pve::file_server::FileServers;
+use crate::observe::pve::guest::Guest;
+use crate::observe::pve::needs::{self, Lack, NodeEquipment};
+use crate::observe::pve::node::GuestFile;
+use crate::observe::pve::own_snippet::ours;
+use crate::observe::pve::snippet;
+use crate::observe::pve::storage::StorageConfig;
+use crate::observe::pve::stuck_process::stuck_processes;
+use crate::observe::pve::task::Tasks;
+use crate::observe::pve::words::Kind;
+use crate::observe::survey::BeyondDisks;
+use crate::rbd::findings::Severity;
+use crate::sys::reading::Failure;
+use crate::sys::root::Root;
+
+/// What is read once for all guests.
+pub struct NodeResources<'a> {
+    root: &'a Root,
+    storages: StorageConfig,
+    equipment: NodeEquipment,
+    servers: FileServers,
+}
+
+impl<'a> NodeResources<'a> {
+    pub fn new(root: &'a Root, node: &str, storages: StorageConfig) -> Self {
+        let equipment = NodeEquipment::look(root, node);
+        Self { root, storages, equipment, servers: FileServers::default() }
+    }
+
+    /// What a guest of any node would lack here. `file` is its config.
+    pub fn for_rehearsal(&self, guest: &Guest, file: &GuestFile) -> BeyondDisks {
+        let unread = |failure: Failure| Lack::new("config", Severity::Unknown, failure.to_string());
+        let lacks = self.lacks(guest, file).unwrap_or_else(|failure| vec![unread(failure)]);
+        let offline_files = self.servers.offline_files(&self.storages, guest);
+        BeyondDisks { lacks, offline_files, ..BeyondDisks::default() }
+    }
+
+    /// What a stopped guest of this node lacks, and what its last start has left. A fact that
+    /// could not be read is left out.
+    pub fn for_check(&self, guest: &Guest, file: &GuestFile, tasks: &Tasks) -> BeyondDisks {
+        let mut facts = self.for_rehearsal(guest, file);
+        facts.lacks.retain(|lack| lack.severity != Severity::Unknown);
+        if has_foreign_hookscript(guest) {
+            facts.lacks.iter_mut().for_each(Lack::allow_for_hookscript);
+        }
+        facts.failed_start = failed_start(self.root, tasks, file);
+        if guest.kind == Kind::Qemu {
+            facts.stuck_processes = stuck_processes(self.root, guest.vmid);
+        }
+        facts
+    }
+
+    fn lacks(&self, guest: &Guest, file: &GuestFile) -> Result<Vec<Lack>, Failure> {
+        let mut needs = needs::needs(file.kind, &file.read(self.root)?, &self.storages);
+        // A storage that is disabled, or not on this node, has a finding of its own.
+        needs.retain(|need| !guest.refusals.iter().any(|refusal| refusal.key == need.key));
+        let there = |path: &str| snippet::exists(self.root, path);
+        Ok(needs::lacks(&needs, (file.vmid, &file.node), &self.equipment, &there))
+    }
+}
+
+fn has_foreign_hookscript(guest: &Guest) -> bool {
+    let is_foreign = |volid: &str| ours(volid).is_none_or(|ours| ours.earlier.is_some());
+    guest.hookscript.as_deref().is_some_and(is_foreign)
+}

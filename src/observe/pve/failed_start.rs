@@ -1,0 +1,70 @@
+//! A guest's last start on this node, if it failed and nothing shows that the failure is over.
+
+use super::config::parse_config;
+use super::node::GuestFile;
+use super::perl::lossy;
+use super::task::{Task, Tasks, modified};
+use super::task_log::quotable;
+use crate::sys::root::Root;
+use serde::{Deserialize, Serialize};
+
+/// Tasks after which an earlier start is not this guest's last one: the VMID has another guest, or
+/// the guest has been on another node. Each has `qm` or `vz` before it, except `qmigrate`.
+const NEW_BEGINNINGS: [&str; 4] = ["create", "restore", "destroy", "migrate"];
+
+/// A start that failed, in the words of its task log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LastStartFailure {
+    /// How many seconds ago it began.
+    pub age: u64,
+    /// The error that the task ended with, shortened.
+    pub error: String,
+    /// The earlier line with the cause, if the error only says that a program failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The log's file.
+    pub log: String,
+    /// The guest's config was written after the task had ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub config_changed: bool,
+}
+
+/// Returns the failed start of a stopped guest of this node. A log that cannot be read gives none.
+pub fn failed_start(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<LastStartFailure> {
+    let is_last = |task: &&Task| task.is_start(file.vmid) || is_new_beginning(task);
+    let task = tasks.latest_of(file.vmid).find(is_last).filter(|task| task.is_start(file.vmid))?;
+    let log = task.log().filter(|log| !task.was_stopped(log))?;
+    let error = log.error.as_deref()?;
+    // In both cases the guest was running at the time.
+    let was_running = error.ends_with(" already running") || log.is_of_migration();
+    // `check` judges the reasons of our own hook anew.
+    if was_running || log.own_refusal().is_some() {
+        return None;
+    }
+    if created_at(root, file).is_some_and(|created| created > task.began_at().as_secs()) {
+        return None;
+    }
+    let (ended, written) = (modified(task.path()), modified(&root.path(&file.file)));
+    Some(LastStartFailure {
+        age: tasks.age_of(task)?.as_secs(),
+        error: quotable(error),
+        cause: log.cause(),
+        log: task.path().display().to_string(),
+        config_changed: ended.zip(written).is_some_and(|(ended, written)| written > ended),
+    })
+}
+
+fn is_new_beginning(task: &Task) -> bool {
+    let what = task.kind.strip_prefix("qm").or_else(|| task.kind.strip_prefix("vz"));
+    let is_one = task.kind == "qmigrate" || what.is_some_and(|what| NEW_BEGINNINGS.contains(&what));
+    is_one && task.log().is_some_and(|log| log.is_done())
+}
+
+/// When a VM was created, in seconds since 1970: `meta: creation-qemu=10.1.2,ctime=1795410000`. The
+/// task that created it may have been another node's.
+fn created_at(root: &Root, file: &GuestFile) -> Option<u64> {
+    let config = parse_config(file.kind, &file.file, &file.read(root).ok()?);
+    let meta = lossy(&config.main.last("meta")?.value);
+    meta.split(',').find_map(|part| part.strip_prefix("ctime=")?.parse().ok())
+}

@@ -1,0 +1,90 @@
+//! Whether the server of an NFS or CIFS storage takes connections. Proxmox VE asks it before each
+//! start that needs the storage, mounted or not, and refuses with "storage '…' is not online"
+//! (`PVE::Storage::activate_storage`).
+
+use super::guest::Guest;
+use super::own_snippet::ours;
+use super::storage::{FileServer, StorageConfig};
+use crate::sys::reading::Failure;
+use crate::sys::side_by_side::{AT_ONCE, for_each};
+use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::mpsc;
+use std::time::Duration;
+
+/// How long a server may take to accept a connection, and its name to resolve. That is time for
+/// one lost packet to be sent again.
+const PATIENCE: Duration = Duration::from_millis(2500);
+
+/// A file that a guest's start needs, on a share whose server does not answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct OfflineFile {
+    /// The option that names it: `ide2`, `hookscript`, `cicustom user`.
+    pub option: String,
+    /// The file as the config names it: `nas:iso/debian.iso`.
+    pub volid: String,
+    /// What came of connecting to the server.
+    pub failure: Failure,
+}
+
+/// The servers that were asked so far, each with why it is offline.
+#[derive(Default)]
+pub struct FileServers(RefCell<BTreeMap<FileServer, Option<Failure>>>);
+
+impl FileServers {
+    /// Returns the guest's files on servers that are offline. Each server is asked once.
+    pub fn offline_files(&self, storages: &StorageConfig, guest: &Guest) -> Vec<OfflineFile> {
+        let earlier = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.earlier);
+        let scripts = guest.hookscript.iter().chain(&earlier);
+        let scripts = scripts.map(|volid| ("hookscript".to_owned(), volid));
+        let parts = guest.cicustom.iter().map(|(part, volid)| (format!("cicustom {part}"), volid));
+        let drives = guest.isos.iter().chain(&guest.files).map(|(key, volid)| (key.clone(), volid));
+        let offline = |(option, volid): (String, &String)| {
+            let id = volid.split_once(':')?.0;
+            // A storage that is disabled, or not on this node, has a finding of its own.
+            let is_refused = guest.refusals.iter().any(|refusal| refusal.storage == id);
+            let server = storages.others.get(id)?.server.as_ref().filter(|_| !is_refused)?;
+            let mut asked = self.0.borrow_mut();
+            let failure = asked.entry(server.clone()).or_insert_with(|| why_offline(server));
+            Some(OfflineFile { option, volid: volid.clone(), failure: failure.clone()? })
+        };
+        drives.chain(scripts).chain(parts).filter_map(offline).collect()
+    }
+}
+
+/// `None` if any of the server's ports takes a connection, or if that could not be tried.
+fn why_offline(server: &FileServer) -> Option<Failure> {
+    let hosts = resolve(&server.host)?;
+    let on_port = |port: &u16| {
+        let port = *port;
+        hosts.iter().map(move |host| SocketAddr::new(host.ip(), port))
+    };
+    let tries = for_each(server.ports.iter().flat_map(on_port), AT_ONCE, refusal);
+    let failures: Option<Vec<Failure>> = tries.into_iter().map(|it| it.ok().flatten()).collect();
+    failures?.into_iter().next()
+}
+
+/// Why an address takes no connection. An error on this node's side says nothing of the server.
+fn refusal(address: SocketAddr) -> Option<Failure> {
+    use ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
+    let error = TcpStream::connect_timeout(&address, PATIENCE).err()?;
+    let what = format!("connect to {address}");
+    match error.kind() {
+        TimedOut => Some(Failure::errno(what, nix::libc::ETIMEDOUT)),
+        ConnectionRefused | HostUnreachable | NetworkUnreachable => Some(Failure::io(what, &error)),
+        _ => None,
+    }
+}
+
+/// The resolver has no time limit of ours, so it gets a thread that may be left behind.
+fn resolve(host: &str) -> Option<Vec<SocketAddr>> {
+    let (tell, told) = mpsc::channel();
+    let host = host.to_owned();
+    let look_up = move || drop(tell.send((host.as_str(), 0).to_socket_addrs()));
+    std::thread::Builder::new().spawn(look_up).ok()?;
+    Some(told.recv_timeout(PATIENCE).ok()?.ok()?.collect())
+}

@@ -1,0 +1,69 @@
+//! Processes of a stopped VM that cannot end, since they wait in the kernel (state D).
+//!
+//! They keep the VM's systemd scope alive. Proxmox VE waits 20 s for that to go, and then fails
+//! with "timeout waiting on systemd" (`PVE::QemuServer::vm_start_nolock`).
+
+use crate::sys::procfs::ProcessStat;
+use crate::sys::root::Root;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Where systemd has its control groups, in cgroup v2 and v1.
+const GROUPS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd"];
+/// Any process is in state D for a moment when it reads from a disk.
+const MOMENT: Duration = Duration::from_millis(200);
+
+/// A process in a stopped VM's scope that has a thread in state D.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StuckProcess {
+    /// Its process ID.
+    pub pid: u32,
+    /// Its name: `kvm`, `swtpm`.
+    pub command: String,
+    /// The kernel's function in which it waits, if the kernel tells.
+    pub function: Option<String>,
+    /// The kernel's modules on its stack, the innermost first: `sunrpc`, `nfs`.
+    pub modules: Vec<String>,
+}
+
+/// Returns the stuck processes of a VM that is not running. What cannot be read is left out.
+pub fn stuck_processes(root: &Root, vmid: u32) -> Vec<StuckProcess> {
+    let list =
+        |groups| trimmed_text(root, format!("{groups}/qemu.slice/{vmid}.scope/cgroup.procs"));
+    let pids = GROUPS.into_iter().find_map(list).unwrap_or_default();
+    let pids = pids.lines().filter_map(|pid| pid.parse().ok());
+    let first: Vec<StuckProcess> = pids.filter_map(|pid| stuck(root, pid)).collect();
+    if !first.is_empty() {
+        std::thread::sleep(MOMENT);
+    }
+    first.iter().filter_map(|process| stuck(root, process.pid)).collect()
+}
+
+/// The main thread of a killed QEMU is a zombie while another thread waits.
+fn stuck(root: &Root, pid: u32) -> Option<StuckProcess> {
+    let process = format!("/proc/{pid}");
+    let threads = root.names(format!("{process}/task")).unwrap_or_default();
+    let threads = threads.iter().map(|thread| format!("{process}/task/{thread}"));
+    let waits = |thread: &String| {
+        let stat = trimmed_text(root, format!("{thread}/stat")).unwrap_or_default();
+        ProcessStat::parse(&stat).is_some_and(|stat| stat.state == 'D')
+    };
+    let thread = [process.clone()].into_iter().chain(threads).find(waits)?;
+    // `[<0>] rpc_wait_bit_killable+0x11/0x80 [sunrpc]`
+    let stack = trimmed_text(root, format!("{thread}/stack")).unwrap_or_default();
+    let modules = stack.lines().filter_map(|line| line.rsplit_once(" [")?.1.strip_suffix(']'));
+    let mut modules: Vec<String> = modules.map(str::to_owned).collect();
+    modules.dedup();
+    Some(StuckProcess {
+        pid,
+        command: trimmed_text(root, format!("{process}/comm")).unwrap_or_else(|| "?".to_owned()),
+        function: trimmed_text(root, format!("{thread}/wchan")).filter(|function| function != "0"),
+        modules,
+    })
+}
+
+fn trimmed_text(root: &Root, file: String) -> Option<String> {
+    let text = root.read_text(file).ok()??;
+    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+}
