@@ -32,8 +32,6 @@ use std::time::{Duration, Instant};
 /// How long to wait for a process to close a disk's device, and the pause between two looks.
 const MOMENT: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long a storage may take to list its images.
-const LISTING: Duration = Duration::from_secs(10);
 /// A second look is taken a little later than it may be: what was seen is counted in whole seconds.
 const CLOCKS: Duration = Duration::from_millis(1100);
 
@@ -50,7 +48,7 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
         Some(file) => of_saved(file)?,
         None => match guests::vmids(root, &options.guests)?.first() {
             Some(vmid) => {
-                refuse_lost_guest(root, *vmid, LISTING)?;
+                refuse_lost_guest(root, *vmid)?;
                 of_guest(root, &checker, *vmid, options)?
             }
             None => return Ok(Exit::Ready),

@@ -1,32 +1,42 @@
-//! A guest whose config is gone, and whose disks are still there.
+//! A guest whose config is gone, and whose disks are still in a pool or in its trash.
 
-use crate::observe::ceph::pool_images::find_image_names;
+use crate::observe::ceph::pool_images::{find_image_names, find_trashed};
 use crate::observe::pve::connection::connection;
 use crate::observe::pve::node::{find_guest, node_name};
 use crate::observe::pve::storage;
 use crate::observe::pve::volume::owner;
 use crate::rbd::findings::Advice;
 use crate::report::layout::listed;
+use crate::sys::dates;
 use crate::sys::exit::{Coded, Exit};
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// How long a storage may take to list its images.
+const LISTING: Duration = Duration::from_secs(10);
+
 /// Refuses a guest that no node has, if a storage still has images with its number.
-pub fn refuse_lost_guest(root: &Root, vmid: u32, limit: Duration) -> Result<()> {
+pub fn refuse_lost_guest(root: &Root, vmid: u32) -> Result<()> {
     if find_guest(root, vmid)?.is_some() {
         return Ok(());
     }
-    let disks = find_disks(root, vmid, limit)?;
-    if disks.is_empty() {
+    let (disks, trashed) = find_disks(root, vmid)?;
+    let (mut places, mut advice) = (Vec::new(), Vec::new());
+    if !disks.is_empty() {
+        places.push(format!("still there: {}", listed(disks)));
+    }
+    if !trashed.is_empty() {
+        places.push(format!("in the trash: {}", listed(trashed)));
+        advice.push(Advice::RestoreFromTrash.text());
+    }
+    if places.is_empty() {
         return Ok(());
     }
-    let advice = Advice::RecreateLostGuest { vmid: vmid.to_string() }.text();
-    let message = format!(
-        "there is no guest {vmid}, but its disks are still there: {}. {advice}",
-        listed(disks)
-    );
+    advice.push(Advice::RecreateLostGuest { vmid: vmid.to_string() }.text());
+    let (places, advice) = (places.join("; others are "), advice.join(". "));
+    let message = format!("there is no guest {vmid}, but its disks are {places}. {advice}");
     Err(Coded::error(Exit::Error, message))
 }
 
@@ -39,21 +49,30 @@ fn is_disk_of(image: &str, vmid: u32) -> bool {
     owner(image) == Some(vmid) && !is_other
 }
 
-/// The volumes that are named after the guest. A storage that does not answer has none to name.
-fn find_disks(root: &Root, vmid: u32, limit: Duration) -> Result<Vec<String>> {
+/// The volumes that are named after the guest, and those in the trash. A storage that does not
+/// answer has none to name.
+fn find_disks(root: &Root, vmid: u32) -> Result<(Vec<String>, Vec<String>)> {
     let (config, node) = (storage::load(root)?, node_name(root)?);
-    let mut disks: BTreeMap<(String, String), String> = BTreeMap::new();
+    // By name and ID, since several storages may lead to one image.
+    let (mut disks, mut trashed) = (BTreeMap::new(), BTreeMap::new());
     for section in config.rbd.iter().filter(|section| section.is_on(&node)) {
         let Ok(connection) = connection(root, section) else { continue };
         let place = (connection, section.pool.clone(), section.namespace.clone());
-        let images = find_image_names(&place, limit).unwrap_or_default();
+        let Ok(images) = find_image_names(&place, LISTING) else { continue };
         for image in images.into_iter().filter(|(name, _)| is_disk_of(name, vmid)) {
-            // Several storages may lead to one image.
             let volid = format!("{}:{}", section.id, image.0);
             disks.entry(image).or_insert(volid);
         }
+        let trash = find_trashed(&place, LISTING).unwrap_or_default();
+        for (name, entry) in trash.into_iter().filter(|(name, _)| is_disk_of(name, vmid)) {
+            let namespace = section.namespace.iter().map(|name| format!("/{name}"));
+            let pool = format!("{}{}", section.pool, namespace.collect::<String>());
+            let since = dates::shown(entry.deleted);
+            let text = format!("{}:{name} (as {pool}/{}, since {since})", section.id, entry.id);
+            trashed.entry((name, entry.id)).or_insert(text);
+        }
     }
-    Ok(disks.into_values().collect())
+    Ok((disks.into_values().collect(), trashed.into_values().collect()))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use crate::act::start_guest::start_guest;
 use crate::act::{ha_hand_back, own_maps};
 use crate::commands::cli::Start;
 use crate::commands::confirm::confirm;
+use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::node_files::NodeFiles;
 use crate::commands::{deferred_starts, guests, print_meanwhile, say, stderr_width};
 use crate::diagnose::diagnose;
@@ -44,6 +45,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let Some(guest) = &options.guest else { return deferred_starts::start_all(root, options) };
     let vmid = guests::vmid(root, guest)?;
+    refuse_lost_guest(root, vmid)?;
     let mut session = GuestSession::open(root, vmid)?;
     if options.from_error {
         ha_hand_back::hand_back(root, &session.guest)?;
@@ -56,17 +58,23 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     }
     session.policy.ignore_once.clone_from(&options.ignore);
     let first = session.observe(session.policy.settings.check_deadline)?;
+    let findings = diagnose(&first, &session.policy);
+    let is_owner_away = findings.iter().any(|it| it.code == Code::GuestOnOtherNode && it.stops());
     match begin(&first) {
         Begin::Go => {}
         Begin::Runs => {
             outln!("{title} is already running.");
             return Ok(Exit::Ready);
         }
+        // Its node cannot start it either. The findings say what to do instead.
+        Begin::No(_) if is_owner_away => {}
         Begin::No(why) => return Err(Coded::error(Exit::Refused, why)),
     }
-    let findings = diagnose(&first, &session.policy);
     let first = GuestReport { survey: first, findings, actions: Vec::new() };
     let outlook = first.outlook();
+    if is_owner_away {
+        return refuse(&session, options, &first, Exit::Refused);
+    }
     if outlook.refused_by_pve().next().is_some() {
         return refuse(&session, options, &first, Exit::Stopped);
     }

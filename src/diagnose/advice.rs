@@ -30,6 +30,7 @@ pub(super) fn by_errno(errno: Errno) -> Option<Advice> {
         Errno::ESHUTDOWN => Advice::ClientBlocklisted,
         Errno::ENOMEM | Errno::EMFILE | Errno::ENFILE | Errno::EAGAIN => Advice::NodeLacksResources,
         Errno::EOPNOTSUPP => Advice::OsdsTooOld,
+        Errno::ENOSYS => Advice::PluginNotLoaded,
         Errno::EBADMSG | Errno::EINVAL => Advice::HeaderNotUnderstood,
         _ => return None,
     })

@@ -45,7 +45,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
                 let inactive = service::inactive(survey, facts, &names);
                 let service: Vec<Finding> =
                     service::paused(facts).into_iter().chain(full).chain(inactive).collect();
-                let answers = answers(facts, lock_to_break(survey, &names), &service);
+                let answers = answers(survey, facts, &names, &service);
                 let service =
                     service.into_iter().chain(silent_osds::pools_without_osds(vmid, facts));
                 answers.into_iter().chain(service).chain(shut_out(facts)).collect()
@@ -77,7 +77,12 @@ fn shut_out(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 /// Findings about a cluster that answers, besides those of `service`.
-fn answers(facts: &ClusterFacts, lock_to_break: bool, service: &[Finding]) -> Vec<Finding> {
+fn answers(
+    survey: &Survey,
+    facts: &ClusterFacts,
+    storages: &[String],
+    service: &[Finding],
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Reading::Known(health) = &facts.health {
         let told = |code| service.iter().any(|finding| finding.code == code);
@@ -85,10 +90,13 @@ fn answers(facts: &ClusterFacts, lock_to_break: bool, service: &[Finding]) -> Ve
         let inactive: &[&str] =
             if told(Code::PlacementGroupsInactive) { &[UNAVAILABLE] } else { &[] };
         let paused: &[&str] = if told(Code::ClusterPaused) { &["OSDMAP_FLAGS"] } else { &[] };
-        findings.extend(unhealthy(health, &[full, inactive, paused].concat()));
+        let slow: &[&str] =
+            if service::has_stuck_groups(survey, facts, storages) { &[SLOW_OPS] } else { &[] };
+        findings.extend(unhealthy(health, &[full, inactive, paused, slow].concat()));
     }
     if let Reading::Known(seconds @ 1..) = facts.blocklist_expire_seconds {
-        let severity = if lock_to_break { Severity::Blocker } else { Severity::Warning };
+        let severity =
+            if lock_to_break(survey, storages) { Severity::Blocker } else { Severity::Warning };
         let detail = format!("rbd_blocklist_expire_seconds = {seconds}");
         let remove = |section| format!("ceph config rm {section} rbd_blocklist_expire_seconds");
         let finding = Finding::new(Code::BlocklistExpireSet, detail).severity(severity);

@@ -6,17 +6,17 @@ use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::observe::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::observe::ceph::keyring::KeyType;
 use crate::observe::ceph::monitor_path::{
-    Host, MonitorNames, MonitorPath, ResolvedHost, as_pve_takes,
+    Host, MonitorNames, MonitorPath, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
 };
 use crate::observe::ceph::packets::headers;
-use crate::observe::ceph::probe::{Knock, ProbeAnswer};
+use crate::observe::ceph::probe::{Knock, ProbeAnswer, Protocol};
 use crate::observe::keyring::KeyringFacts;
 use crate::observe::pve::connection::Connection;
 use crate::observe::pve::keyring::{move_away, rewrite_command};
 use crate::observe::pve::storage::RbdStorage;
 use crate::observe::survey::StorageFacts;
 use crate::rbd::findings::guard::rechecked;
-use crate::rbd::findings::{Code, Severity, Variant};
+use crate::rbd::findings::{Advice, Code, Severity, Variant};
 use crate::sys::command::Command;
 use crate::sys::reading::{Failure, Origin, Reading, is_not_permitted};
 use nix::errno::Errno;
@@ -234,14 +234,20 @@ impl Attempt<'_> {
             if let Some(network) = network {
                 return Some(finding.told_as(Variant::NoAddressInNetwork { network }));
             }
-            let alone = self.way.is_some_and(|way| way.hosts.len() == 1);
-            if self.connection.mon_host.is_none() || !alone {
+            let Some(advice) = what_to_check(self.knocks().iter()) else {
                 return Some(finding.fixed_by(RemedyKind::Wait));
-            }
+            };
+            let alone = self.way.is_some_and(|way| way.hosts.len() == 1);
             // With the others named too, one that is off would do no harm.
-            return Some(finding.told_as(Variant::OnlyMonitorSilent));
+            return Some(finding.told_as(match self.connection.mon_host.is_some() && alone {
+                true => Variant::OnlyMonitorSilent { advice },
+                false => Variant::MonitorsSilent { advice },
+            }));
         }
-        Some(finding.told_as(Variant::MonitorsWithoutQuorum))
+        Some(finding.told_as(match closed_for_msgr2(self.knocks()).as_slice() {
+            [] => Variant::MonitorsWithoutQuorum,
+            closed => Variant::Msgr2Rejected { addresses: addresses(closed) },
+        }))
     }
 
     fn knocks(&self) -> &[Knock] {
@@ -268,9 +274,13 @@ impl Attempt<'_> {
         if let Some(finding) = self.way.and_then(|way| packets_lost(way, &finding.detail)) {
             return Some(finding);
         }
-        if let Some(missing) = without_majority(knocks) {
-            let detail = format!("{missing}; {}", finding.detail);
-            return Some(Finding::new(Code::MonitorsTooFew, detail).fixed_by(RemedyKind::Wait));
+        let mut dropped = closed_for_msgr2(knocks);
+        dropped.retain(|knock| !is_refused(knock));
+        if !dropped.is_empty() {
+            return Some(finding.told_as(Variant::Msgr2Dropped { addresses: addresses(&dropped) }));
+        }
+        if let Some(finding) = without_majority(knocks, &finding.detail) {
+            return Some(finding);
         }
         if !knocks.iter().any(|knock| knock.is_right() && knock.seen_as.is_some()) {
             return None;
@@ -327,18 +337,60 @@ pub(super) fn packets_lost(way: &MonitorPath, detail: &str) -> Option<Finding> {
     Some(Finding::new(Code::PacketsLost, detail).fixed_by(RemedyKind::Wait).commands([ping]))
 }
 
-/// The monitors that take no connection, in words, if those that do are no majority. Each is
-/// counted by one of its addresses: a monitor without msgr2 listens at one port alone.
-fn without_majority(knocks: &[Knock]) -> Option<String> {
+/// The monitors that answer are no majority. Each is counted by one of its addresses: a monitor
+/// without msgr2 listens at one port alone.
+fn without_majority(knocks: &[Knock], detail: &str) -> Option<Finding> {
     let spoken = knocks.iter().find(|knock| knock.is_right())?.asked;
     let all: Vec<&Knock> = knocks.iter().filter(|knock| knock.asked == spoken).collect();
     let is_missing =
         |knock: &&&Knock| matches!(knock.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
-    let missing: Vec<String> =
-        all.iter().filter(is_missing).map(|knock| knock.address.to_string()).collect();
+    let missing: Vec<&Knock> = all.iter().filter(is_missing).copied().collect();
     let (some, all) = (all.len() - missing.len(), all.len());
-    (2 * some <= all)
-        .then(|| format!("{some} of {all} monitors answer, but {} do not", missing.join(" and ")))
+    let advice = what_to_check(missing.iter().copied()).filter(|_| 2 * some <= all)?;
+    let missing = addresses(&missing);
+    let detail = format!("{some} of {all} monitors answer, but {missing} do not; {detail}");
+    Some(Finding::of(Variant::MonitorsMissing { advice }, detail))
+}
+
+/// The closed ports of monitors that answer in msgr1, if no monitor answers in msgr2. Ceph's
+/// libraries do not go back to msgr1 where a monitor has both.
+fn closed_for_msgr2(knocks: &[Knock]) -> Vec<&Knock> {
+    if knocks.iter().any(|knock| knock.answer == ProbeAnswer::Ceph(Protocol::V2)) {
+        return Vec::new();
+    }
+    knocks.iter().filter(|knock| is_closed_beside_msgr1(knock, knocks)).collect()
+}
+
+fn is_refused(knock: &Knock) -> bool {
+    matches!(&knock.answer, ProbeAnswer::Failed(why) if why.is_one_of(&[Errno::ECONNREFUSED]))
+}
+
+fn addresses(knocks: &[&Knock]) -> String {
+    knocks.iter().map(|knock| knock.address.to_string()).collect::<Vec<_>>().join(" and ")
+}
+
+/// What to check about addresses that do not answer, by the error of each.
+fn what_to_check<'a>(knocks: impl Iterator<Item = &'a Knock>) -> Option<String> {
+    const NO_ROUTE: [Errno; 3] = [Errno::EHOSTUNREACH, Errno::ENETUNREACH, Errno::EHOSTDOWN];
+    let [mut refused, mut unrouted, mut dropped, mut hanging] = [const { Vec::new() }; 4];
+    for knock in knocks {
+        match &knock.answer {
+            _ if is_refused(knock) => refused.push(knock),
+            ProbeAnswer::Failed(failure) if failure.is_one_of(&NO_ROUTE) => unrouted.push(knock),
+            ProbeAnswer::Failed(_) => dropped.push(knock),
+            ProbeAnswer::Silence => hanging.push(knock),
+            ProbeAnswer::Ceph(_) | ProbeAnswer::Other => {}
+        }
+    }
+    let of = |knocks: Vec<&Knock>| (!knocks.is_empty()).then(|| addresses(&knocks));
+    let advice = [
+        of(refused).map(|addresses| Advice::MonitorNotListening { addresses }),
+        of(unrouted).map(|addresses| Advice::MonitorWithoutRoute { addresses }),
+        of(dropped).map(|addresses| Advice::MonitorOutOfReach { addresses }),
+        of(hanging).map(|addresses| Advice::MonitorHangs { addresses }),
+    ];
+    let texts: Vec<String> = advice.iter().flatten().map(Advice::text).collect();
+    (!texts.is_empty()).then(|| texts.join(". "))
 }
 
 /// Whether nothing at the monitors' addresses speaks the protocol that is asked, and none of them
@@ -355,11 +407,7 @@ fn all_wrong(knocks: &[Knock]) -> bool {
         ProbeAnswer::Other => true,
         ProbeAnswer::Silence | ProbeAnswer::Failed(_) => false,
     };
-    let closed = |knock: &Knock| match &knock.answer {
-        ProbeAnswer::Failed(failure) => failure.errno == Some(Errno::ECONNREFUSED as i32),
-        _ => false,
-    };
-    knocks.iter().any(wrong) && knocks.iter().all(|knock| wrong(knock) || closed(knock))
+    knocks.iter().any(wrong) && knocks.iter().all(|knock| wrong(knock) || is_refused(knock))
 }
 
 /// PVE ignores the storage's monhost line, and goes to this node's own cluster.

@@ -38,7 +38,7 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
         facts.features.contains(Features::EXCLUSIVE_LOCK) && facts.lock.known()?.lockers.is_empty();
     let (_, unowned) = (node.kernel.mappings.known()?, start.unowned_cookies.known()?);
     let has_no_process = |watch: &Watcher| {
-        node.has_client(&watch.address)
+        node.has_own_client(&watch.address)
             && !survey.is_kernels(&watch.address)
             && USER_SPACE.contains(&watch.cookie)
             && unowned.contains(&watch.cookie)

@@ -19,6 +19,10 @@ use crate::rbd::findings::{Advice, Code, Severity, Variant};
 use crate::rbd::lock::{Locker, Watcher};
 use crate::sys::reading::{Failure, Reading, is_not_permitted};
 
+/// The kernel numbers its watches from here (`CEPH_LINGER_ID_START`); librbd uses addresses in
+/// memory, which are lower.
+const FIRST_KERNEL_COOKIE: u64 = 0xffff_0000_0000_0000;
+
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
     let mut findings: Vec<Finding> = in_use(image).into_iter().chain(left_watches(image)).collect();
     if let Reading::Known(lock) = &image.facts.lock {
@@ -45,7 +49,7 @@ fn in_use(image: &ImageCase) -> Option<Finding> {
     let command = image.rbd(&["status", &image.spec.image]);
     if others.iter().any(|user| user.who == Who::Other) {
         let advice = found_and_stopped(image, &watchers);
-        return Some(Finding::of(Variant::InUseElsewhereBy { advice }, detail).commands([command]));
+        return Some(Finding::of(by_lock(image, &watchers, advice), detail).commands([command]));
     }
     let doubt = others.iter().find_map(|user| match &user.who {
         Who::Unsure(doubt) => Some(doubt),
@@ -103,12 +107,25 @@ fn lost_client(image: &ImageCase, lost: &LostClient) -> String {
     format!("client.{} at {}, {how}", lost.client, lost.address)
 }
 
+/// Whether the clients write, as far as the image's exclusive lock shows it. A backup opens an
+/// image or a snapshot without taking the lock, but so does a guest until its first write.
+fn by_lock(image: &ImageCase, clients: &[&Watcher], advice: String) -> Variant {
+    let facts = image.facts;
+    if !facts.features.contains(Features::EXCLUSIVE_LOCK) || facts.lock.failure().is_some() {
+        Variant::InUsePerhapsWritten { advice }
+    } else if clients.iter().any(|client| facts.is_locked_by(client)) {
+        Variant::InUseElsewhereBy { advice }
+    } else {
+        Variant::InUseWithoutLock { advice }
+    }
+}
+
 /// How to stop the clients. Commands are pasted, so none of them fences a client that may live, and
 /// only a process that surely has the image open is to be ended.
 fn found_and_stopped(image: &ImageCase, others: &[&Watcher]) -> String {
     let place = |watcher: &&Watcher| image.survey.node.whereabouts.get(&watcher.address);
     let is_lost = |watcher: &&Watcher| matches!(place(watcher), Some(ClientPlace::Lost { .. }));
-    let mut texts: Vec<String> = Vec::new();
+    let (mut texts, vmid) = (Vec::new(), image.survey.guest.vmid);
     if !others.iter().all(is_lost) {
         texts.push(Code::InUseElsewhere.remedy().to_owned());
     }
@@ -123,6 +140,13 @@ fn found_and_stopped(image: &ImageCase, others: &[&Watcher]) -> String {
             Some(ClientPlace::ThisNode(None)) => Advice::UsedSomewhereHere,
             Some(ClientPlace::Lost { by_reboot: true }) => Advice::LostInReboot,
             Some(ClientPlace::Lost { by_reboot: false }) => Advice::LostWithItsProcess,
+            Some(ClientPlace::BehindNat) => Advice::UsedBehindNat,
+            Some(ClientPlace::Node { name, guests }) if guests.is_empty() => {
+                Advice::LookForMapping { host: name.clone(), vmid: vmid.to_string() }
+            }
+            None if watcher.cookie >= FIRST_KERNEL_COOKIE => {
+                Advice::LookForMapping { host: "its host".to_owned(), vmid: vmid.to_string() }
+            }
             Some(ClientPlace::Node { .. }) | None => continue,
         };
         let text = advice.text();
@@ -227,7 +251,9 @@ fn what_it_does(owner: &Locker, life: Option<&Life>) -> Variant {
         Some(Life::NotYet(seconds)) => {
             Variant::LockAfterSecondLook { seconds: seconds.to_string(), owner }
         }
-        _ => Variant::LockOfDeadOwner { owner },
+        Some(_) => Variant::LockOfDeadOwner { owner },
+        // Nobody has looked for it: the guest runs, or is another node's.
+        None => Variant::LockOwnerPerhapsAlive,
     }
 }
 

@@ -1,10 +1,16 @@
-//! Whether the monitors have an address of the protocol that a map will ask for. If not, `rbd map`
-//! fails before it asks the kernel: `failed to get mon address (possible ms_mode mismatch)`.
+//! Whether the monitors have an address of the protocol that a map or QEMU will ask for. If not,
+//! `rbd map` fails before it asks the kernel: `failed to get mon address (possible ms_mode
+//! mismatch)`. QEMU waits until Proxmox VE gives up the start.
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::sharing::wanted;
-use crate::rbd::findings::{Code, Severity};
+use crate::observe::lock_owner::is_to_be_open;
+use crate::observe::pve::qemu::QemuPorts;
+use crate::observe::survey::{StorageFacts, Survey};
+use crate::rbd::findings::{Code, Severity, Variant};
+use crate::settings::occasion::Occasion;
+use crate::sys::command::Command;
 use crate::sys::reading::Reading;
 
 /// The mismatch, if the monitors' map, the image's default map options and the release of `rbd`
@@ -45,4 +51,29 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
     let (pool, option) = (image.spec.pool.as_str(), "rbd_default_map_options");
     let set = image.rbd_of_pool(&["config", "pool", "set", pool, option, "ms_mode=prefer-crc"]);
     Some(finding.steps(image.survey.guest.vmid, [set]))
+}
+
+/// Storages whose monitors QEMU asks at the port of msgr2, which they do not have.
+pub(super) fn of_qemu(survey: &Survey, occasion: &Occasion) -> Vec<Finding> {
+    let of_storage = |storage: &StorageFacts| {
+        let QemuPorts { with_msgr1, by_blockdev } = storage.qemu_ports.as_ref()?;
+        let only = survey.clusters.get(storage.cluster)?.known()?.only_protocol.found()?;
+        // The port is Proxmox VE's choice, and a later release may make another. So a start is
+        // always tried.
+        let is_forecast = *occasion == Occasion::ByHand && !is_to_be_open(survey);
+        let severity = match by_blockdev {
+            Some(false) => return None,
+            Some(true) if is_forecast => Severity::Blocker,
+            Some(true) => Severity::Warning,
+            None => Severity::Note,
+        };
+        let (id, monhost) = (&storage.section.id, storage.section.monhost.as_deref()?);
+        let detail =
+            format!("storage {id}: `monhost {monhost}`; the monitors have {only} addresses only");
+        let set = Command::new("pvesm").args(["set", id, "--monhost", with_msgr1]);
+        let finding = Finding::of(Variant::QemuAsksMsgr2, detail).severity(severity);
+        let finding = finding.steps(survey.guest.vmid, [set.display()]);
+        Some(Finding { storages: vec![id.clone()], ..finding })
+    };
+    survey.storages.values().filter_map(of_storage).collect()
 }

@@ -9,6 +9,7 @@ use crate::observe::ceph::caps::{
     broken_grants, caps_command, caps_template, may_blocklist, template_remark, with_pools,
 };
 use crate::observe::ceph::image::{DataPool, ImageFacts};
+use crate::observe::ceph::obstacle::Obstacle;
 use crate::observe::ceph::osd_caps::{ALL, PoolAndNamespace, READ, WRITE, may};
 use crate::observe::lock_owner::unwatching;
 use crate::observe::pve::storage::RbdStorage;
@@ -22,17 +23,20 @@ pub fn findings(survey: &Survey, disk: &DiskFacts, facts: &ImageFacts) -> Vec<Fi
     let (pool, namespace) = (disk.disk.pool.as_str(), disk.disk.namespace.as_deref());
     let writes = !disk.disk.read_only && !disk.disk.cdrom;
     let caps = storage.caps.as_ref().and_then(Reading::known);
-    let lacks = |place, rights| caps.is_some_and(|caps| may(caps, place, rights) == Some(false));
+    let lacks = |pool: &str, rights| {
+        let pool = cache_tier(survey, storage, pool).unwrap_or(pool);
+        let place = PoolAndNamespace { pool, namespace };
+        caps.is_some_and(|caps| may(caps, place, rights) == Some(false))
+    };
     let mut missing: Vec<(&str, String)> = Vec::new();
     let is_refused = storage.may_write == Some(Reading::Known(false));
-    if writes && (is_refused || lacks(PoolAndNamespace { pool, namespace }, ALL)) {
+    if writes && (is_refused || lacks(pool, ALL)) {
         missing.push((pool, format!("open images in the pool {pool} for writing")));
     }
     if let Some(Reading::Known(DataPool { name, readable, writable })) = &facts.data_pool {
-        let place = PoolAndNamespace { pool: name, namespace };
-        if *readable == Reading::Known(false) || lacks(place, READ) {
+        if *readable == Reading::Known(false) || lacks(name, READ) {
             missing.push((name, format!("read the pool {name}, where the image's data is")));
-        } else if writes && (*writable == Some(Reading::Known(false)) || lacks(place, READ | WRITE))
+        } else if writes && (*writable == Some(Reading::Known(false)) || lacks(name, READ | WRITE))
         {
             missing.push((name, format!("write to the pool {name}, where the image's data is")));
         }
@@ -62,25 +66,34 @@ pub fn refused(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<F
     if !failure.is_refusal() && !shut_out {
         return None;
     }
-    let (pool, namespace) = (disk.disk.pool.as_str(), disk.disk.namespace.as_deref());
+    let (pool, namespace) = match disk.obstacle.found() {
+        Some(Obstacle::AncestorRefused { pool, namespace }) => (pool, namespace.as_deref()),
+        _ => (&disk.disk.pool, disk.disk.namespace.as_deref()),
+    };
     let why = if shut_out { "cannot parse the caps of" } else { "refuses" };
     let detail = format!("an OSD {why} client.{}: {failure}", storage.connection.user);
-    // Where it may do all in its own pool, the refusal is about an ancestor's, whose name is in the
-    // detail.
-    let may_all =
-        caps.and_then(|caps| may(caps, PoolAndNamespace { pool, namespace }, ALL)) == Some(true);
-    let pools: &[&str] = if may_all { &[] } else { &[pool] };
-    Some(with_line(survey, Finding::new(Code::RightsMissing, detail), storage, pools, namespace))
+    Some(with_line(survey, Finding::new(Code::RightsMissing, detail), storage, &[pool], namespace))
+}
+
+/// The cache tier that gets all requests for a pool. The OSDs check a user's rights to that one.
+fn cache_tier<'a>(survey: &'a Survey, storage: &StorageFacts, pool: &str) -> Option<&'a str> {
+    survey.clusters.get(storage.cluster)?.known()?.cache_tiers.get(pool).map(String::as_str)
 }
 
 /// Adds the command that gives the user what is missing, and takes nothing away.
 fn with_line(
     survey: &Survey,
-    finding: Finding,
+    mut finding: Finding,
     storage: &StorageFacts,
     pools: &[&str],
     namespace: Option<&str>,
 ) -> Finding {
+    let mut pools = pools.to_vec();
+    for pool in pools.clone() {
+        let Some(tier) = cache_tier(survey, storage, pool) else { continue };
+        finding.detail += &format!("; requests for the pool {pool} go to its cache tier {tier}");
+        pools.push(tier);
+    }
     let StorageFacts { section, connection, caps, .. } = storage;
     let user = connection.user.as_str();
     let Some(Reading::Known(caps)) = caps else {
@@ -93,10 +106,14 @@ fn with_line(
         let template = caps_template(user, &sections);
         return finding.told_as(Variant::CapsUnread { compare }).commands([template]);
     };
+    pools.retain(|pool| may(caps, PoolAndNamespace { pool, namespace }, ALL) != Some(true));
+    let broken = broken_grants(caps).join(", ");
+    if finding.code == Code::RightsMissing && pools.is_empty() && broken.is_empty() {
+        return finding.told_as(Variant::RefusedDespiteCaps);
+    }
     let wanted: Vec<(&str, Option<&str>)> = pools.iter().map(|pool| (*pool, namespace)).collect();
     let finding =
         finding.steps(survey.guest.vmid, [caps_command(user, &with_pools(caps, &wanted))]);
-    let broken = broken_grants(caps).join(", ");
     if broken.is_empty() {
         return finding;
     }

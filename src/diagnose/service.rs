@@ -1,12 +1,12 @@
 //! Whether the pools of the guest's images serve reads and writes.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
-use crate::diagnose::silent_osds;
+use crate::diagnose::{activating, silent_osds};
 use crate::observe::ceph::cluster::{ClusterFacts, FULL, InactivePool, Paused};
 use crate::observe::pve::guest::Role;
 use crate::observe::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, Variant};
-use crate::sys::reading::{Failure, Reading};
+use crate::sys::reading::{Failure, Origin, Reading};
 use std::collections::BTreeSet;
 
 const WOULD_HANG: &str = "the pool is full: the change would wait for room";
@@ -103,29 +103,66 @@ pub(super) fn inactive(
     facts: &ClusterFacts,
     storages: &[String],
 ) -> Option<Finding> {
-    let Reading::Known(inactive) = facts.inactive_pools.as_ref()? else { return None };
-    let ours = pools(survey, storages);
-    let is_explained = |pool: &str| silent_osds::lacks_osds_by_rule(facts, pool);
-    let told = inactive
-        .iter()
-        .filter(|found| ours.contains(found.pool.as_str()) && !is_explained(&found.pool));
-    let told: Vec<String> = told.map(inactive_pool).collect();
-    if told.is_empty() {
+    let inactive = facts.inactive_pools.as_ref().and_then(Reading::known);
+    let reported = |pool: &str| inactive?.iter().find(|found| found.pool == pool);
+    let is_stuck = |pool: &str| is_stuck(survey, facts, pool);
+    let is_inactive = |pool: &str| reported(pool).is_some() || is_stuck(pool);
+    let mut ours = pools(survey, storages);
+    ours.retain(|pool| is_inactive(pool) && !silent_osds::lacks_osds_by_rule(facts, pool));
+    if ours.is_empty() {
         return None;
     }
-    let commands = ["ceph health detail", "ceph osd tree"].map(str::to_owned);
-    let finding = Finding::new(Code::PlacementGroupsInactive, told.join("; ")).commands(commands);
-    let finding = finding.fixed_by(RemedyKind::Wait);
-    let mut disks = survey.disks.iter().filter(|disk| storages.contains(&disk.disk.storage));
-    let hangs = |disk: &DiskFacts| {
-        !disk.is_dropped()
-            && inactive.iter().any(|found| found.pool == disk.disk.pool)
-            && disk.failure().is_some_and(Failure::is_no_answer)
+    let seen = |pool: &&str| match reported(pool) {
+        Some(found) => inactive_pool(found),
+        None => format!(
+            "pool {pool} does not answer; placement groups that are `activating`: {}",
+            activating::count(facts)
+        ),
     };
-    if disks.any(hangs) {
+    let detail = ours.iter().map(seen).collect::<Vec<_>>().join("; ");
+    let commands = ["ceph health detail", "ceph osd tree"].map(str::to_owned);
+    let finding = Finding::new(Code::PlacementGroupsInactive, detail).commands(commands);
+    let mut finding = finding.fixed_by(RemedyKind::Wait);
+    let mut disks = survey.disks.iter().filter(|disk| storages.contains(&disk.disk.storage));
+    if !disks.any(|disk| is_inactive(&disk.disk.pool) && is_silent(disk)) {
+        finding = finding.told_as(Variant::ImagesAnswer);
+    }
+    if !ours.iter().any(|pool| is_stuck(pool)) {
         return Some(finding);
     }
-    Some(finding.told_as(Variant::ImagesAnswer))
+    let mut sections = storages.iter().filter_map(|id| survey.storages.get(id));
+    let is_local = sections.any(|storage| storage.section.monhost.is_none());
+    Some(activating::explain(finding, facts, survey.guest.vmid, is_local))
+}
+
+/// Whether [`inactive`] says why the OSDs of these storages have slow requests.
+pub(super) fn has_stuck_groups(survey: &Survey, facts: &ClusterFacts, storages: &[String]) -> bool {
+    pools(survey, storages).iter().any(|pool| is_stuck(survey, facts, pool))
+}
+
+/// Whether [`inactive`] stops the start for groups of the disk's pool that stay `activating`.
+pub(super) fn is_stopped_by_groups(survey: &Survey, disk: &DiskFacts) -> bool {
+    let hangs = |other: &DiskFacts| other.disk.storage == disk.disk.storage && is_silent(other);
+    survey.cluster_facts(disk).is_some_and(|facts| is_stuck(survey, facts, &disk.disk.pool))
+        && survey.disks.iter().any(hangs)
+}
+
+fn is_stuck(survey: &Survey, facts: &ClusterFacts, pool: &str) -> bool {
+    let was_waited_for = |disk: &DiskFacts| {
+        let is_here = survey.cluster_facts(disk).is_some_and(|own| own.fsid == facts.fsid);
+        is_here && disk.disk.pool == pool && disk.failure().is_some_and(is_timeout)
+    };
+    activating::is_stuck(facts, pool, survey.disks.iter().any(was_waited_for))
+}
+
+/// Whether Ceph's time limit or our own has ended a request.
+pub(super) fn is_timeout(failure: &Failure) -> bool {
+    failure.is_no_answer() || failure.origin == Origin::Late
+}
+
+/// Whether a start would wait for the disk's image, which does not answer.
+fn is_silent(disk: &DiskFacts) -> bool {
+    !disk.is_dropped() && disk.failure().is_some_and(Failure::is_no_answer)
 }
 
 fn inactive_pool(found: &InactivePool) -> String {

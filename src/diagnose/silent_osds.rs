@@ -1,6 +1,7 @@
 //! Why an image does not open although the cluster's monitors answer: by where its header is, and
 //! by the OSDs that are down or say nothing.
 
+use crate::diagnose::activating;
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::observe::ceph::cluster::{ClusterFacts, HeaderPlacement, Osds, PoolSpread, SilentOsd};
 use crate::observe::ceph::probe::ProbeAnswer;
@@ -92,8 +93,9 @@ fn listed_osds(osds: &[String]) -> String {
     if osds.is_empty() { "no OSD".to_owned() } else { osds.join(", ") }
 }
 
-/// Why this image does not answer. `failure`: what came of opening it.
-pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) -> Finding {
+/// Why this image does not answer; `None` if its pool's placement groups explain that. `failure`:
+/// what came of opening it.
+pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) -> Option<Finding> {
     let placement = facts.header_placements.iter().find(|placement| placement.image == *image);
     let osds = facts.osds.as_ref().and_then(Reading::known);
     let place = placement.map(|HeaderPlacement { object, group, osds, .. }| {
@@ -110,9 +112,12 @@ pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) 
             .or_else(|| osds_out_of_reach(osds, placement, &told))
             .or_else(|| osds_offer_no_mode(osds, &told))
     });
-    by_osds.or_else(|| waits_for_osd(facts, placement?, &told)).unwrap_or_else(|| {
+    if by_osds.is_some() || activating::is_stuck(facts, &image.pool, true) {
+        return by_osds;
+    }
+    placement.and_then(|placement| waits_for_osd(facts, placement, &told)).or_else(|| {
         let seen = "requests for the image are not answered, although the monitors answer";
-        Finding::of(Variant::ImageSilent, format!("{seen}; {failure}{place}"))
+        Some(Finding::of(Variant::ImageSilent, format!("{seen}; {failure}{place}")))
     })
 }
 
@@ -209,7 +214,8 @@ fn waits_for_osd(
             inactive.iter().all(|inactive| inactive.pool != placement.image.pool)
         }
     };
-    let is_served = has_enough && !placement.unfound;
+    // The first OSD of a group that is `activating` waits for the others.
+    let is_served = has_enough && !placement.unfound && activating::count(facts) == 0;
     is_served.then(|| hangs(told(&format!("{first} is up, but does not answer")), first))
 }
 
@@ -258,7 +264,7 @@ mod tests {
 
     fn why(change: Value) -> Finding {
         let image = Spec { pool: "vms".into(), namespace: None, image: "vm-1-disk-0".into() };
-        why_silent(&facts(change), &image, &Failure::errno("open", 110))
+        why_silent(&facts(change), &image, &Failure::errno("open", 110)).unwrap()
     }
 
     #[test]
@@ -290,6 +296,7 @@ mod tests {
             // One of five is down, and others have taken its place.
             (osds(json!({ "down": ["osd.4 on pve5"] })), "WaitsForOsd", "osd.0 on pve1"),
             (osds(json!({ "only_mode": "secure" })), "OsdsOfferNoMode", ""),
+            (osds(json!({ "activating": 3 })), "ImageSilent", "but the image does not"),
             // Two of five are down, and the image is on these two.
             (group(&["osd.2 on pve3"], false, &both), "osds-silent", "OSDs do not"),
             (

@@ -157,7 +157,7 @@ impl Evidence<'_, '_> {
             return;
         }
         let here = |user: &User| {
-            user.who == Who::Other && self.survey.node.has_client(&user.watcher.address)
+            user.who == Who::Other && self.survey.node.has_own_client(&user.watcher.address)
         };
         let mut all = users.iter_mut().filter(|user| here(user));
         if let (Some(user), None) = (all.next(), all.next()) {
@@ -191,10 +191,12 @@ impl Evidence<'_, '_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::observe::place::ClientPlace;
     use serde_json::{Value, json};
 
     const HERE: &str = "10.0.0.11:0/77";
     const AWAY: &str = "10.0.0.12:0/78";
+    const BEHIND_NAT: &str = "10.0.0.99:0/80";
 
     /// What the clients of scsi0 are, by their addresses, while a run of this node works on it.
     fn who(addresses: &[&str], marks: Value) -> Vec<Who> {
@@ -204,7 +206,8 @@ mod tests {
         survey["disks"][0]["reading"]["found"]["watchers"] = json!({ "known": watchers });
         survey["disks"][0]["reading"]["found"]["marks"] = json!({ "known": marks });
         survey["disks"][0]["own_run"] = json!({ "pid": 4711, "vmid": 516 });
-        survey["node"]["whereabouts"] = json!({ HERE: "this node", "10.0.0.11:0/79": "this node" });
+        survey["node"]["whereabouts"] = json!({ HERE: "this node", "10.0.0.11:0/79": "this node",
+            BEHIND_NAT: ClientPlace::BehindNat });
         let survey: Survey = serde_json::from_value(survey).unwrap();
         let disk = &survey.disks[0];
         let users =
@@ -221,6 +224,7 @@ mod tests {
         let run = Who::OwnRun(LockHolder { pid: 4711, vmid: Some(516) });
         assert_eq!(who(&[HERE], json!({})), std::slice::from_ref(&run));
         assert_eq!(who(&[AWAY], json!({})), [Who::Other]);
+        assert_eq!(who(&[BEHIND_NAT], json!({})), [Who::Other]);
         assert_eq!(who(&[AWAY, HERE], json!({})), [Who::Other, run]);
         assert_eq!(who(&[HERE, "10.0.0.11:0/79"], json!({})), [Who::Other, Who::Other]);
     }

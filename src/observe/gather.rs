@@ -37,8 +37,8 @@ use crate::observe::survey::{
     BeyondDisks, DiskFacts, MappingUsers, NodeFacts, SCHEMA, StorageFacts, Survey,
 };
 use crate::observe::{
-    claims, clients, daemons, lost_clients, lost_watch, made_anew, namesakes, owner_search,
-    read_evidence, taken_off, write_rights,
+    claims, clients, daemons, lost_clients, lost_watch, made_anew, namesakes, obstacles,
+    other_pools, owner_search, qemu_ports, read_evidence, taken_off, write_rights,
 };
 use crate::rbd::spec::Spec;
 use crate::sys::lookup::Lookup;
@@ -215,6 +215,8 @@ impl Gathering<'_> {
         made_anew::add_lost_data_pools(&mut surveys, limit);
         if self.only.is_none() {
             namesakes::add_namesakes(root, &mut surveys, limit);
+            let (storages, off) = ((config, &fsids), self.fleet.off);
+            other_pools::add_images_elsewhere(root, storages, off, &mut surveys, limit);
         }
         daemons::look_for_managers(root, &mut surveys, limit);
         let search = (self.search_limit, self.fleet.changes);
@@ -231,6 +233,8 @@ impl Gathering<'_> {
         look_for_own_runs(root, &mut surveys);
         look_for_caps(root, &mut surveys, limit);
         write_rights::add_write_rights(&mut surveys, limit);
+        obstacles::add_obstacles(&mut surveys, limit);
+        qemu_ports::add_qemu_ports(root, &mut surveys);
         look_for_qemus_keys(root, &mut surveys, limit);
         look_for_device_fsids(root, &mut surveys);
         ask_qemus(root, &mut surveys);
@@ -249,6 +253,8 @@ impl Gathering<'_> {
             disk: disk.clone(),
             reading: None,
             namesakes: Vec::new(),
+            elsewhere: Vec::new(),
+            obstacle: Lookup::Unknown,
             lost_data_pool: Lookup::Unknown,
             linked_device: None,
             file_at_link: Lookup::Unknown,
@@ -534,7 +540,11 @@ fn whereabouts(
                 true => ClientPlace::ThisNode(Some(ITS_KERNEL.to_owned())),
                 false => {
                     let guests: Vec<u32> = named.by(fsid, &spec).map(|guest| guest.vmid).collect();
-                    programs.place_of(&spec, &guests)
+                    match programs.place_of(&spec, &guests) {
+                        named @ ClientPlace::ThisNode(Some(_)) => named,
+                        _ if places.is_foreign(address) => ClientPlace::BehindNat,
+                        place => place,
+                    }
                 }
             };
             return Some((address.to_owned(), place));
@@ -634,6 +644,7 @@ fn storage(
         keyring,
         qemu_keyring: None,
         second_key: None,
+        qemu_ports: None,
         device_fsid: Lookup::Absent,
         way: None,
         keyring_written: None,

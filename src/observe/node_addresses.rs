@@ -74,6 +74,12 @@ impl Whereabouts {
         self.nodes.get(&host_of(address)?).cloned()
     }
 
+    /// Whether it is certain that no interface of this node has the address.
+    pub fn is_foreign(&self, address: &str) -> bool {
+        let host = host_of(address).filter(|host| !host.is_loopback());
+        self.own.known().zip(host).is_some_and(|(own, host)| !own.contains(&host))
+    }
+
     /// Whether the address is known to be one of this node's own.
     pub fn is_own(&self, address: &str) -> bool {
         let own = self.own.known();

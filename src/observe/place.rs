@@ -10,11 +10,14 @@ use std::fmt;
 pub enum ClientPlace {
     /// This node, and the process or kernel that has the image open; `None` if that is not known.
     ThisNode(Option<String>),
-    /// It was on this node, where no process can be it any more.
+    /// It has an address of this node, where no process can be it.
     Lost {
-        /// The node has booted since, or so shortly ago that this must be why.
+        /// The node has booted so shortly ago that this may be why.
         by_reboot: bool,
     },
+    /// This node, or any other host behind the same NAT: Ceph sees this node at the client's
+    /// address, which the node does not have itself.
+    BehindNat,
     /// Another node of the cluster, and its guests whose configs name the image.
     Node {
         name: String,
@@ -28,14 +31,20 @@ pub const ITS_KERNEL: &str = "its kernel";
 
 const HERE: &str = "this node";
 const LOST: &str = "this node, where no process has it open";
-const LOST_BY_REBOOT: &str = "this node, before its reboot";
+const LOST_BY_REBOOT: &str = "this node, perhaps before its reboot";
+/// The same in the surveys of earlier releases.
+const BEFORE_REBOOT: &str = "this node, before its reboot";
+const BEHIND_NAT: &str = "this node, or another host behind the same NAT";
 const NODE: &str = "node ";
 const GUESTS: &str = ", with guest ";
 
 impl From<String> for ClientPlace {
     fn from(text: String) -> Self {
-        if text == LOST || text == LOST_BY_REBOOT {
-            return Self::Lost { by_reboot: text == LOST_BY_REBOOT };
+        if [LOST, LOST_BY_REBOOT, BEFORE_REBOOT].contains(&text.as_str()) {
+            return Self::Lost { by_reboot: text != LOST };
+        }
+        if text == BEHIND_NAT {
+            return Self::BehindNat;
         }
         if let Some(rest) = text.strip_prefix(HERE) {
             return Self::ThisNode(rest.strip_prefix(": ").map(str::to_owned));
@@ -58,6 +67,7 @@ impl fmt::Display for ClientPlace {
             Self::ThisNode(None) => f.write_str(HERE),
             Self::Lost { by_reboot: false } => f.write_str(LOST),
             Self::Lost { by_reboot: true } => f.write_str(LOST_BY_REBOOT),
+            Self::BehindNat => f.write_str(BEHIND_NAT),
             Self::ThisNode(Some(program)) => write!(f, "{HERE}: {program}"),
             Self::Node { name, guests } if guests.is_empty() => write!(f, "{NODE}{name}"),
             Self::Node { name, guests } => write!(f, "{NODE}{name}{GUESTS}{guests}"),
@@ -76,7 +86,8 @@ mod tests {
             ("this node", ClientPlace::ThisNode(None)),
             ("this node: process 77 (nbd)", ClientPlace::ThisNode(Some("process 77 (nbd)".into()))),
             ("this node, where no process has it open", ClientPlace::Lost { by_reboot: false }),
-            ("this node, before its reboot", ClientPlace::Lost { by_reboot: true }),
+            ("this node, perhaps before its reboot", ClientPlace::Lost { by_reboot: true }),
+            ("this node, or another host behind the same NAT", ClientPlace::BehindNat),
             ("node pve2", node("")),
             ("node pve2, with guest 516, 517", node("516, 517")),
         ] {

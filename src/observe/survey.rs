@@ -3,10 +3,11 @@
 use crate::journal::run_lock::LockHolder;
 use crate::observe::ceph::caps::Caps;
 use crate::observe::ceph::cluster::ClusterFacts;
-use crate::observe::ceph::image::{ImageFacts, ImageReading, Namesake};
+use crate::observe::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, Namesake};
 use crate::observe::ceph::keyring::ADMIN;
 use crate::observe::ceph::manager::Manager;
 use crate::observe::ceph::monitor_path::MonitorPath;
+use crate::observe::ceph::obstacle::Obstacle;
 use crate::observe::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::observe::client_evidence::ClientEvidence;
 use crate::observe::kernel::holders;
@@ -20,6 +21,7 @@ use crate::observe::pve::guest::{Disk, Guest};
 use crate::observe::pve::members::OwnerAway;
 use crate::observe::pve::needs::Lack;
 use crate::observe::pve::paused::QemuFacts;
+use crate::observe::pve::qemu::QemuPorts;
 use crate::observe::pve::snippet::SnippetFacts;
 use crate::observe::pve::storage::RbdStorage;
 use crate::observe::pve::stuck_process::StuckProcess;
@@ -197,6 +199,10 @@ pub struct StorageFacts {
     /// where QEMU opens a disk of the guest's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_key: Option<SecondKey>,
+    /// QEMU may be sent to port 3300 of every monitor; only looked for where the monitors have no
+    /// address for msgr2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub qemu_ports: Option<QemuPorts>,
     /// The cluster's id as `[global]` of /etc/pve/ceph.conf has it, by which Proxmox VE looks for
     /// devices, where that is not the cluster's own; empty where the file has none.
     /// `null` if that is not known.
@@ -243,6 +249,15 @@ pub struct DiskFacts {
     /// image is missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub namesakes: Vec<Namesake>,
+    /// Images of its name in other pools; only looked for where the image, its pool or its
+    /// namespace is missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub elsewhere: Vec<ImageElsewhere>,
+    /// Why the image cannot be opened or created, where the error does not say it. `null` if that
+    /// is not known.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<Obstacle>"))]
+    pub obstacle: Lookup<Obstacle>,
     /// The data pool in which Proxmox VE would make the image anew, where the cluster has no such
     /// pool; only looked for where the image of cloud-init is missing. `null` if that is not
     /// known.
@@ -463,10 +478,19 @@ impl Survey {
 }
 
 impl NodeFacts {
-    /// A client that has an image of the guest open is on this node.
+    /// Whether a client of an image is on this node, and not only behind the same NAT.
+    pub fn has_own_client(&self, address: &str) -> bool {
+        self.has_client(address) && self.whereabouts.get(address) != Some(&ClientPlace::BehindNat)
+    }
+
+    /// Whether a client that has an image of the guest open has this node's address, as Ceph sees
+    /// it.
     pub fn has_client(&self, address: &str) -> bool {
         let place = self.whereabouts.get(address);
-        matches!(place, Some(ClientPlace::ThisNode(_) | ClientPlace::Lost { .. }))
+        matches!(
+            place,
+            Some(ClientPlace::ThisNode(_) | ClientPlace::Lost { .. } | ClientPlace::BehindNat)
+        )
     }
 }
 

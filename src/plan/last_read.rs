@@ -158,6 +158,7 @@ fn fill_storage(storage: &mut StorageFacts, last: &StorageFacts, has_unread_user
         may_write,
         keyring,
         second_key,
+        qemu_ports,
         device_fsid,
         way,
         keyring_written,
@@ -185,6 +186,7 @@ fn fill_storage(storage: &mut StorageFacts, last: &StorageFacts, has_unread_user
     if let (Some(way), Some(last)) = (&mut *way, &last.way) {
         fill(&mut way.conf, &last.conf);
     }
+    add(qemu_ports, &last.qemu_ports);
     add(way, &last.way);
     add(keyring_written, &last.keyring_written);
 }
@@ -202,6 +204,8 @@ fn fill_cluster<'a>(
         own_addresses,
         full_pools,
         inactive_pools,
+        groups_per_osd,
+        cache_tiers,
         osds,
         header_placements,
         only_protocol,
@@ -218,6 +222,13 @@ fn fill_cluster<'a>(
     }
     fill_if_asked(full_pools, &last.full_pools);
     fill_if_asked(inactive_pools, &last.inactive_pools);
+    if health.failure().is_some() {
+        add(groups_per_osd, &last.groups_per_osd);
+    }
+    let mut unread = unread.peekable();
+    if cache_tiers.is_empty() && unread.peek().is_some() {
+        cache_tiers.clone_from(&last.cache_tiers);
+    }
     fill_or_add(osds, &last.osds);
     for image in unread.filter_map(DiskFacts::spec) {
         if !header_placements.iter().any(|placement| placement.image == image) {
@@ -249,12 +260,15 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         own_run,
         taken_off,
         namesakes,
+        elsewhere,
+        obstacle,
         disk: _,
         shared_with: _,
     } = disk;
     if is_image_unread {
         reading.clone_from(&last.reading);
         namesakes.clone_from(&last.namesakes);
+        elsewhere.clone_from(&last.elsewhere);
     }
     if has_unread_users {
         add(own_run, &last.own_run);
@@ -266,6 +280,7 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         fill_image(facts, last, has_caps);
     }
     fill_lookup(lost_data_pool, &last.lost_data_pool);
+    fill_lookup(obstacle, &last.obstacle);
     if file_at_link.is_unknown() {
         add(linked_device, &last.linked_device);
     }

@@ -353,6 +353,13 @@ impl Settings {
         }
         let modes = resolved.storages.values().map(|disk| disk.mode);
         resolved.mode = modes.max().unwrap_or(resolved.general.mode);
+        // A missing image is looked for on other storages too, unless they are off.
+        for storage in self.layers.iter().flat_map(|layer| layer.storages.keys()) {
+            let disk = self.for_disk(vmid, Some(storage));
+            if disk.mode == Mode::Off {
+                resolved.storages.entry(storage.to_ascii_lowercase()).or_insert(disk);
+            }
+        }
         resolved
     }
 
@@ -503,7 +510,8 @@ impl Default for GuestSettings {
 
 impl GuestSettings {
     pub fn disk(&self, storage: &str) -> &DiskSettings {
-        self.storages.get(storage).unwrap_or(&self.general)
+        let of_others = || self.storages.get(&storage.to_ascii_lowercase());
+        self.storages.get(storage).or_else(of_others).unwrap_or(&self.general)
     }
 
     fn apply(&mut self, keys: &GuestKeys) {

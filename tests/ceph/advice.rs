@@ -54,7 +54,6 @@ const RUNS: &[(&str, fn())] = &[
         who_has_an_image_open_is_shown_and_can_be_shut_out,
     ),
     ("a_lock_that_was_set_by_hand_is_removed", a_lock_that_was_set_by_hand_is_removed),
-    ("monitors_get_an_address_of_msgr2", monitors_get_an_address_of_msgr2),
     ("a_lock_of_the_config_is_taken_off", a_lock_of_the_config_is_taken_off),
     ("a_mounted_container_is_unmounted", a_mounted_container_is_unmounted),
     ("a_guest_that_ha_gave_up_is_started", a_guest_that_ha_gave_up_is_started),
@@ -735,6 +734,7 @@ fn a_lock_that_was_set_by_hand_is_removed() {
 
 /// As seen on 20.2.4: `rbd map` fails with 2 where the monitors have msgr1 only. A monitor takes
 /// its address of msgr2 only at Ceph's own port.
+#[test]
 fn monitors_get_an_address_of_msgr2() {
     let network = format!("advice{}", std::process::id());
     let lab = Lab::own(&["--netns", &network]);
@@ -763,21 +763,14 @@ fn monitors_get_an_address_of_msgr2() {
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
     let check = || -> Value {
         let mut command = Command::new("ip");
-        command.args([
-            "netns",
-            "exec",
-            &network,
-            env!("CARGO_BIN_EXE_rbd-preflight"),
-            "check",
-            &vmid.to_string(),
-            "--json",
-        ]);
+        command.args(["netns", "exec", &network, &program(), "check", &vmid.to_string(), "--json"]);
         let ran = Ran::of({
             command.env("RBD_PREFLIGHT_ROOT", node.path("/"));
             command
         });
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
     };
+    qemu_is_given_the_port_of_msgr1(&node, vmid, &network, &check);
     let found = finding(&check(), "ms-mode-mismatch").clone();
     assert_eq!(found["remedy"]["commands"], json!(["ceph mon enable-msgr2"]));
     let inside = |line: &str| {
@@ -797,6 +790,51 @@ fn monitors_get_an_address_of_msgr2() {
     wait_until("the monitor has both addresses", Duration::from_secs(30), || {
         !codes(&check()).contains(&"ms-mode-mismatch".to_owned())
     });
+}
+
+/// Of an external cluster in `network` whose monitor has no msgr2.
+fn qemu_is_given_the_port_of_msgr1(
+    node: &Node,
+    vmid: u32,
+    network: &str,
+    check: &dyn Fn() -> Value,
+) {
+    let config_before = read(node, &config(vmid));
+    let in_network = |program: &str| {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", network, program]).env("RBD_PREFLIGHT_ROOT", node.path("/"));
+        command
+    };
+    // As Proxmox VE starts it, but with less patience where it is expected to fail.
+    let qemu_opens = |port: &str, seconds: &str| {
+        let disk = json!({ "driver": "rbd", "node-name": "disk", "pool": "rbd", "user": "poor",
+            "image": format!("vm-{vmid}-disk-0"), "read-only": true,
+            "conf": node.path("/etc/pve/priv/ceph/ceph-poor.conf"),
+            "server": [{ "host": "10.77.0.1", "port": port }] });
+        let mut qemu = in_network("bash");
+        let line = "echo quit | timeout -s KILL $0 qemu-system-x86_64 -M none -nodefaults \
+            -display none -monitor stdio -blockdev \"$1\"";
+        qemu.args(["-c", line, seconds, &disk.to_string()]);
+        Ran::of(qemu).code == 0
+    };
+    assert!(qemu_opens("6789", "60") && !qemu_opens("3300", "3"));
+    let with_machine = |machine: &str| {
+        node.vm(vmid, &format!("machine: {machine}\nscsi0: ceph-poor:vm-{vmid}-disk-0\n"));
+        check()
+    };
+    assert!(!codes(&with_machine("pc-q35-9.2")).contains(&"monitor-port-wrong".to_owned()));
+    let report = with_machine("pc-q35-10.0");
+    assert_eq!(report["verdict"], "blocked", "{report:#}");
+    let mut hook = in_network(&program());
+    hook.args(["hook", &vmid.to_string(), "pre-start"]);
+    let hook = Ran::of(hook);
+    assert!(hook.code == 0 && hook.stderr.contains("[monitor-port-wrong]"), "{hook:?}");
+    let line = &commands(finding(&report, "monitor-port-wrong"))[0];
+    let ran = paste(node, &format!("nsenter --net=/run/netns/{network} bash -c '{line}'"));
+    assert_eq!(ran.code, 0, "{line}: {ran:?}");
+    assert!(read(node, "/etc/pve/storage.cfg").contains("monhost 10.77.0.1:6789"));
+    assert_eq!(check()["verdict"], "ready");
+    node.vm(vmid, &config_before);
 }
 
 fn a_lock_of_the_config_is_taken_off() {

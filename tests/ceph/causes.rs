@@ -1,12 +1,13 @@
 //! Causes that administrators really had: each made on a real Ceph, named at once, and gone after
 //! what is advised.
 
-use crate::advice::paste;
+use crate::advice::{paste, run_all};
 use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
 use crate::common::{Lab, succeed, wait_until};
 use serde_json::Value;
+use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// Before a planned power-off, and forgotten afterwards: nobody waits for an answer that cannot
@@ -264,4 +265,132 @@ fn a_storage_whose_header_is_written_wrong_is_not_to_be_added_once_more() {
     assert!(text.starts_with("correct the line of storage.cfg"), "{report:#}");
     let line = finding(&report, "storage-line-dropped")["detail"].as_str().unwrap();
     assert!(line.ends_with("a section begins with `rbd: ceph-krbd`"), "{line}");
+}
+
+/// A new pool in the shared lab, a storage of the same name, and a VM with a disk there.
+pub fn vm_in_own_pool(options: &str) -> (Node, u32, String) {
+    let (node, vmid) = (Node::new(), new_vmid());
+    let pool = format!("own{vmid}");
+    node.lab.ceph(&["osd", "pool", "create", &pool, "1"]);
+    node.lab.rbd(&["pool", "init", &pool]);
+    node.storage(&pool, &format!("pool {pool}; {options}"));
+    node.image(&format!("{pool}/vm-{vmid}-disk-0"), DEFAULT);
+    node.vm(vmid, &format!("scsi0: {pool}:vm-{vmid}-disk-0,size=8M\n"));
+    (node, vmid, pool)
+}
+
+fn text_of(found: &Value) -> String {
+    format!("{}; {}; {}", found["summary"], found["detail"], found["remedy"]["text"])
+}
+
+#[test]
+fn a_plugin_that_this_node_lacks_is_named_with_the_writes_in_its_cache() {
+    let (node, vmid, pool) = vm_in_own_pool("krbd 0");
+    let spec = format!("{pool}/vm-{vmid}-disk-0");
+    let id = node.lab.rbd_json(&["info", &spec])["id"].as_str().unwrap().to_owned();
+    let header = format!("rbd_header.{id}");
+    // Some builds of Ceph have pwl_cache.
+    node.lab.rbd(&["config", "pool", "set", &pool, "rbd_plugins", "other_cache"]);
+    assert_eq!(node.lab.try_rbd(&["info", &spec]).status.code(), Some(38));
+    let report = node.check(vmid);
+    let text = text_of(finding(&report, "plugin-missing"));
+    assert!(text.contains("`rbd_plugins` of the pool has other_cache"), "{text}");
+    assert!(text.contains("flush the persistent caches there first"), "{text}");
+    assert_eq!(report["verdict"], "blocked");
+    node.lab.rbd(&["config", "pool", "remove", &pool, "rbd_plugins"]);
+    node.assert_healthy(vmid);
+
+    node.lab.rbd(&["config", "image", "set", &spec, "rbd_plugins", "other_cache"]);
+    let text = text_of(finding(&node.check(vmid), "plugin-missing"));
+    assert!(text.contains("the key metadata_conf_rbd_plugins"), "{text}");
+    node.lab.rados(&["-p", &pool, "rmomapkey", &header, "metadata_conf_rbd_plugins"]);
+    node.assert_healthy(vmid);
+
+    // What librbd leaves on the image while a cache on pve2 has writes of its own.
+    let state = r#"{"present":true,"clean":false,"host":"pve2","path":"/mnt/c"}"#;
+    node.lab.rbd(&["image-meta", "set", &spec, ".rbd_persistent_cache_state", state]);
+    node.lab.rbd(&["config", "pool", "set", &pool, "rbd_plugins", "other_cache"]);
+    let features = node.path("/features");
+    std::fs::write(&features, (0x3d_u64 | 0x800).to_le_bytes()).unwrap();
+    let features = features.to_str().unwrap();
+    node.lab.rados(&["-p", &pool, "setomapval", &header, "features", "--input-file", features]);
+    let text = text_of(finding(&node.check(vmid), "plugin-missing"));
+    assert!(text.contains("unwritten data is on pve2") && text.contains("Do not remove"), "{text}");
+    node.lab.ceph(&["osd", "pool", "rm", &pool, &pool, "--yes-i-really-really-mean-it"]);
+}
+
+#[test]
+fn an_image_of_the_missing_ones_name_in_another_pool_is_named_as_a_question() {
+    let (node, vmid, pool) = vm_in_own_pool("krbd 0");
+    let (name, line) = (format!("vm-{vmid}-disk-0"), format!("scsi0: {pool}:vm-{vmid}-disk-0\n"));
+    let missing = |config: &str, code: &str| {
+        node.vm(vmid, config);
+        let found = finding(&node.check(vmid), code).clone();
+        assert_eq!(found["remedy"]["commands"], serde_json::json!([]), "{found:#}");
+        text_of(&found)
+    };
+    // The config is from before the disk was moved.
+    let old = format!("scsi1: ceph-librbd:{name}\n");
+    let text = missing(&old, "image-missing");
+    let seen = format!("found {pool}/{name} (storage {pool}, 8 MiB, header last changed 20");
+    assert!(text.contains(&seen) && text.contains("may also be an old copy"), "{text}");
+    // Each storage numbers a guest's disks from 0.
+    assert!(!missing(&format!("{line}{old}"), "image-missing").contains("found "));
+    node.write("/etc/rbd-preflight/config.yaml", &format!("storages: {{{pool}: {{mode: off}}}}\n"));
+    assert!(!missing(&old, "image-missing").contains("found "));
+    node.write("/etc/rbd-preflight/config.yaml", "");
+
+    let renamed = format!("{pool}-new");
+    node.lab.ceph(&["osd", "pool", "rename", &pool, &renamed]);
+    let text = missing(&line, "pool-missing");
+    assert!(text.contains(&format!("found {renamed}/{name} (no storage, 8 MiB")), "{text}");
+    assert!(text.contains("Was the pool renamed?") && !text.contains("create it"), "{text}");
+    node.lab.ceph(&["osd", "pool", "rename", &renamed, &pool]);
+    node.assert_healthy(vmid);
+}
+
+#[test]
+fn a_backup_that_has_a_snapshot_open_is_refused_but_not_called_a_writer() {
+    const BACKUP: &str = "import sys, rados, rbd\n\
+        with rados.Rados(conffile=sys.argv[1]) as cluster, cluster.open_ioctx('rbd') as pool:\n\
+        \x20   with rbd.Image(pool, sys.argv[2], snapshot='daily'):\n\
+        \x20       print(flush=True); sys.stdin.read()\n";
+    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.lab.rbd(&["snap", "create", &format!("{spec}@daily")]);
+    let mut backup = Command::new("/usr/bin/python3");
+    backup.args(["-c", BACKUP, &node.lab.conf(), spec.trim_start_matches("rbd/")]);
+    let mut backup = backup.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    backup.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+    let report = node.check(vmid);
+    let found = finding(&report, "in-use-elsewhere");
+    assert_eq!(report["verdict"], "refused");
+    let text = text_of(found);
+    assert!(text.contains("it is not writing") && !text.contains("second writer"), "{text}");
+    assert!(run_all(&node, found).contains("watcher="));
+    drop(backup.stdin.take());
+    assert!(backup.wait().unwrap().success());
+    node.assert_healthy(vmid);
+}
+
+/// A real client stands in for the kernel's, and files for its device.
+#[test]
+fn a_node_names_its_own_mapping_of_another_nodes_guest() {
+    let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    let config = |node_name: &str| format!("/etc/pve/nodes/{node_name}/qemu-server/{vmid}.conf");
+    std::fs::rename(node.path(&config("pve1")), node.path(&config("pve2"))).unwrap();
+    let writer = node.lab.writer(&spec);
+    node.assert_healthy(vmid);
+    node.mapped(&spec);
+    let status = node.lab.rbd_json(&["status", &spec]);
+    let address = status["watchers"][0]["address"].as_str().unwrap();
+    node.write("/sys/bus/rbd/devices/0/client_addr", &format!("{address}\n"));
+    let report = node.check(vmid);
+    let found = finding(&report, "in-use-elsewhere");
+    assert_eq!(report["verdict"], "refused");
+    assert!(text_of(found).contains("refuses to start the guest on pve2"), "{found:#}");
+    assert_eq!(found["remedy"]["commands"][0], format!("rbd unmap {spec}"));
+    // The guest is on its way here.
+    node.append(&config("pve2"), "lock: migrate\n");
+    node.assert_healthy(vmid);
+    writer.stop();
 }

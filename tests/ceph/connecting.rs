@@ -10,7 +10,7 @@ use crate::common::{Lab, executable, succeed, tool};
 use serde_json::Value;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const CONF: &str = "/etc/pve/ceph.conf";
@@ -287,7 +287,7 @@ fn a_port_where_nobody_listens_does_not_answer_and_says_why() {
     // An external storage that names no other.
     node.storage("far", "krbd 0; monhost 127.0.0.1:1");
     node.vm(vmid, &format!("scsi0: far:vm-{vmid}-disk-0,size=8M\n"));
-    let report = node.check(vmid);
+    let report = seen(&node, vmid, "cluster-unreachable", "(monhost in storage.cfg)");
     let text = finding(&report, "cluster-unreachable")["remedy"]["text"].as_str().unwrap();
     assert!(text.contains("`monhost` names only one monitor"), "{text}");
 }
@@ -360,11 +360,16 @@ struct Behind {
 
 impl Behind {
     fn a_switch_that_carries(largest: &str) -> Self {
+        Self::a_link(&["0", largest])
+    }
+
+    /// `words`: those of `tests/lab/slow-link`.
+    fn a_link(words: &[&str]) -> Self {
         let (node, vmid) = (Node::on(Link::lab()), new_vmid());
         link::image(&node.lab, &format!("rbd/vm-{vmid}-disk-0"));
         node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
         in_haste(&node);
-        let link = Link::to(&node.lab, &["0", largest]);
+        let link = Link::to(&node.lab, words);
         Self { node, vmid, link }
     }
 
@@ -396,6 +401,59 @@ fn packets_that_are_too_large_for_the_way_are_named_and_smaller_ones_help() {
     let mut smaller = Command::new("ip");
     succeed(&mut behind.link.within(smaller.args(["link", "set", "slow0", "mtu", "1500"])));
     assert_eq!(behind.check()["verdict"], "ready");
+}
+
+#[test]
+fn a_closed_port_is_named_and_a_missing_route_is_not_blamed_on_the_monitor() {
+    let behind = Behind::a_link(&["0"]);
+    let (node, vmid) = (&behind.node, behind.vmid);
+    node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 4\n");
+    let rule = "ip rule add ipproto tcp sport 3300 blackhole".split(' ');
+    succeed(tool("ceph").arg("exec").arg(node.lab.directory()).args(rule));
+    let wait_for = |key: &str, words: &str| {
+        crate::common::wait_until(words, Duration::from_secs(60), || {
+            let report = behind.check();
+            let mut findings = report["findings"].as_array().unwrap().iter();
+            findings.any(|found| found[key].to_string().contains(words))
+        });
+    };
+    let closed = "connections to 10.77.0.1:3300 (msgr2) do not get through";
+    wait_for("summary", closed);
+    // The monitor sends a client that came by msgr1 on to msgr2.
+    node.storage("far", "krbd 0; monhost 10.77.0.1:6789");
+    node.vm(vmid, &format!("scsi0: far:vm-{vmid}-disk-0,size=8M\n"));
+    wait_for("summary", closed);
+    let mut route = Command::new("ip");
+    succeed(&mut behind.link.within(route.args(["route", "add", "unreachable", "10.77.0.1"])));
+    wait_for("remedy", "There is no route to 10.77.0.1:6789: check whether that host is on");
+}
+
+/// The client is no process of the node's file tree, as if it ran on the node next to it.
+#[test]
+fn a_client_behind_the_same_nat_is_not_taken_for_one_that_has_exited() {
+    let behind = Behind::a_link(&["0", "--nat"]);
+    let (node, image) = (&behind.node, format!("vm-{}-disk-0", behind.vmid));
+    let mut addresses = Command::new("cat");
+    let addresses = succeed(&mut behind.link.within(addresses.arg("/proc/net/fib_trie")));
+    node.write("/proc/net/fib_trie", &addresses);
+    assert_eq!(behind.check()["verdict"], "ready");
+    let mut watch = node.lab.command("rbd");
+    let mut watch = behind.link.within(watch.args(["watch", &image]));
+    let mut client = watch.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let mut report = Value::Null;
+    crate::common::wait_until("the client has the image open", Duration::from_secs(60), || {
+        report = behind.check();
+        report["verdict"] == "refused"
+    });
+    client.kill().unwrap();
+    client.wait().unwrap();
+    let found = finding(&report, "in-use-elsewhere");
+    let (detail, text) = (found["detail"].to_string(), found["remedy"]["text"].to_string());
+    assert!(detail.contains("at 10.79.0.2:0/") && detail.contains("the same NAT"), "{found:#}");
+    assert!(
+        text.contains("it may be a running guest") && !text.contains("blocklist add"),
+        "{text}"
+    );
 }
 
 /// An upgrade has renamed the network card, so that /etc/network/interfaces configures none.
@@ -598,6 +656,10 @@ fn osds_that_are_down_or_say_nothing_are_named() {
     node.lab.pause("osd");
     let (detail, _) = commands("osds-silent");
     assert!(detail.contains("osd.0 on ") && detail.contains("sends nothing"), "{detail}");
+    let checks: Value = serde_json::from_str(&node.run(["doctor", "--json"]).stdout).unwrap();
+    let mut checks = checks["checks"].as_array().unwrap().iter();
+    let check = checks.find(|check| check["name"] == "storage:ceph-librbd").unwrap();
+    assert!(check["remedy"].to_string().contains("check --all"), "`rbd ls` would hang: {check:#}");
     node.lab.resume("osd");
     node.assert_healthy(vmid);
 

@@ -172,6 +172,11 @@ fn the_guest_of_a_dead_node_is_moved_unless_somebody_has_its_disk_open() {
     let report = node.check(vmid);
     let command =
         finding(&report, "guest-on-other-node")["remedy"]["commands"][0].as_str().unwrap();
+    let ran = node.run(["start", &vmid.to_string(), "--yes"]);
+    assert!(
+        ran.code == 4 && ran.stderr.contains(command) && !ran.stderr.contains("ssh"),
+        "{ran:?}"
+    );
     // An hour later the node is back.
     node.write("/etc/pve/.members", &members);
     paste_too_late(&node, command);
@@ -195,6 +200,19 @@ fn a_guest_whose_config_is_gone_is_told_of_its_disks() {
     let disks = format!("its disks are still there: ceph-krbd:vm-{vmid}-disk-0.");
     assert!(ran.code == 1 && ran.stderr.contains(&disks), "{ran:?}");
     assert!(ran.stderr.contains(&format!("`qm disk rescan --vmid {vmid}`")), "{ran:?}");
+
+    let spec = format!("rbd/vm-{vmid}-disk-0");
+    let id = format!("rbd/{}", node.lab.rbd_json(&["info", &spec])["id"].as_str().unwrap());
+    node.lab.rbd(&["trash", "mv", &spec]);
+    for command in ["check", "start"] {
+        let ran = node.run([command, &vmid.to_string()]);
+        let trashed = format!("in the trash: ceph-krbd:vm-{vmid}-disk-0 (as {id}, since ");
+        assert!(ran.code == 1 && ran.stderr.contains(&trashed), "{ran:?}");
+        assert!(ran.stderr.contains("`rbd trash restore POOL/ID`"), "{ran:?}");
+    }
+    assert_eq!(paste(&node, &format!("rbd trash restore {id}")).code, 0);
+    assert!(node.run(["check", &vmid.to_string()]).stderr.contains(&disks));
+
     let other = new_vmid().to_string();
     let ran = node.run(["check", &other]);
     assert!(ran.code == 1 && !ran.stderr.contains("disks"), "{ran:?}");
@@ -220,6 +238,18 @@ fn a_storage_whose_own_pool_is_erasure_coded_is_named() {
     let checks = told["checks"].as_array().unwrap();
     let check = checks.iter().find(|check| check["name"] == "storage:coded").unwrap();
     assert_eq!(check["state"], "fail", "{check:#}");
+
+    // As a data pool it needs overwrites.
+    node.storage("data", "krbd 0; data-pool coded");
+    node.vm(vmid, &format!("{disks}ide2: data:vm-{vmid}-cloudinit,media=cdrom\n"));
+    let create = ["create", "--size", "4M", "--data-pool", "coded", "trial"];
+    assert!(!node.lab.try_rbd(&create).status.success());
+    // The lab's OSDs have no BlueStore.
+    let option = "mon_debug_no_require_bluestore_for_ec_overwrites";
+    node.lab.ceph(&["config", "set", "mon", option, "true"]);
+    assert_eq!(cure(&node, vmid, Code::PoolErasureCoded)["severity"], "blocker");
+    node.assert_healthy(vmid);
+    node.lab.rbd(&create);
 }
 
 /// Then `rbd unmap` fails, whatever the guest does.

@@ -1,7 +1,7 @@
 //! Images that do not open although the monitors answer: the monitors are asked where they are.
 
-use crate::advice::paste;
-use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
+use crate::advice::{paste, run_all};
+use crate::common::node::{DEFAULT, Node, alarms, codes, finding, new_vmid};
 use crate::common::{Lab, succeed, tool, wait_until};
 use serde_json::Value;
 use std::process::Command;
@@ -133,4 +133,47 @@ fn an_image_that_waits_for_one_osd_says_for_which() {
     host("host-up", "pve1");
     let is_ready = || node.check(later)["verdict"] == "ready";
     wait_until("the OSD is back", Duration::from_secs(60), is_ready);
+}
+
+/// The case `placement-groups-inactive-since-the-osds-refuse-more` of `tests/golden` has the same
+/// facts.
+#[test]
+#[ignore = "takes three minutes; run: cargo test --test ceph -- --ignored groups_that_the_osds"]
+fn groups_that_the_osds_refuse_are_one_finding_and_a_higher_limit_helps() {
+    let (node, vmid) = (Node::on(Lab::own(&["--hosts", HOSTS])), new_vmid());
+    let ceph = |line: &str| node.lab.ceph(&line.split(' ').collect::<Vec<_>>());
+    ceph("osd pool set rbd size 2");
+    ceph("osd pool set pool2 size 2");
+    // So many that some of them are in groups that have to move.
+    let mut config = String::new();
+    for disk in 0..8 {
+        node.image(&format!("rbd/vm-{vmid}-disk-{disk}"), DEFAULT);
+        config += &format!("scsi{disk}: ceph-librbd:vm-{vmid}-disk-{disk},size=8M\n");
+    }
+    node.vm(vmid, &config);
+    ceph("config set global osd_max_pg_per_osd_hard_ratio 1");
+    ceph("config set global mon_max_pg_per_osd 12");
+    node.assert_healthy(vmid);
+    ceph("osd out 2");
+    let wait_for = |question: &str, answer: &str| {
+        wait_until(answer, Duration::from_secs(180), || ceph(question).contains(answer));
+    };
+    let assert_one_finding = || {
+        let report = node.check(vmid);
+        assert_eq!(alarms(&report), ["placement-groups-inactive"], "{report:#}");
+        let (summary, detail) = why_stopped(&report, "placement-groups-inactive");
+        assert!(summary.contains("the OSDs refuse to take more placement groups"), "{summary}");
+        assert!(detail.contains("takes at most 12"), "{detail}");
+        finding(&report, "placement-groups-inactive").clone()
+    };
+    // Before the health reports the groups, and after.
+    wait_for("pg stat", "activating");
+    assert_one_finding();
+    wait_for("health detail", "PG_AVAILABILITY");
+    wait_for("health detail", "SLOW_OPS");
+    let found = assert_one_finding();
+    println!("{}\n{found:#}", ceph("health detail"));
+    run_all(&node, &found);
+    let is_ready = || node.check(vmid)["verdict"] == "ready";
+    wait_until("the groups are active", Duration::from_secs(120), is_ready);
 }

@@ -208,6 +208,41 @@ fn an_ancestor_in_a_pool_that_the_user_may_not_read_is_named() {
         "{detail}"
     );
     assert_eq!(missing["severity"], "blocker");
+    run(&node, &line_of(&report, "rights-missing"));
+    assert!(as_user(&node.lab, "rbd", &user, &["info", &child]));
+}
+
+/// The OSDs check the rights to the pool that gets the request.
+#[test]
+fn a_cache_tier_that_is_not_in_the_caps_is_added_by_the_line() {
+    let (node, vmid, pool) = super::causes::vm_in_own_pool("krbd 0");
+    let ceph = |line: String| node.lab.ceph(&line.split(' ').collect::<Vec<_>>());
+    let hot = format!("{pool}-hot");
+    ceph(format!("osd pool create {hot} 1"));
+    ceph(format!("osd tier add-cache {pool} {hot} 1000000000"));
+    let use_pool = |storage: &str, allowed: &str| {
+        let user = new_user(&node.lab, &[MON, ("osd", &format!("profile rbd pool={allowed}"))]);
+        node.storage(storage, &format!("krbd 0; pool {pool}; username {user}"));
+        let keyring = node.path(&format!("/etc/pve/priv/ceph/{storage}.keyring"));
+        std::fs::copy(node.lab.keyring(&user), keyring).unwrap();
+        node.vm(vmid, &format!("scsi0: {storage}:vm-{vmid}-disk-0,size=8M\n"));
+        let image = format!("{pool}/vm-{vmid}-disk-0");
+        as_user(&node.lab, "rbd", &user, &["image-meta", "set", &image, "a", "b"])
+    };
+    assert!(!use_pool("base", &pool));
+    let report = node.check(vmid);
+    let line = line_of(&report, "rights-missing");
+    assert!(line.ends_with(&format!("pool={pool}, profile rbd pool={hot}'")), "{report:#}");
+    run(&node, &line);
+    node.assert_healthy(vmid);
+    assert!(use_pool("tier", &hot));
+    node.assert_healthy(vmid);
+    // A cache tier gives the whole lab warnings.
+    ceph(format!("osd tier cache-mode {hot} proxy"));
+    node.lab.rados(&["-p", &hot, "cache-flush-evict-all"]);
+    ceph(format!("osd tier remove-overlay {pool}"));
+    ceph(format!("osd tier remove {pool} {hot}"));
+    ceph(format!("osd pool rm {hot} {hot} --yes-i-really-really-mean-it"));
 }
 
 #[test]

@@ -1327,3 +1327,139 @@ cases:
       clusters:
         "0": { known: { inactive_pools: { known: [] }, health: { known: { status: HEALTH_WARN, checks: [ [SLOW_OPS, "14 slow ops, oldest one blocked for 97 sec, osd.1 has slow ops"] ] } } } }
       disks: { scsi1: { reading: { found: { data_pool: { known: { name: vms-ec, readable: { known: true } } } } } } }
+
+  # ------------------------------------------------------------------------- causes that look like other ones at first
+  # What Ceph 16.2.15 reported with three OSDs, a limit of 12, and one OSD out.
+  - name: placement-groups-inactive-since-the-osds-refuse-more
+    finds: placement-groups-inactive
+    survey:
+      clusters:
+        "0":
+          known: &refused-groups
+            health: { known: { status: HEALTH_WARN, checks: [ [PG_AVAILABILITY, "Reduced data availability: 7 pgs inactive"], [SLOW_OPS, "1 slow ops, oldest one blocked for 74 sec, osd.0 has slow ops"], [TOO_MANY_PGS, "too many PGs per OSD (17 > max 12)"] ] } }
+            inactive_pools: { known: [ { pool: vms, count: 2, groups: ["pg 1.0 is stuck inactive for 91s, current state activating+degraded, last acting [1,0]", "pg 1.3 is stuck inactive for 91s, current state activating, last acting [0,1]"] } ] }
+            groups_per_osd: { average: 17, warning: 12, limit: 12 }
+            osds: { known: { all: 3, activating: 7 } }
+            header_placements: [ { <<: *header-placement, group: "1.0", osds: [osd.1 on pve2, osd.0 on pve1], spread: { <<: *spread, size: 2, buckets: 2, left_out: 1, osds: 2 } } ]
+      disks: { scsi1: *no-answer-of-image }
+  - name: placement-groups-inactive-since-the-osds-refuse-more-in-the-first-minute
+    finds: placement-groups-inactive
+    survey:
+      clusters: { "0": { known: { <<: *refused-groups, header_placements: [], inactive_pools: { known: [] }, health: { known: { status: HEALTH_WARN, checks: [ [TOO_MANY_PGS, "too many PGs per OSD (17 > max 12)"] ] } } } } }
+      disks:
+        scsi0: { storage: ceph-krbd, reading: { found: null, unknown: { origin: late, what: open and read vms/vm-516-disk-0, message: it took too long; this node may be slow } } }
+        scsi1: *no-answer-of-image
+  - name: placement-groups-inactive-since-the-osds-refuse-more-while-the-images-can-be-read
+    finds: placement-groups-inactive
+    survey: { clusters: { "0": { known: { <<: *refused-groups, osds: null, header_placements: [] } } } }
+  # With Ceph 20.2.4, another image opened, and the object with the pool's mirroring did not answer.
+  - name: placement-groups-inactive-since-the-osds-refuse-more-and-an-image-is-half-read
+    finds: placement-groups-inactive
+    survey:
+      clusters: { "0": { known: *refused-groups } }
+      disks:
+        scsi0: { storage: ceph-krbd, reading: { found: { mirroring: { known: null, unknown: { what: read the mirroring of vms/vm-516-disk-0, errno: 110, message: Connection timed out } } } } }
+        scsi1: *no-answer-of-image
+  # The average is far below the limit, so one OSD may be over it, or the cause is another one.
+  - name: placement-groups-inactive-that-stay-activating
+    finds: placement-groups-inactive
+    survey:
+      clusters: { "0": { known: { <<: *refused-groups, groups_per_osd: { average: 17, warning: 12, limit: 36 } } } }
+      disks: { scsi1: *no-answer-of-image }
+  - name: cluster-unreachable-since-a-firewall-drops-msgr2
+    finds: cluster-unreachable
+    survey:
+      clusters: { "0": *no-answer }
+      storages:
+        ceph-krbd:
+          way:
+            <<: *no-quorum
+            knocks:
+              - { address: "10.0.0.11:3300", asked: v2, answer: { failed: { what: connect, errno: 110, message: Connection timed out } } }
+              - &msgr1 { address: "10.0.0.11:6789", asked: v1, answer: { ceph: v1 } }
+  - name: cluster-unreachable-while-msgr2-is-refused
+    finds: cluster-unreachable
+    survey:
+      clusters: { "0": *no-answer }
+      storages:
+        ceph-krbd: { way: { <<: *no-quorum, knocks: [ { address: "10.0.0.11:3300", asked: v2, answer: { failed: { what: connect, errno: 111, message: Connection refused } } }, *msgr1 ] } }
+  - name: cluster-unreachable-with-another-error-for-each-monitor
+    finds: cluster-unreachable
+    survey:
+      clusters: { "0": *no-answer }
+      storages:
+        ceph-krbd:
+          way:
+            <<: *too-few
+            knocks:
+              - { address: "10.0.0.11:3300", asked: v2, answer: { failed: { what: connect, errno: 110, message: Connection timed out } } }
+              - { address: "10.0.0.12:3300", asked: v2, answer: { failed: { what: connect, errno: 111, message: Connection refused } } }
+              - { address: "10.0.0.13:3300", asked: v2, answer: { failed: { what: connect, errno: 113, message: No route to host } } }
+  - name: monitor-port-wrong-for-qemu
+    finds: monitor-port-wrong
+    survey: &without-msgr2
+      clusters: { "0": { known: { only_protocol: v1 } } }
+      storages: { ceph-vm: { section: { monhost: 10.0.0.21 10.0.0.22 }, qemu_ports: { with_msgr1: "10.0.0.21:6789,10.0.0.22:6789", by_blockdev: true } } }
+  - name: monitor-port-wrong-for-qemu-in-the-hook
+    finds: monitor-port-wrong
+    when: hook
+    survey: *without-msgr2
+  - name: in-use-elsewhere-behind-the-same-nat
+    finds: in-use-elsewhere
+    survey:
+      node: { whereabouts: { "10.0.0.12:0/1794231507": "this node, or another host behind the same NAT" } }
+      disks: { scsi0: { reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: in-use-elsewhere-on-a-node-without-the-guest
+    finds: in-use-elsewhere
+    survey:
+      node: { whereabouts: { "10.0.0.12:0/1794231507": "node pve2" } }
+      disks: { scsi1: { reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: in-use-elsewhere-by-a-kernel-without-exclusive-lock
+    finds: in-use-elsewhere
+    survey:
+      disks: { scsi0: { reading: { found: { features: [layering, deep-flatten], watchers: { known: [ { <<: *watcher, cookie: 18446462598732840961 } ] } } } } }
+  - name: in-use-elsewhere-since-this-node-has-it-mapped
+    finds: in-use-elsewhere
+    survey:
+      guest: { node: pve2 }
+      node: { kernel: { mappings: { known: [*mapping] } }, mapping_users: { "0": { holders: { known: [] }, guests: {} } } }
+      disks: { scsi1: { linked_device: rbd0, reading: { found: { lock: *own-lock, watchers: { known: [ &own-watcher { address: "10.0.0.11:0/492268007", client: 804120, cookie: 18446462598732840961 } ] } } } } }
+  - name: in-use-elsewhere-since-this-node-has-it-mapped-while-the-guest-runs
+    finds: in-use-elsewhere
+    survey:
+      guest: { node: pve2 }
+      node: { kernel: { mappings: { known: [*mapping] } }, mapping_users: { "0": { holders: { known: [] }, guests: {} } } }
+      disks: { scsi1: { linked_device: rbd0, reading: { found: { lock: *lock, watchers: { known: [*own-watcher, *watcher] } } } } }
+  - name: rights-missing-to-a-cache-tier
+    finds: rights-missing
+    survey:
+      clusters: { "0": { known: { cache_tiers: { vms: vms-hot } } } }
+      storages: &user-of-vms { ceph-krbd: { connection: { user: vms }, caps: { known: { mon: profile rbd, osd: profile rbd pool=vms } } } }
+      disks: &refused-image { scsi1: { reading: { found: null, unknown: { what: open vms/vm-516-disk-1, errno: 1, message: Operation not permitted } } } }
+  - name: rights-missing-although-the-caps-name-the-pool
+    finds: rights-missing
+    survey: { storages: *user-of-vms, disks: *refused-image }
+  - name: plugin-missing
+    survey:
+      disks:
+        scsi0:
+          reading: &not-implemented { found: null, unknown: { what: open vms/vm-516-disk-0, errno: 38, message: Function not implemented } }
+          obstacle: { plugin_missing: &pwl-cache { name: pwl_cache, path: /usr/lib/ceph/librbd/libceph_librbd_pwl_cache.so, set_for: pool } }
+  - name: plugin-missing-with-writes-in-its-cache
+    finds: plugin-missing
+    survey: { disks: { scsi0: { reading: *not-implemented, obstacle: { plugin_missing: { <<: *pwl-cache, unwritten: { known: { host: pve2, path: /mnt/pwl/vm-516.pool } } } } } } }
+  - name: plugin-missing-here-for-another-nodes-guest
+    finds: plugin-missing
+    survey: { guest: { node: pve2 }, disks: { scsi0: { reading: *not-implemented, obstacle: { plugin_missing: *pwl-cache } } } }
+  - name: image-missing-but-in-another-pool
+    finds: image-missing
+    survey: { disks: { scsi1: { reading: image_missing, elsewhere: [ &elsewhere { spec: { pool: fast, namespace: null, image: vm-516-disk-1 }, storage: ceph-fast, size: 42949672960, changed: 1795300000 } ] } } }
+  - name: pool-missing-since-it-was-renamed
+    finds: pool-missing
+    survey: { disks: { scsi1: { reading: pool_missing, elsewhere: [ { <<: *elsewhere, storage: null } ] } } }
+  - name: pool-erasure-coded-without-overwrites-for-cloud-init
+    finds: pool-erasure-coded
+    survey: { disks: { scsi1: { key: ide2, role: cloudinit, cdrom: true, before_hook: true, volid: "ceph-krbd:vm-516-cloudinit", image: vm-516-cloudinit, reading: image_missing, obstacle: { no_overwrites: vms-data } } } }
+  - name: lock-stale-of-another-nodes-guest
+    finds: lock-stale
+    survey: { guest: { node: pve2 }, disks: { scsi0: { reading: { found: { lock: *lock } } } } }

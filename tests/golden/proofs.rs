@@ -333,6 +333,51 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ),
     ("LockSetByHand", Test("ceph/advice", "a_lock_that_was_set_by_hand_is_removed")),
     ("OsdsKeptDown", Test("ceph/connecting", "osds_that_are_down_or_say_nothing_are_named")),
+    (
+        "GroupsRefused",
+        Test(
+            "ceph/placement",
+            "groups_that_the_osds_refuse_are_one_finding_and_a_higher_limit_helps",
+        ),
+    ),
+    ("QemuAsksMsgr2", Test("ceph/advice", "monitors_get_an_address_of_msgr2")),
+    (
+        "DataPoolWithoutOverwrites",
+        Test("ceph/guest_settings", "a_storage_whose_own_pool_is_erasure_coded_is_named"),
+    ),
+    (
+        "InUseWithoutLock",
+        Test("ceph/causes", "a_backup_that_has_a_snapshot_open_is_refused_but_not_called_a_writer"),
+    ),
+    (
+        "LeftMappedHere",
+        Test(
+            "kernel_lab/advice",
+            "a_device_is_unmapped_by_its_images_name_and_never_under_a_guest",
+        ),
+    ),
+    (
+        "RestoreFromTrash",
+        Test("ceph/guest_settings", "a_guest_whose_config_is_gone_is_told_of_its_disks"),
+    ),
+    (
+        "PoolPerhapsRenamed",
+        Test(
+            "ceph/causes",
+            "an_image_of_the_missing_ones_name_in_another_pool_is_named_as_a_question",
+        ),
+    ),
+    ("DiskPerhapsMoved", Nowhere("an administrator edits the guest's config")),
+    ("MonitorNotListening", Nowhere("systemd starts the monitor")),
+    ("GroupsStayActivating", Nowhere(ONLY_SHOWS)),
+    ("InUsePerhapsWritten", Nowhere(ONLY_SHOWS)),
+    ("MonitorWithoutRoute", Nowhere(ONLY_SHOWS)),
+    ("MonitorOutOfReach", Nowhere(ONLY_SHOWS)),
+    ("MonitorHangs", Nowhere(ONLY_SHOWS)),
+    ("UsedBehindNat", Nowhere(ONLY_SHOWS)),
+    ("LookForMapping", Nowhere(ONLY_SHOWS)),
+    ("PluginNotLoaded", Nowhere(ONLY_SHOWS)),
+    ("CheckAllGuests", Nowhere(ONLY_SHOWS)),
     ("CompareCaps", Nowhere(ONLY_SHOWS)),
     ("PartOfImageMissing", Nowhere(ONLY_SHOWS)),
     ("OsdReadError", Nowhere(ONLY_SHOWS)),

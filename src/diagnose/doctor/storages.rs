@@ -8,13 +8,14 @@ use crate::diagnose::finding::Finding;
 use crate::observe::ceph::caps::{caps_command, caps_template, may_blocklist, template_remark};
 use crate::observe::ceph::cluster::ClusterFacts;
 use crate::observe::ceph::image::ImageReading;
+use crate::observe::ceph::osd_caps::{ALL, PoolAndNamespace, may};
 use crate::observe::ceph::pool_images::Unlisted;
 use crate::observe::own_node::{DoctorFacts, StorageCheck};
 use crate::observe::pve::connection::rbd_arguments;
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::sys::command::Command;
-use crate::sys::reading::{Failure, Reading};
+use crate::sys::reading::{Failure, Origin, Reading};
 use std::collections::BTreeMap;
 
 pub(super) fn checks(facts: &DoctorFacts) -> Vec<DoctorCheck> {
@@ -77,7 +78,9 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
         | ImageReading::Found(_) => {
             DoctorCheck::ok(&name, format!("{who} can access the pool {pool}"))
         }
-        ImageReading::PoolMissing => fail(format!("the cluster has no pool {pool}")).remedy(&list),
+        ImageReading::PoolMissing => {
+            fail(format!("the cluster has no pool {pool}")).remedy_of(Code::PoolMissing)
+        }
         ImageReading::PoolErasureCoded => {
             fail(format!("the pool {pool} is erasure coded, so it can hold no image"))
                 .remedy_of(Code::PoolErasureCoded)
@@ -89,9 +92,17 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
             )
         }
         ImageReading::Unknown(failure) | ImageReading::ParentMissing(failure) => {
-            let refused = failure.is_refusal();
+            let place = PoolAndNamespace { pool, namespace: storage.section.namespace.as_deref() };
+            let has_caps = storage.caps.known().and_then(|caps| may(caps, place, ALL));
+            // `rbd ls` would hang too, and caps that name the pool need not be written again.
+            let hangs = failure.is_no_answer() || failure.origin == Origin::Late;
+            let advice = match failure.is_refusal() {
+                true if has_caps != Some(true) => template,
+                false if !hangs => list,
+                _ => Advice::CheckAllGuests,
+            };
             fail(format!("{who} connects, but cannot read the pool {pool}: {failure}"))
-                .remedy(if refused { &template } else { &list })
+                .remedy(&advice)
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::sys::lookup::Lookup;
 use crate::sys::reading::Reading;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// What `rados_connect` ends with where the monitors refuse the user, or Ceph finds no key of it to
 /// offer them. 2 (ENOENT) and 22 (EINVAL) it ends with before any monitor is asked.
@@ -125,6 +126,18 @@ pub struct InactivePool {
     pub groups: Vec<String>,
 }
 
+/// The numbers behind the health check `TOO_MANY_PGS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GroupsPerOsd {
+    /// How many placement groups an OSD that is in has to hold, on average.
+    pub average: u64,
+    /// Above this number Ceph warns (`mon_max_pg_per_osd`).
+    pub warning: u64,
+    /// An OSD takes no more than this: the same, times `osd_max_pg_per_osd_hard_ratio`.
+    pub limit: u64,
+}
+
 /// What keeps a cluster's OSDs from answering.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -144,6 +157,10 @@ pub struct Osds {
     /// it takes several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_mode: Option<String>,
+    /// How many placement groups are `activating`, which the health only says after a minute.
+    /// `None` if that could not be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub activating: Option<u64>,
 }
 
 /// An OSD that says nothing to this node.
@@ -224,6 +241,14 @@ pub struct ClusterFacts {
     /// manager. `None` in older surveys if the cluster's health names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inactive_pools: Option<Reading<Vec<InactivePool>>>,
+    /// How many placement groups the OSDs have, if the cluster's health says that these are too
+    /// many.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups_per_osd: Option<GroupsPerOsd>,
+    /// The cache tiers that serve all requests for other pools, by the names of those pools; only
+    /// read where a user seems to lack rights.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub cache_tiers: BTreeMap<String, String>,
     /// What keeps the OSDs from answering; only looked at where an image was waited for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub osds: Option<Reading<Osds>>,
@@ -256,7 +281,8 @@ impl ClusterFacts {
         self.own_addresses.iter().find_map(|address| entry_of_host(address, list))
     }
 
-    /// Whether a client has the host of the tool's own one, and so is or was on this node.
+    /// Whether a client has the host of the tool's own one: it is or was on this node, or behind
+    /// the same NAT.
     pub fn is_of_this_node(&self, address: &str) -> bool {
         let host = host_of(address);
         host.is_some() && self.own_addresses.iter().any(|own| host_of(own) == host)

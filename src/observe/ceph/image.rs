@@ -201,6 +201,13 @@ pub struct Trashed {
     pub kept_until: u64,
 }
 
+impl Trashed {
+    /// Whether `rbd trash restore` brings it back.
+    pub fn can_be_restored(&self) -> bool {
+        ![REMOVING, "migration"].contains(&self.source.as_str())
+    }
+}
+
 /// An image that may be a missing one under another name: no guest's config names it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -209,6 +216,21 @@ pub struct Namesake {
     pub image: String,
     /// It is certain that no client has it open for writing.
     pub unused: bool,
+}
+
+/// An image in another pool that has the name of a missing one, and is no guest's disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ImageElsewhere {
+    /// The image.
+    pub spec: Spec,
+    /// A storage that has its pool; `None` if there is none.
+    pub storage: Option<String>,
+    /// Its size in bytes.
+    pub size: u64,
+    /// When its header was last changed, in seconds since 1970. A client that writes to the image
+    /// changes the header when it takes or releases the lock.
+    pub changed: u64,
 }
 
 /// What came of looking for an image.

@@ -28,6 +28,7 @@ pub mod monitor_path;
 pub mod monitors;
 pub mod name_given;
 pub(crate) mod objects;
+pub mod obstacle;
 pub mod osd_caps;
 pub mod osds;
 pub mod outage;

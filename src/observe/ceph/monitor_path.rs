@@ -13,7 +13,7 @@ use crate::observe::ceph::conf::{
 use crate::observe::ceph::connect::DEFAULT_CONF;
 use crate::observe::ceph::ffi;
 use crate::observe::ceph::packets::lost_on_the_way;
-use crate::observe::ceph::probe::{Knock, Protocol};
+use crate::observe::ceph::probe::{Knock, ProbeAnswer, Protocol};
 use crate::observe::ceph::session::open_own;
 use crate::observe::node_addresses::own_addresses;
 use crate::observe::pve::connection::Connection;
@@ -120,8 +120,8 @@ pub(super) const PATIENCE: Duration = Duration::from_millis(700);
 /// The same together, and the rest of what is said.
 const LOOKING: Duration = PATIENCE.saturating_mul(4);
 /// Ports of a monitor (`CEPH_MON_PORT_LEGACY`, `CEPH_MON_PORT_IANA`).
-const PORT_V1: u16 = 6789;
-const PORT_V2: u16 = 3300;
+pub const PORT_V1: u16 = 6789;
+pub const PORT_V2: u16 = 3300;
 
 /// Reads a cluster within `limit`; where that has `failed`, also how far this node gets on its way
 /// there. A cluster that does not answer is knocked at before its time is over, if that is long
@@ -398,12 +398,32 @@ fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
     let mut doors: Vec<(SocketAddr, Protocol)> = doors.collect();
     doors.dedup();
     doors.truncate(2 * MOST);
+    // A client that has reached a monitor by msgr1 changes to msgr2 if the monitor offers that.
+    let of_v1 = doors.iter().filter(|(address, _)| address.port() == PORT_V1);
+    let unnamed = of_v1.map(|(address, _)| (SocketAddr::new(address.ip(), PORT_V2), Protocol::V2));
+    let unnamed: Vec<_> = unnamed.filter(|door| !doors.contains(door)).collect();
+    doors.extend(&unnamed);
     let first = doors.first().map(|(address, _)| address.ip());
     let knock = |(address, asked)| Knock::at(address, asked, PATIENCE);
     let large = move || lost_on_the_way(first?);
     let (lost, knocks) =
         side_by_side::beside(large, || side_by_side::for_each(doors, usize::MAX, knock));
-    (knocks.into_iter().flatten().collect(), lost.ok().flatten())
+    let is_named = |knock: &Knock| !unnamed.contains(&(knock.address, knock.asked));
+    let (mut knocks, unnamed): (Vec<_>, Vec<_>) = knocks.into_iter().flatten().partition(is_named);
+    let closed: Vec<Knock> =
+        unnamed.into_iter().filter(|knock| is_closed_beside_msgr1(knock, &knocks)).collect();
+    knocks.extend(closed);
+    (knocks, lost.ok().flatten())
+}
+
+/// Whether a monitor's port for msgr2 takes no connection, although its host answers in msgr1.
+pub fn is_closed_beside_msgr1(knock: &Knock, all: &[Knock]) -> bool {
+    let speaks_msgr1 = |other: &Knock| {
+        other.address.ip() == knock.address.ip() && other.asked == Protocol::V1 && other.is_right()
+    };
+    knock.asked == Protocol::V2
+        && matches!(knock.answer, ProbeAnswer::Failed(_))
+        && all.iter().any(speaks_msgr1)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! What the monitors answer, and the options that hold on a connection.
 
-use crate::observe::ceph::cluster::{Health, InactivePool, UNAVAILABLE};
+use crate::observe::ceph::cluster::{GroupsPerOsd, Health, InactivePool, UNAVAILABLE};
 use crate::observe::ceph::ffi::Cluster;
 use crate::rbd::address::bare_address;
 use crate::rbd::blocklist::BlocklistEntry;
@@ -55,6 +55,20 @@ pub struct PoolService {
     /// 1 for copies, 3 for erasure coding (`pg_pool_t::TYPE_ERASURE`).
     #[serde(default, rename = "type")]
     pool_type: u8,
+    /// The number of the cache tier that gets all requests for this pool; -1 without one.
+    write_tier: Option<i64>,
+}
+
+impl PoolService {
+    /// Whether clients write to erasure-coded objects themselves, and not to a cache tier.
+    fn is_erasure_coded(&self) -> bool {
+        const ERASURE: u8 = 3;
+        self.pool_type == ERASURE && self.write_tier.is_none_or(|tier| tier < 0)
+    }
+
+    fn has_flag(&self, flag: &str) -> bool {
+        self.flags_names.split(',').any(|set| set == flag)
+    }
 }
 
 fn read_pools(cluster: &Cluster) -> Result<Vec<PoolService>, Failure> {
@@ -64,9 +78,56 @@ fn read_pools(cluster: &Cluster) -> Result<Vec<PoolService>, Failure> {
 
 /// Whether a pool is erasure coded. One of which that cannot be read is not known to be.
 pub fn is_erasure_coded(cluster: &Cluster, pool: &str) -> bool {
-    const ERASURE: u8 = 3;
     let pools = read_pools(cluster).unwrap_or_default();
-    pools.iter().any(|one| one.pool_name == pool && one.pool_type == ERASURE)
+    pools.iter().any(|one| one.pool_name == pool && one.is_erasure_coded())
+}
+
+/// Whether a pool cannot hold the data of images, because its objects cannot be overwritten.
+pub fn lacks_overwrites(cluster: &Cluster, pool: &str) -> Result<bool, Failure> {
+    let lacks = |one: &PoolService| one.is_erasure_coded() && !one.has_flag("ec_overwrites");
+    Ok(read_pools(cluster)?.iter().any(|one| one.pool_name == pool && lacks(one)))
+}
+
+/// The cache tiers, by the names of the pools whose requests they get.
+pub fn read_cache_tiers(cluster: &Cluster) -> Result<BTreeMap<String, String>, Failure> {
+    let pools = read_pools(cluster)?;
+    let with_tier = |base: &PoolService| {
+        let tier = pools.iter().find(|tier| Some(tier.pool_id) == base.write_tier)?;
+        Some((base.pool_name.clone(), tier.pool_name.clone()))
+    };
+    Ok(pools.iter().filter_map(with_tier).collect())
+}
+
+/// The numbers of the health check `TOO_MANY_PGS`, if there is one. This sends no request: a client
+/// is given the cluster's global options when it connects.
+pub fn read_groups_per_osd(cluster: &Cluster, health: &Reading<Health>) -> Option<GroupsPerOsd> {
+    let (_, summary) = health.known()?.checks.iter().find(|(code, _)| code == "TOO_MANY_PGS")?;
+    parse_groups_per_osd(summary, &cluster.option("osd_max_pg_per_osd_hard_ratio").ok()?)
+}
+
+/// `too many PGs per OSD (17 > max 12)`, and `3.000000`.
+fn parse_groups_per_osd(summary: &str, ratio: &str) -> Option<GroupsPerOsd> {
+    let (average, warning) = summary.split_once('(')?.1.strip_suffix(')')?.split_once(" > max ")?;
+    let warning: u32 = warning.parse().ok()?;
+    let limit = (f64::from(warning) * ratio.parse::<f64>().ok()?) as u64;
+    Some(GroupsPerOsd { average: average.parse().ok()?, warning: warning.into(), limit })
+}
+
+/// How many placement groups are `activating`. Unlike `pg ls`, `status` needs no rights on the
+/// manager.
+pub fn count_activating_groups(cluster: &Cluster) -> Result<u64, Failure> {
+    ask_for(cluster, "status", |answer| {
+        let status: Value = serde_json::from_slice(answer)?;
+        let states = status["pgmap"]["pgs_by_state"].as_array().into_iter().flatten();
+        let is_activating =
+            |state: &&Value| state["state_name"].as_str().is_some_and(is_activating);
+        Ok(states.filter(is_activating).filter_map(|state| state["count"].as_u64()).sum())
+    })
+}
+
+/// Whether a placement group's state (`activating+degraded`), or a line about it, has that state.
+pub fn is_activating(text: &str) -> bool {
+    text.split([' ', '+', ',']).any(|word| word == "activating")
 }
 
 /// The pools that take no more writes. If the cluster's health names none, there are none.
@@ -79,8 +140,7 @@ pub fn read_full_pools(cluster: &Cluster, health: &Reading<Health>) -> Reading<V
 }
 
 fn full_pools(pools: &[PoolService]) -> Vec<String> {
-    let is_full = |pool: &&PoolService| pool.flags_names.split(',').any(|flag| flag == "full");
-    pools.iter().filter(is_full).map(|pool| pool.pool_name.clone()).collect()
+    pools.iter().filter(|pool| pool.has_flag("full")).map(|pool| pool.pool_name.clone()).collect()
 }
 
 /// The pools that have inactive placement groups (`health detail`, the check `PG_AVAILABILITY`). If
@@ -428,6 +488,16 @@ mod tests {
         assert_eq!(found[0].groups, messages[..2]);
         assert_eq!(parse_inactive(br#"{"status":"HEALTH_OK","checks":{}}"#, &pools).unwrap(), []);
         assert_eq!(full_pools(&pools), ["rbd"]);
+    }
+
+    /// The words are those of Ceph 16.2.15 and 20.2.4.
+    #[test]
+    fn the_limit_of_an_osd_is_a_multiple_of_the_warning() {
+        let summary = "too many PGs per OSD (800 > max 250)";
+        let expected = GroupsPerOsd { average: 800, warning: 250, limit: 750 };
+        assert_eq!(parse_groups_per_osd(summary, "3.000000"), Some(expected));
+        assert_eq!(parse_groups_per_osd(summary, "1.2").map(|groups| groups.limit), Some(300));
+        assert_eq!(parse_groups_per_osd("too many PGs per OSD", "3"), None);
     }
 
     #[test]

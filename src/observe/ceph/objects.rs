@@ -19,6 +19,9 @@ pub const TRASH: &str = "rbd_trash";
 /// Holds the mirroring of all images in a pool or namespace.
 pub const MIRRORING: &str = "rbd_mirroring";
 
+/// The image itself, not one of its snapshots (`CEPH_NOSNAP`).
+pub const HEAD: u64 = u64::MAX - 1;
+
 pub fn header(id: &str) -> String {
     format!("rbd_header.{id}")
 }

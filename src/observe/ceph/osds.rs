@@ -4,7 +4,7 @@
 use crate::observe::ceph::cluster::{Osds, SilentOsd};
 use crate::observe::ceph::ffi::Cluster;
 use crate::observe::ceph::monitor_path::PATIENCE;
-use crate::observe::ceph::monitors::ask;
+use crate::observe::ceph::monitors::{ask, count_activating_groups};
 use crate::observe::ceph::probe::{Knock, Protocol};
 use crate::sys::reading::{Failure, Reading};
 use crate::sys::side_by_side;
@@ -92,7 +92,8 @@ pub fn probe_osds(cluster: &Cluster) -> Reading<Osds> {
     let modes = cluster.option("ms_client_mode").unwrap_or_default();
     let modes: Vec<&str> = modes.split([' ', ',']).filter(|mode| !mode.is_empty()).collect();
     let only_mode = if let [one] = modes[..] { Some(one.to_owned()) } else { None };
-    map.map(|map| Osds { only_mode, ..told(map, &hosts, knock_at) }).into()
+    let activating = count_activating_groups(cluster).ok();
+    map.map(|map| Osds { only_mode, activating, ..told(map, &hosts, knock_at) }).into()
 }
 
 fn told(
@@ -110,7 +111,7 @@ fn told(
     let silent = knock_at(doors.take(MOST).collect());
     let noup = map.flags.split(',').any(|flag| flag == "noup");
     let down = down.into_iter().map(name).collect();
-    Osds { all: map.osds.len(), down, silent, noup, only_mode: None }
+    Osds { all: map.osds.len(), down, silent, noup, only_mode: None, activating: None }
 }
 
 fn knock_at(doors: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {

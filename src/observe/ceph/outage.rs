@@ -5,7 +5,7 @@
 
 use crate::observe::ceph::encoding::Decoder;
 use crate::observe::ceph::ffi::Cluster;
-use crate::observe::ceph::objects::HeaderObject;
+use crate::observe::ceph::objects::{HEAD, HeaderObject};
 use crate::observe::ceph::placement::{RJENKINS, group_of};
 use crate::observe::ceph::read_cluster::side_by_side;
 use crate::observe::ceph::stretch::{Demand, Sites, StretchMode};
@@ -21,9 +21,6 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-
-/// The image itself, not one of its snapshots (`CEPH_NOSNAP`).
-const HEAD: u64 = u64::MAX - 1;
 
 /// What a host has of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

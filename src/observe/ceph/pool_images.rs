@@ -2,7 +2,7 @@
 //! listing any.
 
 use crate::observe::ceph::ffi::Pool;
-use crate::observe::ceph::image::ImageReading;
+use crate::observe::ceph::image::{ImageReading, Trashed};
 use crate::observe::ceph::image_names;
 use crate::observe::ceph::objects::header;
 use crate::observe::ceph::read_cluster::read_cluster;
@@ -39,6 +39,20 @@ pub fn find_image_names(
     limit: Duration,
 ) -> Result<Vec<(String, String)>, Failure> {
     ask_pool(place, limit, format!("list the images of {}", place.1), image_names::images)
+}
+
+/// The images in the trash that can be restored, each with the name that it had.
+pub fn find_trashed(
+    (connection, pool, namespace): &ConnectedPool,
+    limit: Duration,
+) -> Result<Vec<(String, Trashed)>, Failure> {
+    let (pool, namespace) = (pool.clone(), namespace.clone());
+    let what = format!("list the trash of {pool}");
+    ask(connection, limit, Failure::late(&what), move |cluster| {
+        let mut all = cluster.pool(&pool, namespace.as_deref()).or_failure(what)?.trash()?;
+        all.retain(|(_, trashed)| trashed.can_be_restored());
+        Ok(all)
+    })
 }
 
 /// Whether it is certain that no client has the image of this id open for writing.

@@ -117,14 +117,14 @@ messages! {
     BlankLockerAddress => EBUSY, "the owner of the lock has no address, so it cannot be fenced":
         Krbd r"locker has a blank address";
     /// As it should be.
-    BreakingLock { client: u64 }, "the lock of client.{client}, which is gone, is being broken":
+    BreakingLock { client: u64 }, "the lock of client.{client}, which seems gone, is being broken":
         Krbd r"breaking header lock owned by [a-z]+(?<client>\d+)",
         Krbd r"[a-z]+(?<client>\d+) seems dead, breaking lock";
     /// EACCES is a user without the right to.
     BlocklistFailed { client: u64, errno: i32 } => *errno, "client.{client} could not be put on \
         the OSD blocklist" + errno:
         Krbd r"(?:failed to bl[ao]c?klist [a-z]+|bl[ao]c?klist of [a-z]+)(?<client>\d+)(?: failed)?: (?<errno>-?\d+)";
-    BreakFailed { errno: i32 } => *errno, "the lock of a client that is gone could not be \
+    BreakFailed { errno: i32 } => *errno, "the lock of a client without a watch could not be \
         broken" + errno:
         Krbd r"failed to break header lock: (?<errno>-?\d+)";
     /// Not because another client has it. ESHUTDOWN is this node's client on the blocklist.

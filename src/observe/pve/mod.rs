@@ -25,7 +25,7 @@ pub mod own_snippet;
 pub mod paused;
 pub mod pausing;
 pub mod peer;
-mod perl;
+pub(crate) mod perl;
 pub mod promises;
 mod property;
 pub mod qemu;

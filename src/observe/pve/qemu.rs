@@ -8,6 +8,7 @@ use crate::observe::pve::perl::lossy;
 use crate::observe::pve::qmp::Qmp;
 use crate::sys::reading::{Failure, Reading};
 use crate::sys::root::Root;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::time::Duration;
 
@@ -16,6 +17,16 @@ const BLOCKDEV: (u32, u32) = (10, 0);
 
 /// Where Debian's package manager keeps which release is installed.
 const INSTALLED: &str = "/var/lib/dpkg/status";
+
+/// A `monhost` line that leads QEMU to port 3300 alone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct QemuPorts {
+    /// The same line with port 6789 for each monitor.
+    pub with_msgr1: String,
+    /// Whether QEMU is told of the disk with `-blockdev`; `None` if that is not known.
+    pub by_blockdev: Option<bool>,
+}
 
 /// Whether PVE passes a VM's disks with `-blockdev`, where `installed` is this node's QEMU. `None`:
 /// not known.

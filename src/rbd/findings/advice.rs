@@ -68,6 +68,9 @@ advice! {
     OsdsTooOld Anytime
         "the cluster's OSDs do not know this request: see `ceph versions` for OSDs that are older \
             than the client";
+    PluginNotLoaded Anytime
+        "librbd could not load a plugin: see what `rbd info` says, and `rbd_plugins` in `rbd \
+            config pool ls` and in ceph.conf";
     HeaderNotUnderstood Anytime
         "the image's header could not be understood: see whether `rbd info` reads it; it may be \
             damaged, or made by a newer Ceph (`ceph versions`)";
@@ -80,6 +83,18 @@ advice! {
         "rbd-preflight does not know the cause (ruled out: {ruled_out}). Please file an issue with \
             the file that `rbd-preflight check {vmid} --save-survey {vmid}.json` writes and the \
             output of `rbd-preflight doctor --json`: they contain names and addresses, but no keys";
+    // By what came of connecting to a monitor's address.
+    MonitorNotListening { addresses } Anytime
+        "Connections to {addresses} are refused: start the monitor there (`systemctl start \
+            ceph-mon.target`), or check whether a firewall rejects them";
+    MonitorWithoutRoute { addresses } Anytime
+        "There is no route to {addresses}: check whether that host is on, and the network to it";
+    MonitorOutOfReach { addresses } Anytime
+        "Connections to {addresses} do not get through: check whether that host is on, and \
+            whether a firewall drops them";
+    MonitorHangs { addresses } Anytime
+        "Connections to {addresses} are accepted, but nothing is sent: check that monitor's log \
+            and disk";
     // By the errno that a map failed with.
     PartOfMapMissing Anytime
         "something that the map needs is missing, such as the image, a parent of it, or its object \
@@ -97,6 +112,16 @@ advice! {
             is waiting for";
     IfNotThat { advice, otherwise } Anytime
         "{advice}; if that is not it: {otherwise}";
+    // Of an image in another pool that has a missing one's name.
+    DiskPerhapsMoved MadeSure
+        "Was the disk moved to the image that was found? That may also be an old copy, or belong \
+            to another cluster's guest, so check its size and date. If it is the disk, write the \
+            storage of that pool into the disk's line in the guest's config; add such a storage \
+            if there is none";
+    PoolPerhapsRenamed MadeSure
+        "Was the pool renamed? The image that was found may also be an old copy, or belong to \
+            another cluster's guest, so check its size and date. If it is the disk, rename the \
+            pool back, or set its new name as `pool` in storage.cfg and in the user's caps";
     // Of a client that has the image open. A process is named only if it is known to have it.
     UsedByThisKernel Anytime
         "This node's kernel has the image mapped (`rbd device list`)";
@@ -104,12 +129,20 @@ advice! {
         "It is on this node: {program} has the image open";
     UsedSomewhereHere Anytime
         "It is on this node, but its process could not be identified";
+    // This node may be the NAT of other machines, so its own address proves nothing either.
     LostInReboot Anytime
-        "No process on this node has the image open; the client was lost in the reboot and will \
-            disappear within 30 s";
+        "No process on this node has the image open. If the client was lost in the reboot, Ceph \
+            drops it within 30 s. If it stays, look for it on machines that reach Ceph through \
+            this node";
     LostWithItsProcess Anytime
-        "No process on this node has the image open; the client has ended and will disappear \
-            within 30 s";
+        "No process on this node has the image open. If the client has exited, Ceph drops it \
+            within 30 s. If it stays, look for it on machines that reach Ceph through this node";
+    UsedBehindNat Anytime
+        "Ceph sees every host behind the NAT at this address, so look for the client on all of \
+            them. Do not put it on the OSD blocklist: it may be a running guest";
+    LookForMapping { host, vmid } Anytime
+        "The image may just have been left mapped: `rbd device list` on {host} shows that, and \
+            `rbd-preflight check {vmid}` there says what to do";
     FenceLostHost { commands } MadeSure
         "Only if its host is off for good: {commands} cuts that client off from the cluster for an \
             hour, including every other disk it has open";
@@ -166,6 +199,8 @@ advice! {
     RescueAgain Anytime
         "Run this command again once that is fixed";
     // Instead of a guest's report, where its config is gone.
+    RestoreFromTrash Anytime
+        "`rbd trash restore POOL/ID` brings an image back, until the trash is purged";
     RecreateLostGuest { vmid } MadeSure
         "If another cluster uses this pool too, they may be its guest's. Otherwise restore the \
             guest's config, or create guest {vmid} anew without disks and run `qm disk rescan \
@@ -228,6 +263,8 @@ advice! {
     // `doctor`, of the storages.
     ListImages { command } Anytime
         "{command}";
+    CheckAllGuests Anytime
+        "`rbd-preflight check --all` looks for the cause";
     CreateNamespace { command } MadeSure
         "check the storage's `namespace`; if it was never created, {command}";
     EndRemoval { name, command } MadeSure

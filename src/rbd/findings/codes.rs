@@ -154,14 +154,15 @@ codes! { findings {
         Anytime
         "restore it from the trash";
     ImageNameLost "image-name-lost" Blocker was ImageMissing
-        "the image's data still exists, but the object that links its name to the data is missing"
+        "the image still exists, but the object that links its name to it is missing"
         Anytime
         "Write that object again. Do not delete the image, and do not remove the disk from the \
             guest's config";
     PoolMissing "pool-missing" Blocker
         "the storage's pool does not exist in the cluster"
         Anytime
-        "Correct `pool` in storage.cfg. If the pool was deleted, create it again and restore its \
+        "Correct `pool` in storage.cfg: the pool may have been renamed (`ceph osd pool ls`). If it \
+            was deleted, create it again and restore its \
             images from backups";
     NamespaceMissing "namespace-missing" Blocker
         "the storage's namespace does not exist in the pool"
@@ -263,24 +264,26 @@ codes! { findings {
         "Make sure that this line names the cluster with the storage's images: once the line is \
             correct, Proxmox VE uses that cluster. Then write addresses or names without protocol \
             and nonce, separated by commas: `monhost 10.0.0.1,10.0.0.2:6789`";
-    MonitorPortWrong "monitor-port-wrong" Blocker/Unknown was ClusterUnreachable
+    MonitorPortWrong "monitor-port-wrong" Blocker/Unknown/Warning/Note {MayExplain}
+        was ClusterUnreachable
         "every configured monitor address has the wrong port for its protocol (v1 or v2)"
         Anytime
         "Correct the ports in `monhost` or `mon_host`: msgr2 (v2) uses port 3300, msgr1 (v1) port \
             6789. `ceph mon dump` shows the monitors' addresses";
     MonitorsTooFew "monitors-too-few" Blocker/Unknown {AwaitsCluster MayAnswerLater}
         was ClusterUnreachable
-        "too few of the cluster's monitors are running: without a majority, the cluster does not \
-            answer any client"
+        "too few of the cluster's monitors answer: without a majority, the cluster does not serve \
+            any client"
         Anytime
-        "Start the missing monitors (`systemctl start ceph-mon.target` on their nodes). The \
-            guest's start continues by itself once a majority is running";
+        "Start the missing monitors (`systemctl start ceph-mon.target` on their nodes), or repair \
+            the network to them; `check` says which, by the error of each";
     OsdsSilent "osds-silent" Blocker {AwaitsCluster MayAnswerLater}
         was ClusterUnreachable
-        "the cluster's monitors answer, but its OSDs do not, so no image can be read"
+        "the cluster's monitors answer, but some or all of its OSDs do not, so the image cannot \
+            be read"
         Anytime
-        "Start the OSDs that are down (`systemctl start ceph-osd.target` on their hosts). The \
-            guest's start continues by itself once they are up";
+        "Start the OSDs that are down (`systemctl start ceph-osd.target` on their hosts). A \
+            start that is still waiting continues once they are up";
     MonitorForwarded "monitor-forwarded" Blocker/Unknown was ClusterUnreachable
         "the configured monitor addresses lead to daemons that use other addresses (port \
             forwarding or NAT), so Ceph closes every connection"
@@ -289,8 +292,8 @@ codes! { findings {
             reach them. Ceph does not work through port forwarding, NAT or a NodePort";
     PacketsLost "packets-lost" Blocker/Unknown {AwaitsCluster MayAnswerLater}
         was ClusterUnreachable
-        "small packets reach the monitor but large ones do not: something on the way has a smaller \
-            MTU than this node"
+        "small packets reach the monitor but large ones do not: something on the way probably has \
+            a smaller MTU than this node"
         Anytime
         "Set the same MTU on the interfaces and bridges of all nodes, and on every switch and \
             tunnel between them. Until then, lower the MTU of this node (`ip link set DEVICE mtu \
@@ -318,7 +321,7 @@ codes! { findings {
         Anytime
         "make QEMU read the storage's own keyring, with `rbd-preflight keys repair`";
     ClusterNotAsked "cluster-not-asked" Unknown {OfThisNode} was LibraryMissing
-        "rbd-preflight could not query the Ceph cluster because of a problem on this node; the \
+        "rbd-preflight could not query the Ceph cluster; the problem may be on this node, and the \
             cluster itself may be fine"
         Anytime
         "`seen` shows which step failed, and why. `rbd-preflight doctor` checks what the tool \
@@ -341,10 +344,10 @@ codes! { findings {
             image, so the start hangs"
         Anytime
         "Make room (`ceph df`, `ceph osd df`): delete what nobody needs, add OSDs, or raise the \
-            pool's quota (`ceph osd pool get-quota POOL`). The start continues by itself once \
-            there is room";
+            pool's quota (`ceph osd pool get-quota POOL`). A start that is still waiting \
+            continues once there is room";
     PlacementGroupsInactive "placement-groups-inactive" Blocker
-        {AwaitsCluster MayExplain MayStartAnyway}
+        {AwaitsCluster MayAnswerLater MayExplain MayStartAnyway}
         was ClusterUnreachable
         "placement groups of the image's pool are inactive: reads and writes of the data in them \
             hang until they are active again"
@@ -360,6 +363,12 @@ codes! { findings {
         "Ceph's libraries cannot be loaded on this node"
         Anytime
         "install the packages librados2 and librbd1";
+    PluginMissing "plugin-missing" Blocker/Unknown {OfThisNode} was ImageUnreadable
+        "the image needs a plugin of librbd that this node does not have, so neither QEMU nor `rbd \
+            map` can open it here"
+        MadeSure
+        "Install a Ceph that has the plugin, or start the guest on a node that has it. Remove it \
+            from `rbd_plugins` only once no persistent cache on any node holds unwritten data";
     ImageUnreadable "image-unreadable" Unknown
         "the image could not be read"
         Anytime
@@ -479,7 +488,7 @@ codes! { findings {
             the lock that it leaves behind cannot be broken"
         JustChecked
         "give the user `profile rbd` on the monitors";
-    InUseElsewhere "in-use-elsewhere" Unsafe {RisksData}
+    InUseElsewhere "in-use-elsewhere" Unsafe/Warning {RisksData}
         "another client has the image open; starting now would put a second writer on the disk"
         MadeSure
         "If that client has just crashed, Ceph drops it within 30 s. If it is alive, stop it where \
@@ -511,7 +520,7 @@ codes! { findings {
         "before you remove it, find out whether it belongs to another cluster that uses the pool, \
             to a backup, or to a guest that is being restored";
     LockDying "lock-dying" Blocker/Warning {RisksData}
-        "a client that has just died still has the image open; Ceph will drop it soon"
+        "a client that is on the OSD blocklist still has the image open; Ceph will drop it soon"
         Anytime
         "Ceph drops a dead client within 30 s, or a little more";
     NodeClientBlocklisted "node-client-blocklisted" Warning {MayExplain}

@@ -116,6 +116,25 @@ variants! {
                 `rbd trash purge`: the rest of the data can still be copied with `rados`, from the \
                 objects that have the image's ID in their names";
     }
+    PoolErasureCoded {
+        DataPoolWithoutOverwrites JustChecked
+            summary "the cloud-init image cannot be created: its data pool is erasure coded and \
+                does not allow overwrites"
+            remedy "set `allow_ec_overwrites` on the pool; this needs OSDs with BlueStore, and \
+                cannot be undone";
+    }
+    // Without the plugin, a guest does not see what is in a cache, and overwrites it.
+    PluginMissing {
+        PluginSetAt { name, setting } MadeSure
+            remedy "Install a Ceph on this node that has the plugin {name}, or start the guest on \
+                a node that has it. If no node has it, remove it from `rbd_plugins` {setting}. \
+                If one does, flush the persistent caches there first (`rbd status` shows them): \
+                they may hold writes that the cluster does not have yet";
+        PluginHoldsWrites { name, host } Anytime
+            remedy "Start the guest on {host}, or install a Ceph on this node that has the plugin \
+                {name} and check again. Do not remove the plugin from `rbd_plugins`: the image's \
+                last writes may only be in its persistent cache";
+    }
     ImageUnreadable {
         UnreadImage { advice } Anytime remedy "{advice}";
     }
@@ -283,6 +302,10 @@ variants! {
     RightsMissing {
         CapsUnread { compare } MadeSure
             remedy "{compare}. Then add the pool to the user's caps";
+        RefusedDespiteCaps Anytime
+            summary "an OSD refuses the storage's user, although its caps seem to allow the request"
+            remedy "If the caps were just changed, check again. Otherwise see the OSD's log for \
+                what it refuses, and `ceph osd pool ls detail` for other pools that are involved";
         CapsWithBrokenGrants { broken } JustChecked
             remedy "add the pool to the user's caps; the command leaves out grants that no daemon \
                 can parse and that invalidate the rest: {broken}";
@@ -422,22 +445,47 @@ variants! {
                 monitors answer"
             remedy "see `ceph health detail`, and `dmesg` for what the kernel is waiting for";
         NoAddressInNetwork { network } Anytime by Wait
-            summary "this node has no address in Ceph's network, {network}, so it cannot reach \
+            summary "this node has no address in Ceph's network, {network}, and does not reach \
                 the cluster"
             remedy "Compare `ip -br a` with /etc/network/interfaces: an upgrade may have renamed \
                 the network card. Correct the name there, then run `ifreload -a`";
-        OnlyMonitorSilent Anytime by Wait
-            remedy "`monhost` names only one monitor, and it does not answer: start it, and add \
-                the cluster's other monitors to `monhost` (`ceph mon dump` shows them)";
+        MonitorsSilent { advice } Anytime by Wait
+            remedy "{advice}";
+        OnlyMonitorSilent { advice } Anytime by Wait
+            remedy "{advice}. `monhost` names only one monitor: add the cluster's other ones \
+                (`ceph mon dump` shows them)";
         MonitorsWithoutQuorum Anytime by Wait
-            remedy "the network is fine, and a monitor accepts connections but does not answer: \
-                check whether enough monitors are running to have a quorum (`ceph daemon mon.ID \
-                mon_status` on a monitor's node)";
+            remedy "A monitor accepts connections but does not answer requests. Check whether \
+                enough monitors are running and reach each other to have a quorum (`ceph daemon \
+                mon.ID mon_status` on a monitor's node)";
+        Msgr2Dropped { addresses } Anytime by Wait
+            summary "the monitors answer in msgr1, but connections to {addresses} (msgr2) do not \
+                get through"
+            remedy "Open that port in the firewalls between this node and the monitors: Ceph's \
+                libraries use msgr2 wherever a monitor offers it. If the monitors do not offer it \
+                (`ceph mon dump`), check whether they have a quorum instead";
+        Msgr2Rejected { addresses } Anytime by Wait
+            remedy "The monitors answer in msgr1, but connections to {addresses} (msgr2) are \
+                refused. If `ceph mon dump` on a monitor's node lists that port, open it in the \
+                firewall. Otherwise check whether enough monitors are running to have a quorum";
         MonitorsBehindRelay Anytime by Wait
             remedy "A monitor accepts connections but does not answer, and something relays them. \
                 If that is a port forward, a proxy or a NodePort, configure the monitors by their \
                 own addresses (`ceph mon dump`), and make sure that this node can reach those. \
                 Otherwise check whether enough monitors are running to have a quorum";
+    }
+    MonitorPortWrong {
+        // An hour later somebody may have changed `monhost`.
+        QemuAsksMsgr2 JustChecked
+            summary "as of machine version 10.0, Proxmox VE sends QEMU to port 3300 of the \
+                monitors, but they only listen on port 6789"
+            remedy "Write the port into the storage's `monhost`. Or run `ceph mon enable-msgr2` in \
+                the storage's cluster";
+    }
+    MonitorsTooFew {
+        MonitorsMissing { advice } Anytime by Wait
+            remedy "{advice}. The cluster serves clients again once a majority of its monitors \
+                answers";
     }
     // An hour later cephx may be on again, and then every start needs the keyring.
     ClusterAuthFailed {
@@ -463,6 +511,18 @@ variants! {
     InUseElsewhere {
         InUseElsewhereBy { advice } MadeSure by Wait
             remedy "{advice}";
+        InUseWithoutLock { advice } MadeSure by Wait
+            summary "another client has the image open; it is not writing, but could begin at any \
+                time"
+            remedy "{advice}";
+        InUsePerhapsWritten { advice } MadeSure by Wait
+            summary "another client has the image open, and may be writing to it"
+            remedy "{advice}";
+        // `rbd unmap` by the image's name: the kernel refuses it for a device that is open.
+        LeftMappedHere { owner } Anytime by Manual
+            summary "this node still has the image mapped, so rbd-preflight refuses to start the \
+                guest on {owner}"
+            remedy "unmap it here; nothing on this node has the device open";
     }
     InUseUnknown {
         UnreadUsers { advice } Anytime
@@ -524,6 +584,21 @@ variants! {
             summary "placement groups of the image's pool are inactive: the guest's images can be \
                 read, but reads and writes of the data in those groups hang until they are active \
                 again";
+        // An hour later somebody may have set a higher limit.
+        GroupsRefused { now, raised } JustChecked
+            summary "the OSDs refuse to take more placement groups: reads and writes of the data \
+                in the groups that are left over hang"
+            remedy "Bring back the OSDs that are out, if there are any (REWEIGHT 0 in `ceph osd \
+                tree`), or add OSDs. Until then, raise `mon_max_pg_per_osd` from {now} to \
+                {raised}; each group costs an OSD memory. If ceph.conf sets the option, change it \
+                there and restart the OSDs one by one. A restart alone does not help";
+        GroupsStayActivating Anytime
+            summary "placement groups of the image's pool stay `activating`: reads and writes of \
+                the data in them hang"
+            remedy "Check whether an OSD refuses to take more groups: its log then says `withhold \
+                creation of pg`, and `ceph osd df` shows how many it has. If so, bring back the \
+                OSDs that are out, or raise `mon_max_pg_per_osd`. Otherwise check the network \
+                between the OSDs, and its MTU";
         // The class that OSDs have now may be the one that somebody wants.
         NoOsdForPool { pool, class } MadeSure by Wait
             summary "the CRUSH rule of pool {pool} finds no OSD{class}: nothing in the pool can be \
@@ -531,7 +606,7 @@ variants! {
             remedy "find out whether somebody changed the OSDs' device class (`ceph osd tree` \
                 shows it). If so, change it back (`ceph osd crush rm-device-class OSD`, then `ceph \
                 osd crush set-device-class CLASS OSD`), or give the pool a rule for the class that \
-                they have now; the data is still there";
+                they have now; changing the class does not delete data";
         TooFewHostsForPool { pool, wanted, found } Anytime by Wait
             summary "pool {pool} wants copies on {wanted}, but {found}: nothing in the pool can be \
                 read or written"

@@ -1,0 +1,46 @@
+//! An image that does not open because librbd lacks a plugin that `rbd_plugins` names.
+
+use crate::diagnose::finding::Finding;
+use crate::observe::ceph::image::WriteCache;
+use crate::observe::ceph::obstacle::{MissingPlugin, Obstacle, OptionLevel};
+use crate::observe::lock_owner::is_to_be_open;
+use crate::observe::pve::guest::Access;
+use crate::observe::survey::{DiskFacts, Survey};
+use crate::rbd::findings::{Severity, Variant};
+use crate::sys::reading::{Failure, Reading};
+use nix::errno::Errno;
+
+/// `rbd config image remove` cannot open the image either.
+const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_header.ID and the \
+    key metadata_conf_rbd_plugins)";
+
+/// `failure`: what came of opening the image.
+pub(super) fn finding(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Finding> {
+    let obstacle = disk.obstacle.found().filter(|_| failure.is_one_of(&[Errno::ENOSYS]))?;
+    let Obstacle::PluginMissing(MissingPlugin { name, path, set_for, unwritten }) = obstacle else {
+        return None;
+    };
+    let (set, setting) = match set_for {
+        OptionLevel::Image => ("the image", OF_IMAGE),
+        OptionLevel::Pool => ("the pool", "of the pool (`rbd config pool remove`)"),
+        OptionLevel::Client => ("the client", "in ceph.conf, or with `ceph config rm`"),
+    };
+    let detail = format!("`rbd_plugins` of {set} has {name}, but there is no {path}; {failure}");
+    let name = name.clone();
+    let finding = match unwritten {
+        None => Finding::of(Variant::PluginSetAt { name, setting: setting.to_owned() }, detail),
+        Some(Reading::Known(WriteCache { host, path })) => {
+            let detail = format!("{detail}; unwritten data is on {host}, in {path}");
+            Finding::of(Variant::PluginHoldsWrites { name, host: host.clone() }, detail)
+        }
+        Some(Reading::Unknown(unread)) => {
+            let host = "the node where it last ran".to_owned();
+            Finding::of(Variant::PluginHoldsWrites { name, host }, format!("{detail}; {unread}"))
+        }
+    };
+    // `rbd map` opens the image with librbd too, but Proxmox VE maps nothing that is mapped.
+    let is_opened = disk.disk.access == Access::Librbd
+        || survey.mapped(disk).known().is_some_and(Vec::is_empty);
+    let is_certain = is_opened && !is_to_be_open(survey);
+    Some(if is_certain { finding } else { finding.severity(Severity::Unknown) })
+}
