@@ -472,6 +472,15 @@ mod tests {
     use Verdict::{Blocked, Ready, Unknown};
 
     #[test]
+    fn a_running_guest_that_was_not_checked_is_named_and_keeps_no_node_up() {
+        let off =
+            |vmid, runs| RehearsalRow { is_unchecked: true, ..row(vmid, Some(runs), [Ready; 3]) };
+        let decision = decide(&look(vec![off(100, true), off(101, false)]));
+        let named: Vec<u32> = decision.unchecked.iter().map(|(guest, _)| guest.vmid).collect();
+        assert_eq!((named, decision.exit()), (vec![100], Exit::Ready));
+    }
+
+    #[test]
     fn a_guest_that_runs_needs_another_node_and_one_that_is_stopped_none() {
         let nowhere = [("pve2", "storage-not-on-node"), ("pve3", "storage-not-on-node")];
         let nowhere = nowhere.map(|(node, code)| (node.to_owned(), code.to_owned())).into();

@@ -478,6 +478,16 @@ mod tests {
     }
 
     #[test]
+    fn a_guest_that_was_not_checked_is_not_called_ready_and_keeps_its_exit_code() {
+        let off = [said(Code::NotChecked, Note)];
+        let columns = [says("pve1", vec![told(100, &off)]), says("pve2", vec![told(100, &off)])];
+        let rows = rows(&[guest(100, "pve1", true)], &columns);
+        assert_eq!(rows[0].cells[1].reported_verdict(), Verdict::Unknown);
+        assert_eq!(rows[0].reported_elsewhere(), None);
+        assert_eq!(exit(&rows, &columns, false), Exit::Ready);
+    }
+
+    #[test]
     fn the_worst_comes_first_and_templates_do_not_come() {
         let bad = [said(Code::StorageNotOnNode, Blocker)];
         let mut template = told(103, &bad);
