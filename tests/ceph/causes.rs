@@ -336,8 +336,11 @@ fn an_image_of_the_missing_ones_name_in_another_pool_is_named_as_a_question() {
     assert!(text.contains(&seen) && text.contains("may also be an old copy"), "{text}");
     // Each storage numbers a guest's disks from 0.
     assert!(!missing(&format!("{line}{old}"), "image-missing").contains("found "));
+    // Unlike a check by hand, the hook leaves a storage alone that is off.
+    node.vm(vmid, &old);
     node.write("/etc/rbd-preflight/config.yaml", &format!("storages: {{{pool}: {{mode: off}}}}\n"));
-    assert!(!missing(&old, "image-missing").contains("found "));
+    let hook = node.run(["hook", &vmid.to_string(), "pre-start"]);
+    assert!(hook.code == 3 && !hook.stderr.contains(&format!("{pool}/")), "{hook:?}");
     node.write("/etc/rbd-preflight/config.yaml", "");
 
     let renamed = format!("{pool}-new");
