@@ -32,7 +32,9 @@ pub fn read_guests(
     adjust: impl Fn(&Guest, &mut GuestFacts),
 ) -> Result<BTreeMap<u32, GuestFacts>> {
     let (node, storages, managed) = (node_name(root)?, storage::load(root)?, ha::managed(root)?);
-    let (index, mappings) = (Index::read(root, &storages)?, sysfs::mappings(root).take()?);
+    let index = Index::read(root, &storages)?;
+    // Devices that cannot be read keep no guest down. Its hook still sees their watches.
+    let mappings = sysfs::mappings(root).take().unwrap_or_default();
     let is_ha_armed = ha::way(true, &ha::disarm(root)) == StartMethod::Manager;
     // A node may have hundreds of devices, and tens of thousands of task logs.
     let logs = LazyCell::new(|| tasks.read());
@@ -122,4 +124,22 @@ fn is_at_work(unit: &str, state: &str) -> Result<bool> {
     let value = |key: &str| said.lines().find_map(|line| line.strip_prefix(key));
     let active = value("ActiveState=").with_context(|| format!("no state of {unit} in: {said}"))?;
     Ok(active == state || value("Job=").is_some_and(|job| !job.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::pve::tests::{put, quorate_node};
+
+    #[test]
+    fn guests_are_read_although_the_kernels_devices_cannot_be() {
+        let (_directory, root) = quorate_node();
+        put(&root, "/etc/pve/storage.cfg", "rbd: ceph\n\tpool rbd\n\tcontent images\n");
+        let config = "onboot: 1\nscsi0: ceph:vm-516-disk-0\n";
+        put(&root, "/etc/pve/nodes/pve1/qemu-server/516.conf", config);
+        put(&root, "/sys/bus/rbd/devices/0/pool", "rbd\n");
+        assert!(sysfs::mappings(&root).known().is_none());
+        let guests = read_guests(&root, &Tasks::from_now(&root), |_, _| ()).unwrap();
+        assert!(guests[&516].should_run && guests[&516].mapped.is_none());
+    }
 }
