@@ -129,7 +129,7 @@ fn is_at_work(unit: &str, state: &str) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::pve::tests::{put, quorate_node};
+    use crate::observe::pve::{put, quorate_node};
 
     #[test]
     fn guests_are_read_although_the_kernels_devices_cannot_be() {
