@@ -242,13 +242,13 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     }
 
     /// A check that fails does not show that a reason against the start is gone, so the `last` one
-    /// holds if it has such a reason.
+    /// holds, with the reasons that still stand.
     fn keep_refusal(&self, last: Option<GuestReport>, error: Error) -> Result<GuestReport> {
         let Some(last) = last.filter(|_| !self.reasons.reasons().is_empty()) else {
             return Err(error);
         };
         self.world.report(RunEvent::NotChecked(&error));
-        Ok(last)
+        Ok(last.with_reasons(self.reasons.reasons()))
     }
 
     fn diagnose(&mut self, survey: &Survey) -> Vec<Finding> {
@@ -312,6 +312,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             };
             failed.extend(reports.iter().filter(|it| !it.done()).map(|it| it.action.clone()));
             check.changes.extend(reports);
+            self.reasons.drop_repaired(&check.changes);
+            world.report(RunEvent::Reasons(&self.reasons.reasons()));
         }
     }
 
@@ -350,7 +352,10 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 Ok(mut survey) => {
                     // The task that holds the guest's lock is this run, or has called it.
                     survey.forget_task(survey.guest.vmid);
-                    world.change(locks, batch, &Survey { history: done.to_vec(), ..survey })
+                    survey.history = done.to_vec();
+                    // It may be the last survey that succeeds.
+                    self.diagnose(&survey);
+                    world.change(locks, batch, &survey)
                 }
             },
         };

@@ -140,7 +140,7 @@ impl ChangeBatch<'_> {
 /// What a run says while it is at work.
 #[derive(Debug, Clone, Copy)]
 pub enum RunEvent<'a> {
-    /// The reasons against the start, after each survey.
+    /// The reasons against the start, after each survey and each change.
     Reasons(&'a [Finding]),
     /// This finding is going to be repaired.
     Found(&'a Finding),

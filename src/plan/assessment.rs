@@ -23,6 +23,13 @@ impl GuestReport {
         Outlook::of(&self.findings)
     }
 
+    /// The same report with the reasons against the start that stand by now.
+    #[must_use]
+    pub fn with_reasons(self, mut reasons: Vec<Finding>) -> Self {
+        reasons.extend(self.findings.into_iter().filter(|finding| !finding.stops()));
+        Self { findings: reasons, ..self }
+    }
+
     pub fn verdict(&self) -> Verdict {
         self.outlook().verdict()
     }

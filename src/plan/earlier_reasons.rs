@@ -8,6 +8,7 @@ use crate::diagnose::diagnose;
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::observe::survey::Survey;
 use crate::plan::last_read::as_last_read;
+use crate::plan::urgency::is_part;
 use crate::rbd::action::{Action, ActionReport};
 use crate::rbd::findings::{Code, Trait};
 use crate::settings::policy::Policy;
@@ -57,6 +58,11 @@ impl EarlierReasons {
         findings
     }
 
+    /// Drops the reasons whose causes these changes have removed. No survey may follow to show it.
+    pub fn drop_repaired(&mut self, history: &[ActionReport]) {
+        self.0.retain(|reason| !reason.was_repaired(history));
+    }
+
     /// The reasons, the gravest first.
     pub fn reasons(&self) -> Vec<Finding> {
         self.0.iter().map(|reason| reason.finding.clone()).collect()
@@ -90,7 +96,7 @@ impl EarlierReason {
     /// date.
     fn was_repaired(&self, history: &[ActionReport]) -> bool {
         let is_done = |action: &Action| {
-            history.iter().any(|report| report.done() && report.action == *action)
+            history.iter().any(|report| report.done() && is_part(action, &report.action))
         };
         let actions = &self.finding.remedy.actions;
         !actions.is_empty() && actions.iter().all(is_done)

@@ -89,7 +89,7 @@ fn is_of_the_lock(action: &Action) -> bool {
 }
 
 /// Whether a planned change includes the wanted one.
-fn is_part(wanted: &Action, planned: &Action) -> bool {
+pub(super) fn is_part(wanted: &Action, planned: &Action) -> bool {
     let same = match (&wanted.change, &planned.change) {
         (Change::DisableFeatures { features }, Change::DisableFeatures { features: all })
         | (Change::EnableFeatures { features }, Change::EnableFeatures { features: all }) => {
