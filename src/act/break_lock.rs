@@ -181,7 +181,8 @@ impl LockBreaker {
     }
 }
 
-fn verdict(
+/// Whether the lock is still that of the expected owner, and nobody but `own_id` watches the image.
+pub fn verdict(
     features: Features,
     lock: Lock,
     watchers: Vec<Watcher>,

@@ -2,7 +2,7 @@
 
 pub mod attach_record;
 pub mod break_lock;
-mod carry_out;
+pub mod carry_out;
 pub mod ceph_conf;
 mod cluster_lock;
 pub mod default_features;

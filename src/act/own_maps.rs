@@ -19,6 +19,7 @@ use crate::flow::deadlines::TimeLimit;
 use crate::journal::permit::{KeepsOthersOut, Request};
 use crate::journal::{Intent, Journal, RunId};
 use crate::observe::kernel::{Mapping, sysfs};
+use crate::observe::pve::guest::Guest;
 use crate::observe::pve::load::load;
 use crate::observe::pve::node::{find_guest, running};
 use crate::observe::pve::words::Kind;
@@ -55,13 +56,16 @@ const FINISH: (Duration, Duration) = (Duration::from_secs(2), Duration::from_sec
 
 /// A map for a start, as it is written to the file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct MapRecord {
+pub struct MapRecord {
     run: RunId,
-    vmid: u32,
+    pub vmid: u32,
     kind: Kind,
     target: Target,
     /// When the map was begun, in seconds since 1970.
     begun: u64,
+    /// When `rbd map` ended by itself. A device that appears later is somebody else's.
+    #[serde(default)]
+    ended: Option<u64>,
     /// Devices of the image that were there before.
     others: Vec<u32>,
 }
@@ -112,36 +116,35 @@ pub fn record(session: &GuestSession, run: &RunId, action: &Action) -> Result<()
         Reading::Unknown(failure) => bail!("{failure}"),
     };
     let target = &action.target;
-    let same = |mapping: &&Mapping| mapping.identity().may_be(target.identity());
-    let record = MapRecord {
-        run: run.clone(),
-        vmid: guest.vmid,
-        kind: guest.kind,
-        target: target.clone(),
-        begun: now().as_secs(),
-        others: mappings.iter().filter(same).map(|mapping| mapping.id).collect(),
-    };
-    let namespace = target.spec.namespace.as_deref().unwrap_or_default();
-    let parts = [WHAT, &target.fsid, &target.spec.pool, namespace, &target.spec.image];
-    let name = file_name(&parts.map(str::to_owned));
-    if own().iter().any(|map| map.name == name) {
-        // This is another try, and the first one may have made the device all the same.
-        return Ok(());
+    let record = MapRecord::new(run, guest, target, now().as_secs(), &mappings);
+    let name = name_of(target);
+    if let Some(map) = own().iter_mut().find(|map| map.name == name) {
+        map.record.try_again(record);
+        return map.write();
     }
     let file = PrivateDir::create(&root.path(RUN))?.file(&name, OFlag::O_CREAT | OFlag::O_RDWR)?;
     let file = lock_within(file, FlockArg::LockExclusiveNonblock, Duration::from_secs(1));
     let file = file.map_err(|(_, errno)| errno).with_context(|| format!("cannot lock {name}"))?;
-    file.set_len(0)?;
-    file.write_all_at(&serde_json::to_vec(&record)?, 0)
-        .with_context(|| format!("cannot write {name}"))?;
-    own().push(OwnMap {
-        root: root.clone(),
-        file,
-        name,
-        record,
-        called_by_pve: session.is_called_by_pve(),
-    });
+    let called_by_pve = session.is_called_by_pve();
+    let map = OwnMap { root: root.clone(), file, name, record, called_by_pve };
+    map.write()?;
+    own().push(map);
     Ok(())
+}
+
+/// Adds to the record of a map, if it has one, that `rbd` has ended with this result.
+pub fn record_end(action: &Action, result: &ActionResult) {
+    let name = name_of(&action.target);
+    if let Some(map) = own().iter_mut().find(|map| map.name == name) {
+        map.record.end(result, now().as_secs());
+        map.write().unwrap_or_else(|error| log::warn!("{}", error_text(&error)));
+    }
+}
+
+/// The name of the file with an image's record.
+fn name_of(Target { fsid, spec, .. }: &Target) -> String {
+    let namespace = spec.namespace.as_deref().unwrap_or_default();
+    file_name(&[WHAT, fsid, &spec.pool, namespace, &spec.image].map(str::to_owned))
 }
 
 /// Whether this process has mapped something for a start.
@@ -208,6 +211,13 @@ fn try_clear_left(root: &Root, starting: Option<u32>, called_by_pve: bool) -> Re
 }
 
 impl OwnMap {
+    /// Blanks fill up the file, so that a kill never leaves it without a whole record.
+    fn write(&self) -> Result<()> {
+        let mut text = serde_json::to_vec(&self.record)?;
+        text.resize(text.len().max(usize::try_from(self.file.metadata()?.len())?), b' ');
+        self.file.write_all_at(&text, 0).with_context(|| format!("cannot write {}", self.name))
+    }
+
     /// Unmaps the device if no guest runs on it and nobody has it open.
     fn let_go(&self) {
         let Self { root, record, .. } = self;
@@ -226,8 +236,7 @@ impl OwnMap {
         }
         let Reading::Known(mappings) = sysfs::mappings(root) else { return };
         let own: Vec<&Mapping> = mappings.iter().filter(|mapping| record.is_of(mapping)).collect();
-        if own.is_empty() && now().as_secs() < record.begun + LONGEST_MAP {
-            // The kernel may still be mapping it.
+        if own.is_empty() && record.may_be_under_way(now().as_secs()) {
             return;
         }
         if own.iter().all(|mapping| self.unmap(mapping, &lock)) {
@@ -295,10 +304,43 @@ impl OwnMap {
 }
 
 impl MapRecord {
+    /// For a map that is `begun` while the kernel has these mappings.
+    pub fn new(
+        run: &RunId,
+        guest: &Guest,
+        target: &Target,
+        begun: u64,
+        mappings: &[Mapping],
+    ) -> Self {
+        let same = |mapping: &&Mapping| mapping.identity().may_be(target.identity());
+        let others = mappings.iter().filter(same).map(|mapping| mapping.id).collect();
+        let (run, target) = (run.clone(), target.clone());
+        Self { run, vmid: guest.vmid, kind: guest.kind, target, begun, ended: None, others }
+    }
+
+    /// Whether the kernel may still be mapping the image.
+    pub fn may_be_under_way(&self, now: u64) -> bool {
+        self.ended.is_none() && now < self.begun + LONGEST_MAP
+    }
+
+    /// Notes the end of `rbd map`, unless it was killed or never ran.
+    pub fn end(&mut self, result: &ActionResult, now: u64) {
+        if let ActionResult::Done { .. } | ActionResult::Failed { errno: Some(_), .. } = result {
+            self.ended = Some(now);
+        }
+    }
+
+    /// Becomes the record of the next try, unless this one may still make the device.
+    pub fn try_again(&mut self, next: Self) {
+        if !self.may_be_under_way(next.begun) {
+            *self = next;
+        }
+    }
+
     /// Whether this map has made the mapping.
-    fn is_of(&self, mapping: &Mapping) -> bool {
-        let made =
-            |at: u64| (self.begun.saturating_sub(1)..=self.begun + LONGEST_MAP).contains(&at);
+    pub fn is_of(&self, mapping: &Mapping) -> bool {
+        let last = self.ended.unwrap_or(self.begun + LONGEST_MAP);
+        let made = |at: u64| (self.begun.saturating_sub(1)..=last).contains(&at);
         mapping.identity().same(self.target.identity()) == Same::Yes
             && mapping.snapshot.is_none()
             && !self.others.contains(&mapping.id)
@@ -321,14 +363,32 @@ mod tests {
         serde_json::from_value(mapping).unwrap()
     }
 
+    fn begun_at(begun: u64) -> MapRecord {
+        let target = action("a", Change::Unmap { device: 0 }).target;
+        let (run, kind) = (RunId("r".into()), Kind::Qemu);
+        MapRecord { run, vmid: 516, kind, target, begun, ended: None, others: Vec::new() }
+    }
+
+    /// The record outlives a start that went on, and somebody may map the image after the stop.
+    #[test]
+    fn what_appears_after_the_end_of_a_map_is_not_its_device() {
+        let has = |record: &MapRecord, at| record.is_of(&mapping(8, ("a", "a"), None, at));
+        let mut record = begun_at(1000);
+        record.end(&ActionResult::Failed { errno: None, message: "killed".into() }, 1060);
+        record.try_again(begun_at(1070));
+        assert!(has(&record, 1065), "a map may outlive its program");
+        record.end(&ActionResult::done(), 1072);
+        assert!(has(&record, 1072) && !has(&record, 1073));
+        record.try_again(begun_at(1500));
+        assert!(has(&record, 1501) && !has(&record, 1072));
+    }
+
     #[test]
     fn a_guest_that_cannot_be_looked_up_keeps_its_device() {
         let (_directory, root) = crate::act::tests::node("a");
         let file = File::create(root.path("/record")).unwrap();
         let file = Flock::lock(file, FlockArg::LockExclusiveNonblock).unwrap();
-        let target = action("a", Change::Unmap { device: 0 }).target;
-        let (run, kind) = (RunId("r".into()), Kind::Qemu);
-        let record = MapRecord { run, vmid: 600, kind, target, begun: 1000, others: Vec::new() };
+        let record = MapRecord { vmid: 600, ..begun_at(1000) };
         let map = OwnMap { root, file, name: String::new(), record, called_by_pve: false };
         assert!(!map.is_kept_active(), "there is no guest 600");
         let nodes = map.root.path("/etc/pve/nodes");
@@ -340,9 +400,7 @@ mod tests {
     /// After a refused start only that goes which the start's own map has made.
     #[test]
     fn what_others_have_mapped_in_the_same_minutes_is_not_this_maps() {
-        let target = action("a", Change::Unmap { device: 0 }).target;
-        let (run, kind) = (RunId("r".into()), Kind::Qemu);
-        let record = MapRecord { run, vmid: 516, kind, target, begun: 1000, others: vec![7] };
+        let record = MapRecord { others: vec![7], ..begun_at(1000) };
         let own = ("a", "a");
         for (mapping, is_own) in [
             (mapping(8, own, None, 1000), true),

@@ -43,6 +43,17 @@ pub struct LockHolder {
     pub vmid: Option<u32>,
 }
 
+/// What a lock's file says while the lock is held.
+#[derive(Serialize, Deserialize)]
+struct LockFileText {
+    #[serde(flatten)]
+    holder: LockHolder,
+    /// The run has not begun its change, so no client at the image is its own. Earlier releases do
+    /// not say that.
+    #[serde(default)]
+    only_looks: bool,
+}
+
 /// The lock was held by another for as long as we would wait; found by `downcast_ref`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Busy {
@@ -57,6 +68,7 @@ pub struct Busy {
 #[must_use = "the lock is free as soon as this is dropped"]
 pub struct RunLock {
     name: Name,
+    holder: LockHolder,
     /// The lock itself, and release 0.1.0's of the same image.
     files: Vec<Flock<File>>,
 }
@@ -123,7 +135,7 @@ impl RunLock {
                 Err((file, Errno::EWOULDBLOCK)) => {
                     let busy = Busy {
                         name: name.clone(),
-                        holder: read_holder(&file),
+                        holder: read_text(&file).map(|text| text.holder),
                         waited: started.elapsed(),
                     };
                     return Err(busy.into());
@@ -131,13 +143,18 @@ impl RunLock {
                 Err((_, e)) => return Err(e).with_context(|| format!("cannot lock {name}")),
             }
         }
-        // The holder only helps those who wait: without it the lock holds as well.
-        for file in &files {
-            if let Err(e) = write(file, holder) {
-                log::debug!("cannot write the holder of {name}: {e:#}");
+        let lock = Self { name: name.clone(), holder, files };
+        lock.write_holder(true);
+        Ok(lock)
+    }
+
+    /// The holder only helps other runs: without it the lock holds as well.
+    fn write_holder(&self, only_looks: bool) {
+        for file in &self.files {
+            if let Err(e) = write(file, &LockFileText { holder: self.holder, only_looks }) {
+                log::debug!("cannot write the holder of {}: {e:#}", self.name);
             }
         }
-        Ok(Self { name: name.clone(), files })
     }
 
     /// Takes the lock of the users, keyrings and ceph.conf of this node's storages for a command.
@@ -176,28 +193,35 @@ pub fn has_image(locks: &[RunLock], image: ImageIdentity<'_>) -> bool {
     locks.iter().any(|lock| names.contains(&lock.name))
 }
 
+/// Tells other runs that a fresh survey has allowed a change of the image, which now begins.
+pub fn begin_change(locks: &[RunLock], image: ImageIdentity<'_>) {
+    let names = Name::image(image);
+    locks.iter().filter(|lock| names.contains(&lock.name)).for_each(|it| it.write_holder(false));
+}
+
 /// An error of a command that could not take a lock: it ends with [`Exit::Busy`] if that is why.
 pub fn or_busy(error: anyhow::Error) -> anyhow::Error {
     if error.is::<Busy>() { Coded::error(Exit::Busy, error_text(&error)) } else { error }
 }
 
-/// The other run of this tool that is working on an image now. Nothing is locked or made for that;
-/// `None` too where it cannot be found out.
+/// The other run of this tool that is changing an image now, and so may have a client there.
+/// Nothing is locked or made for that; `None` too where it cannot be found out.
 pub fn at(root: &Root, image: ImageIdentity<'_>) -> Option<LockHolder> {
-    Name::image(image).iter().find_map(|name| holder(root, name))
+    let text = Name::image(image).iter().find_map(|name| holder(root, name))?;
+    (!text.only_looks).then_some(text.holder)
 }
 
 /// The other run that rebuilds the image's object map now. librbd hands its lock over meanwhile.
 pub fn rebuilding(root: &Root, image: ImageIdentity<'_>) -> Option<LockHolder> {
-    holder(root, &Name::rebuild(image))
+    holder(root, &Name::rebuild(image)).map(|text| text.holder)
 }
 
-fn holder(root: &Root, name: &Name) -> Option<LockHolder> {
+fn holder(root: &Root, name: &Name) -> Option<LockFileText> {
     let former = name.is_former().then_some(FORMER);
     [RUN].into_iter().chain(former).find_map(|directory| holder_in(root, directory, name))
 }
 
-fn holder_in(root: &Root, directory: &str, name: &Name) -> Option<LockHolder> {
+fn holder_in(root: &Root, directory: &str, name: &Name) -> Option<LockFileText> {
     let file = PrivateDir::open(&root.path(directory))
         .ok()??
         .try_file(&name.file(), OFlag::O_RDONLY)
@@ -205,7 +229,7 @@ fn holder_in(root: &Root, directory: &str, name: &Name) -> Option<LockHolder> {
     // A shared one disturbs nobody who asks, and a run that takes the lock tries again.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Err((file, Errno::EWOULDBLOCK)) => {
-            read_holder(&file).filter(|holder| holder.pid != std::process::id())
+            read_text(&file).filter(|text| text.holder.pid != std::process::id())
         }
         _ => None,
     }
@@ -231,15 +255,15 @@ fn former_file(root: &Root, name: &Name) -> Option<File> {
         .ok()
 }
 
-fn read_holder(file: &File) -> Option<LockHolder> {
+fn read_text(file: &File) -> Option<LockFileText> {
     let mut bytes = [0; 256];
     let length = file.read_at(&mut bytes, 0).ok()?;
     serde_json::from_slice(&bytes[..length]).ok()
 }
 
-fn write(file: &File, holder: LockHolder) -> Result<()> {
+fn write(file: &File, text: &impl Serialize) -> Result<()> {
     file.set_len(0)?;
-    file.write_all_at(serde_json::to_string(&holder)?.as_bytes(), 0)?;
+    file.write_all_at(serde_json::to_string(text)?.as_bytes(), 0)?;
     Ok(())
 }
 
@@ -343,15 +367,18 @@ mod tests {
         assert_eq!(at(&root, image("a")), None);
         let lock = RunLock::acquire_all(&root, held.clone(), US, SOON).unwrap();
         let rebuild = RunLock::acquire(&root, &Name::rebuild(image("a")), US, SOON).unwrap();
+        assert_eq!(at(&root, image("a")), None, "a client there would be somebody else's");
+        begin_change(&lock, ImageIdentity { id: Some("12ab"), ..image("a") });
         assert_eq!((at(&root, image("a")), at(&root, renamed)), (Some(US), Some(US)));
         assert_eq!((at(&root, image("b")), rebuilding(&root, image("a"))), (None, Some(US)));
         drop((lock, rebuild));
         assert_eq!((at(&root, image("a")), rebuilding(&root, image("a"))), (None, None));
         // What a killed run has left in the file says nothing.
-        write(&File::create(root.path(RUN).join(held[0].file())).unwrap(), US).unwrap();
+        write(&File::create(root.path(RUN).join(held[0].file())).unwrap(), &US).unwrap();
         assert_eq!(at(&root, image("a")), None);
         let own = LockHolder { pid: std::process::id(), vmid: None };
-        let _own = RunLock::acquire_all(&root, held, own, SOON).unwrap();
+        let own = RunLock::acquire_all(&root, held, own, SOON).unwrap();
+        begin_change(&own, image("a"));
         assert_eq!(at(&root, image("a")), None, "it is this one");
     }
 
@@ -408,7 +435,7 @@ mod tests {
     fn an_image_that_release_0_1_0_has_locked_is_busy() {
         let (_directory, root) = root();
         let held = former(&root);
-        write(&held, US).unwrap();
+        write(&held, &US).unwrap();
         let busy = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap_err();
         assert_eq!(busy.downcast_ref::<Busy>().unwrap().holder, Some(US));
         assert_eq!(at(&root, image("a")), Some(US));
@@ -423,7 +450,7 @@ mod tests {
         let held = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();
         let directory = PrivateDir::open(&root.path(FORMER)).unwrap().unwrap();
         let file = || directory.file(FILE, OFlag::O_RDWR).unwrap();
-        assert_eq!(read_holder(&file()), Some(US));
+        assert_eq!(read_text(&file()).map(|text| text.holder), Some(US));
         assert!(lock_within(file(), FlockArg::LockExclusiveNonblock, SOON).is_err());
         drop(held);
         assert!(lock_within(file(), FlockArg::LockExclusiveNonblock, SOON).is_ok());

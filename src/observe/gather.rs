@@ -99,12 +99,7 @@ pub fn gather_node(root: &Root, seen: &Survey, start: WhichStart) -> Result<Opti
     let fsids = Fsids::read(root, &config, &seen.storages, &seen.clusters);
     let named = ImageUsers { index: &index, fsids: &fsids };
     look_at_mappings(root, &named, std::slice::from_mut(&mut survey));
-    for disk in 0..survey.disks.len() {
-        // Ceph was asked for the watchers before this was mapped.
-        if survey.mapped(&survey.disks[disk]) != seen.mapped(&seen.disks[disk]) {
-            survey.disks[disk].unwatched_for = Lookup::Absent;
-        }
-    }
+    lost_watch::exempt_new_devices(&mut survey, seen);
     Ok(Some(survey))
 }
 

@@ -3,13 +3,11 @@
 
 use crate::observe::kernel::Mapping;
 use crate::observe::pve::guest::Access;
-use crate::observe::sightings::{forget, silent_for};
+use crate::observe::sightings::{Sightings, silent_for};
 use crate::observe::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
 use crate::sys::lookup::Lookup;
 use crate::sys::reading::Reading;
-use crate::sys::root::Root;
-use crate::sys::time;
 
 /// A device that is younger than this may have been mapped after Ceph was asked for the watchers,
 /// in seconds.
@@ -17,15 +15,25 @@ const YOUNG: u64 = 5;
 
 /// Looks at the watches of every disk that is mapped here for writing, or that a guest which runs
 /// here has open.
-pub fn add_lost_watches(root: &Root, surveys: &mut [Survey]) {
+pub fn add_lost_watches(looks: &impl Sightings, surveys: &mut [Survey]) {
     for survey in surveys {
         for index in 0..survey.disks.len() {
-            survey.disks[index].unwatched_for = of_disk(root, survey, &survey.disks[index]);
+            survey.disks[index].unwatched_for = of_disk(looks, survey, &survey.disks[index]);
         }
     }
 }
 
-fn of_disk(root: &Root, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
+/// Corrects a survey in which only the node was read again: Ceph was asked for the watchers before
+/// its new devices were mapped.
+pub fn exempt_new_devices(survey: &mut Survey, before: &Survey) {
+    for disk in 0..survey.disks.len() {
+        if survey.mapped(&survey.disks[disk]) != before.mapped(&before.disks[disk]) {
+            survey.disks[disk].unwatched_for = Lookup::Absent;
+        }
+    }
+}
+
+fn of_disk(looks: &impl Sightings, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
     let (Some(facts), Some(cluster)) = (disk.facts(), survey.cluster_facts(disk)) else {
         return if disk.failure().is_some() { Lookup::Unknown } else { Lookup::Absent };
     };
@@ -50,10 +58,10 @@ fn of_disk(root: &Root, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
     let image = format!("image {}", facts.id);
     let watch = (cluster.fsid.as_str(), image.as_str());
     if watched {
-        forget(root, [watch]);
+        looks.forget([watch]);
         return Lookup::Absent;
     }
-    Lookup::Found(silent_for(root, watch, "", time::since_boot()).as_secs())
+    Lookup::Found(silent_for(looks, watch, "", looks.since_boot()).as_secs())
 }
 
 #[cfg(test)]
@@ -61,6 +69,7 @@ mod tests {
     use super::*;
     use crate::observe::ceph::image::ImageReading;
     use crate::sys::reading::Failure;
+    use crate::sys::root::Root;
     use serde_json::json;
 
     #[test]

@@ -7,14 +7,13 @@ use crate::observe::fsids::Fsids;
 use crate::observe::lock_owner::{to_be_looked_for, unwatching};
 use crate::observe::pve::connection::{Connection, connection};
 use crate::observe::pve::storage::{RbdStorage, StorageConfig};
-use crate::observe::sightings::{forget, silent_for};
+use crate::observe::sightings::{Sightings, silent_for};
 use crate::observe::survey::{OwnerLook, Survey};
 use crate::rbd::address::same_client;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
 use crate::sys::reading::{Failure, Reading};
 use crate::sys::root::Root;
-use crate::sys::time;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -30,8 +29,20 @@ pub fn add_lock_owners(
     surveys: &mut [Survey],
     (limit, changes): (Duration, bool),
 ) {
+    let others = if changes { OTHERS } else { Duration::ZERO };
+    add_owner_looks(root, surveys, |surveys, fsid, clients| {
+        ClusterWatches::of(root, config, fsids, surveys, (fsid, clients, others), limit)
+    });
+}
+
+/// The same with any `search` of a cluster, which gets its fsid and the numbers of the clients.
+pub fn add_owner_looks(
+    looks: &impl Sightings,
+    surveys: &mut [Survey],
+    search: impl Fn(&[Survey], &str, &[u64]) -> ClusterWatches,
+) {
     let living: BTreeSet<_> = watchers(surveys).map(|(fsid, _, address)| (fsid, address)).collect();
-    forget(root, living);
+    looks.forget(living);
     let mut wanted: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for survey in surveys.iter() {
         let disks = to_be_looked_for(survey).into_iter();
@@ -39,11 +50,9 @@ pub fn add_lock_owners(
             wanted.entry(owner.fsid).or_default().push(owner.client);
         }
     }
-    let begun = time::since_boot();
+    let begun = looks.since_boot();
     let seen = |(fsid, clients): (String, Vec<u64>)| {
-        let others = if changes { OTHERS } else { Duration::ZERO };
-        let search = (&*fsid, &*clients, others);
-        let seen = ClusterWatches::of(root, config, fsids, surveys, search, limit);
+        let seen = search(surveys, &fsid, &clients);
         (fsid, seen)
     };
     let seen: BTreeMap<String, ClusterWatches> = wanted.into_iter().map(seen).collect();
@@ -55,12 +64,12 @@ pub fn add_lock_owners(
             let Some(seen) = seen.get(&fsid) else { continue };
             let open = seen.open_by(&address);
             if !open.is_empty() {
-                forget(root, [(fsid.as_str(), address.as_str())]);
+                looks.forget([(fsid.as_str(), address.as_str())]);
             }
             // An incomplete look does not count as the first one.
             let locks = seen.locks_of(client).filter(|_| seen.unread.is_empty() && open.is_empty());
             let unwatched_for =
-                locks.map(|locks| silent_for(root, (&fsid, &address), &locks, begun));
+                locks.map(|locks| silent_for(looks, (&fsid, &address), &locks, begun));
             survey.disks[disk].lock_owner = Some(OwnerLook {
                 open,
                 looked_at: seen.images.len(),
@@ -117,11 +126,13 @@ pub fn pool_of(storage: &RbdStorage) -> PoolName {
 
 /// What was seen of a cluster's images.
 #[derive(Default)]
-struct ClusterWatches {
-    images: BTreeMap<Spec, Vec<String>>,
-    locks: BTreeSet<(u64, String)>,
-    unread: Vec<String>,
-    watch_timeout: Option<Duration>,
+pub struct ClusterWatches {
+    /// The addresses of each image's watchers.
+    pub images: BTreeMap<Spec, Vec<String>>,
+    /// As in [`crate::observe::ceph::watches::Watches`].
+    pub locks: BTreeSet<(u64, String)>,
+    pub unread: Vec<String>,
+    pub watch_timeout: Option<Duration>,
 }
 
 /// The pools that could not be searched so far, and why; `None` if that was not tried.

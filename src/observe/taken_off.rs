@@ -27,15 +27,15 @@ pub fn add_taken_off_features(root: &Root, surveys: &mut [Survey]) {
                 let (run, features) = taken_off(&records, survey.identity(disk)?, features)?;
                 Some(TakenOff { run: run.0, features, node: None })
             };
-            survey.disks[number].taken_off = marked(disk).or_else(by_journal);
+            survey.disks[number].taken_off = by_mark(disk).or_else(by_journal);
         }
     }
 }
 
 /// The features that the image's own mark names.
-fn marked(disk: &DiskFacts) -> Option<TakenOff> {
+pub fn by_mark(disk: &DiskFacts) -> Option<TakenOff> {
     let facts = disk.facts()?;
-    let off = facts.marks()?.owed(&facts.id, facts.features)?;
+    let off = facts.marks()?.owed(&facts.id, without_lock(disk)?)?;
     Some(TakenOff { run: off.run.clone(), features: off.features, node: Some(off.node.clone()) })
 }
 

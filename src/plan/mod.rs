@@ -7,6 +7,7 @@ pub mod earlier_reasons;
 pub mod guest_clients;
 mod last_read;
 pub mod left_to_start;
+pub mod marks;
 pub mod new_default;
 pub mod order;
 pub mod renewal;

@@ -1,0 +1,60 @@
+//! Which marks ([`crate::observe::ceph::marks`]) a run writes on an image before a change, and
+//! which it removes. Pure.
+
+use crate::diagnose::image::ImageCase;
+use crate::diagnose::object_map::is_last_repair;
+use crate::journal::RunId;
+use crate::observe::ceph::marks::{FeaturesOff, MarkKey};
+use crate::observe::survey::{DiskFacts, Survey};
+use crate::rbd::action::{Action, Change};
+use crate::rbd::features::Features;
+use crate::rbd::identity::Same;
+use crate::settings::policy::Policy;
+
+/// The mark of the features that a change takes off and that are to come `back`. `None` if the
+/// image was not read, and for any other change.
+pub fn features_off(
+    survey: &Survey,
+    run: &RunId,
+    action: &Action,
+    back: Features,
+) -> Option<FeaturesOff> {
+    let Change::DisableFeatures { features } = action.change else { return None };
+    let facts = survey.image(action.target.identity())?;
+    Some(FeaturesOff {
+        image: facts.id.clone(),
+        node: survey.node.name.clone(),
+        run: run.to_string(),
+        features: back,
+        left: facts.features - features,
+    })
+}
+
+/// The mark to remove after a change: that of features which are back, or the note of an earlier
+/// client once no object map in use lacks what it wrote. `survey` is from before the change.
+pub fn settled_by(survey: &Survey, policy: &Policy, action: &Action) -> Option<MarkKey> {
+    let disk = disk_of(survey, action)?;
+    let marks = disk.facts()?.marks()?;
+    if matches!(action.change, Change::EnableFeatures { .. }) {
+        return marks.features.is_some().then_some(MarkKey::Features);
+    }
+    marks.client.as_ref()?;
+    is_last_repair(&ImageCase::of(survey, policy, disk)?, &action.change).then_some(MarkKey::Client)
+}
+
+/// The marks that mean nothing any more, on images that may be changed.
+pub fn outdated<'a>(survey: &'a Survey, policy: &Policy) -> Vec<(&'a DiskFacts, MarkKey)> {
+    let of_disk = |disk: &'a DiskFacts| {
+        let facts = disk.facts()?;
+        let keys = facts.marks()?.outdated(&facts.id, facts.features, facts.watchers.known()?);
+        let may_change =
+            !keys.is_empty() && ImageCase::of(survey, policy, disk)?.may_change.is_ok();
+        may_change.then(|| keys.into_iter().map(move |key| (disk, key)))
+    };
+    survey.disks.iter().filter_map(of_disk).flatten().collect()
+}
+
+/// The disk whose image a change is for.
+pub fn disk_of<'a>(survey: &'a Survey, action: &Action) -> Option<&'a DiskFacts> {
+    survey.disks.iter().find(|disk| survey.is_of(disk, action.target.identity()) == Same::Yes)
+}
