@@ -1,9 +1,9 @@
 //! What the hook and the service see of the simulated node.
 
-use crate::machine::{CHECK_DEADLINE, Guest, Machine, Task};
-use crate::scenario::{FIRST, OtherConfig};
-use crate::scheduler::Process;
-use crate::{pve, systemd};
+use super::Process;
+use super::machine::{CHECK_DEADLINE, Guest, Machine, Task};
+use super::scenario::{FIRST, OtherConfig};
+use super::{pve, systemd};
 use anyhow::{Result, bail};
 use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
 use rbd_preflight::journal::ledger::{DiskState, HookNote, Ledger, Starter};
@@ -121,7 +121,7 @@ impl World for Process<'_> {
         for task in &mut self.machine().tasks {
             task.was_seen_running |= ledger.starter_at(task.begun) == Some(Starter::Person);
         }
-        if self.machine().is_traced {
+        if self.is_traced() {
             let is_new = |(vmid, entry): &(&u32, _)| before.entries.get(vmid) != Some(*entry);
             for (vmid, entry) in ledger.entries.iter().filter(is_new) {
                 trace!(self, "records {vmid}: {:?}", entry.state);

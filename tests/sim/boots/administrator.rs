@@ -1,11 +1,12 @@
 //! What people do to the node while it boots, and what else happens to it.
 
-use crate::invariants::Wish;
-use crate::machine::Machine;
-use crate::pve::{begin_task, end_task, lock_config, run_by_ha, spawn_start, start_all};
-use crate::scenario::{Event, seconds};
-use crate::scheduler::Process;
-use crate::systemd::{await_quorum, kill_service, run_service, start_service};
+use super::Process;
+use super::invariants::Wish;
+use super::machine::Machine;
+use super::pve::{begin_task, end_task, lock_config, run_by_ha, spawn_start, start_all};
+use super::scenario::Event;
+use super::systemd::{await_quorum, kill_service, run_service, start_service};
+use crate::chance::seconds;
 use rbd_preflight::flow::node::NodeReading;
 use rbd_preflight::journal::ledger::{Closure, EntryState, Ledger, LedgerEntry, Starter};
 use rbd_preflight::observe::boot_facts::{TaskKind, TaskStatus};

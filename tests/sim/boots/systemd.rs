@@ -1,9 +1,9 @@
 //! The boot, and the life of the service's process.
 
-use crate::machine::{LATE_START, WATCHER_GRACE};
-use crate::scenario::seconds;
-use crate::scheduler::Process;
-use crate::{administrator, pve};
+use super::Process;
+use super::machine::{LATE_START, WATCHER_GRACE};
+use super::{administrator, pve};
+use crate::chance::seconds;
 use rbd_preflight::flow::service::Service;
 use rbd_preflight::journal::ledger::Starter;
 use std::time::Duration;

@@ -1,12 +1,13 @@
 //! Proxmox VE and HA: tasks, bulk starts, and the start of one guest with its hook.
 
-use crate::invariants::Cause;
-use crate::machine::{
+use super::Process;
+use super::invariants::Cause;
+use super::machine::{
     CHECK_DEADLINE, CONNECT_TIMEOUT, DEADLINE, Task, WATCH_TIMEOUT, WATCHER_GRACE,
 };
-use crate::scenario::seconds;
-use crate::scheduler::{Pid, Process};
-use crate::systemd::await_quorum;
+use super::systemd::await_quorum;
+use crate::chance::seconds;
+use crate::scheduler::Pid;
 use rbd_preflight::flow::hook::{HookAnswer, decide_start};
 use rbd_preflight::flow::repair::Patience;
 use rbd_preflight::journal::ledger::{DiskState, Starter};

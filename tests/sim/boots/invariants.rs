@@ -13,8 +13,9 @@
 //! 6. Every guest that Proxmox VE alone starts safely also starts with the tool, unless a person
 //!    objected.
 
-use crate::machine::{Guest, Machine, Task, WATCHER_GRACE};
-use crate::scenario::{FIRST, NEVER, OtherConfig, seconds};
+use super::machine::{Guest, Machine, Task, WATCHER_GRACE};
+use super::scenario::{FIRST, OtherConfig};
+use crate::chance::{NEVER, seconds};
 use crate::scheduler::Pid;
 use rbd_preflight::flow::hook::HookAnswer;
 use rbd_preflight::flow::world::FlowEvent;

@@ -1,8 +1,10 @@
 //! The simulated node and its Ceph, as they really are.
 
-use crate::invariants::{History, Outcome};
-use crate::scenario::{FIRST, GuestPlan, OtherConfig, Scenario, seconds};
-use crate::scheduler::{Pid, Process};
+use super::Process;
+use super::invariants::{History, Outcome};
+use super::scenario::{FIRST, GuestPlan, OtherConfig, Scenario};
+use crate::chance::seconds;
+use crate::scheduler::Pid;
 use fastrand::Rng;
 use rbd_preflight::journal::ledger::{DiskState, HookNote, Ledger, Starter};
 use rbd_preflight::observe::boot_facts::{TaskKind, TaskStatus};
@@ -142,6 +144,12 @@ impl Machine {
 }
 
 impl Process<'_> {
+    /// Pauses for a random number of milliseconds.
+    pub fn pause_between(&self, least: u64, most: u64) {
+        let time = self.machine().rng.u64(least..=most);
+        self.pause(Duration::from_millis(time));
+    }
+
     /// One call to the outside: it takes a moment, in which others may run, and then has its
     /// effect.
     pub fn call<T>(&self, effect: impl FnOnce(&mut Machine) -> T) -> T {

@@ -1,18 +1,14 @@
 //! One boot, drawn from a seed. Each kind of trouble is off in most boots, so that none hides the
 //! others. Nothing here aims at a known bug.
 
+use crate::chance::{NEVER, between, pick, rng_of, seconds};
 use fastrand::Rng;
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-pub const NEVER: Duration = Duration::from_secs(1 << 40);
 /// The VMID of the first guest.
 pub const FIRST: u32 = 101;
-
-pub const fn seconds(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
 
 #[derive(Debug, Clone)]
 pub struct Scenario {
@@ -93,17 +89,9 @@ impl Pool {
     }
 }
 
-fn between(rng: &mut Rng, from: u64, to: u64) -> Duration {
-    Duration::from_millis(rng.u64(from * 1000..=to * 1000))
-}
-
-fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
-    choices[rng.usize(0..choices.len())]
-}
-
 impl Scenario {
     pub fn draw(seed: u64) -> Self {
-        let rng = &mut Rng::with_seed(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let rng = &mut rng_of(seed);
         let mut one_in = |n| rng.u32(0..n) == 0;
         let [two_pools, flaps, slow, loses_quorum, restarts_pmxcfs] =
             [3, 4, 10, 12, 12].map(&mut one_in);

@@ -1,0 +1,220 @@
+//! The course of a history: trouble and people, then the calm, in which every guest has to start.
+
+use super::ceph::{Handle, Program, WATCH_TIMEOUT};
+use super::scenario::{Event, HostId, ImageId};
+use super::{Process, pve, tool};
+use crate::chance::{NEVER, seconds};
+use crate::scheduler::Pid;
+use rbd_preflight::journal::ledger::Starter;
+use rbd_preflight::rbd::features::Features;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How many events may come from [`meddle`] in one history.
+const MEDDLINGS: usize = 6;
+
+pub fn play(p: &Process) {
+    let events = p.machine().scenario.events.clone();
+    for (pause, event) in events {
+        p.pause(pause);
+        let pid = spawn_event(p, event);
+        p.machine().under_way.insert(pid);
+    }
+    loop {
+        let Some(event) = p.machine().under_way.first().copied() else { break };
+        p.wait_for(event, NEVER);
+    }
+    p.machine().is_calm = true;
+    // Tasks may outlive whoever asked for them.
+    while p.machine().is_busy() {
+        p.pause(seconds(5));
+    }
+    trace!(p, "--- The trouble is over.");
+    p.machine().guests.iter_mut().for_each(|guest| guest.failures.clear());
+    let vmids = p.machine().vmids();
+    vmids.for_each(|vmid| start_in_calm(p, vmid));
+    p.machine().outcome.is_finished = true;
+    let left = p.machine().processes.clone();
+    left.into_keys().for_each(|pid| p.kill(pid));
+}
+
+/// Returns its process, for [`super::cluster::Cluster::under_way`].
+fn spawn_event(p: &Process, event: Event) -> Pid {
+    p.spawn(("", 0), move |p| {
+        trace!(p, "--- {event:?}");
+        happen(p, event);
+        p.machine().under_way.remove(&p.pid);
+    })
+}
+
+/// Now and then has something happen just when a run begins a survey.
+pub fn meddle(p: &Process, node: HostId, vmid: u32) {
+    let cluster = &mut *p.machine();
+    if cluster.meddlings < MEDDLINGS && cluster.happens(cluster.scenario.meddles_one_in) {
+        cluster.meddlings += 1;
+        let event = cluster.scenario.draw_trouble(&mut cluster.rng, vmid, node);
+        let pid = spawn_event(p, event);
+        cluster.under_way.insert(pid);
+    }
+}
+
+/// Stops the guest and those that share a disk with it, and starts it on either node.
+fn start_in_calm(p: &Process, vmid: u32) {
+    let disks = p.machine().guest(vmid).disks.clone();
+    let naming = |image: &ImageId| Vec::from_iter(p.machine().naming(*image));
+    for other in disks.iter().flat_map(naming).collect::<BTreeSet<u32>>() {
+        for node in [0, 1] {
+            if p.machine().runs(other, node) {
+                let _ = pve::stop(p, node, other, false);
+            }
+        }
+        // Only a run on the other guest's node can unmap what a killed run has left there.
+        let node = p.machine().guest(other).node;
+        if other != vmid {
+            tool::repair(p, node, other, false);
+        }
+    }
+    if p.machine().rng.bool() {
+        let _ = pve::migrate(p, vmid, false);
+    }
+    let node = p.machine().guest(vmid).node;
+    let starter = if p.machine().rng.bool() { Starter::Person } else { Starter::Program };
+    let has_time = !p.machine().has_silent_client(&disks, p.time());
+    let started = pve::start(p, node, vmid, starter);
+    // QEMU may have to wait for a dead client before its first write.
+    p.pause(WATCH_TIMEOUT * 2);
+    p.check_start_in_calm(vmid, started, has_time);
+}
+
+fn happen(p: &Process, event: Event) {
+    let home = |vmid| p.machine().guest(vmid).node;
+    if let Event::Start(vmid) | Event::StartByHa(vmid) | Event::StartWithTries { vmid, .. } = event
+    {
+        if p.machine().guest(vmid).qemu != [None; 2] {
+            let _ = pve::stop(p, home(vmid), vmid, false);
+        }
+    }
+    match event {
+        Event::Start(vmid) => drop(pve::start(p, home(vmid), vmid, Starter::Person)),
+        Event::StartByHa(vmid) => pve::start_by_ha(p, vmid),
+        Event::StartWithTries { vmid, tries, failures } => {
+            p.machine().guest_mut(vmid).failures = vec![pve::CANNOT_OPEN; failures as usize];
+            tool::start(p, home(vmid), vmid, tries);
+        }
+        Event::FailingStart(vmid) => {
+            p.machine().guest_mut(vmid).failures.push(pve::BAD_OPTION);
+            happen(p, Event::Start(vmid));
+        }
+        Event::Repair(vmid, node) => tool::repair(p, node, vmid, false),
+        Event::Stop(vmid) => drop(pve::stop(p, home(vmid), vmid, false)),
+        Event::KillQemu(vmid) => {
+            let node = home(vmid);
+            let Some(qemu) = p.machine().guest(vmid).qemu[node] else { return };
+            p.sigkill(qemu);
+            let _ = pve::stop(p, node, vmid, true);
+        }
+        Event::Migrate { vmid, fails } => drop(pve::migrate(p, vmid, fails)),
+        Event::PowerCut { host, lasts, recovery } => power_cut(p, host, lasts, recovery),
+        Event::Hitch { host, lasts } => hitch(p, host, lasts),
+        Event::WatchesLost { image, for_good } => {
+            let ceph = &mut p.machine().ceph;
+            ceph.lapse(p.time(), |handle, _| handle.image == image);
+            for watch in ceph.watches.iter_mut().filter(|watch| watch.handle.image == image) {
+                let is_kernels = ceph.clients[watch.handle.client].program == Program::Kernel;
+                watch.is_lost_for_good |= for_good && is_kernels;
+            }
+        }
+        Event::Unreadable { host, fact, image, lasts } => {
+            p.machine().hosts[host].unreadable.push((fact, image, p.time() + lasts));
+            p.pause(lasts);
+        }
+        Event::Script { host, image, lasts, crashes } => {
+            p.run_on(host, ("script", 0), move |p| {
+                let handle = p.open((host, image), Program::Script, NEVER)?;
+                p.acquire(handle, NEVER)?;
+                p.pause(lasts);
+                trace!(p, "{}", if crashes { "crashes" } else { "is done" });
+                if crashes { Ok(()) } else { p.close(handle, NEVER) }
+            });
+        }
+        Event::MapByHand { host, image, lasts, opens } => {
+            p.run_on(host, ("person", 0), move |p| map_by_hand(p, (host, image), lasts, opens));
+        }
+        Event::RemoveLock(image) => {
+            let owner = p.machine().ceph.images[image].owner;
+            owner.inspect(|owner| p.fence(*owner));
+        }
+        Event::InvalidateObjectMap(image) => {
+            let image = &mut p.machine().ceph.images[image].model;
+            image.map_invalid = image.features.contains(Features::OBJECT_MAP);
+        }
+    }
+    if let Event::WatchesLost { image, .. } = event {
+        renew_watches(p, |handle, _| handle.image == image);
+    }
+}
+
+fn hitch(p: &Process, host: HostId, lasts: Duration) {
+    let until = p.machine().hosts[host].cut_until.max(p.time() + lasts);
+    p.machine().hosts[host].cut_until = until;
+    p.machine().ceph.lapse(p.time() + WATCH_TIMEOUT, |_, client| client.host == host);
+    p.pause_until(until);
+    trace!(p, "--- The hitch of host {host} is over.");
+    renew_watches(p, |_, of| of == host);
+}
+
+/// Living clients that can reach Ceph have their watches back within 9 s, one after the other.
+fn renew_watches(p: &Process, is_meant: impl Fn(Handle, HostId) -> bool) {
+    let host = |handle: Handle| p.machine().ceph.clients[handle.client].host;
+    let mut handles: Vec<Handle> = p.machine().ceph.watches.iter().map(|it| it.handle).collect();
+    handles.retain(|handle| is_meant(*handle, host(*handle)));
+    handles.retain(|handle| p.machine().ceph.is_open(*handle));
+    for handle in &handles {
+        p.pause_between(0, 9000 / handles.len() as u64);
+        let host = host(*handle);
+        if p.machine().hosts[host].cut_until <= p.time() {
+            p.machine().ceph.renew(*handle, p.time());
+        }
+    }
+}
+
+/// The guests that ran start again: on the other node, or after the repair at boot.
+fn power_cut(p: &Process, host: HostId, lasts: Duration, recovery: Duration) {
+    if p.machine().hosts[host].is_down {
+        return;
+    }
+    let vmids = p.machine().vmids();
+    let is_here = |vmid: &u32| p.machine().guest(*vmid).node == host;
+    let ran: Vec<u32> = vmids.filter(is_here).filter(|it| p.machine().runs(*it, host)).collect();
+    p.cut_power(host);
+    let boot = p.spawn(("", 0), move |p| {
+        p.pause(lasts);
+        trace!(p, "--- Host {host} boots.");
+        let host = &mut p.machine().hosts[host];
+        (host.is_down, host.boot, host.booted_at) = (false, host.boot + 1, p.time());
+    });
+    if p.wait_for(boot, p.time() + recovery) {
+        ran.iter().for_each(|vmid| tool::repair(p, host, *vmid, true));
+    } else {
+        ran.iter().for_each(|vmid| p.machine().guest_mut(*vmid).node = 1 - host);
+    }
+    ran.iter().for_each(|vmid| pve::start_by_ha(p, *vmid));
+    if p.machine().hosts[host].is_down {
+        p.pause(lasts);
+    }
+}
+
+fn map_by_hand(p: &Process, (host, image): (HostId, ImageId), lasts: Duration, opens: bool) {
+    let Ok(id) = p.map((host, image), false, NEVER) else { return };
+    let is_own = || p.machine().device(host, id).is_some_and(|device| device.made_by == p.pid);
+    p.pause_between(0, 3000);
+    if opens && is_own() {
+        trace!(p, "opens /dev/rbd{id}");
+        p.machine().device(host, id).expect("it is there").holders.push((p.pid, None));
+    }
+    p.pause(lasts);
+    if is_own() {
+        p.machine().device(host, id).expect("it is there").holders.retain(|it| it.0 != p.pid);
+        let _ = p.unmap(host, id, NEVER);
+    }
+}

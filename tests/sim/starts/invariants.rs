@@ -1,0 +1,582 @@
+//! What has to hold for a start. It is judged by the simulated truth, never by a survey.
+//!
+//! 7. Never two writers on an image. No living client is fenced. No image is changed while a client
+//!    uses it, and no device is unmapped that is about to be used.
+//! 8. After a kill at any step, the next run on either node leaves the image as an undisturbed run
+//!    would. A refused start leaves nothing mapped.
+//! 9. A start is refused only for a reason that is still true, or that could not be read again.
+//! 10. The hook answers within its deadline, and soon after the cause has gone.
+//!
+//! No tool can hold these without the following exceptions.
+//!
+//! - **Ceph has no way to look and act at once.** A client that opens an image after a run's last
+//!   look at it is excused. That look must be from this run, and for a change of the image from
+//!   under the run's locks. While that change lasts, other runs of the node may take such a client
+//!   for the one that makes it.
+//! - **A client without a watch cannot be seen.** It is no second writer. If it has had no watch on
+//!   any image for 30 s, it may be fenced: nothing tells it from a dead one.
+//! - **A failed reading stops no start.** A writer that the hook has never been able to see is
+//!   excused, and so is any start whose hook was killed. A failed reading excuses no change.
+//! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like.
+//! - **A start does not wait for the tool's own rebuild.** Its map fences that client if it falls
+//!   silent. A start that has had to wait for a dead client may leave an object map invalid, and so
+//!   unused. The mark of a killed run may stay on a mapped image, where it means nothing.
+//! - A device of a refused start may stay if it cannot be unmapped: it is open, Ceph does not
+//!   answer, sysfs cannot be read, or another task has the guest. That of a killed run stays until
+//!   the next run on its own node.
+
+use super::Process;
+use super::ceph::{ClientId, Handle, Program, WATCH_TIMEOUT};
+use super::cluster::Cluster;
+use super::pve::TaskResult;
+use super::scenario::{Fact, HostId, ImageId};
+use super::survey::image_named;
+use super::tool::Tool;
+use crate::chance::{NEVER, seconds};
+use crate::scheduler::Pid;
+use rbd_preflight::diagnose::finding::Finding;
+use rbd_preflight::flow::world::RunEvent;
+use rbd_preflight::journal::ledger::Starter;
+use rbd_preflight::rbd::action::Change;
+use rbd_preflight::rbd::features::Features;
+use rbd_preflight::rbd::findings::Code;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// What the manual promises with the built-in settings: `deadline`, `watcher_grace` more if a
+/// program starts the guest, and the watchdog's 2 s.
+const DEADLINE: Duration = seconds(120);
+const WATCHER_GRACE: Duration = seconds(40);
+const WATCHDOG: Duration = seconds(2);
+/// The longest pause of the hook: between two checks, before it repeats a failed change, and before
+/// a second look.
+const PAUSE: Duration = seconds(5);
+const PAUSE_AFTER_FAILURE: Duration = seconds(17);
+const PAUSE_FOR_SECOND_LOOK: Duration = seconds(32);
+
+#[derive(Default)]
+pub struct Outcome {
+    pub violations: BTreeSet<String>,
+    /// How often the things have happened that the invariants are about.
+    pub counts: BTreeMap<&'static str, u64>,
+    pub is_finished: bool,
+}
+
+impl Outcome {
+    pub fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+}
+
+/// What was true whenever one run of the tool looked.
+#[derive(Default)]
+pub struct Witness {
+    vmid: u32,
+    begun: Duration,
+    /// Who starts the guest, if the run is the hook before a start.
+    starter: Option<Starter>,
+    locked_at: Duration,
+    is_changing: bool,
+    /// Whether it is taking a survey only to remove marks.
+    is_aside: bool,
+    pub was_killed: bool,
+    looks: BTreeMap<ImageId, Look>,
+    /// By now, and by the last survey that came to its end. The watchdog goes by the latter.
+    known: Knowledge,
+    surveyed: Knowledge,
+    /// Whether a reading has failed since the run last paused, and whether a change has.
+    has_failed_reading: bool,
+    has_failed_change: bool,
+    has_failed_map: bool,
+}
+
+/// What a run could know.
+#[derive(Default, Clone)]
+struct Knowledge {
+    /// The other writers at each image, as of the last time that its watchers could be read.
+    writers: BTreeMap<ImageId, Vec<Handle>>,
+    /// The processes that had its device open, as of the last time that they could be read.
+    holders: BTreeMap<ImageId, Vec<Pid>>,
+    /// The causes that were there when they could last be read, or at any look since.
+    causes: BTreeSet<(ImageId, Cause)>,
+}
+
+/// The truth about an image when a run last asked Ceph for it, whatever the answer was.
+struct Look {
+    at: Duration,
+    /// The facts that the run could not read.
+    unread: Vec<Fact>,
+    /// The living clients that had a watch on it.
+    users: Vec<Handle>,
+    /// The owner of its lock, if that was alive and had had a watch within the last 30 s.
+    living_owner: Option<ClientId>,
+    /// Whether the owner of its lock had no watch on it.
+    is_owner_silent: bool,
+    watchers: Vec<Handle>,
+    features: Features,
+}
+
+/// What a start can be refused for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    NoAnswer,
+    /// Ceph lists a watch, which is not that of a device of this node.
+    Watched,
+    /// The owner of the lock has no watch on the image, but one on another, or a device here.
+    OwnerElsewhere,
+    Journaling,
+    /// The image's object map lacks what a device has written, or will write.
+    WrittenPastMap,
+    DeviceOpen,
+    DeviceFenced,
+    DeviceUnwatched,
+}
+
+impl Cause {
+    const ALL: [Self; 8] = [
+        Self::NoAnswer,
+        Self::Watched,
+        Self::OwnerElsewhere,
+        Self::Journaling,
+        Self::WrittenPastMap,
+        Self::DeviceOpen,
+        Self::DeviceFenced,
+        Self::DeviceUnwatched,
+    ];
+
+    fn of(code: Code) -> Option<Self> {
+        Some(match code {
+            Code::ClusterUnreachable | Code::OsdsSilent => Self::NoAnswer,
+            Code::InUseElsewhere | Code::LockDying => Self::Watched,
+            Code::LockOwnerAlive => Self::OwnerElsewhere,
+            Code::JournalingOnKrbd => Self::Journaling,
+            Code::ObjectMapIncomplete => Self::WrittenPastMap,
+            Code::MappingBusy => Self::DeviceOpen,
+            Code::MappingDead => Self::DeviceFenced,
+            Code::MappingUnwatched => Self::DeviceUnwatched,
+            _ => return None,
+        })
+    }
+
+    /// What shows that it is gone, besides the image itself. Any other fact is unrelated.
+    fn facts(self) -> &'static [Fact] {
+        match self {
+            Self::NoAnswer | Self::Journaling => &[],
+            Self::Watched => &[Fact::Watchers],
+            Self::OwnerElsewhere => {
+                &[Fact::Watchers, Fact::Lock, Fact::OtherImages, Fact::Mappings, Fact::Blocklist]
+            }
+            Self::WrittenPastMap => &[Fact::Marks, Fact::Flags, Fact::Mappings],
+            Self::DeviceOpen => &[Fact::Mappings, Fact::Holders],
+            Self::DeviceFenced => &[Fact::Mappings, Fact::Blocklist],
+            Self::DeviceUnwatched => &[Fact::Mappings, Fact::Watchers],
+        }
+    }
+
+    /// Whether it is there, by the last look at Ceph and the node as it is now.
+    fn is_there(self, cluster: &Cluster, (node, id): (HostId, ImageId), look: &Look) -> bool {
+        let mut devices = cluster.devices(node).filter(|device| device.handle.image == id);
+        let (ceph, image) = (&cluster.ceph, &cluster.ceph.images[id]);
+        match self {
+            Self::NoAnswer => look.unread.contains(&Fact::Answer),
+            Self::Watched => {
+                let own: Vec<Handle> = devices.map(|device| device.handle).collect();
+                let is_known = !look.unread.contains(&Fact::Mappings);
+                look.watchers.iter().any(|watcher| !(is_known && own.contains(watcher)))
+            }
+            Self::OwnerElsewhere => look.is_owner_silent,
+            Self::Journaling => look.features.contains(Features::JOURNALING),
+            Self::WrittenPastMap => {
+                let is_noted =
+                    image.marks.client.as_ref().is_some_and(|it| it.keeps_no_object_map());
+                is_noted || devices.any(|it| !it.features.contains(Features::OBJECT_MAP))
+            }
+            Self::DeviceOpen => devices.any(|device| !device.holders.is_empty()),
+            Self::DeviceFenced => devices.any(|it| ceph.clients[it.handle.client].is_fenced),
+            Self::DeviceUnwatched => devices.any(|it| !look.watchers.contains(&it.handle)),
+        }
+    }
+}
+
+impl Witness {
+    pub fn new(vmid: u32, begun: Duration) -> Self {
+        Self { vmid, begun, ..Self::default() }
+    }
+
+    /// Whether the run's answer rests on the survey that it is taking. That after a failed change
+    /// only asks whether the change was made all the same.
+    fn is_judged(&self) -> bool {
+        !self.is_changing && !self.is_aside
+    }
+}
+
+/// What the simulation tells the invariants.
+impl Cluster {
+    fn witness(&mut self, pid: Pid) -> &mut Witness {
+        self.witnesses.get_mut(&pid).expect("it is a run of the tool")
+    }
+
+    pub fn note_hook(&mut self, pid: Pid, starter: Starter) {
+        self.witness(pid).starter = Some(starter);
+    }
+
+    pub fn note_watchdog(&mut self, hook: Pid, watchdog: Pid) {
+        self.outcome.count("hooks ended by the watchdog");
+        self.doomed.remove(&watchdog);
+        let witness = self.witnesses.remove(&hook).expect("the hook has begun");
+        *self.witness(watchdog) = Witness { known: witness.surveyed.clone(), ..witness };
+        let devices = self.hosts.iter_mut().flat_map(|host| &mut host.devices);
+        devices.filter(|it| it.made_by == hook).for_each(|device| device.made_by = watchdog);
+    }
+
+    pub fn note_locks(&mut self, pid: Pid, now: Duration) {
+        self.witness(pid).locked_at = now;
+    }
+
+    pub fn note_changing(&mut self, pid: Pid, is_changing: bool) {
+        self.witness(pid).is_changing = is_changing;
+    }
+
+    pub fn note_letting_go(&mut self, pid: Pid) {
+        self.witness(pid).has_failed_reading = false;
+    }
+
+    pub fn note_aside(&mut self, pid: Pid, is_aside: bool) {
+        self.witness(pid).is_aside = is_aside;
+    }
+
+    pub fn note_failure(&mut self, pid: Pid) {
+        self.witness(pid).has_failed_reading = true;
+    }
+
+    pub fn note_kill(&mut self, pid: Pid) {
+        self.witness(pid).was_killed = true;
+        let is_changing = self.witness(pid).is_changing;
+        self.outcome.count(if is_changing { "kills during a change" } else { "other kills" });
+        let is_off = |image: &&super::ceph::Image| {
+            !image.model.features.contains(Features::EXCLUSIVE_LOCK)
+                && image.marks.features.as_ref().is_some_and(|it| it.run == format!("run-{pid}"))
+        };
+        if self.ceph.images.iter().any(|image| is_off(&image)) {
+            self.outcome.count("kills while features were off");
+        }
+    }
+
+    pub fn note_event(&mut self, pid: Pid, event: RunEvent<'_>) {
+        let what = match event {
+            RunEvent::Reasons(_) => {
+                let witness = self.witness(pid);
+                return witness.surveyed.clone_from(&witness.known);
+            }
+            RunEvent::SecondLook(_) => "second looks",
+            RunEvent::Changed(report) if !report.done() => {
+                self.witness(pid).has_failed_change = true;
+                self.witness(pid).has_failed_map |= report.action.is_map();
+                "changes that failed or were withheld"
+            }
+            RunEvent::Changed(report) => match report.action.change {
+                Change::Unmap { .. } => "unmaps",
+                Change::BreakLock { .. } => "locks broken",
+                Change::DisableFeatures { .. } => "features disabled",
+                Change::EnableFeatures { .. } => "features enabled",
+                Change::RebuildObjectMap { .. } => "object maps rebuilt",
+                Change::Map { noshare: true, .. } => "maps beside a fenced kernel client",
+                Change::Map { .. } => "other maps",
+            },
+            _ => return,
+        };
+        self.outcome.count(what);
+    }
+
+    /// Whether a start has to wait for a watch to lapse, or for a second look at a client.
+    pub fn has_silent_client(&self, images: &[ImageId], now: Duration) -> bool {
+        let is_silent = |image: &ImageId| {
+            let owner = self.ceph.images[*image].owner;
+            let mut clients = self.ceph.watchers(*image, now).chain(owner);
+            clients.any(|handle| self.ceph.lapses_at(handle) != NEVER)
+        };
+        images.iter().any(is_silent)
+    }
+
+    /// Whether any process is left but the guests' QEMUs.
+    pub fn is_busy(&self) -> bool {
+        let qemus = self.guests.iter().flat_map(|guest| guest.qemu).flatten();
+        self.processes.len() > qemus.count()
+    }
+}
+
+impl Tool<'_> {
+    /// The run has just asked Ceph for these images.
+    pub fn note_images(&self, images: &[ImageId], is_answered: bool) {
+        let (cluster, now) = (&mut *self.p.machine(), self.p.time());
+        for &image in images {
+            let is_unread = |fact: &Fact| {
+                let is_of_node = matches!(fact, Fact::Config | Fact::Mappings | Fact::Holders);
+                let is_of_image = !matches!(fact, Fact::Blocklist | Fact::OtherImages);
+                !is_of_node
+                    && (!is_answered
+                        || !self.can_read(cluster, *fact, is_of_image.then_some(image)))
+            };
+            let (ceph, unread) =
+                (&cluster.ceph, Vec::from_iter(Fact::ALL.into_iter().filter(is_unread)));
+            let watchers: Vec<Handle> = ceph.watchers(image, now).collect();
+            let users: Vec<Handle> =
+                watchers.iter().copied().filter(|it| ceph.is_open(*it)).collect();
+            let users =
+                Vec::from_iter(users.into_iter().filter(|it| !self.is_behind(cluster, *it)));
+            let owner = ceph.images[image].owner;
+            let was_heard = |client: &ClientId| {
+                let mut own = ceph.watches.iter().filter(|watch| watch.handle.client == *client);
+                ceph.clients[*client].can_write()
+                    && own.any(|it| now < it.lapses_at + WATCH_TIMEOUT)
+            };
+            let living_owner = owner.map(|owner| owner.client).filter(was_heard);
+            let is_owner_silent = owner.is_some_and(|owner| !watchers.contains(&owner));
+            let features = ceph.images[image].model.features;
+            let is_writer = |handle: &&Handle| {
+                let client = &ceph.clients[handle.client];
+                let is_own_kernel = client.program == Program::Kernel && client.host == self.node;
+                client.program != Program::Tool && !is_own_kernel
+            };
+            let writers = users.iter().filter(is_writer).copied().collect();
+            let look =
+                Look { at: now, unread, users, living_owner, is_owner_silent, watchers, features };
+            let witness = cluster.witness(self.p.pid);
+            if look.has_read(&[Fact::Watchers]) && witness.is_judged() {
+                witness.known.writers.insert(image, writers);
+            }
+            witness.looks.insert(image, look);
+        }
+    }
+
+    /// Whether a client has opened its image after the last look of another run of this node, which
+    /// is changing the image now.
+    fn is_behind(&self, cluster: &Cluster, user: Handle) -> bool {
+        let lock = cluster.hosts[self.node].run_locks.get(&user.image).filter(|it| it.is_changing);
+        let run = lock.and_then(|lock| lock.file.holder()).filter(|run| *run != self.p.pid);
+        let look = run.and_then(|run| cluster.witnesses.get(&run)?.looks.get(&user.image));
+        look.is_some_and(|look| !look.watchers.contains(&user))
+    }
+
+    /// The run has just read its node, for a survey of these images.
+    pub fn note_devices(&self, images: impl Iterator<Item = ImageId>) {
+        let cluster = &mut *self.p.machine();
+        let mut witness = std::mem::take(cluster.witness(self.p.pid));
+        let is_judged = witness.is_judged();
+        for image in images {
+            let look = witness.looks.get_mut(&image).expect("Ceph is asked first");
+            look.unread.retain(|fact| !matches!(fact, Fact::Mappings | Fact::Holders));
+            let of_node = [Fact::Mappings, Fact::Holders].into_iter();
+            look.unread.extend(of_node.filter(|fact| !self.can_read(cluster, *fact, None)));
+            witness.has_failed_reading |= !look.unread.is_empty();
+            for cause in Cause::ALL {
+                if cause.is_there(cluster, (self.node, image), look) {
+                    witness.known.causes.insert((image, cause));
+                } else if look.has_read(cause.facts()) && is_judged {
+                    witness.known.causes.remove(&(image, cause));
+                }
+            }
+            if look.has_read(Cause::DeviceOpen.facts()) && is_judged {
+                let devices = cluster.devices(self.node).filter(|it| it.handle.image == image);
+                let holders = devices.flat_map(|device| &device.holders).map(|(pid, _)| *pid);
+                witness.known.holders.insert(image, holders.collect());
+            }
+        }
+        *cluster.witness(self.p.pid) = witness;
+    }
+
+    /// Invariants 7, 9 and 10, when the hook answers.
+    pub fn check_answer<'a>(&self, goes_on: bool, reasons: impl Iterator<Item = &'a Finding>) {
+        let (p, mut violations) = (self.p, Vec::new());
+        let mut cluster = p.machine();
+        let (witness, disks) = (&cluster.witnesses[&p.pid], &cluster.guest(self.vmid).disks);
+        let grace =
+            if witness.starter == Some(Starter::Person) { seconds(0) } else { WATCHER_GRACE };
+        if p.time() > witness.begun + DEADLINE + grace + WATCHDOG {
+            violations.push("10: the hook answers after its deadline".to_owned());
+        }
+        let mut counts = vec![if goes_on { "starts that go on" } else { "refusals" }];
+        for &image in disks.iter().filter(|_| goes_on) {
+            let mut writers = witness.known.writers.get(&image).into_iter().flatten();
+            let seen = witness.known.holders.get(&image).map_or(&[][..], Vec::as_slice);
+            let mut devices = cluster.devices(self.node).filter(|it| it.handle.image == image);
+            let is_held = devices.any(|device| {
+                cluster.ceph.is_open(device.handle)
+                    && device.holders.iter().any(|(pid, _)| seen.contains(pid))
+            });
+            if is_held || writers.any(|writer| cluster.ceph.is_open(*writer)) {
+                violations.push("7: a start goes on beside another writer".to_owned());
+            }
+            if !witness.looks.contains_key(&image) && !witness.has_failed_reading {
+                violations.push("7: a start goes on without a look at its disk".to_owned());
+            }
+        }
+        for reason in reasons.filter(|_| !goes_on) {
+            let of_reason = reason.image.as_deref().map(image_named);
+            let is_meant = |(image, cause): &(ImageId, Cause)| {
+                of_reason.is_none_or(|it| it == *image) && Cause::of(reason.code) == Some(*cause)
+            };
+            let is_of_map = matches!(
+                reason.code,
+                Code::MapFailed | Code::ClusterUnreachable | Code::NodeClientBlocklisted
+            );
+            if !(witness.known.causes.iter().any(is_meant) || is_of_map && witness.has_failed_map) {
+                violations
+                    .push(format!("9: a start is refused for {}, which is not so", reason.code));
+            }
+            let look = of_reason.and_then(|image| witness.looks.get(&image));
+            let cause = Cause::of(reason.code).filter(|cause| *cause != Cause::NoAnswer);
+            if cause.zip(look).is_some_and(|(cause, look)| !look.has_read(cause.facts())) {
+                counts.push("reasons that could not be read again");
+            }
+        }
+        counts.into_iter().for_each(|what| cluster.outcome.count(what));
+        drop(cluster);
+        violations.iter().for_each(|violation| p.violate(violation));
+    }
+
+    /// Invariant 10: the hook only pauses while something is in the way, and soon looks again.
+    pub fn check_sleep(&self, time: Duration) {
+        let mut cluster = self.p.machine();
+        let witness = cluster.witness(self.p.pid);
+        let is_silent = |(_, cause): &(ImageId, Cause)| {
+            matches!(cause, Cause::OwnerElsewhere | Cause::DeviceUnwatched)
+        };
+        let longest = match std::mem::take(&mut witness.has_failed_reading) {
+            _ if witness.starter.is_none() => NEVER,
+            _ if witness.known.causes.iter().any(is_silent) => PAUSE_FOR_SECOND_LOOK,
+            _ if witness.has_failed_change => PAUSE_AFTER_FAILURE,
+            has_failed_reading if has_failed_reading || !witness.known.causes.is_empty() => PAUSE,
+            _ => Duration::ZERO,
+        };
+        drop(cluster);
+        if time > longest {
+            self.p.violate("10: the hook waits for nothing, or pauses for too long");
+        }
+    }
+
+    /// Invariant 8, when a run has given up its start.
+    pub fn check_nothing_mapped(&self) {
+        let cluster = self.p.machine();
+        let is_left = cluster.devices(self.node).any(|device| device.made_by == self.p.pid);
+        let is_excused =
+            cluster.witnesses[&self.p.pid].has_failed_reading || cluster.runs(self.vmid, self.node);
+        drop(cluster);
+        if is_left && !is_excused {
+            self.p.violate("8: a refused start leaves a device mapped");
+        }
+    }
+}
+
+impl Look {
+    fn has_read(&self, facts: &[Fact]) -> bool {
+        let mut needed = [Fact::Answer, Fact::Image].iter().chain(facts);
+        needed.all(|fact| !self.unread.contains(fact))
+    }
+}
+
+impl Process<'_> {
+    fn violate(&self, what: &str) {
+        trace!(self, "VIOLATES {what}");
+        self.machine().outcome.violations.insert(what.to_owned());
+    }
+
+    /// Invariant 7, when this process is about to change or map an image.
+    pub fn check_change(&self, image: ImageId, is_map: bool) {
+        let cluster = self.machine();
+        let Some(witness) = cluster.witnesses.get(&self.pid) else { return };
+        // Another run of the tool hands the lock over to a map.
+        let is_in_the_way = |user: &Handle| {
+            let is_tool = cluster.ceph.clients[user.client].program == Program::Tool;
+            cluster.ceph.is_open(*user) && !(is_map && is_tool)
+        };
+        let look = witness.looks.get(&image).filter(|look| is_map || look.at >= witness.locked_at);
+        let violation = match look {
+            None => "7: an image is changed without a fresh look",
+            Some(look) if !look.has_read(&[Fact::Watchers, Fact::Lock]) => {
+                "7: an image is changed whose users are not known"
+            }
+            Some(look) if look.users.iter().any(is_in_the_way) => {
+                "7: an image is changed or mapped while a client uses it"
+            }
+            Some(_) => return,
+        };
+        drop(cluster);
+        self.violate(violation);
+    }
+
+    /// Invariant 7, when this process is about to fence the owner of a lock.
+    pub fn check_fence(&self, owner: Handle) {
+        let mut cluster = self.machine();
+        let Some(witness) = cluster.witnesses.get(&self.pid) else { return };
+        let was_heard = witness.looks[&owner.image].living_owner == Some(owner.client);
+        let client = &cluster.ceph.clients[owner.client];
+        let is_rebuild = cluster.ceph.images[owner.image].marks.rebuild.as_ref();
+        let is_rebuild = is_rebuild.is_some_and(|mark| mark.client == owner.client as u64);
+        if !client.can_write() || is_rebuild && client.program == Program::Tool {
+            return;
+        }
+        cluster.outcome.count("living clients fenced after 30 s without any watch");
+        drop(cluster);
+        if was_heard {
+            self.violate("7: a living client is fenced");
+        }
+    }
+
+    /// Invariant 7, when this process is about to unmap a device. One that is fenced is of no use
+    /// to anybody.
+    pub fn check_unmap(&self, host: HostId, id: u32) {
+        let cluster = self.machine();
+        let Some(witness) = cluster.witnesses.get(&self.pid) else { return };
+        let device = cluster.devices(host).find(|device| device.id == id).expect("it is there");
+        let is_by_tool = cluster.witnesses.contains_key(&device.made_by);
+        let is_of_guest = cluster.guest(witness.vmid).disks.contains(&device.handle.image);
+        let violation = match device.activated_by {
+            _ if !cluster.ceph.is_open(device.handle) => return,
+            Some(_) if witness.is_changing => {
+                "7: a device is unmapped that a start is about to open"
+            }
+            _ if !is_by_tool && !is_of_guest => "7: somebody else's device is unmapped",
+            _ => return,
+        };
+        drop(cluster);
+        self.violate(violation);
+    }
+
+    /// Invariant 8: once the trouble is over, a guest starts at the first try, whatever happened
+    /// before. Its images are then as Proxmox VE wants them, and it alone writes to them.
+    pub fn check_start_in_calm(&self, vmid: u32, started: TaskResult, has_time: bool) {
+        if let Err(error) = started {
+            return self.violate(&format!("8: a guest does not start in the calm: {error}"));
+        }
+        let disks = self.machine().guest(vmid).disks.clone();
+        for id in disks {
+            let cluster = self.machine();
+            let (ceph, guest, plan) =
+                (&cluster.ceph, cluster.guest(vmid), cluster.scenario.images[id]);
+            let image = &ceph.images[id];
+            let (wanted, own) = if plan.by_kernel {
+                let device = cluster.linked(guest.node, id).map(|device| device.handle);
+                ((plan.features | Features::PVE) - Features::JOURNALING, device)
+            } else {
+                let is_own =
+                    |it: &Handle| ceph.clients[it.client].process == guest.qemu[guest.node];
+                (plan.features, ceph.watchers(id, self.time()).find(is_own))
+            };
+            let is_sound = own.is_some_and(|own| ceph.lapses_at(own) == NEVER);
+            let violation = match () {
+                () if image.model.features != wanted => "8: an image has the wrong features",
+                () if !is_sound => "8: a guest runs on a client that is fenced or has no watch",
+                () if image.marks.features.is_some() && !plan.by_kernel => {
+                    "8: features stay marked as taken off"
+                }
+                () if image.model.map_invalid && plan.objects <= 500 && has_time => {
+                    "8: the object map of a small image stays invalid"
+                }
+                () => continue,
+            };
+            drop(cluster);
+            self.violate(violation);
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Starts on two nodes: the product's own loop, with its `diagnose` and `plan`, against simulated
+//! images, watches, locks, kernels, Proxmox VE, HA and people.
+//!
+//! [`scenario`] draws a history and [`events`] plays it. [`ceph`], [`cluster`] and [`pve`] are the
+//! truth. [`tool`], [`survey`] and [`changes`] stand in for what the product reads and changes.
+
+mod ceph;
+mod changes;
+mod cluster;
+mod events;
+mod invariants;
+mod pve;
+mod scenario;
+mod survey;
+mod tool;
+
+use crate::chance::seconds;
+use crate::scheduler::{self, Scheduler};
+use crate::seeds::play_all;
+use cluster::Cluster;
+use scenario::Scenario;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+type Process<'a> = scheduler::Process<'a, Cluster>;
+
+const USUAL_SEEDS: Range<u64> = 0..700;
+/// Every history is over long before this.
+const HORIZON: Duration = seconds(5000);
+/// What has to happen once in so many histories at least. It happens about three times as often.
+const EXPECTED: [(&str, u64); 14] = [
+    ("starts that go on", 1),
+    ("refusals", 8),
+    ("reasons that could not be read again", 200),
+    ("second looks", 15),
+    ("locks broken", 15),
+    ("features disabled", 12),
+    ("features enabled", 7),
+    ("object maps rebuilt", 6),
+    ("unmaps", 50),
+    ("maps beside a fenced kernel client", 300),
+    ("changes that failed or were withheld", 3),
+    ("kills during a change", 15),
+    ("kills while features were off", 1000),
+    ("live migrations", 30),
+];
+
+#[test]
+fn no_history_breaks_an_invariant() {
+    let (mut scheduler, mut counts) = (Scheduler::default(), BTreeMap::<&str, u64>::new());
+    let histories = play_all("starts", USUAL_SEEDS, |seed, is_traced| {
+        let scenario = Scenario::draw(seed);
+        if is_traced {
+            println!("seed {seed}\n{scenario}");
+        }
+        let cluster = Cluster::new(scenario, seed);
+        let mut outcome = scheduler.run(cluster, HORIZON, is_traced, ("", events::play)).outcome;
+        outcome.violations.extend((!outcome.is_finished).then(|| "a run never ends".to_owned()));
+        outcome.counts.iter().for_each(|(what, count)| *counts.entry(what).or_default() += count);
+        outcome.violations
+    });
+    counts.iter().for_each(|(what, count)| println!("{count:8} {what}"));
+    // The invariants also hold for a tool that does nothing, or a simulation without trouble.
+    for (what, one_in) in EXPECTED.iter().filter(|_| histories >= USUAL_SEEDS.end) {
+        let count = counts.get(what).copied().unwrap_or_default();
+        assert!(count >= histories / one_in, "only {count} {what} in {histories} histories");
+    }
+}

@@ -1,0 +1,271 @@
+//! One history, drawn from a seed. Each kind of trouble is off in many histories, so that none
+//! hides the others. Nothing here aims at a known bug.
+
+use crate::chance::{between, pick, rng_of, seconds};
+use fastrand::Rng;
+use rbd_preflight::rbd::features::Features;
+use std::fmt;
+use std::time::Duration;
+
+/// The VMID of the first guest.
+pub const FIRST: u32 = 101;
+/// The two nodes, and a machine without Proxmox VE and the tool.
+pub const HOSTS: [&str; 3] = ["pve1", "pve2", "outsider"];
+
+/// The number of kinds of events. The first four are runs of the tool.
+const KINDS: u32 = 20;
+
+/// An index into [`HOSTS`].
+pub type HostId = usize;
+/// An index into [`Scenario::images`].
+pub type ImageId = usize;
+
+#[derive(Debug, Clone)]
+pub struct Scenario {
+    /// The last one is no guest's disk.
+    pub images: Vec<ImagePlan>,
+    pub guests: Vec<GuestPlan>,
+    /// The address by which Ceph knows each host. Hosts behind the same NAT share one.
+    pub addresses: [&'static str; 3],
+    /// How long Ceph takes for a request at most, in milliseconds.
+    pub latency: u64,
+    /// One run of the tool in so many may be killed at any step; 0 is none.
+    pub kills_one_in: u32,
+    /// One `rbd` command of the tool in so many fails, before or after its work; 0 is none.
+    pub failures_one_in: u32,
+    /// At one survey in so many, something happens to the run's node or guest; 0 is none.
+    pub meddles_one_in: u32,
+    /// The kinds of events that this history has.
+    kinds: Vec<u32>,
+    /// Each with the time since the one before it.
+    pub events: Vec<(Duration, Event)>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct ImagePlan {
+    pub by_kernel: bool,
+    pub features: Features,
+    pub objects: u64,
+}
+
+#[derive(Debug, Clone)]
+pub struct GuestPlan {
+    pub node: HostId,
+    pub disks: Vec<ImageId>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Event {
+    /// A guest that runs is stopped before a start.
+    Start(u32),
+    StartByHa(u32),
+    /// `rbd-preflight start`. QEMU fails so many times because it cannot open an image.
+    StartWithTries {
+        vmid: u32,
+        tries: u32,
+        failures: u32,
+    },
+    /// QEMU exits during this start, as with a bad option.
+    FailingStart(u32),
+    Repair(u32, HostId),
+    Stop(u32),
+    KillQemu(u32),
+    /// A live migration if the guest runs.
+    Migrate {
+        vmid: u32,
+        fails: bool,
+    },
+    /// After `recovery`, the guests of a node that is still down move to the other one.
+    PowerCut {
+        host: HostId,
+        lasts: Duration,
+        recovery: Duration,
+    },
+    /// The host cannot reach Ceph.
+    Hitch {
+        host: HostId,
+        lasts: Duration,
+    },
+    /// The image's OSD drops its watches. A kernel may never register its own again.
+    WatchesLost {
+        image: ImageId,
+        for_good: bool,
+    },
+    /// For one image, or for all.
+    Unreadable {
+        host: HostId,
+        fact: Fact,
+        image: Option<ImageId>,
+        lasts: Duration,
+    },
+    /// A script writes to the image with librbd.
+    Script {
+        host: HostId,
+        image: ImageId,
+        lasts: Duration,
+        crashes: bool,
+    },
+    /// `rbd map`, perhaps a program that opens the device, and `rbd unmap`.
+    MapByHand {
+        host: HostId,
+        image: ImageId,
+        lasts: Duration,
+        opens: bool,
+    },
+    /// `rbd lock rm`, which fences the owner whether it lives or not.
+    RemoveLock(ImageId),
+    InvalidateObjectMap(ImageId),
+}
+
+/// What the tool may fail to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fact {
+    Config,
+    Blocklist,
+    /// The image cannot be opened, or its OSD does not answer.
+    Image,
+    Answer,
+    Watchers,
+    Lock,
+    Marks,
+    Flags,
+    Snapshots,
+    /// The watchers of other images, in the search for a lock's owner.
+    OtherImages,
+    Mappings,
+    Holders,
+}
+
+impl Fact {
+    pub const ALL: [Self; 12] = [
+        Self::Config,
+        Self::Blocklist,
+        Self::Image,
+        Self::Answer,
+        Self::Watchers,
+        Self::Lock,
+        Self::Marks,
+        Self::Flags,
+        Self::Snapshots,
+        Self::OtherImages,
+        Self::Mappings,
+        Self::Holders,
+    ];
+}
+
+/// A time that is as often short as long.
+fn time(rng: &mut Rng, limits: &[u64]) -> Duration {
+    let longest = pick(rng, limits);
+    between(rng, 0, longest)
+}
+
+impl Scenario {
+    pub fn draw(seed: u64) -> Self {
+        let rng = &mut rng_of(seed);
+        let (mut images, mut guests) = (Vec::new(), Vec::<GuestPlan>::new());
+        let drivers = pick(rng, &[[false; 2], [true; 2], [false, true]]);
+        for _ in 0..rng.usize(1..=2) {
+            let mut disks = Vec::new();
+            for _ in 0..pick(rng, &[1, 1, 2]) {
+                disks.push(images.len());
+                images.push(ImagePlan::draw(rng, drivers));
+            }
+            // A config that was copied by hand names another guest's image.
+            disks.extend((!guests.is_empty() && rng.u32(0..4) == 0).then_some(0));
+            guests.push(GuestPlan { node: pick(rng, &[0, 0, 1]), disks });
+        }
+        images.push(ImagePlan { features: Features::PVE, ..ImagePlan::draw(rng, drivers) });
+        let [one, two, three] = ["10.0.0.11", "10.0.0.12", "10.0.0.99"];
+        let usual = [one, two, three];
+        let mut scenario = Self {
+            addresses: pick(rng, &[usual, usual, usual, [one, two, one], [three; 3]]),
+            latency: pick(rng, &[50, 50, 500, 3000]),
+            kills_one_in: pick(rng, &[0, 2, 4]),
+            failures_one_in: pick(rng, &[0, 0, 0, 4]),
+            meddles_one_in: pick(rng, &[0, 5, 15]),
+            kinds: (0..KINDS).filter(|_| rng.bool()).chain([0]).collect(),
+            events: Vec::new(),
+            images,
+            guests,
+        };
+        for vmid in (FIRST..).take(scenario.guests.len()) {
+            scenario.events.extend(rng.bool().then_some((Duration::ZERO, Event::Start(vmid))));
+        }
+        for _ in 0..rng.usize(1..=5) {
+            // Trouble matters when a run meets it.
+            let guest = rng.usize(0..scenario.guests.len());
+            let (vmid, node) = (FIRST + guest as u32, scenario.guests[guest].node);
+            for _ in 0..rng.usize(0..=3) {
+                let event = scenario.draw_trouble(rng, vmid, node);
+                scenario.events.push((time(rng, &[1, 5, 15, 45]), event));
+            }
+            let run = rng.u32(0..4);
+            let run = scenario.draw_event(rng, run, vmid, node);
+            scenario.events.push((time(rng, &[1, 5, 15, 45]), run));
+        }
+        scenario
+    }
+
+    /// Something that most likely concerns this guest and its node.
+    pub fn draw_trouble(&self, rng: &mut Rng, vmid: u32, node: HostId) -> Event {
+        let kind = pick(rng, &self.kinds);
+        self.draw_event(rng, kind, vmid, node)
+    }
+
+    fn draw_event(&self, rng: &mut Rng, kind: u32, vmid: u32, home: HostId) -> Event {
+        let own = pick(rng, &self.guests[(vmid - FIRST) as usize].disks);
+        let (any_image, any_host) = (rng.usize(0..self.images.len()), rng.usize(0..HOSTS.len()));
+        let (image, host) = (pick(rng, &[own, own, any_image]), pick(rng, &[home, any_host]));
+        let (node, lasts) = (pick(rng, &[home, home, home, 1 - home]), time(rng, &[10, 60, 200]));
+        match kind {
+            0 => Event::Start(vmid),
+            1 => Event::StartByHa(vmid),
+            2 => Event::StartWithTries { vmid, tries: rng.u32(2..=3), failures: rng.u32(0..=2) },
+            3 => Event::Repair(vmid, node),
+            4 => Event::FailingStart(vmid),
+            5 => Event::Stop(vmid),
+            6 => Event::KillQemu(vmid),
+            7 => Event::Migrate { vmid, fails: rng.u32(0..4) == 0 },
+            8 => {
+                Event::PowerCut { host, lasts: lasts + seconds(8), recovery: between(rng, 1, 120) }
+            }
+            9 => Event::Hitch { host, lasts },
+            10 => Event::WatchesLost { image, for_good: rng.bool() },
+            11 | 12 => Event::Script { host, image, lasts, crashes: rng.bool() },
+            13 | 14 => Event::MapByHand { host, image, lasts, opens: rng.bool() },
+            15 => Event::RemoveLock(image),
+            16 => Event::InvalidateObjectMap(image),
+            _ => {
+                let (fact, image) = (pick(rng, &Fact::ALL), rng.bool().then_some(image));
+                Event::Unreadable { host: node, fact, image, lasts }
+            }
+        }
+    }
+}
+
+impl ImagePlan {
+    fn draw(rng: &mut Rng, drivers: [bool; 2]) -> Self {
+        let (usual, journaled) = (Features::PVE, Features::PVE | Features::JOURNALING);
+        let features = [usual, usual, usual, journaled, Features::EXCLUSIVE_LOCK, Features::NONE];
+        Self {
+            by_kernel: pick(rng, &drivers),
+            features: Features::LAYERING | Features::DEEP_FLATTEN | pick(rng, &features),
+            objects: pick(rng, &[500, 500, 10_000, 100_000]),
+        }
+    }
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (id, ImagePlan { by_kernel, features, objects }) in self.images.iter().enumerate() {
+            let driver = if *by_kernel { "krbd" } else { "librbd" };
+            writeln!(f, "disk-{id}: {driver}, {objects} objects, {features}")?;
+        }
+        for (vmid, GuestPlan { node, disks }) in (FIRST..).zip(&self.guests) {
+            writeln!(f, "guest {vmid}: on {}, with the disks {disks:?}", HOSTS[*node])?;
+        }
+        let Self { addresses, latency, .. } = self;
+        write!(f, "Ceph sees the hosts 0 to 2, {HOSTS:?}, at {addresses:?}; ")?;
+        write!(f, "it answers within {latency} ms")
+    }
+}

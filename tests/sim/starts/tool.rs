@@ -1,0 +1,324 @@
+//! The tool on a simulated node: the hook's phases, `repair` and `start`, as `src/commands` has
+//! them, each around the product's own loop.
+
+use super::Process;
+use super::cluster::Held;
+use super::invariants::Witness;
+use super::pve;
+use super::scenario::{HOSTS, HostId, ImageId};
+use super::survey::image_of;
+use crate::chance::{NEVER, seconds};
+use anyhow::Result;
+use rbd_preflight::diagnose::finding::Finding;
+use rbd_preflight::diagnose::outlook::Outlook;
+use rbd_preflight::flow::deadlines::Deadlines;
+use rbd_preflight::flow::repair::{Patience, RepairRun};
+use rbd_preflight::flow::start::{TryOptions, start_with_tries};
+use rbd_preflight::flow::world::{
+    ChangeBatch, Clock, GuestWorld, RunEvent, StartEvent, StartWorld, SurveyLimits,
+};
+use rbd_preflight::journal::RunId;
+use rbd_preflight::journal::ledger::Starter;
+use rbd_preflight::observe::pve::words::Kind;
+use rbd_preflight::observe::survey::{DiskFacts, Survey};
+use rbd_preflight::plan::guest_clients::missing_notes;
+use rbd_preflight::plan::marks::outdated;
+use rbd_preflight::plan::start_failure::StartFailure;
+use rbd_preflight::plan::tries::{Begin, begin};
+use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult};
+use rbd_preflight::rbd::spec::Spec;
+use rbd_preflight::settings::occasion::Occasion;
+use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::settings::{OnError, Settings};
+use rbd_preflight::sys::exit::Exit;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+/// The built-in settings.
+static POLICY: LazyLock<Policy> =
+    LazyLock::new(|| Policy::new(Settings::default().for_guest(0, [""; 0])));
+
+/// A doomed run is killed at one step in so many: between changes, and during one.
+const KILL_ODDS: (u32, u32) = (40, 8);
+
+/// One process of the tool.
+pub struct Tool<'a> {
+    pub p: &'a Process<'a>,
+    pub node: HostId,
+    pub vmid: u32,
+    pub policy: Policy,
+    /// The locks of the records of what it has mapped for a start.
+    pub own_maps: Rc<RefCell<BTreeMap<ImageId, Held>>>,
+    /// The reasons against the start that were seen last.
+    reasons: Rc<RefCell<Vec<Finding>>>,
+}
+
+/// The hook before a start, as Proxmox VE's `task` calls it. Returns whether the start goes on.
+pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> bool {
+    let policy = POLICY.clone().on(Occasion::BeforeStart);
+    let (begun, booted_at) = (task.time(), task.machine().hosts[node].booted_at);
+    let deadlines = Deadlines::of_hook(begun - booted_at, &policy, starter);
+    let (own_maps, reasons, answer) = (Rc::default(), Rc::default(), Rc::new(Cell::new(None)));
+    // The watchdog is a thread of the hook, and answers in its place.
+    let spawn = |name, cut_off: Option<usize>| {
+        let (own_maps, reasons, answer) =
+            (Rc::clone(&own_maps), Rc::clone(&reasons), answer.clone());
+        let hook = move |p: &Process| {
+            let tool =
+                Tool { own_maps, reasons, ..Tool::new(p, node, vmid, Occasion::BeforeStart) };
+            match cut_off {
+                Some(hook) => p.machine().note_watchdog(hook, p.pid),
+                None => p.machine().note_hook(p.pid, starter),
+            }
+            let mut run = RepairRun::new(&tool, &tool.policy, deadlines);
+            run.leaves_locks = starter != Starter::Person;
+            let report = cut_off.is_none().then(|| run.repair(Patience::Deadline).ok()).flatten();
+            let findings =
+                report.as_ref().map_or_else(|| tool.reasons.take(), |it| it.findings.clone());
+            let outlook = Outlook::of(&findings);
+            let goes_on = outlook.exit_of_hook(OnError::Allow, starter) == Exit::Ready;
+            let reasons = outlook.reasons_in_short();
+            trace!(p, "{} [{reasons}]", if goes_on { "lets the start go on" } else { "refuses" });
+            tool.check_answer(goes_on, outlook.reasons());
+            answer.set(Some(goes_on));
+            match report {
+                _ if !goes_on => tool.unmap_own_maps(),
+                Some(report) => tool.note_clients(&report.survey),
+                None => {}
+            }
+            if !goes_on {
+                tool.check_nothing_mapped();
+            }
+        };
+        task.spawn_on(node, (name, vmid), hook).expect("its task runs on that node")
+    };
+    let hook = spawn("hook", None);
+    if !task.wait_for(hook, booted_at + deadlines.watchdog) {
+        let last = match answer.get() {
+            Some(_) => hook,
+            None => {
+                task.sigkill(hook);
+                spawn("watchdog", Some(hook))
+            }
+        };
+        task.wait_for(last, NEVER);
+    }
+    let was_killed = task.machine().witnesses.get(&hook).is_some_and(|it| it.was_killed);
+    // The snippet lets the start go on if the tool is killed, unless the whole task is.
+    answer.get().filter(|_| !was_killed).unwrap_or_else(|| task.machine().rng.bool())
+}
+
+pub fn post_start(task: &Process, node: HostId, vmid: u32) {
+    task.run_on(node, ("post-start", vmid), move |p| {
+        let tool = Tool::new(p, node, vmid, Occasion::ByHand);
+        if let Ok(survey) = tool.observe(seconds(5)) {
+            tool.note_clients(&survey);
+        }
+    });
+}
+
+pub fn post_stop(task: &Process, node: HostId, vmid: u32) {
+    task.run_on(node, ("post-stop", vmid), move |p| {
+        let tool = Tool::new(p, node, vmid, Occasion::AfterStop);
+        let deadlines = Deadlines::of_hook(tool.now(), &tool.policy, Starter::Person);
+        let _ = RepairRun::new(&tool, &tool.policy, deadlines).repair(Patience::Brief);
+    });
+}
+
+/// `repair --yes`, or `repair --onboot` for one guest.
+pub fn repair(caller: &Process, node: HostId, vmid: u32, is_at_boot: bool) {
+    let (occasion, limit) = match is_at_boot {
+        true => (Occasion::AtBoot { rebuilds: seconds(60) }, POLICY.settings.deadline),
+        false => (Occasion::ByHand, NEVER),
+    };
+    caller.run_on(node, ("repair", vmid), move |p| {
+        let tool = Tool::new(p, node, vmid, occasion);
+        let deadlines = Deadlines::within(tool.now(), limit);
+        if let Ok(report) = RepairRun::new(&tool, &tool.policy, deadlines).repair(Patience::Brief) {
+            trace!(p, "ends: {}", report.verdict());
+        }
+    });
+}
+
+/// `start --yes`.
+pub fn start(caller: &Process, node: HostId, vmid: u32, tries: u32) {
+    caller.run_on(node, ("start", vmid), move |p| {
+        let tool = Tool::new(p, node, vmid, Occasion::Start { reset: false });
+        let first = tool.observe(tool.policy.settings.check_deadline);
+        if first.is_ok_and(|survey| begin(&survey) == Begin::Go) {
+            let options = TryOptions { tries, limit: seconds(600), leaves_locks: false };
+            let end = start_with_tries(&tool, &tool, &tool.policy, options);
+            let exit = end.map(|(_, exit)| exit).ok();
+            trace!(p, "ends: {exit:?}");
+            if exit != Some(Exit::Ready) {
+                tool.check_nothing_mapped();
+            }
+        }
+    });
+}
+
+impl<'a> Tool<'a> {
+    fn new(p: &'a Process<'a>, node: HostId, vmid: u32, occasion: Occasion) -> Self {
+        trace!(p, "begins on {}", HOSTS[node]);
+        let cluster = &mut *p.machine();
+        if cluster.happens(cluster.scenario.kills_one_in) {
+            cluster.doomed.insert(p.pid, KILL_ODDS.0);
+        }
+        cluster.witnesses.insert(p.pid, Witness::new(vmid, p.time()));
+        let policy = POLICY.clone().on(occasion);
+        Self { p, node, vmid, policy, own_maps: Rc::default(), reasons: Rc::default() }
+    }
+
+    pub fn name(&self) -> &'static str {
+        HOSTS[self.node]
+    }
+
+    pub fn is_called_by_pve(&self) -> bool {
+        self.policy.occasion.keeps_tasks_away(Kind::Qemu)
+    }
+
+    fn observe(&self, limit: Duration) -> Result<Survey> {
+        let connect_timeout = self.policy.settings.connect_timeout;
+        self.read_all(None, SurveyLimits { end: self.now() + limit, connect_timeout })
+    }
+
+    /// `marks::note_guest_clients`.
+    fn note_clients(&self, survey: &Survey) {
+        let boot = self.p.machine().this_boot(self.node);
+        for (disk, client) in missing_notes(survey, &boot) {
+            let image = image_of(&disk.spec().expect("its name is valid"));
+            trace!(self.p, "notes client.{} on disk-{image}", client.client);
+            let _ = self.mark(image, |marks| marks.client = Some(client));
+        }
+    }
+
+    fn set_kill_odds(&self, one_in: u32) {
+        self.p.machine().doomed.entry(self.p.pid).and_modify(|odds| *odds = one_in);
+    }
+}
+
+impl Clock for Tool<'_> {
+    fn now(&self) -> Duration {
+        self.p.time() - self.p.machine().hosts[self.node].booted_at
+    }
+
+    fn sleep(&self, time: Duration) {
+        self.check_sleep(time);
+        self.p.pause(time);
+        self.p.step();
+    }
+}
+
+impl GuestWorld for Tool<'_> {
+    type Locks = Vec<Held>;
+
+    fn survey(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey> {
+        self.read_all(only, limits)
+    }
+
+    fn survey_node(&self, last: &Survey) -> Result<Option<Survey>> {
+        self.read_node_again(last)
+    }
+
+    fn load_module(&self) {}
+
+    fn unmap_leftovers(&self) {
+        self.clear_left();
+    }
+
+    fn lock(&self, actions: &[Action], patience: Duration) -> Result<Vec<Held>, ActionResult> {
+        self.lock_batch(actions, patience)
+    }
+
+    fn change(&self, _locks: Vec<Held>, batch: &ChangeBatch, survey: &Survey) -> Vec<ActionReport> {
+        self.set_kill_odds(KILL_ODDS.1);
+        self.p.machine().note_changing(self.p.pid, true);
+        let reports = self.make_all(batch, survey);
+        self.p.step();
+        self.p.machine().note_changing(self.p.pid, false);
+        self.set_kill_odds(KILL_ODDS.0);
+        reports
+    }
+
+    fn remove_outdated_marks(&self, survey: &Survey) {
+        let image = |disk: &DiskFacts| image_of(&disk.spec().expect("its name is valid"));
+        let images: BTreeSet<ImageId> =
+            outdated(survey, &self.policy).into_iter().map(|(disk, _)| image(disk)).collect();
+        let lock = |image: &ImageId| self.try_lock_image(*image, false);
+        let locks: Option<Vec<Held>> = images.iter().map(lock).collect();
+        let Some(_locks) = locks.filter(|locks| !locks.is_empty()) else { return };
+        // The run's answer does not rest on this survey.
+        self.p.machine().note_aside(self.p.pid, true);
+        let survey = self.observe(self.policy.settings.connect_timeout);
+        self.p.machine().note_aside(self.p.pid, false);
+        for (disk, key) in survey.iter().flat_map(|survey| outdated(survey, &self.policy)) {
+            if images.contains(&image(disk)) {
+                self.remove_mark(image(disk), key);
+            }
+        }
+    }
+
+    fn hold_signals(&self) -> impl Sized {}
+
+    fn is_ending(&self) -> bool {
+        false
+    }
+
+    fn new_run_id(&self) -> RunId {
+        RunId(format!("run-{}", self.p.pid))
+    }
+
+    fn jitter(&self) -> Duration {
+        Duration::from_millis(self.p.machine().rng.u64(0..500))
+    }
+
+    fn report(&self, event: RunEvent<'_>) {
+        let p = self.p;
+        match event {
+            RunEvent::Reasons(reasons) => {
+                if reasons != *self.reasons.borrow() {
+                    let reasons = reasons.iter().map(|it| format!("{}: {}", it.code, it.detail));
+                    trace!(p, "has these reasons: {:?}", Vec::from_iter(reasons));
+                }
+                self.reasons.replace(reasons.to_vec());
+            }
+            RunEvent::Found(finding) => trace!(p, "is going to repair {}", finding.code),
+            RunEvent::SecondLook(wait) => trace!(p, "waits {wait:.1?} for a second look"),
+            RunEvent::Changed(it) => trace!(p, "{}", it.result.of(&it.action.describe())),
+            RunEvent::Waits(_, longest) => trace!(p, "waits for up to {longest:.0?}"),
+            RunEvent::NotChecked(_) => {}
+        }
+        p.machine().note_event(p.pid, event);
+    }
+}
+
+impl StartWorld for Tool<'_> {
+    fn stop_by_a_person(&self) -> Option<String> {
+        None
+    }
+
+    fn start_guest(&self, _end: Duration) -> Result<Option<StartFailure>> {
+        let failure = pve::start(self.p, self.node, self.vmid, Starter::Person).err();
+        Ok(failure.map(|error| StartFailure { error: error.to_owned(), ..Default::default() }))
+    }
+
+    fn hand_over_maps(&self) {
+        self.own_maps.take();
+    }
+
+    fn unmap_own_maps(&self) {
+        self.p.machine().note_letting_go(self.p.pid);
+        self.let_go();
+    }
+
+    fn report(&self, event: StartEvent<'_>) {
+        match event {
+            StartEvent::Try(number, rung) => trace!(self.p, "begins try {number}: {rung:?}"),
+            StartEvent::Failed(why) => trace!(self.p, "has failed: {why}"),
+            _ => {}
+        }
+    }
+}
