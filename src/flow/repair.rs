@@ -230,10 +230,14 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
 
     /// Reads only the node again, if the survey of the images is younger than `age`.
     fn survey_node(&self, last: Option<&TimedSurvey>, age: Duration) -> Result<Option<Survey>> {
-        match last {
-            Some(last) if self.world.now() < last.at + age => self.world.survey_node(&last.survey),
-            _ => Ok(None),
-        }
+        let Some(last) = last.filter(|last| self.world.now() < last.at + age) else {
+            return Ok(None);
+        };
+        // The watch of a device that has gone since would look like another client's.
+        let has_all_devices = |survey: &Survey| {
+            last.survey.mappings().all(|old| survey.mappings().any(|mapping| mapping == old))
+        };
+        Ok(self.world.survey_node(&last.survey)?.filter(has_all_devices))
     }
 
     fn survey_limits(&self, is_owed: bool) -> SurveyLimits {
