@@ -250,11 +250,15 @@ impl Tool<'_> {
                 *record = next;
             }
         }
+        p.machine().maps_in_doubt.insert((self.node, image));
         let mapped = self.may_fail(|| match p.map((self.node, image), noshare, until) {
             Err(TIMED_OUT) if batch.time.cut => Err(ActionResult::withheld("no time was left")),
             mapped => mapped.map(drop).map_err(failed),
         });
         p.step();
+        if matches!(mapped, Ok(()) | Err(ActionResult::Failed { errno: Some(_), .. })) {
+            p.machine().maps_in_doubt.remove(&(self.node, image));
+        }
         if let Some((_, record)) =
             p.machine().hosts[self.node].map_records.get_mut(&image).filter(|_| starts)
         {

@@ -33,6 +33,8 @@ pub struct Cluster {
     pub is_calm: bool,
     /// What the invariants know of each run of the tool.
     pub witnesses: BTreeMap<Pid, Witness>,
+    /// The images whose last `rbd map` by the tool on a node has not ended by itself.
+    pub maps_in_doubt: BTreeSet<(HostId, ImageId)>,
     pub outcome: Outcome,
 }
 
@@ -135,6 +137,7 @@ impl Cluster {
             meddlings: 0,
             is_calm: false,
             witnesses: BTreeMap::new(),
+            maps_in_doubt: BTreeSet::new(),
             outcome: Outcome::default(),
         }
     }

@@ -79,8 +79,9 @@ fn start_in_calm(p: &Process, vmid: u32) {
     }
     let node = p.machine().guest(vmid).node;
     let starter = if p.machine().rng.bool() { Starter::Person } else { Starter::Program };
-    let has_time = !p.machine().has_silent_client(&disks, p.time());
+    let (begun, is_clear) = (p.time(), !p.machine().has_silent_client(&disks, p.time()));
     let started = pve::start(p, node, vmid, starter);
+    let has_time = is_clear && p.time() < begun + seconds(45);
     // QEMU may have to wait for a dead client before its first write.
     p.pause(WATCH_TIMEOUT * 2);
     p.check_start_in_calm(vmid, started, has_time);

@@ -18,9 +18,12 @@
 //! - **A failed reading stops no start.** A writer that the hook has never been able to see is
 //!   excused, and so is any start whose hook was killed. A failed reading excuses no change.
 //! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like.
-//! - **A start does not wait for the tool's own rebuild.** Its map fences that client if it falls
-//!   silent. A start that has had to wait for a dead client may leave an object map invalid, and so
-//!   unused. The mark of a killed run may stay on a mapped image, where it means nothing.
+//! - **A start does not wait for the tool's own rebuild,** and its map fences that client if it
+//!   falls silent. So the tool's own clients may be fenced.
+//! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
+//!   leave an object map invalid, and so unused, or not add features that the image never had. The
+//!   mark of a killed run may stay on a mapped image, where it means nothing.
+//! - **A map may outlive its killed program,** so another device of that image may be taken for it.
 //! - A device of a refused start may stay if it cannot be unmapped: it is open, Ceph does not
 //!   answer, sysfs cannot be read, or another task has the guest. That of a killed run stays until
 //!   the next run on its own node.
@@ -511,9 +514,7 @@ impl Process<'_> {
         let Some(witness) = cluster.witnesses.get(&self.pid) else { return };
         let was_heard = witness.looks[&owner.image].living_owner == Some(owner.client);
         let client = &cluster.ceph.clients[owner.client];
-        let is_rebuild = cluster.ceph.images[owner.image].marks.rebuild.as_ref();
-        let is_rebuild = is_rebuild.is_some_and(|mark| mark.client == owner.client as u64);
-        if !client.can_write() || is_rebuild && client.program == Program::Tool {
+        if !client.can_write() || client.program == Program::Tool {
             return;
         }
         cluster.outcome.count("living clients fenced after 30 s without any watch");
@@ -531,12 +532,15 @@ impl Process<'_> {
         let device = cluster.devices(host).find(|device| device.id == id).expect("it is there");
         let is_by_tool = cluster.witnesses.contains_key(&device.made_by);
         let is_of_guest = cluster.guest(witness.vmid).disks.contains(&device.handle.image);
+        let is_in_doubt = cluster.maps_in_doubt.contains(&(host, device.handle.image));
         let violation = match device.activated_by {
             _ if !cluster.ceph.is_open(device.handle) => return,
             Some(_) if witness.is_changing => {
                 "7: a device is unmapped that a start is about to open"
             }
-            _ if !is_by_tool && !is_of_guest => "7: somebody else's device is unmapped",
+            _ if !is_by_tool && !is_of_guest && !is_in_doubt => {
+                "7: somebody else's device is unmapped"
+            }
             _ => return,
         };
         drop(cluster);
@@ -563,9 +567,14 @@ impl Process<'_> {
                     |it: &Handle| ceph.clients[it.client].process == guest.qemu[guest.node];
                 (plan.features, ceph.watchers(id, self.time()).find(is_own))
             };
+            let least = if has_time { wanted } else { wanted & plan.features };
             let is_sound = own.is_some_and(|own| ceph.lapses_at(own) == NEVER);
             let violation = match () {
-                () if image.model.features != wanted => "8: an image has the wrong features",
+                () if !wanted.contains(image.model.features)
+                    || !image.model.features.contains(least) =>
+                {
+                    "8: an image has the wrong features"
+                }
                 () if !is_sound => "8: a guest runs on a client that is fenced or has no watch",
                 () if image.marks.features.is_some() && !plan.by_kernel => {
                     "8: features stay marked as taken off"
