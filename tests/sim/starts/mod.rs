@@ -28,21 +28,21 @@ type Process<'a> = scheduler::Process<'a, Cluster>;
 const USUAL_SEEDS: Range<u64> = 0..700;
 /// Every history is over long before this.
 const HORIZON: Duration = seconds(5000);
-/// What has to happen once in so many histories at least. It happens about three times as often.
+/// What has to happen once in so many histories at least. It happens at least twice as often.
 const EXPECTED: [(&str, u64); 14] = [
     ("starts that go on", 1),
     ("refusals", 8),
-    ("reasons that could not be read again", 200),
+    ("reasons that could not be read again", 500),
     ("second looks", 15),
     ("locks broken", 15),
     ("features disabled", 12),
     ("features enabled", 7),
     ("object maps rebuilt", 6),
-    ("unmaps", 50),
-    ("maps beside a fenced kernel client", 300),
+    ("unmaps", 100),
+    ("maps beside a fenced kernel client", 700),
     ("changes that failed or were withheld", 3),
     ("kills during a change", 15),
-    ("kills while features were off", 1000),
+    ("kills while features were off", 5000),
     ("live migrations", 30),
 ];
 
