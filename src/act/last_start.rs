@@ -7,8 +7,8 @@ use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use crate::sys::time;
 
-/// Notes the watches that are there before a start, so that the next start can tell which one QEMU
-/// has left if this one fails. Without the note, the next start only takes longer.
+/// Notes the watches of the last survey before a start, so that the next start can tell which one
+/// QEMU has left if this one fails. Without the note, the next start only takes longer.
 pub fn note_start(root: &Root, survey: &Survey) {
     let note = start_note(survey, time::since_boot());
     if note.images.is_empty() {

@@ -1,5 +1,6 @@
 //! `start`: repair, start, and if that fails find out why and try again while that can help.
 
+use crate::act::last_start::note_start;
 use crate::act::real_guest::RealGuest;
 use crate::act::session::GuestSession;
 use crate::act::start_guest::start_guest;
@@ -16,7 +17,9 @@ use crate::flow::world::{RunEvent, StartEvent, StartWorld};
 use crate::observe::kernel::kmsg;
 use crate::observe::pve::ha::{self, StartMethod};
 use crate::observe::pve::node::running;
+use crate::observe::pve::own_snippet::ours;
 use crate::observe::pve::task::Tasks;
+use crate::observe::survey::Survey;
 use crate::plan::assessment::GuestReport;
 use crate::plan::start_failure::StartFailure;
 use crate::plan::tries::{Begin, Rung, begin};
@@ -230,8 +233,8 @@ impl StartWorld for RealStart<'_> {
         ))
     }
 
-    fn start_guest(&self, end: Duration) -> Result<Option<StartFailure>> {
-        start(self.session, end)
+    fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartFailure>> {
+        start(self.session, survey, end)
     }
 
     fn hand_over_maps(&self) {
@@ -283,7 +286,11 @@ fn way(session: &GuestSession) -> Result<StartMethod> {
 
 /// Asks PVE, or the HA manager where the guest is its, to start the guest. `None` if it runs, else
 /// what was said, and what the kernel said meanwhile.
-fn start(session: &GuestSession, deadline: Duration) -> Result<Option<StartFailure>> {
+fn start(
+    session: &GuestSession,
+    survey: &Survey,
+    deadline: Duration,
+) -> Result<Option<StartFailure>> {
     let (root, guest) = (&session.root, &session.guest);
     let mut log = kmsg::mark(root).ok();
     let left = || deadline.saturating_sub(since_boot());
@@ -304,6 +311,9 @@ fn start(session: &GuestSession, deadline: Duration) -> Result<Option<StartFailu
         if await_running(session, until, managed) {
             return Ok(None);
         }
+    } else if !managed && guest.hookscript.as_deref().and_then(ours).is_none() {
+        // No hook has noted this start, and the next try would wait for the watch of its QEMU.
+        note_start(root, survey);
     }
     let kernel = log.as_mut().and_then(|log| log.since().ok()).into_iter().flatten();
     let (mut output, mut error) =

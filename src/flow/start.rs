@@ -102,7 +102,7 @@ fn try_until_it_runs(
             return Ok(Exit::Stopped);
         }
 
-        let Some(failure) = pve.start_guest(end)? else {
+        let Some(failure) = pve.start_guest(&report.survey, end)? else {
             pve.report(StartEvent::Started);
             record(None, None);
             return Ok(Exit::Ready);

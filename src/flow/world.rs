@@ -99,7 +99,8 @@ pub trait StartWorld {
     /// asked for the start, stopping the guest has no other effect.
     fn stop_by_a_person(&self) -> Option<String>;
     /// Asks Proxmox VE or HA for the start, and waits for it until `end`. `None` if the guest runs.
-    fn start_guest(&self, end: Duration) -> Result<Option<StartFailure>>;
+    /// `survey` is the last one before it.
+    fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartFailure>>;
     /// The guest runs: the devices that this process has mapped are Proxmox VE's now.
     fn hand_over_maps(&self);
     fn unmap_own_maps(&self);

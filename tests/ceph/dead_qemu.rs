@@ -4,7 +4,7 @@
 
 use crate::common::guest::TOOLS;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
-use crate::common::{Lab, succeed, wait_until};
+use crate::common::{Lab, executable, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rbd_preflight::sys::procfs::ProcessStat;
@@ -78,6 +78,25 @@ impl<'a> Vm<'a> {
     fn fail_to_start(&self) {
         let before = self.hook("pre-start");
         assert!(before.code == 0 && !self.run_qemu("-device no-such-device"), "{before:?}");
+    }
+
+    /// `start` gives up without a wait. The guest's own hookscript stands for a QEMU that exits.
+    fn fail_twice_without_hook(&self) {
+        let (vmid, conf) = (self.vmid, self.node.lab.conf());
+        let script = format!(
+            "#!/usr/bin/python3\nimport os, rados, rbd\n\
+            cluster = rados.Rados(conffile='{conf}'); cluster.connect()\n\
+            image = rbd.Image(cluster.open_ioctx('rbd'), 'vm-{vmid}-disk-0'); os._exit(1)\n"
+        );
+        executable(&self.node.path("/var/lib/vz/snippets/exits"), &script);
+        let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+        self.node.append(&config, "hookscript: local:snippets/exits\n");
+        let mut start = self.node.command(["start", &vmid.to_string(), "--yes", "--tries", "2"]);
+        let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
+        start.env("PATH", format!("{fakes}:{}", std::env::var("PATH").unwrap()));
+        let ran = Ran::of(start);
+        assert!(ran.code == 3 && self.clients().len() == 2, "{ran:?}");
+        assert!(!format!("{ran:?}").contains("checking again"), "{ran:?}");
     }
 
     fn writes_on(&self) {
@@ -179,6 +198,8 @@ fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
     assert_eq!((vm.clients().len(), blocklist(&node).len(), node.journal().len()), (3, 0, 0));
     let record = node.lab.rbd(&["image-meta", "get", &vm.images[0], "rbd-preflight.client"]);
     assert!(record.contains(&format!(r#""pid":{},"#, vm.qemu.unwrap())), "{record}");
+
+    Vm::new(&node).fail_twice_without_hook();
 
     let mut vm = Vm::new(&node);
     vm.start();
