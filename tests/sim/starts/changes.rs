@@ -219,6 +219,9 @@ impl Tool<'_> {
         verdict(features, cluster.lock(image), others, expected, handle.client as u64)
             .map_err(|refusal| ActionResult::withheld(refusal.to_string()))?;
         drop(cluster);
+        if lost.is_some_and(|lost| lost.qemu.is_some()) {
+            p.machine().outcome.count("locks of a killed QEMU broken at once");
+        }
         p.check_change(image, false);
         match owner.filter(|_| !of_lost.is_empty()) {
             Some(owner) => p.fence(owner),

@@ -8,6 +8,7 @@ use crate::model;
 use crate::scheduler::{Name, Pid};
 use fastrand::Rng;
 use rbd_preflight::act::own_maps::MapRecord;
+use rbd_preflight::journal::last_start::StartNote;
 use rbd_preflight::observe::ceph::marks::Marks;
 use rbd_preflight::observe::sightings::Sighting;
 use rbd_preflight::rbd::features::Features;
@@ -52,7 +53,13 @@ pub struct Host {
     pub shared_client: Option<ClientId>,
     /// Proxmox VE's lock of each guest, and from when its holder gives way to a task that waits.
     pub guest_locks: BTreeMap<u32, (Flock, Duration)>,
+    /// The living processes by the IDs that the host shows. It gives out the lowest free one.
+    pub process_ids: BTreeMap<u32, Pid>,
+    /// The states of the QEMUs that were killed, and do not exit.
+    pub stuck: BTreeMap<Pid, char>,
     // The rest is in /run/rbd-preflight.
+    /// The note of each guest's last start, and when that failed, as its task log shows.
+    pub last_starts: BTreeMap<u32, (StartNote, Option<Duration>)>,
     pub run_locks: BTreeMap<ImageId, RunLock>,
     pub map_records: BTreeMap<ImageId, (Flock, MapRecord)>,
     pub sightings: BTreeMap<String, Sighting>,
@@ -104,6 +111,8 @@ pub struct Guest {
     pub disks: Vec<ImageId>,
     /// Its QEMU on each node. It has two during a live migration.
     pub qemu: [Option<Pid>; 2],
+    /// The disks on the command line of each.
+    pub started_with: [Vec<ImageId>; 2],
     /// `lock: migrate` in its config.
     pub migration: Flock,
     /// What QEMU says in each of the next starts, before it exits.
@@ -120,6 +129,7 @@ impl Cluster {
             node: *node,
             disks: disks.clone(),
             qemu: [None; 2],
+            started_with: Default::default(),
             migration: Flock::default(),
             failures: Vec::new(),
         };
@@ -241,6 +251,7 @@ impl Cluster {
     fn reap(&mut self, pid: Pid, now: Duration) {
         let Some(host) = self.processes.remove(&pid) else { return };
         self.ceph.kill(now, |_, client| client.process == Some(pid));
+        self.hosts[host].process_ids.retain(|_, process| *process != pid);
         self.finish_map(host, pid, None);
         for device in &mut self.hosts[host].devices {
             device.holders.retain(|(holder, _)| *holder != pid);
@@ -272,6 +283,9 @@ impl Process<'_> {
             p.machine().reap(p.pid, p.time());
         });
         self.machine().processes.insert(pid, host);
+        let ids = &mut self.machine().hosts[host].process_ids;
+        let id = (2..u32::MAX).find(|id| !ids.contains_key(id)).expect("there are few processes");
+        ids.insert(id, pid);
         Some(pid)
     }
 

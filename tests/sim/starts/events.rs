@@ -114,6 +114,44 @@ fn happen(p: &Process, event: Event) {
             p.sigkill(qemu);
             let _ = pve::stop(p, node, vmid, true);
         }
+        Event::StuckQemu { vmid, state, lasts } => {
+            let node = home(vmid);
+            let Some(qemu) = p.machine().guest_mut(vmid).qemu[node].take() else { return };
+            p.machine().hosts[node].stuck.insert(qemu, state);
+            p.machine().outcome.count("QEMUs that were stuck");
+            p.pause(lasts);
+            if p.machine().processes.contains_key(&qemu) {
+                p.sigkill(qemu);
+                let _ = pve::stop(p, node, vmid, true);
+            }
+        }
+        Event::AddDisk { vmid, hot_plugged, used_by } => {
+            if let Some((host, lasts)) = used_by {
+                let image = p.machine().ceph.images.len() - 1;
+                let pid = spawn_event(p, Event::Script { host, image, lasts, crashes: false });
+                p.machine().under_way.insert(pid);
+            }
+            if pve::add_disk(p, vmid, hot_plugged).is_ok() {
+                p.machine().outcome.count("disks added later");
+            }
+        }
+        Event::FailedStartRepeated { vmid, host, image, writes, lasts } => {
+            happen(p, Event::FailingStart(vmid));
+            let pid = match writes {
+                true => spawn_event(p, Event::Script { host, image, lasts, crashes: false }),
+                false => spawn_event(p, Event::Backup { host, image, lasts }),
+            };
+            p.machine().under_way.insert(pid);
+            p.pause_between(0, 20_000);
+            happen(p, Event::Start(vmid));
+        }
+        Event::Backup { host, image, lasts } => {
+            p.run_on(host, ("backup", 0), move |p| {
+                let handle = p.open((host, image), Program::Script, NEVER)?;
+                p.pause(lasts);
+                p.close(handle, NEVER)
+            });
+        }
         Event::Migrate { vmid, fails } => drop(pve::migrate(p, vmid, fails)),
         Event::PowerCut { host, lasts, recovery } => power_cut(p, host, lasts, recovery),
         Event::Hitch { host, lasts } => hitch(p, host, lasts),

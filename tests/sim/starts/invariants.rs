@@ -17,6 +17,9 @@
 //!   any image for 30 s, it may be fenced: nothing tells it from a dead one.
 //! - **A failed reading stops no start.** A writer that the hook has never been able to see is
 //!   excused, and so is any start whose hook was killed. A failed reading excuses no change.
+//! - **A machine behind the same NAT looks like a QEMU that has exited.** For 30 s after a failed
+//!   start, the next one may go on beside its librbd client, while the image's lock is free. That
+//!   excuses no change and no fence.
 //! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like.
 //! - **A start does not wait for the tool's own rebuild,** and its map fences that client if it
 //!   falls silent. So the tool's own clients may be fenced.
@@ -314,7 +317,8 @@ impl Tool<'_> {
         let (cluster, now) = (&mut *self.p.machine(), self.p.time());
         for &image in images {
             let is_unread = |fact: &Fact| {
-                let is_of_node = matches!(fact, Fact::Config | Fact::Mappings | Fact::Holders);
+                let is_of_node =
+                    matches!(fact, Fact::Config | Fact::Mappings | Fact::Holders | Fact::Processes);
                 let is_of_image = !matches!(fact, Fact::Blocklist | Fact::OtherImages);
                 !is_of_node
                     && (!is_answered
@@ -336,10 +340,22 @@ impl Tool<'_> {
             let living_owner = owner.map(|owner| owner.client).filter(was_heard);
             let is_owner_silent = owner.is_some_and(|owner| !watchers.contains(&owner));
             let features = ceph.images[image].model.features;
+            let last_start = cluster.hosts[self.node].last_starts.get(&self.vmid);
+            let has_just_failed =
+                last_start.and_then(|(_, at)| *at).is_some_and(|at| now <= at + WATCH_TIMEOUT);
+            let has_free_lock = owner.is_none()
+                && ceph.images[image].model.features.contains(Features::EXCLUSIVE_LOCK);
+            let addresses = cluster.scenario.addresses;
             let is_writer = |handle: &&Handle| {
                 let client = &ceph.clients[handle.client];
                 let is_own_kernel = client.program == Program::Kernel && client.host == self.node;
-                client.program != Program::Tool && !is_own_kernel
+                let is_masqueraded =
+                    client.host != self.node && addresses[client.host] == addresses[self.node];
+                let is_excused = is_masqueraded
+                    && client.program != Program::Kernel
+                    && has_just_failed
+                    && has_free_lock;
+                client.program != Program::Tool && !is_own_kernel && !is_excused
             };
             let writers = users.iter().filter(is_writer).copied().collect();
             let look =

@@ -8,6 +8,7 @@ mod ceph;
 mod changes;
 mod cluster;
 mod events;
+mod evidence;
 mod invariants;
 mod pve;
 mod scenario;
@@ -29,7 +30,7 @@ const USUAL_SEEDS: Range<u64> = 0..700;
 /// Every history is over long before this.
 const HORIZON: Duration = seconds(5000);
 /// What has to happen once in so many histories at least. It happens at least twice as often.
-const EXPECTED: [(&str, u64); 14] = [
+const EXPECTED: [(&str, u64); 18] = [
     ("starts that go on", 1),
     ("refusals", 8),
     ("reasons that could not be read again", 500),
@@ -44,6 +45,10 @@ const EXPECTED: [(&str, u64); 14] = [
     ("kills during a change", 15),
     ("kills while features were off", 5000),
     ("live migrations", 30),
+    ("locks of a killed QEMU broken at once", 100),
+    ("starts beside the watch of a QEMU that has exited", 15),
+    ("QEMUs that were stuck", 80),
+    ("disks added later", 80),
 ];
 
 #[test]

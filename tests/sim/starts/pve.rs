@@ -61,7 +61,11 @@ pub fn start(caller: &Process, node: HostId, vmid: u32, starter: Starter) -> Tas
         if !tool::pre_start(p, node, vmid, starter) {
             return Err("hookscript error for pre-start");
         }
-        launch(p, node, vmid)
+        launch(p, node, vmid).inspect_err(|_| {
+            if let Some((_, failed_at)) = p.machine().hosts[node].last_starts.get_mut(&vmid) {
+                failed_at.get_or_insert(p.time());
+            }
+        })
     })
 }
 
@@ -133,6 +137,11 @@ fn start_qemu(task: &Process, node: HostId, vmid: u32) -> TaskResult {
     task.pause_between(100, 1500);
     let failure = task.machine().guest_mut(vmid).failures.pop();
     let (disks, until) = (task.machine().guest(vmid).disks.clone(), task.time() + seconds(30));
+    task.machine().guest_mut(vmid).started_with[node].clone_from(&disks);
+    // Some options are refused before any disk is opened.
+    if failure == Some(BAD_OPTION) && task.machine().rng.bool() {
+        return Err(BAD_OPTION);
+    }
     let opener = task.spawn(("", 0), |p| p.pause_until(NEVER));
     let qemu = task.spawn_on(node, ("kvm", vmid), move |p| {
         let open = |image: &ImageId| open_disk(p, (node, *image), vmid, until);
@@ -200,6 +209,34 @@ pub fn stop(caller: &Process, node: HostId, vmid: u32, is_cleanup: bool) -> Task
         Ok(())
     });
     result.unwrap_or(Err("the node is down"))
+}
+
+/// `qm set` gives the guest an image that no guest has. A running QEMU opens it at once if it is
+/// `hot_plugged`. A while later, `attach --update` records the guest's clients.
+pub fn add_disk(caller: &Process, vmid: u32, hot_plugged: bool) -> TaskResult {
+    let node = caller.machine().guest(vmid).node;
+    let image = caller.machine().ceph.images.len() - 1;
+    run_task(caller, node, ("qm set", vmid), move |p| {
+        p.request(node, NEVER).map_err(|_| "got timeout")?;
+        if p.machine().naming(image).next().is_some() {
+            return Err("another guest has the image");
+        }
+        p.machine().guest_mut(vmid).disks.push(image);
+        let is_opened = hot_plugged && !p.machine().scenario.images[image].by_kernel;
+        let qemu = p.machine().guest(vmid).qemu[node];
+        if qemu.is_some() && is_opened {
+            let client = p.connect(node, Program::Qemu(vmid));
+            p.machine().ceph.clients[client].process = qemu;
+            p.machine().ceph.open(client, image);
+        }
+        Ok(())
+    })?;
+    caller.pause_between(0, 10_000);
+    run_task(caller, node, ("attach", vmid), move |p| {
+        p.machine().runs(vmid, node).then_some(()).ok_or("the guest does not run")?;
+        tool::post_start(p, node, vmid);
+        Ok(())
+    })
 }
 
 /// `qm migrate`. On the target of a live migration the hook only warns, so it is left out.

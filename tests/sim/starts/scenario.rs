@@ -13,7 +13,7 @@ pub const FIRST: u32 = 101;
 pub const HOSTS: [&str; 3] = ["pve1", "pve2", "outsider"];
 
 /// The number of kinds of events. The first four are runs of the tool.
-const KINDS: u32 = 20;
+const KINDS: u32 = 25;
 
 /// An index into [`HOSTS`].
 pub type HostId = usize;
@@ -70,6 +70,33 @@ pub enum Event {
     Repair(u32, HostId),
     Stop(u32),
     KillQemu(u32),
+    /// QEMU is killed, but hangs in this state, `D` or `Z`, while its other threads still write.
+    /// Proxmox VE takes the guest for stopped.
+    StuckQemu {
+        vmid: u32,
+        state: char,
+        lasts: Duration,
+    },
+    /// The guest gets the image that is no guest's disk. Another client may have that open.
+    AddDisk {
+        vmid: u32,
+        hot_plugged: bool,
+        used_by: Option<(HostId, Duration)>,
+    },
+    /// A start fails, a program opens the image, and the guest is started again.
+    FailedStartRepeated {
+        vmid: u32,
+        host: HostId,
+        image: ImageId,
+        writes: bool,
+        lasts: Duration,
+    },
+    /// A program has the image open with librbd, and takes no lock.
+    Backup {
+        host: HostId,
+        image: ImageId,
+        lasts: Duration,
+    },
     /// A live migration if the guest runs.
     Migrate {
         vmid: u32,
@@ -134,10 +161,12 @@ pub enum Fact {
     OtherImages,
     Mappings,
     Holders,
+    /// What `/proc` shows of processes and their memory.
+    Processes,
 }
 
 impl Fact {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Config,
         Self::Blocklist,
         Self::Image,
@@ -150,6 +179,7 @@ impl Fact {
         Self::OtherImages,
         Self::Mappings,
         Self::Holders,
+        Self::Processes,
     ];
 }
 
@@ -235,6 +265,14 @@ impl Scenario {
             13 | 14 => Event::MapByHand { host, image, lasts, opens: rng.bool() },
             15 => Event::RemoveLock(image),
             16 => Event::InvalidateObjectMap(image),
+            20 => Event::StuckQemu { vmid, state: pick(rng, &['D', 'Z']), lasts },
+            21 => {
+                let used_by = rng.bool().then_some((host, lasts + seconds(60)));
+                Event::AddDisk { vmid, hot_plugged: rng.bool(), used_by }
+            }
+            22 => Event::Backup { host, image, lasts },
+            23 => Event::KillQemu(vmid),
+            24 => Event::FailedStartRepeated { vmid, host, image, writes: rng.bool(), lasts },
             _ => {
                 let (fact, image) = (pick(rng, &Fact::ALL), rng.bool().then_some(image));
                 Event::Unreadable { host: node, fact, image, lasts }

@@ -12,7 +12,6 @@ use rbd_preflight::flow::world::{Clock, SurveyLimits};
 use rbd_preflight::journal::run_lock::LockHolder;
 use rbd_preflight::observe::ceph::cluster::ClusterFacts;
 use rbd_preflight::observe::ceph::image::{Flags, ImageFacts, ImageReading};
-use rbd_preflight::observe::client_evidence::ClientEvidence;
 use rbd_preflight::observe::kernel::Mapping;
 use rbd_preflight::observe::kernel::holders::{self, Holder};
 use rbd_preflight::observe::owner_search::{ClusterWatches, add_owner_looks};
@@ -21,7 +20,6 @@ use rbd_preflight::observe::pve::guest::{Disk, Guest};
 use rbd_preflight::observe::sightings::{ClientAddress, Sighting, Sightings};
 use rbd_preflight::observe::survey::{DiskFacts, MappingUsers, Survey};
 use rbd_preflight::observe::{lost_clients, lost_watch, taken_off};
-use rbd_preflight::plan::guest_clients::ThisBoot;
 use rbd_preflight::rbd::blocklist::BlocklistEntry;
 use rbd_preflight::rbd::lock::{Lock, Locker, Watcher};
 use rbd_preflight::rbd::spec::Spec;
@@ -52,10 +50,6 @@ pub fn image_of(spec: &Spec) -> ImageId {
 /// The image of `disk-0` or `vms/disk-0`.
 pub fn image_named(name: &str) -> ImageId {
     name.rsplit('-').next().and_then(|id| id.parse().ok()).expect("it is a simulated image")
-}
-
-fn boot_id(node: HostId, boot: u32) -> String {
-    format!("boot {boot} of {}", HOSTS[node])
 }
 
 /// The time in seconds since 1970.
@@ -104,11 +98,6 @@ impl Cluster {
         }
     }
 
-    pub fn this_boot(&self, node: HostId) -> ThisBoot {
-        let id = boot_id(node, self.hosts[node].boot);
-        ThisBoot { machine: Some(HOSTS[node].to_owned()), id }
-    }
-
     fn guest_config(&self, vmid: u32) -> Guest {
         let guest = self.guest(vmid);
         let lock = guest.migration.holder().map(|_| "migrate".to_owned());
@@ -135,7 +124,7 @@ impl Tool<'_> {
         cluster.can_read(self.node, fact, image, self.p.time())
     }
 
-    fn read<T>(
+    pub fn read<T>(
         &self,
         cluster: &Cluster,
         (fact, image): (Fact, Option<ImageId>),
@@ -176,7 +165,7 @@ impl Tool<'_> {
         }
         p.pause_between(1, 20);
         self.read_node(&mut survey);
-        survey.node.client_evidence = self.evidence();
+        survey.node.client_evidence = self.read_evidence(&survey);
         lost_clients::add_lost_clients(&mut survey);
         let search = |_: &[Survey], _: &str, clients: &[u64]| self.search(clients, limit);
         add_owner_looks(self, std::slice::from_mut(&mut survey), search);
@@ -336,15 +325,6 @@ impl Tool<'_> {
             locked: here().filter(|vmid| !cluster.runs(*vmid, node)).map(is_locked).collect(),
             udev: false,
         }
-    }
-
-    /// What the node knows of its own boots. It has listed each of them.
-    fn evidence(&self) -> ClientEvidence {
-        let cluster = self.p.machine();
-        let ThisBoot { machine, id } = cluster.this_boot(self.node);
-        let own_boots = (0..=cluster.hosts[self.node].boot).map(|it| boot_id(self.node, it));
-        let own_boots = own_boots.collect();
-        ClientEvidence { machine, boot: Some(id), own_boots, ..ClientEvidence::default() }
     }
 
     /// Searches all images for the owners of locks.

@@ -9,6 +9,7 @@ use super::scenario::{HOSTS, HostId, ImageId};
 use super::survey::image_of;
 use crate::chance::{NEVER, seconds};
 use anyhow::Result;
+use rbd_preflight::diagnose::failed_start::start_note;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::outlook::Outlook;
 use rbd_preflight::flow::deadlines::Deadlines;
@@ -26,6 +27,7 @@ use rbd_preflight::plan::marks::outdated;
 use rbd_preflight::plan::start_failure::StartFailure;
 use rbd_preflight::plan::tries::{Begin, begin};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult};
+use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::settings::occasion::Occasion;
 use rbd_preflight::settings::policy::Policy;
@@ -83,10 +85,18 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
             let reasons = outlook.reasons_in_short();
             trace!(p, "{} [{reasons}]", if goes_on { "lets the start go on" } else { "refuses" });
             tool.check_answer(goes_on, outlook.reasons());
+            let is_left = |it: &Finding| it.code == Code::LockDying && !it.stops();
+            if goes_on && findings.iter().any(is_left) {
+                p.machine().outcome.count("starts beside the watch of a QEMU that has exited");
+            }
             answer.set(Some(goes_on));
             match report {
                 _ if !goes_on => tool.unmap_own_maps(),
-                Some(report) => tool.note_clients(&report.survey),
+                Some(report) => {
+                    tool.note_clients(&report.survey);
+                    let note = start_note(&report.survey, tool.now());
+                    p.machine().hosts[node].last_starts.insert(vmid, (note, None));
+                }
                 None => {}
             }
             if !goes_on {
@@ -114,6 +124,7 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
 pub fn post_start(task: &Process, node: HostId, vmid: u32) {
     task.run_on(node, ("post-start", vmid), move |p| {
         let tool = Tool::new(p, node, vmid, Occasion::ByHand);
+        p.machine().hosts[node].last_starts.remove(&vmid);
         if let Ok(survey) = tool.observe(seconds(5)) {
             tool.note_clients(&survey);
         }
@@ -300,7 +311,7 @@ impl StartWorld for Tool<'_> {
         None
     }
 
-    fn start_guest(&self, _end: Duration) -> Result<Option<StartFailure>> {
+    fn start_guest(&self, _survey: &Survey, _end: Duration) -> Result<Option<StartFailure>> {
         let failure = pve::start(self.p, self.node, self.vmid, Starter::Person).err();
         Ok(failure.map(|error| StartFailure { error: error.to_owned(), ..Default::default() }))
     }

@@ -1,0 +1,104 @@
+//! What a simulated node can see of the clients at a guest's images, as
+//! `src/observe/read_evidence.rs` reads it of a real one.
+
+use super::ceph::WATCH_TIMEOUT;
+use super::cluster::Cluster;
+use super::scenario::{Fact, HOSTS, HostId};
+use super::survey::image_of;
+use super::tool::Tool;
+use crate::scheduler::Pid;
+use rbd_preflight::observe::client_evidence::{ClientEvidence, FailedStart, QemuProcess};
+use rbd_preflight::observe::survey::{DiskFacts, Survey};
+use rbd_preflight::plan::guest_clients::ThisBoot;
+use rbd_preflight::rbd::lock::Watcher;
+use rbd_preflight::sys::procfs::{ProcessIdentity, ProcessStat};
+use rbd_preflight::sys::reading::Reading;
+
+fn boot_id(node: HostId, boot: u32) -> String {
+    format!("boot {boot} of {}", HOSTS[node])
+}
+
+fn watchers(disk: &DiskFacts) -> &[Watcher] {
+    disk.facts().and_then(|facts| facts.watchers.known()).map_or(&[], Vec::as_slice)
+}
+
+impl Cluster {
+    pub fn this_boot(&self, node: HostId) -> ThisBoot {
+        let id = boot_id(node, self.hosts[node].boot);
+        ThisBoot { machine: Some(HOSTS[node].to_owned()), id }
+    }
+
+    /// `/proc/ID/stat`. The simulation's own number of a process stands for its start time.
+    fn stat(&self, node: HostId, id: u32) -> Option<ProcessStat> {
+        let pid = *self.hosts[node].process_ids.get(&id)?;
+        let state = self.hosts[node].stuck.get(&pid).copied().unwrap_or('S');
+        Some(ProcessStat { state, parent: 1, threads: 2, started: pid as u64 })
+    }
+
+    fn process_of(&self, watcher: &Watcher) -> Option<Pid> {
+        self.ceph.clients[watcher.client as usize].process
+    }
+}
+
+impl Tool<'_> {
+    /// The node has listed each of its boots.
+    pub fn read_evidence(&self, survey: &Survey) -> ClientEvidence {
+        let cluster = &*self.p.machine();
+        let ThisBoot { machine, id } = cluster.this_boot(self.node);
+        let own_boots = (0..=cluster.hosts[self.node].boot).map(|it| boot_id(self.node, it));
+        let recorded = |disk: &DiskFacts| {
+            let id = disk.facts()?.marks()?.client.as_ref()?.process.as_ref()?.pid;
+            Some((id, self.read(cluster, (Fact::Processes, None), || cluster.stat(self.node, id))))
+        };
+        ClientEvidence {
+            machine,
+            boot: Some(id),
+            own_boots: own_boots.collect(),
+            processes: survey.disks.iter().filter_map(recorded).collect(),
+            qemu: self.read_qemu(cluster, survey),
+            failed_start: self.read_failed_start(cluster, survey),
+            ..ClientEvidence::default()
+        }
+    }
+
+    /// Every other cookie of another process lies in QEMU's memory too, far more often than in
+    /// reality. The exception is an image on its command line at which QEMU has lost its own watch:
+    /// there nothing would show the mistake.
+    fn read_qemu(&self, cluster: &Cluster, survey: &Survey) -> Option<QemuProcess> {
+        let qemu = cluster.guest(self.vmid).qemu[self.node]?;
+        self.can_read(cluster, Fact::Processes, None).then_some(())?;
+        let (id, _) = cluster.hosts[self.node].process_ids.iter().find(|it| *it.1 == qemu)?;
+        let named = &cluster.guest(self.vmid).started_with[self.node];
+        let is_named =
+            |disk: &&DiskFacts| disk.spec().is_some_and(|it| named.contains(&image_of(&it)));
+        let is_own = |watcher: &Watcher| cluster.process_of(watcher) == Some(qemu);
+        let cookies = survey.disks.iter().flat_map(|disk| {
+            let has_chance = !is_named(&disk) || watchers(disk).iter().any(is_own);
+            let by_chance = move |it: &Watcher| {
+                has_chance && it.cookie % 2 == 0 && cluster.process_of(it).is_some()
+            };
+            watchers(disk).iter().filter(move |it| is_own(it) || by_chance(it))
+        });
+        Some(QemuProcess {
+            identity: ProcessIdentity { pid: *id, started: qemu as u64, namespace: None },
+            disks: survey.disks.iter().filter(is_named).map(|it| it.disk.key.clone()).collect(),
+            cookies: cookies.map(|watcher| watcher.cookie).collect(),
+        })
+    }
+
+    fn read_failed_start(&self, cluster: &Cluster, survey: &Survey) -> Option<FailedStart> {
+        let host = &cluster.hosts[self.node];
+        let (note, failed_at) = host.last_starts.get(&self.vmid)?;
+        let is_here = |pid: Pid| cluster.processes.get(&pid) == Some(&self.node);
+        let all = survey.disks.iter().flat_map(watchers);
+        let unowned = all.filter(|watcher| !cluster.process_of(watcher).is_some_and(is_here));
+        let unowned = || unowned.map(|watcher| watcher.cookie).collect();
+        Some(FailedStart {
+            note: note.clone(),
+            failed_at: (*failed_at)? - host.booted_at,
+            now: self.p.time() - host.booted_at,
+            watch_timeout: Reading::Known(WATCH_TIMEOUT),
+            unowned_cookies: self.read(cluster, (Fact::Processes, None), unowned),
+        })
+    }
+}
