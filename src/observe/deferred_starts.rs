@@ -136,7 +136,8 @@ mod tests {
         let (_directory, root) = quorate_node();
         put(&root, "/etc/pve/storage.cfg", "rbd: ceph\n\tpool rbd\n\tcontent images\n");
         let config = "onboot: 1\nscsi0: ceph:vm-516-disk-0\n";
-        put(&root, "/etc/pve/nodes/pve1/qemu-server/516.conf", config);
+        let node = node_name(&root).unwrap();
+        put(&root, &format!("/etc/pve/nodes/{node}/qemu-server/516.conf"), config);
         put(&root, "/sys/bus/rbd/devices/0/pool", "rbd\n");
         assert!(sysfs::mappings(&root).known().is_none());
         let guests = read_guests(&root, &Tasks::from_now(&root), |_, _| ()).unwrap();
