@@ -1,4 +1,4 @@
-//! The scripts work in any folder: its name may have a blank, and letters beyond ASCII.
+//! The scripts that run the tests.
 
 #![allow(clippy::unwrap_used)]
 
@@ -30,4 +30,18 @@ fn test_programs_run_in_a_folder_with_a_blank_in_its_name() {
             && said.contains("two: test result: ok. module::\n"),
         "{said}"
     );
+}
+
+#[test]
+fn a_test_program_that_hangs_is_ended_and_its_log_is_shown() {
+    let folder = tempfile::tempdir().unwrap();
+    let (hang, programs) = (folder.path().join("hang"), folder.path().join("programs"));
+    std::fs::write(&hang, "echo 'test stuck has been running'; exec sleep 60\n").unwrap();
+    std::fs::write(&programs, format!("one\t/bin/sh\t{}\n", hang.display())).unwrap();
+    let mut command = Command::new("tests/lab/side-by-side");
+    command.arg("1").arg(programs).arg(folder.path().join("logs")).arg("3");
+    let output = command.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    let said = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(said, "test stuck has been running\n   one: ENDED after 3 s\n");
 }

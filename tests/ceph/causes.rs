@@ -59,10 +59,11 @@ fn a_full_data_pool_is_named_though_only_the_image_names_it() {
     node.lab.rbd(&["create", &spec, "--size", "8M", "--data-pool", "data"]);
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
     node.assert_healthy(vmid);
-    node.lab.ceph(&["osd", "pool", "set-quota", "data", "max_objects", "1"]);
+    // The objects come first: a write to a pool that is over its quota waits for ever.
     for object in ["a", "b"] {
         node.lab.rados(&["-p", "data", "create", object]);
     }
+    node.lab.ceph(&["osd", "pool", "set-quota", "data", "max_objects", "1"]);
     wait_until("the pool is full", Duration::from_secs(60), || {
         node.lab.ceph(&["health", "detail"]).contains("POOL_FULL")
     });

@@ -145,32 +145,40 @@ impl Lab {
         command
     }
 
+    /// The same, killed after five minutes. Ceph's programs wait for ever for a pool that is full
+    /// or paused, and the test would never end.
+    fn limited(&self, program: &str, arguments: &[&str]) -> Command {
+        let unlimited = self.command(program);
+        let mut command = Command::new("timeout");
+        command.args(["--foreground", "--verbose", "--signal=KILL", "300", program]);
+        command.args(unlimited.get_args()).args(arguments);
+        command.env_remove("CEPH_CONF").env_remove("CEPH_ARGS");
+        command
+    }
+
     /// Runs `rbd`, which must succeed.
     pub fn rbd(&self, arguments: &[&str]) -> String {
-        succeed(self.command("rbd").args(arguments))
+        succeed(&mut self.limited("rbd", arguments))
     }
 
     /// Runs `rbd`, which may fail.
     pub fn try_rbd(&self, arguments: &[&str]) -> Output {
-        self.command("rbd").args(arguments).output().unwrap()
+        self.limited("rbd", arguments).output().unwrap()
     }
 
     /// Runs `ceph`, which must succeed.
     pub fn ceph(&self, arguments: &[&str]) -> String {
-        succeed(self.command("ceph").args(arguments))
+        succeed(&mut self.limited("ceph", arguments))
     }
 
     /// Runs `rados`, which must succeed.
     pub fn rados(&self, arguments: &[&str]) -> String {
-        succeed(self.command("rados").args(arguments))
+        succeed(&mut self.limited("rados", arguments))
     }
 
     /// What `rbd ARGUMENTS --format json` says.
     pub fn rbd_json(&self, arguments: &[&str]) -> serde_json::Value {
-        serde_json::from_str(&succeed(
-            self.command("rbd").args(arguments).args(["--format", "json"]),
-        ))
-        .unwrap()
+        serde_json::from_str(&self.rbd(&[arguments, &["--format", "json"]].concat())).unwrap()
     }
 
     /// A new image in the pool `rbd`, of 8 MiB unless `options` say otherwise.
