@@ -1,4 +1,5 @@
-//! The `rbd-preflight` command: parse, run, exit code; nothing else but its version.
+//! The `rbd-preflight` binary: builds the version string, parses the arguments and runs the
+//! command.
 
 use rbd_preflight::commands::{self, cli};
 
@@ -10,10 +11,10 @@ fn main() -> ! {
 /// The commit that the program was built from, as build.rs found it.
 const COMMIT: [u8; 12] = include!(concat!(env!("OUT_DIR"), "/commit.in"));
 
-/// What `--version` prints after the program's name: `0.2.0 (1a2b3c4d5e6f)`, or `0.2.0` if the
-/// source had no git. Other nodes read the release up to the first blank.
+/// Returns what `--version` prints after the program's name: `0.2.0 (1a2b3c4d5e6f)`, or `0.2.0` if
+/// built outside a git checkout. Other nodes parse the release up to the first space.
 ///
-/// The build of a package names the commit in `RBD_PREFLIGHT_COMMIT`.
+/// Package builds pass the commit in `RBD_PREFLIGHT_COMMIT`.
 fn version() -> String {
     let release = env!("CARGO_PKG_VERSION");
     let found = std::str::from_utf8(&COMMIT).unwrap_or_default();
@@ -21,9 +22,9 @@ fn version() -> String {
     if commit.is_empty() { release.to_owned() } else { format!("{release} ({commit})") }
 }
 
-/// The commit in the last line of git's log of HEAD: `OLD NEW Name <mail> time message`.
+/// Extracts the commit from the last line of HEAD's reflog: `OLD NEW Name <mail> time message`.
 ///
-/// It runs in the compiler, so nothing else of the log gets into the program.
+/// It is evaluated at compile time, so the rest of the reflog does not end up in the binary.
 #[allow(dead_code)] // build.rs may have found the commit without that log
 const fn last_commit(log: &[u8]) -> [u8; 12] {
     let mut start = log.len().saturating_sub(1);

@@ -1,5 +1,5 @@
-//! The storages that Ceph does not serve at boot. All guests wait for the repair at boot, also
-//! those on local disks, so it skips the guests on these storages instead of running into timeouts.
+//! Finds the storages whose Ceph is unavailable at boot. All guests wait for the boot-time repair,
+//! even those on local disks, so it skips guests on these storages instead of waiting for timeouts.
 
 use crate::observe::ceph::liveness::{Absence, find_absent_pools};
 use crate::observe::ceph::sharing::share;
@@ -17,17 +17,17 @@ use crate::sys::side_by_side::for_each;
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The storages that are away, by their IDs.
+/// The unavailable storages, by storage ID.
 #[derive(Default)]
 pub struct AbsentStorages(BTreeMap<String, Absence>);
 
 impl AbsentStorages {
-    /// Probes all clusters of these guests at once. What cannot be read is not known to be away.
+    /// Probes all clusters of these guests in parallel. A read error does not count as unavailable.
     pub fn probe(root: &Root, vmids: &[u32]) -> Self {
         Self(find_absent_storages(root, vmids).unwrap_or_default())
     }
 
-    /// Whether Ceph is away, and none of these guests has disks that could be repaired.
+    /// Whether a storage is unavailable and none of these guests is left to repair.
     pub fn leave_no_work(&self, root: &Root, vmids: &[u32]) -> bool {
         let has_work = |disks: &Vec<Disk>| {
             !disks.is_empty() && !disks.iter().any(|disk| self.0.contains_key(&disk.storage))
@@ -35,8 +35,7 @@ impl AbsentStorages {
         !self.0.is_empty() && read_disks(root, vmids).is_ok_and(|all| !all.values().any(has_work))
     }
 
-    /// Returns the guests that have a disk on one of these storages, and says that they are
-    /// skipped.
+    /// Returns the guests that have a disk on one of these storages, and reports them as skipped.
     pub fn skip_guests(&self, root: &Root, vmids: &[u32]) -> BTreeSet<u32> {
         let mut skipped = BTreeSet::new();
         if self.0.is_empty() {

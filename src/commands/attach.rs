@@ -1,4 +1,4 @@
-//! `attach` and `detach`: make our snippet a guest's hookscript, and give back the one that it had.
+//! `attach` and `detach`: set our snippet as a guest's hookscript, or restore the previous one.
 
 use crate::act::attach_record::add_to_record;
 use crate::act::hookscript::set_hookscript;
@@ -39,10 +39,10 @@ use crate::sys::side_by_side::for_each;
 use anyhow::{Result, bail, ensure};
 use std::collections::BTreeSet;
 
-/// So many guests are changed at once: `qm set` takes a second or two, most of it Perl's start.
+/// The number of guests changed in parallel. `qm set` takes 1 to 2 s, mostly to start Perl.
 const AT_ONCE: usize = 4;
 
-/// Makes our snippet the hookscript of the guests named, and shows what was done to each.
+/// Sets our snippet as the hookscript of the selected guests, and prints the result for each.
 pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     if options.update {
         return update(root, options);
@@ -51,8 +51,8 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
         return place_snippet(root, options);
     }
     let here = Here::read(root, &options.guests)?;
-    let against = SnippetPlace::on(&here.storages, &options.storage)?.1;
-    let mut work = AttachPlan::plan(&here, |facts| {
+    let storage_warning = SnippetPlace::on(&here.storages, &options.storage)?.1;
+    let mut plan = AttachPlan::plan(&here, |facts| {
         let decide = if options.new { attach::attach_if_new } else { attach::attach };
         match decide(facts, &options.storage, &here.extent) {
             decision @ AttachDecision::Nothing(_) if options.new => decision,
@@ -60,46 +60,46 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
             decision => decision,
         }
     })?;
-    work.only_new = options.new;
-    // The timer runs every few minutes, and most runs have nothing to say or to ask other nodes.
+    plan.only_new = options.new;
+    // The timer runs every few minutes, and most runs need neither a report nor the other nodes.
     if options.new && !options.manner.dry_run && !options.manner.json {
-        work.guests.retain(|(_, decision)| {
+        plan.guests.retain(|(_, decision)| {
             matches!(decision, AttachDecision::Change(_) | AttachDecision::Refuse(_))
         });
-        if work.guests.is_empty() {
+        if plan.guests.is_empty() {
             outln!("No new guests to attach.");
-            return Ok(record_guests(root, &work.attached));
+            return Ok(record_guests(root, &plan.attached));
         }
     }
     if !options.new {
-        work.elsewhere(&here, "attach");
+        plan.elsewhere(&here, "attach");
     }
     if options.pause_on_error {
-        work.report.notes.push(Advice::AfterPauseOnError.text());
+        plan.report.notes.push(Advice::AfterPauseOnError.text());
     }
     if here.extent.all {
-        // Guests of other nodes may come here.
+        // Guests of other nodes may migrate here.
         let of_storage =
             |volid: &String| ours(volid).is_some_and(|ours| ours.storage == options.storage);
-        work.asked = here.asked()?.into_iter().filter(of_storage).collect();
+        plan.asked = here.asked()?.into_iter().filter(of_storage).collect();
     }
-    if !work.names().is_empty() {
-        work.report.notes.extend(against);
+    if !plan.names().is_empty() {
+        plan.report.notes.extend(storage_warning);
     }
-    let meant: BTreeSet<u32> = work.guests.iter().map(|(facts, _)| facts.vmid).collect();
-    let exit = work.attach(&here, options)?;
+    let selected: BTreeSet<u32> = plan.guests.iter().map(|(facts, _)| facts.vmid).collect();
+    let exit = plan.attach(&here, options)?;
     if !options.manner.dry_run {
-        record_running_guests(root, |vmid| meant.contains(&vmid));
+        record_running_guests(root, |vmid| selected.contains(&vmid));
     }
     Ok(exit)
 }
 
-/// Puts the snippet on this node's storage. The package's installation does this, so it needs
+/// Installs the snippet on this node's storage. This runs during package installation, so it needs
 /// neither quorum nor the other nodes.
 fn place_snippet(root: &Root, options: &Attach) -> Result<Exit> {
     let manner = &options.manner;
-    let (place, against) = SnippetPlace::on(&storage::load(root)?, &options.storage)?;
-    // It may lead to a storage that is not mounted at the moment.
+    let (place, storage_warning) = SnippetPlace::on(&storage::load(root)?, &options.storage)?;
+    // The link may point to a storage that is not mounted at the moment.
     ensure!(!place.is_dangling_link(root), "{} is a broken link; it is left as it is", place.path);
     let done = match place.is_there(root)? {
         true => "is at",
@@ -112,13 +112,13 @@ fn place_snippet(root: &Root, options: &Attach) -> Result<Exit> {
     };
     let snippets = vec![place.placed(format!("{done} {}", place.path))];
     let report =
-        AttachReport { snippets, notes: against.into_iter().collect(), ..AttachReport::default() };
+        AttachReport { snippets, notes: storage_warning.into_iter().collect(), ..AttachReport::default() };
     show(manner.json, || report.json(), |width| report.text(width));
     Ok(Exit::Ready)
 }
 
-/// Records guests, so that `attach --all --new` leaves them alone from now on. Warns, and returns
-/// an error, if one cannot be recorded.
+/// Records guests, so that `attach --all --new` leaves them alone from now on. Prints a warning and
+/// returns an error exit code if one cannot be recorded.
 fn record_guests<'a>(root: &Root, guests: impl IntoIterator<Item = &'a AttachFacts>) -> Exit {
     let mut exit = Exit::Ready;
     for AttachFacts { vmid, identity, .. } in guests {
@@ -131,7 +131,7 @@ fn record_guests<'a>(root: &Root, guests: impl IntoIterator<Item = &'a AttachFac
     exit
 }
 
-/// Updates what attached guests use. For a package's upgrade, so quiet if nothing is to do.
+/// `attach --update`. It runs during package upgrades, so it is silent if there is nothing to do.
 fn update(root: &Root, options: &Attach) -> Result<Exit> {
     if !root.has_pmxcfs() {
         return Ok(Exit::Ready);
@@ -147,7 +147,7 @@ fn update(root: &Root, options: &Attach) -> Result<Exit> {
 
 fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
     let here = Here::read(root, &GuestArguments { named: Vec::new(), all: true })?;
-    let mut work = AttachPlan::plan(&here, |facts| {
+    let mut plan = AttachPlan::plan(&here, |facts| {
         match facts.hookscript.as_ref().and_then(|had| ours(&had.volid)) {
             // A guest without RBD disks that is attached was attached on purpose.
             Some(ours) => {
@@ -157,51 +157,51 @@ fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
             None => AttachDecision::Nothing("not attached".to_owned()),
         }
     })?;
-    work.guests.retain(|(_, decision)| !matches!(decision, AttachDecision::Nothing(_)));
+    plan.guests.retain(|(_, decision)| !matches!(decision, AttachDecision::Nothing(_)));
     for volid in here.asked()? {
-        // A name on a storage that is gone is `doctor`'s business.
+        // `doctor` reports a hookscript on a storage that no longer exists.
         let Ok(place) = SnippetPlace::of(&here.storages, &volid) else { continue };
-        // One file that somebody has edited does not keep the others from being updated.
+        // One edited file must not keep the others from being updated.
         match place.is_there(root) {
-            Ok(_) => drop(work.asked.insert(volid)),
-            Err(error) => work.report.notes.push(error_text(&error)),
+            Ok(_) => drop(plan.asked.insert(volid)),
+            Err(error) => plan.report.notes.push(error_text(&error)),
         }
     }
-    let is_empty = work.guests.is_empty() && work.asked.is_empty() && work.report.notes.is_empty();
+    let is_empty = plan.guests.is_empty() && plan.asked.is_empty() && plan.report.notes.is_empty();
     if is_empty && !options.manner.json {
         return Ok(Exit::Ready);
     }
-    work.attach(&here, options)
+    plan.attach(&here, options)
 }
 
-/// Gives the guests named their earlier hookscript back, or none.
+/// Restores the previous hookscript of the selected guests, or unsets it if they had none.
 pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
     let here = Here::read(root, &options.guests)?;
-    let mut work = AttachPlan::plan(&here, |facts| attach::detach(facts, &here.extent))?;
-    let own = work.guests.iter().filter(|(facts, _)| facts.node == here.extent.node);
+    let mut plan = AttachPlan::plan(&here, |facts| attach::detach(facts, &here.extent))?;
+    let own = plan.guests.iter().filter(|(facts, _)| facts.node == here.extent.node);
     let own: Vec<AttachFacts> = own.map(|(facts, _)| facts.clone()).collect();
     if here.extent.all {
-        work.guests.retain(|(_, decision)| !matches!(decision, AttachDecision::Nothing(_)));
+        plan.guests.retain(|(_, decision)| !matches!(decision, AttachDecision::Nothing(_)));
     }
-    work.elsewhere(&here, "detach");
-    work.describe_plan("detached");
+    plan.elsewhere(&here, "detach");
+    plan.describe_plan("detached");
     if options.manner.dry_run {
         let source = |vmid| format!("detach {vmid}");
         show(
             options.manner.json,
-            || work.report.json(),
-            |width| work.report.script(Some(&source), width),
+            || plan.report.json(),
+            |width| plan.report.script(Some(&source), width),
         );
         return Ok(Exit::Ready);
     }
-    work.confirm(&options.manner, false)?;
-    // First, so that the timer never finds a detached guest without its record.
+    plan.confirm(&options.manner, false)?;
+    // Record first, so that the timer never mistakes a detached guest for a new one.
     record_guests(root, &own);
-    work.carry_out(root, "detached");
-    Ok(work.show(&options.manner))
+    plan.carry_out(root, "detached");
+    Ok(plan.show(&options.manner))
 }
 
-/// What is read before anything is decided.
+/// The node's state and the selected guests, read once before planning.
 struct Here<'a> {
     root: &'a Root,
     vmids: BTreeSet<u32>,
@@ -227,7 +227,8 @@ impl<'a> Here<'a> {
         Ok(Self { root, vmids, others, storages, settings, extent })
     }
 
-    /// The names of our snippet that the cluster's guests ask for. An unreadable one asks for none.
+    /// Returns our snippet's volume IDs that any guest in the cluster uses. Skips unreadable
+    /// guests.
     fn asked(&self) -> Result<BTreeSet<String>> {
         let guests = all_guests(self.root)?.into_iter();
         let asked =
@@ -276,7 +277,7 @@ fn is_recorded(root: &Root, vmid: u32, guest: &RecordedGuest) -> Result<Same, St
     AttachRecord::read(root, vmid).map(|record| record.has(guest)).map_err(|why| why.to_string())
 }
 
-/// Why a guest's config may name RBD disks that are not among its disks.
+/// Returns why the guest's config may have RBD disks that are missing from `guest.disks`.
 fn unseen_disks(guest: &Guest) -> Option<String> {
     if guest.parser_dies.is_some() {
         return Some("Proxmox VE cannot read its config".to_owned());
@@ -287,14 +288,14 @@ fn unseen_disks(guest: &Guest) -> Option<String> {
     Some(format!("the storage `{}` of {} is missing in storage.cfg", missing.storage, missing.key))
 }
 
-/// What is to be done, and the report that it becomes.
+/// The planned change for each guest, and the report on it.
 struct AttachPlan {
     guests: Vec<(AttachFacts, AttachDecision)>,
-    /// Names of our snippet that guests ask for besides.
+    /// Further volume IDs of our snippet that guests in the cluster use.
     asked: BTreeSet<String>,
-    /// This node's guests that are attached, whether or not anything is to be done for them.
+    /// This node's attached guests, whether or not they need a change.
     attached: Vec<AttachFacts>,
-    /// Whether a guest is only changed as long as it is not in the record.
+    /// Whether to change only guests that are not yet in the attach record.
     only_new: bool,
     report: AttachReport,
 }
@@ -309,7 +310,7 @@ impl AttachPlan {
         Ok(Self { guests, asked: BTreeSet::new(), attached, only_new: false, report })
     }
 
-    /// What to know before templates are attached, if any is to be.
+    /// Returns a warning if the plan attaches any templates.
     fn template_warning(&self) -> Option<String> {
         let is_to_attach = |(facts, decision): &&(AttachFacts, AttachDecision)| {
             facts.is_template
@@ -332,13 +333,13 @@ impl AttachPlan {
         })
     }
 
-    /// The names of our snippet that guests ask for, or are to ask for.
+    /// Returns our snippet's volume IDs that guests use now, or will use after the change.
     fn names(&self) -> BTreeSet<&String> {
         let names = self.guests.iter().filter_map(|(facts, decision)| {
-            let has = facts.hookscript.as_ref().map(|script| &script.volid);
+            let current = facts.hookscript.as_ref().map(|script| &script.volid);
             match decision {
-                AttachDecision::Change(steps) => steps.iter().find_map(AttachStep::sets).or(has),
-                AttachDecision::Nothing(_) => has,
+                AttachDecision::Change(steps) => steps.iter().find_map(AttachStep::sets).or(current),
+                AttachDecision::Nothing(_) => current,
                 AttachDecision::Skip(_) | AttachDecision::Refuse(_) => None,
             }
         });
@@ -357,8 +358,8 @@ impl AttachPlan {
         }
     }
 
-    /// Puts the snippet on every node, then attaches the guests. Proxmox VE neither starts nor
-    /// moves them to a node that lacks it, so until then no guest is changed.
+    /// Installs the snippet on every node, then attaches the guests. The order matters: Proxmox VE
+    /// can neither start a guest on nor migrate it to a node that lacks its hookscript.
     fn attach(mut self, here: &Here<'_>, options: &Attach) -> Result<Exit> {
         let (root, manner) = (here.root, &options.manner);
         self.report.nodes = other_nodes::ask(root, &self.places(&here.storages)?, Errand::Ask);
@@ -424,8 +425,8 @@ impl AttachPlan {
         Ok(if self.only_new && exit == Exit::Ready { recorded } else { exit })
     }
 
-    /// Leaves out the guests that need another copy of the snippet than the package's, while a node
-    /// is offline: they might not start there, and nobody reads the timer's warnings.
+    /// While a node is offline, skips guests that need a copy of the snippet other than the
+    /// packaged one. They might not start on that node, and warnings from the timer go unread.
     fn wait_for_offline_nodes(&mut self) {
         let Some(offline) = self.report.nodes.iter().find(|node| !node.online) else { return };
         let needs_copy = |step: &AttachStep| step.sets().is_some_and(|volid| volid != ON_LOCAL);
@@ -438,7 +439,7 @@ impl AttachPlan {
         }
     }
 
-    /// Takes back what would make guests ask for a snippet that a node does not have.
+    /// Refuses to attach guests if a node lacks the snippet or the program.
     fn refuse_if_unprepared(&mut self, not_found: Option<&str>) {
         let unprepared = self.report.nodes.iter().filter(|node| node.is_unprepared());
         let nodes = listed(unprepared.map(|node| &node.node).collect::<BTreeSet<_>>());
@@ -469,9 +470,9 @@ impl AttachPlan {
             self.guests.iter().map(|(facts, decision)| planned(facts, decision, done)).collect();
     }
 
-    /// Asks before anything is changed; `files`: the snippet is to be written somewhere.
-    fn confirm(&self, manner: &ChangeOptions, files: bool) -> Result<()> {
-        if files || self.report.guests.iter().any(|row| row.outcome == AttachOutcome::Planned) {
+    /// Asks for confirmation if there is anything to change, in a guest or in a snippet file.
+    fn confirm(&self, manner: &ChangeOptions, writes_snippet: bool) -> Result<()> {
+        if writes_snippet || self.report.guests.iter().any(|row| row.outcome == AttachOutcome::Planned) {
             confirm(manner.yes, || {
                 format!("This will be done:\n{}", self.report.script(None, stderr_width()))
             })?;
@@ -484,12 +485,12 @@ impl AttachPlan {
         let guests = self.guests.iter().zip(&mut self.report.guests);
         for_each(guests, AT_ONCE, |((facts, decision), row)| {
             let AttachDecision::Change(steps) = decision else { return };
-            // Asking the other nodes takes time, in which somebody may have detached it.
+            // Querying the other nodes takes time, and the guest may have been detached since.
             if only_new && is_recorded(root, facts.vmid, &facts.identity) != Ok(Same::No) {
                 row.outcome = AttachOutcome::Skipped;
                 row.text = "it has just been attached or detached".to_owned();
             } else {
-                // Until it has said itself how it went.
+                // Assume failure until the real result is known, in case of a panic.
                 row.outcome = AttachOutcome::Failed;
                 row.text = "rbd-preflight itself failed; see stderr".to_owned();
                 take_all(root, facts, steps, done, row);
@@ -503,7 +504,7 @@ impl AttachPlan {
     }
 }
 
-/// The command that plans the same change for one guest.
+/// Returns the command line that plans the same change for one guest.
 fn command_for(options: &Attach, vmid: u32) -> String {
     let command = match options.storage.as_str() {
         _ if options.update => "attach --update".to_owned(),
@@ -558,7 +559,7 @@ fn take_all(
     }
 }
 
-/// The config says what it should; the earlier script that is called by what it says.
+/// Checks that the config was changed as planned, and returns the chained hookscript, if any.
 fn verify(root: &Root, facts: &AttachFacts, steps: &[AttachStep]) -> Result<Option<String>> {
     let guest = load(root, facts.vmid)?.0;
     let found = &guest.hookscript;
@@ -602,7 +603,7 @@ fn describe(done: &str, steps: &[AttachStep], earlier: Option<&str>) -> String {
     }
 }
 
-/// What keeps `rescue` from saving such a guest.
+/// Returns a hint if a disk's cache mode would keep `rescue` from working on this guest.
 fn cache_hint(pausing: &Pausing) -> String {
     match pausing.cached.as_slice() {
         [] => String::new(),
@@ -612,7 +613,7 @@ fn cache_hint(pausing: &Pausing) -> String {
     }
 }
 
-/// PVE's words for a lock that it did not get in time (`PVE::Tools::lock_file_full`).
+/// Classifies an error. "can't lock file" is the lock timeout of `PVE::Tools::lock_file_full`.
 fn failure(error: &anyhow::Error) -> (AttachOutcome, String) {
     match error.downcast_ref::<Failed>() {
         Some(failed) if failed.stderr.contains("can't lock file") => (

@@ -1,4 +1,4 @@
-//! `check`: what would stop a start, and what repair would do. Reads only.
+//! `check`: reports what would block a start, and what `repair` would do. Read-only.
 
 use crate::act::session::GuestSession;
 use crate::commands::checker::Checker;
@@ -29,13 +29,13 @@ use std::cmp::Reverse;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a process to close a disk's device, and the pause between two looks.
+/// How long to wait for a process to close a disk's device, and the interval between checks.
 const MOMENT: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(500);
-/// A second look is taken a little later than it may be: what was seen is counted in whole seconds.
+/// Extra delay before the second survey, because observation times are stored in whole seconds.
 const CLOCKS: Duration = Duration::from_millis(1100);
 
-/// Checks each guest and prints its report; the exit code is the gravest.
+/// Checks each guest and prints its report. Returns the most severe exit code.
 pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
     let asks_for_many = [options.guests.all, options.cluster, options.here, options.prometheus];
     // An administrator who names a guest wants it checked, whatever its mode.
@@ -56,7 +56,7 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
     };
     refuse_unmatched_storage(root, std::slice::from_ref(&report), options)?;
     if !wanted(&report, &options.filter) {
-        // As with many guests of which none is shown.
+        // Same result as when the filter hides all of several guests.
         let title = plain(&text::title(&report.survey.guest));
         let text = |_| format!("{title} is {}, and not shown\n", report.verdict());
         show(options.json, || report::many_guests::json(&GuestReports::default()), text);
@@ -71,7 +71,7 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
     Ok(report.outlook().exit())
 }
 
-/// Refuses a `--storage` that can match nothing: a slip would keep a monitoring job green for ever.
+/// Rejects a `--storage` that cannot match, because a typo would keep monitoring green forever.
 fn refuse_unmatched_storage(
     root: &Root,
     reports: &[GuestReport],
@@ -99,8 +99,8 @@ fn is_on(report: &GuestReport, storage: &str) -> bool {
 fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> {
     ensure!(options.save_survey.is_none(), "--save-survey works for one guest at a time");
     let (began, at) = (Instant::now(), time::now().as_secs());
-    let manner = LookOptions {
-        // A rehearsal sets an upper limit: a silent cluster takes no longer than usual.
+    let survey_options = LookOptions {
+        // For a rehearsal it is only an upper limit, so a dead cluster takes no longer than usual.
         deadline: options.deadline.filter(|_| !options.here).map(Duration::from_secs),
         at_most: options.deadline.filter(|_| options.here).map(Duration::from_secs),
         patient: false,
@@ -108,24 +108,24 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         orphans: options.guests.all || options.cluster,
         quiet: options.quiet || options.json || options.prometheus,
     };
-    let mut seen = if options.here {
-        here::look_at_this_node(root, manner)?
+    let mut results = if options.here {
+        here::look_at_this_node(root, survey_options)?
     } else {
         let files = match options.cluster {
             true => all_guests(root)?,
             false => guests::files(root, &options.guests)?,
         };
         let judge = |survey, policy: &Policy| checker.judge(survey, policy);
-        many_guests::look_at_guests(root, &files, manner, &judge)?
+        many_guests::look_at_guests(root, &files, survey_options, &judge)?
     };
-    refuse_unmatched_storage(root, &seen.reports, options)?;
-    seen.reports.retain(|report| wanted(report, &options.filter));
-    seen.reports.sort_by_key(|report| (Reverse(report.verdict()), report.survey.guest.vmid));
+    refuse_unmatched_storage(root, &results.reports, options)?;
+    results.reports.retain(|report| wanted(report, &options.filter));
+    results.reports.sort_by_key(|report| (Reverse(report.verdict()), report.survey.guest.vmid));
     if options.json {
         let value = if options.here {
-            report::many_guests::here(&seen, &here::speaker(root)?)
+            report::many_guests::here(&results, &here::speaker(root)?)
         } else {
-            report::many_guests::json(&seen)
+            report::many_guests::json(&results)
         };
         outln!("{}", json::printed(&value));
     } else if options.prometheus {
@@ -135,13 +135,13 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         });
         let nodes =
             if options.guests.all { other_nodes::ask_for_attached(root, left) } else { Vec::new() };
-        out!("{}", report::prometheus::metrics_text(&seen, &nodes, at, took));
+        out!("{}", report::prometheus::metrics_text(&results, &nodes, at, took));
         return Ok(Exit::Ready);
     } else {
-        print_many(checker, &seen, options);
+        print_many(checker, &results, options);
     }
-    let unread = if seen.unread.is_empty() { Exit::Ready } else { Exit::Error };
-    Ok(gravest(seen.reports.iter().map(|report| report.outlook().exit()).chain([unread])))
+    let unread = if results.unread.is_empty() { Exit::Ready } else { Exit::Error };
+    Ok(gravest(results.reports.iter().map(|report| report.outlook().exit()).chain([unread])))
 }
 
 fn wanted(report: &GuestReport, filter: &CheckFilter) -> bool {
@@ -151,11 +151,11 @@ fn wanted(report: &GuestReport, filter: &CheckFilter) -> bool {
         && filter.code.is_none_or(found)
 }
 
-/// The table, then with `--verbose` each guest's report; of named guests the reports alone.
-fn print_many(checker: &Checker, seen: &GuestReports, options: &CheckOptions) {
+/// Prints the table, plus each guest's report with `--verbose`. Named guests get only the reports.
+fn print_many(checker: &Checker, results: &GuestReports, options: &CheckOptions) {
     let named = !options.guests.named.is_empty();
     if !named {
-        out!("{}", report::many_guests::guests_text(seen, options.quiet, width()));
+        out!("{}", report::many_guests::guests_text(results, options.quiet, width()));
         let status = options.guests.all.then(|| checker.files.boot_status()).flatten();
         let lines = status.iter().flat_map(report::deferred_starts::status_lines);
         let lines: String =
@@ -165,19 +165,19 @@ fn print_many(checker: &Checker, seen: &GuestReports, options: &CheckOptions) {
         }
     }
     if named || options.verbose {
-        for report in &seen.reports {
+        for report in &results.reports {
             if !named {
                 outln!();
             }
             out!("{}", in_words(report, options.verbose));
         }
-        for finding in &seen.findings {
+        for finding in &results.findings {
             let image = plain(finding.image.as_deref().unwrap_or_default());
             outln!("{image}: {}", text::finding_line(finding));
         }
     }
     if named {
-        for guest in &seen.unread {
+        for guest in &results.unread {
             errln!("rbd-preflight: guest {}: {}", guest.file.vmid, plain(&guest.error));
         }
     }
@@ -190,7 +190,7 @@ fn of_guest(
     options: &CheckOptions,
 ) -> Result<GuestReport> {
     let mut session = GuestSession::open(root, vmid)?;
-    // The disks are read as with `mode: check`, and judged by the settings as they are.
+    // Read the disks as if `mode: check` were set, but assess them with the real settings.
     let policy = session.policy.clone();
     let settings = &mut session.policy.settings;
     for disks in settings.storages.values_mut().chain([&mut settings.general]) {
@@ -203,13 +203,13 @@ fn of_guest(
     let end = end.min(time::since_boot() + MOMENT);
     while report.findings.iter().any(Finding::is_a_moment) && time::since_boot() + PAUSE < end {
         std::thread::sleep(PAUSE);
-        // If the config has changed meanwhile, the report is true of the guest as it was.
+        // If the config has changed in the meantime, keep the report on the old config.
         let Some(survey) = session.observe_node(&report.survey)? else { break };
         report = assess(survey, &session.policy);
     }
-    let second = report.survey.disks.iter().filter_map(device::second_look_in).max();
-    let second = second.map(|seconds| Duration::from_secs(seconds) + CLOCKS);
-    if let Some(wait) = second.filter(|wait| *wait < deadline) {
+    let recheck_in = report.survey.disks.iter().filter_map(device::second_look_in).max();
+    let recheck_in = recheck_in.map(|seconds| Duration::from_secs(seconds) + CLOCKS);
+    if let Some(wait) = recheck_in.filter(|wait| *wait < deadline) {
         std::thread::sleep(wait);
         report = assess(session.observe(deadline)?, &session.policy);
     }
@@ -220,7 +220,7 @@ fn of_guest(
     Ok(report)
 }
 
-/// A guest's report for people, with what to do next.
+/// Formats a guest's report as text, followed by the suggested next step.
 fn in_words(report: &GuestReport, verbose: bool) -> String {
     let detail = if verbose { Detail::Full } else { Detail::Short };
     let next = text::next_step(report);
@@ -235,10 +235,10 @@ fn of_saved(file: &Path) -> Result<GuestReport> {
     Ok(assess(survey, &policy))
 }
 
-/// Writes a survey whole or not at all.
+/// Writes a survey atomically.
 fn save(file: &Path, survey: &Survey) -> Result<()> {
     let write = || -> Result<()> {
-        // A planted link is not followed, and neither it nor a device (`/dev/stdout`) is replaced.
+        // Never follow a planted symlink, and never replace a symlink or device (`/dev/stdout`).
         let is_other = std::fs::symlink_metadata(file).is_ok_and(|meta| !meta.is_file());
         ensure!(!is_other, "that is not a regular file; name another one");
         let mut text = serde_json::to_vec_pretty(survey)?;

@@ -1,5 +1,5 @@
-//! What `check` adds to a survey before it is judged. No command that starts or repairs a guest
-//! reads any of it.
+//! Adds the facts that only `check` uses to a survey, then assesses it. Commands that start or
+//! repair a guest do not read them.
 
 use crate::commands::node_files::NodeFiles;
 use crate::observe::beyond_disks::NodeResources;
@@ -53,7 +53,7 @@ impl<'a> Checker<'a> {
         Some(resources.for_check(guest, file, self.files.task_logs()))
     }
 
-    /// Each `mode: off` that holds for the guest or some of its disks, with its file and line.
+    /// Returns each `mode: off` that applies to the guest or its disks, with its file and line.
     fn modes_off(&self, vmid: u32, policy: &Policy) -> Vec<ModeOff> {
         let off = policy.settings.storages.iter().filter(|(_, disks)| disks.mode == Mode::Off);
         let mut storages: Vec<Option<&str>> = off.map(|(id, _)| Some(id.as_str())).collect();

@@ -1,4 +1,4 @@
-//! The command line: every clap type there is.
+//! The command line: all clap definitions and value parsers.
 
 use crate::act::hook::phase::HookPhase;
 use crate::diagnose::defaults;
@@ -91,12 +91,12 @@ pub enum CliCommand {
     Hook(Hook),
 }
 
-/// A guest as people name it.
+/// A guest as given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuestName {
-    /// By its number.
+    /// By its VMID.
     Vmid(u32),
-    /// By the name that its config gives it. Several guests may have the same.
+    /// By the name in its config, which need not be unique.
     Name(String),
 }
 
@@ -162,9 +162,9 @@ pub struct CheckFilter {
     pub code: Option<Code>,
 }
 
-/// A finding by its name.
+/// Parses a finding code.
 fn code(text: &str) -> Result<Code, String> {
-    // On such kernels these features are unsupported as well.
+    // Kernels that raised a retired code also report the features as unsupported.
     let retired = || RETIRED.contains(&text).then_some(Code::FeaturesUnsupported);
     Code::from_name(text).or_else(retired).ok_or_else(|| {
         match nearest(text, Code::all().map(Code::name)) {
@@ -513,13 +513,13 @@ pub struct Hook {
     pub phase: HookPhase,
 }
 
-/// Words that ask how a guest stands. None of them may be answered with `start`.
+/// Words that ask for a guest's status. They suggest `check`, never the similar-looking `start`.
 const STATUS: [&str; 5] = ["status", "state", "stat", "show", "info"];
 
-/// Reads a command line. `help [COMMAND]` is `-h`, and a guest without a command is checked.
+/// Parses a command line. `help [COMMAND]` means `-h`, and a guest alone means `check`.
 ///
 /// # Errors
-/// It is none of ours; the error prints what is.
+/// Fails if the command line is invalid. The error prints the correct usage.
 pub fn parse(
     words: impl IntoIterator<Item = OsString>,
     version: &'static str,
@@ -551,19 +551,19 @@ pub fn parse(
     Err(error)
 }
 
-/// As `Cli::try_parse_from`, which knows the release alone.
+/// Like `Cli::try_parse_from`, but with a version string that includes the commit.
 fn parse_once(words: &[OsString], version: &'static str) -> Result<Cli, clap::Error> {
     let matches = Cli::command().version(version).try_get_matches_from(words)?;
     Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))
 }
 
-/// Whether a variable says yes. Any other word may be a "no": `never`, `disabled`.
+/// Parses a boolean environment variable. Unknown words (`never`, `disabled`) mean no.
 fn is_yes(text: &str) -> Result<bool, Infallible> {
     let text = text.trim().to_lowercase();
     Ok(["yes", "y", "true", "t", "on", "1"].contains(&text.as_str()))
 }
 
-/// A guest's number: 100 to 999999999 (`PVE::JSONSchema`, `pve-vmid`).
+/// Parses a VMID: 100 to 999999999 (`PVE::JSONSchema`, `pve-vmid`).
 fn vmid(text: &str) -> Result<u32, String> {
     match text.parse() {
         Ok(vmid @ 100..=999_999_999) => Ok(vmid),
@@ -571,7 +571,7 @@ fn vmid(text: &str) -> Result<u32, String> {
     }
 }
 
-/// A time within these seconds, as the settings take it: `120` or `2m`.
+/// Returns a parser for a duration within `range` seconds, written as in the settings: `120`, `2m`.
 fn seconds(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
     move |text| {
         let (least, most) = (range.start(), range.end());
@@ -580,20 +580,20 @@ fn seconds(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> +
     }
 }
 
-/// The number in `VM 100`, `vm-100` or `ct:100`, as people read a guest's line aloud.
+/// Extracts the VMID from informal spellings such as `VM 100`, `vm-100` or `ct:100`.
 pub fn spoken_vmid(text: &str) -> Option<u32> {
     let text = text.to_ascii_lowercase();
     let number = text.strip_prefix("vm").or_else(|| text.strip_prefix("ct"))?;
     vmid(number.trim_start_matches([' ', '-', ':', '_'])).ok()
 }
 
-/// A guest's number or name. What is all digits is a number.
+/// Parses a VMID or a guest name. A string of digits is always a VMID.
 fn guest(text: &str) -> Result<GuestName, String> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
         return vmid(text).map(GuestName::Vmid);
     }
     let plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-    // No guest can have another sign in its name.
+    // Guest names cannot contain any other characters.
     match spoken_vmid(text) {
         _ if plain => Ok(GuestName::Name(text.to_owned())),
         Some(vmid) => Ok(GuestName::Vmid(vmid)),
@@ -601,7 +601,7 @@ fn guest(text: &str) -> Result<GuestName, String> {
     }
 }
 
-/// Every word is a phase: a later Proxmox VE may have new ones.
+/// Accepts any phase, because a later Proxmox VE may add new ones.
 fn hook_phase(text: &str) -> Result<HookPhase, String> {
     Ok(HookPhase::from(text))
 }

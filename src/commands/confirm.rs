@@ -1,4 +1,4 @@
-//! What comes before a change: the question, and the wait for quorum.
+//! The confirmation prompt and the wait for quorum, which both come before a change.
 
 use crate::observe::pve::node::{is_clustered, pve_has_quorum, quorate};
 use crate::sys::exit::{Coded, Exit};
@@ -9,7 +9,7 @@ use std::io::{IsTerminal, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Shows what is to be done and asks on a terminal, unless `yes`. Without one nothing is done.
+/// Shows the plan and asks for confirmation, unless `yes` is set. Fails if there is no terminal.
 pub fn confirm(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
     if yes {
         return Ok(());
@@ -29,16 +29,16 @@ pub fn confirm(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
     }
 }
 
-/// Between two checks. It adds to the time for which the repair at boot holds up all guests.
+/// The polling interval. It adds to the time for which the boot-time repair delays all guests.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long the cluster's members may be unknown though Proxmox VE has quorum. It starts guests
-/// then, so nobody's start waits for longer; the gate before each change asks again.
+/// How long to wait for the member list once Proxmox VE has quorum. It starts guests from then on,
+/// so they must not be delayed longer. Quorum is checked again before each change.
 const DOUBT: Duration = Duration::from_secs(15);
-/// pmxcfs has quorum once corosync says so, and takes over the other nodes' changes right after
-/// (`dfsm`, "all data is up to date"): until then /etc/pve is what it was when this node went down.
+/// pmxcfs has quorum as soon as corosync does, and syncs the other nodes' changes right after
+/// (`dfsm`, "all data is up to date"). Until then /etc/pve is as it was when this node went down.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// Returns when Proxmox VE would start guests and /etc/pve is the cluster's.
+/// Waits until Proxmox VE would start guests and /etc/pve is in sync with the cluster.
 pub fn await_quorum(root: &Root) {
     FreshQuorum::wait(root).settle(root);
 }
@@ -65,7 +65,7 @@ impl FreshQuorum {
         Self { is_confirmed: is_quorate(root), since: Instant::now() }
     }
 
-    /// Returns when /etc/pve is the cluster's. The time since [`Self::wait`] counts towards that.
+    /// Waits until /etc/pve is in sync. The time since [`Self::wait`] counts towards the wait.
     pub fn settle(self, root: &Root) {
         while !is_quorate(root) && self.since.elapsed() < DOUBT {
             sleep(PAUSE);

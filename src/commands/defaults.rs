@@ -1,4 +1,5 @@
-//! `defaults`: what features new images get. `--set` changes that in ceph.conf or the monitors.
+//! `defaults`: shows the default features of new images. `--set` changes them in ceph.conf or in
+//! the monitors' config database.
 
 use crate::act::ceph_conf::CONF;
 use crate::act::default_features::set_default;
@@ -34,7 +35,7 @@ use serde_json::{Value, json};
 use std::io::Write;
 use std::time::Duration;
 
-/// Shows what holds; with `--set` changes it first.
+/// Shows the effective defaults, after changing them if `--set` is given.
 pub fn show_or_set_defaults(root: &Root, options: &Defaults) -> Result<Exit> {
     let node = ThisNode::read(root)?;
     if let Some(wanted) = options.set {
@@ -43,19 +44,19 @@ pub fn show_or_set_defaults(root: &Root, options: &Defaults) -> Result<Exit> {
     if options.manner.dry_run || options.manner.yes {
         return Err(Coded::error(Exit::Usage, "--dry-run and --yes only work with --set"));
     }
-    let places = node.look()?;
-    let text = |width| report(&places, &node.kernel, width);
-    show(options.manner.json, || json(&places, &node.kernel), text);
+    let defaults = node.look()?;
+    let text = |width| report(&defaults, &node.kernel, width);
+    show(options.manner.json, || json(&defaults, &node.kernel), text);
     let is_read = |place: &UserDefaults| matches!(place.effective(), (Reading::Known(_), None));
-    Ok(if places.iter().all(is_read) { Exit::Ready } else { Exit::Error })
+    Ok(if defaults.iter().all(is_read) { Exit::Ready } else { Exit::Error })
 }
 
-/// This node, and how it reaches clusters.
+/// This node's kernel and its connections to Ceph clusters.
 struct ThisNode<'a> {
     root: &'a Root,
     kernel: KernelFacts,
     limit: Duration,
-    /// Each way to a cluster, with the storages that are reached so and their pools.
+    /// Each distinct connection, with the storages that use it and their pools.
     ways: Vec<ClusterAccess>,
 }
 
@@ -90,7 +91,7 @@ impl<'a> ThisNode<'a> {
         Ok(Self { root, kernel: kernel::gather(root), limit, ways })
     }
 
-    /// Asks every cluster at once.
+    /// Queries all clusters in parallel.
     fn look(&self) -> Result<Vec<UserDefaults>, Failure> {
         for_each(&self.ways, usize::MAX, |way| self.ask(way)).into_iter().collect()
     }
@@ -98,7 +99,7 @@ impl<'a> ThisNode<'a> {
     fn ask(&self, way: &ClusterAccess) -> UserDefaults {
         let connection = way.connection.clone();
         let seen = read_defaults(&connection, &way.pools, self.limit);
-        // Where a connection names none, Ceph reads this one.
+        // Ceph's default, for a connection that names no config file.
         let conf = connection.conf.clone().unwrap_or_else(|| "/etc/ceph/ceph.conf".to_owned());
         let text = std::fs::read(&conf).unwrap_or_default();
         let lines = settings(&String::from_utf8_lossy(&text), OPTION);
@@ -106,7 +107,7 @@ impl<'a> ThisNode<'a> {
         UserDefaults { storages: way.storages.clone(), connection, conf, seen, source }
     }
 
-    /// The users that reach this cluster's own Ceph.
+    /// Returns the Ceph users that connect to the Ceph cluster managed by Proxmox VE.
     fn own_users(&self) -> Vec<String> {
         let own = self.ways.iter().filter(|way| way.connection.mon_host.is_none());
         let mut users: Vec<String> =
@@ -123,7 +124,7 @@ impl ClusterAccess {
     }
 }
 
-/// Sets the features that new images get, after a question unless `--yes`.
+/// Sets the default features of new images. Asks for confirmation unless `--yes` is given.
 fn set(node: &ThisNode<'_>, wanted: Features, options: &Defaults) -> Result<Exit> {
     may(node, wanted)?;
     let change = if options.mon { by_monitors(node, wanted)? } else { in_conf(node, wanted)? };
@@ -140,18 +141,18 @@ fn set(node: &ThisNode<'_>, wanted: Features, options: &Defaults) -> Result<Exit
     } else {
         ("Nothing to do: it is already set.".to_owned(), json!({ "state": "nothing" }))
     };
-    let places = node.look()?;
+    let defaults = node.look()?;
     let json = || {
-        let mut value = json(&places, &node.kernel);
+        let mut value = json(&defaults, &node.kernel);
         value["change"] = made;
         value
     };
-    let text = |width| format!("{}\n{}", report(&places, &node.kernel, width), lines(&text, width));
+    let text = |width| format!("{}\n{}", report(&defaults, &node.kernel, width), lines(&text, width));
     show(manner.json, json, text);
     Ok(Exit::Ready)
 }
 
-/// New images would have to be fit for this node's kernel, and /etc/pve fit to be written.
+/// Fails unless this node's kernel supports the features and /etc/pve is writable.
 fn may(node: &ThisNode<'_>, wanted: Features) -> Result<()> {
     match &node.kernel.supported {
         Reading::Known(supported) if supported.contains(wanted) => has_quorum(node.root),
@@ -167,14 +168,14 @@ fn may(node: &ThisNode<'_>, wanted: Features) -> Result<()> {
 
 fn in_conf(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefault>> {
     let file = node.root.path(CONF);
-    let told = || format!("cannot read {CONF}: does this cluster have its own Ceph?");
-    ensure!(file.symlink_metadata().with_context(told)?.is_file(), "{CONF} is not a regular file");
-    let old = std::fs::read_to_string(&file).with_context(told)?;
+    let read_error = || format!("cannot read {CONF}: does this cluster have its own Ceph?");
+    ensure!(file.symlink_metadata().with_context(read_error)?.is_file(), "{CONF} is not a regular file");
+    let old = std::fs::read_to_string(&file).with_context(read_error)?;
     let lines = settings(&old, OPTION);
     let users = node.own_users();
     for user in &users {
-        if let Some(near) = overruled(&lines, user) {
-            let (number, section) = (near.line, &near.section);
+        if let Some(stronger) = overruled(&lines, user) {
+            let (number, section) = (stronger.line, &stronger.section);
             return refuse(format!(
                 "line {number} of {CONF}, in [{section}], sets it for client.{user} and overrides \
                     [global]: {}",
@@ -197,11 +198,11 @@ fn in_conf(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefault>> 
     Ok(Some(NewDefault::File { file, old, new }))
 }
 
-/// By this file, new images get what is wanted, as librbd itself says.
+/// Checks with librbd that this config file gives each user the wanted default features.
 fn hold(conf: &str, wanted: Features, users: &[String]) -> Result<()> {
     for user in users {
-        let taken = in_file(Some(Some(conf)), user)?;
-        ensure!(taken == wanted, "as client.{user}, Ceph would read it as {taken}");
+        let effective = in_file(Some(Some(conf)), user)?;
+        ensure!(effective == wanted, "as client.{user}, Ceph would read it as {effective}");
     }
     Ok(())
 }
@@ -222,18 +223,18 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
     let held = read_defaults(&connection, &[], node.limit).cluster.take()?.held.take();
     let held =
         held.with_context(|| format!("the monitors' value of {OPTION} could not be read"))?;
-    if let Some(near) =
+    if let Some(specific) =
         held.iter().find(|held| held.section.starts_with("client") || !held.mask.is_empty())
     {
-        let mask = if near.mask.is_empty() { String::new() } else { format!("/{}", near.mask) };
-        let section = &near.section;
+        let mask = if specific.mask.is_empty() { String::new() } else { format!("/{}", specific.mask) };
+        let section = &specific.section;
         let command = format!("ceph config rm {section}{mask} {OPTION}");
         let remove = Advice::RemoveStrongerDefault { command }.text();
         return refuse(format!("the monitors have a more specific value for {section}: {remove}"));
     }
-    let is_it =
+    let is_wanted =
         |held: &HeldOption| held.section == "global" && parse_features(&held.value) == Some(wanted);
-    if held.iter().any(is_it) {
+    if held.iter().any(is_wanted) {
         return Ok(None);
     }
     let keyring = connection.keyring.unwrap_or_default();
@@ -242,21 +243,21 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
 }
 
 impl NewDefault {
-    /// The command; or what differs in the file and no line more, since ceph.conf may hold keys.
+    /// Returns the command, or a diff without context lines, because ceph.conf may contain keys.
     fn shown(&self) -> String {
         match self {
             Self::Monitors(default) => format!("{}\n", default.command().display()),
             Self::File { old, new, .. } => {
-                let (line, gone, come) = difference(old, new);
+                let (line, removed, added) = difference(old, new);
                 let marked = |mark: char, lines: Vec<&str>| {
                     lines.iter().map(|line| format!("{mark}{}\n", plain(line))).collect::<String>()
                 };
-                format!("{CONF}, line {line}:\n{}{}", marked('-', gone), marked('+', come))
+                format!("{CONF}, line {line}:\n{}{}", marked('-', removed), marked('+', added))
             }
         }
     }
 
-    /// Makes the change, in the journal before and after. Returns what to say of it: text and JSON.
+    /// Makes the change, journaled before and after. Returns the result as text and as JSON.
     fn make(&self, node: &ThisNode<'_>, wanted: Features) -> Result<(String, Value)> {
         let run = RunId::begin();
         let backup = format!("{CONF}.rbd-preflight-{run}");
@@ -284,7 +285,7 @@ impl NewDefault {
         Ok((text, json!({ "state": "done", "run": run, "text": self.shown() })))
     }
 
-    /// Whether new images get what is wanted, now that the change is made.
+    /// Checks after the change that new images really get the wanted features.
     fn verify(&self, node: &ThisNode<'_>, wanted: Features, backup: &str) -> Result<()> {
         match self {
             Self::Monitors(default) => {

@@ -1,6 +1,6 @@
-//! `start --all --onboot`: has Proxmox VE start the guests that should run, as soon as Ceph serves
-//! their disks. With `--at-boot` it is the service that looks after the starts that were deferred
-//! at boot. [`crate::flow::service`] does the work.
+//! `start --all --onboot`: has Proxmox VE start the guests that should be running, as soon as their
+//! disks are available. With `--at-boot` it is the service that handles the starts deferred at
+//! boot. [`crate::flow::service`] does the work.
 
 use crate::act::deferred_starts::end_bulk_start;
 use crate::act::{ha_hand_back, session};
@@ -26,7 +26,7 @@ use crate::sys::time::since_boot;
 use anyhow::Result;
 use std::time::Duration;
 
-/// The least time for all starts: as long as a start by hand has.
+/// The minimum time limit for all starts together: the same as for one manual start.
 const ONE_START: Duration = Duration::from_secs(600);
 
 pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
@@ -36,8 +36,8 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
     }
     let world = RealWorld::new(root, |line| say("", line));
     let (asked_at, mut chosen) = (since_boot(), Vec::new());
-    // Before the lock is taken: a hook would take a command that waits for an answer for the
-    // service.
+    // Prompt before taking the lock. Otherwise a hook would mistake a command that is waiting at
+    // the prompt for the running service.
     if !options.at_boot && !service_runs(root) {
         name_unchecked_guests(root);
         chosen = choose_guests(&world.files, asked_at, options.yes)?;
@@ -77,7 +77,7 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
     Ok(if end == ServiceEnd::StartsFailed { Exit::Stopped } else { Exit::Ready })
 }
 
-/// Names the guests on Ceph that start at boot or by HA, and that `mode: off` leaves to Proxmox VE.
+/// Lists the onboot and HA guests with RBD disks that are not checked because of `mode: off`.
 fn name_unchecked_guests(root: &Root) {
     let (settings, _) = Settings::load_readable(root);
     let managed = ha::managed(root).unwrap_or_default();
@@ -91,7 +91,7 @@ fn name_unchecked_guests(root: &Root) {
     }
 }
 
-/// Returns the guests that should run and are down, once a person has agreed to start them.
+/// Returns the stopped guests that should be running, once the user has confirmed their start.
 fn choose_guests(files: &NodeFiles, now: Duration, yes: bool) -> Result<Vec<u32>> {
     let mut chosen = Vec::new();
     for (vmid, objection) in NodeReading::read(files)?.startable(now) {

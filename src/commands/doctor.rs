@@ -1,4 +1,4 @@
-//! `doctor`: has this node what the tool needs.
+//! `doctor`: checks that this node has everything the tool needs.
 
 use crate::commands::cli::{Doctor, GuestName};
 use crate::commands::other_nodes::{self, Errand};
@@ -17,12 +17,12 @@ use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use anyhow::Result;
 
-/// Prints each check; something that fails is exit 1.
+/// Prints the result of each check. Exits with 1 if any fails.
 pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
     if let Some(guest) = &options.settings {
         return show_settings(root, guest.as_ref(), options.json);
     }
-    // What the other nodes have of the program and of the snippet under these names.
+    // Asks the other nodes whether they have the program and these snippet volumes.
     let elsewhere = |storages: &StorageConfig, names: &[String]| {
         let places = names.iter().filter_map(|volid| SnippetPlace::of(storages, volid).ok());
         other_nodes::ask(root, &places.collect::<Vec<_>>(), Errand::Ask)

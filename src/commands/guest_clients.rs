@@ -61,14 +61,15 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
     if files.is_empty() {
         return Ok(());
     }
-    // Records that an earlier release wrote in this boot count only once the boot is listed.
+    // Records that an earlier release wrote during this boot are only valid once the boot is
+    // listed.
     let listed = add_this_boot(root);
-    // One look at all of them comes first. A cluster that does not answer then costs one timeout,
-    // and guests that have their records are not locked.
-    let look = LookOptions { quiet: true, ..LookOptions::default() };
+    // Survey all guests together first. An unresponsive cluster then costs only one timeout, and
+    // guests that already have their records are not locked.
+    let survey_options = LookOptions { quiet: true, ..LookOptions::default() };
     let unjudged =
         |survey, _: &Policy| GuestReport { survey, findings: Vec::new(), actions: Vec::new() };
-    let reports = look_at_guests(root, &files, look, &unjudged)?.reports;
+    let reports = look_at_guests(root, &files, survey_options, &unjudged)?.reports;
     let boot = marks::this_boot(root);
     for_each(&reports, AT_ONCE, |GuestReport { survey, .. }| {
         let vmid = survey.guest.vmid;
@@ -83,8 +84,8 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
     listed
 }
 
-/// Holds Proxmox VE's lock of the guest, as the hook does after a start. Otherwise the guest could
-/// be restarted or migrated meanwhile, and this record would replace a newer one.
+/// Records the clients under Proxmox VE's guest lock, as the hook does after a start. Otherwise the
+/// guest could be restarted or migrated meanwhile, and this record would replace a newer one.
 fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> {
     let Ok(_lock) = GuestLock::take(root, vmid, WorkLength::Short) else {
         bail!("another task is working on the guest");
@@ -103,7 +104,7 @@ fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> 
     all_read(&survey)
 }
 
-/// Fails if it is not known for one of the guest's images whether it lacks a record.
+/// Fails if an image or its metadata could not be read, since its record may then be missing.
 fn all_read(survey: &Survey) -> Result<()> {
     fn unread(disk: &DiskFacts) -> Option<&Failure> {
         disk.failure().or_else(|| disk.facts()?.marks.as_ref()?.failure())

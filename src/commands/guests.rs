@@ -1,4 +1,4 @@
-//! Which guests a command line means.
+//! Resolves the guests on the command line (VMIDs, names or `--all`) and validates `--storage`.
 
 use crate::commands::cli::{GuestArguments, GuestName, spoken_vmid};
 use crate::observe::pve;
@@ -11,7 +11,7 @@ use crate::sys::nearest::nearest;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 
-/// Refuses a storage that is not in storage.cfg: a mistyped filter would match nothing for ever.
+/// Rejects a storage that is not in storage.cfg, because a mistyped filter would never match.
 pub fn known_storage(root: &Root, id: &str) -> Result<()> {
     let config = storage::load(root)?;
     if config.rules(id).is_some() || config.foreign.contains_key(id) {
@@ -23,7 +23,7 @@ pub fn known_storage(root: &Root, id: &str) -> Result<()> {
     Err(Coded::error(Exit::Usage, format!("there is no storage `{id}` in storage.cfg{hint}")))
 }
 
-/// The guests that a command line asks for: those named, or all of this node.
+/// Returns the VMIDs of the named guests, or with `--all` those of all guests on this node.
 pub fn vmids(root: &Root, guests: &GuestArguments) -> Result<Vec<u32>> {
     if guests.all {
         return Ok(files(root, guests)?.into_iter().map(|guest| guest.vmid).collect());
@@ -43,13 +43,13 @@ pub fn vmid(root: &Root, guest: &GuestName) -> Result<u32> {
     let named = |file: GuestFile| Some((pve::guest::load(root, &file, &config).ok()?.name?, file));
     let guests: Vec<(String, GuestFile)> =
         all_guests(root)?.into_iter().filter_map(named).collect();
-    let is_it = |(known, _): &&(String, GuestFile)| known.eq_ignore_ascii_case(name);
-    let found: Vec<&GuestFile> = guests.iter().filter(is_it).map(|(_, file)| file).collect();
+    let has_name = |(known, _): &&(String, GuestFile)| known.eq_ignore_ascii_case(name);
+    let found: Vec<&GuestFile> = guests.iter().filter(has_name).map(|(_, file)| file).collect();
     if let (None, Some(vmid)) = (found.first(), spoken_vmid(name)) {
         return Ok(vmid);
     }
     let message = match found.as_slice() {
-        [one] => return Ok(one.vmid),
+        [only] => return Ok(only.vmid),
         [] => match nearest(name, guests.iter().map(|(known, _)| known.as_str())) {
             Some(meant) => format!("there is no guest `{name}`; did you mean `{meant}`?"),
             None => format!("there is no guest `{name}`; {}", Advice::ListGuests.text()),
@@ -62,7 +62,7 @@ pub fn vmid(root: &Root, guest: &GuestName) -> Result<u32> {
     Err(Coded::error(Exit::Usage, message))
 }
 
-/// The same, each once, as their configs' files.
+/// Returns the config files of the selected guests, without duplicates.
 pub fn files(root: &Root, guests: &GuestArguments) -> Result<Vec<GuestFile>> {
     if guests.all {
         return Ok(guests_of_node(root, &node_name(root)?)?);

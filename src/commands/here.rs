@@ -1,4 +1,5 @@
-//! `check --here`, what a rehearsal asks each node: every guest as if it were here and stopped.
+//! `check --here`, which `rehearse` runs on each node: checks every guest in the cluster as if it
+//! were stopped and on this node.
 
 use crate::commands::many_guests::{self, LookOptions};
 use crate::diagnose::finding::Finding;
@@ -23,7 +24,7 @@ use anyhow::Result;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub fn look_at_this_node(root: &Root, manner: LookOptions) -> Result<GuestReports> {
+pub fn look_at_this_node(root: &Root, options: LookOptions) -> Result<GuestReports> {
     let homes: BTreeMap<u32, GuestFile> =
         all_guests(root)?.into_iter().map(|file| (file.vmid, file)).collect();
     let node = node_name(root)?;
@@ -39,18 +40,18 @@ pub fn look_at_this_node(root: &Root, manner: LookOptions) -> Result<GuestReport
         homes: &homes,
         unloadable: unloadable.map(|error| error_text(&error)),
     };
-    let mut seen = many_guests::look_at_guests(root, &here, manner, &|survey, policy| {
+    let mut results = many_guests::look_at_guests(root, &here, options, &|survey, policy| {
         rehearsal.judge(survey, policy)
     })?;
-    for unread in &mut seen.unread {
+    for unread in &mut results.unread {
         if let Some(home) = homes.get(&unread.file.vmid) {
             unread.file.node.clone_from(&home.node);
         }
     }
-    Ok(seen)
+    Ok(results)
 }
 
-/// What this node says of itself.
+/// Returns this node's name, available memory, boot and running Ceph daemons.
 pub fn speaker(root: &Root) -> Result<Speaker> {
     Ok(Speaker {
         node: node_name(root)?,
@@ -60,7 +61,7 @@ pub fn speaker(root: &Root) -> Result<Speaker> {
     })
 }
 
-/// What all guests are judged by.
+/// The facts about this node and the cluster that all guests are assessed against.
 struct Rehearsal<'a> {
     node: String,
     resources: NodeResources<'a>,
@@ -100,7 +101,7 @@ impl Rehearsal<'_> {
         GuestReport { survey, findings, actions: Vec::new() }
     }
 
-    /// The rules of HA that keep a guest off this node.
+    /// Returns a finding for each HA rule that keeps the guest off this node.
     fn forbidden(&self, vmid: u32) -> Vec<Finding> {
         let managed = self.homes.get(&vmid).filter(|_| self.managed.contains(&vmid));
         let Some(file) = managed else { return Vec::new() };
@@ -115,7 +116,7 @@ impl Rehearsal<'_> {
     }
 }
 
-/// The settings may say that a finding shall stop nobody.
+/// Downgrades a finding to a warning if the settings ignore its code.
 fn ignore(mut finding: Finding, policy: &Policy) -> Finding {
     if finding.severity > Severity::Warning && policy.ignored(None).contains(&finding.code) {
         finding.severity = Severity::Warning;

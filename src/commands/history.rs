@@ -1,4 +1,4 @@
-//! `history`: what was changed, when, and what came of it.
+//! `history`: lists the changes in the journal, with their times and results.
 
 use crate::commands::cli::History;
 use crate::commands::guests;
@@ -23,24 +23,24 @@ pub fn show_history(root: &Root, options: &History) -> Result<Exit> {
         image: options.image.clone(),
         since: options.since.map(|when: When| when.seconds(now())),
     };
-    let told = filter.apply(read_runs(root)?);
-    let present = present(root, &told);
-    let text = |width| match told.is_empty() {
+    let matching = filter.apply(read_runs(root)?);
+    let present = present(root, &matching);
+    let text = |width| match matching.is_empty() {
         true if filter == RunFilter::default() => "no changes have been recorded\n".to_owned(),
         true => "no recorded change matches\n".to_owned(),
-        false => history::history_text(&told, &present, width),
+        false => history::history_text(&matching, &present, width),
     };
-    show(options.json, || history::json(&told, &present), text);
+    show(options.json, || history::json(&matching, &present), text);
     Ok(Exit::Ready)
 }
 
-/// The guests that have the runs' numbers now, as far as their configs can be read.
+/// Returns the identities of the guests that now have the runs' VMIDs. Skips unreadable configs.
 fn present(root: &Root, runs: &[JournaledRun]) -> history::GuestIdentities {
-    let numbers: BTreeSet<u32> = runs.iter().filter_map(|run| run.guest).collect();
+    let vmids: BTreeSet<u32> = runs.iter().filter_map(|run| run.guest).collect();
     let files = all_guests(root).unwrap_or_default().into_iter();
     let identity =
         |file: GuestFile| Some((file.vmid, guest::identity(file.kind, &file.read(root).ok()?)));
-    files.filter(|file| numbers.contains(&file.vmid)).filter_map(identity).collect()
+    files.filter(|file| vmids.contains(&file.vmid)).filter_map(identity).collect()
 }
 
 /// Every run in the journal; invalid lines are reported on stderr.

@@ -1,5 +1,6 @@
-//! `leave`: whether a node may go down now. Asks Ceph, and every node as `rehearse` does. With
-//! `--wait` the answer is acted on, so the other nodes are told of it: a promise in /etc/pve.
+//! `leave`: decides whether a node can be shut down now. Queries Ceph, and every node as `rehearse`
+//! does. With `--wait` the caller acts on the answer, so a reservation is written to /etc/pve for
+//! the other nodes to see.
 
 use crate::act::promises::{PromiseResult, promise_departure, withdraw_promise};
 use crate::commands::cli::Leave;
@@ -38,25 +39,25 @@ use std::time::{Duration, Instant};
 
 /// How long a node may take to answer.
 const NODE_LIMIT: Duration = Duration::from_secs(120);
-/// How long Ceph may take for each of its two questions.
+/// The timeout for each of the two Ceph queries.
 const CEPH_LIMIT: Duration = Duration::from_secs(20);
 /// How many nodes are asked at a time.
 const PARALLEL: usize = 4;
-/// The shortest time between two looks. A look that takes longer is followed by as long a pause.
+/// The minimum pause between two surveys. After a slower survey, the pause is as long as that took.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Looks once, or with `--wait` until the node may go down.
+/// Checks once, or with `--wait` repeatedly until the node can be shut down.
 pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
     if options.cancel {
         return cancel(root);
     }
-    let this = node_name(root)?;
-    let node = options.node.clone().unwrap_or_else(|| this.clone());
+    let this_node = node_name(root)?;
+    let node = options.node.clone().unwrap_or_else(|| this_node.clone());
     rehearse::asked(root, std::slice::from_ref(&node))?;
     let until = options.deadline.map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let left =
         || until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
-    let mut before = None;
+    let mut previous = None;
     loop {
         let begun = Instant::now();
         let Some(decision) = judge(root, &node, left().min(NODE_LIMIT), options.wait) else {
@@ -66,8 +67,8 @@ pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
         let is_last = !options.wait || decision.exit() == Exit::Ready || left() <= pause;
         if options.json && is_last {
             outln!("{}", json::printed(&view::json(&decision)));
-        } else if !options.json && before.as_ref() != Some(&decision) {
-            let between = if before.is_some() { "\n" } else { "" };
+        } else if !options.json && previous.as_ref() != Some(&decision) {
+            let between = if previous.is_some() { "\n" } else { "" };
             outln!("{between}{}", view::leave_text(&decision, width()).trim_end());
         }
         if is_last {
@@ -85,7 +86,7 @@ pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
                     "rbd-preflight: the deadline passed, and {} still may not go down",
                     plain(&node)
                 );
-            } else if !options.wait && node == this && decision.exit() == Exit::Ready {
+            } else if !options.wait && node == this_node && decision.exit() == Exit::Ready {
                 errln!(
                     "rbd-preflight: no turn was reserved, so other nodes may get a yes too; {}",
                     Advice::LeaveAndReboot.text()
@@ -93,16 +94,16 @@ pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
             }
             return Ok(if is_late { Exit::Deadline } else { decision.exit() });
         }
-        before = Some(decision);
+        previous = Some(decision);
         sleep(pause);
     }
 }
 
-/// Looks and decides. If the answer is to be acted on, a yes is promised to the node first. `None`
-/// if another node was promised something meanwhile: all has to be judged anew.
-fn judge(root: &Root, node: &str, limit: Duration, promises: bool) -> Option<LeaveDecision> {
+/// Surveys the cluster and decides. With `reserve`, a yes is backed by a reservation. Returns
+/// `None` if another node got a reservation in the meantime, so the survey must be repeated.
+fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<LeaveDecision> {
     let unknown = |why: String| LeaveReason { guest: None, why: Why::Unknown(why) };
-    let (look, seen) = match survey_node(root, node, limit) {
+    let (survey, reservations) = match survey_node(root, node, limit) {
         Ok(found) => found,
         Err(error) => {
             let (node, reasons) = (node.to_owned(), vec![unknown(error_text(&error))]);
@@ -110,10 +111,10 @@ fn judge(root: &Root, node: &str, limit: Duration, promises: bool) -> Option<Lea
             return Some(LeaveDecision { node, reasons, away, promised: false, unchecked });
         }
     };
-    let mut decision = decide(&look);
-    let is_told = !look.answer_of(node).is_some_and(NodeReport::is_of_an_older_release);
-    if promises && decision.exit() == Exit::Ready && is_told {
-        match promise(root, &look, &seen) {
+    let mut decision = decide(&survey);
+    let can_reserve = !survey.answer_of(node).is_some_and(NodeReport::is_of_an_older_release);
+    if reserve && decision.exit() == Exit::Ready && can_reserve {
+        match promise(root, &survey, &reservations) {
             Ok(PromiseResult::Yes) => decision.promised = true,
             Ok(PromiseResult::Overtaken) => return None,
             Err(failure) => {
@@ -125,20 +126,20 @@ fn judge(root: &Root, node: &str, limit: Duration, promises: bool) -> Option<Lea
     Some(decision)
 }
 
-/// Tells the other nodes that this one goes down.
-fn promise(root: &Root, look: &LeaveSurvey, seen: &Promises) -> Result<PromiseResult, Failure> {
-    let boot = look.answer_of(&look.node).and_then(|answer| answer.boot.as_ref());
+/// Writes the reservation that tells the other nodes that the surveyed node is going down.
+fn promise(root: &Root, survey: &LeaveSurvey, reservations: &Promises) -> Result<PromiseResult, Failure> {
+    let boot = survey.answer_of(&survey.node).and_then(|answer| answer.boot.as_ref());
     let boot = boot.ok_or_else(|| {
         let why = "it did not say; is its rbd-preflight older than this one?";
-        Failure::new(format!("ask {} when it has booted", look.node), why)
+        Failure::new(format!("ask {} when it has booted", survey.node), why)
     })?;
     let promise = Promise { boot: boot.id.clone(), uptime: boot.uptime, at: now().as_secs() };
-    let holds = |node: &str| look.away.iter().any(|away| away.node == node);
-    let spent: Vec<String> = seen.keys().filter(|node| !holds(node)).cloned().collect();
-    promise_departure(root, &look.node, &promise, seen, &spent)
+    let is_away = |node: &str| survey.away.iter().any(|away| away.node == node);
+    let expired: Vec<String> = reservations.keys().filter(|node| !is_away(node)).cloned().collect();
+    promise_departure(root, &survey.node, &promise, reservations, &expired)
 }
 
-/// Withdraws what this node was promised.
+/// Cancels this node's reservation.
 fn cancel(root: &Root) -> Result<Exit> {
     let node = node_name(root)?;
     if Boot::read(root).is_some_and(|boot| boot.ending == Some(true)) {
@@ -157,9 +158,10 @@ fn cancel(root: &Root) -> Result<Exit> {
     Ok(Exit::Ready)
 }
 
-/// What is seen now, and what was promised before.
+/// Returns a fresh survey, and the reservations that existed before it.
 fn survey_node(root: &Root, node: &str, limit: Duration) -> Result<(LeaveSurvey, Promises)> {
-    // Read first: a promise that is made from now on is noticed before this node gets one.
+    // Read these first, so that a reservation made during the survey is noticed before we write
+    // ours.
     let promises = promises::read_promises(root)?;
     let nodes = rehearse::asked(root, &[])?;
     let (rows, columns) = rehearse::rehearse_starts(root, &nodes, limit, PARALLEL)?;
@@ -180,11 +182,11 @@ fn survey_node(root: &Root, node: &str, limit: Duration) -> Result<(LeaveSurvey,
         false => disks(root, &outages, &rows, &files, &storages),
     };
     let answer = columns.iter().find(|column| column.node == node).map(|column| &column.answer);
-    let said = answer.and_then(|answer| answer.as_ref().ok());
-    let daemons = match said {
-        // Then only those count that Ceph itself names.
+    let node_report = answer.and_then(|answer| answer.as_ref().ok());
+    let daemons = match node_report {
+        // Then only the daemons that Ceph itself lists are counted.
         Some(answer) if answer.is_of_an_older_release() => Some(Daemons::default()),
-        _ => said.and_then(|answer| answer.ceph_daemons),
+        _ => node_report.and_then(|answer| answer.ceph_daemons),
     };
     let daemons = daemons.ok_or_else(|| {
         let why = match answer {
@@ -194,7 +196,7 @@ fn survey_node(root: &Root, node: &str, limit: Duration) -> Result<(LeaveSurvey,
         Failure::new(format!("ask {node} which Ceph daemons run on it"), why)
     });
     let quorum = quorum(root, node, &away, &members).into();
-    let look = LeaveSurvey {
+    let survey = LeaveSurvey {
         node: node.to_owned(),
         rows,
         columns,
@@ -205,10 +207,10 @@ fn survey_node(root: &Root, node: &str, limit: Duration) -> Result<(LeaveSurvey,
         disks,
         memory,
     };
-    Ok((look, promises))
+    Ok((survey, promises))
 }
 
-/// The votes that Proxmox VE's cluster has without the node.
+/// Returns the corosync votes that remain without the node.
 fn quorum(
     root: &Root,
     node: &str,
@@ -223,7 +225,7 @@ fn quorum(
             false => Ok(QuorumVotes::NotNeeded),
         };
     };
-    // Without quorum /etc/pve may not show what the other nodes were promised.
+    // Without quorum, /etc/pve may lack the other nodes' reservations.
     if quorate(root) != Reading::Known(true) {
         let why = "this node has no quorum, so it may be out of date";
         return Err(Failure::new("read /etc/pve", why));
@@ -232,7 +234,8 @@ fn quorum(
     Ok(QuorumVotes::without(node, away, members, &votes, has_device))
 }
 
-/// What the node has of Proxmox VE's own Ceph, and of every other one that a storage is on.
+/// Reads the node's role in the Ceph cluster managed by Proxmox VE, and in each external cluster
+/// that a storage uses.
 fn clusters(root: &Root, node: &str, away: &[Away], storages: &StorageConfig) -> Vec<Asked> {
     let own = match root.exists("/etc/pve/ceph.conf") {
         Ok(false) => None,
@@ -242,26 +245,26 @@ fn clusters(root: &Root, node: &str, away: &[Away], storages: &StorageConfig) ->
         })),
         Err(failure) => Some(Err(failure)),
     };
-    let mut ways: Vec<(bool, Result<Connection, Failure>)> =
+    let mut connections: Vec<(bool, Result<Connection, Failure>)> =
         own.into_iter().map(|own| (true, own)).collect();
     let is_external = |storage: &&RbdStorage| storage.monhost.is_some() && !storage.disabled;
     for storage in storages.rbd.iter().filter(is_external) {
-        let way = (false, connection(root, storage));
-        if !ways.contains(&way) {
-            ways.push(way);
+        let access = (false, connection(root, storage));
+        if !connections.contains(&access) {
+            connections.push(access);
         }
     }
     let hosts: Vec<String> = away.iter().map(|away| away.node.clone()).collect();
-    let owned: Vec<bool> = ways.iter().map(|(own, _)| *own).collect();
-    let parts = for_each(ways, usize::MAX, |(_, way)| {
-        way.map(|way| outage::read_outage(&way, node, hosts.clone(), CEPH_LIMIT))
+    let owned: Vec<bool> = connections.iter().map(|(own, _)| *own).collect();
+    let parts = for_each(connections, usize::MAX, |(_, access)| {
+        access.map(|access| outage::read_outage(&access, node, hosts.clone(), CEPH_LIMIT))
     });
     let part =
         |part: Result<Result<_, _>, _>| part.and_then(|part| part).unwrap_or_else(Reading::Unknown);
     owned.into_iter().zip(parts).map(|(own, read)| Asked { own, part: part(read) }).collect()
 }
 
-/// The disks of all guests that run, or may, and whether each would freeze.
+/// Returns the disks of all guests that may be running, and whether I/O on each would stall.
 fn disks(
     root: &Root,
     outages: &[Outage],

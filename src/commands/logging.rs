@@ -1,11 +1,11 @@
-//! Where the lines of the `log` crate go: those on changes to the system's journal, where there is
-//! one, and to stderr whatever the administrator asks for.
+//! The `log` backend: changes are logged to the systemd journal, if there is one, and stderr gets
+//! the level that the administrator asks for.
 
 use crate::sys::plain::plain;
 use log::{LevelFilter, Log, Metadata, Record};
 use systemd_journal_logger::JournalLog;
 
-/// What the journal gets: each change, and what went wrong beside one.
+/// The systemd journal gets each change, and any errors that accompany it.
 const JOURNAL: LevelFilter = LevelFilter::Info;
 
 struct Both {
@@ -33,16 +33,16 @@ impl Log for Both {
     fn flush(&self) {}
 }
 
-/// Lines of `stderr` and above go to stderr, what is done to the journal.
+/// Installs the logger. `stderr` is the most verbose level that is printed there.
 pub fn begin(stderr: LevelFilter) {
     let journal = JournalLog::new()
         .ok()
         .map(|journal| journal.with_syslog_identifier("rbd-preflight".to_owned()));
-    let most = if journal.is_some() { JOURNAL.max(stderr) } else { stderr };
+    let max_level = if journal.is_some() { JOURNAL.max(stderr) } else { stderr };
     if log::set_boxed_logger(Box::new(Both { journal, stderr })).is_ok() {
-        log::set_max_level(most);
+        log::set_max_level(max_level);
     }
-    let words: Vec<_> =
+    let arguments: Vec<_> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
-    log::debug!("version {}, called with: {}", env!("CARGO_PKG_VERSION"), words.join(" "));
+    log::debug!("version {}, called with: {}", env!("CARGO_PKG_VERSION"), arguments.join(" "));
 }

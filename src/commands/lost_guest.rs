@@ -1,4 +1,4 @@
-//! A guest whose config is gone, and whose disks are still in a pool or in its trash.
+//! Detects a guest whose config is gone but whose disks are still in a pool or in the RBD trash.
 
 use crate::observe::ceph::pool_images::{find_image_names, find_trashed};
 use crate::observe::pve::connection::connection;
@@ -17,7 +17,7 @@ use std::time::Duration;
 /// How long a storage may take to list its images.
 const LISTING: Duration = Duration::from_secs(10);
 
-/// Refuses a guest that no node has, if a storage still has images with its number.
+/// Fails with recovery advice if the guest does not exist but a storage has images with its VMID.
 pub fn refuse_lost_guest(root: &Root, vmid: u32) -> Result<()> {
     if find_guest(root, vmid)?.is_some() {
         return Ok(());
@@ -40,8 +40,8 @@ pub fn refuse_lost_guest(root: &Root, vmid: u32) -> Result<()> {
     Err(Coded::error(Exit::Error, message))
 }
 
-/// Whether an image is a disk by its name. What else a removed guest may leave, its cloud-init
-/// image and the memory of a snapshot, is no reason to create it again.
+/// Whether the image's name marks it as a disk of the guest. A leftover cloud-init image or
+/// snapshot VM state is no reason to recreate a removed guest.
 fn is_disk_of(image: &str, vmid: u32) -> bool {
     let is_other = ["cloudinit", "state-"]
         .iter()
@@ -49,11 +49,10 @@ fn is_disk_of(image: &str, vmid: u32) -> bool {
     owner(image) == Some(vmid) && !is_other
 }
 
-/// The volumes that are named after the guest, and those in the trash. A storage that does not
-/// answer has none to name.
+/// Returns the guest's volumes in the pools and in the trash. Skips storages that do not answer.
 fn find_disks(root: &Root, vmid: u32) -> Result<(Vec<String>, Vec<String>)> {
     let (config, node) = (storage::load(root)?, node_name(root)?);
-    // By name and ID, since several storages may lead to one image.
+    // Keyed by name and ID, because several storages may refer to the same image.
     let (mut disks, mut trashed) = (BTreeMap::new(), BTreeMap::new());
     for section in config.rbd.iter().filter(|section| section.is_on(&node)) {
         let Ok(connection) = connection(root, section) else { continue };

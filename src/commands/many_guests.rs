@@ -1,4 +1,4 @@
-//! Many guests at once: one look at each cluster for all of them.
+//! Surveys many guests at once, in a single pass over each Ceph cluster.
 
 use crate::diagnose::orphans;
 use crate::observe::gather::{Fleet, gather_fleet};
@@ -17,31 +17,32 @@ use anyhow::Result;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What a cluster may take for each image, over the time that it has to answer within.
+/// The time added to a cluster's timeout for each image.
 const PER_IMAGE: Duration = Duration::from_millis(50);
 
-/// For how long and how widely to look at many guests.
+/// The time limits and scope of a survey of many guests.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LookOptions {
-    /// Give up after this; by default what the settings say, and more where there are many images.
+    /// The timeout. The default comes from the settings and grows with the number of images.
     pub deadline: Option<Duration>,
-    /// In any case give up after this.
+    /// An upper limit on the timeout, however it was chosen.
     pub at_most: Option<Duration>,
-    /// Give each cluster `check_deadline` to answer, as a run does that it has not answered before.
+    /// Give each cluster the full `check_deadline`, as a repair run does after getting no answer.
     pub patient: bool,
     /// Look for images that belong to no guest.
     pub orphans: bool,
     /// Read disks with `mode: off` too.
     pub despite_mode: bool,
-    /// No progress bar, on a terminal either.
+    /// Hide the progress bar, even on a terminal.
     pub quiet: bool,
 }
 
-/// Looks at guests; one that cannot be read stops no other. `judge` makes a report of a survey.
+/// Surveys the guests, and has `judge` turn each survey into a report. An unreadable guest does not
+/// affect the others.
 pub fn look_at_guests(
     root: &Root,
     files: &[GuestFile],
-    manner: LookOptions,
+    options: LookOptions,
     judge: &dyn Fn(Survey, &Policy) -> GuestReport,
 ) -> Result<GuestReports> {
     let config = storage::load(root)?;
@@ -58,15 +59,15 @@ pub fn look_at_guests(
     }
     let images: usize = guests.iter().map(|guest| guest.disks.len()).sum();
     let general = settings.general();
-    let usual = match manner.patient {
+    let usual = match options.patient {
         true => general.check_deadline,
         false => general.check_deadline.min(general.connect_timeout),
     };
-    let many = usual + PER_IMAGE * u32::try_from(images).unwrap_or(u32::MAX);
-    let limit = manner.deadline.unwrap_or(many);
-    let limit = manner.at_most.map_or(limit, |most| limit.min(most));
+    let scaled = usual + PER_IMAGE * u32::try_from(images).unwrap_or(u32::MAX);
+    let limit = options.deadline.unwrap_or(scaled);
+    let limit = options.at_most.map_or(limit, |most| limit.min(most));
     let steps = (images as u64, "reading images".to_owned());
-    let bar = progress::bar("{pos}/{len}", Some(steps).filter(|_| images > 1 && !manner.quiet));
+    let bar = progress::bar("{pos}/{len}", Some(steps).filter(|_| images > 1 && !options.quiet));
     let on_image = || bar.inc(1);
     let policy = |guest: &Guest| {
         let (policy, problems) = Policy::of(&settings, guest);
@@ -76,12 +77,12 @@ pub fn look_at_guests(
     let policies: BTreeMap<u32, Policy> = guests.iter().map(policy).collect();
     let off = |vmid: u32, storage: &str| {
         let is_off = |policy: &Policy| policy.disk(storage).mode == Mode::Off;
-        !manner.despite_mode && policies.get(&vmid).is_some_and(is_off)
+        !options.despite_mode && policies.get(&vmid).is_some_and(is_off)
     };
     let fleet = Fleet {
         config: &config,
         index: &index,
-        list: manner.orphans,
+        list: options.orphans,
         changes: false,
         limit,
         on_image: &on_image,
@@ -94,7 +95,7 @@ pub fn look_at_guests(
     let report =
         |survey: Survey| policies.get(&survey.guest.vmid).map(|policy| judge(fair(survey), policy));
     let reports = surveys.into_iter().filter_map(report).collect();
-    let findings = if manner.orphans {
+    let findings = if options.orphans {
         let known = all_guests(root)?.into_iter().map(|guest| guest.vmid).collect();
         orphans::findings(&names, &known, &|fsid, spec| {
             index

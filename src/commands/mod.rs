@@ -1,11 +1,12 @@
-//! The subcommands: each gathers, calls the core, and shows.
+//! The subcommands and their shared output helpers. Each gathers facts, calls the core logic and
+//! prints the result.
 
-/// `print!` that ends the process where the words cannot be written ([`print()`]).
+/// Like `print!`, but ends the process if stdout cannot be written ([`print()`]).
 macro_rules! out {
     ($($arg:tt)*) => { $crate::commands::print(format_args!($($arg)*)) };
 }
 
-/// `println!` in the manner of `out!`.
+/// Like `out!`, with a newline.
 macro_rules! outln {
     () => { out!("\n") };
     ($($arg:tt)*) => {{
@@ -72,7 +73,7 @@ fn show(as_json: bool, json: impl FnOnce() -> Value, text: impl FnOnce(Option<us
     }
 }
 
-/// Runs what the command line asks for, and says on stderr what went wrong.
+/// Runs the parsed command, and prints any error on stderr.
 pub fn run_command_line(cli: Cli) -> Exit {
     let root = Root::new(cli.root);
     logging::begin(cli.log);
@@ -115,10 +116,11 @@ fn run_subcommand(root: &Root, command: &CliCommand) -> anyhow::Result<Exit> {
     }
 }
 
-/// Why a command cannot work on this machine or for this user, and what does. `doctor` checks it
-/// too. The hook and services find out by themselves: at boot, Proxmox VE's files come late.
+/// Returns why the command cannot work on this machine or for this user, with advice. `doctor` has
+/// its own check. The hook and the services handle it themselves, because Proxmox VE's files appear
+/// late at boot.
 fn unfit(root: &Root, command: &CliCommand) -> Option<String> {
-    let by_itself = match command {
+    let is_exempt = match command {
         CliCommand::Check(options) => options.survey.is_some(),
         CliCommand::Repair(options) => options.wait_quorum,
         CliCommand::Start(options) => options.at_boot,
@@ -129,7 +131,7 @@ fn unfit(root: &Root, command: &CliCommand) -> Option<String> {
         | CliCommand::History(_) => true,
         _ => false,
     };
-    if by_itself {
+    if is_exempt {
         return None;
     }
     let elsewhere = Advice::CheckSavedSurvey.text();
@@ -144,22 +146,23 @@ fn unfit(root: &Root, command: &CliCommand) -> Option<String> {
     })
 }
 
-/// Writes to stdout. Where nobody reads on (`check 516 | head`) the process ends quietly; any other
-/// fault, such as a full disk, is said and is an error: half a report must not pass for one.
-fn print(words: fmt::Arguments) {
-    if let Err(error) = crate::sys::stdout::stdout().write_fmt(words) {
+/// Writes to stdout. On a broken pipe (`check 516 | head`) the process exits quietly. Any other
+/// error, such as a full disk, is reported and fatal, so a truncated report cannot pass as
+/// complete.
+fn print(arguments: fmt::Arguments) {
+    if let Err(error) = crate::sys::stdout::stdout().write_fmt(arguments) {
         if is_lost(&error) { Exit::Error.leave() } else { Exit::Ready.leave() }
     }
 }
 
-/// Writes to stdout while work is under way, which goes on whatever becomes of the words.
+/// Writes progress to stdout. A write error does not interrupt the work.
 fn print_meanwhile(text: &str) {
     if let Err(error) = crate::sys::stdout::stdout().write_all(text.as_bytes()) {
         is_lost(&error);
     }
 }
 
-/// Whether somebody misses output that could not be written; says so.
+/// Whether a write error matters, which a broken pipe does not. If so, reports it on stderr.
 fn is_lost(error: &io::Error) -> bool {
     let lost = error.kind() != io::ErrorKind::BrokenPipe;
     if lost {
@@ -169,22 +172,22 @@ fn is_lost(error: &io::Error) -> bool {
     lost
 }
 
-/// Says a text that wraps behind its head, while work is under way.
+/// Prints a progress message, wrapped with a hanging indent after `head`.
 fn say(head: &str, text: &str) {
     print_meanwhile(&(hanging(head, &plain(text), width()) + "\n"));
 }
 
-/// Prints what a run does.
+/// Prints an event of a repair run.
 fn print_event(event: RunEvent<'_>) {
     text::event(event).iter().for_each(|line| say("", line));
 }
 
-/// The exit code for all guests together.
+/// Returns the most severe of the exit codes.
 fn gravest(exits: impl IntoIterator<Item = Exit>) -> Exit {
     exits.into_iter().max_by_key(|exit| *exit as u8).unwrap_or(Exit::Ready)
 }
 
-/// An error and its causes, one a line, on stderr.
+/// Prints an error and its causes on stderr, one per line.
 fn complain(error: &anyhow::Error) {
     for (number, cause) in error.chain().enumerate() {
         let head = if number == 0 { "rbd-preflight: " } else { "  because: " };
@@ -192,7 +195,7 @@ fn complain(error: &anyhow::Error) {
     }
 }
 
-/// Columns of the terminal that stderr is; `None` where it is none.
+/// Returns the terminal width of stderr, or `None` if it is not a terminal.
 fn stderr_width() -> Option<usize> {
     io::stderr().is_terminal().then(|| usize::from(console::Term::stderr().size().1))
 }

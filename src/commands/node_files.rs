@@ -16,7 +16,7 @@ use std::thread::JoinHandle;
 
 pub struct NodeFiles {
     pub root: Root,
-    /// Most hooks never need them.
+    /// Loaded lazily, because most hook runs never need the task logs.
     tasks: OnceCell<Tasks>,
     list_tasks: fn(&Root) -> Tasks,
     /// The threads that hand guests back to HA. Such a guest is disabled for a moment.
@@ -33,7 +33,7 @@ impl NodeFiles {
         }
     }
 
-    /// The same for a report, which goes by [`Tasks::latest`].
+    /// Like `new`, but for reports, which use [`Tasks::latest`].
     pub fn for_report(root: &Root) -> Self {
         Self { list_tasks: Tasks::latest, ..Self::new(root) }
     }
@@ -42,13 +42,13 @@ impl NodeFiles {
         self.tasks.get_or_init(|| (self.list_tasks)(&self.root))
     }
 
-    /// How the guests that start at boot are doing; `None` if no service has run since the boot.
+    /// Returns the status of the starts at boot, or `None` if the service has not run since boot.
     pub fn boot_status(&self) -> Option<BootStatus> {
         self.ledger().ok().filter(|ledger| ledger.is_open || ledger.is_past_boot)?;
         Some(NodeReading::read(self).ok()?.status(self.service_runs()))
     }
 
-    /// Whether the service is going to have this guest started.
+    /// Whether the deferred-start service is going to start this guest.
     pub fn starts_later(&self, vmid: u32) -> bool {
         self.service_runs() && self.boot_status().is_some_and(|it| it.waiting.contains_key(&vmid))
     }

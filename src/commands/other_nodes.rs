@@ -1,5 +1,6 @@
-//! What the cluster's other nodes have of us: the program, and the snippet that guests ask for.
-//! Proxmox VE neither starts nor moves a guest to a node where its hookscript is missing.
+//! Checks over SSH whether the other nodes have the program and the snippet, and installs the
+//! snippet.
+//! Proxmox VE can neither start a guest on nor migrate it to a node that lacks its hookscript.
 
 use crate::act::snippet::{SnippetFile, check_snippet_on};
 use crate::commands::snippet::{FOLDERS, SnippetPlace, program};
@@ -17,9 +18,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Time limit for a node's answer, with the connection.
+/// The timeout for a node's answer, including the SSH connection.
 const LIMIT: Duration = Duration::from_secs(20);
-/// The same where only metrics are made of the answers: a node that is late is left out.
+/// The shorter timeout for metrics. A node that misses it is left out.
 const METRICS_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,11 +34,11 @@ pub enum Errand {
 enum File {
     /// Proxmox VE can run it.
     Runs,
-    /// It can be written.
+    /// It does not exist, and can be written.
     Missing,
-    /// Proxmox VE can run it, but it is no snippet that this release knows.
+    /// Proxmox VE can run it, but this release does not recognize it as our snippet.
     Unknown,
-    /// It cannot be written, and why.
+    /// It cannot be written, for this reason.
     Failed(String),
 }
 
@@ -49,13 +50,13 @@ struct ScriptAnswer {
     files: Vec<File>,
 }
 
-/// Asks all other nodes at once. Each node has a row for each place, in their order.
+/// Queries the other nodes in parallel. Returns one row per node and place, in order.
 pub fn ask(root: &Root, places: &[SnippetPlace], errand: Errand) -> Vec<OtherNode> {
     Question { root, places, errand, limit: LIMIT }.ask_all()
 }
 
-/// Asks for metrics what the guests need there that are attached on this node. What cannot be read
-/// asks for nothing. Nor does one that has less than a second `left`.
+/// For metrics: checks the other nodes for the snippets that this node's guests use. Skips
+/// unreadable guests, and returns nothing if less than a second is `left`.
 pub fn ask_for_attached(root: &Root, left: Duration) -> Vec<OtherNode> {
     let limit = left.min(METRICS_LIMIT);
     if limit < Duration::from_secs(1) {
@@ -78,15 +79,15 @@ pub fn ask_for_attached(root: &Root, left: Duration) -> Vec<OtherNode> {
 
 /// The cluster's other nodes by name; none where there is no cluster.
 fn others(root: &Root) -> Result<Vec<(String, Member)>> {
-    let this = node_name(root)?;
+    let this_node = node_name(root)?;
     let members = Members::read(root)?.unwrap_or_default();
     if members.nodes.is_empty() && is_clustered(root) {
         bail!("{}", Advice::ShowCorosync.text());
     }
-    Ok(members.nodes.into_iter().filter(|(node, _)| *node != this).collect())
+    Ok(members.nodes.into_iter().filter(|(node, _)| *node != this_node).collect())
 }
 
-/// What the other nodes are asked, and how long each may take.
+/// A request to the other nodes, with the timeout for each.
 struct Question<'a> {
     root: &'a Root,
     places: &'a [SnippetPlace],
@@ -118,8 +119,8 @@ impl Question<'_> {
             let why = "the cluster has no address for it in /etc/pve/.members";
             return self.silent(node, true, why);
         };
-        let there = (node, address);
-        let outcome = check_snippet_on(self.root, there, &FOLDERS, &self.files(), self.limit);
+        let target = (node, address);
+        let outcome = check_snippet_on(self.root, target, &FOLDERS, &self.files(), self.limit);
         match outcome.and_then(|outcome| understood(&outcome, self.places.len())) {
             Ok(answer) => {
                 let rows = self.places.iter().zip(&answer.files);
@@ -129,7 +130,7 @@ impl Question<'_> {
         }
     }
 
-    /// The rows of a node of which nothing is known.
+    /// Returns the rows for a node that could not be queried.
     fn silent(&self, node: &str, online: bool, why: &str) -> Vec<OtherNode> {
         let row = |place: &SnippetPlace| OtherNode {
             node: node.to_owned(),
@@ -144,7 +145,7 @@ impl Question<'_> {
         self.places.iter().map(row).collect()
     }
 
-    /// The snippet's files. A shared storage has them from this node.
+    /// Lists the snippet files to check or write. Those on shared storage are written by this node.
     fn files(&self) -> Vec<SnippetFile<'_>> {
         let mut files = Vec::new();
         for place in self.places {
@@ -179,7 +180,7 @@ impl Question<'_> {
                 quoted(&place.path),
                 place.storage
             )),
-            // Without the program it is brought there when that is installed.
+            // Installing the package there installs the snippet too.
             File::Missing if answer.program.is_none() => {}
             File::Missing => texts.push("rbd-preflight attach --update".to_owned()),
             File::Unknown => texts.push(format!("{} there {NOT_RELEASED}", quoted(&place.path))),
@@ -187,7 +188,7 @@ impl Question<'_> {
                 texts.push(format!("{} cannot be put there: {why}", quoted(&place.path)))
             }
         }
-        let is = |there| if there { Presence::Present } else { Presence::Missing };
+        let presence = |there| if there { Presence::Present } else { Presence::Missing };
         OtherNode {
             node: node.to_owned(),
             online: true,
@@ -195,9 +196,9 @@ impl Question<'_> {
             snippet: if *file == File::Unknown {
                 Presence::Unknown
             } else {
-                is(*file == File::Runs)
+                presence(*file == File::Runs)
             },
-            program: is(answer.program.is_some()),
+            program: presence(answer.program.is_some()),
             release: answer.release.clone(),
             is_writable: *file == File::Missing && self.errand == Errand::Ask,
             text: texts.join("; "),
@@ -211,7 +212,7 @@ fn understood(outcome: &Outcome, files: usize) -> Result<ScriptAnswer> {
         bail!("ssh: {}: {last}", outcome.status);
     }
     let text = String::from_utf8_lossy(&outcome.stdout);
-    // What a login script prints comes before.
+    // Skip any output of login scripts.
     let mut lines = text.lines().skip_while(|line| line.split(' ').next() != Some("program"));
     let program = lines.next().and_then(|line| line.strip_prefix("program "));
     // `/usr/sbin/rbd-preflight rbd-preflight 0.2.0`
@@ -224,7 +225,7 @@ fn understood(outcome: &Outcome, files: usize) -> Result<ScriptAnswer> {
     Ok(ScriptAnswer { program, release, files: answers })
 }
 
-/// A line of `file` in the script.
+/// Parses a line printed by the remote script's `file` function.
 fn file(line: &str) -> Result<File> {
     Ok(match line.split_once(' ').unwrap_or((line, "")) {
         ("there", _) => File::Runs,

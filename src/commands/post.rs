@@ -1,4 +1,4 @@
-//! Hands mails to this node's mail transfer agent; for `watch --mail` also keeps what was mailed.
+//! Sends mail through this node's sendmail, and persists what `watch --mail` has already reported.
 
 use crate::act::outbox::{SENDMAIL, send_mail};
 use crate::commands::node_files::NodeFiles;
@@ -15,10 +15,10 @@ use crate::sys::write::whole;
 use anyhow::{Result, bail};
 use std::time::Duration;
 
-/// What the next run of the watcher has to know.
+/// The directory and name of the file that keeps the state of `watch` across restarts.
 const KEPT: (&str, &str) = ("/var/lib/rbd-preflight", "watch.json");
 
-/// The clock that says when to mail.
+/// The clock for scheduling mail.
 #[derive(Debug, Clone, Copy)]
 pub struct MailClock {
     start: Duration,
@@ -26,7 +26,8 @@ pub struct MailClock {
 }
 
 impl MailClock {
-    /// One that goes so many times as fast as time from now on, so that a test can play an hour.
+    /// Returns a clock that runs `speed` times as fast as real time, so a test can simulate an
+    /// hour.
     pub fn new(speed: u32) -> Self {
         Self { start: time::now(), speed }
     }
@@ -37,11 +38,11 @@ impl MailClock {
     }
 }
 
-/// Where the services mail to; `off`: nowhere.
+/// The environment variable with the services' mail recipient. `off` disables mail.
 const ADDRESS: &str = "RBD_PREFLIGHT_MAIL";
 
-/// Sends one mail to root, or where the service's environment says. `text` gets the node's name and
-/// the address. A mail that cannot be sent is no reason to stop.
+/// Sends one mail to root, or to the address in the environment. `text` is called with the node's
+/// name and the address. A failure is only logged.
 pub fn mail_root(root: &Root, text: impl FnOnce(&str, &str) -> String) {
     let to = std::env::var(ADDRESS).unwrap_or_else(|_| "root".to_owned());
     if to == "off" {
@@ -65,16 +66,16 @@ pub struct Post {
     to: String,
     clock: MailClock,
     boot: String,
-    /// What the file holds.
+    /// The current contents of the state file.
     kept: String,
 }
 
 impl Post {
-    /// Gives the watcher what an earlier run of it has kept.
+    /// Restores the state that an earlier run saved into `watch`.
     pub fn open(root: &Root, to: &str, clock: MailClock, watch: &mut Watch) -> Self {
         let read = |file: &str| root.read_text(file).ok().flatten().unwrap_or_default();
         let (boot, kept) = (read(boot::ID), read(&format!("{}/{}", KEPT.0, KEPT.1)));
-        // One that is not whole, or not there, costs a mail too many.
+        // A missing or corrupt file only causes a duplicate mail.
         watch.recall(serde_json::from_str(&kept).unwrap_or_default(), &boot);
         Self { root: root.clone(), to: to.to_owned(), clock, boot, kept }
     }
@@ -84,12 +85,12 @@ impl Post {
         Some(watch.mails.wait(self.clock.now())? / self.clock.speed)
     }
 
-    /// Notes what is wrong now, which is not mailed before the next look has confirmed it.
+    /// Records the current problems. They are mailed only after the next poll confirms them.
     pub fn note(&self, watch: &mut Watch) {
         watch.note_for_mail(self.clock.now());
     }
 
-    /// Mails what there is to mail, if it is time for it.
+    /// Sends the pending mail, if it is due.
     pub fn mail(&mut self, watch: &mut Watch) {
         let now = self.clock.now();
         watch.note_for_mail(now);
@@ -109,12 +110,12 @@ impl Post {
     fn hand_over(&mut self, watch: &mut Watch, now: u64) -> Result<()> {
         has_agent(&self.root)?;
         let node = node_name(&self.root).unwrap_or_default();
-        let text = |news: &[_]| {
-            let waits = NodeFiles::new(&self.root)
+        let text = |changes: &[_]| {
+            let deferred = NodeFiles::new(&self.root)
                 .boot_status()
                 .filter(|status| !status.waiting.is_empty());
-            let boot = waits.as_ref().map(report::deferred_starts::line);
-            mail::mail_text(&node, &self.to, news, boot.as_deref())
+            let boot = deferred.as_ref().map(report::deferred_starts::line);
+            mail::mail_text(&node, &self.to, changes, boot.as_deref())
         };
         let Some(text) = watch.mails.next(now, text) else { return Ok(()) };
         send_mail(&self.root, text)?;
@@ -122,7 +123,7 @@ impl Post {
         Ok(())
     }
 
-    /// Writes the file where it is not as it should be.
+    /// Saves the state if it has changed.
     fn keep(&mut self, watch: &Watch) -> Result<()> {
         let kept = serde_json::to_string(&watch.keep(&self.boot))?;
         if kept != self.kept {

@@ -1,4 +1,4 @@
-//! The [`World`] of a real node.
+//! The [`World`] implementation that runs deferred starts on a real node.
 
 use crate::act::{deferred_starts, ha_hand_back, session};
 use crate::commands::many_guests::{LookOptions, look_at_guests};
@@ -27,9 +27,9 @@ use std::time::Duration;
 
 pub struct RealWorld {
     pub files: NodeFiles,
-    /// Prints a line: in the task log, or in the service's.
+    /// Prints a line to the task log or the service's log.
     say: fn(&str),
-    /// The service may meet the same error every second.
+    /// Suppresses repeats, because the service may hit the same error every second.
     last_error: RefCell<String>,
 }
 
@@ -59,12 +59,12 @@ impl World for RealWorld {
     }
 
     fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
-        // What cannot be checked keeps no guest down: the start itself shows what is wrong.
+        // A failed check must not keep a guest down. The start itself will show what is wrong.
         let mut disks: BTreeMap<_, _> = vmids.iter().map(|it| (*it, DiskState::Ready)).collect();
         if !vmids.is_empty() {
             match until_ok(PVE_FILES, || check_guests(&self.files.root, vmids)) {
-                Ok(seen) => {
-                    disks.extend(seen.iter().map(|it| (it.survey.guest.vmid, disk_state(it))))
+                Ok(reports) => {
+                    disks.extend(reports.iter().map(|it| (it.survey.guest.vmid, disk_state(it))))
                 }
                 Err(error) => self.report(FlowEvent::Error(&error)),
             }
@@ -144,7 +144,7 @@ impl World for RealWorld {
     }
 }
 
-/// Checks guests by the same rules as the hook, and ignores that HA has given one up.
+/// Checks guests by the same rules as the hook, but ignores the HA `error` state.
 fn check_guests(root: &Root, vmids: &[u32]) -> Result<Vec<GuestReport>> {
     let mut files = all_guests(root)?;
     files.retain(|file| vmids.contains(&file.vmid));
@@ -156,7 +156,7 @@ fn check_guests(root: &Root, vmids: &[u32]) -> Result<Vec<GuestReport>> {
     Ok(look_at_guests(root, &files, options, &judge)?.reports)
 }
 
-/// Whether a guest's disks may be ready later without anybody doing anything.
+/// Classifies a guest's disks by whether they may become ready without intervention.
 pub fn disk_state(report: &GuestReport) -> DiskState {
     let outlook = report.outlook();
     let reason = || outlook.reasons().next().map(words::reason).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `rehearse`: which guest could start on which node now. Asks every node; changes nothing.
+//! `rehearse`: asks every node which guests it could start right now. Read-only.
 
 use crate::commands::cli::Rehearse;
 use crate::commands::many_guests::LookOptions;
@@ -20,7 +20,7 @@ use crate::sys::time;
 use anyhow::Result;
 use std::time::{Duration, Instant};
 
-/// What is kept of a node's time for the connection and the answer.
+/// The part of a node's timeout that is reserved for connecting and returning the answer.
 const ON_THE_WAY: Duration = Duration::from_secs(15);
 
 pub fn rehearse(root: &Root, options: &Rehearse) -> Result<Exit> {
@@ -51,7 +51,7 @@ pub fn rehearse(root: &Root, options: &Rehearse) -> Result<Exit> {
     Ok(rehearsal::exit(&rows, &columns, !options.node.is_empty()))
 }
 
-/// Every guest, and what its start would meet on each of these nodes, which have `limit` to answer.
+/// Returns a row per guest and a column per node. Each node has `limit` to answer.
 pub(super) fn rehearse_starts(
     root: &Root,
     nodes: &[String],
@@ -76,10 +76,10 @@ fn wanted(row: &RehearsalRow, options: &Rehearse) -> bool {
     (filter.only.is_empty()
         || row.cells.iter().any(|cell| filter.only.contains(&cell.reported_verdict())))
         && filter.storage.as_ref().is_none_or(|storage| row.storages.contains(storage))
-        && filter.code.is_none_or(|code| reasons().any(|said| said.code == code.name()))
+        && filter.code.is_none_or(|code| reasons().any(|reason| reason.code == code.name()))
 }
 
-/// The nodes to be asked: all of the cluster, or those that are named.
+/// Returns the named nodes, or all nodes if none is named. Fails on an unknown name.
 pub(super) fn asked(root: &Root, named: &[String]) -> Result<Vec<String>> {
     let all = nodes(root)?;
     if let Some(other) = named.iter().find(|name| !all.contains(name)) {
@@ -89,17 +89,17 @@ pub(super) fn asked(root: &Root, named: &[String]) -> Result<Vec<String>> {
     Ok(all.into_iter().filter(|node| named.is_empty() || named.contains(node)).collect())
 }
 
-/// Asks some nodes at a time.
+/// Queries the nodes, `parallel` at a time.
 fn ask_all(
     root: &Root,
     nodes: &[String],
     limit: Duration,
     parallel: usize,
 ) -> Result<Vec<Column>, Failure> {
-    let this = node_name(root)?;
+    let this_node = node_name(root)?;
     let members = Members::read(root).map(Option::unwrap_or_default);
     let ask = |node: &String| {
-        let answer = if *node == this {
+        let answer = if *node == this_node {
             ask_here(root, limit)
         } else {
             match &members {
@@ -114,19 +114,19 @@ fn ask_all(
 
 type Answered = Result<NodeReport, (NodeSilence, String)>;
 
-/// This node needs no ssh.
+/// Checks this node in process, without SSH.
 fn ask_here(root: &Root, limit: Duration) -> Answered {
-    let manner =
+    let options =
         LookOptions { at_most: Some(own_time(limit)), quiet: true, ..LookOptions::default() };
-    let told = || -> Result<NodeReport> {
-        let seen = here::look_at_this_node(root, manner)?;
-        let value = many_guests::here(&seen, &here::speaker(root)?);
+    let node_report = || -> Result<NodeReport> {
+        let results = here::look_at_this_node(root, options)?;
+        let value = many_guests::here(&results, &here::speaker(root)?);
         Ok(serde_json::from_value(value)?)
     };
-    told().map_err(|error| (NodeSilence::NoAnswer, format!("{error:#}")))
+    node_report().map_err(|error| (NodeSilence::NoAnswer, format!("{error:#}")))
 }
 
-/// What a node gets for its own look, of the time that all takes.
+/// Returns how much of the overall `limit` a node may spend on its survey.
 fn own_time(limit: Duration) -> Duration {
     limit.saturating_sub(ON_THE_WAY).max(limit / 2)
 }
@@ -144,15 +144,15 @@ fn ask_there(root: &Root, node: &str, members: &Members, limit: Duration) -> Ans
         return Err((NodeSilence::NoAnswer, "pmxcfs has no address for it".to_owned()));
     };
     let seconds = own_time(limit).as_secs().max(1).to_string();
-    let words = ["rbd-preflight", "check", "--here", "--json", "--deadline", &seconds];
-    let command = peer::command(root, node, address, &words, limit);
+    let arguments = ["rbd-preflight", "check", "--here", "--json", "--deadline", &seconds];
+    let command = peer::command(root, node, address, &arguments, limit);
     let outcome =
         process::ask(&command).map_err(|error| (NodeSilence::NoAnswer, format!("{error:#}")))?;
     understood(node, &outcome)
 }
 
-/// What a node's answer says, by how ssh ended: 255 is its own failure, 127 and 126 a shell's that
-/// finds no such program, 2 clap's that knows no such option.
+/// Parses a node's answer. Exit code 255 means that ssh failed, 126 or 127 that the shell could not
+/// run the program, and 2 that clap does not know an option.
 fn understood(node: &str, outcome: &Outcome) -> Answered {
     let last = outcome.stderr_tail.trim().lines().map(str::trim).rfind(|line| !line.is_empty());
     let last = last.unwrap_or("it printed nothing").to_owned();

@@ -1,4 +1,4 @@
-//! `repair`: fixes what is safe to fix, shows it first, and asks.
+//! `repair`: shows the fixes that are safe to make, asks for confirmation and applies them.
 
 use crate::act::real_guest::RealGuest;
 use crate::act::session::{self, GuestSession};
@@ -32,14 +32,15 @@ use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a look at many guests may be relied on, where somebody is asked about what was seen.
+/// How long the initial survey of many guests stays valid as the basis for a confirmation prompt.
 const FRESH: Duration = Duration::from_secs(30);
-/// How long after the deadline a repair at boot is ended from outside: all guests wait for it.
+/// How long after the deadline the watchdog ends a boot-time repair, which all guests wait for.
 const LAST_GRACE: Duration = Duration::from_secs(5);
-/// What of a guest's time at boot may go to rebuilds: its other changes need some of it.
+/// At boot, rebuilds get a guest's time limit divided by this, to leave time for other changes.
 const REBUILD_SHARE: u32 = 2;
 
-/// Repairs each guest; the exit code is the gravest. One that cannot be looked at stops no other.
+/// Repairs each guest and returns the most severe exit code. With `--all`, an error in one guest
+/// does not stop the others.
 pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     let mut vmids = vmids(root, options)?;
     let (mut reports, mut exits) = (Vec::new(), Vec::new());
@@ -87,8 +88,8 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     Ok(gravest(exits))
 }
 
-/// Waits for quorum. Returns the guests to repair then, and those that are skipped because their
-/// Ceph is away. `known` has the guests as this node knew them before.
+/// Waits for quorum. Returns the guests to repair, and those skipped because their Ceph is
+/// unavailable. `known` is the list of guests from before quorum.
 fn await_guests(root: &Root, options: &Repair, known: &[u32]) -> Result<(Vec<u32>, BTreeSet<u32>)> {
     let quorum = FreshQuorum::wait(root);
     // JSON has a report for every guest, which takes a full check.
@@ -98,18 +99,18 @@ fn await_guests(root: &Root, options: &Repair, known: &[u32]) -> Result<(Vec<u32
         return Ok((Vec::new(), absent.skip_guests(root, known)));
     }
     quorum.settle(root);
-    // Others may have moved guests while this node was down.
+    // Guests may have been moved while this node was down.
     let mut vmids = vmids(root, options)?;
     let skipped = absent.skip_guests(root, &vmids);
     vmids.retain(|vmid| !skipped.contains(vmid));
     Ok((vmids, skipped))
 }
 
-/// How long a run may take. At boot, where no guest starts before the run is over, one guest may
-/// take no longer than its hook might, and all rebuilds share one budget.
+/// The time limits of a run. At boot no guest starts until the run ends, so each guest gets no more
+/// time than its hook would, and all rebuilds share one budget.
 struct Bounds {
     end: Option<Duration>,
-    /// What is left for rebuilds at boot; `None` by hand.
+    /// The remaining rebuild budget at boot; `None` in a manual run.
     rebuilds: Option<Duration>,
 }
 
@@ -134,69 +135,73 @@ impl Bounds {
         self.end.map(|end| end.saturating_sub(since_boot()))
     }
 
-    /// What a guest may take of it.
+    /// Returns the time limit for one guest.
     fn of_guest(&self, settings: &GuestSettings) -> Option<Duration> {
-        let most = self.rebuilds.map(|_| settings.deadline);
-        self.left().into_iter().chain(most).min()
+        let boot_limit = self.rebuilds.map(|_| settings.deadline);
+        self.left().into_iter().chain(boot_limit).min()
     }
 
-    /// How much of a guest's `limit` may go to rebuilds at boot; `None` by hand: without limit.
+    /// Returns how much of a guest's `limit` rebuilds may use; `None` (no limit) in a manual run.
     fn rebuilds(&self, settings: &GuestSettings, limit: Option<Duration>) -> Option<Duration> {
         let share = limit.map_or(Duration::MAX, |limit| limit / REBUILD_SHARE);
         Some(self.rebuilds?.min(share).min(settings.rebuild_deadline))
     }
 
-    fn spend(&mut self, made: &[ActionReport]) {
+    fn spend(&mut self, actions: &[ActionReport]) {
         if let Some(left) = &mut self.rebuilds {
-            *left = left.saturating_sub(budget::spent(made));
+            *left = left.saturating_sub(budget::spent(actions));
         }
     }
 }
 
-/// The guests asked for; at boot only those with RBD disks that PVE or the HA manager will start.
+/// Returns the selected guests; at boot, only those with RBD disks that Proxmox VE or HA will
+/// start.
 fn vmids(root: &Root, options: &Repair) -> Result<Vec<u32>> {
     let mut vmids = guests::vmids(root, &options.guests)?;
     if options.onboot {
         let managed = ha::resources(root)?;
-        let meant = |vmid: u32| match session::guest(root, vmid) {
+        let will_start = |vmid: u32| match session::guest(root, vmid) {
             Ok(guest) => !guest.disks.is_empty() && (guest.onboot || managed.contains_key(&vmid)),
-            // It is told what is wrong with it.
+            // Keep an unreadable HA guest, so that its error is reported.
             Err(_) => managed.contains_key(&vmid),
         };
-        vmids.retain(|vmid| meant(*vmid));
-        // If /etc/pve went away meanwhile, so did guests that are meant.
+        vmids.retain(|vmid| will_start(*vmid));
+        // Fail if /etc/pve has disappeared meanwhile, because the list would then be incomplete.
         nodes(root)?;
     }
     Ok(vmids)
 }
 
-/// A look over one connection to each cluster, to show and ask. Repair itself looks anew.
+/// An initial survey over one connection per cluster, for display and the confirmation prompt. The
+/// repair itself surveys each guest again.
 struct FirstLook {
     at: Duration,
-    /// Nobody is asked at boot, and a guest that needed nothing then is not looked at once more.
+    /// At boot there is no prompt, and a guest that needed no repair is not surveyed again.
     boot: bool,
     reports: BTreeMap<u32, GuestReport>,
 }
 
 impl FirstLook {
-    /// Nothing for a guest that could not be looked at: a look of its own then says why.
+    /// Leaves out guests that could not be surveyed. Their individual survey then reports the
+    /// error.
     fn take(root: &Root, vmids: &[u32], options: &Repair, at_most: Option<Duration>) -> Self {
-        let look = || -> Result<Vec<GuestReport>> {
+        let survey_all = || -> Result<Vec<GuestReport>> {
             let named = vmids.iter().copied().map(GuestName::Vmid).collect();
             let files = guests::files(root, &GuestArguments { named, all: false })?;
-            let manner = many_guests::LookOptions {
+            let survey_options = many_guests::LookOptions {
                 at_most,
                 quiet: options.quiet || options.manner.json,
                 ..many_guests::LookOptions::default()
             };
-            Ok(many_guests::look_at_guests(root, &files, manner, &assess)?.reports)
+            Ok(many_guests::look_at_guests(root, &files, survey_options, &assess)?.reports)
         };
-        let reports = if vmids.len() > 1 { look().unwrap_or_default() } else { Vec::new() };
+        let reports = if vmids.len() > 1 { survey_all().unwrap_or_default() } else { Vec::new() };
         let by_guest = reports.into_iter().map(|report| (report.survey.guest.vmid, report));
         Self { at: since_boot(), boot: options.onboot, reports: by_guest.collect() }
     }
 
-    /// What was seen of a guest, while it is fresh: repairs of others may have taken long.
+    /// Returns a guest's report if it is still fresh. Repairing other guests may have taken a
+    /// while.
     fn of(&mut self, vmid: u32) -> Option<GuestReport> {
         self.reports.remove(&vmid).filter(|_| self.boot || since_boot() < self.at + FRESH)
     }
@@ -207,7 +212,7 @@ fn of_guest(
     vmid: u32,
     options: &Repair,
     bounds: &mut Bounds,
-    seen: Option<GuestReport>,
+    first_report: Option<GuestReport>,
 ) -> Result<GuestReport> {
     let mut session = GuestSession::open(root, vmid)?;
     session.changes = !options.manner.dry_run;
@@ -223,18 +228,19 @@ fn of_guest(
         }
     };
     if session.policy.occasion.comes_before_a_start() {
-        // A guest that cannot start without the module is not worth a change.
+        // There is no point in changing a guest that cannot start because the rbd module is
+        // missing.
         session.load_module();
     }
-    let check = session.policy.settings.check_deadline;
-    let before = match seen {
-        // At boot it is judged by what is left to do it in, and by whether it can start at all.
+    let check_deadline = session.policy.settings.check_deadline;
+    let before = match first_report {
+        // At boot, reassess with the time that is left and with whether the guest can start at all.
         Some(report) if options.onboot => {
             assess(session.in_situation(report.survey), &session.policy)
         }
         Some(report) => report,
         None => {
-            let survey = session.observe(limit.map_or(check, |limit| limit.min(check)))?;
+            let survey = session.observe(limit.map_or(check_deadline, |limit| limit.min(check_deadline)))?;
             assess(survey, &session.policy)
         }
     };
@@ -268,11 +274,11 @@ fn of_guest(
     Ok(after)
 }
 
-/// Why nothing is changed at boot, where something could be.
+/// Explains why available repairs are skipped at boot: the start would be refused anyway.
 fn tell_refusal(report: &GuestReport, policy: &Policy) {
-    let could = report.findings.iter().any(|finding| !finding.remedy.actions.is_empty());
+    let has_repairs = report.findings.iter().any(|finding| !finding.remedy.actions.is_empty());
     let refusal = report.outlook().refusal(&policy.occasion);
-    if could && !refusal.is_empty() {
+    if has_repairs && !refusal.is_empty() {
         let title = plain(&text::title(&report.survey.guest));
         let codes: BTreeSet<&str> = refusal.iter().map(|reason| reason.code.name()).collect();
         let why = format!("its start will be refused ({})", listed(codes));
@@ -305,7 +311,7 @@ fn question(report: &GuestReport, options: &Repair) -> String {
     lines
 }
 
-/// What is left decides the exit code; what a safety rule kept from being fixed is a refusal.
+/// Derives the exit code from the remaining findings. A fix blocked by a safety rule is a refusal.
 fn outcome(report: &GuestReport) -> Exit {
     let busy = |report: &ActionReport| matches!(report.result, ActionResult::Busy { .. });
     let refused = report.findings.iter().any(|f| f.severity > Severity::Note && f.remedy.refused);
@@ -365,7 +371,7 @@ mod tests {
             (None, 120, 60, 20, (120, 20)),
             (None, 120, 7, 60, (120, 7)),
             (None, 120, 60, 0, (120, 0)),
-            // Half of what is left at most: nothing begins that cannot end.
+            // At most half of the remaining time, so that no rebuild starts that cannot finish.
             (None, 20, 60, 60, (20, 10)),
             (Some(0), 120, 60, 60, (0, 0)),
         ] {

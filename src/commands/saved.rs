@@ -1,4 +1,4 @@
-//! A survey in a file, as people attach it to a report.
+//! Reads a saved survey, such as one attached to a bug report.
 
 use crate::observe::survey::{SCHEMA, Survey};
 use crate::rbd::findings::Advice;
@@ -10,7 +10,7 @@ use std::path::Path;
 /// Reads a survey that `check --save-survey` has written.
 ///
 /// # Errors
-/// The file is something else, or not whole; the error says what it is.
+/// Fails if the file is truncated or is not a survey. The error says what it is instead.
 pub fn read_survey(file: &Path) -> Result<Survey> {
     let survey = std::fs::read(file).map_err(Into::into).and_then(|bytes| parse(&decode(&bytes)));
     survey.with_context(|| format!("cannot read the survey {}", file.display()))
@@ -47,7 +47,7 @@ fn parse(text: &str) -> Result<Survey> {
     }
 }
 
-/// What stands between lines of ```, if the text does not begin with the survey itself.
+/// Strips a Markdown code fence, unless the text starts with the JSON itself.
 fn unfenced(text: &str) -> &str {
     let Some((_, rest)) = text.split_once("```").filter(|_| !text.trim_start().starts_with('{'))
     else {

@@ -1,4 +1,4 @@
-//! Our snippet on this node, where Proxmox VE takes hookscripts from, and the program it calls.
+//! Locates our hookscript snippet on this node's storage, and the program that it calls.
 
 use crate::observe::pve::own_snippet::{NAME, NOT_RELEASED, is_ours, is_released};
 use crate::observe::pve::snippet;
@@ -18,12 +18,12 @@ pub struct SnippetPlace {
     /// The volume id: `local:snippets/rbd-preflight`.
     pub volid: String,
     pub path: String,
-    /// Every node has the same files there.
+    /// Whether the storage is shared, so that every node sees the same file.
     pub shared: bool,
 }
 
 impl SnippetPlace {
-    /// The place of the snippet on a storage, and what speaks against that storage.
+    /// Returns the snippet's location on a storage, and a warning if that is a network storage.
     pub fn on(storages: &StorageConfig, storage: &str) -> Result<(Self, Option<String>)> {
         let volid = format!("{storage}:snippets/{NAME}");
         let place = Self::of(storages, &volid).map_err(|why| {
@@ -31,17 +31,17 @@ impl SnippetPlace {
         })?;
         let rules = storages.rules(storage);
         let kind = rules.map_or("", |rules| rules.storage_type);
-        let against = matches!(kind, "cephfs" | "nfs" | "cifs").then(|| {
+        let warning = matches!(kind, "cephfs" | "nfs" | "cifs").then(|| {
             format!(
                 "{storage} is a network storage ({kind}): while it is not mounted, Proxmox VE \
                     starts none of the attached guests (\"script '{volid}' does not exist\"). \
                     `--storage local` does not depend on a network."
             )
         });
-        Ok((place, against))
+        Ok((place, warning))
     }
 
-    /// The place of the snippet by one of its names.
+    /// Returns the snippet's location for one of its volume IDs.
     pub fn of(storages: &StorageConfig, volid: &str) -> Result<Self> {
         let path = snippet::path(storages, volid).map_err(anyhow::Error::msg)?;
         let storage = snippet::parse(volid).map_or("", |(storage, _)| storage);
@@ -53,8 +53,8 @@ impl SnippetPlace {
         Placed { volid: self.volid.clone(), path: self.path.clone(), text }
     }
 
-    /// Whether the file is there as it should be; if not, it may be written. Any file of this name
-    /// but a released snippet is an error.
+    /// Whether the current snippet is installed. If not, it is safe to write. Fails if a file of
+    /// this name exists that is not a released version of the snippet.
     pub fn is_there(&self, root: &Root) -> Result<bool> {
         let path = root.path(&self.path);
         match std::fs::symlink_metadata(&path) {
@@ -74,7 +74,7 @@ impl SnippetPlace {
         Ok(false)
     }
 
-    /// Whether a link is there that leads nowhere.
+    /// Whether the path is a dangling symlink.
     pub fn is_dangling_link(&self, root: &Root) -> bool {
         let path = root.path(&self.path);
         path.is_symlink() && !path.exists()
@@ -100,7 +100,7 @@ pub fn program(root: &Root) -> Option<String> {
     })
 }
 
-/// Why the snippet does not find this program, and the command that helps; `None` if it does.
+/// If the snippet cannot find this program, returns the reason and a command that fixes it.
 pub fn not_found(root: &Root) -> Option<(String, String)> {
     if program(root).is_some() {
         return None;
@@ -110,8 +110,8 @@ pub fn not_found(root: &Root) -> Option<(String, String)> {
             {}",
         FOLDERS.join(", ")
     );
-    let this = std::env::current_exe().unwrap_or_default();
-    Some((why, format!("install {} /usr/sbin/{NAME}", quoted(&this))))
+    let executable = std::env::current_exe().unwrap_or_default();
+    Some((why, format!("install {} /usr/sbin/{NAME}", quoted(&executable))))
 }
 
 #[cfg(test)]

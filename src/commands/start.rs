@@ -1,4 +1,5 @@
-//! `start`: repair, start, and if that fails find out why and try again while that can help.
+//! `start`: repairs and starts a guest. If that fails, diagnoses it and retries while that can
+//! help.
 
 use crate::act::last_start::note_start;
 use crate::act::real_guest::RealGuest;
@@ -41,10 +42,10 @@ use serde_json::json;
 use std::cell::RefCell;
 use std::time::Duration;
 
-/// No further try begins after this.
+/// The default deadline, after which no new attempt begins.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Repairs and starts a guest, and tries again while there is something to try.
+/// Repairs and starts a guest, and retries as long as another attempt could succeed.
 pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let Some(guest) = &options.guest else { return deferred_starts::start_all(root, options) };
     let vmid = guests::vmid(root, guest)?;
@@ -81,16 +82,16 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     if outlook.refused_by_pve().next().is_some() {
         return refuse(&session, options, &first, Exit::Stopped);
     }
-    // Nobody is asked about a start that cannot happen. With `--yes`, the first try says the same.
+    // Do not prompt for a start that cannot succeed. With `--yes`, the first attempt reports it.
     if !options.yes && outlook.needs_administrator() {
         return refuse(&session, options, &first, outlook.exit());
     }
-    // What is certain to be refused is not worth a change.
-    let nobody = match way(&session)? {
+    // Make no changes if the start is certain to be refused.
+    let refusal = match way(&session)? {
         StartMethod::Nobody(why) => Some(why),
         StartMethod::Direct | StartMethod::Manager => session.hookscript_refuses(),
     };
-    if let Some(why) = nobody {
+    if let Some(why) = refusal {
         return Err(not_started(&session, Exit::Stopped, &why));
     }
     if let Some(skipped) = text::not_checked(&first.findings) {
@@ -107,12 +108,12 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         tasks: Tasks::from_now(root),
         last: RefCell::default(),
     };
-    let how = TryOptions {
+    let try_options = TryOptions {
         tries: options.tries,
         limit: limit(options),
         leaves_locks: options.leave_locks,
     };
-    let (tries, end) = start_with_tries(&world, &pve, &session.policy, how)?;
+    let (tries, end) = start_with_tries(&world, &pve, &session.policy, try_options)?;
     if options.json {
         outln!("{}", json::printed(&to_json(vmid, &tries, end)));
     }
@@ -156,16 +157,16 @@ fn why_not_ignored(session: &GuestSession, codes: &[Code]) -> Result<Option<Stri
     )))
 }
 
-/// What the check has found, and what `start` is about to do.
+/// Returns the confirmation prompt: what the check found, and what `start` is about to do.
 fn question(report: &GuestReport, tries: u32) -> String {
     let is_repaired = report.findings.iter().any(|finding| {
         finding.severity > Severity::Note && finding.remedy.kind == RemedyKind::Automatic
     });
-    let what = if is_repaired { "repaired and started" } else { "started" };
-    let mut text = format!("It will be {what}.");
+    let action = if is_repaired { "repaired and started" } else { "started" };
+    let mut text = format!("It will be {action}.");
     if tries > 1 {
         text = format!(
-            "It will be {what}, in up to {tries} tries. If an image cannot be opened or mapped, \
+            "It will be {action}, in up to {tries} tries. If an image cannot be opened or mapped, \
                 the last try first resets the features of all the guest's disks."
         );
     }
@@ -175,7 +176,7 @@ fn question(report: &GuestReport, tries: u32) -> String {
     text::heading(report, stderr_width()) + &hanging("", &text, stderr_width()) + "\n"
 }
 
-/// The one wording of every no.
+/// Formats the "was not started" message that all refusals and failures share.
 fn answer(session: &GuestSession, why: &str) -> String {
     format!("{} was not started: {why}", text::title(&session.guest))
 }
@@ -184,7 +185,7 @@ fn not_started(session: &GuestSession, exit: Exit, why: &str) -> anyhow::Error {
     Coded::error(exit, answer(session, why))
 }
 
-/// Says that the guest is not started, then why in full, and how to get past that.
+/// Prints that the guest was not started, the full findings and any workaround.
 fn refuse(
     session: &GuestSession,
     options: &Start,
@@ -217,9 +218,9 @@ fn way_past(session: &GuestSession, report: &GuestReport) -> Option<String> {
 struct RealStart<'a> {
     session: &'a GuestSession,
     options: &'a Start,
-    /// Those since the first try began.
+    /// The Proxmox VE tasks since the first attempt began.
     tasks: Tasks,
-    /// What the last try has found.
+    /// The report of the latest attempt.
     last: RefCell<Option<GuestReport>>,
 }
 
@@ -263,8 +264,8 @@ impl StartWorld for RealStart<'_> {
             StartEvent::Checked(_) if options.json => {}
             StartEvent::Checked(report) => {
                 self.last.replace(Some(report.clone()));
-                let grave = report.findings.iter().filter(|it| it.severity > Severity::Note);
-                print_meanwhile(&text::findings(grave, width()));
+                let serious = report.findings.iter().filter(|it| it.severity > Severity::Note);
+                print_meanwhile(&text::findings(serious, width()));
             }
             StartEvent::Failed(why) => tell(options, why),
             StartEvent::SameFailure => tell(
@@ -272,20 +273,20 @@ impl StartWorld for RealStart<'_> {
                 "failed twice with the same message; it is not about opening or mapping an image, \
                     so another try would not help",
             ),
-            // The last line says so.
+            // The summary line reports this.
             StartEvent::Started => {}
         }
     }
 }
 
-/// How the guest is started, as things stand.
+/// Returns how the guest can be started now: directly, through HA or not at all.
 fn way(session: &GuestSession) -> Result<StartMethod> {
     let managed = ha::resources(&session.root)?.contains_key(&session.guest.vmid);
     Ok(ha::way(managed, &ha::disarm(&session.root)))
 }
 
-/// Asks PVE, or the HA manager where the guest is its, to start the guest. `None` if it runs, else
-/// what was said, and what the kernel said meanwhile.
+/// Asks Proxmox VE to start the guest, through the HA manager if it is an HA resource. Returns
+/// `None` if it is running, or else the start's output and the kernel messages logged meanwhile.
 fn start(
     session: &GuestSession,
     survey: &Survey,
@@ -306,19 +307,19 @@ fn start(
     let tasks = managed.then(|| Tasks::from_now(root));
     let outcome = start_guest(session, managed, left())?;
     if outcome.success() {
-        // The HA manager only takes the wish; another node may even fulfil it.
+        // The HA manager only queues the request, and may start the guest on another node.
         let until = if managed { deadline } else { since_boot() + Duration::from_secs(5) };
         if await_running(session, until, managed) {
             return Ok(None);
         }
     } else if !managed && guest.hookscript.as_deref().and_then(ours).is_none() {
-        // No hook has noted this start, and the next try would wait for the watch of its QEMU.
+        // No hook has recorded this start, so the next attempt would wait for its QEMU's watcher.
         note_start(root, survey);
     }
     let kernel = log.as_mut().and_then(|log| log.since().ok()).into_iter().flatten();
     let (mut output, mut error) =
         (String::from_utf8_lossy(&outcome.stdout).into_owned(), outcome.stderr_tail);
-    // The manager's program says nothing of a start; the task's log does, if this node made it.
+    // `ha-manager` prints nothing about the start. The task log does, if it ran on this node.
     let said = |tasks: Tasks| tasks.read().iter().rfind(|task| task.is_start(guest.vmid))?.said();
     if let Some((said, ended)) = tasks.and_then(said) {
         (output, error) = (said, ended.unwrap_or(error));

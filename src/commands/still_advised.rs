@@ -1,6 +1,6 @@
-//! `--still-advised ID`: the test at the start of a printed command
-//! ([`crate::rbd::findings::guard`]). It runs the command that gave the advice once more, without
-//! showing its output, and looks for the same advice in it.
+//! `--still-advised ID`: the guard that precedes a suggested command
+//! ([`crate::rbd::findings::guard`]). It reruns the command that gave the advice with its output
+//! captured, and checks that the same advice still appears.
 
 use crate::commands::cli::{CliCommand, KeysChange};
 use crate::rbd::findings::guard::STILL_ADVISED;

@@ -1,4 +1,4 @@
-//! `undo`: puts the features back that a run has changed.
+//! `undo`: restores the image features that a journaled run changed.
 
 use crate::act::real_guest::RealGuest;
 use crate::act::session::GuestSession;
@@ -29,7 +29,7 @@ use crate::sys::stdout::width;
 use anyhow::{Context, Result};
 use std::time::Duration;
 
-/// Puts back the features that a run has changed, after a question unless `--yes`.
+/// Restores the features that a run changed. Asks for confirmation unless `--yes` is given.
 pub fn undo_run(root: &Root, options: &cli::UndoOptions) -> Result<Exit> {
     let runs = history::read_runs(root)?;
     let run = find(&runs, &options.run)?;
@@ -58,23 +58,24 @@ pub fn undo_run(root: &Root, options: &cli::UndoOptions) -> Result<Exit> {
     confirm(options.yes, || told(&title, &images, stderr_width()))?;
     let world = RealGuest::new(&session, super::print_event);
     let deadlines = Deadlines::within(world.now(), Duration::MAX);
-    let mut work = RepairRun::new(&world, &session.policy, deadlines);
-    let (after, done) = work.apply(&undo)?;
-    let name = work.id;
-    let made = done.iter().any(ActionReport::done);
-    // What was refused before is told as it was judged then.
+    let mut repair_run = RepairRun::new(&world, &session.policy, deadlines);
+    let (after, done) = repair_run.apply(&undo)?;
+    let run_id = repair_run.id;
+    let changed = done.iter().any(ActionReport::done);
+    // Anything refused earlier is reported with the verdict it had then.
     let left = undo.judge(&after);
     outln!();
     out!("{}", told(&title, &left, width()));
-    if made {
-        let back = Advice::UndoThis { run: name.to_string() }.text();
+    if changed {
+        let undo_advice = Advice::UndoThis { run: run_id.to_string() }.text();
         let again = comes_again(&session, &after);
-        outln!("\n{}", hanging("", &(back + &again), width()));
+        outln!("\n{}", hanging("", &(undo_advice + &again), width()));
     }
     Ok(exit_code(&left, &done))
 }
 
-/// Takes back a run of `attach` or `detach`, but no lines of disks: they may have changed since.
+/// Returns advice for a run that changed no image, such as `attach` or `detach`. It does not
+/// restore the disks' config lines, because they may have changed since.
 fn of_config(run: &runs::JournaledRun) -> Option<String> {
     let last = |change: &str| run.changes.iter().rfind(|made| made.recorded["change"] == change);
     let hookscript = last(SET_HOOKSCRIPT).zip(run.guest).map(|(set, vmid)| {
@@ -102,16 +103,16 @@ fn find<'a>(runs: &'a [runs::JournaledRun], name: &str) -> Result<&'a runs::Jour
     Ok(run)
 }
 
-/// Reads when images without an id in the journal, as release 0.1.0 left them, got their names.
+/// Reads when each image got its name, for images that release 0.1.0 journaled without an ID.
 fn names(session: &GuestSession, survey: &Survey, run: &runs::JournaledRun) -> Vec<ImageName> {
     let limit = session.policy.settings.connect_timeout;
     let of = |target: Target| {
-        let is_it = |disk: &&DiskFacts| {
+        let is_target = |disk: &&DiskFacts| {
             let identity = survey.identity(disk);
             identity.is_some_and(|image| image.fsid == target.fsid)
                 && disk.spec().as_ref() == Some(&target.spec)
         };
-        let disk = survey.disks.iter().find(is_it)?;
+        let disk = survey.disks.iter().find(is_target)?;
         let connection = &survey.storages.get(&disk.disk.storage)?.connection;
         let given = read_names(connection, std::slice::from_ref(&target.spec), limit).pop()?;
         Some(ImageName { fsid: target.fsid, spec: target.spec, given })
@@ -126,7 +127,7 @@ fn planned(image: &ImageUndo) -> &[crate::rbd::action::Action] {
     }
 }
 
-/// The commands, ready to paste, and all else as comments.
+/// Formats the dry run: commands that can be pasted, and everything else as shell comments.
 fn plan_lines(title: &str, run: &str, images: &[ImageUndo]) -> String {
     let commands = images.iter().flat_map(planned).map(|action| plain(&action.command_line()));
     let commands = rechecked_script(&format!("undo {}", quoted(run)), commands);
@@ -137,7 +138,7 @@ fn plan_lines(title: &str, run: &str, images: &[ImageUndo]) -> String {
     comments(title, width()) + &commands + &comments(&remarks.join("\n"), width())
 }
 
-/// How each image stands: what is to be done, and what there is to say besides.
+/// Formats the state of each image: its pending changes, then any remarks.
 fn told(title: &str, images: &[ImageUndo], width: Option<usize>) -> String {
     let to_do =
         images.iter().flat_map(planned).map(|action| format!("to do: {}", action.describe()));
@@ -145,7 +146,7 @@ fn told(title: &str, images: &[ImageUndo], width: Option<usize>) -> String {
     lines(&(title.to_owned() + "\n" + &all.collect::<String>()), width)
 }
 
-/// What there is to say of the images besides their changes, once for all of which it is true.
+/// Returns the verdicts and remarks for the images, grouping images that have the same text.
 fn words(images: &[ImageUndo]) -> Vec<String> {
     let words = images.iter().flat_map(|image| {
         let verdict = match &image.verdict {
@@ -156,14 +157,14 @@ fn words(images: &[ImageUndo]) -> Vec<String> {
         };
         verdict.into_iter().chain(image.remarks.clone()).map(|words| (image.image.as_str(), words))
     });
-    let said = |group: Vec<(&str, String)>| {
+    let format_group = |group: Vec<(&str, String)>| {
         let each = if group.len() > 1 { "each of " } else { "" };
         format!("{each}{}: {}", listed(group.iter().map(|(image, _)| image)), group[0].1)
     };
-    alike(words, |one, other| one.1 == other.1).into_iter().map(said).collect()
+    alike(words, |one, other| one.1 == other.1).into_iter().map(format_group).collect()
 }
 
-/// The next repair would change it again, and what keeps it from that.
+/// Returns a warning if the next repair would redo the change, with the setting that prevents it.
 fn comes_again(session: &GuestSession, survey: &Survey) -> String {
     let policy = &session.policy;
     let again = plan(&crate::diagnose::diagnose(survey, policy), policy);

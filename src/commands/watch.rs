@@ -1,5 +1,5 @@
-//! `watch`: says what happens to the disks of running guests. It looks and listens, and changes
-//! nothing itself: with `--resume`, [`rescue`] resumes paused guests.
+//! `watch`: monitors the disks of running guests by polling Ceph and following the kernel log. It
+//! changes nothing, except that with `--resume` [`rescue`] resumes paused guests.
 
 use crate::act::outbox::MetricsFile;
 use crate::commands::cli::WatchOptions as Options;
@@ -30,33 +30,33 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Lines of the kernel's log that wait to be read here; more than these wait in the kernel.
+/// The capacity of the queue of kernel log lines. Further lines stay in the kernel's buffer.
 const WAITING: usize = 1000;
-/// How long lines are gathered: what kills a client writes dozens at once.
+/// How long to batch kernel log lines. A dying client logs dozens at once.
 const GATHER: Duration = Duration::from_millis(250);
 
-/// A way to a cluster, with its connection, or why there is none.
+/// A cluster's connection parameters and persistent connection, or the reason there are none.
 type KeptAccess = Result<(Connection, KeptConnection), Failure>;
 
-/// What the watcher waits for.
+/// An input to the main loop.
 enum Input {
     Kernel(HeardLines),
     Stop,
 }
 
-/// Watches until it is told to stop (SIGTERM, SIGINT, SIGHUP).
+/// Runs until SIGTERM, SIGINT or SIGHUP.
 pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
-    let (tell, told) = sync_channel(WAITING);
-    let stop = tell.clone();
-    // Before there is any other thread: each is to leave signals to the one that waits for them.
+    let (sender, inputs) = sync_channel(WAITING);
+    let stop = sender.clone();
+    // This must come before any other thread is spawned, so that all inherit the signal mask.
     wait_for_the_end(move || drop(stop.send(Input::Stop)))?;
-    listen(root, tell);
+    listen(root, sender);
     let metrics = options.metrics.clone().map(|file| MetricsFile::new(root, file));
     let every = Duration::from_secs(options.every);
     let mut watch = Watch::default();
     let to = Some(options.mail.as_str()).filter(|to| !["", "off"].contains(to));
     let post = to.map(|to| Post::open(root, to, MailClock::new(options.mail_speed), &mut watch));
-    let mut watcher = WatchService {
+    let mut service = WatchService {
         root: root.clone(),
         json: options.json,
         plain: !systemd_journal_logger::connected_to_journal(),
@@ -67,9 +67,9 @@ pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
         settings: None,
         metrics,
     };
-    watcher.follow(&told, every);
-    watcher.metrics = None;
-    // Closing a connection to a cluster that is silent takes as long as Ceph likes.
+    service.follow(&inputs, every);
+    service.metrics = None;
+    // Exit without cleanup: closing a connection to an unresponsive cluster can block indefinitely.
     Exit::Ready.leave()
 }
 
@@ -83,8 +83,8 @@ fn wait_for_the_end(stop: impl FnOnce() + Send + 'static) -> Result<()> {
     Ok(())
 }
 
-/// Hears the kernel from now on. A fault of ours there ends the watcher: its unit restarts it.
-fn listen(root: &Root, tell: SyncSender<Input>) {
+/// Follows the kernel log in a thread. If that panics, the service exits and systemd restarts it.
+fn listen(root: &Root, sender: SyncSender<Input>) {
     struct Deaf(SyncSender<Input>);
     impl Drop for Deaf {
         fn drop(&mut self) {
@@ -93,40 +93,41 @@ fn listen(root: &Root, tell: SyncSender<Input>) {
     }
     let follower = Follower::new(root);
     thread::spawn(move || {
-        let deaf = Deaf(tell);
-        follower.follow(|heard| deaf.0.send(Input::Kernel(heard)).is_ok());
+        let stop_guard = Deaf(sender);
+        follower.follow(|heard| stop_guard.0.send(Input::Kernel(heard)).is_ok());
     });
 }
 
 struct WatchService {
     root: Root,
     json: bool,
-    /// Tell in words on stdout, since stdout is not systemd's journal already.
+    /// Whether to print events as text on stdout. False if stdout already goes to the systemd
+    /// journal.
     plain: bool,
-    /// Resume paused guests.
+    /// Whether to resume paused guests.
     resume: bool,
     watch: Watch,
-    /// A connection for each way to reach a cluster, by the words for it.
+    /// The persistent connections, keyed by the description of the cluster access.
     kept: BTreeMap<String, KeptAccess>,
-    /// The settings as they were last understood.
+    /// The last settings that loaded successfully.
     settings: Option<Settings>,
     metrics: Option<MetricsFile>,
     post: Option<Post>,
 }
 
 impl WatchService {
-    fn follow(&mut self, told: &Receiver<Input>, every: Duration) {
+    fn follow(&mut self, inputs: &Receiver<Input>, every: Duration) {
         let mut next = Instant::now();
         loop {
             if next <= Instant::now() {
                 self.look();
                 next = Instant::now() + self.soon().map_or(every, |soon| soon.min(every));
             }
-            match told.recv_timeout(next.saturating_duration_since(Instant::now())) {
+            match inputs.recv_timeout(next.saturating_duration_since(Instant::now())) {
                 Ok(Input::Stop) | Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {}
                 Ok(Input::Kernel(first)) => {
-                    let Some(heard) = gathered(first, told) else { return };
+                    let Some(heard) = gathered(first, inputs) else { return };
                     self.hear(&heard);
                     if let Some(soon) = self.soon() {
                         next = next.min(Instant::now() + soon);
@@ -136,18 +137,19 @@ impl WatchService {
         }
     }
 
-    /// When to look again, where that is sooner than usual: a mail says what was seen just before.
+    /// Returns the delay until an early poll, if one is needed. Mail is sent right after a poll.
     fn soon(&self) -> Option<Duration> {
         let mail = self.post.as_ref().and_then(|post| post.wait(&self.watch));
         self.watch.hurry().into_iter().chain(mail).min()
     }
 
-    /// What the kernel said, on what is mapped now: a device may be newer than the last look.
+    /// Handles kernel log lines. Rereads the mappings first, since a device may be newer than the
+    /// last poll.
     fn hear(&mut self, heard: &[HeardLines]) {
         self.look_at_node();
         let now = time::since_boot();
-        for one in heard {
-            let events = match one {
+        for entry in heard {
+            let events = match entry {
                 HeardLines::Line(line) => self.watch.lines(now, std::slice::from_ref(line)),
                 HeardLines::Readable => self.watch.kernel_log(now, None),
                 HeardLines::Unreadable(failure) => {
@@ -167,7 +169,7 @@ impl WatchService {
         let looks = self.ask_clusters();
         let events = self.watch.clusters(time::since_boot(), looks);
         self.tell(&events);
-        // After the clusters, which may say why a guest is paused.
+        // Query QEMU after the clusters, whose state may explain why a guest is paused.
         let events = self
             .watch
             .qemus(time::since_boot(), paused::read_all(&self.root, &self.watch.guests()));
@@ -215,7 +217,7 @@ impl WatchService {
         }
     }
 
-    /// Keeps the connections that are still wanted; the others are closed.
+    /// Updates the persistent connections: keeps those still in use and closes the others.
     fn keep(&mut self, clusters: BTreeMap<String, Result<Connection, Failure>>) {
         let mut before = std::mem::take(&mut self.kept);
         for (place, connection) in clusters {
@@ -233,7 +235,7 @@ impl WatchService {
         }
     }
 
-    /// All at once, so that one that is silent does not keep the others waiting.
+    /// Queries all clusters in parallel, so that an unresponsive one does not delay the others.
     fn ask_clusters(&self) -> Vec<ClusterLook> {
         let limit = self.settings.clone().unwrap_or_default().general().connect_timeout;
         let ask = |(place, kept): (&String, &KeptAccess)| match kept {
@@ -269,12 +271,12 @@ impl WatchService {
     }
 }
 
-/// What else the kernel says within a moment; `None` when the watcher is told to stop.
-fn gathered(first: HeardLines, told: &Receiver<Input>) -> Option<Vec<HeardLines>> {
+/// Batches the kernel log lines that follow `first`. Returns `None` if the service is stopping.
+fn gathered(first: HeardLines, inputs: &Receiver<Input>) -> Option<Vec<HeardLines>> {
     let until = Instant::now() + GATHER;
     let mut heard = vec![first];
     while heard.len() < WAITING {
-        match told.recv_timeout(until.saturating_duration_since(Instant::now())) {
+        match inputs.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(Input::Kernel(more)) => heard.push(more),
             Ok(Input::Stop) | Err(RecvTimeoutError::Disconnected) => return None,
             Err(RecvTimeoutError::Timeout) => break,
@@ -283,7 +285,7 @@ fn gathered(first: HeardLines, told: &Receiver<Input>) -> Option<Vec<HeardLines>
     Some(heard)
 }
 
-/// One entry, with fields; the logger is systemd's journal, or there is none.
+/// Logs an event as one systemd journal entry with structured fields, if there is a journal.
 fn to_journal(event: &TroubleEvent, line: &str) {
     let fields = report::fields(event);
     let values: Vec<(&str, &str)> =

@@ -1,4 +1,4 @@
-//! What `attach` and `detach` report: what was done to each guest, and where the snippet is.
+//! The report of `attach` and `detach`: the result for each guest, and where the snippet is.
 
 use super::json::{self, SCHEMA};
 use super::layout::{alike, comments, hanging, listed};
@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 #[serde(rename_all = "lowercase")]
 pub enum AttachOutcome {
     Planned,
-    /// It was changed, and the config was read again.
+    /// The guest was changed, and the change was verified in its config.
     Done,
     Unchanged,
     Skipped,
-    /// It cannot be changed as it is.
+    /// The guest cannot be changed in its current state.
     Refused,
     Busy,
     Failed,
@@ -32,7 +32,7 @@ pub struct AttachRow {
     pub guest: AttachFacts,
     pub outcome: AttachOutcome,
     pub text: String,
-    /// The lines that do it in a shell.
+    /// The equivalent shell commands.
     pub commands: Vec<String>,
 }
 
@@ -46,7 +46,7 @@ pub struct Placed {
 
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct AttachReport {
-    /// The snippet, where it was needed, under each name that guests ask for.
+    /// The snippet, if it was needed, under each volume ID that guests use.
     pub snippets: Vec<Placed>,
     pub guests: Vec<AttachRow>,
     pub nodes: Vec<OtherNode>,
@@ -67,7 +67,7 @@ impl AttachReport {
     pub fn json(&self) -> Value {
         let mut value = json!(self);
         value["schema"] = json!(SCHEMA);
-        // The first release had but one.
+        // Kept for compatibility with the first release, which had only one snippet.
         value["snippet"] = json!(self.snippets.first());
         value
     }
@@ -107,8 +107,9 @@ impl AttachReport {
         out
     }
 
-    /// The lines that would be run, and the rest as comments. `source` gives the command that
-    /// plans the lines of a VMID; with it, they are safe to paste later.
+    /// Formats the commands that would be run, with everything else as shell comments. `source`
+    /// returns the command that plans them for a VMID. With it they get a guard, and are safe to
+    /// paste later.
     pub fn script(&self, source: Option<&dyn Fn(u32) -> String>, width: Option<usize>) -> String {
         let comment = |text: &str| comments(&plain(text), width);
         let mut out = String::new();
@@ -138,15 +139,15 @@ impl AttachReport {
 }
 
 fn row(row: &AttachRow) -> Vec<String> {
-    let told = match row.outcome {
+    let result = match row.outcome {
         AttachOutcome::Failed | AttachOutcome::Refused | AttachOutcome::Busy => {
             format!("NOT DONE: {}", row.text)
         }
         AttachOutcome::Skipped => format!("skipped: {}", row.text),
         AttachOutcome::Planned | AttachOutcome::Done | AttachOutcome::Unchanged => row.text.clone(),
     };
-    let told = told.lines().collect::<Vec<_>>().join(" / ");
-    vec![name(row.guest.kind, row.guest.vmid, row.guest.name.as_deref()), told]
+    let result = result.lines().collect::<Vec<_>>().join(" / ");
+    vec![name(row.guest.kind, row.guest.vmid, row.guest.name.as_deref()), result]
 }
 
 fn describe(other: &OtherNode) -> String {

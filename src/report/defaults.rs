@@ -1,4 +1,4 @@
-//! What features new images get: text for people, JSON for programs.
+//! Formats the default features of new images (`defaults`) as text and JSON.
 
 use crate::diagnose::defaults::{DefaultSource, RECOMMENDED, UserDefaults, WHY, line, misread};
 use crate::observe::ceph::conf::Setting;
@@ -13,7 +13,7 @@ use crate::sys::plain::plain;
 use crate::sys::reading::Reading;
 use serde_json::{Value, json};
 
-/// A block for each place, then what is recommended where new images get something else.
+/// Formats a block per connection, then the recommended features if the defaults differ from them.
 pub fn report(places: &[UserDefaults], kernel: &KernelFacts, width: Option<usize>) -> String {
     let blocks: Vec<String> = places.iter().map(|place| block(place, kernel, width)).collect();
     let mut own = places.iter().filter(|place| place.connection.mon_host.is_none());
@@ -31,7 +31,7 @@ fn block(place: &UserDefaults, kernel: &KernelFacts, width: Option<usize>) -> St
         [] => String::new(),
         storages => format!(" of {}", storages.join(", ")),
     };
-    let (effective, unheard) = place.effective();
+    let (effective, cluster_failure) = place.effective();
     let get = match effective {
         Reading::Known(features) => shown(features),
         Reading::Unknown(failure) => format!("unknown: {failure}"),
@@ -52,7 +52,7 @@ fn block(place: &UserDefaults, kernel: &KernelFacts, width: Option<usize>) -> St
             Reading::Unknown(failure) => row("but", format!("not read: {failure}")),
         }
     }
-    if let Some(failure) = unheard {
+    if let Some(failure) = cluster_failure {
         row("but", format!("the cluster did not answer: {failure}"));
     }
     if let DefaultSource::File(line) = &place.source {
@@ -118,7 +118,7 @@ fn features(features: &Features) -> Value {
 }
 
 fn of_place(place: &UserDefaults, kernel: &KernelFacts) -> Value {
-    let (effective, unheard) = place.effective();
+    let (effective, cluster_failure) = place.effective();
     let cluster = place.seen.cluster.known();
     let own = |(pool, value): &(String, Reading<Option<String>>)| {
         let error = value.failure().map(ToString::to_string);
@@ -148,6 +148,6 @@ fn of_place(place: &UserDefaults, kernel: &KernelFacts) -> Value {
         "source": source,
         "mappable": mappable,
         "pools": cluster.iter().flat_map(|cluster| &cluster.pools).map(own).collect::<Vec<_>>(),
-        "error": unheard.or(effective.failure()).map(ToString::to_string),
+        "error": cluster_failure.or(effective.failure()).map(ToString::to_string),
     })
 }

@@ -1,4 +1,4 @@
-//! What people read about guests whose start was deferred at boot.
+//! The status lines and mails about guests whose start was deferred at boot.
 
 use crate::diagnose::finding::Finding;
 use crate::flow::world::BootStatus;
@@ -10,10 +10,10 @@ use crate::sys::plain::plain;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The command that shows what the service does.
+/// The command that shows the service's log.
 const LOG: &str = "journalctl -u rbd-preflight-late-start";
 
-/// Why a guest waits, in a few words: what is missing where that is known.
+/// Returns briefly why a guest is waiting, naming what is missing if that is known.
 pub fn reason(finding: &Finding) -> String {
     match finding.code {
         Code::MonitorsTooFew | Code::OsdsSilent => first_clause(&finding.detail).to_owned(),
@@ -21,12 +21,12 @@ pub fn reason(finding: &Finding) -> String {
     }
 }
 
-/// Said of a guest whose start was deferred, where somebody asks for it.
+/// The notice for a user who checks or tries to start a guest whose start is deferred.
 pub fn starts_later() -> &'static str {
     "the guest will be started automatically as soon as Ceph serves its disks"
 }
 
-/// Why a guest is not started, in words that follow a colon.
+/// Returns why a guest will not be started, as a clause to follow a colon.
 pub fn why_not_started(closure: &Closure) -> String {
     plain(&match closure {
         Closure::HasRun => "it has been started in the meantime".to_owned(),
@@ -48,7 +48,7 @@ pub fn why_not_started(closure: &Closure) -> String {
     })
 }
 
-/// What has become of a guest that no longer waits.
+/// Describes the outcome for a guest that is no longer waiting.
 pub fn closed_line(vmid: u32, closure: &Closure) -> String {
     match closure {
         Closure::HasRun => format!("guest {vmid} is running"),
@@ -84,7 +84,7 @@ fn wait(guests: usize) -> String {
     format!("{guests} {}", if guests == 1 { "waits" } else { "wait" })
 }
 
-/// The [`line()`], and a line for each guest that was given up; none if all is well.
+/// Returns the [`line()`] and one line per abandoned start, or nothing if all guests are running.
 pub fn status_lines(status: &BootStatus) -> Vec<String> {
     let closed =
         status.down.iter().filter_map(|(vmid, why)| Some(closed_line(*vmid, why.as_ref()?)));
@@ -120,12 +120,12 @@ pub fn waiting_mail(node: &str, to: &str, status: &BootStatus) -> String {
     mail::short(node, to, &subject, &body, LOG)
 }
 
-/// The mail that follows it once all have had their turn.
+/// The follow-up mail, sent once no guest is waiting any more.
 pub fn finished_mail(node: &str, to: &str, summary: &str) -> String {
     mail::short(node, to, "no guest is waiting for Ceph any more", &format!("{summary}."), LOG)
 }
 
-/// The mail about guests that the service has given up.
+/// The mail about guests that the service has given up on.
 pub fn given_up_mail(node: &str, to: &str, guests: &[&(u32, Closure)]) -> String {
     let subject = match guests {
         [(vmid, _)] => format!("guest {vmid} stays down"),

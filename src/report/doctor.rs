@@ -1,4 +1,4 @@
-//! The node's checks: text for people, JSON for programs.
+//! Formats the results of `doctor` as text and JSON.
 
 use crate::diagnose::doctor::{DoctorCheck, fails, rank, state};
 use crate::rbd::findings::Severity;
@@ -9,8 +9,8 @@ use crate::sys::plain::plain;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
-/// What is wrong comes first, with what fixes it; what several checks say alike is said once. Those
-/// that are ok are only counted, unless `verbose`.
+/// Lists the problems with their remedies, most severe first, and merges checks with identical
+/// results. Passed checks are only counted, unless `verbose` is set.
 pub fn doctor_text(checks: &[DoctorCheck], verbose: bool, width: Option<usize>) -> String {
     let of = |state| checks.iter().filter(|check| check.gravity == state).count();
     let verdict =
@@ -22,19 +22,19 @@ pub fn doctor_text(checks: &[DoctorCheck], verbose: bool, width: Option<usize>) 
         count(of(Some(Severity::Warning)), "warning"),
         of(Some(Severity::Unknown))
     );
-    let mut gravest: Vec<&DoctorCheck> =
+    let mut shown: Vec<&DoctorCheck> =
         checks.iter().filter(|check| verbose || check.gravity.is_some()).collect();
-    gravest.sort_by_key(|check| Reverse(rank(check.gravity)));
+    shown.sort_by_key(|check| Reverse(rank(check.gravity)));
     let same = |one: &&DoctorCheck, other: &&DoctorCheck| {
         (one.gravity, &one.detail, &one.remedy) == (other.gravity, &other.detail, &other.remedy)
     };
-    for group in alike(gravest, same) {
+    for group in alike(shown, same) {
         let names = listed(group.iter().map(|check| &check.name));
         let DoctorCheck { gravity, detail, remedy, .. } = group[0];
         let word = state(*gravity).replace("fail", "FAIL");
         out += &hanging(&format!("{word:<8} "), &plain(&format!("{names}: {detail}")), width);
         if let Some(remedy) = remedy {
-            // A command is to be copied, so its line is not broken.
+            // Not wrapped, so that a command can be copied.
             out += &format!("\n         to do:  {}", plain(remedy));
         }
         out.push('\n');

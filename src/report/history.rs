@@ -1,4 +1,4 @@
-//! What was changed, by run: text for people, JSON for programs.
+//! Formats the journaled runs (`history`) as text and JSON.
 
 use crate::journal::identity::GuestIdentity;
 use crate::journal::runs::{ChangeState, JournaledChange, JournaledRun};
@@ -13,10 +13,10 @@ use crate::sys::plain::plain;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The guests that there are now, by their numbers.
+/// The identities of the existing guests, by VMID.
 pub type GuestIdentities = BTreeMap<u32, GuestIdentity>;
 
-/// Whether a run was for the guest that has its number now. Unknown also where there is none.
+/// Whether a run was for the guest that has its VMID now. `Unknown` if there is no such guest.
 fn is_of_present(run: &JournaledRun, guests: &GuestIdentities) -> Same {
     let present = run.guest.and_then(|vmid| guests.get(&vmid));
     present.map_or(Same::Unknown, |present| present.same(&run.identity))
@@ -45,9 +45,9 @@ fn block(run: &JournaledRun, guests: &GuestIdentities, width: Option<usize>) -> 
     hanging("", &plain(&title), width) + "\n" + &lines.collect::<String>()
 }
 
-/// A change in words, and what came of it.
+/// Describes a change and its result.
 fn line(change: &JournaledChange) -> String {
-    let what = match (change.action(), serde_json::from_value(change.recorded["features"].clone()))
+    let description = match (change.action(), serde_json::from_value(change.recorded["features"].clone()))
     {
         (Some(action), _) => action.describe(),
         (None, Ok(features)) if change.recorded["change"] == "set-default-features" => {
@@ -58,20 +58,20 @@ fn line(change: &JournaledChange) -> String {
             change.command.clone().unwrap_or_else(|| "a change unknown to this version".to_owned())
         }
     };
-    // How long it took stands beside the result.
+    // The journal stores the duration next to the result, not inside it.
     let mut result = change.result.clone();
     if let Some(fields) = result.as_object_mut() {
         fields.entry("duration_ms").or_insert(json!(change.duration_ms.unwrap_or_default()));
     }
     match (change.state, serde_json::from_value::<ActionResult>(result)) {
-        (ChangeState::UnderWay, _) => format!("under way: {what}"),
-        (ChangeState::Interrupted, _) => format!("INTERRUPTED, possibly done: {what}"),
-        (ChangeState::Ended, Ok(result)) => result.of(&what),
-        (ChangeState::Ended, Err(_)) => format!("ended in a way unknown to this version: {what}"),
+        (ChangeState::UnderWay, _) => format!("under way: {description}"),
+        (ChangeState::Interrupted, _) => format!("INTERRUPTED, possibly done: {description}"),
+        (ChangeState::Ended, Ok(result)) => result.of(&description),
+        (ChangeState::Ended, Err(_)) => format!("ended in a way unknown to this version: {description}"),
     }
 }
 
-/// The same for programs: `{"schema": 1, "runs": [...]}`, oldest first.
+/// Returns the runs as JSON, oldest first: `{"schema": 1, "runs": [...]}`.
 pub fn json(runs: &[JournaledRun], guests: &GuestIdentities) -> Value {
     let runs: Vec<Value> = runs.iter().map(|run| run_json(run, guests)).collect();
     json!({ "schema": SCHEMA, "runs": runs })
@@ -99,7 +99,7 @@ fn run_json(run: &JournaledRun, guests: &GuestIdentities) -> Value {
 /// null for a result.
 fn change_json(change: &JournaledChange) -> Value {
     let mut changed = change.recorded.clone();
-    // Which image it is and how it is reached is told by `image`, `fsid`, `image_id` and `command`.
+    // `image`, `fsid`, `image_id` and `command` already identify the image and how it is reached.
     let target =
         changed.as_object_mut().and_then(|fields| fields.remove("target")).unwrap_or_default();
     let mut result = change.result.clone();

@@ -1,4 +1,5 @@
-//! `check`, `repair` and `disks` as JSON: one schema. Names never change within a version.
+//! The JSON output of `check`, `repair` and `disks`. Field names are stable within a schema
+//! version.
 
 use crate::observe::ceph::image::{ImageFacts, ImageReading, Parent};
 use crate::observe::pve::guest::{Disk, Guest};
@@ -10,13 +11,13 @@ use serde_json::{Value, json};
 
 pub const SCHEMA: u32 = 1;
 
-/// JSON as it is printed. What acts on a terminal is in strings only, and is written there as
-/// `\uXXXX`: JSON itself asks that of the first 32 characters alone.
+/// Pretty-prints JSON. Characters that could affect a terminal occur only in strings, and are
+/// escaped as `\uXXXX`. JSON itself requires that only for the first 32 code points.
 pub fn printed(value: &Value) -> String {
     shown(&format!("{value:#}"))
 }
 
-/// The same in one line.
+/// Like `printed`, but on one line.
 pub fn in_one_line(value: &Value) -> String {
     shown(&value.to_string())
 }
@@ -55,19 +56,19 @@ pub fn guests(reports: &[GuestReport]) -> Value {
     json!({ "schema": SCHEMA, "guests": reports.iter().map(guest).collect::<Vec<_>>() })
 }
 
-/// The name that a plain enum has in JSON.
+/// Returns the JSON name of a fieldless enum variant.
 pub(super) fn word(value: &impl serde::Serialize) -> String {
     json!(value).as_str().unwrap_or_default().to_owned()
 }
 
-/// A disk with what Ceph says of it.
+/// Returns a disk together with its image's state in Ceph.
 fn disk_facts(facts: &DiskFacts) -> Value {
     let mut value = disk(&facts.disk);
     let (state, image, error) = match &facts.reading {
         None => ("none", None, None),
         Some(ImageReading::Found(image)) => ("found", Some(image), None),
-        // Release 0.1.0 (d63060a) knows no word for the trash, so a field of its own says it; nor
-        // for a lost name or a pool that can hold no image, which a finding says.
+        // Release 0.1.0 (d63060a) has no state for these. The trash gets its own field, and a lost
+        // name or a pool that cannot hold images is reported as a finding.
         Some(
             ImageReading::ImageMissing
             | ImageReading::NameLost(_)
@@ -90,7 +91,7 @@ fn disk_facts(facts: &DiskFacts) -> Value {
 
 /// An image's facts; what could not be read is null, and a finding says why.
 fn image_facts(facts: &ImageFacts) -> Value {
-    // The schema allows no further field of an ancestor.
+    // The schema allows no additional fields in a parent.
     let parent = |parent: &Parent| json!(Parent { snapshots: None, ..parent.clone() });
     let parents = facts.parents.known().map(|all| all.iter().map(parent).collect::<Vec<_>>());
     json!({
@@ -139,7 +140,7 @@ pub fn disks(guest: &Guest) -> Value {
 fn disk(disk: &Disk) -> Value {
     let mut value = json!(disk);
     value["pve_drops"] = json!(disk.pve_drops.as_ref().map(|dropped| &dropped.why));
-    // The schema allows no further field of a disk; findings say what is wrong with these.
+    // The schema allows no additional fields in a disk. Findings report problems with these two.
     if let Some(fields) = value.as_object_mut() {
         fields.retain(|field, _| !["named_size", "native_aio_cached"].contains(&field.as_str()));
     }

@@ -1,4 +1,4 @@
-//! What depends on the storages' keys: text for people, JSON for programs.
+//! Formats the report of `keys` as text and JSON: which clients use each storage's key.
 
 use crate::diagnose::key_users::{StorageKeys, UserKeys, UserState};
 use crate::observe::keys::OpenDisk;
@@ -15,7 +15,7 @@ use crate::sys::plain::plain;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A block for each key: storages that share one, and of which the same is to say, share a block.
+/// Formats a block per key. Storages with the same key and the same report share a block.
 pub fn keys_text(storages: &[StorageKeys], width: Option<usize>) -> String {
     if storages.is_empty() {
         return "storage.cfg has no rbd storage\n".to_owned();
@@ -31,12 +31,12 @@ fn as_sharer(storage: &StorageKeys) -> String {
 
 /// Whether two storages differ only in their names and their open disks.
 fn is_said_alike(one: &StorageKeys, other: &StorageKeys) -> bool {
-    let said = |it: &StorageKeys| {
-        let users = it.users.iter().map(|user| UserKeys { disks: Vec::new(), ..user.clone() });
-        let sharers: BTreeSet<_> = it.shared_with.iter().cloned().chain([as_sharer(it)]).collect();
-        (sharers, it.key.clone(), users.collect::<Vec<_>>(), it.renew.clone(), it.unknown.clone())
+    let comparable = |keys: &StorageKeys| {
+        let users = keys.users.iter().map(|user| UserKeys { disks: Vec::new(), ..user.clone() });
+        let sharers: BTreeSet<_> = keys.shared_with.iter().cloned().chain([as_sharer(keys)]).collect();
+        (sharers, keys.key.clone(), users.collect::<Vec<_>>(), keys.renew.clone(), keys.unknown.clone())
     };
-    said(one) == said(other)
+    comparable(one) == comparable(other)
 }
 
 fn block(group: &[&StorageKeys], width: Option<usize>) -> String {
@@ -58,8 +58,8 @@ fn block(group: &[&StorageKeys], width: Option<usize>) -> String {
     if let Some(why) = unknown {
         page.line(1, &format!("it is not known who uses it: {why}"));
     }
-    for (place, user) in users.iter().enumerate() {
-        let of_each = group.iter().filter_map(|it| it.users.get(place));
+    for (index, user) in users.iter().enumerate() {
+        let of_each = group.iter().filter_map(|it| it.users.get(index));
         let disks = of_each.flat_map(|user| user.disks.clone()).collect();
         page.user(&UserKeys { disks, ..user.clone() });
     }
@@ -85,22 +85,22 @@ impl Page {
         self.text.push('\n');
     }
 
-    fn user(&mut self, one: &UserKeys) {
-        let name = format!("client.{}", one.user);
+    fn user(&mut self, user_keys: &UserKeys) {
+        let name = format!("client.{}", user_keys.user);
         let earlier = format!("{name}, an earlier user");
         let refresh = Advice::RefreshKey.text();
-        let guests = have(one.guests, "running guest");
-        match &one.state {
-            UserState::Current if one.change.is_some() || one.guests == 0 => {}
+        let guests = have(user_keys.guests, "running guest");
+        match &user_keys.state {
+            UserState::Current if user_keys.change.is_some() || user_keys.guests == 0 => {}
             UserState::Current => {
                 let why = Advice::NeverInPlace.text();
                 self.line(1, &format!("{name}: {guests} its key. {why}"));
-                self.by_node(&one.disks);
+                self.by_node(&user_keys.disks);
             }
-            UserState::InUse if one.guests == 0 => self.line(1, &(earlier + ": still in use")),
+            UserState::InUse if user_keys.guests == 0 => self.line(1, &(earlier + ": still in use")),
             UserState::InUse => {
                 self.line(1, &format!("{earlier}: {guests} its key. {refresh}:"));
-                self.each(2, &one.disks, |key| key != Some(HeldKey::Ended));
+                self.each(2, &user_keys.disks, |key| key != Some(HeldKey::Ended));
             }
             UserState::Kept { why } => self.line(
                 1,
@@ -110,8 +110,8 @@ impl Page {
                 ),
             ),
             UserState::Unknown { why } => {
-                // Several reasons are a list below.
-                let why = if one.doubts.len() > 1 && is_first(&one.doubts, why) { "" } else { why };
+                // Multiple reasons are listed below instead.
+                let why = if user_keys.doubts.len() > 1 && is_first(&user_keys.doubts, why) { "" } else { why };
                 let text = format!(
                     "{earlier}: it is not known whether somebody still uses it: \
                     {why}"
@@ -124,29 +124,29 @@ impl Page {
                 self.line(2, &advice.text());
             }
         }
-        // A guest of an earlier user gets another user, and with it another key.
-        let is_current = one.state == UserState::Current;
-        if let Some(change) = one.change.as_ref().filter(|_| is_current || one.guests == 0) {
-            self.change(&name, one, change);
+        // A guest of an earlier user will switch to another user, and so to another key.
+        let is_current = user_keys.state == UserState::Current;
+        if let Some(change) = user_keys.change.as_ref().filter(|_| is_current || user_keys.guests == 0) {
+            self.change(&name, user_keys, change);
         }
-        if one.disks.iter().any(|disk| disk.key == Some(HeldKey::Ended)) {
+        if user_keys.disks.iter().any(|disk| disk.key == Some(HeldKey::Ended)) {
             let why = "These guests have a key that is no longer valid, and will freeze when the \
                 OSDs next restart.";
             self.line(2, &format!("{why} {refresh} now:"));
-            self.each(3, &one.disks, |key| key == Some(HeldKey::Ended));
+            self.each(3, &user_keys.disks, |key| key == Some(HeldKey::Ended));
         }
-        if !one.programs.is_empty() {
-            self.line(2, &format!("other clients: {}", hosts(&one.programs)));
+        if !user_keys.programs.is_empty() {
+            self.line(2, &format!("other clients: {}", hosts(&user_keys.programs)));
         }
-        if !one.watchers.is_empty() {
-            let nodes = listed(one.watchers.keys());
+        if !user_keys.watchers.is_empty() {
+            let nodes = listed(user_keys.watchers.keys());
             self.line(2, &format!("rbd-preflight's own watcher on {nodes}: nothing to do"));
         }
-        self.doubts(one);
+        self.doubts(user_keys);
     }
 
-    /// A user with two keys.
-    fn change(&mut self, name: &str, one: &UserKeys, change: &KeyChange) {
+    /// Describes a user that has both an old and a new key.
+    fn change(&mut self, name: &str, user_keys: &UserKeys, change: &KeyChange) {
         let new = format!("{} it", have(change.new.len(), "running guest"));
         if change.done {
             let all = "every client that is visible has it";
@@ -157,16 +157,16 @@ impl Page {
         let not_all = format!("{new}, but not all clients do");
         let wait = Advice::DoNotConfirmYet { why: not_all }.text();
         self.line(1, &format!("{name} has a new key. {wait}"));
-        let has = |key| one.disks.iter().any(|disk| disk.key == Some(key));
+        let has = |key| user_keys.disks.iter().any(|disk| disk.key == Some(key));
         if has(HeldKey::Old) {
             let refresh = Advice::RefreshKey.text();
             self.line(2, &format!("These guests have the old key. {refresh}:"));
-            self.each(3, &one.disks, |key| key == Some(HeldKey::Old));
+            self.each(3, &user_keys.disks, |key| key == Some(HeldKey::Old));
         }
         if has(HeldKey::Unknown) {
             let since = "Ceph's monitors report it since 19.2.6-pve4 and 20.2.4-pve4";
             self.line(2, &format!("It is not known which key these guests have; {since}:"));
-            self.each(3, &one.disks, |key| key == Some(HeldKey::Unknown));
+            self.each(3, &user_keys.disks, |key| key == Some(HeldKey::Unknown));
         }
         if !change.programs.is_empty() {
             let programs = hosts(&change.programs);
@@ -174,7 +174,7 @@ impl Page {
         }
     }
 
-    /// A line for each guest: a list to work through.
+    /// Adds one line per guest, for guests that need action.
     fn each(
         &mut self,
         depth: usize,
@@ -196,7 +196,7 @@ impl Page {
         }
     }
 
-    /// A line for each node, with its guests' numbers: there is nothing to do.
+    /// Adds one line per node with its VMIDs, for guests that need no action.
     fn by_node(&mut self, disks: &[OpenDisk]) {
         let mut nodes: BTreeMap<&str, BTreeMap<&str, BTreeSet<u32>>> = BTreeMap::new();
         for disk in disks.iter().filter(|disk| disk.key != Some(HeldKey::Ended)) {
@@ -211,15 +211,15 @@ impl Page {
         }
     }
 
-    fn doubts(&mut self, one: &UserKeys) {
-        let is_told =
-            matches!(&one.state, UserState::Unknown { why } if is_first(&one.doubts, why));
-        match one.doubts.as_slice() {
+    fn doubts(&mut self, user_keys: &UserKeys) {
+        let is_shown =
+            matches!(&user_keys.state, UserState::Unknown { why } if is_first(&user_keys.doubts, why));
+        match user_keys.doubts.as_slice() {
             [] => {}
-            // It stands in the user's own line.
-            [only] if is_told => self.line(2, &format!("ask again when {}", only.until)),
+            // The reason is already in the user's line.
+            [only] if is_shown => self.line(2, &format!("ask again when {}", only.until)),
             all => {
-                if !is_told {
+                if !is_shown {
                     self.line(2, "These may have the old key too:");
                 }
                 for KeyDoubt { why, until, .. } in all {
@@ -230,7 +230,7 @@ impl Page {
     }
 }
 
-/// Whether that is the first reason to doubt, and not one of the whole storage.
+/// Whether `why` is the first of the doubts, as opposed to one about the whole storage.
 fn is_first(doubts: &[KeyDoubt], why: &str) -> bool {
     doubts.first().is_some_and(|doubt| doubt.why == why)
 }
@@ -306,7 +306,7 @@ mod tests {
         }
     }
 
-    /// What is shown, less the heading.
+    /// Returns the text report without its heading.
     fn shown(user: UserKeys, width: usize) -> String {
         let text = keys_text(&[storage(vec![user])], Some(width));
         assert!(text.lines().all(|line| console::measure_text_width(line) <= width), "{text}");

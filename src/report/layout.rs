@@ -1,14 +1,15 @@
-//! Lines and columns of a terminal: a Chinese character takes two, an escape none.
+//! Text wrapping, tables and lists. Widths are in terminal columns: a Chinese character takes two,
+//! and an escape sequence none.
 
-/// The least room for text beside what stands before it, in columns. Else the text begins below.
+/// The fewest columns that must remain beside a head for the text to be aligned after it.
 const NARROWEST: usize = 24;
-/// The indent of text that begins below.
+/// The indent of wrapped lines if less room than that remains.
 const BELOW: usize = 4;
-/// The widest column that others are lined up behind.
+/// The maximum width that a table column is padded to.
 const WIDEST_COLUMN: usize = 200;
 
-/// `head` and the text behind it. Beyond the terminal's `width` it wraps below its own beginning;
-/// without a width it is one line, for programs. A command between backticks is never broken.
+/// Joins `head` and `text`, wrapped at `width` with a hanging indent. Without a width the result is
+/// one line, for scripts. A command between backticks is never broken.
 pub fn hanging(head: &str, text: &str, width: Option<usize>) -> String {
     let begin = console::measure_text_width(head);
     let whole = format!("{head}{text}");
@@ -37,7 +38,7 @@ pub fn hanging(head: &str, text: &str, width: Option<usize>) -> String {
     out
 }
 
-/// Each line by itself, wrapped below its own beginning.
+/// Wraps each line separately, keeping its indent.
 pub fn lines(text: &str, width: Option<usize>) -> String {
     let line = |line: &str| {
         let text = line.trim_start();
@@ -46,14 +47,14 @@ pub fn lines(text: &str, width: Option<usize>) -> String {
     text.lines().map(line).collect()
 }
 
-/// The lines as comments of a shell, wrapped in the same way.
+/// Wraps the lines and turns them into shell comments.
 pub fn comments(text: &str, width: Option<usize>) -> String {
     let text = lines(text, width.map(|width| width.saturating_sub(2)));
     text.lines().map(|line| format!("# {line}\n")).collect()
 }
 
-/// Rows in columns as wide as their widest cell, without empty columns. The last cell of a row
-/// wraps below itself.
+/// Formats rows as a table, omitting empty columns. Each column is as wide as its widest cell, and
+/// the last cell of a row wraps with a hanging indent.
 pub fn columns(indent: &str, rows: &[Vec<String>], width: Option<usize>) -> String {
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widest = |column: usize| {
@@ -78,12 +79,12 @@ pub fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// The sentences of advice, each of which is a step, without their full stops. A full stop in a
-/// command ends no sentence.
+/// Splits advice into sentences, one per step, dropping the full stops between them. A full stop
+/// between backticks does not end a sentence.
 pub fn steps(text: &str) -> Vec<&str> {
     let (mut steps, mut start, mut quoted) = (Vec::new(), 0, false);
-    for (at, sign) in text.char_indices() {
-        quoted ^= sign == '`';
+    for (at, character) in text.char_indices() {
+        quoted ^= character == '`';
         let next = text[at..].strip_prefix(". ").and_then(|rest| rest.chars().next());
         if !quoted && next.is_some_and(|next| next.is_ascii_uppercase() || next == '`') {
             steps.push(&text[start..at]);
@@ -99,7 +100,7 @@ pub fn first_clause(text: &str) -> &str {
     text.split(';').next().unwrap_or_default()
 }
 
-/// Items that are the `same` but for what tells them apart, together, ordered by the first of each.
+/// Groups the items for which `same` holds, in order of first appearance.
 pub fn alike<T>(items: impl IntoIterator<Item = T>, same: impl Fn(&T, &T) -> bool) -> Vec<Vec<T>> {
     let mut groups: Vec<Vec<T>> = Vec::new();
     for item in items {

@@ -1,4 +1,4 @@
-//! Whether a node may go down: text for people, JSON for programs.
+//! Formats the decision of `leave`, whether a node can be shut down, as text and JSON.
 
 use crate::diagnose::leave::{Away, Gone, LeaveDecision, LeaveReason, Why};
 use crate::rbd::findings::Code;
@@ -9,7 +9,7 @@ use crate::sys::dates::shown;
 use crate::sys::plain::plain;
 use serde_json::{Value, json};
 
-/// The answer in a line, and each reason.
+/// Formats the decision on one line, followed by the reasons.
 pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
     let node = plain(&decision.node);
     let mut out = match decision.may_go_down() {
@@ -29,11 +29,11 @@ pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
     lines(&out, width)
 }
 
-/// The gravest, in a few words.
+/// Summarizes the most serious reason in a few words.
 fn summary(reasons: &[LeaveReason]) -> String {
     let number = |is: fn(&Why) -> bool| reasons.iter().filter(|reason| is(&reason.why)).count();
     let frozen = number(|why| matches!(why, Why::DisksFreeze(_)));
-    let tied = number(|why| matches!(why, Why::NoOtherNode(_) | Why::NoMemory(_)));
+    let immovable = number(|why| matches!(why, Why::NoOtherNode(_) | Why::NoMemory(_)));
     if frozen > 0 {
         format!("{} would freeze", count(frozen, "running guest"))
     } else if number(|why| matches!(why, Why::MajorityLost(_))) > 0 {
@@ -42,14 +42,14 @@ fn summary(reasons: &[LeaveReason]) -> String {
         "Proxmox VE's cluster would lose its quorum".to_owned()
     } else if number(|why| matches!(why, Why::ServersLost(_))) > 0 {
         "CephFS would have no metadata server".to_owned()
-    } else if tied > 0 {
-        format!("{} could not run anywhere else", count(tied, "guest"))
+    } else if immovable > 0 {
+        format!("{} could not run anywhere else", count(immovable, "guest"))
     } else {
         "some of Ceph's pools need it".to_owned()
     }
 }
 
-/// Why another node counts as down: by its name in JSON, and in words.
+/// Returns why another node counts as down: the JSON name and the text.
 fn counted(Away { node, why }: &Away) -> (&'static str, String) {
     let (name, why) = match why {
         Gone::Offline => ("offline", "it is offline".to_owned()),
@@ -67,9 +67,9 @@ fn counted(Away { node, why }: &Away) -> (&'static str, String) {
     (name, plain(&format!("{node} counts as down: {why}")))
 }
 
-/// A reason by its name in JSON, and in words.
+/// Returns a reason's JSON name and its text.
 fn sentence(LeaveReason { guest, why }: &LeaveReason) -> (&'static str, String) {
-    let (name, said) = match why {
+    let (name, message) = match why {
         Why::MajorityLost(words) => (
             "monitors-without-majority",
             format!("Ceph's monitors would lose their majority: {words}"),
@@ -104,15 +104,15 @@ fn sentence(LeaveReason { guest, why }: &LeaveReason) -> (&'static str, String) 
         }
         Why::Unknown(what) => ("unknown", format!("not known: {what}")),
     };
-    let said = plain(&said);
-    let said = match guest {
+    let message = plain(&message);
+    let message = match guest {
         Some((guest, title)) => {
             let title = text::name(guest.kind, guest.vmid, title.as_deref());
-            format!("{title} on {} {said}", plain(&guest.node))
+            format!("{title} on {} {message}", plain(&guest.node))
         }
-        None => said,
+        None => message,
     };
-    (name, said)
+    (name, message)
 }
 
 /// `{"schema":1,"node":"pve2","may_go_down":false,"promised":false,"reasons":[…],"away":[…]}`.

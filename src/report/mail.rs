@@ -1,4 +1,4 @@
-//! The mail that `watch` sends.
+//! Formats the mails of `watch`, and the short mails about deferred starts.
 
 use crate::diagnose::watch::mail::MailRecord;
 use crate::rbd::findings::Code;
@@ -8,14 +8,14 @@ use crate::sys::dates::shown;
 use crate::sys::plain::plain;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// So many guests are named in a subject.
+/// The maximum number of guests named for one problem in a subject.
 const NAMED: usize = 5;
 
-/// A mail with its headers, of what has begun and what is over: `sendmail -t` reads it. `boot`: how
-/// the guests stand that wait for Ceph since the boot.
-pub fn mail_text(node: &str, to: &str, news: &[MailRecord], boot: Option<&str>) -> String {
+/// Formats a mail about new and resolved problems, with headers for `sendmail -t`. `boot` is the
+/// status line of the guests that have been waiting for Ceph since boot.
+pub fn mail_text(node: &str, to: &str, records: &[MailRecord], boot: Option<&str>) -> String {
     let mut parts: BTreeMap<(bool, Code), Vec<&MailRecord>> = BTreeMap::new();
-    for record in news {
+    for record in records {
         parts.entry((record.over.is_some(), record.trouble.code)).or_default().push(record);
     }
     let subject: Vec<String> =
@@ -40,7 +40,7 @@ fn with_headers(node: &str, to: &str, subject: &str, body: &str, log: &str) -> S
     format!("To: {to}\nSubject: {node}: {subject}\n{headers}\n\n{body}\n-- \n{more}")
 }
 
-/// A paragraph of 80 columns, behind its heading.
+/// Wraps a paragraph at 80 columns, with a hanging indent after its heading.
 fn wrapped(heading: &str, text: &str) -> String {
     hanging(heading, text, Some(80)) + "\n"
 }
@@ -60,7 +60,7 @@ fn guests_of(part: &[&MailRecord]) -> BTreeSet<u32> {
     part.iter().flat_map(|record| &record.trouble.guests).copied().collect()
 }
 
-/// What happened, what to do about it, and to whom.
+/// Formats one problem: what happened, what to do, and which guests and disks are affected.
 fn section(over: bool, code: Code, part: &[&MailRecord]) -> String {
     let mut text = match over {
         true => wrapped("It is over:    ", code.alarm().over),

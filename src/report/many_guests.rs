@@ -1,4 +1,4 @@
-//! Many guests: a table for people, a list for programs.
+//! Formats the reports of many guests as a table and as JSON.
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::outlook::Verdict;
@@ -16,12 +16,12 @@ use crate::sys::reading::Reading;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
-/// What was seen of many guests.
+/// The results of checking many guests.
 #[derive(Default)]
 pub struct GuestReports {
     pub reports: Vec<GuestReport>,
     pub unread: Vec<UnreadGuest>,
-    /// What is said of no guest.
+    /// Findings that belong to no guest, such as orphaned images.
     pub findings: Vec<Finding>,
 }
 
@@ -29,10 +29,10 @@ pub struct GuestReports {
 pub const WORST_FIRST: [Verdict; 5] =
     [Verdict::Refused, Verdict::Blocked, Verdict::Unknown, Verdict::Repairable, Verdict::Ready];
 
-/// A summary, then a row per guest, unreadable ones first; with `quiet` none for ready ones.
-pub fn guests_text(seen: &GuestReports, quiet: bool, width: Option<usize>) -> String {
-    let GuestReports { reports, unread, findings } = seen;
-    let mut out = summary(seen) + "\n";
+/// Formats a summary and a row per guest, unreadable ones first. `quiet` omits ready guests.
+pub fn guests_text(results: &GuestReports, quiet: bool, width: Option<usize>) -> String {
+    let GuestReports { reports, unread, findings } = results;
+    let mut out = summary(results) + "\n";
     if !findings.is_empty() {
         let images = count(findings.len(), "image");
         let _ =
@@ -45,22 +45,22 @@ pub fn guests_text(seen: &GuestReports, quiet: bool, width: Option<usize>) -> St
     let rows: Vec<Vec<String>> = std::iter::once(head).chain(rows).collect();
     if rows.len() > 1 {
         out = out + "\n" + &columns("", &rows, width) + "\n";
-        out += &(hanging("", &conclusion(seen), width) + "\n");
+        out += &(hanging("", &conclusion(results), width) + "\n");
     }
     out
 }
 
-/// So many reasons are named for which guests cannot start.
+/// The maximum number of reasons that the conclusion lists for guests that cannot start.
 const REASONS: usize = 3;
 
-/// What matters of a table, at its end:
+/// Returns the conclusion below the table:
 /// `Disks ready or repairable: 39 of 41 guests. Cannot start: db, mail (…).`
 fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     let of = |verdicts: &[Verdict]| -> Vec<&GuestReport> {
         reports.iter().filter(|report| verdicts.contains(&report.verdict())).collect()
     };
     let unchecked = reports.iter().filter(|report| report.is_unchecked()).count();
-    let can = of(&[Verdict::Ready, Verdict::Repairable]).len() - unchecked;
+    let startable = of(&[Verdict::Ready, Verdict::Repairable]).len() - unchecked;
     let unknown = of(&[Verdict::Unknown]).len() + unread.len();
     let why = |report: &GuestReport| {
         let reason = report.outlook().reasons().next().map(|reason| reason.summary.clone());
@@ -73,7 +73,7 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     let cannot =
         alike(of(&[Verdict::Refused, Verdict::Blocked]), |one, other| why(one) == why(other));
     let guests = count(reports.len() + unread.len(), "guest");
-    let mut out = format!("Disks ready or repairable: {can} of {guests}.");
+    let mut out = format!("Disks ready or repairable: {startable} of {guests}.");
     let named = cannot.iter().take(REASONS);
     let mut reasons: Vec<String> = named
         .map(|group| format!("{} ({})", listed(group.iter().map(name)), why(group[0])))
@@ -153,18 +153,18 @@ fn state(report: &GuestReport) -> String {
     }
 }
 
-/// What a node says of itself to another one; what it does not know is `None`.
+/// The facts that a node reports about itself to another node. `None` means unknown.
 pub struct Speaker {
     pub node: String,
-    /// Bytes that further guests could have.
+    /// The memory available for more guests, in bytes.
     pub memory: Option<u64>,
     pub boot: Option<Boot>,
     pub ceph_daemons: Option<Daemons>,
 }
 
-/// `check --here --json`: the same, with the node that speaks and its version.
-pub fn here(seen: &GuestReports, speaker: &Speaker) -> Value {
-    let mut value = json(seen);
+/// The output of `check --here --json`: the guests' reports, plus the node's facts and version.
+pub fn here(results: &GuestReports, speaker: &Speaker) -> Value {
+    let mut value = json(results);
     value["node"] = json!(speaker.node);
     value["version"] = json!(env!("CARGO_PKG_VERSION"));
     value["available_memory"] = json!(speaker.memory);

@@ -1,4 +1,4 @@
-//! What the user is shown: text for people, JSON for programs.
+//! Output formatting: text, JSON, Prometheus metrics and mail.
 
 pub mod attach;
 pub mod defaults;
@@ -19,10 +19,10 @@ pub mod watch;
 
 use crate::diagnose::outlook::Verdict;
 
-/// What stands in place of "ready" if disks were left out for `mode: off`.
+/// Shown instead of "ready" if disks were skipped because of `mode: off`.
 const NOT_CHECKED: &str = "not checked";
 
-/// A text in the colour of its verdict where stdout is a terminal and NO_COLOR is not set.
+/// Colours a text by its verdict, if stdout is a terminal and NO_COLOR is not set.
 pub(crate) fn coloured(verdict: Verdict, text: &str) -> String {
     let style = console::Style::new();
     let style = match verdict {

@@ -1,4 +1,5 @@
-//! Metrics for Prometheus (`docs/instrumenting/exposition_formats`). The names never change.
+//! Prometheus metrics in the text format (`docs/instrumenting/exposition_formats`). Names are
+//! stable.
 
 use crate::observe::pve::guest::Guest;
 use crate::observe::pve::own_snippet::{OtherNode, Presence};
@@ -9,10 +10,10 @@ use crate::report::many_guests::{GuestReports, WORST_FIRST};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// The metrics of a check: `nodes` are the others of the cluster, `at` is when it began, in seconds
-/// since 1970, `took` how long it took, in seconds.
-pub fn metrics_text(seen: &GuestReports, nodes: &[OtherNode], at: u64, took: f64) -> String {
-    let GuestReports { reports, unread, findings } = seen;
+/// Formats the metrics of a check. `nodes` are the other cluster nodes, `at` is the start time in
+/// seconds since 1970, and `took` is the duration in seconds.
+pub fn metrics_text(results: &GuestReports, nodes: &[OtherNode], at: u64, took: f64) -> String {
+    let GuestReports { reports, unread, findings } = results;
     let mut verdicts = Vec::new();
     for report in reports {
         let labels = labels(report);
@@ -46,7 +47,7 @@ pub fn metrics_text(seen: &GuestReports, nodes: &[OtherNode], at: u64, took: f64
     .concat()
 }
 
-/// Nodes that are off or did not answer have no sample.
+/// Returns the `node_prepared` samples. Nodes that are offline or did not answer have none.
 fn prepared(nodes: &[OtherNode]) -> Vec<(String, String)> {
     let mut targets: BTreeMap<&str, bool> = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.snippet != Presence::Unknown) {
@@ -81,12 +82,12 @@ pub(super) fn labels_of(vmid: u32, node: &str, kind: Kind) -> String {
     format!("vmid=\"{vmid}\",node=\"{}\",kind=\"{}\"", escaped(node), json::word(&kind))
 }
 
-/// A label's value: backslash, quote and end of line are escaped.
+/// Escapes backslashes, quotes and newlines in a label value.
 pub(super) fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-/// A gauge, its help, and its samples by their labels.
+/// Formats a gauge with its help text. Each sample is a pair of labels and value.
 pub(super) fn family(name: &str, help: &str, samples: Vec<(String, String)>) -> String {
     let mut out =
         format!("# HELP rbd_preflight_{name} {help}\n# TYPE rbd_preflight_{name} gauge\n");

@@ -1,4 +1,4 @@
-//! A rehearsal: a table of guests and nodes for people, a list for programs, metrics.
+//! Formats the results of `rehearse` as a table of guests and nodes, as JSON and as metrics.
 
 use crate::diagnose::outlook::Verdict;
 use crate::diagnose::rehearsal::{Cell, Column, RehearsalRow, ReportedFinding};
@@ -9,8 +9,8 @@ use crate::report::{NOT_CHECKED, coloured, json};
 use crate::sys::plain::plain;
 use serde_json::{Value, json};
 
-/// A summary of all rows, the table of those that are `shown`, why not, and what silent nodes were
-/// silent for. `managed`: HA manages guests, whether among these rows or not.
+/// Formats a summary of `all` rows, a table of the `shown` ones, the errors of nodes that did not
+/// answer, and the findings. `managed` is whether HA manages any guest, in these rows or not.
 pub fn rehearsal_text(
     shown: &[&RehearsalRow],
     all: &[RehearsalRow],
@@ -29,7 +29,7 @@ pub fn rehearsal_text(
     });
     let reasons = shown.iter().flat_map(|row| {
         let guest = name(row.guest.kind, row.guest.vmid, None);
-        // What holds for the same nodes is said once for all disks.
+        // Merge findings that apply to the same nodes and differ only in the disk.
         let by_nodes = alike(reasons(row, columns), |one, other| one.1 == other.1).into_iter();
         let by_nodes =
             by_nodes.map(|group| (listed(group.iter().map(|(node, _)| plain(node))), group[0].1));
@@ -38,10 +38,10 @@ pub fn rehearsal_text(
                 && *one.1 == ReportedFinding { disk: one.1.disk.clone(), ..other.1.clone() }
         };
         alike(by_nodes, same).into_iter().map(move |group| {
-            let (nodes, said) = &group[0];
-            let disks = listed(group.iter().filter_map(|(_, said)| said.disk.as_deref()));
+            let (nodes, finding) = &group[0];
+            let disks = listed(group.iter().filter_map(|(_, finding)| finding.disk.as_deref()));
             let disks = Some(disks).filter(|disks| !disks.is_empty());
-            let text = sentence(disks.as_deref(), &said.summary, &said.detail, &said.code);
+            let text = sentence(disks.as_deref(), &finding.summary, &finding.detail, &finding.code);
             (format!("{guest} on {nodes}: "), text)
         })
     });
@@ -57,7 +57,7 @@ fn reasons<'a>(
 ) -> impl Iterator<Item = (&'a str, &'a ReportedFinding)> {
     let cells = columns.iter().zip(&row.cells);
     cells.flat_map(|(column, cell)| {
-        cell.reasons.iter().chain(&cell.remarks).map(|said| (column.node.as_str(), said))
+        cell.reasons.iter().chain(&cell.remarks).map(|finding| (column.node.as_str(), finding))
     })
 }
 
@@ -124,7 +124,7 @@ fn summary(rows: &[RehearsalRow], managed: bool, columns: &[Column]) -> String {
 }
 
 impl RehearsalRow {
-    /// It could start on every node.
+    /// Whether the guest could start on every node.
     pub fn is_ready(&self) -> bool {
         self.cells.iter().all(|cell| cell.verdict == Verdict::Ready)
     }
@@ -141,13 +141,13 @@ pub fn json(rows: &[RehearsalRow], columns: &[Column]) -> Value {
     });
     let guests = rows.iter().map(|row| {
         let on = columns.iter().zip(&row.cells).map(|(column, cell)| {
-            let finding = |said: &ReportedFinding| {
+            let finding = |reported: &ReportedFinding| {
                 json!({
-                    "code": said.code,
-                    "severity": said.severity,
-                    "disk": said.disk,
-                    "summary": said.summary,
-                    "detail": said.detail,
+                    "code": reported.code,
+                    "severity": reported.severity,
+                    "disk": reported.disk,
+                    "summary": reported.summary,
+                    "detail": reported.detail,
                 })
             };
             json!({
@@ -172,7 +172,7 @@ pub fn json(rows: &[RehearsalRow], columns: &[Column]) -> Value {
     json!({ "schema": json::SCHEMA, "nodes": nodes, "guests": guests })
 }
 
-/// The metrics of a rehearsal that began `at`, in seconds since 1970, and `took` so many seconds.
+/// Formats the metrics of a rehearsal. `at` is its start in seconds since 1970, `took` in seconds.
 pub fn prometheus(rows: &[RehearsalRow], columns: &[Column], at: u64, took: f64) -> String {
     let guest = |row: &RehearsalRow| labels_of(row.guest.vmid, &row.guest.node, row.guest.kind);
     let cells = |of: &dyn Fn(&Cell) -> bool| {
@@ -184,7 +184,7 @@ pub fn prometheus(rows: &[RehearsalRow], columns: &[Column], at: u64, took: f64)
         });
         each.collect::<Vec<_>>()
     };
-    // A guest that is left alone on purpose raises no alert.
+    // A guest with `mode: off` is skipped on purpose, and must not raise an alert.
     let elsewhere = rows.iter().filter(|row| row.guest.ha && !row.is_unchecked);
     let elsewhere =
         elsewhere.map(|row| (guest(row), u8::from(row.elsewhere == Some(true)).to_string()));

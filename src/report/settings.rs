@@ -23,7 +23,7 @@ struct SettingsSection {
 }
 
 impl SettingsReport {
-    /// What applies in general, and to each storage and guest that the files name.
+    /// Reports the general settings, and those of each storage and guest that the files mention.
     pub fn general(settings: &Settings, node: &str) -> Self {
         let sections = settings.sections().into_iter().map(|concerns| match concerns {
             Concerns::All => (None, None),
@@ -37,7 +37,7 @@ impl SettingsReport {
         }
     }
 
-    /// What applies to a guest with disks on these storages. `name` is how reports call it.
+    /// Reports the settings for a guest with disks on these storages. `name` is its display name.
     pub fn of_guest(
         settings: &Settings,
         node: &str,
@@ -58,10 +58,10 @@ impl SettingsReport {
             vec![format!("{}: {}", setting.name, setting.value), origin]
         };
         let mut parts = Vec::new();
-        for (place, section) in self.sections.iter().enumerate() {
+        for (index, section) in self.sections.iter().enumerate() {
             let heading = match (&section.storage, section.vmid) {
                 (Some(storage), _) => format!("Different for disks on the storage {storage}:"),
-                (None, Some(vmid)) if place > 0 => format!("Different for guest {vmid}:"),
+                (None, Some(vmid)) if index > 0 => format!("Different for guest {vmid}:"),
                 (None, _) => self.heading.clone(),
             };
             let rows = table(section.settings.iter().map(row).collect(), width);
@@ -94,7 +94,8 @@ impl SettingsReport {
     }
 }
 
-/// Every setting for this guest, or for any; then what differs for these guests and storages.
+/// Returns all settings for `vmid` (or the general ones), then the differences for each of
+/// `others`.
 fn resolve(
     settings: &Settings,
     vmid: Option<u32>,

@@ -1,4 +1,5 @@
-//! What people read. `width` is the terminal's, in columns; without one, lines stay whole.
+//! Formats guest reports and findings as text. `width` is the terminal width in columns. Without
+//! one, lines are not wrapped.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::outlook::{NextStep, Verdict};
@@ -26,11 +27,11 @@ use std::fmt::Write as _;
 pub enum Detail {
     /// Notes that most guests have are counted, not shown.
     Short,
-    /// Notes and the images' features too.
+    /// Also shows all notes and the images' features.
     Full,
 }
 
-/// A guest's report: how it stands, its disks, what is wrong with them.
+/// Formats a guest's report: its verdict, its disks and the findings.
 pub fn guest(report: &GuestReport, detail: Detail, width: Option<usize>) -> String {
     let disks = &report.survey.disks;
     let mut out = heading(report, width);
@@ -51,12 +52,12 @@ pub fn guest(report: &GuestReport, detail: Detail, width: Option<usize>) -> Stri
     out + &details(report, detail, false, width)
 }
 
-/// A guest's report without its disks, for after a repair.
+/// Formats a guest's report without the disk table, for use after a repair.
 pub fn outcome(report: &GuestReport, detail: Detail, width: Option<usize>) -> String {
     heading(report, width) + &details(report, detail, true, width)
 }
 
-/// What a repair would do: the commands, ready to paste, and as comments what it cannot fix.
+/// Formats a dry run: commands that can be pasted, and what repair cannot fix as shell comments.
 pub fn plan(report: &GuestReport, width: Option<usize>) -> String {
     let inner = width.map(|width| width.saturating_sub(2));
     let commands = report.actions.iter().map(|planned| plain(&planned.action.command_line()));
@@ -85,8 +86,8 @@ pub fn heading(report: &GuestReport, width: Option<usize>) -> String {
     hanging(&format!("{}: ", title(&report.survey.guest)), &text, width) + "\n"
 }
 
-/// What the heading says if nothing was found that stops a start. It speaks of the disks only,
-/// since a start can fail for many reasons that are not checked.
+/// Returns the heading's text if nothing blocks the start. It only vouches for the disks, because a
+/// start can fail for many reasons that are not checked.
 fn without_obstacle(report: &GuestReport) -> String {
     let Survey { guest, node, disks, .. } = &report.survey;
     let state = match () {
@@ -106,28 +107,28 @@ fn without_obstacle(report: &GuestReport) -> String {
     state.map(str::to_owned).into_iter().chain(of_disks).collect::<Vec<_>>().join("; ")
 }
 
-/// `not checked: mode: off`, after the disks that this holds for unless it is the whole guest.
+/// Returns `not checked: mode: off`, prefixed with the disks unless the whole guest is off.
 pub fn not_checked(findings: &[Finding]) -> Option<String> {
     let skipped = findings.iter().filter(|finding| finding.code == Code::NotChecked);
     let skipped: Vec<&Finding> = skipped.collect();
     (!skipped.is_empty()).then(|| with_place(&skipped))
 }
 
-/// The summary of findings that are alike, after their disks.
+/// Returns the summary of a group of findings, prefixed with their disks.
 fn with_place(group: &[&Finding]) -> String {
     let place = place(group, false);
     let place = if place.is_empty() { place } else { place + ": " };
     place + &group[0].summary
 }
 
-/// The gravest problem by its code, and in words with its disks; `None` if all is well.
+/// Returns the code and description of the most severe problem, or `None` if there is none.
 pub fn gravest_problem(report: &GuestReport) -> Option<(Code, String)> {
     let groups = same_problems(&report.findings);
     let group = &groups[gravest(&groups, report.verdict())?];
     Some((group[0].code, with_place(group)))
 }
 
-/// The findings, and how many more notes there are.
+/// Formats the findings, and the number of hidden notes.
 fn details(report: &GuestReport, detail: Detail, images: bool, width: Option<usize>) -> String {
     let is_quiet = |f: &Finding| {
         detail == Detail::Short && f.severity == Severity::Note && f.code.has(Trait::Quiet)
@@ -141,7 +142,7 @@ fn details(report: &GuestReport, detail: Detail, images: bool, width: Option<usi
     out
 }
 
-/// What findings say besides the heading. `images`: no table names the disks' images.
+/// Formats the findings below the heading. Set `images` if no table shows the disks' image names.
 fn problems(
     report: &GuestReport,
     images: bool,
@@ -149,12 +150,12 @@ fn problems(
     width: Option<usize>,
 ) -> Vec<String> {
     let groups = same_problems(&report.findings);
-    let told = gravest(&groups, report.verdict());
+    let in_heading = gravest(&groups, report.verdict());
     let shown = groups.iter().enumerate().filter(|(_, group)| shown(group[0]));
-    shown.map(|(number, group)| problem(group, images, told != Some(number), width)).collect()
+    shown.map(|(number, group)| problem(group, images, in_heading != Some(number), width)).collect()
 }
 
-/// Findings that differ only in the disk and its commands, together.
+/// Groups findings that differ only in their disk and commands.
 fn same_problems<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<Vec<&'a Finding>> {
     alike(findings, |one, other| {
         let (a, b) = (&one.remedy, &other.remedy);
@@ -164,7 +165,7 @@ fn same_problems<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<Vec
     })
 }
 
-/// Which problem the heading names; `None` if all is well.
+/// Returns the index of the problem that the heading names, or `None` if there is none.
 fn gravest(groups: &[Vec<&Finding>], verdict: Verdict) -> Option<usize> {
     let repaired = |finding: &Finding| {
         verdict == Verdict::Repairable && finding.remedy.kind == RemedyKind::Automatic
@@ -177,7 +178,7 @@ pub fn title(guest: &Guest) -> String {
     title_on(guest, &guest.node)
 }
 
-/// The same with another node than the one that has the guest's config.
+/// Like `title`, but names `node` instead of the node that has the guest's config.
 pub fn title_on(guest: &Guest, node: &str) -> String {
     format!("{} on {}", name(guest.kind, guest.vmid, guest.name.as_deref()), plain(node))
 }
@@ -208,7 +209,7 @@ pub fn next_step(report: &GuestReport) -> Option<String> {
     })
 }
 
-/// The first reason against the start in words, with its disk.
+/// Describes the first problem that blocks the start, with its disks.
 pub fn first_reason(report: &GuestReport) -> String {
     let groups = same_problems(report.outlook().reasons());
     let Some(group) = groups.first() else { return String::new() };
@@ -218,8 +219,8 @@ pub fn first_reason(report: &GuestReport) -> String {
     format!("{}{}{more}", place.map(|place| place + ": ").unwrap_or_default(), group[0].summary)
 }
 
-/// How to get past a refusal, if that can help and risks no data. `start --ignore` cannot reach a
-/// start by HA, so a guest that HA manages needs the settings.
+/// Returns advice on overriding a refusal, if that can help and risks no data. `start --ignore`
+/// does not affect a start by HA, so an HA guest needs the settings instead.
 pub fn way_past(report: &GuestReport, on_error: OnError, is_managed: bool) -> Option<String> {
     let codes = report.outlook().codes_to_ignore(on_error)?;
     let vmid = report.survey.guest.vmid.to_string();
@@ -230,14 +231,14 @@ pub fn way_past(report: &GuestReport, on_error: OnError, is_managed: bool) -> Op
     Some(advice.text())
 }
 
-/// The command that saves a paused guest, where it can be saved.
+/// Returns the `rescue` command for a paused guest, if it can be rescued.
 fn rescue(report: &GuestReport) -> Option<&String> {
     let paused = report.outlook().reasons().find(|reason| reason.code == Code::GuestPaused)?;
     paused.remedy.commands.iter().find(|command| command.starts_with("rbd-preflight rescue"))
 }
 
-/// Findings: what, where, what was seen, what fixes it, safe for a terminal. Commands of what
-/// `repair` does itself are left to `--dry-run`.
+/// Formats findings with their disks, details and remedies, sanitized for a terminal. The commands
+/// of automatic repairs are only shown by `--dry-run`.
 pub fn findings<'a>(
     findings: impl IntoIterator<Item = &'a Finding>,
     width: Option<usize>,
@@ -245,7 +246,8 @@ pub fn findings<'a>(
     same_problems(findings).iter().map(|group| problem(group, true, true, width)).collect()
 }
 
-/// `images`: with the disks' images. `summary`: with the sentence that a heading has otherwise.
+/// Formats one group of findings. `images` adds the image names, and `summary` adds the summary,
+/// which is otherwise in the heading.
 fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>) -> String {
     let (finding, remedy) = (group[0], &group[0].remedy);
     let place = Some(place(group, images)).filter(|place| !place.is_empty());
@@ -269,7 +271,7 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
         RemedyKind::Hint => "hint:  ",
         RemedyKind::Automatic => "repair:",
         RemedyKind::Manual => "to do: ",
-        // Whatever else passes with time, a person can end sooner.
+        // Other conditions that clear with time can be ended sooner by hand, so they get "to do".
         RemedyKind::Wait if finding.code == Code::LockDying => "wait:  ",
         RemedyKind::Wait => "to do: ",
     };
@@ -291,8 +293,7 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
     out
 }
 
-/// The commands that carry out the steps, and then those that only show something, under a line
-/// that says what.
+/// Formats the commands of the remedy, then the read-only ones under a line saying what they show.
 fn command_lines(commands: &[&String], width: Option<usize>) -> String {
     let mut groups = alike(commands, |one, other| shows(one) == shows(other));
     groups.sort_by_key(|group| shows(group[0]).is_some());
@@ -306,7 +307,7 @@ fn command_lines(commands: &[&String], width: Option<usize>) -> String {
     out
 }
 
-/// The disks of findings, with their images where nothing else names those.
+/// Lists the disks of the findings, with their image names if `images` is set.
 fn place(group: &[&Finding], images: bool) -> String {
     let disk = |finding: &&Finding| {
         let disk = finding.disk.as_ref()?;
@@ -316,7 +317,7 @@ fn place(group: &[&Finding], images: bool) -> String {
     listed(group.iter().filter_map(disk))
 }
 
-/// A finding in one line: what, where, what was seen.
+/// Formats a finding on one line: disk, summary, detail and code.
 pub fn finding_line(finding: &Finding) -> String {
     sentence(finding.disk.as_deref(), &finding.summary, &finding.detail, finding.code.name())
 }
@@ -332,7 +333,7 @@ pub fn action(report: &ActionReport) -> String {
     plain(&report.result.of(&report.action.describe()))
 }
 
-/// What a run says while it repairs; `None` for what its caller has words for.
+/// Describes an event of a repair run. Returns `None` for events that the caller reports itself.
 pub fn event(event: RunEvent<'_>) -> Option<String> {
     match event {
         RunEvent::Changed(report) => Some(action(report)),
@@ -351,7 +352,7 @@ pub fn event(event: RunEvent<'_>) -> Option<String> {
     }
 }
 
-/// `disks`: what the config says, without Ceph.
+/// Formats the output of `disks`, which uses only the config and not Ceph.
 pub fn disks(guest: &Guest, width: Option<usize>) -> String {
     let disks = count(guest.disks.len(), "RBD disk");
     let refused = listed(guest.refusals.iter().map(|refusal| shown(&refusal.key)));
@@ -367,7 +368,7 @@ pub fn disks(guest: &Guest, width: Option<usize>) -> String {
     if !guest.disks.is_empty() {
         out = out + "\n" + &table(guest.disks.iter().map(config_row).collect(), width);
     }
-    let refusals = guest.refusals.iter().map(|one| format!("{}: {}", one.key, one.message));
+    let refusals = guest.refusals.iter().map(|refusal| format!("{}: {}", refusal.key, refusal.message));
     let notes =
         guest.notes.iter().map(|note| format!("{}:{}: {}", note.file, note.line, note.text));
     for text in refusals.chain(notes) {
@@ -412,29 +413,29 @@ fn disk_row(facts: &DiskFacts) -> Vec<String> {
 }
 
 fn image_state(image: &ImageFacts) -> String {
-    let mut told = vec![shown_size(image.size)];
+    let mut parts = vec![shown_size(image.size)];
     if image.flags.known().is_some_and(|flags| flags.any()) {
-        told.push("object map invalid".to_owned());
+        parts.push("object map invalid".to_owned());
     }
     match image.watchers.known().map(Vec::len) {
         Some(0) => {}
-        Some(n) => told.push(count(n, "watcher")),
-        None => told.push("watchers unknown".to_owned()),
+        Some(n) => parts.push(count(n, "watcher")),
+        None => parts.push("watchers unknown".to_owned()),
     }
     if image.lock.known().is_some_and(|lock| !lock.lockers.is_empty()) {
-        told.push("locked".to_owned());
+        parts.push("locked".to_owned());
     }
-    told.join("; ")
+    parts.join("; ")
 }
 
 pub fn count(n: usize, noun: &str) -> String {
     if n == 1 { format!("1 {noun}") } else { format!("{n} {noun}s") }
 }
 
-/// The most characters shown of a text from outside: a config may hold a mebibyte of name.
+/// The maximum number of characters shown of untrusted text. A name in a config can be 1 MiB long.
 const LONGEST_SHOWN: usize = 4000;
 
-/// Text from outside safe for a terminal, and no more of it than a person reads.
+/// Sanitizes untrusted text for a terminal, and truncates it if it is too long.
 fn shown(text: &str) -> String {
     match text.char_indices().nth(LONGEST_SHOWN) {
         Some((end, _)) => plain(&text[..end]) + "…",
@@ -442,7 +443,7 @@ fn shown(text: &str) -> String {
     }
 }
 
-/// Columns as wide as their widest cell, safe for a terminal.
+/// Formats an indented table, with its cells sanitized for a terminal.
 pub fn table(rows: Vec<Vec<String>>, width: Option<usize>) -> String {
     let rows: Vec<Vec<String>> =
         rows.iter().map(|row| row.iter().map(|cell| shown(cell)).collect()).collect();

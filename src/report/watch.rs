@@ -1,4 +1,4 @@
-//! What `watch` reports: a line for people, fields for systemd's journal, JSON, metrics.
+//! Formats the events of `watch` as text, systemd journal fields, JSON and metrics.
 
 use crate::diagnose::watch::trouble::{Trouble, TroubleEvent};
 use crate::rbd::findings::{Code, Severity};
@@ -18,7 +18,7 @@ pub fn line(event: &TroubleEvent) -> String {
     }
 }
 
-/// The same for a terminal, with the details below.
+/// Formats an event for a terminal, with the details on separate lines.
 pub fn event_text(event: &TroubleEvent, width: Option<usize>) -> String {
     let code = event.trouble.code;
     let mut lines = vec![hanging("", &format!("{} [{code}]", heading(event)), width)];
@@ -29,7 +29,7 @@ pub fn event_text(event: &TroubleEvent, width: Option<usize>) -> String {
     lines.join("\n") + "\n"
 }
 
-/// What to do, for the guest that it is about.
+/// Returns the remedy, with the VMID filled in if only one guest is affected.
 pub(super) fn remedy(code: Code, guests: &BTreeSet<u32>) -> String {
     match Vec::from_iter(guests).as_slice() {
         [vmid] => code.alarm().remedy.replace("VMID", &vmid.to_string()),
@@ -37,7 +37,7 @@ pub(super) fn remedy(code: Code, guests: &BTreeSet<u32>) -> String {
     }
 }
 
-/// How grave it is, in a word: a guest that cannot read or write is an error.
+/// Returns the severity as a word. A guest that cannot read or write is an error.
 pub fn gravity(code: Code) -> &'static str {
     match code.severity() {
         Severity::Note => "notice",
@@ -46,7 +46,7 @@ pub fn gravity(code: Code) -> &'static str {
     }
 }
 
-/// What makes sense alone.
+/// Returns the first line of an event, which must make sense on its own.
 fn heading(TroubleEvent { over, trouble }: &TroubleEvent) -> String {
     let (code, about) = (trouble.code, about(trouble, *over));
     let about = if about.is_empty() { about } else { about + ": " };
@@ -56,8 +56,8 @@ fn heading(TroubleEvent { over, trouble }: &TroubleEvent) -> String {
     }
 }
 
-/// `guest 516, scsi0 (rbd/vm-516-disk-0)`; nothing where it is about no guest and no image. What is
-/// over has its client named then, which is otherwise in what was seen.
+/// Names what is affected: `guest 516, scsi0 (rbd/vm-516-disk-0)`. Empty if there is no guest or
+/// image, except that a resolved problem then names its client, because its details are not shown.
 pub(super) fn about(trouble: &Trouble, over: bool) -> String {
     let place = match (&trouble.disk, &trouble.image) {
         (Some(disk), Some(image)) => Some(format!("{disk} ({image})")),
@@ -75,7 +75,7 @@ pub(super) fn guests(vmids: &BTreeSet<u32>) -> Option<String> {
     (!vmids.is_empty()).then(|| format!("{noun} {}", listed(vmids)))
 }
 
-/// Its fields in systemd's journal besides the message, in order; `VMID` once for each guest.
+/// Returns the systemd journal fields other than the message. `VMID` appears once per guest.
 pub fn fields(event: &TroubleEvent) -> Vec<(&'static str, String)> {
     let TroubleEvent { over, trouble } = event;
     let mut fields = vec![
@@ -97,7 +97,7 @@ pub fn fields(event: &TroubleEvent) -> Vec<(&'static str, String)> {
     fields
 }
 
-/// The level of systemd's journal: an end is a notice.
+/// Returns the log level of an event. A resolved problem is only informational.
 pub fn level(event: &TroubleEvent) -> log::Level {
     match event.trouble.code.severity() {
         _ if event.over => log::Level::Info,
@@ -107,7 +107,7 @@ pub fn level(event: &TroubleEvent) -> log::Level {
     }
 }
 
-/// The same as JSON, to be printed in one line.
+/// Returns an event as JSON, to be printed on one line.
 pub fn json(event: &TroubleEvent, at: u64) -> Value {
     let TroubleEvent { over, trouble } = event;
     json!({
@@ -128,8 +128,8 @@ pub fn json(event: &TroubleEvent, at: u64) -> Value {
     })
 }
 
-/// What `watch --metrics` writes: `standing` is what was reported and is not over, `disks` how many
-/// disks of running guests are watched, `at` when the last look was, in seconds since 1970.
+/// Formats the file of `watch --metrics`. `standing` has the unresolved problems, `disks` is the
+/// number of watched disks, and `at` is the time of the last poll in seconds since 1970.
 pub fn metrics<'a>(
     node: &str,
     standing: impl Iterator<Item = &'a Trouble>,
@@ -160,7 +160,7 @@ pub fn metrics<'a>(
         }
     }
     samples.sort();
-    // Storages that differ in nothing else, such as two files that cannot be read, are one sample.
+    // Problems that differ only in their storage, such as two unreadable files, are one sample.
     samples.dedup();
     let samples = samples.into_iter().map(|labels| (labels, "1".to_owned())).collect();
     let own = format!("node=\"{}\"", escaped(node));

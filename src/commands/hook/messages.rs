@@ -1,4 +1,4 @@
-//! What the hook says in the task log.
+//! The hook's messages in the Proxmox VE task log.
 
 use crate::act::hook::verdict_fd;
 use crate::act::session::GuestSession;
@@ -18,15 +18,15 @@ use crate::sys::plain::plain;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// What each line begins with in a task log.
+/// The prefix of each line in the task log.
 const PREFIX: &str = "rbd-preflight: ";
 
-/// One line on stderr, safe for a terminal and a task log.
+/// Prints a message on stderr, sanitized for terminals and task logs.
 pub fn say(line: &str) {
     errln!("{}", hanging(PREFIX, &plain(line), stderr_width()));
 }
 
-/// Findings on stderr, whose commands stay whole.
+/// Prints formatted findings on stderr without wrapping them again, so commands stay intact.
 pub fn tell(findings: &str) {
     findings.lines().for_each(|line| errln!("{PREFIX}{line}"));
 }
@@ -35,13 +35,13 @@ pub fn described<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> String 
     text::findings(findings, stderr_width().map(|width| width.saturating_sub(PREFIX.len())))
 }
 
-/// What stops the start, and the warnings that may be its true cause.
+/// Formats the findings that block the start, and the warnings that may be their root cause.
 pub fn describe_stoppers(report: &GuestReport) -> String {
     let outlook = report.outlook();
     described(outlook.reasons_and_failures().chain(outlook.causes()))
 }
 
-/// Names what in the settings does not hold as it is written, in one line.
+/// Prints the first problem in the settings, and how many more there are.
 pub fn tell_settings_problems(problems: &[Problem]) {
     let Some((first, others)) = problems.split_first() else { return };
     let more = match others.len() {
@@ -51,7 +51,8 @@ pub fn tell_settings_problems(problems: &[Problem]) {
     say(&format!("settings: {first}{more}"));
 }
 
-/// Says what a run does. An ordinary map is part of every start; the last line counts those.
+/// Returns a callback that prints the events of a repair run. Ordinary maps are part of every
+/// start, so they are only counted in the summary line.
 pub fn teller() -> impl FnMut(RunEvent<'_>) {
     let is_ordinary = |report: &ActionReport| {
         report.done() && matches!(report.action.change, Change::Map { noshare: false, .. })
@@ -70,19 +71,19 @@ pub fn teller() -> impl FnMut(RunEvent<'_>) {
     }
 }
 
-/// Says that the guest may start, or why not. What was `told` before is not repeated.
+/// Prints that the guest may start, or why not. The blockers are left out if they equal `printed`.
 pub fn tell_decision(
     session: &GuestSession,
     report: &GuestReport,
     exit: Exit,
-    told: &str,
+    printed: &str,
     took: Duration,
 ) {
     let is_stopped = exit != Exit::Ready;
     if is_stopped || report.outlook().stops() {
-        let stoppers = describe_stoppers(report);
-        if stoppers != told {
-            tell(&stoppers);
+        let blockers = describe_stoppers(report);
+        if blockers != printed {
+            tell(&blockers);
         }
     }
     if is_stopped {
@@ -107,15 +108,15 @@ fn tell_refusal(session: &GuestSession, report: &GuestReport) {
     let vmid = report.survey.guest.vmid;
     say(&Advice::CheckForMore { vmid: vmid.to_string() }.text());
     let is_managed = ha::managed(&session.root).is_ok_and(|managed| managed.contains_key(&vmid));
-    if let Some(way) = text::way_past(report, session.policy.settings.on_error, is_managed) {
-        say(&way);
+    if let Some(workaround) = text::way_past(report, session.policy.settings.on_error, is_managed) {
+        say(&workaround);
     }
 }
 
 fn tell_start(report: &GuestReport, took: Duration) {
-    let grave = report.findings.iter().filter(|finding| finding.severity > Severity::Note);
+    let serious = report.findings.iter().filter(|finding| finding.severity > Severity::Note);
     let (unread, others): (Vec<_>, Vec<_>) =
-        grave.partition(|finding| finding.severity == Severity::Unknown);
+        serious.partition(|finding| finding.severity == Severity::Unknown);
     // The guest starts: one line is enough for what could not be read in time.
     for finding in unread {
         say(&text::finding_line(finding));
@@ -134,7 +135,7 @@ fn tell_start(report: &GuestReport, took: Duration) {
     ));
 }
 
-/// What was done, counted: `, 2 changes made, 3 mapped`.
+/// Counts the completed actions for the summary line: `, 2 changes made, 3 mapped`.
 fn count_changes(report: &GuestReport) -> String {
     let done = report.actions.iter().filter(|action| action.done());
     let (maps, changes): (Vec<&ActionReport>, Vec<&ActionReport>) =

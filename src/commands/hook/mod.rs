@@ -1,9 +1,9 @@
-//! `hook`: what Proxmox VE calls before and after a guest starts or stops. Everything it says goes
-//! to stderr, and so to the task log.
+//! `hook`: the hookscript entry point, which Proxmox VE calls before and after a guest starts or
+//! stops. All output goes to stderr, and from there to the task log.
 //!
-//! [`run_hook`] has the order of things: our part, and the hookscript that the guest had before.
-//! [`check_guest`] reads guest and settings, and [`pre_start`] decides on a start.
-//! [`crate::flow::deadlines`] has all time limits.
+//! [`run_hook`] orders our own work and the chained hookscript (the one the guest had before).
+//! [`check_guest`] loads the guest and its settings, and [`pre_start`] decides on a start.
+//! [`crate::flow::deadlines`] defines all time limits.
 
 mod exit_if_interrupted;
 mod messages;
@@ -33,49 +33,48 @@ use std::cell::Cell;
 use std::time::Duration;
 use undecided_end::{OnFault, end_after, report_fault, with_faults_reported};
 
-/// Runs our part and the earlier hookscript, in the order of the phase. If our part refuses a
-/// start, the earlier script is not run: Proxmox VE would call it for no later phase, which could
-/// undo what it did. What we have mapped for the start is unmapped if either of them refuses it
-/// ([`EarlierScript::run_last`]).
+/// Runs our own work and the chained hookscript, in the order that the phase requires. If we refuse
+/// a start, the chained script is not run, because Proxmox VE would not call it for a later phase
+/// in which it could clean up. If either refuses the start, the images that we mapped for it are
+/// unmapped ([`EarlierScript::run_last`]).
 pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     verdict_fd::open();
     let (vmid, phase) = (options.vmid, &options.phase);
-    let earlier = EarlierScript::new(root, vmid, phase.clone(), options.earlier.clone());
+    let chained = EarlierScript::new(root, vmid, phase.clone(), options.earlier.clone());
     let note_clients = || {
-        other_phases::note_clients(root, options, &earlier);
+        other_phases::note_clients(root, options, &chained);
         Exit::Ready
     };
     match phase {
         HookPhase::PreStart => {
-            // A script that cannot be run stops the start, so our part need not change anything.
-            if let Some(refusal) = earlier.refuse_if_broken() {
+            // A chained script that cannot run blocks the start, so there is no point in repairing.
+            if let Some(refusal) = chained.refuse_if_broken() {
                 return refusal;
             }
             let exit =
-                with_faults_reported(|on_fault| check_guest(root, options, &earlier, on_fault));
-            earlier.run_last(exit)
+                with_faults_reported(|on_fault| check_guest(root, options, &chained, on_fault));
+            chained.run_last(exit)
         }
         HookPhase::PostStart => {
             let exit = with_faults_reported(|_| note_clients());
-            earlier.run_last(exit)
+            chained.run_last(exit)
         }
         HookPhase::PreStop => {
-            let exit = earlier.run_first();
+            let exit = chained.run_first();
             with_faults_reported(|_| note_clients());
             exit
         }
         HookPhase::PostStop => {
-            let exit = earlier.run_first();
+            let exit = chained.run_first();
             let ours =
-                with_faults_reported(|on_fault| check_guest(root, options, &earlier, on_fault));
+                with_faults_reported(|on_fault| check_guest(root, options, &chained, on_fault));
             if ours == Exit::Ready { exit } else { ours }
         }
-        HookPhase::Other(_) => earlier.run_last(Exit::Ready),
+        HookPhase::Other(_) => chained.run_last(Exit::Ready),
     }
 }
 
-/// Reads the guest and its settings, and does what the phase asks for: before a start or after a
-/// stop.
+/// Loads the guest and its settings, then handles the pre-start or post-stop phase.
 fn check_guest(
     root: &Root,
     options: &Hook,
@@ -100,7 +99,7 @@ fn check_guest(
     let guest = match until_ok(patience, || load_for(root, options.vmid, start)) {
         Ok((guest, _)) => guest,
         Err(error) => {
-            // Its disks are not known, but what the settings say of the guest is.
+            // The guest's disks are unknown, but its own settings still apply.
             let (settings, _) = Settings::load_readable(root);
             let settings = settings.for_guest(options.vmid, [""; 0]);
             if settings.mode == Mode::Off {
@@ -114,13 +113,13 @@ fn check_guest(
     }
     let Some(occasion) = occasion_for(guest.locked()) else { return Exit::Ready };
 
-    let (settings, unread) = load_settings_beside_guest(root, options.vmid, patience);
+    let (settings, settings_error) = load_settings_beside_guest(root, options.vmid, patience);
     let mut session = GuestSession::with(root, guest, &settings);
     session.start = start;
     on_fault.set(OnFault::on(&occasion, session.policy.settings.on_error));
-    // Also an "off" in the last valid version of a file that cannot be read now.
+    // This includes `mode: off` in the last valid version of a file that is now unreadable.
     let is_off = session.policy.settings.mode == Mode::Off;
-    if let Some(error) = unread.filter(|_| !is_off) {
+    if let Some(error) = settings_error.filter(|_| !is_off) {
         return report_fault(&error, on_fault.get());
     }
     if occasion != Occasion::AfterStop {
@@ -132,7 +131,7 @@ fn check_guest(
 
     let mut exit_at_deadline = Exit::Ready;
     if on_fault.get() == OnFault::Start(OnError::Block) {
-        // Then any end that is not a yes stops the start.
+        // With `on_error: block`, anything but an explicit success blocks the start.
         verdict_fd::confirm_exit_code();
         exit_at_deadline = Exit::Deadline;
     }
@@ -153,10 +152,10 @@ fn check_guest(
     result.unwrap_or_else(|error| report_fault(&error, on_fault.get()))
 }
 
-/// The codes of the `start --ignore` that has asked for this start, if one has.
+/// Returns the codes to ignore if this start was requested by `start --ignore`.
 fn ignored_once(vmid: u32) -> Vec<Code> {
     let given = std::env::var(ignore_once::VARIABLE).ok().and_then(|text| IgnoreOnce::parse(&text));
-    // The processes are this machine's, whatever the root is.
+    // Process ancestry comes from the real /proc, whatever `--root` says.
     let (system, parent) = (Root::new("/"), std::os::unix::process::parent_id());
     let given = given.filter(|given| given.is_for(vmid, above(&system, parent)));
     let codes = given.map(|given| given.codes).unwrap_or_default();
@@ -166,8 +165,8 @@ fn ignored_once(vmid: u32) -> Vec<Code> {
     codes
 }
 
-/// The settings, read while the guest's config was there: an empty /etc/pve has no settings, and a
-/// `mode: off` in it must not get lost.
+/// Loads the settings, retrying until the guest's config is visible too. An unmounted /etc/pve
+/// looks as if there were no settings, and a `mode: off` must not be missed.
 fn load_settings_beside_guest(
     root: &Root,
     vmid: u32,

@@ -1,4 +1,4 @@
-//! What the hook does when the guest has started, is about to stop, has stopped, or is alive on
+//! The hook's work in post-start, pre-stop and post-stop, and for a guest that is still running on
 //! another node.
 
 use super::load_settings_beside_guest;
@@ -29,8 +29,8 @@ use crate::sys::time::since_boot;
 use anyhow::Result;
 use std::time::Duration;
 
-/// Notes through which clients a running guest uses its images. Proxmox VE waits for this, and a
-/// failure must not disturb the guest.
+/// Records in the image metadata which Ceph clients the running guest uses. Proxmox VE waits for
+/// this, and a failure must not affect the guest.
 pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
     let first_watchdog = end_after(earlier, UNTIL_SETTINGS, Exit::Ready);
     forget_start(root, options.vmid);
@@ -39,7 +39,7 @@ pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
     let Some(session) = session else { return };
     let limit = match options.phase {
         HookPhase::PostStart => AFTER_START,
-        // Without the note the guest would read zeros after its next start.
+        // Without this record the guest would read zeros after its next start.
         _ => session.policy.settings.check_deadline,
     };
     let last_watchdog =
@@ -51,20 +51,21 @@ pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
     last_watchdog.call_off();
 }
 
-/// The guest, if its clients are to be noted. Before a stop that is only needed where it may have
-/// written past an object map.
+/// Returns a session if the guest's clients should be recorded. In pre-stop that is only needed if
+/// the guest may have written data without updating an object map.
 fn session_to_note(root: &Root, options: &Hook) -> Option<GuestSession> {
     let guest = session::guest(root, options.vmid).ok()?;
-    let (settings, unread) = load_settings_beside_guest(root, options.vmid, Duration::ZERO);
+    let (settings, settings_error) = load_settings_beside_guest(root, options.vmid, Duration::ZERO);
     let is_needed = options.phase == HookPhase::PostStart || has_device_without_map(root, &guest);
-    if guest.disks.is_empty() || unread.is_some() || !is_needed {
+    if guest.disks.is_empty() || settings_error.is_some() || !is_needed {
         return None;
     }
     let session = GuestSession::with(root, guest, &settings);
     may_record(&session.policy).then_some(session)
 }
 
-/// Whether a disk of the guest may be mapped by a client that adds nothing to its object map.
+/// Whether a disk of the guest may be mapped by a kernel client that does not update the object
+/// map.
 fn has_device_without_map(root: &Root, guest: &Guest) -> bool {
     let mappings = sysfs::mappings(root);
     let Some(mappings) = mappings.known() else { return false };
@@ -77,23 +78,23 @@ fn has_device_without_map(root: &Root, guest: &Guest) -> bool {
     mappings.iter().any(|mapping| lacks_map(mapping) && is_of_guest(mapping))
 }
 
-/// Warns of a guest that may be alive elsewhere, and lets it go on.
+/// Prints warnings for a guest that may be running on another node. Never blocks the start.
 pub fn warn_of_living_guest(session: &GuestSession, deadlines: Deadlines) -> Result<Exit> {
     let why = session.policy.occasion.forbids().unwrap_or_default();
-    // The guest's config is still in the directory of the node that it comes from.
+    // The guest's config is still in the source node's directory.
     let node = node_name(&session.root).unwrap_or_else(|_| session.guest.node.clone());
     say(&format!("{}: checking only: {why}", text::title_on(&session.guest, &node)));
     let left = deadlines.answer.saturating_sub(since_boot());
     let report = assess(session.observe(left / 2)?, &session.policy);
-    // The clients that have the disks open are those that the guest comes from.
-    let counts = |f: &&Finding| f.severity > Severity::Note && f.code != Code::InUseElsewhere;
-    tell(&described(report.findings.iter().filter(counts)));
+    // The clients that have the disks open belong to the migration source, so they are expected.
+    let is_relevant = |f: &&Finding| f.severity > Severity::Note && f.code != Code::InUseElsewhere;
+    tell(&described(report.findings.iter().filter(is_relevant)));
     Ok(Exit::Ready)
 }
 
-/// Repairs after a stop what the hook before the next start would come too late for. Only a guest
-/// of this node is touched: a migration that failed calls this on the target, while the guest runs
-/// on the source. It never fails a stop, and says nothing where there was nothing to do.
+/// Makes the repairs after a stop for which the next pre-start hook would run too late. Only guests
+/// of this node are changed, because a failed migration calls this on the target while the guest
+/// still runs on the source. Never fails the stop, and prints nothing if there is nothing to do.
 pub fn repair_after_stop(session: &GuestSession, deadlines: Deadlines) -> Exit {
     let world = RealGuest::new(session, teller());
     if let Err(error) = RepairRun::new(&world, &session.policy, deadlines).repair(Patience::Brief) {

@@ -1,6 +1,6 @@
-//! Before a start: has the guest's disks checked and repaired, and says whether it may start now,
-//! is refused, or is started later. [`crate::flow::repair`] has the loop, and [`crate::flow::hook`]
-//! decides how patient it is.
+//! The pre-start phase: checks and repairs the guest's disks, then allows, refuses or defers the
+//! start. [`crate::flow::repair`] has the repair loop, and [`crate::flow::hook`] decides how long
+//! to wait.
 
 use super::exit_if_interrupted::refuse_from_now_on;
 use super::messages::{describe_stoppers, say, tell, tell_decision, teller};
@@ -30,24 +30,24 @@ pub fn decide_on_start(
     starter: Starter,
 ) -> Result<Exit> {
     let (settings, vmid) = (&session.policy.settings, session.guest.vmid);
-    let (ceph, all) = ((deadlines.ceph - begun).as_secs(), (deadlines.answer - begun).as_secs());
+    let (ceph, total) = ((deadlines.ceph - begun).as_secs(), (deadlines.answer - begun).as_secs());
     log::info!(
-        "guest {vmid}: started by {starter}; the hook has {all} s, {ceph} s of them for Ceph"
+        "guest {vmid}: started by {starter}; the hook has {total} s, {ceph} s of them for Ceph"
     );
 
-    // The reasons against the start that were printed last.
-    let (told, mut print) = (RefCell::new(String::new()), teller());
+    // The blockers that were printed last.
+    let (printed, mut print) = (RefCell::new(String::new()), teller());
     let guest = RealGuest::new(session, |event| match event {
         RunEvent::Reasons(reasons) => refuse_from_now_on(reasons, settings.on_error, starter),
         RunEvent::Waits(report, longest) => {
-            told.replace(describe_stoppers(report));
-            tell(&told.borrow());
+            printed.replace(describe_stoppers(report));
+            tell(&printed.borrow());
             say(&format!("checking again for up to {} s", longest.as_secs()));
         }
         event => print(event),
     });
     let mut run = RepairRun::new(&guest, &session.policy, deadlines);
-    // Nobody waits for one guest alone where a program starts them.
+    // An automated start covers many guests, so it must not wait for one guest's locks.
     run.leaves_locks = starter != Starter::Person;
 
     let world = RealWorld::new(&session.root, say);
@@ -62,7 +62,7 @@ pub fn decide_on_start(
             let exit = report.outlook().exit_of_hook(settings.on_error, starter);
             let answer = if exit == Exit::Ready { "the start goes on" } else { "start refused" };
             log::info!("guest {vmid}: {answer}");
-            tell_decision(session, &report, exit, &told.borrow(), world.now() - begun);
+            tell_decision(session, &report, exit, &printed.borrow(), world.now() - begun);
             if exit == Exit::Ready {
                 if settings.mode == Mode::Repair {
                     marks::note_guest_clients(session, &report.survey);

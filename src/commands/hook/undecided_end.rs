@@ -1,7 +1,7 @@
-//! How the hook ends when nobody has decided: after a fault, a panic or a deadline.
+//! How the hook exits without a verdict: after an internal error, a panic or a timeout.
 //!
-//! Such an end says nothing about the guest, so the start continues, unless the settings say
-//! otherwise or a reason against the start was found before.
+//! Such a failure says nothing about the guest, so the start continues, unless the settings say
+//! otherwise or a blocker was already found.
 
 use super::exit_if_interrupted;
 use super::messages::say;
@@ -18,14 +18,14 @@ use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-/// The effect of a fault of the tool itself.
+/// What happens if the tool itself fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnFault {
     /// The guest is about to start, and the settings say whether it may.
     Start(OnError),
-    /// The guest may be alive on another node, which waits for this one: it always goes on.
+    /// The guest may be running on another node that is waiting for this one, so it always starts.
     Migration,
-    /// The guest has stopped: nothing follows.
+    /// The guest has stopped, so the failure has no effect.
     Stopped,
 }
 
@@ -39,7 +39,7 @@ impl OnFault {
     }
 }
 
-/// Treats a panic as any other fault: it says nothing about the guest.
+/// Runs `our_part` and reports a panic like any other internal error.
 pub fn with_faults_reported(our_part: impl FnOnce(&Cell<OnFault>) -> Exit) -> Exit {
     let on_fault = Cell::new(OnFault::Start(OnError::Allow));
     std::panic::catch_unwind(AssertUnwindSafe(|| our_part(&on_fault))).unwrap_or_else(|_| {
@@ -48,7 +48,7 @@ pub fn with_faults_reported(our_part: impl FnOnce(&Cell<OnFault>) -> Exit) -> Ex
     })
 }
 
-/// Reports that the tool could not do its work, which says nothing about the guest.
+/// Reports that the tool could not check the guest, and returns the exit code for that.
 pub fn report_fault(error: &anyhow::Error, on_fault: OnFault) -> Exit {
     say(&format!("could not check the guest: {}", error_text(error)));
     if let Some(exit) = standing_refusal() {
@@ -72,19 +72,19 @@ pub fn report_fault(error: &anyhow::Error, on_fault: OnFault) -> Exit {
     }
 }
 
-/// Ends the process after `limit`, and its children with it.
-pub fn end_after(earlier: &EarlierScript, limit: Duration, exit: Exit) -> Watchdog {
-    let earlier = earlier.clone();
+/// Starts a watchdog that ends the process and its children after `limit`.
+pub fn end_after(chained: &EarlierScript, limit: Duration, exit: Exit) -> Watchdog {
+    let chained = chained.clone();
     Watchdog::start(limit, move || {
-        // Our part may be over, and the earlier hookscript at work.
+        // Our own work may be finished, with the chained hookscript running now.
         if !ending::is_claimed() {
             say(&format!("gave up after {} s", limit.as_secs()));
-            earlier.end(standing_refusal().unwrap_or(exit))
+            chained.end(standing_refusal().unwrap_or(exit))
         }
     })
 }
 
-/// The refusal that stands, for an end that nobody has decided: a fault, a panic, a deadline.
+/// Refuses the start if blockers were found before the internal error, panic or timeout.
 fn standing_refusal() -> Option<Exit> {
     let exit = exit_if_interrupted::exit()?;
     say("start refused: the problems above are still there, or could not be checked again");

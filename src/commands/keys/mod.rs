@@ -1,4 +1,4 @@
-//! `keys`: who uses the storages' keys, a new user for a storage, and where QEMU finds its key.
+//! `keys`: shows which clients use each storage's cephx key, and dispatches `renew` and `repair`.
 
 mod renew;
 mod repair;
@@ -22,7 +22,7 @@ use crate::sys::root::Root;
 use anyhow::Result;
 use std::time::Duration;
 
-/// Shows who uses each key, or changes something of one storage's.
+/// Shows which clients use each key, or runs `keys renew` or `keys repair`.
 pub fn show_or_change_keys(root: &Root, options: &KeysOptions) -> Result<Exit> {
     match &options.change {
         Some(KeysChange::Renew(renew)) => return renew::renew_key(root, renew),
@@ -39,7 +39,7 @@ pub fn show_or_change_keys(root: &Root, options: &KeysOptions) -> Result<Exit> {
     Ok(if storages.iter().all(known) { Exit::Ready } else { Exit::Error })
 }
 
-/// Refuses to change keys while Proxmox VE does.
+/// Fails if Proxmox VE's own key migration is in progress, or may be.
 fn not_during_migration(root: &Root) -> Result<()> {
     let next =
         format!("`{PROGRAM}` changes nothing if run without options, and shows the next step");
@@ -56,13 +56,13 @@ fn not_during_migration(root: &Root) -> Result<()> {
     }
 }
 
-/// Reads the storage whose keys a command is about.
+/// Validates the storage ID and reads that storage.
 fn read_storage<'a>(root: &'a Root, id: &str) -> Result<KeyStorage<'a>> {
     guests::known_storage(root, id)?;
     KeyStorage::read(root, id, limit(root)?)
 }
 
-/// How long a cluster may take to answer.
+/// Returns the timeout for a cluster's answer.
 fn limit(root: &Root) -> Result<Duration> {
     Ok(Settings::load(root)?.general().connect_timeout)
 }

@@ -1,5 +1,5 @@
-//! `keys renew`: a user of its own for a storage, with a new key that stands in the storage's
-//! keyring alone; and what undoes that.
+//! `keys renew` and its undo: gives a storage its own Ceph user, with a new key that is stored only
+//! in the storage's keyring.
 
 use super::steps::PlannedKeySteps;
 use super::{not_during_migration, read_storage, refuse};
@@ -29,7 +29,7 @@ use crate::sys::side_by_side::{AT_ONCE, for_each};
 use anyhow::{Context, Result};
 use std::time::Duration;
 
-/// How long another node may take to say which keys it can use.
+/// The timeout for asking another node which key types it supports.
 const PEER: Duration = Duration::from_secs(20);
 
 pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
@@ -37,8 +37,8 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     not_during_migration(root)?;
     let id = &storage.section.id;
     let users = storage.users()?;
-    let asked = users.administrator.as_ref().unwrap_or(&storage.own);
-    let caps = rights(asked, &storage.section, storage.limit)?;
+    let connection = users.administrator.as_ref().unwrap_or(&storage.own);
+    let caps = rights(connection, &storage.section, storage.limit)?;
     let new =
         |user: String, key_type| KeyStep::CreateUser { storage: id.clone(), user, caps, key_type };
     let Some(administrator) = &users.administrator else {
@@ -46,7 +46,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         let create =
             new(user.clone(), None).command().replace("/dev/null", &format!("{user}.keyring"));
         let set = KeyStep::UseUser { storage: id.clone(), user: Some(user.clone()) }.command();
-        // QEMU has to find the new user's key too. `repair` needs no administrator for that.
+        // QEMU must find the new user's key too. `keys repair` arranges that without admin rights.
         let set = match storage.lead_qemu(&user)? {
             Some(_) => format!("{set} && rbd-preflight keys repair {id}"),
             None => set.to_string(),
@@ -62,7 +62,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     let mut steps = vec![new(user.clone(), key_type), add_key(&storage, &user)];
     steps.extend(storage.lead_qemu(&user)?);
     steps.push(KeyStep::UseUser { storage: id.clone(), user: Some(user) });
-    let work = PlannedKeySteps {
+    let plan = PlannedKeySteps {
         storage: &storage,
         steps,
         administrator: Some(administrator),
@@ -70,13 +70,13 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         undoes: None,
         meaning: meaning(&storage) + ".",
     };
-    if let Some(run) = work.carry_out(&options.manner)? {
+    if let Some(run) = plan.carry_out(&options.manner)? {
         say_who_is_left(&storage, &run);
     }
     Ok(Exit::Ready)
 }
 
-/// The step that puts a user's key into the storage's own keyring.
+/// Returns the step that adds a user's key to the storage's own keyring.
 pub fn add_key(storage: &KeyStorage<'_>, user: &str) -> KeyStep {
     KeyStep::AddKey {
         storage: storage.section.id.clone(),
@@ -85,19 +85,19 @@ pub fn add_key(storage: &KeyStorage<'_>, user: &str) -> KeyStep {
     }
 }
 
-/// What a change of the storage's user means for guests that run.
+/// Describes how a change of the storage's user affects running guests.
 fn meaning(storage: &KeyStorage<'_>) -> String {
     let user = &storage.own.user;
     format!("Running guests keep client.{user} until their next start or live migration")
 }
 
-/// What there is to know once the storage has another user.
+/// Prints the follow-up advice after the storage's user has changed.
 fn say_who_is_left(storage: &KeyStorage<'_>, run: &RunId) {
     outln!("{}", Advice::LeaveKeyAsItIs { why: meaning(storage) }.text());
     outln!("{}", Advice::UndoRenewal { run: run.to_string() }.text());
 }
 
-/// The new user: the one that a killed run has begun to make, or the first whose name is not taken.
+/// Picks the new user: the one that an interrupted run began to create, or the first free name.
 fn user(
     storage: &KeyStorage<'_>,
     administrator: &Connection,
@@ -105,7 +105,7 @@ fn user(
 ) -> Result<String> {
     let key = |user: &str| key_of(administrator, user, storage.limit);
     if let Some(user) = unfinished(&history::read_runs(storage.root)?, storage) {
-        // An earlier release may have made its key of the older type.
+        // An earlier release may have created its key with the older key type.
         let fits =
             key(&user)?.is_none_or(|key| key_type != Some(AES256K) || type_of(&key.0).is_aes256k());
         if fits {
@@ -124,11 +124,11 @@ fn step_of(change: &JournaledChange) -> Option<KeyStep> {
     serde_json::from_value(change.recorded.clone()).ok()
 }
 
-/// The user that a run has begun to make for the storage, and was killed before the storage had it.
+/// Returns the user from a renewal that was interrupted before it switched the storage over.
 fn unfinished(runs: &[JournaledRun], storage: &KeyStorage<'_>) -> Option<String> {
     let changes = runs.iter().flat_map(|run| &run.changes);
     let steps = changes.filter_map(|change| Some((change, step_of(change)?)));
-    // `keys repair` is about the user that the storage has.
+    // Steps of `keys repair` concern the storage's current user, and do not count.
     let is_renewal = |step: &KeyStep| match step {
         KeyStep::LeadQemu { user, .. } => *user != storage.own.user,
         KeyStep::MoveCopy { .. } => false,
@@ -147,20 +147,20 @@ fn unfinished(runs: &[JournaledRun], storage: &KeyStorage<'_>) -> Option<String>
     (user.starts_with(&own_name(&storage.section.id)) && user != storage.own.user).then_some(user)
 }
 
-/// The type of the new key: the newest that the cluster makes and every node can use. `None` where
-/// the cluster knows one type only. Says on stderr which node prevents the newest.
+/// Picks the newest key type that the cluster and every node support, or `None` if the cluster has
+/// only one type. Prints on stderr which nodes rule out the newest type.
 fn choose_type(storage: &KeyStorage<'_>, users: &ClusterUsers) -> Result<Option<String>> {
     if users.key_type != AES256K {
         return Ok(None);
     }
-    // Where the storage has such a key already, only what is known to be wrong with it counts.
-    let may_be =
+    // If the storage already has such a key, only nodes known not to support it count.
+    let count_unknown =
         read_key(&std::fs::read(&storage.keyring)?, &storage.own.user).key != KeyType::Aes256k;
     let section = &storage.section;
     let by_kernel = section.krbd
         || allows(&section.content, "rootdir")
         || storage.disks()?.iter().any(|disk| disk.access == Access::Krbd);
-    let unfit = unfit(storage.root, section, (by_kernel, may_be))?;
+    let unfit = unfit(storage.root, section, (by_kernel, count_unknown))?;
     if unfit.is_empty() {
         return Ok(Some(AES256K.to_owned()));
     }
@@ -168,17 +168,17 @@ fn choose_type(storage: &KeyStorage<'_>, users: &ClusterUsers) -> Result<Option<
     Ok(Some(AES.to_owned()))
 }
 
-/// Why nodes that have the storage cannot use a key of the newer type, by [`Fitness::why_not`].
+/// Returns why the storage's nodes cannot use the newer key type ([`Fitness::why_not`]).
 fn unfit(
     root: &Root,
     section: &RbdStorage,
-    (by_kernel, may_be): (bool, bool),
+    (by_kernel, count_unknown): (bool, bool),
 ) -> Result<Vec<String>> {
-    let (this, members) = (node_name(root)?, Members::read(root)?.unwrap_or_default());
+    let (this_node, members) = (node_name(root)?, Members::read(root)?.unwrap_or_default());
     let is_on = |node: &String| section.nodes.as_ref().is_none_or(|nodes| nodes.contains(node));
     let nodes: Vec<String> = nodes(root)?.into_iter().filter(is_on).collect();
     let ask = |node: &String| -> Result<Fitness> {
-        if *node == this {
+        if *node == this_node {
             return Fitness::read(root);
         }
         let member = members.nodes.get(node).filter(|member| member.online == 1);
@@ -193,8 +193,8 @@ fn unfit(
         .json()
     };
     let why = |node: &String| match ask(node) {
-        Ok(fitness) => fitness.why_not(by_kernel, may_be),
-        Err(error) => may_be.then(|| {
+        Ok(fitness) => fitness.why_not(by_kernel, count_unknown),
+        Err(error) => count_unknown.then(|| {
             let why = error_text(&error);
             format!("{node} could not be asked ({})", why.lines().next().unwrap_or_default())
         }),
@@ -203,7 +203,7 @@ fn unfit(
     Ok(reasons.filter_map(|why| why.unwrap_or_else(|failure| Some(failure.to_string()))).collect())
 }
 
-/// Gives a storage back the user that it had before a run; `None` for a run of another kind.
+/// Restores the user that a storage had before a run. Returns `None` if the run changed no keys.
 pub fn undo(root: &Root, run: &JournaledRun, options: &cli::UndoOptions) -> Result<Option<Exit>> {
     let steps: Vec<(&JournaledChange, KeyStep)> =
         run.changes.iter().filter_map(|change| Some((change, step_of(change)?))).collect();
@@ -214,18 +214,18 @@ pub fn undo(root: &Root, run: &JournaledRun, options: &cli::UndoOptions) -> Resu
         outln!("nothing to undo: that run did not change the user of {id}");
         return Ok(Some(Exit::Ready));
     };
-    let now = &storage.own.user;
+    let current = &storage.own.user;
     let before: Option<String> = serde_json::from_value(change.before["username"].clone())?;
     let old = before.as_deref().unwrap_or(ADMIN);
-    if now == old {
-        outln!("nothing to undo: {id} connects as client.{now}");
+    if current == old {
+        outln!("nothing to undo: {id} connects as client.{current}");
         return Ok(Some(Exit::Ready));
     }
-    if user.as_deref().unwrap_or(ADMIN) != now {
-        return refuse(format!("changed since that run: {id} connects as client.{now}"));
+    if user.as_deref().unwrap_or(ADMIN) != current {
+        return refuse(format!("changed since that run: {id} connects as client.{current}"));
     }
     not_during_migration(root)?;
-    // Where the old user's key still is, nobody has to be asked for it.
+    // Admin access is only needed if the old user's key is no longer in the keyring.
     let missing = !storage.has_key(old);
     let administrator = if missing { storage.users()?.administrator } else { None };
     let mut steps: Vec<KeyStep> = missing.then(|| add_key(&storage, old)).into_iter().collect();
@@ -233,7 +233,7 @@ pub fn undo(root: &Root, run: &JournaledRun, options: &cli::UndoOptions) -> Resu
         steps.extend(storage.lead_qemu(old)?);
     }
     steps.push(KeyStep::UseUser { storage: id.to_owned(), user: before.clone() });
-    let work = PlannedKeySteps {
+    let plan = PlannedKeySteps {
         storage: &storage,
         steps,
         administrator: administrator.as_ref(),
@@ -242,13 +242,13 @@ pub fn undo(root: &Root, run: &JournaledRun, options: &cli::UndoOptions) -> Resu
         meaning: meaning(&storage) + ".",
     };
     let manner = ChangeOptions { dry_run: options.dry_run, yes: options.yes, json: false };
-    if let Some(run) = work.carry_out(&manner)? {
+    if let Some(run) = plan.carry_out(&manner)? {
         say_who_is_left(&storage, &run);
     }
     Ok(Some(Exit::Ready))
 }
 
-/// Whether QEMU would find no key of the user, or another than the storage's own keyring has.
+/// Whether QEMU would find no key for the user, or one that differs from the storage's keyring.
 fn qemu_needs(storage: &KeyStorage<'_>, user: &str) -> bool {
     let by_user = storage.by(user);
     lacking(&by_user).is_some() || second_key(&by_user).is_some_and(|second| !second.same)

@@ -1,5 +1,5 @@
-//! `keys repair`: QEMU reads the storage's own keyring, and no other copy of the key. No key
-//! changes, so that this helps also while Proxmox VE changes keys.
+//! `keys repair`: makes QEMU read the storage's own keyring instead of another copy of the key. No
+//! key is changed, so this also works during Proxmox VE's key migration.
 
 use super::renew::add_key;
 use super::steps::PlannedKeySteps;
@@ -39,7 +39,7 @@ pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         outln!("nothing to repair: QEMU finds the key that {id} has");
         return Ok(Exit::Ready);
     }
-    let work = PlannedKeySteps {
+    let plan = PlannedKeySteps {
         storage: &storage,
         steps,
         administrator: Some(&storage.own),
@@ -47,22 +47,22 @@ pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         undoes: None,
         meaning: "No key changes, and running guests are not affected.".to_owned(),
     };
-    if work.carry_out(&options.manner)?.is_some() {
+    if plan.carry_out(&options.manner)?.is_some() {
         outln!("QEMU now reads the key of client.{user} from {}.", storage.keyring);
     }
     Ok(Exit::Ready)
 }
 
-/// The ceph.conf names the storage's own keyring, and a copy that is spare then goes.
+/// Plans pointing ceph.conf at the storage's own keyring, and moving a redundant copy away.
 fn of_user(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
     let (root, user) = (storage.root, &storage.own.user);
     let is_needed = lacking(&storage.own).is_some() || second_key(&storage.own).is_some();
     let lead = if is_needed { storage.lead_qemu(user)? } else { None };
     let copy = root.path(by_name(user)).to_string_lossy().into_owned();
-    // While Proxmox VE changes keys, every keyring stays where it is.
-    let is_quiet = is_under_way(root) == Reading::Known(false);
+    // No keyring is moved during Proxmox VE's key migration.
+    let no_migration = is_under_way(root) == Reading::Known(false);
     let is_spare =
-        is_quiet && storage.keyring != copy && may_put_away(storage, user, &copy, lead.is_some());
+        no_migration && storage.keyring != copy && may_put_away(storage, user, &copy, lead.is_some());
     let to = root.path("/root/").to_string_lossy().into_owned();
     let put_away = is_spare.then(|| KeyStep::MoveCopy {
         storage: storage.section.id.clone(),
@@ -73,7 +73,7 @@ fn of_user(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
     Ok(lead.into_iter().chain(put_away).collect())
 }
 
-/// Ceph's own programs read client.admin's keyring, so that one is corrected, or made.
+/// Plans correcting or creating client.admin's keyring in place, because Ceph's tools read it too.
 fn of_admin(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
     let missing =
         || lacking(&storage.own).and_then(|none| none.found.or(none.paths.into_iter().next()));

@@ -1,4 +1,4 @@
-//! Shows the steps of a change of keys, asks, and has them made.
+//! Shows the steps of a key change, asks for confirmation, and runs and journals them.
 
 use crate::act::keys::change_keys;
 use crate::act::keys::storage::KeyStorage;
@@ -14,22 +14,23 @@ use crate::report::keys::steps_json;
 use anyhow::Result;
 use serde_json::{Value, json};
 
-/// What is done to a storage, and what there is to say of it.
+/// The planned key changes for one storage.
 pub struct PlannedKeySteps<'a> {
     pub storage: &'a KeyStorage<'a>,
     pub steps: Vec<KeyStep>,
     /// The command that plans these steps, quoted for a shell: `keys renew ceph`.
     pub source: String,
-    /// By whom users are made and keys are read, where a step needs that.
+    /// The connection for creating users and reading keys, if a step needs one.
     pub administrator: Option<&'a Connection>,
     /// The run that this one undoes.
     pub undoes: Option<&'a RunId>,
-    /// What it means for running guests; shown with the question.
+    /// The effect on running guests, shown in the confirmation prompt.
     pub meaning: String,
 }
 
 impl PlannedKeySteps<'_> {
-    /// Shows the steps, asks, and makes them. Returns the run, if there is more to say of it.
+    /// Shows the steps, asks for confirmation and runs them. Returns the run's ID, or `None` with
+    /// `--dry-run` or `--json`, where the caller must print nothing more.
     pub fn carry_out(&self, manner: &ChangeOptions) -> Result<Option<RunId>> {
         if manner.dry_run {
             if manner.json {
@@ -66,7 +67,7 @@ impl PlannedKeySteps<'_> {
         Ok(Some(run))
     }
 
-    /// What stood before a step, for the journal.
+    /// Returns the state before a step, for the journal.
     fn before(&self, step: &KeyStep) -> Value {
         let mut before = json!({ "username": self.storage.section.username });
         if let KeyStep::LeadQemu { user, conf, .. } = step {
