@@ -1,4 +1,5 @@
-//! VMs that start and boot from none of their disks: the firmware says "No bootable device".
+//! Detects VMs whose boot order skips all their disks, so the firmware reports "No bootable
+//! device".
 
 use super::config::GuestSection;
 use super::drive::{self, Bus, DriveOption, vm_key};
@@ -6,25 +7,25 @@ use super::perl::lossy;
 use super::volume::is_cloudinit;
 use serde::{Deserialize, Serialize};
 
-/// A boot order that names other devices of the VM, and none of its disks.
+/// A boot order that lists other devices of the VM but none of its disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BootOrder {
     /// The devices that it names: `scsi0`, `net0`.
     pub order: Vec<String>,
-    /// Those of them that would be disks, and that the VM does not have.
+    /// The entries that name disk slots missing from the VM's config.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gone: Vec<String>,
     /// The VM's disks.
     pub disks: Vec<String>,
 }
 
-/// The boot order, if the VM cannot boot from a disk with it. `boot`: the value of the setting;
-/// empty if there is none.
+/// Returns the boot order if it keeps the VM from booting from any disk. `boot` is the value of the
+/// `boot` setting, or empty if it is not set.
 ///
-/// Once one of a VM's devices is in the order, SeaBIOS tries no other ones (QEMU's `-boot
-/// strict=on`). If none is, it tries them all (run on QEMU 7.2). What UEFI has in its variables and
-/// what `args` adds is not known here.
+/// If the order lists at least one existing device, SeaBIOS tries no others (QEMU's `-boot
+/// strict=on`). Otherwise it tries them all (tested on QEMU 7.2). VMs with UEFI or `args` are
+/// skipped, because the EFI variables and extra arguments may change the order.
 pub(super) fn skips_disks(boot: &[u8], main: &GuestSection) -> Option<BootOrder> {
     let boot = lossy(boot);
     let order = boot.split(',').find_map(|part| part.trim().strip_prefix("order="));
@@ -49,8 +50,9 @@ pub(super) fn skips_disks(boot: &[u8], main: &GuestSection) -> Option<BootOrder>
     Some(BootOrder { gone, disks, order })
 }
 
-/// The order of an old config, which names kinds of devices (`boot: cdn`) and one disk (`bootdisk:
-/// scsi0`), if the VM does not have that disk (`PVE::QemuServer::bootorder_from_legacy`).
+/// Returns the boot order of a legacy config, which lists device types (`boot: cdn`) and one disk
+/// (`bootdisk: scsi0`), but only if that disk is missing
+/// (`PVE::QemuServer::bootorder_from_legacy`).
 fn by_kind(boot: &str, main: &GuestSection) -> Option<Vec<String>> {
     let disk = lossy(&main.last("bootdisk")?.value);
     let kinds = boot.strip_prefix("legacy=").unwrap_or(boot);
@@ -81,7 +83,7 @@ fn is_disk_slot(key: &str) -> bool {
     matches!(vm_key(key), DriveOption::Volume(Bus::Ide | Bus::Scsi | Bus::Virtio | Bus::Sata, _))
 }
 
-/// The key, if it is that of a disk which is no CD drive.
+/// Returns the key if it names a usable disk that is not a CD drive.
 fn disk(key: &str, main: &GuestSection) -> Option<String> {
     let DriveOption::Volume(bus, _) = vm_key(key) else { return None };
     let drive = drive::read_drive(bus, &main.last(key)?.value);
@@ -89,8 +91,8 @@ fn disk(key: &str, main: &GuestSection) -> Option<String> {
     (is_disk_slot(key) && is_usable).then(|| key.to_owned())
 }
 
-/// Whether a device is a network card, or a CD drive that is empty or has cloud-init's image. From
-/// the first a VM may boot, and often it is there by default.
+/// Whether a device is a network card, or a CD drive that is empty or holds the cloud-init image. A
+/// VM can boot from the network, but the card is often in the boot order only by default.
 fn boots_nothing(key: &str, main: &GuestSection) -> bool {
     if key.starts_with("net") {
         return true;
@@ -130,7 +132,7 @@ mod tests {
             ("order=ide2", cd, &network),
             ("order=virtio0;net0", "", &None),
             ("order=net0;virtio0", "", &None),
-            // Nothing that is named is there, so every device is tried.
+            // None of the listed devices exists, so every device is tried.
             ("order=scsi0", "", &None),
             ("order=scsi0;ide2", "", &None),
             ("order=ide2;net0", "ide2: local:iso/live.iso,media=cdrom\n", &None),
@@ -156,9 +158,9 @@ mod tests {
             ("bootdisk: scsi0\nboot: order=virtio0", cd, &None),
             ("bootdisk: scsi0", "ide2: ceph:vm-1-cloudinit,media=cdrom\n", &gone),
             ("bootdisk: scsi0", "ide2: local:iso/live.iso,media=cdrom\n", &None),
-            // Only the disk that is not there is named, so every device is tried.
+            // Only the missing disk is listed, so every device is tried.
             ("bootdisk: scsi0\nboot: c", cd, &None),
-            // From the network on purpose.
+            // An intentional network boot.
             ("bootdisk: scsi0\nboot: n", cd, &None),
         ] {
             assert_eq!(told(&format!("{boot}\n{disk}{others}")), *expected, "{boot} {others}");

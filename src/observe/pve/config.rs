@@ -1,25 +1,25 @@
-//! A guest config's text, cut into sections and `key: value` lines as PVE's own parsers cut it.
+//! Parses a guest config into sections and `key: value` lines, the same way Proxmox VE does.
 //!
-//! `PVE::QemuServer::parse_vm_config` and `PVE::LXC::Config::parse_pct_config`; they differ in
-//! small things. What a value means is not looked at here.
+//! Follows `PVE::QemuServer::parse_vm_config` and `PVE::LXC::Config::parse_pct_config`, which
+//! differ in small ways. Values are not interpreted here.
 
 use super::drive::{self, DriveOption, container_key, vm_key};
 use super::perl::{PerlPattern, all_blank, excerpt, lossy, trim_end, trim_start};
 use super::vm_setting::vm_setting;
 use super::words::{Kind, Note};
 
-/// A guest config, cut into its sections.
+/// A guest config, split into sections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestConfig {
-    /// The main section first; there is always one.
+    /// The main section, which always exists.
     pub main: GuestSection,
     /// All other sections, in the file's order.
     pub others: Vec<GuestSection>,
-    /// The lines that PVE drops or swallows.
+    /// The lines that Proxmox VE ignores or misreads.
     pub notes: Vec<Note>,
-    /// PVE's parser dies on this file: at which line and why.
+    /// The line on which Proxmox VE's parser dies, and why.
     pub fatal: Option<Note>,
-    /// The snapshots that a task is making or deleting, or that it left half done.
+    /// Snapshots with a `snapstate`: a task is creating or deleting them, or was interrupted.
     pub unfinished_snapshots: Vec<String>,
 }
 
@@ -28,14 +28,14 @@ pub struct GuestSection {
     pub kind: SectionKind,
     /// The line of its header; 0 for the main section.
     pub line: usize,
-    /// Its `key: value` lines in the file's order, doubled keys included.
+    /// Its `key: value` lines in file order, including duplicate keys.
     pub entries: Vec<KeyValue>,
 }
 
-/// What a section's header makes it.
+/// The kind of a section, as determined by its header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SectionKind {
-    /// Before the first header: what PVE starts.
+    /// Everything before the first header: the guest's current config.
     Main,
     /// `[PENDING]`, in a container `[pve:pending]`.
     Pending,
@@ -53,18 +53,18 @@ pub struct KeyValue {
     /// Its line, counted from 1.
     pub line: usize,
     pub key: String,
-    /// The value, without blanks around it; a value of blanks alone keeps the last one.
+    /// The trimmed value. If it is all whitespace, the last whitespace character is kept.
     pub value: Vec<u8>,
 }
 
 impl GuestSection {
-    /// The line of a key; of several the last.
+    /// Returns the last line with this key.
     pub fn last(&self, key: &str) -> Option<&KeyValue> {
         self.entries.iter().rfind(|entry| entry.key == key)
     }
 
-    /// A setting as PVE holds it: of a doubled key the last line, in a VM the last that passes its
-    /// check.
+    /// Returns a setting's effective value. If the key is duplicated the last line wins; for a VM,
+    /// the last line that passes validation.
     pub(super) fn setting(&self, kind: Kind, key: &str) -> Option<&[u8]> {
         let lines = self.entries.iter().filter(|entry| entry.key == key);
         let mut values = lines.rev().map(|entry| &entry.value[..]);
@@ -75,7 +75,7 @@ impl GuestSection {
     }
 }
 
-/// The pending section's list of settings that are to go.
+/// The key in the pending section that lists the settings to remove.
 const DELETE: &str = "delete";
 
 impl GuestConfig {
@@ -85,11 +85,11 @@ impl GuestConfig {
 
     /// The main section with the pending changes applied (`vmconfig_apply_pending`).
     pub fn with_pending(mut self, kind: Kind) -> GuestSection {
-        // Of two such sections the last counts.
+        // If there are several pending sections, the last one wins.
         let pending = self.others.into_iter().rfind(|section| section.kind == SectionKind::Pending);
         let pending = pending.map(|section| section.entries).unwrap_or_default().into_iter();
         let (gone, set): (Vec<_>, Vec<_>) = pending.partition(|entry| entry.key == DELETE);
-        // Of two such lines the last counts.
+        // If there are several `delete` lines, the last one wins.
         if let Some(entry) = gone.last() {
             let keys = lossy(&entry.value);
             let is_between = |c: char| [',', ';', '\0'].contains(&c) || c.is_ascii_whitespace();
@@ -99,7 +99,7 @@ impl GuestConfig {
         }
         for new in set {
             let is_set = self.main.entries.iter().any(|old| old.key == new.key);
-            // PVE ignores such a line and keeps what is set.
+            // Proxmox VE ignores an invalid line and keeps the current value.
             if is_set && !passes_check(kind, &new) {
                 continue;
             }
@@ -121,7 +121,7 @@ fn is_yet_to_be_created(kind: Kind, entry: &KeyValue) -> bool {
         && matches!(container_key(&entry.key), DriveOption::Volume(bus, _) if is_size(bus))
 }
 
-/// Whether PVE takes a line's value: one that is cut off or has an unknown option it does not.
+/// Whether Proxmox VE accepts a line's value. It rejects truncated values and unknown options.
 fn passes_check(kind: Kind, entry: &KeyValue) -> bool {
     let key = match kind {
         Kind::Qemu => vm_key(&entry.key),
@@ -134,7 +134,7 @@ fn passes_check(kind: Kind, entry: &KeyValue) -> bool {
     }
 }
 
-/// Cuts a guest config into its sections. `file` is only for the notes.
+/// Parses a guest config into sections. `file` is only used in the notes.
 pub fn parse_config(kind: Kind, file: &str, bytes: &[u8]) -> GuestConfig {
     let main = GuestSection { kind: SectionKind::Main, line: 0, entries: Vec::new() };
     let config = GuestConfig {
@@ -149,7 +149,7 @@ pub fn parse_config(kind: Kind, file: &str, bytes: &[u8]) -> GuestConfig {
         reader.line(number, line);
     }
     note_doubled(file, &mut reader.config);
-    // A disk that stands there rightly too is not missing.
+    // A disk that also has a valid line is not missing.
     let GuestConfig { main, notes, .. } = &mut reader.config;
     for note in notes {
         note.disk.take_if(|disk| main.entries.iter().any(|entry| entry.key == *disk));
@@ -165,13 +165,13 @@ enum ConfigLine<'a> {
     Snapstate,
     /// `delete: …`, which only the pending section may have.
     Delete(&'a [u8]),
-    /// A raw setting of LXC.
+    /// A raw LXC setting (`lxc.*`).
     Raw,
     KeyValue(&'a [u8], &'a [u8]),
     Unparsable,
 }
 
-/// The state between two lines.
+/// The parser's state between lines.
 struct ConfigReader<'f> {
     kind: Kind,
     file: &'f str,
@@ -198,13 +198,13 @@ impl ConfigReader<'_> {
             ConfigLine::Unparsable => {
                 let text = format!("Proxmox VE ignores this line: {}", why_unparsable(line));
                 self.note(number, &text, line);
-                // What another section drops is no disk of the next start.
+                // Only lines of the main section affect the disks of the next start.
                 let disk = self.config.others.is_empty().then(|| meant_disk(self.kind, line));
                 if let Some(note) = self.config.notes.last_mut() {
                     note.disk = disk.flatten();
                 }
             }
-            // Perl cannot push to a list where a plain `lxc: …` line has put a text.
+            // A plain `lxc: …` line has stored a string where Perl now expects a list to push to.
             ConfigLine::Raw if self.lxc_key => {
                 self.dies(
                     number,
@@ -219,8 +219,8 @@ impl ConfigReader<'_> {
         }
     }
 
-    /// In a snapshot's section that is the state of a task. Anywhere else, and at the end of
-    /// another line, PVE loses what the line was for.
+    /// Handles a `snapstate` line. In a snapshot section it records a task's progress. Anywhere
+    /// else, or at the end of another line, it makes Proxmox VE lose that line's setting.
     fn snapstate(&mut self, number: usize, line: &[u8]) {
         match &self.section().kind {
             SectionKind::Snapshot(name) if line.starts_with(b"snapstate:") => {
@@ -237,7 +237,7 @@ impl ConfigReader<'_> {
         self.section().entries.push(entry);
     }
 
-    /// The section that lines go to now.
+    /// Returns the section currently being parsed.
     fn section(&mut self) -> &mut GuestSection {
         self.config.others.last_mut().unwrap_or(&mut self.config.main)
     }
@@ -274,7 +274,7 @@ impl ConfigReader<'_> {
     }
 }
 
-/// Of two sections of one name the last replaces the first.
+/// Adds a note for each duplicate section. The last section with a name replaces earlier ones.
 fn note_doubled(file: &str, config: &mut GuestConfig) {
     let mut seen = std::collections::HashSet::new();
     for section in &config.others {
@@ -290,7 +290,7 @@ fn note_doubled(file: &str, config: &mut GuestConfig) {
     }
 }
 
-/// What a line is. The order of the tests is PVE's.
+/// Classifies a line, testing the cases in the same order as Proxmox VE.
 fn understand(kind: Kind, line: &[u8]) -> ConfigLine<'_> {
     if all_blank(line) {
         return ConfigLine::Nothing;
@@ -306,7 +306,7 @@ fn understand(kind: Kind, line: &[u8]) -> ConfigLine<'_> {
         return ConfigLine::Nothing;
     }
     match raw_setting(line).filter(|_| kind == Kind::Lxc) {
-        // PVE knows them and does not want them, or keeps them elsewhere
+        // Proxmox VE recognizes these keys, but rejects them or stores them elsewhere.
         Some(b"lxc.rootfs.path" | b"lxc.rootfs.options" | b"lxc.environment.runtime") => {
             return ConfigLine::Nothing;
         }
@@ -325,8 +325,8 @@ fn understand(kind: Kind, line: &[u8]) -> ConfigLine<'_> {
     key_and_value(line, if kind == Kind::Qemu { b"_-" } else { b"_" })
 }
 
-/// The key of the disk that a line was most likely meant to name: `SCSI0: …`, ` scsi0: …`, `scsi0 =
-/// …`, or one behind a byte order mark.
+/// Returns the disk key that a malformed line was probably meant to set: `SCSI0: …`, ` scsi0: …`,
+/// `scsi0 = …`, or a key after a byte order mark.
 fn meant_disk(kind: Kind, line: &[u8]) -> Option<String> {
     let line = lossy(line).to_lowercase();
     let line = line.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
@@ -339,7 +339,7 @@ fn meant_disk(kind: Kind, line: &[u8]) -> Option<String> {
     (matches!(meant, DriveOption::Volume(..)) && names_a_volume).then(|| key.to_owned())
 }
 
-/// What is wrong with a line that is not `key: value`, though it may look just like that.
+/// Explains why a line does not parse as `key: value`, even though it may look correct.
 fn why_unparsable(line: &[u8]) -> &'static str {
     let line = lossy(line);
     let key = line.split_once(':').map_or("", |(key, _)| key);
@@ -356,7 +356,7 @@ fn why_unparsable(line: &[u8]) -> &'static str {
     }
 }
 
-/// `[name]` with nothing but blanks behind it.
+/// Parses `[name]` followed only by whitespace.
 fn bracketed(line: &[u8]) -> Option<&[u8]> {
     let name = trim_end(line).strip_prefix(b"[")?.strip_suffix(b"]")?;
     (!name.contains(&b']')).then_some(name)
@@ -374,7 +374,7 @@ fn vm_header(line: &[u8]) -> Option<SectionKind> {
     })
 }
 
-/// An unknown header is no header in a container's config: the section goes on.
+/// In a container config, an unknown header does not start a new section.
 fn container_header(line: &[u8]) -> Option<SectionKind> {
     let name = bracketed(line)?;
     if name.eq_ignore_ascii_case(b"pve:pending") {
@@ -401,15 +401,17 @@ fn raw_setting(line: &[u8]) -> Option<&[u8]> {
     Some(RAW.captures(line)?.get(1)?.as_bytes())
 }
 
-/// `snapstate: prepare` or `snapstate: delete` at the end of the line, whatever stands before it.
+/// Whether the line ends in `snapstate: prepare` or `snapstate: delete`, regardless of what
+/// precedes it.
 fn is_snapstate(line: &[u8]) -> bool {
     static STATE: PerlPattern = PerlPattern::new(r"snapstate:\s*(prepare|delete)\s*$");
     STATE.is_match(line)
 }
 
-/// `key: value`, where keys are small letters, then `signs` too, then digits.
-fn key_and_value<'a>(line: &'a [u8], signs: &[u8]) -> ConfigLine<'a> {
-    let is_name = |byte: u8| byte.is_ascii_lowercase() || signs.contains(&byte);
+/// Parses `key: value`. A key is a lowercase letter, then lowercase letters or `punctuation`, then
+/// optional digits.
+fn key_and_value<'a>(line: &'a [u8], punctuation: &[u8]) -> ConfigLine<'a> {
+    let is_name = |byte: u8| byte.is_ascii_lowercase() || punctuation.contains(&byte);
     let name = line.iter().take_while(|&&byte| is_name(byte)).count();
     let key = name + super::perl::leading_digits(&line[name..]);
     let starts_well = line.first().is_some_and(u8::is_ascii_lowercase);
@@ -418,7 +420,7 @@ fn key_and_value<'a>(line: &'a [u8], signs: &[u8]) -> ConfigLine<'a> {
         return ConfigLine::Unparsable;
     };
     let value = trim_end(trim_start(rest));
-    // PVE's regex wants one character: where all are blanks it takes the last
+    // Proxmox VE's regex requires one character, so an all-whitespace value keeps its last.
     let value = if value.is_empty() { &rest[rest.len() - 1..] } else { value };
     ConfigLine::KeyValue(&line[..key], value)
 }
@@ -487,12 +489,12 @@ mod tests {
         for (kind, text, expected) in [
             (Kind::Qemu, "a-b: x", "a-b"),
             (Kind::Lxc, "a-b: x", ""),
-            // A byte order mark loses only the first line.
+            // A byte order mark only affects the first line.
             (Kind::Qemu, "\u{feff}scsi0: A\nscsi1: B", "scsi1"),
             // An unknown header ends only a VM's section.
             (Kind::Qemu, "[a b]\na: b", ""),
             (Kind::Lxc, "[a b]\na: b", "a"),
-            // Raw lines of LXC are none.
+            // Raw LXC lines are not entries.
             (Kind::Lxc, "lxc.mount.entry: x\nlxc.idmap = u 0 1 2\nlxc.a b\nlxcmp0: x", "lxcmp0"),
         ] {
             assert_eq!(keys(kind, text).join(" "), expected, "{text}");

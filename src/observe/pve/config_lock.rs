@@ -1,8 +1,8 @@
-//! The `lock:` of a guest's config: what each value means, and when it may be taken off.
+//! The `lock:` setting of a guest config: what each value means, and when it is safe to unlock.
 //!
-//! Values: `PVE::QemuServer` (`$confdesc->{lock}`) and `PVE::LXC::Config` (`lock`).
-//! `PVE::AbstractConfig::check_lock` dies on any of them at a start; only a VM's `suspended` is let
-//! through, because a start resumes it.
+//! The values come from `PVE::QemuServer` (`$confdesc->{lock}`) and `PVE::LXC::Config` (`lock`).
+//! `PVE::AbstractConfig::check_lock` fails a start on any of them. The one exception is a VM's
+//! `suspended`, because starting the VM resumes it.
 
 use super::words::Kind;
 use crate::rbd::findings::Advice;
@@ -14,7 +14,7 @@ pub fn lets_start(kind: Kind, lock: &str) -> bool {
     kind == Kind::Qemu && lock == "suspended"
 }
 
-/// What sets a lock; and what counts besides `qm unlock` (`pct unlock`) where it was left behind.
+/// Returns what sets a lock, and what is needed besides `qm unlock` (`pct unlock`) if it is stale.
 fn meaning(lock: &str) -> (&'static str, Besides) {
     match lock {
         "backup" => (
@@ -75,7 +75,7 @@ fn meaning(lock: &str) -> (&'static str, Besides) {
     }
 }
 
-/// What counts besides the command that removes a lock.
+/// An extra condition or follow-up step for the unlock command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Besides {
     Nothing,
@@ -84,17 +84,18 @@ enum Besides {
     Then(&'static str),
 }
 
-/// `pct mount` leaves it until `pct unmount`.
+/// The lock that `pct mount` sets and `pct unmount` removes.
 const MOUNTED: &str = "mounted";
 
-/// Whether Proxmox VE keeps such a lock for the time of a task. Some commands lock a container
-/// without one.
+/// Whether Proxmox VE holds this lock only while a task runs. Some commands lock a container
+/// without starting a task.
 pub fn is_of_task(lock: &str) -> bool {
     meaning(lock) != meaning("") && !["suspended", "fstrim"].contains(&lock)
 }
 
-/// What to do about a lock, with the command, for an administrator to judge. `task`: the running
-/// task that may have set it ([`crate::observe::pve::tasks`]); `None` where nobody was asked.
+/// Returns advice on a lock, including the unlock command, for an administrator to decide on.
+/// `task` is the running task that may have set it ([`crate::observe::pve::tasks`]), or `None` if
+/// the task list was not queried.
 pub fn way_out(
     kind: Kind,
     vmid: u32,

@@ -1,4 +1,4 @@
-//! How PVE reaches a storage's cluster: conf file, monitors, user, keyring.
+//! How Proxmox VE connects to a storage's Ceph cluster: conf file, monitors, user and keyring.
 
 use super::hosts::monitor;
 use super::perl::{is_true, split_list};
@@ -12,30 +12,30 @@ use std::path::PathBuf;
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Connection {
-    /// `/etc/pve/ceph.conf`, or the external storage's own conf if that file exists. A real path,
-    /// under the root.
+    /// `/etc/pve/ceph.conf`, or the external storage's own conf if that file exists. The path
+    /// includes the root prefix.
     pub conf: Option<String>,
     /// The monitors for `-m`, joined with commas; external clusters only.
     pub mon_host: Option<String>,
     /// The user without `client.`.
     pub user: String,
-    /// The keyring's file, if it exists. A real path, under the root. Its content is never held
-    /// here.
+    /// The keyring's path, including the root prefix, if the file exists. Its content is never
+    /// stored here.
     pub keyring: Option<String>,
 }
 
 impl Connection {
-    /// What stands for the options where they could not be found out: nobody connects with it.
+    /// Returns a placeholder for options that could not be determined. It is never used to connect.
     pub fn unknown(storage: &RbdStorage) -> Self {
         let user = storage.username.clone().unwrap_or_else(|| "admin".to_owned());
         Self { conf: None, mon_host: None, user, keyring: None }
     }
 }
 
-/// The options by which PVE reaches the storage's cluster. `Failure` if a file's existence cannot
-/// be told.
+/// Returns the options Proxmox VE uses to connect to the storage's cluster. Fails if it cannot tell
+/// whether a file exists.
 ///
-/// Keyrings and conf files are only looked for, never read.
+/// Keyrings and conf files are only checked for existence, never read.
 pub fn connection(root: &Root, storage: &RbdStorage) -> Result<Connection, Failure> {
     let private = format!("/etc/pve/priv/ceph/{}", storage.id);
     let conf = match storage.monhost {
@@ -54,7 +54,7 @@ pub fn connection(root: &Root, storage: &RbdStorage) -> Result<Connection, Failu
 
 /// A `monhost` line as PVE hands it to `rbd -m` (`PVE::CephConfig::hostlist`).
 pub fn mon_host(monhost: &str) -> String {
-    // PVE separates at the bare bytes 0x85 and 0xA0 too; in text they have become U+FFFD
+    // Proxmox VE also splits at the raw bytes 0x85 and 0xA0, which decoding turned into U+FFFD.
     let monhost = monhost.replace('\u{fffd}', " ");
     split_list(monhost.as_bytes()).into_iter().map(monitor).collect::<Vec<_>>().join(",")
 }
@@ -65,7 +65,7 @@ pub fn rbd_arguments(storage: &RbdStorage, connection: &Connection) -> Vec<Strin
     arguments(&storage.pool, storage.namespace.as_deref(), connection)
 }
 
-/// The same for any pool and namespace of the cluster; `rados` takes them too.
+/// Returns the connection arguments for any pool and namespace. `rados` accepts them too.
 pub fn arguments(pool: &str, namespace: Option<&str>, connection: &Connection) -> Vec<String> {
     let authentication = if connection.keyring.is_some() { "cephx" } else { "none" };
     let user = format!("client.{}", connection.user);
@@ -83,9 +83,9 @@ pub fn arguments(pool: &str, namespace: Option<&str>, connection: &Connection) -
 }
 
 fn existing(root: &Root, path: &str) -> Result<Option<String>, Failure> {
-    // Only root may look into /etc/pve/priv: that says nothing of the storage.
-    let there = root.exists(path).map_err(|failure| failure.on(Origin::Own))?;
-    Ok(there.then(|| shown(root.path(path))))
+    // Only root can access /etc/pve/priv, so a failure here is ours and not the storage's.
+    let exists = root.exists(path).map_err(|failure| failure.on(Origin::Own))?;
+    Ok(exists.then(|| shown(root.path(path))))
 }
 
 fn shown(path: PathBuf) -> String {

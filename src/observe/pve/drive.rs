@@ -7,7 +7,7 @@ use super::property::{Properties, Schema, parse};
 use super::volume::split_volid;
 use super::words::Dropped;
 
-/// A volume key of a guest config, which says by what rules its value is read.
+/// The type of a volume key in a guest config, which determines how its value is parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Bus {
     Ide,
@@ -21,7 +21,7 @@ pub(crate) enum Bus {
     Mountpoint,
 }
 
-/// The buses of a VM in the order in which PVE walks them, with the number of their slots.
+/// A VM's buses with their slot counts, in the order in which Proxmox VE iterates over them.
 const VM_BUSES: [(Bus, &str, u32); 6] = [
     (Bus::Ide, "ide", 4),
     (Bus::Scsi, "scsi", 31),
@@ -31,12 +31,12 @@ const VM_BUSES: [(Bus, &str, u32); 6] = [
     (Bus::Tpmstate, "tpmstate", 1),
 ];
 
-/// Mount points that a container may have.
+/// The maximum number of mount points in a container.
 const MOUNTPOINTS: u32 = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DriveOption {
-    /// A volume; the number is its place in PVE's order.
+    /// A volume, with its position in Proxmox VE's order.
     Volume(Bus, u32),
     /// It looks like a volume, but PVE 9.2 has no such slot.
     NoSlot(Bus, u32),
@@ -44,7 +44,7 @@ pub(crate) enum DriveOption {
     Other,
 }
 
-/// What `key` is in a VM's config. `cdrom` is `ide2`.
+/// Classifies a key of a VM config. `cdrom` is an alias of `ide2`.
 pub(crate) fn vm_key(key: &str) -> DriveOption {
     match key {
         "cdrom" => return vm_key("ide2"),
@@ -66,7 +66,7 @@ pub(crate) fn vm_key(key: &str) -> DriveOption {
     DriveOption::Other
 }
 
-/// What `key` is in a container's config.
+/// Classifies a key of a container config.
 pub(crate) fn container_key(key: &str) -> DriveOption {
     if key == "rootfs" {
         return DriveOption::Volume(Bus::Rootfs, 0);
@@ -79,7 +79,7 @@ pub(crate) fn container_key(key: &str) -> DriveOption {
     }
 }
 
-/// `scsi00` and `scsi31` are no slots.
+/// Validates a slot number: `scsi00` and `scsi31` are invalid.
 fn slot(bus: Bus, before: u32, index: &str, slots: u32) -> DriveOption {
     match index.parse::<u32>() {
         Ok(number) if number < slots && number.to_string() == index => {
@@ -102,9 +102,10 @@ pub(crate) struct DriveLine<'v> {
     pub size: Option<&'v [u8]>,
     pub cache: Option<&'v [u8]>,
     pub aio: Option<&'v [u8]>,
-    /// The config's parser drops the line, so that an earlier one of the same key stays.
+    /// Why the config parser drops the line. An earlier line with the same key then stays in
+    /// effect.
     pub rejected: Option<Dropped>,
-    /// The config's parser keeps the line, but no volume comes of it.
+    /// Why the line yields no volume even though the config parser keeps it.
     pub unusable: Option<Dropped>,
 }
 
@@ -123,14 +124,14 @@ pub(crate) fn read_drive(bus: Bus, value: &[u8]) -> DriveLine<'_> {
     } else {
         found.rejected()
     };
-    // where the string itself is rejected, nothing is said of conflicts
+    // Conflicts are only reported for strings that pass the schema.
     let conflict = || conflict(bus, &found).map(Dropped::wrong);
     let unusable = if container || rejected.is_some() { None } else { conflict() };
     let (size, cache, aio) = (found.get("size"), found.get("cache"), found.get("aio"));
     DriveLine { file, cdrom, read_only, size, cache, aio, rejected, unusable }
 }
 
-/// A plain volume id, commas and all.
+/// Parses `vmstate`, which is a plain volume ID: commas have no special meaning.
 fn vmstate(value: &[u8]) -> DriveLine<'_> {
     let valid = split_volid(value).is_some() && !value.contains(&b'\r');
     let rejected = (!valid).then(|| Dropped::wrong(format!("{} is not a volume", excerpt(value))));
@@ -153,7 +154,7 @@ fn conflict(bus: Bus, found: &Properties<'_>) -> Option<String> {
             return Some(format!("both {bytes} and {megabytes}"));
         }
     }
-    // a rate in bytes, even of 0, stands for the one in megabytes
+    // A rate in bytes, even 0, counts as setting the rate in megabytes.
     let set = |key: &str| {
         found.is_true(key) || key.strip_prefix('m').is_some_and(|rate| found.get(rate).is_some())
     };

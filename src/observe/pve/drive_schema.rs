@@ -121,7 +121,7 @@ fn is_volume_or_path(text: &[u8]) -> bool {
     matches!(text, b"none" | b"cdrom") || text.starts_with(b"/") || split_volid(text).is_some()
 }
 
-// The formats `urlencoded` of some length, and what SCSI and SATA devices say of themselves.
+// Length-limited `urlencoded` formats, and the identification strings of SCSI and SATA devices.
 static SERIAL: PerlPattern = PerlPattern::new(r"^[-\w%.!~*'()]{0,60}$");
 static MODEL_NAME: PerlPattern = PerlPattern::new(r"^[-\w%.!~*'()]{0,120}$");
 static PRODUCT: PerlPattern = PerlPattern::new(r"^[-\w\s]{0,16}$");

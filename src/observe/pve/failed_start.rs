@@ -1,4 +1,4 @@
-//! A guest's last start on this node, if it failed and nothing shows that the failure is over.
+//! Finds a guest's last start on this node, if it failed and nothing suggests it has been fixed.
 
 use super::config::parse_config;
 use super::node::GuestFile;
@@ -8,11 +8,11 @@ use super::task_log::quotable;
 use crate::sys::root::Root;
 use serde::{Deserialize, Serialize};
 
-/// Tasks after which an earlier start is not this guest's last one: the VMID has another guest, or
-/// the guest has been on another node. Each has `qm` or `vz` before it, except `qmigrate`.
+/// Task types that make earlier starts irrelevant, because the VMID now belongs to another guest or
+/// the guest has been on another node. Each is prefixed with `qm` or `vz`, except `qmigrate`.
 const NEW_BEGINNINGS: [&str; 4] = ["create", "restore", "destroy", "migrate"];
 
-/// A start that failed, in the words of its task log.
+/// A failed start, as recorded in its task log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LastStartFailure {
@@ -30,7 +30,8 @@ pub struct LastStartFailure {
     pub config_changed: bool,
 }
 
-/// Returns the failed start of a stopped guest of this node. A log that cannot be read gives none.
+/// Returns the last start of a stopped guest on this node if it failed, or `None` if its log is
+/// unreadable.
 pub fn failed_start(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<LastStartFailure> {
     let is_last = |task: &&Task| task.is_start(file.vmid) || is_new_beginning(task);
     let task = tasks.latest_of(file.vmid).find(is_last).filter(|task| task.is_start(file.vmid))?;
@@ -38,7 +39,7 @@ pub fn failed_start(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<Last
     let error = log.error.as_deref()?;
     // In both cases the guest was running at the time.
     let was_running = error.ends_with(" already running") || log.is_of_migration();
-    // `check` judges the reasons of our own hook anew.
+    // `check` evaluates our own hook's reasons again anyway.
     if was_running || log.own_refusal().is_some() {
         return None;
     }
@@ -56,13 +57,14 @@ pub fn failed_start(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<Last
 }
 
 fn is_new_beginning(task: &Task) -> bool {
-    let what = task.kind.strip_prefix("qm").or_else(|| task.kind.strip_prefix("vz"));
-    let is_one = task.kind == "qmigrate" || what.is_some_and(|what| NEW_BEGINNINGS.contains(&what));
-    is_one && task.log().is_some_and(|log| log.is_done())
+    let action = task.kind.strip_prefix("qm").or_else(|| task.kind.strip_prefix("vz"));
+    let is_listed = task.kind == "qmigrate" || action.is_some_and(|action| NEW_BEGINNINGS.contains(&action));
+    is_listed && task.log().is_some_and(|log| log.is_done())
 }
 
-/// When a VM was created, in seconds since 1970: `meta: creation-qemu=10.1.2,ctime=1795410000`. The
-/// task that created it may have been another node's.
+/// Returns a VM's creation time in Unix seconds, from `meta:
+/// creation-qemu=10.1.2,ctime=1795410000`. The task logs are not enough, because the VM may have
+/// been created on another node.
 fn created_at(root: &Root, file: &GuestFile) -> Option<u64> {
     let config = parse_config(file.kind, &file.file, &file.read(root).ok()?);
     let meta = lossy(&config.main.last("meta")?.value);

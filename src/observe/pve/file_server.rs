@@ -1,6 +1,6 @@
-//! Whether the server of an NFS or CIFS storage takes connections. Proxmox VE asks it before each
-//! start that needs the storage, mounted or not, and refuses with "storage '…' is not online"
-//! (`PVE::Storage::activate_storage`).
+//! Checks whether the server of an NFS or CIFS storage accepts connections. Proxmox VE does this
+//! before every start that needs the storage, mounted or not, and fails with "storage '…' is not
+//! online" (`PVE::Storage::activate_storage`).
 
 use super::guest::Guest;
 use super::own_snippet::ours;
@@ -15,8 +15,8 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// How long a server may take to accept a connection, and its name to resolve. That is time for
-/// one lost packet to be sent again.
+/// The timeout for connecting to a server, and for resolving its name. It allows for one
+/// retransmission of a lost packet.
 const PATIENCE: Duration = Duration::from_millis(2500);
 
 /// A file that a guest's start needs, on a share whose server does not answer.
@@ -27,11 +27,11 @@ pub struct OfflineFile {
     pub option: String,
     /// The file as the config names it: `nas:iso/debian.iso`.
     pub volid: String,
-    /// What came of connecting to the server.
+    /// The connection error.
     pub failure: Failure,
 }
 
-/// The servers that were asked so far, each with why it is offline.
+/// The servers probed so far, each with its error if it is offline.
 #[derive(Default)]
 pub struct FileServers(RefCell<BTreeMap<FileServer, Option<Failure>>>);
 
@@ -56,7 +56,7 @@ impl FileServers {
     }
 }
 
-/// `None` if any of the server's ports takes a connection, or if that could not be tried.
+/// Returns the connection error, or `None` if any port accepts a connection or could not be probed.
 fn why_offline(server: &FileServer) -> Option<Failure> {
     let hosts = resolve(&server.host)?;
     let on_port = |port: &u16| {
@@ -68,7 +68,8 @@ fn why_offline(server: &FileServer) -> Option<Failure> {
     failures?.into_iter().next()
 }
 
-/// Why an address takes no connection. An error on this node's side says nothing of the server.
+/// Returns why connecting to an address fails. Local errors are ignored, because they say nothing
+/// about the server.
 fn refusal(address: SocketAddr) -> Option<Failure> {
     use ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     let error = TcpStream::connect_timeout(&address, PATIENCE).err()?;
@@ -80,11 +81,12 @@ fn refusal(address: SocketAddr) -> Option<Failure> {
     }
 }
 
-/// The resolver has no time limit of ours, so it gets a thread that may be left behind.
+/// Resolves a host name. The resolver takes no timeout, so it runs in a thread that can be
+/// abandoned.
 fn resolve(host: &str) -> Option<Vec<SocketAddr>> {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let host = host.to_owned();
-    let look_up = move || drop(tell.send((host.as_str(), 0).to_socket_addrs()));
+    let look_up = move || drop(sender.send((host.as_str(), 0).to_socket_addrs()));
     std::thread::Builder::new().spawn(look_up).ok()?;
-    Some(told.recv_timeout(PATIENCE).ok()?.ok()?.collect())
+    Some(receiver.recv_timeout(PATIENCE).ok()?.ok()?.collect())
 }

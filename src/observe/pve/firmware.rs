@@ -1,9 +1,10 @@
-//! The files of UEFI that a VM needs on its node (`PVE::QemuServer::OVMF`).
+//! The UEFI firmware files that a VM needs on its node (`PVE::QemuServer::OVMF`).
 
 const FOLDER: &str = "/usr/share/pve-edk2-firmware";
 
-/// The files that Proxmox VE refuses a start without. None for confidential VMs, which have other
-/// files, nor for an ARM VM with enrolled keys: which ones it needs depends on the release.
+/// Returns the firmware files that Proxmox VE requires to start the VM. Empty for confidential VMs,
+/// which use other files, and for ARM VMs with pre-enrolled keys, whose files depend on the
+/// release.
 pub(super) fn files<'c>(setting: &dyn Fn(&str) -> Option<&'c [u8]>) -> Vec<String> {
     let is_ordinary = setting("amd-sev").is_none() && setting("intel-tdx").is_none();
     if setting("bios") != Some(b"ovmf") || !is_ordinary || !cfg!(target_arch = "x86_64") {
@@ -30,17 +31,18 @@ pub(super) fn files<'c>(setting: &dyn Fn(&str) -> Option<&'c [u8]>) -> Vec<Strin
     })
 }
 
-/// The package that has a firmware file.
+/// Returns the package that provides a firmware file.
 pub fn package(file: &str) -> &'static str {
     match file {
-        // No node has this one unless somebody installed it.
+        // This package is not installed by default.
         _ if file.contains("AAVMF") => "pve-edk2-firmware-aarch64",
         _ if file.contains("_4M") => "pve-edk2-firmware-ovmf",
         _ => "pve-edk2-firmware-legacy",
     }
 }
 
-/// Whether a missing file is known to be missing: no Proxmox VE is without the folder.
+/// Whether the firmware directory exists, as it does on every Proxmox VE node. Only then is a
+/// missing file meaningful.
 pub(super) fn is_known(root: &crate::sys::root::Root) -> bool {
     root.path(FOLDER).is_dir()
 }

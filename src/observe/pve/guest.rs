@@ -18,14 +18,14 @@ use crate::sys::root::Root;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// The program that opens a disk when the guest starts.
+/// The RBD driver that opens a disk when the guest starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Access {
-    /// The node's kernel, by `rbd map`.
+    /// The kernel client, through `rbd map`.
     Krbd,
-    /// QEMU opens it, through librbd: no map.
+    /// QEMU, through librbd. Nothing is mapped.
     Librbd,
 }
 
@@ -34,7 +34,7 @@ pub enum Access {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// An ordinary disk, which is all that a container has.
+    /// An ordinary disk.
     Disk,
     /// The EFI variables, `efidisk0`.
     Efi,
@@ -58,7 +58,7 @@ pub enum Role {
 pub struct Disk {
     /// The config key: `scsi0`, `efidisk0`, `vmstate`, `rootfs`, `mp3`.
     pub key: String,
-    /// The volume as PVE holds it: `ceph:base-100-disk-0/vm-101-disk-0`.
+    /// The volume ID: `ceph:base-100-disk-0/vm-101-disk-0`.
     pub volid: String,
     /// The storage's id in storage.cfg.
     pub storage: String,
@@ -73,7 +73,7 @@ pub struct Disk {
     pub base: Option<String>,
     /// The storage has `krbd 1`.
     pub krbd_storage: bool,
-    /// The program that opens it.
+    /// The RBD driver that opens it.
     pub access: Access,
     /// What it is for.
     pub role: Role,
@@ -87,18 +87,18 @@ pub struct Disk {
     /// on a krbd storage.
     #[serde(default)]
     pub before_hook: bool,
-    /// No process of the guest opens it, whatever its role: an `efidisk0` needs `bios: ovmf`. PVE
-    /// maps it at each start all the same if the storage has `krbd 1`.
+    /// No process of the guest opens it, such as an `efidisk0` without `bios: ovmf`. Proxmox VE
+    /// still maps it on every start if the storage has `krbd 1`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unopened: bool,
-    /// The size that the config names, in bytes.
+    /// The size given in the config, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_size: Option<u64>,
-    /// QEMU refuses the line's options: `aio=native` with a cache mode that goes through the host's
-    /// page cache. It does that with the devices of krbd, and not with librbd.
+    /// The drive has `aio=native` with a cache mode that uses the host's page cache. QEMU rejects
+    /// this for krbd devices, but not for librbd.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub native_aio_cached: bool,
-    /// PVE 9.2 does not see this disk, and why.
+    /// Why Proxmox VE 9.2 ignores this disk, if it does.
     pub pve_drops: Option<Dropped>,
 }
 
@@ -109,8 +109,8 @@ impl Disk {
         Some(Spec { pool: pool.clone(), namespace: namespace.clone(), image: image.clone()? })
     }
 
-    /// Whether a running guest has it open for writing, so that its client watches the image. The
-    /// kernel maps for writing whatever the guest does with it.
+    /// Whether a running guest has the image open for writing, so that its client is a watcher.
+    /// krbd always maps read-write, however the guest uses the disk.
     pub fn is_written(&self) -> bool {
         let only_read = self.cdrom
             || self.read_only
@@ -119,7 +119,7 @@ impl Disk {
         !only_read || self.access == Access::Krbd
     }
 
-    /// Whether the guest has it open while it runs. Its memory of a hibernation is read once.
+    /// Whether the guest keeps it open while running. A hibernation state is only read once.
     pub fn is_open_while_running(&self) -> bool {
         let is_dropped = self.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option);
         !self.unopened && self.role != Role::Vmstate && !is_dropped
@@ -148,7 +148,7 @@ pub enum RefusalKind {
     StorageNotOnNode,
 }
 
-/// Why PVE will refuse the start over one volume.
+/// A reason why Proxmox VE will refuse the start because of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Refusal {
@@ -160,10 +160,10 @@ pub struct Refusal {
     pub storage: String,
     /// Which rule refuses it.
     pub kind: RefusalKind,
-    /// What PVE says of it in its task log.
+    /// The error message in Proxmox VE's task log.
     pub message: String,
-    /// The storage's section is of this type, which PVE itself does not have. A plugin may, and
-    /// then PVE refuses nothing.
+    /// The storage's type, if it is not built into Proxmox VE. If a third-party plugin provides it,
+    /// the start is not refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub foreign_type: Option<String>,
 }
@@ -189,44 +189,44 @@ pub struct Guest {
     pub onboot: bool,
     /// The volume id of its hookscript.
     pub hookscript: Option<String>,
-    /// The snippets that Proxmox VE makes the cloud-init image from (`cicustom`), by what each is
-    /// for: `user`, `network`, … Empty without a cloud-init image: then they are not looked at.
+    /// The custom cloud-init snippets (`cicustom`), by purpose: `user`, `network`, … Empty if the
+    /// VM has no cloud-init drive, because Proxmox VE then ignores them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cicustom: BTreeMap<String, String>,
     /// The ISO images in a VM's drives, by the drive's key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub isos: BTreeMap<String, String>,
-    /// The disks that are files of a storage which may be away, by their keys: on a file server, or
-    /// below a mount point.
+    /// Disks that are files on a storage that can be unavailable (a file server or a mount point),
+    /// by config key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, String>,
-    /// The disks on storages that each node has for itself, by their keys.
+    /// Disks on non-shared storages, by config key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub local_disks: BTreeMap<String, String>,
-    /// The disks of a VM that boots from none of them, since its boot order names other devices.
+    /// The VM's boot order, if it lists only other devices and so skips all disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_order: Option<BootOrder>,
     /// The firmware files that a VM with UEFI needs on its node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub firmware: Vec<String>,
-    /// Snapshots that a task left half made or half deleted. None while the config is locked: then
-    /// a task may be at them.
+    /// Snapshots that an interrupted task left half created or half deleted. Empty while the config
+    /// is locked, because a task may still be working on them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfinished_snapshots: Vec<String>,
-    /// The disks that nothing has attached (`unused0`), where a VM has no other one to boot from.
+    /// The unused disks (`unused0`) of a VM that has nothing else to boot from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub detached: Vec<String>,
-    /// The guest's system, as PVE names it (`win11`, `l26`).
+    /// The guest's OS type (`win11`, `l26`).
     pub ostype: Option<String>,
-    /// The type of a VM's machine, as its config has it (`q35`, `pc-q35-9.2+pve1`).
+    /// The VM's machine type from its config (`q35`, `pc-q35-9.2+pve1`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// What tells a VM from another one that has had its number: the `uuid` of `smbios1`, which PVE
-    /// gives to each new one and each clone, and leaves at that in snapshots, migrations and
-    /// restores. Containers have none.
+    /// The `uuid` of `smbios1`, which distinguishes a VM from an earlier one with the same VMID.
+    /// Proxmox VE generates it for every new VM and clone, and preserves it across snapshots,
+    /// migrations and restores. Containers have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<String>,
-    /// What tells a guest from any other one, the `uid` of `meta`. Guests have one since Proxmox VE
+    /// The `uid` of `meta`, which uniquely identifies a guest. Guests have one since Proxmox VE
     /// 9.3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
@@ -237,10 +237,10 @@ pub struct Guest {
     /// The storages that PVE skips, because storage.cfg has a byte order mark before their section.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub storages_behind_mark: BTreeSet<String>,
-    /// What else is odd in the files.
+    /// Other anomalies in the config files.
     pub notes: Vec<Note>,
-    /// PVE's own parser dies on this config, and why: no start can succeed, and to PVE the guest
-    /// has no volume.
+    /// Why Proxmox VE's parser dies on this config, if it does. No start can succeed then, and
+    /// Proxmox VE sees no volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parser_dies: Option<Note>,
 }
@@ -250,23 +250,24 @@ const WINDOWS: [&str; 9] =
     ["wxp", "w2k", "w2k3", "w2k8", "wvista", "win7", "win8", "win10", "win11"];
 
 impl Guest {
-    /// PVE's command line tool for it.
+    /// Returns `qm` or `pct`.
     pub fn tool(&self) -> &'static str {
         self.kind.tool()
     }
 
-    /// PVE maps a Windows guest's disks with `rxbounce`.
+    /// Whether it is a Windows VM, whose disks Proxmox VE maps with `rxbounce`.
     pub fn is_windows(&self) -> bool {
         self.kind == Kind::Qemu
             && self.ostype.as_deref().is_some_and(|ostype| WINDOWS.contains(&ostype))
     }
 
-    /// What tells it from another guest of its number.
+    /// Returns the IDs that distinguish it from another guest with the same VMID.
     pub fn identity(&self) -> GuestIdentity {
         GuestIdentity { uid: self.uid.clone(), uuid: self.uuid.clone() }
     }
 
-    /// The lock that keeps PVE from starting the guest; to Perl an empty one and `0` are none.
+    /// Returns the lock that keeps Proxmox VE from starting the guest. Perl treats an empty value
+    /// and `0` as unlocked.
     pub fn locked(&self) -> Option<&str> {
         self.lock.as_deref().filter(|lock| is_true(lock.as_bytes()))
     }
@@ -300,7 +301,7 @@ pub(super) fn load_for(
     let GuestFile { vmid, kind, node, file } = file;
     let source = ConfigSource { vmid: *vmid, kind: *kind, node, file, config: &text };
     let mut config = config::parse_config(*kind, file, &text);
-    // Of a guest that runs, or may run on its node, what is pending is not so yet.
+    // Pending changes do not apply to a guest that is running, or may be running on another node.
     let is_here = || node_name(root).is_ok_and(|own| own == *node);
     let is_stopped = || is_here() && running(root, *kind, *vmid) == Reading::Known(false);
     let may_run = start == WhichStart::Next && config.has_pending() && !is_stopped();
@@ -308,7 +309,7 @@ pub(super) fn load_for(
     Ok(of_config(&source, storages, config))
 }
 
-/// A guest as PVE 9.2 sees it, and what it would drop. What is pending does not count.
+/// Parses a guest as Proxmox VE 9.2 sees it, noting what it would drop. Ignores pending changes.
 pub fn read_guest(source: &ConfigSource<'_>, storages: &StorageConfig) -> Guest {
     of_config(source, storages, config::parse_config(source.kind, source.file, source.config))
 }
@@ -329,8 +330,8 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
     let has_cloudinit =
         lines.iter().any(|line| line.trouble.is_none() && line.is_cloudinit_of(source));
     let parts = of_vm("cicustom").filter(|_| has_cloudinit).and_then(cicustom);
-    let disks_on = |is_meant: &dyn Fn(&OtherStorage) -> bool| {
-        lines.iter().filter_map(|line| line.disk_on(source, storages, is_meant)).collect()
+    let disks_on = |is_selected: &dyn Fn(&OtherStorage) -> bool| {
+        lines.iter().filter_map(|line| line.disk_on(source, storages, is_selected)).collect()
     };
     Guest {
         vmid: source.vmid,
@@ -371,8 +372,8 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
     }
 }
 
-/// The disks that a VM has and does not boot from, since none is attached. One that boots from the
-/// network, an ISO image or a device of the node needs none.
+/// Returns a VM's unused disks if it has no attached disk to boot from. A VM that boots from the
+/// network, an ISO image or a passed-through device needs none.
 fn detached(main: &GuestSection, lines: &[VolumeLine<'_>]) -> Vec<String> {
     let boots = |line: &VolumeLine<'_>| {
         let is_disk = matches!(line.bus, Bus::Ide | Bus::Scsi | Bus::Virtio | Bus::Sata);
@@ -389,15 +390,15 @@ fn detached(main: &GuestSection, lines: &[VolumeLine<'_>]) -> Vec<String> {
     unused.map(|entry| lossy(&entry.value)).collect()
 }
 
-/// What a config says of who the guest is.
+/// Returns the guest's identity from its config.
 pub fn identity(kind: Kind, config: &[u8]) -> GuestIdentity {
     let main = config::parse_config(kind, "", config).main;
     let of_vm = main.setting(kind, "smbios1").filter(|_| kind == Kind::Qemu);
     GuestIdentity { uid: main.setting(kind, "meta").and_then(uid), uuid: of_vm.and_then(uuid) }
 }
 
-/// Every volume that PVE starts a guest with, as `(storage, volid)`: cheap, to find guests that
-/// share an image.
+/// Returns every volume that Proxmox VE starts a guest with, as `(storage, volid)`. This is a cheap
+/// way to find guests that share an image.
 pub fn volumes(kind: Kind, config: &[u8]) -> Vec<(String, String)> {
     let drives = drives(kind, &config::parse_config(kind, "", config).main).into_iter();
     let volume = |file: String| Some((split_volid(file.as_bytes())?.0.to_owned(), file));
@@ -411,21 +412,21 @@ pub fn drive_option(config: &[u8], key: &str, option: &str) -> Option<String> {
     parts.find_map(|(name, value)| (name == option).then(|| value.to_owned()))
 }
 
-/// Every drive that PVE starts a guest with, volume or path: its key, and what the line names.
+/// Returns every drive that Proxmox VE starts a guest with, as its key and its volume ID or path.
 pub(crate) fn drives(kind: Kind, main: &GuestSection) -> Vec<(String, String)> {
-    let held = volume_lines(kind, main).into_iter().filter(|line| line.trouble.is_none());
-    held.map(|line| (line.key, lossy(line.drive.file))).collect()
+    let valid = volume_lines(kind, main).into_iter().filter(|line| line.trouble.is_none());
+    valid.map(|line| (line.key, lossy(line.drive.file))).collect()
 }
 
-/// A line that is about a volume.
+/// A config line that defines a volume.
 struct VolumeLine<'c> {
-    /// Its place in PVE's order.
+    /// Its position in Proxmox VE's order.
     order: u32,
     number: usize,
     key: String,
     bus: Bus,
     drive: DriveLine<'c>,
-    /// Why PVE has no volume from it.
+    /// Why Proxmox VE gets no volume from it.
     trouble: Option<LineTrouble>,
 }
 
@@ -433,7 +434,7 @@ struct VolumeLine<'c> {
 enum LineTrouble {
     /// PVE drops it.
     Dropped(Dropped),
-    /// A later line of the same key took its place.
+    /// The line with this number overrides it with the same key.
     Replaced(usize),
 }
 
@@ -443,8 +444,8 @@ impl VolumeLine<'_> {
         split_volid(self.drive.file)
     }
 
-    /// The volume that `PVE::QemuServer::Cloudinit` writes before a start; it looks only for the
-    /// VM's own number in the name.
+    /// Whether this is the volume that `PVE::QemuServer::Cloudinit` writes before a start. That
+    /// code only looks for the VM's own VMID in the name.
     fn is_cloudinit_of(&self, source: &ConfigSource<'_>) -> bool {
         let own = format!("vm-{}-cloudinit", source.vmid);
         let has_own = |(_, name): (&str, &[u8])| lossy(name).contains(&own);
@@ -457,18 +458,18 @@ impl VolumeLine<'_> {
         is_iso.then(|| (self.key.clone(), lossy(self.drive.file)))
     }
 
-    /// The key and volume of a disk on a storage of this sort. Proxmox VE writes the image of
-    /// cloud-init itself.
+    /// Returns the key and volume ID if this is a disk on a storage that `is_selected` accepts. The
+    /// cloud-init image is left out, because Proxmox VE creates it.
     fn disk_on(
         &self,
         source: &ConfigSource<'_>,
         storages: &StorageConfig,
-        is_meant: impl Fn(&OtherStorage) -> bool,
+        is_selected: impl Fn(&OtherStorage) -> bool,
     ) -> Option<(String, String)> {
         let (storage, name) = self.volume().filter(|_| self.trouble.is_none())?;
-        let is_meant = is_meant(storages.others.get(storage)?);
+        let is_selected = is_selected(storages.others.get(storage)?);
         let is_image = !name.starts_with(b"iso/") && !self.is_cloudinit_of(source);
-        (is_meant && is_image).then(|| (self.key.clone(), lossy(self.drive.file)))
+        (is_selected && is_image).then(|| (self.key.clone(), lossy(self.drive.file)))
     }
 
     fn note(&self, file: &str) -> Option<Note> {
@@ -489,8 +490,8 @@ impl VolumeLine<'_> {
         Some(Note { disk, ..Note::new(file, self.number, text) })
     }
 
-    /// The RBD volume of this line, if it names one. What PVE drops is only shown if its name is an
-    /// image's.
+    /// Returns this line's RBD volume, if any. A line that Proxmox VE drops is only included if it
+    /// has a valid image name.
     fn disk(
         &self,
         source: &ConfigSource<'_>,
@@ -509,7 +510,8 @@ impl VolumeLine<'_> {
             return None;
         }
         let role = self.role();
-        // The TPM state and a container's volumes are mapped whatever the storage says.
+        // The TPM state and container volumes are mapped regardless of the storage's `krbd`
+        // setting.
         let is_container = source.kind == Kind::Lxc;
         let mapped = section.krbd || is_container || role == Role::Tpm;
         let before_hook = if is_container { section.krbd } else { self.is_cloudinit_of(source) };
@@ -563,11 +565,11 @@ impl VolumeLine<'_> {
     }
 }
 
-/// The main section's volume lines in PVE's order. Of a doubled key the last counts: in a VM the
-/// last that the schema takes, in a container the last of all.
+/// Returns the main section's volume lines in Proxmox VE's order. If a key is duplicated the last
+/// line wins; for a VM, the last line that passes the schema.
 fn volume_lines(kind: Kind, main: &GuestSection) -> Vec<VolumeLine<'_>> {
     let mut lines: Vec<VolumeLine<'_>> = Vec::new();
-    let mut held: HashMap<u32, usize> = HashMap::new();
+    let mut index_by_slot: HashMap<u32, usize> = HashMap::new();
     for entry in &main.entries {
         let key = match kind {
             Kind::Qemu => vm_key(&entry.key),
@@ -583,7 +585,7 @@ fn volume_lines(kind: Kind, main: &GuestSection) -> Vec<VolumeLine<'_>> {
         };
         let mut drive = drive::read_drive(bus, &entry.value);
         if no_slot.is_none() && (kind == Kind::Lxc || drive.rejected.is_none()) {
-            let earlier = held.insert(order, lines.len()).and_then(|index| lines.get_mut(index));
+            let earlier = index_by_slot.insert(order, lines.len()).and_then(|index| lines.get_mut(index));
             if let Some(earlier) = earlier {
                 earlier.trouble = Some(LineTrouble::Replaced(entry.line));
             }
@@ -619,9 +621,10 @@ pub(super) fn machine(value: &[u8]) -> Option<String> {
     named.or_else(|| parts.find(|part| !part.contains(&b'='))).map(lossy)
 }
 
-/// Whether PVE gives a VM's drive to no process (`PVE::QemuServer::config_to_command`,
-/// `PVE::QemuServer::OVMF`): the variables of a firmware that the VM does not have, or that keeps
-/// none in a confidential VM; the TPM of a template, which starts for a backup alone.
+/// Whether Proxmox VE passes a VM's drive to no process (`PVE::QemuServer::config_to_command`,
+/// `PVE::QemuServer::OVMF`). This applies to the EFI disk of a VM without OVMF or of a confidential
+/// VM, whose firmware stores no variables, and to the TPM state of a template, which only starts
+/// for backups.
 fn is_unopened<'c>(
     role: Role,
     is_template: bool,
@@ -648,7 +651,8 @@ fn uuid(value: &[u8]) -> Option<String> {
     is_uuid.then(|| lossy(found).to_lowercase())
 }
 
-/// `args` reaches QEMU as it is: a disk in there is in no list of PVE's.
+/// Returns a note if `args` names an RBD image. `args` goes to QEMU unchanged, so Proxmox VE does
+/// not know about such a disk.
 fn args_note(source: &ConfigSource<'_>, main: &GuestSection) -> Option<Note> {
     let args = main.last("args").filter(|_| source.kind == Kind::Qemu)?;
     let text = "args names an RBD image for QEMU; neither Proxmox VE nor rbd-preflight manages it";
@@ -658,18 +662,18 @@ fn args_note(source: &ConfigSource<'_>, main: &GuestSection) -> Option<Note> {
 
 /// Why PVE refuses the start before it opens a volume.
 ///
-/// For a VM first what `PVE::QemuServer::get_current_vm_volumes` says, then
-/// `PVE::Storage::activate_storage`. For a container only the latter, and what comes of a name that
-/// RBD cannot parse.
+/// For a VM, the checks of `PVE::QemuServer::get_current_vm_volumes` come first, then those of
+/// `PVE::Storage::activate_storage`. A container gets only the latter, plus the error for a name
+/// that the RBD plugin cannot parse.
 fn refusals(
     source: &ConfigSource<'_>,
     storages: &StorageConfig,
     lines: &[VolumeLine<'_>],
 ) -> Vec<Refusal> {
-    let held: Vec<_> = lines.iter().filter(|line| line.trouble.is_none()).collect();
-    let named = held.iter().filter_map(|line| volume_refusal(source.kind, storages, line));
-    let placed = held.iter().filter_map(|line| storage_refusal(source.node, storages, line));
-    named.chain(placed).collect()
+    let valid: Vec<_> = lines.iter().filter(|line| line.trouble.is_none()).collect();
+    let by_volume = valid.iter().filter_map(|line| volume_refusal(source.kind, storages, line));
+    let by_storage = valid.iter().filter_map(|line| storage_refusal(source.node, storages, line));
+    by_volume.chain(by_storage).collect()
 }
 
 fn volume_refusal(kind: Kind, storages: &StorageConfig, line: &VolumeLine<'_>) -> Option<Refusal> {
@@ -682,7 +686,7 @@ fn volume_refusal(kind: Kind, storages: &StorageConfig, line: &VolumeLine<'_>) -
     };
     let content = match content_type(rules.storage_type, name) {
         Ok(content) => content,
-        // what other storages make of a container's volume is not looked into
+        // Container volume names on other storage types are not validated.
         Err(_) if kind == Kind::Lxc && rules.storage_type != "rbd" => return None,
         Err(message) => return refuse(RefusalKind::VolumeNameInvalid, message),
     };
@@ -690,7 +694,7 @@ fn volume_refusal(kind: Kind, storages: &StorageConfig, line: &VolumeLine<'_>) -
     if kind == Kind::Lxc || allows(rules.content, typed) {
         return None;
     }
-    // PVE says the type where it knows it.
+    // Proxmox VE's message names the volume type if it supports volume types.
     let named = rules.content.iter().any(|held| volume_types().any(|kind| kind == held));
     let content = if named { typed } else { content };
     let message = format!("storage '{storage}' does not support content-type '{content}'");
@@ -745,7 +749,7 @@ mod tests {
         GuestFile { vmid: 100, kind: Kind::Qemu, node, file }
     }
 
-    /// `key=image` of what PVE holds.
+    /// Returns `key=image` for each disk that Proxmox VE accepts.
     fn held(guest: &Guest) -> Vec<String> {
         let held = guest.disks.iter().filter(|disk| disk.pve_drops.is_none());
         held.map(|disk| format!("{}={}", disk.key, disk.image.as_deref().unwrap_or("?"))).collect()
@@ -852,7 +856,7 @@ mod tests {
             assert_eq!(seen(&format!("{settings}{efi}")), expected, "{settings}");
         }
         assert_eq!(seen("efidisk0: kernel:vm-100-e\n"), mapped);
-        // What is pending or in a snapshot is not the running guest's.
+        // Pending changes and snapshots do not affect the running guest.
         assert_eq!(seen(&format!("{efi}[PENDING]\nbios: ovmf\n\n[snap]\nbios: ovmf\n")), idle);
         assert_eq!(seen("tpmstate0: ceph:vm-100-t\n"), open);
         assert_eq!(seen("template: 1\ntpmstate0: ceph:vm-100-t\n"), idle);

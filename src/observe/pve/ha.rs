@@ -1,5 +1,5 @@
-//! Which guests the HA manager runs, and whether it does: `/etc/pve/ha/resources.cfg` and
-//! `manager_status` (`PVE::HA::Config`).
+//! The guests that the HA manager controls, and whether it is armed: `/etc/pve/ha/resources.cfg`
+//! and `manager_status` (`PVE::HA::Config`).
 
 use crate::observe::pve::sections::{Section, sections};
 use crate::observe::pve::words::Kind;
@@ -11,20 +11,21 @@ use std::collections::BTreeMap;
 pub const RESOURCES: &str = "/etc/pve/ha/resources.cfg";
 const STATUS: &str = "/etc/pve/ha/manager_status";
 
-/// A guest that the HA manager looks after.
+/// An HA-managed guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resource {
     pub kind: Kind,
-    /// The state that the manager is to bring about: `started`, `stopped`, `disabled`.
+    /// The requested state: `started`, `stopped`, `disabled`.
     pub state: String,
 }
 
-/// The guests that the HA manager looks after, by number; none where there is no such file.
+/// Returns the HA resources by VMID. Empty if the file does not exist.
 pub fn resources(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
     Ok(root.read_text(RESOURCES)?.map(|text| parse(&text)).unwrap_or_default())
 }
 
-/// The guests that HA starts and stops itself, by number: none while it was told to ignore them.
+/// Returns the guests that HA starts and stops, by VMID. Empty while HA is disarmed in `ignore`
+/// mode.
 pub fn managed(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
     let managed = resources(root)?;
     let disarm = disarm(root);
@@ -38,13 +39,13 @@ pub fn managed(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
 pub struct Disarm {
     /// `freeze`: the guests stay as they are. `ignore`: the manager leaves them alone.
     pub mode: String,
-    /// How far it is: `disarming`, `disarmed`.
+    /// The progress: `disarming` or `disarmed`.
     #[serde(default)]
     pub state: String,
 }
 
-/// Whether the HA stack is disarmed; without a status, as before the manager's first run, it is
-/// not.
+/// Returns how the HA stack is disarmed, if it is. A missing status, as before the manager's first
+/// run, counts as armed.
 pub fn disarm(root: &Root) -> Reading<Option<Disarm>> {
     #[derive(Deserialize)]
     struct HaStatus {
@@ -61,8 +62,8 @@ pub fn disarm(root: &Root) -> Reading<Option<Disarm>> {
     disarm.into()
 }
 
-/// Whether the HA manager has given the guest up, and will not start it until somebody clears that.
-/// A status that cannot be read is a no.
+/// Whether the guest is in HA's `error` state, in which the manager does not start it until the
+/// error is cleared. An unreadable status counts as `false`.
 pub fn gave_up(root: &Root, kind: Kind, vmid: u32) -> bool {
     let Ok(bytes) = std::fs::read(root.path(STATUS)) else { return false };
     let status: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -76,11 +77,12 @@ pub enum StartMethod {
     Direct,
     /// `ha-manager set … --state started`.
     Manager,
-    /// Not now, and why: the manager starts nothing, and `qm start` only asks the manager.
+    /// It cannot be started now, for this reason: the manager starts nothing, and `qm start` only
+    /// forwards the request to the manager.
     Nobody(String),
 }
 
-/// How to start a guest. A status that could not be read changes nothing.
+/// Returns how to start a guest. An unreadable HA status counts as armed.
 pub fn way(managed: bool, disarm: &Reading<Option<Disarm>>) -> StartMethod {
     match disarm.known().and_then(Option::as_ref) {
         _ if !managed => StartMethod::Direct,
@@ -93,7 +95,7 @@ pub fn way(managed: bool, disarm: &Reading<Option<Disarm>>) -> StartMethod {
     }
 }
 
-/// The sections `vm: 100` and `ct: 101`; guests whose state is `ignored` are managed by nobody.
+/// Parses the sections `vm: 100` and `ct: 101`, skipping guests whose state is `ignored`.
 fn parse(text: &str) -> BTreeMap<u32, Resource> {
     let resource = |section: Section| {
         let kind = match section.kind.as_str() {

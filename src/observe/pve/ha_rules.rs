@@ -1,8 +1,8 @@
-//! Where the HA manager may not put a guest: `/etc/pve/ha/rules.cfg` (pve-ha-manager 5) and, of
-//! older ones, `groups.cfg` with the groups that `resources.cfg` names.
+//! HA placement rules that keep a guest off a node: `/etc/pve/ha/rules.cfg` (pve-ha-manager 5), and
+//! in older versions `groups.cfg` with the groups that `resources.cfg` refers to.
 //!
-//! The manager drops rules that contradict each other, and adds what follows from the others:
-//! guests that are kept together share their nodes and their enemies. The answers of
+//! The manager drops conflicting rules and infers new ones from the rest: guests with positive
+//! affinity share their node restrictions and their negative affinities. Reference results from
 //! `PVE::HA::Rules` are in `tests/fixtures/ha-rules.json`.
 
 use super::sections::{Section, sections, swallowed};
@@ -13,18 +13,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type ResourceNames = BTreeSet<String>;
 
-/// The rules that bind.
+/// The mandatory placement rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
     /// Resources that may only be on some nodes.
     confined: Vec<Placement>,
-    /// Resources that may not be on the node of another one; `nodes` are those others.
+    /// Resources that must not share a node with certain others. Here `nodes` holds those other
+    /// resources.
     apart: Vec<Placement>,
-    /// The resources that are to run, and are on a node therefore.
+    /// The resources that are requested to run, and therefore occupy a node.
     started: ResourceNames,
 }
 
-/// A binding rule or group.
+/// A mandatory rule or a restricted group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Placement {
     /// `the rule web-apart`
@@ -57,7 +58,7 @@ struct ResourceGroup {
 }
 
 impl Rules {
-    /// Reads the rules for a cluster of these nodes; a file that is not there has none in it.
+    /// Reads the rules for a cluster with these nodes. A missing file counts as empty.
     pub fn read(root: &Root, nodes: &[String]) -> Result<Self, Failure> {
         let text = |file: &str| root.read_text(file).map(Option::unwrap_or_default);
         let (rules, groups) = (text("/etc/pve/ha/rules.cfg")?, text("/etc/pve/ha/groups.cfg")?);
@@ -84,28 +85,28 @@ impl Rules {
         }
     }
 
-    /// Why the manager does not start a resource (`vm:100`) on a node, as things are: `at` is the
-    /// node of each guest. Empty where it may.
+    /// Returns the reasons why the manager would not start a resource (`vm:100`) on a node right
+    /// now, or nothing if it would. `at` maps each guest to its node.
     pub fn forbid(&self, sid: &str, node: &str, at: &BTreeMap<String, String>) -> Vec<String> {
-        let here = |rule: &&Placement| rule.resources.contains(sid);
-        let confined = self.confined.iter().filter(here).filter(|rule| !rule.nodes.contains(node));
+        let applies = |rule: &&Placement| rule.resources.contains(sid);
+        let confined = self.confined.iter().filter(applies).filter(|rule| !rule.nodes.contains(node));
         let confined = confined
             .map(|rule| format!("{} lets it run on {} only", rule.name, listed(&rule.nodes)));
-        let apart = self.apart.iter().filter(here).filter_map(|rule| {
-            let is_there = |other: &&String| {
+        let apart = self.apart.iter().filter(applies).filter_map(|rule| {
+            let is_on_node = |other: &&String| {
                 self.started.contains(*other) && at.get(*other).is_some_and(|at| at == node)
             };
-            let there: ResourceNames = rule.nodes.iter().filter(is_there).cloned().collect();
-            (!there.is_empty()).then(|| {
-                format!("{} keeps it apart from {}, which is there", rule.name, listed(&there))
+            let colocated: ResourceNames = rule.nodes.iter().filter(is_on_node).cloned().collect();
+            (!colocated.is_empty()).then(|| {
+                format!("{} keeps it apart from {}, which is there", rule.name, listed(&colocated))
             })
         });
         confined.chain(apart).collect()
     }
 }
 
-/// The rules that bind, after what the manager drops and adds: those that confine resources to
-/// nodes, and those that keep resources apart.
+/// Returns the mandatory rules after the manager has dropped and inferred rules: first those that
+/// confine resources to nodes, then those that keep resources apart.
 fn binding(rules: &[Section], cluster: &[String]) -> (Vec<Placement>, Vec<Placement>) {
     // `disable 0` disables a rule as well.
     let active = || rules.iter().filter(|rule| rule.boolean("disable").is_none());
@@ -129,14 +130,15 @@ fn binding(rules: &[Section], cluster: &[String]) -> (Vec<Placement>, Vec<Placem
         for own in &rule.resources {
             let mut others = rule.resources.clone();
             others.remove(own);
-            // Those that are kept together with it have the same enemies, and are theirs.
-            let friends = with_group(&[own.clone()].into());
+            // Negative affinity extends, in both directions, to resources kept together with this
+            // one.
+            let kept_together = with_group(&[own.clone()].into());
             let name = format!("the rule {}", rule.id);
-            let strangers: ResourceNames = &friends - &rule.resources;
+            let inferred: ResourceNames = &kept_together - &rule.resources;
             for (resources, nodes) in [
                 ([own.clone()].into(), others.clone()),
-                (strangers.clone(), others.clone()),
-                (others, strangers),
+                (inferred.clone(), others.clone()),
+                (others, inferred),
             ] {
                 apart.push(Placement { name: name.clone(), resources, nodes });
             }
@@ -146,7 +148,8 @@ fn binding(rules: &[Section], cluster: &[String]) -> (Vec<Placement>, Vec<Placem
     (confined.collect(), apart)
 }
 
-/// The rules that the manager drops. Each is held against all others as they stand in the file.
+/// Returns the IDs of the rules that the manager drops. Each rule is compared with all others as
+/// written in the file.
 fn contradictions(by_node: &[ByNode], by_resource: &[ByResource], cluster: usize) -> ResourceNames {
     let mut dropped = ResourceNames::new();
     for rule in by_node {
@@ -188,7 +191,7 @@ fn contradictions(by_node: &[ByNode], by_resource: &[ByResource], cluster: usize
     dropped
 }
 
-/// What the rules keep together; rules with a common resource are one.
+/// Groups the resources with positive affinity. Rules that share a resource are merged.
 fn groups(rules: &[ByResource]) -> Vec<ResourceGroup> {
     let mut groups: Vec<ResourceGroup> = Vec::new();
     for rule in rules.iter().filter(|rule| rule.together) {
@@ -207,8 +210,8 @@ fn groups(rules: &[ByResource]) -> Vec<ResourceGroup> {
     groups
 }
 
-/// A rule about nodes. A negative one leaves the other nodes of the cluster, and is dropped if it
-/// ranks nodes or names all.
+/// Parses a node affinity rule. A negative rule allows the cluster's remaining nodes, and is
+/// dropped if it has priorities or lists every node.
 fn by_nodes(rule: &Section, cluster: &[String]) -> Option<ByNode> {
     let (resources, named) = (resources(rule)?, node_list(rule));
     if rule.kind != "node-affinity" || named.is_empty() {
@@ -236,8 +239,7 @@ fn by_resources(rule: &Section) -> Option<ByResource> {
     (rule.kind == "resource-affinity").then_some(ByResource { id, resources, together })
 }
 
-/// The resources of a rule; a list with anything else in it is no value, and the rule has none
-/// then.
+/// Returns a rule's resources, or `None` if the list is empty or has an invalid entry.
 fn resources(rule: &Section) -> Option<ResourceNames> {
     let all = rule.list("resources");
     let is_resource = |sid: &String| {
@@ -247,7 +249,7 @@ fn resources(rule: &Section) -> Option<ResourceNames> {
     (!all.is_empty() && all.iter().all(is_resource)).then(|| all.into_iter().collect())
 }
 
-/// `pve1:10,pve2`: nodes and their ranks.
+/// Parses `pve1:10,pve2` into nodes and their priorities.
 fn node_list(section: &Section) -> BTreeMap<String, String> {
     let node = |entry: String| match entry.split_once(':') {
         Some((node, rank)) => (node.to_owned(), rank.to_owned()),
@@ -256,8 +258,8 @@ fn node_list(section: &Section) -> BTreeMap<String, String> {
     section.list("nodes").into_iter().map(node).collect()
 }
 
-/// The rules, groups and guests that the HA manager ignores, since no empty line precedes them or
-/// their file has the line ends of Windows. A file that cannot be read adds nothing.
+/// Returns a note for each rule, group or guest that the HA manager ignores because no empty line
+/// precedes it or its file has Windows line endings. Unreadable files are skipped.
 pub fn unseen(root: &Root) -> Vec<Note> {
     let files: [(&str, &[&str]); 3] = [
         ("/etc/pve/ha/rules.cfg", &["node-affinity", "resource-affinity"]),
@@ -308,8 +310,8 @@ mod tests {
         Rules::of(rules, groups, RESOURCES, &nodes()).forbid(sid, node, &at).join("; ")
     }
 
-    /// What pve-ha-manager 5 itself answers (April 2026): for each of these rules where each guest
-    /// may run, and which others it is kept apart from.
+    /// Compares with the results of pve-ha-manager 5 (April 2026): for each rule set, where each
+    /// guest may run and which guests it is kept apart from.
     #[test]
     fn the_managers_own_answers() {
         #[derive(Deserialize)]
@@ -360,7 +362,7 @@ mod tests {
         assert!(text.contains("Windows line endings"), "{text}");
     }
 
-    /// A letter of another encoding in a comment.
+    /// A comment contains a character that is not UTF-8.
     #[test]
     fn bytes_that_are_no_utf_8_hide_no_rule() {
         let rule =

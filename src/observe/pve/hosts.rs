@@ -1,4 +1,4 @@
-//! Addresses as PVE's configs write them.
+//! Parses host names and addresses in Proxmox VE's configs.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -20,13 +20,14 @@ pub(crate) fn host_and_port(address: &[u8]) -> Option<(&str, Option<&str>)> {
     split_port(address, '.').filter(|(host, _)| is_ipv6(host))
 }
 
-/// One monitor as `PVE::CephConfig::hostlist` writes it: IPv6 in brackets, the port behind a colon.
+/// Formats a monitor address like `PVE::CephConfig::hostlist`: IPv6 in brackets, the port after a
+/// colon.
 ///
 /// An address that PVE cannot parse becomes the empty string.
 pub(crate) fn monitor(address: &[u8]) -> String {
     let Some((host, port)) = host_and_port(address) else { return String::new() };
     let colons = host.bytes().filter(|&byte| byte == b':').count();
-    // Net::IP counts colons and takes eight of them for no IPv6 address
+    // Net::IP counts colons, and does not consider an address with eight to be IPv6.
     let host = if (1..8).contains(&colons) { format!("[{host}]") } else { host.to_owned() };
     port.map_or(host.clone(), |port| format!("{host}:{port}"))
 }
@@ -48,7 +49,7 @@ pub(crate) fn is_node_name(name: &[u8]) -> bool {
     inner && !name.is_empty() && !name.starts_with(b"-") && !name.ends_with(b"-")
 }
 
-/// Cuts a port off, if the part behind the last separator is one.
+/// Splits off the port after the last separator. Returns `None` if that part is not a port.
 fn split_port(address: &str, separator: char) -> Option<(&str, Option<&str>)> {
     match address.rsplit_once(separator) {
         Some((host, port)) => is_port(port).then_some((host, Some(port))),

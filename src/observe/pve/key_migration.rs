@@ -1,22 +1,22 @@
-//! Proxmox VE's own change of Ceph's keys (pve-manager 9.2.19 and later). While it is under way
-//! some users have two keys, and no other program may change keys.
+//! Detects Proxmox VE's own cephx key migration (pve-manager 9.2.19 and later). While it is in
+//! progress some users have two keys, and no other program may change keys.
 
 use crate::sys::reading::{Failure, Reading};
 use crate::sys::root::Root;
 use serde_json::Value;
 
-/// Where Proxmox VE notes how far it is. The file holds keys, so nothing of it is ever shown.
+/// The migration's state file. It contains keys, so its content is never shown.
 pub const RECORD: &str = "/etc/pve/priv/cephx-key-migration.json";
 
-/// Proxmox VE's program for it. Without options it changes nothing and says what comes next.
+/// Proxmox VE's migration script. Without options it changes nothing and prints the next step.
 pub const PROGRAM: &str = "/usr/share/pve-manager/migrations/pve-cephx-rotate-service-keys";
 
-/// What the record has at its top, beside the users with two keys. Every file of Proxmox VE's has
-/// one of these.
+/// The state file's top-level fields other than `staged`. Every file that Proxmox VE writes has at
+/// least one of them.
 const KNOWN: [&str; 6] =
     ["client_keys_seen", "client_refresh", "done", "previous_keys", "rotated", "client_grace"];
 
-/// Whether users have a new key beside their old one that still waits to be confirmed.
+/// Whether any user has a staged key that has not been confirmed yet.
 pub fn is_under_way(root: &Root) -> Reading<bool> {
     let odd = "it has a form that rbd-preflight does not know";
     let staged = |text: Vec<u8>| {
@@ -25,7 +25,7 @@ pub fn is_under_way(root: &Root) -> Reading<bool> {
     root.read(RECORD).and_then(|text| text.map_or(Ok(false), staged)).into()
 }
 
-/// `None`: the form is not known.
+/// Returns `None` if the file's format is not recognized.
 fn has_staged(text: &[u8]) -> Option<bool> {
     let Value::Object(record) = serde_json::from_slice(text).ok()? else { return None };
     match record.get("staged") {

@@ -1,11 +1,11 @@
-//! What Proxmox VE's own check makes of a storage's keyring.
+//! Predicts whether Proxmox VE accepts a storage's keyring, and builds commands that fix it.
 //!
-//! `PVE::CephConfig::ceph_connect_option` looks at the keyring each time before a storage is used,
-//! krbd or not, mapped or not, and dies with "Not a proper rbd authentication file". What it wants
-//! has changed: up to libpve-storage-perl 9.1.8 (and in all of 5 to 8) `[name]`, at once `key =`,
-//! and a value that ends with `==`, which an aes256k key does not; since 9.1.9 any value. Caps
-//! before the key are refused by both. So the check that is installed here is read, and its own
-//! pattern tried.
+//! `PVE::CephConfig::ceph_connect_option` validates the keyring every time a storage is used, with
+//! or without krbd and even if the image is already mapped. It dies with "Not a proper rbd
+//! authentication file". The rule depends on the version. Up to libpve-storage-perl 9.1.8 (and in
+//! all of 5 to 8) it requires `[name]`, directly followed by `key =` and a value ending in `==`,
+//! which an aes256k key does not. Since 9.1.9 any value passes. Both reject caps before the key. We
+//! therefore extract the regex from the installed module and apply that.
 
 use crate::observe::pve::storage::RbdStorage;
 use crate::rbd::findings::guard::rechecked;
@@ -17,10 +17,10 @@ use regex::bytes::{Regex, RegexBuilder};
 
 pub const CHECK: &str = "/usr/share/perl5/PVE/CephConfig.pm";
 
-/// The check that is installed on this node: what a keyring has to match.
+/// The regex that a keyring has to match on this node.
 pub type KeyringPattern = Reading<Regex>;
 
-/// Reads the check. It is not run: only its pattern is taken.
+/// Extracts the regex from the installed Perl module, without running it.
 pub fn installed_check(root: &Root) -> KeyringPattern {
     let what = || format!("read {CHECK}");
     let odd = "its check of a keyring is not one that rbd-preflight knows";
@@ -31,15 +31,15 @@ pub fn installed_check(root: &Root) -> KeyringPattern {
     check.into()
 }
 
-/// The pattern for the keyring of an rbd storage, from the module's text. `None` if Perl and this
-/// program may read the pattern differently.
+/// Extracts the regex for RBD keyrings from the module's source. Returns `None` if Perl and this
+/// program might interpret it differently.
 pub fn pattern(module: &str) -> Option<Regex> {
     let (_, check) = module.split_once("ceph_check_keyfile = sub")?;
     let (_, of_rbd) = check.split_once("'rbd'")?;
     let (_, test) = of_rbd.split_once("$content !~ /")?;
     let end = pattern_end(test)?;
     let flags = test[end + 1..].split(';').next()?.trim();
-    // Beyond this point another storage type is meant.
+    // A regex after the `elsif` belongs to another storage type.
     if of_rbd.find("elsif").is_some_and(|other| other < of_rbd.len() - test.len())
         || !["", "m"].contains(&flags)
     {
@@ -53,14 +53,14 @@ pub fn pattern(module: &str) -> Option<Regex> {
     RegexBuilder::new(pattern).multi_line(flags == "m").unicode(false).build().ok()
 }
 
-/// Perl puts the values of variables into a pattern, which stands as it is here.
+/// Whether the pattern contains variables, which Perl would interpolate and we cannot.
 fn has_variables(pattern: &str) -> bool {
     let after_dollar = pattern.split('$').skip(1).map(|rest| rest.chars().next());
     let anchor = |next: Option<char>| matches!(next, None | Some(')' | '|'));
     pattern.contains('@') || !after_dollar.into_iter().all(anchor)
 }
 
-/// Where a pattern's closing slash is.
+/// Returns the offset of the pattern's closing slash.
 fn pattern_end(test: &str) -> Option<usize> {
     let mut escaped = false;
     test.find(|c| {
@@ -70,13 +70,13 @@ fn pattern_end(test: &str) -> Option<usize> {
     })
 }
 
-/// The lines that write a storage's keyring anew, as every Ceph and every check of PVE's takes it:
-/// the key alone, with neither caps nor the `pending key` that `ceph auth get` may tell too. The
-/// key is seen by nobody.
+/// Returns shell commands that rewrite a storage's keyring in a form that every version of Ceph and
+/// Proxmox VE accepts: only the key, without the caps or `pending key` that `ceph auth get` may
+/// print. The key is never displayed.
 ///
-/// They are for a node of PVE's own cluster; where the storage's cluster is another one
-/// (`monhost`), the first is for a node of that. `keep`: there is a keyring, which may still be
-/// good, and is copied first. `source` is the command that gives this advice.
+/// The commands run on a Proxmox VE node, except that for an external cluster (`monhost`) the first
+/// runs on a node of that cluster. With `keep`, the existing keyring, which may still be valid, is
+/// backed up first. `source` is the command that gives this advice.
 pub fn rewrite_command(source: &str, storage: &RbdStorage, user: &str, keep: bool) -> Vec<String> {
     let entity = quoted(format!("client.{user}"));
     let path = path(storage);
@@ -85,7 +85,7 @@ pub fn rewrite_command(source: &str, storage: &RbdStorage, user: &str, keep: boo
         keep.then(|| Command::new("cp").args(["--backup=numbered", &path, KEPT_IN]).display());
     let write = |file: &str| {
         let format = quoted("[%s]\n\tkey = %s\n");
-        // A cluster that does not answer leaves the keyring as it is.
+        // If the cluster does not respond, the keyring stays unchanged.
         format!(
             "key=$(ceph auth get-key {entity}) && (umask 077; printf {format} {entity} \"$key\" \
                 >{file})"
@@ -100,13 +100,13 @@ pub fn rewrite_command(source: &str, storage: &RbdStorage, user: &str, keep: boo
     }
 }
 
-/// The line that lets QEMU read a storage's own keyring, and no other copy of the key.
+/// Returns the command that makes QEMU read the storage's own keyring and no other copy of the key.
 pub fn repair_command(storage: &str) -> String {
     Command::new("rbd-preflight").args(["keys", "repair", storage]).display()
 }
 
-/// The line that takes a storage's keyring away, so that Proxmox VE connects without a key, and
-/// keeps it.
+/// Returns the command that moves a storage's keyring to the backup directory, so that Proxmox VE
+/// connects without a key.
 pub fn move_away(storage: &RbdStorage) -> String {
     Command::new("mv").args(["--backup=numbered", &path(storage), KEPT_IN]).display()
 }
@@ -115,10 +115,10 @@ fn path(storage: &RbdStorage) -> String {
     format!("/etc/pve/priv/ceph/{}.keyring", storage.id)
 }
 
-/// Where keyrings are kept that are replaced: only root can read what is there.
+/// The backup directory for replaced keyrings. Only root can read it.
 const KEPT_IN: &str = "/root/";
 
-/// Whether the check takes a keyring. Perl takes a text that is empty or `0` for none.
+/// Whether a keyring passes the check. Perl treats an empty file or `0` as missing.
 pub fn accepts(check: &Regex, text: &[u8]) -> bool {
     !text.is_empty() && text != b"0" && check.is_match(text)
 }
@@ -127,7 +127,7 @@ pub fn accepts(check: &Regex, text: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// A module with this check of rbd's keyrings.
+    /// Returns a Perl module with this check for RBD keyrings.
     fn module(test: &str) -> String {
         format!(
             "package X;\nmy $ceph_check_keyfile = sub {{\n my ($f, $type) = @_;\n if ($type eq \
@@ -141,7 +141,7 @@ mod tests {
             .unwrap()
     }
 
-    /// As the real modules of libpve-storage-perl 9.1.7 and 9.1.9 answer.
+    /// The expected results come from libpve-storage-perl 9.1.7 and 9.1.9.
     #[test]
     fn the_checks_of_both_ages_are_tried() {
         let (old, new) = (check(r"\S+=="), check(r"\S+"));

@@ -1,4 +1,4 @@
-//! A guest with its storages, from PVE's files.
+//! Loads a guest and the storage configuration, and indexes which guests use which RBD images.
 
 use crate::observe::pve::guest::{self, Guest};
 use crate::observe::pve::node::{GuestFile, all_guests, find_guest};
@@ -16,7 +16,7 @@ pub fn load(root: &Root, vmid: u32) -> Result<(Guest, StorageConfig)> {
     load_for(root, vmid, WhichStart::Next)
 }
 
-/// The same, with the guest as this start sees it.
+/// Reads a guest as the given start sees it, and the storages of the cluster.
 pub fn load_for(root: &Root, vmid: u32, start: WhichStart) -> Result<(Guest, StorageConfig)> {
     let Some(file) = find_guest(root, vmid)? else {
         bail!(
@@ -29,16 +29,16 @@ pub fn load_for(root: &Root, vmid: u32, start: WhichStart) -> Result<(Guest, Sto
     Ok((guest, storages))
 }
 
-/// Which guests name which images, and by which storage. Two storages may lead to two clusters with
-/// images of the same name.
+/// Maps each image to the guests that reference it and the storage they use. Two storages may point
+/// to different clusters that have images with the same name.
 #[derive(Debug, Default)]
 pub struct Index {
     images: BTreeMap<Spec, Vec<(GuestFile, String)>>,
 }
 
 impl Index {
-    /// Reads every guest's config. One that has just gone or cannot be read names nothing: this is
-    /// only reported.
+    /// Reads every guest's config. Configs that have just been removed or are unreadable are
+    /// skipped, because the index is only used for reporting.
     pub fn read(root: &Root, storages: &StorageConfig) -> Result<Self, Failure> {
         let mut index = Self::default();
         for file in all_guests(root)? {
@@ -49,15 +49,14 @@ impl Index {
         Ok(index)
     }
 
-    /// The guests that name an image of this name, and the storages by which they do; each pair
-    /// once.
+    /// Returns each distinct guest and storage that references an image with this name.
     pub fn naming(&self, spec: &Spec) -> impl Iterator<Item = (&GuestFile, &str)> {
         let guests = self.images.get(spec).into_iter().flatten();
         guests.map(|(guest, storage)| (guest, storage.as_str()))
     }
 }
 
-/// The images that a guest names and the storages by which it does, each once.
+/// Returns each distinct image and storage that a guest references.
 fn images(root: &Root, file: &GuestFile, storages: &StorageConfig) -> BTreeSet<(Spec, String)> {
     let Ok(config) = file.read(root) else { return BTreeSet::new() };
     let spec = |(id, volid): &(String, String)| {
@@ -74,6 +73,6 @@ fn images(root: &Root, file: &GuestFile, storages: &StorageConfig) -> BTreeSet<(
 #[derive(Debug, Clone)]
 pub struct UnreadGuest {
     pub file: GuestFile,
-    /// Why not, in one line with the errno.
+    /// The error, in one line with the errno.
     pub error: String,
 }

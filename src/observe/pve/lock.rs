@@ -1,6 +1,6 @@
-//! PVE's own lock of a guest: a task that starts, stops, migrates or changes it on this node holds
-//! a `flock` meanwhile (`PVE::AbstractConfig::lock_config`), so also between the map of its disks
-//! and the moment when QEMU opens them. A clone holds its source by a shared one
+//! Proxmox VE's per-guest `flock` (`PVE::AbstractConfig::lock_config`). A task holds it while it
+//! starts, stops, migrates or changes the guest on this node, which includes the time between
+//! mapping the disks and QEMU opening them. A clone holds a shared lock on its source
 //! (`lock_config_shared`).
 
 use crate::observe::pve::node::find_guest;
@@ -15,12 +15,12 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-/// How long to try before a lock counts as held: another run of this tool that only probes it has
-/// it for less than a millisecond.
+/// How long to retry before the lock counts as held. Another run of this tool that only probes the
+/// lock holds it for less than a millisecond.
 const PROBE: Duration = Duration::from_millis(100);
 
-/// The file that PVE locks for a guest (`PVE::QemuConfig`, `PVE::LXC::Config`); it makes it with
-/// the first lock after a boot.
+/// Returns a guest's lock file (`PVE::QemuConfig`, `PVE::LXC::Config`). Proxmox VE creates it when
+/// it first locks the guest after a boot.
 fn file(kind: Kind, vmid: u32) -> String {
     match kind {
         Kind::Qemu => format!("/var/lock/qemu-server/lock-{vmid}.conf"),
@@ -28,13 +28,14 @@ fn file(kind: Kind, vmid: u32) -> String {
     }
 }
 
-/// Keeps PVE's tasks from a guest until it is dropped. A task waits 10 s for it, then it fails.
+/// Blocks Proxmox VE's tasks on a guest until it is dropped. A task waits 10 s for the lock and
+/// then fails.
 #[derive(Debug)]
 #[must_use = "the guest is PVE's again as soon as this is dropped"]
 pub struct HeldLock(Vec<Flock<File>>);
 
 impl HeldLock {
-    /// The tasks that wait for it now.
+    /// Returns the processes currently waiting for the lock.
     pub fn waiting(&self, root: &Root) -> Result<Vec<Waiting>, Failure> {
         let inodes: Vec<u64> =
             self.0.iter().filter_map(|file| Some(file.metadata().ok()?.ino())).collect();
@@ -47,13 +48,13 @@ impl HeldLock {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiting {
-    /// Its title, `task UPID:NODE:PID:PSTART:START:TYPE:ID:USER:` where it is a task
-    /// (`PVE::RESTEnvironment::fork_worker`); `None` where it cannot be read.
+    /// The process title, or `None` if it is unreadable. A task's title is `task
+    /// UPID:NODE:PID:PSTART:START:TYPE:ID:USER:` (`PVE::RESTEnvironment::fork_worker`).
     title: Option<String>,
 }
 
-/// Tasks that delete, rename or replace images of a guest. While somebody has an image open, Ceph
-/// refuses that and the task stops half way: `qm destroy` removes the config and leaves the image.
+/// Task types that delete, rename or replace a guest's images. Ceph refuses this while the image is
+/// open, and the task stops halfway: `qm destroy` removes the config and leaves the image.
 const REPLACING: &str = "imgdel move_volume \
     qmcreate qmdelsnapshot qmdestroy qmmove qmrestore qmrollback qmtemplate \
     vzcreate vzdelsnapshot vzdestroy vzrestore vzrollback";
@@ -71,7 +72,7 @@ impl Waiting {
     }
 }
 
-/// The process that a line of `/proc/locks` says waits for one of these files:
+/// Returns the PID from a `/proc/locks` line if that process is waiting for one of these inodes:
 /// `5: -> FLOCK  ADVISORY  WRITE 2110 00:1a:1187 0 EOF`.
 fn waiter(line: &str, inodes: &[u64]) -> Option<u32> {
     let mut words = line.split_whitespace().skip(1);
@@ -89,27 +90,27 @@ pub(super) fn title(root: &Root, pid: u32) -> Option<String> {
     (!title.is_empty()).then_some(title)
 }
 
-/// Takes PVE's lock of a guest; `None` if a task has it, be it a shared one. The file is made where
-/// PVE would make it, so that a task that comes later finds it locked.
+/// Takes Proxmox VE's lock on a guest. Returns `None` if a task holds it, even as a shared lock.
+/// Creates the lock file if needed, so that a later task finds it locked.
 pub fn hold(root: &Root, vmid: u32) -> Result<Option<HeldLock>, Failure> {
-    let made = find_guest(root, vmid).ok().flatten().map(|guest| guest.kind);
-    take(root, vmid, made)
+    let create_for = find_guest(root, vmid).ok().flatten().map(|guest| guest.kind);
+    take(root, vmid, create_for)
 }
 
-/// Whether a task is working on the guest right now. No file is made.
+/// Whether a task is working on the guest right now. Creates no lock file.
 pub fn is_held(root: &Root, vmid: u32) -> Reading<bool> {
     take(root, vmid, None).map(|held| held.is_none()).into()
 }
 
-fn take(root: &Root, vmid: u32, made: Option<Kind>) -> Result<Option<HeldLock>, Failure> {
+fn take(root: &Root, vmid: u32, create_for: Option<Kind>) -> Result<Option<HeldLock>, Failure> {
     let mut held = Vec::new();
     for kind in [Kind::Qemu, Kind::Lxc] {
         let path = root.path(file(kind, vmid));
         let failure =
             |errno: Errno| Failure::errno(format!("lock {}", path.display()), errno as i32);
-        // Without O_NONBLOCK a planted fifo would hold us in open().
+        // Without O_NONBLOCK, a FIFO planted at this path would block open().
         let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
-        let flags = if made == Some(kind) { flags | OFlag::O_CREAT } else { flags };
+        let flags = if create_for == Some(kind) { flags | OFlag::O_CREAT } else { flags };
         let file = match open(&path, flags, Mode::from_bits_truncate(0o644)) {
             Ok(file) => File::from(file),
             Err(Errno::ENOENT) => continue,
@@ -130,7 +131,7 @@ mod tests {
     use crate::observe::pve::{put, tree};
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    /// A node that has both of PVE's directories for locks, and the VM 516.
+    /// Creates a node with both of Proxmox VE's lock directories and VM 516.
     fn node() -> (tempfile::TempDir, Root) {
         tree(&[
             ("/var/lock/qemu-server/x", ""),
@@ -173,7 +174,7 @@ mod tests {
         Flock::lock(opened(&root, Kind::Qemu), FlockArg::LockExclusiveNonblock).unwrap();
     }
 
-    /// Another run of ours looks in the same moment.
+    /// Another run of this tool probes the lock at the same moment.
     #[test]
     fn a_probe_is_not_taken_for_a_task() {
         let (_directory, root) = node();

@@ -9,13 +9,13 @@ use std::net::IpAddr;
 
 pub const FILE: &str = "/etc/pve/.members";
 
-/// What pmxcfs says of the cluster.
+/// The cluster membership as pmxcfs reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 pub struct Members {
-    /// The cluster as a whole. `None` on a node that has none, and until pmxcfs has met corosync,
-    /// at every boot.
+    /// The cluster's state. `None` on a standalone node, and after every boot until pmxcfs has
+    /// connected to corosync.
     pub cluster: Option<ClusterState>,
-    /// The nodes by name; none where there is no cluster.
+    /// The nodes by name. Empty on a standalone node.
     #[serde(default, rename = "nodelist")]
     pub nodes: BTreeMap<String, Member>,
 }
@@ -31,18 +31,18 @@ pub struct Member {
     /// 1 if corosync sees it: it is up and in the cluster.
     #[serde(default)]
     pub online: u8,
-    /// Its address as text, which only [`Self::address`] checks; `None` where pmxcfs has none yet.
+    /// Its unvalidated address (see [`Self::address`]), or `None` if pmxcfs does not know it yet.
     pub ip: Option<String>,
 }
 
 impl Member {
-    /// Its address; `None` where there is none, or what is there is none.
+    /// Returns its address, or `None` if that is missing or invalid.
     pub fn address(&self) -> Option<IpAddr> {
         self.ip.as_ref()?.parse().ok()
     }
 }
 
-/// Why a node cannot start the guests whose configs it has.
+/// Why a node cannot start the guests it owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -54,18 +54,18 @@ pub enum OwnerAway {
 }
 
 impl Members {
-    /// Why a node cannot start its guests; `None` if it can, or that is not known. `is_alone`: this
-    /// node has no cluster.
-    pub fn owner_away(&self, node: &str, is_alone: bool) -> Option<OwnerAway> {
+    /// Returns why a node cannot start its guests, or `None` if it can or that is unknown.
+    /// `is_standalone` means that this node is not in a cluster.
+    pub fn owner_away(&self, node: &str, is_standalone: bool) -> Option<OwnerAway> {
         match (&self.cluster, self.nodes.get(node)) {
             (Some(_), Some(member)) => (member.online == 0).then_some(OwnerAway::Offline),
             (Some(_), None) if !self.nodes.is_empty() => Some(OwnerAway::NoMember),
-            (None, _) if is_alone => Some(OwnerAway::NoMember),
+            (None, _) if is_standalone => Some(OwnerAway::NoMember),
             _ => None,
         }
     }
 
-    /// Reads the file; `None` where it is not there.
+    /// Reads the file. Returns `None` if it does not exist.
     pub fn read(root: &Root) -> Result<Option<Self>, Failure> {
         root.read(FILE)?.map(|text| Self::parse(&text)).transpose()
     }
@@ -100,7 +100,7 @@ mod tests {
         let away = |node: &str| members.owner_away(node, false);
         let expected = [None, Some(OwnerAway::Offline), Some(OwnerAway::NoMember)];
         assert_eq!([away("a"), away("b"), away("c")], expected);
-        // At every boot pmxcfs has met no cluster yet.
+        // Right after a boot, pmxcfs has not joined the cluster yet.
         let alone = Members::default();
         assert_eq!(alone.owner_away("old", false), None);
         assert_eq!(alone.owner_away("old", true), Some(OwnerAway::NoMember));

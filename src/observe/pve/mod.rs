@@ -1,4 +1,4 @@
-//! What Proxmox VE says: guest configs, drive strings, storage.cfg, node and cluster files.
+//! Reads Proxmox VE's state: guest configs, drive strings, storage.cfg, node and cluster files.
 
 pub mod boot_order;
 pub mod config;

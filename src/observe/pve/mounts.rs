@@ -1,15 +1,14 @@
-//! What is mounted where, by the kernel's own list. A look at a file whose server is gone may never
-//! end, and keeps the whole process from ending; the list is read without asking any server.
+//! The kernel's mount table. Accessing a file whose server is down can block forever and keep the
+//! whole process from exiting, whereas reading the table contacts no server.
 
 use crate::observe::kernel::holders::unescaped;
 use crate::sys::root::Root;
 use std::path::Path;
 
-/// Types of file systems that another host or a program serves.
+/// File system types that are served by another host or a daemon.
 const REMOTE: [&str; 8] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "9p", "glusterfs", "autofs"];
 
-/// Directories at which something is mounted, in the order in which it was, and whether a server or
-/// a program has to answer there.
+/// The mount points in mount order, each with whether it depends on a server or a daemon.
 pub(super) struct Mounts(Vec<(String, bool)>);
 
 impl Mounts {
@@ -19,15 +18,15 @@ impl Mounts {
         Some(Self(text.split(|&byte| byte == b'\n').filter_map(mount).collect()))
     }
 
-    /// Whether something is mounted at this very directory.
+    /// Whether this exact directory is a mount point.
     pub fn has(&self, directory: &str) -> bool {
         self.0.iter().any(|(at, _)| at == directory)
     }
 
-    /// Whether a path lies on a file system that a server or a program serves.
+    /// Whether a path is on a file system that depends on a server or a daemon.
     pub fn is_remote(&self, path: &str) -> bool {
         let below = self.0.iter().filter(|(at, _)| Path::new(path).starts_with(at));
-        // Of several at one place the last one is seen.
+        // If several are mounted at the same point, the last one hides the others.
         below.max_by_key(|(at, _)| at.len()).is_some_and(|(_, remote)| *remote)
     }
 }

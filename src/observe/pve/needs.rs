@@ -1,5 +1,5 @@
-//! What a guest needs on the node where it starts, besides its RBD disks.
-//! [`needs`] and [`lacks`] are pure; [`NodeEquipment::look`] reads what a node has.
+//! The local resources that a guest needs on its node besides RBD disks: CPUs, bridges, devices and
+//! files. [`needs`] and [`lacks`] are pure; [`NodeEquipment::look`] reads what a node has.
 //!
 //! From `PVE::QemuServer` (`config_to_command`: processors, KVM, machine version), `PVE::Network`
 //! (`tap_plug`: bridges), `PVE::QemuServer::PCI` and `USB`, `PVE::Mapping::*` (devices),
@@ -36,11 +36,11 @@ pub struct Need {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum What {
-    /// At least so many processors: PVE starts no VM with more than the node has.
+    /// A minimum number of CPUs. Proxmox VE does not start a VM with more than the node has.
     Processors(u64),
     /// Hardware virtualization.
     Kvm,
-    /// So many bytes of memory.
+    /// Memory, in bytes.
     Memory(u64),
     /// A machine version in the QEMU for an architecture.
     Machine { arch: String, name: String, version: (u32, u32) },
@@ -48,7 +48,7 @@ pub enum What {
     Bridge(String),
     /// PCI devices by their addresses on one node.
     Pci(Vec<String>),
-    /// A USB device by its port or its numbers.
+    /// A USB device by its port or its `VENDOR:DEVICE` ID.
     Usb(String),
     /// A device or directory by the name of its mapping, which has an entry for each node.
     Mapped(MappedResource, String),
@@ -56,16 +56,16 @@ pub enum What {
     File {
         /// Its path, as Proxmox VE names it.
         path: String,
-        /// The volume that it is; `None` for a path in the config.
+        /// Its volume ID, or `None` if the config gives a path.
         volid: Option<String>,
-        /// It is on a storage that each node has for itself and holds the guest's own data.
+        /// It holds the guest's own data and is on a non-shared storage.
         own: bool,
     },
-    /// A volume on a storage that each node has for itself, and that is no directory.
+    /// A volume on a non-shared storage that is not a directory.
     Local { volid: String, storage: String, storage_type: String },
 }
 
-/// What is mapped for the whole cluster under one name.
+/// The type of a cluster-wide resource mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MappedResource {
     Pci,
@@ -90,7 +90,7 @@ impl MappedResource {
     }
 }
 
-/// What a guest's config asks for.
+/// Returns the resources that a guest's config requires.
 pub fn needs(kind: Kind, config: &[u8], storages: &StorageConfig) -> Vec<Need> {
     let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
     let mut needs = Vec::new();
@@ -129,7 +129,7 @@ fn of_qemu(main: &GuestSection) -> impl Iterator<Item = (&'static str, What)> + 
     needs.into_iter().filter_map(|(key, what)| Some((key, what?)))
 }
 
-/// What a line about a network, a device or a shared directory asks for.
+/// Returns the resource that a network, device or shared directory line requires.
 fn device(kind: Kind, key: &str, value: &str) -> Option<What> {
     let host = || option(value, "host").or_else(|| first(value)).map(str::to_ascii_lowercase);
     let mapped = |mapping, key| Some(What::Mapped(mapping, option(value, key)?.to_owned()));
@@ -145,7 +145,7 @@ fn device(kind: Kind, key: &str, value: &str) -> Option<What> {
     }
 }
 
-/// Of doubled keys the last line.
+/// Returns the entries, keeping only the last line of a duplicated key.
 fn last_of_each(main: &GuestSection) -> impl Iterator<Item = &config::KeyValue> {
     let last: BTreeMap<&str, usize> =
         main.entries.iter().enumerate().map(|(index, entry)| (entry.key.as_str(), index)).collect();
@@ -154,7 +154,7 @@ fn last_of_each(main: &GuestSection) -> impl Iterator<Item = &config::KeyValue> 
     entries.map(|(_, entry)| entry)
 }
 
-/// `sockets` times `cores`; `None` where neither is said.
+/// Returns `sockets` times `cores`, or `None` if neither is set.
 fn processors(main: &GuestSection) -> Option<u64> {
     let number =
         |key: &str| lossy(&main.last(key)?.value).parse::<u64>().ok().filter(|number| *number > 0);
@@ -163,7 +163,7 @@ fn processors(main: &GuestSection) -> Option<u64> {
     Some(sockets.unwrap_or(1).saturating_mul(cores.unwrap_or(1)))
 }
 
-/// The memory that a guest is given, in bytes; half a gibibyte where its config does not say it.
+/// Returns a guest's memory in bytes. The default is 512 MiB.
 pub fn memory(kind: Kind, config: &[u8]) -> u64 {
     let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
     named_memory(&main).unwrap_or(512 << 20)
@@ -185,7 +185,7 @@ fn first(value: &str) -> Option<&str> {
     value.split(',').map(str::trim).find(|part| !part.is_empty() && !part.contains('='))
 }
 
-/// What a drive asks for, if it is not on a storage that every node reaches alike.
+/// Returns the resource that a drive requires, unless every node can access its storage equally.
 fn drive(file: &str, storages: &StorageConfig) -> Option<What> {
     if file.starts_with('/') {
         return Some(What::File { path: file.to_owned(), volid: None, own: false });
@@ -237,7 +237,7 @@ pub struct NodeEquipment {
     pub pci: Reading<BTreeMap<String, String>>,
     /// Its USB devices: `VENDOR:DEVICE` by port, `1-2.1`.
     pub usb: Reading<BTreeMap<String, String>>,
-    /// What is mapped on it: of each name the entries for this node.
+    /// This node's resource mapping entries, by type and mapping name.
     pub mapped: BTreeMap<MappedResource, Reading<BTreeMap<String, Vec<MappingEntry>>>>,
     /// The guests that are replicated to it.
     pub replicas: Reading<BTreeSet<u32>>,
@@ -246,14 +246,15 @@ pub struct NodeEquipment {
 /// A mapping's entry for one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MappingEntry {
-    /// Where the device or directory is; empty where only `id` says which one it is.
+    /// The path of the device or directory. Empty if only `id` identifies it.
     pub path: String,
-    /// `VENDOR:DEVICE` in small letters.
+    /// `VENDOR:DEVICE` in lowercase.
     pub id: Option<String>,
 }
 
 impl NodeEquipment {
-    /// Reads what a node has. What a test's root does not have is the running kernel's to say.
+    /// Reads a node's resources. If a test root lacks `/proc/cpuinfo` or `/sys/class/net`, the
+    /// running kernel's is used.
     pub fn look(root: &Root, node: &str) -> Self {
         let at = |path: &str| {
             let own = root.path(path);
@@ -314,7 +315,7 @@ fn machine_versions(root: &Root, arch: &str) -> Option<BTreeSet<(u32, u32)>> {
     Some(versions.collect()).filter(|versions: &BTreeSet<_>| !versions.is_empty())
 }
 
-/// `map node=pve1,path=0000:01:00.0,id=10de:1eb8`: of each name the entries for a node.
+/// Returns a node's entries for each mapping name: `map node=pve1,path=0000:01:00.0,id=10de:1eb8`.
 fn entries(text: &str, node: &str) -> BTreeMap<String, Vec<MappingEntry>> {
     let of = |section: super::sections::Section| {
         let here = section.all("map").filter(|map| option(map, "node") == Some(node));
@@ -327,14 +328,15 @@ fn entries(text: &str, node: &str) -> BTreeMap<String, Vec<MappingEntry>> {
     mappings(text).into_iter().map(of).collect()
 }
 
-/// The disks of a guest that its node has and this one does not, not even as a replica.
+/// Returns the keys of the guest's local disks that exist only on its own node and have no replica
+/// on `target_node`.
 pub fn left_behind(
     root: &Root,
     storages: &StorageConfig,
     guest: &Guest,
-    here: &str,
+    target_node: &str,
 ) -> Vec<String> {
-    let is_replicated = replicas(root, here).is_ok_and(|guests| guests.contains(&guest.vmid));
+    let is_replicated = replicas(root, target_node).is_ok_and(|guests| guests.contains(&guest.vmid));
     let has_replica = |volid: &str| {
         let storage = split_volid(volid.as_bytes()).and_then(|(id, _)| storages.others.get(id));
         is_replicated && storage.is_some_and(|storage| storage.storage_type == REPLICATED)
@@ -363,17 +365,17 @@ fn replicated_guests(text: &str, node: &str) -> BTreeSet<u32> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Lack {
-    /// The config's key that asks for it: `net0`, `cores`.
+    /// The config key that requires it: `net0`, `cores`.
     pub key: String,
-    /// What is missing, in words.
+    /// A description of what is missing.
     pub text: String,
-    /// What that does to a start.
+    /// How it affects a start.
     pub severity: Severity,
-    /// What sort of thing it is.
+    /// The kind of resource.
     pub kind: LackKind,
 }
 
-/// What sort of thing a node lacks.
+/// The kind of resource that a node lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -397,8 +399,8 @@ impl Lack {
         Self { key: key.to_owned(), text, severity, kind: LackKind::Other }
     }
 
-    /// Makes it a warning if a hookscript can provide it before the start, as those do that mount a
-    /// directory or set up a bridge.
+    /// Downgrades a blocker to a warning if a hookscript could provide the resource before the
+    /// start, for example by mounting a directory or setting up a bridge.
     pub fn allow_for_hookscript(&mut self) {
         if let (LackKind::Other, Severity::Blocker) = (self.kind, self.severity) {
             self.severity = Severity::Warning;
@@ -407,8 +409,8 @@ impl Lack {
     }
 }
 
-/// What a guest needs and a place does not have. `home` is the guest's own node; `there` says
-/// whether a file exists.
+/// Returns the resources that a guest needs and the node `place` lacks. `home` is the guest's own
+/// node, and `there` checks whether a file exists.
 pub fn lacks(
     needs: &[Need],
     (vmid, home): (u32, &str),
@@ -430,7 +432,7 @@ struct Judge<'a> {
     there: &'a dyn Fn(&str) -> Reading<bool>,
 }
 
-/// What is missing, and what that does to a start.
+/// The severity and description of a missing resource.
 type Missing = (Severity, String);
 
 fn known<T>(reading: &Reading<T>) -> Result<&T, Missing> {
@@ -462,26 +464,26 @@ impl Judge<'_> {
         let is_home = self.home == node;
         match what {
             What::Processors(number) => {
-                let there = known(processors)?;
+                let available = known(processors)?;
                 let text = format!(
                     "the guest needs {number} processors, but this node has \
-                    {there}"
+                    {available}"
                 );
-                ensure(number <= there, Severity::Blocker, text)
+                ensure(number <= available, Severity::Blocker, text)
             }
             What::Kvm => {
                 let text = "there is no /dev/kvm".to_owned();
                 ensure(self.place.has_kvm != Some(false), Severity::Blocker, text)
             }
             What::Memory(bytes) => {
-                let Some(there) = self.place.memory else { return Ok(()) };
+                let Some(available) = self.place.memory else { return Ok(()) };
                 let text = format!(
                     "the guest needs {}, but this node has {:.1} GiB of memory and swap",
                     shown_size(*bytes),
-                    there as f64 / f64::from(1 << 30)
+                    available as f64 / f64::from(1 << 30)
                 );
                 // The kernel may be set to overcommit.
-                ensure(*bytes <= there, Severity::Warning, text)
+                ensure(*bytes <= available, Severity::Warning, text)
             }
             What::Machine { arch, name, version } => {
                 let Some(all) = self.place.machines.get(arch) else { return Ok(()) };
@@ -513,11 +515,11 @@ impl Judge<'_> {
                 ensure(is_home, Severity::Unknown, text)
             }
             What::Usb(device) => {
-                let is_it = |(port, id): (&String, &String)| {
+                let is_match = |(port, id): (&String, &String)| {
                     port == device || *id == device.replace("0x", "")
                 };
                 let text = format!("there is no USB device {device}; the guest starts without it");
-                ensure(known(usb)?.iter().any(is_it), Severity::Warning, text)
+                ensure(known(usb)?.iter().any(is_match), Severity::Warning, text)
             }
             What::Mapped(kind, id) => self.mapped(*kind, id),
             What::File { path, volid, own } => self.file(path, volid.as_deref(), *own && !is_home),
@@ -538,31 +540,32 @@ impl Judge<'_> {
         entries.iter().try_for_each(|entry| self.entry(kind, id, entry))
     }
 
-    /// Proxmox VE looks whether each entry still is what it was when it was made.
+    /// Repeats Proxmox VE's check that a mapping entry still matches the hardware it was created
+    /// for.
     fn entry(&self, kind: MappedResource, id: &str, entry: &MappingEntry) -> Result<(), Missing> {
         let name = format!("the {} mapping '{id}'", kind.word());
-        let is_same = |path: &str, seen: Option<&String>| {
-            let seen =
-                seen.ok_or_else(|| (Severity::Blocker, format!("{name}: there is no {path}")))?;
-            let meant = entry.id.as_ref().unwrap_or(seen);
-            let text = format!("{name} is for {meant}, but there is {seen}");
-            ensure(meant == seen, Severity::Blocker, text)
+        let is_same = |path: &str, actual: Option<&String>| {
+            let actual =
+                actual.ok_or_else(|| (Severity::Blocker, format!("{name}: there is no {path}")))?;
+            let expected = entry.id.as_ref().unwrap_or(actual);
+            let text = format!("{name} is for {expected}, but there is {actual}");
+            ensure(expected == actual, Severity::Blocker, text)
         };
         match (kind, &entry.id) {
             (MappedResource::Directory, _) => self.file(&entry.path, None, false),
             (MappedResource::Pci, _) => {
                 let devices = known(&self.place.pci)?;
                 let at = |path: &str| {
-                    devices.iter().find(|(at, _)| is_at(at, path)).map(|(_, seen)| seen)
+                    devices.iter().find(|(at, _)| is_at(at, path)).map(|(_, actual)| actual)
                 };
-                // The ID is that of the first device. The others only have to be there.
+                // The ID belongs to the first device. The others only have to exist.
                 let paths = entry.path.to_lowercase();
                 let mut paths = paths.split(';');
                 paths.next().into_iter().try_for_each(|path| is_same(path, at(path)))?;
                 paths.filter(|path| at(path).is_none()).try_for_each(|path| is_same(path, None))
             }
             (MappedResource::Usb, Some(id)) if entry.path.is_empty() => {
-                is_same(id, known(&self.place.usb)?.values().find(|seen| *seen == id))
+                is_same(id, known(&self.place.usb)?.values().find(|actual| *actual == id))
             }
             (MappedResource::Usb, _) => {
                 is_same(&entry.path, known(&self.place.usb)?.get(&entry.path))
@@ -570,14 +573,14 @@ impl Judge<'_> {
         }
     }
 
-    fn file(&self, path: &str, volid: Option<&str>, of_another: bool) -> Result<(), Missing> {
+    fn file(&self, path: &str, volid: Option<&str>, is_on_other_node: bool) -> Result<(), Missing> {
         let name = volid.map_or_else(|| path.to_owned(), |volid| format!("{volid} ({path})"));
         ensure(*known(&(self.there)(path))?, Severity::Blocker, format!("{name} does not exist"))?;
         let home = self.home;
         let text = format!(
             "there is a {name}, but its storage is not shared: the guest's own is on {home}"
         );
-        ensure(!of_another, Severity::Unknown, text)
+        ensure(!is_on_other_node, Severity::Unknown, text)
     }
 
     fn local(&self, volid: &str, storage: &str, storage_type: &str) -> Result<(), Missing> {
@@ -594,12 +597,12 @@ impl Judge<'_> {
     }
 }
 
-/// A device's full address begins with what a config says, with or without its domain and its
+/// Whether a full PCI address matches the configured one, which may omit the domain and the
 /// function.
-fn is_at(full: &str, said: &str) -> bool {
-    let said = said.trim();
+fn is_at(full: &str, configured: &str) -> bool {
+    let configured = configured.trim();
     let without_domain = full.strip_prefix("0000:").unwrap_or(full);
-    !said.is_empty() && (full.starts_with(said) || without_domain.starts_with(said))
+    !configured.is_empty() && (full.starts_with(configured) || without_domain.starts_with(configured))
 }
 
 #[cfg(test)]
@@ -646,7 +649,7 @@ mod tests {
         }
     }
 
-    /// What a guest of pve1 lacks on pve2, or one of pve2 itself.
+    /// Returns what a guest owned by pve1, or by pve2 itself, lacks on pve2.
     fn lack(kind: Kind, home: &str, config: &str) -> Vec<(Severity, String)> {
         let there = |path: &str| Reading::Known(path.contains("there") || path == "/srv/share");
         let lacks = lacks(&asked(kind, config), (100, home), &place(), &there).into_iter();
@@ -735,7 +738,7 @@ mod tests {
         assert_eq!(severity, Severity::Blocker);
         assert_eq!(lack(Kind::Qemu, "pve2", "scsi0: local-lvm:vm-100-disk-0\n"), []);
         assert_eq!(one("scsi0: tank:vm-100-disk-0\n").0, Severity::Note, "replicated");
-        // A file of that name, but whose?
+        // A file with that name exists, but may belong to another guest.
         assert_eq!(one("scsi0: local:100/there.qcow2\n").0, Severity::Unknown);
         assert_eq!(one("scsi0: /dev/disk/by-id/ata-x\n").0, Severity::Blocker);
         let config = "rootfs: local-lvm:vm-100-disk-0,size=8G\nmp0: /srv/gone,mp=/x\n";

@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Where a guest's config lies. The directory's node owns the guest.
+/// The location of a guest's config. The node whose directory holds it owns the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestFile {
     pub vmid: u32,
@@ -48,7 +48,7 @@ pub fn node_name(root: &Root) -> Result<String, Failure> {
     }
 }
 
-/// The guest's config, on whichever node it is. pmxcfs sees to it that there is only one.
+/// Finds a guest's config on any node. pmxcfs guarantees that there is only one.
 pub fn find_guest(root: &Root, vmid: u32) -> Result<Option<GuestFile>, Failure> {
     for node in nodes(root)? {
         for kind in [Kind::Qemu, Kind::Lxc] {
@@ -84,7 +84,7 @@ pub fn all_guests(root: &Root) -> Result<Vec<GuestFile>, Failure> {
     Ok(found)
 }
 
-/// The cluster's nodes, by name. No such directory means that pmxcfs is not mounted: a failure.
+/// Returns the names of the cluster's nodes. Fails if pmxcfs is not mounted.
 pub fn nodes(root: &Root) -> Result<Vec<String>, Failure> {
     const NODES: &str = "/etc/pve/nodes";
     if !root.has_pmxcfs() {
@@ -101,50 +101,51 @@ fn directory(node: &str, kind: Kind) -> String {
     format!("/etc/pve/nodes/{node}/{kind}")
 }
 
-/// `516.conf` and nothing else.
+/// Returns the VMID of a file name of exactly the form `516.conf`.
 fn guest_number(name: &str) -> Option<u32> {
     let digits = name.strip_suffix(".conf")?;
     let plain = digits.bytes().all(|byte| byte.is_ascii_digit()) && !digits.starts_with('0');
     if plain { digits.parse().ok() } else { None }
 }
 
-/// The cluster has quorum. A node without a cluster (no `/etc/pve/corosync.conf`) has it always.
+/// Whether the cluster has quorum. A standalone node (no `/etc/pve/corosync.conf`) always does.
 ///
-/// PVE goes by the owner's write bit of the link `/etc/pve/local`
-/// (`PVE::Cluster::check_cfs_quorum`). What pmxcfs says in `/etc/pve/.members` can only add a no:
-/// until it has met corosync, at every boot, it has no `cluster` in it.
+/// Proxmox VE checks the owner write bit of the link `/etc/pve/local`
+/// (`PVE::Cluster::check_cfs_quorum`). `/etc/pve/.members` can only turn that into a negative or
+/// unknown result: after every boot it has no `cluster` field until pmxcfs has connected to
+/// corosync.
 pub fn quorate(root: &Root) -> Reading<bool> {
     ask_quorum(root).into()
 }
 
-/// What PVE itself goes by, and waits for before it starts guests at boot
-/// (`PVE::Cluster::check_cfs_quorum`): the owner's write bit of `/etc/pve/local`, and nothing else.
-/// A link that cannot be looked at is a no.
+/// Whether Proxmox VE's own quorum check passes, which it waits for before starting guests at boot
+/// (`PVE::Cluster::check_cfs_quorum`). It tests only the owner write bit of `/etc/pve/local`. An
+/// inaccessible link counts as `false`.
 pub fn pve_has_quorum(root: &Root) -> bool {
     is_writable(root).unwrap_or(false)
 }
 
-/// This node is one of a cluster, or may be: `/etc/pve/corosync.conf` is there, or cannot be looked
-/// for.
+/// Whether this node is or may be in a cluster: `/etc/pve/corosync.conf` exists or cannot be
+/// checked.
 pub fn is_clustered(root: &Root) -> bool {
     root.exists("/etc/pve/corosync.conf").unwrap_or(true)
 }
 
 fn ask_quorum(root: &Root) -> Result<bool, Failure> {
-    let said = match Members::read(root)? {
+    let reported = match Members::read(root)? {
         Some(members) => members.cluster.map(|cluster| cluster.quorate == 1),
         None => return is_writable(root),
     };
-    if said.is_none() && root.exists("/etc/pve/corosync.conf")? {
+    if reported.is_none() && root.exists("/etc/pve/corosync.conf")? {
         let why = "this node has not connected to its cluster yet: corosync is not up, or has just \
             started (`systemctl status corosync`)";
         return Err(Failure::new(format!("read {}", members::FILE), why));
     }
-    if said == Some(false) {
+    if reported == Some(false) {
         return Ok(false);
     }
     match is_writable(root) {
-        // A tree without the link is not pmxcfs's; there `.members` has to do.
+        // A tree without the link is not pmxcfs, so rely on `.members` alone.
         Err(failure) if failure.errno == Some(ENOENT) => Ok(true),
         writable => writable,
     }
@@ -158,7 +159,7 @@ fn is_writable(root: &Root) -> Result<bool, Failure> {
     Ok(link.mode() & 0o200 != 0)
 }
 
-/// The guest runs on this node.
+/// Whether the guest is running on this node.
 pub fn running(root: &Root, kind: Kind, vmid: u32) -> Reading<bool> {
     match kind {
         Kind::Qemu => vm_running(root, vmid),
@@ -190,18 +191,18 @@ fn vm_running(root: &Root, vmid: u32) -> Result<bool, Failure> {
         Err(error) => return Err(Failure::path("read", &path, &error)),
     };
     let words: Vec<&[u8]> = command.split(|&byte| byte == 0).collect();
-    let says = |option: &[u8], value: &str| {
+    let has_option = |option: &[u8], value: &str| {
         words.windows(2).any(|pair| pair == [option, value.as_bytes()])
     };
-    Ok(says(b"-pidfile", &files[0]) || says(b"-id", &vmid.to_string()))
+    Ok(has_option(b"-pidfile", &files[0]) || has_option(b"-id", &vmid.to_string()))
 }
 
-/// The command line of a running VM's QEMU, a zero after each word.
+/// Returns the NUL-separated command line of a running VM's QEMU.
 pub fn qemu_command(root: &Root, vmid: u32) -> Result<Vec<u8>, Failure> {
     qemu_file(root, vmid, "cmdline")
 }
 
-/// A file that `/proc` has of a running VM's QEMU.
+/// Reads a file from the `/proc` directory of a running VM's QEMU.
 pub fn qemu_file(root: &Root, vmid: u32, name: &str) -> Result<Vec<u8>, Failure> {
     let path = root.path(format!("/proc/{}/{name}", qemu_pid(root, vmid)?));
     std::fs::read(&path).map_err(|error| Failure::path("read", &path, &error))
@@ -214,8 +215,9 @@ pub fn qemu_pid(root: &Root, vmid: u32) -> Result<u32, Failure> {
     pid.ok_or_else(|| Failure::new(format!("read {file}"), "it holds no process number"))
 }
 
-/// The container's monitor listens on its command socket (`PVE::LXC::list_active_containers`). A
-/// root without its own table of sockets has no network of its own, so the running kernel's tells.
+/// Whether the container's monitor is listening on its command socket
+/// (`PVE::LXC::list_active_containers`). A root without `/proc/net` has no network namespace of its
+/// own, so the running kernel's socket table is used.
 fn container_running(root: &Root, vmid: u32) -> Result<bool, Failure> {
     let own = root.path("/proc/net/unix");
     let path = if root.exists("/proc/net")? { own } else { PathBuf::from("/proc/net/unix") };
@@ -233,7 +235,8 @@ mod tests {
     use crate::sys::root::PMXCFS_IS_AWAY;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
-    /// Gives `/etc/pve/local` these bits: pmxcfs gives them to its link, a file has them anywhere.
+    /// Sets the mode of `/etc/pve/local`. It is a regular file here, because only pmxcfs can set
+    /// the mode of a symlink.
     fn set_mode(root: &Root, mode: u32) {
         let bits = PermissionsExt::from_mode(mode);
         std::fs::set_permissions(root.path("/etc/pve/local"), bits).unwrap();

@@ -1,8 +1,9 @@
-//! Our snippet, which Proxmox VE calls as the guest's hookscript: its text, its name, and how it is
-//! known again.
+//! Our snippet, which Proxmox VE calls as the guest's hookscript: its text, its name, and how to
+//! recognize it.
 //!
-//! Its name also says which hookscript the guest had before, `rbd-preflight+STORAGE+NAME` for
-//! `STORAGE:snippets/NAME` ([`crate::act::hook::earlier`] says why).
+//! The name also encodes the chained hookscript, the one the guest had before:
+//! `rbd-preflight+STORAGE+NAME` for `STORAGE:snippets/NAME` ([`crate::act::hook::earlier`] explains
+//! why).
 
 use crate::observe::pve::snippet;
 use serde::Serialize;
@@ -10,41 +11,41 @@ use sha2::{Digest, Sha256};
 use std::io::Read;
 use std::path::Path;
 
-/// The file name of our snippet on its storage; the earlier hookscript may follow.
+/// The file name of our snippet. The chained hookscript may be appended to it.
 pub const NAME: &str = "rbd-preflight";
 
-/// Stands before the parts that name the earlier hookscript; no storage's name has it.
+/// Precedes each part of the chained hookscript's name. Storage IDs cannot contain it.
 const MARK: char = '+';
 
-/// A file's name is no longer, in bytes.
+/// The maximum length of a file name, in bytes.
 const LONGEST_NAME: usize = 255;
 
 /// The text of the snippet that becomes guests' hookscript (`hooks/rbd-preflight`).
 pub const SNIPPET: &str = include_str!("../../../hooks/rbd-preflight");
 
-/// The SHA-256 of each snippet that has been released, one a line.
+/// The SHA-256 of every released snippet, one per line.
 pub const RELEASED: &str = include_str!("../../../hooks/released.sha256");
 
-/// What messages say of a file that has the snippet's name and none of those checksums.
+/// How messages describe a file that has the snippet's name but matches no released checksum.
 pub const NOT_RELEASED: &str =
     "is not from rbd-preflight, has been edited, or is from a later release";
 
-/// No snippet is longer, in bytes.
+/// The maximum size of a snippet, in bytes.
 const LONGEST_SNIPPET: u64 = 1 << 16;
 
-/// What our snippet is called on a storage for a guest that had this hookscript before, as a volume
-/// id.
+/// Returns the volume ID of our snippet on `storage` for a guest whose previous hookscript is
+/// `earlier`.
 ///
 /// # Errors
-/// It is no snippet, or a file's name has no room for it; in words.
+/// Returns a message if `earlier` is not a snippet or the file name would be too long.
 pub fn snippet_for(storage: &str, earlier: Option<&str>) -> Result<String, String> {
     let Some(earlier) = earlier.and_then(innermost) else {
         return Ok(format!("{storage}:snippets/{NAME}"));
     };
-    let Some((of, name)) = snippet::parse(&earlier) else {
+    let Some((chained_storage, name)) = snippet::parse(&earlier) else {
         return Err(format!("{earlier} is not the volume ID of a snippet"));
     };
-    let file = format!("{NAME}{MARK}{of}{MARK}{name}");
+    let file = format!("{NAME}{MARK}{chained_storage}{MARK}{name}");
     if file.len() > LONGEST_NAME {
         return Err(format!(
             "the name of {earlier} is too long to be kept in our snippet's: give it a shorter one"
@@ -56,19 +57,20 @@ pub fn snippet_for(storage: &str, earlier: Option<&str>) -> Result<String, Strin
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ours {
     pub storage: String,
-    /// The hookscript that it calls too.
+    /// The chained hookscript, which our snippet also calls.
     pub earlier: Option<String>,
 }
 
-/// Our snippet, if this volume id is one of its names.
+/// Parses a volume ID as a name of our snippet.
 pub fn ours(volid: &str) -> Option<Ours> {
     let (storage, earlier) = parts(volid)?;
     let earlier = earlier.and_then(|earlier| innermost(&earlier));
     Some(Ours { storage: storage.to_owned(), earlier })
 }
 
-/// The hookscript itself, or, of our snippet, the one that it calls; `None` if that is our snippet
-/// alone. A guest that two releases have attached in turn names our snippet within our snippet.
+/// Strips our snippet from a hookscript's volume ID and returns the chained hookscript, or `None`
+/// if there is none. Any other hookscript is returned unchanged. The names can be nested if two
+/// releases attached the guest one after the other.
 pub fn innermost(volid: &str) -> Option<String> {
     let mut volid = volid.to_owned();
     while let Some((_, earlier)) = parts(&volid) {
@@ -77,25 +79,25 @@ pub fn innermost(volid: &str) -> Option<String> {
     Some(volid)
 }
 
-/// The storage of our snippet, and the hookscript in its name as it stands there.
+/// Splits our snippet's volume ID into its storage and the chained hookscript, one level deep.
 fn parts(volid: &str) -> Option<(&str, Option<String>)> {
     let (storage, name) = snippet::parse(volid)?;
-    let earlier = match name.strip_prefix(NAME)? {
+    let chained = match name.strip_prefix(NAME)? {
         "" => None,
         rest => {
-            let (of, name) = rest.strip_prefix(MARK)?.split_once(MARK)?;
-            let earlier = format!("{of}:snippets/{name}");
-            snippet::parse(&earlier)?;
-            Some(earlier)
+            let (chained_storage, name) = rest.strip_prefix(MARK)?.split_once(MARK)?;
+            let chained = format!("{chained_storage}:snippets/{name}");
+            snippet::parse(&chained)?;
+            Some(chained)
         }
     };
-    Some((storage, earlier))
+    Some((storage, chained))
 }
 
-/// How guests name the snippet if they had no hookscript before, and nobody has put it elsewhere.
+/// The snippet's volume ID on the default storage, with no chained hookscript.
 pub const ON_LOCAL: &str = "local:snippets/rbd-preflight";
 
-/// The file is our snippet under some name, or a link to this program.
+/// Whether the file is our snippet under any name, or a link to this program.
 pub fn is_ours(path: &Path) -> bool {
     let this =
         || Some(path.canonicalize().ok()? == std::env::current_exe().ok()?.canonicalize().ok()?);
@@ -112,7 +114,7 @@ pub fn is_released(path: &Path) -> bool {
 }
 
 fn read_snippet(path: &Path) -> Option<Vec<u8>> {
-    // Opening a fifo would wait for its other end.
+    // Opening a FIFO would block until a writer appears.
     let file = path.is_file().then(|| std::fs::File::open(path))?.ok()?;
     let mut bytes = Vec::new();
     file.take(LONGEST_SNIPPET).read_to_end(&mut bytes).ok()?;
@@ -127,7 +129,7 @@ pub enum Presence {
     Unknown,
 }
 
-/// Another node of the cluster, and what it has of us.
+/// The installation state of rbd-preflight on another node of the cluster.
 #[derive(Debug, Clone, Serialize)]
 pub struct OtherNode {
     pub node: String,
@@ -135,10 +137,10 @@ pub struct OtherNode {
     #[serde(skip)]
     pub online: bool,
     pub volid: String,
-    /// Whether Proxmox VE can run the snippet there. Guests that ask for it do not start where it
-    /// is missing.
+    /// Whether Proxmox VE can run the snippet there. If it is missing, guests that use it fail to
+    /// start on that node.
     pub snippet: Presence,
-    /// Whether the program is there. Without it the snippet lets guests start unchecked.
+    /// Whether the program is installed. Without it the snippet lets guests start unchecked.
     pub program: Presence,
     /// The program's release, `0.2.0`; `None` where that is not known.
     #[serde(skip)]
@@ -146,12 +148,12 @@ pub struct OtherNode {
     /// The snippet is missing, and `attach` can put it there.
     #[serde(skip)]
     pub is_writable: bool,
-    /// What to do, or why nothing is known; empty if all is there.
+    /// What to do, or why the state is unknown. Empty if everything is installed.
     pub text: String,
 }
 
 impl OtherNode {
-    /// Whether the node is up and lacks what `attach` cannot bring it, as far as is known.
+    /// Whether the node is online and may lack something that `attach` cannot install.
     pub fn is_unprepared(&self) -> bool {
         let snippet = self.snippet == Presence::Present || self.is_writable;
         self.online && !(snippet && self.program == Presence::Present)

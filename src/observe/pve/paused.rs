@@ -1,5 +1,5 @@
-//! Whether a running VM is paused, and by which disks: a short question to its QEMU.
-//! [`crate::observe::machine`] reads more of it.
+//! Queries QEMU for whether a VM is paused on an I/O error, and by which disks.
+//! [`crate::observe::machine`] reads more detail.
 
 use super::node::qemu_command;
 use super::pausing::pausing_drives;
@@ -12,27 +12,27 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a QEMU may take. One that waits for a disk does not answer at all.
+/// The timeout for QEMU's reply. A QEMU that is blocked on a disk does not reply at all.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// A running VM, as its QEMU has it.
+/// The state of a running VM as QEMU reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct QemuFacts {
-    /// QEMU's word for how it is: `running`, `paused`, `io-error`.
+    /// QEMU's run state: `running`, `paused`, `io-error`.
     pub status: String,
-    /// The disks whose requests have failed, each with QEMU's word: `failed`, `nospace`.
+    /// The disks with failed requests, each with its `io-status`: `failed`, `nospace`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failed: BTreeMap<String, String>,
     /// The disks that pause the VM at an I/O error.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pausing: BTreeSet<String>,
-    /// The disks that QEMU has written to since it began, or has tried to; only asked of a VM that
-    /// a disk has paused.
+    /// The disks that QEMU has written to, or tried to, since it started. Only queried if the VM is
+    /// paused on an I/O error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written: Option<BTreeSet<String>>,
-    /// How many requests of its disks have succeeded since it began, of a VM that a disk has
-    /// paused: if there are more than before, it has run in between.
+    /// The number of successful disk requests since QEMU started, if the VM is paused on an I/O
+    /// error. An increase means that the VM ran in between.
     #[serde(skip)]
     pub succeeded: Option<u64>,
 }
@@ -54,12 +54,12 @@ impl QemuFacts {
         Ok(Self { status, failed: failed(&block), pausing, written, succeeded })
     }
 
-    /// Whether a disk's failed request has paused it.
+    /// Whether the VM is paused on an I/O error.
     pub fn is_paused_by_error(&self) -> bool {
         self.status == "io-error"
     }
 
-    /// Whether it has run since this was seen, and is paused by another request now.
+    /// Whether the VM has run since `before` and is now paused on a new I/O error.
     pub fn is_paused_anew(&self, before: &Self) -> bool {
         let more = self.succeeded.zip(before.succeeded).is_some_and(|(now, before)| now > before);
         more && self.is_paused_by_error() && before.is_paused_by_error()
@@ -80,20 +80,20 @@ impl QemuFacts {
     }
 }
 
-/// Asks the QEMU of each of these VMs; one that hangs keeps few others waiting.
+/// Queries these VMs in parallel, so that a hung QEMU delays few of the others.
 pub fn read_all(root: &Root, vmids: &[u32]) -> BTreeMap<u32, Reading<QemuFacts>> {
     let facts = for_each(vmids, AT_ONCE, |vmid| QemuFacts::read(root, *vmid));
     let facts = facts.into_iter().map(|facts| facts.and_then(|facts| facts).into());
     vmids.iter().copied().zip(facts).collect()
 }
 
-/// The most disks that Proxmox VE gives a VM, and some more.
+/// Slightly more than the maximum number of disks in a Proxmox VE VM.
 const DISKS: usize = 64;
 
-/// QEMU's list of its disks.
+/// Returns the result of `query-block`.
 pub fn ask_disks(qmp: &mut Qmp) -> Result<Value, Failure> {
-    // QEMU reads each image for that. librbd fails once for each dead client that has never
-    // written.
+    // QEMU reads every image to answer. librbd fails once for each dead client that has never
+    // written, so retry.
     for _ in 1..DISKS {
         if let Ok(disks) = qmp.ask("query-block", json!({})) {
             return Ok(disks);
@@ -102,7 +102,7 @@ pub fn ask_disks(qmp: &mut Qmp) -> Result<Value, Failure> {
     qmp.ask("query-block", json!({}))
 }
 
-/// Proxmox VE's key for a disk of that list, `scsi0`.
+/// Returns the config key (`scsi0`) for an entry of `query-block`.
 pub fn key_of(entry: &Value) -> Option<&str> {
     let names = [&entry["device"], &entry["inserted"]["node-name"]];
     names.into_iter().find_map(|name| name.as_str()?.strip_prefix("drive-")).or(device_of(entry))
@@ -117,19 +117,19 @@ pub fn device_of(entry: &Value) -> Option<&str> {
     }
 }
 
-/// A disk's counters in the answer to `query-blockstats`; `entry` is the disk in that to
+/// Returns a disk's counters from the `query-blockstats` result. `entry` is the disk's entry in
 /// `query-block`.
 pub fn stats_of<'a>(stats: &'a Value, entry: &Value) -> Option<&'a Value> {
-    let is_it =
+    let is_same_disk =
         |stats: &&Value| stats["qdev"] == entry["qdev"] && stats["device"] == entry["device"];
-    Some(&stats.as_array()?.iter().find(is_it)?["stats"])
+    Some(&stats.as_array()?.iter().find(is_same_disk)?["stats"])
 }
 
-/// Whether QEMU has written to a disk since it began, or has tried to; `None` if its counters do
-/// not say.
+/// Whether QEMU has written to a disk, or tried to, since it started. Returns `None` if the
+/// counters are missing.
 pub fn has_written(stats: &Value) -> Option<bool> {
-    // The firmware's writes are in the last one alone. That one begins anew when the disk gets
-    // another node.
+    // Firmware writes only show up in `wr_highest_offset`, which resets when the disk gets a new
+    // block node.
     let counters =
         ["wr_operations", "failed_wr_operations", "unmap_operations", "wr_highest_offset"];
     let counts = counters.map(|counter| stats[counter].as_u64());

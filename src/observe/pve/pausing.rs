@@ -1,5 +1,5 @@
-//! Disks that pause a VM at an I/O error, instead of reporting the error to it: by the VM's config,
-//! and by the command line of its QEMU.
+//! Finds the disks that pause a VM on an I/O error (`werror=stop,rerror=stop`) instead of reporting
+//! it to the guest, from the VM's config and from QEMU's command line.
 
 use super::config;
 use super::guest::{Guest, Role};
@@ -14,24 +14,24 @@ const OPTIONS: &str = "werror=stop,rerror=stop";
 
 const CACHES: [&str; 3] = ["cache=writeback", "cache=writethrough", "cache=unsafe"];
 
-/// The RBD disks of a VM that can pause it, as its config has them for the next start.
+/// The error policy of a VM's RBD disks, as configured for the next start.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Pausing {
-    /// The keys of the disks that do.
+    /// The keys of the disks that pause the VM on an I/O error.
     pub set: Vec<String>,
-    /// The others: each key, and the whole line that the config needs.
+    /// The other disks, each with its key and the full config value that would enable pausing.
     pub missing: Vec<(String, String)>,
-    /// Their lines as they are, by key.
+    /// The current config values of the disks in `missing`, by key.
     pub before: BTreeMap<String, String>,
-    /// Those with a cache, which `rescue` refuses: it may hold writes that the guest was told were
-    /// done.
+    /// The disks with a cache, which `rescue` refuses because the cache may hold writes that were
+    /// already acknowledged to the guest.
     pub cached: Vec<String>,
-    /// The config's SHA-1, by which Proxmox VE notices that it has changed since.
+    /// The config's SHA-1, which Proxmox VE uses to detect concurrent changes.
     pub digest: String,
 }
 
 impl Pausing {
-    /// Reads them from the guest's config; `guest` was read from the same one.
+    /// Reads the error policies from the guest's config. `guest` must come from the same config.
     pub fn read(guest: &Guest, config: &[u8]) -> Self {
         let digest = Sha1::digest(config).iter().fold(String::new(), |mut text, byte| {
             let _ = write!(text, "{byte:02x}");
@@ -39,7 +39,7 @@ impl Pausing {
         });
         let mut pausing = Self { digest, ..Self::default() };
         let start = config::parse_config(guest.kind, "", config).with_pending(guest.kind);
-        // An EFI disk has no such options, nor has the state of a TPM.
+        // EFI disks and TPM state do not have these options.
         let can_pause =
             guest.disks.iter().filter(|disk| disk.role == Role::Disk && disk.pve_drops.is_none());
         for disk in can_pause.filter(|_| guest.kind == Kind::Qemu) {
@@ -76,7 +76,7 @@ pub fn started_drives(command: &[u8]) -> BTreeMap<String, bool> {
     drives
 }
 
-/// Those that do.
+/// Returns the drives on QEMU's command line that pause the VM on an I/O error.
 pub fn pausing_drives(command: &[u8]) -> impl Iterator<Item = String> {
     started_drives(command).into_iter().filter(|(_, pauses)| *pauses).map(|(key, _)| key)
 }
@@ -111,7 +111,7 @@ mod tests {
     fn the_line_of_each_disk_that_can_pause_keeps_what_it_has() {
         let Pausing { set, missing, cached, digest, .. } = pausing(Kind::Qemu, CONFIG);
         assert_eq!((set, cached), (vec!["scsi2".to_owned()], vec!["scsi2".to_owned()]));
-        // What is pending is not lost.
+        // Pending changes are preserved.
         let lines = [
             ("scsi0", "ceph:vm-516-disk-0,iothread=1,size=32G,werror=stop,rerror=stop"),
             ("virtio3", "ceph:vm-516-disk-3,iothread=1,size=1G,werror=stop,rerror=stop"),

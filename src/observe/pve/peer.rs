@@ -1,18 +1,17 @@
-//! Asking another node of the cluster over the ssh that Proxmox VE's nodes have to each other
-//! (`PVE::SSHInfo`): as root, by the address that pmxcfs knows, and only if the node's key is the
-//! one that the cluster holds for it.
+//! Runs commands on another cluster node over SSH, the way Proxmox VE does (`PVE::SSHInfo`): as
+//! root, at the address known to pmxcfs, and only if the host key matches the one stored in the
+//! cluster.
 
 use crate::sys::command::Command;
 use crate::sys::root::Root;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// How long a connection may take to be made, in seconds: a node that is off answers no more than
-/// that.
+/// The maximum connect timeout in seconds, which limits the wait for a node that is down.
 const CONNECT: u64 = 10;
 
-/// `ssh` as Proxmox VE calls it (`ssh_info_to_command`), to run `words` on a node, for at most
-/// `limit`. Nothing in `words` may need quoting: a shell reads them there.
+/// Builds the `ssh` command that runs `words` on a node with the timeout `limit`, like Proxmox VE's
+/// `ssh_info_to_command`. The remote shell parses `words`, so none of them may need quoting.
 pub fn command(
     root: &Root,
     node: &str,
@@ -27,19 +26,19 @@ pub fn command(
     ssh.args(words).deadline(limit)
 }
 
-/// The line that copies a file of this node to another one.
+/// Builds the `scp` command that copies a local file to another node.
 pub fn copy(root: &Root, node: &str, address: IpAddr, file: &str, target: &str) -> Command {
     let host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
     Command::new("scp").args(host_key(root, node)).args([file, &format!("root@{host}:{target}")])
 }
 
-/// The options by which ssh knows a node's key.
+/// Returns the ssh options for verifying a node's host key.
 fn host_key(root: &Root, node: &str) -> Vec<String> {
     let mut options = vec![format!("HostKeyAlias={node}")];
     let known_hosts = root.path(format!("/etc/pve/nodes/{node}/ssh_known_hosts"));
     if known_hosts.is_file() {
-        // Before PVE 8.2 the keys are in a file that the whole cluster shares, and
-        // /etc/ssh/ssh_known_hosts leads to it.
+        // Before Proxmox VE 8.2 the keys are in one cluster-wide file instead, which
+        // /etc/ssh/ssh_known_hosts links to.
         options.push(format!("UserKnownHostsFile={}", known_hosts.display()));
         options.push("GlobalKnownHostsFile=none".to_owned());
     }

@@ -1,11 +1,11 @@
-//! The little of Perl's string handling that PVE's parsers lean on, over bytes: PVE never decodes
-//! its files.
+//! The parts of Perl's string handling that Proxmox VE's parsers rely on. They work on bytes,
+//! because Proxmox VE never decodes its config files.
 
 use regex::bytes::{Captures, Regex, RegexBuilder};
 use std::sync::OnceLock;
 
-/// A constant regex over bytes, with Perl's meaning of `\s` and `\d`. One that does not compile
-/// matches nothing.
+/// A constant regex over bytes, with Perl's meaning of `\s` and `\d`. An invalid pattern matches
+/// nothing.
 pub(crate) struct PerlPattern(&'static str, OnceLock<Option<Regex>>);
 
 impl PerlPattern {
@@ -26,7 +26,7 @@ impl PerlPattern {
     }
 }
 
-/// What `\s` means to PVE's regexes over undecoded bytes: ASCII blanks, vertical tab and form feed.
+/// Whether a byte matches Perl's `\s`: ASCII whitespace, including vertical tab and form feed.
 pub(crate) fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c)
 }
@@ -45,12 +45,13 @@ pub(crate) fn trim_start(bytes: &[u8]) -> &[u8] {
     &bytes[start..]
 }
 
-/// For people and for JSON: bytes that are not UTF-8 become U+FFFD.
+/// Converts bytes for display and JSON. Invalid UTF-8 becomes U+FFFD.
 pub(crate) fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// The beginning of a text, for messages: a megabyte of line must not become a megabyte of message.
+/// Returns the start of a text for use in a message, so that a huge line cannot produce a huge
+/// message.
 pub(crate) fn excerpt(bytes: &[u8]) -> String {
     const LIMIT: usize = 80;
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * LIMIT)]);
@@ -66,7 +67,7 @@ pub(crate) fn excerpt(bytes: &[u8]) -> String {
     short
 }
 
-/// Perl's truth of a string: neither empty nor `0`.
+/// Whether Perl considers a string true: neither empty nor `0`.
 pub(crate) fn is_true(bytes: &[u8]) -> bool {
     !matches!(bytes, b"" | b"0")
 }
@@ -80,10 +81,10 @@ pub(crate) fn boolean(bytes: &[u8]) -> Option<bool> {
     }
 }
 
-/// A list as `PVE::ParseUtils::split_list` cuts it: at NUL if there is one, else at commas,
-/// semicolons and blanks.
+/// Splits a list like `PVE::ParseUtils::split_list`: at NUL if there is one, otherwise at commas,
+/// semicolons and whitespace.
 ///
-/// That module alone asks Perl for Unicode blanks, so here the bytes 0x85 and 0xA0 separate too.
+/// Only that module uses Perl's Unicode whitespace, so the bytes 0x85 and 0xA0 are separators too.
 pub(crate) fn split_list(bytes: &[u8]) -> Vec<&[u8]> {
     let separates = |byte: &u8| is_blank(*byte) || matches!(byte, b',' | b';' | 0x85 | 0xa0);
     if !bytes.contains(&0) {

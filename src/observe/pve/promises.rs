@@ -1,6 +1,6 @@
-//! The nodes that were told "you may go down now" by a call that acts on it. They are in /etc/pve,
-//! where all nodes see them, a file for each node. A lock of the cluster makes sure that a node
-//! which asks at the same time sees the promise before it gets one.
+//! Reboot reservations: the nodes that have been cleared to go down. Each has a file in /etc/pve,
+//! where all nodes can see it. A cluster-wide lock ensures that a node asking at the same time sees
+//! an existing reservation before it gets its own.
 
 use crate::sys::boot::Boot;
 use crate::sys::reading::Failure;
@@ -12,39 +12,39 @@ pub const DIRECTORY: &str = "/etc/pve/rbd-preflight/leaving";
 /// How many seconds a node has to begin its shutdown.
 pub const PATIENCE: u64 = 15 * 60;
 
-/// What a node was promised.
+/// A node's reboot reservation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promise {
-    /// The boot that the node is to end.
+    /// The boot ID of the node when the reservation was made.
     pub boot: String,
-    /// Seconds from that boot to the promise, by the node's own clock.
+    /// The node's uptime when the reservation was made, in seconds.
     pub uptime: u64,
-    /// When it was made, in seconds since 1970.
+    /// When it was made, in Unix seconds.
     pub at: u64,
 }
 
-/// By node; `None` where a file is there that is not understood.
+/// The reservations by node. `None` is a file that could not be parsed.
 pub type Promises = BTreeMap<String, Option<Promise>>;
 
 impl Promise {
-    /// Whether it holds, by what the node itself says of its boot. A node that says nothing may
-    /// be going down.
+    /// Whether the reservation is still in force, given the node's current boot state. If that is
+    /// unknown, the node may be going down, so it is.
     pub fn holds(&self, now: Option<&Boot>) -> bool {
         now.is_none_or(|now| {
-            let is_due = now.uptime.saturating_sub(self.uptime) >= PATIENCE;
-            now.id == self.boot && !(is_due && now.ending == Some(false))
+            let is_overdue = now.uptime.saturating_sub(self.uptime) >= PATIENCE;
+            now.id == self.boot && !(is_overdue && now.ending == Some(false))
         })
     }
 }
 
-/// Reads what all nodes were promised.
+/// Reads the reservations of all nodes.
 ///
 /// # Errors
-/// It cannot be read, or /etc/pve is not there.
+/// Fails if they cannot be read or /etc/pve is not mounted.
 pub fn read_promises(root: &Root) -> Result<Promises, Failure> {
     let mut promises = Promises::new();
     for node in root.names(DIRECTORY)? {
-        // Another node is writing one whose name begins with a dot.
+        // A name with a leading dot is a file that another node is still writing.
         if node.starts_with('.') {
             continue;
         }
@@ -52,7 +52,7 @@ pub fn read_promises(root: &Root) -> Result<Promises, Failure> {
             promises.insert(node, serde_json::from_slice(&text).ok());
         }
     }
-    // Without pmxcfs there is an empty /etc/pve, which says nothing.
+    // Without pmxcfs, /etc/pve is empty, which does not mean that there are no reservations.
     match root.has_pmxcfs() {
         true => Ok(promises),
         false => Err(Failure::new(format!("read {DIRECTORY}"), PMXCFS_IS_AWAY)),

@@ -1,7 +1,7 @@
 //! Property strings (`file,key=value,…`) and the schemas they are checked against.
 //!
-//! `PVE::JSONSchema::parse_property_string` and `check_prop`: one wrong option loses the whole
-//! string.
+//! Follows `PVE::JSONSchema::parse_property_string` and `check_prop`: one invalid option
+//! invalidates the whole string.
 
 use super::perl::{PerlPattern, all_blank, boolean, excerpt, is_true};
 use super::words::Dropped;
@@ -21,13 +21,13 @@ pub(crate) struct Schema {
 pub(crate) enum ValueType {
     /// Another name of an option.
     Alias(&'static str),
-    /// `1`, `on`, `yes`, `true` or the contrary.
+    /// `1`, `on`, `yes`, `true` or their opposites.
     Boolean,
-    /// An integer, perhaps with a least value.
+    /// An integer with an optional minimum.
     Integer(Option<f64>),
     Number,
     Enum(&'static [&'static str]),
-    /// Anything that a function accepts, and what it accepts in words.
+    /// A validator function, and a description of what it accepts.
     Valid(fn(&[u8]) -> bool, &'static str),
 }
 
@@ -38,7 +38,7 @@ impl Schema {
     }
 }
 
-/// A property string taken apart.
+/// A parsed property string.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Properties<'v> {
     values: Vec<(&'static str, &'v [u8])>,
@@ -52,7 +52,7 @@ impl<'v> Properties<'v> {
         self.values.iter().find(|(name, _)| *name == key).map(|(_, value)| *value)
     }
 
-    /// An option is set to something that Perl takes for true.
+    /// Whether an option is set to a value that Perl considers true.
     pub fn is_true(&self, key: &str) -> bool {
         self.get(key).is_some_and(is_true)
     }
@@ -81,8 +81,8 @@ impl<'v> Properties<'v> {
     }
 }
 
-/// Takes a property string apart and checks it; what is wrong is in the result, next to what could
-/// be read.
+/// Parses and validates a property string. The result holds the errors along with the values that
+/// could be parsed.
 pub(crate) fn parse<'v>(schema: &Schema, text: &'v [u8]) -> Properties<'v> {
     let mut found = Properties::default();
     let mut unknown = HashSet::new();
@@ -110,9 +110,9 @@ pub(crate) fn parse<'v>(schema: &Schema, text: &'v [u8]) -> Properties<'v> {
     found
 }
 
-/// A part without `=`. A first value of `0` does not count as one, for Perl.
-fn bare_part<'v>(schema: &Schema, found: &mut Properties<'v>, part: &'v [u8], doubled: bool) {
-    if doubled || found.is_true(schema.default_key) {
+/// Handles a part without `=`. To Perl, an earlier value of `0` counts as unset.
+fn bare_part<'v>(schema: &Schema, found: &mut Properties<'v>, part: &'v [u8], is_duplicate: bool) {
+    if is_duplicate || found.is_true(schema.default_key) {
         return found.complain(|| format!("a second {}: {}", schema.default_key, excerpt(part)));
     }
     found.set(schema.default_key, part);
@@ -134,7 +134,7 @@ fn option<'v>(
         None if LEGACY.contains(&key) => {
             return found.complain(|| format!("the legacy option {}", excerpt(key)));
         }
-        // Of whatever release: a blank before or behind the name is part of it.
+        // Invalid in every release. Whitespace around the name counts as part of it.
         None if !is_name(key) => {
             return found.complain(|| format!("no option is called `{}`", excerpt(key)));
         }
@@ -155,12 +155,12 @@ fn is_name(key: &[u8]) -> bool {
 const LEGACY: [&[u8]; 4] = [b"cyls", b"heads", b"secs", b"trans"];
 
 /// `PVE::JSONSchema::check_prop` for one value.
-fn accepts(of: ValueType, value: &[u8]) -> bool {
-    match of {
+fn accepts(value_type: ValueType, value: &[u8]) -> bool {
+    match value_type {
         ValueType::Alias(_) => true,
         ValueType::Boolean => matches!(value, b"0" | b"1"),
-        ValueType::Integer(least) => {
-            INTEGER.is_match(value) && least.is_none_or(|least| number(value) >= least)
+        ValueType::Integer(minimum) => {
+            INTEGER.is_match(value) && minimum.is_none_or(|minimum| number(value) >= minimum)
         }
         ValueType::Number => NUMBER.is_match(value),
         ValueType::Enum(words) => words.iter().any(|word| word.as_bytes() == value),
@@ -168,12 +168,12 @@ fn accepts(of: ValueType, value: &[u8]) -> bool {
     }
 }
 
-fn wanted(of: ValueType) -> String {
-    match of {
+fn wanted(value_type: ValueType) -> String {
+    match value_type {
         ValueType::Alias(option) => option.to_owned(),
         ValueType::Boolean => "a boolean".to_owned(),
         ValueType::Integer(None) => "an integer".to_owned(),
-        ValueType::Integer(Some(least)) => format!("an integer from {least} on"),
+        ValueType::Integer(Some(minimum)) => format!("an integer from {minimum} on"),
         ValueType::Number => "a number".to_owned(),
         ValueType::Enum(words) => format!("one of {}", words.join(", ")),
         ValueType::Valid(_, words) => words.to_owned(),
@@ -191,7 +191,7 @@ pub(crate) fn is_size(value: &[u8]) -> bool {
     SIZE.is_match(value)
 }
 
-/// An integer's size; one too long for the type is as good as endless.
+/// Parses a number for comparison with a minimum. Unparsable text becomes negative infinity.
 fn number(value: &[u8]) -> f64 {
     std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or(f64::NEG_INFINITY)
 }

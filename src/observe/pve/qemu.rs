@@ -1,6 +1,7 @@
-//! How Proxmox VE tells QEMU of a disk: since machine version 10.0 with `-blockdev`, which has no
-//! place for a keyring (`PVE::QemuServer`, `PVE::Storage::RBDPlugin::qemu_blockdev_options`);
-//! before, with `-drive`, which names it.
+//! The installed and running QEMU versions, and how Proxmox VE passes disks to QEMU. Since machine
+//! version 10.0 it uses `-blockdev`, which has no keyring option (`PVE::QemuServer`,
+//! `PVE::Storage::RBDPlugin::qemu_blockdev_options`). Before that it uses `-drive`, which names the
+//! keyring.
 
 use crate::observe::kernel::version;
 use crate::observe::pve::guest::Guest;
@@ -15,26 +16,26 @@ use std::time::Duration;
 /// The first machine version that is started with `-blockdev`.
 const BLOCKDEV: (u32, u32) = (10, 0);
 
-/// Where Debian's package manager keeps which release is installed.
+/// dpkg's database of installed packages.
 const INSTALLED: &str = "/var/lib/dpkg/status";
 
-/// A `monhost` line that leads QEMU to port 3300 alone.
+/// A `monhost` line that points QEMU only at port 3300.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct QemuPorts {
     /// The same line with port 6789 for each monitor.
     pub with_msgr1: String,
-    /// Whether QEMU is told of the disk with `-blockdev`; `None` if that is not known.
+    /// Whether the disk is passed to QEMU with `-blockdev`, or `None` if unknown.
     pub by_blockdev: Option<bool>,
 }
 
-/// Whether PVE passes a VM's disks with `-blockdev`, where `installed` is this node's QEMU. `None`:
-/// not known.
+/// Whether Proxmox VE passes a VM's disks with `-blockdev`, or `None` if unknown. `installed` is
+/// this node's QEMU version.
 pub fn by_blockdev(guest: &Guest, installed: &Reading<String>) -> Option<bool> {
     let pinned = guest.machine.as_deref().and_then(pinned);
     let version = match pinned {
         Some(version) => Some(version),
-        // PVE goes by when it was made, which is not read here.
+        // Proxmox VE uses the QEMU version that the VM was created with, which is not read here.
         None if guest.is_windows() => None,
         None => installed.known().and_then(|release| version::parse(release)),
     };
@@ -48,16 +49,16 @@ pub(super) fn pinned(machine: &str) -> Option<(u32, u32)> {
     rest.starts_with(|c: char| c.is_ascii_digit()).then(|| version::parse(rest))?
 }
 
-/// Versions of QEMU, as Proxmox VE packages them, in which a disk of librbd with an iothread may
-/// crash the VM when its client is put on the OSD blocklist. All packages of these versions may.
+/// QEMU versions, as packaged by Proxmox VE, in which a librbd disk with an iothread can crash the
+/// VM when its client is blocklisted. All package revisions of these versions are affected.
 const CRASHING: [&str; 2] = ["10.0.2", "10.1.2"];
-/// The first package that cannot.
+/// The first package version without that crash.
 pub const SAFE: &str = "10.2.1-1";
 
-/// How long a QEMU may take to say its version.
+/// The timeout for QEMU's reply to `query-version`.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// Whether a version (`10.0.2`) or a package's release (`10.0.2-4`) is one of those.
+/// Whether a version (`10.0.2`) or package version (`10.0.2-4`) can crash on blocklisting.
 pub fn may_crash(release: &str) -> bool {
     release.split('-').next().is_some_and(|version| CRASHING.contains(&version))
 }
@@ -69,7 +70,7 @@ pub fn has_librbd_and_iothread(command: &[u8]) -> bool {
     command.contains("iothread=iothread-") && is_of_librbd
 }
 
-/// The version of the QEMU that a VM runs in: the one that it was started with.
+/// Returns the version of a VM's running QEMU, which may differ from the installed one.
 pub fn running_version(root: &Root, vmid: u32) -> Result<String, Failure> {
     let answer = Qmp::connect(root, vmid, ANSWER)?.ask("query-version", json!({}))?;
     let number = |part: &str| answer["qemu"][part].as_u64();

@@ -1,8 +1,8 @@
-//! QMP, by which a running VM's QEMU is asked and told: the socket that Proxmox VE gives each VM
-//! (`PVE::QemuServer::Monitor`).
+//! A QMP client for querying and controlling a running VM's QEMU, over the socket that Proxmox VE
+//! creates for each VM (`PVE::QemuServer::Monitor`).
 //!
-//! QEMU talks to one client at a time, and Proxmox VE waits for its turn for a few seconds. So a
-//! connection is made for a few commands, and closed.
+//! QEMU serves one client at a time, and Proxmox VE only waits a few seconds for its turn. A
+//! connection is therefore used for a few commands and then closed.
 
 use crate::journal::permit::Permit;
 use crate::sys::reading::Failure;
@@ -16,39 +16,39 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The longest answer that is read; a VM with 30 disks answers with 100 KB.
+/// The maximum size of a reply, in bytes. A VM with 30 disks replies with 100 KB.
 const LONGEST: usize = 16 << 20;
-/// How often to try to connect.
+/// The interval between connection attempts.
 const POLL: Duration = Duration::from_millis(20);
 
 /// A change that QEMU makes. Only `act::permitted` may implement this.
 pub trait ByQemu {
-    /// Whether this command of QMP is a part of the change.
+    /// Whether this QMP command is part of the change.
     fn needs(&self, command: &str) -> bool;
 }
 
 /// A connection to a VM's QEMU.
 pub struct Qmp {
     stream: UnixStream,
-    /// What was read and is not a whole line yet.
+    /// Received bytes that do not form a complete line yet.
     rest: Vec<u8>,
-    /// Nothing is waited for beyond this.
+    /// The deadline for everything on this connection.
     end: Instant,
 }
 
 impl Qmp {
-    /// Connects within `limit`, which is also the time for all that is asked.
+    /// Connects to a VM's QEMU. `limit` covers both the connection and all commands sent over it.
     ///
     /// # Errors
-    /// There is no such socket, or QEMU does not answer: another client has it, or QEMU waits for a
-    /// disk.
+    /// Fails if the socket is missing, or if QEMU does not respond because it is serving another
+    /// client or is blocked on a disk.
     pub fn connect(root: &Root, vmid: u32, limit: Duration) -> Result<Self, Failure> {
         let what = || format!("ask QEMU of guest {vmid}");
         let path = root.path(format!("/var/run/qemu-server/{vmid}.qmp"));
         let end = Instant::now() + limit;
         let stream = loop {
             match connect_now(&path) {
-                // Others wait for QEMU already.
+                // The listen backlog is full.
                 Err(Errno::EAGAIN) if Instant::now() < end => std::thread::sleep(POLL),
                 Err(Errno::EAGAIN) => return Err(no_answer(what())),
                 connected => {
@@ -63,27 +63,27 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Asks QEMU something, and returns its answer.
+    /// Runs a read-only command and returns its result.
     ///
     /// # Errors
-    /// QEMU refuses to answer, in its own words, or does not answer in time.
-    pub fn ask(&mut self, question: &str, arguments: Value) -> Result<Value, Failure> {
-        let only_reads = question.starts_with("query-")
-            || matches!(question, "qom-get" | "x-debug-query-block-graph");
-        if !only_reads {
+    /// Fails if the command is not read-only, or if QEMU returns an error or times out.
+    pub fn ask(&mut self, command: &str, arguments: Value) -> Result<Value, Failure> {
+        let is_read_only = command.starts_with("query-")
+            || matches!(command, "qom-get" | "x-debug-query-block-graph");
+        if !is_read_only {
             return Err(Failure::new(
-                format!("run QEMU's command {question}"),
+                format!("run QEMU's command {command}"),
                 "it is no question",
             ));
         }
-        self.execute(question, arguments)
+        self.execute(command, arguments)
     }
 
-    /// Has QEMU make a part of the change that the permit names.
+    /// Runs a command that is part of the permitted change.
     ///
     /// # Errors
-    /// QEMU refuses it, in its own words, or does not answer in time: then it may have been carried
-    /// out or not.
+    /// Fails if QEMU returns an error or times out. After a timeout, the command may or may not
+    /// have been carried out.
     pub fn change(
         &mut self,
         permit: &Permit<impl ByQemu>,
@@ -97,7 +97,7 @@ impl Qmp {
         self.execute(command, arguments)
     }
 
-    /// Gives a command and returns what it returns. Events are passed over.
+    /// Sends a command and returns its result, skipping events.
     fn execute(&mut self, command: &str, arguments: Value) -> Result<Value, Failure> {
         let what = format!("run QEMU's command {command}");
         let line = json!({ "execute": command, "arguments": arguments }).to_string() + "\n";
@@ -110,8 +110,8 @@ impl Qmp {
             if let Some(value) = answer.get_mut("return") {
                 return Ok(value.take());
             }
-            if let Some(words) = answer["error"]["desc"].as_str() {
-                return Err(Failure::new(what, words));
+            if let Some(description) = answer["error"]["desc"].as_str() {
+                return Err(Failure::new(what, description));
             }
         }
     }
@@ -121,7 +121,7 @@ impl Qmp {
         if left.is_zero() { Err(no_answer(what)) } else { Ok(left) }
     }
 
-    /// One line of QEMU's, which is one JSON object.
+    /// Reads one line, which is one JSON object.
     fn line(&mut self, what: &str) -> Result<Value, Failure> {
         loop {
             if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
@@ -146,7 +146,8 @@ impl Qmp {
     }
 }
 
-/// Connects, or ends with EAGAIN where that would have to wait: it could not be ended.
+/// Connects without blocking, because a blocked `connect` could not be cancelled. Fails with EAGAIN
+/// if it would block.
 fn connect_now(path: &Path) -> Result<UnixStream, Errno> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
@@ -172,7 +173,7 @@ mod tests {
         let (_directory, root) = tree(&[("/var/run/qemu-server/x", "")]);
         let path = root.path("/var/run/qemu-server/516.qmp");
         let _hangs = UnixListener::bind(&path).unwrap();
-        // Until no more may wait.
+        // Fill the listen backlog.
         let waiting: Vec<UnixStream> = std::iter::from_fn(|| connect_now(&path).ok()).collect();
         assert!(!waiting.is_empty());
         let failure = Qmp::connect(&root, 516, Duration::from_millis(100)).err().unwrap();
@@ -193,7 +194,7 @@ mod tests {
                 }
                 stream.write_all(format!("{answer}\r\n").as_bytes()).unwrap();
             }
-            // It keeps the connection, and says no more.
+            // It keeps the connection open and sends nothing more.
             commands.for_each(drop);
         });
         (directory, root)

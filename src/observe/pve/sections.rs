@@ -1,17 +1,17 @@
-//! Proxmox VE's section files, read as `PVE::SectionConfig` does: storage.cfg, HA's rules, groups
-//! and resources, mappings of devices, replication jobs.
+//! Parses Proxmox VE's section config files like `PVE::SectionConfig`: storage.cfg, HA rules,
+//! groups and resources, resource mappings and replication jobs.
 //!
-//! Only an empty line ends a section. So after a line of blanks, or with the line ends of Windows,
-//! the next header is a property that is ignored, and the next section's properties belong to the
-//! one before.
+//! Only an empty line ends a section. After a whitespace-only line, or with Windows line endings,
+//! the next header is therefore ignored as an invalid property, and that section's properties are
+//! added to the previous one.
 
 use super::perl::{is_blank, is_true, lossy, split_list, trim_end, trim_start};
 
-/// A section as it stands in its file.
+/// A section with its body lines still unparsed.
 pub(crate) struct Block<'a> {
     /// The number of its header's line, from 1.
     pub line: usize,
-    /// What stands before the colon, in small letters; empty where the file's headers have no type.
+    /// The type before the colon, in lowercase. Empty if the file's headers have no type.
     pub kind: String,
     pub id: &'a [u8],
     /// The lines below the header, with their numbers.
@@ -21,7 +21,8 @@ pub(crate) struct Block<'a> {
 /// Reads a header: the section's type and its id.
 type ReadHeader = fn(&[u8]) -> Option<(String, &[u8])>;
 
-/// The sections of a file. `ignored` is given the lines outside of them, which Proxmox VE ignores.
+/// Splits a file into sections. `ignored` is called for each line outside a section, which Proxmox
+/// VE ignores.
 pub(crate) fn blocks<'a>(
     bytes: &'a [u8],
     header: ReadHeader,
@@ -43,13 +44,13 @@ pub(crate) fn blocks<'a>(
     blocks
 }
 
-/// A section ends at a line that is false to Perl: an empty one, or `0`. One of blanks does not end
-/// it.
+/// Whether a line ends a section, which it does if Perl considers it false: empty or `0`. A
+/// whitespace-only line does not.
 fn ends_section(line: &[u8]) -> bool {
     !is_true(line)
 }
 
-/// `id` at the beginning of the line and nothing else, as mappings have it.
+/// Parses a header that is only an unindented `id`, as in mapping files.
 fn bare(line: &[u8]) -> Option<(String, &[u8])> {
     let line = trim_end(line);
     (!line.is_empty() && !line.iter().any(|&byte| is_blank(byte))).then(|| (String::new(), line))
@@ -61,7 +62,7 @@ pub(crate) fn typed(line: &[u8]) -> Option<(String, &[u8])> {
     let word = line.iter().position(|&byte| is_blank(byte)).unwrap_or(line.len());
     let rest = trim_start(&line[word..]);
     let (kind, id) = if rest.is_empty() {
-        // `type:id` without a blank: the last colon with something behind it cuts.
+        // `type:id` without a space: split at the last colon that has text after it.
         let colon = line[..line.len().saturating_sub(1)].iter().rposition(|&byte| byte == b':')?;
         (&line[..colon], &line[colon + 1..])
     } else {
@@ -71,7 +72,7 @@ pub(crate) fn typed(line: &[u8]) -> Option<(String, &[u8])> {
     (one_word && !kind.is_empty()).then(|| (lossy(kind).to_ascii_lowercase(), id))
 }
 
-/// A section's property: its name, and its value if it has one. The line must begin with a blank.
+/// Parses a property line into its name and optional value. The line must be indented.
 pub(crate) fn property(line: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
     let text = trim_end(trim_start(line));
     if text.is_empty() || !line.first().copied().is_some_and(is_blank) {
@@ -85,25 +86,26 @@ pub(crate) fn property(line: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
 /// A section of a file whose properties are not checked one by one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Section {
-    /// What stands before the colon; empty where the file's headers have no type.
+    /// The type before the colon. Empty if the file's headers have no type.
     pub kind: String,
     pub id: String,
-    /// In the file's order, doubled ones too: a mapping has one `map` for each node.
+    /// In file order, including duplicates: a mapping has one `map` for each node.
     properties: Vec<(String, String)>,
 }
 
 impl Section {
-    /// A property's value; of a doubled one the first.
+    /// Returns a property's value, or the first one if it is repeated.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.all(name).next()
     }
 
-    /// Every value of a property that is a list of lines.
+    /// Returns every value of a repeated property.
     pub fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.properties.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// A boolean; alone on its line it is true. Any other value than 0 and 1 is dropped, `yes` too.
+    /// Returns a boolean property. Without a value it is true. Values other than 0 and 1 are
+    /// ignored, even `yes`.
     pub fn boolean(&self, name: &str) -> Option<bool> {
         self.all(name).find_map(|value| match value {
             "" | "1" => Some(true),
@@ -119,8 +121,8 @@ impl Section {
     }
 }
 
-/// The lines of a file that were meant to begin a section of one of these types, and that Proxmox
-/// VE takes for a line of the section before: with their numbers, and that section.
+/// Finds headers of these types that Proxmox VE reads as part of the previous section. Returns the
+/// line number, the header and the previous section for each.
 pub(crate) fn swallowed(text: &str, kinds: &[&str]) -> Vec<(usize, String, String)> {
     let mut found = Vec::new();
     for block in blocks(text.as_bytes(), typed, |_, _| ()) {
@@ -135,7 +137,7 @@ pub(crate) fn swallowed(text: &str, kinds: &[&str]) -> Vec<(usize, String, Strin
     found
 }
 
-/// The sections of a file whose headers have types; of several with one id the last counts.
+/// Parses a file with typed headers. If a section is duplicated, the last one wins.
 pub(crate) fn sections(text: &str) -> Vec<Section> {
     read_sections(text, typed)
 }
@@ -175,14 +177,14 @@ mod tests {
         assert_eq!((gpu.all("map").count(), gpu.boolean("mdev")), (2, Some(true)));
     }
 
-    /// As `PVE::SectionConfig` of pve-common 9.1 answers.
+    /// The expected results come from `PVE::SectionConfig` in pve-common 9.1.
     #[test]
     fn what_proxmox_ve_drops_is_dropped() {
         let ids = |text: &str| {
             sections(text).iter().map(|section| section.id.clone()).collect::<Vec<_>>()
         };
         for text in [
-            // A line of blanks ends nothing, nor does one of Windows.
+            // Neither a whitespace-only line nor an empty CRLF line ends a section.
             "a: one\n\tx 1\n  \na: two\n\ty 1\n",
             "a: one\r\n\tx 1\r\n\r\na: two\r\n",
             "a: one\n\tx 1\na: two\n",

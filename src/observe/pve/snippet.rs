@@ -1,8 +1,8 @@
-//! Files on storages that a guest's start needs: hookscripts, which Proxmox VE calls, snippets of
-//! cloud-init, and ISO images.
+//! Checks the files that a guest's start needs: hookscripts, cloud-init snippets, ISO images,
+//! file-based disks and firmware.
 //!
-//! `PVE::GuestHelpers::check_hookscript`, which PVE asks when a hookscript is set and again before
-//! every call.
+//! The hookscript checks follow `PVE::GuestHelpers::check_hookscript`, which Proxmox VE runs when a
+//! hookscript is set and again before every call.
 
 use super::firmware;
 use super::guest::Guest;
@@ -24,11 +24,10 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// How long a file may take to be looked at: it may be on a file server that is gone.
+/// The timeout for checking a file, which may be on an unreachable file server.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A file on a storage that the guest's config names and that Proxmox VE will not take, or of which
-/// that could not be found out.
+/// A file named in the guest's config that Proxmox VE will reject, or that could not be checked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SnippetFacts {
@@ -36,15 +35,15 @@ pub struct SnippetFacts {
     pub option: String,
     /// The file as the config names it: `local:snippets/x`.
     pub volid: String,
-    /// Why Proxmox VE refuses it, in its words, with the file.
+    /// Proxmox VE's error message, with the file's path.
     pub refused: Reading<String>,
 }
 
-/// The option of the hookscript that another one calls, in [`SnippetFacts::option`].
+/// The value of [`SnippetFacts::option`] for a chained hookscript.
 pub const EARLIER: &str = "earlier hookscript";
 
-/// The files that make a guest's start fail, and those that cannot be checked. `earlier` is the
-/// script that the guest's hookscript calls.
+/// Returns the files that make a guest's start fail, and those that cannot be checked. `earlier` is
+/// the chained hookscript.
 pub fn check_snippets(
     root: &Root,
     storages: &StorageConfig,
@@ -61,9 +60,9 @@ pub fn check_snippets(
     let parts = guest.cicustom.iter();
     let parts = parts.filter_map(|(part, id)| refused(&format!("cicustom {part}"), id, cicustom));
     let isos = guest.isos.iter().filter_map(|(key, volid)| refused(key, volid, iso));
-    // A storage that is switched off, or not on this node, has a finding of its own.
-    let is_open = |key: &str| !guest.refusals.iter().any(|refusal| refusal.key == key);
-    let files = guest.files.iter().filter(|(key, _)| is_open(key));
+    // A storage that is disabled, or not on this node, has a finding of its own.
+    let is_not_refused = |key: &str| !guest.refusals.iter().any(|refusal| refusal.key == key);
+    let files = guest.files.iter().filter(|(key, _)| is_not_refused(key));
     let files = files.filter_map(|(key, volid)| refused(key, volid, disk));
     let files = files.filter(|file| file.refused.known().is_some());
     let firmware = guest.firmware.iter().filter_map(|path| missing_firmware(root, path));
@@ -81,7 +80,7 @@ fn missing_firmware(root: &Root, path: &str) -> Option<SnippetFacts> {
     Some(SnippetFacts { option: FIRMWARE.to_owned(), volid: path.to_owned(), refused })
 }
 
-/// Like [`check`], but what is not known is no refusal.
+/// Like [`check`], but reports a file that cannot be checked as unknown instead of refused.
 fn hookscript(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
     let path = file(storages, volid)?;
     let why = match stat(root, &path).map_err(Reading::Unknown)? {
@@ -92,7 +91,7 @@ fn hookscript(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), 
     Err(Reading::Known(format!("script '{}' {why} ({path})", excerpt(volid.as_bytes()))))
 }
 
-/// Why Proxmox VE does not call a file. To root any x bit will do.
+/// Returns why Proxmox VE cannot execute a file. For root, any execute bit is enough.
 fn not_called(file: &Path, meta: &Metadata) -> Option<String> {
     if !meta.is_file() {
         return None;
@@ -101,8 +100,8 @@ fn not_called(file: &Path, meta: &Metadata) -> Option<String> {
     if executable { cannot_run(file) } else { Some("is not executable".to_owned()) }
 }
 
-/// Why the kernel runs no script that is there and executable; Proxmox VE then says "No such file
-/// or directory" or "Permission denied".
+/// Returns why the kernel cannot run a script that exists and is executable. Proxmox VE only
+/// reports "No such file or directory" or "Permission denied" in these cases.
 fn cannot_run(script: &Path) -> Option<String> {
     let mut first = Vec::new();
     let file = std::fs::File::open(script).ok()?;
@@ -133,8 +132,8 @@ fn cicustom(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Re
     is_there(root, storages, volid, &file(storages, volid)?)
 }
 
-/// `PVE::Storage::Plugin::activate_volume` refuses a start for an ISO image that is not there. One
-/// on a storage that is not known, or cannot hold it, is not looked for.
+/// Checks that an ISO image exists, because `PVE::Storage::Plugin::activate_volume` fails the start
+/// otherwise. Skips storages that are unknown or cannot hold ISO images.
 fn iso(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
     let path = volid.split_once(":iso/").and_then(|(storage, name)| {
         Some(format!("{}/{name}", storages.others.get(storage)?.isos.as_deref()?))
@@ -142,9 +141,9 @@ fn iso(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading
     path.map_or(Ok(()), |path| is_there(root, storages, volid, &path))
 }
 
-/// `PVE::Storage::activate_volumes` refuses a start for a disk that is not there, and for a storage
-/// below a mount point at which nothing is mounted. What is on a server that does not answer is not
-/// known.
+/// Checks a file-based disk. `PVE::Storage::activate_volumes` fails the start if the disk is
+/// missing or the storage's mount point is not mounted. The result is unknown if the file server
+/// does not respond.
 fn disk(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
     let found = volid.split_once(':').and_then(|(id, name)| {
         let storage = storages.others.get(id)?;
@@ -167,8 +166,7 @@ fn disk(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Readin
     }
 }
 
-/// Whether something is mounted at a directory, also where links lead to it; `None` where that is
-/// not known.
+/// Whether a directory is a mount point, following symlinks. Returns `None` if unknown.
 fn is_mounted(root: &Root, directory: &str) -> Option<bool> {
     let mounts = Mounts::read(root)?;
     if mounts.has(directory) {
@@ -179,15 +177,16 @@ fn is_mounted(root: &Root, directory: &str) -> Option<bool> {
     }
     match std::fs::canonicalize(root.path(directory)) {
         Ok(real) => {
-            let whole = std::fs::canonicalize(root.path("/")).ok()?;
-            let real = Path::new("/").join(real.strip_prefix(whole).ok()?);
+            let real_root = std::fs::canonicalize(root.path("/")).ok()?;
+            let real = Path::new("/").join(real.strip_prefix(real_root).ok()?);
             Some(mounts.has(real.to_str()?))
         }
         Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
     }
 }
 
-/// Whether a volume's file is there, or would be once Proxmox VE has mounted its storage.
+/// Checks that a volume's file exists. The result is unknown if Proxmox VE has yet to mount its
+/// storage.
 fn is_there(
     root: &Root,
     storages: &StorageConfig,
@@ -200,7 +199,7 @@ fn is_there(
     }
     let storage = volid.split_once(':').and_then(|(storage, _)| storages.others.get(storage));
     let is_mounted = || Mounts::read(root).is_some_and(|mounts| mounts.is_remote(path));
-    // What lies in the directory while nothing is mounted there is not the storage's.
+    // While the storage is not mounted, the directory says nothing about its contents.
     if storage.is_some_and(OtherStorage::is_mounted_by_pve) && !is_mounted() {
         let why = "the storage is not mounted; Proxmox VE mounts it at the start";
         return Err(Reading::Unknown(Failure::new(format!("look at {path}"), why)));
@@ -208,7 +207,8 @@ fn is_there(
     Err(Reading::Known(format!("volume '{}' does not exist ({path})", excerpt(volid.as_bytes()))))
 }
 
-/// The snippet's file, or what [`path`] says. What is on a plugin's storage is not known.
+/// Returns the snippet's file, or the error from [`path`]. The result is unknown for a third-party
+/// plugin's storage.
 fn file(storages: &StorageConfig, volid: &str) -> Result<String, Reading<String>> {
     path(storages, volid).map_err(|why| match parse(volid) {
         Some((storage, _)) if storages.foreign.contains_key(storage) => {
@@ -220,17 +220,17 @@ fn file(storages: &StorageConfig, volid: &str) -> Result<String, Reading<String>
 
 struct FoundFile {
     file: bool,
-    /// Why Proxmox VE does not call it all the same.
+    /// Why Proxmox VE cannot execute it even though it exists.
     not_called: Option<String>,
 }
 
-/// Whether something is at a path; not known where a file server does not answer.
+/// Whether a path exists. Unknown if its file server does not respond.
 pub fn exists(root: &Root, path: &str) -> Reading<bool> {
     stat(root, path).map(|found| found.is_some()).into()
 }
 
-/// Fails if a file server does not answer. It is another program that asks: one that waits for such
-/// a server may not end before the server answers.
+/// Fails if the path's file server does not respond. The probe runs in a child process, because a
+/// process that is blocked on such a server may be unable to exit.
 fn ask_server(root: &Root, path: &str) -> Result<(), Failure> {
     let real = root.path(path);
     let ls = Command::new("ls").args(["-d", "--"]).args([real.as_os_str()]).deadline(PATIENCE);
@@ -242,23 +242,23 @@ fn ask_server(root: &Root, path: &str) -> Result<(), Failure> {
     }
 }
 
-/// What is at a path, within [`PATIENCE`]; `None` if nothing is.
+/// Stats a path, with [`PATIENCE`] as the timeout. Returns `None` if it does not exist.
 fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
     if Mounts::read(root).is_some_and(|mounts| mounts.is_remote(path)) {
         ask_server(root, path)?;
     }
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let real = root.path(path);
     let look = move || {
         let found = |meta: Metadata| FoundFile {
             file: meta.is_file(),
             not_called: not_called(&real, &meta),
         };
-        let _ = tell.send(std::fs::metadata(&real).map(found));
+        let _ = sender.send(std::fs::metadata(&real).map(found));
     };
     let what = || format!("look at {path}");
     std::thread::Builder::new().spawn(look).map_err(|error| Failure::io(what(), &error))?;
-    match told.recv_timeout(PATIENCE) {
+    match receiver.recv_timeout(PATIENCE) {
         Ok(Ok(found)) => Ok(Some(found)),
         Ok(Err(error)) => match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(None),
@@ -270,7 +270,7 @@ fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
     }
 }
 
-/// A snippet's volume id taken apart: its storage, and its file's name (`^snippets/([^/]+)$`).
+/// Splits a snippet's volume ID into its storage and file name (`^snippets/([^/]+)$`).
 pub fn parse(volid: &str) -> Option<(&str, &str)> {
     let (storage, volume) = split_volid(volid.as_bytes())?;
     let name = std::str::from_utf8(volume).ok()?.strip_prefix("snippets/")?;
@@ -278,8 +278,8 @@ pub fn parse(volid: &str) -> Option<(&str, &str)> {
     plain.then_some((storage, name))
 }
 
-/// The file of a snippet, as PVE names it, or why there is none. The storage need not be enabled or
-/// mounted: PVE does not look.
+/// Returns a snippet's path as Proxmox VE resolves it, or why it has none. Proxmox VE does not
+/// check whether the storage is enabled or mounted.
 pub fn path(storages: &StorageConfig, volid: &str) -> Result<String, String> {
     let Some((storage, name)) = parse(volid) else {
         return Err(format!("'{}' is not in the snippets directory", excerpt(volid.as_bytes())));
@@ -297,7 +297,7 @@ pub fn path(storages: &StorageConfig, volid: &str) -> Result<String, String> {
     })
 }
 
-/// PVE's own checks of a hookscript's file, in its words.
+/// Runs Proxmox VE's checks on a hookscript's file, with the same error messages.
 pub fn check(root: &Root, path: &str, volid: &str) -> Result<(), String> {
     let file = root.path(path);
     let why = match std::fs::metadata(&file) {

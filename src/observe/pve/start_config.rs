@@ -12,12 +12,12 @@ use crate::sys::root::Root;
 /// The start for which a guest's config is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhichStart {
-    /// One that Proxmox VE has not begun. It will apply pending changes, unless it resumes a VM.
+    /// A start that has not begun yet. It will apply pending changes, unless it resumes a VM.
     Next,
-    /// The one that has called the hook, or that the guest runs from. What is still pending does
-    /// not count: Proxmox VE could not apply it, or the VM is resumed or migrated.
+    /// The start that called the hook, or that the guest is running from. Changes still pending are
+    /// ignored: Proxmox VE could not apply them, or the VM is being resumed or migrated.
     Begun,
-    /// The same at the end of a rollback, which loads the VM's memory from the snapshot.
+    /// Like `Begun`, but at the end of a rollback, which loads the VM's memory from the snapshot.
     Rollback,
 }
 
@@ -31,7 +31,7 @@ impl WhichStart {
     }
 }
 
-/// Returns the settings that this start goes by.
+/// Returns the settings in effect for this start.
 pub fn start_config(kind: Kind, config: &GuestConfig, start: WhichStart) -> GuestSection {
     let of_vm = |key| config.main.setting(kind, key).filter(|_| kind == Kind::Qemu);
     let resumes = of_vm("lock") == Some(b"suspended") || of_vm("vmstate").is_some();
@@ -56,7 +56,7 @@ pub fn start_config(kind: Kind, config: &GuestConfig, start: WhichStart) -> Gues
     main
 }
 
-/// The section of a snapshot; of two with one name the last counts.
+/// Returns a snapshot's section. If the name is duplicated, the last one wins.
 fn snapshot<'c>(config: &'c GuestConfig, name: &[u8]) -> Option<&'c GuestSection> {
     config.others.iter().rfind(
         |section| matches!(&section.kind, SectionKind::Snapshot(own) if own.as_bytes() == name),

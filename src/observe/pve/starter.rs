@@ -1,5 +1,5 @@
-//! What has Proxmox VE start a guest: a person, who sees a refusal and can try again, or a program
-//! that tries once. The processes above the hookscript say it by their titles.
+//! Determines what triggered a guest's start: a person, who sees a refusal and can retry, or a
+//! program that tries only once. The titles of the hookscript's ancestor processes show which.
 //!
 //! Facts: `PVE::API2::Nodes` (`startall`), `PVE::RESTEnvironment::fork_worker`,
 //! `PVE::HA::Resources::PVEVM`, `PVE::VZDump::QemuServer`, `PVE::CLI::qm` (`cleanup`, which
@@ -16,11 +16,11 @@ pub const BULK_START: &str = "rbd-preflight-bulk-start.service";
 /// Set in that unit. Proxmox VE passes it on to each hookscript.
 pub const DEFERRED: &str = "RBD_PREFLIGHT_DEFERRED_START";
 
-/// More processes than this are never above a hookscript.
+/// The maximum number of ancestor processes to examine. A hookscript never has more.
 const MOST: usize = 16;
 
-/// Returns who starts the guest, seen from a process that Proxmox VE has called for it. What cannot
-/// be read is a person's: that is how a start by hand looks.
+/// Returns what is starting the guest, as seen from a process that Proxmox VE called for that
+/// start. Unreadable processes count as a manual start, because they look the same.
 pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
     if std::env::var_os(DEFERRED).is_some() {
         return Starter::Deferred;
@@ -37,14 +37,14 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
     if is_managed { Starter::Program } else { Starter::Person }
 }
 
-/// A process and those above it.
+/// Returns a process and its ancestors.
 pub fn above(root: &Root, pid: u32) -> impl Iterator<Item = u32> {
     let parent = |pid: &u32| Some(ProcessStat::read(root, *pid).ok()??.parent);
     let above = std::iter::successors(Some(pid), parent);
     above.take_while(|pid| *pid > 1).take(MOST)
 }
 
-/// Returns who asked for a start of many guests, by the service that its task belongs to.
+/// Returns what triggered a bulk start, based on the cgroup of its task.
 pub fn bulk_starter(root: &Root, pid: u32) -> Starter {
     let group = root.read_text(format!("/proc/{pid}/cgroup")).ok().flatten().unwrap_or_default();
     if group.contains(BULK_START) {
@@ -57,7 +57,7 @@ pub fn bulk_starter(root: &Root, pid: u32) -> Starter {
     }
 }
 
-/// The program that a process of this title is, if it starts guests.
+/// Classifies a process by its title, if it is a program that starts guests.
 fn program(title: &str) -> Option<Starter> {
     if let Some(upid) = title.strip_prefix("task UPID:") {
         return match upid.split(':').nth(4) {
@@ -68,7 +68,7 @@ fn program(title: &str) -> Option<Starter> {
     }
     let mut words = title.split(' ').map(|word| word.rsplit('/').next().unwrap_or(word));
     let has = |wanted: &str| title.split(' ').any(|word| word == wanted);
-    // A service of 5d89296 starts guests itself until an upgrade has restarted it.
+    // The service from commit 5d89296 starts guests itself until an upgrade restarts it.
     let (is_cleanup, is_old_service) = (has("cleanup"), has("--at-boot"));
     let is_program = words.any(|word| {
         word == "pve-ha-lrm"
@@ -84,7 +84,7 @@ mod tests {
     use crate::observe::pve::{put, tree};
     use crate::sys::procfs::stat_text;
 
-    /// The starter where these processes are above the hookscript, the nearest first.
+    /// Returns the starter for a hookscript with these ancestors, nearest first.
     fn below(titles: &[&str]) -> Starter {
         let (_directory, root) = tree::<&str>(&[]);
         for (pid, title) in (100..).zip(titles) {

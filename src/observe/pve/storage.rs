@@ -1,4 +1,4 @@
-//! storage.cfg, read as PVE reads it.
+//! Parses storage.cfg the same way Proxmox VE does.
 
 use super::hosts::{host_and_port, is_node_name, is_server};
 use super::perl::{
@@ -14,7 +14,7 @@ use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// An rbd section of storage.cfg, as PVE holds it after its checks.
+/// An rbd section of storage.cfg, after Proxmox VE's validation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RbdStorage {
@@ -28,16 +28,16 @@ pub struct RbdStorage {
     pub data_pool: Option<String>,
     /// `krbd 1`: the kernel opens VMs' disks too, not only containers'.
     pub krbd: bool,
-    /// The Ceph user without `client.`; PVE takes `admin` where it is absent.
+    /// The Ceph user without `client.`. Proxmox VE defaults to `admin`.
     pub username: Option<String>,
-    /// The `monhost` line; where it is absent the cluster is PVE's own.
+    /// The `monhost` line. Without it, the storage uses Proxmox VE's own Ceph cluster.
     pub monhost: Option<String>,
-    /// A `monhost` line that PVE ignores; only where none is left that it takes.
+    /// A `monhost` line that Proxmox VE ignores. Only set if there is no valid one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub monhost_dropped: Option<DroppedLine>,
-    /// Kinds of volume it may hold.
+    /// The allowed content types.
     pub content: Vec<String>,
-    /// Nodes it is on; `None` is all of them.
+    /// The nodes it is restricted to. `None` means all nodes.
     pub nodes: Option<Vec<String>>,
     /// The storage is switched off (`disable`).
     pub disabled: bool,
@@ -49,38 +49,38 @@ pub struct RbdStorage {
 pub struct DroppedLine {
     /// Its number, from 1.
     pub line: usize,
-    /// What stands in the line after the key.
+    /// The text after the key.
     pub text: String,
 }
 
-/// What storage.cfg holds after PVE's checks.
+/// The contents of storage.cfg after Proxmox VE's validation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageConfig {
     /// The rbd sections, sorted by id.
     pub rbd: Vec<RbdStorage>,
-    /// The other storages of the types that PVE itself has, by id.
+    /// The other storages of built-in types, by ID.
     pub others: BTreeMap<String, OtherStorage>,
-    /// Ids of sections of a type that PVE itself does not have, with the type: a plugin may know
+    /// The type of each storage whose type is not built in, by ID. A third-party plugin may provide
     /// it.
     pub foreign: BTreeMap<String, String>,
-    /// Ids of sections that PVE skips because a byte order mark stands before their header.
+    /// The IDs of sections that Proxmox VE skips because a byte order mark precedes their header.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub behind_mark: BTreeSet<String>,
-    /// What is odd or dropped.
+    /// Anomalies and ignored lines.
     pub notes: Vec<Note>,
 }
 
-/// A storage that is not rbd: only what decides whether PVE starts a guest on it.
+/// A non-RBD storage, with only the settings that affect whether a guest can start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OtherStorage {
     /// Its type: `dir`, `lvmthin`, …
     #[serde(rename = "type")]
     pub storage_type: String,
-    /// Kinds of volume it may hold.
+    /// The allowed content types.
     pub content: Vec<String>,
-    /// Nodes it is on; `None` is all of them.
+    /// The nodes it is restricted to. `None` means all nodes.
     pub nodes: Option<Vec<String>>,
     /// The storage is switched off (`disable`).
     pub disabled: bool,
@@ -94,13 +94,13 @@ pub struct OtherStorage {
     /// The directory of its disks, likewise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub images: Option<String>,
-    /// The directory at which something has to be mounted (`is_mountpoint`).
+    /// The directory that has to be a mount point (`is_mountpoint`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mount_point: Option<String>,
-    /// Every node reaches the same volumes: by its type, or because its section says `shared`.
+    /// All nodes see the same volumes, because of its type or its `shared` flag.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
-    /// Where its files are, if it is a directory that is laid out as PVE does it by itself.
+    /// Its path, if it is a directory storage with the default layout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
     /// Its server, if it is an NFS or CIFS share.
@@ -114,13 +114,13 @@ pub struct OtherStorage {
 pub struct FileServer {
     /// Its name or address.
     pub host: String,
-    /// The TCP ports at which Proxmox VE may find it online.
+    /// The TCP ports that Proxmox VE's online check may use.
     pub ports: Vec<u16>,
 }
 
 impl FileServer {
-    /// `check_connection` of NFS asks the portmapper or NFS's own port, that of CIFS runs
-    /// `smbclient`. A share whose `options` name a TCP port is of no use without that one.
+    /// The NFS plugin's `check_connection` contacts the portmapper or the NFS port, and the CIFS
+    /// plugin's runs `smbclient`. If `options` sets a TCP port, only that port matters.
     fn of(storage_type: &str, host: &str, options: &str) -> Option<Self> {
         let usual = match storage_type {
             "nfs" => [2049, 111],
@@ -128,13 +128,13 @@ impl FileServer {
             _ => return None,
         };
         let is_tcp = !options.contains("rdma") && !options.contains("udp");
-        let named = options.split(',').find_map(|it| it.strip_prefix("port=")?.parse().ok());
+        let named = options.split(',').find_map(|option| option.strip_prefix("port=")?.parse().ok());
         let ports = named.filter(|port| is_tcp && *port != 0).map_or(usual.into(), |it| vec![it]);
         Some(Self { host: host.trim_matches(['[', ']']).to_owned(), ports })
     }
 }
 
-/// What decides whether a volume of a storage may be used, for every type of storage alike.
+/// The settings, common to all storage types, that decide whether a volume may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StorageRules<'a> {
     pub storage_type: &'a str,
@@ -144,23 +144,24 @@ pub struct StorageRules<'a> {
 }
 
 impl RbdStorage {
-    /// It can be used on this node.
+    /// Whether it is enabled and available on this node.
     pub fn is_on(&self, node: &str) -> bool {
         !self.disabled
             && self.nodes.as_ref().is_none_or(|nodes| nodes.iter().any(|name| name == node))
     }
 }
 
-/// Types of storage that Proxmox VE mounts by itself when a volume of theirs is used.
+/// The storage types that Proxmox VE mounts automatically when one of their volumes is used.
 const MOUNTED: [&str; 3] = ["nfs", "cifs", "cephfs"];
 
 impl OtherStorage {
-    /// Proxmox VE mounts it by itself.
+    /// Whether Proxmox VE mounts it automatically.
     pub fn is_mounted_by_pve(&self) -> bool {
         MOUNTED.contains(&self.storage_type.as_str())
     }
 
-    /// Its files are on a file server, or below a mount point.
+    /// Whether it can be unavailable, because its files are on a file server or below a mount
+    /// point.
     pub fn may_be_away(&self) -> bool {
         self.is_mounted_by_pve() || self.mount_point.is_some()
     }
@@ -176,19 +177,19 @@ impl StorageConfig {
     pub fn rules(&self, id: &str) -> Option<StorageRules<'_>> {
         let (storage_type, content, nodes, disabled) = match (self.rbd(id), self.others.get(id)) {
             (Some(rbd), _) => ("rbd", &rbd.content, &rbd.nodes, rbd.disabled),
-            (None, Some(it)) => (&*it.storage_type, &it.content, &it.nodes, it.disabled),
+            (None, Some(other)) => (&*other.storage_type, &other.content, &other.nodes, other.disabled),
             (None, None) => return None,
         };
         Some(StorageRules { storage_type, content, nodes: nodes.as_deref(), disabled })
     }
 }
 
-/// The types of guests' volumes, each with the older word for all volumes of such guests. `content`
-/// may name them from the release of [`WITH_TYPES`] on; an earlier one ignores a line that does.
+/// The guest volume types, each with the legacy content type that covers it. `content` may list
+/// them from API version [`WITH_TYPES`] on. Earlier versions ignore a line that does.
 const TYPED: [(&str, &str); 3] =
     [("vm-vol", "images"), ("vm-state", "images"), ("ct-vol", "rootdir")];
 
-/// The first version of PVE's storage API that knows them, that of Proxmox VE 9.3.
+/// The first storage API version with volume types, that of Proxmox VE 9.3.
 const WITH_TYPES: u32 = 17;
 
 /// The types that `content` may name since Proxmox VE 9.3.
@@ -200,23 +201,24 @@ fn older_word(kind: &str) -> Option<&'static str> {
     TYPED.iter().find(|(typed, _)| *typed == kind).map(|(_, older)| *older)
 }
 
-/// Whether a storage of this `content` may hold this kind of volume
-/// (`PVE::Storage::Common::content_allows`). Of an older word one of its types is enough.
+/// Whether a storage with this `content` may hold this kind of volume
+/// (`PVE::Storage::Common::content_allows`). A legacy content type is allowed if any of its volume
+/// types is.
 pub fn allows(content: &[String], kind: &str) -> bool {
-    let covers = |held: &String| {
-        held == kind || older_word(kind) == Some(held.as_str()) || older_word(held) == Some(kind)
+    let covers = |allowed: &String| {
+        allowed == kind || older_word(kind) == Some(allowed.as_str()) || older_word(allowed) == Some(kind)
     };
     content.iter().any(covers)
 }
 
-/// The type of a guest's volume that a plugin calls `images`: PVE goes by its name
-/// (`guest_volume_vtype`). To PVE a container's plain image is a VM's too.
+/// Returns the type of a volume that its plugin reports as `images`. Proxmox VE derives it from the
+/// name (`guest_volume_vtype`), so a container's plain image also counts as a VM volume.
 pub fn volume_type(name: &[u8]) -> &'static str {
     static STATE: PerlPattern = PerlPattern::new(r"^(?:.*/)?vm-\d+-state-");
     if STATE.is_match(name) { "vm-state" } else { "vm-vol" }
 }
 
-/// Whether the PVE of this node knows the types; `None` if that could not be read.
+/// Whether this node's Proxmox VE supports volume types, or `None` if that cannot be read.
 fn knows_types(root: &Root) -> Option<bool> {
     let source = std::fs::read(root.path("/usr/share/perl5/PVE/Storage.pm")).ok()?;
     static VERSION: PerlPattern =
@@ -231,7 +233,7 @@ pub fn load(root: &Root) -> Result<StorageConfig, Failure> {
     let path = root.path(FILE);
     let bytes = read_config(&path).map_err(|error| {
         let mut failure = unread_config(&path, &error);
-        // The file system is not mounted, or the program behind it is gone.
+        // pmxcfs is not mounted, or its daemon has died.
         if failure.is_one_of(&[Errno::ENOENT, Errno::ENOTCONN, Errno::ECONNABORTED, Errno::EIO]) {
             failure.message.push_str("; is pmxcfs (pve-cluster.service) running?");
         }
@@ -247,8 +249,8 @@ pub fn parse(file: &str, bytes: &[u8]) -> StorageConfig {
     parse_as(file, bytes, None)
 }
 
-/// The same where it may be known whether this PVE knows the types of guests' volumes. Where it is
-/// not known, a storage may hold what either PVE would let it hold: that refuses no start.
+/// Parses storage.cfg for a Proxmox VE that does or does not support volume types. If that is
+/// unknown, a storage allows what either version would, so that no start is wrongly refused.
 fn parse_as(file: &str, bytes: &[u8], knows_types: Option<bool>) -> StorageConfig {
     let (known, foreign) = (BTreeMap::new(), BTreeMap::new());
     let mut reader = StorageReader {
@@ -291,20 +293,21 @@ fn parse_as(file: &str, bytes: &[u8], knows_types: Option<bool>) -> StorageConfi
     reader.finish()
 }
 
-/// The type and id of the storage that a line was meant to begin the section of, though PVE does
-/// not read it so: `rbd : vm-pool`, `rbd vm-pool`, ` rbd: vm-pool`.
+/// Returns the storage type and ID from a malformed header that Proxmox VE does not recognize: `rbd
+/// : vm-pool`, `rbd vm-pool`, ` rbd: vm-pool`.
 fn header_meant(line: &[u8]) -> Option<(String, String)> {
-    let sign = |&byte: &u8| is_blank(byte) || byte == b':';
-    let mut words = line.split(sign).filter(|word| !word.is_empty());
+    let is_separator = |&byte: &u8| is_blank(byte) || byte == b':';
+    let mut words = line.split(is_separator).filter(|word| !word.is_empty());
     let kind = words.next()?.to_ascii_lowercase();
     let is_type = TYPES.iter().any(|known| known.name.as_bytes() == kind);
     words.next().filter(|id| is_type && is_storage_id(id)).map(|id| (lossy(&kind), lossy(id)))
 }
 
-/// The sections so far. `None` is an id whose last section PVE has thrown away.
+/// The sections parsed so far. In `known`, `None` marks an ID whose last section Proxmox VE
+/// discards.
 struct StorageReader<'f> {
     file: &'f str,
-    /// Whether PVE knows the types of guests' volumes.
+    /// Whether Proxmox VE supports volume types.
     knows_types: Option<bool>,
     known: BTreeMap<String, Option<Storage>>,
     foreign: BTreeMap<String, String>,
@@ -312,7 +315,7 @@ struct StorageReader<'f> {
     notes: Vec<Note>,
 }
 
-/// The last `monhost` line of a section for which PVE keeps none.
+/// Returns the last `monhost` line of a section that has no valid one.
 fn dropped_monhost(section: &RbdStorage, body: &[(usize, &[u8])]) -> Option<DroppedLine> {
     if section.monhost.is_some() {
         return None;
@@ -327,7 +330,7 @@ fn dropped_monhost(section: &RbdStorage, body: &[(usize, &[u8])]) -> Option<Drop
 /// A section that has passed its checks.
 enum Storage {
     Rbd(RbdStorage),
-    /// With its path, however it is laid out.
+    /// A non-RBD storage with its path, regardless of layout.
     Other(OtherStorage, Option<String>),
 }
 
@@ -377,7 +380,7 @@ impl StorageReader<'_> {
         }
     }
 
-    /// The properties that PVE keeps: of a doubled one the first that is valid.
+    /// Returns the properties that Proxmox VE keeps. Of duplicates, the first valid one wins.
     fn properties<'v>(
         &mut self,
         kind: &Type,
@@ -430,7 +433,7 @@ impl StorageReader<'_> {
                 None => {}
             }
         }
-        // a section of a foreign type does not touch one of the same id that PVE knows
+        // A section of an unknown type does not override a built-in storage with the same ID.
         self.foreign.retain(|id, _| config.rules(id).is_none());
         config.foreign = self.foreign;
         self.behind_mark.retain(|id| config.rules(id).is_none());
@@ -439,8 +442,8 @@ impl StorageReader<'_> {
     }
 }
 
-/// What is said of a line of the section `id` that is no property, and of which storage: a header
-/// stands where PVE sees none.
+/// Returns the affected storage and a note for a line in section `id` that is not a property, such
+/// as a header that Proxmox VE does not recognize.
 fn no_property(id: &str, line: &[u8]) -> (String, String) {
     let Some((_, storage)) = header_meant(line) else {
         let text = format!("Proxmox VE ignores this line in the section {id}: `{}`", excerpt(line));
@@ -476,19 +479,19 @@ fn local(found: Option<Storage>) -> Option<Storage> {
 /// Properties and what their values must be.
 type Required = &'static [(&'static str, fn(&[u8]) -> bool)];
 
-/// A type of storage that PVE itself has: what matters for reading its sections.
+/// A built-in storage type, with what is needed to parse its sections.
 struct Type {
     name: &'static str,
-    /// Kinds of volume it can hold.
+    /// The content types it supports.
     content: &'static [&'static str],
-    /// Those it holds where the section names none.
+    /// The content types it allows if the section lists none.
     default_content: &'static [&'static str],
     /// Properties without which PVE removes the storage.
     required: Required,
 }
 
 impl Type {
-    /// Whether its path is a directory's, with a stricter check.
+    /// Whether it is a directory storage, whose path is validated more strictly.
     fn is_directory(&self) -> bool {
         matches!(self.name, "dir" | "btrfs")
     }
@@ -569,7 +572,7 @@ fn is_block_size(size: &[u8]) -> bool {
 
 /// A value as PVE keeps it (`PVE::SectionConfig::check_value`), or why it drops the property.
 ///
-/// Properties that neither connect nor decide anything are kept unchecked.
+/// Properties that affect neither the connection nor the start are kept unchecked.
 fn check<'v>(kind: &Type, name: &str, value: Option<&'v [u8]>) -> Result<&'v [u8], String> {
     let boolean = name == "disable" || (name == "krbd" && kind.name == "rbd");
     let value = match value {
@@ -594,11 +597,11 @@ fn check<'v>(kind: &Type, name: &str, value: Option<&'v [u8]>) -> Result<&'v [u8
     valid.then_some(value).ok_or_else(|| format!("`{}` is not valid", excerpt(value)))
 }
 
-/// What an rbd section may say (`PVE::Storage::RBDPlugin::options`).
+/// The valid properties of an rbd section (`PVE::Storage::RBDPlugin::options`).
 const RBD_PROPERTIES: &str =
     "nodes disable monhost pool data-pool namespace username content krbd keyring bwlimit";
 
-/// The tool looks at this property, so its value must be right.
+/// Whether this tool uses the property, so that its value has to be validated.
 fn is_checked(kind: &Type, name: &str) -> bool {
     let required = kind.required.iter().any(|(required, _)| *required == name);
     required || kind.name == "rbd" || matches!(name, "nodes" | "content" | "disable" | "path")
@@ -642,7 +645,7 @@ fn build(
             snippets: files("snippets", "snippets"),
             isos: files("iso", "template/iso"),
             images: files("images", "images"),
-            mount_point: mount_point.and_then(|said| mount_point_of(&said, path.as_deref())),
+            mount_point: mount_point.and_then(|value| mount_point_of(&value, path.as_deref())),
             shared: match kind.name {
                 "dir" | "btrfs" | "lvm" => properties.get("shared") == Some(&&b"1"[..]),
                 "lvmthin" | "zfspool" => false,
@@ -657,7 +660,7 @@ fn build(
     }
     Ok(Storage::Rbd(RbdStorage {
         id: id.to_owned(),
-        // a pool called 0 is none to Perl
+        // Perl treats a pool named `0` as unset.
         pool: text("pool").filter(|pool| pool != "0").unwrap_or_else(|| "rbd".to_owned()),
         namespace: text("namespace"),
         data_pool: text("data-pool"),
@@ -672,15 +675,15 @@ fn build(
 }
 
 /// `PVE::Storage::DirPlugin::parse_is_mountpoint`: the storage's own path, or another one.
-fn mount_point_of(said: &str, path: Option<&str>) -> Option<String> {
-    match said.to_ascii_lowercase().as_str() {
+fn mount_point_of(value: &str, path: Option<&str>) -> Option<String> {
+    match value.to_ascii_lowercase().as_str() {
         "1" | "on" | "yes" | "true" => path.map(str::to_owned),
-        _ => said.starts_with('/').then(|| said.to_owned()),
+        _ => value.starts_with('/').then(|| value.to_owned()),
     }
 }
 
-/// The kinds of volume a section allows. Those that its type cannot hold do not count; none left is
-/// an error.
+/// Returns the content types that a section allows. Those that its storage type does not support
+/// are dropped, and it is an error if none remain.
 fn content(
     kind: &Type,
     named: Option<Vec<&[u8]>>,
@@ -691,18 +694,18 @@ fn content(
     let can_hold = |name: &str| kind.content.contains(&older_word(name).unwrap_or(name));
     let named: Vec<String> = named.into_iter().map(lossy).collect();
     let is_typed = named.iter().any(|name| older_word(name).is_some());
-    let held = named.into_iter().filter(|name| can_hold(name));
+    let supported = named.into_iter().filter(|name| can_hold(name));
     if is_typed && knows_types.is_none() {
-        return Ok(sorted(held.chain(usual())));
+        return Ok(sorted(supported.chain(usual())));
     }
-    let held = sorted(held);
-    if held.len() > 1 && held.iter().any(|name| name == "none") {
+    let supported = sorted(supported);
+    if supported.len() > 1 && supported.iter().any(|name| name == "none") {
         return Err("content none excludes any other".to_owned());
     }
-    if held.is_empty() && !can_hold("none") {
+    if supported.is_empty() && !can_hold("none") {
         return Err(format!("its content is nothing that {} can hold", kind.name));
     }
-    Ok(held)
+    Ok(supported)
 }
 
 /// The path of a directory storage, tidied like Perl's `canonpath`.
@@ -895,7 +898,7 @@ mod tests {
             ("use constant APIVER => 17;", "ct-vol", ""),
             ("use constant APIVER => 18;", "ct-vol", ""),
             ("use constant APIVER => 15;", "images", dropped),
-            // It is not known.
+            // Support for volume types is unknown.
             ("# APIVER => 17", "ct-vol,images", ""),
         ] {
             assert_eq!(content(api), (held.to_owned(), note.to_owned()), "{api}");

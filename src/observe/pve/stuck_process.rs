@@ -1,7 +1,7 @@
-//! Processes of a stopped VM that cannot end, since they wait in the kernel (state D).
+//! Finds leftover processes of a stopped VM that are stuck in uninterruptible sleep (state D).
 //!
-//! They keep the VM's systemd scope alive. Proxmox VE waits 20 s for that to go, and then fails
-//! with "timeout waiting on systemd" (`PVE::QemuServer::vm_start_nolock`).
+//! They keep the VM's systemd scope alive. Proxmox VE waits 20 s for the scope to disappear, and
+//! then fails with "timeout waiting on systemd" (`PVE::QemuServer::vm_start_nolock`).
 
 use crate::sys::procfs::ProcessStat;
 use crate::sys::root::Root;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Where systemd has its control groups, in cgroup v2 and v1.
 const GROUPS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd"];
-/// Any process is in state D for a moment when it reads from a disk.
+/// The delay before checking again, because any process is briefly in state D during disk I/O.
 const MOMENT: Duration = Duration::from_millis(200);
 
 /// A process in a stopped VM's scope that has a thread in state D.
@@ -21,9 +21,9 @@ pub struct StuckProcess {
     pub pid: u32,
     /// Its name: `kvm`, `swtpm`.
     pub command: String,
-    /// The kernel's function in which it waits, if the kernel tells.
+    /// The kernel function it is blocked in (`wchan`), if available.
     pub function: Option<String>,
-    /// The kernel's modules on its stack, the innermost first: `sunrpc`, `nfs`.
+    /// The kernel modules on its stack, innermost first: `sunrpc`, `nfs`.
     pub modules: Vec<String>,
 }
 
@@ -40,7 +40,7 @@ pub fn stuck_processes(root: &Root, vmid: u32) -> Vec<StuckProcess> {
     first.iter().filter_map(|process| stuck(root, process.pid)).collect()
 }
 
-/// The main thread of a killed QEMU is a zombie while another thread waits.
+/// Checks all threads, because a killed QEMU's main thread is a zombie while another is blocked.
 fn stuck(root: &Root, pid: u32) -> Option<StuckProcess> {
     let process = format!("/proc/{pid}");
     let threads = root.names(format!("{process}/task")).unwrap_or_default();

@@ -1,11 +1,11 @@
-//! The logs of Proxmox VE's tasks on this node:
-//! `/var/log/pve/tasks/X/UPID:NODE:PID:PSTART:START:TYPE:ID:USER:`, in which X is the last digit of
-//! START, the second in which it began, and PSTART when its process did, in hundredths of a second
-//! since the boot, all in hexadecimal (`PVE::Tools::upid_decode`, `PVE::RESTEnvironment`).
+//! Finds and orders the logs of Proxmox VE's tasks on this node:
+//! `/var/log/pve/tasks/X/UPID:NODE:PID:PSTART:START:TYPE:ID:USER:`. START is the task's start time
+//! in Unix seconds and X is its last digit. PSTART is the start time of its process in hundredths
+//! of a second since boot. All are hexadecimal (`PVE::Tools::upid_decode`, `PVE::RESTEnvironment`).
 //!
-//! A node that lost its power may boot with a clock that is years off, and is set right while
-//! guests start. So the order of tasks is that of PSTART. The clock only tells which logs are of
-//! earlier boots, and the service writes that down before the first guest starts.
+//! After a power loss a node may boot with a clock that is years off and is corrected while guests
+//! start. Tasks are therefore ordered by PSTART. The clock is only used to tell which logs are from
+//! earlier boots, and the service records that before the first guest starts.
 
 use super::starter::bulk_starter;
 use super::task_log::TaskLog;
@@ -26,44 +26,44 @@ use std::time::{Duration, UNIX_EPOCH};
 const TASKS: &str = "/var/log/pve/tasks";
 /// The file in `/run/rbd-preflight` that holds [`EarlierTasks`].
 const EARLIER: &str = "late-start-earlier-tasks.json";
-/// The errors of a task that somebody has stopped. `pvesh` writes the last one for a worker that
-/// was killed (`PVE::RESTEnvironment::fork_worker`).
+/// The errors of a task that was stopped. `pvesh` writes the last one for a worker that was killed
+/// (`PVE::RESTEnvironment::fork_worker`).
 const INTERRUPTED: [&str; 3] =
     ["received interrupt", "interrupted by signal", "got unexpected control message"];
-/// How long the last line of a log may take after its worker has gone: its parent writes it.
+/// How long to wait for a log's last line after the worker exits, because the parent writes it.
 const LAST_LINE: Duration = Duration::from_secs(2);
-/// How far the time of a file may be behind the clock: the kernel takes it at its ticks.
+/// How far a file's timestamp can lag behind the clock, because the kernel updates it per tick.
 const FILE_TIMES: Duration = Duration::from_millis(20);
-/// How many tasks of each kind a report goes by for each guest.
+/// How many tasks of each type a report considers per guest.
 const LATEST: usize = 5;
-/// Tasks by which a person decides that a stopped guest is not to start by itself: it was stopped,
-/// or is not what it was. Each has `qm`, `vz` or `ha` before it.
+/// Task types that mean a stopped guest should not be started automatically, because it was stopped
+/// on purpose or has been replaced. Each is prefixed with `qm`, `vz` or `ha`.
 const AGAINST_START: [&str; 7] =
     ["stop", "shutdown", "suspend", "destroy", "create", "restore", "rollback"];
 
-/// The tasks of this node since some time.
+/// This node's tasks since a given point in time.
 #[derive(Debug)]
 pub struct Tasks {
     root: Root,
     earlier: EarlierTasks,
     /// The status of each task that is known to have ended.
     ended: RefCell<BTreeMap<PathBuf, TaskStatus>>,
-    /// The list of [`Tasks::latest`], which is not read again.
+    /// The snapshot taken by [`Tasks::latest`], which is never refreshed.
     latest: Option<LatestTasks>,
 }
 
-/// The latest tasks of each guest, and those of no guest.
+/// The latest tasks of each guest, and those that belong to no guest.
 #[derive(Debug)]
 struct LatestTasks {
     /// The newest first.
     by_guest: BTreeMap<Option<u32>, Vec<Task>>,
-    /// Whether the service has written down which tasks are of earlier boots.
+    /// Whether the service has recorded which tasks are from earlier boots.
     knows_boot: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct EarlierTasks {
-    /// When the node booted, since 1970, by the clock as it was when the list was made.
+    /// The boot time since the Unix epoch, according to the clock when the list was made.
     booted: Duration,
     logs: BTreeSet<PathBuf>,
 }
@@ -81,43 +81,43 @@ impl EarlierNames {
     }
 }
 
-/// What makes a task the later one: its time since the boot if it is known to be of this boot, that
-/// its date is not in the future, its date, and its time since its boot.
+/// The sort key of a task: its start time since boot (if it is known to be from this boot), whether
+/// its date is not in the future, its date, and its start time since its own boot.
 type TaskOrder = (Option<Duration>, bool, Duration, Duration);
 
 impl Tasks {
-    /// Those that begin from now on.
+    /// Returns a view of the tasks that start from now on.
     pub fn from_now(root: &Root) -> Self {
         Self::after(root, EarlierTasks { booted: Duration::ZERO, logs: logs(root).collect() })
     }
 
-    /// Those of this boot, and all that begin from now on.
+    /// Returns a view of this boot's tasks, including those that start later.
     pub fn of_this_boot(root: &Root) -> Self {
         Self::of_boot(root, since_boot(), now())
     }
 
-    /// The latest few of each kind for each guest, as they are now. That is enough for a report,
-    /// which then lists the logs once, and reads no more of them however many there are.
+    /// Returns a snapshot of the latest few tasks of each type for each guest. That is enough for a
+    /// report, which then lists the logs once and reads a bounded number of them.
     pub fn latest(root: &Root) -> Self {
         Self::latest_at(root, since_boot(), now())
     }
 
     fn latest_at(root: &Root, uptime: Duration, now: Duration) -> Self {
-        let kept: Option<EarlierNames> = read_json(root, EARLIER).ok().flatten();
-        let booted = kept.as_ref().map_or(now.saturating_sub(uptime), |kept| kept.booted);
-        let mut earlier_names: Vec<&str> = kept.iter().flat_map(EarlierNames::names).collect();
+        let recorded: Option<EarlierNames> = read_json(root, EARLIER).ok().flatten();
+        let booted = recorded.as_ref().map_or(now.saturating_sub(uptime), |recorded| recorded.booted);
+        let mut earlier_names: Vec<&str> = recorded.iter().flat_map(EarlierNames::names).collect();
         earlier_names.sort_unstable();
         let listed: Vec<(PathBuf, Vec<String>)> = directories(root).map(with_names).collect();
         let mut kinds: BTreeMap<_, Vec<(TaskOrder, &Path, &str)>> = BTreeMap::new();
         for (directory, names) in &listed {
             for name in names {
                 let Some(task) = TaskName::parse(name) else { continue };
-                let is_new = kept.is_some() && earlier_names.binary_search(&&**name).is_err();
+                let is_new = recorded.is_some() && earlier_names.binary_search(&&**name).is_err();
                 let order = (is_new.then_some(task.begun), task.at <= now, task.at, task.begun);
                 let latest = kinds.entry((task.vmid, task.kind)).or_default();
                 if latest.get(LATEST - 1).is_none_or(|(oldest, ..)| *oldest < order) {
-                    let place = latest.partition_point(|(other, ..)| *other > order);
-                    latest.insert(place, (order, directory, name));
+                    let position = latest.partition_point(|(other, ..)| *other > order);
+                    latest.insert(position, (order, directory, name));
                     latest.truncate(LATEST);
                 }
             }
@@ -125,10 +125,10 @@ impl Tasks {
         let mut all: Vec<_> = kinds.into_values().flatten().collect();
         all.sort_by_key(|(order, ..)| Reverse(*order));
         let mut earlier = EarlierTasks { booted, logs: BTreeSet::new() };
-        let mut latest = LatestTasks { by_guest: BTreeMap::new(), knows_boot: kept.is_some() };
+        let mut latest = LatestTasks { by_guest: BTreeMap::new(), knows_boot: recorded.is_some() };
         for ((in_this_boot, ..), directory, name) in all {
             let Some(task) = Task::of(&directory.join(name)) else { continue };
-            let by_clock = kept.is_none() && task.fits_boot(uptime, now);
+            let by_clock = recorded.is_none() && task.fits_boot(uptime, now);
             if in_this_boot.is_none() && !by_clock {
                 earlier.logs.insert(task.path.clone());
             }
@@ -150,7 +150,7 @@ impl Tasks {
         by_uptime.or_else(|| now().checked_sub(task.at))
     }
 
-    /// The tasks of all boots, in no order.
+    /// Returns the tasks of all boots, in no particular order.
     fn of_all_boots(&self) -> Vec<Task> {
         match &self.latest {
             Some(latest) => latest.by_guest.values().flatten().cloned().collect(),
@@ -161,8 +161,8 @@ impl Tasks {
     fn of_boot(root: &Root, uptime: Duration, now: Duration) -> Self {
         let by_clock = || {
             let booted = now.saturating_sub(uptime);
-            let is_of_this = |task: Task| task.fits_boot(uptime, now);
-            let logs = logs(root).filter(|log| !Task::of(log).is_some_and(is_of_this));
+            let is_of_this_boot = |task: Task| task.fits_boot(uptime, now);
+            let logs = logs(root).filter(|log| !Task::of(log).is_some_and(is_of_this_boot));
             EarlierTasks { booted, logs: logs.collect() }
         };
         Self::after(root, read_json(root, EARLIER).ok().flatten().unwrap_or_else(by_clock))
@@ -172,12 +172,12 @@ impl Tasks {
         Self { root: root.clone(), earlier, ended: RefCell::default(), latest: None }
     }
 
-    /// Writes down which tasks are of earlier boots, so that a jump of the clock changes nothing.
+    /// Records which tasks are from earlier boots, so that a clock jump has no effect.
     pub fn keep_boot(&self) -> Result<()> {
         write_json(&self.root, EARLIER, &self.earlier)
     }
 
-    /// They, the oldest first. What cannot be read is left out.
+    /// Returns the tasks, oldest first. Unreadable ones are skipped.
     pub fn read(&self) -> Vec<Task> {
         let mut tasks = self.of_all_boots();
         tasks.retain(|task| !self.earlier.logs.contains(&task.path));
@@ -185,7 +185,7 @@ impl Tasks {
         tasks
     }
 
-    /// Those that start, stop or back up guests, and how each one is doing.
+    /// Returns the tasks that start, stop or back up guests, each with its status.
     pub fn facts(&self) -> Vec<TaskFacts> {
         let facts = |task: &Task| {
             let kind = match task.vmid {
@@ -203,7 +203,7 @@ impl Tasks {
         self.read().iter().filter_map(facts).collect()
     }
 
-    /// A worker that is gone without a last line was killed.
+    /// Returns a task's status. A worker that exited without a final log line was killed.
     fn status(&self, task: &Task) -> TaskStatus {
         if let Some(status) = self.ended.borrow().get(&task.path) {
             return status.clone();
@@ -212,9 +212,9 @@ impl Tasks {
         if status.is_none() && task.is_alive(&self.root) {
             return TaskStatus::Running;
         }
-        // A report decides nothing, and would wait for each task that was ever killed.
-        let patience = if self.latest.is_some() { Duration::ZERO } else { LAST_LINE };
-        until(patience, LAST_LINE / 20, || {
+        // A report does not wait: it decides nothing, and every task ever killed would delay it.
+        let timeout = if self.latest.is_some() { Duration::ZERO } else { LAST_LINE };
+        until(timeout, LAST_LINE / 20, || {
             status = status.take().or_else(|| task.logged_status());
             status.is_some()
         });
@@ -230,7 +230,7 @@ impl Tasks {
         tasks.any(|task| {
             let end = modified(&task.path).filter(|_| self.status(task) != TaskStatus::Running);
             let end = end.unwrap_or_else(now) + Duration::from_secs(1);
-            // If the clock was set back in between, the time is after one or before the other.
+            // If the clock was set back during the task, match after its start or before its end.
             match end < task.at {
                 true => time >= task.at || time <= end,
                 false => time >= task.at && time <= end,
@@ -238,29 +238,30 @@ impl Tasks {
         })
     }
 
-    /// When a start failed that was let through at a time since the boot, and after which the guest
-    /// did not run. `None` if its task has succeeded or still runs. A backup or a rollback starts a
-    /// guest without a task of that kind; such a start counts as having failed at once.
-    pub fn start_failed_at(&self, vmid: u32, let_through: Duration) -> Option<Duration> {
-        let is_earlier_start = |task: &Task| task.is_start(vmid) && task.begun <= let_through;
+    /// Returns when a start failed that was allowed at `allowed_at` and did not leave the guest
+    /// running. Both times are since boot. Returns `None` if its task succeeded or is still
+    /// running. A backup or rollback starts a guest without a start task, and such a start counts
+    /// as having failed immediately.
+    pub fn start_failed_at(&self, vmid: u32, allowed_at: Duration) -> Option<Duration> {
+        let is_earlier_start = |task: &Task| task.is_start(vmid) && task.begun <= allowed_at;
         let Some(task) = self.read().into_iter().rfind(is_earlier_start) else {
-            return Some(let_through);
+            return Some(allowed_at);
         };
         let status = task.logged_status()?;
         let ended = since_boot().saturating_sub(now().checked_sub(modified(&task.path)?)?);
         match status {
-            _ if ended + FILE_TIMES < let_through => Some(let_through),
+            _ if ended + FILE_TIMES < allowed_at => Some(allowed_at),
             TaskStatus::Done => None,
-            _ => Some(ended.max(let_through)),
+            _ => Some(ended.max(allowed_at)),
         }
     }
 
-    /// When a file was last written, since the boot, or zero if before. `None` if the guest has
-    /// started since, in this boot or an earlier one.
+    /// Returns when a file was last written, as time since boot, or zero if that was before the
+    /// boot. Returns `None` if the guest has started since, in this boot or an earlier one.
     pub fn written_since_last_start(&self, vmid: u32, file: &Path) -> Option<Duration> {
         let uptime = since_boot();
         let Some(written) = modified(file) else { return Some(uptime) };
-        // With a clock that is behind, a file that is written now looks old.
+        // If the clock is behind, a freshly written file looks old.
         let by_boot_clock = written.checked_sub(self.earlier.booted).filter(|at| *at <= uptime);
         let is_later_start = |task: &&Task| {
             let is_comparable = by_boot_clock.is_none() || !self.earlier.logs.contains(&task.path);
@@ -294,15 +295,15 @@ fn logs(root: &Root) -> impl Iterator<Item = PathBuf> + use<> {
     directories(root).flat_map(|directory| entries(&directory)).map(|log| log.path())
 }
 
-/// When a file was last written, since 1970.
+/// Returns a file's modification time since the Unix epoch.
 pub(super) fn modified(file: &Path) -> Option<Duration> {
     std::fs::metadata(file).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()
 }
 
-/// A task of this node, by the name of its log.
+/// A task on this node, parsed from the name of its log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Task {
-    /// When it began: since the boot, and since 1970.
+    /// Its start time: `begun` is since boot, and `at` is since the Unix epoch.
     begun: Duration,
     at: Duration,
     /// `qmstart`, `vzstop`, `startall`, …
@@ -342,7 +343,7 @@ impl Task {
         Some(Self { begun, at, kind: kind.to_owned(), vmid, pid, path: log.to_owned() })
     }
 
-    /// When it began, since 1970.
+    /// Returns its start time since the Unix epoch.
     pub fn began_at(&self) -> Duration {
         self.at
     }
@@ -352,7 +353,7 @@ impl Task {
         &self.path
     }
 
-    /// Whether the clock says that it is of the boot that has lasted this long.
+    /// Whether, according to the clock, it started during the current boot.
     fn fits_boot(&self, uptime: Duration, now: Duration) -> bool {
         self.begun <= uptime && (now.saturating_sub(uptime)..=now).contains(&self.at)
     }
@@ -362,12 +363,12 @@ impl Task {
         ["qmstart", "vzstart"].contains(&self.kind.as_str()) && self.vmid == Some(vmid)
     }
 
-    /// Whether a person decided by it that this guest is not to start by itself. A shutdown of many
-    /// guests (`stopall`) has a task for each one that ran, and says nothing of the others.
+    /// Whether this task means that the guest should not be started automatically. A bulk shutdown
+    /// (`stopall`) has a task for each running guest, and says nothing about the others.
     pub fn is_against_start(&self, vmid: u32) -> bool {
         let mut tools = ["qm", "vz", "ha"].iter();
-        let what = tools.find_map(|tool| self.kind.strip_prefix(tool));
-        what.is_some_and(|what| AGAINST_START.contains(&what)) && self.vmid == Some(vmid)
+        let action = tools.find_map(|tool| self.kind.strip_prefix(tool));
+        action.is_some_and(|action| AGAINST_START.contains(&action)) && self.vmid == Some(vmid)
     }
 
     /// The end of its log; `None` if that cannot be read.
@@ -375,21 +376,21 @@ impl Task {
         TaskLog::read(&self.path)
     }
 
-    /// What it has said, and the error that it ended with.
+    /// Returns its output and the error it ended with.
     pub fn said(&self) -> Option<(String, Option<String>)> {
         self.log().map(|TaskLog { said, error }| (said, error))
     }
 
-    /// Whether its log says that somebody has stopped it.
+    /// Whether its log shows that it was stopped.
     pub fn was_stopped(&self, TaskLog { said, error }: &TaskLog) -> bool {
-        // `startall` catches the signal of a stop, prints it, and goes on until it is killed.
+        // `startall` catches the stop signal, prints it, and continues until it is killed.
         let has_caught_stop =
             self.kind == "startall" && said.lines().any(|line| INTERRUPTED.contains(&line));
         let is_stop = |error: &String| INTERRUPTED.iter().any(|words| error.contains(words));
         has_caught_stop || error.as_ref().is_some_and(is_stop)
     }
 
-    /// How it has ended, if its log says so.
+    /// Returns its final status, if the log has one.
     fn logged_status(&self) -> Option<TaskStatus> {
         let log = self.log()?;
         if self.was_stopped(&log) {
@@ -398,8 +399,8 @@ impl Task {
         log.quote_error().map(TaskStatus::Failed).or(log.is_done().then_some(TaskStatus::Done))
     }
 
-    /// Whether its worker may still run. As for Proxmox VE, a zombie does not, nor does a later
-    /// process with the same ID (`PVE::ProcFSTools::check_process_running`).
+    /// Whether its worker may still be running. As in Proxmox VE, a zombie does not count, nor does
+    /// a later process with the same PID (`PVE::ProcFSTools::check_process_running`).
     fn is_alive(&self, root: &Root) -> bool {
         let is_worker = |stat: ProcessStat| {
             !stat.is_zombie() && u128::from(stat.started) == self.begun.as_millis() / 10
@@ -414,21 +415,21 @@ mod tests {
     use crate::journal::ledger::Starter;
     use crate::observe::pve::{put, tree};
 
-    /// Writes the log of a task that began so many seconds after a boot, which was at that second.
+    /// Writes the log of a task, given its start in seconds after boot and the boot time.
     fn write(root: &Root, booted: u64, begun: u64, what: &str, text: &str) {
         let at = format!("{:08X}", booted + begun);
         let upid = format!("UPID:pve1:0000ABCD:{:08X}:{at}:{what}:root@pam:", begun * 100);
         put(root, &format!("{TASKS}/{}/{upid}", &at[7..]), text);
     }
 
-    /// A node whose tasks began at these seconds, are these, and have said this.
+    /// Creates a node with tasks of these start times, types and outputs.
     fn node(tasks: &[(u64, &str, &str)]) -> (tempfile::TempDir, Root) {
         let (directory, root) = tree::<&str>(&[]);
         tasks.iter().for_each(|(begun, what, text)| write(&root, 1_000_000, *begun, what, text));
         (directory, root)
     }
 
-    /// Gives the tasks a worker in this state, which began so many seconds after the boot.
+    /// Gives the tasks a worker process with this state and start time in seconds after boot.
     fn worker(root: &Root, state: &str, begun: u64) {
         let stat = format!("43981 (task UPID:a) b) {state} {}{} 0", "1 ".repeat(18), begun * 100);
         put(root, "/proc/43981/stat", stat);
@@ -453,7 +454,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_set_right_hides_no_task_of_this_boot_and_shows_none_of_another() {
-        // It boots with a clock that is days behind, or a year ahead, and soon right again.
+        // The node boots with a clock that is days behind or a year ahead, and is soon corrected.
         for booted in [500_000, 32_000_000] {
             let (_directory, root) = node(&[(30, "startall:", "TASK OK\n")]);
             let of_service = of_boot(&root, 20, booted + 20);

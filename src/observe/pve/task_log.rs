@@ -10,16 +10,17 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// How many bytes are read at the end of a log. A timeout's error has QEMU's whole command line.
+/// How many bytes to read from the end of a log. A timeout error contains QEMU's whole command
+/// line.
 const TAIL: u64 = 256 << 10;
 /// How many characters of a line are quoted.
 const QUOTED: usize = 200;
-/// What the lines of our own hook begin with.
+/// The prefix of the lines that our own hook prints.
 const OWN_LINE: &str = "rbd-preflight: ";
 /// What our own hook says when it stops a start.
 const OWN_REFUSALS: [&str; 3] = ["start refused", ": start deferred: ", ": not started: "];
 
-/// Lines that report progress, warn, or follow from the cause.
+/// Lines that cannot be the cause: progress, warnings and follow-up errors.
 static NO_CAUSE: PerlPattern = PerlPattern::new(concat!(
     r"^(QEMU: )?(WARN: |kvm: (-\S+ \S+: )?warning: |swtpm_setup: Not overwriting|/dev/rbd\d+$",
     r"|generating cloud-init ISO|Resuming suspended VM|trying to acquire lock|OK$",
@@ -31,7 +32,7 @@ static OF_LXC: PerlPattern = PerlPattern::new(r"^\w+: \d+ ");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskLog {
-    /// What the task has printed before its error.
+    /// The task's output before its error.
     pub said: String,
     /// The error that it ended with.
     pub error: Option<String>,
@@ -66,8 +67,8 @@ impl TaskLog {
         self.error.is_none() && ends_well(&self.said)
     }
 
-    fn has_error(&self, begins: &str) -> bool {
-        self.error.as_ref().is_some_and(|error| error.starts_with(begins))
+    fn has_error(&self, prefix: &str) -> bool {
+        self.error.as_ref().is_some_and(|error| error.starts_with(prefix))
     }
 
     /// The line in which our own hook has refused or deferred the start.
@@ -78,8 +79,8 @@ impl TaskLog {
         self.said.lines().rfind(is_refusal).filter(|_| self.has_error("hookscript error"))
     }
 
-    /// Whether QEMU was started as the target of a live migration. Only then does Proxmox VE mark
-    /// its lines (`PVE::QemuServer::vm_start_nolock`).
+    /// Whether QEMU was started as the target of a live migration. Only then does Proxmox VE prefix
+    /// its output (`PVE::QemuServer::vm_start_nolock`).
     pub fn is_of_migration(&self) -> bool {
         self.said.lines().any(|line| line.starts_with("QEMU: "))
     }
@@ -103,7 +104,7 @@ impl TaskLog {
         cause.map(quotable)
     }
 
-    /// The task's error in one line, after its cause if that is in another line.
+    /// Returns the task's error as one line, preceded by its cause if that is on another line.
     pub fn quote_error(&self) -> Option<String> {
         let error = quotable(self.error.as_ref()?);
         Some(self.cause().map_or_else(|| error.clone(), |cause| format!("{cause}; {error}")))
@@ -115,8 +116,8 @@ fn ends_well(text: &str) -> bool {
     last.starts_with("TASK OK") || last.starts_with("TASK WARNINGS")
 }
 
-/// Returns text of a log as one short line without keys. It cannot pass for the test of a printed
-/// command either, which looks for its own ID in the output of `check`.
+/// Returns log text as one short line with keys masked. It also removes the marker that a printed
+/// command looks for in the output of `check`, so that quoted text cannot satisfy that recheck.
 pub fn quotable(text: &str) -> String {
     let line = masked(&text.split_whitespace().collect::<Vec<_>>().join(" "));
     let line = line.replace(STILL_ADVISED, "…");
@@ -132,7 +133,7 @@ pub fn quotable(text: &str) -> String {
     }
 }
 
-/// `command '/usr/bin/kvm …' failed: got timeout`
+/// Shortens an error to the form `command '/usr/bin/kvm …' failed: got timeout`.
 fn without_arguments(error: &str) -> Option<String> {
     let (before, command) = error.split_once("command '")?;
     let (command, why) = command.rsplit_once("' failed: ")?;

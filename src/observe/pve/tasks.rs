@@ -1,5 +1,6 @@
-//! Whether a task works on a guest, on any node of the cluster. Each node tells the others of its
-//! tasks when one begins and ends (`PVE::Cluster::broadcast_tasklist`), and `pvesh` lists them.
+//! Finds out whether a task is working on a guest anywhere in the cluster. Each node broadcasts its
+//! task list when a task starts or ends (`PVE::Cluster::broadcast_tasklist`), and `pvesh` lists
+//! them.
 
 use super::members::Members;
 use crate::sys::command::Command;
@@ -11,29 +12,29 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// A task in Proxmox VE's list. One that runs has no end.
+/// An entry in the cluster's task list. A running task has no `endtime`.
 #[derive(Debug, Deserialize)]
 struct ListedTask {
     node: String,
     #[serde(rename = "type")]
     kind: String,
-    /// The guest's number; empty for a backup of several guests.
+    /// The VMID. Empty for a backup of several guests.
     #[serde(default)]
     id: String,
     endtime: Option<serde_json::Value>,
 }
 
 impl ListedTask {
-    /// Whether it may have set this lock of the guest. A clone's task has the number of the clone's
-    /// origin.
+    /// Whether it may have set this lock on the guest. A clone task carries the VMID of the source.
     fn may_lock(&self, vmid: u32, lock: &str) -> bool {
         let is_clone = lock == "clone" && self.kind.ends_with("clone");
-        let is_of_many = self.kind == "vzdump" && self.id.parse::<u32>().is_err();
-        self.endtime.is_none() && (is_clone || is_of_many || self.id == vmid.to_string())
+        let is_bulk_backup = self.kind == "vzdump" && self.id.parse::<u32>().is_err();
+        self.endtime.is_none() && (is_clone || is_bulk_backup || self.id == vmid.to_string())
     }
 }
 
-/// The running task that may have set a guest's lock, in words; `None` if none runs on any node.
+/// Describes the running task that may have set a guest's lock, or returns `None` if there is none
+/// on any node.
 pub fn behind_lock(root: &Root, vmid: u32, lock: &str) -> Reading<Option<String>> {
     let what = "list the cluster's tasks";
     let ask = Command::new("pvesh")

@@ -1,4 +1,4 @@
-//! A tree of files that stands for a node's, for tests.
+//! Test helpers that build a fake node file tree.
 
 use super::promises::Promise;
 use crate::sys::root::Root;
@@ -23,7 +23,7 @@ pub(crate) fn quorate_node() -> (tempfile::TempDir, Root) {
     tree(&[("/etc/pve/nodes/pve1/x", ""), ("/etc/pve/priv/x", ""), ("/etc/pve/.members", members)])
 }
 
-/// What that node was promised, so many seconds after it had booted.
+/// Returns a reboot reservation made `uptime` seconds after boot.
 pub(crate) fn promise(uptime: u64) -> Promise {
     Promise { boot: "a".to_owned(), uptime, at: 1_800_000_000 }
 }

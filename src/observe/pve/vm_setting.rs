@@ -1,4 +1,4 @@
-//! Whether a VM's setting passes Proxmox VE's check: what does not is as if it were not there.
+//! Validates VM settings like Proxmox VE, which treats an invalid setting as unset.
 
 use super::hosts::is_dns_name;
 use super::perl::{boolean, lossy};
@@ -6,8 +6,8 @@ use super::property::{self, Schema, ValueType};
 use super::volume::split_volid;
 use std::collections::BTreeMap;
 
-/// A VM's setting after PVE's check, if it passes. A container's passes even if it fails: PVE only
-/// warns.
+/// Returns a VM setting's value if it passes validation. Containers need no such check, because
+/// Proxmox VE only warns about their invalid settings.
 pub(super) fn vm_setting<'v>(key: &str, value: &'v [u8]) -> Option<&'v [u8]> {
     let valid = match key {
         "hookscript" => split_volid(value).is_some(),

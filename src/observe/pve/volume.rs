@@ -1,12 +1,11 @@
-//! Volume ids and volume names.
+//! Parses volume IDs and volume names like Proxmox VE's storage plugins.
 
 use super::perl::{PerlPattern, lossy};
 
-/// The two parts of a volume id (`storage:volname`), as `PVE::Storage::Plugin::parse_volume_id`
-/// cuts it.
+/// Splits a volume ID (`storage:volname`) like `PVE::Storage::Plugin::parse_volume_id`.
 ///
-/// `None` where PVE takes the text for no volume: a path, `none`, `cdrom`, a storage id of one
-/// letter.
+/// Returns `None` for text that is not a volume ID: a path, `none`, `cdrom`, or a one-letter
+/// storage ID.
 pub fn split_volid(volid: &[u8]) -> Option<(&str, &[u8])> {
     let colon = volid.iter().position(|&byte| byte == b':')?;
     let (storage, name) = (&volid[..colon], &volid[colon + 1..]);
@@ -20,7 +19,7 @@ pub fn is_storage_id(id: &[u8]) -> bool {
     ID.is_match(id)
 }
 
-/// What an RBD volume's name says.
+/// A parsed RBD volume name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RbdName<'a> {
     pub image: &'a [u8],
@@ -28,7 +27,7 @@ pub struct RbdName<'a> {
     pub base: Option<&'a [u8]>,
 }
 
-/// An RBD volume's name as `PVE::Storage::RBDPlugin::parse_volname` takes it apart.
+/// Parses an RBD volume name like `PVE::Storage::RBDPlugin::parse_volname`.
 ///
 /// `base-9-disk-0/vm-1-disk-0` is the image `vm-1-disk-0`; `vm-9-a/vm-1-b` is one image with a
 /// slash in its name.
@@ -42,23 +41,23 @@ pub fn rbd_name(name: &[u8]) -> Option<RbdName<'_>> {
     })
 }
 
-/// A volume's own part of the name that a storage of files gives it: of a linked clone,
-/// `100/base-100-disk-0.qcow2/101/vm-101-disk-0.qcow2`, the last two parts.
+/// Strips the base image from a volume name on a file-based storage. For the linked clone
+/// `100/base-100-disk-0.qcow2/101/vm-101-disk-0.qcow2`, it returns the last two components.
 pub(super) fn own_file(name: &str) -> &str {
     name.rmatch_indices('/').nth(1).map_or(name, |(slash, _)| &name[slash + 1..])
 }
 
-/// The guest in an RBD volume's name (`PVE::Storage::RBDPlugin`, `parse_volname`).
+/// Returns the owner's VMID from an RBD volume name (`PVE::Storage::RBDPlugin`, `parse_volname`).
 pub fn owner(image: &str) -> Option<u32> {
     let rest = image.strip_prefix("vm-").or_else(|| image.strip_prefix("base-"))?;
     rest.split_once('-')?.0.parse().ok()
 }
 
-/// The kind of a volume on a storage of `storage_type`, or PVE's words for a name that its plugin
-/// cannot parse.
+/// Returns the content type of a volume on a storage of `storage_type`, or Proxmox VE's error
+/// message if the plugin cannot parse the name.
 ///
-/// The `parse_volname` of each of `PVE::Storage`'s plugins. A type that PVE itself does not have
-/// takes every name.
+/// Follows `parse_volname` of each `PVE::Storage` plugin. A type that is not built in accepts any
+/// name.
 pub fn content_type(storage_type: &str, name: &[u8]) -> Result<&'static str, String> {
     let (pattern, kind, plugin) = match storage_type {
         "dir" | "nfs" | "cifs" | "cephfs" | "btrfs" => return directory_content(name),
@@ -103,7 +102,7 @@ static DIR_IMAGE: PerlPattern = PerlPattern::new(r"^\d+/(\S+)$");
 static FILE_NAME: PerlPattern = PerlPattern::new(r"^[^/\s]+\.(raw|qcow2|vmdk|subvol)$");
 static SNAPSHOT_FILE: PerlPattern = PerlPattern::new(r"^snap-.*\.qcow2$");
 
-/// What a storage of files keeps besides images, by the names.
+/// The name patterns of the content types other than disk images on a file-based storage.
 static FILES: [(PerlPattern, &str); 6] = [
     (PerlPattern::new(r"^iso/[^/]+\.(?i:iso|img)$"), "iso"),
     (PerlPattern::new(r"^vztmpl/[^/]+\.(?i:tar(\.(gz|xz|zst|bz2))?)$"), "vztmpl"),

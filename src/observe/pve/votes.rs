@@ -1,5 +1,5 @@
-//! The votes that Proxmox VE's cluster needs, by /etc/pve/corosync.conf. Without them /etc/pve is
-//! read-only, no guest starts, and HA's watchdog resets the nodes that it manages guests on.
+//! The quorum votes of the Proxmox VE cluster, from /etc/pve/corosync.conf. Without quorum,
+//! /etc/pve is read-only, no guest starts, and the HA watchdog resets nodes that run HA guests.
 
 use crate::sys::command::Command;
 use crate::sys::process::{self, Outcome};
@@ -16,9 +16,9 @@ const LIMIT: Duration = Duration::from_secs(5);
 pub struct Votes {
     /// By node.
     pub nodes: BTreeMap<String, u32>,
-    /// Those of a qdevice; 0 where there is none.
+    /// The qdevice's votes, or 0 if there is none.
     pub device: u32,
-    /// How many make a quorum.
+    /// The votes needed for quorum.
     pub needed: u32,
 }
 
@@ -35,8 +35,8 @@ fn number(settings: &BTreeMap<&str, &str>, key: &str) -> Result<Option<u32>, Str
     value.map(|value| value.parse().map_err(|_| format!("{key} is no number: {value}"))).transpose()
 }
 
-/// Reads it as corosync does (`exec/coroparse.c`, votequorum(5)): one setting, beginning or end of
-/// a section a line. A quorum by fewer votes, as `last_man_standing` gives it, is not counted on.
+/// Parses the file like corosync (`exec/coroparse.c`, votequorum(5)): each line is a setting, or
+/// opens or closes a section. A lower quorum through `last_man_standing` is not relied on.
 fn parse(text: &str) -> Result<Votes, String> {
     let mut votes = Votes::default();
     let (mut total, mut expected, mut two_nodes) = (0_u32, None, false);
@@ -80,12 +80,12 @@ fn parse(text: &str) -> Result<Votes, String> {
     Ok(votes)
 }
 
-/// Whether the qdevice gives the cluster its votes now, as corosync on this node sees it.
+/// Whether the qdevice is currently voting, according to corosync on this node.
 pub fn device_votes() -> Reading<bool> {
     let ask = Command::new("corosync-quorumtool").args(["-s"]).deadline(LIMIT);
     let what = "ask corosync whether the qdevice is there";
     let answer = process::ask(&ask).map_err(|error| Failure::new(what, format!("{error:#}")));
-    // Its exit code says whether there is quorum.
+    // The exit code only indicates quorum, so parse the output.
     let understood = |answer: Outcome| {
         let odd = || Failure::new(what, format!("{}: {}", answer.status, answer.said()));
         has_device(&String::from_utf8_lossy(&answer.stdout)).ok_or_else(odd)
@@ -93,7 +93,7 @@ pub fn device_votes() -> Reading<bool> {
     answer.and_then(understood).into()
 }
 
-/// The qdevice is the member with the number 0, and has no votes where it gives none
+/// The qdevice is the member with ID 0, and shows 0 votes while it is not voting
 /// (`tools/corosync-quorumtool.c`, `display_nodes_data`).
 fn has_device(text: &str) -> Option<bool> {
     let mut members = text.lines().skip_while(|line| !line.starts_with("Membership information"));
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
     use crate::observe::pve::tree;
 
-    /// A cluster's file as `pvecm` writes it, with more in its section `quorum`.
+    /// Returns a corosync.conf as `pvecm` writes it, with extra settings in its `quorum` section.
     fn conf(votes: &[u32], quorum: &str) -> String {
         let node = |(number, votes): (usize, &u32)| {
             format!(

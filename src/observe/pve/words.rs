@@ -1,4 +1,4 @@
-//! What a guest and a line of its config can be, in the words that every reader of a config uses.
+//! Types shared by all config parsers: the kind of guest, dropped lines and notes.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// `VM` or `CT`, for people.
+    /// Returns `VM` or `CT`, for display.
     pub fn label(self) -> &'static str {
         match self {
             Self::Qemu => "VM",
@@ -22,7 +22,7 @@ impl Kind {
         }
     }
 
-    /// Proxmox VE's program for it.
+    /// Returns the Proxmox VE command that manages this kind of guest.
     pub fn tool(self) -> &'static str {
         match self {
             Self::Qemu => "qm",
@@ -30,7 +30,7 @@ impl Kind {
         }
     }
 
-    /// A guest's name for the HA manager: `vm:100`.
+    /// Returns a guest's HA service ID: `vm:100`.
     pub fn service(self, vmid: u32) -> String {
         match self {
             Self::Qemu => format!("vm:{vmid}"),
@@ -43,20 +43,20 @@ impl Kind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Dropped {
-    /// What is wrong, in words.
+    /// A description of the problem.
     pub why: String,
-    /// Only an option that this tool's PVE does not know: a newer PVE may well take the line.
+    /// The only problem is an option unknown to this tool, which a newer Proxmox VE may accept.
     pub unknown_option: bool,
 }
 
 impl Dropped {
-    /// A mistake that every PVE drops the line for.
+    /// Creates a reason for which every Proxmox VE version drops the line.
     pub fn wrong(why: String) -> Self {
         Self { why, unknown_option: false }
     }
 }
 
-/// Something in a config file worth reporting: a dropped line, a doubled section.
+/// Something in a config file worth reporting, such as a dropped line or a duplicate section.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Note {
@@ -64,9 +64,9 @@ pub struct Note {
     pub file: String,
     /// The line, counted from 1.
     pub line: usize,
-    /// What is odd about it.
+    /// A description of the problem.
     pub text: String,
-    /// The disk that the guest starts without because of it, by its key in the config.
+    /// The config key of the disk that the guest starts without as a result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<String>,
     /// The storage that it is about.
