@@ -1,11 +1,12 @@
-//! What a Ceph user may do, and the command that lets it break a dead client's lock.
+//! Checks whether a Ceph user's caps allow breaking a stale lock, and builds the `ceph auth caps`
+//! command that fixes them.
 //!
-//! Before krbd and librbd break a lock they put its owner on the blocklist, by the monitor command
-//! `osd blocklist` (`osd blacklist` only if the monitor does not know the newer name, not if it
-//! refuses). `mon 'allow r'`, with which many users were made, does not allow that; `profile rbd`
-//! does, for one client's address at a time (Ceph `src/mon/MonCap.cc`,
-//! `doc/rados/operations/user-management`). A user may hardly ever read its own caps, so a program
-//! that is refused must ask as client.admin.
+//! Before krbd and librbd break a lock they blocklist its owner with the monitor command
+//! `osd blocklist` (they fall back to `osd blacklist` only if the monitor does not know the newer
+//! name, not if it denies it). `mon 'allow r'`, which many users were created with, does not allow
+//! that; `profile rbd` does, for one client address at a time (Ceph `src/mon/MonCap.cc`,
+//! `doc/rados/operations/user-management`). A user can rarely read its own caps, so a denied query
+//! is repeated as client.admin.
 
 use crate::observe::ceph::conf::is_outside;
 use crate::observe::ceph::connect::place;
@@ -45,8 +46,8 @@ pub fn may_blocklist(caps: &Caps) -> Option<bool> {
     }
 }
 
-/// What no daemon can parse of the caps: one such grant makes all caps of its service void, and the
-/// monitors refuse to set it (22). An older release, or `ceph auth import`, has let it in.
+/// Returns the grants that no daemon can parse. One such grant voids all caps for its service. The
+/// monitors reject it (errno 22), but an older release or `ceph auth import` may have let it in.
 pub fn broken_grants(caps: &Caps) -> Vec<String> {
     let all =
         caps.0.iter().flat_map(|(service, text)| grants(text).map(move |grant| (service, grant)));
@@ -61,7 +62,7 @@ fn is_broken(service: &str, grant: &str) -> bool {
     SERVICES.contains(&service) && !begins
 }
 
-/// The caps without what no daemon can parse, and as they are where there is no such thing.
+/// Returns the caps without the grants that no daemon can parse.
 fn parsable(caps: &Caps) -> Caps {
     let kept = |service: &str, text: &str| {
         let (broken, fit): (Vec<&str>, Vec<&str>) =
@@ -72,8 +73,8 @@ fn parsable(caps: &Caps) -> Caps {
     Caps(all.filter(|(_, text)| !text.is_empty()).collect())
 }
 
-/// The whole `ceph auth caps` line after which the user may break locks and may do all that it may
-/// now. It replaces all caps of the user at once, so it names them all, less [`broken_grants`].
+/// Builds the `ceph auth caps` command that lets the user break locks and keeps its current rights.
+/// The command replaces all caps, so it lists them all except [`broken_grants`].
 pub fn caps_command(user: &str, caps: &Caps) -> String {
     let mut caps = parsable(caps);
     if may_blocklist(&caps) != Some(true) {
@@ -102,8 +103,8 @@ pub fn with_pools(caps: &Caps, pools: &[(&str, Option<&str>)]) -> Caps {
     caps
 }
 
-/// The line for a user whose caps are not known: what Ceph's documentation gives a user of these
-/// storages; for client.admin, the one that shows its caps. It must not be shown without
+/// Builds the command for a user whose caps are unknown, with the caps that Ceph's documentation
+/// recommends for these storages. For client.admin it only shows the caps. Always show it with
 /// [`template_remark`].
 pub fn caps_template<'a>(user: &str, storages: impl IntoIterator<Item = &'a RbdStorage>) -> String {
     if user == ADMIN {
@@ -123,16 +124,16 @@ pub fn caps_template<'a>(user: &str, storages: impl IntoIterator<Item = &'a RbdS
 
 /// What must be done before a [`caps_template`] is run.
 pub fn template_remark(user: &str) -> String {
-    let who = format!("client.{user}");
+    let entity = format!("client.{user}");
     if user == ADMIN {
         return format!(
             "{who} is made with all rights (mon 'allow *'): see who took them from it, and why"
         );
     }
     format!(
-        "The caps of {who} could not be read, and this command replaces all of them: look at `ceph \
+        "The caps of {entity} could not be read, and this command replaces all of them: look at `ceph \
             auth get {}` first, and add what else it has (pools of clones' parents, mgr, mds)",
-        quoted(&who)
+        quoted(&entity)
     )
 }
 
@@ -148,14 +149,14 @@ fn pool_grant(pool: &str, namespace: Option<&str>) -> String {
     format!("profile rbd pool={}{namespace}", cap_word(pool))
 }
 
-/// A name as caps take it: bare only if it holds nothing but letters, digits and `_./-`.
+/// Quotes a name for use in caps, unless it has only letters, digits and `_./-`.
 fn cap_word(name: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_./-".contains(&byte);
     if name.bytes().all(plain) { name.to_owned() } else { format!("\"{name}\"") }
 }
 
-/// The mon caps with `profile rbd`, in place of `allow r`, of which the profile holds what RBD
-/// needs. Where the user has to do with file systems too, `allow r` stays.
+/// Adds `profile rbd` to the mon caps in place of `allow r`; the profile covers what RBD needs.
+/// `allow r` stays if the user also uses CephFS.
 fn with_profile(mon: &str, file_systems: bool) -> String {
     let contained = |grant: &&str| !file_systems && words(grant) == ["allow", "r"];
     let place = grants(mon).position(|grant| contained(&grant));
@@ -168,14 +169,14 @@ fn with_profile(mon: &str, file_systems: bool) -> String {
 pub const READ: u8 = 1;
 /// Writing (`w`), on an OSD watching objects too.
 pub const WRITE: u8 = 2;
-/// Calling methods of classes, which RBD's lock and header are made of (`x`).
+/// Calling object class methods (`x`), which implement RBD's lock and header.
 pub const EXECUTE: u8 = 4;
-/// All of them: what opening an image for writing takes of an OSD.
+/// The OSD rights needed to open an image for writing.
 pub const ALL: u8 = READ | WRITE | EXECUTE;
-/// What `osd blocklist` takes of a monitor.
+/// The monitor rights needed for `osd blocklist`.
 const BLOCKLIST: u8 = READ | WRITE;
 
-/// What of [`BLOCKLIST`] one grant allows (`MonCapGrant::get_allowed`); `None` is not known.
+/// The bits of [`BLOCKLIST`] that one grant allows (`MonCapGrant::get_allowed`); `None` if unknown.
 fn allows(grant: &[String]) -> Option<u8> {
     let grant: Vec<&str> = grant.iter().map(String::as_str).collect();
     match grant[..] {
@@ -197,14 +198,14 @@ fn allowed_anywhere(grant: &[&str]) -> Option<u8> {
         ["allow", "command", "osd blocklist", ref conditions @ ..] => {
             adds(conditions).then_some(BLOCKLIST)
         }
-        // Of a command that is named, its name alone says that it is another one.
+        // A grant for any other command does not allow blocklisting.
         ["allow", "command", other, ..] if !other.contains("blocklist") => Some(0),
         _ => None,
     }
 }
 
-/// Every profile of RBD's lets blocklist, `rbd-read-only` too (seen on 16.2.15). `None`: it is not
-/// known here.
+/// Every RBD profile allows blocklisting, even `rbd-read-only` (seen on 16.2.15). `None` for an
+/// unknown profile.
 fn profile(name: &str) -> Option<u8> {
     const ALLOWED: [&str; 5] =
         ["simple-rados-client-with-blocklist", "read-write", "osd", "mds", "mgr"];
@@ -230,7 +231,7 @@ pub(super) fn access(letters: &str) -> Option<u8> {
     letters.chars().try_fold(0, |all, letter| Some(all | right(letter)?))
 }
 
-/// The conditions are none, or no stricter than those of `profile rbd`.
+/// Whether the conditions are absent, or no stricter than those of `profile rbd`.
 fn adds(conditions: &[&str]) -> bool {
     const CLIENT: [&str; 3] = ["addr", "regex", "^[^/]+/[0-9]+$"];
     let Some((with, rest)) = conditions.split_first() else { return true };
@@ -254,8 +255,7 @@ pub(super) fn words(grant: &str) -> Vec<String> {
     words.map(|word| word.trim_matches(['"', '\'']).to_owned()).collect()
 }
 
-/// Asks the monitors for a user's caps; errno 13: this connection's user may not know, 2: there is
-/// no such user.
+/// Reads a user's caps from the monitors. Errno 13: permission denied; 2: no such user.
 pub(super) fn ask(cluster: &Cluster, user: &str) -> Result<Caps, Failure> {
     let what = format!("ask the monitors for `auth get client.{user}`");
     let entity = format!("client.{user}");
@@ -265,7 +265,7 @@ pub(super) fn ask(cluster: &Cluster, user: &str) -> Result<Caps, Failure> {
     parse(&answer).ok_or_else(|| Failure::new(what, "answer not understood"))
 }
 
-/// One user in the answer; what else it holds, the key above all, is never looked at.
+/// One user in the reply. Other fields, especially the key, are never deserialized.
 #[derive(Deserialize)]
 struct RawUser {
     caps: Caps,
@@ -278,12 +278,11 @@ pub fn parse(answer: &[u8]) -> Option<Caps> {
     Some(user.caps)
 }
 
-/// Finds a user's caps: by the storage's own connection, and if that is refused by client.admin's
-/// keyring, which a node of a hyperconverged cluster has, provided that it is for the same cluster.
-/// Opens connections of its own and takes up to `deadline` and at most a second: meant for when a
-/// lock could not be broken.
+/// Reads a user's caps over the storage's connection. If that fails, falls back to client.admin,
+/// whose keyring a hyperconverged node has, provided that it is for the same cluster. Takes up to
+/// `deadline` plus a second, so it is meant for when breaking a lock has failed.
 ///
-/// Unknown with what came of the storage's own connection.
+/// If both fail, the result is unknown with the error of the storage's connection.
 pub fn find_caps(
     root: &Root,
     connection: &Connection,
@@ -303,8 +302,8 @@ pub fn find_caps(
     deadline::answer(deadline, Failure::errno(what, ETIMEDOUT), work).into()
 }
 
-/// Asks as client.admin what the storage's own user may not know, where it is certain that both
-/// reach the same cluster; `session` is the own one, if there is one.
+/// Runs a query as client.admin, but only if it certainly reaches the same cluster as the storage's
+/// user. `session` is the storage's connection, if one is open.
 pub(super) fn ask_as_admin<T>(
     admin: &Connection,
     own: &Connection,
@@ -333,9 +332,9 @@ pub fn admin(root: &Root) -> Option<Connection> {
     })
 }
 
-/// The same where it costs little: for a user that is not client.admin, on PVE's own cluster, as
-/// client.admin of it. Everybody else may hardly ever read caps, and another cluster's admin is not
-/// here; `None` then.
+/// Reads a user's caps as client.admin of the local Proxmox VE cluster, which is cheap. `None` for
+/// client.admin itself and for external clusters: their admin key is not on this node, and other
+/// users can rarely read caps.
 pub fn find_caps_as_admin(
     root: &Root,
     connection: &Connection,

@@ -1,4 +1,4 @@
-//! What the monitors say of a cluster.
+//! Types for the cluster state that the monitors report: health, OSDs, placement groups, blocklist.
 
 use crate::observe::ceph::probe::Knock;
 use crate::rbd::address::host_of;
@@ -11,11 +11,11 @@ use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What `rados_connect` ends with where the monitors refuse the user, or Ceph finds no key of it to
-/// offer them. 2 (ENOENT) and 22 (EINVAL) it ends with before any monitor is asked.
+/// The errors of `rados_connect` when the monitors reject the user, or Ceph finds no key for it.
+/// ENOENT (2) and EINVAL (22) occur before any monitor is contacted.
 pub const REFUSED: [Errno; 3] = [Errno::EPERM, Errno::EACCES, Errno::EOPNOTSUPP];
 
-/// What it ends with where nobody answers.
+/// The errors of `rados_connect` when no monitor answers.
 pub const NO_ANSWER: [Errno; 5] = [
     Errno::ETIMEDOUT,
     Errno::ECONNREFUSED,
@@ -31,7 +31,7 @@ pub const FULL: [&str; 2] = ["OSD_FULL", "POOL_FULL"];
 /// reports it: without one it is not there, or is old.
 pub const UNAVAILABLE: &str = "PG_AVAILABILITY";
 
-/// What somebody has paused for the whole cluster (`ceph osd pause`).
+/// Which I/O is paused cluster-wide (`ceph osd pause`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Paused {
     Reads,
@@ -64,12 +64,12 @@ impl Health {
         code.strip_prefix("AUTH_INSECURE_").is_some_and(|what| !what.starts_with("GLOBAL_ID"))
     }
 
-    /// Nothing but such checks makes the cluster what it is.
+    /// Whether there are health checks, and all of them are about insecure keys.
     pub fn only_keys(&self) -> bool {
         !self.checks.is_empty() && self.checks.iter().all(|(code, _)| Self::is_about_keys(code))
     }
 
-    /// It is `HEALTH_ERR`, and not for such checks alone.
+    /// Whether the status is `HEALTH_ERR` for a reason other than insecure keys.
     pub fn is_error(&self) -> bool {
         let by_others = match &self.errors {
             Some(errors) => {
@@ -147,10 +147,10 @@ pub struct Osds {
     /// Those that the monitors know to be down: `osd.0 on pve1`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<String>,
-    /// Those that are up by the monitors' word, and say nothing to this node.
+    /// The OSDs that are marked up but do not answer this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<SilentOsd>,
-    /// Somebody keeps OSDs that start from coming up (`ceph osd set noup`).
+    /// Whether the `noup` flag keeps starting OSDs from being marked up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub noup: bool,
     /// The only mode in which this client connects (`ms_client_mode`: `crc`, `secure`); `None` if
@@ -163,7 +163,7 @@ pub struct Osds {
     pub activating: Option<u64>,
 }
 
-/// An OSD that says nothing to this node.
+/// An OSD that does not answer this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SilentOsd {
@@ -211,7 +211,7 @@ pub struct PoolSpread {
     /// The device class that the rule asks for: `ssd`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_class: Option<String>,
-    /// Each copy is in another one of these: `host`, `osd`, `rack`.
+    /// The failure domain: `host`, `osd`, `rack`.
     pub bucket: String,
     /// How many of them have an OSD that the rule can choose.
     pub buckets: usize,
@@ -249,10 +249,10 @@ pub struct ClusterFacts {
     /// read where a user seems to lack rights.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cache_tiers: BTreeMap<String, String>,
-    /// What keeps the OSDs from answering; only looked at where an image was waited for.
+    /// Why the OSDs do not answer. Only probed if an image was slow to open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub osds: Option<Reading<Osds>>,
-    /// Where the images are that were waited for, as far as the monitors say it.
+    /// The placement of the images that were slow to open, where the monitors report it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub header_placements: Vec<HeaderPlacement>,
     /// `v1` or `v2`: the only protocol at which a monitor has an address in the monitors' own map,
@@ -273,9 +273,8 @@ pub struct ClusterFacts {
 }
 
 impl ClusterFacts {
-    /// The entry of the blocklist that shuts out every client on this node (`ceph osd blocklist add
-    /// HOST`, a range): as far as is known the tool's own client has the address that the others
-    /// have.
+    /// The blocklist entry that blocks every client on this node (`ceph osd blocklist add HOST`, or
+    /// a range). Assumes that the other clients use the same IP address as this tool.
     pub fn node_entry(&self) -> Option<&BlocklistEntry> {
         let list = self.blocklist.known()?;
         self.own_addresses.iter().find_map(|address| entry_of_host(address, list))

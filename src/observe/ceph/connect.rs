@@ -1,4 +1,4 @@
-//! From a storage's connection to a connected cluster.
+//! Configures a librados client for a storage and connects it to the cluster.
 
 use crate::observe::ceph::conf::first_odd_character;
 use crate::observe::ceph::ffi::Cluster;
@@ -11,12 +11,12 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Whether the client proves who it is: `cephx` or `none`. Known to every Ceph from 16 to 20, also
-/// on the command line of `rbd` (`src/common/options/global.yaml.in`).
+/// The client's authentication method: `cephx` or `none`. Ceph 16 to 20 all accept this option,
+/// also on the `rbd` command line (`src/common/options/global.yaml.in`).
 pub(crate) const AUTHENTICATION: &str = "auth_client_required";
 
-/// What a client of a few seconds has no use for, and what would write where we write.
-/// `doc/rados/configuration/{ceph-conf,log-and-debug}`, `doc/rbd/rbd-config-ref`.
+/// Turns off what a short-lived client does not need, and logging that would mix with our output.
+/// See `doc/rados/configuration/{ceph-conf,log-and-debug}`, `doc/rbd/rbd-config-ref`.
 const QUIET: [(&str, &str); 17] = [
     ("log_file", ""),
     ("log_to_stderr", "false"),
@@ -27,8 +27,7 @@ const QUIET: [(&str, &str); 17] = [
     ("err_to_journald", "false"),
     ("log_to_graylog", "false"),
     ("err_to_graylog", "false"),
-    // What is gathered in memory for the log of a crash, which goes nowhere, takes a part of each
-    // request's time.
+    // The in-memory crash log is never written out, and it slows down every request.
     ("debug_ms", "0/0"),
     ("debug_monc", "0/0"),
     ("debug_auth", "0/0"),
@@ -43,9 +42,9 @@ const QUIET: [(&str, &str); 17] = [
 const TIMEOUTS: [&str; 3] =
     ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"];
 
-/// Connects as PVE does (`PVE::CephConfig::ceph_connect_option`), with every call of Ceph's bounded
-/// by `deadline`. Errno 2: no keyring; 13 or 1: a wrong key; 110: nobody answered. What fails
-/// before anybody is asked is of another [`Origin`] than outside.
+/// Connects as Proxmox VE does (`PVE::CephConfig::ceph_connect_option`), with every Ceph call
+/// bounded by `deadline`. Errno 2: no keyring; 13 or 1: wrong key; 110: no answer. A failure before
+/// any monitor is contacted has an [`Origin`] other than `Outside`.
 pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluster>, Failure> {
     refuse_fatal_conf(connection.conf.as_deref())?;
     if let Some(keyring) = &connection.keyring {
@@ -57,23 +56,23 @@ pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluste
     Ok(Arc::new(cluster))
 }
 
-/// Where Ceph looks for a ceph.conf that it is not told of; the first of its places.
+/// The first path that Ceph tries when no ceph.conf is given.
 pub(super) const DEFAULT_CONF: &str = "/etc/ceph/ceph.conf";
 
-/// How long another process may take to read a file.
+/// The timeout for `ceph-conf`.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Refuses a ceph.conf that would end this process; `None` is the one that Ceph reads by default.
+/// Rejects a ceph.conf that would crash this process. `None` means Ceph's default file.
 pub(super) fn refuse_fatal_conf(path: Option<&str>) -> Result<(), Failure> {
     let by_environment = || std::env::var("CEPH_CONF").ok();
     let path = path.map(str::to_owned).or_else(by_environment);
     refuse_fatal_text(path.as_deref().unwrap_or(DEFAULT_CONF), Origin::Conf)
 }
 
-/// Refuses a ceph.conf or keyring that would end this process. Some builds of Ceph abort (SIGABRT,
-/// an assertion in their parser) at a character that is not ASCII; others read it. So `ceph-conf`,
-/// which has the same parser, reads a file with such a character first. The failure names the line
-/// and the character. It is on our own side where `ceph-conf` cannot be run.
+/// Rejects a ceph.conf or keyring that would crash this process. Some Ceph builds abort on a
+/// non-ASCII character (SIGABRT, an assertion in the parser). Such a file is therefore tested first
+/// with `ceph-conf`, which has the same parser. The failure names the line and the character. Its
+/// origin is `Origin::Own` if `ceph-conf` cannot be run.
 fn refuse_fatal_text(path: &str, origin: Origin) -> Result<(), Failure> {
     let odd = fs::read(path).ok().and_then(|text| first_odd_character(&text));
     let Some((line, why)) = odd else { return Ok(()) };
@@ -93,7 +92,7 @@ fn refuse_fatal_text(path: &str, origin: Origin) -> Result<(), Failure> {
     }
 }
 
-/// Where a connection leads and as whom, in words.
+/// Describes a connection for messages: user, ceph.conf, monitors and keyring.
 pub fn place(connection: &Connection) -> String {
     let Connection { conf, mon_host, user, keyring } = connection;
     let mut words = format!("Ceph as client.{user}");
@@ -105,9 +104,8 @@ pub fn place(connection: &Connection) -> String {
     words
 }
 
-/// Sets a client up as PVE sets one up. Only an option without which it would ask somebody else, or
-/// as somebody else, is needed; whatever else this release does not know, or takes another value
-/// for, it does without.
+/// Configures a client as Proxmox VE does. Only options that select the cluster or the identity are
+/// required. Others are skipped if this Ceph release rejects them.
 fn configure(
     cluster: &Cluster,
     connection: &Connection,
@@ -118,51 +116,49 @@ fn configure(
     let set = |option: &str, value: &str| {
         cluster.set(option, value).or_failure(format_args!("set {option} = {value} for {place}"))
     };
-    let need =
+    let require =
         |option: &str, value: &str| set(option, value).map_err(|failure| failure.on(Origin::Own));
-    let like = |option: &str, value: &str| {
+    let try_set = |option: &str, value: &str| {
         set(option, value).unwrap_or_else(|failure| log::debug!("{failure}"));
     };
-    // First of all: from when it is told of the keyring Ceph may say what is wrong with it, key and
-    // all.
+    // Silence logging first: once the keyring is set, Ceph may log errors that quote the key.
     for (option, value) in QUIET {
-        like(option, value);
+        try_set(option, value);
     }
     if let Some(monitors) = &connection.mon_host {
-        need("mon_host", monitors)?;
+        require("mon_host", monitors)?;
     }
-    // PVE passes both, always (`PVE::CephConfig`): no keyring file means a cluster without cephx.
-    // Its own option, `auth_supported`, is gone since 20.2.4.
+    // Proxmox VE always passes both (`PVE::CephConfig`): no keyring file means a cluster without
+    // cephx. The option that it uses, `auth_supported`, was removed in 20.2.4.
     match &connection.keyring {
         Some(keyring) => {
-            need("keyring", keyring)?;
-            // What every release does by itself.
-            like(AUTHENTICATION, "cephx");
+            require("keyring", keyring)?;
+            // This is the default in every release.
+            try_set(AUTHENTICATION, "cephx");
         }
-        None => need(AUTHENTICATION, "none")?,
+        None => require(AUTHENTICATION, "none")?,
     }
     for option in TIMEOUTS {
-        like(option, &of_ceph(deadline).as_secs().to_string());
+        try_set(option, &of_ceph(deadline).as_secs().to_string());
     }
     Ok(())
 }
 
-/// How long a call of Ceph's may take, in whole seconds, of a time that is given for all of them.
-/// It is over earlier, so that Ceph itself can say that nobody answered: our own clock cannot tell
-/// that from a node that is slow. Nought would mean for ever.
+/// The timeout for one Ceph call, in whole seconds. It is shorter than the overall deadline so that
+/// Ceph itself reports an unresponsive cluster, which our clock cannot distinguish from a slow
+/// node. Never 0, which would disable the timeout.
 fn of_ceph(deadline: Duration) -> Duration {
     Duration::from_secs((deadline * 3 / 4).as_secs().max(1))
 }
 
 fn read_conf(cluster: &Cluster, connection: &Connection) -> Result<(), Failure> {
     let Some(conf) = &connection.conf else {
-        // As rbd and QEMU do when they are given monitors only: Ceph's default file, which need not
-        // be there.
+        // Like rbd and QEMU when given only monitors, read Ceph's default file if it exists.
         let _ = cluster.read_conf(None);
         return Ok(());
     };
     cluster.read_conf(Some(conf)).map_err(|errno| {
-        // Anything else is a limit of this process.
+        // Any other errno is a resource limit of this process.
         let of_file = [ENOENT, ENOTDIR, EACCES, EINVAL].contains(&errno);
         let origin = if of_file { Origin::Conf } else { Origin::Own };
         Failure::errno(format!("read {conf}"), errno).on(origin)

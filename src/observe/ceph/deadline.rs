@@ -1,4 +1,4 @@
-//! A worker thread with a deadline: no call into Ceph can hold the caller longer than that.
+//! Runs Ceph calls on a worker thread with a deadline, so that a hung call cannot block the caller.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -9,39 +9,39 @@ use std::time::{Duration, Instant};
 
 use crate::sys::reading::Failure;
 
-/// Ceph's own timeouts count from a little later than ours; its errno says more than our clock, so
-/// it gets this long.
+/// Extra time for Ceph's own timeouts, which start slightly after ours. Ceph's errno is more
+/// informative than our timeout.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// Whether anybody still waits for the worker.
+/// Tells the worker whether the caller is still waiting.
 #[derive(Clone, Default)]
 pub struct StillWanted(Arc<AtomicBool>);
 
 impl StillWanted {
-    /// False from the moment when the caller has given up: nothing new may be begun then.
+    /// False once the caller has given up. The worker must not start anything new after that.
     pub fn still(&self) -> bool {
         !self.0.load(Ordering::Acquire)
     }
 }
 
-/// Runs `work` on a thread of its own and gives its news to `hear`, until the work is over (true)
-/// or the deadline and a short grace have passed (false). A worker that is stuck in Ceph is left
-/// behind; it ends with Ceph's own timeouts, or with the process. What `work` returns is dropped on
-/// its thread after the work is over: nobody need wait until images and connections that were only
-/// read are closed.
+/// Runs `work` on its own thread and passes its messages to `on_message`. Returns true when the
+/// work is done, or false once the deadline and a short grace period have passed. A worker stuck in
+/// Ceph is abandoned; it ends with Ceph's own timeouts or with the process. The return value of
+/// `work` is dropped on the worker thread, so the caller does not wait for read-only images and
+/// connections to close.
 pub fn run_with_deadline<News: Send + 'static, Rest>(
     deadline: Duration,
     work: impl FnOnce(&Sender<News>, &StillWanted) -> Rest + Send + 'static,
-    mut hear: impl FnMut(News),
+    mut on_message: impl FnMut(News),
 ) -> Result<bool, Failure> {
-    let hear = |news| {
-        hear(news);
+    let on_message = |message| {
+        on_message(message);
         ControlFlow::Continue(())
     };
-    run_until(deadline, work, hear)
+    run_until(deadline, work, on_message)
 }
 
-/// The result of `work`, which is run so; `late` where it is not there in time.
+/// Runs `work` with a deadline and returns its result, or `late` if it times out.
 pub fn answer<T: Send + 'static>(
     deadline: Duration,
     late: Failure,
@@ -50,33 +50,32 @@ pub fn answer<T: Send + 'static>(
     let mut answer = Err(late);
     run_with_deadline(
         deadline,
-        move |tell, wanted| drop(tell.send(work(wanted))),
-        |told| answer = told,
+        move |sender, wanted| drop(sender.send(work(wanted))),
+        |received| answer = received,
     )?;
     answer
 }
 
-/// The same as [`run_with_deadline`], until `hear` breaks it off because the rest is not worth
-/// waiting for.
+/// Like [`run_with_deadline`], but `on_message` can stop the wait early.
 pub fn run_until<News: Send + 'static, Rest>(
     deadline: Duration,
     work: impl FnOnce(&Sender<News>, &StillWanted) -> Rest + Send + 'static,
-    mut hear: impl FnMut(News) -> ControlFlow<()>,
+    mut on_message: impl FnMut(News) -> ControlFlow<()>,
 ) -> Result<bool, Failure> {
     let until = Instant::now() + deadline + GRACE;
-    let (tell, told) = mpsc::channel();
+    let (sender, received) = mpsc::channel();
     let wanted = StillWanted::default();
     let worker = wanted.clone();
     thread::Builder::new()
         .name("ceph".to_owned())
         .spawn(move || {
-            let rest = work(&tell, &worker);
-            drop(tell);
+            let rest = work(&sender, &worker);
+            drop(sender);
             drop(rest);
         })
         .map_err(|error| Failure::io("start a thread", &error))?;
     loop {
-        match told.recv_timeout(until.saturating_duration_since(Instant::now())).map(&mut hear) {
+        match received.recv_timeout(until.saturating_duration_since(Instant::now())).map(&mut on_message) {
             Ok(ControlFlow::Continue(())) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(true),
             Ok(ControlFlow::Break(())) | Err(RecvTimeoutError::Timeout) => {

@@ -1,4 +1,4 @@
-//! What Ceph knows of one image.
+//! Types for the state of one RBD image: features, snapshots, lock, watchers, parents.
 
 use crate::observe::ceph::marks::Marks;
 use crate::rbd::features::Features;
@@ -7,7 +7,7 @@ use crate::rbd::spec::Spec;
 use crate::sys::reading::Reading;
 use serde::{Deserialize, Serialize};
 
-/// `RBD_FLAG_*`: what Ceph holds for untrue about the object map of a head or snapshot.
+/// `RBD_FLAG_*`: whether the object map or fast-diff of a head or snapshot is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Flags {
@@ -18,7 +18,7 @@ pub struct Flags {
 }
 
 impl Flags {
-    /// Either flag is set: nothing but a rebuild takes it away.
+    /// Whether either flag is set. Only a rebuild clears them.
     pub fn any(self) -> bool {
         self.object_map_invalid || self.fast_diff_invalid
     }
@@ -71,7 +71,7 @@ pub struct Mirroring {
     pub primary: bool,
 }
 
-/// What Ceph knows of one image. What could not be read says so field by field.
+/// The state of one image. Read failures are recorded per field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ImageFacts {
@@ -113,11 +113,11 @@ pub struct ImageFacts {
     /// The other pool in which its data is; `None`: it is in the image's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_pool: Option<Reading<DataPool>>,
-    /// What runs of this tool have noted on the image. `None`: an image of format 1, which has no
-    /// place for notes, or a survey of an earlier release.
+    /// This tool's marks in the image metadata. `None` for a format 1 image, which has no metadata,
+    /// or in a survey from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub marks: Option<Reading<Marks>>,
-    /// The client that a guest of this node had at the image, if it is proven dead.
+    /// The client that a guest on this node used for the image, if it is proven dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_client: Option<LostClient>,
 }
@@ -130,7 +130,7 @@ pub struct LostClient {
     pub client: u64,
     /// Its address, `10.0.0.1:0/492268007`.
     pub address: String,
-    /// Ceph still has its watch, which is not among the watchers.
+    /// Whether Ceph still has its stale watch, which is omitted from `watchers`.
     pub watches: bool,
     /// The process ID of the QEMU that it died with; `None` if the node has booted since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -233,7 +233,7 @@ pub struct ImageElsewhere {
     pub changed: u64,
 }
 
-/// What came of looking for an image.
+/// The result of looking up an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -245,8 +245,7 @@ pub enum ImageReading {
     /// There is no such image, but there are some in the trash that had its name, the last one
     /// first.
     InTrash(Vec<Trashed>),
-    /// The pool's directory has the image, and the object that leads from its name to its data is
-    /// gone. Its id.
+    /// The pool's directory lists the image, but its `rbd_id` object is missing. Holds the id.
     NameLost(String),
     /// Ceph says that there is no such pool.
     PoolMissing,

@@ -1,4 +1,4 @@
-//! Reads the marks on an image ([`Marks`]), by the class `rbd` of the OSDs.
+//! Reads the marks ([`Marks`]) in an image's metadata through the OSD object class `rbd`.
 
 use crate::observe::ceph::encoding::{Decoder, encoded_text};
 use crate::observe::ceph::marks::{Marks, PREFIX};
@@ -7,7 +7,7 @@ use crate::sys::reading::Errno;
 use nix::libc::EIO;
 
 pub fn read_marks(header: &HeaderObject) -> Result<Marks, Errno> {
-    // Keys come in the order of the alphabet: ours follow their common beginning.
+    // Keys are listed in sorted order, so ours come right after their common prefix.
     const MOST: u64 = 8;
     let input = [encoded_text(PREFIX), MOST.to_le_bytes().to_vec()].concat();
     let answer = header.pool().class_call(header.object(), "metadata_list", &input)?;

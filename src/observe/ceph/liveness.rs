@@ -1,8 +1,8 @@
-//! Tells a cluster that is away from one that is slow, within two seconds.
+//! Distinguishes an unavailable cluster from a slow one within two seconds.
 //!
-//! A timeout cannot do that: logging in and opening an image take dozens of round trips. But every
-//! daemon greets a new connection at once, so a slow cluster shows signs of life long before it
-//! serves an image.
+//! A timeout cannot do that: authenticating and opening an image take dozens of round trips. But
+//! every daemon sends its banner as soon as it accepts a connection, so a slow cluster shows signs
+//! of life long before it serves an image.
 
 use crate::observe::ceph::ffi::Cluster;
 use crate::observe::ceph::header_placement::{PoolSize, map_object};
@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 /// How long a cluster has to show signs of life.
 const LIMIT: Duration = Duration::from_secs(2);
-/// How long an OSD has to greet, even if the monitors have used up most of [`LIMIT`].
+/// The minimum wait for an OSD's banner, even if the monitors have used up most of [`LIMIT`].
 const LEAST_FOR_OSDS: Duration = Duration::from_millis(700);
 /// The pause before a daemon that has refused the connection is tried again. It may be starting.
 const RETRY: Duration = Duration::from_millis(200);
@@ -35,37 +35,38 @@ const SAMPLES: usize = 16;
 /// Why a pool cannot serve images now.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Absence {
-    /// The login has not succeeded, and too few monitors for a quorum have greeted.
+    /// Authentication has not succeeded, and too few monitors for a quorum sent a banner.
     NoMajority,
     /// `ceph osd pause`.
     Paused,
     /// A placement group has fewer OSDs than the pool's `min_size`.
     OsdsDown,
-    /// These OSDs have not greeted, though the monitors still count on them. Writes wait for every
+    /// These OSDs sent no banner, although they are still in an acting set. Writes wait for every
     /// OSD of a placement group.
     OsdsSilent(BTreeSet<u32>),
 }
 
-/// Returns those pools of the images that are away. A pool that could not be probed is not.
+/// Returns the unavailable pools among those of `images`. A pool that could not be probed is not
+/// included.
 pub fn find_absent_pools(connection: &Connection, images: &[Spec]) -> BTreeMap<String, Absence> {
     probe_pools(connection, images).unwrap_or_default()
 }
 
 fn probe_pools(connection: &Connection, images: &[Spec]) -> Option<BTreeMap<String, Absence>> {
     let until = Instant::now() + LIMIT;
-    let (tell, told) = channel();
+    let (sender, receiver) = channel();
     let (own, samples) = (connection.clone(), sample(images));
     in_background(move || {
         // Ceph's own timeout must come after ours.
         let Ok(cluster) = open_own(&own, 2 * LIMIT) else { return };
-        let _ = tell.send(read_needs(&cluster, samples));
+        let _ = sender.send(read_needs(&cluster, samples));
     })?;
-    // A healthy cluster has answered by then, and its monitors are spared the knocks.
-    let mut answer = told.recv_timeout(RETRY);
+    // A healthy cluster answers within this time, so its monitors need not be probed.
+    let mut answer = receiver.recv_timeout(RETRY);
     if matches!(answer, Err(RecvTimeoutError::Timeout)) {
         let monitors = group_monitors(monitor_hosts(connection)).unwrap_or_default();
         let greetings = knock_until(monitors.values().flatten().flatten().copied(), until)?;
-        answer = told.recv_timeout(until.saturating_duration_since(Instant::now()));
+        answer = receiver.recv_timeout(until.saturating_duration_since(Instant::now()));
         let is_late = matches!(answer, Err(RecvTimeoutError::Timeout));
         if is_late && lacks_majority(&monitors, &greetings.try_iter().collect()) {
             let pools = images.iter().map(|image| (image.pool.clone(), Absence::NoMajority));
@@ -92,25 +93,25 @@ fn in_background(work: impl FnOnce() + Send + 'static) -> Option<()> {
     thread::Builder::new().name("ceph".to_owned()).spawn(work).ok().map(drop)
 }
 
-/// Knocks at all addresses at once, and reports each one at which a daemon greets.
+/// Probes all addresses in parallel, and reports each one that sends a Ceph banner.
 fn knock_until(
     addresses: impl Iterator<Item = SocketAddr>,
     until: Instant,
 ) -> Option<Receiver<SocketAddr>> {
-    let (tell, told) = channel();
+    let (sender, receiver) = channel();
     for address in addresses.collect::<BTreeSet<_>>() {
-        let tell = tell.clone();
+        let sender = sender.clone();
         in_background(move || {
             while let Some(left) = until.checked_duration_since(Instant::now()) {
                 if let ProbeAnswer::Ceph(_) = Knock::at(address, Protocol::Any, left).answer {
-                    let _ = tell.send(address);
+                    let _ = sender.send(address);
                     return;
                 }
                 thread::sleep(RETRY);
             }
         })?;
     }
-    Some(told)
+    Some(receiver)
 }
 
 /// The addresses of one daemon.
@@ -143,7 +144,7 @@ fn lacks_majority(groups: &MonitorGroups, greeted: &BTreeSet<SocketAddr>) -> boo
     !groups.is_empty() && !groups.values().any(has_majority)
 }
 
-/// The OSDs that a pool needs, or why the OSD map alone shows that it is away.
+/// The OSDs that a pool needs, or why the OSD map alone shows that it is unavailable.
 type PoolNeed = Result<BTreeMap<u32, DaemonAddresses>, Absence>;
 
 /// `osd dump`.
@@ -180,8 +181,8 @@ fn read_needs(cluster: &Cluster, images: Vec<Spec>) -> Option<BTreeMap<String, P
 }
 
 impl ServiceMap {
-    /// `groups` has the acting OSDs of some of the pool's placement groups. One group that does not
-    /// serve is enough, because every image is spread over all of them.
+    /// `groups` holds the acting sets of some of the pool's placement groups. One inactive group
+    /// makes the pool unavailable, because every image is spread over all groups.
     fn need_of(&self, pool: &str, groups: &[Vec<u32>]) -> PoolNeed {
         if self.flags.split(',').any(|flag| flag == "pauserd") {
             return Err(Absence::Paused);

@@ -1,15 +1,14 @@
-//! What the cluster's manager does with images: its module rbd_support flattens, migrates and
-//! removes them (`ceph rbd task add`), and makes the snapshots of a mirroring schedule. It is a
-//! watcher of the image meanwhile and owns its lock, and writes nothing that a guest's client would
-//! not: it hands the lock over to any client that asks for it.
+//! Detects the Ceph manager (ceph-mgr) as a watcher of an image. Its rbd_support module flattens,
+//! migrates and removes images (`ceph rbd task add`) and takes scheduled mirror snapshots. While it
+//! does, it watches the image and owns its lock. It writes nothing that a guest's client would not,
+//! and hands the lock over on request.
 //!
-//! The monitors know the addresses of its clients (`mgr dump`, `active_clients`; named since
-//! 16.2.15). They tell them to client.admin, and not to `profile rbd`. Its tasks are kept in each
-//! pool's object `rbd_task`, which every user of the pool may read
-//! (`src/pybind/mgr/rbd_support/task.py`, `RBD_TASK_OID`). It carries out one at a time, in the
-//! order of their numbers, and has only that one's image open. The object does not say which one it
-//! is; the monitors do, to everybody, by the progress that they are told of it (`status`,
-//! `progress_events`).
+//! The monitors know its client addresses (`mgr dump`, `active_clients`; named since 16.2.15) and
+//! show them to client.admin, but not to `profile rbd`. Its tasks are stored in each pool's
+//! `rbd_task` object, which any user of the pool can read (`src/pybind/mgr/rbd_support/task.py`,
+//! `RBD_TASK_OID`). It runs one task at a time, in sequence order, and has only that task's image
+//! open. The object does not say which task is running; the progress events do, and any user can
+//! read them (`status`, `progress_events`).
 
 use crate::observe::ceph::caps::{admin, ask_as_admin};
 use crate::observe::ceph::ffi::Cluster;
@@ -32,17 +31,16 @@ const TASKS: &str = "rbd_task";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Manager {
-    /// The addresses of its clients that may be at images.
+    /// The addresses of the manager's clients that may open images.
     pub clients: Reading<Vec<String>>,
-    /// Its task for the image, in its own words: `Flattening image rbd/vm-516-disk-0`. Where its
-    /// clients are not known, only one that runs: a task that waits is no reason to have the image
-    /// open.
+    /// The message of its task for the image: `Flattening image rbd/vm-516-disk-0`. If its clients
+    /// are unknown, only a running task counts, because a queued one does not open the image.
     pub task: Reading<Option<String>>,
 }
 
-/// The addresses of the manager's clients in a cluster, asked for at most `limit` and a second: by
-/// a storage's own connection, and where that one may not know by client.admin's, which a node of a
-/// hyperconverged cluster has. Unknown with what the storage's own was told.
+/// Reads the manager's client addresses within `limit` plus a second. Uses the storage's
+/// connection, and falls back to client.admin on a hyperconverged node. If both fail, the result is
+/// unknown with the error of the storage's connection.
 pub fn read_clients(root: &Root, connection: &Connection, limit: Duration) -> Reading<Vec<String>> {
     let (own, admin) = (connection.clone(), admin(root));
     let late = Failure::late("ask the monitors for `mgr dump`");
@@ -77,8 +75,7 @@ struct ModuleClient {
     addrvec: Vec<MonitorAddress>,
 }
 
-/// The clients of the module in the answer to `mgr dump`, and those of which it is not said whose
-/// they are.
+/// Parses the module's clients from `mgr dump`, including clients without a module name.
 fn parse_clients(answer: &[u8]) -> serde_json::Result<Vec<String>> {
     let dump: ManagerDump = serde_json::from_slice(answer)?;
     let ours = |client: &ModuleClient| client.name.as_ref().is_none_or(|name| name == MODULE);
@@ -86,7 +83,7 @@ fn parse_clients(answer: &[u8]) -> serde_json::Result<Vec<String>> {
     Ok(addresses.map(|address| address.text()).collect())
 }
 
-/// The manager's task for an image of a pool and namespace. Asked for at most `limit`.
+/// Reads the manager's task for an image. Times out after `limit`.
 pub fn read_task(
     connection: &Connection,
     place: (&str, Option<&str>),
@@ -97,8 +94,8 @@ pub fn read_task(
     tasks.map(|tasks| Some(task_of(&tasks, id)?.message.clone())).into()
 }
 
-/// The same; `None` also for a task that waits for its turn, or to be tried again. Asked for at
-/// most twice `limit` and a second.
+/// Like `read_task`, but `None` for a task that is queued or waiting for a retry. Takes at most
+/// twice `limit` plus a second.
 pub fn read_running_task(
     connection: &Connection,
     place: (&str, Option<&str>),
@@ -113,12 +110,11 @@ pub fn read_running_task(
     read_tasks(connection, place, limit).map(running).into()
 }
 
-/// Whether the manager may be carrying out a task; `first`: no other task in the pool has its turn
-/// before it.
+/// Whether the task may be running. `first` means that it is next in the pool's queue.
 fn may_run(task: &ManagerTask, first: bool, status: Option<&ClusterStatus>) -> bool {
     let Some(ClusterStatus { mgrmap, progress_events }) = status else { return first };
     match progress_events.get(&task.id) {
-        // Set back to nothing when a task has failed, until it is tried again.
+        // Progress is reset to 0 when a task fails, until it is retried.
         Some(event) => mgrmap.available && event.progress > 0.0,
         // None at all: progress may be turned off (`ceph progress off`).
         None => mgrmap.available && progress_events.is_empty() && first,
@@ -150,8 +146,8 @@ fn read_status(connection: &Connection, limit: Duration) -> Option<ClusterStatus
     session::ask(connection, limit, late, |cluster| monitors::ask(cluster, "status")).ok()
 }
 
-/// The manager's tasks in a pool and namespace. Asked by `rados`: librados has five calls for it in
-/// C.
+/// Reads the manager's tasks in a pool and namespace with `rados`, because it takes five calls in
+/// the librados C API.
 fn read_tasks(
     connection: &Connection,
     place: (&str, Option<&str>),
@@ -200,8 +196,7 @@ fn tasks(text: &str) -> Option<Vec<ManagerTask>> {
     values.into_iter().map(whole).collect()
 }
 
-/// The bytes in `000000f0  7d 7d                                             |}}|`, which stand
-/// behind their place.
+/// Parses a hex dump line: an offset, then the bytes, as in `000000f0  7d 7d  |}}|`.
 fn row(line: &str) -> Option<Vec<u8>> {
     let (place, rest) = line.split_once("  ")?;
     let is_place = place.len() == 8 && u32::from_str_radix(place, 16).is_ok();

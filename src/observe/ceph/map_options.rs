@@ -1,10 +1,9 @@
-//! What `rbd map` takes by default for an image: the option `rbd_default_map_options`, and what its
-//! release adds by itself ([`crate::observe::kernel::client`]). Reads only.
+//! Reads the default options of `rbd map` for an image: `rbd_default_map_options`, and the `rbd`
+//! release, which adds its own ([`crate::observe::kernel::client`]).
 //!
-//! `rbd map` opens the image and takes the option as it holds there (`execute_map` in Ceph's
-//! `src/tools/rbd/action/Kernel.cc`): the image's own value, else its pool's, else what ceph.conf
-//! and the monitors say. The strongest holds whole; nothing is merged. Run so on 16.2.15 and
-//! 20.2.4.
+//! `rbd map` opens the image and uses the option's effective value (`execute_map` in Ceph's
+//! `src/tools/rbd/action/Kernel.cc`): the image's, else the pool's, else that of ceph.conf and the
+//! monitors. Values are not merged. Verified on 16.2.15 and 20.2.4.
 
 use crate::observe::ceph::connect::place;
 use crate::observe::ceph::defaults::own_value;
@@ -21,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const OPTION: &str = "rbd_default_map_options";
-/// How long `rbd --version` may take; it asks nobody.
+/// The timeout for `rbd --version`, which does not contact the cluster.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Reads the option for each image, in their order; each comes with its id, empty for format 1.
@@ -39,7 +38,7 @@ pub fn read_map_options(
     })
 }
 
-/// The pools' own values that were looked for.
+/// A cache of the pool-level values.
 type Pools = HashMap<String, Result<Option<String>, Errno>>;
 
 fn of_image(
@@ -72,11 +71,11 @@ pub fn read_release() -> Reading<String> {
     let failure = |message: String| Failure::new("ask rbd for its release", message);
     let asked = process::ask(&Command::new("rbd").arg("--version").deadline(PATIENCE))
         .and_then(Outcome::check);
-    let told = asked.map_err(|error| failure(error_text(&error))).and_then(|outcome| {
+    let version = asked.map_err(|error| failure(error_text(&error))).and_then(|outcome| {
         let text = String::from_utf8_lossy(&outcome.stdout).into_owned();
         release(&text).ok_or_else(|| failure(format!("answer not understood: {}", text.trim())))
     });
-    told.into()
+    version.into()
 }
 
 /// The release in `ceph version 16.2.15 (618f44…) pacific (stable)`.

@@ -1,6 +1,5 @@
-//! What a run of this tool notes on an image for the other nodes, in the image's metadata
-//! (`rbd image-meta ls IMAGE`). A clone gets a copy of the metadata, so each mark names the id of
-//! the image that it is for. Pure.
+//! Marks: records that rbd-preflight stores in image metadata (`rbd image-meta ls IMAGE`) for other
+//! nodes to read. A clone inherits the metadata, so each mark includes the id of its image. No I/O.
 
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// All keys begin with this.
 pub const PREFIX: &str = "rbd-preflight";
 
-/// Where a mark is in the metadata.
+/// The metadata key of a mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MarkKey {
     Features,
@@ -29,14 +28,14 @@ impl MarkKey {
     }
 }
 
-/// The marks on an image. A mark that this version does not understand is not among them.
+/// The marks on an image. Marks that this version cannot parse are omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Marks {
-    /// Features that a run takes off and puts back.
+    /// Features that a run has temporarily disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub features: Option<FeaturesOff>,
-    /// A run rebuilds an object map.
+    /// An object map rebuild in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebuild: Option<Rebuild>,
     /// The client through which a guest has the image open, or had it when it last ran.
@@ -44,7 +43,7 @@ pub struct Marks {
     pub client: Option<GuestClient>,
 }
 
-/// Written before the features are taken off, and removed once they are back.
+/// Written before features are disabled, and removed once they are enabled again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FeaturesOff {
@@ -54,7 +53,7 @@ pub struct FeaturesOff {
     pub node: String,
     /// The run, by its name in that node's journal.
     pub run: String,
-    /// The features to put back.
+    /// The features to enable again.
     pub features: Features,
     /// The image's features while these are off.
     pub left: Features,
@@ -82,8 +81,8 @@ pub struct GuestClient {
     pub image: String,
     /// The node on which the guest was started.
     pub node: String,
-    /// The machine that the node is ([`crate::sys::boot::machine`]): two clusters may have nodes of
-    /// one name.
+    /// The node's machine identity ([`crate::sys::boot::machine`]), because two clusters may have
+    /// nodes of the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
     /// That node's boot (`/proc/sys/kernel/random/boot_id`): no client outlives it.
@@ -97,8 +96,8 @@ pub struct GuestClient {
     /// they change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub features: Option<Features>,
-    /// For librbd: the QEMU process that has the client in its memory. The client does not outlive
-    /// it. `None` for krbd, whose client lives on in the kernel, and where it was not certain.
+    /// For librbd: the QEMU process that hosts the client, which dies with it. `None` for krbd,
+    /// whose client lives in the kernel, or if the process was uncertain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<ProcessIdentity>,
 }
@@ -108,7 +107,8 @@ impl GuestClient {
         (self.client, &self.address) == (watcher.client, &watcher.address)
     }
 
-    /// Whether its writes are missing from an object map that the image has had since.
+    /// Whether this client writes without updating the object map, so that a map enabled later
+    /// misses its writes.
     pub fn keeps_no_object_map(&self) -> bool {
         self.features.is_some_and(|features| !features.contains(Features::OBJECT_MAP))
     }
@@ -128,8 +128,8 @@ impl Marks {
         self.client.as_ref().filter(|mark| mark.image == image)
     }
 
-    /// The features that an ended run has to put back on the image, which has the features `now`.
-    /// If somebody has changed its features since, they stay so.
+    /// The features that a finished run left disabled on the image, whose current features are
+    /// `now`. `None` if the features were changed since, so that such a change is preserved.
     pub fn owed(&self, image: &str, now: Features) -> Option<&FeaturesOff> {
         let is_left = |off: &&FeaturesOff| off.left.set_by_hand() == now.set_by_hand();
         self.features.as_ref().filter(|off| off.image == image).filter(is_left)
@@ -141,15 +141,14 @@ impl Marks {
         is_its.then_some(mark)
     }
 
-    /// The marks that mean nothing any more: their work is done, their client is gone, or they are
-    /// another image's.
+    /// The stale marks: their work is done, their client is gone, or they belong to another image.
     pub fn outdated(&self, image: &str, now: Features, watchers: &[Watcher]) -> Vec<MarkKey> {
         let features = self.features.is_some() && self.owed(image, now).is_none();
         let is_rebuilt = watchers.iter().any(|watcher| self.rebuild_by(image, watcher).is_some());
         let rebuild = self.rebuild.is_some() && !is_rebuilt;
         let client = self.client.as_ref().is_some_and(|mark| {
             let is_open = watchers.iter().any(|watcher| mark.is(watcher));
-            // An object map that the image gets later is built from all that was written.
+            // An object map that is enabled later is built from all data written until then.
             let has_no_map = !now.contains(Features::OBJECT_MAP);
             mark.image != image || !is_open && mark.keeps_no_object_map() && has_no_map
         });

@@ -1,11 +1,10 @@
-//! rbd-mirror's daemons, by what the cluster itself knows of them.
+//! Identifies rbd-mirror daemons among an image's watchers.
 //!
-//! The daemon of the other site opens each image that it copies from here for writing, and so is
-//! one of its watchers (`BootstrapRequest`, `snapshot::Replayer` in Ceph's
-//! `src/tools/rbd_mirror/image_replayer`). It writes nothing to a primary image but its own
-//! snapshots' state. What tells it from a writer: it also watches the pool's object `rbd_mirroring`
-//! (`librbd::MirroringWatcher`), which nothing else in Ceph does. Seen on 16.2.15, 18.2.7 and
-//! 20.2.4.
+//! The remote site's daemon opens each image that it replicates for writing, so it is a watcher
+//! (`BootstrapRequest`, `snapshot::Replayer` in Ceph's `src/tools/rbd_mirror/image_replayer`). On a
+//! primary image it writes only the state of its own snapshots. Unlike a writer, it also watches
+//! the pool's `rbd_mirroring` object (`librbd::MirroringWatcher`), which nothing else in Ceph does.
+//! Seen on 16.2.15, 18.2.7 and 20.2.4.
 
 use crate::observe::ceph::objects::MIRRORING;
 use crate::observe::ceph::watches::listed_by_rados;
@@ -14,8 +13,8 @@ use crate::rbd::lock::Watcher;
 use crate::sys::reading::Reading;
 use std::time::Duration;
 
-/// The rbd-mirror daemons that are at the images of a pool and namespace. Asked by `rados`, for at
-/// most `limit` and never more than a few seconds: librados has no call for it in C.
+/// Lists the rbd-mirror daemons that watch a pool and namespace. Uses `rados`, because the librados
+/// C API has no call for it. Times out after `limit`, and after a few seconds at most.
 pub fn read_mirror_daemons(
     connection: &Connection,
     pool: &str,

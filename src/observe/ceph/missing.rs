@@ -1,4 +1,4 @@
-//! Why an image could not be opened: Ceph says "no such file" for a missing image and for a missing
+//! Finds out why opening an image failed. Ceph returns ENOENT for a missing image and for a missing
 //! parent alike.
 
 use crate::observe::ceph::encoding::Decoder;
@@ -22,7 +22,7 @@ pub fn of_pool(spec: &Spec, errno: Errno) -> ImageReading {
 
 pub fn of_image(spec: &Spec, pool: &Arc<Pool>, errno: Errno) -> ImageReading {
     let failure = Failure::errno(format!("open {spec}"), errno);
-    // An OSD answers so where the user's caps do not allow it.
+    // An OSD returns EPERM if the user's caps are insufficient.
     if errno == EPERM {
         return ImageReading::Unknown(refused(spec, pool).unwrap_or(failure));
     }
@@ -37,14 +37,14 @@ pub fn of_image(spec: &Spec, pool: &Arc<Pool>, errno: Errno) -> ImageReading {
     gap.map_or_else(ImageReading::Unknown, |gap| gap.unwrap_or(ImageReading::Unknown(failure)))
 }
 
-/// The header that the OSDs refuse to this user, with its pool: the image's own, or an ancestor's.
+/// Finds the header, of the image or an ancestor, that the OSDs deny this user access to.
 fn refused(spec: &Spec, pool: &Arc<Pool>) -> Option<Failure> {
     let id = look_for(spec, pool).ok()??;
     find_gap(spec, pool, &id).err().filter(|failure| failure.errno == Some(EPERM))
 }
 
-/// The id that an image's name leads to; `None`: no such name. Fails for format 1, which has no
-/// ids.
+/// Looks up an image's id by name; `None` if there is no such name. Fails for format 1, which has
+/// no ids.
 fn look_for(spec: &Spec, pool: &Pool) -> Result<Option<String>, Failure> {
     let failure = |errno| Failure::errno(format!("look for {spec}"), errno);
     match pool.read(&format!("rbd_id.{}", spec.image)) {
@@ -57,8 +57,8 @@ fn look_for(spec: &Spec, pool: &Pool) -> Result<Option<String>, Failure> {
     }
 }
 
-/// There is no such image; is there its namespace, and is the image in the trash? Where that cannot
-/// be told, the image is missing all the same.
+/// Explains a missing image: its namespace may be missing, or it may be in the trash. If these
+/// checks fail, the image is simply reported as missing.
 fn no_image(spec: &Spec, pool: &Arc<Pool>) -> ImageReading {
     if let Some(namespace) = &spec.namespace {
         let whole_pool = pool.cluster().pool(&spec.pool, None);
@@ -78,8 +78,7 @@ fn no_image(spec: &Spec, pool: &Arc<Pool>) -> ImageReading {
     }
 }
 
-/// The id that the pool's directory has for a name, where the header of that image is there too:
-/// the directory alone does not make an image of it.
+/// The id that the pool's directory lists for a name, provided that the image's header also exists.
 fn listed_id(pool: &Arc<Pool>, name: &str) -> Option<String> {
     let id = image_id(pool, name).ok()?;
     HeaderObject::of(pool, &id).exists().ok()?.then_some(id)

@@ -1,7 +1,8 @@
-//! What Ceph says: the librados/librbd binding, clusters, images, locks, caps, ceph.conf, keyrings.
+//! Reads the state of Ceph: the librados/librbd binding, clusters, images, locks, caps, ceph.conf
+//! and keyrings.
 //!
-//! [`read_cluster::read_cluster`] reads everything over one connection; [`sharing::share`] tells
-//! which storages can use one connection. [`questions`] says what may be asked without a permit.
+//! [`read_cluster::read_cluster`] reads everything over one connection; [`sharing::share`] finds
+//! the storages that can share a connection. [`questions`] lists the requests that need no permit.
 
 pub mod caps;
 pub mod cluster;

@@ -1,8 +1,7 @@
-//! When an image was given its name. The object `rbd_id.NAME` holds the image's id
-//! (`src/cls/rbd/cls_rbd_types.h`). Ceph writes it when an image is created, renamed or restored
-//! from the trash, and at no other time. So an object that is older than some event shows that the
-//! name was this image's at the event. An image's `create_timestamp` does not: an older image can
-//! be renamed.
+//! Reads when an image got its name, from the mtime of `rbd_id.NAME`. That object holds the image's
+//! id (`src/cls/rbd/cls_rbd_types.h`). Ceph writes it only when an image is created, renamed or
+//! restored from the trash. If it is older than some event, the image already had the name then.
+//! `create_timestamp` does not prove that, because an older image can be renamed.
 
 use crate::observe::ceph::connect::place;
 use crate::observe::ceph::encoding::Decoder;

@@ -1,5 +1,5 @@
-//! What lies behind an error number with which an image could not be opened or cannot be created.
-//! Its header still answers to an OSD's class methods, which need nothing of librbd.
+//! Finds the cause behind the errno when an image cannot be opened or created. The header can still
+//! be read with OSD class methods, which do not need librbd.
 
 use crate::observe::ceph::defaults::own_value;
 use crate::observe::ceph::ffi::{Cluster, Pool};
@@ -64,8 +64,8 @@ pub enum OptionLevel {
 
 const PLUGINS: &str = "rbd_plugins";
 
-/// The plugin for whose lack librbd answers 38 (ENOSYS). One whose file exists may only fail to
-/// load in this process, and is not reported.
+/// Finds the missing plugin that makes librbd return ENOSYS (38). A plugin whose file exists is not
+/// reported, because it may fail to load only in this process.
 pub fn find_missing_plugin(cluster: &Arc<Cluster>, spec: &Spec) -> Result<Option<Obstacle>, Errno> {
     let header = header_of(&cluster.pool(&spec.pool, spec.namespace.as_deref())?, spec)?;
     let of_image = own_value(header.pool(), header.object(), PLUGINS)?;

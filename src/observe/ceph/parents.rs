@@ -1,8 +1,8 @@
-//! The ancestors of a clone.
+//! Reads the parent chain of a clone.
 //!
-//! An image that is open has all of its ancestors open too, so each of them can be opened. What
-//! else is to be known of them their headers say; to open each of them anew would open all that are
-//! above it as often.
+//! An open image has all of its ancestors open too, so each of them can be opened. Their details
+//! are read from their headers, because reopening an ancestor would reopen the whole chain above
+//! it.
 
 use crate::observe::ceph::ffi::{Cluster, Image, ParentLink};
 use crate::observe::ceph::image::Parent;
@@ -36,8 +36,8 @@ pub fn read_parents(spec: &Spec, image: &Image) -> Result<Vec<Parent>, Failure> 
     Ok(parents)
 }
 
-/// The features of a parent, the number of its snapshots, and its own parent, by their headers.
-/// Whatever fails, librbd is to say why.
+/// Reads a parent's features, snapshot count and own parent from the headers. On failure the caller
+/// falls back to librbd, which reports the cause.
 fn by_header(
     link: &ParentLink,
     cluster: &Arc<Cluster>,
@@ -75,7 +75,7 @@ fn link_above(
     }))
 }
 
-/// The same by librbd.
+/// Like `by_header`, but opens the parent with librbd.
 fn by_opening(
     link: &ParentLink,
     child: &Image,

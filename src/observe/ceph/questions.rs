@@ -1,5 +1,5 @@
-//! What may be asked of Ceph without a permit. Everything else changes something, or might, and
-//! needs a [`Permit`](crate::journal::permit::Permit).
+//! The read-only Ceph commands and class methods, which need no permit. Everything else may change
+//! something and needs a [`Permit`](crate::journal::permit::Permit).
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Everything that an open image tells.
+//! Reads the facts of an open RBD image: features, snapshots, lock, watchers, mirroring.
 
 use crate::observe::ceph::ffi::{Image, Pool, Sizes, name_of};
 use crate::observe::ceph::image::{DataPool, Flags, ImageFacts, Mirroring, Snapshot};
@@ -13,7 +13,7 @@ use crate::sys::reading::{Errno, Failure, OrFailure, Reading};
 use nix::libc::{ENOENT, EPERM};
 use std::sync::{Arc, OnceLock};
 
-/// A pool, or a namespace in it, with what is the same for all of its images and so is asked once.
+/// A pool or namespace, with a cache for facts that all of its images share.
 pub struct ImagePool {
     pub pool: Arc<Pool>,
     mirrored: OnceLock<Result<bool, Errno>>,
@@ -24,20 +24,20 @@ impl ImagePool {
         Self { pool, mirrored: OnceLock::new() }
     }
 
-    /// Whether any of its images can be mirrored: the object that holds the mirroring of all of
-    /// them is there. librbd would ask for it once for each image.
+    /// Whether the pool's `rbd_mirroring` object exists; without it no image is mirrored. librbd
+    /// would query it once per image.
     pub fn has_mirroring(&self) -> Result<bool, Errno> {
         *self.mirrored.get_or_init(|| exists(&self.pool, MIRRORING))
     }
 }
 
-/// Reads all facts of an image that was opened for reading, in `pool`. It fails where the image's
-/// id, sizes or features cannot be read; all else says so field by field.
+/// Reads all facts of an image in `pool` that is open read-only. Fails if its id, sizes or features
+/// cannot be read. Other failures are recorded per field.
 pub fn read_facts(spec: &Spec, image: &Image, pool: &ImagePool) -> Result<ImageFacts, Failure> {
     let Sizes { size, object_size, objects } =
         image.sizes().or_failure(format_args!("read the size of {spec}"))?;
     let old_format = image.old_format().or_failure(format_args!("read the format of {spec}"))?;
-    // librbd answers 22 for an image of format 1, which has none.
+    // A format 1 image has no id, and librbd returns EINVAL (22) for it.
     let id = if old_format { Ok(String::new()) } else { image.id() };
     let id = id.or_failure(format_args!("read the id of {spec}"))?;
     let features = image.features().or_failure(format_args!("read the features of {spec}"))?;
@@ -71,8 +71,8 @@ pub fn read_facts(spec: &Spec, image: &Image, pool: &ImagePool) -> Result<ImageF
     })
 }
 
-/// The pool of its data. An object that need not be there is asked for: an OSD looks at the user's
-/// rights before it looks for the object.
+/// Finds the image's data pool and tests read access. The test object need not exist, because an
+/// OSD checks caps before it looks up the object.
 fn data_pool(spec: &Spec, image: &Image) -> Result<DataPool, Failure> {
     let cluster = image.pool().cluster();
     let failure = |errno| Failure::errno(format!("look for the data pool of {spec}"), errno);
@@ -94,7 +94,7 @@ pub fn read_lock(spec: &Spec, image: &Image) -> Result<Lock, Failure> {
     image.lock().or_failure(format_args!("read the lock of {spec}"))
 }
 
-/// All watchers of the image, asked for now.
+/// Queries the image's current watchers.
 pub fn read_watchers(spec: &Spec, image: &Image) -> Result<Vec<Watcher>, Failure> {
     image.watchers().or_failure(format_args!("read the watchers of {spec}"))
 }
@@ -145,8 +145,8 @@ fn snapshot(
     Ok(Snapshot { id, name, namespace: name_of(kind, &KINDS), flags, protected })
 }
 
-/// Asked of the header itself: librbd would have to be turned to each snapshot, and would load its
-/// whole object map.
+/// Reads the flags directly from the header. librbd would have to switch to each snapshot and load
+/// its whole object map.
 fn snapshot_flags(
     image: &Image,
     image_id: &str,
@@ -193,8 +193,8 @@ fn mirror(
     Ok(Some(Mirroring { mode: name_of(mode()?, &MODES), state: name_of(state, &STATES), primary }))
 }
 
-/// Asked only where the feature says that there is one: librbd would open every image once more for
-/// it.
+/// Reads the live migration state, but only if the `migrating` feature is set, because librbd
+/// reopens the image for this.
 fn migration(spec: &Spec, image: &Image, features: Features) -> Reading<Option<String>> {
     if !features.contains(Features::MIGRATING) {
         return Reading::Known(None);

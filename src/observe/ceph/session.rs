@@ -1,5 +1,5 @@
-//! Connections to Ceph. What one look asks of a cluster, it asks over one connection: logging in
-//! costs more than most answers.
+//! Shares one connection per cluster among the queries of a survey, because authenticating costs
+//! more than most queries.
 
 use crate::observe::ceph::connect::connect;
 use crate::observe::ceph::deadline::{self, StillWanted};
@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a connection is used for further questions. Its client may be dead by then.
+/// How long a connection is reused. After that its client may be dead.
 const SHARED_FOR: Duration = Duration::from_secs(10);
 
-/// Holds a connection once it is made. Other questions wait for it meanwhile.
+/// Holds a connection once it is established. Other queries wait on the mutex until then.
 type Slot = Arc<Mutex<Option<Arc<Cluster>>>>;
 
 struct SharedSession {
@@ -24,14 +24,14 @@ struct SharedSession {
     slot: Slot,
 }
 
-/// The connections that are shared, and the number of looks under way.
+/// The number of live `SharedSessions` guards, and the shared connections.
 static OPEN: Mutex<(usize, Vec<SharedSession>)> = Mutex::new((0, Vec::new()));
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A look: while one lives, [`open`] shares its connections.
+/// A guard: while one exists, [`open`] reuses its connections.
 #[must_use = "connections are shared only until this is dropped"]
 pub struct SharedSessions(());
 
@@ -52,15 +52,15 @@ impl Drop for SharedSessions {
     }
 }
 
-/// Closes connections. With a cluster that is silent that takes as long as Ceph likes.
+/// Closes connections in the background, because that can block if the cluster is unresponsive.
 fn close(sessions: Vec<SharedSession>) {
     if !sessions.is_empty() {
         let _ = thread::Builder::new().name("close".to_owned()).spawn(move || drop(sessions));
     }
 }
 
-/// A connection for questions: the one that this look has made already, or a new one. Each call
-/// over a new one is bounded by `limit`.
+/// Returns a connection for queries: the shared one if it exists, otherwise a new one. Each call on
+/// a new connection times out after `limit`.
 pub fn open(connection: &Connection, limit: Duration) -> Result<Arc<Cluster>, Failure> {
     let Some(slot) = slot_of(connection) else { return connect(connection, limit) };
     let mut slot = lock(&slot);
@@ -74,12 +74,12 @@ pub fn open(connection: &Connection, limit: Duration) -> Result<Arc<Cluster>, Fa
 
 fn slot_of(connection: &Connection) -> Option<Slot> {
     let mut open = lock(&OPEN);
-    let (looks, sessions) = &mut *open;
+    let (scopes, sessions) = &mut *open;
     let all = std::mem::take(sessions).into_iter();
     let (fresh, old) = all.partition(|shared| shared.since.elapsed() < SHARED_FOR);
     *sessions = fresh;
     close(old);
-    if *looks == 0 {
+    if *scopes == 0 {
         return None;
     }
     if let Some(known) = sessions.iter().find(|shared| shared.connection == *connection) {
@@ -95,12 +95,12 @@ fn slot_of(connection: &Connection) -> Option<Slot> {
     Some(slot)
 }
 
-/// A connection that nobody else uses: to change something, to stay open, or to try a key.
+/// Opens a private connection, for making a change, staying connected or testing a key.
 pub fn open_own(connection: &Connection, limit: Duration) -> Result<Arc<Cluster>, Failure> {
     connect(connection, limit)
 }
 
-/// Asks a cluster something. Returns by `limit` and at most a second; `late` is the failure then.
+/// Runs a query on a cluster. Fails with `late` after `limit` plus at most a second.
 pub fn ask<T: Send + 'static>(
     connection: &Connection,
     limit: Duration,
@@ -111,8 +111,8 @@ pub fn ask<T: Send + 'static>(
     deadline::answer(limit, late, move |_| question(&open(&connection, limit)?))
 }
 
-/// Reads something for each of `all` over one connection, in their order. Returns by `deadline` and
-/// at most a second; `what` was not done by then for those that are left.
+/// Calls `read` for each of `all` in order, over one connection. Returns within `deadline` plus at
+/// most a second. Items not read by then get a timeout failure described by `what`.
 pub fn read_each<T: Clone + Send + 'static, R: Clone + Send + 'static>(
     connection: &Connection,
     all: &[T],
@@ -122,12 +122,12 @@ pub fn read_each<T: Clone + Send + 'static, R: Clone + Send + 'static>(
 ) -> Vec<Reading<R>> {
     let mut readings = vec![Reading::Unknown(Failure::errno(what, ETIMEDOUT)); all.len()];
     let (connection, all) = (connection.clone(), all.to_vec());
-    let work = move |tell: &Sender<(usize, Reading<R>)>, wanted: &StillWanted| {
+    let work = move |sender: &Sender<(usize, Reading<R>)>, wanted: &StillWanted| {
         let session = open(&connection, deadline);
-        for (index, one) in all.iter().enumerate().take_while(|_| wanted.still()) {
+        for (index, item) in all.iter().enumerate().take_while(|_| wanted.still()) {
             let reading =
-                session.as_ref().map_err(Failure::clone).and_then(|session| read(session, one));
-            let _ = tell.send((index, reading.into()));
+                session.as_ref().map_err(Failure::clone).and_then(|session| read(session, item));
+            let _ = sender.send((index, reading.into()));
         }
         session
     };

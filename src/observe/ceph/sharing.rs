@@ -1,11 +1,10 @@
-//! Which storages can use one connection.
+//! Groups the storages that can share one Ceph connection.
 
 use crate::observe::pve::connection::Connection;
 use std::collections::BTreeSet;
 use std::fs;
 
-/// Connections that are really different, and for each that was given the index of the one that
-/// serves it.
+/// The distinct connections, and which of them serves each input connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedConnections {
     /// One connection for each cluster, user and key, in order of first use.
@@ -14,9 +13,9 @@ pub struct SharedConnections {
     pub of: Vec<usize>,
 }
 
-/// Finds those that lead to the same cluster as the same user with the same key. PVE writes a
-/// keyring file of its own for each storage (`/etc/pve/priv/ceph/<storage>.keyring`), so the files'
-/// bytes are compared; nothing of them is kept.
+/// Groups connections with the same cluster, user and key. Proxmox VE writes a separate keyring for
+/// each storage (`/etc/pve/priv/ceph/<storage>.keyring`), so the files' contents are compared. They
+/// are not kept.
 pub fn share(connections: &[Connection]) -> SharedConnections {
     let mut different: Vec<(ConnectionIdentity, Connection)> = Vec::new();
     let mut of = Vec::with_capacity(connections.len());

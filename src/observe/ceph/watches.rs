@@ -1,13 +1,13 @@
-//! Which images of a cluster some clients have open. A client that does not watch one image may
-//! live and watch others.
+//! Finds the images in a cluster that given clients have open. A client with no watch on one image
+//! may still be alive and watch others.
 //!
-//! A watch is a registration on an image's header object, which the OSD drops
-//! `osd_client_watch_timeout` after it last heard of its client (`Watch::got_ping` in Ceph's
-//! `src/osd/Watch.cc`). Only a client that opens an image for writing has one. No image is opened
-//! for this: there may be thousands, and some may be in a state that ends librbd. Each is asked for
-//! its lock, one short request: a client that writes to an image with exclusive-lock owns that.
-//! `rados` then lists the watchers of the images that such a client has locked, and of as many
-//! others as there is time for.
+//! A watch is a registration on an image's header object. The OSD drops it
+//! `osd_client_watch_timeout` after the client's last ping (`Watch::got_ping` in Ceph's
+//! `src/osd/Watch.cc`). Only a client that opens an image for writing has one. The search opens no
+//! image: there may be thousands, and some may crash librbd. Instead it reads each image's lock
+//! with one short request, because a writer to an image with exclusive-lock owns the lock. `rados`
+//! then lists the watchers of the images that these clients have locked, and of as many others as
+//! time allows.
 
 use crate::observe::ceph::connect::place;
 use crate::observe::ceph::deadline::{self, StillWanted};
@@ -33,29 +33,29 @@ use std::time::{Duration, Instant};
 /// How long `rados` may take for one object at most.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What was seen of the images of some pools.
+/// The result of searching some pools for watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Watches {
     pub fsid: String,
-    /// The images that were looked at, and the addresses of those who watch each.
+    /// The images that were checked, each with its watchers.
     pub images: Vec<(Spec, Vec<Watcher>)>,
-    /// Why something could not be read that had to be: one of the clients may have it open.
+    /// Required reads that failed. One of the clients may have such an image open.
     pub unread: Vec<Failure>,
-    /// The pools whose images could not even be listed, and why: this user may not.
+    /// The pools whose images could not be listed, with the error, such as missing caps.
     pub closed: Vec<(PoolName, Failure)>,
-    /// For each lock that one of the clients owns the client's number, and a text that changes as
-    /// soon as the client watches the image again: with the lock's cookie, and the time at which
-    /// its header was modified. librbd often has the same cookie again.
+    /// For each lock that one of the clients owns: the client id, and a token that changes when the
+    /// client re-registers its watch. The token has the lock cookie and the header's mtime, because
+    /// librbd often reuses the cookie.
     pub locks: Vec<(u64, String)>,
-    /// `osd_client_watch_timeout`, as it holds for this client: one that is set for OSDs alone is
-    /// not seen. `None` where there is no ceph.conf that could have set it.
+    /// `osd_client_watch_timeout` as this client sees it; a value set only for OSDs is not visible.
+    /// `None` if there is no ceph.conf that could have set it.
     pub watch_timeout: Option<Duration>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Search {
-    /// Pools, and namespaces in them, of one cluster. Where a pool's default namespace is given,
-    /// its others are looked into too.
+    /// The pools and namespaces to search, all of one cluster. A pool's default namespace implies
+    /// its other namespaces.
     pub pools: Vec<PoolName>,
     /// Whether all other pools of the cluster are searched as well.
     pub everywhere: bool,
@@ -63,14 +63,13 @@ pub struct Search {
     pub known: BTreeSet<Spec>,
     /// The clients' numbers: 4127 is `client.4127`.
     pub clients: Vec<u64>,
-    /// How long images are looked at that none of the clients has locked; what is left over then is
-    /// left out.
+    /// The time budget for images that none of the clients has locked. The rest are skipped.
     pub others: Duration,
 }
 
-/// Looks for clients at the images of some pools, over a connection of its own. Registers no watch
-/// and changes nothing. Returns by `deadline` and at most a second; what had to be looked at and
-/// was not by then is unread.
+/// Searches some pools for images that the clients have open. Registers no watch and changes
+/// nothing. Returns within `deadline` plus at most a second; required reads that did not finish are
+/// reported in `unread`.
 pub fn read_watches(
     connection: &Connection,
     search: &Search,
@@ -89,7 +88,7 @@ pub fn read_watches(
         SearchNews::Over => over = true,
     };
     if let Err(failure) =
-        deadline::run_with_deadline(deadline, move |tell, wanted| job.run(tell, wanted), hear)
+        deadline::run_with_deadline(deadline, move |sender, wanted| job.run(sender, wanted), hear)
     {
         return Reading::Unknown(failure);
     }
@@ -109,7 +108,7 @@ pub fn read_watches(
 /// Ceph's default of `osd_client_watch_timeout`.
 pub const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long an OSD keeps the watch of a dead client. Returns by `limit` and at most a second.
+/// Reads how long an OSD keeps a dead client's watch. Returns within `limit` plus at most a second.
 pub fn read_watch_timeout(connection: &Connection, limit: Duration) -> Result<Duration, Failure> {
     let late = Failure::errno(format!("connect to {}", place(connection)), ETIMEDOUT);
     let own = connection.clone();
@@ -120,8 +119,8 @@ pub fn read_watch_timeout(connection: &Connection, limit: Duration) -> Result<Du
 
 fn watch_timeout(connection: &Connection, session: &Cluster) -> Option<Duration> {
     connection.conf.as_ref()?;
-    let told = session.option("osd_client_watch_timeout").ok()?;
-    told.trim().parse().ok().map(Duration::from_secs)
+    let value = session.option("osd_client_watch_timeout").ok()?;
+    value.trim().parse().ok().map(Duration::from_secs)
 }
 
 enum SearchNews {
@@ -130,7 +129,7 @@ enum SearchNews {
     Unread(Failure),
     Closed(PoolName, Failure),
     Lock(u64, String),
-    /// All that had to be looked at was.
+    /// All required reads are done.
     Over,
 }
 
@@ -147,20 +146,20 @@ struct ListedImage {
 }
 
 impl WatchSearch {
-    /// The receiver may be gone at any time, which is no failure: nobody wants the rest then.
-    fn run(&self, tell: &Sender<SearchNews>, wanted: &StillWanted) {
+    /// Send errors are ignored: a closed channel means that the caller has stopped waiting.
+    fn run(&self, sender: &Sender<SearchNews>, wanted: &StillWanted) {
         let session = match open(&self.connection, self.deadline) {
             Ok(session) => session,
-            Err(failure) => return drop(tell.send(SearchNews::Connected(Err(failure)))),
+            Err(failure) => return drop(sender.send(SearchNews::Connected(Err(failure)))),
         };
         let timeout = watch_timeout(&self.connection, &session);
         let connected = session.fsid().map(|fsid| (fsid, timeout));
-        let _ = tell.send(SearchNews::Connected(connected));
-        let images = self.images(&session, tell, wanted);
+        let _ = sender.send(SearchNews::Connected(connected));
+        let images = self.images(&session, sender, wanted);
         let (found, locks) = channel();
-        side_by_side(&images, wanted, |_, image| match self.lock_of(image, tell) {
+        side_by_side(&images, wanted, |_, image| match self.lock_of(image, sender) {
             Ok(lock) => drop(found.send((image, lock))),
-            Err(failure) => drop(tell.send(SearchNews::Unread(failure))),
+            Err(failure) => drop(sender.send(SearchNews::Unread(failure))),
         });
         drop(found);
         let is_asked = |(image, lock): &(&ListedImage, LockOwner)| {
@@ -169,38 +168,38 @@ impl WatchSearch {
         let (theirs, mut others): (Vec<_>, Vec<_>) =
             locks.iter().filter(is_asked).partition(|(_, lock)| *lock == LockOwner::Theirs);
         side_by_side(&theirs, wanted, |_, (image, _)| {
-            let _ = tell.send(match watchers(&self.connection, image) {
+            let _ = sender.send(match watchers(&self.connection, image) {
                 Ok(watchers) => SearchNews::Image(image.spec.clone(), watchers),
                 Err(failure) => SearchNews::Unread(failure),
             });
         });
         if wanted.still() {
-            let _ = tell.send(SearchNews::Over);
+            let _ = sender.send(SearchNews::Over);
         }
-        // An image that is locked is open by the lock's owner, as a rule by nobody else.
+        // Check unlocked images first: a locked image is usually open only by the lock owner.
         others.sort_by_key(|(_, lock)| *lock == LockOwner::Others);
         let until = Instant::now() + self.search.others;
         side_by_side(&others, wanted, |_, (image, _)| {
             let watchers = (Instant::now() < until).then(|| watchers(&self.connection, image));
             if let Some(Ok(watchers)) = watchers {
-                let _ = tell.send(SearchNews::Image(image.spec.clone(), watchers));
+                let _ = sender.send(SearchNews::Image(image.spec.clone(), watchers));
             }
         });
     }
 
-    /// All images that are to be looked at. Pools are listed side by side: one that does not answer
-    /// keeps no other waiting.
+    /// Lists the images to check. Pools are listed in parallel, so an unresponsive one does not
+    /// delay the others.
     fn images(
         &self,
         session: &Arc<Cluster>,
-        tell: &Sender<SearchNews>,
+        sender: &Sender<SearchNews>,
         wanted: &StillWanted,
     ) -> Vec<ListedImage> {
         let mut pools: BTreeMap<String, BTreeSet<Option<String>>> = BTreeMap::new();
         if self.search.everywhere {
             match session.pools().or_failure("list the cluster's pools") {
                 Ok(all) => pools.extend(all.into_iter().map(|pool| (pool, BTreeSet::from([None])))),
-                Err(failure) => drop(tell.send(SearchNews::Unread(failure))),
+                Err(failure) => drop(sender.send(SearchNews::Unread(failure))),
             }
         }
         for (pool, namespace) in &self.search.pools {
@@ -211,7 +210,7 @@ impl WatchSearch {
         side_by_side(&pools, wanted, |_, (pool, namespaces)| {
             let mut namespaces = namespaces.clone();
             let closed = |namespace: Option<String>, failure| {
-                drop(tell.send(SearchNews::Closed((pool.clone(), namespace), failure)));
+                drop(sender.send(SearchNews::Closed((pool.clone(), namespace), failure)));
             };
             if namespaces.contains(&None) {
                 match namespaces_of(session, pool) {
@@ -230,20 +229,19 @@ impl WatchSearch {
         images.into_iter().flatten().collect()
     }
 
-    /// Reads the owner of an image's lock, and reports the lock if a client owns it that is looked
-    /// for.
+    /// Reads the owner of an image's lock, and reports the lock if one of the clients owns it.
     fn lock_of(
         &self,
         image: &ListedImage,
-        tell: &Sender<SearchNews>,
+        sender: &Sender<SearchNews>,
     ) -> Result<LockOwner, Failure> {
         let (header, what) = (header(&image.id), format!("read the lock of {}", image.spec));
         let owners = match image.pool.class_method(c"lock", &header, "get_info", &LOCK_NAME) {
             Ok(answer) => {
                 owners(&answer).ok_or_else(|| Failure::new(&what, "answer not understood"))?
             }
-            // No header, so that nobody can have it open; or more owners than an exclusive lock
-            // has.
+            // ENOENT: no header, so the image cannot be open. ERANGE: more owners than an exclusive
+            // lock can have.
             Err(ENOENT) => return Ok(LockOwner::Gone),
             Err(ERANGE) => return Ok(LockOwner::Theirs),
             Err(errno) => return Err(Failure::errno(what, errno)),
@@ -255,7 +253,7 @@ impl WatchSearch {
         }
         let modified = image.pool.modified(&header).or_failure(what)?;
         for (client, cookie) in theirs {
-            let _ = tell
+            let _ = sender
                 .send(SearchNews::Lock(*client, format!("{} {cookie:?} {modified}", image.spec)));
         }
         Ok(LockOwner::Theirs)
@@ -265,9 +263,9 @@ impl WatchSearch {
 /// The owner of an image's lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LockOwner {
-    /// One of the clients that are looked for, or perhaps one of them.
+    /// One of the clients being searched for, or possibly one.
     Theirs,
-    /// Certainly none of those: they may have it open all the same.
+    /// A different client. The clients being searched for may still have the image open.
     Others,
     Nobodys,
     /// There is no such image any more.
@@ -293,8 +291,7 @@ fn owners(answer: &[u8]) -> Option<Vec<(u64, String)>> {
     (0..number).map(owner).collect()
 }
 
-/// A pool, or a namespace in it; `None` for one that is gone: a storage without its pool has no
-/// images.
+/// Opens a pool or namespace. `None` if the pool does not exist, in which case it has no images.
 fn reach(
     session: &Arc<Cluster>,
     pool: &str,
@@ -333,8 +330,8 @@ fn watchers(connection: &Connection, image: &ListedImage) -> Result<Vec<Watcher>
     listed_by_rados(connection, place, &header(&image.id), PATIENCE)
 }
 
-/// The watchers of an object of a pool and namespace; none if there is no such object. Asked for at
-/// most `limit`. librados has no call for that in C.
+/// Lists an object's watchers with `rados`, because the librados C API has no call for it. Empty if
+/// the object does not exist. Times out after `limit`.
 pub(super) fn listed_by_rados(
     connection: &Connection,
     place: (&str, Option<&str>),
@@ -348,8 +345,8 @@ pub(super) fn listed_by_rados(
     listed.map_err(failed)?.lines().map(one).collect()
 }
 
-/// What `rados` says to a command for an object of a pool and namespace; nothing, if there is no
-/// such object. Otherwise its error.
+/// Runs a `rados` command on an object and returns its output or its error message. The output is
+/// empty if the object does not exist.
 pub(super) fn ask_rados(
     connection: &Connection,
     (pool, namespace): (&str, Option<&str>),
@@ -362,8 +359,8 @@ pub(super) fn ask_rados(
     let outcome = process::ask(&command).map_err(|error| error_text(&error))?;
     match outcome.status {
         Status::Exit(0) => Ok(String::from_utf8_lossy(&outcome.stdout).into_owned()),
-        // Of the object itself: a pool, a keyring or a ceph.conf that is not there is told with the
-        // same errno.
+        // Match the object's name, because a missing pool, keyring or ceph.conf gives the same
+        // errno.
         _ if outcome.said().contains(&format!("{pool}/{object}: (2)")) => Ok(String::new()),
         _ => Err(outcome.said()),
     }

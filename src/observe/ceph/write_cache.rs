@@ -1,5 +1,5 @@
-//! What of an image's last writes lies in a persistent write-back cache on some host, and not yet
-//! in the cluster.
+//! Detects writes that are still in a host's persistent write-back cache and not yet in the
+//! cluster.
 //!
 //! librbd sets the image's feature `dirty-cache` while there is such a cache, and keeps its state
 //! with the image, as JSON (`src/librbd/cache/pwl/ImageCacheState.cc`). The state's key and the
