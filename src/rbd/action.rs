@@ -1,4 +1,5 @@
-//! A change to an image, as a value: what `diagnose` proposes, `plan` orders and `act` carries out.
+//! Changes to an RBD image and their results. `diagnose` proposes them, `plan` orders them, and
+//! `act` carries them out.
 
 use crate::rbd::features::Features;
 use crate::rbd::identity::ImageIdentity;
@@ -28,7 +29,6 @@ pub struct Target {
 }
 
 impl Target {
-    /// The image, told from all others.
     pub fn identity(&self) -> ImageIdentity<'_> {
         ImageIdentity::new(&self.fsid, &self.spec, self.id.as_deref())
     }
@@ -106,7 +106,8 @@ impl Action {
         }
     }
 
-    /// A command for an administrator to paste, or a comment where librbd itself is called.
+    /// Returns a command for an administrator to paste, or a shell comment if the change is made
+    /// through librbd.
     pub fn command_line(&self) -> String {
         match self.command() {
             Some(command) => command.display(),
@@ -118,20 +119,21 @@ impl Action {
         matches!(self.change, Change::Map { .. })
     }
 
-    /// Whether it is made in the kernel rather than on the image.
+    /// Whether the change affects this node's kernel mappings rather than the image.
     pub fn is_kernels(&self) -> bool {
         matches!(self.change, Change::Map { .. } | Change::Unmap { .. })
     }
 
-    /// Whether it takes as long as the image is large.
+    /// Whether the duration grows with the size of the image.
     pub fn may_take_long(&self) -> bool {
         matches!(self.change, Change::RebuildObjectMap { .. })
     }
 
-    /// The `rbd` command that makes the change; `None` where librbd itself is called.
+    /// Returns the `rbd` command for the change, or `None` if it is made through librbd.
     ///
-    /// Features are named in PVE's order (`PVE::Storage::RBDPlugin`, `$krbd_feature_update`). Names
-    /// that could be read as an option never come here: the gate keeps them out.
+    /// Features are listed in Proxmox VE's order (`PVE::Storage::RBDPlugin`,
+    /// `$krbd_feature_update`). The safety gate has already rejected names that could be parsed as
+    /// an option.
     pub fn command(&self) -> Option<Command> {
         let image = &self.target.spec.image;
         let feature = |verb: &str, features: Features| {
@@ -140,7 +142,7 @@ impl Action {
         let tail: Vec<String> = match &self.change {
             Change::BreakLock { .. } => return None,
             Change::Unmap { device } => {
-                // A device needs no pool, and PVE too leaves the namespace out.
+                // A device needs no pool, and Proxmox VE omits the namespace too.
                 return Some(
                     Command::new("rbd").args(["unmap".to_owned(), format!("/dev/rbd{device}")]),
                 );
@@ -198,7 +200,7 @@ pub enum ActionResult {
 }
 
 impl ActionResult {
-    /// It was made; how long it took is added by who has measured it.
+    /// Returns a success without a duration. The caller that timed the change fills it in.
     pub fn done() -> Self {
         Self::Done { duration_ms: 0 }
     }
@@ -207,7 +209,7 @@ impl ActionResult {
         Self::Withheld { why: why.into() }
     }
 
-    /// What came of `what`, a change in words, in one line.
+    /// Formats the result as one line. `what` is the description of the change.
     pub fn of(&self, what: &str) -> String {
         match self {
             Self::Planned => what.to_owned(),
@@ -243,7 +245,7 @@ impl ActionReport {
         matches!(self.result, ActionResult::Done { .. })
     }
 
-    /// How long the change took; nothing where none was tried, `None` where it failed.
+    /// Returns how long the change took: zero if it was not attempted, `None` if it failed.
     pub fn duration(&self) -> Option<Duration> {
         match &self.result {
             ActionResult::Done { duration_ms } => Some(Duration::from_millis(*duration_ms)),
@@ -254,7 +256,8 @@ impl ActionReport {
         }
     }
 
-    /// The errno, if one came back, and the words; `None` where the change was made.
+    /// Returns the errno, if any, and the message. `None` if the change succeeded or is only
+    /// planned.
     pub fn failure(&self) -> Option<(Option<i32>, &str)> {
         match &self.result {
             ActionResult::Planned | ActionResult::Done { .. } => None,
@@ -264,12 +267,12 @@ impl ActionReport {
     }
 }
 
-/// Whether both change the same image, or may: an id that is not known keeps it from being sure.
+/// Whether both actions may affect the same image. This includes equal names with an unknown ID.
 pub fn is_same_image(a: &Action, b: &Action) -> bool {
     a.target.identity().may_be(b.target.identity())
 }
 
-/// The names joined by commas; dependents come before what they depend on, as PVE writes them.
+/// Joins feature names with commas, dependents before their dependencies, as Proxmox VE does.
 fn in_pve_order(features: Features) -> String {
     const ORDER: [&str; 5] =
         ["journaling", "fast-diff", "object-map", "deep-flatten", "exclusive-lock"];

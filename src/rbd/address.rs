@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// An address without its messenger's type: `v1:10.0.0.1:0/4` and `v2:10.0.0.1:0/4` are one
-/// client's (librbd's `BreakRequest` and krbd's `find_watcher` compare without it too).
+/// Strips the messenger type: `v1:10.0.0.1:0/4` and `v2:10.0.0.1:0/4` are the same client. librbd's
+/// `BreakRequest` and krbd's `find_watcher` also ignore the type.
 pub fn bare_address(address: &str) -> &str {
     ["v1:", "v2:", "any:"].iter().find_map(|kind| address.strip_prefix(kind)).unwrap_or(address)
 }
@@ -12,29 +12,29 @@ pub fn same_client(a: &str, b: &str) -> bool {
     bare_address(a) == bare_address(b)
 }
 
-/// Whether an address is in a CIDR range, `10.0.0.0:0/24`: after the slash is the prefix's length.
+/// Whether an address is in a CIDR range such as `10.0.0.0:0/24`, where 24 is the prefix length.
 pub fn in_range(address: &str, range: &str) -> bool {
-    // A host as a number, and how many bits it has.
+    // Returns an IP address as an integer, and its width in bits.
     let bits = |host: IpAddr| match host {
         IpAddr::V4(host) => (u128::from(host.to_bits()), 32_u32),
         IpAddr::V6(host) => (host.to_bits(), 128),
     };
     let covers = || {
-        let (place, length) = range.rsplit_once('/')?;
-        let ((first, size), (host, own_size)) = (bits(host_of(place)?), bits(host_of(address)?));
-        let rest = size.checked_sub(length.parse().ok()?)?;
-        let prefix = |host: u128| host.checked_shr(rest).unwrap_or(0);
+        let (network, length) = range.rsplit_once('/')?;
+        let ((first, size), (host, own_size)) = (bits(host_of(network)?), bits(host_of(address)?));
+        let host_bits = size.checked_sub(length.parse().ok()?)?;
+        let prefix = |host: u128| host.checked_shr(host_bits).unwrap_or(0);
         Some(size == own_size && prefix(first) == prefix(host))
     };
     covers().unwrap_or(false)
 }
 
-/// The host of an address: `10.0.0.1:0/492268007`, `v2:[fd00::1]:3300/0`, `[fd00::1]`, `fd00::1`;
-/// an IPv4 address that is written as IPv6 is one. `None` for a name.
+/// Returns the IP address of `10.0.0.1:0/492268007`, `v2:[fd00::1]:3300/0`, `[fd00::1]` or
+/// `fd00::1`. An IPv4-mapped IPv6 address is returned as IPv4. `None` for a host name.
 pub fn host_of(address: &str) -> Option<IpAddr> {
-    let place = bare_address(address.trim()).split('/').next()?;
-    let bare = place.strip_prefix('[').and_then(|place| place.strip_suffix(']')).unwrap_or(place);
-    let with_port = || Some(place.parse::<SocketAddr>().ok()?.ip());
+    let addr = bare_address(address.trim()).split('/').next()?;
+    let bare = addr.strip_prefix('[').and_then(|addr| addr.strip_suffix(']')).unwrap_or(addr);
+    let with_port = || Some(addr.parse::<SocketAddr>().ok()?.ip());
     bare.parse().ok().or_else(with_port).map(|host: IpAddr| host.to_canonical())
 }
 

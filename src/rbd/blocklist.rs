@@ -1,5 +1,5 @@
-//! Which clients the OSD blocklist shuts out. An entry that holds a kernel client stops all that is
-//! mapped through it, and every further map that shares it ([`crate::observe::kernel::client`]).
+//! Matches client addresses against the OSD blocklist. A blocklisted kernel client breaks all its
+//! mappings, and every new mapping that shares it ([`crate::observe::kernel::client`]).
 
 use crate::rbd::address::{host_of, in_range};
 use serde::{Deserialize, Serialize};
@@ -16,13 +16,13 @@ pub struct BlocklistEntry {
     pub range: bool,
 }
 
-/// The entry that holds a client's address, `10.0.0.1:0/492268007`.
+/// Returns the entry that covers a client address such as `10.0.0.1:0/492268007`.
 pub fn entry_of<'a>(address: &str, blocklist: &'a [BlocklistEntry]) -> Option<&'a BlocklistEntry> {
     let is_named = |entry: &BlocklistEntry| !entry.range && entry.address == address;
     blocklist.iter().find(|entry| is_named(entry) || holds_host(entry, address))
 }
 
-/// The entry that holds every client on the host of an address.
+/// Returns the entry that covers all clients on the host of an address.
 pub fn entry_of_host<'a>(
     address: &str,
     blocklist: &'a [BlocklistEntry],
@@ -30,8 +30,8 @@ pub fn entry_of_host<'a>(
     blocklist.iter().find(|entry| holds_host(entry, address))
 }
 
-/// Whether an entry shuts out the whole host of an address. Besides a range, only port 0 with nonce
-/// 0 does that (`OSDMap::is_blocklisted`): `10.0.0.1:6800/0` is one daemon's address.
+/// Whether an entry covers the whole host of an address. Apart from a range, only port 0 with nonce
+/// 0 does that (`OSDMap::is_blocklisted`): `10.0.0.1:6800/0` is a single daemon's address.
 fn holds_host(entry: &BlocklistEntry, address: &str) -> bool {
     if entry.range {
         return in_range(address, &entry.address);

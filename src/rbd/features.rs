@@ -11,11 +11,11 @@ pub struct Features(pub u64);
 /// How a feature may be changed on an existing image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Changeable {
-    /// Set at creation for good.
+    /// Fixed when the image is created.
     Never,
-    /// Can be taken away, never given back.
+    /// Can be disabled, but not enabled again.
     DisableOnly,
-    /// Can be taken away and given back.
+    /// Can be disabled and enabled.
     Both,
     /// Ceph sets and clears it itself.
     Internal,
@@ -64,38 +64,40 @@ impl Features {
     /// A persistent write-back cache holds writes not yet in the cluster.
     pub const DIRTY_CACHE: Self = Self(0x800);
 
-    /// What `cls_rbd` masks with for a reader (`RBD_FEATURES_INCOMPATIBLE`).
+    /// The features that `cls_rbd` requires even a read-only client to support
+    /// (`RBD_FEATURES_INCOMPATIBLE`).
     pub const READ_INCOMPATIBLE: Self = Self(0x1 | 0x2 | 0x80 | 0x800);
 
-    /// The object map and the differences kept with it: Ceph turns both on and off together
-    /// (`EnableFeaturesRequest`, `DisableFeaturesRequest`).
+    /// object-map and fast-diff, which Ceph enables and disables together (`EnableFeaturesRequest`,
+    /// `DisableFeaturesRequest`).
     pub const MAPS: Self = Self(0x8 | 0x10);
     /// What Proxmox VE turns on before it maps an image
     /// (`PVE::Storage::RBDPlugin::krbd_feature_update`).
     pub const PVE: Self = Self(0x4 | Self::MAPS.0);
-    /// Which feature needs which (`validate_features` in `librbd/image/CreateRequest.cc`).
+    /// Pairs of a feature and its dependency (`validate_features` in
+    /// `librbd/image/CreateRequest.cc`).
     pub const NEEDS: [(Self, Self); 3] = [
         (Self::OBJECT_MAP, Self::EXCLUSIVE_LOCK),
         (Self::FAST_DIFF, Self::OBJECT_MAP),
         (Self::JOURNALING, Self::EXCLUSIVE_LOCK),
     ];
 
-    /// The set with all that goes with it: what needs one of it, and the other of [`Self::MAPS`].
+    /// Adds all features that depend on one in this set, and completes [`Self::MAPS`].
     pub fn with_dependents(self) -> Self {
-        // From a need to what needs that: in the order of the table one way through is enough.
-        let all = Self::NEEDS.iter().fold(self, |all, (one, needed)| match all.contains(*needed) {
-            true => all | *one,
+        // The table is in dependency order, so a single pass also finds indirect dependents.
+        let all = Self::NEEDS.iter().fold(self, |all, (bit, needed)| match all.contains(*needed) {
+            true => all | *bit,
             false => all,
         });
         all.paired()
     }
 
-    /// The set with both of [`Self::MAPS`] where it has one.
+    /// Adds both of [`Self::MAPS`] if the set contains either.
     pub fn paired(self) -> Self {
         if self.intersects(Self::MAPS) { self | Self::MAPS } else { self }
     }
 
-    /// What of the set needs exclusive-lock, if that is not in it.
+    /// Returns the features in this set that require exclusive-lock, if the set lacks it.
     pub fn without_lock(self) -> Self {
         let lock = Self::EXCLUSIVE_LOCK;
         if self.contains(lock) { Self::NONE } else { self & lock.with_dependents() }
@@ -117,7 +119,7 @@ impl Features {
         TABLE.iter().filter(|row| row.2 == change).fold(Self::NONE, |all, (bit, ..)| all | *bit)
     }
 
-    /// The names, by bit; bits without a name in hexadecimal.
+    /// Returns the names in bit order. Unknown bits are given in hexadecimal.
     pub fn names(self) -> Vec<String> {
         let (mut names, mut rest) = (Vec::new(), self);
         for (bit, name, _) in TABLE.into_iter().filter(|(bit, ..)| self.contains(*bit)) {
@@ -130,13 +132,13 @@ impl Features {
         names
     }
 
-    /// Without those that Ceph sets and clears itself, as it does when an image is cloned.
+    /// Removes the features that Ceph sets and clears itself, for example when an image is cloned.
     #[must_use]
     pub fn set_by_hand(self) -> Self {
         self - Self::with_change(Changeable::Internal)
     }
 
-    /// Also of a bit in hexadecimal, as [`Self::names`] writes one without a name.
+    /// Parses a feature name, or the hexadecimal form that [`Self::names`] uses for unknown bits.
     pub fn from_name(name: &str) -> Option<Self> {
         let hex = || u64::from_str_radix(name.strip_prefix("0x")?, 16).ok().map(Self);
         TABLE.iter().find(|(_, known, _)| *known == name).map(|(bit, ..)| *bit).or_else(hex)

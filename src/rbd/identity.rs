@@ -1,29 +1,28 @@
-//! Which image it is. A name is for people: an image can be renamed, removed and made anew, and two
-//! clusters may both have `rbd/vm-516-disk-0` (PVE bug 3969). What tells an image from all others
-//! is its cluster's fsid, its pool and namespace, and the id that Ceph gave it when it was made
-//! (`rbd_id.NAME` holds it, and so does sysfs's `image_id`).
+//! Decides whether two references mean the same RBD image. The name is not enough: an image can be
+//! renamed, or removed and recreated, and two clusters may both have `rbd/vm-516-disk-0` (Proxmox
+//! VE bug 3969). An image is identified by its cluster's fsid, its pool and namespace, and the ID
+//! that Ceph assigned at creation (stored in `rbd_id.NAME`, and shown as `image_id` in sysfs).
 
 use crate::rbd::spec::Spec;
 
-/// An image, as far as it is known which one: borrowed from whatever names it.
+/// A borrowed view of the fields that identify an image, as far as they are known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageIdentity<'a> {
     pub fsid: &'a str,
     pub pool: &'a str,
     pub namespace: Option<&'a str>,
-    /// The name that it has, or had when it was looked at.
+    /// The name at the time the image was read.
     pub name: &'a str,
-    /// Its id; `None` where that could not be read, empty for an image of format 1, which has none.
+    /// The image ID: `None` if it could not be read, empty for format 1, which has none.
     pub id: Option<&'a str>,
 }
 
-/// Whether two identities are one image's.
+/// Whether two identities refer to the same image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Same {
     Yes,
-    /// They are two images'.
     No,
-    /// They have one name, and an id is not known: it may be another image that has had the name.
+    /// The names match but an ID is unknown, so the image may have been recreated.
     Unknown,
 }
 
@@ -33,18 +32,17 @@ impl<'a> ImageIdentity<'a> {
         Self { fsid, pool, namespace: namespace.as_deref(), name: image, id }
     }
 
-    /// Whether the other one is the same image. The ids decide; an image of format 1 has its name
-    /// alone. Where an id is not known, another name is taken for another image: PVE goes by names
-    /// too.
+    /// Compares by ID, or by name for format 1 images. If an ID is unknown, different names count
+    /// as different images, since Proxmox VE identifies images by name too.
     pub fn same(self, other: Self) -> Same {
-        let place = |it: Self| (it.fsid, it.pool, it.namespace.unwrap_or_default());
-        let named = self.name == other.name;
+        let location = |image: Self| (image.fsid, image.pool, image.namespace.unwrap_or_default());
+        let same_name = self.name == other.name;
         match (self.id, other.id) {
-            _ if place(self) != place(other) => Same::No,
-            (Some(""), Some("")) if named => Same::Yes,
+            _ if location(self) != location(other) => Same::No,
+            (Some(""), Some("")) if same_name => Same::Yes,
             (Some(""), Some("")) => Same::No,
-            (Some(one), Some(two)) if one == two => Same::Yes,
-            (None, _) | (_, None) if named => Same::Unknown,
+            (Some(id), Some(other_id)) if id == other_id => Same::Yes,
+            (None, _) | (_, None) if same_name => Same::Unknown,
             _ => Same::No,
         }
     }

@@ -1,14 +1,15 @@
-//! An image's lock and its watchers, and what they say of the owner.
+//! An image's lock and watchers, and how a lock owner is matched to its watch.
 
 use crate::rbd::address::same_client;
 use serde::{Deserialize, Serialize};
 
 /// The tag of krbd's and librbd's own lock; `rbd lock add` sets any other (`RBD_LOCK_TAG`).
 const INTERNAL_TAG: &str = "internal";
-/// How the cookie of krbd's and librbd's own lock begins; that of the owner's watch follows.
+/// The cookie prefix of krbd's and librbd's own lock. The owner's watch cookie follows it.
 const INTERNAL_COOKIE: &str = "auto ";
 
-/// After how many seconds a watch is lost. After a hitch it is normally back within ten.
+/// Seconds after which a missing watch counts as lost. After a brief interruption, a watch is
+/// normally re-established within ten.
 pub const LOST_AFTER: u64 = 10;
 
 /// An owner of the image's lock object.
@@ -24,11 +25,11 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// An owner that neither librbd nor krbd made one: by `rbd lock add`, a script, a shared lock.
-    /// Only who set such a lock knows what it is for, so it is never broken.
+    /// Returns the owner of a lock that librbd or krbd did not take: one from `rbd lock add` or a
+    /// script, or a shared lock. Its purpose is unknown, so such a lock is never broken.
     pub fn set_by_hand(&self) -> Option<&Locker> {
-        let own = self.tag == INTERNAL_TAG && self.exclusive;
-        self.lockers.iter().find(|locker| !own || !locker.cookie.starts_with(INTERNAL_COOKIE))
+        let managed = self.tag == INTERNAL_TAG && self.exclusive;
+        self.lockers.iter().find(|locker| !managed || !locker.cookie.starts_with(INTERNAL_COOKIE))
     }
 
     pub fn is_owned_by(&self, watcher: &Watcher) -> bool {
@@ -50,7 +51,7 @@ pub struct Locker {
 }
 
 impl Locker {
-    /// The cookie of its watch, which `auto N` names; `None` for a lock that was set by hand.
+    /// Returns the watch cookie, the `N` in `auto N`. `None` for a lock that was set by hand.
     pub fn watch(&self) -> Option<u64> {
         self.cookie.strip_prefix(INTERNAL_COOKIE)?.parse().ok()
     }
@@ -68,8 +69,8 @@ pub struct Watcher {
     pub cookie: u64,
 }
 
-/// The watcher that a locker is, by address and cookie. `None`: the owner is dead, or the lock is
-/// none of librbd's or krbd's own.
+/// Returns the lock owner's watch, matched by address and cookie. `None` if the owner is dead, or
+/// the lock was not taken by librbd or krbd.
 pub fn watcher_of<'a>(locker: &Locker, watchers: &'a [Watcher]) -> Option<&'a Watcher> {
     let cookie = locker.watch()?;
     watchers.iter().find(|w| w.cookie == cookie && same_client(&w.address, &locker.address))

@@ -1,4 +1,4 @@
-//! Words and rules of RBD, each in one place. Pure: nothing here reads or changes anything.
+//! RBD types and rules: images, features, locks, the blocklist and findings. Nothing here does I/O.
 
 pub mod action;
 pub mod address;

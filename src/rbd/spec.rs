@@ -1,4 +1,4 @@
-//! An image's name.
+//! The image spec: `pool/namespace/image`.
 
 use serde::{Deserialize, Serialize};
 

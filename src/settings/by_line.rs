@@ -1,21 +1,21 @@
-//! Reads a file that is not valid YAML entry by entry, so that one typing error does not take a
-//! `mode: off` or an `ignore` with it.
+//! Fallback parser for a settings file that is not valid YAML. It reads entry by entry, so that one
+//! typo does not cancel a `mode: off` or an `ignore`.
 
 use super::yaml::{Node, Value, parse_part};
 
-/// Lines below more entries than this are skipped. No setting is half as deep, and each level
-/// parses its lines again.
+/// Entries nested deeper than this are skipped. No setting is half as deep, and each level parses
+/// its lines again.
 const DEEPEST_ENTRY: usize = 10;
-/// What may be left over around a value whose other end is missing.
+/// Stray punctuation around a value with an unbalanced quote or bracket.
 const QUOTES: &[char] = &['\'', '"', '[', ']', '{', '}', ',', ' '];
 
-/// Returns the entries that can be made out. Tabs have to be replaced by blanks already.
+/// Returns the entries that can be recovered. Tabs must already be replaced by spaces.
 pub(super) fn read_by_line(text: &str) -> Node {
     let lines: Vec<SettingsLine> = text.lines().filter_map(SettingsLine::new).collect();
     let mut entries = Vec::new();
     for section in lines.chunk_by(|_, next| next.heading().is_none()) {
         let found = read_entries(section, 0);
-        // In the style of an INI file, the lines after `[100]` are about that guest alone.
+        // As in an INI file, the lines after `[100]` apply to that guest only.
         match section.first().and_then(SettingsLine::heading) {
             Some(vmid) if vmid.parse::<u32>().is_ok() => {
                 entries.push((word_node("guests"), Node::unplaced(one_section(vmid, found))));
@@ -43,7 +43,7 @@ impl<'t> SettingsLine<'t> {
         let rest = whole.trim_start();
         let comment = if rest.starts_with('#') { Some(0) } else { rest.find(" #") };
         let content = rest[..comment.unwrap_or(rest.len())].trim_end();
-        // The marks of a document and the first bracket of JSON say nothing about the entries.
+        // Document markers and the opening brace of JSON carry no entries.
         let is_empty = ["", "---", "...", "{"].contains(&content);
         (!is_empty).then_some(Self { whole, indent: whole.len() - rest.len(), content })
     }
@@ -54,8 +54,8 @@ impl<'t> SettingsLine<'t> {
     }
 }
 
-/// Splits lines into entries: a first line, and those that are indented further. An item of a list
-/// and a closing bracket may be as far left as their key.
+/// Splits lines into entries: a first line and those that are indented further. A list item or a
+/// closing bracket may have the same indentation as its key.
 fn split_entries<'l, 't>(mut lines: &'l [SettingsLine<'t>]) -> Vec<&'l [SettingsLine<'t>]> {
     let mut entries = Vec::new();
     while let Some((first, rest)) = lines.split_first() {
@@ -118,7 +118,7 @@ fn read_list(lines: &[SettingsLine]) -> Option<Value> {
     lines.iter().map(item).collect::<Option<_>>().map(Value::List)
 }
 
-/// Reads a line as YAML, or as `mode:off`, `mode = off` and `ignore: [a, b` are meant.
+/// Parses a line as YAML, or else leniently: `mode:off`, `mode = off`, `ignore: [a, b`.
 fn read_line(line: &SettingsLine) -> Vec<(Node, Node)> {
     let text = line.content;
     if let Some(map) = parse_map(line.whole).or_else(|| parse_map(&with_brackets_closed(text))) {

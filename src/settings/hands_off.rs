@@ -1,6 +1,6 @@
-//! Whether a part of the settings that is not understood may be meant to forbid changes.
+//! Guesses whether an unrecognized setting may be meant to forbid changes.
 //!
-//! A word is never taken off this list: somebody's file may rely on it to protect an image.
+//! Never remove a word from this list: an existing file may rely on it to protect an image.
 
 use super::yaml::{Node, Value, yes_or_no};
 
@@ -22,8 +22,8 @@ pub(super) fn says_hands_off(node: &Node) -> bool {
     })
 }
 
-/// The same for an entry whose key resembles no setting. Letters beyond ASCII count too: no release
-/// has such a setting, so it may be an "off" in another language.
+/// Like `says_hands_off`, for an entry whose key resembles no setting. Non-ASCII text counts too:
+/// no release has such a setting, so it may mean "off" in another language.
 pub(super) fn entry_says_hands_off(key: &Node, value: &Node) -> bool {
     let may_forbid = |node| says_hands_off(node) || has_text(node, &|text| !text.is_ascii());
     may_forbid(key) || may_forbid(value)

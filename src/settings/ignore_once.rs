@@ -12,7 +12,7 @@ pub const VARIABLE: &str = "RBD_PREFLIGHT_IGNORE";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IgnoreOnce {
     pub vmid: u32,
-    /// The process of that run.
+    /// The PID of that run.
     pub pid: u32,
     pub codes: Vec<Code>,
 }
@@ -26,8 +26,9 @@ impl IgnoreOnce {
         Some(Self { vmid: vmid.parse().ok()?, pid: pid.parse().ok()?, codes })
     }
 
-    /// Whether it is meant for the hook of this guest that has these processes above it. Whatever a
-    /// hookscript leaves running inherits the variable too, and may start a guest much later.
+    /// Whether this applies to the hook of guest `vmid`, given the hook's ancestor processes. The
+    /// PID matters because a process that a hookscript leaves running inherits the variable too,
+    /// and may start a guest much later.
     pub fn is_for(&self, vmid: u32, ancestors: impl IntoIterator<Item = u32>) -> bool {
         self.vmid == vmid && ancestors.into_iter().any(|pid| pid == self.pid)
     }

@@ -1,4 +1,4 @@
-//! Parts of the settings that match nothing: files of another name, missing storages and guests.
+//! Detects settings that match nothing: misnamed files, and unknown storages and guests.
 
 use super::{CLUSTER_FILE, Concerns, NODE_FILE, Problem};
 use crate::observe::pve::node::all_guests;
@@ -8,13 +8,13 @@ use crate::sys::nearest::nearest;
 use crate::sys::root::Root;
 use std::collections::BTreeSet;
 
-/// Reports settings files under names that are not read. No changes are made where one `forbids`
-/// any.
+/// Reports misnamed settings files, which have no effect. However, if `forbids` says that such a
+/// file restricts changes, none are made.
 pub(super) fn other_files(root: &Root, forbids: impl Fn(&str) -> bool) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for read in [CLUSTER_FILE, NODE_FILE] {
-        for ending in [".yml", ".yaml.txt", ".yml.txt", ".YAML"] {
-            let file = read.replace(".yaml", ending);
+    for path in [CLUSTER_FILE, NODE_FILE] {
+        for extension in [".yml", ".yaml.txt", ".yml.txt", ".YAML"] {
+            let file = path.replace(".yaml", extension);
             if !root.path(&file).is_file() {
                 continue;
             }
@@ -24,24 +24,24 @@ pub(super) fn other_files(root: &Root, forbids: impl Fn(&str) -> bool) -> Vec<Pr
             } else {
                 "the file has no effect:"
             };
-            let what = format!("{effect} only {read} is read; {}", Advice::RenameSettings.text());
+            let what = format!("{effect} only {path} is read; {}", Advice::RenameSettings.text());
             problems.push(Problem { file, line: None, what, concerns: Concerns::All, forbids });
         }
     }
     problems
 }
 
-/// The names that sections may have.
+/// The storages and guests that exist, against which section names are checked.
 #[derive(Debug)]
 pub(super) struct KnownNames {
     pub storages: BTreeSet<String>,
-    /// Ceph's pools, each with a storage on it.
+    /// Pairs of a Ceph pool and the ID of a storage that uses it.
     pub pools: Vec<(String, String)>,
     pub guests: BTreeSet<u32>,
 }
 
 impl KnownNames {
-    /// `None` where Proxmox VE's files cannot be read: then nothing is known to be missing.
+    /// Returns `None` if Proxmox VE's files cannot be read. No name is reported as unknown then.
     pub fn read(root: &Root) -> Option<Self> {
         let (config, guests) = (storage::load(root).ok()?, all_guests(root).ok()?);
         let pools =
@@ -56,9 +56,8 @@ impl KnownNames {
         self.storages.iter().any(|known| known.eq_ignore_ascii_case(id))
     }
 
-    /// The storages that may be meant by the id of one that does not exist: those on the pool of
-    /// this name, or else the one with the most similar id. Those with a section of their own are
-    /// not meant.
+    /// Returns the storages that an unknown ID may refer to: those on the pool of that name, or
+    /// else the one with the most similar ID. Storages that have their own section are excluded.
     pub fn similar_storages(&self, id: &str, sections: &[&str]) -> Vec<&str> {
         let on_pool = self.pools.iter().filter(|(pool, _)| pool == id);
         let mut similar: Vec<&str> = on_pool.map(|(_, storage)| storage.as_str()).collect();

@@ -1,9 +1,9 @@
-//! The settings: `/etc/rbd-preflight/config.yaml` of this node over `/etc/pve/rbd-preflight.yaml`
-//! of the cluster.
+//! Loads and merges the settings. The node's `/etc/rbd-preflight/config.yaml` overrides the
+//! cluster's `/etc/pve/rbd-preflight.yaml`.
 //!
-//! A file becomes a layer of optional keys. Layers are laid over the built-in values for one guest,
-//! which gives [`GuestSettings`]. Within a layer, `guests` takes precedence over `storages`, and
-//! both over the rest. `packaging/config.yaml` describes every key.
+//! Each file becomes a layer of optional keys. Applying the layers to the defaults for one guest
+//! gives [`GuestSettings`]. Within a layer, `guests` takes precedence over `storages`, and both
+//! over the top level. `packaging/config.yaml` describes every key.
 
 mod by_line;
 mod hands_off;
@@ -35,14 +35,14 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use yaml::{Malformed, NodeNumber};
 
-/// The settings of all nodes; pmxcfs carries it around.
+/// The cluster-wide settings, which pmxcfs replicates to all nodes.
 pub const CLUSTER_FILE: &str = "/etc/pve/rbd-preflight.yaml";
-/// The settings of this node; they go over the cluster's.
+/// This node's settings, which override the cluster's.
 pub const NODE_FILE: &str = "/etc/rbd-preflight/config.yaml";
-/// A settings file is not larger than this many bytes (pmxcfs takes 1 MiB at most).
+/// The size limit for a settings file, in bytes (the same as that of pmxcfs).
 const LARGEST_FILE: usize = 1 << 20;
 
-/// How far the tool goes for a guest or a storage's disks. In order: a later one does more.
+/// What the tool may do for a guest or a storage's disks, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
     /// The tool does nothing.
@@ -53,7 +53,7 @@ pub enum Mode {
     Repair,
 }
 
-/// What a fault of the tool itself does to a start.
+/// What happens to a start if the tool itself fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnError {
     /// The guest starts as it would without the tool.
@@ -62,12 +62,12 @@ pub enum OnError {
     Block,
 }
 
-/// The features that a disk which the kernel opens should have turned on.
+/// The features that a krbd disk should have enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WantedFeatures {
     /// What Proxmox VE sets itself.
     Pve,
-    /// These; checked to be ones that Proxmox VE would not undo.
+    /// An explicit set, validated so that Proxmox VE would not undo it.
     Set(Features),
 }
 
@@ -90,19 +90,19 @@ pub struct DiskSettings {
     /// The features wanted on a disk that the kernel opens.
     pub krbd_features: WantedFeatures,
     pub change: MayChange,
-    /// Codes of findings that shall not stop a start; they are shown all the same.
+    /// Findings that do not block a start. They are still reported.
     pub ignore: Vec<Code>,
 }
 
 /// The settings for one guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestSettings {
-    /// The most that any of its disks asks for: with `off` there is nothing to do at all.
+    /// The highest mode of any of its disks. With `off`, there is nothing to do at all.
     pub mode: Mode,
     pub on_error: OnError,
     /// Time limit for the whole hook.
     pub deadline: Duration,
-    /// Time limit for a check by hand.
+    /// Time limit for a manual check.
     pub check_deadline: Duration,
     /// Time limit for one `rbd` command.
     pub command_timeout: Duration,
@@ -112,17 +112,17 @@ pub struct GuestSettings {
     pub rebuild_deadline: Duration,
     /// How long to wait for a watcher that may be dead (an OSD drops it after a little over 30 s).
     pub watcher_grace: Duration,
-    /// How long after a boot a guest whose disks were not ready may be started; zero: not at all.
+    /// How long after boot a deferred start may still happen; zero disables deferred starts.
     pub late_start: Duration,
-    /// Whether the hook maps disks that the kernel opens, all at once and with retries.
+    /// Whether the hook maps krbd disks, in parallel and with retries.
     pub map: bool,
     /// For disks of storages not in [`GuestSettings::storages`].
     pub general: DiskSettings,
-    /// For disks of the storages asked for.
+    /// By storage ID: the storages that were requested, and those with `mode: off`.
     pub storages: BTreeMap<String, DiskSettings>,
 }
 
-/// The settings files, as far as they can be understood.
+/// The parsed settings files, and the problems found in them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Settings {
     layers: Vec<Layer>,
@@ -138,12 +138,12 @@ pub struct Problem {
     pub what: String,
     /// The guests whose settings differ from what is written.
     pub concerns: Concerns,
-    /// Whether no changes are made for these guests until it is corrected, since it may be meant to
-    /// forbid them.
+    /// Whether changes are disabled for these guests until the mistake is corrected, because the
+    /// entry may be meant to forbid them.
     pub forbids: bool,
 }
 
-/// The guests that a part of the settings is about.
+/// The scope of a part of the settings: all guests, one storage or one guest.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Concerns {
     All,
@@ -166,13 +166,13 @@ struct Layer {
     general: GuestKeys,
     storages: BTreeMap<String, DiskKeys>,
     guests: BTreeMap<u32, GuestKeys>,
-    /// Whether these are the lines of a broken file that lie over its last valid version. They only
-    /// add their `mode: off` and the codes of their `ignore`.
+    /// Whether this layer was recovered from a broken file and is applied on top of its last valid
+    /// version. It then contributes only its `mode: off` and its `ignore` codes.
     is_addition: bool,
     source: LayerSource,
 }
 
-/// What a section says of a whole guest; [`GuestSettings`] says what the keys mean.
+/// The guest-level keys of a section. [`GuestSettings`] documents their meaning.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct GuestKeys {
     on_error: Option<OnError>,
@@ -182,7 +182,7 @@ struct GuestKeys {
     disk: DiskKeys,
 }
 
-/// A setting that is a time: its name, the seconds that it may have, and where it is held.
+/// A duration setting: its name, its allowed range in seconds, and an accessor for its field.
 type Time = (&'static str, RangeInclusive<u64>, fn(&mut GuestSettings) -> &mut Duration);
 
 static TIMES: [Time; 7] = [
@@ -195,7 +195,7 @@ static TIMES: [Time; 7] = [
     ("late_start", 0..=604_800, |resolved| &mut resolved.late_start),
 ];
 
-/// What a section says of disks: all that the section of a storage may say.
+/// The disk-level keys of a section. A storage's section may contain only these.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct DiskKeys {
     mode: Option<Mode>,
@@ -209,21 +209,22 @@ struct DiskKeys {
 }
 
 impl Settings {
-    /// Reads both files; a missing one is like an empty one. While a file is not valid YAML,
-    /// nothing is changed, and its last valid version holds, together with the `mode: off` and
-    /// `ignore` in its lines. A wrong setting in a valid file has no effect.
-    /// [`Settings::problems`] has all such mistakes.
+    /// Reads both files; a missing one counts as empty. While a file is not valid YAML, no changes
+    /// are made, and its last valid version applies, plus any `mode: off` and `ignore` in the
+    /// broken one. An invalid setting in a valid file has no effect. [`Settings::problems`] lists
+    /// all such mistakes.
     ///
     /// # Errors
-    /// A file is there and cannot be read at all.
+    /// A file exists but cannot be read.
     pub fn load(root: &Root) -> Result<Self> {
-        let (settings, unread) = Self::load_readable(root);
-        unread.map_or(Ok(settings), Err)
+        let (settings, read_error) = Self::load_readable(root);
+        read_error.map_or(Ok(settings), Err)
     }
 
-    /// The settings, with the last valid version of a file that cannot be read, and why it cannot.
+    /// Like `load`, but falls back to the last valid version of an unreadable file, and returns the
+    /// error alongside the settings.
     pub fn load_readable(root: &Root) -> (Self, Option<anyhow::Error>) {
-        let (mut settings, mut unread) = (Self::default(), None);
+        let (mut settings, mut read_error) = (Self::default(), None);
         let files = [CLUSTER_FILE, NODE_FILE].map(|file| (file, read_file(root, file)));
         // Most nodes have no settings, so most starts need no list of all guests.
         let has_text = files.iter().any(|(_, text)| text.as_ref().is_ok_and(|t| !t.is_empty()));
@@ -232,7 +233,7 @@ impl Settings {
             let text = match text {
                 Ok(text) => text,
                 Err(error) => {
-                    unread = Some(error);
+                    read_error = Some(error);
                     settings.add_last_valid(file, &valid_settings::last(root, file));
                     continue;
                 }
@@ -248,10 +249,10 @@ impl Settings {
             let text = read_file(root, file).unwrap_or_default();
             Self::parse([(file, text.as_str())]).forbids()
         }));
-        (settings, unread)
+        (settings, read_error)
     }
 
-    /// Settings from the name and text of files, the weaker first.
+    /// Parses pairs of file name and text. Later files override earlier ones.
     pub fn parse<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut settings = Self::default();
         for (file, text) in files {
@@ -262,7 +263,7 @@ impl Settings {
         settings
     }
 
-    /// Lays a file over the others, if it is valid.
+    /// Adds a file as the top layer, if it is valid.
     fn add(
         &mut self,
         file: &str,
@@ -276,13 +277,13 @@ impl Settings {
         Ok(())
     }
 
-    /// Lays a file that is not valid over the others, and forbids all changes. A typing error must
-    /// neither bring refusals back nor switch them off, so the lines that can be read still count.
+    /// Adds an invalid file as the top layer and forbids all changes. A typo must not change which
+    /// starts are refused, so the lines that can be parsed still apply.
     fn add_broken(&mut self, file: &str, text: &str, error: Malformed, last_valid: &str) {
         let is_addition = self.add_last_valid(file, last_valid);
         let source = LayerSource::new(file, FileVersion::Broken);
         self.layers.push(Layer { is_addition, source, ..read_broken_layer(text) });
-        let holds = if is_addition {
+        let fallback = if is_addition {
             "the file's last valid version applies, with the `mode: off` and `ignore` of this one"
         } else {
             "the file is read line by line"
@@ -291,7 +292,7 @@ impl Settings {
             file: file.to_owned(),
             line: error.line,
             what: format!(
-                "{}; until this is corrected, nothing is changed, and {holds}",
+                "{}; until this is corrected, nothing is changed, and {fallback}",
                 error.why
             ),
             concerns: Concerns::All,
@@ -299,8 +300,8 @@ impl Settings {
         });
     }
 
-    /// Lays the last valid version of a file over the others, and returns whether there is one that
-    /// sets anything. Its own problems no longer matter, since no changes are made anyway.
+    /// Adds the last valid version of a file as the top layer, and returns whether it sets
+    /// anything. Its own problems are dropped, since no changes are made anyway.
     fn add_last_valid(&mut self, file: &str, text: &str) -> bool {
         let layer = read_layer(file, text, None).map(|(layer, _)| layer).unwrap_or_default();
         let sets_anything = layer != Layer::default();
@@ -309,7 +310,7 @@ impl Settings {
         sets_anything
     }
 
-    /// Whether anything in them forbids changes, for whichever guest.
+    /// Whether any setting or problem forbids changes for any guest.
     fn forbids(&self) -> bool {
         self.layers.iter().any(Layer::forbids)
             || self.problems.iter().any(|problem| problem.forbids)
@@ -319,7 +320,8 @@ impl Settings {
         &self.problems
     }
 
-    /// Those that concern a guest with disks on these storages: what keeps changes off comes first.
+    /// Returns the problems that affect a guest with disks on these storages. Those that forbid
+    /// changes come first.
     pub fn problems_of(&self, vmid: u32, storages: &[&str]) -> Vec<Problem> {
         let concerned = |problem: &&Problem| {
             let storages = storages.iter().copied().map(Some).chain([None]);
@@ -330,7 +332,7 @@ impl Settings {
         problems
     }
 
-    /// What holds where nothing is said of a guest or a storage.
+    /// Returns the settings for a guest and storage that have no section of their own.
     pub fn general(&self) -> GuestSettings {
         self.for_guest(0, [""; 0])
     }
@@ -384,15 +386,15 @@ impl Settings {
         disk
     }
 
-    /// The first mistake that keeps changes off a guest's disks on a storage.
+    /// Returns the first problem that forbids changes to a guest's disks on a storage.
     fn forbidding_problem(&self, vmid: u32, storage: Option<&str>) -> Option<&Problem> {
         let mut problems = self.problems.iter();
         problems.find(|problem| problem.forbids && problem.concerns.include(vmid, storage))
     }
 }
 
-/// An entry of the cluster's file that release 0.1.0 does not understand, and so reads nothing of
-/// the file: where it stands, what is written, and what both releases understand.
+/// Finds an entry in the cluster's file that makes release 0.1.0 reject the whole file. Returns its
+/// location, its text, and an equivalent that both releases understand.
 pub fn unknown_to_0_1_0(root: &Root) -> Option<(String, String, String)> {
     let text = read_file(root, CLUSTER_FILE).ok()?;
     let (line, written, plain) = read::first_time_with_unit(&text)?;
@@ -424,14 +426,14 @@ impl Layer {
         sections.any(DiskKeys::forbids)
     }
 
-    /// The sections that apply to a guest's disks on a storage, the weakest first.
+    /// Returns the sections that apply to a guest's disks on a storage, lowest precedence first.
     fn sections(&self, vmid: u32, storage: Option<&str>) -> impl Iterator<Item = &DiskKeys> {
         let of_storage = storage.and_then(|storage| self.of_storage(storage));
         let of_guest = self.guests.get(&vmid).map(|keys| &keys.disk);
         [Some(&self.general.disk), of_storage, of_guest].into_iter().flatten()
     }
 
-    /// The section of a storage. Letter case decides only between two that are there.
+    /// Returns the section of a storage. An exact match is preferred to a case-insensitive one.
     fn of_storage(&self, id: &str) -> Option<&DiskKeys> {
         let alike = || self.storages.iter().find(|(known, _)| known.eq_ignore_ascii_case(id));
         self.storages.get(id).or_else(|| alike().map(|(_, keys)| keys))
@@ -482,8 +484,8 @@ impl DiskSettings {
         set(&mut self.mode, keys.mode);
         set(&mut self.krbd_features, keys.krbd_features);
         let MayChange { features, journaling, object_map, locks } = &mut self.change;
-        for (may, said) in [features, journaling, object_map, locks].into_iter().zip(keys.change) {
-            set(may, said);
+        for (flag, new) in [features, journaling, object_map, locks].into_iter().zip(keys.change) {
+            set(flag, new);
         }
         set(&mut self.ignore, keys.ignore.clone());
     }
@@ -523,19 +525,19 @@ impl GuestSettings {
     }
 }
 
-fn set<T>(value: &mut T, said: Option<T>) {
-    if let Some(said) = said {
-        *value = said;
+fn set<T>(value: &mut T, configured: Option<T>) {
+    if let Some(configured) = configured {
+        *value = configured;
     }
 }
 
-/// Names problems of the settings on stderr, each once however many guests it concerns.
+/// Prints problems to stderr, each only once, however many guests it affects.
 pub fn warn_of(problems: &[Problem]) {
     static NAMED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut named = NAMED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut printed = NAMED.lock().unwrap_or_else(PoisonError::into_inner);
     for problem in problems {
         let line = plain(&problem.to_string());
-        if named.insert(line.clone()) {
+        if printed.insert(line.clone()) {
             errln!("rbd-preflight: settings: {line}");
         }
     }
@@ -549,7 +551,7 @@ impl WantedFeatures {
         }
     }
 
-    /// The set of these names, or why it cannot be wanted.
+    /// Parses feature names, or explains why that set is not allowed.
     fn from_names(names: &[String]) -> Result<Self, String> {
         if names == ["pve"] {
             return Ok(Self::Pve);
@@ -571,10 +573,10 @@ impl WantedFeatures {
     }
 }
 
-/// The feature of this name, if an image of krbd can be given it.
+/// Looks up a feature by name, and fails unless it can be enabled on a krbd image.
 fn changeable(name: &str) -> Result<Features, String> {
-    let both = Features::with_change(Changeable::Both) - Features::JOURNALING;
-    let refuse = |why: &str| Err(format!("{name} cannot be wanted: {why}; possible are {both}"));
+    let valid = Features::with_change(Changeable::Both) - Features::JOURNALING;
+    let refuse = |why: &str| Err(format!("{name} cannot be wanted: {why}; possible are {valid}"));
     let feature = match Features::from_name(name) {
         Some(feature) if !name.starts_with("0x") => feature,
         _ => return refuse("there is no such RBD feature"),
@@ -582,7 +584,7 @@ fn changeable(name: &str) -> Result<Features, String> {
     if feature == Features::JOURNALING {
         return refuse("no kernel can map an image with it");
     }
-    if both.contains(feature) {
+    if valid.contains(feature) {
         return Ok(feature);
     }
     match feature {

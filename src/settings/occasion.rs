@@ -1,4 +1,4 @@
-//! Why the tool runs, and what that allows. Pure.
+//! What triggered this run (hook phase, boot or manual command), and what that allows. No I/O.
 
 use crate::observe::pve::words::Kind;
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub enum Occasion {
     ByHand,
     /// `start` starts the guest next.
     Start {
-        /// First take the features that can be changed off every disk, and put them back.
+        /// Whether to first disable the changeable features of every disk and enable them again.
         reset: bool,
     },
     /// Proxmox VE calls the hook before a start.
@@ -26,7 +26,8 @@ pub enum Occasion {
     },
     /// Proxmox VE calls the hook after a stop.
     AfterStop,
-    /// Nothing may be changed, and why: the guest may be alive elsewhere, or its start be refused.
+    /// A read-only run, with the reason: the guest may be running elsewhere, or its start may be
+    /// refused.
     LookOnly(String),
 }
 
@@ -39,39 +40,41 @@ impl Occasion {
         }
     }
 
-    /// Whether the guest starts at once: then nothing may take long, and krbd disks are mapped.
+    /// Whether the guest starts right after this run. If so, nothing may take long, and krbd disks
+    /// are mapped.
     pub fn starts(&self) -> bool {
         matches!(self, Self::Start { .. } | Self::BeforeStart)
     }
 
-    /// Whether the guest starts, at once or later with a hook of its own.
+    /// Whether a start follows, either immediately or later with its own hook run.
     pub fn comes_before_a_start(&self) -> bool {
         self.starts() || matches!(self, Self::AtBoot { .. })
     }
 
-    /// Whether Proxmox VE has called the run, and has made its own checks before.
+    /// Whether Proxmox VE called us as a hook, and so has already made its own checks.
     pub fn is_by_pve(&self) -> bool {
         matches!(self, Self::BeforeStart | Self::AfterStop)
     }
 
-    /// Whether Proxmox VE keeps its other tasks off the guest while the run is at work. It does not
-    /// during a container's post-stop hook, which LXC may call after the end of `pct stop`.
+    /// Whether Proxmox VE blocks other tasks on the guest during this run. It does not during a
+    /// container's post-stop hook, which LXC may call after `pct stop` has finished.
     pub fn keeps_tasks_away(&self, kind: Kind) -> bool {
         self.is_by_pve() && !(*self == Self::AfterStop && kind == Kind::Lxc)
     }
 
-    /// Whether the run has to say what Proxmox VE itself would refuse the start for.
+    /// Whether the run has to predict why Proxmox VE itself would refuse the start.
     pub fn foresees_pve(&self) -> bool {
         self.forbids().is_none() && !self.is_by_pve()
     }
 
-    /// How long rebuilds may take if the settings allow `most` before a start; `None`: no limit.
-    pub fn rebuild_budget(&self, most: Duration) -> Option<Duration> {
+    /// Returns the time limit for object map rebuilds, given the configured `limit` for a start.
+    /// `None` means unlimited.
+    pub fn rebuild_budget(&self, limit: Duration) -> Option<Duration> {
         match self {
             Self::ByHand | Self::Start { .. } | Self::LookOnly(_) => None,
-            Self::BeforeStart => Some(most),
-            Self::AtBoot { rebuilds } => Some(most.min(*rebuilds)),
-            Self::AfterStop => Some(most.min(REBUILDS_AFTER_STOP)),
+            Self::BeforeStart => Some(limit),
+            Self::AtBoot { rebuilds } => Some(limit.min(*rebuilds)),
+            Self::AfterStop => Some(limit.min(REBUILDS_AFTER_STOP)),
         }
     }
 }

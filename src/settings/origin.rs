@@ -1,12 +1,12 @@
-//! Where the settings that apply come from. Looking up a line parses its file again, so this is
-//! done only when an administrator asks.
+//! Finds the file and line that each effective setting comes from. Looking up a line parses its
+//! file again, so this is done only when an administrator asks.
 
 use super::read::CHANGE_NAMES;
 use super::yaml::{NodeNumber, line_in, with_ascii_punctuation};
 use super::{Concerns, DiskKeys, Layer, MayChange, Mode, Settings, TIMES, WantedFeatures};
 use std::fmt;
 
-/// Where a setting has its value from. It prints as `/etc/pve/rbd-preflight.yaml:3`.
+/// The source of a setting's value. It prints as `/etc/pve/rbd-preflight.yaml:3`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SettingOrigin {
     pub file: String,
@@ -30,7 +30,7 @@ pub struct AppliedSetting {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SwitchedOff {
     pub origin: SettingOrigin,
-    /// Each `mode` that takes precedence over it on this node, and whom it is for.
+    /// Each `mode` that overrides it on this node, with its scope and source.
     pub overrides: Vec<(Concerns, Mode, SettingOrigin)>,
 }
 
@@ -45,9 +45,9 @@ pub(super) struct LayerSource {
 pub(super) enum FileVersion {
     /// The file as it is now, with its text.
     Valid(String),
-    /// The copy that holds while the file is broken or cannot be read.
+    /// The saved copy, which applies while the file is broken or unreadable.
     LastValid,
-    /// What can be made out in a file that is not valid YAML.
+    /// The entries recovered from a file that is not valid YAML.
     #[default]
     Broken,
 }
@@ -87,8 +87,8 @@ impl Settings {
     fn written_mode(&self, vmid: u32, storage: Option<&str>) -> Option<(Mode, &Layer, NodeNumber)> {
         let mut written: Option<(Mode, &Layer, NodeNumber)> = None;
         for layer in &self.layers {
-            let said = layer.sections(vmid, storage).filter_map(DiskKeys::mode_and_key).last();
-            let Some((mode, key)) = said else { continue };
+            let last = layer.sections(vmid, storage).filter_map(DiskKeys::mode_and_key).last();
+            let Some((mode, key)) = last else { continue };
             let before = written.map_or(Mode::Repair, |(mode, ..)| mode);
             if !layer.is_addition || mode < before {
                 written = Some((mode, layer, key));
@@ -108,8 +108,8 @@ impl Settings {
         })
     }
 
-    /// Every setting that applies to a guest's disks on a storage. The VMID 0 stands for a guest,
-    /// and `None` for a storage, that the files do not name.
+    /// Returns the effective settings for a guest's disks on a storage. Pass VMID 0 or `None` for a
+    /// guest or storage that has no section of its own.
     pub fn applied(&self, vmid: u32, storage: Option<&str>) -> Vec<AppliedSetting> {
         let (mut guest, disk) = (self.for_guest(vmid, [""; 0]), self.for_disk(vmid, storage));
         let mut values = vec![("on_error", guest.on_error.to_string())];
@@ -162,7 +162,7 @@ impl Settings {
         for concerns in [Concerns::All].into_iter().chain(self.sections()) {
             let (vmid, storage) = concerns.guest_and_storage();
             let Some((mode, layer, key)) = self.written_mode(vmid, storage) else { continue };
-            // A section without a `mode` of its own has the one that is named already.
+            // A section without its own `mode` inherits one that is already listed.
             if mode != Mode::Off && !keys.contains(&(&layer.source.file, key)) {
                 keys.push((&layer.source.file, key));
                 overrides.push((concerns, mode, layer.source.origin(key)));

@@ -1,7 +1,7 @@
-//! Reads a settings file.
+//! Validates the entries of a settings file and converts them into a layer.
 //!
-//! A setting that is not understood is reported and has no effect. If it may mean "hands off",
-//! nothing is changed for the guests that it is about.
+//! An unrecognized setting is reported and has no effect. If it may be meant to forbid changes,
+//! none are made for the guests in its scope.
 
 use super::by_line::read_by_line;
 use super::hands_off::{entry_says_hands_off, says_hands_off};
@@ -13,7 +13,7 @@ use crate::sys::nearest::nearest;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// What a file may set; the section of a guest all but the last two.
+/// The top-level keys. A guest's section may contain all but the last two.
 const KEYS: [&str; 15] = [
     "mode",
     "on_error",
@@ -38,15 +38,15 @@ const CHANGES: [&str; 4] = ["features", "journaling", "object_map", "locks"];
 /// The full names of [`CHANGES`].
 pub(super) const CHANGE_NAMES: [&str; 4] =
     ["change.features", "change.journaling", "change.object_map", "change.locks"];
-/// Settings whose built-in value allows everything, so that any other is there to forbid something.
+/// Settings whose default allows everything, so any other value is meant as a restriction.
 const RESTRICTING: [&str; 4] = ["mode", "change", "storages", "guests"];
 
-/// The keys of a settings file, each with what may stand there.
+/// Returns the top-level keys, each with a description of its allowed values.
 pub fn keys() -> impl Iterator<Item = (&'static str, String)> {
     KEYS.into_iter().map(|key| (key, possible(key)))
 }
 
-/// What may stand under a key.
+/// Describes the allowed values of a key.
 fn possible(key: &str) -> String {
     if let Some((_, seconds, _)) = TIMES.iter().find(|(name, ..)| *name == key) {
         let (least, most) = (seconds.start(), seconds.end());
@@ -89,7 +89,7 @@ pub(super) fn read_layer(
     Ok((reader.layer, reader.problems))
 }
 
-/// Reads what can be made out in a file that is not valid.
+/// Recovers as many settings as possible from a file that is not valid YAML.
 pub(super) fn read_broken_layer(text: &str) -> Layer {
     let root = read_by_line(&with_ascii_punctuation(text));
     let mut reader = Reader::new("", None, None);
@@ -102,7 +102,7 @@ struct Reader<'d> {
     /// `None` for a file that is read line by line.
     document: Option<&'d Document>,
     cluster: Option<&'d KnownNames>,
-    /// The guests that the current section is about.
+    /// The scope of the current section.
     concerns: Concerns,
     layer: Layer,
     problems: Vec<Problem>,
@@ -117,13 +117,13 @@ impl<'d> Reader<'d> {
         Self { file, document, cluster, concerns: Concerns::All, layer, problems }
     }
 
-    /// The document, as long as lines may be looked up in it.
+    /// Returns the document, unless the budget for looking up line numbers is used up.
     fn document_for_lines(&self) -> Option<&'d Document> {
         self.document.filter(|document| document.affords_line(self.problems.len()))
     }
 
-    /// Reports a mistake. If it `forbids` changes, none are made for the guests that the current
-    /// section is about.
+    /// Reports a mistake. If it `forbids` changes, none are made in the scope of the current
+    /// section.
     fn report(&mut self, node: &Node, mut what: String, forbids: bool) {
         if forbids {
             what += "; until this is corrected, nothing is changed";
@@ -137,7 +137,7 @@ impl<'d> Reader<'d> {
         });
     }
 
-    /// Reports a value that the setting of this `name` cannot have.
+    /// Reports an invalid value for the setting `name`.
     fn report_value(&mut self, name: &str, key: &Node, value: &Node) {
         let key_text = key.text();
         let what = match &value.value {
@@ -175,14 +175,14 @@ impl<'d> Reader<'d> {
             Some(meant) => RESTRICTING.contains(&meant) || says_hands_off(value),
             None => entry_says_hands_off(key, value),
         };
-        let section = self.concerns.clone();
+        let outer_scope = self.concerns.clone();
         // It may be the section of another guest or storage that is indented too far.
         let has_vmid = text.matches(|c: char| c.is_ascii_digit()).count() > 2;
         if is_vmid || has_vmid || is_section {
             self.concerns = Concerns::All;
         }
         self.report(key, what, forbids);
-        self.concerns = section;
+        self.concerns = outer_scope;
     }
 
     fn read_file(&mut self, entries: Vec<Entry<'d>>) {
@@ -197,8 +197,8 @@ impl<'d> Reader<'d> {
         self.layer.general = general;
     }
 
-    /// The entries whose keys are among the `known` ones, with the names that they have there.
-    /// Reports the others.
+    /// Returns the entries whose keys are `known`, with their canonical names, and reports the
+    /// others.
     fn known_entries(
         &mut self,
         entries: Vec<Entry<'d>>,
@@ -246,7 +246,8 @@ impl<'d> Reader<'d> {
         }
     }
 
-    /// Whether a key below `storages:` can be the id of one, and is not a setting too far left.
+    /// Whether a key below `storages:` can be a storage ID, rather than a setting that is not
+    /// indented enough.
     fn may_be_storage(&self, id: &Node) -> bool {
         let name = id.text();
         let is_id = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -257,8 +258,8 @@ impl<'d> Reader<'d> {
         !name.is_empty() && name.chars().all(is_id) && !is_setting
     }
 
-    /// Reports the section of a storage that does not exist. If it `forbids` changes, that holds
-    /// for the storages with a `similar` name.
+    /// Reports the section of a storage that does not exist. If it `forbids` changes, that applies
+    /// to the storages with a `similar` name.
     fn report_missing_storage(&mut self, id: &Node, forbids: bool, similar: Vec<&str>) {
         let what = format!("there is no storage `{}` in storage.cfg", id.text());
         self.concerns = Concerns::Storage(id.text().to_owned());
@@ -296,7 +297,8 @@ impl<'d> Reader<'d> {
         }
     }
 
-    /// Reads the section of a storage or guest. A mode may stand in its place: `my-storage: off`.
+    /// Reads the section of a storage or guest. A bare mode is allowed as shorthand:
+    /// `my-storage: off`.
     fn read_section(
         &mut self,
         keys: &mut GuestKeys,
@@ -417,7 +419,7 @@ impl<'d> Reader<'d> {
 }
 
 impl DiskKeys {
-    /// Notes that this key has given a setting its value.
+    /// Records which key set a setting, so that its line can be looked up later.
     fn note(&mut self, name: &'static str, key: &Node) {
         self.set_by.insert(name, key.number);
     }
@@ -442,8 +444,8 @@ fn meant_setting<'n>(key: &Node, known: &[&'n str]) -> Option<&'n str> {
     elsewhere.or_else(|| nearest(key.text(), known.iter().copied()))
 }
 
-/// Sets what is one word in the file, and returns whether it holds. `None` if the setting cannot
-/// have this value.
+/// Applies a single-word setting and returns whether the value took effect. `None` if the value is
+/// invalid.
 fn set_word(keys: &mut GuestKeys, name: &'static str, word: &str) -> Option<bool> {
     match name {
         "mode" => return Some(set_stricter(&mut keys.disk.mode, mode(word)?)),
@@ -458,8 +460,8 @@ fn set_word(keys: &mut GuestKeys, name: &'static str, word: &str) -> Option<bool
     Some(true)
 }
 
-/// Sets a value that may be set already, since a file may have two sections for one guest. The one
-/// that allows less holds. Returns whether that is the new one.
+/// Sets a value unless a stricter one is already set, since a file may have two sections for one
+/// guest. Returns whether the new value was stored.
 fn set_stricter<T: Copy + Ord>(setting: &mut Option<T>, value: T) -> bool {
     let is_stricter = setting.is_none_or(|before| value < before);
     if is_stricter {
@@ -468,7 +470,7 @@ fn set_stricter<T: Copy + Ord>(setting: &mut Option<T>, value: T) -> bool {
     is_stricter
 }
 
-/// `off` is a "no" to YAML 1.1, and programs write it as `false`.
+/// Parses a mode. YAML 1.1 reads `off` as a boolean, so tools may rewrite it as `false`.
 fn mode(word: &str) -> Option<Mode> {
     match word {
         "off" | "no" | "false" => Some(Mode::Off),
@@ -502,8 +504,8 @@ pub fn seconds(word: &str) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(unit)
 }
 
-/// The first time that has a unit: its line, the entry, and how to write it without one. Release
-/// 0.1.0 refuses a whole file for it, and then checks and repairs no guest.
+/// Finds the first duration with a unit. Returns its line, the entry, and the entry in plain
+/// seconds. Release 0.1.0 rejects a file with such an entry, and then checks and repairs no guest.
 pub(super) fn first_time_with_unit(text: &str) -> Option<(usize, String, String)> {
     let document = Document::parse(text).ok()?;
     let (key, value) = find_time_with_unit(&document.root)?;

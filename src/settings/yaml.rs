@@ -1,4 +1,4 @@
-//! A settings file as a tree of values, each of which has a line.
+//! Parses a settings file into a tree of YAML values whose line numbers can be looked up.
 
 use super::LARGEST_FILE;
 use crate::sys::plain::is_hidden;
@@ -35,7 +35,7 @@ pub(super) struct Node {
     pub number: NodeNumber,
 }
 
-/// A value's place in the order in which the values of its file are read, from 0.
+/// The index of a value in parsing order, from 0.
 pub(super) type NodeNumber = usize;
 
 #[derive(Debug)]
@@ -63,8 +63,8 @@ impl Document {
         Ok(Self { root, text })
     }
 
-    /// Whether the line of one more value may be looked up after so many. Each time, the whole file
-    /// is parsed again.
+    /// Whether another line number may be looked up after `looked_up` of them. The number is
+    /// limited because each lookup parses the whole file again.
     pub fn affords_line(&self, looked_up: usize) -> bool {
         looked_up < 30 && looked_up * self.text.len() < LARGEST_FILE
     }
@@ -119,7 +119,7 @@ impl Node {
         }
     }
 
-    /// The same in lower case.
+    /// Returns the text in lower case.
     pub fn word(&self) -> String {
         self.text().to_lowercase()
     }
@@ -141,7 +141,7 @@ impl Node {
     }
 }
 
-/// A boolean, as people write it.
+/// Parses the common spellings of a boolean.
 pub(super) fn yes_or_no(word: &str) -> Option<bool> {
     match word {
         "true" | "yes" | "on" | "1" | "all" => Some(true),
@@ -150,8 +150,8 @@ pub(super) fn yes_or_no(word: &str) -> Option<bool> {
     }
 }
 
-/// Replaces the blanks, quotes and colons of word processors, web pages and Chinese keyboards by
-/// those of ASCII, and removes characters that cannot be seen.
+/// Replaces the spaces, quotes and colons of word processors, web pages and Chinese keyboards with
+/// their ASCII equivalents, and removes invisible characters.
 pub(super) fn with_ascii_punctuation(text: &str) -> String {
     let in_ascii = |c| match c {
         // A file that a crash has filled with NUL bytes is not valid.
@@ -165,7 +165,7 @@ pub(super) fn with_ascii_punctuation(text: &str) -> String {
         _ if is_hidden(c) => None,
         _ => Some(c),
     };
-    // YAML does not allow tabs as indentation. They count as eight blanks, as they look.
+    // YAML does not allow tabs as indentation. Treat each as eight spaces, as it is displayed.
     text.replace("\r\n", "\n").replace('\t', "        ").chars().filter_map(in_ascii).collect()
 }
 
@@ -216,7 +216,7 @@ fn parse(text: &str, stop_at: Option<usize>) -> Result<Node, serde_yaml::Error> 
     Ok(Node { value: Value::List(documents), number: 0 })
 }
 
-/// Reads a value and all that is in it.
+/// Deserializes a value and its children, numbering them and limiting their total size.
 #[derive(Clone, Copy)]
 struct NodeSeed<'c> {
     next_number: &'c Cell<usize>,

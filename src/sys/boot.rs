@@ -1,4 +1,4 @@
-//! This machine's boot: which one it is, how long ago it was, and whether it is about to end.
+//! The current boot: its ID, the uptime, and whether a shutdown is scheduled or in progress.
 
 use crate::sys::command::Command;
 use crate::sys::process::{Runner, System};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::time::Duration;
 
-/// Another number at each boot.
+/// The kernel's boot ID, which changes with every boot.
 pub const ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Time limit for systemd's answer.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -17,30 +17,30 @@ pub struct Boot {
     pub id: String,
     /// Seconds since the boot.
     pub uptime: u64,
-    /// Whether the machine is shutting down, or is to at a set time; `None` if that is not known.
+    /// Whether a shutdown is in progress or scheduled; `None` if unknown.
     pub ending: Option<bool>,
 }
 
-/// The boot's number; `None` if the kernel does not say it.
+/// Returns the boot ID, or `None` if it cannot be read.
 pub fn id(root: &Root) -> Option<String> {
     let text = root.read_text(ID).ok().flatten()?;
     Some(text.trim().to_owned()).filter(|id| !id.is_empty())
 }
 
-/// A number of this very machine, by the ids of its system and its hardware, which it does not
-/// show; `None` if the system has none. A host name is no such number: another cluster may have it
-/// too.
+/// Returns a fingerprint of this machine: a hash of its machine ID and DMI product UUID that
+/// reveals neither. `None` if there is no machine ID. The host name would not do, because a node of
+/// another cluster may have the same one.
 pub fn machine(root: &Root) -> Option<String> {
     let text = |file| root.read_text(file).ok().flatten();
     let system = text("/etc/machine-id").filter(|id| !id.trim().is_empty())?;
-    // Machines that were cloned may have one system id.
+    // Cloned machines may share a machine ID.
     let hardware = text("/sys/class/dmi/id/product_uuid").unwrap_or_default();
     let digest = Sha256::digest(format!("rbd-preflight {} {}", system.trim(), hardware.trim()));
     Some(digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect())
 }
 
 impl Boot {
-    /// Reads it; `None` if the kernel does not say which boot it is, or how long ago it was.
+    /// Returns `None` if the boot ID or the uptime cannot be read.
     pub fn read(root: &Root) -> Option<Self> {
         let text = |file| root.read_text(file).ok().flatten();
         let uptime = text("/proc/uptime")?.split('.').next()?.trim().parse().ok()?;
@@ -63,7 +63,7 @@ pub fn is_going_down() -> Option<bool> {
     of_state(String::from_utf8_lossy(&System.run(&state).ok()?.stdout).trim())
 }
 
-/// Whether a machine is going down that is in this state (`systemctl(1)`, `is-system-running`).
+/// Whether a state printed by `systemctl is-system-running` means a shutdown (`systemctl(1)`).
 fn of_state(state: &str) -> Option<bool> {
     match state {
         "stopping" => Some(true),

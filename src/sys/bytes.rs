@@ -1,6 +1,6 @@
-//! Numbers of bytes.
+//! Formatting of sizes in bytes.
 
-/// A size as people say it: `32 GiB`.
+/// Formats a size in the largest binary unit that divides it evenly: `32 GiB`.
 pub fn shown_size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let exact = |unit: &usize| bytes >= 1 << (10 * unit) && bytes % (1 << (10 * unit)) == 0;

@@ -1,9 +1,9 @@
-//! The programs that this process has started and that still run.
+//! Looks up memory addresses in the running child processes of this process.
 
 use crate::sys::procfs::{ProcessStat, in_memory, pids};
 use crate::sys::root::Root;
 
-/// Whether an address lies in the memory of a program that this process has started.
+/// Whether an address is in the memory of one of our child processes.
 pub fn have_address(address: u64) -> bool {
     let root = Root::new("/");
     let is_child = |pid: &u32| {

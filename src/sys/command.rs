@@ -1,4 +1,4 @@
-//! A program to run, as a value: what [`super::process`] runs, and what an administrator can paste.
+//! A command line, which [`super::process`] can run or an administrator can paste into a shell.
 
 use crate::sys::quote::quoted;
 use std::ffi::{OsStr, OsString};
@@ -41,7 +41,7 @@ impl Command {
         self
     }
 
-    /// Sets a variable of its environment, over the inherited one. `LC_ALL=C` is always set.
+    /// Sets an environment variable, overriding the inherited value. `LC_ALL=C` is always set.
     #[must_use]
     pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
         self.env.push((name.as_ref().to_owned(), value.as_ref().to_owned()));
@@ -54,7 +54,7 @@ impl Command {
         self
     }
 
-    /// It is killed as soon as this process is to end ([`super::ending`]).
+    /// Has the command killed as soon as this process begins to shut down ([`super::ending`]).
     #[must_use]
     pub fn can_be_cut_off(mut self) -> Self {
         self.can_be_cut_off = true;
@@ -67,7 +67,7 @@ impl Command {
         self
     }
 
-    /// The line that an administrator can paste into a shell (bash) to run the same.
+    /// Returns the command quoted for bash, for an administrator to paste.
     pub fn display(&self) -> String {
         let env =
             self.env.iter().map(|(name, value)| format!("{}={}", quoted(name), quoted(value)));

@@ -1,4 +1,4 @@
-//! Dates, in UTC: as people read them, and as they write them.
+//! Formatting and parsing of dates and times, in UTC.
 
 use regex::Regex;
 use std::sync::LazyLock;
@@ -18,17 +18,17 @@ fn date(days: u64) -> (u64, u64, u64) {
     (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
 
-/// `2026-11-23 05:00:00 UTC`, of seconds since 1970.
+/// Formats a Unix timestamp as `2026-11-23 05:00:00 UTC`.
 pub fn shown(seconds: u64) -> String {
     let (year, month, day) = date(seconds / 86_400);
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
-/// A time as a person writes it.
+/// A relative or absolute time given by the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// So long before now: `2h`, `3d`.
+    /// Relative to now: `2h`, `3d`.
     Ago(Duration),
     /// A moment, in seconds since 1970 (UTC).
     At(u64),
@@ -44,7 +44,7 @@ impl When {
         parsed.ok_or_else(|| FORMS.to_owned())
     }
 
-    /// Seconds since 1970, if it is now `now`.
+    /// Returns the Unix timestamp. A relative time is counted back from `now`.
     pub fn seconds(self, now: Duration) -> u64 {
         match self {
             Self::Ago(span) => now.saturating_sub(span).as_secs(),
@@ -67,7 +67,7 @@ fn ago(text: &str) -> Option<Duration> {
     Some(Duration::from_secs(u64::from(number) * unit))
 }
 
-/// A date with or without a time, whose fraction of a second is left aside.
+/// Parses a date with an optional time into a Unix timestamp. Fractions of a second are ignored.
 fn at(text: &str) -> Option<u64> {
     static FORM: LazyLock<Option<Regex>> = LazyLock::new(|| {
         let clock = r"([0-9]{2}):([0-9]{2})(?::([0-9]{2})(?:\.[0-9]{1,9})?)?";

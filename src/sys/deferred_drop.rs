@@ -8,8 +8,8 @@ use std::time::Instant;
 
 type DueDrop = (Instant, Box<dyn Any + Send>);
 
-/// Drops a value once this time has come, in a thread that does so for all, in their order. The end
-/// of the process does not wait for it.
+/// Drops a value at `time`. One background thread drops all values, in the order they were queued.
+/// The process does not wait for it on exit.
 pub fn drop_at(time: Instant, value: impl Send + 'static) {
     static WORKER: OnceLock<Option<Sender<DueDrop>>> = OnceLock::new();
     let worker = WORKER.get_or_init(|| {

@@ -1,7 +1,8 @@
-//! The end of this process: one thread ends it, and what was begun is finished or put back first.
+//! Orderly shutdown: a single thread exits the process, after changes in progress are finished or
+//! rolled back.
 //!
-//! SIGTERM, SIGINT and SIGHUP end it too, in order. What is cut off by SIGKILL is found by the next
-//! run.
+//! SIGTERM, SIGINT and SIGHUP also lead to an orderly shutdown. The next run detects work that was
+//! interrupted by SIGKILL.
 
 use crate::sys::retry::until;
 use crate::sys::{process, syscalls};
@@ -14,7 +15,7 @@ static BEGUN: AtomicBool = AtomicBool::new(false);
 static AT_WORK: AtomicUsize = AtomicUsize::new(0);
 static ENDED_BY: Mutex<Option<ThreadId>> = Mutex::new(None);
 
-/// Nothing new is begun from now on, and commands that can be cut off are.
+/// Begins the shutdown: no new work starts, and interruptible commands are killed.
 pub fn begin() {
     BEGUN.store(true, Ordering::SeqCst);
 }
@@ -23,7 +24,7 @@ pub fn has_begun() -> bool {
     BEGUN.load(Ordering::SeqCst)
 }
 
-/// A change that is not to be cut off, until it is dropped.
+/// A guard that marks a change as in progress, so that a shutdown waits for it.
 #[must_use = "the change may be cut off as soon as this is dropped"]
 pub struct AtWork(());
 
@@ -38,12 +39,12 @@ impl Drop for AtWork {
     }
 }
 
-/// Waits at most `limit` for the changes that are not to be cut off.
+/// Waits at most `limit` for the changes in progress to finish.
 pub fn await_work(limit: Duration) {
     until(limit, Duration::from_millis(10), || AT_WORK.load(Ordering::SeqCst) == 0);
 }
 
-/// Leaves the end of the process to this thread. Does not return where another thread has it.
+/// Makes this thread the one that exits the process. Blocks forever if another thread was first.
 pub fn claim() {
     let own = thread::current().id();
     let ended_by = *ENDED_BY.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(own);
@@ -58,8 +59,9 @@ pub fn is_claimed() -> bool {
     ENDED_BY.lock().unwrap_or_else(PoisonError::into_inner).is_some()
 }
 
-/// Has `clean_up` called before a signal ends the process. Only the first call counts. A program
-/// that runs in our place gets the signal instead, and its end is ours.
+/// Registers `clean_up` to run before a signal terminates the process. Only the first call has an
+/// effect. If a chained hookscript is running, the signal is forwarded to it, and we exit with its
+/// status.
 pub fn on_signal(clean_up: fn()) {
     static HEARD: OnceLock<()> = OnceLock::new();
     HEARD.get_or_init(|| {

@@ -8,9 +8,9 @@ use std::io::Write as _;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Nothing stands in the way of a start.
+    /// Nothing prevents a start.
     Ready = 0,
-    /// Something went wrong that says nothing about the guest.
+    /// An error that says nothing about the state of the guest.
     Error = 1,
     /// The command line was wrong, or nothing was confirmed.
     Usage = 2,
@@ -18,16 +18,15 @@ pub enum Exit {
     Stopped = 3,
     /// A safety rule forbids the start or the change.
     Refused = 4,
-    /// Another run is at it; try later (`EX_TEMPFAIL`).
+    /// Another run is in progress; try again later (`EX_TEMPFAIL`).
     Busy = 75,
-    /// The deadline passed before all was done (as `timeout` exits).
+    /// The deadline passed before the work was done (same code as `timeout`).
     Deadline = 124,
 }
 
 impl Exit {
-    /// Ends the process with this code, whatever a thread that was left behind in Ceph still does.
-    /// Output ends with a line end and stdout is flushed with it, so nothing is lost here that was
-    /// not said before.
+    /// Exits with this code, even if an abandoned thread is still inside a Ceph library. No output
+    /// is lost: it always ends with a newline, which flushes stdout.
     pub fn leave(self) -> ! {
         ending::claim();
         let _ = crate::sys::stdout::stdout().flush();

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Tells "there is none" from "not looked for".
+/// Distinguishes "does not exist" from "not looked up".
 ///
 /// In a saved survey, a field that is [`Self::Absent`] is left out, and one that is
 /// [`Self::Unknown`] is `null`. Releases that do not know the difference read both as "none".

@@ -2,8 +2,8 @@
 
 use crate::sys::root::Root;
 
-/// Bytes that programs can still have: what the kernel says, and what ZFS would give back, which
-/// the kernel counts as used. `None` where the kernel does not say.
+/// Returns the available memory in bytes: `MemAvailable` plus the reclaimable part of the ZFS ARC,
+/// which the kernel counts as used. `None` if the kernel does not report it.
 pub fn available(root: &Root) -> Option<u64> {
     let kernel = field(&kernel_file(root, "/proc/meminfo")?, "MemAvailable:", 1)? * 1024;
     let cache = kernel_file(root, "/proc/spl/kstat/zfs/arcstats")
@@ -18,7 +18,7 @@ pub fn with_swap(root: &Root) -> Option<u64> {
     Some((field(&text, "MemTotal:", 1)? + field(&text, "SwapTotal:", 1)?) * 1024)
 }
 
-/// A test's own tree need not have it.
+/// Reads a file below `root`, falling back to the real one if a test's directory tree lacks it.
 fn kernel_file(root: &Root, path: &str) -> Option<String> {
     let own = root.path(path);
     std::fs::read_to_string(if own.exists() { own } else { path.into() }).ok()

@@ -1,4 +1,4 @@
-//! This machine: its directories, files, clock and programs.
+//! Operating system access (files, clock, processes, signals) and general-purpose utilities.
 
 pub mod boot;
 pub mod bytes;

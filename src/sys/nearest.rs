@@ -1,9 +1,9 @@
-//! The name that was meant, where one letter or two are wrong.
+//! "Did you mean" suggestions for mistyped names.
 
 use strsim::osa_distance;
 
-/// The known name that is closest to a mistyped one; `None` where none is close, or several are
-/// equally so. Letter case, blanks, `-` and `_` make no difference.
+/// Returns the known name closest to a mistyped one, or `None` if none is close or there is a tie.
+/// Case, spaces, `-` and `_` are ignored.
 pub fn nearest<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
     let plain = |text: &str| text.to_lowercase().replace(['-', '_', ' '], "");
     let name = plain(name);

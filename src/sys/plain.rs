@@ -1,7 +1,7 @@
-//! Text from outside, made safe to be shown on a terminal.
+//! Sanitizes untrusted text for display on a terminal.
 
-/// A character that acts on a terminal or on the text around it instead of being seen: control
-/// characters, line and paragraph separators, marks of text direction, blanks without width.
+/// Whether a character is invisible but affects the terminal or the surrounding text: control
+/// characters, line and paragraph separators, bidirectional marks and zero-width spaces.
 pub fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
@@ -9,8 +9,8 @@ pub fn is_hidden(c: char) -> bool {
             | '\u{feff}')
 }
 
-/// A character with its number, for one that cannot be seen or looks like another; only letters and
-/// digits are shown as they are.
+/// Describes an invisible or look-alike character by its code point. Only letters and digits are
+/// also shown literally.
 pub fn character(c: char) -> String {
     let number = format!("U+{:04X}", u32::from(c));
     match c {
@@ -20,8 +20,8 @@ pub fn character(c: char) -> String {
     }
 }
 
-/// Text from outside made safe for a terminal, as one line: lines are joined by ` | `, a tab
-/// becomes blanks, and other control characters, escapes among them, are shown as codes.
+/// Returns untrusted text as one line that is safe for a terminal. Lines are joined by ` | `, tabs
+/// become spaces, and other control characters, including ESC, are escaped.
 pub fn plain(text: &str) -> String {
     let safe = |line: &str| -> String {
         let shown = |c| match c {

@@ -1,4 +1,4 @@
-//! A directory of our own: nobody else may enter it, and no link planted in it is ever followed.
+//! Private state directories (mode 0700, symlinks are never followed) and file locks.
 
 use anyhow::{Context, Result, bail};
 use nix::errno::Errno;
@@ -11,15 +11,15 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How often to look whether a lock is free: short against a start, long against a processor.
+/// Polling interval for a lock: negligible for a guest start, but long enough not to load the CPU.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Where the tool's own files are that need not outlive this boot: the locks between runs, and what
-/// was seen of clients.
+/// The directory for state that need not survive a reboot: locks between runs, and observations of
+/// Ceph clients.
 pub const RUN: &str = "/run/rbd-preflight";
 
-/// A file's name is at most 255 bytes long; a longer one is cut here and ends with a hash of the
-/// whole.
+/// Longer names are truncated to this many bytes and get a hash of the full name appended, because
+/// file names are limited to 255 bytes.
 const LONGEST_NAME: usize = 200;
 
 /// An opened directory with mode 0700.
@@ -30,10 +30,10 @@ pub(crate) struct PrivateDir {
 }
 
 impl PrivateDir {
-    /// Opens it; creates it first, durably, if it is not there.
+    /// Opens the directory. If it is missing, creates it first and syncs its parent.
     pub(crate) fn create(path: &Path) -> Result<Self> {
-        if let Some(there) = Self::open(path)? {
-            return Ok(there);
+        if let Some(existing) = Self::open(path)? {
+            return Ok(existing);
         }
         let parent = path.parent().unwrap_or(path);
         std::fs::create_dir_all(parent)
@@ -49,7 +49,8 @@ impl PrivateDir {
         Self::open(path)?.with_context(|| format!("{} is gone again", path.display()))
     }
 
-    /// Opens it; `None` if it is not there. One that is a link or another user's is an error.
+    /// Opens the directory, or returns `None` if it is missing. Fails if it is a symlink or belongs
+    /// to another user.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let directory = if_there(open(path, flags, Mode::empty()))
@@ -67,17 +68,17 @@ impl PrivateDir {
         Ok(Some(Self { directory, path: path.to_owned() }))
     }
 
-    /// Opens the file of this plain name, with mode 0600 if `flags` create it. Anything but a file
-    /// is an error.
+    /// Opens a file directly in this directory, with mode 0600 if `flags` create it. Fails on
+    /// anything but a regular file.
     pub(crate) fn file(&self, name: &str, flags: OFlag) -> Result<File> {
         let file = self.try_file(name, flags)?;
         file.with_context(|| format!("there is no {}", self.path.join(name).display()))
     }
 
-    /// The same; `None` if it is not there.
+    /// Like `file`, but returns `None` if the file is missing.
     pub(crate) fn try_file(&self, name: &str, flags: OFlag) -> Result<Option<File>> {
         let path = self.path.join(name);
-        // Without O_NONBLOCK a planted fifo would hold us in open().
+        // Without O_NONBLOCK, a planted FIFO would block open().
         let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
         let file = if_there(openat(&self.directory, name, flags, Mode::S_IRUSR | Mode::S_IWUSR))
             .with_context(|| format!("cannot open {}", path.display()))?;
@@ -88,46 +89,46 @@ impl PrivateDir {
         Ok(Some(file))
     }
 
-    /// Moves a file over another one; one that is not there is left at that.
+    /// Renames a file, replacing `to`. A missing source file is not an error.
     pub(crate) fn rename(&self, from: &str, to: &str) -> Result<()> {
         if_there(renameat(&self.directory, from, &self.directory, to))
             .with_context(|| format!("cannot rename {}", self.path.join(from).display()))?;
         Ok(())
     }
 
-    /// Removes a file; one that is not there is left at that.
+    /// Removes a file. A missing file is not an error.
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
         if_there(unlinkat(&self.directory, name, UnlinkatFlags::NoRemoveDir))
             .with_context(|| format!("cannot remove {}", self.path.join(name).display()))?;
         Ok(())
     }
 
-    /// Makes new and moved names durable.
+    /// Syncs the directory, so that created and renamed files survive a crash.
     pub(crate) fn sync(&self) -> Result<()> {
         self.directory.sync_all().with_context(|| format!("cannot sync {}", self.path.display()))
     }
 
-    /// The directory's own lock, freed when what comes back is dropped. Waits at most `timeout`.
+    /// Locks the directory itself until the returned guard is dropped. Waits at most `timeout`.
     pub(crate) fn lock(&self, how: FlockArg, timeout: Duration) -> Result<Flock<File>> {
-        // A second opening, since a lock is tied to one: two threads on one opening would not
-        // exclude each other.
+        // Open the directory again: an flock belongs to the open file description, so two threads
+        // that share one would not exclude each other.
         let flags = OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let again = File::from(openat(&self.directory, ".", flags, Mode::empty())?);
-        lock_within(again, how, timeout)
+        let reopened = File::from(openat(&self.directory, ".", flags, Mode::empty())?);
+        lock_within(reopened, how, timeout)
             .map_err(|(_, e)| e)
             .with_context(|| format!("cannot lock {}", self.path.display()))
     }
 }
 
-/// What came of a call; `None` if there is no such file.
+/// Turns ENOENT into `None`.
 fn if_there<T>(result: nix::Result<T>) -> nix::Result<Option<T>> {
     match result {
         Err(Errno::ENOENT) => Ok(None),
         result => result.map(Some),
     }
 }
-/// A file's name made of parts: different for different parts, and never one that leaves the
-/// directory or is hidden.
+/// Builds a file name from parts. Different parts give different names, and the name is never
+/// hidden and never escapes the directory.
 pub(crate) fn file_name(parts: &[String]) -> String {
     let mut file = parts.iter().map(|part| escaped(part)).collect::<Vec<_>>().join(",");
     if file.len() > LONGEST_NAME {
@@ -139,7 +140,7 @@ pub(crate) fn file_name(parts: &[String]) -> String {
     file
 }
 
-/// Every byte but letters, digits, `-` and `.` as `_` and two hexadecimal digits.
+/// Escapes every byte except letters, digits, `-` and `.` as `_` and two hexadecimal digits.
 fn escaped(part: &str) -> String {
     let safe = |byte| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' => char::from(byte).to_string(),
@@ -148,15 +149,16 @@ fn escaped(part: &str) -> String {
     part.bytes().map(safe).collect()
 }
 
-/// A hash that is the same in every build, unlike the standard library's; two runs of different
-/// builds have to agree.
+/// FNV-1a. Unlike the standard library's hash, it is stable across builds, and runs of different
+/// builds have to agree on file names.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     })
 }
 
-/// Takes a lock (a `…Nonblock` one), waiting at most `timeout`; then it is `EWOULDBLOCK`.
+/// Takes an flock, retrying for at most `timeout`, then fails with `EWOULDBLOCK`. `how` must be a
+/// `…Nonblock` variant.
 pub(crate) fn lock_within<T: Flockable>(
     mut file: T,
     how: FlockArg,

@@ -1,4 +1,4 @@
-//! Processes as `/proc` shows them: whether one still runs, and what lies in its memory.
+//! Reads `/proc`: whether a process is still running, and which addresses are in its memory.
 
 use crate::sys::reading::Failure;
 use crate::sys::root::Root;
@@ -6,8 +6,8 @@ use nix::libc::{ENOENT, ESRCH};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// The size of a heap that the C library makes for threads (`HEAP_MAX_SIZE` in glibc's
-/// `malloc/arena.c`). A larger mapping may be a guest's memory.
+/// The size of glibc's per-thread heaps (`HEAP_MAX_SIZE` in `malloc/arena.c`). A larger mapping may
+/// be guest RAM.
 const HEAP: u64 = 64 << 20;
 
 /// Some fields of `/proc/PID/stat` (proc_pid_stat(5)).
@@ -25,10 +25,10 @@ pub struct ProcessStat {
 }
 
 impl ProcessStat {
-    /// Reads it; `None` if there is no such process.
+    /// Returns `None` if there is no such process.
     ///
     /// # Errors
-    /// It cannot be read or understood, or `/proc` may hide the process.
+    /// The file cannot be read or parsed, or `/proc` may be hiding the process.
     pub fn read(root: &Root, pid: u32) -> Result<Option<Self>, Failure> {
         let Some(text) = read_file(root, pid, "stat")? else {
             return shows_all(root).map(|()| None);
@@ -87,14 +87,14 @@ pub fn pids(root: &Root) -> Result<Vec<u32>, Failure> {
     Ok(root.names("/proc")?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
-/// With the mount option `hidepid`, a process that may not be inspected seems not to exist. A
-/// test's tree has only the processes that were put there.
+/// Fails if `/proc` hides processes: with the mount option `hidepid`, those that we may not inspect
+/// appear not to exist. A test's directory tree always counts as complete.
 fn shows_all(root: &Root) -> Result<(), Failure> {
     let failure = || Failure::new("read /proc", "it does not show all processes");
     (!root.is_system() || root.exists("/proc/1")?).then_some(()).ok_or_else(failure)
 }
 
-/// A file of a process; `None` if the process is gone.
+/// Reads `/proc/PID/NAME`. Returns `None` if the process is gone.
 fn read_file(root: &Root, pid: u32, name: &str) -> Result<Option<String>, Failure> {
     let path = root.path(format!("/proc/{pid}/{name}"));
     match std::fs::read(&path) {
@@ -111,22 +111,22 @@ fn read_file(root: &Root, pid: u32, name: &str) -> Result<Option<String>, Failur
 /// The process may still run, and its memory cannot be listed.
 pub fn in_memory(root: &Root, pid: u32, addresses: &[u64]) -> Result<Vec<u64>, Failure> {
     let maps = read_file(root, pid, "maps")?.unwrap_or_default();
-    // The list is the first thread's, which may have exited before the others.
+    // `maps` belongs to the main thread, and is empty if that has exited before the others.
     if maps.is_empty() && ProcessStat::read(root, pid)?.is_some_and(|stat| stat.threads > 1) {
         return Err(Failure::new(format!("read /proc/{pid}/maps"), "the process is exiting"));
     }
     let mut memory = own_memory(&maps);
     memory.retain(|piece| addresses.iter().any(|address| piece.contains(address)));
-    // Only `smaps` tells a guest's memory from a heap, but the kernel counts every page for it.
+    // Only `smaps` distinguishes guest RAM from a heap. It is slow: the kernel counts every page.
     if memory.iter().any(|piece| piece.end - piece.start > HEAP) {
         memory = own_memory(&read_file(root, pid, "smaps")?.unwrap_or_default());
     }
-    let is_there = |address: &u64| memory.iter().any(|piece| piece.contains(address));
-    Ok(addresses.iter().copied().filter(is_there).collect())
+    let is_mapped = |address: &u64| memory.iter().any(|piece| piece.contains(address));
+    Ok(addresses.iter().copied().filter(is_mapped).collect())
 }
 
-/// The writable memory in `/proc/PID/maps` or `smaps`. The latter also shows which of it is a
-/// guest's, which is left out: QEMU marks that as not to be copied at a fork (`dc`).
+/// Returns the writable ranges in `/proc/PID/maps` or `smaps`. With `smaps`, guest RAM is excluded:
+/// QEMU marks it as not to be copied on fork (`dc`).
 pub fn own_memory(maps: &str) -> Vec<Range<u64>> {
     let mut pieces: Vec<(Range<u64>, bool)> = Vec::new();
     for line in maps.lines() {

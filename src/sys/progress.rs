@@ -4,8 +4,8 @@ use crate::sys::plain::plain;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::io::IsTerminal;
 
-/// A bar on stderr with `count` behind it (`{pos}/{len}`), for so many steps and with this text. It
-/// is hidden without them, and where stderr is no terminal.
+/// Returns a progress bar on stderr, followed by the template `count` (`{pos}/{len}`). `steps` is
+/// its length and message. The bar is hidden if that is `None` or stderr is not a terminal.
 pub fn bar(count: &str, steps: Option<(u64, String)>) -> ProgressBar {
     let shown = steps.filter(|_| std::io::stderr().is_terminal());
     let Some((steps, text)) = shown else { return ProgressBar::hidden() };

@@ -1,12 +1,12 @@
-//! Words as a shell reads them.
+//! Shell quoting for commands that an administrator can paste.
 
 use std::ffi::OsStr;
 use std::fmt::Write;
 use std::os::unix::ffi::OsStrExt;
 
-/// A word written so that bash reads exactly it back, and that no terminal acts on: bare where
-/// nothing is special, otherwise in single quotes, and in `$'…'` where it holds control or
-/// invisible characters or bytes that are no text.
+/// Quotes a word so that bash reads it back exactly and it is safe to print. It stays bare if it
+/// has no special characters, and otherwise gets single quotes. Control characters, invisible
+/// characters and invalid UTF-8 need `$'…'`.
 pub fn quoted(word: impl AsRef<OsStr>) -> String {
     let bytes = word.as_ref().as_bytes();
     match std::str::from_utf8(bytes) {
@@ -16,13 +16,13 @@ pub fn quoted(word: impl AsRef<OsStr>) -> String {
     }
 }
 
-/// A character that means only itself to a shell.
+/// Whether a byte has no special meaning to a shell.
 fn is_plain(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"_@%+=:,./-".contains(&byte)
 }
 
-/// A character that shows as itself: beyond ASCII only letters and digits, since marks and format
-/// characters can reorder or hide what stands beside them.
+/// Whether a character is safe to print. Outside ASCII, only letters and digits are, because marks
+/// and format characters can reorder or hide adjacent text.
 fn is_visible(c: char) -> bool {
     c == ' ' || c.is_ascii_graphic() || (!c.is_ascii() && c.is_alphanumeric())
 }
@@ -36,7 +36,8 @@ fn escaped(bytes: &[u8]) -> String {
             b'\'' => word.push_str(r"\'"),
             b'\\' => word.push_str(r"\\"),
             b' '..=b'~' => word.push(char::from(byte)),
-            // Three octal digits: a digit that follows is never taken for one of them.
+            // Always three octal digits, so that a following digit is not read as part of the
+            // escape.
             _ => drop(write!(word, "\\{byte:03o}")),
         }
     }

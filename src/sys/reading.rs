@@ -1,5 +1,5 @@
-//! A fact read from outside: known, or not known and why. An error while reading is never taken for
-//! "no".
+//! The result of reading a fact from Ceph, the kernel or a file: its value, or why it is unknown. A
+//! read error is never treated as "no". Also formats errnos for messages.
 
 use serde::{Deserialize, Serialize};
 use std::error::Error;
@@ -69,7 +69,7 @@ impl<T> Reading<T> {
         self.get().ok()
     }
 
-    /// What was read, or why it was not: for `?`.
+    /// Converts to a `Result`, for use with `?`.
     pub fn get(&self) -> Result<&T, &Failure> {
         match self {
             Self::Known(value) => Ok(value),
@@ -84,7 +84,7 @@ impl<T> Reading<T> {
         }
     }
 
-    /// What is made of it where it is known.
+    /// Transforms a known value and keeps a failure.
     pub fn map<U>(&self, make: impl FnOnce(&T) -> U) -> Reading<U> {
         self.get().map(make).map_err(Failure::clone).into()
     }
@@ -100,7 +100,7 @@ impl<T> From<Result<T, Failure>> for Reading<T> {
     }
 }
 
-/// An errno (either sign) with its number, name and text, as people search for it:
+/// Formats an errno of either sign with its number, name and text, so that it can be searched for:
 /// `error 108 (ESHUTDOWN, Cannot send after transport endpoint shutdown)`.
 pub fn errno_text(errno: i32) -> String {
     let errno = errno.saturating_abs();
@@ -112,16 +112,16 @@ pub fn errno_text(errno: i32) -> String {
     format!("error {errno} ({name}, {})", errno_words(errno))
 }
 
-/// The kernel's own errno for what it does not support, for which the C library has neither name
-/// nor words (`include/linux/errno.h`).
+/// The kernel-internal errno for "not supported" (`include/linux/errno.h`). The C library has no
+/// name or text for it.
 pub const ENOTSUPP: Errno = 524;
 
-/// What comes back where the user may not do it.
+/// Whether an errno means that permission was denied.
 pub fn is_not_permitted(errno: Errno) -> bool {
     matches!(errno, nix::libc::EPERM | nix::libc::EACCES)
 }
 
-/// The C library's words for a positive errno: those that `rbd`, QEMU and the shell show.
+/// Returns the `strerror` text of a positive errno, as shown by `rbd`, QEMU and the shell.
 fn errno_words(errno: i32) -> String {
     if errno == ENOTSUPP {
         return "Operation is not supported".to_owned();
@@ -130,12 +130,12 @@ fn errno_words(errno: i32) -> String {
     words.strip_suffix(&format!(" (os error {errno})")).map_or(words.clone(), str::to_owned)
 }
 
-/// An error with all its causes, in one line, each errno as [`errno_text`] has it.
+/// Formats an error and all its causes on one line, with errnos in the format of [`errno_text`].
 pub fn error_text(error: &anyhow::Error) -> String {
     error.chain().map(cause_text).collect::<Vec<_>>().join(": ")
 }
 
-/// An error without its causes.
+/// Formats an error without its causes.
 pub fn cause_text(error: &(dyn Error + 'static)) -> String {
     match error.downcast_ref::<nix::errno::Errno>() {
         Some(errno) => errno_text(*errno as i32),
@@ -143,8 +143,8 @@ pub fn cause_text(error: &(dyn Error + 'static)) -> String {
     }
 }
 
-/// Text in which the standard library's `No such file or directory (os error 2)`, however deep, has
-/// become [`errno_text`].
+/// Replaces every errno in the standard library's format, `No such file or directory (os error 2)`,
+/// with [`errno_text`].
 fn with_errnos(text: &str) -> String {
     let numbers =
         text.split("(os error ").skip(1).filter_map(|rest| rest.split_once(')')?.0.parse().ok());
@@ -153,9 +153,9 @@ fn with_errnos(text: &str) -> String {
     })
 }
 
-/// The failure of what was tried, where only an errno came back.
+/// Turns a bare errno into a failure that names the operation.
 pub trait OrFailure<T> {
-    /// `what` was tried, and on what: `open vm-516-disk-0`.
+    /// `what` is the operation and its object: `open vm-516-disk-0`.
     fn or_failure(self, what: impl fmt::Display) -> Result<T, Failure>;
 }
 
@@ -166,14 +166,14 @@ impl<T> OrFailure<T> for Result<T, Errno> {
 }
 
 impl Failure {
-    /// A failure with an errno (either sign; Ceph returns it negative), described by the C
-    /// library's words for it.
+    /// Creates a failure from an errno of either sign (Ceph returns it negative), with its
+    /// `strerror` text as the message.
     pub fn errno(what: impl Into<String>, errno: i32) -> Self {
         let errno = errno.saturating_abs();
         Self { errno: Some(errno), ..Self::new(what, errno_words(errno)) }
     }
 
-    /// What the system answered when a file was to be read, or something like it.
+    /// Creates a failure from an I/O error.
     pub fn io(what: impl Into<String>, error: &io::Error) -> Self {
         match error.raw_os_error() {
             Some(errno) => Self::errno(what, errno),
@@ -181,7 +181,7 @@ impl Failure {
         }
     }
 
-    /// The same with what was done to which path: `read /etc/pve/storage.cfg`.
+    /// Creates a failure from an I/O error on a path: `read /etc/pve/storage.cfg`.
     pub fn path(verb: &str, path: impl AsRef<Path>, error: &io::Error) -> Self {
         Self::io(format!("{verb} {}", path.as_ref().display()), error)
     }
@@ -190,28 +190,28 @@ impl Failure {
         Self { origin: Origin::Outside, what: what.into(), errno: None, message: message.into() }
     }
 
-    /// Our own time was over before anything came back.
+    /// Creates the failure for a request that was still unanswered at our own deadline.
     pub fn late(what: impl Into<String>) -> Self {
         Self::new(what, "it took too long; this node may be slow").on(Origin::Late)
     }
 
-    /// The other side answered with one of these errnos.
+    /// Whether the other side answered with one of these errnos.
     pub fn is_one_of(&self, errnos: &[nix::errno::Errno]) -> bool {
         self.origin == Origin::Outside
-            && self.errno.is_some_and(|errno| errnos.iter().any(|one| *one as i32 == errno))
+            && self.errno.is_some_and(|errno| errnos.iter().any(|wanted| *wanted as i32 == errno))
     }
 
-    /// The other side did not answer in the time that it was given (110 ETIMEDOUT).
+    /// Whether the other side timed out (110 ETIMEDOUT).
     pub fn is_no_answer(&self) -> bool {
         self.is_one_of(&[nix::errno::Errno::ETIMEDOUT])
     }
 
-    /// An OSD or a monitor did not let the user do it.
+    /// Whether an OSD or a monitor denied permission.
     pub fn is_refusal(&self) -> bool {
         self.origin == Origin::Outside && self.errno.is_some_and(is_not_permitted)
     }
 
-    /// The same failure, known to be on this side.
+    /// Sets the side on which the failure occurred.
     #[must_use]
     pub fn on(mut self, origin: Origin) -> Self {
         self.origin = origin;
@@ -224,7 +224,7 @@ impl fmt::Display for Failure {
         write!(f, "cannot {}: ", self.what)?;
         let Some(errno) = self.errno else { return f.write_str(&self.message) };
         f.write_str(&errno_text(errno))?;
-        // What is said beyond the errno's own words.
+        // Append the message without repeating the errno's text.
         match self.message.strip_prefix(&errno_words(errno)) {
             Some(rest) => f.write_str(rest),
             None => write!(f, ": {}", self.message),

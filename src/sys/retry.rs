@@ -1,11 +1,12 @@
-//! Trying again what fails for a moment.
+//! Retry with backoff, and polling with a timeout.
 
 use std::time::{Duration, Instant};
 
 /// The first and the longest pause between two tries.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
-/// Tries until it succeeds or `limit` is over. Returns the last result.
+/// Retries with exponential backoff until success or until `limit` has passed. Returns the last
+/// result.
 pub fn until_ok<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
     let (end, mut pause) = (Instant::now() + limit, PAUSES.0);
     loop {
@@ -17,11 +18,10 @@ pub fn until_ok<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>
     }
 }
 
-/// Asks every `pause` whether something holds, until it does or `limit` is over. Returns whether it
-/// does.
-pub fn until(limit: Duration, pause: Duration, mut holds: impl FnMut() -> bool) -> bool {
+/// Polls a condition every `pause` until it is true or `limit` has passed. Returns its last value.
+pub fn until(limit: Duration, pause: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + limit;
-    while !holds() {
+    while !condition() {
         if Instant::now() >= end {
             return false;
         }

@@ -1,4 +1,5 @@
-//! The directory that every absolute path hangs off: `/`, or a test's own tree.
+//! File access relative to a root directory (`/`, or a test's directory tree), and detection of an
+//! unmounted /etc/pve (pmxcfs).
 
 use crate::sys::reading::Failure;
 use std::fs::File;
@@ -7,14 +8,13 @@ use std::io::{Error, Read, Result as IoResult};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-/// No file of a node's configuration is larger than this many bytes: Proxmox VE's cluster file
-/// system holds 1 MiB at most.
+/// The size limit for configuration files, in bytes. pmxcfs itself allows at most 1 MiB per file.
 const LARGEST_FILE: u64 = 4 << 20;
 
-/// A configuration file's bytes.
+/// Reads a configuration file.
 ///
 /// # Errors
-/// It cannot be read, or is too large to be one: EFBIG.
+/// The file cannot be read, or exceeds the size limit (EFBIG).
 pub fn read_config(path: &Path) -> IoResult<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(LARGEST_FILE + 1).read_to_end(&mut bytes)?;
@@ -24,7 +24,7 @@ pub fn read_config(path: &Path) -> IoResult<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the failure for an error of [`read_config`], with the limit if that is why.
+/// Converts an error of [`read_config`] to a failure. It names the size limit if that was exceeded.
 pub fn unread_config(path: &Path, error: &Error) -> Failure {
     let mut failure = Failure::path("read", path, error);
     if failure.errno == Some(nix::libc::EFBIG) {
@@ -33,10 +33,10 @@ pub fn unread_config(path: &Path, error: &Error) -> Failure {
     failure
 }
 
-/// The names in a directory that can be written as text, sorted.
+/// Returns the sorted names in a directory, skipping those that are not valid UTF-8.
 ///
 /// # Errors
-/// It cannot be read, or is not there.
+/// The directory is missing or cannot be read.
 pub fn names(path: &Path) -> IoResult<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(path)? {
@@ -46,15 +46,15 @@ pub fn names(path: &Path) -> IoResult<Vec<String>> {
     Ok(names)
 }
 
-/// Where pmxcfs keeps what it shows in /etc/pve.
+/// The directory of the database behind /etc/pve.
 const PMXCFS_FILES: &str = "/var/lib/pve-cluster";
 
-/// What there is to say when nothing is under /etc/pve.
+/// The message for an unmounted /etc/pve.
 pub const PMXCFS_IS_AWAY: &str =
     "/etc/pve is not mounted; is pmxcfs (pve-cluster.service) running?";
 
-/// Why pmxcfs does not find an address of the node that other nodes can reach, by /etc/hosts
-/// (`lookup_node_ip`); `None` if it does.
+/// Explains why pmxcfs (`lookup_node_ip`) finds no non-loopback address for this node in
+/// /etc/hosts. Returns `None` if there is one.
 fn lacks_address(hosts: &str, name: &str) -> Option<String> {
     let entries = (1..).zip(hosts.lines()).filter_map(|(number, line)| {
         let mut words = line.split('#').next()?.split_whitespace();
@@ -64,7 +64,7 @@ fn lacks_address(hosts: &str, name: &str) -> Option<String> {
     let entries: Vec<(usize, IpAddr)> = entries.collect();
     let is_loopback = |(_, address): &(usize, IpAddr)| address.is_loopback();
     match entries.as_slice() {
-        // As after the node was renamed.
+        // Typical after the node was renamed.
         [] => Some(format!(
             "pmxcfs needs this node's address, and /etc/hosts has none for {name}: unless DNS has \
                 one, it does not start"
@@ -77,7 +77,7 @@ fn lacks_address(hosts: &str, name: &str) -> Option<String> {
     }
 }
 
-/// Where the tool's view of the file system begins (`--root`, `RBD_PREFLIGHT_ROOT`).
+/// The directory that absolute paths are resolved against (`--root`, `RBD_PREFLIGHT_ROOT`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Root(PathBuf);
 
@@ -86,24 +86,23 @@ impl Root {
         Self(directory.into())
     }
 
-    /// It is the system's own root, and so the kernel seen in it is the running one.
+    /// Whether this is the real `/`, whose /proc and /sys belong to the running kernel.
     pub fn is_system(&self) -> bool {
         self.0 == Path::new("/")
     }
 
-    /// Whether this user may read everything in it. A test's own tree is its user's.
+    /// Whether the current user can read everything below it: true for root, and for a test's tree.
     pub fn is_readable_whole(&self) -> bool {
         !self.is_system() || nix::unistd::geteuid().is_root()
     }
 
-    /// The real place of `absolute`, a path as Proxmox VE and Ceph write it
-    /// (`/etc/pve/storage.cfg`).
+    /// Resolves an absolute path, such as `/etc/pve/storage.cfg`, against this root.
     pub fn path(&self, absolute: impl AsRef<Path>) -> PathBuf {
         let absolute = absolute.as_ref();
         self.0.join(absolute.strip_prefix("/").unwrap_or(absolute))
     }
 
-    /// [`PMXCFS_IS_AWAY`], and why if that is known.
+    /// Returns [`PMXCFS_IS_AWAY`], followed by the cause if it is known.
     pub fn pmxcfs_is_away(&self) -> String {
         let why = self.why_no_pmxcfs().map(|why| format!(" {why}")).unwrap_or_default();
         format!("{PMXCFS_IS_AWAY}{why}")
@@ -114,7 +113,7 @@ impl Root {
         self.path("/etc/pve/nodes").exists()
     }
 
-    /// Why pmxcfs does not start, where /etc/hosts shows it.
+    /// Explains why pmxcfs does not start, if the cause is in /etc/hosts.
     pub fn why_no_pmxcfs(&self) -> Option<String> {
         let name =
             nix::sys::utsname::uname().ok()?.nodename().to_str()?.split('.').next()?.to_owned();
@@ -122,16 +121,16 @@ impl Root {
         lacks_address(&hosts, &name)
     }
 
-    /// Whether this machine has Proxmox VE, be its cluster file system mounted or not.
+    /// Whether Proxmox VE is installed, even if /etc/pve is not mounted.
     ///
     /// # Errors
-    /// It could not be looked for.
+    /// The check itself failed.
     pub fn is_pve(&self) -> Result<bool, Failure> {
         Ok(self.has_pmxcfs() || self.exists(PMXCFS_FILES)?)
     }
 
-    /// The answer for a path that is not there. While pmxcfs is away, as it is whenever
-    /// `pve-cluster` restarts, that nothing is under /etc/pve tells nothing.
+    /// Returns `answer` for a missing path, but fails for one below an unmounted /etc/pve.
+    /// Everything there appears to be missing whenever `pve-cluster` restarts.
     fn missing<T>(&self, verb: &str, absolute: &Path, answer: T) -> Result<T, Failure> {
         if absolute.starts_with("/etc/pve") && !self.has_pmxcfs() && self.is_pve()? {
             let what = format!("{verb} {}", absolute.display());
@@ -140,10 +139,10 @@ impl Root {
         Ok(answer)
     }
 
-    /// Whether something is there; through links, so that one which leads nowhere is not.
+    /// Whether a path exists. Symlinks are followed, so a dangling one counts as missing.
     ///
     /// # Errors
-    /// It could not be looked for, which is no "no".
+    /// The check itself failed. Callers must not treat that as "missing".
     pub fn exists(&self, absolute: impl AsRef<Path>) -> Result<bool, Failure> {
         match std::fs::metadata(self.path(&absolute)) {
             Ok(_) => Ok(true),
@@ -154,10 +153,10 @@ impl Root {
         }
     }
 
-    /// A file's bytes; `None` if it is not there.
+    /// Reads a file. Returns `None` if it is missing.
     ///
     /// # Errors
-    /// It may be there and could not be read.
+    /// The file may exist but could not be read.
     pub fn read(&self, absolute: impl AsRef<Path>) -> Result<Option<Vec<u8>>, Failure> {
         match read_config(&self.path(&absolute)) {
             Ok(bytes) => Ok(Some(bytes)),
@@ -166,10 +165,10 @@ impl Root {
         }
     }
 
-    /// The names in a directory, sorted; none if it is not there.
+    /// Returns the sorted names in a directory, or an empty list if it is missing.
     ///
     /// # Errors
-    /// It may be there and could not be read.
+    /// The directory may exist but could not be read.
     pub fn names(&self, absolute: impl AsRef<Path>) -> Result<Vec<String>, Failure> {
         match names(&self.path(&absolute)) {
             Err(error) if error.kind() == NotFound => {
@@ -179,11 +178,11 @@ impl Root {
         }
     }
 
-    /// A file's text; `None` if it is not there. Proxmox VE reads bytes, so a letter of another
-    /// encoding is no fault of the file: it becomes U+FFFD. Never to be written back.
+    /// Reads a file as text. Returns `None` if it is missing. Proxmox VE reads bytes, so invalid
+    /// UTF-8 is not an error and becomes U+FFFD. For that reason, never write the result back.
     ///
     /// # Errors
-    /// It may be there and could not be read.
+    /// The file may exist but could not be read.
     pub fn read_text(&self, absolute: impl AsRef<Path>) -> Result<Option<String>, Failure> {
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         Ok(self.read(absolute)?.map(text))

@@ -1,27 +1,26 @@
-//! Work side by side. Threads for that are started here, and in `observe/ceph/read_cluster.rs`,
-//! which keeps images open meanwhile.
+//! Runs work in parallel. The only other code that starts threads for this is `read_cluster`, which
+//! has to keep images open in the meantime.
 
 use crate::sys::reading::{Failure, Origin};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
-/// How many nodes, storages or programs are asked at once.
+/// How many nodes, storages or programs are queried in parallel.
 pub const AT_ONCE: usize = 32;
 
-/// Does the same work for each item, `at_once` at a time, and returns the results in the items'
-/// order. A panic is the failure of its item alone. Where no thread can be started, the caller
-/// works alone.
+/// Runs `work` on each item, `at_once` at a time, and returns the results in input order. A panic
+/// fails only its own item. If no thread can be started, the calling thread does all the work.
 pub fn for_each<T: Send, R: Send>(
     items: impl IntoIterator<Item = T>,
     at_once: usize,
     work: impl Fn(T) -> R + Sync,
 ) -> Vec<Result<R, Failure>> {
     let items: Vec<T> = items.into_iter().collect();
-    let helpers = at_once.min(items.len()).saturating_sub(1);
+    let workers = at_once.min(items.len()).saturating_sub(1);
     let results: Mutex<Vec<_>> = Mutex::new(items.iter().map(|_| Err(panicked())).collect());
-    let left = Mutex::new(items.into_iter().enumerate());
-    let next = || left.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let queue = Mutex::new(items.into_iter().enumerate());
+    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
     let run = || {
         while let Some((index, item)) = next() {
             if let Ok(result) = catch_unwind(AssertUnwindSafe(|| work(item))) {
@@ -30,14 +29,14 @@ pub fn for_each<T: Send, R: Send>(
         }
     };
     thread::scope(|scope| {
-        let mut threads = (0..helpers).map(|_| thread::Builder::new().spawn_scoped(scope, run));
+        let mut threads = (0..workers).map(|_| thread::Builder::new().spawn_scoped(scope, run));
         let _ = threads.find(Result::is_err);
         run();
     });
     results.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Does `other` in a thread of its own while the caller does `own`.
+/// Runs `other` in a new thread while the calling thread runs `own`.
 pub fn beside<A: Send, B>(
     other: impl FnOnce() -> A + Send,
     own: impl FnOnce() -> B,

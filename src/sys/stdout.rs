@@ -1,8 +1,8 @@
-//! Standard output, which is ours alone: `check --json` has to stay JSON whatever a library prints.
+//! Keeps library output off stdout, so that `check --json` always prints valid JSON.
 //!
-//! librados writes `server name not found: …` to descriptor 1 by itself (Ceph `src/mon/MonMap.cc`,
-//! seen on 16.2.15), from any of its threads and at any time. So the descriptor is put aside when
-//! the process begins, and from then on descriptor 1 leads to standard error.
+//! librados writes `server name not found: …` to file descriptor 1 (Ceph `src/mon/MonMap.cc`, seen
+//! on 16.2.15), from any of its threads and at any time. So we duplicate the descriptor at startup
+//! and redirect descriptor 1 to stderr.
 
 use nix::unistd::dup2_stdout;
 use std::fs::File;
@@ -11,23 +11,23 @@ use std::os::fd::AsFd;
 use std::process::Stdio;
 use std::sync::OnceLock;
 
-/// What descriptor 1 was when the process began, and the columns of the terminal that it is.
+/// The original stdout, and its width in columns if it is a terminal.
 static OURS: OnceLock<(File, Option<usize>)> = OnceLock::new();
 
-/// Puts standard output aside. To be called before any library of Ceph's is loaded; where it is
-/// not, or fails, all is as usual.
+/// Saves stdout and redirects descriptor 1 to stderr. Call this before loading any Ceph library. If
+/// it is not called or fails, stdout works as usual.
 pub fn keep() {
-    // Whether colours are wanted is asked of descriptor 1, once.
+    // `console` checks descriptor 1 for colour support only once, so have it do that now.
     let _ = console::colors_enabled();
     let width = width();
-    // A copy that no program which is run inherits.
+    // The copy is close-on-exec, so child processes do not inherit it.
     let Ok(copy) = io::stdout().as_fd().try_clone_to_owned() else { return };
     if OURS.set((File::from(copy), width)).is_ok() {
         let _ = dup2_stdout(io::stderr());
     }
 }
 
-/// Like [`keep`], and in its place, but our output goes to this file and is not wrapped.
+/// An alternative to [`keep`] that sends our output to a file, without line wrapping.
 pub fn divert(file: File) {
     console::set_colors_enabled(false);
     if OURS.set((file, None)).is_ok() {
@@ -35,8 +35,8 @@ pub fn divert(file: File) {
     }
 }
 
-/// Our standard output, wherever descriptor 1 leads by now. What is written goes out with each line
-/// end, and at the latest when this is dropped.
+/// Returns our stdout, regardless of the redirection of descriptor 1. It is flushed at each newline
+/// and on drop.
 pub fn stdout() -> Box<dyn Write> {
     match OURS.get() {
         Some((out, _)) => Box::new(LineWriter::new(out)),
@@ -44,7 +44,7 @@ pub fn stdout() -> Box<dyn Write> {
     }
 }
 
-/// The width of standard output in columns; `None` where it is no terminal.
+/// Returns the width of stdout in columns, or `None` if it is not a terminal.
 pub fn width() -> Option<usize> {
     match OURS.get() {
         Some((_, width)) => *width,
@@ -52,7 +52,7 @@ pub fn width() -> Option<usize> {
     }
 }
 
-/// Standard output for a program that takes our place.
+/// Returns the original stdout for a chained hookscript to inherit.
 pub fn inherit() -> Stdio {
     let copy = OURS.get().and_then(|(out, _)| out.try_clone().ok());
     copy.map_or_else(Stdio::inherit, Stdio::from)

@@ -1,6 +1,5 @@
-//! The few calls of the system that have no safe form in a crate.
-// Nothing else offers them; beside `observe/ceph/ffi.rs` this is the only file of the product that
-// may.
+//! Wrappers for the few system calls that no crate offers in a safe form.
+// Apart from the FFI bindings to Ceph, this is the only non-test file that may use unsafe code.
 #![allow(unsafe_code)]
 
 use crate::sys::reading::Errno;
@@ -11,20 +10,20 @@ use std::io::{self, Read};
 use std::os::fd::IntoRawFd;
 use std::sync::atomic::{AtomicI32, Ordering};
 
-/// Ends the process at once, without what C and C++ libraries do at an exit. A worker that was left
-/// behind in Ceph at a deadline still uses what they would take apart under it, and the process
-/// would die of signal 11 or 6 instead of ending with `code`. What is buffered must have been
-/// written before.
+/// Exits immediately, skipping the exit handlers of C and C++ libraries. A worker thread that was
+/// abandoned inside Ceph at a deadline still uses what they would destroy, and the process would
+/// die of signal 11 or 6 instead of exiting with `code`. Flush any buffered output first.
 pub fn end_process(code: c_int) -> ! {
     // SAFETY: `_exit` takes any number, touches no memory of ours and does not return.
     unsafe { nix::libc::_exit(code) }
 }
 
-/// Has the kernel take a key for its Ceph client (`add_key(2)`, type `ceph`) into this process's
-/// own keyring, and takes it away again. Nobody else sees it, and no module is loaded.
+/// Tests whether the kernel accepts a Ceph key, by adding it to this process's keyring
+/// (`add_key(2)`, type `ceph`) and removing it again. No other process sees it, and no module is
+/// loaded.
 ///
 /// # Errors
-/// What the kernel has against the key; 19 (ENODEV) if libceph is not loaded.
+/// The errno with which the kernel rejects the key; 19 (ENODEV) if libceph is not loaded.
 pub fn offer_kernel_key(description: &CStr, payload: &[u8]) -> Result<(), Errno> {
     // SAFETY: both strings are NUL-terminated, the payload is given with its length, and all
     // outlive the call.
@@ -41,7 +40,7 @@ pub fn offer_kernel_key(description: &CStr, payload: &[u8]) -> Result<(), Errno>
     if key < 0 {
         return Err(io::Error::last_os_error().raw_os_error().unwrap_or(EINVAL));
     }
-    // SAFETY: numbers only; the key is the one just made.
+    // SAFETY: all arguments are integers, and `key` is the key that was just added.
     unsafe {
         libc::syscall(libc::SYS_keyctl, libc::KEYCTL_REVOKE, key);
         let keyring = libc::KEY_SPEC_PROCESS_KEYRING;
@@ -50,37 +49,37 @@ pub fn offer_kernel_key(description: &CStr, payload: &[u8]) -> Result<(), Errno>
     Ok(())
 }
 
-/// The signals that ask a process to end.
+/// The termination signals that we handle.
 const ENDING: [c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
 
-/// Where [`heard`] writes to.
+/// The write end of the pipe that [`heard`] reports signals to.
 static HEARD: AtomicI32 = AtomicI32::new(-1);
 
-/// Only calls that are safe in a handler (signal-safety(7)), and the interrupted code's errno
-/// stays.
+/// The signal handler. It makes only async-signal-safe calls (signal-safety(7)) and preserves
+/// errno.
 extern "C" fn heard(signal: c_int) {
     let byte = u8::try_from(signal).unwrap_or_default();
     // SAFETY: one byte of our own stack is written to a descriptor that stays open; errno is this
     // thread's own.
     unsafe {
         let errno = libc::__errno_location();
-        let before = *errno;
+        let saved_errno = *errno;
         libc::write(HEARD.load(Ordering::Relaxed), (&raw const byte).cast(), 1);
-        *errno = before;
+        *errno = saved_errno;
     }
 }
 
-/// From now on SIGTERM, SIGINT and SIGHUP do not end the process; what comes back waits for the
-/// first of them. One that is ignored stays so (`nohup`). Programs that are run have them as usual.
+/// Installs handlers for SIGTERM, SIGINT and SIGHUP, and returns a closure that waits for the first
+/// of them. An ignored signal stays ignored (`nohup`). Child processes are not affected.
 ///
 /// # Errors
-/// There is no pipe to be had.
+/// The pipe cannot be created.
 pub fn hear_signals() -> io::Result<impl FnOnce() -> Option<c_int> + Send> {
     let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
     HEARD.store(write.into_raw_fd(), Ordering::Relaxed);
     for signal in ENDING {
-        // SAFETY: both structures are ours and whole: zero is a valid value of each field. The
-        // handler is a plain function.
+        // SAFETY: `action` is a local and fully initialized, since zero is valid for each field.
+        // The handler is a plain function.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
             if libc::sigaction(signal, std::ptr::null(), &raw mut action) != 0
@@ -100,13 +99,13 @@ pub fn hear_signals() -> io::Result<impl FnOnce() -> Option<c_int> + Send> {
     })
 }
 
-/// Ends the process by a signal, as if it had not been heard.
+/// Terminates the process with a signal, as if no handler had been installed.
 pub fn die_of(signal: c_int) -> ! {
-    // SAFETY: numbers only.
+    // SAFETY: all arguments are integers.
     unsafe {
         libc::signal(signal, libc::SIG_DFL);
         libc::raise(signal);
     }
-    // A signal that ends no process by default.
+    // Reached only if the signal's default action is not to terminate.
     end_process(128 + signal)
 }

@@ -1,4 +1,4 @@
-//! Ends this process in time, whatever its other threads hang in.
+//! A watchdog that ends the process at its deadline, even if other threads hang.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,13 +8,13 @@ use std::time::Duration;
 pub struct Watchdog(Arc<AtomicBool>);
 
 impl Watchdog {
-    /// Calls `end` after `limit`. If no thread can be had, the work has limits of its own.
+    /// Calls `end` after `limit`. If no thread can be started, only the work's own timeouts apply.
     pub fn start(limit: Duration, end: impl FnOnce() + Send + 'static) -> Self {
-        let called_off = Arc::new(AtomicBool::new(false));
-        let watchdog = Self(Arc::clone(&called_off));
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let watchdog = Self(Arc::clone(&cancelled));
         let wait = move || {
             thread::sleep(limit);
-            if !called_off.load(Ordering::Acquire) {
+            if !cancelled.load(Ordering::Acquire) {
                 end();
             }
         };

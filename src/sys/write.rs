@@ -1,12 +1,12 @@
-//! A file that is there whole, or as it was before.
+//! Atomic file replacement.
 
 use std::fs::File;
 use std::io::{Result, Write};
 use std::path::Path;
 
-/// Puts a file in its place whole or not at all, and through no link: what is written under another
-/// name beside it, which begins with `prefix`, is on the disk before it takes the place. `prepare`
-/// sets what else the new file has to have.
+/// Replaces a file atomically, without following a symlink at `file`. The data goes to a temporary
+/// file in the same directory, named with `prefix`, which is synced and then renamed. `prepare` can
+/// set its attributes first.
 pub fn whole(
     file: &Path,
     prefix: &str,
@@ -16,8 +16,8 @@ pub fn whole(
     unsynced(file, prefix, bytes, |new| prepare(new).and_then(|()| new.sync_all()))
 }
 
-/// The same without waiting for the disk, for a file that is written again and again: after a power
-/// failure it may be empty.
+/// Like `whole`, but without fsync, for a file that is rewritten often. It may be empty after a
+/// power failure.
 pub fn unsynced(
     file: &Path,
     prefix: &str,

@@ -1,9 +1,9 @@
-//! Advice that belongs to no single code: what several findings share, what `doctor` says, and what
-//! the commands say when they cannot go on.
+//! Advice that is not tied to one finding code: texts shared by several findings, the advice of
+//! `doctor`, and hints that commands print when they cannot continue.
 
 use super::SafeWhen;
 
-/// A piece of advice as its row has it. The text names its places in braces: `{pool}`.
+/// A row of the advice table. The text has placeholders in braces: `{pool}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdviceRow {
     pub name: &'static str,
@@ -11,10 +11,10 @@ pub struct AdviceRow {
     pub text: &'static str,
 }
 
-/// Makes the enum and its table from one list, as `variants!` does.
+/// Generates the enum and its table from one list, as `variants!` does.
 macro_rules! advice {
     ($( $name:ident $({ $($place:ident),* })? $safe:ident $text:literal; )*) => {
-        /// A piece of advice, with what was seen.
+        /// A piece of advice, with the values for its placeholders.
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum Advice {
             $( $name $({ $($place: String),* })?, )*
@@ -35,7 +35,7 @@ macro_rules! advice {
                 }
             }
 
-            /// The text with its places filled.
+            /// Returns the text with its placeholders filled in.
             pub fn text(&self) -> String {
                 match self {
                     $( Self::$name $({ $($place),* })? => format!($text), )*
@@ -83,7 +83,7 @@ advice! {
         "rbd-preflight does not know the cause (ruled out: {ruled_out}). Please file an issue with \
             the file that `rbd-preflight check {vmid} --save-survey {vmid}.json` writes and the \
             output of `rbd-preflight doctor --json`: they contain names and addresses, but no keys";
-    // By what came of connecting to a monitor's address.
+    // By the result of connecting to a monitor's address.
     MonitorNotListening { addresses } Anytime
         "Connections to {addresses} are refused: start the monitor there (`systemctl start \
             ceph-mon.target`), or check whether a firewall rejects them";
@@ -112,7 +112,7 @@ advice! {
             is waiting for";
     IfNotThat { advice, otherwise } Anytime
         "{advice}; if that is not it: {otherwise}";
-    // Of an image in another pool that has a missing one's name.
+    // For a missing image, when another pool has an image of the same name.
     DiskPerhapsMoved MadeSure
         "Was the disk moved to the image that was found? That may also be an old copy, or belong \
             to another cluster's guest, so check its size and date. If it is the disk, write the \
@@ -122,14 +122,15 @@ advice! {
         "Was the pool renamed? The image that was found may also be an old copy, or belong to \
             another cluster's guest, so check its size and date. If it is the disk, rename the \
             pool back, or set its new name as `pool` in storage.cfg and in the user's caps";
-    // Of a client that has the image open. A process is named only if it is known to have it.
+    // For a client that has the image open. A process is named only if it is known to be that
+    // client.
     UsedByThisKernel Anytime
         "This node's kernel has the image mapped (`rbd device list`)";
     UsedByProcessHere { program } Anytime
         "It is on this node: {program} has the image open";
     UsedSomewhereHere Anytime
         "It is on this node, but its process could not be identified";
-    // This node may be the NAT of other machines, so its own address proves nothing either.
+    // This node may be the NAT gateway of other machines, so even its own address proves nothing.
     LostInReboot Anytime
         "No process on this node has the image open. If the client was lost in the reboot, Ceph \
             drops it within 30 s. If it stays, look for it on machines that reach Ceph through \
@@ -159,7 +160,7 @@ advice! {
         "{what}. Wait for the task to end{unknown}. If no such task of this guest is running on \
             any node (`pvesh get /cluster/tasks`){condition}, `{unlock}` removes the lock that was \
             left behind{after}";
-    // What the guest's own hook or the start does.
+    // Problems that the guest's hook or the start itself resolves.
     HookRepairsFirst Anytime
         "the guest's hook does that before the start";
     AttachForRepair Anytime
@@ -171,11 +172,11 @@ advice! {
         "map it again";
     MapAgainWithOwnClient Anytime
         "map it again, with a kernel client of its own (noshare)";
-    // Of guests that run on a dead kernel client. An hour later they may have recovered.
+    // For guests that run on a blocklisted kernel client. An hour later they may have recovered.
     RestartOnDeadClient JustChecked
         "Guests that run on the dead client cannot write. Run `rbd-preflight rescue VMID` for \
             those that are paused, and shut down and restart the others";
-    // After a start that was stopped. Ignoring is not offered where it would put data at risk.
+    // After a refused start. Ignoring a finding is not offered if that would put data at risk.
     CheckForMore { vmid } Anytime
         "`rbd-preflight check {vmid}` shows more";
     StartIgnoring { vmid, codes } MadeSure
@@ -185,11 +186,11 @@ advice! {
         "If you are sure that the guest can start anyway, add `guests: {{{vmid}: {{ignore: \
             [{codes}]}}}}` to {file}, and remove it afterwards: it lets every later start through \
             too";
-    // `keys`, of an earlier user of a storage.
+    // `keys`: a Ceph user that a storage used previously.
     RemoveUnusedUser { command } MadeSure
         "Programs that connect only now and then, such as a nightly backup, are not visible here. \
             Check them, then run `{command}`.";
-    // Instead of a `rescue` that was refused. An hour later the guest may run again.
+    // Alternatives to a refused `rescue`. An hour later the guest may be running again.
     MigrateInstead { vmid } Anytime
         "`qm migrate {vmid} NODE --online` moves it to a node whose kernel client is alive";
     RestartInstead { command } JustChecked
@@ -198,7 +199,7 @@ advice! {
         "`{command}` pauses it; then run this command again";
     RescueAgain Anytime
         "Run this command again once that is fixed";
-    // Instead of a guest's report, where its config is gone.
+    // Shown instead of a report if the guest's config is gone.
     RestoreFromTrash Anytime
         "`rbd trash restore POOL/ID` brings an image back, until the trash is purged";
     RecreateLostGuest { vmid } MadeSure
@@ -206,7 +207,7 @@ advice! {
             guest's config, or create guest {vmid} anew without disks and run `qm disk rescan \
             --vmid {vmid}` (`pct rescan` for a container): it adds them as unused disks, which you \
             can attach";
-    // `doctor`, of the node. Services that are restarted here leave guests running.
+    // `doctor`: node checks. Restarting these services does not affect running guests.
     OnlyOnNode Anytime
         "run it on a node; `rbd-preflight check --survey FILE` reads a node's saved survey here";
     RestartPmxcfs Anytime
@@ -233,7 +234,7 @@ advice! {
         "editor {file}";
     WriteForOlderNodes { plain, nodes } Anytime
         "write `{plain}`, or upgrade rbd-preflight on {nodes}";
-    // `doctor`, of the guests.
+    // `doctor`: guest checks.
     AttachGuests { guests } Anytime
         "rbd-preflight attach {guests}";
     UpdateSnippets Anytime
@@ -243,7 +244,7 @@ advice! {
     RestoreEarlierHookscript { vmid, ours } MadeSure
         "put it back; or, if nobody needs it, use rbd-preflight's own snippet alone: qm set {vmid} \
             --hookscript {ours} (pct for a container)";
-    // An hour later the number may be a new guest's.
+    // An hour later the VMID may belong to a new guest.
     ForgetHookscript { command } JustChecked
         "{command}";
     AttachOrForget { vmid, file } MadeSure
@@ -260,7 +261,7 @@ advice! {
     UpgradeQemu { release } Anytime
         "upgrade pve-qemu-kvm to {release} or later on each node; then stop and start the guests, \
             or migrate them live; a reboot inside the guest does not help";
-    // `doctor`, of the storages.
+    // `doctor`: storage checks.
     ListImages { command } Anytime
         "{command}";
     CheckAllGuests Anytime
@@ -273,7 +274,7 @@ advice! {
         "`rbd-preflight check` of the image's guest says what helps";
     ShowCaps { command } Anytime
         "{command}";
-    // `ceph auth caps` replaces all that the user may do by what it could do at the check.
+    // `ceph auth caps` overwrites all caps of the user, based on those read during the check.
     ReplaceCaps { command } JustChecked
         "{command}";
     CompareAndReplaceCaps { command, compare } MadeSure
@@ -285,9 +286,9 @@ advice! {
         "ceph health detail";
     RepairQemuKey { command } Anytime
         "{command}";
-    // What a command says at its end, or when it cannot go on. Somebody may read it much later in
-    // a terminal or a task log. `check`, `repair`, `rescue`, `undo`, `leave` and `attach` look
-    // again before they change anything, so they can be named at any time.
+    // Hints that a command prints when it finishes or cannot continue. They may be read much later,
+    // in a terminal or a task log. `check`, `repair`, `rescue`, `undo`, `leave` and `attach` check
+    // again before they change anything, so it is always safe to suggest them.
     RunThere { node, command, vmid } Anytime
         "it is on {node}: run `rbd-preflight {command} {vmid}` there";
     SameOnOtherNodes { guests, command } Anytime
@@ -322,7 +323,7 @@ advice! {
         "install a mail transfer agent, such as postfix";
     StartThere { node, vmid } Anytime
         "run there: ssh {node} rbd-preflight start {vmid}";
-    // A file of settings under a wrong name may be what forbids changes.
+    // A misnamed settings file may be the reason why changes are forbidden.
     RenameSettings MadeSure
         "rename it, or delete it if nobody wants these settings";
     // After `check`.
@@ -330,15 +331,15 @@ advice! {
         "`rbd-preflight repair {vmid}` fixes what is marked `repair:`; --dry-run shows how.";
     SaveWhilePaused { command } Anytime
         "`{command}` saves the guest while it is paused.";
-    // Of a change that was not made.
+    // For a change that was not made.
     RepairMakesIt Anytime
         "there was no time for it before the start; `rbd-preflight repair` does it";
     RepairTakesLock { vmid } Anytime
         "its lock was left behind; `rbd-preflight repair {vmid}` takes it over";
-    // In the watcher's log. Without --dry-run, `rescue` resumes a guest that can go on by then.
+    // In the log of `watch`. Without --dry-run, `rescue` would resume the guest if it can by then.
     RescueSaysWhy { vmid } Anytime
         "`rbd-preflight rescue {vmid} --dry-run` says why";
-    // `undo`. Features that are taken off under a running guest cost it its lock.
+    // `undo`. A running guest loses its lock if features are disabled on its image.
     UndoThis { run } Anytime
         "`rbd-preflight undo {run}` takes this back.";
     UndoFirst { run } Anytime
@@ -346,13 +347,13 @@ advice! {
     PutBackByHand MadeSure
         "if it is still the same image and its guest is stopped, restore by hand what \
             `rbd-preflight history` shows";
-    // The run may be old, and its guest's number another guest's by now.
+    // The run may be old, and its VMID may belong to another guest by now.
     TakeBackHookscript { command, vmid } MadeSure
         "if guest {vmid} is still the one of that run, `rbd-preflight {command} {vmid}` takes it \
             back";
     ShowLinesOfBefore Anytime
         "`rbd-preflight history --json` has their previous lines";
-    // `attach` and the hook, of a hookscript that was noted down for the guest's number.
+    // `attach` and the hook: a chained hookscript that is recorded for this VMID.
     KeepOrForgetHookscript { vmid, file } MadeSure
         "if it is this guest's, `rbd-preflight attach {vmid}` keeps it; otherwise `rm {file}` \
             forgets it";
@@ -371,7 +372,7 @@ advice! {
             `systemctl enable --now rbd-preflight-watch.service`. For a guest that is running now, \
             this takes effect after a stop and start or a live migration; a reboot inside the \
             guest is not enough.";
-    // `defaults`: it concerns only images that are made from then on.
+    // `defaults`: this affects only images that are created afterwards.
     SetDefaults Anytime
         "`rbd-preflight defaults --set` writes it to /etc/pve/ceph.conf, for images created from \
             then on";
@@ -393,12 +394,13 @@ advice! {
         "Never change it in place: they would freeze when the OSDs next restart.";
     LeaveKeyAsItIs { why } Anytime
         "{why}, so leave its key as it is.";
-    // The user of the storage is changed only once its key is there: no guest starts without one.
+    // The storage switches to the new user only once the key is in place, or guests could not
+    // start.
     MakeUserElsewhere { create, add, set } Anytime
         "Run there: `{create}`; copy the file here, and run: `{add} && {set}`";
     WriteStorageConf { keyring, storage } Anytime
         "write `[global]` and `keyring = {keyring}` into /etc/pve/priv/ceph/{storage}.conf first";
-    // QEMU may find no key between the two.
+    // QEMU may find no key between the two steps.
     RemoveKeyLine MadeSure
         "if nothing else needs that line, remove it, and run this command again immediately: until \
             then, guests may not start";

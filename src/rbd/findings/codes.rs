@@ -1,4 +1,4 @@
-//! The codes of the findings: name, severity, meaning, and what fixes it.
+//! The table of finding codes and alarms: name, severity, meaning and remedy.
 
 use super::{SafeWhen, Severity};
 use serde::{Deserialize, Serialize, de::Error as _};
@@ -6,24 +6,24 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::LazyLock;
 
-/// What else holds for a finding wherever it is found.
+/// A property that all findings with a code share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trait {
     /// The cluster does not serve the disks yet. Proxmox VE waits for it when it maps them.
     AwaitsCluster,
     /// The cluster may answer, or take writes, at any moment.
     MayAnswerLater,
-    /// Proxmox VE itself refuses the start for it, whatever is repaired: `start` then does not try.
+    /// Proxmox VE itself refuses the start, regardless of any repair, so `start` does not try.
     ByProxmoxVe,
-    /// A reading failed by this node's own fault, which no second reading changes.
+    /// A read failed because of a problem on this node, so retrying does not help.
     OfThisNode,
-    /// As a warning it may be why reads, writes or maps fail or wait, or why nothing is repaired.
+    /// As a warning, it may explain failing or hanging I/O or mappings, or why nothing is repaired.
     MayExplain,
-    /// A guest that does start despite it may lose its writes, or take the disk from a client that
-    /// is alive. Every code that can be `unsafe` has this, and some blockers.
+    /// A guest that starts anyway may lose writes, or take the disk from a live client. All codes
+    /// that can be `unsafe` have this trait, and so do some blockers.
     RisksData,
-    /// It predicts a failure that a newer Proxmox VE, a patched kernel or another try may not have,
-    /// so a refusal offers to ignore it.
+    /// The predicted failure may not occur with a newer Proxmox VE, a patched kernel or a retry, so
+    /// the refusal message offers to ignore it.
     MayStartAnyway,
     /// Nothing can be done about it.
     NeedsNothing,
@@ -31,30 +31,30 @@ pub enum Trait {
     Quiet,
 }
 
-/// What the watcher says of a running guest's disks or of this node. Names and ids stay for ever:
-/// rules are written against them.
+/// An alarm that `watch` raises for a running guest's disks or for this node. Names and IDs must
+/// never change, because users write alerting rules against them.
 pub struct Alarm {
-    /// systemd's `MESSAGE_ID`, of this code alone.
+    /// The systemd `MESSAGE_ID`, unique to this code.
     pub message_id: &'static str,
-    /// What is wrong, in as few words as make sense alone: the subject of a mail.
+    /// A short description that makes sense on its own, used as the mail subject.
     pub headline: &'static str,
     pub meaning: &'static str,
-    /// What it means that it is over.
+    /// The text for when the alarm clears.
     pub over: &'static str,
-    /// What to do about it. A mail may be read hours later, so this has to be safe at any time:
-    /// what it advises begins with a check wherever the guest may have recovered.
+    /// What to do about it. A mail may be read hours later, so this has to be safe at any time. If
+    /// the guest may have recovered by then, the advice must begin with a check.
     pub remedy: &'static str,
 }
 
-/// Of a code that the watcher never reports.
+/// The placeholder for codes that `watch` never reports.
 const NO_ALARM: Alarm = Alarm { message_id: "", headline: "", meaning: "", over: "", remedy: "" };
 
-/// One code, with all that is the same wherever it is found.
+/// A row of the code table: everything that findings with this code have in common.
 struct FindingRow {
     code: Code,
     name: &'static str,
     severity: Severity,
-    /// How grave it is in other cases. A rule can give the finding no other severity than these.
+    /// The only other severities that a rule may give the finding.
     other_severities: &'static [Severity],
     traits: &'static [Trait],
     /// The codes under which earlier releases reported its cases. A setting that ignores one of
@@ -67,7 +67,7 @@ struct FindingRow {
     alarm: Alarm,
 }
 
-/// Makes the enum and its table from one list, so that no code can lack a text. A row:
+/// Generates the enum and its table from one list, so that no code can lack a text. A row:
 ///
 /// ```text
 /// ImageMissing "image-missing" Blocker      the code, its name, how grave it is; `Blocker/Note`:
@@ -89,7 +89,7 @@ macro_rules! codes {
         )* }
         alarms { $($alarm:ident $alarm_name:literal $gravity:ident $($of_alarm:literal)*;)* }
     ) => {
-        /// What can be found wrong, or worth reporting.
+        /// Identifies a kind of finding or alarm.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Code {
             $(#[doc = $summary] $variant,)*
@@ -859,11 +859,12 @@ static SPLIT_OFF: LazyLock<BTreeMap<Code, Vec<Code>>> = LazyLock::new(|| {
     all
 });
 
-/// Findings of earlier releases that are not found any more: kernels that Proxmox VE 6 had.
+/// Codes that earlier releases reported and this one does not. They concern Proxmox VE 6 kernels.
 pub const RETIRED: [&str; 1] = ["features-unwanted"];
 
 impl Code {
-    /// The codes that were split off from this one, under which an earlier release has their cases.
+    /// Returns the codes that were split off from this one. Earlier releases report their cases
+    /// under this code.
     pub fn split_off(self) -> &'static [Self] {
         SPLIT_OFF.get(&self).map_or(&[], Vec::as_slice)
     }
@@ -873,7 +874,7 @@ impl Code {
         TABLE.iter().filter(|row| !row.summary.is_empty()).map(|row| row.code)
     }
 
-    /// All that the watcher reports, the gravest first.
+    /// Returns all codes that `watch` reports, the most severe first.
     pub fn alarms() -> impl Iterator<Item = Self> {
         TABLE.iter().filter(|row| !row.alarm.headline.is_empty()).map(|row| row.code)
     }
@@ -891,12 +892,12 @@ impl Code {
         self.row().name
     }
 
-    /// How grave it usually is.
+    /// Returns the default severity.
     pub fn severity(self) -> Severity {
         self.row().severity
     }
 
-    /// How grave it is in other cases.
+    /// Returns the severities that it can have besides the default.
     pub fn other_severities(self) -> &'static [Severity] {
         self.row().other_severities
     }
@@ -916,8 +917,8 @@ impl Code {
         self.row().safe
     }
 
-    pub fn has(self, one: Trait) -> bool {
-        self.row().traits.contains(&one)
+    pub fn has(self, wanted: Trait) -> bool {
+        self.row().traits.contains(&wanted)
     }
 
     /// Whether ignoring it can put data at risk. `start --ignore` refuses such a code.

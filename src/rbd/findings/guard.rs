@@ -1,13 +1,13 @@
-//! Commands that are safe whenever they are pasted. Each line checks its own condition first, runs
-//! a step only if the one before it succeeded, and says so if it does nothing.
+//! Builds shell commands that are safe to paste at any time. Each checks its precondition first,
+//! stops at the first step that fails, and reports if it did nothing.
 
 use crate::rbd::action::{Action, Target};
 use crate::sys::command::Command;
 use crate::sys::quote::quoted;
 use sha2::{Digest, Sha256};
 
-/// The option that turns a command that only reads into a test: it exits with 0 if the command
-/// would still print the advice with this ID.
+/// The option that turns a read-only command into a test: it exits with 0 if the command would
+/// still print the advice with this ID.
 pub const STILL_ADVISED: &str = "--still-advised";
 
 /// Returns one line that runs the steps if `rbd-preflight {source}` still advises exactly these.
@@ -17,8 +17,8 @@ pub fn rechecked(source: &str, steps: impl IntoIterator<Item = String>) -> Strin
     format!("{} && {steps}", recheck(source, &steps))
 }
 
-/// The same for the output of a `--dry-run`, with each step on a line of its own. Comments stay
-/// where they are.
+/// Like `rechecked`, but for the output of `--dry-run`, with one step per line. Comment lines keep
+/// their position.
 pub fn rechecked_script(source: &str, lines: impl IntoIterator<Item = String>) -> String {
     let mut lines: Vec<String> = lines.into_iter().collect();
     let is_step = |line: &String| !line.starts_with('#');
@@ -37,7 +37,7 @@ pub fn only_if(conditions: &[String], steps: &[String], otherwise: &str) -> Stri
     format!("if {conditions}; then {steps}; else echo {message} >&2; false; fi")
 }
 
-/// Returns the lines with which an administrator makes these changes of an image.
+/// Returns the shell lines that an administrator can paste to make these changes to an image.
 pub fn lines_for(target: &Target, actions: &[Action]) -> Vec<String> {
     let mut actions: Vec<&Action> = actions.iter().collect();
     actions.sort_by_key(|action| &action.change);
@@ -55,7 +55,8 @@ pub fn while_closed(target: &Target, steps: &[String]) -> String {
     only_if(&conditions, steps, "the image is in use, was replaced, or cannot be read")
 }
 
-/// The condition that an image's name still belongs to that image; format 1 has no ID to tell by.
+/// Returns a shell test that the name still refers to the same image. `None` if the ID is unknown
+/// or the image has none (format 1).
 pub fn has_same_id(target: &Target) -> Option<String> {
     let id = target.id.as_ref().filter(|id| !id.is_empty())?;
     Some(format!("{} | grep -qwF {}", rbd(target, "info"), quoted(format!("id: {id}"))))
@@ -65,7 +66,7 @@ fn rbd(target: &Target, subcommand: &str) -> String {
     Command::new("rbd").args(&target.rbd_arguments).args([subcommand, &target.spec.image]).display()
 }
 
-/// The condition that an attribute of `/dev/rbdN` has this value.
+/// Returns a shell test that a sysfs attribute of `/dev/rbdN` has this value.
 pub fn device_has(device: u32, attribute: &str, value: &str) -> String {
     format!("grep -qsxF {} /sys/bus/rbd/devices/{device}/{attribute}", quoted(value))
 }

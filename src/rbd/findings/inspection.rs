@@ -1,7 +1,7 @@
-//! What the commands are for that only show something. A report says so above each of them, because
-//! a bare command below the steps is easily taken for the cure.
+//! Descriptions of read-only diagnostic commands. A report prints one above each such command,
+//! because a bare command below the steps is easily mistaken for the fix.
 
-/// The words that a command begins with, without `rbd`'s options, and what it shows.
+/// The leading words of each command, without `rbd`'s options, and what it shows.
 const SHOWS: &[(&str, &str)] = &[
     ("ceph df", "how full the pools are"),
     ("ceph health detail", "what Ceph itself reports"),

@@ -1,5 +1,5 @@
-//! Everything that can be found, and what is said about it. These tables are the one place for a
-//! finding's severity, its texts, and when it is safe to follow its advice.
+//! The catalog of findings. These tables are the only source for a finding's severity, its texts,
+//! and when it is safe to follow its advice.
 
 mod advice;
 mod codes;

@@ -1,17 +1,17 @@
-//! Who or what does away with a finding.
+//! How a finding is resolved: automatically, manually, or by waiting.
 
 use serde::Serialize;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RemedyKind {
-    /// `repair` and the hook do it, unless it is withheld.
+    /// `repair` and the hook fix it, unless the change is withheld.
     Automatic,
-    /// An administrator has to.
+    /// An administrator has to fix it.
     Manual,
-    /// It passes by itself, or after a change elsewhere.
+    /// It resolves itself, possibly after a change elsewhere.
     Wait,
-    /// Something can be done, but need not be.
+    /// There is an optional remedy.
     #[serde(rename = "none")]
     Hint,
     None,

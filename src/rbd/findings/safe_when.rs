@@ -1,29 +1,29 @@
-//! When advice does no harm.
+//! The conditions under which advice is safe to follow.
 //!
-//! Each piece of advice in the tables beside this file was reviewed with one question: what happens
-//! if somebody follows it now, while the guest runs, while another guest uses the image, or an hour
-//! later? The answer stands next to the text, and the report goes by it. A command that is not safe
-//! at any time checks its own condition ([`super::guard`]).
+//! Each piece of advice in the tables of findings answers one question: what happens if it is
+//! followed now, while the guest runs, while another guest uses the image, or an hour later? The
+//! answer is recorded next to the text, and the report relies on it. A command that is not always
+//! safe checks its own precondition ([`super::guard`]).
 
 /// When a piece of advice can be followed without losing data or stopping a healthy guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SafeWhen {
     /// At any time: now, while guests run, and an hour later.
     Anytime,
-    /// Right after a check. An hour later the device, client or setting that it names may be
-    /// another one, or the guest may have recovered.
+    /// Right after a check. An hour later the name of the device, client or setting may refer to
+    /// something else, or the guest may have recovered.
     JustChecked,
-    /// While the guest is stopped. A running guest would lose what it writes, or be ended.
+    /// While the guest is stopped. A running guest would lose writes or be terminated.
     GuestStopped,
     /// While no client has the image open: neither this guest, nor another one, nor a mapping.
     ImageClosed,
-    /// Once a person has made sure of something that the tool cannot see. The text says first what
-    /// that is.
+    /// After the administrator has verified something that the tool cannot check. The advice begins
+    /// by saying what.
     MadeSure,
 }
 
 impl SafeWhen {
-    /// The answer in a few words, for the documents.
+    /// Returns a short description for the documentation.
     pub fn meaning(self) -> &'static str {
         match self {
             Self::Anytime => "at any time",

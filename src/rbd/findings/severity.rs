@@ -1,4 +1,4 @@
-//! How grave a finding is.
+//! The severity levels of findings.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,23 +1,23 @@
-//! What is said where a code's own row does not fit: a row for each variant, with when it is safe
-//! and those texts that differ. A rule names the variant and fills in what it has seen.
+//! Variants of findings, for cases that a code's default texts do not fit. Each row has the texts
+//! that differ and says when its remedy is safe. A rule picks a variant and fills in the details.
 
 use super::{Code, RemedyKind, SafeWhen, Severity};
 
-/// A variant as its row has it. The texts name their places in braces: `{pool}`.
+/// A row of the variant table. The texts have placeholders in braces: `{pool}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VariantRow {
     pub name: &'static str,
     pub code: Code,
     pub safe: SafeWhen,
-    /// `None`: the code's own. So are the other parts.
+    /// `None`, here and in the following fields, means the code's default.
     pub severity: Option<Severity>,
     pub kind: Option<RemedyKind>,
     pub summary: Option<&'static str>,
     pub remedy: Option<&'static str>,
 }
 
-/// Makes the enum and its table from one list. A variant has a field for each place in its texts:
-/// the compiler refuses a text with a place that is not filled, and a field that no text uses.
+/// Generates the enum and its table from one list. A variant has one field per placeholder: the
+/// compiler rejects a placeholder without a field, and a field that no text uses.
 ///
 /// `Name { place } SafeWhen as Severity by RemedyKind summary "…" remedy "…";`
 macro_rules! variants {
@@ -27,7 +27,7 @@ macro_rules! variants {
             $(summary $summary:literal)?
             $(remedy $remedy:literal)?;
     )* } )*) => {
-        /// A variant of a finding, with what was seen.
+        /// A variant of a finding, with the values for its placeholders.
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum Variant {
             $($( $name $({ $($place: String),* })?, )*)*
@@ -47,7 +47,7 @@ macro_rules! variants {
                 }
             }
 
-            /// The summary and the remedy with their places filled; `None`: the code's own.
+            /// Returns the summary and the remedy, filled in. `None` means the code's default.
             pub fn texts(&self) -> (Option<String>, Option<String>) {
                 match self {
                     $($( Self::$name $({ $($place),* })? => {
@@ -85,14 +85,14 @@ macro_rules! option {
 
 variants! {
     ImageMissing {
-        // The command removes no line but that of the memory that is gone.
+        // The command removes only the config lines that belong to the missing saved memory.
         SavedMemoryMissing Anytime
             summary "the saved memory of the suspended guest is missing"
             remedy "remove `vmstate` and the lock from the guest's config: it then boots from its \
                 disks, as after a power cut";
         CloudInitImageMissing Anytime as Note by None
             remedy "nothing to do: Proxmox VE creates it when the guest starts";
-        // An hour later a guest may have been given the image under its present name.
+        // An hour later a guest may be using the image under its new name.
         ImageRenamed JustChecked
             summary "the image no longer has the name that the guest's config uses"
             remedy "rename the image back to the name in the guest's config, unless another \
@@ -174,7 +174,8 @@ variants! {
             summary "the cloud-init image cannot be created: its data pool does not exist"
             remedy "correct the storage's `data-pool` in storage.cfg";
     }
-    // A client elsewhere does not see these writes. Written back after it, they replace newer ones.
+    // A client on another host does not see these writes, and a later flush overwrites its newer
+    // data.
     UnwrittenCache {
         WriteCacheUnread ImageClosed as Unknown
             summary "the image's last writes may be in a persistent write-back cache on some host, \
@@ -298,7 +299,7 @@ variants! {
             summary "the kernel could not map the image, because the kernel client for it is dead"
             remedy "{advice}";
     }
-    // `ceph auth caps` replaces everything that the user may do by what it could do at the check.
+    // `ceph auth caps` overwrites all caps of the user, based on those read during the check.
     RightsMissing {
         CapsUnread { compare } MadeSure
             remedy "{compare}. Then add the pool to the user's caps";
@@ -322,7 +323,7 @@ variants! {
                 disk that the system is on into the boot order";
     }
     ConfigLineDropped {
-        // An hour later a task may be at it.
+        // An hour later a task may be working on the snapshot.
         SnapshotUnfinished JustChecked
             summary "a snapshot was not completely created or deleted; Proxmox VE cannot roll back \
                 to it"
@@ -599,7 +600,7 @@ variants! {
                 creation of pg`, and `ceph osd df` shows how many it has. If so, bring back the \
                 OSDs that are out, or raise `mon_max_pg_per_osd`. Otherwise check the network \
                 between the OSDs, and its MTU";
-        // The class that OSDs have now may be the one that somebody wants.
+        // The current device class of the OSDs may be intentional.
         NoOsdForPool { pool, class } MadeSure by Wait
             summary "the CRUSH rule of pool {pool} finds no OSD{class}: nothing in the pool can be \
                 read or written"

@@ -1,8 +1,8 @@
-//! The one place that runs another program: with a deadline, killed with its whole group, its
-//! output bounded.
+//! Runs all external programs: with a deadline, with bounded output, and killing the whole process
+//! group on timeout.
 //!
-//! [`Runner`] is the seam: [`System`] really runs a [`Command`]; a test may put faults in front of
-//! it.
+//! [`System`] is the [`Runner`] that actually executes a [`Command`]. Tests can wrap it to inject
+//! faults.
 
 mod pass;
 mod reading;
@@ -27,9 +27,9 @@ pub const STDOUT_LIMIT: usize = 16 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
-    /// It ended itself; Ceph's tools end with the errno.
+    /// The exit code. Ceph's tools exit with the errno.
     Exit(i32),
-    /// A signal that was not ours ended it.
+    /// It was killed by a signal that we did not send.
     Signal(i32),
     /// Its deadline passed and it was killed with its group.
     TimedOut,
@@ -49,16 +49,17 @@ pub struct Outcome {
     /// Its standard output, the first [`STDOUT_LIMIT`] bytes.
     pub stdout: Vec<u8>,
     pub stdout_truncated: bool,
-    /// The last [`STDERR_TAIL`] bytes of its standard error, fit for a terminal: line ends, tabs
-    /// and text; keys are masked.
+    /// The last [`STDERR_TAIL`] bytes of its standard error, with keys masked and with no control
+    /// characters other than newlines and tabs.
     pub stderr_tail: String,
     pub duration: Duration,
-    /// It was killed and is still there: stuck in the kernel, as `rbd map` can be.
+    /// Whether it still exists after SIGKILL because it is stuck in the kernel, as `rbd map` can
+    /// be.
     pub survived_kill: bool,
 }
 
-/// A command that did not end with exit 0; made by [`Outcome::check`] to be found by
-/// `downcast_ref`.
+/// The error that [`Outcome::check`] returns for a command that did not exit with 0. Callers get at
+/// it with `downcast_ref`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failed {
     pub command: String,
@@ -67,11 +68,11 @@ pub struct Failed {
 }
 
 pub trait Runner {
-    /// Runs a command to its end and hands over each piece of output as it comes, such as the
-    /// progress that `rbd object-map rebuild` writes (`Object Map Rebuild: 10% complete...\r`).
+    /// Runs a command to completion and passes its output to `watch` as it arrives, such as the
+    /// progress of `rbd object-map rebuild` (`Object Map Rebuild: 10% complete...\r`).
     ///
-    /// An error is a command that could not be run at all; one that ran and failed is an
-    /// [`Outcome`].
+    /// Returns an error only if the command could not be run at all. A command that ran and failed
+    /// yields an [`Outcome`].
     fn run_watched(
         &self,
         command: &Command,
@@ -96,13 +97,12 @@ impl Outcome {
         }
     }
 
-    /// All that it said on its standard error and that was kept, as one line: progress left out,
-    /// lines joined by ` | `.
+    /// Returns the captured standard error without progress messages, its lines joined by ` | `.
     pub fn said(&self) -> String {
         let lines = self.stderr_tail.lines().map(str::trim);
         // There are hundreds of `Object Map Rebuild: 10% complete...`.
-        let said = lines.filter(|line| !line.is_empty() && !line.contains("% complete"));
-        said.collect::<Vec<_>>().join(" | ")
+        let messages = lines.filter(|line| !line.is_empty() && !line.contains("% complete"));
+        messages.collect::<Vec<_>>().join(" | ")
     }
 
     /// The same outcome if it ended with exit 0, otherwise [`Failed`].
@@ -113,7 +113,8 @@ impl Outcome {
         Err(Failed { command: self.command, status: self.status, stderr: self.stderr_tail }.into())
     }
 
-    /// Its whole standard output read as JSON; an error if it did not end with exit 0.
+    /// Parses its standard output as JSON. Fails if it did not exit with 0 or the output was
+    /// truncated.
     pub fn json<T: DeserializeOwned>(self) -> Result<T> {
         let outcome = self.check()?;
         if outcome.stdout_truncated {

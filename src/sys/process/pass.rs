@@ -1,5 +1,5 @@
-//! Programs that take our own place towards our caller: their input, output and process
-//! group are ours, and no deadline is set. Only for hookscripts, which Proxmox VE itself runs so.
+//! Runs a chained hookscript the way Proxmox VE would: with our standard streams, in our process
+//! group, and without a deadline. Not for any other program.
 
 use crate::sys::stdout;
 use crate::sys::syscalls::{die_of, end_process};
@@ -14,10 +14,10 @@ use std::path::Path;
 use std::process::{Command, ExitStatus};
 use std::sync::atomic::{AtomicI32, Ordering};
 
-/// The program that runs in our place; 0 where there is none.
+/// The PID of the chained hookscript while it runs, otherwise 0.
 static IN_OUR_PLACE: AtomicI32 = AtomicI32::new(0);
 
-/// Runs a program to its end; what it reads and writes is not ours to see.
+/// Runs a program to completion without capturing its input or output.
 pub fn pass_through(
     program: &Path,
     args: &[OsString],
@@ -25,38 +25,38 @@ pub fn pass_through(
 ) -> io::Result<ExitStatus> {
     let mut child = as_perl_runs(program, args, env, Command::spawn)?;
     IN_OUR_PLACE.store(i32::try_from(child.id()).unwrap_or_default(), Ordering::SeqCst);
-    let ended = child.wait();
+    let status = child.wait();
     IN_OUR_PLACE.store(0, Ordering::SeqCst);
-    ended
+    status
 }
 
-/// Ends this process as a program has ended that ran in its place.
-pub fn end_as(ended: ExitStatus) -> ! {
+/// Exits with the exit code of the chained hookscript, or dies of the same signal.
+pub fn end_as(status: ExitStatus) -> ! {
     let _ = io::stderr().flush();
-    match (ended.code(), ended.signal()) {
+    match (status.code(), status.signal()) {
         (Some(code), _) => end_process(code),
         (None, signal) => die_of(signal.unwrap_or_default()),
     }
 }
 
-/// Passes a signal on to the program that runs in our place, if there is one.
+/// Forwards a signal to the chained hookscript, if one is running.
 pub fn pass_on(signal: i32) {
     let program = IN_OUR_PLACE.load(Ordering::SeqCst);
     if let (Ok(signal), 1..) = (Signal::try_from(signal), program) {
-        // It fails only if the program has just ended, which is what is wanted.
+        // This fails only if the program has just exited, which is the goal anyway.
         let _ = kill(Pid::from_raw(program), signal);
     }
 }
 
-/// Becomes a program, with our process number; its end is ours. Returns only if that fails, with
-/// the reason.
+/// Replaces this process with a program (exec). Returns only on failure.
 pub fn become_program(program: &Path, args: &[OsString], env: (&str, &str)) -> io::Error {
     let Err(error) =
         as_perl_runs(program, args, env, |command| Err::<Infallible, _>(command.exec()));
     error
 }
 
-/// Perl, by which PVE runs hookscripts, hands a script without `#!` to the shell (execvp).
+/// Runs a script without `#!` through the shell. Proxmox VE runs hookscripts from Perl, which does
+/// the same (execvp).
 fn as_perl_runs<T>(
     program: &Path,
     args: &[OsString],

@@ -1,10 +1,10 @@
-//! Programs that only read, and may be run without a permit.
+//! The allowlist of read-only commands, which may be run without a permit.
 
 use super::{Outcome, Runner, System};
 use crate::sys::command::Command;
 use anyhow::{Result, bail};
 
-/// How each command begins that only reads, apart from the options that say where it connects.
+/// The leading words of each read-only command, not counting connection options.
 const READING_COMMANDS: [&str; 17] = [
     "ceph-conf --lookup",
     "corosync-quorumtool -s",
@@ -24,14 +24,14 @@ const READING_COMMANDS: [&str; 17] = [
     "systemctl show",
     "timedatectl show",
 ];
-/// The options of Ceph's programs that say where they connect. Each has a value.
+/// The connection options of Ceph's tools. Each takes a value.
 const CEPH_OPTIONS: [&str; 7] =
     ["-p", "--namespace", "-c", "-m", "--auth_client_required", "-n", "--keyring"];
 
-/// Runs a program that only reads. Everything else needs a permit, and is run by `act`.
+/// Runs a read-only command. Any other command needs a permit and is run by `act`.
 ///
 /// # Errors
-/// The program is none of those that are known to only read, or cannot be run.
+/// The command is not on the allowlist, or cannot be run.
 pub fn ask(command: &Command) -> Result<Outcome> {
     if !is_reading(command) {
         bail!("`{}` may change something, and was not run", command.display());
@@ -46,7 +46,7 @@ fn is_reading(command: &Command) -> bool {
     let words = match program {
         "rbd" | "rados" | "ceph-conf" => after(&CEPH_OPTIONS, &arguments),
         "ssh" => match after(&["-e", "-o"], &arguments) {
-            // A shell reads these words on the other node.
+            // These words are interpreted by a shell on the remote node.
             [_host, words @ ..] if words.iter().all(|word| is_plain(word)) => words,
             _ => return false,
         },
@@ -58,7 +58,8 @@ fn is_reading(command: &Command) -> bool {
     })
 }
 
-/// What follows the leading `options` and their values. An image may be called `info`.
+/// Skips the leading `options` and their values. The subcommand has to be found by position,
+/// because an image may be named `info`.
 fn after<'a>(options: &[&str], arguments: &'a [&'a str]) -> &'a [&'a str] {
     match arguments {
         [option, _value, rest @ ..] if options.contains(option) => after(options, rest),

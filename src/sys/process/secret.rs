@@ -1,4 +1,4 @@
-//! Keys in what other programs print, which must go no further.
+//! Masks cephx keys in the output of other programs, so that they are never shown or stored.
 //!
 //! Ceph prints the key of a keyring that it cannot read: `error setting modifier for [client.x]
 //! type=key val=AQ…: Malformed input` (`KeyRing::decode_plaintext`, on stderr of every tool; seen
@@ -8,15 +8,15 @@
 use regex::Regex;
 use std::sync::LazyLock;
 
-/// Each with what is kept before the mask.
+/// Patterns that match keys. The first capture group is the text to keep before the mask.
 static SECRETS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     [
-        // All the rest of the line: where the line is broken, even the setting's name can be a key.
+        // Mask the rest of the line: in a malformed keyring, even the setting's name can be a key.
         r"(error setting modifier for \[[^\]\n]*\] ).*",
         r"(\bval *= *).*",
         r#"(\b(?:key|secret)["']?\s*[:=]\s*["']?)[^\s,;"'|]+"#,
-        // Whatever stands before it: in base64 its type (le16, 1 to 3), and all that follows, if
-        // that is half a key or more.
+        // A key in any context: its type (le16, 1 to 3) in base64 and all that follows, if that is
+        // at least half a key long.
         r"()A[Qgw][A-D][A-Za-z0-9+/]{17,}={0,2}",
     ]
     .iter()
@@ -24,7 +24,7 @@ static SECRETS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     .collect()
 });
 
-/// The text with every key in it masked, by its name or by its shape.
+/// Returns the text with all keys masked. They are recognized by their label or their format.
 pub fn masked(text: &str) -> String {
     SECRETS
         .iter()

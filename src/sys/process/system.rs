@@ -1,4 +1,4 @@
-//! Really runs commands.
+//! Spawns child processes, captures their output and enforces their deadlines.
 
 use super::{Outcome, Runner, STDERR_TAIL, STDOUT_LIMIT, Status, Stream, masked};
 use crate::sys::command::Command;
@@ -16,24 +16,23 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How often to look whether a child ended whose pipes are still open.
+/// How often to check whether a child has exited while its pipes are still open.
 const TICK: Duration = Duration::from_millis(20);
-/// How long output is still read after the child's end: a grandchild may keep the pipes open for
-/// ever.
+/// How long to keep reading after the child has exited. A grandchild may hold the pipes open
+/// forever.
 const DRAIN: Duration = Duration::from_secs(1);
-/// How long a killed child may take to go; in the kernel's uninterruptible sleep it does not.
+/// How long to wait for a killed child to exit. In uninterruptible sleep it does not.
 const KILL: Duration = Duration::from_secs(5);
-/// A key in base64 is shorter, in bytes.
+/// An upper bound for the length of a base64 key, in bytes.
 const LONGEST_KEY: usize = 256;
-/// Where programs are, besides `PATH`: a session by `su` or a daemon may lack the sbin directories.
+/// Searched after `PATH`, which may lack the sbin directories under `su` or in a daemon.
 const USUAL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Runs commands on this machine.
 ///
-/// Each runs in a process group of its own and dies with this process, even if that is killed:
-/// `setpriv --pdeathsig` asks the kernel for it. That signal goes off when the *thread* that
-/// started the child ends; `run` stays in that thread until the child is gone, so it never goes off
-/// early.
+/// Each command gets its own process group, and `setpriv --pdeathsig` makes it die with this
+/// process, even on SIGKILL. The kernel sends that signal when the *thread* that spawned the child
+/// exits. `run` blocks that thread until the child is gone, so the signal never comes early.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct System;
 
@@ -61,7 +60,7 @@ impl Runner for System {
         let stderr_tail = output.stderr_tail();
         let outcome = Outcome {
             command: command.display(),
-            // A child that ended itself just before it was killed did what it says.
+            // If the child exited just before we killed it, report its real status.
             status: match ended {
                 Some(end) if !timed_out || end.signal() != Some(Signal::SIGKILL as i32) => {
                     status(end)
@@ -80,13 +79,13 @@ impl Runner for System {
     }
 }
 
-/// A running child and its process group; dropped before the child's end, it kills both.
+/// A running child and its process group. Dropping it before the child has exited kills the group.
 struct ProcessGroup {
     child: Child,
     reaped: bool,
 }
 
-/// A piece of output, as a thread hands it over.
+/// A piece of output, sent by a reader thread.
 type Chunk = (Stream, Vec<u8>);
 
 #[derive(Default)]
@@ -109,8 +108,8 @@ impl ProcessGroup {
         Ok(Self { child, reaped: false })
     }
 
-    /// Threads that move input and output. They end with the pipes; one whose pipe a grandchild
-    /// keeps stays behind.
+    /// Starts the threads that feed stdin and read stdout and stderr. Each ends when its pipe
+    /// closes, so it lingers if a grandchild holds the pipe open.
     fn pump(&mut self, input: Option<Vec<u8>>) -> Result<Receiver<Chunk>> {
         let (sender, events) = sync_channel(64);
         if let Some(pipe) = self.child.stdout.take() {
@@ -121,15 +120,14 @@ impl ProcessGroup {
             thread::Builder::new().spawn(move || pump(Stream::Stderr, pipe, &sender))?;
         }
         if let (Some(mut pipe), Some(input)) = (self.child.stdin.take(), input) {
-            // A child that does not read its input is no fault: it says itself what it thinks of
-            // it.
+            // Ignore write errors: a child need not read its input, and reports any problem itself.
             thread::Builder::new().spawn(move || drop(pipe.write_all(&input)))?;
         }
         Ok(events)
     }
 
-    /// Collects output until the child ended and its pipes are closed or [`DRAIN`] passed; `None`
-    /// at the limit, or once it is to be cut off.
+    /// Collects output until the child has exited and either its pipes are closed or [`DRAIN`] has
+    /// passed. Returns `None` if it is still running at `limit`, or when `cut_off` returns true.
     fn collect(
         &mut self,
         events: &Receiver<Chunk>,
@@ -167,11 +165,11 @@ impl ProcessGroup {
         }
     }
 
-    /// Kills the child and all of its group. The child is not reaped yet, so its number cannot be
-    /// another's.
+    /// Kills the child's process group. The child is not reaped yet, so its PID cannot have been
+    /// reused.
     fn kill(&self) {
         if let Ok(pid) = i32::try_from(self.child.id()) {
-            // It fails only if the group is gone, which is what is wanted.
+            // This fails only if the group is already gone.
             let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
@@ -205,9 +203,9 @@ impl Output {
         }
     }
 
-    /// The end of standard error, fit to be kept and shown.
+    /// Returns the end of standard error, sanitized and with keys masked.
     fn stderr_tail(&self) -> String {
-        // What is cut off in its midst may be a key's second half, which nothing tells for one.
+        // Truncated output may begin with the second half of a key, which no pattern would match.
         let cut = if self.stderr_truncated { LONGEST_KEY } else { 0 };
         let whole = self.stderr.get(cut..).unwrap_or_default();
         let text = masked(&printable(whole));
@@ -218,7 +216,7 @@ impl Output {
     }
 }
 
-/// Hands on what comes out of a pipe until it ends or nobody listens any more.
+/// Forwards data from a pipe until EOF, or until the receiver is dropped.
 fn pump(stream: Stream, mut pipe: impl Read, events: &SyncSender<Chunk>) {
     let mut buffer = [0; 16 << 10];
     loop {
@@ -239,14 +237,14 @@ fn status(ended: ExitStatus) -> Status {
     }
 }
 
-/// Text fit for a terminal: progress lines that overwrite each other become lines, other controls a
-/// question mark.
+/// Makes output safe for a terminal: carriage returns (progress lines) become newlines, and control
+/// characters other than newline and tab become `?`.
 fn printable(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes).replace("\r\n", "\n").replace('\r', "\n");
     text.chars().map(|c| if c.is_control() && c != '\n' && c != '\t' { '?' } else { c }).collect()
 }
 
-/// What is really executed: the program's path, behind `setpriv` if there is one.
+/// Returns the executable and its arguments, wrapped in `setpriv` if that is installed.
 fn command_line(command: &Command) -> Result<(PathBuf, Vec<OsString>)> {
     let program = find(&command.program).ok_or_else(|| anyhow!(not_found(&command.program)))?;
     let Some(setpriv) = find("setpriv") else { return Ok((program, command.args.clone())) };
@@ -256,7 +254,7 @@ fn command_line(command: &Command) -> Result<(PathBuf, Vec<OsString>)> {
     Ok((setpriv, args))
 }
 
-/// Where a program is: in the `PATH`, or where programs usually are.
+/// Looks for a program in `PATH`, then in the standard directories.
 pub fn find(program: &str) -> Option<PathBuf> {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(if path.is_empty() { "" } else { ":" });
