@@ -1,6 +1,6 @@
-//! How much of the time before a start goes to rebuilding object maps: one budget for all disks of
-//! the guest, less what this run has spent. A rebuild that is cut off leaves a lock and a watch
-//! behind, for which the start has to wait.
+//! The time budget for object map rebuilds before a start. All disks of a guest share it, and time
+//! already spent in this run is deducted. An interrupted rebuild leaves a stale lock and watch,
+//! which delay the start.
 
 use crate::diagnose::finding::Finding;
 use crate::observe::survey::{DiskFacts, Survey};
@@ -44,12 +44,12 @@ pub fn share_out(findings: &mut [Finding], survey: &Survey, policy: &Policy) {
             Code::LockFeaturesMissing => {
                 finding.remedy.actions.retain(|action| !action.may_take_long());
             }
-            // The guest must not trust this map, so the image does without one.
+            // The guest must not trust this object map, so disable the feature instead.
             Code::ObjectMapIncomplete => {
                 let actions = &mut finding.remedy.actions;
                 actions.truncate(1);
                 actions[0].change = Change::DisableFeatures { features: Features::MAPS };
-                // The lines for an administrator stay: a rebuild by hand has time.
+                // Keep the manual commands, since a manual rebuild has no time limit.
             }
             _ => finding.remedy.leave_unrepaired(TOO_LONG.to_owned()),
         }

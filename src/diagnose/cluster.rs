@@ -1,4 +1,4 @@
-//! Findings about the clusters.
+//! Findings about the Ceph clusters: connection, health checks and blocklist.
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::{connecting, service, silent_osds};
@@ -21,7 +21,7 @@ const SLOW_OPS: &str = "SLOW_OPS";
 fn stops_io((code, summary): &(String, String)) -> bool {
     match code.as_str() {
         "OSDMAP_FLAGS" => summary.contains("pause") || summary.contains("full"),
-        // Slow requests of a monitor are no reads or writes.
+        // A monitor's slow ops are not guest I/O.
         SLOW_OPS => summary.contains("osd."),
         code => IO_STOPPERS.contains(&code),
     }
@@ -50,7 +50,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
                     service.into_iter().chain(silent_osds::pools_without_osds(vmid, facts));
                 answers.into_iter().chain(service).chain(shut_out(facts)).collect()
             }
-            // They share one connection, so what holds of the first does of all.
+            // The storages share one connection, so the first stands for all of them.
             (Reading::Unknown(failure), Some(first)) => {
                 let source = format!("check {vmid}");
                 vec![connecting::attempt(&source, first, &names.join(", "), failure).why()]
@@ -112,8 +112,8 @@ fn osds_in(summary: &str) -> String {
     osds.collect::<Vec<_>>().join(", ")
 }
 
-/// Only what can stop reads and writes is a warning; a cluster that wants attention is worth a
-/// note. `elsewhere`: checks that are findings of their own.
+/// Reports the health status: a warning if a check can stall I/O, otherwise a note. `elsewhere`
+/// lists the checks that have their own findings.
 fn unhealthy(health: &Health, elsewhere: &[&str]) -> Option<Finding> {
     let checks = health.checks.iter().filter(|(code, _)| !elsewhere.contains(&code.as_str()));
     let checks: Vec<(String, String)> = checks.cloned().collect();

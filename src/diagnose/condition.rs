@@ -1,8 +1,8 @@
-//! What has to be true before advice does no harm, where that is not known to be true now. Pure.
+//! Adds a precondition to advice that is not known to be safe right now. Pure.
 //!
-//! The tables say for each text when it is safe ([`SafeWhen`]). What the survey does not show to be
-//! so comes first in the text, and the commands are left out: pasted now, they could cost a running
-//! guest what it writes.
+//! The text tables say when each remedy is safe ([`SafeWhen`]). If the survey does not confirm
+//! that, the text starts with the condition and the commands are omitted, because pasting them now
+//! could lose a running guest's writes.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::guest::may_run;
@@ -32,7 +32,7 @@ pub fn put_first(survey: &Survey, findings: &mut [Finding]) {
 fn missing(survey: &Survey, disk: Option<&DiskFacts>, safe: SafeWhen) -> Option<String> {
     let runs = may_run(survey);
     let is_missing = match safe {
-        // Those that a person has to judge say it themselves.
+        // Advice that needs an administrator's judgment states its own condition.
         SafeWhen::Anytime | SafeWhen::JustChecked | SafeWhen::MadeSure => false,
         SafeWhen::GuestStopped => runs != Some(false),
         SafeWhen::ImageClosed => {

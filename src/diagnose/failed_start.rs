@@ -1,8 +1,8 @@
-//! The watch that a QEMU leaves when it exits during its start. Pure.
+//! Recognizes the stale watch that QEMU leaves when it exits during startup. Pure.
 //!
-//! Its client was never recorded, so there is no proof that it is dead, only strong evidence. That
-//! is enough to let the next start go on, as it would without this tool. The watch stays among the
-//! image's watchers, so it still forbids every change.
+//! Its client was never recorded, so there is strong evidence that it is dead, but no proof. That
+//! is enough to allow the next start, as would happen without this tool. The watch still counts as
+//! a watcher, so it forbids every change.
 
 use crate::journal::last_start::{EarlierWatch, StartNote};
 use crate::observe::pve::guest::Access;
@@ -13,12 +13,12 @@ use crate::sys::reading::Reading;
 use std::ops::Range;
 use std::time::Duration;
 
-/// Where a process can have memory. Any other cookie is a kernel's, or a counter, and it means
-/// nothing that no process has it.
+/// The range of user-space addresses. A cookie outside it comes from a kernel or a counter, so
+/// finding no process for it proves nothing.
 const USER_SPACE: Range<u64> = 1 << 22..1 << 56;
 
-/// How long ago the start failed that has left this watch; `None` if there is any doubt that one
-/// did.
+/// Returns the time since the failed start that left this watch, or `None` if its origin is in any
+/// doubt.
 pub fn left_by_failed_start(
     survey: &Survey,
     disk: &DiskFacts,
@@ -28,7 +28,7 @@ pub fn left_by_failed_start(
     now.checked_sub(left_at(survey, disk, watch)?)
 }
 
-/// The same as a time since the boot.
+/// Returns when that start failed, as time since boot.
 fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duration> {
     let (node, facts) = (&survey.node, disk.facts()?);
     let start = node.client_evidence.failed_start.as_ref()?;
@@ -49,7 +49,7 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
     let before = start.note.images.get(&image_key(survey, disk)?)?;
     let earlier = |watch: &Watcher| before.iter().find(|earlier| earlier.watcher == *watch);
     let failed_at = match earlier(watch) {
-        // Two starts in a row have failed. The first one's watch gets no more time by that.
+        // Two starts in a row failed. The second does not extend the first watch's timeout.
         Some(earlier) => earlier.left_at?,
         None => {
             // QEMU opens an image once, so one of two new watches is another client's.
@@ -67,7 +67,7 @@ fn image_key(survey: &Survey, disk: &DiskFacts) -> Option<String> {
     Some(format!("{}/{}/{}", image.fsid, image.pool, image.id?))
 }
 
-/// What to note of a start that is let through `at` a time since the boot.
+/// Returns the record of a start that is allowed at `at`, measured since boot.
 pub fn start_note(survey: &Survey, at: Duration) -> StartNote {
     let of_disk = |disk: &DiskFacts| {
         let earlier = |watcher: &Watcher| EarlierWatch {

@@ -1,4 +1,4 @@
-//! Features: what the kernel cannot map, what PVE wants, what is flagged invalid.
+//! Findings about image features: unsupported by the kernel, missing, or due to be reset.
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
@@ -44,7 +44,8 @@ fn unsupported(image: &ImageCase) -> Option<Finding> {
     })
 }
 
-/// Takes features off with all that need them. A mirror's journal is left to an administrator.
+/// Disables features along with those that depend on them. Journaling on a mirrored image is left
+/// to an administrator.
 fn disable(image: &ImageCase, finding: Finding, features: Features) -> Finding {
     let features = features.with_dependents() & image.facts.features;
     let change = Change::DisableFeatures { features };
@@ -80,14 +81,14 @@ fn journaling(image: &ImageCase) -> Option<Finding> {
     }
 }
 
-/// Features that a krbd disk should have, and those that an earlier run has taken off any disk. The
-/// object map is rebuilt, which PVE never does.
+/// Enables features that a krbd disk should have, and those that an earlier run disabled on any
+/// disk. Also rebuilds the object map, which Proxmox VE never does.
 fn missing(image: &ImageCase) -> Option<Finding> {
     // Format 1 has no features, and `rbd` refuses to give it any (22).
     if image.facts.format == 1 {
         return None;
     }
-    // `reset` puts back what this run has taken off.
+    // `reset` re-enables the features that this run disabled.
     let taken_off = image.disk.taken_off.as_ref().filter(|_| image.reset_so_far().0.is_none());
     let to_come_back = taken_off.map_or(Features::NONE, |off| off.features & can_come_back(image));
     let supported = image.kernel().supported.known().copied().filter(|_| image.by_kernel());
@@ -109,8 +110,8 @@ fn missing(image: &ImageCase) -> Option<Finding> {
     Some(image.fix(finding, image.settings.change.features, changes))
 }
 
-/// Takes off once all features that can come back, and puts them back. Journaled images keep
-/// theirs: the journal needs exclusive-lock.
+/// Disables and re-enables, once, all features that can be re-enabled. Journaled images are
+/// skipped, because journaling needs exclusive-lock.
 fn reset(image: &ImageCase) -> Option<Finding> {
     if image.facts.features.contains(Features::JOURNALING) || !image.is_reset() {
         return None;
@@ -131,7 +132,8 @@ fn reset(image: &ImageCase) -> Option<Finding> {
     Some(image.fix(finding, image.settings.change.features, changes))
 }
 
-/// The features that a reset puts back: those that this kernel can map. Others go for good.
+/// Returns the features that a reset re-enables: those this kernel can map. The others stay
+/// disabled.
 fn can_come_back(image: &ImageCase) -> Features {
     let all = Features::EXCLUSIVE_LOCK | Features::MAPS;
     let supported = image.kernel().supported.known().filter(|_| image.by_kernel());

@@ -1,4 +1,4 @@
-//! A finding: what is wrong, where, how grave, and what fixes it.
+//! The `Finding` type: what is wrong, where, how severe it is, and its remedy.
 
 use crate::rbd::action::Action;
 use crate::rbd::findings::guard::rechecked;
@@ -13,27 +13,27 @@ pub struct Remedy {
     pub kind: RemedyKind,
     /// What is to be done, in one sentence. It begins with the condition, if there is one.
     pub text: String,
-    /// The row of the tables that the text is from; tests go by it.
+    /// The name of the table row that the text comes from. Tests match on it.
     #[serde(skip)]
     pub row: &'static str,
-    /// When the text and the commands do no harm.
+    /// When it is safe to follow the text and run the commands.
     #[serde(skip)]
     pub safe: SafeWhen,
-    /// What has to be true first and is not, or is not known to be.
+    /// A precondition that is not met, or not known to be met.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,
     /// Commands that do it, ready to paste.
     pub commands: Vec<String>,
-    /// Why `repair` does not do what it otherwise would.
+    /// Why `repair` skips a fix that it would normally make.
     #[serde(rename = "withheld", skip_serializing_if = "Option::is_none")]
     pub unrepaired: Option<String>,
-    /// What stands against it passes by itself: a missing quorum, or a reading that failed.
+    /// Whether the obstacle is temporary, such as a lost quorum or a failed read.
     #[serde(skip)]
     pub unrepaired_for_now: bool,
-    /// It is a safety rule that forbids it.
+    /// Whether a safety rule forbids the repair.
     #[serde(skip)]
     pub refused: bool,
-    /// The changes that `plan` may take up; only of automatic remedies.
+    /// The changes that `plan` may schedule. Only automatic remedies have any.
     #[serde(skip)]
     pub actions: Vec<Action>,
 }
@@ -41,9 +41,9 @@ pub struct Remedy {
 /// One thing that is not as it should be, or worth knowing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// What was found; the documents and `ignore:` know it by this.
+    /// The finding code, as used in the manual and in `ignore:`.
     pub code: Code,
-    /// How grave it is here, which may differ from the code's own.
+    /// The severity in this case, which may differ from the code's default.
     pub severity: Severity,
     /// The disk's config key, if it is about one.
     pub disk: Option<String>,
@@ -54,20 +54,21 @@ pub struct Finding {
     pub storages: Vec<String>,
     /// What it means, in one sentence.
     pub summary: String,
-    /// What was seen that it rests on; `seen:` in the report.
+    /// The evidence, shown as `seen:` in the report.
     pub detail: String,
-    /// What fixes it, and who does that.
+    /// How to fix it.
     pub remedy: Remedy,
     /// The settings or `start --ignore` say that this shall not stop the guest.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignored: bool,
-    /// It is only `start --ignore` that says so.
+    /// Whether only `start --ignore` ignores it, not the settings.
     #[serde(skip)]
     pub ignored_once: bool,
 }
 
 impl Remedy {
-    /// Completes the advice to run `repair`, so that it can be pasted. The tables know no guest.
+    /// Adds the VMID to advice to run `repair`, so that it can be pasted. The text tables have no
+    /// VMID.
     pub fn name_guest(&mut self, vmid: u32) {
         for text in std::iter::once(&mut self.text).chain(&mut self.unrepaired) {
             *text =
@@ -118,12 +119,12 @@ impl Finding {
         }
     }
 
-    /// A variant of a finding: the code's own finding with what its row says otherwise.
+    /// Creates the default finding for a variant's code, with the overrides from the variant's row.
     pub fn of(variant: Variant, detail: impl Into<String>) -> Self {
         Self::new(variant.row().code, detail).told_as(variant)
     }
 
-    /// The same finding in the words of a variant, with what was seen and the commands so far.
+    /// Applies a variant's wording, keeping the detail and the commands added so far.
     pub fn told_as(mut self, variant: Variant) -> Self {
         let row = variant.row();
         let (summary, remedy) = variant.texts();
@@ -137,8 +138,7 @@ impl Finding {
         self
     }
 
-    /// The same finding in a case that is more or less grave than usual. The code's row has to list
-    /// that severity.
+    /// Overrides the default severity. The code's row must list the new one.
     pub fn severity(mut self, severity: Severity) -> Self {
         debug_assert!(
             severity == self.code.severity() || self.code.other_severities().contains(&severity),
@@ -149,19 +149,19 @@ impl Finding {
         self
     }
 
-    /// With further commands that do no harm whenever they are run, in any order.
+    /// Adds commands that are safe to run at any time and in any order.
     pub fn commands(mut self, commands: impl IntoIterator<Item = String>) -> Self {
         self.remedy.commands.extend(commands);
         self
     }
 
-    /// With steps that change something, as one line that runs them only while `check` of the guest
-    /// still advises them.
+    /// Adds steps that change something, as one command line that runs them only if `check` still
+    /// advises them for this guest.
     pub fn steps(self, vmid: u32, steps: impl IntoIterator<Item = String>) -> Self {
         self.commands([rechecked(&format!("check {vmid}"), steps)])
     }
 
-    /// With advice that several findings share, in place of the code's own remedy.
+    /// Replaces the code's remedy with advice that several findings share.
     pub fn advised(mut self, advice: &Advice) -> Self {
         self.remedy.text = advice.text();
         self.remedy.row = advice.row().name;
@@ -169,20 +169,20 @@ impl Finding {
         self
     }
 
-    /// Without anything to do.
+    /// Marks the finding as needing no action.
     pub fn needs_nothing(mut self) -> Self {
         self.remedy.kind = RemedyKind::None;
         self.remedy.text.clear();
         self
     }
 
-    /// With another kind of remedy and the same text.
+    /// Changes the kind of remedy and keeps its text.
     pub fn fixed_by(mut self, kind: RemedyKind) -> Self {
         self.remedy.kind = kind;
         self
     }
 
-    /// With the reason why `repair` does not fix it.
+    /// Records why `repair` does not fix it.
     pub fn unrepaired(mut self, why: impl Into<String>) -> Self {
         self.remedy.unrepaired = Some(why.into());
         self

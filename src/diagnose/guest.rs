@@ -25,7 +25,7 @@ pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     findings.extend(detached(&survey.guest));
     findings.extend(state(survey, policy));
     findings.extend(shared(survey));
-    // The refusal of a storage behind a byte order mark says what its note does.
+    // For a storage hidden by a byte order mark, the refusal already says what the note would.
     let is_told = |note: &&Note| {
         note.storage.as_ref().is_some_and(|id| survey.guest.storages_behind_mark.contains(id))
     };
@@ -69,7 +69,8 @@ fn without_base_snapshot(disk: &DiskFacts) -> Option<Finding> {
     Some(Finding { disk: Some(disk.disk.key.clone()), image: Some(spec.to_string()), ..finding })
 }
 
-/// A volume on a storage that Proxmox VE skips for a byte order mark; `None` for any other.
+/// Reports a volume whose storage Proxmox VE skips because of a byte order mark. Returns `None`
+/// otherwise.
 fn behind_mark(guest: &Guest, option: &str, volid: &str) -> Option<Finding> {
     let (storage, _) = volid.split_once(':')?;
     let storage = guest.storages_behind_mark.get(storage)?.clone();
@@ -111,14 +112,15 @@ fn refusal(guest: &Guest, refusal: &Refusal) -> Finding {
     }
 }
 
-/// After a clone by a tool that expects another disk, or a detach that nobody has ended.
+/// Reports detached disks, as left by a cloning tool that expects a different disk, or by an
+/// unfinished detach.
 fn detached(guest: &Guest) -> Option<Finding> {
     let [first, ..] = guest.detached.as_slice() else { return None };
     let finding =
         Finding::new(Code::DiskDetached, format!("unused: {}", guest.detached.join(", ")));
     let set = Command::new("qm").args(["set", &guest.vmid.to_string(), "--scsi0", first]);
     let boot = format!("qm set {} --boot order=scsi0", guest.vmid);
-    // Which of several disks the system is on, only a person knows.
+    // Only an administrator knows which of several disks is the boot disk.
     let is_alone = guest.detached.len() == 1;
     Some(if is_alone { finding.steps(guest.vmid, [set.display(), boot]) } else { finding })
 }
@@ -126,11 +128,12 @@ fn detached(guest: &Guest) -> Option<Finding> {
 /// What keeps Proxmox VE from starting the guest, or this tool from changing its images.
 fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let (guest, node) = (&survey.guest, &survey.node);
-    // Proxmox VE's own checks are still to come; they are over when it calls the hook.
+    // Whether Proxmox VE has yet to run its own checks. They are done by the time it calls the
+    // hook.
     let to_come = policy.occasion.foresees_pve() && !guest.template;
     let to_start = to_come && guest.node == node.name && node.running == Reading::Known(false);
-    // What all nodes read in /etc/pve counts wherever the guest would start. Once Proxmox VE's
-    // checks are over, it stops no start.
+    // Cluster-wide state in /etc/pve applies on whichever node the guest starts. It no longer
+    // blocks a start once Proxmox VE's checks are done.
     let runs = if to_come { may_run(survey) } else { Some(true) };
     let mut findings = Vec::new();
     if guest.node != node.name {
@@ -186,8 +189,8 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     findings
 }
 
-/// The guest's node cannot start it. Its config may only be moved if the guest is surely down: two
-/// nodes would run it.
+/// Reports that the guest's node cannot start it. The config may be moved only if the guest is
+/// certainly down, or it would run on two nodes.
 fn owner_away(survey: &Survey, why: OwnerAway) -> Finding {
     let Guest { vmid, node: owner, kind, .. } = &survey.guest;
     let (state, certain) = match why {
@@ -209,7 +212,7 @@ fn owner_away(survey: &Survey, why: OwnerAway) -> Finding {
         let detail = format!("{detail}{}", unread.unwrap_or_else(may_run));
         return Finding::of(Variant::OwnerAwayPerhapsRunning { owner, state }, detail);
     }
-    // A node that was renamed still has them: it is this one.
+    // A renamed node still has the local disks, because it is this node.
     if why == OwnerAway::Offline && !survey.node.left_behind.is_empty() {
         let disks = survey.node.left_behind.join(", ");
         return Finding::of(Variant::OwnerAwayWithDisks { owner, state, disks }, detail);
@@ -231,8 +234,8 @@ fn unread_users(survey: &Survey) -> Option<&Failure> {
     survey.disks.iter().find_map(failure)
 }
 
-/// Whether the guest runs; `None` if that is not known. Of another node's guest its disks tell:
-/// while it runs, QEMU or the kernel watches the image of each that it can write to.
+/// Whether the guest is running, or `None` if unknown. For another node's guest this is inferred
+/// from the disks: while it runs, QEMU or the kernel watches every writable image.
 pub(super) fn may_run(survey: &Survey) -> Option<bool> {
     if survey.guest.node == survey.node.name {
         return survey.node.running.known().copied();

@@ -1,16 +1,16 @@
-//! Whether others may have written to an image since its guest last did. The only rule for that:
-//! what resumes a paused guest follows it, and what advises to. Pure.
+//! Decides whether another client may have written to an image since its guest last did. Both
+//! resuming a paused guest and advising to do so follow this rule. Pure.
 //!
-//! The image's exclusive lock shows it. A client needs the lock to write, and keeps it until
-//! another client asks for it. That one closes the image with an empty lock. So an empty lock is no
-//! proof that nobody has written.
+//! The evidence is the exclusive lock. A client needs it to write, and keeps it until another
+//! client requests it. That client releases the lock when it closes the image, so an unlocked image
+//! does not prove that there were no other writes.
 
 use crate::observe::ceph::image::ImageFacts;
 use crate::rbd::features::Features;
 use crate::rbd::lock::Locker;
 use crate::sys::reading::Reading;
 
-/// Why a guest may not rely on what it remembers of a disk.
+/// Why a guest cannot trust its cached view of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriterDoubt {
     /// Another client has owned the lock since.
@@ -38,9 +38,9 @@ impl WriterDoubt {
     }
 }
 
-/// `had_lock`: whether the guest's client has owned the lock since QEMU began, `None` where that is
-/// not known. krbd takes the lock when it maps an image, librbd with the first write. `is_own`
-/// knows the guest's clients, living and dead.
+/// `had_lock` is whether the guest's client has held the lock since QEMU started, or `None` if
+/// unknown. krbd takes the lock when it maps an image, librbd on the first write. `is_own`
+/// recognizes the guest's clients, alive or dead.
 ///
 /// # Errors
 /// Why others may have written.

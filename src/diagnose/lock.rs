@@ -1,4 +1,4 @@
-//! Findings about the image's users, and about the owner of its lock.
+//! Findings about an image's watchers and locks: in use elsewhere, stale lock, manual lock.
 
 use crate::diagnose::advice;
 use crate::diagnose::finding::{Finding, RemedyKind};
@@ -35,7 +35,7 @@ pub fn findings(image: &ImageCase) -> Vec<Finding> {
 }
 
 fn in_use(image: &ImageCase) -> Option<Finding> {
-    // `image-non-primary` reports a copy, which only rbd-mirror writes to.
+    // A non-primary image is reported as `image-non-primary`. Only rbd-mirror writes to it.
     if is_to_be_open(image.survey) || image.is_copy() {
         return None;
     }
@@ -74,7 +74,8 @@ fn in_use(image: &ImageCase) -> Option<Finding> {
     }
 }
 
-/// The watches of the guest's own QEMU that has exited. One that owns the lock is reported with it.
+/// Reports stale watches left by the guest's exited QEMU. A watcher that owns the lock is reported
+/// with the lock instead.
 fn left_watches(image: &ImageCase) -> Option<Finding> {
     if is_to_be_open(image.survey) {
         return None;
@@ -120,8 +121,9 @@ fn by_lock(image: &ImageCase, clients: &[&Watcher], advice: String) -> Variant {
     }
 }
 
-/// How to stop the clients. Commands are pasted, so none of them fences a client that may live, and
-/// only a process that surely has the image open is to be ended.
+/// Returns advice on finding and stopping the clients. Commands get pasted, so none of them fences
+/// a client that may be alive, and ending a process is advised only if it certainly has the image
+/// open.
 fn found_and_stopped(image: &ImageCase, others: &[&Watcher]) -> String {
     let place = |watcher: &&Watcher| image.survey.node.whereabouts.get(&watcher.address);
     let is_lost = |watcher: &&Watcher| matches!(place(watcher), Some(ClientPlace::Lost { .. }));
@@ -180,7 +182,8 @@ fn client(image: &ImageCase, watcher: &Watcher) -> String {
     format!("client.{} at {}{node}{lock}", watcher.client, watcher.address)
 }
 
-/// A lock set by hand stops each client that needs the exclusive lock, as every krbd disk does.
+/// A lock set by hand blocks every client that needs the exclusive lock, which includes all krbd
+/// disks.
 fn external(image: &ImageCase, locker: &Locker) -> Finding {
     let needs_lock = image.by_kernel() || image.facts.features.contains(Features::EXCLUSIVE_LOCK);
     let detail = format!("{} at {}, id \"{}\"", locker.client, locker.address, locker.cookie);
@@ -192,14 +195,14 @@ fn external(image: &ImageCase, locker: &Locker) -> Finding {
 
 fn stale(image: &ImageCase) -> Option<Finding> {
     let owner = unwatching(image.disk)?;
-    // The lock of a running guest's own dead client proves that nobody else has written:
-    // `disk-dead` has it.
+    // A lock held by a running guest's dead client proves that no other client has written.
+    // `disk-dead` reports that case.
     if image.survey.node.running == Reading::Known(true)
         && fenced_owner(image.survey, image.disk).is_some()
     {
         return None;
     }
-    // A lock of this node's kernel goes with its device, which has a finding of its own.
+    // A lock held by this node's kernel is released with its device, which has its own finding.
     let mapped = image.mapped.known().into_iter().flatten();
     let with_device =
         mapped.into_iter().any(|mapping| same_client(&mapping.client_address, &owner.address));
@@ -231,7 +234,8 @@ fn stale(image: &ImageCase) -> Option<Finding> {
     }
     let facts = image.survey.cluster_facts(image.disk);
     if facts.is_some_and(|facts| matches!(facts.blocklist_expire_seconds, Reading::Known(1..))) {
-        // librbd cannot break it. krbd sends no time with the entry, and breaks it as it maps.
+        // librbd cannot break the lock. krbd sends no expiry time with the blocklist entry, so it
+        // can break the lock when it maps the image.
         return Some(match image.by_kernel() {
             true => finding.told_as(Variant::LockBrokenByKernel),
             false => finding.unrepaired(
@@ -252,7 +256,7 @@ fn what_it_does(owner: &Locker, life: Option<&Life>) -> Variant {
             Variant::LockAfterSecondLook { seconds: seconds.to_string(), owner }
         }
         Some(_) => Variant::LockOfDeadOwner { owner },
-        // Nobody has looked for it: the guest runs, or is another node's.
+        // The owner was not checked, because the guest is running or belongs to another node.
         None => Variant::LockOwnerPerhapsAlive,
     }
 }

@@ -1,4 +1,5 @@
-//! Why `rbd map` failed, by its exit code (an errno) and the kernel's log. PVE tells neither.
+//! Explains a failed `rbd map` from its exit code (an errno) and the kernel log. Proxmox VE shows
+//! neither.
 
 use crate::diagnose::advice;
 use crate::diagnose::finding::{Finding, RemedyKind};
@@ -62,8 +63,8 @@ pub fn finding(image: &ImageCase, next: &Change) -> Option<Finding> {
     })
 }
 
-/// What `rbd` itself says of a map that failed, before or instead of the kernel (Ceph
-/// `src/krbd.cc`), and the cause that it means.
+/// Messages that `rbd map` itself prints, without involving the kernel (Ceph `src/krbd.cc`), and
+/// the cause of each.
 const WORDS: [(&str, Code); 8] = [
     ("failed to add secret", Code::KernelKeyringRefused),
     ("failed to add ceph secret key", Code::KernelKeyringRefused),
@@ -77,11 +78,12 @@ const WORDS: [(&str, Code); 8] = [
     ("unrecognized option", Code::CommandUnknown),
 ];
 
-/// What `rbd map` ends with where the kernel does not know the key's type: 22 (EINVAL), or 524
-/// (ENOTSUPP), of which the exit status has the lowest eight bits.
+/// The exit codes of `rbd map` when the kernel does not know the key type: 22 (EINVAL), or 524
+/// (ENOTSUPP) truncated to eight bits, which reads as ENOMEM.
 const KEY_TYPE: [Errno; 2] = [Errno::EINVAL, Errno::ENOMEM];
 
-/// The cause by the last known line of `rbd`. `new_key`: the storage's key is of type aes256k.
+/// Returns the cause according to the last recognized line from `rbd`. `new_key` is true for an
+/// aes256k key.
 fn by_rbd(said: &str, errno: Option<Errno>, new_key: bool) -> Option<Code> {
     let known = |line: &str| WORDS.iter().find(|(words, _)| line.contains(words));
     let (_, code) = said.split('|').rev().find_map(known)?;
@@ -102,7 +104,7 @@ fn try_again(image: &ImageCase, finding: Finding, next: &Change) -> Finding {
     if tried.remedy.kind == RemedyKind::Automatic { tried } else { finding }
 }
 
-/// Whether a map failed since the kernel client is dead, whatever sysfs and the blocklist say.
+/// Whether a map failed because the kernel client is dead, regardless of sysfs and the blocklist.
 pub fn client_is_dead(image: &ImageCase) -> bool {
     let failure = last_failure(image).and_then(ActionReport::failure);
     failure.is_some_and(|(errno, _)| errno == Some(Errno::ESHUTDOWN as i32))
@@ -114,12 +116,13 @@ fn last_failure<'a>(image: &ImageCase<'a>) -> Option<&'a ActionReport> {
     maps.rev().find(|report| matches!(report.result, ActionResult::Failed { .. }))
 }
 
-/// Whether a line may be about this map: a map that ends with another errno has other lines.
+/// Whether a kernel message can belong to this map, judging by the errno that it implies.
 fn fits(message: &KernelMessage, errno: Option<Errno>) -> bool {
     message.map_errno().is_none_or(|expected| errno.is_none_or(|errno| errno as i32 == expected))
 }
 
-/// The cause by the kernel's words, else by `rbd`'s, else by the errno (`drivers/block/rbd.c`).
+/// Determines the cause from the kernel log, else from the output of `rbd`, else from the errno
+/// (`drivers/block/rbd.c`).
 fn cause(errno: Option<Errno>, said: &[KernelMessage], by_rbd: Option<Code>) -> Code {
     use KernelMessage as M;
     let told =
@@ -185,7 +188,7 @@ fn advice_on(image: &ImageCase, errno: Option<Errno>) -> String {
     Advice::IfNotThat { advice: advice.text(), otherwise: report }.text()
 }
 
-/// What was read before the map and is not the cause.
+/// Lists the causes that the checks before the map ruled out.
 fn ruled_out(image: &ImageCase) -> String {
     let ImageFacts { features, lock, watchers, .. } = image.facts;
     let cluster = image.survey.cluster_facts(image.disk);

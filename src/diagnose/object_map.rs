@@ -1,9 +1,9 @@
-//! Object maps: flagged invalid, or valid and yet without what a guest has written.
+//! Findings about object maps that are flagged invalid, or are valid but miss a guest's writes.
 //!
-//! krbd uses the features that an image had when it was mapped. If somebody gives an image an
-//! object map while a guest has it mapped, and rebuilds that map, then the map is valid, and krbd
-//! never adds to it what the guest writes from then on. A client that trusts the map later reads
-//! zeros there: the guest after its next start, and every backup, clone and export.
+//! krbd uses the features that an image had when it was mapped. If object-map is enabled and
+//! rebuilt while a guest has the image mapped, the map is valid, but krbd never records later
+//! writes in it. Any client that trusts the map then reads zeros there: the guest after its next
+//! start, and every backup, clone and export.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::image::ImageCase;
@@ -68,9 +68,9 @@ fn is_used_elsewhere(image: &ImageCase) -> bool {
     client.node != image.survey.node.name && watchers.any(|watcher| client.is(watcher))
 }
 
-/// The command that keeps what a running guest writes from here on. krbd fails every write if the
-/// image loses an object map that the device uses, so the command first makes sure that it is still
-/// the same device.
+/// Returns the command that disables the object map, which protects a running guest's writes. krbd
+/// fails every write if the image loses an object map that the device uses, so the command first
+/// verifies that it is still the same device.
 fn switch_map_off(image: &ImageCase, device: &Mapping) -> String {
     let change = Change::DisableFeatures { features: Features::MAPS & image.facts.features };
     let target = image.target_by_hand();
@@ -100,7 +100,7 @@ fn repaired_before_start(image: &ImageCase, finding: Finding, is_mapped: bool) -
     Some(if is_written_anew { finding.severity(Severity::Warning) } else { finding })
 }
 
-/// Whether the image has an object map to which a device does not add what is written through it.
+/// Whether writes through this device bypass the image's object map.
 pub fn writes_past_map(facts: &ImageFacts, mapping: &Mapping) -> bool {
     let without = |features: Features| !features.contains(Features::OBJECT_MAP);
     facts.features.contains(Features::OBJECT_MAP)
@@ -113,8 +113,8 @@ fn earlier_client(facts: &ImageFacts) -> Option<&GuestClient> {
     facts.marks()?.client_of(&facts.id).filter(|client| client.keeps_no_object_map())
 }
 
-/// What this run still has to do so that nothing trusts the incomplete map: rebuild it, and those
-/// of the snapshots. Where that has failed, the image does without.
+/// Returns the remaining changes for an incomplete object map: rebuilding it and those of the
+/// snapshots, or disabling the feature if a rebuild has failed.
 fn repairs_left(image: &ImageCase) -> Vec<Change> {
     let gave_up = |change: &Change| image.gave_up(&image.action(change.clone())).is_some();
     let mut rebuilds = rebuilds(image, |_| true);
@@ -134,8 +134,8 @@ fn is_done(survey: &Survey, action: &Action) -> bool {
     survey.history.iter().any(same)
 }
 
-/// Whether a change that is being made leaves nothing in use that lacks what an earlier client has
-/// written.
+/// Whether this change completes the repair, so that no object map in use misses an earlier
+/// client's writes.
 pub fn is_last_repair(image: &ImageCase, change: &Change) -> bool {
     match change {
         Change::DisableFeatures { features } => features.contains(Features::OBJECT_MAP),
@@ -178,7 +178,8 @@ fn can_be_named(snapshot: &str) -> bool {
     !snapshot.is_empty() && !snapshot.contains(['/', '@', char::REPLACEMENT_CHARACTER])
 }
 
-/// Rebuilds of the object maps whose flags fit: of the image and of snapshots that `rbd` can name.
+/// Returns rebuilds for the object maps whose flags match `fits`: the image's, and those of
+/// snapshots that `rbd` can name.
 pub fn rebuilds(image: &ImageCase, fits: impl Fn(&Reading<Flags>) -> bool) -> Vec<Change> {
     let head = fits(&image.facts.flags).then_some(None);
     let snapshots = image.facts.snapshots.known().into_iter().flatten();

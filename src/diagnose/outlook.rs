@@ -1,7 +1,7 @@
-//! Whether findings stop a start, what of that passes by itself, and what to do next. Pure.
+//! The start verdict: whether findings block a start, which of them are transient, and what to do
+//! next. Pure.
 //!
-//! The only place that answers these questions, for the hook, `start`, `repair`, `check`, a
-//! rehearsal and the report.
+//! The hook, `start`, `repair`, `check`, `rehearse` and the report all get these answers from here.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::mapping::has_old_process;
@@ -51,7 +51,7 @@ impl Verdict {
     }
 }
 
-/// What a start waits for, since it passes by itself. `flow/deadlines.rs` says for how long.
+/// The transient condition that a start waits out. `flow/deadlines.rs` sets the time limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitReason {
     /// A process that has a disk open for a moment.
@@ -60,7 +60,7 @@ pub enum WaitReason {
     OldProcess,
     /// Ceph forgets a client that crashed within half a minute.
     Watcher,
-    /// The node may have quorum again in a moment, and a reading may succeed that a repair needs.
+    /// Quorum may return shortly, or a read that a repair depends on may succeed.
     Repair,
     /// A cluster or an image that does not answer may answer later, and a full pool may get room.
     Answer,
@@ -83,18 +83,18 @@ impl std::fmt::Display for WaitReason {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextStep {
-    /// `repair` fixes all that stops the start.
+    /// `repair` fixes everything that blocks the start.
     Repair,
     /// `repair` fixes some of it; the rest needs an administrator.
     RepairAndMore,
     /// An administrator has to fix it.
     Administrator,
-    /// A reading failed, and the guest starts all the same.
+    /// A read failed, but the guest starts anyway.
     Unknown,
 }
 
 impl Finding {
-    /// Whether the start is stopped as things are now.
+    /// Whether this finding currently blocks the start.
     pub fn stops(&self) -> bool {
         self.severity >= Severity::Blocker
     }
@@ -112,7 +112,7 @@ impl Finding {
         self.remedy.kind == RemedyKind::Wait
     }
 
-    /// Whether it stops the start only while a process has the device open, perhaps for a moment.
+    /// Whether it blocks the start only while a process has the device open, which may be brief.
     pub fn is_a_moment(&self) -> bool {
         matches!(self.code, Code::MappingBusy | Code::MappingOtherImage)
             && self.stops()
@@ -155,9 +155,9 @@ impl<'a> Outlook<'a> {
         }
     }
 
-    /// The exit code of the hook, which decides whether the guest starts. Unless the settings say
-    /// so, a failed reading stops no start, nor does a cluster that is not ready yet where a
-    /// program starts the guest ([`Self::awaits_cluster`]).
+    /// Returns the hook's exit code, which decides whether the guest starts. Unless the settings
+    /// say otherwise, a failed read never blocks a start, and a cluster that is not ready yet does
+    /// not block an automated one ([`Self::awaits_cluster`]).
     pub fn exit_of_hook(self, on_error: OnError, starter: Starter) -> Exit {
         match self.exit_by_reasons() {
             _ if on_error == OnError::Block => self.exit(),
@@ -168,8 +168,8 @@ impl<'a> Outlook<'a> {
         }
     }
 
-    /// The exit code of a start that is refused now; `None` if no reason stands against it. A
-    /// failed reading beside a reason does not outweigh it.
+    /// Returns the exit code for refusing the start now, or `None` if nothing blocks it. A blocking
+    /// finding takes precedence over a failed read.
     pub fn exit_by_reasons(self) -> Option<Exit> {
         let exit = if self.verdict() == Verdict::Refused { Exit::Refused } else { Exit::Stopped };
         self.stops().then_some(exit)
@@ -181,9 +181,9 @@ impl<'a> Outlook<'a> {
         Vec::from_iter(self.reasons().map(|it| format!("{}: {}", place(it), it.code))).join(", ")
     }
 
-    /// Whether the only reason against the start is a cluster that does not serve the disks yet.
-    /// Proxmox VE waits for it when it maps them, and nobody repeats a start that was refused at
-    /// boot or to the HA manager.
+    /// Whether the only blocker is a cluster that does not serve the disks yet. Proxmox VE waits
+    /// for the cluster when it maps them, whereas a refused start is not retried at boot or by the
+    /// HA manager.
     pub fn awaits_cluster(self) -> bool {
         let awaits = |reason: &Finding| reason.code.has(Trait::AwaitsCluster);
         self.stops() && self.0.iter().filter(|finding| finding.stops()).all(awaits)
@@ -194,13 +194,14 @@ impl<'a> Outlook<'a> {
         self.awaits_cluster() || self.wait_reason(survey) == Some(WaitReason::Answer)
     }
 
-    /// Whether the disks may be ready soon without anybody doing anything: Ceph does not serve them
-    /// yet, or has not dropped a client that died with the node. At boot, such a start is deferred.
+    /// Whether the disks may become ready without intervention: Ceph does not serve them yet, or
+    /// has not dropped a client that died with the node. At boot, such a start is deferred.
     pub fn may_be_ready_later(self, survey: &Survey) -> bool {
         self.awaits_disks(survey) || self.wait_reason(survey) == Some(WaitReason::Watcher)
     }
 
-    /// The reasons against the start; without those that `repair` can fix if it cannot fix all.
+    /// Returns the findings that block the start. If `repair` cannot fix them all, those that it
+    /// can fix are omitted.
     pub fn reasons(self) -> impl Iterator<Item = &'a Finding> {
         let for_good = self.stops_for_good();
         self.0.iter().filter(move |finding| finding.stops() && !(for_good && finding.is_repaired()))
@@ -224,8 +225,8 @@ impl<'a> Outlook<'a> {
         self.reasons().any(|reason| !reason.is_repaired() && !self.passes(reason))
     }
 
-    /// Whether a reason passes by itself. So does one that is left unrepaired on a disk with such
-    /// a reason, which most likely is why.
+    /// Whether a blocker is transient. That includes a repair withheld on a disk with another
+    /// transient blocker, which is most likely why it was withheld.
     fn passes(self, reason: &Finding) -> bool {
         let same_disk = |other: &Finding| reason.disk.is_some() && other.disk == reason.disk;
         let unrepaired = reason.remedy.unrepaired.is_some();
@@ -235,8 +236,9 @@ impl<'a> Outlook<'a> {
                     || self.reasons().any(|other| other.waits() && same_disk(other)))
     }
 
-    /// The codes that have to be ignored for the guest to start, with those that are ignored once
-    /// already. `None` if one of them would make the start fail all the same, or put data at risk.
+    /// Returns the codes that must be ignored for the guest to start, including those already given
+    /// to `start --ignore`. Returns `None` if one of them would make the start fail anyway, or put
+    /// data at risk.
     pub fn codes_to_ignore(self, on_error: OnError) -> Option<BTreeSet<Code>> {
         let is_unknown = |finding: &Finding| finding.severity == Severity::Unknown;
         let counts = |finding: &&Finding| !is_unknown(finding) || on_error == OnError::Block;
@@ -259,7 +261,7 @@ impl<'a> Outlook<'a> {
         self.reasons().any(is_manual)
     }
 
-    /// What Proxmox VE itself refuses the start for, whatever is repaired.
+    /// Returns the findings for which Proxmox VE itself refuses the start, regardless of repairs.
     pub fn refused_by_pve(self) -> impl Iterator<Item = &'a Finding> {
         self.0.iter().filter(|finding| finding.stops() && finding.code.has(Trait::ByProxmoxVe))
     }
@@ -268,7 +270,7 @@ impl<'a> Outlook<'a> {
     pub fn refusal(self, occasion: &Occasion) -> Vec<&'a Finding> {
         let is_fixed = |reason: &Finding| match reason.remedy.kind {
             RemedyKind::Automatic => true,
-            // At boot the start comes later than this.
+            // At boot, the start comes later, so there is time for this to clear.
             RemedyKind::Wait => matches!(occasion, Occasion::AtBoot { .. }),
             RemedyKind::Manual | RemedyKind::Hint | RemedyKind::None => {
                 self.is_unmapped_first(reason)
@@ -278,7 +280,7 @@ impl<'a> Outlook<'a> {
         self.0.iter().filter(|_| occasion.comes_before_a_start()).filter(refuses).collect()
     }
 
-    /// Whether it is left unrepaired while the disk is mapped, and the disk is to be unmapped.
+    /// Whether the repair is withheld while the disk is mapped, and an unmap is planned.
     fn is_unmapped_first(self, reason: &Finding) -> bool {
         let same_disk = |other: &&Finding| other.disk.is_some() && other.disk == reason.disk;
         let mut actions = self.0.iter().filter(same_disk).flat_map(|other| &other.remedy.actions);
@@ -309,7 +311,7 @@ impl<'a> Outlook<'a> {
     }
 
     fn first_wait_reason(self, survey: &Survey) -> WaitReason {
-        // A reading that failed does not tell whether the client is gone.
+        // After a failed read, it is not known whether the client is gone.
         let unread = |reason: &Finding| {
             let same_disk = |other: &&Finding| reason.disk.is_some() && other.disk == reason.disk;
             reason.waits()

@@ -1,4 +1,4 @@
-//! Whether the pools of the guest's images serve reads and writes.
+//! Pool availability: findings about a paused cluster, full pools and inactive placement groups.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::{activating, silent_osds};
@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 
 const WOULD_HANG: &str = "the pool is full: the change would wait for room";
 
-/// Somebody has paused the whole cluster, as before a planned power-off. It stays paused until
-/// somebody ends that.
+/// Reports a paused cluster, as before a planned power-off. It stays paused until an administrator
+/// unpauses it.
 pub(super) fn paused(facts: &ClusterFacts) -> Option<Finding> {
     let what = match facts.health.known()?.paused()? {
         Paused::All => "reads and writes are",
@@ -69,7 +69,7 @@ fn hanging_disks<'a>(
 ) -> Vec<&'a DiskFacts> {
     let opens = |disk: &&DiskFacts| {
         let read = disk.disk.role == Role::Cdrom || disk.disk.read_only;
-        // PVE maps nothing that is mapped.
+        // Proxmox VE does not map an image that is already mapped.
         let unmapped = survey.mapped(disk).known().is_some_and(Vec::is_empty);
         let in_full = storages.contains(&disk.disk.storage) && full.contains(&disk.disk.pool);
         in_full && !read && !disk.is_dropped() && unmapped
@@ -77,7 +77,7 @@ fn hanging_disks<'a>(
     survey.disks.iter().filter(opens).collect()
 }
 
-/// Nothing is changed where the change would hang.
+/// Withholds repairs that would hang on a full pool or a paused cluster.
 pub(super) fn keep_off_full_pools(findings: &mut [Finding], survey: &Survey) {
     let full = findings.iter().filter(|finding| finding.code == Code::ClusterFull);
     let storages: BTreeSet<String> = full.flat_map(|finding| finding.storages.clone()).collect();
@@ -96,8 +96,8 @@ pub(super) fn keep_off_full_pools(findings: &mut [Finding], survey: &Survey) {
     }
 }
 
-/// Pools of these storages with inactive placement groups. Reads and writes of the data in them
-/// hang. Only if an image of the guest's does not answer either does the start hang.
+/// Reports pools of these storages with inactive placement groups. I/O to those groups hangs, but
+/// the start hangs only if one of the guest's images does not answer either.
 pub(super) fn inactive(
     survey: &Survey,
     facts: &ClusterFacts,

@@ -1,4 +1,4 @@
-//! This node's kernel clients, and which of them a disk's map would take.
+//! This node's krbd clients, and which of them a new map of a disk would share.
 
 use crate::observe::ceph::image::ImageReading;
 use crate::observe::kernel::Mapping;
@@ -9,16 +9,16 @@ use crate::rbd::blocklist::BlocklistEntry;
 use crate::sys::reading::{Failure, Reading};
 use std::collections::BTreeMap;
 
-/// One kernel client of this node, by what is mapped through it.
+/// A kernel client on this node, with its mappings.
 pub struct KernelClientUse<'a> {
     /// Its address, `10.0.0.1:0/492268007`.
     pub address: &'a str,
     pub fsid: &'a str,
     /// What is mapped through it; at least one.
     pub mappings: Vec<&'a Mapping>,
-    /// The entry of the blocklist that holds it: it is dead.
+    /// The blocklist entry that matches it, if it is dead.
     pub entry: Option<&'a BlocklistEntry>,
-    /// What the kernel knows it by.
+    /// The options that the kernel compares when it decides whether to share a client.
     pub identity: ClientIdentity,
 }
 
@@ -32,7 +32,7 @@ pub fn clients(survey: &Survey) -> Vec<KernelClientUse<'_>> {
         survey.dead_mappings().map(|(mapping, entry)| (mapping.id, entry)).collect();
     let clients = found.into_iter().filter_map(|((address, fsid), mappings)| {
         let entry = mappings.iter().find_map(|mapping| dead.get(&mapping.id).copied());
-        // All of them tell the same client; one whose options could not be read tells less.
+        // All mappings describe the same client. Prefer one whose options could be read.
         let identities = mappings.iter().map(|mapping| ClientIdentity::of_mapping(mapping));
         let identity = identities.min_by_key(ClientIdentity::doubts)?;
         Some(KernelClientUse { address, fsid, mappings, entry, identity })
@@ -41,13 +41,14 @@ pub fn clients(survey: &Survey) -> Vec<KernelClientUse<'_>> {
 }
 
 impl KernelClientUse<'_> {
-    /// In words: `client at 10.0.0.1:0/5`, where there is another that maps share also by what it
-    /// was mapped with: `client with rxbounce at 10.0.0.1:0/6`.
+    /// Describes the client: `client at 10.0.0.1:0/5`. Map options are included where they
+    /// distinguish it: `client with rxbounce at 10.0.0.1:0/6`.
     pub fn told(&self, all: &[Self]) -> String {
         format!("client{} at {}", self.with(all), self.address)
     }
 
-    /// The words of [`Self::told`] that tell it from others: ` with rxbounce`, or none.
+    /// Returns the part of [`Self::told`] that distinguishes this client: ` with rxbounce`, or
+    /// nothing.
     pub fn with(&self, all: &[Self]) -> String {
         let shared = |other: &&Self| other.fsid == self.fsid && !other.identity.is_private();
         let mut others =
@@ -65,7 +66,7 @@ impl KernelClientUse<'_> {
     }
 }
 
-/// Whether a map as PVE makes it would take the client. `all` are this node's clients.
+/// Whether a map by Proxmox VE would share this client. `all` lists this node's clients.
 pub fn takes(
     survey: &Survey,
     disk: &DiskFacts,
@@ -79,7 +80,8 @@ pub fn takes(
     if sharing != Sharing::Yes {
         return sharing;
     }
-    // The kernel takes the one of two that has the key; which, it does not show.
+    // Of two similar clients, the kernel shares the one with the same key, but does not show which
+    // that is.
     let twin = all.iter().find(|other| {
         (other.address, other.fsid) != (client.address, client.fsid)
             && wanted.takes(&other.identity) == Sharing::Yes

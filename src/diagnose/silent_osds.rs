@@ -1,5 +1,5 @@
-//! Why an image does not open although the cluster's monitors answer: by where its header is, and
-//! by the OSDs that are down or say nothing.
+//! Explains why an image does not open although the monitors answer, from the placement of its
+//! header object and the OSDs that are down or unresponsive.
 
 use crate::diagnose::activating;
 use crate::diagnose::finding::{Finding, RemedyKind};
@@ -93,8 +93,8 @@ fn listed_osds(osds: &[String]) -> String {
     if osds.is_empty() { "no OSD".to_owned() } else { osds.join(", ") }
 }
 
-/// Why this image does not answer; `None` if its pool's placement groups explain that. `failure`:
-/// what came of opening it.
+/// Explains why this image does not answer, or returns `None` if its pool's placement groups
+/// already do. `failure` is the error from opening it.
 pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) -> Option<Finding> {
     let placement = facts.header_placements.iter().find(|placement| placement.image == *image);
     let osds = facts.osds.as_ref().and_then(Reading::known);
@@ -168,8 +168,8 @@ fn osds_down(
     Some(finding.commands(["ceph osd tree".to_owned()]))
 }
 
-/// OSDs that are up by the monitors' word and that this node does not reach. One that takes the
-/// connection and hangs is another matter.
+/// Reports OSDs that the monitors list as up but this node cannot reach. An OSD that accepts the
+/// connection and then hangs gets different advice.
 fn osds_out_of_reach(
     osds: &Osds,
     placement: Option<&HeaderPlacement>,
@@ -208,13 +208,14 @@ fn waits_for_osd(
     let first = placement.osds.first()?;
     let has_enough = match &placement.spread {
         Some(spread) => placement.osds.len() >= spread.min_size,
-        // The rule is not understood, as with two sites: the monitors know whether it has enough.
+        // For a rule that cannot be interpreted, as in stretch mode, rely on the monitors' list of
+        // inactive groups.
         None => {
             let inactive = facts.inactive_pools.as_ref()?.known()?;
             inactive.iter().all(|inactive| inactive.pool != placement.image.pool)
         }
     };
-    // The first OSD of a group that is `activating` waits for the others.
+    // The primary OSD of an `activating` group is waiting for its peers.
     let is_served = has_enough && !placement.unfound && activating::count(facts) == 0;
     is_served.then(|| hangs(told(&format!("{first} is up, but does not answer")), first))
 }

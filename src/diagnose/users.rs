@@ -1,5 +1,5 @@
-//! The clients that have an image open, and what that means for a guest that is to start from it.
-//! Every decision about other users rests on this value. Pure.
+//! Classifies an image's watchers and decides which of them block a start. Every decision about
+//! other clients is based on this classification. Pure.
 
 use crate::diagnose::failed_start::left_by_failed_start;
 use crate::journal::run_lock::LockHolder;
@@ -27,10 +27,10 @@ pub enum Who {
     Manager,
     /// A client on the OSD blocklist: Ceph drops its watch within half a minute.
     Dead,
-    /// By all evidence the guest's own QEMU, whose start failed so long ago. It keeps no guest from
-    /// starting, but without a proof it still forbids changes.
+    /// Almost certainly the guest's own QEMU, whose start failed this long ago. It does not block a
+    /// start, but without proof it still forbids changes.
     FailedStart(Duration),
-    /// It may be harmless; why that is not known.
+    /// A client that may be harmless, with the reason why that could not be confirmed.
     Unsure(ClientDoubt),
     /// A second user of the disk.
     Other,
@@ -46,7 +46,7 @@ pub enum ClientDoubt {
 }
 
 impl Who {
-    /// Whether others may open the image beside it.
+    /// Whether the image may be mapped while this client has it open.
     fn lets_map(&self) -> bool {
         matches!(self, Self::OwnRun(_) | Self::Rebuild(_) | Self::MirrorDaemon | Self::Manager)
     }
@@ -91,7 +91,7 @@ impl<'a> ImageClients<'a> {
         self.0.as_deref().map_err(|failure| *failure)
     }
 
-    /// Those that a start has to wait for, or must not join. None if they could not be read.
+    /// Returns the clients that block a start. Empty if the watchers could not be read.
     pub fn in_the_way(&self) -> impl Iterator<Item = &User<'a>> {
         let is_harmless = |who: &Who| matches!(who, Who::Kernel | Who::FailedStart(_));
         self.0.iter().flatten().filter(move |user| !is_harmless(&user.who) && !user.who.lets_map())
@@ -102,7 +102,7 @@ impl<'a> ImageClients<'a> {
         self.0.iter().flatten().filter(|user| is(&user.who)).map(|user| user.watcher).collect()
     }
 
-    /// The watches that keep nobody from mapping the image.
+    /// Returns the watchers that do not prevent mapping the image.
     pub fn let_map(&self) -> Vec<Watcher> {
         self.which(Who::lets_map).into_iter().cloned().collect()
     }
@@ -116,14 +116,14 @@ struct Evidence<'a, 'b> {
 }
 
 impl Evidence<'_, '_> {
-    /// The kind of a client, by its own address.
+    /// Classifies a watcher by its address.
     fn who(&self, watcher: &Watcher) -> Who {
         // A kernel client has one address for all its mappings.
         let kernel = self.mapped.iter().any(|mapping| mapping.client_address == watcher.address);
         let daemons =
             self.disk.mirror_daemons.as_ref().and_then(Reading::known).into_iter().flatten();
-        // Its watches on the pool and on the image have different cookies. The owner of the lock
-        // writes, whatever else it is.
+        // rbd-mirror's watches on the pool and on the image have different cookies. A lock owner
+        // always counts as a writer.
         let mirror = daemons
             .into_iter()
             .any(|daemon| (daemon.client, &daemon.address) == (watcher.client, &watcher.address))
@@ -149,8 +149,8 @@ impl Evidence<'_, '_> {
         }
     }
 
-    /// The client of another run of this tool on this node: the one that the image's mark names,
-    /// else the only one here that nothing else explains.
+    /// Identifies the client of another run of this tool on this node: the one named in the image
+    /// metadata, or else the only unexplained local client.
     fn find_own_run(&self, users: &mut [User]) {
         let Some(run) = &self.disk.own_run else { return };
         if users.iter().any(|user| user.who == Who::Rebuild(self.survey.node.name.clone())) {
@@ -177,7 +177,7 @@ impl Evidence<'_, '_> {
         };
         let mut others: Vec<&mut User> =
             users.iter_mut().filter(|user| matches!(user.who, Who::Other | Who::Dead)).collect();
-        // The manager has one client at images.
+        // The manager opens images with a single client.
         let task = task.filter(|_| others.len() == 1);
         for user in &mut others {
             let daemon = daemon.clone().filter(|_| !self.facts.is_locked_by(user.watcher));
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(who(&[AWAY], rebuild(&id, AWAY)), [there]);
         assert_eq!(who(&[AWAY], rebuild("another", AWAY)), [Who::Other]);
         assert_eq!(who(&[AWAY], rebuild(&id, "10.0.0.12:0/79")), [Who::Other]);
-        // This node's run is the marked client, so the other one is somebody else.
+        // The image metadata names this node's run, so the other client is unrelated.
         let mut own = rebuild(&id, HERE);
         own["rebuild"]["node"] = json!("pve1");
         assert_eq!(who(&[HERE, "10.0.0.11:0/79"], own), [here, Who::Other]);
