@@ -1,10 +1,10 @@
-//! Breaks the exclusive lock of a dead owner, by librbd itself, which puts the owner on the
-//! blocklist first. Maps, changes of features and rebuilds take locks over too: see
+//! Breaks a stale exclusive lock by acquiring it through librbd, which blocklists the dead owner
+//! first. Maps, feature changes and rebuilds also take over locks; see
 //! [`crate::diagnose::lock_takeover`].
 //!
-//! Never `rbd lock rm`, which does not look whether the owner lives. `rbd_lock_break` does not look
-//! either, so it is used only for an owner that is proven dead, and whose watch Ceph still has
-//! ([`crate::observe::lost_clients`]).
+//! `rbd lock rm` is never used, because it does not check whether the owner is alive. Neither does
+//! `rbd_lock_break`, so that is used only for an owner that is proven dead but still listed as a
+//! watcher ([`crate::observe::lost_clients`]).
 
 use crate::journal::permit::Permit;
 use crate::observe::ceph::connect::place;
@@ -76,15 +76,14 @@ impl std::fmt::Display for NotBroken {
 
 impl std::error::Error for NotBroken {}
 
-/// Breaks the lock of the dead owner that the permit names: reads lock and watchers anew and
-/// refuses unless the lock is held by that owner alone, and nobody but this call watches; then
-/// takes the exclusive lock, gives it back and closes. The image is free after that, and the
-/// owner's address is on the blocklist. `lost` is the owner if it died with its QEMU or its node:
-/// then its own watch is no obstacle.
+/// Breaks the lock of the dead owner named in the permit. Rereads the lock and the watchers, and
+/// refuses unless that owner is the only locker and this call the only watcher. Then acquires and
+/// releases the exclusive lock, which leaves the image unlocked and the owner blocklisted. `lost`
+/// is the owner if it died with its QEMU process or its node, in which case its watcher is ignored.
 ///
-/// Returns by `deadline` and at most a second. The lock is taken in the first half of that or not
-/// at all, and Ceph is given less than the other half for each of the steps: so it has said what
-/// came of it before our own time is over.
+/// Returns at most a second after `deadline`. The lock is acquired only in the first half of that
+/// time, and each Ceph call gets less than the other half, so Ceph's result arrives before the
+/// deadline.
 pub fn break_stale_lock(
     permit: Permit<Action>,
     connection: &Connection,
@@ -105,8 +104,8 @@ pub fn break_stale_lock(
         each: deadline / 2,
         begins_until: Instant::now() + deadline / 2,
     };
-    let work = move |tell: &Sender<_>, wanted: &StillWanted| drop(tell.send(job.run(wanted)));
-    deadline::run_with_deadline(deadline, work, |told| outcome = Some(told))
+    let work = move |sender: &Sender<_>, wanted: &StillWanted| drop(sender.send(job.run(wanted)));
+    deadline::run_with_deadline(deadline, work, |result| outcome = Some(result))
         .map_err(NotBroken::Failed)?;
     outcome.unwrap_or(Err(NotBroken::StillAtIt(late)))
 }
@@ -150,24 +149,24 @@ impl LockBreaker {
         &self.permit.change().target.spec
     }
 
-    /// The last look before the change: the image was opened a moment ago, and the watchers are
-    /// asked now. Returns whether Ceph still has the lost owner's watch.
+    /// The final check before the change, on the newly opened image and its current watchers.
+    /// Returns whether the dead owner is still listed as a watcher.
     fn judge(&self, image: &Image, own_id: u64) -> Result<bool, NotBroken> {
         let features =
             image.features().map_err(|errno| self.failed("read the features of", errno))?;
         let lock = read_lock(self.spec(), image).map_err(NotBroken::Failed)?;
         let mut watchers = read_watchers(self.spec(), image).map_err(NotBroken::Failed)?;
-        let all = watchers.len();
+        let watcher_count = watchers.len();
         if let Some(lost) = &self.lost {
             watchers.retain(|watcher| !lost.is(watcher.client, &watcher.address));
         }
-        let is_watched = watchers.len() < all;
+        let is_watched = watchers.len() < watcher_count;
         verdict(Features(features), lock, watchers, &self.expected, own_id)?;
         Ok(is_watched)
     }
 
-    fn failed(&self, what: &str, errno: Errno) -> NotBroken {
-        NotBroken::Failed(Failure::errno(format!("{what} {}", self.spec()), errno))
+    fn failed(&self, operation: &str, errno: Errno) -> NotBroken {
+        NotBroken::Failed(Failure::errno(format!("{operation} {}", self.spec()), errno))
     }
 
     fn refused(&self, errno: Errno) -> NotBroken {
@@ -181,7 +180,7 @@ impl LockBreaker {
     }
 }
 
-/// Whether the lock is still that of the expected owner, and nobody but `own_id` watches the image.
+/// Checks that the expected owner still holds the lock, and that only `own_id` watches the image.
 pub fn verdict(
     features: Features,
     lock: Lock,

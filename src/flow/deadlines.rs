@@ -1,4 +1,4 @@
-//! What a run waits for, for how long, and what happens when its time is over. Pure.
+//! Timeouts and deadlines: what a run waits for, for how long, and what happens on expiry. No I/O.
 //!
 //! Names in backticks are settings, with their defaults in brackets. A *survey* reads the guest and
 //! its images once. A *check* surveys and repairs until nothing is left to change.
@@ -65,11 +65,11 @@ use std::time::Duration;
 pub const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 /// How long the hook tries to read /etc/pve before a start.
 pub const PVE_FILES: Duration = Duration::from_secs(15);
-/// How long a change waits for another run that has locked its image.
+/// How long a change waits for another run to unlock its image.
 pub const OTHER_RUN: Duration = Duration::from_secs(20);
-/// The hook's time limit until it has read the settings, which have `deadline`.
+/// The hook's time limit until it has read `deadline` from the settings.
 pub const UNTIL_SETTINGS: Duration = Duration::from_secs(30);
-/// The time for reading, after a start, through which clients the guest uses its images.
+/// The time limit in post-start for finding the Ceph clients that the guest uses.
 pub const AFTER_START: Duration = Duration::from_secs(5);
 /// How long the hook waits for the service for deferred starts while systemd restarts it.
 pub const SERVICE_RESTART: Duration = Duration::from_secs(10);
@@ -77,12 +77,13 @@ pub const SERVICE_RESTART: Duration = Duration::from_secs(10);
 const LAST_SURVEY: Duration = Duration::from_secs(12);
 /// No change is begun with less time left.
 const SHORTEST_CHANGE: Duration = Duration::from_secs(1);
-/// How long the rebuild of one object map may take by hand; terabytes take minutes.
+/// The time limit for one manually requested object map rebuild. Terabytes take minutes.
 const LONGEST_REBUILD: Duration = Duration::from_secs(3600);
-/// How often a guest is checked if nothing is wrong but a failed reading.
+/// The number of checks if the only problem is a failed read.
 const READINGS: u32 = 3;
 
-/// How long a run waits for a cause, from when it saw it. `checks` counts its checks so far.
+/// Returns how long a run waits for a cause, from when it first saw it. `checks` is the number of
+/// checks so far.
 pub fn longest_wait(reason: WaitReason, checks: u32, settings: &GuestSettings) -> Duration {
     let seconds = Duration::from_secs;
     match reason {
@@ -100,7 +101,7 @@ pub fn longest_wait(reason: WaitReason, checks: u32, settings: &GuestSettings) -
     }
 }
 
-/// The pause before a change that has failed so often: 2 s, doubling, 16 s at most.
+/// Returns the backoff before retrying a failed change: 2 s, doubling up to 16 s.
 pub fn pause_after(failures: usize) -> Duration {
     Duration::from_secs(1 << failures.min(4))
 }
@@ -116,7 +117,7 @@ pub struct Deadlines {
     pub ceph: Duration,
     /// The run answers by then.
     pub answer: Duration,
-    /// A hook that is still at work then is ended.
+    /// The watchdog terminates a hook that is still running at this time.
     pub watchdog: Duration,
 }
 
@@ -141,7 +142,7 @@ impl Deadlines {
         }
     }
 
-    /// For a hook that has `begun` then.
+    /// Returns the deadlines for a hook that started at `begun`.
     pub fn of_hook(begun: Duration, policy: &Policy, starter: Starter) -> Self {
         let (settings, seconds) = (&policy.settings, Duration::from_secs);
         match policy.occasion {
@@ -157,8 +158,8 @@ impl Deadlines {
                 Self { watchdog: usual.answer, ..usual }
             }
             _ if starter == Starter::Person => Self::within(begun, settings.deadline),
-            // A cluster that answers at the last moment still lists the clients that died with it.
-            // A program does not try again, so the hook waits until they are dropped.
+            // A cluster that comes back at the last moment still lists the clients that died with
+            // it. Automated starts are not retried, so the hook waits until those watchers expire.
             _ => {
                 let usual = Self::within(begun, settings.deadline);
                 let longer = Self::within(begun, settings.deadline + settings.watcher_grace);
@@ -181,7 +182,7 @@ impl Deadlines {
         }
     }
 
-    /// When a survey has to end. One for a change that is owed may take its full time.
+    /// Returns the deadline for a survey. There is none before re-enabling features (`is_owed`).
     pub fn end_of_survey(&self, is_owed: bool) -> Duration {
         if is_owed { Duration::MAX } else { self.surveys }
     }
@@ -196,8 +197,8 @@ impl Deadlines {
         self.changes.saturating_sub(now)
     }
 
-    /// How long changes may take that begin after `wait`; `None` if they are not to be made.
-    /// `rebuilds` are those that the run has tried.
+    /// Returns the time limit for changes that begin after `wait`, or `None` if they must be
+    /// skipped. `rebuilds` are the object map rebuilds that the run has already tried.
     pub fn time_for(
         &self,
         (batch, urgency): (&[Action], Urgency),
@@ -215,9 +216,9 @@ impl Deadlines {
         // An `rbd` that is killed keeps its image in use for `watcher_grace`. So a change that the
         // start does not need ends that long before the last survey.
         let may_delay_start = policy.occasion.starts() && !batch.iter().all(Action::is_kernels);
-        let (reserved, least) = match urgency {
+        let (reserved, minimum) = match urgency {
             Urgency::Owed => return Some(TimeLimit { limit: usual, cut: false }),
-            Urgency::Required(least) => (Duration::ZERO, least),
+            Urgency::Required(minimum) => (Duration::ZERO, minimum),
             Urgency::Optional(takes) if may_delay_start => {
                 (wait + policy.settings.watcher_grace, takes.max(SHORTEST_CHANGE))
             }
@@ -225,7 +226,7 @@ impl Deadlines {
         };
         let limit = usual.min(self.left_for_changes(now).saturating_sub(reserved));
         let is_too_late = is_rebuild && limit.is_zero();
-        (limit >= least && !is_too_late).then_some(TimeLimit { limit, cut: limit < usual })
+        (limit >= minimum && !is_too_late).then_some(TimeLimit { limit, cut: limit < usual })
     }
 }
 

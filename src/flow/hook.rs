@@ -1,4 +1,4 @@
-//! The hook's part: whether a start goes on, is deferred, or is called off.
+//! The hook's pre-start decision: whether a start proceeds, is deferred, or is cancelled.
 
 use super::deadlines::{PVE_FILES, SERVICE_RESTART};
 use super::node::NodeReading;
@@ -14,7 +14,7 @@ const POLL: Duration = Duration::from_millis(200);
 pub enum HookAnswer {
     /// The last check of the disks decides, as in any start.
     ByDisks,
-    /// The start is refused for this reason, and the service makes it later.
+    /// The start is refused for this reason, and the service starts the guest later.
     Deferred(String),
     CalledOff(Closure),
     /// The service asked for this start, and has been stopped since.
@@ -41,8 +41,8 @@ pub fn decide_start(
     })
 }
 
-/// Waiting for Ceph would hold up all later guests, so the start is deferred instead. Returns
-/// `None` if that cannot be promised.
+/// Defers a start at boot if the disks are not ready, since waiting for Ceph would hold up all
+/// later guests. Returns `None` if a later start cannot be guaranteed.
 fn start_at_boot(
     world: &impl World,
     vmid: u32,
@@ -67,12 +67,12 @@ fn start_at_boot(
         Some(stop @ (Closure::GuestStopped | Closure::BulkStartStopped)) => {
             Some(HookAnswer::CalledOff(stop))
         }
-        // Proxmox VE alone would make this start, and give Ceph half a minute. So does the hook.
-        Some(doubt @ (Closure::SharesDisk(_) | Closure::Mapped(_))) => {
-            world.report(FlowEvent::NoPromise(vmid, &doubt));
+        // Without the hook, Proxmox VE would try this start and give Ceph 30 s, so do the same.
+        Some(objection @ (Closure::SharesDisk(_) | Closure::Mapped(_))) => {
+            world.report(FlowEvent::NoPromise(vmid, &objection));
             matches!(check(Patience::OneCheck), DiskState::Away(_)).then_some(())?;
-            // The service finds the same objection, and tells root.
-            defer(world, vmid, reason.clone()).map(|_| HookAnswer::CalledOff(doubt))
+            // The service finds the same objection and notifies root.
+            defer(world, vmid, reason.clone()).map(|_| HookAnswer::CalledOff(objection))
         }
         Some(_) => None,
     }
@@ -90,7 +90,8 @@ fn guest_to_follow(node: &NodeReading, vmid: u32) -> Option<u32> {
     first.filter(|_| !node.ledger.is_past_boot && node.objection(vmid).is_none())
 }
 
-/// People may have decided otherwise since the service asked for this start, also during the check.
+/// Handles a start that the service requested. An administrator may have intervened since then, or
+/// may do so during the check, so objections are looked for both before and after it.
 fn deferred_start(
     world: &impl World,
     vmid: u32,
@@ -101,31 +102,31 @@ fn deferred_start(
     if ledger.is_ok_and(|ledger| !ledger.entries.contains_key(&vmid)) {
         return None;
     }
-    // Without its note, a refusal only uses up a try.
-    let again = |why: String| defer(world, vmid, why.clone()).or(Some(HookAnswer::Deferred(why)));
+    // Refuse even if the note cannot be written. That only costs one attempt.
+    let defer_again = |why: String| defer(world, vmid, why.clone()).or(Some(HookAnswer::Deferred(why)));
     let refusal = || match service_is_there(world).then(|| read_node(world)) {
-        None => again(String::new()).and(Some(HookAnswer::ServiceStopped)),
+        None => defer_again(String::new()).and(Some(HookAnswer::ServiceStopped)),
         Some(Ok(node)) => node.objection(vmid).map(HookAnswer::CalledOff),
-        Some(Err(error)) => again(format!("cannot tell whether it is still wanted: {error}")),
+        Some(Err(error)) => defer_again(format!("cannot tell whether it is still wanted: {error}")),
     };
     refusal().or_else(|| match check(Patience::OneCheck) {
-        DiskState::Away(reason) | DiskState::InUse(reason) => again(reason),
+        DiskState::Away(reason) | DiskState::InUse(reason) => defer_again(reason),
         DiskState::Ready => refusal().or(Some(HookAnswer::ByDisks)),
     })
 }
 
-/// A start by HA goes on without its disks, and HA may give the guest up for that. This opens an
-/// episode, in which the service hands the guest back.
+/// Opens a ledger episode for an HA guest whose disks are unavailable. Its start proceeds anyway
+/// and may leave it in HA's `error` state, from which the service then hands it back to HA.
 fn look_after_ha_guest(world: &impl World, vmid: u32, reason: String) {
     let Ok(node) = read_node(world) else { return };
-    let is_of_ha = node.guests.get(&vmid).is_some_and(|it| it.ha.is_some() && it.may_be_deferred);
+    let is_ha_managed = node.guests.get(&vmid).is_some_and(|it| it.ha.is_some() && it.may_be_deferred);
     // A backup also calls the hook, but has no start task.
-    let Some(start) = node.last_start(vmid).filter(|_| is_of_ha && node.is_starting(vmid)) else {
+    let Some(start) = node.last_start(vmid).filter(|_| is_ha_managed && node.is_starting(vmid)) else {
         return;
     };
     let note = HookNote { episode: start.begun, at: world.now(), reason };
     let written = world.write_note(vmid, &note);
-    // With an open ledger the service runs, is about to, or was stopped and has to stay so.
+    // An open ledger means that the service is running, is about to, or was stopped on purpose.
     let served =
         written.and_then(|()| if node.ledger.is_open { Ok(()) } else { world.start_service() });
     served.unwrap_or_else(|error| world.report(FlowEvent::Error(&error)));
@@ -138,7 +139,7 @@ fn defer(world: &impl World, vmid: u32, reason: String) -> Option<HookAnswer> {
     Some(HookAnswer::Deferred(note.reason))
 }
 
-/// Whether the service runs, or is back within the time of a restart.
+/// Whether the service is running. Waits briefly in case systemd is restarting it.
 fn service_is_there(world: &impl World) -> bool {
     let end = world.now() + SERVICE_RESTART;
     while !world.node().service_runs() {

@@ -1,6 +1,6 @@
-//! Time and order. Begin here: [`repair`] has the loop that checks and repairs a guest's disks, and
-//! [`deadlines`] says what it waits for, and for how long. [`start`] has the tries of `start`. All
-//! of it reaches the outside only through the traits of [`world`], so `tests/sim` can run this very
+//! Control flow and timing. Start here: [`repair`] has the loop that checks and repairs a guest's
+//! disks, and [`deadlines`] defines what it waits for, and for how long. [`start`] has the retry
+//! loop of `start`. All I/O goes through the traits of [`world`], so `tests/sim` can run the same
 //! code in virtual time.
 //!
 //! Proxmox VE tries each guest once at boot, and Ceph may need minutes to come back. So the

@@ -1,4 +1,4 @@
-//! One reading of the node. It is a plain value: asking it reads nothing.
+//! A snapshot of the node's tasks, guests and deferred starts. Querying it does no I/O.
 
 use super::world::{BootStatus, NodeReader};
 use crate::journal::ledger::{
@@ -20,8 +20,8 @@ pub struct NodeReading {
 }
 
 impl NodeReading {
-    /// Reads each writer before what it writes: the service's ledger, the tasks that it asks for,
-    /// the notes of their hooks. So if a task is read as ended, all that it wrote is there.
+    /// Reads each writer before its output: the service's ledger, then the tasks it requested, then
+    /// the notes from their hooks. So if a task is seen as finished, all its notes are seen too.
     pub fn read(reader: &impl NodeReader) -> Result<Self> {
         let (mut ledger, tasks) = (reader.ledger()?, reader.tasks());
         let (notes, guests) = (reader.notes()?, reader.guests()?);
@@ -36,7 +36,7 @@ impl NodeReading {
         Ok(Self { tasks, notes, guests, ledger })
     }
 
-    /// Returns why a guest must not start without a person.
+    /// Returns the reason, if any, why a guest must not be started automatically.
     pub fn objection(&self, vmid: u32) -> Option<Closure> {
         let entry = self.ledger.entries.get(&vmid);
         if let Some(LedgerEntry { state: EntryState::Closed { closure, .. }, .. }) = entry {
@@ -72,7 +72,7 @@ impl NodeReading {
         self.ledger.entries.get(&vmid).map_or(Duration::ZERO, |entry| entry.episode)
     }
 
-    /// The guests that the ledger has as waiting, and against which nobody has objected since.
+    /// Returns the guests that are waiting according to the ledger and still have no objection.
     pub fn waiting(&self) -> impl Iterator<Item = (u32, &WaitingGuest)> {
         self.ledger.entries.iter().filter_map(|(vmid, entry)| match &entry.state {
             EntryState::Waiting(waiting) if self.objection(*vmid).is_none() => {
@@ -128,8 +128,9 @@ impl NodeReading {
         self.bulk_start(starter).is_some_and(|task| task.status == TaskStatus::Running)
     }
 
-    /// The guests that should run and are down, unless Proxmox VE or HA is about to start them.
-    /// Each comes with what would still keep it down if a person opened an episode for it `now`.
+    /// Returns the guests that should run but are stopped, unless Proxmox VE or HA is about to
+    /// start them. Each comes with the objection that would remain if a user requested its start
+    /// `now`.
     pub fn startable(mut self, now: Duration) -> Vec<(u32, Option<Closure>)> {
         let is_booting = self.is_bulk_start_running(Starter::Boot);
         let is_startable = |(vmid, guest): &(&u32, &GuestFacts)| {
@@ -167,8 +168,8 @@ impl NodeReading {
     }
 }
 
-/// Records who asked for each bulk start. If a task ended before anybody could read that, and the
-/// service's own or the boot's is still missing, it counts as that one.
+/// Records the initiator of each bulk start. A task that ended before its initiator could be read
+/// is attributed to the service or the boot, if their bulk start has not been seen yet.
 fn record_bulk_starts(ledger: &mut Ledger, tasks: &[TaskFacts]) {
     let mut unread = Vec::new();
     for task in tasks {
@@ -179,11 +180,11 @@ fn record_bulk_starts(ledger: &mut Ledger, tasks: &[TaskFacts]) {
             _ => {}
         }
     }
-    let is_known = |by, since| ledger.bulk_starts.iter().any(|it| it.0 >= since && it.1 == by);
+    let is_known = |starter, since| ledger.bulk_starts.iter().any(|it| it.0 >= since && it.1 == starter);
     let asked = ledger.asked.filter(|asked| !is_known(Starter::Deferred, *asked));
     let lacks_boot = !ledger.is_start_all_over && !is_known(Starter::Boot, Duration::ZERO);
     ledger.bulk_starts.extend(unread.iter().map(|task| match asked {
-        // One that has succeeded changes nothing, and must not hide one that is yet to come.
+        // A successful task changes nothing, and must not mask a bulk start that is still to come.
         _ if task.status == TaskStatus::Done => (task.begun, Starter::Person),
         Some(asked) if task.begun >= asked => (task.begun, Starter::Deferred),
         _ if lacks_boot => (task.begun, Starter::Boot),

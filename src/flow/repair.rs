@@ -1,8 +1,8 @@
-//! The life of a run on one guest: survey, diagnose, plan, change, wait, answer.
+//! The repair loop for one guest: survey, diagnose, plan, change, wait, and return a verdict.
 //!
-//! [`RepairRun::repair`] is the loop of the hook, `repair`, each try of `start`, and the repair at
-//! boot. They differ in their [`Policy`] and their [`Deadlines`]; that file says what is waited
-//! for, and for how long.
+//! [`RepairRun::repair`] is the loop behind the hook, `repair`, each attempt of `start`, and the
+//! repair at boot. They differ in their [`Policy`] and their [`Deadlines`], whose module documents
+//! every wait and its limit.
 //!
 //! What `diagnose` leaves unrepaired is never planned. A change that was planned is not made if
 //!
@@ -38,26 +38,27 @@ use anyhow::{Error, Result};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How many plans one check carries out at most. Four fix all that can be fixed, and a map that
-/// fails is planned again. If they do not suffice, another program undoes the changes.
+/// The most plans that one check executes. Four are enough for everything that can be fixed, and a
+/// failed map is planned again. Reaching the limit means that another program is undoing the
+/// changes.
 const MAX_PLANS: usize = 8;
-/// How old a survey of the images may be when this run maps them. It is older after a wait for
-/// another run at the same image.
+/// The maximum age of the image survey when this run maps the images. Waiting for another run on
+/// the same image can exceed it.
 const BEFORE_MAPS: Duration = Duration::from_secs(2);
-/// How old it may be after maps that all succeeded: a map does not change its image.
+/// The maximum age of that survey after all maps have succeeded. Mapping does not change an image.
 const AFTER_MAPS: Duration = Duration::from_secs(30);
-/// How much later than due a second look is taken: the first was noted in whole seconds.
+/// Extra delay before a client is rechecked, because the first sighting is stored in whole seconds.
 const ROUNDING: Duration = Duration::from_millis(1100);
 
-/// How long a run before a start waits for Ceph, and for clients that may be dead. The first two
-/// are for starts that can be deferred. All three wait for other causes alike.
+/// How long a pre-start run waits for Ceph, and for clients that may be dead. The first two
+/// variants are for starts that can be deferred. Other waits are the same for all three.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patience {
     /// Ceph is asked once, and has `connect_timeout` to answer.
     Brief,
     /// Ceph is asked once, and has `check_deadline` to answer.
     OneCheck,
-    /// Ceph is asked again and again, until the deadline.
+    /// Ceph is retried until the deadline.
     Deadline,
 }
 
@@ -66,15 +67,16 @@ pub struct RepairRun<'a, W> {
     policy: &'a Policy,
     deadlines: Deadlines,
     pub id: RunId,
-    /// Whether the start that follows is to break the locks that it can.
+    /// Whether to leave stale locks for the following start to break, where it can.
     pub leaves_locks: bool,
-    /// The reasons against a start that this run has seen, and has not seen go.
+    /// The reasons to refuse the start that this run has found and not yet seen resolved.
     pub reasons: EarlierReasons,
-    /// How long a cluster has to answer. Doubles if one did not: node or network may be slow.
+    /// The timeout for each cluster. It doubles after a timeout, as the node or network may be
+    /// slow.
     connect_timeout: Duration,
-    /// The last survey, while no image was changed since.
+    /// The last survey, unless an image has been changed since.
     last_survey: Option<TimedSurvey>,
-    /// The images whose client needs a second look before a change, and when that is due.
+    /// The images whose client must be rechecked before a change, and when each recheck is due.
     second_looks: Vec<(Spec, Duration)>,
     /// The rebuilds of object maps that this run has tried.
     rebuilds: Vec<ActionReport>,
@@ -87,8 +89,8 @@ struct TimedSurvey {
     is_mapped: bool,
 }
 
-/// What one check has done so far. After a wait the next one begins afresh, and so tries again what
-/// has failed.
+/// The progress of one check. After a wait the next check starts from scratch, so it retries failed
+/// changes.
 #[derive(Default)]
 struct CheckProgress {
     changes: Vec<ActionReport>,
@@ -101,13 +103,13 @@ struct CheckProgress {
 struct CurrentWait {
     reason: WaitReason,
     since: Duration,
-    /// Until the next check.
+    /// The delay before the next check.
     pause: Duration,
 }
 
 enum AfterCheck {
     Wait(CurrentWait),
-    /// The run ends, and why.
+    /// The run ends, with the reason for the log.
     Answer(String),
 }
 
@@ -127,8 +129,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Repairs what can be repaired and, before a start, waits for what passes by itself. Returns
-    /// the last check.
+    /// Repairs what it can and, before a start, waits for transient problems to clear. Returns the
+    /// report of the last check.
     pub fn repair(&mut self, patience: Patience) -> Result<GuestReport> {
         let (world, policy) = (self.world, self.policy);
         self.prepare_node();
@@ -177,7 +179,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Makes the changes that `source` asks for, once. Returns the survey after them, and them.
+    /// Makes the changes that `source` asks for, once. Returns a new survey and their results.
     pub fn apply(&mut self, source: &dyn ChangeSource) -> Result<(Survey, Vec<ActionReport>)> {
         self.prepare_node();
         let (planned, mut check) = (source.wanted(&self.survey(None)?), CheckProgress::default());
@@ -185,7 +187,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         Ok((self.survey(None)?, check.changes))
     }
 
-    /// Loads the kernel's module for a start, and unmaps what earlier runs have mapped in vain.
+    /// Loads the rbd kernel module before a start, and unmaps devices left over from earlier runs.
     fn prepare_node(&self) {
         if self.policy.occasion.comes_before_a_start() {
             self.world.load_module();
@@ -195,7 +197,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Surveys the guest. The hook's first check, which has `begun` then, waits for /etc/pve.
+    /// Surveys the guest. `begun` is the start time of the run and is set only for its first check,
+    /// in which the hook retries while /etc/pve is unreadable.
     fn survey(&mut self, begun: Option<Duration>) -> Result<Survey> {
         let begun = begun.filter(|_| self.policy.occasion == Occasion::BeforeStart);
         let until =
@@ -218,8 +221,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
         let survey = self.world.survey(None, self.survey_limits(false))?;
         if survey.is_unanswered() {
-            let most = self.policy.settings.check_deadline.max(self.connect_timeout);
-            self.connect_timeout = most.min(self.connect_timeout * 2);
+            let max_timeout = self.policy.settings.check_deadline.max(self.connect_timeout);
+            self.connect_timeout = max_timeout.min(self.connect_timeout * 2);
         }
         let at = self.world.now();
         let due = second_looks(&survey).map(|(spec, wait)| (spec, at + wait + ROUNDING));
@@ -233,7 +236,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         let Some(last) = last.filter(|last| self.world.now() < last.at + age) else {
             return Ok(None);
         };
-        // The watch of a device that has gone since would look like another client's.
+        // The watcher of a device that has been unmapped since would look like another client.
         let has_all_devices = |survey: &Survey| {
             last.survey.mappings().all(|old| survey.mappings().any(|mapping| mapping == old))
         };
@@ -245,8 +248,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         SurveyLimits { end, connect_timeout: self.connect_timeout }
     }
 
-    /// A check that fails does not show that a reason against the start is gone, so the `last` one
-    /// holds, with the reasons that still stand.
+    /// Handles a failed check. It does not prove that the reasons to refuse the start are gone, so
+    /// this returns the `last` report with the unresolved reasons, or the error if there are none.
     fn keep_refusal(&self, last: Option<GuestReport>, error: Error) -> Result<GuestReport> {
         let Some(last) = last.filter(|_| !self.reasons.reasons().is_empty()) else {
             return Err(error);
@@ -264,7 +267,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         findings
     }
 
-    /// Says once what is going to be repaired.
+    /// Reports each finding that is about to be repaired, once per check.
     fn announce(&self, findings: &[Finding], check: &mut CheckProgress) {
         for finding in findings {
             let is_repaired =
@@ -275,7 +278,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Carries out a plan: all unmaps at once, then change after change, then all maps at once.
+    /// Executes a plan: all unmaps in parallel, then image changes one by one, then all maps in
+    /// parallel.
     fn carry_out(
         &mut self,
         planned: &[Action],
@@ -285,19 +289,19 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     ) {
         let world = self.world;
         check.plans += 1;
-        // No signal ends this process between "off" and "on".
-        let takes_off = planned.iter().any(|action| put_back(planned, action).is_some());
-        let _signals = takes_off.then(|| world.hold_signals());
+        // Block signals so that the process cannot exit between disabling and re-enabling features.
+        let disables_features = planned.iter().any(|action| put_back(planned, action).is_some());
+        let _signals = disables_features.then(|| world.hold_signals());
         let mut failed: Vec<Action> = Vec::new();
         for mut actions in batches(planned) {
-            // An image's next change was planned on the belief that the one before it succeeds.
+            // Later changes to an image assume that the earlier ones succeeded.
             actions.retain(|action| !failed.iter().any(|other| is_same_image(other, action)));
             let Some(first) = actions.first() else { continue };
             let urgency = urgency(first, &check.changes);
             if urgency != Urgency::Owed && !self.may_change() {
                 continue;
             }
-            let has_failed = |it: &&ActionReport| !it.done() && actions.contains(&it.action);
+            let has_failed = |report: &&ActionReport| !report.done() && actions.contains(&report.action);
             let failures = check.changes.iter().filter(has_failed).count();
             if failures > 0 {
                 let pause = pause_after(failures) + world.jitter();
@@ -314,15 +318,15 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 // There is no time for it. The next survey finds the problem again.
                 None => report_all(&actions, &ActionResult::withheld(Advice::RepairMakesIt.text())),
             };
-            failed.extend(reports.iter().filter(|it| !it.done()).map(|it| it.action.clone()));
+            failed.extend(reports.iter().filter(|report| !report.done()).map(|report| report.action.clone()));
             check.changes.extend(reports);
             self.reasons.drop_repaired(&check.changes);
             world.report(RunEvent::Reasons(&self.reasons.reasons()));
         }
     }
 
-    /// Waits for the second look that the changes need, if there is time. Returns how long they may
-    /// then take; `None` if they are not to be made.
+    /// Waits until the images' clients are due for a recheck, if time allows. Returns the time
+    /// limit for the changes, or `None` if they must be skipped.
     fn await_second_look(&self, actions: &[Action], urgency: Urgency) -> Option<TimeLimit> {
         let world = self.world;
         let time_after = |wait| {
@@ -343,8 +347,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         time_after(Duration::ZERO)
     }
 
-    /// Locks the images and the guest, surveys them again, and makes the changes that this survey
-    /// allows. `done` is what this check has done before.
+    /// Locks the images and the guest, surveys them again, and makes the changes that the new
+    /// survey allows. `done` holds the earlier changes of this check.
     fn change(&mut self, batch: &ChangeBatch<'_>, done: &[ActionReport]) -> Vec<ActionReport> {
         let (world, actions) = (self.world, batch.actions);
         let are_maps = actions.iter().all(Action::is_map);
@@ -357,7 +361,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                     // The task that holds the guest's lock is this run, or has called it.
                     survey.forget_task(survey.guest.vmid);
                     survey.history = done.to_vec();
-                    // It may be the last survey that succeeds.
+                    // Update the reasons to refuse now, in case no later survey succeeds.
                     self.diagnose(&survey);
                     world.change(locks, batch, &survey)
                 }
@@ -379,7 +383,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Decides what follows a check, the run's `checks`th, and says if a new wait begins.
+    /// Decides whether to wait or finish after a check, and reports the start of a new wait.
+    /// `checks` is the number of checks so far.
     fn wait_or_answer(
         &self,
         report: &GuestReport,
@@ -398,15 +403,16 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             return AfterCheck::Answer(format!("a start at boot does not wait for {reason}"));
         }
         let pause = before.map_or(PAUSES.0, |before| PAUSES.1.min(before.pause * 2));
-        // Each cause has its own time from when it was seen: a rebuild before may have taken long.
-        let same = before.filter(|before| before.reason == reason);
-        let since = same.filter(|_| !leaves_a_client(report)).map_or(now, |it| it.since);
+        // Each cause is timed from when it was first seen, since an earlier rebuild may have been
+        // slow.
+        let ongoing = before.filter(|before| before.reason == reason);
+        let since = ongoing.filter(|_| !leaves_a_client(report)).map_or(now, |it| it.since);
         let longest = longest_wait(reason, checks, &self.policy.settings);
         let until = (since + longest).min(self.deadlines.end_of_wait(reason));
         if now + pause >= until {
             return AfterCheck::Answer(format!("the time to wait for {reason} is over"));
         }
-        if same.is_none() {
+        if ongoing.is_none() {
             let (vmid, seconds) = (report.survey.guest.vmid, (until - now).as_secs());
             log::info!("guest {vmid}: waiting up to {seconds} s for {reason} [{}]", codes(report));
             self.world.report(RunEvent::Waits(report, until - now));
@@ -424,7 +430,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     }
 }
 
-/// Splits a plan into the changes that are made at once.
+/// Splits a plan into batches. The changes within a batch run in parallel.
 fn batches(planned: &[Action]) -> impl Iterator<Item = Vec<Action>> {
     let (maps, rest): (Vec<Action>, Vec<Action>) =
         planned.iter().cloned().partition(Action::is_map);
@@ -437,7 +443,7 @@ fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {
     actions.iter().map(|action| ActionReport::new(action.clone(), result.clone())).collect()
 }
 
-/// The images whose lock's owner or device's watch needs a second look, and after how long.
+/// Returns the images whose lock owner or device watcher needs a recheck, each with the delay.
 fn second_looks(survey: &Survey) -> impl Iterator<Item = (Spec, Duration)> {
     survey.disks.iter().filter_map(|disk| {
         let owner = match lock_owner::life(survey, disk) {
@@ -449,21 +455,21 @@ fn second_looks(survey: &Survey) -> impl Iterator<Item = (Spec, Duration)> {
     })
 }
 
-/// Whether an `rbd` has failed. If it was killed, its watch stays for half a minute more.
+/// Whether an image change has failed. A killed `rbd` leaves its watcher behind for 30 s.
 fn leaves_a_client(report: &GuestReport) -> bool {
     let failed = |action: &ActionReport| matches!(action.result, ActionResult::Failed { .. });
     report.actions.iter().any(|action| !action.action.is_kernels() && failed(action))
 }
 
-/// The codes of the reasons against the start, and of the readings that failed.
+/// Returns the finding codes of the reasons to refuse the start and of failed reads.
 fn codes(report: &GuestReport) -> String {
     let codes = report.outlook().reasons_and_failures().map(|finding| finding.code.name());
     Vec::from_iter(codes.collect::<BTreeSet<_>>()).join(", ")
 }
 
-fn log_end(report: &GuestReport, why: &str, took: Duration) {
-    let (vmid, verdict, seconds) = (report.survey.guest.vmid, report.verdict(), took.as_secs_f32());
+fn log_end(report: &GuestReport, reason: &str, elapsed: Duration) {
+    let (vmid, verdict, seconds) = (report.survey.guest.vmid, report.verdict(), elapsed.as_secs_f32());
     let codes = Some(codes(report)).filter(|codes| !codes.is_empty());
     let codes = codes.map_or(String::new(), |codes| format!(" [{codes}]"));
-    log::info!("guest {vmid}: the check ends as {verdict} after {seconds:.1} s: {why}{codes}");
+    log::info!("guest {vmid}: the check ends as {verdict} after {seconds:.1} s: {reason}{codes}");
 }

@@ -1,4 +1,5 @@
-//! One round of the service: what becomes of each guest, and which ones start now. Pure.
+//! One round of the deferred start service: updates each guest's ledger entry and picks the guests
+//! to start now. No I/O.
 
 use super::node::NodeReading;
 use crate::journal::ledger::{Closure, DiskState, EntryState, LedgerEntry, Starter, WaitingGuest};
@@ -7,15 +8,16 @@ use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::time::Duration;
 
-/// How often Proxmox VE is asked for a start that fails although Ceph serves the disks.
+/// The maximum number of start attempts that may fail while Ceph is serving the disks.
 const TRIES: u32 = 3;
 /// A client that keeps a disk open for this many times `watcher_grace` is alive. Dead clients stay
 /// longer than usual while Ceph recovers.
 const ALIVE_AFTER: u32 = 5;
-/// How long a ready guest waits for an earlier one: one dead pool must not keep the others down.
+/// How long a ready guest waits for one earlier in the startup order. The limit keeps one dead pool
+/// from blocking the guests on other pools.
 const FOR_EARLIER: Duration = Duration::from_secs(20);
 
-/// All that a decision rests on, in the order in which it was read.
+/// The inputs of a decision, in the order in which they are read.
 pub struct Round {
     /// The guests that ran before the check. A process that only the last reading shows may belong
     /// to a start that began after the tasks were read.
@@ -30,7 +32,8 @@ pub struct Round {
 }
 
 pub struct ServiceFacts {
-    /// When this process began. An earlier one may have been killed before it made its request.
+    /// When this process started. A previous instance may have been killed before sending its
+    /// request.
     pub began: Duration,
     pub watcher_grace: Duration,
     pub was_ceph_late: bool,
@@ -38,7 +41,7 @@ pub struct ServiceFacts {
 }
 
 pub struct RoundDecision {
-    /// The reading, with the new ledger.
+    /// The node's state, with the updated ledger.
     pub node: NodeReading,
     /// The tries that have failed and will be repeated, with Proxmox VE's error.
     pub failed: Vec<(u32, Option<String>)>,
@@ -78,8 +81,8 @@ impl Round {
         RoundDecision { node: self.node, failed, start, hand_back, is_last }
     }
 
-    /// Adds the guests whose start fails without a note of the hook. Proxmox VE maps a container's
-    /// volumes and a cloud-init image before it calls the hook, and a guest may have no hook.
+    /// Adds the guests whose start failed without a note from the hook. Proxmox VE maps container
+    /// volumes and cloud-init images before it calls the hook, and a guest may have no hook.
     fn add_failed_starts(&mut self) {
         let Self { disks, node, service, .. } = self;
         if !service.was_ceph_late || node.ledger.is_past_boot {
@@ -102,7 +105,7 @@ impl Round {
         }
     }
 
-    /// Returns how a guest goes on waiting, or why it does not.
+    /// Returns the guest's new waiting state, or the reason to close its entry.
     fn advance(
         &self,
         vmid: u32,
@@ -120,22 +123,22 @@ impl Round {
             };
         }
         let is_on_ceph = node.guests.get(&vmid).is_some_and(|guest| guest.is_on_ceph);
-        let seen = if is_on_ceph { self.disks.get(&vmid) } else { Some(&DiskState::Ready) };
-        let Some(disks) = seen.or(self.service.is_time_over.then_some(&waiting.disks)).cloned()
+        let checked_state = if is_on_ceph { self.disks.get(&vmid) } else { Some(&DiskState::Ready) };
+        let Some(disks) = checked_state.or(self.service.is_time_over.then_some(&waiting.disks)).cloned()
         else {
             return Ok(waiting);
         };
-        // The client of a task that works on the guest is no stranger.
+        // While a task is working on the guest, the client is probably that task's.
         let is_own_client = matches!(disks, DiskState::InUse(_)) && node.is_busy(vmid);
         if discriminant(&disks) != discriminant(&waiting.disks) || is_own_client {
             waiting.since = *now;
         }
         waiting.disks = disks;
         if waiting.disks.is_away() {
-            // A try that has begun fails for want of Ceph, and does not count.
+            // An attempt that is under way fails because Ceph is unavailable, so it does not count.
             waiting.asked.take_if(|asked| self.start_since(vmid, *asked).is_some());
         } else if node.runs(vmid) && self.were_running.contains(&vmid) {
-            // A QEMU whose start has timed out goes on once Ceph is back.
+            // A QEMU process whose start timed out continues once Ceph is back.
             return Err(Closure::HasRun);
         }
         if let Some(asked) = waiting.asked.take_if(|_| self.is_try_over(vmid)) {
@@ -172,8 +175,8 @@ impl Round {
             && self.ha(vmid).map_or(!self.is_bulk_start_running(), |ha| ha == HaState::GaveUp)
     }
 
-    /// Judges a try after which the guest is down. Returns `None` if it does not count, and
-    /// otherwise Proxmox VE's error if there is one.
+    /// Evaluates an attempt that left the guest stopped. Returns `None` if it does not count as a
+    /// failure, and otherwise Proxmox VE's error, if any.
     fn failure(&self, vmid: u32, asked: Duration) -> Option<Option<String>> {
         let (node, start) = (&self.node, self.start_since(vmid, asked));
         let was_deferred = node.notes.get(&vmid).is_some_and(|note| note.at >= asked);
@@ -188,7 +191,8 @@ impl Round {
         })
     }
 
-    /// After a stop in the web interface the unit hangs, so its task has the last word.
+    /// The task's status takes precedence, because the unit hangs if the task is stopped in the web
+    /// interface.
     fn is_bulk_start_running(&self) -> bool {
         let Self { node, units, .. } = self;
         let task = node.bulk_start(Starter::Deferred);
@@ -198,7 +202,8 @@ impl Round {
         }
     }
 
-    /// Since when a guest could be started; `None` if it cannot be now.
+    /// Returns the time since which the guest has been ready to start, or `None` if it is not
+    /// ready.
     fn ready_since(&self, vmid: u32, waiting: &WaitingGuest) -> Option<Duration> {
         let is_ready = waiting.disks == DiskState::Ready && waiting.since <= self.now;
         let is_free = waiting.asked.is_none() && !self.node.is_busy(vmid) && !self.node.runs(vmid);
@@ -224,8 +229,8 @@ impl Round {
         };
         let ready = queue.iter().filter_map(|(vmid, order, _, at)| Some((*vmid, *order, (*at)?)));
         let due = ready.clone().filter(|(_, order, since)| is_due(*order, *since));
-        let last = due.map(|(_, order, _)| order).max();
-        ready.filter(|(_, order, _)| Some(*order) <= last).map(|(vmid, ..)| vmid).collect()
+        let last_due_order = due.map(|(_, order, _)| order).max();
+        ready.filter(|(_, order, _)| Some(*order) <= last_due_order).map(|(vmid, ..)| vmid).collect()
     }
 
     /// Whether no guest waits, and Proxmox VE and HA have none left to try.

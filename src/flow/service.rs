@@ -1,4 +1,5 @@
-//! The service's life: it opens the ledger, plays [`Round`]s until no guest waits, and ends.
+//! The main loop of the deferred start service: opens the ledger and runs [`Round`]s until no guest
+//! is waiting.
 
 use super::node::NodeReading;
 use super::round::{Round, ServiceFacts};

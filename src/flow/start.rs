@@ -1,4 +1,4 @@
-//! The tries of `start`: each is a [`RepairRun`] and a start by Proxmox VE.
+//! The retry loop of `start`. Each attempt is a [`RepairRun`] followed by a start by Proxmox VE.
 
 use super::deadlines::Deadlines;
 use super::repair::{Patience, RepairRun};
@@ -19,7 +19,7 @@ pub struct TryOptions {
     pub tries: u32,
     /// No further try begins after this time.
     pub limit: Duration,
-    /// Whether the start is to break the locks that it can.
+    /// Whether to leave stale locks for the start itself to break, where it can.
     pub leaves_locks: bool,
 }
 
@@ -50,7 +50,7 @@ pub fn start_with_tries(
     Ok((tries, end?))
 }
 
-/// Tries until the guest runs, nothing is left to try, or the time is over.
+/// Retries until the guest runs, there is nothing left to try, or the time limit is reached.
 fn try_until_it_runs(
     world: &impl GuestWorld,
     pve: &impl StartWorld,
@@ -119,8 +119,8 @@ fn try_until_it_runs(
     Ok(Exit::Stopped)
 }
 
-/// The features that a run of this tool has taken off and could not put back yet. Without
-/// exclusive-lock nothing keeps two clients from writing, so no start of ours follows.
+/// Describes the features that this tool disabled and has not been able to re-enable. Without
+/// exclusive-lock two clients could write at once, so the guest is not started.
 fn owed_features(survey: &Survey) -> Option<String> {
     let of_disk = |disk: &DiskFacts| {
         let features = disk.taken_off.as_ref()?.features;

@@ -1,6 +1,6 @@
-//! All that `flow` can do to the outside: to the node ([`World`]), to one guest's disks
-//! ([`GuestWorld`]), and to its start ([`StartWorld`]). Every call blocks, and other processes run
-//! between any two calls.
+//! The I/O interfaces of `flow`: to the node ([`World`]), to one guest's disks ([`GuestWorld`]),
+//! and to its start ([`StartWorld`]). Every call blocks, and other processes may run between any
+//! two calls.
 
 use super::deadlines::TimeLimit;
 use crate::diagnose::finding::Finding;
@@ -49,28 +49,28 @@ pub trait World: Clock {
     fn start_service(&self) -> Result<()>;
     /// Asks Proxmox VE for a bulk start, and does not wait for it.
     fn start_guests(&self, vmids: &[u32]) -> Result<()>;
-    /// Asks HA to try a guest again that it has given up, and does not wait for it. From now on the
-    /// guest reads as active, until HA gives it up again.
+    /// Asks HA to retry a guest in the `error` state, without waiting. The guest is then reported
+    /// as active until HA gives up on it again.
     fn hand_back_to_ha(&self, vmid: u32);
     fn report(&self, event: FlowEvent<'_>);
 }
 
 /// One guest and its disks, for a run that repairs them.
 pub trait GuestWorld: Clock {
-    /// They keep other runs off images, and Proxmox VE's tasks off the guest, until dropped.
+    /// Locks the images against other runs, and the guest against Proxmox VE tasks, until dropped.
     type Locks;
 
-    /// Reads the guest, the node, and all its images or `only` one. What Ceph does not tell in time
-    /// is unknown in the survey; an error means that the guest's own files cannot be read.
+    /// Reads the guest, the node, and all its images or `only` one. Anything Ceph does not return
+    /// in time is marked unknown. An error means that the guest's own files cannot be read.
     fn survey(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey>;
     /// Reads the guest and the node again, but no image; `None` if the config has changed.
     fn survey_node(&self, last: &Survey) -> Result<Option<Survey>>;
 
     /// Loads the kernel's rbd module if a disk needs it. Later surveys say if that failed.
     fn load_module(&self);
-    /// Unmaps what earlier runs on this node have mapped for starts that never came.
+    /// Unmaps devices that earlier runs on this node mapped for starts that never happened.
     fn unmap_leftovers(&self);
-    /// Waits for other runs for as long as `patience`. The error is the result of all the actions.
+    /// Takes the locks, waiting up to `patience` for other runs. An error applies to all actions.
     fn lock(&self, actions: &[Action], patience: Duration) -> Result<Self::Locks, ActionResult>;
     /// Makes those changes that [`crate::plan::change_source::allow_now`] allows by a survey taken
     /// under the locks, each with a record in the journal before and after.
@@ -88,20 +88,20 @@ pub trait GuestWorld: Clock {
     /// Whether a signal or the watchdog is ending the process.
     fn is_ending(&self) -> bool;
     fn new_run_id(&self) -> RunId;
-    /// Up to half a second by chance, so that guests that fail together do not retry together.
+    /// A random delay of up to 0.5 s, so that guests that fail together do not retry together.
     fn jitter(&self) -> Duration;
     fn report(&self, event: RunEvent<'_>);
 }
 
 /// Proxmox VE, as `start` uses it for one guest.
 pub trait StartWorld {
-    /// What a person has done against the start since the first try began. Until Proxmox VE is
-    /// asked for the start, stopping the guest has no other effect.
+    /// Describes what a user has done to cancel the start since the first attempt began. Until
+    /// Proxmox VE is asked for the start, stopping the guest has no other effect.
     fn stop_by_a_person(&self) -> Option<String>;
     /// Asks Proxmox VE or HA for the start, and waits for it until `end`. `None` if the guest runs.
     /// `survey` is the last one before it.
     fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartFailure>>;
-    /// The guest runs: the devices that this process has mapped are Proxmox VE's now.
+    /// Leaves the devices that this process mapped to Proxmox VE, once the guest is running.
     fn hand_over_maps(&self);
     fn unmap_own_maps(&self);
     fn report(&self, event: StartEvent<'_>);
@@ -109,7 +109,7 @@ pub trait StartWorld {
 
 #[derive(Debug, Clone, Copy)]
 pub struct SurveyLimits {
-    /// When it has to be over. It never takes longer than `check_deadline`.
+    /// The survey's deadline. A survey never takes longer than `check_deadline` either way.
     pub end: Duration,
     /// How long each cluster has to answer.
     pub connect_timeout: Duration,
@@ -122,14 +122,14 @@ pub struct ChangeBatch<'a> {
     pub source: &'a dyn ChangeSource,
     pub run: RunId,
     pub time: TimeLimit,
-    /// The features that the change takes off, and that the next one puts back.
+    /// The features that this change disables and the next one re-enables.
     pub puts_back: Option<Features>,
-    /// For the survey before the change, and for one after a failure that leaves a doubt.
+    /// Limits for the survey before the change, and for the one after an ambiguous failure.
     pub recheck: SurveyLimits,
 }
 
 impl ChangeBatch<'_> {
-    /// The image, if no other has to be read to judge the batch.
+    /// Returns the image if it is the only one that must be surveyed to validate the batch.
     pub fn only_image(&self) -> Option<&Spec> {
         match self.actions {
             [action] if !action.is_kernels() => Some(&action.target.spec),
@@ -138,24 +138,24 @@ impl ChangeBatch<'_> {
     }
 }
 
-/// What a run says while it is at work.
+/// Progress events of a repair run.
 #[derive(Debug, Clone, Copy)]
 pub enum RunEvent<'a> {
     /// The reasons against the start, after each survey and each change.
     Reasons(&'a [Finding]),
     /// This finding is going to be repaired.
     Found(&'a Finding),
-    /// The next change waits so long for a second look at a client that seems dead.
+    /// The next change waits this long to recheck a client that seems dead.
     SecondLook(Duration),
     /// A change was made, or why it was not.
     Changed(&'a ActionReport),
-    /// The run begins to wait, at most so long, for what this check has found.
+    /// The run starts waiting, for at most this long, for the problems in the report to clear.
     Waits(&'a GuestReport, Duration),
     /// A later check has failed, so the last one still holds.
     NotChecked(&'a anyhow::Error),
 }
 
-/// What `start` says of its tries.
+/// Progress events of `start`.
 #[derive(Debug, Clone, Copy)]
 pub enum StartEvent<'a> {
     /// A try begins, counted from 1.
@@ -174,16 +174,16 @@ pub struct BootStatus {
     pub running: usize,
     /// The guests that the service is going to start, each with the state of its disks.
     pub waiting: BTreeMap<u32, DiskState>,
-    /// The guests that have not come up and do not wait, each with the reason if it is ours.
+    /// The guests that are neither running nor waiting, each with this tool's reason, if any.
     pub down: BTreeMap<u32, Option<Closure>>,
 }
 
-/// What people are told of deferred starts.
+/// Events of deferred starts that are reported to the administrator.
 #[derive(Debug, Clone, Copy)]
 pub enum FlowEvent<'a> {
-    /// The hook cannot promise a later start of its guest.
+    /// The hook cannot guarantee a later start of its guest.
     NoPromise(u32, &'a Closure),
-    /// Other guests wait than before, or for another reason.
+    /// The set of waiting guests, or a reason for waiting, has changed.
     Waiting(&'a BootStatus),
     /// Guests have been waiting for so long that root gets a mail.
     WaitingLong(&'a BootStatus),

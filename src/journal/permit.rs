@@ -2,8 +2,8 @@
 //! so code that has none does not compile. A permit names the one change that it allows, and the
 //! function learns from it what to change.
 //!
-//! [`Request::make`] gives a permit for one change of one target. By then the target is locked, it
-//! was read again, the safety rules have agreed, and the change is in the journal:
+//! [`Request::make`] issues a permit for one change to one target. By then the target has been
+//! locked and reread, the safety rules allow the change, and it is recorded in the journal:
 //!
 //! ```
 //! use rbd_preflight::journal::permit::Permit;
@@ -89,9 +89,9 @@ impl Permit<MarkChange> {
     }
 }
 
-/// Something held that keeps others away while a change of type `C` is made.
+/// A lock that excludes other processes while a change of type `C` is made.
 pub trait KeepsOthersOut<C> {
-    /// Whether it keeps them from the target of this very change.
+    /// Whether the lock covers the target of this change.
     fn covers(&self, change: &C) -> bool;
 }
 
@@ -107,8 +107,8 @@ pub struct Request<'a, C> {
     pub change: C,
     /// What the journal records.
     pub intent: Intent,
-    /// An earlier record of this run promises this change, so it is made even if the journal cannot
-    /// be written: the second half of "off and on again".
+    /// Whether the change re-enables features that were disabled earlier. The journal already
+    /// announces it, so it is made even if the journal cannot be written.
     pub is_owed: bool,
 }
 

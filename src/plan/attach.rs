@@ -1,4 +1,4 @@
-//! What `attach` and `detach` do to a guest, by its config and the settings. Pure.
+//! Plans the steps of `attach` and `detach` from a guest's config and the settings. No I/O.
 
 use crate::observe::attach_record::{AttachRecord, RecordedGuest};
 use crate::observe::noted::{self, Noted, ScriptOwner};
@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// PVE waits 10 s for a config's lock; its programs take about a second to begin.
+/// Proxmox VE waits 10 s for a config lock, and its tools take about a second to start.
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -44,8 +44,7 @@ pub struct AttachFacts {
     pub recorded: Result<Same, String>,
     #[serde(skip)]
     pub hookscript: Option<Hookscript>,
-    /// The earlier hookscript that the first release noted down for this number, or why it is not
-    /// known.
+    /// The chained hookscript that the first release recorded for this VMID, or why it is unknown.
     #[serde(skip)]
     pub noted: Result<Option<Noted>, String>,
     /// Its disks that can pause it at an I/O error.
@@ -63,53 +62,53 @@ impl AttachFacts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hookscript {
     pub volid: String,
-    /// It is ours, on whichever storage.
+    /// Whether it is this tool's snippet, on any storage.
     pub ours: bool,
-    /// The one that it calls too, if it is ours.
+    /// The chained hookscript, if this is our snippet.
     pub earlier: Option<String>,
     /// Why it could not be run.
     pub trouble: Option<String>,
 }
 
-/// Where, and for how many, something is to be done.
+/// The scope of an `attach` or `detach` command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Extent {
     pub node: String,
-    /// All guests are meant, not this one by its number.
+    /// Whether all guests were selected, rather than this one by its VMID.
     pub all: bool,
 }
 
 /// One step; each leaves the guest with its own hookscript or with ours, never with none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AttachStep {
-    /// Let all disks pause the guest at an I/O error. The first step: it is for the config as read.
+    /// Make all disks pause the guest on an I/O error. Comes first, as it uses the config's digest.
     Pause(Pausing),
-    /// Remove what the first release noted down.
+    /// Remove the first release's record of the chained hookscript.
     Forget,
-    /// The same, now that the guest's config names it; a rollback to an old snapshot still finds
-    /// it.
+    /// Retire that record because the guest's config now names the script. A rollback to an old
+    /// snapshot still finds it.
     Moved,
     Set(String),
     Delete,
 }
 
-/// The journal's word for a guest that gets another hookscript, or none.
+/// The journal's name for setting or removing a guest's hookscript.
 pub const SET_HOOKSCRIPT: &str = "set-hookscript";
-/// The same for disks that are to pause the guest.
+/// The journal's name for making disks pause the guest on an I/O error.
 pub const PAUSE_ON_ERROR: &str = "pause-on-error";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AttachDecision {
     Change(Vec<AttachStep>),
-    /// Nothing: it is as it should be.
+    /// The guest is already in the desired state.
     Nothing(String),
-    /// Nothing: the guest is not meant, and why.
+    /// The command does not apply to this guest, for the given reason.
     Skip(String),
     /// It cannot be done now, and why.
     Refuse(String),
 }
 
-/// How a guest comes to have our snippet on this storage for its hookscript.
+/// Plans how to make our snippet on `storage` the guest's hookscript.
 pub fn attach(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDecision {
     if facts.node != extent.node {
         return elsewhere(facts, "attach");
@@ -142,8 +141,8 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDeci
         Ok(volid) => volid,
         Err(why) => return AttachDecision::Refuse(why),
     };
-    let has = facts.hookscript.as_ref().map(|script| &script.volid);
-    if has != Some(&volid) {
+    let current_volid = facts.hookscript.as_ref().map(|script| &script.volid);
+    if current_volid != Some(&volid) {
         return change(facts, std::iter::once(AttachStep::Set(volid)).chain(cleanup).collect());
     }
     match cleanup {
@@ -152,7 +151,7 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDeci
     }
 }
 
-/// The same where no person asks for it, so that it must not undo what a person or a program such
+/// Like `attach`, but for automatic runs, which must not undo what an administrator or a tool such
 /// as Terraform has done.
 pub fn attach_if_new(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDecision {
     let vmid = facts.vmid;
@@ -172,8 +171,9 @@ pub fn attach_if_new(facts: &AttachFacts, storage: &str, extent: &Extent) -> Att
     })
 }
 
-/// The earlier hookscript of an attached guest, and what is to be done about the first release's
-/// file. A script that may be an earlier guest's becomes this one's only if root names the guest.
+/// Returns the chained hookscript of an attached guest, and the step that cleans up the first
+/// release's record. A script that may belong to a previous guest with this VMID is adopted only if
+/// root selects the guest explicitly.
 fn kept(
     facts: &AttachFacts,
     script: &Hookscript,
@@ -196,14 +196,14 @@ fn kept(
     }
 }
 
-/// What removes a script that the guest has no use for. A later rollback needs one that is known
-/// from a snapshot, unless somebody has taken the guest's hookscript away.
+/// Returns the step that removes an unused hookscript record. A record known from a snapshot is
+/// kept for a later rollback, unless the guest's hookscript has been removed.
 fn forget(facts: &AttachFacts) -> Option<AttachStep> {
     let noted = facts.noted.as_ref().ok()?.as_ref()?;
     (!noted.from_snapshot || facts.hookscript.is_none()).then_some(AttachStep::Forget)
 }
 
-/// The same, and the guest's disks pause it at an I/O error.
+/// Adds the step that makes the guest's disks pause it on an I/O error.
 pub fn with_pause(decision: AttachDecision, facts: &AttachFacts) -> AttachDecision {
     if facts.pausing.missing.is_empty() {
         return decision;
@@ -218,7 +218,7 @@ pub fn with_pause(decision: AttachDecision, facts: &AttachFacts) -> AttachDecisi
     }
 }
 
-/// How a guest gets back what it had.
+/// Plans how to restore the guest's original hookscript, or remove ours if it had none.
 pub fn detach(facts: &AttachFacts, extent: &Extent) -> AttachDecision {
     if facts.node != extent.node {
         return elsewhere(facts, "detach");
@@ -256,12 +256,12 @@ fn left_to_root(facts: &AttachFacts, script: &str) -> AttachDecision {
 }
 
 fn elsewhere(facts: &AttachFacts, command: &str) -> AttachDecision {
-    let there = Advice::RunThere {
+    let advice = Advice::RunThere {
         node: facts.node.to_string(),
         command: command.to_owned(),
         vmid: facts.vmid.to_string(),
     };
-    AttachDecision::Skip(there.text())
+    AttachDecision::Skip(advice.text())
 }
 
 fn unknown(facts: &AttachFacts, why: &str) -> AttachDecision {
@@ -279,7 +279,7 @@ fn change(facts: &AttachFacts, steps: Vec<AttachStep>) -> AttachDecision {
     }
 }
 
-/// What was done, with the script that is called besides.
+/// Appends the chained hookscript, if any, to a result message.
 pub fn with_earlier(done: &str, earlier: Option<&str>) -> String {
     match earlier {
         Some(earlier) => format!("{done}; it also calls {earlier}"),
@@ -293,7 +293,7 @@ impl AttachStep {
         if let Self::Set(volid) = self { Some(volid) } else { None }
     }
 
-    /// PVE's command for it; `None` for what is ours to note down.
+    /// Returns the `qm set` or `pct set` command, or `None` if the step only affects our own files.
     pub fn command(&self, kind: Kind, vmid: u32) -> Option<Command> {
         let command =
             Command::new(kind.tool()).arg("set").arg(vmid.to_string()).deadline(COMMAND_LIMIT);
@@ -309,7 +309,7 @@ impl AttachStep {
         }
     }
 
-    /// How the journal names it; `None` for what is ours to note down.
+    /// Returns the change as the journal records it, or `None` if it only affects our own files.
     pub fn recorded(&self) -> Option<Value> {
         match self {
             Self::Set(volid) => Some(json!({ "change": SET_HOOKSCRIPT, "hookscript": volid })),
@@ -322,7 +322,7 @@ impl AttachStep {
         }
     }
 
-    /// The line that does it in a shell.
+    /// Returns the equivalent shell command.
     pub fn line(&self, kind: Kind, vmid: u32) -> String {
         match self.command(kind, vmid) {
             Some(command) => command.display(),

@@ -1,5 +1,5 @@
-//! What justifies a change: asked before it is planned, and again on a fresh look just before it is
-//! made. Pure.
+//! The justification for a change, evaluated during planning and again on a fresh survey just
+//! before the change is made. No I/O.
 
 use crate::diagnose::outlook::Outlook;
 use crate::diagnose::{device, diagnose, lock_takeover};

@@ -1,4 +1,5 @@
-//! Which client each image of a running guest is used through, to be noted on the image. Pure.
+//! Finds the Ceph client behind each image of a running guest, to be recorded in the image
+//! metadata. No I/O.
 //!
 //! The next start needs two things that nothing shows any more by then: whether krbd has added to
 //! the object map what the guest wrote ([`crate::diagnose::object_map`]), and which client has died

@@ -1,4 +1,4 @@
-//! A survey in which what could not be read counts as it was last read. Pure.
+//! Fills the gaps in a survey with the last values that could be read. No I/O.
 //!
 //! Such a survey mixes facts of different times. It only serves to decide whether an earlier reason
 //! against a start stands ([`super::earlier_reasons`]), never to plan or permit a change.

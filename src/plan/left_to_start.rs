@@ -1,8 +1,8 @@
-//! Locks that the start itself breaks. Pure.
+//! Selects the stale locks that are left for the start itself to break. No I/O.
 //!
-//! After a power cut each disk that was open has the lock of a client that is gone. QEMU takes it
-//! over at its first write. The second look that the tool needs for that takes half a minute, for
-//! one guest after the other.
+//! After a power failure, every disk that was open has a stale lock, which QEMU takes over on its
+//! first write. This tool would first have to recheck the owner, which takes 30 s for each guest in
+//! turn.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::observe::lock_owner::{Life, life, lost_owner};

@@ -1,4 +1,4 @@
-//! What is done about findings: which changes, in which order, in how many tries. Pure.
+//! Turns findings into plans: which changes to make, in which order, and how to retry. No I/O.
 
 pub mod assessment;
 pub mod attach;

@@ -1,5 +1,5 @@
-//! The steps that give a storage another user. Each can be made again, and after each the storage
-//! can be used. Pure.
+//! The steps that switch a storage to another Ceph user. Each step can be repeated and leaves the
+//! storage usable. No I/O.
 
 use crate::observe::ceph::caps::{Caps, caps_command};
 use crate::observe::pve::storage::RbdStorage;

@@ -1,8 +1,9 @@
-//! What a start that failed says, and whether opening or mapping an image was the cause. Pure.
+//! Parses the output of a failed start, and decides whether opening or mapping an image was the
+//! cause. No I/O.
 //!
-//! The last remedy takes the features off every disk, and only such a failure justifies that. It is
-//! not enough that an error names a disk: QEMU repeats the whole option that it rejects, for
-//! whichever reason. Unknown words justify nothing.
+//! The last resort disables the features of every disk, and only such a failure justifies that. An
+//! error that names a disk is not enough, because QEMU quotes the whole option that it rejects,
+//! whatever the reason. Unrecognized messages never justify it.
 //!
 //! A task's two streams are one (`PVE::RESTEnvironment::fork_worker`), so `qm`'s stdout has what
 //! the hookscript and QEMU print. Its stderr has only the error that the task ended with. The exit

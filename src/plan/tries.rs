@@ -1,7 +1,7 @@
-//! What `start` tries next. Pure.
+//! The retry strategy of `start`. No I/O.
 //!
-//! Each try is a repair and a start. Before the last one, the features of every disk are taken off
-//! and put back, if the start failed because an image could not be opened or mapped.
+//! Each attempt is a repair followed by a start. Before the last one, the features of every disk
+//! are disabled and re-enabled, if the start failed because an image could not be opened or mapped.
 
 use crate::observe::pve::config_lock;
 use crate::observe::pve::guest::Guest;
