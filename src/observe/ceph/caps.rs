@@ -25,7 +25,8 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A user's caps by service (`mon`, `osd`, `mgr`, `mds`), as the monitors keep them. Never its key.
+/// A user's caps by service (`mon`, `osd`, `mgr`, `mds`), as the monitors store them. Never
+/// includes the key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Caps(pub BTreeMap<String, String>);
@@ -55,8 +56,8 @@ pub fn broken_grants(caps: &Caps) -> Vec<String> {
     broken.map(|(service, grant)| format!("{service} '{grant}'")).collect()
 }
 
-/// Every release wants `allow` or `profile` first (`OSDCap.cc`, `MonCap.cc`, `MgrCap.cc`,
-/// `MDSAuthCaps.cc`).
+/// Every release requires a grant to start with `allow` or `profile` (`OSDCap.cc`, `MonCap.cc`,
+/// `MgrCap.cc`, `MDSAuthCaps.cc`).
 fn is_broken(service: &str, grant: &str) -> bool {
     let begins = words(grant).first().is_some_and(|first| first == "allow" || first == "profile");
     SERVICES.contains(&service) && !begins
@@ -91,7 +92,7 @@ pub fn caps_command(user: &str, caps: &Caps) -> String {
     line(user, &all)
 }
 
-/// The caps with `profile rbd` for further pools, each with the namespace in it.
+/// Returns the caps with `profile rbd` added for each pool and namespace.
 pub fn with_pools(caps: &Caps, pools: &[(&str, Option<&str>)]) -> Caps {
     let mut caps = caps.clone();
     let osd = caps.0.get("osd").map(|osd| osd.trim().trim_end_matches([',', ';']).to_owned());
@@ -122,18 +123,18 @@ pub fn caps_template<'a>(user: &str, storages: impl IntoIterator<Item = &'a RbdS
     line(user, &[("mon", "profile rbd"), ("osd", &osd.join(", "))])
 }
 
-/// What must be done before a [`caps_template`] is run.
+/// The warning to show with a [`caps_template`].
 pub fn template_remark(user: &str) -> String {
-    let entity = format!("client.{user}");
+    let who = format!("client.{user}");
     if user == ADMIN {
         return format!(
             "{who} is made with all rights (mon 'allow *'): see who took them from it, and why"
         );
     }
     format!(
-        "The caps of {entity} could not be read, and this command replaces all of them: look at `ceph \
+        "The caps of {who} could not be read, and this command replaces all of them: look at `ceph \
             auth get {}` first, and add what else it has (pools of clones' parents, mgr, mds)",
-        quoted(&entity)
+        quoted(&who)
     )
 }
 
@@ -167,7 +168,7 @@ fn with_profile(mon: &str, file_systems: bool) -> String {
 
 /// The right to read (`r`).
 pub const READ: u8 = 1;
-/// Writing (`w`), on an OSD watching objects too.
+/// The right to write (`w`). On an OSD it also allows watching objects.
 pub const WRITE: u8 = 2;
 /// Calling object class methods (`x`), which implement RBD's lock and header.
 pub const EXECUTE: u8 = 4;
@@ -246,7 +247,7 @@ pub(super) fn grants(caps: &str) -> impl Iterator<Item = &str> {
     caps.split(separates).map(str::trim).filter(|grant| !grant.is_empty())
 }
 
-/// The words of a grant, without quotes; `=` is as good as a blank.
+/// Splits a grant into unquoted words. `=` separates words like a space.
 pub(super) fn words(grant: &str) -> Vec<String> {
     let mut quote = None;
     let separates =
@@ -261,7 +262,7 @@ pub(super) fn ask(cluster: &Cluster, user: &str) -> Result<Caps, Failure> {
     let entity = format!("client.{user}");
     let request = json!({ "prefix": "auth get", "entity": entity, "format": "json" });
     let answer = cluster.mon_command(&request.to_string()).or_failure(&what)?;
-    // An error of the parser's could quote the answer, and with it the key.
+    // Drop the parser's error, because it could quote the reply, which contains the key.
     parse(&answer).ok_or_else(|| Failure::new(what, "answer not understood"))
 }
 
@@ -319,7 +320,8 @@ pub(super) fn ask_as_admin<T>(
     if same { ask(&as_admin).ok() } else { None }
 }
 
-/// client.admin of PVE's own cluster (`PVE::Ceph::Tools`: `pve_ckeyring_path`).
+/// The client.admin connection to the local Proxmox VE cluster (`PVE::Ceph::Tools`:
+/// `pve_ckeyring_path`).
 pub fn admin(root: &Root) -> Option<Connection> {
     let file = |path: &str| {
         Some(root.path(path)).filter(|path| path.is_file())?.to_str().map(str::to_owned)

@@ -24,11 +24,11 @@ pub const NO_ANSWER: [Errno; 5] = [
     Errno::EHOSTDOWN,
 ];
 
-/// The health checks that say that something is full, so that writes wait for room.
+/// The health checks for a full OSD or pool, which blocks writes.
 pub const FULL: [&str; 2] = ["OSD_FULL", "POOL_FULL"];
 
-/// The health check that says that placement groups serve neither reads nor writes. The manager
-/// reports it: without one it is not there, or is old.
+/// The health check for inactive placement groups. It comes from the manager, so without one it is
+/// missing or stale.
 pub const UNAVAILABLE: &str = "PG_AVAILABILITY";
 
 /// Which I/O is paused cluster-wide (`ceph osd pause`).
@@ -54,12 +54,11 @@ pub struct Health {
 }
 
 impl Health {
-    /// The check is about keys and tickets that CVE-2025-30156 lets an attacker forge, or about
-    /// whether they are still allowed: `AUTH_INSECURE_CLIENT_KEY_TYPE`, `…_SERVICE_KEY_TYPE`,
+    /// Whether the check is about keys and tickets that CVE-2025-30156 lets an attacker forge, or
+    /// about allowing them: `AUTH_INSECURE_CLIENT_KEY_TYPE`, `…_SERVICE_KEY_TYPE`,
     /// `…_SERVICE_TICKETS`, `…_ROTATING_SERVICE_KEY_TYPE`, `…_KEYS_ALLOWED`, `…_KEYS_CREATABLE`,
-    /// since Ceph 19.2.6 and 20.2.4 (`doc/rados/operations/health-checks`). No read or write waits
-    /// for any of them. `…_GLOBAL_ID_RECLAIM` and `…_GLOBAL_ID_RECLAIM_ALLOWED` are older, and of
-    /// another matter.
+    /// since Ceph 19.2.6 and 20.2.4 (`doc/rados/operations/health-checks`). None of them blocks
+    /// I/O. `…_GLOBAL_ID_RECLAIM` and `…_GLOBAL_ID_RECLAIM_ALLOWED` are older and unrelated.
     pub fn is_about_keys(code: &str) -> bool {
         code.strip_prefix("AUTH_INSECURE_").is_some_and(|what| !what.starts_with("GLOBAL_ID"))
     }
@@ -80,7 +79,8 @@ impl Health {
         self.status == "HEALTH_ERR" && by_others
     }
 
-    /// What is paused, by the flags of the OSD map: the monitors know them though no OSD answers.
+    /// Which I/O is paused, according to the OSD map flags. The monitors know these even if no OSD
+    /// answers.
     pub fn paused(&self) -> Option<Paused> {
         let (_, summary) = self.checks.iter().find(|(code, _)| code == "OSDMAP_FLAGS")?;
         let flags = summary.split(' ').next().unwrap_or_default();
@@ -121,8 +121,8 @@ pub struct InactivePool {
     /// How many of its groups `health detail` names; it names 50 of all pools together at most
     /// (`mon_health_max_detail`).
     pub count: usize,
-    /// What is said of some of them: `pg 2.1f is stuck inactive for 5m, current state unknown, last
-    /// acting []`.
+    /// The health messages for some of them: `pg 2.1f is stuck inactive for 5m, current state
+    /// unknown, last acting []`.
     pub groups: Vec<String>,
 }
 
@@ -134,7 +134,7 @@ pub struct GroupsPerOsd {
     pub average: u64,
     /// Above this number Ceph warns (`mon_max_pg_per_osd`).
     pub warning: u64,
-    /// An OSD takes no more than this: the same, times `osd_max_pg_per_osd_hard_ratio`.
+    /// The hard limit per OSD: `warning` times `osd_max_pg_per_osd_hard_ratio`.
     pub limit: u64,
 }
 
@@ -169,12 +169,11 @@ pub struct Osds {
 pub struct SilentOsd {
     /// `osd.0 on pve1`.
     pub osd: String,
-    /// What came of connecting to it.
+    /// The result of probing its address.
     pub knock: Knock,
 }
 
-/// An image that does not open although the monitors answer, and where they say that it is (`osd
-/// map`).
+/// The placement (`osd map`) of an image that does not open although the monitors answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HeaderPlacement {
@@ -196,7 +195,7 @@ pub struct HeaderPlacement {
     pub spread: Option<PoolSpread>,
 }
 
-/// How a pool spreads the copies of its data, and what it can choose from.
+/// A pool's replication settings, and the failure domains available to its CRUSH rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PoolSpread {
@@ -223,14 +222,14 @@ pub struct PoolSpread {
     pub osds: usize,
 }
 
-/// What the monitors say of a cluster.
+/// The state of a cluster, as its monitors report it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterFacts {
-    /// The cluster's fsid, which tells it from every other one.
+    /// The cluster's unique id.
     pub fsid: String,
-    /// The addresses that this tool's own client had there, `10.0.0.1:0/492268007`; every other
-    /// client on this node has the same host. None where that could not be read.
+    /// The addresses of this tool's own client: `10.0.0.1:0/492268007`. Other clients on this node
+    /// have the same IP address. Empty if they could not be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub own_addresses: Vec<String>,
     /// The pools that take no more writes (`full`: an OSD is full, or the pool's quota is used up).
@@ -255,9 +254,9 @@ pub struct ClusterFacts {
     /// The placement of the images that were slow to open, where the monitors report it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub header_placements: Vec<HeaderPlacement>,
-    /// `v1` or `v2`: the only protocol at which a monitor has an address in the monitors' own map,
-    /// which `rbd map` takes its addresses from, whatever ceph.conf says (run on 16.2.15). Absent
-    /// where they have both, `null` if that could not be read.
+    /// `v1` or `v2` if the monmap has addresses for only that protocol. `rbd map` takes its
+    /// addresses from the monmap, whatever ceph.conf says (verified on 16.2.15). Absent if it has
+    /// both, `null` if it could not be read.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub only_protocol: Lookup<String>,
@@ -265,7 +264,7 @@ pub struct ClusterFacts {
     pub blocklist: Reading<Vec<BlocklistEntry>>,
     /// What the monitors say of the cluster's health (`health`).
     pub health: Reading<Health>,
-    /// What new images get.
+    /// The default features of new images.
     pub default_features: Reading<Features>,
     /// Seconds a broken lock's owner stays on the blocklist; 0 is the cluster's own default
     /// (tracker 54613: keep it 0).
@@ -280,8 +279,8 @@ impl ClusterFacts {
         self.own_addresses.iter().find_map(|address| entry_of_host(address, list))
     }
 
-    /// Whether a client has the host of the tool's own one: it is or was on this node, or behind
-    /// the same NAT.
+    /// Whether a client has the same IP address as this tool, so that it is or was on this node or
+    /// behind the same NAT.
     pub fn is_of_this_node(&self, address: &str) -> bool {
         let host = host_of(address);
         host.is_some() && self.own_addresses.iter().any(|own| host_of(own) == host)

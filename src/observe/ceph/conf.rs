@@ -1,9 +1,10 @@
-//! ceph.conf as text: who sets an option, and the text with an option set in a section. Pure.
+//! Parses and edits ceph.conf as text: finds where an option is set, sets one, and locates syntax
+//! errors. No I/O.
 //!
-//! As Ceph 16 and later read it (`src/common/ConfUtils.cc`, run on 16.2.15): blanks in a name stand
-//! for `_`, `#` and `;` begin a comment, a backslash before the line's end joins the next line
-//! unless it is in a comment, the last of several equal names in a section holds. A dash is no `_`
-//! to Ceph 16; a file that has one means it, so it is found too.
+//! Follows the parser of Ceph 16 and later (`src/common/ConfUtils.cc`, verified on 16.2.15): spaces
+//! in a name are equivalent to `_`, `#` and `;` start a comment, a trailing backslash outside a
+//! comment continues the line, and the last setting in a section wins. Ceph 16 does not treat a
+//! dash as `_`; `nearly_set` finds such lines.
 
 use crate::sys::plain::character;
 use std::ops::Range;
@@ -31,8 +32,7 @@ pub fn settings(text: &str, option: &str) -> Vec<Setting> {
     found.collect()
 }
 
-/// Of the lines that set an option, the one that holds for `client.USER`: the nearest section's,
-/// and of those the last.
+/// Returns the setting in effect for `client.USER`: the last one in the most specific section.
 pub fn strongest<'a>(settings: &'a [Setting], user: &str) -> Option<&'a Setting> {
     let last_in =
         |section: String| settings.iter().rev().find(move |setting| setting.section == section);
@@ -46,9 +46,9 @@ pub fn with_global(text: &str, option: &str, value: &str) -> String {
     with_setting(text, "global", option, value)
 }
 
-/// The text with `option` set in a section, everything else as it was. The line that holds now is
-/// replaced, its comment kept; without one, the option becomes the section's last line, or a
-/// section is made.
+/// Returns the text with `option` set in a section and everything else unchanged. Replaces the line
+/// in effect and keeps its comment. If there is none, appends the option to the section, which is
+/// created if needed.
 pub fn with_setting(text: &str, section: &str, option: &str, value: &str) -> String {
     let first = text.split_inclusive('\n').next().unwrap_or_default();
     let end = if first.ends_with("\r\n") { "\r\n" } else { "\n" };
@@ -76,7 +76,7 @@ pub fn with_setting(text: &str, section: &str, option: &str, value: &str) -> Str
         None => {
             let lead = if text.is_empty() || !line_end(text).is_empty() { "" } else { end };
             let gap = if text.trim().is_empty() { "" } else { end };
-            // As the file's other settings.
+            // Indent like the file's other settings.
             let first = all.iter().find(|line| matches!(line.kind, SectionType::Option { .. }));
             let indent = first.map_or("", |line| indent(&text[line.bytes.clone()]));
             format!("{text}{lead}{gap}[{section}]{end}{indent}{setting}{end}")
@@ -84,8 +84,8 @@ pub fn with_setting(text: &str, section: &str, option: &str, value: &str) -> Str
     }
 }
 
-/// What differs between two texts, as one block: its first line's number, and the lines that go and
-/// come.
+/// Returns the difference between two texts as one hunk: its first line number, the removed lines
+/// and the added lines.
 pub fn difference<'a>(old: &'a str, new: &'a str) -> (usize, Vec<&'a str>, Vec<&'a str>) {
     let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
     let same = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
@@ -94,7 +94,7 @@ pub fn difference<'a>(old: &'a str, new: &'a str) -> (usize, Vec<&'a str>, Vec<&
     (same + 1, old[..old.len() - tail].to_vec(), new[..new.len() - tail].to_vec())
 }
 
-/// The first line that no release of Ceph reads past, from 1, and what is wrong with it.
+/// The first line that no Ceph release can parse: its 1-based number and the reason.
 pub fn first_junk(text: &[u8]) -> Option<(usize, String)> {
     if let Some(wrong) = bad_encoding(text) {
         return Some(wrong);
@@ -105,8 +105,8 @@ pub fn first_junk(text: &[u8]) -> Option<(usize, String)> {
     Some((junk.number, "it is neither a section nor `name = value`".to_owned()))
 }
 
-/// The first option of a ceph.conf that comes before all sections: its line, from 1, and what is
-/// missing. Ceph reads no further, unless it is the file's only line.
+/// Finds an option before the first section of a ceph.conf, and returns its 1-based line number and
+/// the fix. Ceph stops parsing there, unless it is the file's only line.
 pub fn first_without_section(text: &str) -> Option<(usize, String)> {
     let all = lines(text);
     let mut used = all.iter().filter(|line| line.kind != SectionType::Nothing);
@@ -116,8 +116,8 @@ pub fn first_without_section(text: &str) -> Option<(usize, String)> {
     Some((first.number, why.to_owned()))
 }
 
-/// The first line that Ceph 16 and 18 do not read past, from 1, and what is wrong with it: later
-/// releases take all of these.
+/// The first line that Ceph 16 and 18 reject but later releases accept: its 1-based number and the
+/// reason.
 pub fn first_refused(text: &str) -> Option<(usize, String)> {
     let at = |(index, line): (usize, &str)| {
         let (code, _) = split_comment(line);
@@ -134,7 +134,7 @@ pub fn first_refused(text: &str) -> Option<(usize, String)> {
     text.split_inclusive('\n').enumerate().find_map(at)
 }
 
-/// Whether a quote begins in a line's code and does not end there.
+/// Whether a line has an unclosed quote.
 fn is_quote_open(code: &str) -> bool {
     let mut quote = None;
     for c in code.chars() {
@@ -143,7 +143,7 @@ fn is_quote_open(code: &str) -> bool {
     quote.is_some()
 }
 
-/// Whether a character is no quote and stands in none; `quote` is the one that is open.
+/// Whether `c` is outside quotes and is not a quote itself. `quote` tracks the open quote.
 pub(super) fn is_outside(quote: &mut Option<char>, c: char) -> bool {
     match (*quote, c) {
         (None, '"' | '\'') => *quote = Some(c),
@@ -154,8 +154,8 @@ pub(super) fn is_outside(quote: &mut Option<char>, c: char) -> bool {
     false
 }
 
-/// The line that was most likely meant to set an option, and is written as Ceph does not read it:
-/// `mon-host`, `[ global ]`.
+/// Describes a line that was probably meant to set the option, but that Ceph ignores because of its
+/// spelling: `mon-host`, `[ global ]`.
 pub fn nearly_set(text: &str, option: &str) -> Option<String> {
     let plain = |name: &str| name.trim().to_lowercase().replace('-', "_");
     lines(text).into_iter().find_map(|line| {
@@ -172,8 +172,8 @@ pub fn nearly_set(text: &str, option: &str) -> Option<String> {
     })
 }
 
-/// The first character that some releases of Ceph do not read, with its line from 1: they take
-/// nothing but ASCII outside comments and quotes, and no byte anywhere that is not UTF-8.
+/// Finds the first character that some Ceph releases reject, with its 1-based line number. They
+/// accept only ASCII outside comments and quotes, and only valid UTF-8 anywhere.
 pub fn first_odd_character(text: &[u8]) -> Option<(usize, String)> {
     if let Some(wrong) = bad_encoding(text) {
         return Some(wrong);
@@ -187,8 +187,8 @@ pub fn first_odd_character(text: &[u8]) -> Option<(usize, String)> {
     })
 }
 
-/// A byte order mark, or a byte that is not UTF-8: neither is read by any release. With its line,
-/// from 1.
+/// Finds a byte order mark or invalid UTF-8, which no release accepts, with its 1-based line
+/// number.
 pub fn bad_encoding(text: &[u8]) -> Option<(usize, String)> {
     // The byte order mark, which some editors put before a text.
     if text.starts_with(b"\xef\xbb\xbf") {
@@ -198,9 +198,9 @@ pub fn bad_encoding(text: &[u8]) -> Option<(usize, String)> {
     let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
     Some((line, format!("it has the byte {:#04x}, which is not UTF-8", rest.first()?)))
 }
-/// A line with those that it is continued on. No `Debug`: a keyring's holds a key.
+/// A logical line, including its continuation lines. No `Debug`, because it may hold a key.
 pub struct JoinedLine {
-    /// Where it stands, or the section that it begins.
+    /// The section that contains the line, or that the line starts.
     pub section: String,
     /// The number of its first line, from 1.
     pub number: usize,
@@ -214,13 +214,13 @@ pub enum SectionType {
     Section,
     /// `name = value`, with `_` between the name's words and no quotes around the value.
     Option { name: String, value: String },
-    /// Neither, which Ceph does not read past.
+    /// A syntax error, at which Ceph stops parsing.
     Junk,
     /// Blank, or a comment.
     Nothing,
 }
 
-/// A text's lines, as ceph.conf and keyrings are made of them.
+/// Splits a ceph.conf or keyring into logical lines.
 pub fn lines(text: &str) -> Vec<JoinedLine> {
     let (mut all, mut section, mut at) = (Vec::new(), String::new(), 0);
     let mut physical = text.split_inclusive('\n').enumerate();
@@ -229,10 +229,10 @@ pub fn lines(text: &str) -> Vec<JoinedLine> {
         let mut line = first;
         loop {
             at += line.len();
-            let (told, comment) = split_comment(line);
-            let told = told.trim_end();
-            let joined = if comment.is_empty() { told.strip_suffix('\\') } else { None };
-            content += joined.unwrap_or(told);
+            let (code, comment) = split_comment(line);
+            let code = code.trim_end();
+            let joined = if comment.is_empty() { code.strip_suffix('\\') } else { None };
+            content += joined.unwrap_or(code);
             match joined.and_then(|_| physical.next()) {
                 Some((_, next)) => line = next,
                 None => break,

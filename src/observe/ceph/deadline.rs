@@ -63,7 +63,7 @@ pub fn run_until<News: Send + 'static, Rest>(
     mut on_message: impl FnMut(News) -> ControlFlow<()>,
 ) -> Result<bool, Failure> {
     let until = Instant::now() + deadline + GRACE;
-    let (sender, received) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let wanted = StillWanted::default();
     let worker = wanted.clone();
     thread::Builder::new()
@@ -75,7 +75,7 @@ pub fn run_until<News: Send + 'static, Rest>(
         })
         .map_err(|error| Failure::io("start a thread", &error))?;
     loop {
-        match received.recv_timeout(until.saturating_duration_since(Instant::now())).map(&mut on_message) {
+        match receiver.recv_timeout(until.saturating_duration_since(Instant::now())).map(&mut on_message) {
             Ok(ControlFlow::Continue(())) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(true),
             Ok(ControlFlow::Break(())) | Err(RecvTimeoutError::Timeout) => {

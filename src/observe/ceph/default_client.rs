@@ -1,5 +1,5 @@
-//! Whether `rbd` without options reaches a storage's cluster, so that a command for an
-//! administrator can leave them out.
+//! Checks whether plain `rbd` reaches a storage's cluster, so that suggested commands can omit the
+//! connection options.
 
 use crate::observe::ceph::connect::DEFAULT_CONF;
 use crate::observe::ceph::keyring::has_same_key;

@@ -1,4 +1,4 @@
-//! What features a cluster gives new images, and who says so. Reads only.
+//! Reads a cluster's default image features (`rbd_default_features`) and where they are set.
 
 use crate::observe::ceph::connect::{place, refuse_fatal_conf};
 use crate::observe::ceph::ffi::{Cluster, Pool};
@@ -15,31 +15,31 @@ use std::time::Duration;
 /// The option of librbd that new images' features come from.
 pub const OPTION: &str = "rbd_default_features";
 
-/// What holds for a user of a cluster.
+/// The default features for one user of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DefaultFeatures {
-    /// What librbd takes if nobody says anything.
+    /// librbd's built-in default.
     pub built_in: Reading<Features>,
-    /// What it takes by its ceph.conf, without the monitors.
+    /// The value from ceph.conf alone, without the monitors.
     pub by_file: Reading<Features>,
     pub cluster: Reading<FromCluster>,
 }
 
-/// What only the cluster can say.
+/// The values that need a connection to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FromCluster {
     pub fsid: String,
-    /// What new images get: by ceph.conf, and below it by the monitors.
+    /// The effective value: from ceph.conf, otherwise from the monitors.
     pub effective: Reading<Features>,
-    /// What the monitors hold of it.
+    /// The option's entries in the monitors' config database.
     pub held: Reading<Vec<HeldOption>>,
-    /// For each pool asked for, a value of its own, which is stronger than any other (`rbd config
-    /// pool set`).
+    /// Each requested pool's override (`rbd config pool set`), which takes precedence over the
+    /// rest.
     pub pools: Vec<(String, Reading<Option<String>>)>,
 }
 
-/// Reads it all; `pools` are those to ask for values of their own. It returns by `deadline` and at
-/// most a second.
+/// Reads the defaults, including the overrides of `pools`. Returns within `deadline` plus at most a
+/// second.
 pub fn read_defaults(
     connection: &Connection,
     pools: &[String],
@@ -53,8 +53,8 @@ pub fn read_defaults(
     DefaultFeatures { built_in: built_in.into(), by_file: by_file.into(), cluster: cluster.into() }
 }
 
-/// What librbd itself makes of a ceph.conf for `client.USER`, without any connection: `Some(None)`
-/// is Ceph's default file, which need not be there; `None` no file at all.
+/// The value that librbd derives from a ceph.conf for `client.USER`, without connecting.
+/// `Some(None)` reads Ceph's default file if it exists; `None` reads no file.
 pub fn in_file(conf: Option<Option<&str>>, user: &str) -> Result<Features, Failure> {
     let cluster = Cluster::create(user)?;
     if let Some(path) = conf {
@@ -83,8 +83,8 @@ fn of_pool(session: &Arc<Cluster>, pool: &str) -> Result<Option<String>, Failure
     value.or_failure(format_args!("read the settings of the pool {pool}"))
 }
 
-/// The value of an option that a pool (`rbd_info`) or an image (its header) has for itself: an
-/// entry of the object, which `rbd config pool|image set` writes.
+/// Reads a pool-level (`rbd_info`) or image-level (header object) override of an option, as written
+/// by `rbd config pool|image set`.
 pub(super) fn own_value(pool: &Pool, object: &str, option: &str) -> Result<Option<String>, Errno> {
     metadata(pool, object, &format!("conf_{option}"))
 }

@@ -1,8 +1,8 @@
-//! Ceph's own encoding of numbers and texts (`src/include/encoding.h`): little end first, a text
-//! after its length in four bytes.
+//! Ceph's wire encoding (`src/include/encoding.h`): little-endian integers, and strings with a
+//! four-byte length prefix.
 
-/// What is left of an answer of Ceph's. Each read takes its part from the front, and is `None`
-/// where the answer is too short.
+/// The unread rest of a Ceph reply. Each read consumes bytes from the front, and returns `None` if
+/// too few are left.
 pub struct Decoder<'a>(&'a [u8]);
 
 impl<'a> Decoder<'a> {
@@ -32,7 +32,7 @@ impl<'a> Decoder<'a> {
         self.bytes().map(i64::from_le_bytes)
     }
 
-    /// A text. What is not UTF-8 in it is replaced.
+    /// Reads a string, replacing invalid UTF-8.
     pub fn text(&mut self) -> Option<String> {
         let length = self.u32()?;
         let (text, rest) = self.0.split_at_checked(usize::try_from(length).ok()?)?;
@@ -40,8 +40,8 @@ impl<'a> Decoder<'a> {
         Some(String::from_utf8_lossy(text).into_owned())
     }
 
-    /// The inside of a structure (`ENCODE_START`): what stands after its version, the oldest
-    /// version that can read it, and its length. A later version adds its fields at the end.
+    /// Returns a decoder for the payload of a versioned struct (`ENCODE_START`), which follows its
+    /// version, compat version and length. Later versions append their fields.
     pub fn structure(&mut self) -> Option<Self> {
         let _versions: [u8; 2] = self.bytes()?;
         let length = self.u32()?;
@@ -51,7 +51,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// A text as it stands in a request.
+/// Encodes a string for a request.
 pub fn encoded_text(text: &str) -> Vec<u8> {
     let length = u32::try_from(text.len()).unwrap_or(u32::MAX);
     [&length.to_le_bytes()[..], text.as_bytes()].concat()

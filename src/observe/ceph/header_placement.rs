@@ -1,6 +1,6 @@
-//! Where the monitors say that an image's header is (`osd map`): asked of images that do not open
-//! although the monitors answer. Every client sends its requests to the first OSD of the header's
-//! placement group, and waits for that one alone.
+//! Finds the placement group and OSDs of an image's header (`osd map`), for images that do not open
+//! although the monitors answer. Clients send requests to the group's primary OSD and wait only for
+//! it.
 
 use crate::observe::ceph::cluster::{HeaderPlacement, PoolSpread};
 use crate::observe::ceph::encoding::Decoder;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 #[derive(Deserialize)]
 pub(super) struct ObjectMapping {
     pgid: String,
-    /// Without OSDs in an erasure-coded group's gaps, which stand for none.
+    /// The acting set. Gaps in an erasure-coded group are not real OSDs.
     pub acting: Vec<u32>,
 }
 
@@ -78,7 +78,7 @@ impl ClusterLayout {
         })
     }
 
-    /// `None` where the pool's rule is more than one choice below one root.
+    /// `None` unless the pool's CRUSH rule is a single choose step below one root.
     fn spread_of(&self, pool: &str) -> Option<PoolSpread> {
         let pool = self.pools.iter().find(|one| one.pool_name == pool)?;
         let rule = self.rules.iter().find(|rule| rule.rule_id == pool.crush_rule)?;
@@ -111,8 +111,8 @@ impl ClusterLayout {
     }
 }
 
-/// Asks the monitors where the headers of these images are. Images whose objects answer are left
-/// out, and those of which the monitors do not say it.
+/// Asks the monitors where these images' headers are placed. Skips images whose objects respond,
+/// and those that the monitors cannot map.
 pub fn read_header_placements(cluster: &Arc<Cluster>, images: Vec<Spec>) -> Vec<HeaderPlacement> {
     let find = |image| {
         let object = find_silent_object(cluster, &image)?;
@@ -152,7 +152,7 @@ pub(super) fn map_object(
     request(cluster, &format!("ask the monitors for `osd map {object}`"), &command, from_slice)
 }
 
-/// The first of the objects that every client reads to open the image and that does not answer.
+/// Returns the first unresponsive object among those that a client reads to open the image.
 fn find_silent_object(cluster: &Arc<Cluster>, image: &Spec) -> Option<String> {
     let pool = cluster.pool(&image.pool, image.namespace.as_deref()).ok()?;
     let of_name = format!("rbd_id.{}", image.image);
@@ -168,7 +168,7 @@ fn find_silent_object(cluster: &Arc<Cluster>, image: &Spec) -> Option<String> {
     }
 }
 
-/// What an OSD answers; `None` if it has not answered after a second.
+/// Runs an OSD query. `None` if there is no reply after about a second.
 fn answer_in_time<T: Send + 'static>(
     pool: &Arc<Pool>,
     question: impl FnOnce(&Pool) -> Result<T, Errno> + Send + 'static,

@@ -50,7 +50,7 @@ pub struct Parent {
     pub id: String,
     /// The parent's snapshot.
     pub snapshot: String,
-    /// The parent lies in the trash.
+    /// Whether the parent is in the trash.
     pub trashed: bool,
     /// The parent's features; unknown where it cannot be opened.
     pub features: Reading<Features>,
@@ -83,7 +83,7 @@ pub struct ImageFacts {
     pub size: u64,
     /// Bytes in an object.
     pub object_size: u64,
-    /// How many objects the size makes, written or not.
+    /// The number of objects that the size corresponds to, allocated or not.
     pub objects: u64,
     /// The image's features, all bits of them.
     pub features: Features,
@@ -107,7 +107,7 @@ pub struct ImageFacts {
     /// or all in it was written back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unwritten: Option<Reading<WriteCache>>,
-    /// The number of its pool, which a rename does not change.
+    /// The pool's id, which survives a rename.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool_id: Option<i64>,
     /// The other pool in which its data is; `None`: it is in the image's own.
@@ -172,7 +172,7 @@ pub struct DataPool {
 }
 
 impl ImageFacts {
-    /// This watcher owns the image's lock, as far as that could be read.
+    /// Whether this watcher owns the image's lock. False if the lock could not be read.
     pub fn is_locked_by(&self, watcher: &Watcher) -> bool {
         self.lock.known().is_some_and(|lock| lock.is_owned_by(watcher))
     }
@@ -183,7 +183,7 @@ impl ImageFacts {
     }
 }
 
-/// The source of an image in the trash whose removal has begun.
+/// The trash source of an image whose removal has begun.
 pub const REMOVING: &str = "removing";
 
 /// An image that was moved to its pool's trash, and can be restored from there.
@@ -208,7 +208,7 @@ impl Trashed {
     }
 }
 
-/// An image that may be a missing one under another name: no guest's config names it.
+/// An image that no guest config references, and that may be a missing image after a rename.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Namesake {
@@ -242,8 +242,7 @@ pub enum ImageReading {
     Found(Box<ImageFacts>),
     /// Ceph says that there is no such image.
     ImageMissing,
-    /// There is no such image, but there are some in the trash that had its name, the last one
-    /// first.
+    /// The image does not exist, but the trash has images of that name, newest first.
     InTrash(Vec<Trashed>),
     /// The pool's directory lists the image, but its `rbd_id` object is missing. Holds the id.
     NameLost(String),
@@ -251,7 +250,7 @@ pub enum ImageReading {
     PoolMissing,
     /// Ceph says that the pool has no such namespace.
     NamespaceMissing,
-    /// There is no such image, and none can be: the pool is erasure coded, and holds data alone.
+    /// The pool is erasure coded, so it can hold only data and no image headers.
     PoolErasureCoded,
     /// An ancestor of the clone is gone, so the image cannot be opened.
     ParentMissing(crate::sys::reading::Failure),

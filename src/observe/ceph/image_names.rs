@@ -8,7 +8,7 @@ use crate::observe::ceph::objects::{DIRECTORY, NAMESPACES, TRASH};
 use crate::sys::reading::Errno;
 use nix::libc::{EIO, ENOENT, ERANGE};
 
-/// Entries that are asked for at a time; the answer has to fit into 4 KiB.
+/// Entries per request. The reply has to fit into 4 KiB.
 const PAGE: u64 = 32;
 
 /// The names of a pool's images, in order, each with its id.
@@ -17,13 +17,13 @@ pub fn images(pool: &Pool) -> Result<Vec<(String, String)>, Errno> {
     entries(pool, DIRECTORY, "dir_list", parse, |(name, _)| name)
 }
 
-/// The names of a pool's namespaces, in order; asked of its default one.
+/// Lists a pool's namespaces in order. `pool` must be the default namespace.
 pub fn namespaces(pool: &Pool) -> Result<Vec<String>, Errno> {
     entries(pool, NAMESPACES, "namespace_list", |answer| answer.text(), String::as_str)
 }
 
-/// The images whose removal has begun, each with its name. librbd does not tell them with the rest
-/// of the trash, and lists them as images.
+/// Lists the images whose removal has begun, with their names. librbd omits them from the trash
+/// listing and lists them as images.
 pub fn being_removed(pool: &Pool) -> Result<Vec<(String, Trashed)>, Errno> {
     let all = entries(pool, TRASH, "trash_list", trashed, |(_, trashed)| &trashed.id)?;
     Ok(all.into_iter().filter(|(_, trashed)| trashed.source == REMOVING).collect())
@@ -33,7 +33,7 @@ pub fn being_removed(pool: &Pool) -> Result<Vec<(String, Trashed)>, Errno> {
 fn trashed(answer: &mut Decoder<'_>) -> Option<(String, Trashed)> {
     let id = answer.text()?;
     let mut spec = answer.structure()?;
-    // `TRASH_IMAGE_SOURCE_REMOVING`; nobody asks for the others here.
+    // 3 is `TRASH_IMAGE_SOURCE_REMOVING`. The other sources do not matter here.
     let source = if spec.u8()? == 3 { REMOVING } else { "" }.to_owned();
     let name = spec.text()?;
     // A time is its seconds and nanoseconds.
@@ -68,7 +68,7 @@ fn entries<T>(
     }
 }
 
-/// The name after which to begin, and how many at most.
+/// Encodes a page request: the name to start after, and the maximum number of entries.
 fn request(after: &str, at_most: u64) -> Vec<u8> {
     [&encoded_text(after)[..], &at_most.to_le_bytes()].concat()
 }

@@ -1,4 +1,4 @@
-//! A connection that is kept, so that `watch` does not log in anew every half minute.
+//! A persistent Ceph connection, so that `watch` does not authenticate again every half minute.
 
 use crate::observe::ceph::connect::place;
 use crate::observe::ceph::deadline::{self, StillWanted};
@@ -26,8 +26,7 @@ pub struct WatchersQuestion {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchersAnswer {
     pub fsid: String,
-    /// The addresses of the watcher's own client there: every client of this node has the same
-    /// host.
+    /// The addresses of this service's own client. All clients on this node share its IP address.
     pub own: Vec<String>,
     pub blocklist: Reading<Vec<BlocklistEntry>>,
     pub watchers: Vec<(Spec, Reading<Vec<Watcher>>)>,
@@ -37,7 +36,7 @@ pub struct WatchersAnswer {
 /// passed long before; a call that does not return by then never does.
 const GIVEN_UP: Duration = Duration::from_secs(600);
 
-/// A connection to a cluster, made when it is first asked, and anew after a failure.
+/// A cluster connection that is opened on first use and reopened after a failure.
 pub struct KeptConnection {
     connection: Connection,
     session: Arc<Mutex<KeptSession>>,
@@ -45,9 +44,9 @@ pub struct KeptConnection {
 
 enum KeptSession {
     None,
-    /// A connection that nobody is using.
+    /// An idle connection.
     Open(Arc<Cluster>),
-    /// With a worker since then, which may be stuck in Ceph as long as Ceph's own timeouts last.
+    /// In use by a worker since this time. The worker may be stuck until Ceph's timeouts expire.
     Lent(Instant),
 }
 
@@ -65,17 +64,16 @@ impl KeptConnection {
         place(&self.connection)
     }
 
-    /// Reads the blocklist and who watches some images. Registers no watch and changes nothing;
-    /// returns by `deadline` and at most a second. Images that were not read by then are not in the
-    /// answer.
-    pub fn ask(&self, asks: &[WatchersQuestion], deadline: Duration) -> Reading<WatchersAnswer> {
+    /// Reads the blocklist and the watchers of some images. Registers no watch and changes nothing.
+    /// Returns within `deadline` plus at most a second, omitting images not read by then.
+    pub fn ask(&self, questions: &[WatchersQuestion], deadline: Duration) -> Reading<WatchersAnswer> {
         let mut answer = Err(Failure::errno(format!("ask {}", self.place()), ETIMEDOUT));
         let now = Instant::now();
         let Some(session) = self.lend(now) else { return answer.into() };
         let (shared, connection) = (Arc::clone(&self.session), self.connection.clone());
-        let asks = asks.to_vec();
-        let work = move |tell: &Sender<WatchersNews>, wanted: &StillWanted| {
-            let after = work(session, &connection, asks, deadline, tell, wanted);
+        let questions = questions.to_vec();
+        let work = move |sender: &Sender<WatchersNews>, wanted: &StillWanted| {
+            let after = work(session, &connection, questions, deadline, sender, wanted);
             put_back(&shared, now, after);
         };
         let hear = |news| match news {
@@ -106,7 +104,7 @@ impl KeptConnection {
     }
 }
 
-/// Puts back what was lent at `since`. A worker that was given up meanwhile comes too late.
+/// Returns the connection that was lent at `since`. Does nothing if that worker was abandoned.
 fn put_back(session: &Mutex<KeptSession>, since: Instant, cluster: Option<Arc<Cluster>>) {
     let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
     if matches!(&*session, KeptSession::Lent(lent) if *lent == since) {
@@ -114,33 +112,33 @@ fn put_back(session: &Mutex<KeptSession>, since: Instant, cluster: Option<Arc<Cl
     }
 }
 
-/// Gives the connection back, unless it failed: then it is made anew the next time.
+/// Runs the queries and returns the connection for reuse, or `None` if it must be reopened.
 fn work(
     session: Option<Arc<Cluster>>,
     connection: &Connection,
-    asks: Vec<WatchersQuestion>,
+    questions: Vec<WatchersQuestion>,
     deadline: Duration,
-    tell: &Sender<WatchersNews>,
+    sender: &Sender<WatchersNews>,
     wanted: &StillWanted,
 ) -> Option<Arc<Cluster>> {
     let (cluster, answer) = match begin(session, connection, deadline) {
         Ok(begun) => begun,
         Err(failure) => {
-            let _ = tell.send(WatchersNews::Connected(Err(failure)));
+            let _ = sender.send(WatchersNews::Connected(Err(failure)));
             return None;
         }
     };
-    let _ = tell.send(WatchersNews::Connected(Ok(answer)));
-    for ask in asks {
+    let _ = sender.send(WatchersNews::Connected(Ok(answer)));
+    for ask in questions {
         if !wanted.still() {
             return None;
         }
         let watchers = watchers(&cluster, &ask);
         let errno = watchers.as_ref().err().and_then(|failure| failure.errno);
-        let _ = tell.send(WatchersNews::Watchers(ask.image, watchers.into()));
+        let _ = sender.send(WatchersNews::Watchers(ask.image, watchers.into()));
         if [Some(ETIMEDOUT), Some(ESHUTDOWN)].contains(&errno) {
-            // The OSDs are silent, and the next image would cost as long again; or they refuse this
-            // client, which is on the blocklist, and will refuse it for ever.
+            // Either the OSDs do not answer, and the next image would time out too, or this client
+            // is blocklisted and this connection is useless.
             return None;
         }
     }
@@ -161,7 +159,7 @@ fn begin(
     Ok((cluster, WatchersAnswer { fsid, own, blocklist, watchers: Vec::new() }))
 }
 
-/// Reads an image's watchers. It is opened for that: librados's C interface has no call for them.
+/// Reads an image's watchers. This opens the image, because the librados C API cannot list them.
 fn watchers(
     cluster: &Arc<Cluster>,
     WatchersQuestion { image, id }: &WatchersQuestion,

@@ -1,11 +1,11 @@
-//! A keyring's text: of which type is a user's key, and can a client of Ceph read the file at all.
-//! Pure; the key itself is looked at no further than its header, and nothing of it is kept.
+//! Parses a keyring to find the type of a user's key and whether Ceph can read the file. No I/O.
+//! Only the key's header is decoded, and no key material is kept.
 //!
-//! As `KeyRing::decode_plaintext` and `CryptoKey::decode` read it (Ceph `src/auth`; run on 16.2.15,
-//! 18.2.7 and 20.2.4): the file is a ceph.conf whose sections are users, each with `key`, `caps
-//! SERVICE` and `auid`. One line that is none of these, or one key that cannot be decoded,
-//! of any user, and the whole file is refused. A key is base64 of: type (le16), time of
-//! creation (2 × le32), length (le16), secret.
+//! Follows `KeyRing::decode_plaintext` and `CryptoKey::decode` (Ceph `src/auth`; verified on
+//! 16.2.15, 18.2.7 and 20.2.4). The file has ceph.conf syntax, with one section per user that holds
+//! `key`, `caps SERVICE` and `auid`. Any other line, or an undecodable key of any user, makes Ceph
+//! reject the whole file. A key is the base64 of: type (le16), creation time (2 × le32), length
+//! (le16), secret.
 
 use crate::observe::ceph::conf::{
     SectionType, bad_encoding, first_odd_character, first_refused, lines, settings,
@@ -15,15 +15,15 @@ use nix::libc::{EIO, ENOENT};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The type of key that Ceph makes since CVE-2025-30156.
+/// The key type that Ceph generates since CVE-2025-30156.
 pub const AES256K: &str = "aes256k";
 /// The type that every release, kernel and Proxmox VE takes.
 pub const AES: &str = "aes";
 
-/// The user that Ceph's own programs and Proxmox VE's have; it is never removed.
+/// The default user of Ceph's tools and of Proxmox VE. It is never removed.
 pub const ADMIN: &str = "admin";
 
-/// Of which type a user's key is, or why that cannot be told.
+/// The type of a user's key, or why it is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -40,7 +40,7 @@ pub enum KeyType {
     Malformed {
         /// The first line that is wrong, from 1.
         line: usize,
-        /// What is wrong with it. Never anything of the line itself.
+        /// What is wrong with the line. Never quotes it.
         why: String,
     },
     /// The file has no key of the user.
@@ -59,15 +59,16 @@ pub struct Keyring {
     /// that does not know the type reads nothing of the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newer: Option<usize>,
-    /// Where the file has no key of the user: of whom it has one, `client.admin`. The first few.
+    /// If the file has no key for the user, the first few users that it has keys for:
+    /// `client.admin`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
-    /// The first line that some releases of Ceph do not read past, and what is wrong with it.
+    /// The first line that some Ceph releases reject, and why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub odd: Option<(usize, String)>,
 }
 
-/// How many users are named that a keyring has a key of.
+/// The maximum length of `others`.
 const FEW: usize = 8;
 
 /// Kinds of users (`EntityName::from_str`).
@@ -80,7 +81,7 @@ pub fn read_key(text: &[u8], user: &str) -> Keyring {
     let user = format!("client.{user}");
     let mut keyring = Keyring::of(KeyType::NoKey);
     for line in lines(&String::from_utf8_lossy(text)) {
-        // What stands in no section is in `global`, which belongs to no user.
+        // Lines outside any section belong to `global`, which is not a user.
         let of_a_user = !["", "global"].contains(&line.section.as_str());
         let wrong = match &line.kind {
             SectionType::Section if of_a_user && !is_entity(&line.section) => {
@@ -127,7 +128,7 @@ pub fn has_same_key(one: &[u8], other: &[u8], user: &str) -> Option<bool> {
     Some(coded_key(one, user)? == coded_key(other, user)?)
 }
 
-/// The user's key as it stands in the file, without what fills it up to whole groups.
+/// The user's key in base64, without padding.
 fn coded_key(text: &[u8], user: &str) -> Option<String> {
     let section = format!("client.{user}");
     let found = settings(&String::from_utf8_lossy(text), "key");
@@ -160,14 +161,14 @@ fn misplaced(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The number of a key's type. Its length is reckoned, its secret is not decoded.
+/// Returns a key's type number. Checks the secret's length without decoding it.
 fn key_type(value: &str) -> Result<u16, &'static str> {
     const HEADER: usize = 12;
     let coded = value.split('=').next().unwrap_or_default();
     if coded.is_empty() {
         return Err("its key is empty");
     }
-    // A double click marks a key without the signs that fill it up.
+    // Selecting a key with a double click misses the `=` padding.
     let whole = value.split_whitespace().next().unwrap_or_default().len();
     if whole % 4 != 0 && whole < coded.len().next_multiple_of(4) {
         return Err(CUT_OFF);
@@ -228,9 +229,9 @@ impl Keyring {
     fn of(key: KeyType) -> Self {
         Self { key, newer: None, others: Vec::new(), odd: None }
     }
-    /// What in the keyring kept a client from reading it, where that is why it did not connect. It
-    /// is sure: the client ended as it ends over a keyring, before any monitor is asked, and there
-    /// is something in this one that it may not be able to read.
+    /// Explains a failed connection by a defect in the keyring, if that is certainly the cause: the
+    /// client failed with a keyring error before contacting a monitor, and this keyring has
+    /// something that it may be unable to parse.
     pub fn why_unread(&self, failure: &Failure) -> Option<String> {
         // 5 (EIO) from 16 to 18, 2 (ENOENT) in 20.
         let not_read = [Some(EIO), Some(ENOENT)].contains(&failure.errno);

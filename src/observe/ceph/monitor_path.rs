@@ -1,10 +1,10 @@
-//! How far this node gets on its way to a storage's monitors: its ceph.conf, the line that names
-//! them, whether their names resolve, and what answers at their addresses.
+//! Checks step by step whether this node can reach a storage's monitors: ceph.conf, `mon_host`,
+//! name resolution, and what answers at each address.
 //!
-//! Read only where a connection failed or is slow. Names are taken apart as Ceph does it
-//! (`MonMap::build_initial`, `resolve_addrs` in `src/include/addr_parsing.c`; run on 16.2.15): a
-//! list of nothing but addresses is taken as it is; in any other each entry is asked of the
-//! resolver, and one that does not resolve refuses the whole list.
+//! Runs only if a connection failed or is slow. The monitor list is parsed as Ceph does it
+//! (`MonMap::build_initial`, `resolve_addrs` in `src/include/addr_parsing.c`; verified on 16.2.15):
+//! a list of only addresses is used as is. Otherwise every entry goes to the resolver, and one that
+//! does not resolve invalidates the whole list.
 
 use crate::observe::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::observe::ceph::conf::{
@@ -28,22 +28,21 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How far this node gets.
+/// How far this node gets when it tries to reach the monitors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MonitorPath {
-    /// The ceph.conf that PVE hands to `rbd` and QEMU, or where that is none Ceph's default one.
+    /// The ceph.conf that Proxmox VE passes to `rbd` and QEMU, or Ceph's default file.
     pub conf: Reading<ConfFile>,
     /// Where the monitors are named; `None`: nowhere.
     pub named: Option<MonitorNames>,
     /// The monitors' hosts, in the order in which they are named.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<Host>,
-    /// What answers at their addresses; only looked for where a connection got no answer.
+    /// The probe results for their addresses. Only probed if a connection got no answer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub knocks: Vec<Knock>,
-    /// The size of the packets that this node sends and that do not reach the first monitor, where
-    /// small ones do.
+    /// This node's MTU, if packets of that size do not reach the first monitor but small ones do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<u32>,
     /// Ceph's `public_network`, where all monitors are in it and this node has no address there;
@@ -60,9 +59,9 @@ pub struct MonitorPath {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ConfFile {
-    /// The file's path, as PVE hands it on.
+    /// The file's path, as Proxmox VE passes it.
     pub path: String,
-    /// The first line that Ceph does not read past, from 1.
+    /// The first line that Ceph cannot parse, counting from 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub junk: Option<usize>,
     /// What is wrong with that line.
@@ -79,7 +78,7 @@ pub struct ConfFile {
 pub struct MonitorNames {
     /// `monhost` of storage.cfg, or a line of a ceph.conf: `/etc/pve/ceph.conf, line 4`.
     pub by: String,
-    /// What is said there.
+    /// The monitor list as written there.
     pub text: String,
 }
 
@@ -105,27 +104,27 @@ pub struct Host {
 pub enum ResolvedHost {
     /// The addresses that the name resolves to here.
     At(Vec<IpAddr>),
-    /// There is no such name, in the resolver's words.
+    /// The name does not exist. Holds the resolver's message.
     Unknown(String),
-    /// Nobody can tell now: the name service did not answer.
+    /// The resolver did not answer.
     NotNow(String),
 }
 
-/// Monitors that are tried at most.
+/// The maximum number of monitors to try.
 const MOST: usize = 16;
 /// The longest name that a resolver takes (RFC 1035).
 const LONGEST: usize = 255;
-/// Time limit of the resolver, then of a connection, then of its first word.
+/// The timeout for each step: name resolution, connecting, and the first bytes of the banner.
 pub(super) const PATIENCE: Duration = Duration::from_millis(700);
-/// The same together, and the rest of what is said.
+/// The time for all three steps, plus the rest of the handshake.
 const LOOKING: Duration = PATIENCE.saturating_mul(4);
 /// Ports of a monitor (`CEPH_MON_PORT_LEGACY`, `CEPH_MON_PORT_IANA`).
 pub const PORT_V1: u16 = 6789;
 pub const PORT_V2: u16 = 3300;
 
-/// Reads a cluster within `limit`; where that has `failed`, also how far this node gets on its way
-/// there. A cluster that does not answer is knocked at before its time is over, if that is long
-/// enough; else after it, which takes [`LOOKING`] more.
+/// Runs `read`, which takes up to `limit`, and checks the monitors' reachability if it `failed`. If
+/// `limit` is long enough, an unresponsive cluster is probed before it expires. Otherwise the probe
+/// runs afterwards and adds [`LOOKING`].
 pub fn beside<T>(
     connection: &Connection,
     limit: Duration,
@@ -145,25 +144,25 @@ pub fn beside<T>(
     };
     let (knocked, result) = side_by_side::beside(knock, read);
     let knocked = knocked.ok().flatten();
-    let way = failed(&result).and_then(|failure| match failure.origin {
+    let reachability = failed(&result).and_then(|failure| match failure.origin {
         Origin::Outside | Origin::Conf => {
             let silent = failure.is_one_of(&NO_ANSWER);
-            let way = knocked.unwrap_or_else(|| find_path(connection, silent));
+            let reachability = knocked.unwrap_or_else(|| find_path(connection, silent));
             let refused = failure.is_one_of(&REFUSED);
             Some(MonitorPath {
                 without_key: if refused { without_key(connection) } else { None },
-                ..way
+                ..reachability
             })
         }
         Origin::Late => Some(knocked.unwrap_or_else(|| find_path(connection, true))),
-        // It never came to any of this.
+        // The failure occurred before the monitors were involved.
         Origin::Own | Origin::Library | Origin::Keyring => None,
     });
-    (result, way)
+    (result, reachability)
 }
 
-/// Looks at the way; `knock`: also at what answers at the monitors' addresses. It takes
-/// [`LOOKING`], and longer only where `ip` or `ping` hang: see [`lost_on_the_way`].
+/// Checks the monitors' reachability; with `knock` it also probes their addresses. Takes up to
+/// [`LOOKING`], or longer if `ip` or `ping` hang: see [`lost_on_the_way`].
 fn find_path(connection: &Connection, knock: bool) -> MonitorPath {
     let path = connection.conf.clone().unwrap_or_else(|| DEFAULT_CONF.to_owned());
     let text = std::fs::read(&path);
@@ -226,13 +225,13 @@ fn without_key(connection: &Connection) -> Option<bool> {
 }
 
 impl MonitorPath {
-    /// The ceph.conf was read, or is surely not there.
+    /// Whether ceph.conf was read or certainly does not exist.
     pub fn is_read(&self) -> bool {
         self.conf.failure().is_none_or(|failure| failure.errno == Some(nix::libc::ENOENT))
     }
 }
 
-/// Where the monitors are named: `-m` goes before any file.
+/// Finds the monitor list. `-m` takes precedence over any file.
 fn named(connection: &Connection, path: &str, text: &str) -> Option<MonitorNames> {
     if let Some(text) = &connection.mon_host {
         return Some(MonitorNames { by: "monhost in storage.cfg".to_owned(), text: text.clone() });
@@ -243,7 +242,7 @@ fn named(connection: &Connection, path: &str, text: &str) -> Option<MonitorNames
     (!setting.value.trim().is_empty()).then(|| MonitorNames { by, text: setting.value.clone() })
 }
 
-/// The monitors' hosts in a list; a name has no address yet.
+/// Parses a monitor list without resolving names.
 fn monitors(text: &str) -> Vec<Host> {
     let names =
         || text.split([',', ';', ' ', '\t']).filter(|token| !token.is_empty()).map(name_entry);
@@ -258,7 +257,7 @@ fn addresses(text: &str) -> Option<Vec<Host>> {
     Some(all?.into_iter().flatten().collect())
 }
 
-/// The entries of a list; what is in brackets is one.
+/// Splits a list into entries. A bracketed group is one entry.
 fn entries(text: &str) -> Vec<&str> {
     let mut depth = 0_usize;
     let separates = |c: char| {
@@ -300,8 +299,8 @@ fn address(text: &str) -> Option<Host> {
 fn unbracketed(text: &str) -> &str {
     text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text)
 }
-/// An entry as `resolve_addrs` takes it apart: only a name or an address, and a port behind the one
-/// colon or the bracket.
+/// Parses an entry as `resolve_addrs` does: a name or address, with an optional port after a single
+/// colon or the closing bracket.
 fn name_entry(token: &str) -> Host {
     let (host, port) = match token.split_once("]:") {
         Some((host, port)) => (host.strip_prefix('[').unwrap_or(host), Some(port)),
@@ -314,8 +313,8 @@ fn name_entry(token: &str) -> Host {
     Host::new(host.chars().take(LONGEST).collect(), port, Protocol::Any)
 }
 
-/// A list of addresses in the form that PVE's `monhost` takes: hosts, with a port where it is none
-/// of Ceph's own, and nothing in brackets but IPv6. `None` where the list is none of addresses.
+/// Converts an address list to the format of `monhost` in Proxmox VE: ports only if non-default,
+/// brackets only around IPv6. `None` if the list has anything but addresses.
 pub fn as_pve_takes(text: &str) -> Option<String> {
     let mut hosts: Vec<String> = Vec::new();
     for Host { name: host, port, .. } in addresses(text)?.into_iter().take(MOST) {
@@ -346,14 +345,14 @@ fn resolve(mut hosts: Vec<Host>) -> Vec<Host> {
     hosts
 }
 
-/// Asks on a thread that is left behind where the name service hangs; without a thread nothing is
-/// told, which is not known.
+/// Resolves a name on a thread that is abandoned if the resolver hangs. If the thread cannot be
+/// spawned, nothing is sent and the name stays unresolved.
 fn ask_for(name: &str) -> Receiver<ResolvedHost> {
-    let (tell, told) = channel();
+    let (sender, receiver) = channel();
     let name = name.to_owned();
     let _ =
-        thread::Builder::new().name("resolver".to_owned()).spawn(move || tell.send(lookup(&name)));
-    told
+        thread::Builder::new().name("resolver".to_owned()).spawn(move || sender.send(lookup(&name)));
+    receiver
 }
 
 fn lookup(name: &str) -> ResolvedHost {
@@ -373,7 +372,7 @@ impl Host {
         Self { name, port, protocol, found }
     }
 
-    /// Where its monitor is asked, and in which protocol (`MonMap::_add_ambiguous_addr`).
+    /// The ports and protocols to try for this monitor (`MonMap::_add_ambiguous_addr`).
     pub fn ports(&self) -> Vec<(u16, Protocol)> {
         match (self.protocol, self.port) {
             (Protocol::Any, None) => vec![(PORT_V2, Protocol::V2), (PORT_V1, Protocol::V1)],
@@ -384,9 +383,9 @@ impl Host {
     }
 }
 
-/// Knocks at all addresses at once, and looks meanwhile whether large packets reach the first.
+/// Probes all addresses in parallel, while testing whether MTU-sized packets reach the first.
 fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
-    let doors = hosts.iter().flat_map(|host| {
+    let endpoints = hosts.iter().flat_map(|host| {
         let at = match &host.found {
             ResolvedHost::At(addresses) => addresses.as_slice(),
             ResolvedHost::Unknown(_) | ResolvedHost::NotNow(_) => &[],
@@ -395,19 +394,19 @@ fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
             host.ports().into_iter().map(|(port, protocol)| (SocketAddr::new(*ip, port), protocol))
         })
     });
-    let mut doors: Vec<(SocketAddr, Protocol)> = doors.collect();
-    doors.dedup();
-    doors.truncate(2 * MOST);
+    let mut endpoints: Vec<(SocketAddr, Protocol)> = endpoints.collect();
+    endpoints.dedup();
+    endpoints.truncate(2 * MOST);
     // A client that has reached a monitor by msgr1 changes to msgr2 if the monitor offers that.
-    let of_v1 = doors.iter().filter(|(address, _)| address.port() == PORT_V1);
+    let of_v1 = endpoints.iter().filter(|(address, _)| address.port() == PORT_V1);
     let unnamed = of_v1.map(|(address, _)| (SocketAddr::new(address.ip(), PORT_V2), Protocol::V2));
-    let unnamed: Vec<_> = unnamed.filter(|door| !doors.contains(door)).collect();
-    doors.extend(&unnamed);
-    let first = doors.first().map(|(address, _)| address.ip());
+    let unnamed: Vec<_> = unnamed.filter(|endpoint| !endpoints.contains(endpoint)).collect();
+    endpoints.extend(&unnamed);
+    let first = endpoints.first().map(|(address, _)| address.ip());
     let knock = |(address, asked)| Knock::at(address, asked, PATIENCE);
     let large = move || lost_on_the_way(first?);
     let (lost, knocks) =
-        side_by_side::beside(large, || side_by_side::for_each(doors, usize::MAX, knock));
+        side_by_side::beside(large, || side_by_side::for_each(endpoints, usize::MAX, knock));
     let is_named = |knock: &Knock| !unnamed.contains(&(knock.address, knock.asked));
     let (mut knocks, unnamed): (Vec<_>, Vec<_>) = knocks.into_iter().flatten().partition(is_named);
     let closed: Vec<Knock> =

@@ -1,4 +1,5 @@
-//! What the monitors answer, and the options that hold on a connection.
+//! Sends read-only monitor commands and parses the replies. Also reads a connection's effective
+//! options.
 
 use crate::observe::ceph::cluster::{GroupsPerOsd, Health, InactivePool, UNAVAILABLE};
 use crate::observe::ceph::ffi::Cluster;
@@ -21,7 +22,7 @@ pub fn read_health(cluster: &Cluster) -> Reading<Health> {
     ask_for(cluster, "health", parse_health).into()
 }
 
-/// The hosts of the OSDs that are up, by the addresses at which clients ask them.
+/// The public IP addresses of the OSDs that are up.
 pub fn osd_hosts(cluster: &Cluster) -> Result<BTreeSet<IpAddr>, Failure> {
     ask_for(cluster, "osd dump", parse_osd_hosts)
 }
@@ -76,7 +77,7 @@ fn read_pools(cluster: &Cluster) -> Result<Vec<PoolService>, Failure> {
     request(cluster, "ask the monitors for `osd pool ls detail`", &command, from_slice)
 }
 
-/// Whether a pool is erasure coded. One of which that cannot be read is not known to be.
+/// Whether a pool is erasure coded. False if that cannot be read.
 pub fn is_erasure_coded(cluster: &Cluster, pool: &str) -> bool {
     let pools = read_pools(cluster).unwrap_or_default();
     pools.iter().any(|one| one.pool_name == pool && one.is_erasure_coded())
@@ -143,9 +144,9 @@ fn full_pools(pools: &[PoolService]) -> Vec<String> {
     pools.iter().filter(|pool| pool.has_flag("full")).map(|pool| pool.pool_name.clone()).collect()
 }
 
-/// The pools that have inactive placement groups (`health detail`, the check `PG_AVAILABILITY`). If
-/// the cluster's health names none, there are none. Without a running manager nobody knows: the
-/// monitors repeat what the last one reported.
+/// Reads the pools with inactive placement groups (`health detail`, check `PG_AVAILABILITY`). Empty
+/// if the health has no such check. Unknown without a running manager, because the monitors only
+/// repeat the last manager's report.
 pub fn read_inactive_pools(
     cluster: &Cluster,
     health: &Reading<Health>,
@@ -169,8 +170,8 @@ fn ask_for_inactive_pools(cluster: &Cluster) -> Result<Vec<InactivePool>, Failur
     request(cluster, what, &command, |answer| parse_inactive(answer, &pools))
 }
 
-/// The placement groups with objects whose newest copy no OSD has that is up (`2.1f`), as the
-/// manager reported them.
+/// Reads the placement groups (`2.1f`) with unfound objects, whose newest copy is on no OSD that is
+/// up, as reported by the manager.
 pub fn read_groups_with_unfound_objects(cluster: &Cluster) -> Result<BTreeSet<String>, Failure> {
     let command = json!({ "prefix": "health", "detail": "detail", "format": "json" });
     request(
@@ -192,7 +193,8 @@ fn parse_groups_with_unfound_objects(answer: &[u8]) -> JsonResult<BTreeSet<Strin
     Ok(details.filter_map(group).collect())
 }
 
-/// The only protocol at which any monitor has an address (`mon dump`); absent where they have both.
+/// The protocol of the monitors' addresses (`mon dump`) if they all use the same one; otherwise
+/// absent.
 pub fn read_only_protocol(cluster: &Cluster) -> Lookup<String> {
     ask_for(cluster, "mon dump", parse_only_protocol).map_or(Lookup::Unknown, Lookup::known)
 }
@@ -200,13 +202,13 @@ pub fn read_only_protocol(cluster: &Cluster) -> Lookup<String> {
 fn parse_only_protocol(answer: &[u8]) -> JsonResult<Option<String>> {
     let map: Value = serde_json::from_slice(answer)?;
     let monitors = map["mons"].as_array().into_iter().flatten();
-    // Where one of them is not understood, nothing is known of all.
+    // If one monitor's entry cannot be parsed, draw no conclusion.
     let addresses: Option<Vec<_>> =
         monitors.map(|monitor| monitor["public_addrs"]["addrvec"].as_array()).collect();
     let addresses = addresses.into_iter().flatten().flatten();
     let protocols: BTreeSet<_> = addresses.map(|address| address["type"].as_str()).collect();
     let mut all = protocols.into_iter();
-    // `any` and whatever else may come is none of the two.
+    // `any` and future address types count as neither protocol.
     Ok(match (all.next(), all.next()) {
         (Some(Some(one @ ("v1" | "v2"))), None) => Some(one.to_owned()),
         _ => None,
@@ -228,7 +230,7 @@ fn parse_addresses(text: &str) -> Vec<String> {
     all
 }
 
-/// `rbd_default_features` as it holds now, from ceph.conf or the monitors' own settings.
+/// The effective `rbd_default_features`, from ceph.conf or the monitors' config database.
 pub fn read_default_features(cluster: &Cluster) -> Result<Features, Failure> {
     option(cluster, "rbd_default_features", parse_features)
 }
@@ -237,7 +239,7 @@ pub fn read_blocklist_expiry(cluster: &Cluster) -> Reading<u64> {
     option(cluster, "rbd_blocklist_expire_seconds", |text| text.trim().parse().ok()).into()
 }
 
-/// What the monitors hold of an option for one kind of client.
+/// An entry in the monitors' config database.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct HeldOption {
     /// `global`, `client`, `client.admin`.
@@ -249,7 +251,7 @@ pub struct HeldOption {
     pub mask: String,
 }
 
-/// What the monitors hold of one option (`config dump`).
+/// Reads one option's entries from the monitors' config database (`config dump`).
 pub fn read_held(cluster: &Cluster, option: &str) -> Reading<Vec<HeldOption>> {
     let held: Result<Vec<HeldOption>, Failure> = ask(cluster, "config dump");
     held.map(|all| all.into_iter().filter(|held| held.name == option).collect()).into()
@@ -260,7 +262,7 @@ pub(super) fn ask<T: DeserializeOwned>(cluster: &Cluster, command: &str) -> Resu
     ask_for(cluster, command, from_slice)
 }
 
-/// The same, where the answer is not taken as it is.
+/// Like `ask`, with a custom parser.
 pub(super) fn ask_for<T>(
     cluster: &Cluster,
     command: &str,
@@ -317,7 +319,7 @@ fn entry(RawBlocklistEntry { addr, range, until }: RawBlocklistEntry) -> Option<
     Some(BlocklistEntry { address: address.to_owned(), until, range: is_range })
 }
 
-/// How many of a pool's inactive groups are kept word for word.
+/// How many health messages about inactive groups are kept per pool.
 const GROUPS_KEPT: usize = 4;
 
 /// What `health detail` says of placement groups: `pg 2.1f is stuck inactive for 5m, current state

@@ -1,7 +1,6 @@
-//! What RBD's own objects in a pool say of its images, asked of the OSDs by the class `rbd`
-//! (`src/cls/rbd/cls_rbd.cc`), without opening an image. The names of the objects are those of
-//! `src/cls/rbd/cls_rbd_types.h`; all methods are there from Ceph 14 on. Errno 5 (EIO) stands for
-//! an answer that is not understood.
+//! Reads RBD's metadata objects through the OSD object class `rbd` (`src/cls/rbd/cls_rbd.cc`),
+//! without opening an image. The object names are from `src/cls/rbd/cls_rbd_types.h`. All methods
+//! exist since Ceph 14. Errno 5 (EIO) means that a reply could not be decoded.
 
 use crate::observe::ceph::encoding::{Decoder, encoded_text};
 use crate::observe::ceph::ffi::Pool;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 
 /// Holds the names and ids of all images of format 2 in a pool or namespace.
 pub const DIRECTORY: &str = "rbd_directory";
-/// Holds the names of a pool's namespaces; lies in the default one.
+/// Holds the names of a pool's namespaces. It is in the default namespace.
 pub const NAMESPACES: &str = "rbd_namespace";
 /// Holds what is in the trash of a pool or namespace.
 pub const TRASH: &str = "rbd_trash";
@@ -43,7 +42,7 @@ pub struct ParentImage {
 }
 
 impl HeaderObject {
-    /// The header of the image of this id in a pool; nothing is asked for yet.
+    /// Refers to the header of the image with this id. Sends no request.
     pub fn of(pool: &Arc<Pool>, id: &str) -> Self {
         Self { pool: Arc::clone(pool), object: header(id) }
     }
@@ -95,7 +94,7 @@ impl HeaderObject {
         self.ask("get_size", &snapshot.to_le_bytes(), read)
     }
 
-    /// How the names of the image's data objects begin.
+    /// The name prefix of the image's data objects.
     pub fn object_prefix(&self) -> Result<String, Errno> {
         self.ask("get_object_prefix", &[], |answer| answer.text())
     }
@@ -106,9 +105,9 @@ impl HeaderObject {
         Ok(Some(pool).filter(|pool| *pool >= 0))
     }
 
-    /// The flags of each of these snapshots, `RBD_FLAG_*`. They are asked for many at a time: one
-    /// round trip each is seconds on a slow network. Where one cannot be read, as of a snapshot
-    /// that was just removed, each is asked for by itself.
+    /// Reads the `RBD_FLAG_*` bits of each snapshot in batches, because one round trip each adds up
+    /// to seconds on a slow network. If a batch fails, for example because a snapshot was just
+    /// removed, its snapshots are read one by one.
     pub fn flags(&self, snapshots: &[u64]) -> Vec<Result<u64, Errno>> {
         const METHOD: &str = "get_flags";
         let inputs: Vec<Vec<u8>> = snapshots.iter().map(|id| id.to_le_bytes().to_vec()).collect();
@@ -140,8 +139,8 @@ impl HeaderObject {
         self.ask("parent_overlap_get", &snapshot.to_le_bytes(), read)
     }
 
-    /// The name of a snapshot; of one in the trash the one that it got there, as librbd says it.
-    /// Errno 2 if there is none of this number.
+    /// A snapshot's name. For one in the trash this is its trash name, as in librbd. Errno 2 if
+    /// there is no snapshot with this id.
     pub fn snapshot_name(&self, snapshot: u64) -> Result<String, Errno> {
         self.ask("snapshot_get", &snapshot.to_le_bytes(), snapshot_name)
     }
@@ -196,7 +195,7 @@ fn snapshot_name(answer: &mut Decoder<'_>) -> Option<String> {
     info.text()
 }
 
-/// `cls::rbd::TrashImageSpec`: who put it there, its name.
+/// Decodes the name from a `cls::rbd::TrashImageSpec`, where it follows the source.
 fn trash_name(answer: &mut Decoder<'_>) -> Option<String> {
     let mut spec = answer.structure()?;
     spec.u8()?;

@@ -1,9 +1,9 @@
-//! What a user's caps allow on the OSDs: yes, no, or not known. Pure.
+//! Evaluates a user's OSD caps: allowed, denied or unknown. No I/O.
 //!
-//! As `src/osd/OSDCap.cc` reads them (run on 16.2.15, `tests/ceph/rights.rs`): grants add up; each
-//! is `allow` with letters and a place, in either order, or a profile with a place. A grant that is
-//! bound to a network, an object's name, a class or a tag allows something that is not known here;
-//! so does one that is not understood.
+//! Follows `src/osd/OSDCap.cc` (verified on 16.2.15). Grants are additive. Each is either `allow`
+//! with permission letters and a pool or namespace, in either order, or a profile with a pool or
+//! namespace. The effect of a grant that is restricted to a network, object prefix, class or tag is
+//! unknown, as is that of a grant that cannot be parsed.
 
 use crate::observe::ceph::caps::{Caps, access, grants, words};
 
@@ -16,22 +16,22 @@ pub struct PoolAndNamespace<'a> {
     pub namespace: Option<&'a str>,
 }
 
-/// Whether the caps allow all of `rights` in a place.
+/// Whether the caps allow all of `rights` in a pool and namespace; `None` if unknown.
 pub fn may(caps: &Caps, place: PoolAndNamespace<'_>, rights: u8) -> Option<bool> {
     let osd = caps.0.get("osd").map_or("", String::as_str);
-    let (mut sure, mut perhaps) = (0, 0);
+    let (mut certain, mut possible) = (0, 0);
     for grant in grants(osd) {
         match Grant::parse(&words(grant)) {
             Some(grant) if !grant.is_for(place) => {}
-            Some(grant) if grant.bound => perhaps |= grant.rights | grant.partly,
+            Some(grant) if grant.bound => possible |= grant.rights | grant.partly,
             Some(grant) => {
-                sure |= grant.rights;
-                perhaps |= grant.partly;
+                certain |= grant.rights;
+                possible |= grant.partly;
             }
-            None => perhaps |= ALL,
+            None => possible |= ALL,
         }
     }
-    match (rights & !sure == 0, rights & !(sure | perhaps) == 0) {
+    match (rights & !certain == 0, rights & !(certain | possible) == 0) {
         (true, _) => Some(true),
         (_, false) => Some(false),
         (false, true) => None,
@@ -45,7 +45,7 @@ struct Grant {
     partly: u8,
     pool: Option<String>,
     namespace: Option<String>,
-    /// It holds under a condition that is not evaluated here.
+    /// The grant has a restriction that is not evaluated here.
     bound: bool,
 }
 
@@ -75,7 +75,7 @@ impl Grant {
         rest.is_empty().then_some(grant)
     }
 
-    /// Takes what stands first; `None` where that is nothing, or not understood.
+    /// Consumes the first clause and returns the rest. `None` at the end or on an unknown clause.
     fn take<'w>(&mut self, words: &'w [&'w str]) -> Option<&'w [&'w str]> {
         let rest = match *words {
             ["pool", name, ref rest @ ..] => {
@@ -107,7 +107,7 @@ impl Grant {
     fn profile(&mut self, name: &str) -> Option<()> {
         (self.rights, self.partly) = match name {
             "rbd" => (ALL, 0),
-            // And those methods that only read.
+            // It also allows read-only class methods.
             "rbd-read-only" => (READ, EXECUTE),
             "read-only" => (READ, 0),
             "read-write" => (READ | WRITE, 0),

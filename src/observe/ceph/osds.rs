@@ -1,5 +1,4 @@
-//! Which of a cluster's OSDs answer this node: looked at where its monitors do, and an image is
-//! waited for.
+//! Probes which OSDs answer this node. Used when the monitors answer but an image is slow to open.
 
 use crate::observe::ceph::cluster::{Osds, SilentOsd};
 use crate::observe::ceph::ffi::Cluster;
@@ -12,7 +11,7 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// OSDs that are knocked at, one on each host.
+/// The maximum number of OSDs to probe, one per host.
 const MOST: usize = 32;
 
 /// `osd dump`.
@@ -53,7 +52,7 @@ struct OsdAddress {
 pub(super) struct OsdHosts(BTreeMap<u32, String>);
 
 impl OsdHosts {
-    /// A user that may not ask for the hosts gets the OSDs' numbers alone.
+    /// Reads the OSDs' hosts. Empty if the user may not, so that OSDs are shown by id only.
     pub fn read(cluster: &Cluster) -> Self {
         Self::of(ask(cluster, "osd metadata"))
     }
@@ -81,11 +80,11 @@ impl OsdHosts {
 #[derive(Deserialize)]
 struct OsdMetadata {
     id: u32,
-    /// Not there before the first start.
+    /// Missing until the OSD's first start.
     hostname: Option<String>,
 }
 
-/// Asks the monitors for the OSDs, and knocks at one of each host.
+/// Reads the OSD map and probes one OSD on each host.
 pub fn probe_osds(cluster: &Cluster) -> Reading<Osds> {
     let map = ask::<OsdMap>(cluster, "osd dump");
     let hosts = OsdHosts::read(cluster);
@@ -104,20 +103,20 @@ fn told(
     let name = |osd: &MapOsd| hosts.name(osd.osd);
     let (up, down): (Vec<&MapOsd>, Vec<&MapOsd>) = map.osds.iter().partition(|osd| osd.up == 1);
     let mut seen = BTreeSet::new();
-    let doors = up.into_iter().filter_map(|osd| {
+    let endpoints = up.into_iter().filter_map(|osd| {
         let address = *osd.addresses().first()?;
         seen.insert(address.ip()).then(|| (name(osd), address))
     });
-    let silent = knock_at(doors.take(MOST).collect());
+    let silent = knock_at(endpoints.take(MOST).collect());
     let noup = map.flags.split(',').any(|flag| flag == "noup");
     let down = down.into_iter().map(name).collect();
     Osds { all: map.osds.len(), down, silent, noup, only_mode: None, activating: None }
 }
 
-fn knock_at(doors: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {
+fn knock_at(endpoints: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {
     let knock =
         |(osd, address)| SilentOsd { osd, knock: Knock::at(address, Protocol::Any, PATIENCE) };
-    let all = side_by_side::for_each(doors, usize::MAX, knock).into_iter().flatten();
+    let all = side_by_side::for_each(endpoints, usize::MAX, knock).into_iter().flatten();
     all.filter(|osd| !osd.knock.is_right()).collect()
 }
 

@@ -1,7 +1,6 @@
-//! Which daemons of a Ceph cluster a host has, and what stands still while all of them are stopped.
-//! Ceph itself judges that: `mon ok-to-stop` and `mds ok-to-stop`, which the monitors answer, and
-//! `osd ok-to-stop`, which they hand on to the manager. Without a manager nobody knows the state of
-//! the placement groups, and neither do we.
+//! Predicts what stalls while all Ceph daemons on a host are stopped. The monitors answer
+//! `mon ok-to-stop` and `mds ok-to-stop`, and forward `osd ok-to-stop` to the manager. Without a
+//! manager the state of the placement groups is unknown.
 
 use crate::observe::ceph::encoding::Decoder;
 use crate::observe::ceph::ffi::Cluster;
@@ -22,11 +21,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// What a host has of a cluster.
+/// A host's daemons in one cluster, and the effect of stopping them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
     pub fsid: String,
-    /// Without its metadata servers where the user may not ask for them.
+    /// Omits metadata servers if the user may not list them.
     pub daemons: Daemons,
     pub outage: Reading<Outage>,
 }
@@ -34,21 +33,21 @@ pub struct Part {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Outage {
     pub fsid: String,
-    /// Why the monitors would lose their majority, in their own words.
+    /// The monitors' message if they would lose quorum.
     pub majority_lost: Option<String>,
-    /// Why file systems of CephFS would be without a metadata server, in the monitors' words.
+    /// The monitors' message if a CephFS file system would lose its metadata server.
     pub servers_lost: Option<String>,
-    /// By the pool's number, where placement groups would serve neither reads nor writes.
+    /// The placement groups that would become inactive, by pool id.
     pub pools: BTreeMap<i64, Stopped>,
 }
 
-/// A pool's placement groups that stand still.
+/// The placement groups of a pool that would become inactive.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Stopped {
     pub name: String,
     /// How many placement groups the pool has.
     pub size: u32,
-    /// Objects are spread by the hash that is known here.
+    /// Whether the pool uses rjenkins, the only object hash implemented here.
     pub hashed: bool,
     pub groups: BTreeSet<u32>,
 }
@@ -65,7 +64,7 @@ struct Daemon {
     id: Option<u32>,
     /// The name of a monitor or metadata server.
     name: Option<String>,
-    /// Not there before its first start.
+    /// Missing until the daemon's first start.
     #[serde(default)]
     hostname: String,
 }
@@ -120,9 +119,9 @@ struct PlacementGroup {
 /// Stands for a missing OSD of an erasure-coded group (`CRUSH_ITEM_NONE`).
 pub(super) const NO_OSD: u32 = 0x7fff_ffff;
 
-/// Asks a cluster which daemons it has on `host`, and what stands still while these are stopped,
-/// and those on the hosts that are `away`: Ceph itself notices up to half a minute later that these
-/// are gone. Returns by `limit` and at most a second.
+/// Reads which daemons run on `host`, and what stalls if they stop along with those on the `away`
+/// hosts. Ceph itself takes up to half a minute to notice that those are down. Returns within
+/// `limit` plus at most a second.
 pub fn read_outage(
     connection: &Connection,
     host: &str,
@@ -134,8 +133,8 @@ pub fn read_outage(
     session::ask(connection, limit, late, move |cluster| ask(cluster, &host, &away)).into()
 }
 
-/// Whether a guest that has these images open would wait for one of their objects. The connection
-/// may lead to a cluster that is none of these, where nothing stands still.
+/// For each image, whether a guest that has it open would block on one of its objects. False if the
+/// connection leads to a cluster that is not in `outages`.
 pub fn stalls(
     outages: &[Outage],
     connection: &Connection,
@@ -165,7 +164,7 @@ fn ask(cluster: &Cluster, host: &str, away: &[String]) -> Result<Part, Failure> 
         monitors::ask::<Vec<Daemon>>(cluster, command).map(|all| split(all, host, away))
     };
     let (monitors, osds) = (list("mon metadata")?, list("osd metadata")?);
-    // `profile rbd` does not allow this question. Whether the host runs one, it says itself.
+    // `profile rbd` does not allow this command. The host itself knows whether it runs an MDS.
     let servers = list("mds metadata").unwrap_or_default();
     let daemons = Daemons { mon: monitors.0.len(), osd: osds.0.len(), mds: servers.0.len() };
     let outage = judge(cluster, &fsid, monitors, &osds, servers).into();
@@ -176,14 +175,14 @@ fn ask(cluster: &Cluster, host: &str, away: &[String]) -> Result<Part, Failure> 
 type Split = (Vec<Daemon>, Vec<Daemon>);
 
 fn split(all: Vec<Daemon>, host: &str, away: &[String]) -> Split {
-    // Ceph has the host's whole name, Proxmox VE its first part.
+    // Ceph has the fully qualified host name, Proxmox VE only the short one.
     let is_on = |daemon: &Daemon, host: &str| daemon.hostname.split('.').next() == Some(host);
     let (own, others): Split = all.into_iter().partition(|daemon| is_on(daemon, host));
     let is_away = |daemon: &Daemon| away.iter().any(|host| is_on(daemon, host));
     (own, others.into_iter().filter(is_away).collect())
 }
 
-/// What stands still without these daemons.
+/// Works out what stalls without these daemons.
 fn judge(
     cluster: &Cluster,
     fsid: &str,
@@ -193,7 +192,7 @@ fn judge(
 ) -> Result<Outage, Failure> {
     let monitors_down = monitors.0.iter().chain(&monitors.1).filter_map(|one| one.name.clone());
     let monitors_down: Vec<String> = monitors_down.collect();
-    // Those that are away matter only beside one that leaves.
+    // Daemons on away hosts matter only if this host stops one of the same kind.
     let words = |kind: &str, (own, away): Split| {
         if own.is_empty() {
             return Ok(None);
@@ -222,10 +221,10 @@ fn judge(
         }),
         false => None,
     };
-    // That is not all. Ceph 20.2.4 names a group only if its last OSD is to stop. Any release
-    // leaves out a degraded group for which the host's OSD is no whole copy, hears late that
-    // another OSD is down, and counts no sites. Each may be one too few. Monitors without a
-    // majority put no OSD out of its groups: all of them wait.
+    // Ceph's answer is incomplete. 20.2.4 lists a group only if its last OSD would stop. Every
+    // release omits a degraded group if the host's OSD has no complete copy, learns late that
+    // another OSD is down, and ignores stretch sites. Any of these can leave a group short. Without
+    // quorum the monitors cannot mark OSDs down, so all of their groups stall.
     let is_down = |osd: &u32| map.osds.iter().any(|one| one.osd == *osd && one.up == 0);
     let gone = |osd: &u32| osds.contains(osd) || osds_away.contains(osd) || is_down(osd);
     for PlacementGroup { pgid, acting } in groups(cluster)? {
@@ -254,7 +253,7 @@ fn groups(cluster: &Cluster) -> Result<Vec<PlacementGroup>, Failure> {
     monitors::request(cluster, "ask Ceph for `pg dump pgs_brief`", &command, parse)
 }
 
-/// The groups that would serve nobody without these OSDs, as Ceph sees it.
+/// The groups that `osd ok-to-stop` says would be inactive without these OSDs.
 fn bad_groups(cluster: &Cluster, osds: &BTreeSet<u32>) -> Result<BTreeSet<String>, Failure> {
     let ids: Vec<String> = osds.iter().map(ToString::to_string).collect();
     let (answer, _) = ok_to_stop(cluster, "osd", &ids)?;
@@ -269,8 +268,8 @@ fn bad_groups(cluster: &Cluster, osds: &BTreeSet<u32>) -> Result<BTreeSet<String
     Ok(bad)
 }
 
-/// Asks whether these monitors (`mon`), OSDs (`osd`) or metadata servers (`mds`) may stop: the
-/// answer, and the words of a "no".
+/// Runs `ok-to-stop` for monitors (`mon`), OSDs (`osd`) or metadata servers (`mds`). Returns the
+/// output, and the status message if the answer is no.
 fn ok_to_stop(
     cluster: &Cluster,
     kind: &str,
@@ -285,7 +284,7 @@ fn ok_to_stop(
             what,
             "no manager answers (`ceph mgr stat`); only one knows the placement groups",
         )),
-        // Such as placement groups of which a new manager has not heard yet.
+        // For example, a new manager has no report of some placement groups yet.
         Ok((Some(EAGAIN), _, words)) => Err(Failure::new(what, words)),
         Ok((Some(errno), ..)) | Err(errno) => Err(Failure::errno(what, errno)),
     }
@@ -309,8 +308,8 @@ fn pools(groups: &BTreeSet<String>, known: Vec<RawPool>) -> BTreeMap<i64, Stoppe
 }
 
 impl Outage {
-    /// Whether one of the objects that a running guest reads or writes is in a group that stands
-    /// still. What was written in a clone is read there, and its parent is counted all the same.
+    /// Whether any object that a running guest uses is in a group that would be inactive. A clone's
+    /// parent counts even where the clone has overwritten its data.
     fn stalls(&self, cluster: &Arc<Cluster>, spec: &Spec) -> Result<bool, Errno> {
         let mut pool = cluster.pool(&spec.pool, spec.namespace.as_deref())?;
         let mut namespace = spec.namespace.clone().unwrap_or_default();

@@ -1,6 +1,5 @@
-//! Whether packets as large as this node sends them reach a host. Where a switch or a tunnel
-//! between carries less it drops them without a word: a monitor then takes the connection, and is
-//! never heard of again.
+//! Detects a path MTU black hole with ping. If a switch or tunnel silently drops large packets, a
+//! monitor accepts the connection and then appears to hang.
 
 use crate::observe::ceph::monitors::osd_hosts;
 use crate::observe::ceph::session::open;
@@ -11,7 +10,7 @@ use crate::sys::side_by_side::{AT_ONCE, beside, for_each};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Bytes in a ping that every host answers.
+/// The payload size, in bytes, of a ping that fits any MTU.
 const SMALL: u32 = 56;
 /// Time limit of each program.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -21,8 +20,8 @@ pub fn headers(host: IpAddr) -> u32 {
     if host.is_ipv4() { 28 } else { 48 }
 }
 
-/// The size of the packets that this node sends to a host and that do not arrive there, where small
-/// ones do. `None`: they arrive, or it is not known.
+/// Returns this node's MTU if packets of that size do not reach `host` but small ones do. `None` if
+/// they arrive or the result is unknown.
 pub fn lost_on_the_way(host: IpAddr) -> Option<u32> {
     let route = process::ask(
         &Command::new("ip").args(["-j", "route", "get", &host.to_string()]).deadline(LIMIT),
@@ -36,21 +35,21 @@ pub fn lost_on_the_way(host: IpAddr) -> Option<u32> {
     (small.ok()?? && !large?).then_some(size)
 }
 
-/// The hosts of the cluster's OSDs that large packets do not reach, each with the size that is
-/// lost. A host that is not known, or a cluster that does not say which it has, is not among them.
+/// Returns the OSD hosts that MTU-sized packets do not reach, each with that size. Omits hosts with
+/// an unknown result, and is empty if the OSDs cannot be listed.
 pub fn lost_to_osds(connection: &Connection, limit: Duration) -> Vec<(IpAddr, u32)> {
     let hosts = open(connection, limit).and_then(|cluster| osd_hosts(&cluster)).unwrap_or_default();
     let lost = for_each(hosts, AT_ONCE, |host| Some((host, lost_on_the_way(host)?)));
     lost.into_iter().filter_map(|lost| lost.ok().flatten()).collect()
 }
 
-/// Whether a ping is answered within a second. Nothing on the way may fragment them.
+/// Whether a ping with the don't-fragment bit is answered within a second.
 fn answers(host: IpAddr, payload: u32) -> Option<bool> {
     let ping = Command::new("ping")
         .args(["-n", "-q", "-w", "1", "-i", "0.2", "-M", "do", "-s", &payload.to_string()])
         .arg(host.to_string());
     let outcome = process::ask(&ping.deadline(LIMIT)).ok()?;
-    // TCP hears a router that says that it drops large packets, and sends smaller ones.
+    // An ICMP error is harmless: TCP reacts to it by sending smaller packets.
     let told = [outcome.stdout.as_slice(), outcome.stderr_tail.as_bytes()].concat();
     let told = String::from_utf8_lossy(&told).contains("error");
     match outcome.status {

@@ -46,7 +46,7 @@ fn by_header(
     let header = HeaderObject::of(&pool, &link.id);
     let features = header.features(link.snapshot_id)?;
     if features.contains(Features::MIGRATING) {
-        return Err(EIO); // what it is moved from is its parent too, which librbd knows
+        return Err(EIO); // the migration source is also a parent, which only librbd resolves
     }
     Ok((features, header.snapshot_count()?, link_above(&header, link.snapshot_id, cluster)?))
 }

@@ -1,9 +1,9 @@
-//! Which placement group an object is in. Every client works it out by itself; Ceph's C interface
-//! does not say it, and the monitors say it of one object at a time (`osd map`).
+//! Computes an object's placement group, as every client does. Ceph's C API does not expose this,
+//! and the monitors map only one object per request (`osd map`).
 
 /// `CEPH_STR_HASH_RJENKINS`, the only hash that pools have had since Ceph 0.20.
 pub const RJENKINS: u8 = 2;
-/// What stands between a namespace and an object's name (`pg_pool_t::hash_key`).
+/// Separates the namespace from the object name (`pg_pool_t::hash_key`).
 const SEPARATOR: char = '\u{1f}';
 
 /// The number of an object's placement group within a pool of `groups` (`ceph_stable_mod`).
@@ -30,7 +30,7 @@ fn rjenkins(text: &[u8]) -> u32 {
     let rest = chunks.remainder();
     let part =
         |from: usize| number(rest.get(from..).map_or(&[], |rest| &rest[..rest.len().min(4)]));
-    // The lowest byte of the last part is the length's.
+    // The lowest byte of the last word is reserved for the length.
     let length = u32::try_from(text.len()).unwrap_or(u32::MAX);
     c = c.wrapping_add(length).wrapping_add(part(8) << 8);
     mix(a.wrapping_add(part(0)), b.wrapping_add(part(4)), c).2

@@ -1,5 +1,4 @@
-//! What a pool has: whether it is there, its images by name, and those that keep `rbd ls -l` from
-//! listing any.
+//! Queries a pool: whether it exists, its images and trash, and which images make `rbd ls -l` fail.
 
 use crate::observe::ceph::ffi::Pool;
 use crate::observe::ceph::image::{ImageReading, Trashed};
@@ -16,10 +15,10 @@ use crate::sys::reading::{Errno, Failure, OrFailure, Reading};
 use nix::libc::ENOENT;
 use std::time::Duration;
 
-/// A pool, and a namespace in it, by the connection of a storage.
+/// A storage's connection, pool and namespace.
 pub type ConnectedPool = (Connection, String, Option<String>);
 
-/// Asks something of a pool over its cluster's connection; `what` is tried.
+/// Runs a query on a pool. `what` describes it in a failure.
 fn ask_pool<T: Send + 'static>(
     (connection, pool, namespace): &ConnectedPool,
     limit: Duration,
@@ -78,8 +77,8 @@ pub fn is_pool(connection: &Connection, pool: &str, limit: Duration) -> Reading<
     answer.into()
 }
 
-/// Whether the user may write beside the objects of an image: those of its data where `data_of` is
-/// the number of the image's own pool, else its header. Changes nothing.
+/// Whether the user may write an image's objects. Tests the data objects if `data_of` is the id of
+/// the image's own pool, otherwise the header. Changes nothing.
 pub fn may_write(
     place: &ConnectedPool,
     id: &str,
@@ -98,7 +97,7 @@ pub fn may_write(
 pub struct Unlisted {
     /// The error message of `rbd`.
     pub message: String,
-    /// The images that cannot be opened, and what came of looking for each.
+    /// The images that cannot be opened, each with its lookup result.
     pub images: Vec<(String, ImageReading)>,
 }
 
@@ -115,8 +114,8 @@ pub fn find_unlisted(place: &ConnectedPool, limit: Duration) -> Option<Unlisted>
     // librbd lists an image whose removal has begun among the others.
     let names = ask_pool(place, limit, format!("list the images of {pool}"), |pool| {
         let removed = image_names::being_removed(pool)?.into_iter().map(|(name, _)| name);
-        let there = image_names::images(pool)?.into_iter().map(|(name, _)| name);
-        Ok(there.chain(removed).collect::<Vec<String>>())
+        let listed = image_names::images(pool)?.into_iter().map(|(name, _)| name);
+        Ok(listed.chain(removed).collect::<Vec<String>>())
     });
     let spec = |image| Spec { pool: pool.clone(), namespace: namespace.clone(), image };
     let specs: Vec<Spec> = names.ok()?.into_iter().map(spec).collect();

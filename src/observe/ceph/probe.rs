@@ -1,10 +1,9 @@
-//! What answers at a monitor's address, as far as it says without a key.
+//! Probes a Ceph daemon's address over TCP, without authenticating.
 //!
-//! Each of Ceph's daemons says at once which protocol it speaks. In msgr1 it also says by which
-//! address it goes; in msgr2, from where it sees the connection come. Either shows a port forward,
-//! a proxy or NAT, behind which no client of Ceph's gets any further. Layouts:
-//! `src/include/msgr.h`, `src/msg/msg_types.h`, `ProtocolV2::_send_peer_banner`, `HelloFrame` of
-//! Ceph 16 to 20.
+//! A daemon announces its protocol as soon as it accepts a connection. With msgr1 it also sends its
+//! own address; with msgr2, the address that it sees the client at. Either reveals port forwarding,
+//! a proxy or NAT, which Ceph clients cannot get through. Layouts: `src/include/msgr.h`,
+//! `src/msg/msg_types.h`, `ProtocolV2::_send_peer_banner`, `HelloFrame` of Ceph 16 to 20.
 
 use crate::sys::reading::Failure;
 use serde::{Deserialize, Serialize};
@@ -13,12 +12,12 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// A protocol between Ceph's programs.
+/// A Ceph messenger protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
-    /// Whichever is spoken.
+    /// Either protocol.
     Any,
     /// msgr1, at port 6789.
     V1,
@@ -26,21 +25,21 @@ pub enum Protocol {
     V2,
 }
 
-/// What came of connecting to a monitor's address by TCP.
+/// The result of a TCP probe of a daemon's address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Knock {
     /// `10.0.0.1:3300`.
     pub address: SocketAddr,
-    /// The protocol that is asked there.
+    /// The protocol expected at this address.
     pub asked: Protocol,
-    /// What came back when it was spoken to.
+    /// What answered.
     pub answer: ProbeAnswer,
-    /// The address that the answerer goes by, where that is another one. Only msgr1 tells it.
+    /// The daemon's own address, if it differs from the probed one. Only msgr1 reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goes_by: Option<SocketAddr>,
-    /// The address from which the answerer sees this node's connection come, where that is not
-    /// its own. Only msgr2 tells it.
+    /// This node's address as the daemon sees it, if it differs from the local one. Only msgr2
+    /// reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seen_as: Option<SocketAddr>,
 }
@@ -50,23 +49,22 @@ pub struct Knock {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ProbeAnswer {
-    /// A daemon of Ceph's that speaks this protocol.
+    /// A Ceph daemon that speaks this protocol.
     Ceph(Protocol),
-    /// Something that is none of Ceph's.
+    /// Something other than Ceph.
     Other,
-    /// The connection was taken, and nothing was said.
+    /// The connection was accepted, but nothing was received.
     Silence,
-    /// Nobody took the connection.
+    /// Connecting failed.
     Failed(Failure),
 }
 
-/// The bytes of a banner that tell the protocol.
+/// The number of banner bytes that identify the protocol.
 const BANNER: usize = 8;
-/// What this node says in msgr2: the banner, and that it has none of the features. The daemon then
-/// answers in the oldest form of frames.
+/// Our msgr2 banner. It advertises no features, so the daemon replies in the oldest frame format.
 const BANNER_V2: &[u8; 26] = b"ceph v2\n\x10\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
-/// What a daemon of msgr1 says after the first part of its banner, up to the end of its address:
-/// the banner's last byte, a type, a nonce, and the beginning of a `sockaddr_storage`.
+/// The length of the rest of a msgr1 greeting up to the end of the address: the banner's last byte,
+/// a type, a nonce, and the start of a `sockaddr_storage`.
 const ADDRESS_V1: usize = 1 + 4 + 4 + 24;
 /// What precedes each frame of msgr2 (`preamble_block_t`), in bytes.
 const PREAMBLE: usize = 32;
@@ -78,8 +76,8 @@ const TAG_HELLO: u8 = 1;
 const LONGEST: usize = 256;
 
 impl Knock {
-    /// Connects, and reads what is said. Waits for the connection and then for the first word at
-    /// most `patience` each, and a third of it for what follows.
+    /// Connects and reads the greeting. Waits up to `patience` each for the connection and for the
+    /// banner, and a third of that for the rest.
     pub fn at(address: SocketAddr, asked: Protocol, patience: Duration) -> Self {
         let knock = |answer| Self { address, asked, answer, goes_by: None, seen_as: None };
         let mut stream = match TcpStream::connect_timeout(&address, patience) {
@@ -104,7 +102,7 @@ impl Knock {
         }
     }
 
-    /// A daemon of Ceph's answers, in the protocol that is asked.
+    /// Whether a Ceph daemon answered in the expected protocol.
     pub fn is_right(&self) -> bool {
         matches!(self.answer,
             ProbeAnswer::Ceph(spoken) if self.asked == Protocol::Any || spoken == self.asked)
@@ -120,7 +118,7 @@ fn failure(address: SocketAddr, error: &std::io::Error) -> Failure {
     }
 }
 
-/// So many bytes, or as many as came.
+/// Reads up to `length` bytes.
 fn read_up_to(stream: &mut impl Read, length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     // What came before an error is kept.
@@ -133,13 +131,13 @@ fn spoken(banner: &[u8]) -> ProbeAnswer {
     match banner {
         b"" => ProbeAnswer::Silence,
         b"ceph v2\n" => ProbeAnswer::Ceph(Protocol::V2),
-        told if told.starts_with(b"ceph v0") => ProbeAnswer::Ceph(Protocol::V1),
+        bytes if bytes.starts_with(b"ceph v0") => ProbeAnswer::Ceph(Protocol::V1),
         _ => ProbeAnswer::Other,
     }
 }
 
-fn address_of_v1(told: &[u8]) -> Option<SocketAddr> {
-    socket_address(told.get(9..)?, u16::from_be_bytes).filter(|own| !own.ip().is_unspecified())
+fn address_of_v1(bytes: &[u8]) -> Option<SocketAddr> {
+    socket_address(bytes.get(9..)?, u16::from_be_bytes).filter(|own| !own.ip().is_unspecified())
 }
 
 /// Greets a daemon whose banner was read, and returns the address in its own greeting.

@@ -1,8 +1,7 @@
-//! The key that QEMU finds where Proxmox VE names it no keyring: in the file that the ceph.conf
-//! names, or in one of Ceph's usual places.
+//! Finds the key that QEMU uses when Proxmox VE passes it no keyring: in the file named in
+//! ceph.conf, or in one of Ceph's default paths.
 //!
-//! `-n`, `-c` and `--keyring` are for `rbd`; QEMU with `-blockdev` has a user and a ceph.conf, and
-//! no keyring.
+//! `rbd` gets `-n`, `-c` and `--keyring`. QEMU with `-blockdev` gets only a user and a ceph.conf.
 
 use crate::observe::ceph::conf::{settings, strongest};
 use crate::observe::ceph::deadline;
@@ -15,21 +14,21 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-/// Where QEMU looks, and that it does not find a key of the user's there.
+/// The paths that QEMU searches without finding the user's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NoKeyForQemu {
     /// The files, in the order in which they are looked for.
     pub paths: Vec<String>,
-    /// The first of them that is there, which is the one that counts.
+    /// The first of them that exists, which is the only one that Ceph reads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found: Option<String>,
-    /// Whether QEMU is told of the disk in the way that names no keyring; `None` is not known.
+    /// Whether the disk is attached with `-blockdev`, which passes no keyring; `None` if unknown.
     pub by_blockdev: Option<bool>,
 }
 
-/// A copy of the user's key that QEMU reads, and that a change of the key in the storage's own
-/// keyring misses.
+/// A second copy of the user's key that QEMU reads. Rotating the key in the storage's keyring does
+/// not update it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SecondKey {
@@ -40,7 +39,7 @@ pub struct SecondKey {
     /// Whether Ceph accepts it; only tried where it is another key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted: Option<Reading<bool>>,
-    /// Whether QEMU is told of the disk in the way that names no keyring; `None` is not known.
+    /// Whether the disk is attached with `-blockdev`, which passes no keyring; `None` if unknown.
     pub by_blockdev: Option<bool>,
 }
 
@@ -53,7 +52,7 @@ pub enum KeySetting {
     Files(Vec<String>),
 }
 
-/// Ceph's usual places (`src/common/options/global.yaml.in`).
+/// Ceph's default keyring paths (`src/common/options/global.yaml.in`).
 const USUAL: &str = "/etc/ceph/$cluster.$name.keyring,/etc/ceph/$cluster.keyring,\
     /etc/ceph/keyring,/etc/ceph/keyring.bin";
 
@@ -112,28 +111,27 @@ pub fn lacking(connection: &Connection) -> Option<NoKeyForQemu> {
     Some(NoKeyForQemu { paths, found: None, by_blockdev: None })
 }
 
-/// The keyring that is found by a user's name, as Proxmox VE's ceph.conf has it.
+/// The path of a user's keyring according to the ceph.conf of Proxmox VE.
 pub fn by_name(user: &str) -> String {
     format!("/etc/pve/priv/ceph.client.{user}.keyring")
 }
 
-/// The copy of the user's key that QEMU reads in another file than the storage's own keyring, where
-/// it is another key, or Proxmox VE would not change it with the keyring. `None` also where that is
-/// not known.
+/// Finds a copy of the user's key that QEMU reads instead of the storage's keyring, if it differs
+/// or Proxmox VE would not rotate it with the keyring. `None` also if unknown.
 pub fn second_key(connection: &Connection) -> Option<SecondKey> {
     let (own, path, user) = (connection.keyring.as_ref()?, file(connection)?, &connection.user);
     if path == *own {
         return None;
     }
     let same = has_same_key(&std::fs::read(own).ok()?, &std::fs::read(&path).ok()?, user)?;
-    // Proxmox VE changes client.admin's, and no key of another cluster.
+    // Proxmox VE rotates client.admin's copy, and never the key of an external cluster.
     let is_left_out = user != ADMIN
         && connection.mon_host.is_none()
         && Path::new(&path).ends_with(by_name(user).trim_start_matches('/'));
     (!same || is_left_out).then_some(SecondKey { path, same, accepted: None, by_blockdev: None })
 }
 
-/// Whether Ceph accepts the user's key that is in a file. Asked for at most `limit` and a second.
+/// Whether Ceph accepts the user's key in this keyring. Takes at most `limit` plus a second.
 pub fn is_accepted(connection: &Connection, keyring: &str, limit: Duration) -> Reading<bool> {
     let with_it = Connection { keyring: Some(keyring.to_owned()), ..connection.clone() };
     let late = Failure::late(format!("connect with the key in {keyring}"));

@@ -1,7 +1,7 @@
-//! The sites of a stretched cluster. A placement group of such a pool serves nobody while its OSDs
-//! span fewer sites than the pool asks for, whatever `min_size` says
-//! (`pg_pool_t::stretch_set_can_peer`). Once a site is down as a whole, its monitors too, Ceph goes
-//! on without it (`Monitor::maybe_go_degraded_stretch_mode`).
+//! Site rules of a stretch cluster. A placement group of a stretched pool is inactive while its
+//! OSDs span fewer sites than the pool requires, regardless of `min_size`
+//! (`pg_pool_t::stretch_set_can_peer`). Once a whole site is down, including its monitors, Ceph
+//! continues in degraded stretch mode (`Monitor::maybe_go_degraded_stretch_mode`).
 
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// Stands for "no site" (`CRUSH_ITEM_NONE`).
 const NO_SITE: i64 = 0x7fff_ffff;
 
-/// What a pool asks of the sites, as `osd dump` has it.
+/// A pool's site requirements, from `osd dump`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default)]
 pub struct Demand {
@@ -17,7 +17,7 @@ pub struct Demand {
     peering_crush_bucket_count: usize,
     /// What counts as a site: the number of a CRUSH type, such as a data centre's.
     peering_crush_bucket_barrier: i64,
-    /// The site that has to be among them: the last one that was left.
+    /// The site that must be included: the one that survived an outage.
     #[serde(
         rename = "peering_crush_bucket_mandatory_member",
         alias = "peering_crush_mandatory_member"
@@ -29,11 +29,11 @@ pub struct Demand {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct StretchMode {
-    /// Ceph goes on without a site that is down as a whole.
+    /// Whether Ceph can continue without a site that is completely down.
     stretch_mode_enabled: bool,
 }
 
-/// What is where, and what is down of it.
+/// The cluster's topology, and which monitors are down.
 pub struct Sites<'a> {
     pub mode: &'a StretchMode,
     pub tree: Tree,
@@ -84,8 +84,8 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Whether CRUSH may place data on this OSD. One that is down may have been taken out for that
-    /// alone, and comes back by itself.
+    /// Whether CRUSH may place data on this OSD. A down OSD counts even if it is out, because it
+    /// may have been marked out automatically and is then marked in again when it starts.
     fn takes_data(&self) -> bool {
         self.crush_weight > 0.0 && (self.reweight > 0.0 || self.status == "down")
     }
@@ -168,7 +168,7 @@ impl Demand {
         self.peering_crush_bucket_count > 0
     }
 
-    /// Whether a group that is left with these OSDs goes on.
+    /// Whether a placement group stays active with only the OSDs in `left`.
     pub fn is_met(
         &self,
         left: &BTreeSet<u32>,

@@ -1,10 +1,9 @@
-//! A cluster's users: which clients have connected as whom, what a storage's user needs, and a new
-//! user.
+//! Queries a cluster's users: which clients are connected as which user, their keys, and the caps
+//! that a storage's user needs.
 //!
-//! Each client keeps a session with one monitor of the quorum, whose command `sessions` lists them,
-//! with the same fields from 16.2.15 to 20.2.4. Only a user with all rights may ask for that. A
-//! monitor that is out of the quorum for more than some seconds ends its sessions
-//! (`Monitor::tick`).
+//! Each client has a session with one monitor in the quorum. The `sessions` command lists them,
+//! with the same fields from 16.2.15 to 20.2.4, and needs full rights. A monitor that is out of
+//! quorum for more than a few seconds drops its sessions (`Monitor::tick`).
 
 use crate::observe::ceph::caps::{self, Caps, admin, grants, with_pools, words};
 use crate::observe::ceph::connect::place;
@@ -29,7 +28,7 @@ use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-/// For how long after an election of the monitors a client may still be without a session.
+/// Seconds after a monitor election during which a client may still have no session.
 const SETTLE: u64 = 30;
 
 /// What the monitors say of a cluster's users.
@@ -38,7 +37,7 @@ pub struct ClusterUsers {
     pub fsid: String,
     /// The newest type of key that a new user can get: `aes`, or `aes256k`.
     pub key_type: String,
-    /// By whom users can be made from this node; `None` where nobody here has all rights.
+    /// A connection that can create users; `None` if no user on this node has full rights.
     pub administrator: Option<Connection>,
     /// The clients that are connected now, without this process.
     pub clients: Reading<Vec<ConnectedClient>>,
@@ -48,11 +47,11 @@ pub struct ClusterUsers {
 pub struct ConnectedClient {
     /// Its user without `client.`.
     pub user: String,
-    /// Its number, which its watches have too.
+    /// Its global id, which its watches also carry.
     pub number: u64,
     /// Its address, `10.0.0.1:0/492268007`.
     pub address: String,
-    /// The name of its host, where it told one. Kernels do not.
+    /// Its host name, if it reported one. Kernel clients do not.
     pub host: Option<String>,
     /// The key that it has, by its [`fingerprint`]; `None` where the monitor does not say.
     pub key: Option<String>,
@@ -68,13 +67,13 @@ pub const WATCHER: &str = "rbd-preflight-watch@";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fingerprints {
     pub current: String,
-    /// A second key, which holds too until it takes the place of the first (`ceph auth
-    /// get-or-create-pending`).
+    /// A second key that is also valid until it replaces the first
+    /// (`ceph auth get-or-create-pending`).
     pub pending: Option<String>,
 }
 
-/// Names a key without showing it: the first 16 hexadecimal digits of the SHA-256 of its base64
-/// form. Monitors name the key of each session so since 19.2.6-pve4 and 20.2.4-pve4
+/// Identifies a key without revealing it: the first 16 hex digits of the SHA-256 of its base64
+/// form. Monitors report this for each session since 19.2.6-pve4 and 20.2.4-pve4
 /// (`auth_key_fingerprint`).
 pub fn fingerprint(key: &str) -> String {
     Sha256::digest(key).iter().take(FINGERPRINT / 2).map(|byte| format!("{byte:02x}")).collect()
@@ -82,7 +81,7 @@ pub fn fingerprint(key: &str) -> String {
 
 const FINGERPRINT: usize = 16;
 
-/// A user's key. It is written to files that only root can read, and shown to nobody.
+/// A user's key. It is written only to files that only root can read, and is never displayed.
 pub struct Secret(pub String);
 
 /// Reads the users of the clusters that these connections lead to, over connections of its own. No
@@ -99,7 +98,7 @@ pub fn read_users(
         .unwrap_or_else(|_| connections.iter().map(late).collect())
 }
 
-/// How many calls, each with its own limit, a question may take.
+/// The overall deadline of a query, as a multiple of the limit for one call.
 const CALLS: u32 = 4;
 
 fn ask_all(
@@ -107,7 +106,7 @@ fn ask_all(
     admin: Option<&Connection>,
     limit: Duration,
 ) -> Vec<Reading<ClusterUsers>> {
-    // All are open before the first question, so that none of them is taken for somebody else's.
+    // Open all connections first, so that none of ours is mistaken for another client.
     let all = connections.iter().chain(admin);
     let sessions = for_each(all, usize::MAX, |connection| open_own(connection, limit));
     let mut sessions: Vec<_> = sessions.into_iter().map(|session| session?).collect();
@@ -141,7 +140,7 @@ fn ask_all(
 fn request<T: DeserializeOwned>(cluster: &Cluster, command: Value) -> Result<T, Failure> {
     let what = format!("ask the monitors for `{}`", command["prefix"].as_str().unwrap_or_default());
     let answer = cluster.mon_command(&in_json(command)).or_failure(&what)?;
-    // An error of the parser's could quote the answer, and with it a key.
+    // Drop the parser's error, because it could quote the reply, which may contain a key.
     serde_json::from_slice(&answer).map_err(|_| Failure::new(what, "answer not understood"))
 }
 
@@ -161,8 +160,8 @@ fn has_all_rights(cluster: &Cluster, user: &str) -> bool {
 struct MonitorMap {
     mons: Vec<MonitorRank>,
     quorum: Vec<u64>,
-    /// Not there before Ceph 19.2.6 and 20.2.4, which knew one type. Each is made where it is asked
-    /// for (`--key_type`).
+    /// Missing before Ceph 19.2.6 and 20.2.4, which have only one key type. Any listed type can be
+    /// requested with `--key_type`.
     #[serde(default)]
     auth_allowed_ciphers: Vec<CipherName>,
 }
@@ -230,7 +229,7 @@ struct MonitorSession {
 }
 
 impl MonitorSession {
-    /// The key's fingerprint. Any other form than the known one says nothing.
+    /// The key's fingerprint; `None` if its format is unknown.
     fn key(&self) -> Option<String> {
         let text = self.auth_key_fingerprint.as_str()?;
         let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
@@ -316,9 +315,9 @@ fn ask_for_key(
     })
 }
 
-/// The rights that a storage's user needs: on its pool, its data pool, and the pools that its
-/// images' parents and data are in. Everything that Proxmox VE does with an image works with those
-/// on the monitors and OSDs (run on 20.2.4); with those on the managers `ceph rbd task` works too.
+/// Builds the caps that a storage's user needs: for its pool, its data pool, and the pools of its
+/// images' parents and data. The mon and osd caps cover everything that Proxmox VE does with an
+/// image (verified on 20.2.4). The mgr caps allow `ceph rbd task` as well.
 pub fn rights(
     connection: &Connection,
     storage: &RbdStorage,
@@ -336,7 +335,7 @@ pub fn rights(
     Ok(Caps(all.map(|(service, caps)| (service.to_owned(), caps)).into()))
 }
 
-/// The pools and namespaces that a storage's images reach into, the storage's own first.
+/// The pools and namespaces that a storage's images depend on, starting with the storage's own.
 struct Places {
     found: Vec<PoolName>,
     seen: BTreeSet<(i64, String, String)>,
@@ -353,8 +352,8 @@ impl Places {
         let images = images(&reached).or_failure(format_args!("list the images of {pool}"))?;
         for (name, id) in images {
             match places.follow(cluster, (&reached, namespace.clone()), &id) {
-                // An image, a parent or a pool that is gone needs no rights; nor does what only it
-                // leads to.
+                // A deleted image, parent or pool needs no caps, nor does anything reachable only
+                // through it.
                 Err(ENOENT) => {}
                 followed => {
                     followed.or_failure(format_args!("look for the parent of {pool}/{name}"))?;
@@ -371,8 +370,8 @@ impl Places {
         }
     }
 
-    /// Adds where an image's data is, its parent, and what is above that. Into a pool that the user
-    /// may not read nobody can follow further. Errno 2 (ENOENT) for what is gone.
+    /// Adds the data pools of an image and its ancestors, and the ancestors' pools. Stops at a pool
+    /// that the user may not read. Errno 2 (ENOENT) if something in the chain is gone.
     fn follow(
         &mut self,
         cluster: &Arc<Cluster>,
