@@ -10,8 +10,8 @@ use crate::observe::ceph::monitors::is_activating;
 use crate::rbd::findings::Variant;
 use crate::sys::reading::Reading;
 
-/// Whether groups that stay `activating` explain why requests for a pool hang. `was_waited_for`: an
-/// image in it was not read in time.
+/// Whether groups stuck in `activating` explain why requests to a pool hang. `was_waited_for` is
+/// true if reading an image in the pool timed out.
 pub(super) fn is_stuck(facts: &ClusterFacts, pool: &str, was_waited_for: bool) -> bool {
     let inactive = facts.inactive_pools.as_ref().and_then(Reading::known).into_iter().flatten();
     let groups = inactive.filter(|inactive| inactive.pool == pool).flat_map(|pool| &pool.groups);
@@ -28,8 +28,8 @@ pub(super) fn count(facts: &ClusterFacts) -> u64 {
     facts.osds.as_ref().and_then(|osds| osds.known()?.activating).unwrap_or_default()
 }
 
-/// The numbers, if they prove that an OSD is over its limit. A single OSD can be over it while the
-/// average is not.
+/// Returns the PG counts if they prove that an OSD is over its limit. A single OSD can exceed it
+/// while the average does not.
 fn over_limit(facts: &ClusterFacts) -> Option<GroupsPerOsd> {
     facts.groups_per_osd.filter(|groups| groups.average > groups.limit && groups.limit > 0)
 }

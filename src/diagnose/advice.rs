@@ -1,5 +1,5 @@
-//! What to do about a failure whose cause has no finding of its own: by its errno, or else what was
-//! ruled out and where to report it.
+//! Advice for failures that have no finding of their own: based on the errno, or else what was
+//! ruled out and where to report the problem.
 
 use crate::rbd::findings::Advice;
 use crate::sys::reading::{Failure, Origin};
@@ -36,7 +36,7 @@ pub(super) fn by_errno(errno: Errno) -> Option<Advice> {
     })
 }
 
-/// What to send where, if the cause is not known.
+/// Returns the advice to file a bug report, for a failure with an unknown cause.
 pub(super) fn report(vmid: u32, ruled_out: &str) -> String {
     let (ruled_out, vmid) = (ruled_out.to_owned(), vmid.to_string());
     Advice::ReportUnknownCause { ruled_out, vmid }.text()

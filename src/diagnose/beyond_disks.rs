@@ -11,7 +11,7 @@ use crate::observe::survey::Survey;
 use crate::rbd::findings::{Code, Variant};
 use crate::sys::plain::plain;
 
-/// The failed start comes first, so that the heading quotes it if nothing is graver.
+/// Lists the failed start first, so that the heading quotes it unless something is more severe.
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
     let (guest, facts) = (&survey.guest, &survey.node.beyond_disks);
     let failed = facts.failed_start.iter().map(failed_start);

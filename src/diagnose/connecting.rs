@@ -1,6 +1,6 @@
-//! Why a storage's cluster could not be asked, in the order of a connection's steps: library, our
-//! own options, ceph.conf, monitors, their names, keyring, network, protocol, user. The first step
-//! that failed is the cause; the later ones were never tried.
+//! Explains a failed connection to a storage's cluster by checking the steps in order: library,
+//! this tool's options, ceph.conf, monitor list, name resolution, keyring, network, protocol, user.
+//! The first step that failed is the cause, since the later ones were never tried.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::observe::ceph::cluster::{NO_ANSWER, REFUSED};
@@ -25,14 +25,14 @@ use std::fmt::Display;
 /// A connection that failed, and all that is known of its steps.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt<'a> {
-    /// The command that gives the advice, and is asked again before it is followed: `check 516`.
+    /// The command that prints the advice, and is run again to confirm it: `check 516`.
     pub source: &'a str,
     /// The ids of the storages that share the connection.
     pub storages: &'a str,
     pub section: &'a RbdStorage,
     pub connection: &'a Connection,
     pub keyring: Option<&'a KeyringFacts>,
-    /// `None` if the steps were not looked at.
+    /// The results of probing the path to the monitors, or `None` if it was not probed.
     pub way: Option<&'a MonitorPath>,
     pub failure: &'a Failure,
 }
@@ -77,8 +77,8 @@ impl Attempt<'_> {
         match self.failure.origin {
             Origin::Library => Some(self.found(Code::LibraryMissing, self.failure)),
             Origin::Own => Some(self.not_asked(self.failure)),
-            // Ceph's library can outlast its own time limit: it connects up to ten times where a
-            // monitor lets it in and then gives other addresses than the one that was asked.
+            // librados can overrun its own timeout: it reconnects up to ten times if a monitor
+            // accepts it and then advertises addresses other than the one it dialed.
             Origin::Late => {
                 let seen =
                     self.seen_at_monitors().map(|finding| finding.severity(Severity::Unknown));
@@ -181,11 +181,11 @@ impl Attempt<'_> {
             let finding = self.found(Code::KeyringUnreadable, failure);
             return Some(finding.commands(self.key_commands()));
         }
-        // To Ceph 20 a keyring that may not be read is not there.
+        // Ceph 20 treats an unreadable keyring as missing.
         let without_key = failure.is_one_of(&REFUSED) || failure.is_one_of(&[Errno::ENOENT]);
         let content = match &self.keyring?.content {
             Reading::Known(content) => content,
-            // What was not read is not called wrong, nor written over.
+            // A keyring that could not be read is neither reported as wrong nor overwritten.
             Reading::Unknown(unread) => return without_key.then(|| self.not_asked(unread)),
         };
         if let Some(why) = content.why_unread(failure) {
@@ -211,7 +211,8 @@ impl Attempt<'_> {
         })
     }
 
-    /// The commands that give the storage its user's key, and keep a keyring that is there.
+    /// Returns the commands that install the user's key for the storage, preserving any existing
+    /// keyring.
     fn key_commands(&self) -> Vec<String> {
         rewrite_command(
             self.source,
@@ -238,7 +239,7 @@ impl Attempt<'_> {
                 return Some(finding.fixed_by(RemedyKind::Wait));
             };
             let alone = self.way.is_some_and(|way| way.hosts.len() == 1);
-            // With the others named too, one that is off would do no harm.
+            // If the other monitors were listed too, one being down would do no harm.
             return Some(finding.told_as(match self.connection.mon_host.is_some() && alone {
                 true => Variant::OnlyMonitorSilent { advice },
                 false => Variant::MonitorsSilent { advice },
@@ -263,7 +264,7 @@ impl Attempt<'_> {
         self.found(Code::ClusterUnreachable, format!("{}{by}{seen}", self.failure))
     }
 
-    /// What was seen at the monitors' addresses and explains why none of them answers.
+    /// Returns the finding, if any, by which the monitor probes explain why none answers.
     fn seen_at_monitors(&self) -> Option<Finding> {
         let (knocks, finding) = (self.knocks(), self.unreachable());
         if all_wrong(knocks) {
@@ -326,19 +327,20 @@ impl Attempt<'_> {
     }
 }
 
-/// Large packets do not arrive. A monitor's first words are small; maps and images are not.
+/// Reports an MTU problem: large packets are lost. A monitor's banner is small, but cluster maps
+/// and image data are not.
 pub(super) fn packets_lost(way: &MonitorPath, detail: &str) -> Option<Finding> {
     let host = way.knocks.iter().find(|knock| knock.is_right())?.address.ip();
     let size = way.lost?;
     let detail =
         format!("{detail}; packets of {size} bytes do not reach {host}, but small ones do");
     let ping = format!("ping -c 3 -W 1 -M do -s {} {host}", size.saturating_sub(headers(host)));
-    // A filter that drops large pings looks the same, and then the cluster is only late.
+    // A firewall that drops large pings looks the same, and then the cluster is merely slow.
     Some(Finding::new(Code::PacketsLost, detail).fixed_by(RemedyKind::Wait).commands([ping]))
 }
 
-/// The monitors that answer are no majority. Each is counted by one of its addresses: a monitor
-/// without msgr2 listens at one port alone.
+/// Reports that the responding monitors are too few for a quorum. Each is counted by one address
+/// only, because a monitor without msgr2 listens on a single port.
 fn without_majority(knocks: &[Knock], detail: &str) -> Option<Finding> {
     let spoken = knocks.iter().find(|knock| knock.is_right())?.asked;
     let all: Vec<&Knock> = knocks.iter().filter(|knock| knock.asked == spoken).collect();
@@ -393,10 +395,10 @@ fn what_to_check<'a>(knocks: impl Iterator<Item = &'a Knock>) -> Option<String> 
     (!texts.is_empty()).then(|| texts.join(". "))
 }
 
-/// Whether nothing at the monitors' addresses speaks the protocol that is asked, and none of them
-/// may be a monitor that is late.
+/// Whether nothing at the monitors' addresses speaks the expected protocol, and none of them could
+/// be just a slow monitor.
 fn all_wrong(knocks: &[Knock]) -> bool {
-    // A monitor that goes by another address in one protocol does so in the other too.
+    // A monitor that advertises a different address in one protocol does so in the other too.
     let forwarded = |knock: &Knock| {
         let mut forwarded = knocks.iter().filter(|other| other.goes_by.is_some());
         forwarded.any(|other| other.address.ip() == knock.address.ip())
@@ -410,7 +412,8 @@ fn all_wrong(knocks: &[Knock]) -> bool {
     knocks.iter().any(wrong) && knocks.iter().all(|knock| wrong(knock) || is_refused(knock))
 }
 
-/// PVE ignores the storage's monhost line, and goes to this node's own cluster.
+/// Reports a `monhost` line that Proxmox VE ignores, so that it connects to this node's own cluster
+/// instead.
 pub fn monhost_dropped(vmid: u32, section: &RbdStorage) -> Option<Finding> {
     let dropped = section.monhost_dropped.as_ref()?;
     let detail = format!(
@@ -499,7 +502,7 @@ mod tests {
         assert!(why(110, way(at(), &[v2])).remedy.text.contains("quorum"));
     }
 
-    /// Behind a forward of msgr2 Ceph's library mostly takes longer than it was given.
+    /// With msgr2 behind a port forward, librados usually overruns its timeout.
     #[test]
     fn a_connection_that_took_too_long_is_judged_by_what_answers_there() {
         let late = |relayed: bool, answer: Value| {

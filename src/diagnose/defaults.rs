@@ -1,4 +1,5 @@
-//! The features that new images get: which sets are possible, and which setting decides. Pure.
+//! Default features for new images (`rbd_default_features`): which sets are valid, and which
+//! setting takes effect. Pure.
 
 use crate::observe::ceph::conf::{Setting, strongest};
 use crate::observe::ceph::defaults::{DefaultFeatures, OPTION};
@@ -7,8 +8,8 @@ use crate::observe::pve::connection::Connection;
 use crate::rbd::features::{Changeable, Features};
 use crate::sys::reading::{Failure, Reading};
 
-/// What every kernel from 5.3 can map, and what PVE turns on for krbd disks anyway; without
-/// deep-flatten, which can be taken off an image but never be given back.
+/// The features that every kernel since 5.3 can map and that Proxmox VE enables for krbd disks
+/// anyway. Excludes deep-flatten, which can be disabled but never re-enabled.
 pub const RECOMMENDED: Features = Features(0x1d);
 
 /// Why [`RECOMMENDED`] is recommended.
@@ -46,7 +47,7 @@ pub fn parse(text: &str) -> Result<Features, String> {
     Ok(features)
 }
 
-/// What may be a default.
+/// Returns the features that are allowed as defaults.
 fn choice() -> Features {
     Features::LAYERING | Features::DEEP_FLATTEN | Features::with_change(Changeable::Both)
 }
@@ -83,7 +84,7 @@ fn check(features: Features) -> Result<(), String> {
 pub enum DefaultSource {
     /// This line of ceph.conf.
     File(Setting),
-    /// ceph.conf, by a line that only Ceph finds.
+    /// A line in ceph.conf that Ceph finds but this tool does not.
     FileSomewhere,
     /// The monitors hold the value (`ceph config set`).
     Monitors(HeldOption),
@@ -92,8 +93,9 @@ pub enum DefaultSource {
     Unknown,
 }
 
-/// What decides for `client.USER`. ceph.conf is stronger than the monitors (`common/config.h`,
-/// `CONF_FILE` over `CONF_MON`). `lines` are ceph.conf's lines that set it.
+/// Returns the source of the value for `client.USER`. ceph.conf overrides the monitors
+/// (`common/config.h`, `CONF_FILE` over `CONF_MON`). `lines` are the lines of ceph.conf that set
+/// it.
 pub fn source(lines: &[Setting], user: &str, seen: &DefaultFeatures) -> DefaultSource {
     if let Some(line) = strongest(lines, user) {
         return DefaultSource::File(line.clone());
@@ -116,7 +118,7 @@ pub fn strongest_held<'a>(held: &'a [HeldOption], user: &str) -> Option<&'a Held
     [format!("client.{user}"), "client".to_owned(), "global".to_owned()].into_iter().find_map(of)
 }
 
-/// Whether Ceph reads another value than a line of ceph.conf has.
+/// Whether Ceph reads a value different from the one on this line of ceph.conf.
 pub fn misread(line: &Setting, seen: &DefaultFeatures) -> bool {
     seen.by_file.known().is_some_and(|taken| parse_features(&line.value) != Some(*taken))
 }
@@ -146,7 +148,7 @@ pub struct UserDefaults {
 }
 
 impl UserDefaults {
-    /// What new images get, and whether the cluster itself was heard on it.
+    /// Returns the features that new images get, and the failure if the cluster could not be asked.
     pub fn effective(&self) -> (&Reading<Features>, Option<&Failure>) {
         match &self.seen.cluster {
             Reading::Known(cluster) => (&cluster.effective, None),

@@ -31,7 +31,7 @@ fn boots_from_no_disk(guest: &Guest, found: &BootOrder) -> Finding {
         false => Finding::new(Code::BootOrderSkipsDisks, detail),
         true => Finding::of(Variant::BootsFromNetwork, detail),
     };
-    // Which of several disks the system is on, only a person knows.
+    // Only an administrator knows which of several disks is the boot disk.
     let [disk] = disks.as_slice() else { return finding };
     finding.steps(guest.vmid, [format!("qm set {} --boot order={disk}", guest.vmid)])
 }
@@ -42,7 +42,8 @@ fn unfinished_snapshot(guest: &Guest, name: &str) -> Finding {
     Finding::of(Variant::SnapshotUnfinished, detail).steps(guest.vmid, [delete])
 }
 
-/// What a restore, an import or a move leaves that broke off, or a resize by hand.
+/// Reports an image smaller than the config says, as left by an interrupted restore, import or
+/// move, or by a manual resize.
 fn smaller_than_named(disk: &DiskFacts) -> Option<Finding> {
     let (named, size) = (disk.disk.named_size?, disk.facts()?.size);
     let is_of_guest = matches!(disk.disk.role, Role::Disk | Role::Rootfs | Role::Mountpoint);

@@ -1,9 +1,9 @@
-//! The keys of the storages' users: who uses each, whether an old one may go, and the steps
-//! that give a storage a user of its own. Pure.
+//! Key rotation for the storages' Ceph users: which clients use each key, whether an old user can
+//! be removed, and how to give a storage its own user. Pure.
 //!
-//! A key that is changed in place ends its clients when the OSDs next restart (run on 16.2.15 and
-//! 20.2.4). So a storage gets a new user, whose key stands beside the old one in its keyring:
-//! a program that has read storage.cfg a moment ago still finds the old.
+//! Changing a key in place cuts off its clients when the OSDs next restart (tested on 16.2.15 and
+//! 20.2.4). A storage therefore gets a new user, whose key is added next to the old one in its
+//! keyring, so that a program that has just read storage.cfg still finds the old key.
 
 use crate::observe::ceph::keyring::{ADMIN, AES256K, KeyType};
 use crate::observe::ceph::users::ConnectedClient;
@@ -17,7 +17,7 @@ use crate::sys::reading::Reading;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A storage's users, the one that it has first.
+/// A storage's Ceph users, the current one first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StorageKeys {
     pub storage: String,
@@ -33,39 +33,39 @@ pub struct StorageKeys {
     pub unknown: Option<String>,
 }
 
-/// What depends on a user, and what may become of it.
+/// What depends on a Ceph user, and whether it can be removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct UserKeys {
     pub user: String,
-    /// Disks of this storage that are open by it.
+    /// This storage's disks that are open as this user.
     pub disks: Vec<OpenDisk>,
-    /// How many guests have disks open by it, on any storage.
+    /// The number of guests with disks open as this user, on any storage.
     pub guests: usize,
     /// Its other clients, by host.
     pub programs: BTreeMap<String, usize>,
-    /// Connections of the service `rbd-preflight-watch`, by host. It connects anew by itself.
+    /// Connections of the `rbd-preflight-watch` service, by host. It reconnects automatically.
     pub watchers: BTreeMap<String, usize>,
-    /// Where Proxmox VE is changing its key: how far that is.
+    /// The progress of the key rotation, if Proxmox VE is rotating this user's key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<KeyChange>,
-    /// What else may have its key, where that matters.
+    /// Other possible holders of its key, where that matters.
     pub doubts: Vec<KeyDoubt>,
     pub state: UserState,
 }
 
-/// What may become of a user.
+/// Whether a Ceph user is still needed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", rename_all = "kebab-case")]
 pub enum UserState {
-    /// The storage has it.
+    /// It is the storage's current user.
     Current,
-    /// Somebody is still connected with its key.
+    /// A client is still connected with its key.
     InUse,
-    /// Nobody here uses it, but it is for others too; for whom.
+    /// It is unused here but needed elsewhere, for the given reason.
     Kept { why: String },
     /// It is not known who uses it.
     Unknown { why: String },
-    /// Nobody uses it; the command that removes it.
+    /// It is unused, and this command removes it.
     Unused { command: String },
 }
 
@@ -81,7 +81,7 @@ impl KeyFacts {
         let own_disks = self.disks_of(storage).filter(|disk| disk.storage == *id);
         let openers = own_disks.flat_map(|disk| clients_of(storage, disk));
         let openers = openers.map(|client| client.user.clone());
-        // Of a user that was removed a key may be left in the keyring.
+        // The keyring may still hold the key of a removed user.
         let is_there = |user: &&String| storage.keys.get(*user) != Some(&None);
         let others: BTreeSet<String> =
             storage.others.iter().filter(is_there).cloned().chain(openers).collect();
@@ -131,7 +131,7 @@ impl KeyFacts {
         }
     }
 
-    /// The oldest of the keys that a disk is open by, of one user.
+    /// Returns the oldest of a user's keys with which a disk is open.
     fn key_of_disk(
         &self,
         storage: &StorageKeyFacts,
@@ -147,7 +147,7 @@ impl KeyFacts {
         held_key(client, keys.as_ref(), self.connected_before.get(&client.user))
     }
 
-    /// How far the change of a user's key is; `None` where the user has one key.
+    /// Returns the progress of a key rotation, or `None` if the user has no pending key.
     fn change(
         &self,
         storage: &StorageKeyFacts,
@@ -173,7 +173,7 @@ impl KeyFacts {
         Some(change)
     }
 
-    /// Of a user that the storage had.
+    /// Returns the state of one of the storage's former users.
     fn state_of(
         &self,
         storage: &StorageKeyFacts,
@@ -214,7 +214,8 @@ impl KeyFacts {
         self.disks_of(storage).find(|disk| disk.clients.iter().any(|it| is_silent(storage, it)))
     }
 
-    /// What may have the user's key unseen. Nobody knows which user's key a silent guest uses.
+    /// Lists clients that may hold the user's key without showing up in a session. An unresponsive
+    /// guest could be using any user's key.
     fn doubts(&self, storage: &StorageKeyFacts, user: &str) -> Vec<KeyDoubt> {
         let is_silent = |client: &u64| is_silent(storage, client);
         let disks = self.silent.iter().filter(|disk| {
@@ -259,7 +260,7 @@ impl KeyFacts {
         self.storages.iter().any(|known| known.section.id == other && is_same(storage, known))
     }
 
-    /// What else has a user: storages of the same cluster, and files.
+    /// Lists the other storages of the same cluster, and the files, that use this user.
     fn shared_with(&self, storage: &StorageKeyFacts, user: &str) -> Vec<String> {
         let others = self.storages.iter().filter(|other| {
             other.section.id != storage.section.id && other.user == user && is_same(storage, other)
@@ -283,7 +284,7 @@ fn is_silent(storage: &StorageKeyFacts, client: &u64) -> bool {
     clients(storage).iter().all(|known| known.number != *client)
 }
 
-/// Both lie in one cluster, or that cannot be ruled out.
+/// Whether both storages are on the same cluster, or might be.
 fn is_same(one: &StorageKeyFacts, other: &StorageKeyFacts) -> bool {
     match (&one.users, &other.users) {
         (Reading::Known(one), Reading::Known(other)) => one.fsid == other.fsid,
@@ -397,7 +398,7 @@ mod tests {
         shared.files.clear();
         shared.storages[1].user = "vms".to_owned();
         assert_eq!(earlier(&shared), kept("storage bb"));
-        // Of another cluster it is another user.
+        // The same name in another cluster is a different user.
         if let Reading::Known(users) = &mut shared.storages[1].users {
             users.fsid = "g".to_owned();
         }

@@ -54,7 +54,7 @@ fn refused(survey: &Survey, storage: &StorageFacts) -> Option<Finding> {
     Some(Finding::new(Code::KeyringRefusedByPve, detail).commands(commands))
 }
 
-/// The kernel opens a disk of the storage, and takes no key of this type.
+/// Reports a key type that the kernel does not support, if the storage has krbd disks.
 fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) -> Option<Finding> {
     let by_kernel = disks.iter().copied().filter(|disk| disk.disk.access == Access::Krbd);
     let disks: Vec<&DiskFacts> = by_kernel.collect();
@@ -73,7 +73,7 @@ fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) ->
             (Severity::Unknown, guess)
         }
     };
-    // PVE maps nothing that is mapped.
+    // Proxmox VE does not map an image that is already mapped.
     let all_mapped =
         disks.iter().all(|disk| survey.mapped(disk).known().is_some_and(|all| !all.is_empty()));
     let severity = if all_mapped { Severity::Warning } else { severity };
@@ -114,7 +114,8 @@ fn new_user(storage: &StorageFacts) -> Option<[String; 2]> {
     Some([format!("{create} >>{keyring}"), set.display()])
 }
 
-/// QEMU looks for the user's key elsewhere than `rbd` is told to, and does not find it.
+/// Reports that QEMU cannot find the user's key, because it does not use the keyring that is passed
+/// to `rbd`.
 fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
     let NoKeyForQemu { paths, found, by_blockdev } = storage.qemu_keyring.as_ref()?;
     let (section, connection) = (&storage.section, &storage.connection);
@@ -147,7 +148,7 @@ fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
         return Some(finding);
     }
     let (own, file) = (quoted(&own), quoted(&file));
-    // An hour later there may be a file, which then stays.
+    // The file may exist by the time this is pasted, and must not be overwritten.
     let write = format!("printf '[global]\\n\\tkeyring = %s\\n' {own} >{file}");
     Some(finding.commands([format!("(set -o noclobber; {write})")]))
 }
@@ -163,7 +164,7 @@ fn second_key(storage: &StorageFacts) -> Option<Finding> {
     let detail =
         format!("storage {id}: QEMU reads the key of client.{user} from {path}; {own} has {key}");
     let finding = Finding::new(code, detail).commands([repair_command(id)]);
-    // Which way a machine without a version of its own takes is not always known.
+    // Without a pinned machine version, it is not always known whether QEMU uses `-blockdev`.
     let may_be = code == Code::QemuKeyOutdated && by_blockdev.is_none();
     Some(if may_be { finding.severity(Severity::Unknown) } else { finding })
 }

@@ -1,6 +1,7 @@
-//! Whether a node may go down now. What its Ceph daemons and its vote are needed for, and which
-//! guest could start on which node, is known by then; what comes of it together is decided here.
-//! Pure.
+//! Decides whether a node can be shut down now. Pure.
+//!
+//! It combines facts gathered earlier: what depends on the node's Ceph daemons and its corosync
+//! vote, and which guest could start on which node.
 
 use crate::diagnose::outlook::Verdict;
 use crate::diagnose::rehearsal::{
@@ -20,17 +21,17 @@ use std::collections::BTreeMap;
 pub struct LeaveSurvey {
     /// The node that is to go down.
     pub node: String,
-    /// Every guest, and what a start on each node would meet, in the order of the columns.
+    /// Every guest, with the expected result of a start on each node, in column order.
     pub rows: Vec<RehearsalRow>,
     pub columns: Vec<Column>,
     /// The other nodes that count as down.
     pub away: Vec<Away>,
-    /// What the node has of each Ceph cluster that a storage is on.
+    /// The node's role in each Ceph cluster that a storage uses.
     pub clusters: Vec<Asked>,
-    /// Ceph's daemons that run on the node, as it says itself.
+    /// The Ceph daemons running on the node, as reported by the node itself.
     pub daemons: Reading<Daemons>,
     pub quorum: Reading<QuorumVotes>,
-    /// RBD disks of guests that may run, where something stands still.
+    /// RBD disks of possibly running guests, in clusters where some I/O would stall.
     pub disks: Vec<StalledDisk>,
     /// The memory that each guest of the node is given, in bytes.
     pub memory: BTreeMap<u32, u64>,
@@ -46,15 +47,15 @@ pub struct Away {
 pub enum Gone {
     /// Corosync does not see it.
     Offline,
-    /// It was promised that it may go down: when, in seconds since 1970, if that is known.
+    /// It holds a reboot reservation, with the Unix time at which that was granted, if known.
     Promised(Option<u64>),
-    /// It is shutting down, or is to at a set time.
+    /// It is shutting down, or has a shutdown scheduled.
     Ending,
     /// It does not answer, and why: it may be shutting down.
     Silent(String),
 }
 
-/// A Ceph cluster that was asked what the node has of it.
+/// A Ceph cluster that was queried for the node's role in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Asked {
     /// Proxmox VE manages it.
@@ -65,12 +66,12 @@ pub struct Asked {
 /// The votes of Proxmox VE's cluster while the node is down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QuorumVotes {
-    /// Nobody is left who would need one.
+    /// There is no other node that would need quorum.
     NotNeeded,
     Votes {
-        /// Those of the nodes that stay.
+        /// The votes of the remaining nodes.
         left: u32,
-        /// Those of the qdevice; 0 where there is none.
+        /// The votes of the QDevice, or 0 if there is none.
         device: u32,
         /// Whether the qdevice votes.
         has_device: Reading<bool>,
@@ -100,7 +101,8 @@ impl QuorumVotes {
     }
 }
 
-/// The other nodes that count as down: by corosync, by what was promised, and by what they say.
+/// Returns the other nodes that count as down, according to corosync, the reboot reservations and
+/// their own reports.
 pub fn away(
     node: &str,
     members: &BTreeMap<String, Member>,
@@ -119,7 +121,7 @@ pub fn away(
             (Some(Some(promise)), _) if promise.holds(boot) => {
                 Some(Gone::Promised(Some(promise.at)))
             }
-            // One that was offline has come back just now.
+            // `Offline` here means that the node has only just come back.
             (_, Some(Err((NodeSilence::NoAnswer | NodeSilence::Offline, why)))) => {
                 Some(Gone::Silent(why.clone()))
             }
@@ -144,21 +146,21 @@ pub struct StalledDisk {
 /// Why a node may not go down, or why that is not known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Why {
-    /// The monitors would lose their majority; what they say of it.
+    /// The monitors would lose quorum. Holds their message.
     MajorityLost(String),
-    /// File systems of CephFS would have no metadata server; what the monitors say of it.
+    /// A CephFS file system would have no metadata server. Holds the monitors' message.
     ServersLost(String),
     /// Proxmox VE's cluster would have the first number of votes, and needs the second.
     QuorumLost(u32, u32),
-    /// Placement groups of these pools would serve nobody. No guest is known to wait for them.
+    /// Placement groups in these pools would become inactive. No guest is known to depend on them.
     PoolsStopped(Vec<String>),
     /// These disks of a running guest would freeze.
     DisksFreeze(Vec<String>),
-    /// No other node could start a running guest: the gravest finding on each.
+    /// No other node could start a running guest. Holds the most severe finding on each node.
     NoOtherNode(Vec<(String, String)>),
-    /// No node that could start a running guest has so many bytes of memory left.
+    /// No node that could start a running guest has this many bytes of free memory.
     NoMemory(u64),
-    /// It is not known whether there is a reason, and why not.
+    /// Something could not be determined. Holds the explanation.
     Unknown(String),
 }
 
@@ -169,16 +171,16 @@ pub struct LeaveReason {
     pub why: Why,
 }
 
-/// A guest as people are told of it.
+/// A guest and its name, for display.
 pub type GuestTitle = (ListedGuest, Option<String>);
 
-/// All that is against a node's going down now.
+/// The decision on shutting a node down now, with every reason against it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaveDecision {
     pub node: String,
     pub reasons: Vec<LeaveReason>,
     pub away: Vec<Away>,
-    /// The other nodes know of the yes and count this one as down.
+    /// Whether a reboot reservation is recorded, so that other nodes count this one as down.
     pub promised: bool,
     /// The node's running guests whose start elsewhere was not checked (`mode: off`).
     pub unchecked: Vec<GuestTitle>,
@@ -192,7 +194,7 @@ impl Why {
 }
 
 impl LeaveDecision {
-    /// `None` where it is not known.
+    /// Whether the node may go down, or `None` if that is not known.
     pub fn may_go_down(&self) -> Option<bool> {
         let is_doubtful = self.away.iter().any(|away| matches!(away.why, Gone::Silent(_)));
         let is_unknown = |reason: &LeaveReason| {
@@ -248,9 +250,9 @@ fn of_quorum(quorum: &Reading<QuorumVotes>) -> Option<Why> {
     }
 }
 
-/// What Ceph itself has against it. Pools are no news where guests are named for them.
+/// Returns Ceph's objections. Stopped pools are omitted if the affected guests are already named.
 fn of_ceph(look: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
-    // Several storages may be on one cluster, and not every user may ask all.
+    // Several storages may share a cluster, and not every Ceph user may run every query.
     let mut parts: BTreeMap<&str, &Part> = BTreeMap::new();
     for part in look.clusters.iter().filter_map(|asked| asked.part.known()) {
         let known = parts.entry(&part.fsid).or_insert(part);
@@ -281,7 +283,7 @@ fn of_ceph(look: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
     reasons
 }
 
-/// Daemons may be needed that belong to none of the clusters that have answered.
+/// Reports daemons that belong to none of the clusters that answered, since they may be needed.
 fn unaccounted(look: &LeaveSurvey, accounted: Daemons) -> Option<Why> {
     let silent = |own: bool| {
         let silent = look.clusters.iter().filter(move |asked| asked.own == own);
@@ -303,7 +305,7 @@ fn about(row: &RehearsalRow, why: Why) -> LeaveReason {
     LeaveReason { guest: Some((row.guest.clone(), row.name.clone())), why }
 }
 
-/// What the disks of a guest that runs, or may, have against it.
+/// Reports the disks that would freeze under a guest that is or may be running.
 fn frozen(row: &RehearsalRow, disks: &[StalledDisk]) -> Option<LeaveReason> {
     let own = || disks.iter().filter(|disk| disk.vmid == row.guest.vmid);
     let frozen = own().filter(|disk| disk.stalls == Reading::Known(true));
@@ -323,8 +325,8 @@ fn frozen(row: &RehearsalRow, disks: &[StalledDisk]) -> Option<LeaveReason> {
     Some(about(row, why))
 }
 
-/// The node's guests that run and that no other node can start or hold. What still runs on a node
-/// that is about to go down needs a place as well.
+/// Reports the node's running guests that no other node can start or has memory for. Guests still
+/// running on another node that is about to go down need a place too.
 fn tied(look: &LeaveSurvey) -> Vec<LeaveReason> {
     let is_own = |row: &&RehearsalRow| match row.running {
         Some(true) => row.guest.node == look.node || look.loses(&row.guest.node),
@@ -336,7 +338,7 @@ fn tied(look: &LeaveSurvey) -> Vec<LeaveReason> {
         own.map(|row| (row, others(look, row))).collect();
     let need = |row: &RehearsalRow| look.memory.get(&row.guest.vmid).copied().unwrap_or(0);
     let is_ready = |(_, cell): &&(&Column, &Cell)| cell.verdict == Verdict::Ready;
-    // Those with the least choice first, then the largest.
+    // Place the guests with the fewest candidate nodes first, then the largest.
     own.sort_by_key(|(row, others)| (others.iter().filter(is_ready).count(), Reverse(need(row))));
     let free = |column: &Column| {
         Some((column.node.clone(), column.answer.as_ref().ok()?.available_memory?))
@@ -373,13 +375,13 @@ impl LeaveSurvey {
     }
 }
 
-/// What a guest would meet on the nodes that stay.
+/// Returns the expected result of starting a guest on each remaining node.
 fn others<'a>(look: &'a LeaveSurvey, row: &'a RehearsalRow) -> Vec<(&'a Column, &'a Cell)> {
     let stays = |node: &str| node != look.node && !look.loses(node);
     look.columns.iter().zip(&row.cells).filter(|(column, _)| stays(&column.node)).collect()
 }
 
-/// Of a guest that is not known to be able to start on any of these nodes.
+/// Returns the reason for a guest that is not known to be able to start on any of these nodes.
 fn nowhere(look: &LeaveSurvey, others: &[(&Column, &Cell)]) -> Why {
     let unknown = others.iter().filter(|(_, cell)| cell.verdict == Verdict::Unknown);
     let unknown: Vec<&str> = unknown.map(|(column, _)| column.node.as_str()).collect();
@@ -511,7 +513,7 @@ mod tests {
         assert_eq!(reasons(&look(rows.clone())), [(Some(4), Why::NoMemory(4 * GIB))]);
         let mut older = look(rows);
         older.columns[1] = column("pve2", None);
-        // An older release does not say.
+        // An older release does not report its free memory.
         let unknown = Why::Unknown("whether another node has memory for it".to_owned());
         assert!(reasons(&older).contains(&(Some(3), unknown)));
     }
@@ -590,7 +592,7 @@ mod tests {
             (vec![cluster(false, "f", known())], 2, None),
             (vec![cluster(false, "f", known()), cluster(false, "g", known())], 2, Some(true)),
             (vec![cluster(true, "f", known()), cluster(false, "f", known())], 2, None),
-            // Another user may ask it all.
+            // Another Ceph user is allowed to run every query.
             (vec![cluster(false, "f", refused()), cluster(true, "f", known())], 1, Some(true)),
             (vec![cluster(false, "f", refused())], 1, None),
         ] {

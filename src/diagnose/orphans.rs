@@ -1,4 +1,4 @@
-//! Images that are named after guests which are not there.
+//! Finds orphaned images, which are named after guests that no longer exist.
 
 use crate::diagnose::finding::Finding;
 use crate::observe::gather::{ListedPool, ListedPools};

@@ -1,7 +1,8 @@
-//! A guest that a disk's failed request has paused: whether `rescue` can still save it, and until
+//! Findings about a guest paused by an I/O error: whether `rescue` can still save it, and until
 //! when. Pure.
 //!
-//! This is advice. `rescue` itself asks QEMU for more, and decides ([`crate::plan::rescue`]).
+//! This is only advice. `rescue` queries QEMU further and makes the decision
+//! ([`crate::plan::rescue`]).
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::last_writer::{self, WriterDoubt};
@@ -21,8 +22,8 @@ use std::time::Duration;
 /// writes may succeed.
 const FENCED_FOR: u64 = 300;
 
-/// Returns until when a disk whose client this entry shuts out can get a new one, in seconds since
-/// 1970; `None` if the entry's end is not understood.
+/// Returns the Unix time until which a disk whose client this entry blocks can get a new client, or
+/// `None` if the entry's expiry cannot be parsed.
 pub fn rescue_until(entry: &BlocklistEntry) -> Option<u64> {
     let end = When::parse(&entry.until.replace("+0000", "Z")).ok()?;
     Some(end.seconds(Duration::ZERO).saturating_sub(FENCED_FOR))
@@ -79,7 +80,7 @@ pub fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<S
         (false, Some(written)) => Some(written.contains(&disk.disk.key)),
         (false, None) => return None,
     };
-    // `rescue` alone knows QEMU's own clients.
+    // Only `rescue` can identify QEMU's own clients.
     let is_own = |owner: &Locker| {
         !by_kernel
             || mapped.iter().any(|mapping| same_client(&mapping.client_address, &owner.address))

@@ -10,11 +10,11 @@ use crate::rbd::findings::{Severity, Variant};
 use crate::sys::reading::{Failure, Reading};
 use nix::errno::Errno;
 
-/// `rbd config image remove` cannot open the image either.
+/// How to remove the setting from an image. `rbd config image remove` cannot open the image either.
 const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_header.ID and the \
     key metadata_conf_rbd_plugins)";
 
-/// `failure`: what came of opening the image.
+/// Reports the missing plugin. `failure` is the error from opening the image.
 pub(super) fn finding(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Finding> {
     let obstacle = disk.obstacle.found().filter(|_| failure.is_one_of(&[Errno::ENOSYS]))?;
     let Obstacle::PluginMissing(MissingPlugin { name, path, set_for, unwritten }) = obstacle else {
@@ -38,7 +38,8 @@ pub(super) fn finding(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> O
             Finding::of(Variant::PluginHoldsWrites { name, host }, format!("{detail}; {unread}"))
         }
     };
-    // `rbd map` opens the image with librbd too, but Proxmox VE maps nothing that is mapped.
+    // `rbd map` also opens the image with librbd, but Proxmox VE skips the map if the image is
+    // already mapped.
     let is_opened = disk.disk.access == Access::Librbd
         || survey.mapped(disk).known().is_some_and(Vec::is_empty);
     let is_certain = is_opened && !is_to_be_open(survey);

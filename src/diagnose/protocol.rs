@@ -13,11 +13,12 @@ use crate::settings::occasion::Occasion;
 use crate::sys::command::Command;
 use crate::sys::reading::Reading;
 
-/// The mismatch, if the monitors' map, the image's default map options and the release of `rbd`
-/// were read. It is a warning before a map, which is more certain.
+/// Reports an `ms_mode` mismatch, provided that the monitor map, the image's default map options
+/// and the `rbd` release were read. It is only a warning if a map follows, because the map settles
+/// the question.
 pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
     let only = image.survey.cluster_facts(image.disk)?.only_protocol.found()?.as_str();
-    // PVE maps nothing that is mapped, and a map that was tried has a finding of its own.
+    // Proxmox VE does not map an image twice, and an attempted map has its own finding.
     let unmapped = matches!(&image.mapped, Reading::Known(mapped) if mapped.is_empty());
     let read = image.survey.node.rbd_release.as_ref()?.known().is_some();
     let options = image.disk.map_options.as_ref()?.known()?;
@@ -53,7 +54,7 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
     Some(finding.steps(image.survey.guest.vmid, [set]))
 }
 
-/// Storages whose monitors QEMU asks at the port of msgr2, which they do not have.
+/// Reports storages where QEMU would use the msgr2 port, although the monitors do not offer it.
 pub(super) fn of_qemu(survey: &Survey, occasion: &Occasion) -> Vec<Finding> {
     let of_storage = |storage: &StorageFacts| {
         let QemuPorts { with_msgr1, by_blockdev } = storage.qemu_ports.as_ref()?;

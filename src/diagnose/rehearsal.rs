@@ -20,7 +20,7 @@ pub struct NodeReport {
     /// Free memory in bytes.
     #[serde(default)]
     pub available_memory: Option<u64>,
-    /// Which boot this is; `None` if the node does not say.
+    /// Identifies the node's current boot. `None` if the node does not report it.
     #[serde(default)]
     pub boot: Option<Boot>,
     /// How many of Ceph's daemons run on the node; `None` if that is not known.
@@ -33,8 +33,7 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    /// Whether the node has a release that says neither which boot this is nor which of Ceph's
-    /// daemons it runs.
+    /// Whether the node runs a release that reports neither its boot nor its Ceph daemons.
     pub fn is_of_an_older_release(&self) -> bool {
         self.boot.is_none() && self.ceph_daemons.is_none()
     }
@@ -100,7 +99,7 @@ pub enum NodeSilence {
     NoTool,
     /// Its rbd-preflight cannot do this.
     OlderTool,
-    /// What it said cannot be understood.
+    /// Its output could not be parsed.
     NoSense,
 }
 
@@ -142,7 +141,7 @@ pub struct ListedGuest {
     pub ha: bool,
 }
 
-/// A guest and what a start on each node would meet, in the order of the columns.
+/// A guest, with the expected result of a start on each node, in column order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RehearsalRow {
     pub guest: ListedGuest,
@@ -165,16 +164,17 @@ impl RehearsalRow {
     }
 }
 
-/// What a start of one guest on one node would meet.
+/// The expected result of starting one guest on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cell {
     /// `Ready`, `Unknown`, `Blocked` or `Refused`.
     pub verdict: Verdict,
-    /// Why not, the gravest first; empty where it is ready.
+    /// The reasons against the start, most severe first. Empty if it is ready.
     pub reasons: Vec<ReportedFinding>,
     /// Why there is no report of the node.
     pub silent: Option<NodeSilence>,
-    /// What decides nothing, but was not checked or may be too little for the guest.
+    /// Findings that do not affect the verdict: skipped checks, and resources that may be
+    /// insufficient.
     pub remarks: Vec<ReportedFinding>,
 }
 
@@ -264,7 +264,8 @@ fn cell(guest: &ListedGuest, column: &Column, told: Option<&Told>, home: Option<
         }
     };
     if let Some(home) = home {
-        // Only the guest's own node can tell who uses its disks; its word holds for all nodes.
+        // Only the guest's own node can tell which clients use its disks, so its findings apply to
+        // all nodes.
         let is_of_users =
             |said: &ReportedFinding| OF_USERS.iter().any(|code| code.name() == said.code);
         reasons.retain(|said| !(is_of_users(said) && home.knows_users_of(said.disk.as_deref())));
@@ -320,8 +321,8 @@ pub fn exit(rows: &[RehearsalRow], columns: &[Column], some: bool) -> Exit {
     }
 }
 
-/// A finding of a check as a rehearsal reports it. It offers no change, and what the guest's hook
-/// repairs before the start does not stop it. `hooked`: the hook is called in time for that.
+/// Adapts a finding for a failover rehearsal. It offers no changes, and a problem that the hook
+/// repairs does not block the start. `hooked` is whether the hook runs early enough to repair it.
 #[must_use]
 pub fn as_rehearsed(mut finding: Finding, hooked: bool) -> Finding {
     if finding.remedy.kind == RemedyKind::Automatic {
@@ -447,7 +448,7 @@ mod tests {
         let stranger = said(Code::InUseElsewhere, Unsafe);
         assert_eq!(of_two(says("pve1", vec![told(100, &[stranger])])), [Refused; 3]);
         let unknown = Verdict::Unknown;
-        // pve3 has seen nobody.
+        // pve3 has seen no other client.
         assert_eq!(of_two(silent("pve1", NodeSilence::NoAnswer)), [unknown, unknown, Ready]);
         let mut blind = told(100, &[said(Code::ClusterUnreachable, Blocker)]);
         blind.disks[0].facts = None;

@@ -1,8 +1,8 @@
-//! What the storage's user may do with an image: by its caps, or because an OSD refused it.
+//! Findings about missing Ceph permissions, based on the user's caps or on a refusal by an OSD.
 //!
-//! A user without rights in the data pool stops the start. `rbd map` and QEMU do not notice: the
-//! start succeeds, and each read and write of the disk fails with 1 (EPERM). The guest would
-//! continue without the disk, or take it out of its RAID.
+//! Missing caps for the data pool block the start. `rbd map` and QEMU do not notice them: the start
+//! succeeds, and then every read and write fails with 1 (EPERM). The guest would continue without
+//! the disk, or drop it from its RAID.
 
 use crate::diagnose::finding::Finding;
 use crate::observe::ceph::caps::{
@@ -56,8 +56,8 @@ pub fn findings(survey: &Survey, disk: &DiskFacts, facts: &ImageFacts) -> Vec<Fi
     findings
 }
 
-/// An image that the OSDs do not let the user open. From Ceph 18 on they refuse a user whose caps
-/// they cannot parse, and the client tries again until its time is over.
+/// Reports an image that the OSDs do not let the user open. Since Ceph 18 they reject a user whose
+/// caps they cannot parse, and the client retries until it times out.
 pub fn refused(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Finding> {
     let storage = survey.storage_of(disk)?;
     let caps = storage.caps.as_ref().and_then(Reading::known);

@@ -45,7 +45,7 @@ pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
     Some(Finding::of(variant, detail))
 }
 
-/// What a disk is that has no watch, and whose client is not on the blocklist (any more).
+/// Describes a disk that has no watch although its client is not, or no longer, on the blocklist.
 fn without_a_watch(image: &ImageCase, mapped: &[Mapping]) -> Variant {
     let qemu = image.survey.node.qemu.as_ref().and_then(Reading::known);
     match (mapped.is_empty(), qemu.is_some_and(QemuFacts::is_paused_by_error)) {
@@ -55,12 +55,13 @@ fn without_a_watch(image: &ImageCase, mapped: &[Mapping]) -> Variant {
     }
 }
 
-/// A guest that was not told of an error can be given another device while it is paused.
+/// Advises `rescue` where possible: a guest that has not seen an I/O error can get a new device
+/// while it is paused.
 fn saved_by_rescue(image: &ImageCase, finding: Finding) -> Finding {
     let survey = image.survey;
     let vmid = survey.guest.vmid;
     let rescue = format!("rbd-preflight rescue {vmid}");
-    // QEMU tells nobody of a variable that the firmware could not write.
+    // QEMU does not report a failed write of an EFI variable.
     let is_variables = image.disk.disk.role == Role::Efi && !image.by_kernel();
     match survey.node.qemu.as_ref().and_then(Reading::known) {
         Some(qemu) if qemu.is_paused_by_error() && too_late(survey, qemu, image.disk).is_some() => {

@@ -1,4 +1,5 @@
-//! The guests of this node: are they started with the hook, and can it help them in time.
+//! `doctor` checks of this node's guests: whether they have the hookscript, and whether it runs
+//! early enough to help.
 
 use super::SOURCE;
 use super::{DoctorCheck, blocks_if};
@@ -64,7 +65,7 @@ pub(super) fn is_hooked(guest: &Guest) -> bool {
     guest.hookscript.as_deref().is_some_and(|volid| ours(volid).is_some())
 }
 
-/// `snippet`, and for another name than the usual one that name too.
+/// Returns the name of a check, with the volume ID appended unless it is the default snippet.
 fn named(what: &str, volid: &str) -> String {
     if volid == ON_LOCAL { what.to_owned() } else { format!("{what}:{volid}") }
 }
@@ -101,7 +102,7 @@ fn snippet(facts: &DoctorFacts, snippet: &SnippetState) -> DoctorCheck {
     }
 }
 
-/// An earlier hookscript that cannot be run stops the start, as it would without the snippet.
+/// A chained hookscript that cannot run blocks the start, as it would without the snippet.
 fn earlier((vmid, volid, runs): &(u32, String, Works)) -> Option<DoctorCheck> {
     let why = runs.as_ref().err()?;
     let detail = format!(
@@ -123,7 +124,8 @@ fn not_found(facts: &DoctorFacts) -> Option<DoctorCheck> {
     Some(DoctorCheck::new("hook-program", state, detail).remedy(&remedy))
 }
 
-/// The hookscripts that the first release noted down for guests of this node, or for no guest.
+/// Checks the chained hookscripts that release 0.1.0 recorded for guests that are on this node or
+/// no longer exist.
 fn noted(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     let all = match &facts.noted {
         Ok(all) => all,
@@ -171,7 +173,8 @@ fn of_number(facts: &DoctorFacts, of: &NotedFacts) -> DoctorCheck {
     DoctorCheck::warn(format!("earlier-hookscript:{vmid}"), detail).remedy(&remedy)
 }
 
-/// A clone, a restore, or a rollback past a detach of an earlier version may have lost it.
+/// Reports hookscripts that only snapshots name. The guest may have lost them in a clone, a
+/// restore, or a rollback past a `detach` by an earlier release.
 fn in_snapshots((vmid, scripts): &(u32, Vec<String>)) -> DoctorCheck {
     let scripts = scripts.join(", ");
     let detail = format!(

@@ -1,4 +1,4 @@
-//! The key of a storage's user: of which type it is, and who on this node can use it.
+//! `doctor` checks of a storage's cephx key: its type, and which programs on this node can use it.
 
 use super::{DoctorCheck, blocks_if, rank};
 use super::{SOURCE, in_one_line};
@@ -11,8 +11,8 @@ use crate::observe::pve::keyring::{repair_command, rewrite_command};
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::sys::reading::Reading;
 
-/// The key of one storage, and in one line Ceph's libraries, the kernel and Proxmox VE's own check.
-/// `None` where it is not known how the storage is reached.
+/// Checks a storage's key against Ceph's libraries, the kernel and Proxmox VE's own validation, in
+/// one line. Returns `None` if the storage's connection settings are unknown.
 pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<DoctorCheck> {
     storage.connection.as_ref()?;
     let name = format!("key:{}", storage.section.id);
@@ -56,7 +56,7 @@ pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<Docto
     Some(joined(name, parts))
 }
 
-/// QEMU finds the storage's key, and no other copy of it.
+/// Checks that QEMU finds the storage's key, and not a second copy of it.
 pub(super) fn of_qemu(storage: &StorageCheck) -> Option<DoctorCheck> {
     let (id, user) = (&storage.section.id, user_of(storage));
     let name = format!("qemu-key:{id}");
@@ -75,7 +75,7 @@ pub(super) fn of_qemu(storage: &StorageCheck) -> Option<DoctorCheck> {
     )
 }
 
-/// What the users of a key have to say, as one check.
+/// Merges the results for each consumer of a key into one check.
 fn joined(name: String, parts: Vec<DoctorCheck>) -> DoctorCheck {
     let worst = parts.iter().map(|part| part.gravity).max_by_key(|gravity| rank(*gravity));
     let told: Vec<&str> = parts.iter().map(|part| part.detail.as_str()).collect();
@@ -91,7 +91,7 @@ fn with_commands(code: Code, storage: &StorageCheck) -> String {
     format!("{}: {commands}", code.remedy())
 }
 
-/// Whether they can is seen by what came of connecting.
+/// Checks that Ceph's libraries can use the key, judging by the connection attempt.
 fn libraries(facts: &DoctorFacts, storage: &StorageCheck, content: &Keyring) -> DoctorCheck {
     let release = facts.release.as_ref().map(|release| format!("Ceph {release}"));
     let release = release.unwrap_or_else(|| "Ceph of unknown release".to_owned());
@@ -115,7 +115,7 @@ fn libraries(facts: &DoctorFacts, storage: &StorageCheck, content: &Keyring) -> 
     }
 }
 
-/// Grave only where the kernel opens an image of the storage.
+/// Checks that the kernel accepts an aes256k key. That matters only if the storage has krbd disks.
 fn kernel(facts: &DoctorFacts, storage: &StorageCheck) -> DoctorCheck {
     let kernel = &facts.kernel;
     let linux = format!("Linux {}", kernel.release);

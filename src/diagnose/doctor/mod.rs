@@ -1,4 +1,5 @@
-//! Whether this node has what the tool needs. [`DoctorFacts`] are gathered; what they mean is pure.
+//! The checks of `doctor`: whether this node has what the tool needs. Pure: it evaluates
+//! [`DoctorFacts`] gathered elsewhere.
 
 mod guests;
 mod keys;
@@ -11,7 +12,7 @@ use crate::settings::Problem;
 use crate::settings::origin::SwitchedOff;
 use serde::{Serialize, Serializer};
 
-/// How a check came out, in a word; without a gravity it is as it should be.
+/// Returns a check's result as a word. No severity means `ok`.
 pub fn state(gravity: Option<Severity>) -> &'static str {
     match gravity {
         None => "ok",
@@ -25,12 +26,13 @@ fn as_state<S: Serializer>(gravity: &Option<Severity>, to: S) -> Result<S::Ok, S
     to.serialize_str(state(*gravity))
 }
 
-/// Of what may keep guests from starting: grave if it does, else a warning.
+/// Returns the severity of a problem that can keep guests from starting: a blocker if it does,
+/// otherwise a warning.
 fn blocks_if(is_grave: bool) -> Option<Severity> {
     Some(if is_grave { Severity::Blocker } else { Severity::Warning })
 }
 
-/// The command that gives this advice, and that a printed line asks again.
+/// The command that prints this advice, and that a pasted line runs again to confirm it.
 const SOURCE: &str = "doctor";
 
 /// A finding's commands in one line. Of two, the first is for a node of the storage's own cluster
@@ -42,7 +44,7 @@ fn in_one_line(commands: &[String]) -> String {
     }
 }
 
-/// Sorts by gravity. What will not do for everything comes before what could not be found out.
+/// Returns a sort key for a severity. A warning ranks above an unknown result.
 pub fn rank(gravity: Option<Severity>) -> usize {
     ["ok", "unknown", "warn", "fail"].iter().position(|word| *word == state(gravity)).unwrap_or(0)
 }
@@ -51,8 +53,7 @@ pub fn rank(gravity: Option<Severity>) -> usize {
 pub struct DoctorCheck {
     /// What was looked at: `rbd`, `storage:ceph-krbd`.
     pub name: String,
-    /// How grave it is that guests may not start for it, that the tool cannot do its work, or that
-    /// it will not do for everything; `None` if it is as it should be.
+    /// The severity of the problem, or `None` if the check passed.
     #[serde(rename = "state", serialize_with = "as_state")]
     pub gravity: Option<Severity>,
     pub detail: String,
@@ -100,18 +101,18 @@ impl DoctorCheck {
 #[derive(Debug, Clone)]
 pub struct OwnSettings {
     pub files: Vec<&'static str>,
-    /// What does not hold as it is written; else why they cannot be read.
+    /// The settings that do not take effect as written, or why the files cannot be read.
     pub problems: Result<Vec<Problem>, String>,
     /// A `mode: off` for all guests, and what overrides it.
     pub switched_off: Option<SwitchedOff>,
-    /// An entry of the cluster's file that release 0.1.0 does not understand: its place, what is
-    /// written, and what to write.
+    /// An entry in the cluster-wide file that release 0.1.0 does not understand: its location, its
+    /// text, and the replacement.
     pub unknown_to_0_1_0: Option<(String, String, String)>,
-    /// Whether starts that came before Ceph are to be made up for.
+    /// Whether starts that came before Ceph was ready are deferred and retried.
     pub late_start: bool,
 }
 
-/// What the facts mean, in the order in which things are needed.
+/// Evaluates the facts and returns the checks in dependency order.
 pub fn examine(facts: &DoctorFacts, settings: &OwnSettings) -> Vec<DoctorCheck> {
     let mut checks = node::checks(facts, settings);
     checks.extend(storages::checks(facts));

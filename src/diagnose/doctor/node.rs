@@ -1,4 +1,5 @@
-//! What the node itself has.
+//! `doctor` checks of the node itself: programs, libraries, kernel module, udev rule, clock,
+//! settings and services.
 
 use super::guests::is_hooked;
 use super::{DoctorCheck, OwnSettings, blocks_if};
@@ -102,7 +103,7 @@ fn program(
     }
 }
 
-/// Without the module the kernel maps nothing; that is grave only where it is asked to.
+/// Checks the rbd kernel module. A missing module is a blocker only if krbd is used.
 fn module(facts: &DoctorFacts) -> DoctorCheck {
     let kernel = &facts.kernel;
     let name = "kernel-module";
@@ -145,7 +146,7 @@ fn udev(facts: &DoctorFacts) -> DoctorCheck {
         .remedy(&Advice::ReinstallPackage { package: "libpve-storage-perl".to_owned() })
 }
 
-/// Ceph's keys are good for a time only, and a blocklist entry ends at one.
+/// Checks time synchronization, because cephx keys and blocklist entries expire by the clock.
 fn clock(facts: &DoctorFacts) -> Option<DoctorCheck> {
     if facts.clock? {
         return Some(DoctorCheck::ok("clock", "it is synchronized with a time server"));

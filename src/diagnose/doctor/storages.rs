@@ -1,4 +1,5 @@
-//! The rbd storages: can they be reached, and may their users do what is needed.
+//! `doctor` checks of the RBD storages: whether they are reachable and their users have the
+//! required caps.
 
 use super::keys::user_of;
 use super::{DoctorCheck, keys};
@@ -55,7 +56,7 @@ fn of_storages(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     checks
 }
 
-/// The storage's images can be looked for.
+/// Checks that images can be looked up in the storage's pool.
 fn reach(storage: &StorageCheck) -> DoctorCheck {
     let id = &storage.section.id;
     let name = format!("storage:{id}");
@@ -107,7 +108,8 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
     }
 }
 
-/// Large packets reach all of its OSDs. Monitors answer and healthy images open without any.
+/// Checks that large packets reach all OSD hosts. Monitors answer and healthy images open even if
+/// they do not.
 fn packets(storage: &StorageCheck) -> Option<DoctorCheck> {
     let (_, size) = storage.lost.first()?;
     let hosts: Vec<String> = storage.lost.iter().map(|(host, _)| host.to_string()).collect();
@@ -123,7 +125,7 @@ fn packets(storage: &StorageCheck) -> Option<DoctorCheck> {
 
 /// One image that cannot be opened hides all others from Proxmox VE.
 fn listing(storage: &StorageCheck) -> Option<DoctorCheck> {
-    /// The most images that are named.
+    /// The maximum number of images to list.
     const SHOWN: usize = 8;
     let Unlisted { message, images } = storage.unlisted.as_ref()?;
     let is_removed = |reading: &ImageReading| matches!(reading, ImageReading::InTrash(_));
@@ -150,7 +152,7 @@ fn listing(storage: &StorageCheck) -> Option<DoctorCheck> {
     Some(DoctorCheck::warn(format!("listing:{}", storage.section.id), detail).remedy(&remedy))
 }
 
-/// The cluster could not be asked: why, as `check` says it of a guest.
+/// Explains a failed connection in the same way as `check` does for a guest.
 fn unreached(storage: &StorageCheck, name: String, failure: &Failure) -> DoctorCheck {
     let Some(connection) = &storage.connection else {
         return DoctorCheck::unknown(&name, failure.to_string());
@@ -174,7 +176,7 @@ fn unreached(storage: &StorageCheck, name: String, failure: &Failure) -> DoctorC
     check.remedy_text(text)
 }
 
-/// Its user may put a dead client on the blocklist, without which no lock of its can be broken.
+/// Checks that the storage's user may blocklist a dead client, which breaking its lock requires.
 fn user(storage: &StorageCheck) -> Option<DoctorCheck> {
     storage.cluster.known()?;
     let name = format!("caps:{}", storage.section.id);
@@ -210,7 +212,8 @@ fn user(storage: &StorageCheck) -> Option<DoctorCheck> {
     })
 }
 
-/// A value breaks the command by which librbd breaks locks.
+/// Checks that `rbd_blocklist_expire_seconds` is unset. Setting it keeps librbd from breaking
+/// locks.
 fn expiry(storages: &[StorageCheck]) -> Option<DoctorCheck> {
     let name = "blocklist-expiry";
     let (mut set, mut unknown) = (Vec::new(), None);
@@ -241,7 +244,7 @@ fn clusters(storages: &[StorageCheck]) -> impl Iterator<Item = (&StorageCheck, &
     storages.iter().filter_map(|storage| Some((storage, &storage.cluster.known()?.0)))
 }
 
-/// Each cluster's own word, once.
+/// Reports each cluster's health status once.
 fn health(storages: &[StorageCheck]) -> Vec<DoctorCheck> {
     let mut by_cluster: BTreeMap<&str, (Vec<&str>, &ClusterFacts)> = BTreeMap::new();
     for (storage, facts) in clusters(storages) {

@@ -1,5 +1,5 @@
-//! Which troubles are mailed, and when. The rule: whatever needs a person is mailed once, each time
-//! that it begins to need one.
+//! Decides which problems are mailed, and when. A problem that needs an administrator is mailed
+//! once each time it occurs.
 
 use crate::diagnose::watch::trouble::{Trouble, TroubleKey};
 use crate::rbd::findings::{Code, Severity};
@@ -7,20 +7,20 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// After how many seconds a trouble needs a person: many end by themselves before.
+/// How long a problem must last before it is mailed, in seconds. Many clear up sooner.
 const LASTING: u64 = 60;
-/// What has lasted this long joins a mail that is sent anyway: one cause rarely hits all guests in
-/// the same moment.
+/// A problem that has lasted this many seconds is added to a mail that goes out anyway, because one
+/// cause rarely hits all guests at the same moment.
 const JOINING: u64 = 30;
 /// Seconds between two mails.
 const APART: u64 = 60;
 /// Seconds until a mail that could not be handed over is tried again.
 const RETRY: u64 = 5 * 60;
-/// How long a trouble that comes and goes by itself must be gone to be over, in seconds.
+/// How long an intermittent problem must be absent to count as resolved, in seconds.
 const CALM: u64 = 10 * 60;
 
-/// What was mailed and what is to be. Every `now` is in seconds since 1970, since this outlives the
-/// node's boot.
+/// Sent and pending notifications. Every `now` is a Unix time, because this state survives a
+/// reboot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mails {
@@ -30,7 +30,7 @@ pub struct Mails {
     troubles: BTreeMap<String, MailRecord>,
     /// The mail that is still to be handed over.
     waiting: Option<String>,
-    /// The log has why no mail can be handed over.
+    /// Whether the failure to send mail has been logged.
     complained: bool,
 }
 
@@ -43,7 +43,7 @@ pub struct MailRecord {
     pub since: u64,
     /// When it ended.
     pub over: Option<u64>,
-    /// A mail says that it has begun.
+    /// Whether its onset has been mailed.
     mailed: bool,
     /// It was mailed, ended, and has begun anew before its end was mailed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -58,7 +58,7 @@ impl MailRecord {
         Self { trouble: trouble.clone(), since, over: None, mailed: false, anew: false, seen: true }
     }
 
-    /// When a mail is to say how it stands now; `None` if the last one does.
+    /// Returns when the next mail about it is due, or `None` if the last one is still accurate.
     fn due(&self) -> Option<u64> {
         match self.over {
             None => (!self.mailed).then_some(self.since + LASTING),
@@ -66,18 +66,18 @@ impl MailRecord {
         }
     }
 
-    /// A mail says that it has begun, and none that it is over.
+    /// Whether its onset was mailed but its resolution was not.
     fn is_owed_its_end(&self) -> bool {
         self.mailed || self.anew
     }
 
-    /// It is there now.
+    /// Records that the problem is present now.
     fn stands(&mut self, now: u64, trouble: &Trouble) {
         self.seen = true;
         if let Some(over) = self.over.take() {
             let ended = now.saturating_sub(over);
             if self.is_owed_its_end() {
-                // Somebody has ended it, so it needs somebody again.
+                // It was fixed by hand, so the recurrence needs attention again.
                 if !comes_and_goes(trouble.code) {
                     (self.since, self.mailed, self.anew) = (now, false, true);
                 }
@@ -92,8 +92,8 @@ impl MailRecord {
     }
 }
 
-/// Whether a trouble may end by itself and come back: it is one trouble all the while. Any other is
-/// over because somebody has dealt with it.
+/// Whether a problem can clear and recur by itself, and so counts as one incident. Any other ends
+/// only because an administrator has dealt with it.
 fn comes_and_goes(code: Code) -> bool {
     matches!(
         code,
@@ -111,7 +111,7 @@ fn calm(code: Code) -> u64 {
 }
 
 impl Mails {
-    /// Takes what has ended, and may be wrong again now.
+    /// Records problems that have ended, even if they have recurred since.
     pub fn take_ended(&mut self, now: u64, ended: &[TroubleKey]) {
         for key in ended {
             if let Some(record) = self.troubles.get_mut(&key.to_string()) {
@@ -120,8 +120,8 @@ impl Mails {
         }
     }
 
-    /// Takes what is wrong now. `all_known`: everything could be looked at, so that a trouble which
-    /// an earlier run of the watcher has mailed, and which is not among them, is over.
+    /// Records the current problems. `all_known` means that everything could be checked, so a
+    /// problem mailed by an earlier run of the watcher is resolved if it is absent.
     pub fn take(&mut self, now: u64, wrong: &BTreeMap<TroubleKey, Trouble>, all_known: bool) {
         let guests = |code: Code| -> BTreeSet<u32> {
             let troubles = wrong.values().filter(|trouble| trouble.code == code);
@@ -134,8 +134,8 @@ impl Mails {
             record.since = record.since.min(now);
             record.over = record.over.map(|over| over.min(now));
             if record.anew && !is_news(&record.trouble) {
-                // What it follows from is mailed in its place, and its end as that of the first
-                // time.
+                // Its cause is mailed instead. Its resolution is mailed as that of the first
+                // occurrence.
                 (record.mailed, record.anew) = (true, false);
             }
         }
@@ -149,8 +149,8 @@ impl Mails {
             if let Some(record) = self.troubles.get_mut(key) {
                 record.stands(now, trouble);
             } else if is_news(trouble) {
-                // A request fails a moment before the guest is seen to be paused, or the client to
-                // be dead. That moment is when it began.
+                // A request fails shortly before the pause or the dead client is noticed. The
+                // problem dates from that failure.
                 let before = followers
                     .values()
                     .filter(|other| !other.trouble.guests.is_disjoint(&trouble.guests));
@@ -169,7 +169,8 @@ impl Mails {
         });
     }
 
-    /// The mail to hand over now, if any; `write` makes it of what has begun and what is over.
+    /// Returns the mail to send now, if any. `write` composes it from the new and resolved
+    /// problems.
     pub fn next(&mut self, now: u64, write: impl FnOnce(&[MailRecord]) -> String) -> Option<&str> {
         // The clock may have been set back.
         if now.abs_diff(self.last) < self.pause() {
@@ -196,7 +197,7 @@ impl Mails {
 
     /// How long it is until a mail is due, if one will be.
     pub fn wait(&self, now: u64) -> Option<Duration> {
-        // One that could not be handed over does not hurry.
+        // A mail that could not be sent is no reason to wake up early.
         let due = self
             .troubles
             .values()
@@ -215,8 +216,8 @@ impl Mails {
         (self.waiting, self.complained) = (None, false);
     }
 
-    /// Takes over what an earlier run has mailed: the keys of disks had the way to their cluster in
-    /// them.
+    /// Migrates records stored by an earlier run, whose disk keys may include the cluster's
+    /// connection details.
     pub fn recalled(mut self) -> Self {
         let records = std::mem::take(&mut self.troubles).into_iter();
         self.troubles = records
@@ -225,14 +226,15 @@ impl Mails {
         self
     }
 
-    /// No mail can be handed over. Whether that is to be said: it is once, until one can.
+    /// Records that sending failed. Returns whether to log that, which happens once until sending
+    /// works again.
     pub fn failed(&mut self) -> bool {
         !std::mem::replace(&mut self.complained, true)
     }
 }
 
-/// It is worth a mail beside the others: something has to be done, and not only what the paused
-/// guests and the dead disks ask for already.
+/// Whether a problem deserves its own mention: it needs action, and is not just a side effect of a
+/// paused guest or a dead disk.
 fn is_news(trouble: &Trouble, paused: &BTreeSet<u32>, dead: &BTreeSet<u32>) -> bool {
     let guests = &trouble.guests;
     let follows = match trouble.code {

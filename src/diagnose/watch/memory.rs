@@ -1,4 +1,5 @@
-//! What was last known. What cannot be read now is as it was.
+//! The last known state of guests, devices and clusters for `watch`. A value that cannot be read
+//! keeps its previous state.
 
 use crate::diagnose::watch::trouble::Trouble;
 use crate::observe::ceph::keep::WatchersAnswer;
@@ -20,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long no read or write may have failed for that to be over.
+/// How long a device must be free of I/O errors before they count as resolved.
 pub const QUIET: Duration = Duration::from_secs(300);
 
 /// How long before a pause its cause may have ended: QEMU is asked every half minute.
@@ -52,11 +53,11 @@ pub struct Memory {
     pub log: Option<Failure>,
     /// The clusters, by how they are reached.
     pub clusters: BTreeMap<String, KnownCluster>,
-    /// What the kernel said of its devices, by number and client: numbers are used again.
+    /// Device state from the kernel log, by number and client, since numbers are reused.
     pub devices: BTreeMap<(u32, String), Device>,
-    /// Clients of this node that were seen on the blocklist while they were in use here, and until
-    /// when the entry holds. They stay dead when it is gone: neither krbd nor librbd takes a watch
-    /// again that was refused with ESHUTDOWN.
+    /// This node's clients that were seen on the blocklist while in use, with the entry's expiry.
+    /// They stay dead after it expires, because neither krbd nor librbd re-registers a watch that
+    /// was refused with ESHUTDOWN.
     pub fenced: BTreeMap<String, String>,
     /// What the clusters said of images, by cluster.
     pub images: BTreeMap<(String, Spec), KnownImage>,
@@ -87,19 +88,19 @@ pub struct KnownCluster {
     /// The addresses of the watcher's own client.
     pub own: Vec<String>,
     pub blocklist: Vec<BlocklistEntry>,
-    /// When an entry came to it that was not there before.
+    /// When a new blocklist entry last appeared.
     pub listed_anew: Option<Duration>,
-    /// How often in a row it did not answer.
+    /// The number of consecutive queries that it did not answer.
     pub failures: u32,
     /// Why, or why its blocklist is not known.
     pub failure: Option<Failure>,
 }
 
-/// A device that the kernel said something of.
+/// A device that the kernel log has mentioned.
 #[derive(Debug, Default)]
 pub struct Device {
     pub error: Option<IoError>,
-    /// The kernel says that its client is on the blocklist: nothing else ends with ESHUTDOWN.
+    /// Whether the kernel log shows that its client is blocklisted, the only cause of ESHUTDOWN.
     pub killed: bool,
     /// When the kernel last said that its watch is lost.
     pub watch_lost: Option<Duration>,
@@ -107,7 +108,7 @@ pub struct Device {
 
 #[derive(Debug)]
 pub struct IoError {
-    /// When the first of them failed without a pause between.
+    /// When the current series of errors began.
     pub first: Duration,
     /// When the kernel wrote the line, since the boot.
     pub at: Duration,
@@ -115,21 +116,22 @@ pub struct IoError {
     pub errno: i32,
 }
 
-/// What a cluster said of an image.
+/// The last known state of an image's watchers.
 #[derive(Debug, Clone, Default)]
 pub struct KnownImage {
     pub tried: Option<Duration>,
-    /// When that was last answered.
+    /// When the query for its watchers was last answered.
     pub asked: Option<Duration>,
-    /// The client of this node that watched it when one last did.
+    /// The last client of this node that was seen watching it.
     pub watched_by: Option<String>,
-    /// Since when none does.
+    /// Since when no client of this node watches it.
     pub missing_since: Option<Duration>,
     /// The kernel client that was looked for then; `None` for one of QEMU's.
     pub looked_for: Option<String>,
 }
 
-/// What a later run cannot find out: what an entry of the blocklist killed stays dead after it.
+/// State that a later run cannot rediscover: a blocklisted client stays dead after its entry
+/// expires.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KilledClients {
@@ -147,7 +149,7 @@ pub struct KilledClients {
 
 impl Memory {
     pub fn dead(&self) -> KilledClients {
-        // One that was not asked for yet is as an earlier run has left it.
+        // An image that has not been queried yet keeps the state from the earlier run.
         let is_unwatched =
             |image: &KnownImage| image.missing_since.is_some() || image.asked.is_none();
         let unwatched = self.images.iter().filter(|(_, image)| is_unwatched(image));
@@ -174,7 +176,7 @@ impl Memory {
         (self.paused_before, self.causes) = (dead.paused, dead.causes);
     }
 
-    /// Everything could be looked at, so that what is not known to be wrong is not.
+    /// Whether everything could be checked, so that a problem that was not seen does not exist.
     pub fn is_whole(&self) -> bool {
         let answers = |disk: &RunningDisk| {
             self.clusters.get(&disk.cluster).is_some_and(|cluster| cluster.failure.is_none())
@@ -182,7 +184,7 @@ impl Memory {
         !self.unsure && self.pve.is_none() && self.sysfs.is_none() && self.disks.iter().all(answers)
     }
 
-    /// What the node's files and kernel say now.
+    /// Updates the state from the node's files and kernel.
     pub fn take_node(&mut self, look: NodeLook) {
         match look.mappings {
             Reading::Known(mappings) => (self.mappings, self.sysfs) = (mappings, None),
@@ -219,9 +221,9 @@ impl Memory {
         self.take_images();
     }
 
-    /// Keeps what is known of the clusters of the disks, `before` those of the last look. A storage
-    /// that is reached in another way than then is still on the same cluster, until that one's
-    /// answer says otherwise.
+    /// Keeps the known state of the disks' clusters. `before` lists the disks of the previous poll.
+    /// A storage whose connection settings have changed counts as the same cluster until its answer
+    /// shows otherwise.
     fn take_clusters(&mut self, before: &[RunningDisk]) {
         let mut known = std::mem::take(&mut self.clusters);
         let used: BTreeMap<&str, &str> =
@@ -245,7 +247,8 @@ impl Memory {
         }
     }
 
-    /// Keeps what is known of the disks' images; asks anew where they are reached in another way.
+    /// Keeps the known state of the disks' images, and queries again those whose connection
+    /// settings have changed.
     fn take_images(&mut self) {
         let used: BTreeSet<(String, Spec)> =
             self.disks.iter().map(|disk| (disk.cluster.clone(), disk.image.clone())).collect();
@@ -264,7 +267,8 @@ impl Memory {
         }
     }
 
-    /// What the QEMUs of guests that run here said. One that does not answer is as it was.
+    /// Records the status of each running guest's QEMU. A QEMU that does not answer keeps its
+    /// previous state.
     pub fn take_qemus(&mut self, now: Duration, answers: BTreeMap<u32, Reading<QemuFacts>>) {
         self.qemus_asked = Some(now);
         for (vmid, answer) in answers {
@@ -279,8 +283,8 @@ impl Memory {
         }
     }
 
-    /// Takes what may pause guests now. That of a paused guest is kept, as what was seen shortly
-    /// before a pause is.
+    /// Records the problems that could pause a guest. A cause is kept while its guest is paused,
+    /// and otherwise briefly, in case a pause follows.
     pub fn take_causes(&mut self, now: Duration, causes: BTreeMap<u32, FailureCause>) {
         self.causes.extend(causes);
         let is_paused =
@@ -288,7 +292,7 @@ impl Memory {
         self.causes.retain(|vmid, cause| is_paused(vmid) || now.saturating_sub(cause.at) < RECENT);
     }
 
-    /// Clients that nothing here uses any more.
+    /// Forgets blocklisted clients that nothing on this node uses any more.
     fn forget_fenced(&mut self) {
         let used = |address: &String| {
             self.mappings.iter().any(|mapping| mapping.client_address == *address)
@@ -298,7 +302,7 @@ impl Memory {
         self.fenced = kept.map(|(address, until)| (address.clone(), until.clone())).collect();
     }
 
-    /// Which clients of this node are on a cluster's blocklist.
+    /// Records which of this node's clients are on a cluster's blocklist.
     fn mark_fenced(&mut self, place: &str) {
         let Some(cluster) = self.clusters.get(place) else { return };
         let mapped =
@@ -373,7 +377,7 @@ impl Memory {
         };
         let ours: Vec<&str> =
             watchers.iter().map(|watcher| watcher.address.as_str()).filter(is_ours).collect();
-        // A QEMU that was started again watches beside what the one before has left.
+        // After a restart, the new QEMU's watch appears next to the old one's stale watch.
         let alive = ours.iter().find(|address| !self.fenced.contains_key(**address));
         let ours = alive.or(ours.first()).map(|address| (*address).to_owned());
         // A client that watches and is not on the list is alive.
@@ -405,7 +409,7 @@ impl Memory {
         self.images.get(&(disk.cluster.clone(), disk.image.clone()))
     }
 
-    /// Where the kernel has a disk's image mapped that the kernel opens.
+    /// Returns the mapping of a krbd disk.
     pub fn mapping_of(&self, disk: &RunningDisk) -> Option<&Mapping> {
         self.mappings.iter().find(|mapping| self.is_of(mapping, disk))
     }
@@ -416,12 +420,13 @@ impl Memory {
         self.devices.get(&(mapping.id, mapping.client_address.clone()))
     }
 
-    /// The disk of a guest that runs here which a mapping is.
+    /// Returns the running guest's disk that a mapping belongs to.
     pub fn disk_of(&self, mapping: &Mapping) -> Option<&RunningDisk> {
         self.disks.iter().find(|disk| self.is_of(mapping, disk))
     }
 
-    /// Where its cluster has not said its fsid yet, the name decides.
+    /// Whether a mapping belongs to a disk. Until the cluster's fsid is known, only the name is
+    /// compared.
     fn is_of(&self, mapping: &Mapping, disk: &RunningDisk) -> bool {
         let fsid = self.clusters.get(&disk.cluster).and_then(|cluster| cluster.fsid.as_deref());
         let theirs = ImageIdentity { id: None, ..mapping.identity() };
@@ -442,7 +447,7 @@ impl Memory {
 }
 
 impl KnownCluster {
-    /// What tells it from other clusters, reached now at `place`: the same while it is watched.
+    /// Returns a stable name for the cluster that is currently reached at `place`.
     pub fn name<'a>(&'a self, place: &'a str) -> &'a str {
         self.first_place.as_deref().unwrap_or(place)
     }
@@ -470,7 +475,7 @@ impl KnownCluster {
     }
 }
 
-/// The errno with which a line says that something of the client itself failed.
+/// Returns the errno of a kernel message that reports a failure of the client itself.
 fn died_with(message: &M) -> Option<i32> {
     match message {
         M::IoFailed { errno, .. }

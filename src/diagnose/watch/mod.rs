@@ -1,8 +1,8 @@
-//! What is reported while guests run, and when: pure, so that every course of events can be played
-//! in a test.
+//! The state machine of `watch`: what to report while guests run, and when. Pure, so that any
+//! sequence of events can be replayed in a test.
 //!
-//! `commands/watch.rs` looks and listens; [`Watch`] takes what was seen and heard and gives what is
-//! to be reported. Nothing here changes anything, and nothing here may name what does.
+//! `commands/watch.rs` polls and listens. [`Watch`] turns its observations into events to report.
+//! This module changes nothing, and must not refer to code that does.
 
 pub mod mail;
 mod memory;
@@ -25,46 +25,47 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trouble::{Trouble, TroubleEvent, TroubleKey};
 
-/// Images that are asked for at one look for a reason: a guest has just started, a watch was lost.
+/// The most suspect images queried per poll, such as after a guest start or a lost watch.
 const AT_ONCE: usize = 32;
-/// Images that are asked for at every look without a reason, in turn.
+/// The number of other images queried per poll, round robin.
 const IN_TURN: usize = 1;
-/// When to look again while something is not decided.
+/// The poll interval while something is undecided.
 const SOON: Duration = Duration::from_secs(2);
-/// When to look again at a missing watch: krbd tries every ten seconds (`RBD_RETRY_DELAY`).
+/// The poll interval for a missing watch. krbd retries every ten seconds (`RBD_RETRY_DELAY`).
 const AGAIN: Duration = Duration::from_secs(11);
 
-/// What is known, and what was reported of it. Every `now` is a time that only goes forward
+/// The known state and the problems already reported. Every `now` is a monotonic time
 /// ([`crate::sys::time::since_boot`]).
 #[derive(Debug, Default)]
 pub struct Watch {
     memory: Memory,
     told: BTreeMap<TroubleKey, Trouble>,
-    /// What has ended since that was last noted for the mails, and may have begun again.
+    /// Problems that have ended since the mail state was last updated, even if they have recurred.
     ended: Vec<TroubleKey>,
     /// What was mailed of it.
     pub mails: Mails,
     resumes: resume::Tries,
 }
 
-/// What outlives a run of the watcher, in JSON. Later releases open it.
+/// The state that is saved as JSON between runs of the watcher. Later releases must be able to read
+/// it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeptWatch {
-    /// The boot of the node that it is of.
+    /// The node's boot that this state belongs to.
     boot: String,
     dead: KilledClients,
     mails: Mails,
 }
 
 impl Watch {
-    /// Takes what this node's files and kernel say.
+    /// Processes a poll of this node's files and kernel.
     pub fn node(&mut self, now: Duration, look: NodeLook) -> Vec<TroubleEvent> {
         self.memory.take_node(look);
         self.tell(now)
     }
 
-    /// Takes lines of the kernel's log that were written just now.
+    /// Processes new lines from the kernel log.
     pub fn lines(&mut self, now: Duration, lines: &[KernelLine]) -> Vec<TroubleEvent> {
         for line in lines {
             self.memory.take_line(now, line);
@@ -72,7 +73,7 @@ impl Watch {
         self.tell(now)
     }
 
-    /// The kernel's log can be read, or cannot.
+    /// Records whether the kernel log is readable.
     pub fn kernel_log(&mut self, now: Duration, failure: Option<Failure>) -> Vec<TroubleEvent> {
         self.memory.log = failure;
         self.tell(now)
@@ -97,7 +98,7 @@ impl Watch {
         let anew: Vec<u32> = answers.iter().filter_map(is_anew).collect();
         let mut events = Vec::new();
         if !anew.is_empty() {
-            // Each of its pauses is reported, also where it ran from one look to the next.
+            // Report every pause, even if the guest resumed and paused again between two polls.
             self.memory.paused.retain(|vmid, _| !anew.contains(vmid));
             events = self.tell(now);
             self.ended.extend(anew.into_iter().map(TroubleKey::paused));
@@ -107,7 +108,7 @@ impl Watch {
         events
     }
 
-    /// The paused guests to resume now: nothing known keeps their disks from answering.
+    /// Returns the paused guests to resume now, because no known problem affects their disks.
     pub fn resumes(&mut self, now: Duration) -> Vec<u32> {
         let answers = |disk: &RunningDisk| {
             let cluster = self.memory.clusters.get(&disk.cluster);
@@ -126,12 +127,13 @@ impl Watch {
         guests.into_iter().collect()
     }
 
-    /// What the next run has to know; `boot` tells one boot of this node from another.
+    /// Returns the state to save for the next run. `boot` identifies the node's current boot.
     pub fn keep(&self, boot: &str) -> KeptWatch {
         KeptWatch { boot: boot.to_owned(), dead: self.memory.dead(), mails: self.mails.clone() }
     }
 
-    /// Takes over what an earlier run has kept; its clients are gone if the node was booted since.
+    /// Restores the state of an earlier run. Its clients are dropped if the node has rebooted
+    /// since.
     pub fn recall(&mut self, kept: KeptWatch, boot: &str) {
         self.mails = kept.mails.recalled();
         if kept.boot == boot {
@@ -139,13 +141,13 @@ impl Watch {
         }
     }
 
-    /// Tells those who write the mails how things stand; `now` is in seconds since 1970.
+    /// Updates the mail state with the current problems. `now` is a Unix time.
     pub fn note_for_mail(&mut self, now: u64) {
         self.mails.take_ended(now, &std::mem::take(&mut self.ended));
         self.mails.take(now, &self.told, self.memory.is_whole());
     }
 
-    /// What was reported and is not over.
+    /// Returns the reported problems that are still open.
     pub fn standing(&self) -> impl Iterator<Item = &Trouble> {
         self.told.values()
     }
@@ -170,7 +172,7 @@ impl Watch {
         wanted.map(|(image, (_, _, id))| WatchersQuestion { image: image.clone(), id }).collect()
     }
 
-    /// When to look again, where that is sooner than usual.
+    /// Returns the delay until the next poll, if it should come sooner than usual.
     pub fn hurry(&self) -> Option<Duration> {
         let answers = |disk: &&RunningDisk| {
             let cluster = self.memory.clusters.get(&disk.cluster);
@@ -188,7 +190,7 @@ impl Watch {
                 && troubles::may_be_lost(&self.memory, disk)
                 && !self.told.contains_key(&TroubleKey::disk(Code::WatchLost, disk))
         });
-        // The kernel's word comes before QEMU has paused the guest.
+        // The kernel logs the error before QEMU pauses the guest.
         let errors = self.memory.devices.values().filter_map(|device| device.error.as_ref());
         let failed = errors.into_iter().any(|error| Some(error.first) > self.memory.qemus_asked);
         match (silent || unasked || failed, missing) {
@@ -198,7 +200,7 @@ impl Watch {
         }
     }
 
-    /// Something speaks for looking at this disk's image now, and not when its turn comes.
+    /// Whether this disk's image should be queried now, ahead of its turn.
     fn is_suspect(&self, disk: &RunningDisk) -> bool {
         let Some(image) = self.memory.image(disk) else { return true };
         let is_fenced = |address: &String| self.memory.fenced.contains_key(address);
@@ -207,8 +209,8 @@ impl Watch {
             || image.asked.is_none_or(|answered| self.is_doubted_since(disk, answered))
     }
 
-    /// Since then the kernel has said that the watch is lost, or somebody came onto the blocklist
-    /// who may be QEMU.
+    /// Whether, since `then`, the kernel has reported a lost watch, or a client that may be QEMU
+    /// was blocklisted.
     fn is_doubted_since(&self, disk: &RunningDisk, then: Duration) -> bool {
         let lost = self.memory.device_of(disk).and_then(|device| device.watch_lost);
         let cluster = self.memory.clusters.get(&disk.cluster);
@@ -217,7 +219,7 @@ impl Watch {
         lost.is_some_and(|at| at >= then) || listed.is_some_and(|at| at > then)
     }
 
-    /// What is new and what is over, against what was reported.
+    /// Compares the current problems with those already reported, and returns the changes.
     fn tell(&mut self, now: Duration) -> Vec<TroubleEvent> {
         let wrong = troubles::now(&self.memory, now);
         self.memory.take_causes(now, troubles::causes(now, &wrong));

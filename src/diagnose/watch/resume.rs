@@ -1,4 +1,4 @@
-//! When to resume a paused guest, for `watch --resume`. Whether that is safe, `rescue` decides.
+//! Retry backoff for `watch --resume`. `rescue` decides whether resuming a paused guest is safe.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const LONGEST: Duration = Duration::from_secs(60 * 60);
 pub struct Tries(BTreeMap<u32, (Duration, Duration)>);
 
 impl Tries {
-    /// Whether to try it with this paused guest now, which is then the last try.
+    /// Whether to try resuming this guest now. If so, records the attempt.
     pub fn begin(&mut self, now: Duration, vmid: u32) -> bool {
         let pause = match self.0.get(&vmid) {
             Some((last, pause)) if now < *last + *pause => return false,

@@ -1,4 +1,4 @@
-//! What is reported: a state that began or is over.
+//! The problems that `watch` reports, and the events for their start and end.
 
 use crate::observe::seen::RunningDisk;
 use crate::rbd::findings::Code;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// What tells one state from another.
+/// Identifies a problem across polls.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TroubleKey {
     code: Code,
@@ -14,12 +14,13 @@ pub struct TroubleKey {
 }
 
 impl TroubleKey {
-    /// A code, and what it is about, in words that are the same as long as it is the same.
+    /// Creates a key from a code and a subject, which must stay the same while the problem lasts.
     pub fn new(code: Code, subject: impl Into<String>) -> Self {
         Self { code, subject: subject.into() }
     }
 
-    /// A code of a guest's disk. The way to its cluster may change while the guest runs.
+    /// Creates the key for a guest's disk. It omits the cluster's connection settings, which may
+    /// change while the guest runs.
     pub fn disk(code: Code, disk: &RunningDisk) -> Self {
         Self::of_disk(code, disk.vmid, &disk.key, &disk.image.to_string())
     }
@@ -42,7 +43,7 @@ impl fmt::Display for TroubleKey {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trouble {
     pub code: Code,
-    /// The guests that run here and have to do with it.
+    /// The affected guests that run on this node.
     pub guests: BTreeSet<u32>,
     pub disk: Option<String>,
     /// The device, `N` of `/dev/rbdN`.
@@ -58,7 +59,7 @@ pub struct Trouble {
 }
 
 impl Trouble {
-    /// A state of which only this much is known.
+    /// Creates a problem with only a code and its evidence.
     pub fn new(code: Code, seen: impl Into<String>) -> Self {
         Self {
             code,
@@ -74,8 +75,8 @@ impl Trouble {
         }
     }
 
-    /// [`TroubleKey::disk`] of a state that an earlier release has stored; `None` if it has another
-    /// key.
+    /// Returns [`TroubleKey::disk`] for a problem stored by an earlier release, or `None` if it
+    /// uses another kind of key.
     pub fn disk_key(&self) -> Option<String> {
         let vmid = self.guests.first()?;
         let is_of_disk =
@@ -84,7 +85,7 @@ impl Trouble {
         is_of_disk.then(|| key.to_string())
     }
 
-    /// The same, of a guest's disk.
+    /// Attributes the problem to a guest's disk.
     #[must_use]
     pub fn of_disk(mut self, disk: &RunningDisk) -> Self {
         self.guests = [disk.vmid].into();
@@ -95,16 +96,16 @@ impl Trouble {
     }
 }
 
-/// A state began or is over.
+/// The start or end of a problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TroubleEvent {
-    /// It is over; else it has just begun.
+    /// Whether the problem has ended, as opposed to just begun.
     pub over: bool,
     pub trouble: Trouble,
 }
 
-/// Entries of one cluster's blocklist that came or went together are reported together: a ceph-mgr
-/// that hands over leaves ten at once.
+/// Merges blocklist entries of one cluster that appeared or disappeared together. A ceph-mgr
+/// failover leaves ten at once.
 pub fn joined(events: Vec<TroubleEvent>) -> Vec<TroubleEvent> {
     let mut told: Vec<TroubleEvent> = Vec::with_capacity(events.len());
     for event in events {

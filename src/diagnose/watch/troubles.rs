@@ -1,4 +1,4 @@
-//! What is wrong now, by what is known.
+//! Derives the current problems from the last known state, for `watch`.
 
 use crate::diagnose::watch::memory::{FailureCause, KnownCluster, Memory, QUIET};
 use crate::diagnose::watch::trouble::{Trouble, TroubleKey};
@@ -16,11 +16,12 @@ use nix::libc::ESHUTDOWN;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long nobody here may be seen to watch an image before that is reported. An alarm wakes
-/// somebody, so it leaves the client two more tries to take its watch again, which come every ten
-/// seconds; after a restart of an OSD all clients need one.
+/// How long an image may go without a watcher from this node before that is reported. An alert
+/// wakes someone up, so the client gets two more attempts, ten seconds apart, to re-register its
+/// watch. After an OSD restart, every client needs one.
 const RETAKEN: Duration = Duration::from_secs(2 * LOST_AFTER);
-/// After how many silences in a row a cluster is reported: monitors elect a leader in seconds.
+/// The number of consecutive timeouts before a cluster is reported. A monitor election takes
+/// seconds.
 const UNANSWERED: u32 = 2;
 
 type Wrong = BTreeMap<TroubleKey, Trouble>;
@@ -50,7 +51,7 @@ pub fn now(memory: &Memory, now: Duration) -> Wrong {
     wrong
 }
 
-/// What may pause guests now, for each of them: the surest cause.
+/// Returns, for each guest, the most certain of the current problems that could pause it.
 pub fn causes(now: Duration, wrong: &Wrong) -> BTreeMap<u32, FailureCause> {
     let of_code = |code| wrong.values().filter(move |trouble| trouble.code == code);
     let causes =
@@ -62,8 +63,8 @@ pub fn causes(now: Duration, wrong: &Wrong) -> BTreeMap<u32, FailureCause> {
     causes.flat_map(of_guests).collect()
 }
 
-/// A guest that a failed request has paused, with the cause: what else is wrong, or was shortly
-/// before. A cluster may answer again, and the guest stays paused.
+/// Reports a guest paused by an I/O error, with a current or recent problem as the cause. The guest
+/// stays paused even if the cluster has recovered.
 fn paused(
     memory: &Memory,
     vmid: u32,
@@ -84,7 +85,7 @@ fn paused(
     }
 }
 
-/// What keeps the watcher from looking.
+/// Reports what the watcher itself cannot read.
 fn own(memory: &Memory, wrong: &mut Wrong) {
     for (code, what, failure) in [
         (Code::PveUnreadable, "pve", &memory.pve),
@@ -101,7 +102,7 @@ fn own(memory: &Memory, wrong: &mut Wrong) {
 
 fn silent(memory: &Memory, place: &str, cluster: &KnownCluster, wrong: &mut Wrong) {
     let Some(failure) = &cluster.failure else { return };
-    // Another thing than an answer that says no.
+    // No answer at all, as opposed to an error reply.
     let silent = failure.is_one_of(&NO_ANSWER);
     if silent && cluster.failures < UNANSWERED {
         return;
@@ -119,7 +120,7 @@ fn silent(memory: &Memory, place: &str, cluster: &KnownCluster, wrong: &mut Wron
     wrong.insert(TroubleKey::new(code, cluster.name(place)), trouble);
 }
 
-/// Entries of the blocklist about this node, without clients that are known to be in use.
+/// Reports blocklist entries for this node, except for clients that are known to be in use.
 fn listed(memory: &Memory, place: &str, cluster: &KnownCluster, wrong: &mut Wrong) {
     let hosts = memory.hosts(place);
     let fsid = cluster.fsid.clone().unwrap_or_default();
@@ -149,7 +150,8 @@ fn listed(memory: &Memory, place: &str, cluster: &KnownCluster, wrong: &mut Wron
     }
 }
 
-/// It is one client's of these hosts: daemons have a port, clients none.
+/// Whether the entry is for a single client on one of these hosts. Daemons have a port; clients
+/// have port 0.
 fn is_client_of(entry: &BlocklistEntry, hosts: &BTreeSet<std::net::IpAddr>) -> bool {
     let place = entry.address.split('/').next().unwrap_or_default();
     !entry.range
@@ -204,7 +206,7 @@ fn failed_io(memory: &Memory, mapping: &Mapping, now: Duration, wrong: &mut Wron
     wrong.insert(TroubleKey::new(Code::IoErrors, subject), trouble);
 }
 
-/// A state of what the kernel has mapped, with the guest that runs on it.
+/// Creates a problem for a mapping, attributed to the guest that runs on it.
 fn of_mapping(memory: &Memory, mapping: &Mapping, code: Code, seen: String) -> Trouble {
     let trouble = Trouble::new(code, seen);
     let trouble = match memory.disk_of(mapping) {
@@ -248,8 +250,8 @@ fn dead_disk(memory: &Memory, disk: &RunningDisk, wrong: &mut Wrong) {
     }
 }
 
-/// Until when a disk's kernel client was on the blocklist, if the entry has ended and the guest
-/// runs. Such a client does not take its watch again, and its writes succeed
+/// Returns when the blocklist entry of a disk's kernel client expired, if it has and the guest is
+/// running. Such a client does not re-register its watch, yet its writes succeed
 /// (`rbd_reregister_watch` in Linux).
 fn writes_again<'a>(memory: &'a Memory, disk: &RunningDisk, mapping: &Mapping) -> Option<&'a str> {
     let until = memory.fenced.get(&mapping.client_address)?;
@@ -269,8 +271,9 @@ fn dead_process<'a>(memory: &'a Memory, disk: &RunningDisk) -> Option<(&'a str, 
     image.missing_since.is_some().then_some((address, until))
 }
 
-/// Nobody here watches a disk's image, and somebody must: a mapping for writing always does; QEMU
-/// does if it ever did, for it also opens disks without writing to them.
+/// Whether a missing watch on this disk's image would be a problem. A writable mapping always has a
+/// watch. QEMU is expected to have one only if it had one before, because it also opens disks
+/// without writing to them.
 pub fn may_be_lost(memory: &Memory, disk: &RunningDisk) -> bool {
     let watched = memory.image(disk).is_some_and(|image| image.watched_by.is_some());
     let mapping = memory.mapping_of(disk);
