@@ -22,11 +22,11 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
 
 fn failed_start(start: &LastStartFailure) -> Finding {
     let LastStartFailure { age, error, cause, log, config_changed } = start;
-    let mut seen = Vec::from_iter(cause.as_ref().map(|_| error.clone()));
-    seen.push(format!("the task log is {log}"));
-    seen.extend(config_changed.then(|| "the guest's config has changed since".to_owned()));
+    let mut evidence = Vec::from_iter(cause.as_ref().map(|_| error.clone()));
+    evidence.push(format!("the task log is {log}"));
+    evidence.extend(config_changed.then(|| "the guest's config has changed since".to_owned()));
     let (age, why) = (shown_age(*age), plain(cause.as_ref().unwrap_or(error)));
-    Finding::of(Variant::StartFailedWith { age, why }, seen.join("; "))
+    Finding::of(Variant::StartFailedWith { age, why }, evidence.join("; "))
 }
 
 /// `40 s`, `3 min`, `5 h`, `12 days`

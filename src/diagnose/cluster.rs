@@ -85,11 +85,11 @@ fn answers(
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Reading::Known(health) = &facts.health {
-        let told = |code| service.iter().any(|finding| finding.code == code);
-        let full: &[&str] = if told(Code::ClusterFull) { &FULL } else { &[] };
+        let is_reported = |code| service.iter().any(|finding| finding.code == code);
+        let full: &[&str] = if is_reported(Code::ClusterFull) { &FULL } else { &[] };
         let inactive: &[&str] =
-            if told(Code::PlacementGroupsInactive) { &[UNAVAILABLE] } else { &[] };
-        let paused: &[&str] = if told(Code::ClusterPaused) { &["OSDMAP_FLAGS"] } else { &[] };
+            if is_reported(Code::PlacementGroupsInactive) { &[UNAVAILABLE] } else { &[] };
+        let paused: &[&str] = if is_reported(Code::ClusterPaused) { &["OSDMAP_FLAGS"] } else { &[] };
         let slow: &[&str] =
             if service::has_stuck_groups(survey, facts, storages) { &[SLOW_OPS] } else { &[] };
         findings.extend(unhealthy(health, &[full, inactive, paused, slow].concat()));

@@ -256,12 +256,12 @@ impl Attempt<'_> {
     }
 
     fn unreachable(&self) -> Finding {
-        let seen = self.knocks().iter().map(|knock| format!("; {knock}")).collect::<String>();
+        let probes = self.knocks().iter().map(|knock| format!("; {knock}")).collect::<String>();
         let named = self.way.and_then(|way| way.named.as_ref());
         let by = named
             .map(|MonitorNames { by, text }| format!("; monitors: {text} ({by})"))
             .unwrap_or_default();
-        self.found(Code::ClusterUnreachable, format!("{}{by}{seen}", self.failure))
+        self.found(Code::ClusterUnreachable, format!("{}{by}{probes}", self.failure))
     }
 
     /// Returns the finding, if any, by which the monitor probes explain why none answers.
@@ -347,10 +347,10 @@ fn without_majority(knocks: &[Knock], detail: &str) -> Option<Finding> {
     let is_missing =
         |knock: &&&Knock| matches!(knock.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
     let missing: Vec<&Knock> = all.iter().filter(is_missing).copied().collect();
-    let (some, all) = (all.len() - missing.len(), all.len());
-    let advice = what_to_check(missing.iter().copied()).filter(|_| 2 * some <= all)?;
+    let (answering, all) = (all.len() - missing.len(), all.len());
+    let advice = what_to_check(missing.iter().copied()).filter(|_| 2 * answering <= all)?;
     let missing = addresses(&missing);
-    let detail = format!("{some} of {all} monitors answer, but {missing} do not; {detail}");
+    let detail = format!("{answering} of {all} monitors answer, but {missing} do not; {detail}");
     Some(Finding::of(Variant::MonitorsMissing { advice }, detail))
 }
 

@@ -96,14 +96,14 @@ pub enum DefaultSource {
 /// Returns the source of the value for `client.USER`. ceph.conf overrides the monitors
 /// (`common/config.h`, `CONF_FILE` over `CONF_MON`). `lines` are the lines of ceph.conf that set
 /// it.
-pub fn source(lines: &[Setting], user: &str, seen: &DefaultFeatures) -> DefaultSource {
+pub fn source(lines: &[Setting], user: &str, observed: &DefaultFeatures) -> DefaultSource {
     if let Some(line) = strongest(lines, user) {
         return DefaultSource::File(line.clone());
     }
-    if seen.by_file.known() != seen.built_in.known() {
+    if observed.by_file.known() != observed.built_in.known() {
         return DefaultSource::FileSomewhere;
     }
-    match seen.cluster.known().map(|cluster| &cluster.held) {
+    match observed.cluster.known().map(|cluster| &cluster.held) {
         Some(Reading::Known(held)) => strongest_held(held, user)
             .map_or(DefaultSource::BuiltIn, |held| DefaultSource::Monitors(held.clone())),
         _ => DefaultSource::Unknown,
@@ -119,8 +119,8 @@ pub fn strongest_held<'a>(held: &'a [HeldOption], user: &str) -> Option<&'a Held
 }
 
 /// Whether Ceph reads a value different from the one on this line of ceph.conf.
-pub fn misread(line: &Setting, seen: &DefaultFeatures) -> bool {
-    seen.by_file.known().is_some_and(|taken| parse_features(&line.value) != Some(*taken))
+pub fn misread(line: &Setting, observed: &DefaultFeatures) -> bool {
+    observed.by_file.known().is_some_and(|taken| parse_features(&line.value) != Some(*taken))
 }
 
 /// The line of ceph.conf that `client.USER` follows instead of one in `[global]`.

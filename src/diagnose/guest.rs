@@ -26,10 +26,10 @@ pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     findings.extend(state(survey, policy));
     findings.extend(shared(survey));
     // For a storage hidden by a byte order mark, the refusal already says what the note would.
-    let is_told = |note: &&Note| {
+    let is_reported = |note: &&Note| {
         note.storage.as_ref().is_some_and(|id| survey.guest.storages_behind_mark.contains(id))
     };
-    let notes = survey.guest.notes.iter().filter(|note| !is_told(note));
+    let notes = survey.guest.notes.iter().filter(|note| !is_reported(note));
     findings.extend(notes.map(|note| noted(survey, policy, note)));
     if survey.guest.template && policy.occasion.foresees_pve() {
         findings.extend(survey.disks.iter().filter_map(without_base_snapshot));
@@ -130,11 +130,11 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let (guest, node) = (&survey.guest, &survey.node);
     // Whether Proxmox VE has yet to run its own checks. They are done by the time it calls the
     // hook.
-    let to_come = policy.occasion.foresees_pve() && !guest.template;
-    let to_start = to_come && guest.node == node.name && node.running == Reading::Known(false);
+    let pve_checks_pending = policy.occasion.foresees_pve() && !guest.template;
+    let to_start = pve_checks_pending && guest.node == node.name && node.running == Reading::Known(false);
     // Cluster-wide state in /etc/pve applies on whichever node the guest starts. It no longer
     // blocks a start once Proxmox VE's checks are done.
-    let runs = if to_come { may_run(survey) } else { Some(true) };
+    let runs = if pve_checks_pending { may_run(survey) } else { Some(true) };
     let mut findings = Vec::new();
     if guest.node != node.name {
         let detail = format!(
@@ -143,7 +143,7 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
             guest.node, node.name, guest.node
         );
         findings.push(match node.owner_away {
-            Some(why) if to_come => owner_away(survey, why),
+            Some(why) if pve_checks_pending => owner_away(survey, why),
             _ => Finding::new(Code::GuestOnOtherNode, detail),
         });
     }
@@ -165,8 +165,8 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         let set = |state: &str| format!("ha-manager set {service} --state {state}");
         let finding = Finding::new(Code::HaError, format!("{service} is in state error"));
         // The manager reads the requested state every few seconds, and must have seen `disabled`.
-        let seen = format!("while ha-manager status | grep '{service} .*error'; do sleep 2; done");
-        let finding = finding.steps(guest.vmid, [set("disabled"), seen, set("started")]);
+        let wait_for_manager = format!("while ha-manager status | grep '{service} .*error'; do sleep 2; done");
+        let finding = finding.steps(guest.vmid, [set("disabled"), wait_for_manager, set("started")]);
         findings.push(if runs.is_some() { finding } else { finding.severity(Severity::Warning) });
     }
     for failure in [node.running.failure(), node.quorate.failure()].into_iter().flatten() {
@@ -342,9 +342,9 @@ fn shared(survey: &Survey) -> impl Iterator<Item = Finding> {
 }
 
 /// Whether two disks may be one image. One name in two clusters is two images (PVE bug 3969).
-fn is_same(survey: &Survey, one: &DiskFacts, two: &DiskFacts) -> bool {
-    match (survey.identity(one), survey.identity(two)) {
-        (Some(one), Some(two)) => one.may_be(two),
-        _ => one.disk.storage == two.disk.storage && one.spec() == two.spec(),
+fn is_same(survey: &Survey, first: &DiskFacts, second: &DiskFacts) -> bool {
+    match (survey.identity(first), survey.identity(second)) {
+        (Some(first), Some(second)) => first.may_be(second),
+        _ => first.disk.storage == second.disk.storage && first.spec() == second.spec(),
     }
 }

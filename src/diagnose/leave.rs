@@ -216,19 +216,19 @@ impl LeaveDecision {
     }
 }
 
-pub fn decide(look: &LeaveSurvey) -> LeaveDecision {
+pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
     let frozen: Vec<LeaveReason> =
-        look.rows.iter().filter_map(|row| frozen(row, &look.disks)).collect();
+        survey.rows.iter().filter_map(|row| frozen(row, &survey.disks)).collect();
     let names_guests = frozen.iter().any(|reason| matches!(reason.why, Why::DisksFreeze(_)));
-    let of_clusters = of_quorum(&look.quorum).into_iter().chain(of_ceph(look, names_guests));
+    let of_clusters = of_quorum(&survey.quorum).into_iter().chain(of_ceph(survey, names_guests));
     let of_clusters = of_clusters.map(|why| LeaveReason { guest: None, why });
-    let reasons = of_clusters.chain(frozen).chain(tied(look)).collect();
+    let reasons = of_clusters.chain(frozen).chain(tied(survey)).collect();
     let is_unchecked = |row: &&RehearsalRow| {
-        row.guest.node == look.node && row.running != Some(false) && row.is_unchecked
+        row.guest.node == survey.node && row.running != Some(false) && row.is_unchecked
     };
-    let unchecked = look.rows.iter().filter(is_unchecked);
+    let unchecked = survey.rows.iter().filter(is_unchecked);
     let unchecked = unchecked.map(|row| (row.guest.clone(), row.name.clone())).collect();
-    let (node, away) = (look.node.clone(), look.away.clone());
+    let (node, away) = (survey.node.clone(), survey.away.clone());
     LeaveDecision { node, reasons, away, promised: false, unchecked }
 }
 
@@ -251,10 +251,10 @@ fn of_quorum(quorum: &Reading<QuorumVotes>) -> Option<Why> {
 }
 
 /// Returns Ceph's objections. Stopped pools are omitted if the affected guests are already named.
-fn of_ceph(look: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
+fn of_ceph(survey: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
     // Several storages may share a cluster, and not every Ceph user may run every query.
     let mut parts: BTreeMap<&str, &Part> = BTreeMap::new();
-    for part in look.clusters.iter().filter_map(|asked| asked.part.known()) {
+    for part in survey.clusters.iter().filter_map(|asked| asked.part.known()) {
         let known = parts.entry(&part.fsid).or_insert(part);
         if known.outage.known().is_none() {
             *known = part;
@@ -270,8 +270,8 @@ fn of_ceph(look: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
             }
         };
         reasons.extend(outage.servers_lost.clone().map(Why::ServersLost));
-        if let Some(words) = &outage.majority_lost {
-            reasons.push(Why::MajorityLost(words.clone()));
+        if let Some(message) = &outage.majority_lost {
+            reasons.push(Why::MajorityLost(message.clone()));
         } else if !names_guests && !outage.pools.is_empty() {
             reasons.push(Why::PoolsStopped(
                 outage.pools.values().map(|pool| pool.name.clone()).collect(),
@@ -279,26 +279,26 @@ fn of_ceph(look: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
         }
     }
     let accounted = parts.values().fold(Daemons::default(), |sum, part| sum.and(part.daemons));
-    reasons.extend(unaccounted(look, accounted));
+    reasons.extend(unaccounted(survey, accounted));
     reasons
 }
 
 /// Reports daemons that belong to none of the clusters that answered, since they may be needed.
-fn unaccounted(look: &LeaveSurvey, accounted: Daemons) -> Option<Why> {
+fn unaccounted(survey: &LeaveSurvey, accounted: Daemons) -> Option<Why> {
     let silent = |own: bool| {
-        let silent = look.clusters.iter().filter(move |asked| asked.own == own);
+        let silent = survey.clusters.iter().filter(move |asked| asked.own == own);
         silent.filter_map(|asked| asked.part.failure()).map(ToString::to_string).collect::<Vec<_>>()
     };
     if let Some(failure) = silent(true).pop() {
         return Some(Why::Unknown(failure));
     }
-    let daemons = match &look.daemons {
+    let daemons = match &survey.daemons {
         Reading::Known(daemons) => daemons.beyond(accounted),
         Reading::Unknown(failure) => return Some(Why::Unknown(failure.to_string())),
     };
     let more = silent(false).iter().map(|failure| format!("; {failure}")).collect::<String>();
-    let what = format!("what {} on {} is needed for{more}", daemons.join(" and "), look.node);
-    (!daemons.is_empty()).then_some(Why::Unknown(what))
+    let question = format!("what {} on {} is needed for{more}", daemons.join(" and "), survey.node);
+    (!daemons.is_empty()).then_some(Why::Unknown(question))
 }
 
 fn about(row: &RehearsalRow, why: Why) -> LeaveReason {
@@ -327,30 +327,30 @@ fn frozen(row: &RehearsalRow, disks: &[StalledDisk]) -> Option<LeaveReason> {
 
 /// Reports the node's running guests that no other node can start or has memory for. Guests still
 /// running on another node that is about to go down need a place too.
-fn tied(look: &LeaveSurvey) -> Vec<LeaveReason> {
+fn tied(survey: &LeaveSurvey) -> Vec<LeaveReason> {
     let is_own = |row: &&RehearsalRow| match row.running {
-        Some(true) => row.guest.node == look.node || look.loses(&row.guest.node),
-        None => row.guest.node == look.node,
+        Some(true) => row.guest.node == survey.node || survey.loses(&row.guest.node),
+        None => row.guest.node == survey.node,
         Some(false) => false,
     };
-    let own = look.rows.iter().filter(is_own);
+    let own = survey.rows.iter().filter(is_own);
     let mut own: Vec<(&RehearsalRow, Vec<(&Column, &Cell)>)> =
-        own.map(|row| (row, others(look, row))).collect();
-    let need = |row: &RehearsalRow| look.memory.get(&row.guest.vmid).copied().unwrap_or(0);
+        own.map(|row| (row, others(survey, row))).collect();
+    let need = |row: &RehearsalRow| survey.memory.get(&row.guest.vmid).copied().unwrap_or(0);
     let is_ready = |(_, cell): &&(&Column, &Cell)| cell.verdict == Verdict::Ready;
     // Place the guests with the fewest candidate nodes first, then the largest.
     own.sort_by_key(|(row, others)| (others.iter().filter(is_ready).count(), Reverse(need(row))));
     let free = |column: &Column| {
         Some((column.node.clone(), column.answer.as_ref().ok()?.available_memory?))
     };
-    let mut free: BTreeMap<String, u64> = look.columns.iter().filter_map(free).collect();
+    let mut free: BTreeMap<String, u64> = survey.columns.iter().filter_map(free).collect();
     let against = own.into_iter().filter_map(|(row, others)| {
         let ready = others.iter().filter(is_ready).map(|(column, _)| &column.node);
         let ready: Vec<&String> = ready.collect();
         let most = ready.iter().filter_map(|node| Some((*free.get(*node)?, *node))).max();
         let why = match most {
             _ if row.running.is_none() => Why::Unknown("whether it runs".to_owned()),
-            _ if ready.is_empty() => nowhere(look, &others),
+            _ if ready.is_empty() => nowhere(survey, &others),
             Some((bytes, node)) if bytes >= need(row) => {
                 free.insert(node.clone(), bytes - need(row));
                 return None;
@@ -376,20 +376,20 @@ impl LeaveSurvey {
 }
 
 /// Returns the expected result of starting a guest on each remaining node.
-fn others<'a>(look: &'a LeaveSurvey, row: &'a RehearsalRow) -> Vec<(&'a Column, &'a Cell)> {
-    let stays = |node: &str| node != look.node && !look.loses(node);
-    look.columns.iter().zip(&row.cells).filter(|(column, _)| stays(&column.node)).collect()
+fn others<'a>(survey: &'a LeaveSurvey, row: &'a RehearsalRow) -> Vec<(&'a Column, &'a Cell)> {
+    let stays = |node: &str| node != survey.node && !survey.loses(node);
+    survey.columns.iter().zip(&row.cells).filter(|(column, _)| stays(&column.node)).collect()
 }
 
 /// Returns the reason for a guest that is not known to be able to start on any of these nodes.
-fn nowhere(look: &LeaveSurvey, others: &[(&Column, &Cell)]) -> Why {
+fn nowhere(survey: &LeaveSurvey, others: &[(&Column, &Cell)]) -> Why {
     let unknown = others.iter().filter(|(_, cell)| cell.verdict == Verdict::Unknown);
     let unknown: Vec<&str> = unknown.map(|(column, _)| column.node.as_str()).collect();
     if !unknown.is_empty() {
         return Why::Unknown(format!("whether it could start on {}", unknown.join(" or ")));
     }
-    let code = |cell: &Cell| cell.reasons.first().map(|said| said.code.clone()).unwrap_or_default();
-    let away = look.away.iter().filter(|away| look.loses(&away.node));
+    let code = |cell: &Cell| cell.reasons.first().map(|reason| reason.code.clone()).unwrap_or_default();
+    let away = survey.away.iter().filter(|away| survey.loses(&away.node));
     let away = away.map(|away| (away.node.clone(), "counts as down".to_owned()));
     let others = others.iter().map(|(column, cell)| (column.node.clone(), code(cell)));
     Why::NoOtherNode(others.chain(away).collect())

@@ -18,7 +18,7 @@ use nix::errno::Errno;
 pub fn finding(image: &ImageCase, next: &Change) -> Option<Finding> {
     let failed = last_failure(image)?;
     let (errno, message) = failed.failure()?;
-    let said: Vec<KernelMessage> =
+    let logged: Vec<KernelMessage> =
         failed.kernel_log.iter().filter_map(|line| parse(line)).map(|line| line.message).collect();
     let errno = errno.map(Errno::from_raw);
     let ended = if message.starts_with("error ") { " fails with" } else { ":" };
@@ -27,14 +27,14 @@ pub fn finding(image: &ImageCase, next: &Change) -> Option<Finding> {
         lines => format!("`rbd map`{ended} {message}; the kernel said: {}", lines.join(" | ")),
     };
     let mut meanings: Vec<String> =
-        said.iter().filter(|said| fits(said, errno)).map(KernelMessage::meaning).collect();
+        logged.iter().filter(|logged| fits(logged, errno)).map(KernelMessage::meaning).collect();
     meanings.dedup();
     if !meanings.is_empty() {
         detail.push_str(&format!("; that is: {}", meanings.join("; ")));
     }
     let keyring = image.storage().and_then(|storage| storage.keyring.as_ref()?.content.known());
     let new_key = keyring.is_some_and(|keyring| keyring.key == KeyType::Aes256k);
-    Some(match cause(errno, &said, by_rbd(message, errno, new_key)) {
+    Some(match cause(errno, &logged, by_rbd(message, errno, new_key)) {
         Code::LockBreakNotPermitted => lock::not_permitted(image, &detail),
         Code::ObjectMapBroken => broken_object_map(image, detail),
         // Tried again: libceph's line may be about another client, and a quota may soon have room.
@@ -84,13 +84,13 @@ const KEY_TYPE: [Errno; 2] = [Errno::EINVAL, Errno::ENOMEM];
 
 /// Returns the cause according to the last recognized line from `rbd`. `new_key` is true for an
 /// aes256k key.
-fn by_rbd(said: &str, errno: Option<Errno>, new_key: bool) -> Option<Code> {
+fn by_rbd(output: &str, errno: Option<Errno>, new_key: bool) -> Option<Code> {
     let known = |line: &str| WORDS.iter().find(|(words, _)| line.contains(words));
-    let (_, code) = said.split('|').rev().find_map(known)?;
+    let (_, code) = output.split('|').rev().find_map(known)?;
     // Linux before 7.0 has 524 for a type of key that it does not know. With any errno but those
     // of `KEY_TYPE` the kernel refuses keys of every type, for lack of rights or quota.
     let is_type =
-        said.contains("(524)") || new_key && errno.is_none_or(|errno| KEY_TYPE.contains(&errno));
+        output.contains("(524)") || new_key && errno.is_none_or(|errno| KEY_TYPE.contains(&errno));
     let is_refused = *code == Code::KernelKeyringRefused;
     Some(if is_refused && is_type { Code::KeyTypeUnsupported } else { *code })
 }
@@ -123,10 +123,10 @@ fn fits(message: &KernelMessage, errno: Option<Errno>) -> bool {
 
 /// Determines the cause from the kernel log, else from the output of `rbd`, else from the errno
 /// (`drivers/block/rbd.c`).
-fn cause(errno: Option<Errno>, said: &[KernelMessage], by_rbd: Option<Code>) -> Code {
+fn cause(errno: Option<Errno>, logged: &[KernelMessage], by_rbd: Option<Code>) -> Code {
     use KernelMessage as M;
-    let told =
-        said.iter().rev().filter(|said| fits(said, errno)).find_map(|message| match message {
+    let by_kernel_log =
+        logged.iter().rev().filter(|logged| fits(logged, errno)).find_map(|message| match message {
             // Any other errno is not about rights: monitors were busy or out of reach.
             M::BlocklistFailed { errno, .. } if [1, 13].contains(errno) => {
                 Some(Code::LockBreakNotPermitted)
@@ -151,7 +151,7 @@ fn cause(errno: Option<Errno>, said: &[KernelMessage], by_rbd: Option<Code>) -> 
             M::UnknownOption { .. } | M::ExclusiveLockNotEnabled => Some(Code::MapOptionUnknown),
             _ => None,
         });
-    told.or(by_rbd).unwrap_or(match errno {
+    by_kernel_log.or(by_rbd).unwrap_or(match errno {
         Some(Errno::ESHUTDOWN) => Code::NodeClientBlocklisted,
         Some(Errno::EBUSY) => Code::LockExternal,
         Some(Errno::EROFS) => Code::InUseElsewhere,

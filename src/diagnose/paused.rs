@@ -32,20 +32,20 @@ pub fn rescue_until(entry: &BlocklistEntry) -> Option<u64> {
 /// A guest that QEMU has paused since a disk's request failed.
 pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
     let vmid = survey.guest.vmid;
-    let seen = format!("QEMU says `{}`; {}", qemu.status, qemu.failures());
+    let evidence = format!("QEMU says `{}`; {}", qemu.status, qemu.failures());
     let too_late = |disk| Some((disk, too_late(survey, qemu, disk)?));
     if let Some((DiskFacts { disk, .. }, why)) = survey.disks.iter().find_map(too_late) {
         let commands = [format!("qm stop {vmid}"), format!("rbd-preflight start {vmid}")];
-        let detail = format!("{seen}; {}: {why}", disk.key);
+        let detail = format!("{evidence}; {}: {why}", disk.key);
         return Finding::of(Variant::TooLateToRescue, detail).steps(vmid, commands);
     }
     let is_fenced = survey.disks.iter().any(|disk| !entries(survey, disk).is_empty());
     if qemu.only_lacks_space() && !is_fenced {
         // A new client would find no more room than the old one.
-        return Finding::of(Variant::PausedWithoutSpace, seen);
+        return Finding::of(Variant::PausedWithoutSpace, evidence);
     }
     let finding =
-        Finding::new(Code::GuestPaused, seen).commands([format!("rbd-preflight rescue {vmid}")]);
+        Finding::new(Code::GuestPaused, evidence).commands([format!("rbd-preflight rescue {vmid}")]);
     let entries = survey.disks.iter().flat_map(|disk| entries(survey, disk));
     let Some(until) = entries.filter_map(rescue_until).min() else { return finding };
     finding.told_as(Variant::RescueUntil { until: shown(until) })

@@ -181,7 +181,7 @@ pub struct Cell {
 impl Cell {
     /// Whether nothing was found, but disks were left out for `mode: off`.
     pub fn is_unchecked(&self) -> bool {
-        let is_skipped = |said: &ReportedFinding| said.code == Code::NotChecked.name();
+        let is_skipped = |remark: &ReportedFinding| remark.code == Code::NotChecked.name();
         self.verdict == Verdict::Ready && self.remarks.iter().any(is_skipped)
     }
 
@@ -215,19 +215,19 @@ pub fn rows(guests: &[ListedGuest], columns: &[Column]) -> Vec<RehearsalRow> {
 }
 
 fn row(guest: &ListedGuest, columns: &[Column]) -> Option<RehearsalRow> {
-    let told = |column: &Column| {
+    let reported = |column: &Column| {
         let answer = column.answer.as_ref().ok()?;
-        answer.guests.iter().find(|told| told.guest.vmid == guest.vmid).cloned()
+        answer.guests.iter().find(|reported| reported.guest.vmid == guest.vmid).cloned()
     };
-    let all: Vec<Option<Told>> = columns.iter().map(told).collect();
-    if all.iter().flatten().any(|told| told.guest.template) {
+    let all: Vec<Option<Told>> = columns.iter().map(reported).collect();
+    if all.iter().flatten().any(|reported| reported.guest.template) {
         return None;
     }
     let home = columns.iter().position(|column| column.node == guest.node);
-    let home_told = home.and_then(|at| all[at].as_ref());
+    let home_report = home.and_then(|at| all[at].as_ref());
     let is_home = |column: &Column| column.node == guest.node;
-    let cells = columns.iter().zip(&all).map(|(column, told)| {
-        cell(guest, column, told.as_ref(), home_told.filter(|_| !is_home(column)))
+    let cells = columns.iter().zip(&all).map(|(column, reported)| {
+        cell(guest, column, reported.as_ref(), home_report.filter(|_| !is_home(column)))
     });
     let cells: Vec<Cell> = cells.collect();
     let others = columns.iter().zip(&cells).filter(|(column, _)| !is_home(column));
@@ -235,11 +235,11 @@ fn row(guest: &ListedGuest, columns: &[Column]) -> Option<RehearsalRow> {
     let others: Vec<Verdict> = others.map(|(_, cell)| cell.verdict).collect();
     let is_unknown = others.is_empty() || others.contains(&Verdict::Unknown);
     let is_ready = others.contains(&Verdict::Ready);
-    let disks = all.iter().flatten().flat_map(|told| &told.disks);
+    let disks = all.iter().flatten().flat_map(|reported| &reported.disks);
     Some(RehearsalRow {
         guest: guest.clone(),
-        name: all.iter().flatten().find_map(|told| told.guest.name.clone()),
-        running: home_told.and_then(|told| told.guest.running),
+        name: all.iter().flatten().find_map(|reported| reported.guest.name.clone()),
+        running: home_report.and_then(|reported| reported.guest.running),
         storages: disks.map(|disk| disk.storage.clone()).collect(),
         cells,
         elsewhere: (is_ready || !is_unknown).then_some(is_ready),
@@ -247,7 +247,7 @@ fn row(guest: &ListedGuest, columns: &[Column]) -> Option<RehearsalRow> {
     })
 }
 
-fn cell(guest: &ListedGuest, column: &Column, told: Option<&Told>, home: Option<&Told>) -> Cell {
+fn cell(guest: &ListedGuest, column: &Column, reported: Option<&Told>, home: Option<&Told>) -> Cell {
     let answer = match &column.answer {
         Ok(answer) => answer,
         Err((silence, _)) => {
@@ -255,8 +255,8 @@ fn cell(guest: &ListedGuest, column: &Column, told: Option<&Told>, home: Option<
             return Cell { verdict: Verdict::Unknown, reasons, silent: Some(*silence), remarks };
         }
     };
-    let mut reasons = match (told, answer.unread.iter().find(|unread| unread.vmid == guest.vmid)) {
-        (Some(told), _) => told.findings.clone(),
+    let mut reasons = match (reported, answer.unread.iter().find(|unread| unread.vmid == guest.vmid)) {
+        (Some(reported), _) => reported.findings.clone(),
         (None, Some(unread)) => vec![unsaid("its config could not be read", &unread.error)],
         (None, None) => {
             let detail = "its config may have just moved; try again";
@@ -267,20 +267,20 @@ fn cell(guest: &ListedGuest, column: &Column, told: Option<&Told>, home: Option<
         // Only the guest's own node can tell which clients use its disks, so its findings apply to
         // all nodes.
         let is_of_users =
-            |said: &ReportedFinding| OF_USERS.iter().any(|code| code.name() == said.code);
-        reasons.retain(|said| !(is_of_users(said) && home.knows_users_of(said.disk.as_deref())));
-        let words =
-            home.findings.iter().filter(|said| is_of_users(said) && !reasons.contains(said));
-        reasons.extend(words.cloned().collect::<Vec<_>>());
+            |finding: &ReportedFinding| OF_USERS.iter().any(|code| code.name() == finding.code);
+        reasons.retain(|finding| !(is_of_users(finding) && home.knows_users_of(finding.disk.as_deref())));
+        let from_home =
+            home.findings.iter().filter(|finding| is_of_users(finding) && !reasons.contains(finding));
+        reasons.extend(from_home.cloned().collect::<Vec<_>>());
     }
-    let is_remark = |said: &&ReportedFinding| {
-        said.code == Code::NotChecked.name()
-            || said.code == Code::ResourceMissing.name() && said.severity == Severity::Warning
+    let is_remark = |finding: &&ReportedFinding| {
+        finding.code == Code::NotChecked.name()
+            || finding.code == Code::ResourceMissing.name() && finding.severity == Severity::Warning
     };
     let remarks = reasons.iter().filter(is_remark).cloned().collect();
-    reasons.retain(|said| said.severity > Severity::Warning);
-    reasons.sort_by_key(|said| Reverse(said.severity));
-    let verdict = Verdict::by_gravest(reasons.first().map(|said| said.severity));
+    reasons.retain(|finding| finding.severity > Severity::Warning);
+    reasons.sort_by_key(|finding| Reverse(finding.severity));
+    let verdict = Verdict::by_gravest(reasons.first().map(|finding| finding.severity));
     Cell { verdict, reasons, silent: None, remarks }
 }
 
@@ -307,11 +307,11 @@ fn unsaid(summary: &str, detail: &str) -> ReportedFinding {
 
 /// The exit code: 0 only if every guest under HA could start on a node other than its own. If only
 /// `some` nodes were to be asked, guests without another node among them do not count.
-pub fn exit(rows: &[RehearsalRow], columns: &[Column], some: bool) -> Exit {
+pub fn exit(rows: &[RehearsalRow], columns: &[Column], is_subset: bool) -> Exit {
     let counts =
-        |row: &&RehearsalRow| !some || columns.iter().any(|column| column.node != row.guest.node);
+        |row: &&RehearsalRow| !is_subset || columns.iter().any(|column| column.node != row.guest.node);
     let ha = || rows.iter().filter(|row| row.guest.ha).filter(counts);
-    let alone = columns.len() == 1 && !some;
+    let alone = columns.len() == 1 && !is_subset;
     if ha().any(|row| row.elsewhere == Some(false) || alone) {
         Exit::Stopped
     } else if ha().any(|row| row.elsewhere.is_none()) {

@@ -43,8 +43,8 @@ pub fn findings(survey: &Survey, disk: &DiskFacts, facts: &ImageFacts) -> Vec<Fi
     }
     let (mut findings, user) = (Vec::new(), &storage.connection.user);
     if !missing.is_empty() {
-        let (pools, what): (Vec<&str>, Vec<String>) = missing.into_iter().unzip();
-        let detail = format!("client.{user} is not allowed to {}", what.join(", or to "));
+        let (pools, operations): (Vec<&str>, Vec<String>) = missing.into_iter().unzip();
+        let detail = format!("client.{user} is not allowed to {}", operations.join(", or to "));
         let finding = Finding::new(Code::RightsMissing, detail);
         findings.push(with_line(survey, finding, storage, &pools, namespace));
     }

@@ -14,12 +14,12 @@ const WOULD_HANG: &str = "the pool is full: the change would wait for room";
 /// Reports a paused cluster, as before a planned power-off. It stays paused until an administrator
 /// unpauses it.
 pub(super) fn paused(facts: &ClusterFacts) -> Option<Finding> {
-    let what = match facts.health.known()?.paused()? {
+    let operations = match facts.health.known()?.paused()? {
         Paused::All => "reads and writes are",
         Paused::Reads => "reads are",
         Paused::Writes => "writes are",
     };
-    let finding = Finding::new(Code::ClusterPaused, format!("{what} paused for the whole cluster"));
+    let finding = Finding::new(Code::ClusterPaused, format!("{operations} paused for the whole cluster"));
     Some(finding.commands(["ceph osd unpause".to_owned()]))
 }
 
@@ -42,8 +42,8 @@ pub(super) fn full(survey: &Survey, facts: &ClusterFacts, storages: &[String]) -
         return None;
     }
     let health = facts.health.known().map(|health| {
-        let told = health.checks.iter().filter(|(code, _)| FULL.contains(&code.as_str()));
-        told.map(|(code, summary)| format!("{code}: {summary}")).collect::<Vec<_>>().join("; ")
+        let checks_shown = health.checks.iter().filter(|(code, _)| FULL.contains(&code.as_str()));
+        checks_shown.map(|(code, summary)| format!("{code}: {summary}")).collect::<Vec<_>>().join("; ")
     });
     let hanging = hanging_disks(survey, full, storages);
     let ours = ours.into_iter().collect::<Vec<_>>().join(", ");
@@ -112,14 +112,14 @@ pub(super) fn inactive(
     if ours.is_empty() {
         return None;
     }
-    let seen = |pool: &&str| match reported(pool) {
+    let describe = |pool: &&str| match reported(pool) {
         Some(found) => inactive_pool(found),
         None => format!(
             "pool {pool} does not answer; placement groups that are `activating`: {}",
             activating::count(facts)
         ),
     };
-    let detail = ours.iter().map(seen).collect::<Vec<_>>().join("; ");
+    let detail = ours.iter().map(describe).collect::<Vec<_>>().join("; ");
     let commands = ["ceph health detail", "ceph osd tree"].map(str::to_owned);
     let finding = Finding::new(Code::PlacementGroupsInactive, detail).commands(commands);
     let mut finding = finding.fixed_by(RemedyKind::Wait);

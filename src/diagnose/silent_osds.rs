@@ -102,22 +102,22 @@ pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) 
         format!("; {object} is in placement group {group}, on {}", listed_osds(osds))
     });
     let place = place.unwrap_or_default();
-    let told = |seen: &str| {
-        let detail = format!("{seen}; the monitors answer; {failure}{place}");
+    let new_finding = |evidence: &str| {
+        let detail = format!("{evidence}; the monitors answer; {failure}{place}");
         Finding::new(Code::OsdsSilent, detail).fixed_by(RemedyKind::Wait)
     };
     let by_osds = osds.and_then(|osds| {
-        unfound_object(osds, placement, &told)
-            .or_else(|| osds_down(osds, placement, &told))
-            .or_else(|| osds_out_of_reach(osds, placement, &told))
-            .or_else(|| osds_offer_no_mode(osds, &told))
+        unfound_object(osds, placement, &new_finding)
+            .or_else(|| osds_down(osds, placement, &new_finding))
+            .or_else(|| osds_out_of_reach(osds, placement, &new_finding))
+            .or_else(|| osds_offer_no_mode(osds, &new_finding))
     });
     if by_osds.is_some() || activating::is_stuck(facts, &image.pool, true) {
         return by_osds;
     }
-    placement.and_then(|placement| waits_for_osd(facts, placement, &told)).or_else(|| {
-        let seen = "requests for the image are not answered, although the monitors answer";
-        Some(Finding::of(Variant::ImageSilent, format!("{seen}; {failure}{place}")))
+    placement.and_then(|placement| waits_for_osd(facts, placement, &new_finding)).or_else(|| {
+        let evidence = "requests for the image are not answered, although the monitors answer";
+        Some(Finding::of(Variant::ImageSilent, format!("{evidence}; {failure}{place}")))
     })
 }
 
@@ -126,24 +126,24 @@ pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) 
 fn unfound_object(
     osds: &Osds,
     placement: Option<&HeaderPlacement>,
-    told: &dyn Fn(&str) -> Finding,
+    new_finding: &dyn Fn(&str) -> Finding,
 ) -> Option<Finding> {
     let HeaderPlacement { group, .. } = placement.filter(|placement| placement.unfound)?;
     let commands = ["ceph health detail", "ceph osd tree"].map(str::to_owned);
     let missing = match osds.down.as_slice() {
         [] => {
-            let seen = format!("placement group {group} has unfound objects, and no OSD is down");
+            let evidence = format!("placement group {group} has unfound objects, and no OSD is down");
             let variant = Variant::ObjectUnfoundAllUp { group: group.clone() };
-            return Some(told(&seen).told_as(variant).commands([commands[0].clone()]));
+            return Some(new_finding(&evidence).told_as(variant).commands([commands[0].clone()]));
         }
         [one] => one.clone(),
         several => format!("one of these OSDs is back: {}", several.join(", ")),
     };
     let is_one = osds.down.len() == 1;
     let until = if is_one { format!("{missing} is back") } else { missing };
-    let seen =
+    let evidence =
         format!("placement group {group} has unfound objects; down: {}", osds.down.join(", "));
-    Some(told(&seen).told_as(Variant::ObjectUnfound { until }).commands(commands))
+    Some(new_finding(&evidence).told_as(Variant::ObjectUnfound { until }).commands(commands))
 }
 
 /// While fewer than half of the OSDs are down the others take their place, unless the image's own
@@ -151,7 +151,7 @@ fn unfound_object(
 fn osds_down(
     osds: &Osds,
     placement: Option<&HeaderPlacement>,
-    told: &dyn Fn(&str) -> Finding,
+    new_finding: &dyn Fn(&str) -> Finding,
 ) -> Option<Finding> {
     let Osds { all, down, noup, .. } = osds;
     let lacks_osds = placement.is_some_and(|placement| {
@@ -160,7 +160,7 @@ fn osds_down(
     if down.is_empty() || 2 * down.len() < *all && !lacks_osds {
         return None;
     }
-    let finding = told(&format!("{} of {all} OSDs are down: {}", down.len(), down.join(", ")));
+    let finding = new_finding(&format!("{} of {all} OSDs are down: {}", down.len(), down.join(", ")));
     if *noup {
         let commands = ["ceph osd unset noup", "ceph osd tree"].map(str::to_owned);
         return Some(finding.told_as(Variant::OsdsKeptDown).commands(commands));
@@ -173,14 +173,14 @@ fn osds_down(
 fn osds_out_of_reach(
     osds: &Osds,
     placement: Option<&HeaderPlacement>,
-    told: &dyn Fn(&str) -> Finding,
+    new_finding: &dyn Fn(&str) -> Finding,
 ) -> Option<Finding> {
     if osds.silent.is_empty() {
         return None;
     }
-    let seen: Vec<String> =
+    let evidence: Vec<String> =
         osds.silent.iter().map(|SilentOsd { osd, knock }| format!("{osd}: {knock}")).collect();
-    let finding = told(&seen.join("; "));
+    let finding = new_finding(&evidence.join("; "));
     if let ([hanging], Some(placement)) = (osds.silent.as_slice(), placement) {
         let is_awaited = placement.osds.first() == Some(&hanging.osd);
         if is_awaited && hanging.knock.answer == ProbeAnswer::Silence {
@@ -190,20 +190,20 @@ fn osds_out_of_reach(
     Some(finding.told_as(Variant::OsdsOutOfReach))
 }
 
-fn osds_offer_no_mode(osds: &Osds, told: &dyn Fn(&str) -> Finding) -> Option<Finding> {
+fn osds_offer_no_mode(osds: &Osds, new_finding: &dyn Fn(&str) -> Finding) -> Option<Finding> {
     let mode = osds.only_mode.as_ref()?;
-    let seen = format!(
+    let evidence = format!(
         "the OSDs accept connections, but this node only accepts the mode `{mode}` \
             (`ms_client_mode`)"
     );
-    Some(told(&seen).told_as(Variant::OsdsOfferNoMode))
+    Some(new_finding(&evidence).told_as(Variant::OsdsOfferNoMode))
 }
 
 /// All requests for the image's header go to one OSD, which is up and does not answer them.
 fn waits_for_osd(
     facts: &ClusterFacts,
     placement: &HeaderPlacement,
-    told: &dyn Fn(&str) -> Finding,
+    new_finding: &dyn Fn(&str) -> Finding,
 ) -> Option<Finding> {
     let first = placement.osds.first()?;
     let has_enough = match &placement.spread {
@@ -217,7 +217,7 @@ fn waits_for_osd(
     };
     // The primary OSD of an `activating` group is waiting for its peers.
     let is_served = has_enough && !placement.unfound && activating::count(facts) == 0;
-    is_served.then(|| hangs(told(&format!("{first} is up, but does not answer")), first))
+    is_served.then(|| hangs(new_finding(&format!("{first} is up, but does not answer")), first))
 }
 
 /// `osd`: `osd.1 on pve2`.

@@ -66,8 +66,8 @@ pub(super) fn is_hooked(guest: &Guest) -> bool {
 }
 
 /// Returns the name of a check, with the volume ID appended unless it is the default snippet.
-fn named(what: &str, volid: &str) -> String {
-    if volid == ON_LOCAL { what.to_owned() } else { format!("{what}:{volid}") }
+fn named(prefix: &str, volid: &str) -> String {
+    if volid == ON_LOCAL { prefix.to_owned() } else { format!("{prefix}:{volid}") }
 }
 
 /// PVE refuses to start a guest whose hookscript is not there.
@@ -147,24 +147,24 @@ fn of_number(facts: &DoctorFacts, of: &NotedFacts) -> DoctorCheck {
         Ok(None) => ("our own snippet".to_owned(), ScriptOwner::EarlierGuest),
         Err(why) => (format!("an unknown script ({why})"), ScriptOwner::Unknown),
     };
-    let seen = format!("release 0.1.0 recorded {script} as the hookscript of guest {vmid}");
+    let evidence = format!("release 0.1.0 recorded {script} as the hookscript of guest {vmid}");
     let file = noted::file(vmid);
     let forget = Advice::ForgetHookscript { command: rechecked(SOURCE, [format!("rm {file}")]) };
     let (detail, remedy) = match (&of.node, owner) {
-        (None, _) => (format!("{seen}, but there is no such guest"), forget),
+        (None, _) => (format!("{evidence}, but there is no such guest"), forget),
         (Some(_), _) if !facts.guests().any(is_plain) => {
-            (format!("{seen}, but the guest's config names another hookscript, or none"), forget)
+            (format!("{evidence}, but the guest's config names another hookscript, or none"), forget)
         }
         (Some(_), ScriptOwner::ThisGuest) => (
-            format!("{seen}; the hook runs it, but a clone or a restored guest would lose it"),
+            format!("{evidence}; the hook runs it, but a clone or a restored guest would lose it"),
             Advice::UpdateSnippets,
         ),
         (Some(_), ScriptOwner::EarlierGuest) => {
-            (format!("{seen}, but that guest is gone; it is not run"), forget)
+            (format!("{evidence}, but that guest is gone; it is not run"), forget)
         }
         (Some(_), ScriptOwner::Unknown) => (
             format!(
-                "{seen}; it is not run, since it may belong to an earlier guest with that \
+                "{evidence}; it is not run, since it may belong to an earlier guest with that \
                 VMID"
             ),
             Advice::AttachOrForget { vmid: vmid.to_string(), file: file.to_string() },
@@ -226,13 +226,13 @@ fn before_hook(facts: &DoctorFacts) -> DoctorCheck {
     if disks.is_empty() {
         return DoctorCheck::ok(name, "Proxmox VE opens no disk before it calls the hook");
     }
-    let seen = format!("Proxmox VE opens these before it calls the hook: {}", disks.join(", "));
+    let evidence = format!("Proxmox VE opens these before it calls the hook: {}", disks.join(", "));
     if facts.boot_unit {
         let fixes = "the hook fixes them after each stop, and the boot unit before the first start";
-        return DoctorCheck::ok(name, format!("{seen}; {fixes}"));
+        return DoctorCheck::ok(name, format!("{evidence}; {fixes}"));
     }
     let detail = format!(
-        "{seen}; without the boot unit, nothing fixes them before the first \
+        "{evidence}; without the boot unit, nothing fixes them before the first \
         start"
     );
     DoctorCheck::warn(name, detail).remedy(&Advice::EnableBootUnit)

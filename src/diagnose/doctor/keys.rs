@@ -78,8 +78,8 @@ pub(super) fn of_qemu(storage: &StorageCheck) -> Option<DoctorCheck> {
 /// Merges the results for each consumer of a key into one check.
 fn joined(name: String, parts: Vec<DoctorCheck>) -> DoctorCheck {
     let worst = parts.iter().map(|part| part.gravity).max_by_key(|gravity| rank(*gravity));
-    let told: Vec<&str> = parts.iter().map(|part| part.detail.as_str()).collect();
-    let check = DoctorCheck::new(name, worst.unwrap_or(Some(Severity::Unknown)), told.join("; "));
+    let details: Vec<&str> = parts.iter().map(|part| part.detail.as_str()).collect();
+    let check = DoctorCheck::new(name, worst.unwrap_or(Some(Severity::Unknown)), details.join("; "));
     match parts.into_iter().find(|part| part.remedy.is_some()) {
         Some(DoctorCheck { remedy, .. }) => DoctorCheck { remedy, ..check },
         None => check,
@@ -121,7 +121,7 @@ fn kernel(facts: &DoctorFacts, storage: &StorageCheck) -> DoctorCheck {
     let linux = format!("Linux {}", kernel.release);
     let on_it = |disk: &Disk| disk.storage == storage.section.id && disk.access == Access::Krbd;
     let used = storage.section.krbd || facts.guests().flat_map(|guest| &guest.disks).any(on_it);
-    let (state, told) = match &kernel.takes_aes256k {
+    let (state, detail) = match &kernel.takes_aes256k {
         Reading::Known(true) => return DoctorCheck::ok("", format!("{linux} accepts it")),
         Reading::Known(false) => (Some(Severity::Blocker), format!("{linux} rejects such a key")),
         Reading::Unknown(_) if kernel.version == (0, 0) => {
@@ -144,10 +144,10 @@ fn kernel(facts: &DoctorFacts, storage: &StorageCheck) -> DoctorCheck {
     };
     match (used, state) {
         (false, _) => {
-            DoctorCheck::ok("", format!("{told}, but no disk of this storage needs that"))
+            DoctorCheck::ok("", format!("{detail}, but no disk of this storage needs that"))
         }
-        (true, None | Some(Severity::Unknown)) => DoctorCheck::new("", state, told),
-        (true, _) => DoctorCheck::new("", state, told).remedy_of(Code::KeyTypeUnsupported),
+        (true, None | Some(Severity::Unknown)) => DoctorCheck::new("", state, detail),
+        (true, _) => DoctorCheck::new("", state, detail).remedy_of(Code::KeyTypeUnsupported),
     }
 }
 

@@ -261,9 +261,9 @@ fn of_cluster(ids: &str, facts: &ClusterFacts) -> DoctorCheck {
             return DoctorCheck::unknown(name, format!("{failure} (storage {ids})"));
         }
     };
-    let told: Vec<String> =
+    let summaries: Vec<String> =
         health.checks.iter().map(|(code, summary)| format!("; {code}: {summary}")).collect();
-    let detail = format!("{} (storage {ids}){}", health.status, told.concat());
+    let detail = format!("{} (storage {ids}){}", health.status, summaries.concat());
     match health.status.as_str() {
         "HEALTH_OK" => DoctorCheck::ok(name, detail),
         _ if health.is_error() => DoctorCheck::fail(name, detail).remedy(&Advice::ShowHealth),

@@ -191,10 +191,10 @@ impl Memory {
             Reading::Unknown(failure) => self.sysfs = Some(failure),
         }
         if self.sysfs.is_none() {
-            let is_it = |(id, client): &(u32, String), mapping: &Mapping| {
+            let is_same_device = |(id, client): &(u32, String), mapping: &Mapping| {
                 mapping.id == *id && mapping.client_address == *client
             };
-            self.devices.retain(|device, _| self.mappings.iter().any(|it| is_it(device, it)));
+            self.devices.retain(|device, _| self.mappings.iter().any(|it| is_same_device(device, it)));
         }
         match look.guests {
             Reading::Known(guests) => self.take_guests(guests),
@@ -352,9 +352,9 @@ impl Memory {
                 cluster.take(now, &answer);
                 self.mark_fenced(&look.cluster);
                 for (image, watchers) in answer.watchers {
-                    let seen =
+                    let known =
                         self.images.entry((look.cluster.clone(), image.clone())).or_default();
-                    seen.tried = Some(now);
+                    known.tried = Some(now);
                     if let Reading::Known(watchers) = watchers {
                         self.take_watchers(now, &look.cluster, image, &watchers);
                     }
@@ -385,15 +385,15 @@ impl Memory {
         if let Some(address) = ours.as_ref().filter(|it| entry_of(it, blocklist).is_none()) {
             self.fenced.remove(address);
         }
-        let seen = self.images.entry((cluster.to_owned(), image)).or_default();
-        seen.asked = Some(now);
-        seen.missing_since = match ours {
+        let known = self.images.entry((cluster.to_owned(), image)).or_default();
+        known.asked = Some(now);
+        known.missing_since = match ours {
             Some(_) => None,
-            None => seen.missing_since.filter(|_| seen.looked_for == client).or(Some(now)),
+            None => known.missing_since.filter(|_| known.looked_for == client).or(Some(now)),
         };
-        seen.looked_for = client;
+        known.looked_for = client;
         if ours.is_some() {
-            seen.watched_by = ours;
+            known.watched_by = ours;
         }
     }
 

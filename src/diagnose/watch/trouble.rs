@@ -107,24 +107,24 @@ pub struct TroubleEvent {
 /// Merges blocklist entries of one cluster that appeared or disappeared together. A ceph-mgr
 /// failover leaves ten at once.
 pub fn joined(events: Vec<TroubleEvent>) -> Vec<TroubleEvent> {
-    let mut told: Vec<TroubleEvent> = Vec::with_capacity(events.len());
+    let mut merged: Vec<TroubleEvent> = Vec::with_capacity(events.len());
     for event in events {
         let alike = |other: &&mut TroubleEvent| {
             event.trouble.code == Code::BlocklistEntry
                 && other.trouble.code == Code::BlocklistEntry
                 && (other.over, &other.trouble.fsid) == (event.over, &event.trouble.fsid)
         };
-        match told.iter_mut().find(alike) {
+        match merged.iter_mut().find(alike) {
             Some(other) => {
-                let join = |one: &mut String, more: &str| *one = format!("{one}, {more}");
+                let join = |list: &mut String, more: &str| *list = format!("{list}, {more}");
                 join(&mut other.trouble.seen, &event.trouble.seen);
-                if let (Some(one), Some(more)) = (&mut other.trouble.client, &event.trouble.client)
+                if let (Some(list), Some(more)) = (&mut other.trouble.client, &event.trouble.client)
                 {
-                    join(one, more);
+                    join(list, more);
                 }
             }
-            None => told.push(event),
+            None => merged.push(event),
         }
     }
-    told
+    merged
 }

@@ -135,17 +135,17 @@ fn listed(memory: &Memory, place: &str, cluster: &KnownCluster, wrong: &mut Wron
         let all =
             cluster.own.iter().any(|own| entry_of(own, alone).is_some() && own != &entry.address);
         let seen = format!("{} until {}", entry.address, entry.until);
-        let told = |code| Trouble {
+        let new_trouble = |code| Trouble {
             fsid: Some(fsid.clone()),
             client: Some(entry.address.clone()),
             ..Trouble::new(code, seen.clone())
         };
         let key = |code| TroubleKey::new(code, format!("{fsid} {}", entry.address));
         if all {
-            let trouble = Trouble { guests: guests(), ..told(Code::NodeFenced) };
+            let trouble = Trouble { guests: guests(), ..new_trouble(Code::NodeFenced) };
             wrong.insert(key(Code::NodeFenced), trouble);
         } else if is_client_of(entry, &hosts) && !used(&entry.address) {
-            wrong.insert(key(Code::BlocklistEntry), told(Code::BlocklistEntry));
+            wrong.insert(key(Code::BlocklistEntry), new_trouble(Code::BlocklistEntry));
         }
     }
 }
