@@ -5,7 +5,7 @@ use crate::sys::exit::{Coded, Exit};
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 
-/// The ceph.conf that pmxcfs carries to every node.
+/// The ceph.conf that pmxcfs replicates to every node.
 pub const CONF: &str = "/etc/pve/ceph.conf";
 /// What Proxmox VE's own commands hold while they change it (`PVE::Cluster::cfs_lock_file`).
 const LOCK: &str = "file-ceph_conf";

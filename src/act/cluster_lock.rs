@@ -1,5 +1,5 @@
-//! Proxmox VE's locks of the cluster's files: directories in pmxcfs, which one node at a time can
-//! make (`PVE::Cluster`, `cfs_lock`).
+//! Cluster-wide locks as Proxmox VE takes them: directories in pmxcfs that only one node at a time
+//! can create (`PVE::Cluster`, `cfs_lock`).
 
 use crate::sys::reading::Failure;
 use crate::sys::root::Root;
@@ -42,8 +42,8 @@ impl ClusterLock {
                 }
                 Err(_) if began.elapsed() > PATIENCE => return Ok(None),
                 Err(_) => {
-                    // Both times 0 ask pmxcfs to drop a lock older than 120 s. Unless asked, it
-                    // keeps the lock of a killed owner for ever.
+                    // Setting both timestamps to 0 asks pmxcfs to drop a lock older than 120 s.
+                    // Otherwise it keeps the lock of a killed owner forever.
                     let _ = utimes(&path, &TimeVal::zero(), &TimeVal::zero());
                     std::thread::sleep(PAUSE);
                 }

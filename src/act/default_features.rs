@@ -1,4 +1,4 @@
-//! Changes what features new images get, in ceph.conf or by the monitors.
+//! Sets the default features of new images, in ceph.conf or the monitors' config database.
 
 use super::ceph_conf::{self, CONF};
 use super::permitted::{back_up_config, run_command, write_config};
@@ -16,8 +16,8 @@ impl KeepsOthersOut<NewDefault> for RunLock {
     }
 }
 
-/// Sets the new default, with a record in the journal before and after. `verify` says whether it
-/// holds then. A ceph.conf is kept in `backup` as it was.
+/// Sets the new default, and journals it before and after. `verify` checks that it took effect. The
+/// original ceph.conf is saved as `backup`.
 pub fn set_default(
     root: &Root,
     change: &NewDefault,
@@ -39,7 +39,7 @@ pub fn set_default(
         match permit.change() {
             NewDefault::Monitors(_) => run_command(root, &permit)?,
             NewDefault::File { old, new, .. } => {
-                // Taken last: a lock of the cluster outlives a killed run by two minutes.
+                // Taken last, because a cluster lock outlives a killed run by two minutes.
                 let _lock = ceph_conf::lock(root)?;
                 has_quorum(root)?;
                 back_up_config(&permit, &root.path(backup))

@@ -1,5 +1,5 @@
-//! What deferred starts ask of systemd and Proxmox VE. Its "Bulk Start" keeps the guests' order,
-//! their delays and the number of parallel starts, and is a task that everybody can see and stop.
+//! The systemd and Proxmox VE commands behind deferred starts. They use "Bulk Start", which honors
+//! the startup order, delays and parallelism, and is a task that administrators can see and stop.
 
 use super::permitted::{run_command, run_for_outcome};
 use crate::journal::deferred_starts::UNIT;
@@ -8,13 +8,13 @@ use crate::journal::unrecorded::DelegatedTask;
 use crate::sys::root::Root;
 use anyhow::Result;
 
-/// Has Proxmox VE start those of these guests that start at boot, and does not wait for it.
+/// Starts a bulk start of these guests, without waiting. Only those with `onboot` are started.
 pub fn begin_bulk_start(root: &Root, vmids: &[u32]) -> Result<()> {
     end_bulk_start(root);
     run_command(root, &Permit::for_task(DelegatedTask::BulkStart { vmids: vmids.to_vec() }))
 }
 
-/// Ends what an earlier bulk start has left. The guests that it started are in units of their own.
+/// Stops the unit of an earlier bulk start. The guests that it started run in their own units.
 pub fn end_bulk_start(root: &Root) {
     // Most often there is no such unit any more, which is an error to systemd.
     if let Err(error) = run_for_outcome(root, &Permit::for_task(DelegatedTask::EndBulkStart)) {

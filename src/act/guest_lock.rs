@@ -1,10 +1,10 @@
-//! Keeps Proxmox VE's tasks from a guest while one of its images is changed.
+//! Holds Proxmox VE's lock on a guest, to keep its tasks out while an image is changed.
 //!
-//! A task waits 10 s for the lock, then it fails with "got timeout". That is right for a task that
-//! would delete the image: Ceph refuses to delete an open one, and the task would remove the config
-//! alone. It is right for every task during a rescue: a resume would let the guest run on dead
-//! disks. Beside other work, any other task, such as a start, gets the lock in time: librbd hands
-//! its exclusive lock over, and a rebuild continues beside the guest.
+//! A task waits 10 s for the lock and then fails with "got timeout". That is intended for a task
+//! that would delete the image, because Ceph refuses to delete an open image and the task would
+//! remove only the config. It is intended for every task during a rescue, because a resume would
+//! run the guest on dead disks. In all other cases a task, such as a start, is given the lock in
+//! time: librbd hands over its exclusive lock, and a rebuild continues while the guest runs.
 
 use crate::observe::pve::lock::{self, HeldLock, Waiting};
 use crate::rbd::action::ActionResult;
@@ -15,7 +15,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long to keep a task waiting that gets the lock in the end; it gives up after 10 s.
+/// How long a task is kept waiting before the lock is yielded to it. It gives up after 10 s.
 const PVE_PATIENCE: Duration = Duration::from_secs(7);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -30,10 +30,10 @@ pub enum WorkLength {
     Rescue,
 }
 
-/// PVE's lock of a guest; dropping it gives it back.
+/// Proxmox VE's lock on a guest, released on drop.
 #[must_use = "the guest is PVE's again as soon as this is dropped"]
 pub struct GuestLock {
-    /// The lock that no task gets; the keeper has any other.
+    /// The lock during a rescue, which is never yielded. Otherwise the keeper thread holds it.
     _held: Option<HeldLock>,
     done: Option<Sender<()>>,
     keeper: Option<JoinHandle<()>>,
@@ -77,11 +77,11 @@ impl Drop for GuestLock {
     }
 }
 
-/// Holds the locks until the work is done or a task is to have them; long work takes them again.
+/// Holds the lock until the work is done or a task needs it. Long work reacquires it afterwards.
 fn keep(root: &Root, vmid: u32, held: HeldLock, work: WorkLength, ended: &Receiver<()>) {
     let mut held = Some(held);
     let mut since = Instant::now();
-    let mut told = false;
+    let mut has_warned = false;
     while ended.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
         let Some(lock) = &held else {
             if work == WorkLength::Long {
@@ -92,8 +92,8 @@ fn keep(root: &Root, vmid: u32, held: HeldLock, work: WorkLength, ended: &Receiv
         };
         let waiting = lock.waiting(root);
         let replacing = waiting.iter().flatten().find_map(Waiting::replaces_images);
-        if let (false, WorkLength::Long, Some(task)) = (told, work, replacing) {
-            told = true;
+        if let (false, WorkLength::Long, Some(task)) = (has_warned, work, replacing) {
+            has_warned = true;
             let line = format!(
                 "the task {task} has to wait and may time out: an image of its guest is being \
                     changed, and Ceph cannot delete or rename an open image. If so, run it again \
@@ -107,7 +107,7 @@ fn keep(root: &Root, vmid: u32, held: HeldLock, work: WorkLength, ended: &Receiv
     }
 }
 
-/// Whether the lock goes to the tasks that wait for it.
+/// Whether to yield the lock to the waiting tasks.
 fn gives_way(
     waiting: &Result<Vec<Waiting>, Failure>,
     work: WorkLength,

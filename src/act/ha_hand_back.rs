@@ -1,6 +1,5 @@
-//! Hands a guest back to HA that HA has given up (state `error`). HA has to be asked to disable the
-//! guest first, which clears the error once its manager has noticed. Then it is asked to start the
-//! guest, and looks after it as before.
+//! Recovers a guest from HA's `error` state. The guest is first set to `disabled`, which clears the
+//! error once the HA manager notices, and then to `started`, after which HA manages it as before.
 
 use crate::act::permitted::{HaRequest, run_command};
 use crate::act::session;
@@ -21,16 +20,17 @@ use std::time::{Duration, SystemTime};
 
 /// How the journal names both changes.
 const HAND_BACK: &str = "give-back-to-ha";
-/// How long the manager may take to notice: it looks every ten seconds.
+/// How long the HA manager may take to notice a request. It polls every ten seconds.
 const NOTICE: Duration = Duration::from_secs(60);
-/// Between two looks at what others ask HA for.
+/// The interval for polling HA's resource config for changes by others.
 const PAUSE: Duration = Duration::from_millis(300);
 /// How long to try to enable a guest again: /etc/pve may be read-only for a while.
 const ENABLE: Duration = Duration::from_secs(300);
-/// A guest that is disabled for longer than this, in seconds, is so by a person's wish.
+/// A guest that has been disabled for longer than this, in seconds, is assumed to be disabled on
+/// purpose.
 const OWED: u64 = 24 * 3600;
 
-/// HA's list of guests as it was seen.
+/// A snapshot of HA's resource config.
 #[derive(Debug, PartialEq, Eq)]
 struct Resources {
     written: Option<SystemTime>,
@@ -44,18 +44,18 @@ impl Resources {
         Ok(Self { written, text })
     }
 
-    /// Whether somebody has asked for what is so already: the list was written anew, and says the
-    /// same. That is how it looks if a person disables a guest that we have just disabled.
+    /// Whether the file was rewritten with the same content. That happens when an administrator
+    /// disables a guest that this tool has just disabled.
     fn is_confirmed_by(&self, later: &Self) -> bool {
         self.written != later.written && self.text == later.text
     }
 }
 
-/// Hands a guest back, and returns once HA was asked to start it. Where somebody decides otherwise
-/// meanwhile, the guest stays as they want it.
+/// Hands a guest back to HA, and returns once the start is requested. If an administrator sets its
+/// state in the meantime, that state is kept.
 ///
 /// # Errors
-/// HA is not asked to run the guest, has not given it up, or refuses.
+/// The guest's requested state is not `started`, it is not in `error`, or HA refuses.
 pub fn hand_back(root: &Root, guest: &Guest) -> Result<()> {
     let vmid = guest.vmid;
     let gave_up = || ha::gave_up(root, guest.kind, vmid);
@@ -66,12 +66,12 @@ pub fn hand_back(root: &Root, guest: &Guest) -> Result<()> {
     };
     let _at_work = ending::at_work();
     recorded(root, guest, "disabled", is_due, |permit| run_command(root, permit))?;
-    let mut seen = Resources::read(root)?;
+    let mut last_resources = Resources::read(root)?;
     let mut is_wanted_down = false;
     until(NOTICE, PAUSE, || {
         if let Ok(now) = Resources::read(root) {
-            is_wanted_down |= seen.is_confirmed_by(&now);
-            seen = now;
+            is_wanted_down |= last_resources.is_confirmed_by(&now);
+            last_resources = now;
         }
         is_wanted_down || !gave_up()
     });
@@ -97,12 +97,12 @@ fn enable(root: &Root, guest: &Guest) -> Result<()> {
     )
 }
 
-/// Whether HA is asked for this state of the guest.
+/// Whether this is the guest's requested HA state.
 fn is_asked_for(root: &Root, vmid: u32, state: &str) -> Result<bool> {
     Ok(ha::resources(root)?.get(&vmid).is_some_and(|resource| resource.state == state))
 }
 
-/// Changes what HA is asked for, between two records in the journal.
+/// Sets the guest's requested HA state, and journals it before and after.
 fn recorded(
     root: &Root,
     guest: &Guest,
@@ -110,20 +110,20 @@ fn recorded(
     judge: impl FnOnce() -> Result<()>,
     make: impl FnOnce(&Permit<HaRequest>) -> Result<()>,
 ) -> Result<()> {
-    let wish = HaRequest { service: guest.kind.service(guest.vmid), state };
+    let ha_request = HaRequest { service: guest.kind.service(guest.vmid), state };
     let change = json!({ "change": HAND_BACK, "state": state });
     let request = Request {
         journal: &Journal::open(root),
         run: &RunId::begin(),
         lock: &LockedByCommand,
-        intent: session::intent(guest, change, wish.command().display()),
-        change: wish,
+        intent: session::intent(guest, change, ha_request.command().display()),
+        change: ha_request,
         is_owed: false,
     };
     request.make(|_| judge(), |permit| make(&permit))
 }
 
-/// Enables the guests that a run was cut off from enabling, such as by a power cut.
+/// Re-enables the guests that an interrupted run left disabled, for example after a power failure.
 pub fn finish(root: &Root, runs: &[JournaledRun]) -> Result<()> {
     let is_ours = |change: &&JournaledChange| change.recorded["change"] == HAND_BACK;
     let last: BTreeMap<u32, (&JournaledRun, &JournaledChange)> = runs
@@ -144,7 +144,7 @@ pub fn finish(root: &Root, runs: &[JournaledRun]) -> Result<()> {
     Ok(())
 }
 
-/// Whether a change was the last one that was made here, and has left its guest disabled.
+/// Whether this change, the last one made for its guest, left the guest disabled.
 fn left_disabled(change: &JournaledChange) -> bool {
     let is_done = change.result["result"] == "done";
     match &change.recorded["state"] {

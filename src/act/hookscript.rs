@@ -1,4 +1,4 @@
-//! Has Proxmox VE give a guest another hookscript, or disks that pause it at an I/O error.
+//! Sets a guest's hookscript, or makes its disks pause it on an I/O error, with `qm` or `pct`.
 
 use super::noted;
 use super::permitted::{GuestSetting, run_command};
@@ -12,7 +12,7 @@ use crate::sys::root::Root;
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-/// Makes one step for a guest of which `facts` were read before.
+/// Executes one step of `attach` or `detach`. `facts` is the state that it was planned from.
 ///
 /// # Errors
 /// Somebody has given the guest another hookscript since, or Proxmox VE refuses.

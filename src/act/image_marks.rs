@@ -1,5 +1,5 @@
-//! Writes this tool's marks on an image ([`crate::observe::ceph::marks`]), by the class `rbd` of
-//! the OSDs: `rbd image-meta` would take the image's lock from the client that has it.
+//! Writes this tool's image metadata ([`crate::observe::ceph::marks`]) through the OSDs' `rbd`
+//! object class, because `rbd image-meta` would take the exclusive lock away from its owner.
 
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::MarkChange;
@@ -26,16 +26,17 @@ pub struct Marked {
 }
 
 impl Marked {
-    /// Writes a mark, or removes it. Returns by `limit` and at most a second.
+    /// Sets a metadata key, or removes it if `value` is `None`. Returns at most a second after
+    /// `limit`.
     pub fn write(
         &self,
         key: MarkKey,
         value: Option<String>,
         limit: Duration,
     ) -> Result<(), Failure> {
-        let what = format!("mark {} through {}", self.spec, place(&self.connection));
+        let operation = format!("mark {} through {}", self.spec, place(&self.connection));
         let marked = self.clone();
-        deadline::answer(limit, Failure::errno(what, ETIMEDOUT), move |_| {
+        deadline::answer(limit, Failure::errno(operation, ETIMEDOUT), move |_| {
             marked.open(limit)?.write(key, value.as_deref())
         })
     }
@@ -57,7 +58,7 @@ pub struct OpenMarked {
 }
 
 impl OpenMarked {
-    /// Writes a mark, or removes it.
+    /// Sets a metadata key, or removes it if `value` is `None`.
     pub fn write(&self, key: MarkKey, value: Option<&str>) -> Result<(), Failure> {
         let (object, value) = (header(&self.marked.id), value.map(str::to_owned));
         let permit = Permit::for_mark(MarkChange { object, key: key.name(), value });

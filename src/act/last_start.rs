@@ -1,4 +1,4 @@
-//! Keeps the note of a VM's last start ([`crate::journal::last_start`]).
+//! Writes and removes the record of a VM's last start ([`crate::journal::last_start`]).
 
 use crate::diagnose::failed_start::start_note;
 use crate::journal::last_start::{remove_start_note, write_start_note};
@@ -7,8 +7,8 @@ use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use crate::sys::time;
 
-/// Notes the watches of the last survey before a start, so that the next start can tell which one
-/// QEMU has left if this one fails. Without the note, the next start only takes longer.
+/// Records the watchers just before a start, so that if it fails the next start can identify the
+/// one that QEMU left behind. Without the record, the next start merely takes longer.
 pub fn note_start(root: &Root, survey: &Survey) {
     let note = start_note(survey, time::since_boot());
     if note.images.is_empty() {

@@ -1,5 +1,5 @@
-//! Moves what the first release noted down of a guest's earlier hookscript
-//! ([`crate::observe::noted`]) into the guest's config, or forgets it.
+//! Migrates the first release's record of a chained hookscript ([`crate::observe::noted`]) into the
+//! guest's config, or removes it.
 
 use super::permitted::{remove_own_file, write_own_file};
 use crate::journal::permit::Permit;
@@ -35,12 +35,12 @@ pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
     let Some((volid, written)) = read_noted(root, vmid)? else { return Ok(()) };
     let Some(guest) = find_guest(root, vmid)? else { return remove_hookscript(root, vmid) };
     let config = GuestPast::read(root, &guest)?;
-    let of_then = config.snapshots.iter().filter(|snapshot| snapshot.plain);
+    let plain_snapshots = config.snapshots.iter().filter(|snapshot| snapshot.plain);
     let line = |snapshot: &NotedSnapshot| {
         let time = snapshot.time.filter(|time| *time >= written)?;
         Some(format!("{time} {}\n", snapshot.name))
     };
-    let lines: String = of_then.filter_map(line).collect();
+    let lines: String = plain_snapshots.filter_map(line).collect();
     if let (Some(script), false) = (own_snippet::innermost(&volid), lines.is_empty()) {
         let permit = Permit::for_own_file(OwnFile::NotedSnapshots { vmid });
         write_own_file(root, &permit, format!("{script}\n{lines}").as_bytes())

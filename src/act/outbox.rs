@@ -1,4 +1,4 @@
-//! What the services tell others: mails, and a file of metrics.
+//! The services' notifications: mail, and the metrics file for node_exporter.
 
 use super::permitted::{remove_own_file, run_command, write_own_file};
 use crate::journal::permit::Permit;
@@ -16,17 +16,17 @@ pub fn send_mail(root: &Root, text: &str) -> Result<()> {
     run_command(root, &Permit::for_task(DelegatedTask::SendMail { text: text.to_owned() }))
 }
 
-/// A file for node_exporter's textfile collector: whole and of the last look, or not there at all.
+/// A file for node_exporter's textfile collector. It is either complete and current, or absent.
 pub struct MetricsFile {
     root: Root,
     file: PathBuf,
-    /// When the node was last looked at, in seconds since 1970; 0 before the first look.
+    /// When the node was last checked, in seconds since 1970, or 0 before the first check.
     pub looked_at: u64,
     complained: bool,
 }
 
 impl MetricsFile {
-    /// What an earlier watcher left is not true any more.
+    /// Removes the stale file that an earlier process may have left.
     pub fn new(root: &Root, file: PathBuf) -> Self {
         let metrics = Self { root: root.clone(), file, looked_at: 0, complained: false };
         metrics.remove();

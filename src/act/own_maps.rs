@@ -1,11 +1,11 @@
-//! Devices that a run has mapped for a start. If no start follows, they are unmapped: another node
-//! could not open their images.
+//! Tracks the devices that a run has mapped for a start, and unmaps them if no start follows, since
+//! they would keep other nodes from opening the images.
 //!
-//! Before each map the run writes a record to `/run/rbd-preflight` and locks it. When it refuses
-//! the start (`act/hook/earlier.rs`) or is ended, it unmaps the device. The record stays if the
-//! start continues, since Proxmox VE may still refuse it, and if the run is killed. The next run on
-//! the node finds records without a lock. It removes those whose guest runs or whose device is
-//! gone, and unmaps others.
+//! Before each map, the run writes a record to `/run/rbd-preflight` and locks it. If the run
+//! refuses the start or is terminated, it unmaps the device. The record remains if the start
+//! proceeds, since Proxmox VE may still refuse it, and if the run is killed. The next run on the
+//! node picks up unlocked records. It removes those whose guest is running or whose device is gone,
+//! and unmaps the rest.
 //!
 //! Another guest with the same image may be about to open the device. Proxmox VE does not look at
 //! that either when it deactivates the volumes of a start that failed.
@@ -45,13 +45,14 @@ use std::time::Duration;
 
 /// The first part of a record's name.
 const WHAT: &str = "mapped";
-/// How many seconds after the record its device may appear: a map may outlive its killed program.
+/// How many seconds after the record its device may appear. The kernel may finish a map after `rbd`
+/// was killed.
 const LONGEST_MAP: u64 = 300;
-/// How long a device may be open: udev looks at each new one.
+/// How long to retry unmapping a busy device. udev briefly opens each new one.
 const UDEV: Duration = Duration::from_secs(4);
 const UNMAP: TimeLimit = TimeLimit { limit: Duration::from_secs(30), cut: false };
-/// How long the end of this process waits for changes that are not to be cut off: first before it
-/// unmaps, then before it goes. Proxmox VE sends SIGKILL five seconds after SIGTERM.
+/// How long the exiting process waits for changes that must not be interrupted: before unmapping,
+/// and before exiting. Proxmox VE sends SIGKILL five seconds after SIGTERM.
 const FINISH: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 
 /// A map for a start, as it is written to the file.
@@ -75,7 +76,7 @@ struct OwnMap {
     file: Flock<File>,
     name: String,
     record: MapRecord,
-    /// PVE has called this run and keeps its other tasks from the guest.
+    /// Whether Proxmox VE called this run, and so holds the guest's lock.
     called_by_pve: bool,
 }
 
@@ -152,25 +153,26 @@ pub fn any() -> bool {
     !own().is_empty()
 }
 
-/// The start goes on: the devices are Proxmox VE's.
+/// Leaves the mapped devices to Proxmox VE, because the start proceeds.
 pub fn hand_over() {
     own().clear();
 }
 
-/// No start follows: unmaps what this process has mapped and nobody has open.
+/// Unmaps the unused devices that this process mapped, because no start follows.
 pub fn let_go() {
     let maps = std::mem::take(&mut *own());
     for_each(&maps, usize::MAX, OwnMap::let_go);
 }
 
-/// Unmaps, before a signal ends the process, and lets changes be finished that must not be cut off.
+/// Cleans up on a fatal signal: unmaps, and waits for changes that must not be interrupted.
 pub fn end() {
     ending::await_work(FINISH.0);
     let_go();
     ending::await_work(FINISH.1);
 }
 
-/// Unmaps what earlier runs here mapped for starts that never came. This run keeps `starting`'s.
+/// Unmaps what earlier runs mapped for starts that never happened. This run adopts the devices of
+/// the guest that is `starting`.
 pub fn clear_left(root: &Root, starting: Option<u32>, called_by_pve: bool) {
     if let Err(error) = try_clear_left(root, starting, called_by_pve) {
         log::warn!("cannot check what earlier runs have mapped: {}", error_text(&error));
@@ -211,7 +213,8 @@ fn try_clear_left(root: &Root, starting: Option<u32>, called_by_pve: bool) -> Re
 }
 
 impl OwnMap {
-    /// Blanks fill up the file, so that a kill never leaves it without a whole record.
+    /// Overwrites the record in place, padded with spaces, so that a kill never leaves it
+    /// incomplete.
     fn write(&self) -> Result<()> {
         let mut text = serde_json::to_vec(&self.record)?;
         text.resize(text.len().max(usize::try_from(self.file.metadata()?.len())?), b' ');
@@ -255,7 +258,7 @@ impl OwnMap {
             command: Some(action.command_line()),
             ..Intent::default()
         };
-        let words = action.describe();
+        let description = action.describe();
         let request = Request {
             journal: &Journal::open(root),
             run: &record.run,
@@ -275,7 +278,7 @@ impl OwnMap {
         let result = request.make(is_still_ours, |permit| {
             unless_busy(UDEV, || run_rbd(&permit, RbdRunner::SYSTEM, root, UNMAP, &|_| ()))
         });
-        let line = plain(&result.of(&words));
+        let line = plain(&result.of(&description));
         errln!("rbd-preflight: {line}: it was mapped for a start that did not take place");
         matches!(result, ActionResult::Done { .. })
     }
@@ -330,14 +333,14 @@ impl MapRecord {
         }
     }
 
-    /// Becomes the record of the next try, unless this one may still make the device.
+    /// Replaces this record with that of the retry, unless this map may still create the device.
     pub fn try_again(&mut self, next: Self) {
         if !self.may_be_under_way(next.begun) {
             *self = next;
         }
     }
 
-    /// Whether this map has made the mapping.
+    /// Whether this map created the mapping.
     pub fn is_of(&self, mapping: &Mapping) -> bool {
         let last = self.ended.unwrap_or(self.begun + LONGEST_MAP);
         let made = |at: u64| (self.begun.saturating_sub(1)..=last).contains(&at);

@@ -1,5 +1,4 @@
-//! Promises a node that it may go down, and withdraws such a promise
-//! ([`crate::observe::pve::promises`]).
+//! Grants and withdraws a node's reboot reservation ([`crate::observe::pve::promises`]).
 
 use super::cluster_lock::ClusterLock;
 use super::permitted::{remove_own_file, write_own_file};
@@ -12,16 +11,16 @@ use crate::sys::root::Root;
 
 const LOCK: &str = "rbd-preflight-leaving";
 
-/// What came of the wish for a promise.
+/// The result of requesting a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PromiseResult {
     Yes,
-    /// Another node was promised something after `seen` was read: all has to be judged anew.
+    /// Another node got a reservation after `seen` was read, so the checks must be repeated.
     Overtaken,
 }
 
-/// Promises a node that it may go down, if the others were promised nothing but what is in `seen`.
-/// Removes those of `seen` that are `spent`.
+/// Grants a node a reservation, unless another node has one that is not in `seen`. Also removes the
+/// reservations that are `spent`.
 ///
 /// # Errors
 /// The other nodes cannot be told: there is no quorum, or /etc/pve cannot be written.
@@ -42,13 +41,13 @@ pub fn promise_departure(
     let text = serde_json::to_vec(promise).map_err(|error| failure(error.into()))?;
     write_own_file(root, &permit(node), &text).map_err(failure)?;
     for other in spent.iter().filter(|other| *other != node) {
-        // One that stays is spent all the same.
+        // If the removal fails, the reservation still counts as spent.
         let _ = remove_own_file(root, &permit(other));
     }
     Ok(PromiseResult::Yes)
 }
 
-/// Takes a node's promise back; whether there was one.
+/// Withdraws a node's reservation, and returns whether it had one.
 pub fn withdraw_promise(root: &Root, node: &str) -> Result<bool, Failure> {
     let file = root.path(format!("{DIRECTORY}/{node}"));
     if !file.exists() {

@@ -1,4 +1,4 @@
-//! Refuses changes that the cluster's state forbids.
+//! Refuses changes while the Proxmox VE cluster has no quorum.
 
 use crate::observe::pve::node::quorate;
 use crate::sys::exit::{Coded, Exit};
@@ -10,8 +10,8 @@ pub fn refuse<T>(why: impl Into<String>) -> Result<T> {
     Err(Coded::error(Exit::Refused, format!("nothing was changed: {}", why.into())))
 }
 
-/// Refuses without quorum. To be asked before anything is shown, and again right before the change:
-/// quorum may have been lost while a lock was waited for.
+/// Fails without quorum. Call it before showing a plan and again right before the change, since
+/// quorum may be lost while waiting for a lock.
 pub fn has_quorum(root: &Root) -> Result<()> {
     match quorate(root) {
         Reading::Known(true) => Ok(()),

@@ -1,9 +1,9 @@
-//! Gives a running guest new clients of Ceph for disks whose client is dead: a step at a time, each
-//! after a fresh look.
+//! Executes `rescue`: replaces the dead Ceph clients of a running guest's disks, one step at a
+//! time, rereading the state before each.
 //!
-//! [`crate::plan::rescue`] decides. The guest stays paused until every disk has its new client.
-//! QEMU then repeats the requests that have failed, so the guest has seen no error. What a killed
-//! run has begun is seen in QEMU and in the kernel, and the next run goes on with it.
+//! [`crate::plan::rescue`] plans the steps. The guest stays paused until every disk has its new
+//! client. QEMU then retries the failed requests, so the guest never sees an error. The progress of
+//! a killed run is visible in QEMU and the kernel, and the next run continues from there.
 
 use super::guest_lock::{GuestLock, WorkLength};
 use super::permitted::{RbdRunner, ResumeGuest};
@@ -31,9 +31,9 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// How long QEMU may take for some questions.
+/// The timeout for QMP queries.
 const ANSWER: Duration = Duration::from_secs(10);
-/// How long QEMU may take to put another device under a disk: it copies nothing.
+/// The timeout for switching a disk to another device. QEMU copies no data for that.
 const SWAP: Duration = Duration::from_secs(60);
 /// How long the guest may take to run again.
 const RESUME: Duration = Duration::from_secs(20);
@@ -49,10 +49,10 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(20);
 const TRIES: usize = 3;
 /// The field of a record in the journal that has the dead client's address.
 const DEAD: &str = "dead_client";
-/// The journal's word for the step after which the guest runs.
+/// The journal's name for the step that resumes the guest.
 const GO_ON: &str = "resume";
 
-/// All that a rescue goes by.
+/// The state from which a rescue is planned.
 pub struct RescueScene {
     pub survey: Survey,
     pub machine: Machine,
@@ -69,7 +69,7 @@ impl RescueScene {
         Self::of(session, survey)
     }
 
-    /// The same with Ceph's answers of before.
+    /// Rereads the node and QEMU, but keeps the earlier results from Ceph.
     fn again(self, session: &GuestSession) -> Result<Self> {
         let survey = session
             .observe_node(&self.survey)?
@@ -97,7 +97,7 @@ impl RescueScene {
     }
 }
 
-/// The new clients that rescues have given a guest's images, or begun to.
+/// Returns the client replacements that rescues of this guest have made or begun.
 fn earlier(journal: &Journal, vmid: u32) -> Result<Vec<NewClient>> {
     let (records, _) = journal.read_all()?;
     let of_guest = records.into_iter().filter(|record| record.change.guest == Some(vmid));
@@ -119,12 +119,12 @@ fn earlier(journal: &Journal, vmid: u32) -> Result<Vec<NewClient>> {
 pub enum RescueOutcome {
     /// Nothing is left to do.
     Done,
-    /// What was seen on the way forbids the rest; the guest is as the last step has left it.
+    /// A recheck ruled out the remaining steps. The guest stays as the last step left it.
     Refused(RescueRefusal),
 }
 
-/// Takes all steps for a guest of which `seen` was seen before, or none that `may` does not allow.
-/// `tell` is given each in words, with what came of it.
+/// Runs all steps of a rescue, and stops as soon as `may` rejects one of those remaining. `seen` is
+/// an earlier survey of the guest. `tell` receives a line for each completed step.
 ///
 /// # Errors
 /// A step has failed, or another run or task is at the guest. The guest is as the last step has
@@ -145,10 +145,10 @@ pub fn rescue(
         Coded::error(exit, result.of("rescue the guest"))
     })?;
     let work = RescueRun { session, id: RunId::begin(), images, _guest: guest, tell };
-    let mut look = RescueScene::take(session)?;
-    let mut made: Vec<RescueStep> = Vec::new();
+    let mut scene = RescueScene::take(session)?;
+    let mut finished_steps: Vec<RescueStep> = Vec::new();
     loop {
-        let left = match look.steps(session) {
+        let left = match scene.steps(session) {
             Ok(left) if left.iter().all(may) => left,
             Ok(_) => {
                 let why = "its disks need new clients".to_owned();
@@ -161,19 +161,19 @@ pub fn rescue(
             Err(refusal) => return Ok(RescueOutcome::Refused(refusal)),
         };
         let Some(step) = left.first() else { return Ok(RescueOutcome::Done) };
-        if made.iter().filter(|other| *other == step).count() >= TRIES {
+        if finished_steps.iter().filter(|other| *other == step).count() >= TRIES {
             bail!("{}: tried {TRIES} times without effect", step.describe());
         }
-        work.make(step, &look)?;
-        made.push(step.clone());
-        // Only Ceph shows a new client of QEMU's, and whether a device that was just mapped still
-        // has the lock: QEMU reads from it next, which takes the lock back. And before the guest
-        // goes on, Ceph has to say once more that nobody else is at its images.
+        work.make(step, &scene)?;
+        finished_steps.push(step.clone());
+        // Ask Ceph again after a reopen, to see QEMU's new client, and after a map, to see whether
+        // the new device still has the lock (QEMU reads from it next, which takes the lock back).
+        // Also confirm before resuming that no other client uses the images.
         let by_ceph = matches!(step, RescueStep::Reopen(_) | RescueStep::Map { .. });
-        look = if by_ceph || matches!(left.get(1), Some(RescueStep::Resume)) {
+        scene = if by_ceph || matches!(left.get(1), Some(RescueStep::Resume)) {
             RescueScene::take(session)?
         } else {
-            look.again(session)?
+            scene.again(session)?
         };
     }
 }
@@ -198,9 +198,9 @@ struct Turn<'a> {
 
 impl Turn<'_> {
     /// Whether the image of such a disk is locked.
-    fn has_disk(&self, is_it: impl Fn(&DiskFacts) -> bool) -> bool {
+    fn has_disk(&self, predicate: impl Fn(&DiskFacts) -> bool) -> bool {
         let survey = &self.look.survey;
-        let disks = survey.disks.iter().filter(|disk| is_it(disk));
+        let disks = survey.disks.iter().filter(|disk| predicate(disk));
         disks.filter_map(|disk| survey.identity(disk)).any(|image| has_image(self.images, image))
     }
 }
@@ -290,8 +290,7 @@ impl RescueRun<'_> {
         Intent { image, before, ..intent(&look.survey.guest, action, step.command_line()) }
     }
 
-    /// Makes `change`, the part of a step that says what is changed, if the rules ask for that step
-    /// next.
+    /// Makes `change`, the payload of a step, if that step is still the next one in the plan.
     fn change<'a, C: Clone>(
         &self,
         turn: Turn<'a>,
@@ -380,12 +379,11 @@ impl RescueRun<'_> {
         })
     }
 
-    /// Has QEMU mirror a disk to what it is told to open, copy nothing, and then use that in the
-    /// old one's place.
+    /// Switches a disk to the target that `new` describes, with a mirror job that copies no data.
     ///
-    /// Not by `blockdev-add`: QEMU keeps that open until it is told to close it, and Proxmox VE
-    /// tells it so only in machine versions from 10.0 on. In older ones, the device could not be
-    /// unmapped after the disk was moved to another storage.
+    /// `blockdev-add` is not used because QEMU keeps such a node open until told to close it, which
+    /// Proxmox VE does only from machine version 10.0 on. With older ones, the device could not be
+    /// unmapped after moving the disk to another storage.
     fn replace(
         &self,
         permit: &Permit<impl ByQemu>,
@@ -422,7 +420,7 @@ impl RescueRun<'_> {
         Ok(())
     }
 
-    /// The image as QEMU is to open it: as Proxmox VE reaches the storage, with the disk's options.
+    /// Returns QEMU's options for opening the image, from the storage's connection and the disk.
     fn image(&self, reopen: &Reopen, connection: &Connection) -> Result<Value, Failure> {
         let Reopen { key, target, drive, size, .. } = reopen;
         let Connection { conf, mon_host, user, keyring } = connection;
@@ -473,7 +471,7 @@ impl RescueRun<'_> {
         Ok(config.and_then(|config| drive_option(&config, key, option)))
     }
 
-    /// The new device as QEMU is to open it: as Proxmox VE's own options for the disk ask.
+    /// Returns QEMU's options for opening the new device, matching those that Proxmox VE uses.
     fn device(&self, swap: &Swap, device: u32) -> Result<Value, Failure> {
         let drive = &swap.drive;
         let aio = self.option(&swap.key, "aio")?.unwrap_or_else(|| "io_uring".to_owned());
@@ -507,21 +505,20 @@ impl RescueRun<'_> {
     }
 }
 
-/// Closes a block node that nothing uses any more. QEMU does that by itself only where the node
-/// came as part of another or of a job. A disk that was moved while the guest ran has one that came
-/// alone.
+/// Closes an unused block node. QEMU does that by itself only for nodes created by another node or
+/// a job. A disk that was moved while the guest ran has a standalone node.
 fn close(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, node: &str) -> Result<(), Failure> {
     qmp.change(permit, "blockdev-del", json!({ "node-name": node })).map(drop)
 }
 
-/// Has a mirror job put its target in the source's place, and waits for that.
+/// Completes a mirror job, which switches from the source to the target, and waits for it.
 fn complete(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, job: &str) -> Result<(), Failure> {
     let mut completed = false;
     loop {
         let jobs = qmp.ask("query-jobs", json!({}))?;
         let own = jobs.as_array().into_iter().flatten().find(|other| other["id"] == job);
         match own.map(|own| (own["status"].as_str().unwrap_or_default(), own["error"].as_str())) {
-            // Told twice, QEMU would keep the old device open.
+            // A second `job-complete` would make QEMU keep the old device open.
             Some(("ready", _)) if !std::mem::replace(&mut completed, true) => {
                 qmp.change(permit, "job-complete", json!({ "id": job }))?;
             }

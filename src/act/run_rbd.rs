@@ -1,5 +1,5 @@
-//! Runs `rbd` for one change, and says what came of it. A device is unmapped while PVE's tasks are
-//! kept from the guests that name its image.
+//! Runs `rbd` for one change and interprets its result. A device is only unmapped while the guests
+//! that refer to its image are locked against Proxmox VE tasks.
 
 use super::guest_lock::{GuestLock, WorkLength};
 use super::permitted::RbdRunner;
@@ -40,7 +40,7 @@ pub fn run_rbd(
             }
             ActionResult::done()
         }
-        // A map with less time than the settings give it has not surely failed: PVE makes its own.
+        // A map that hit a shortened timeout might still work, and Proxmox VE tries its own.
         Ok(outcome) if outcome.status == Status::TimedOut && time.cut && action.is_map() => {
             let seconds = outcome.duration.as_secs();
             ActionResult::withheld(format!("no time was left for it; stopped after {seconds} s"))
@@ -50,7 +50,7 @@ pub fn run_rbd(
     }
 }
 
-/// Waits for the link that PVE needs and udev makes after the map. An old one may lead elsewhere.
+/// Waits for udev to create the symlink that Proxmox VE needs. An old one may point elsewhere.
 fn await_link(root: &Root, action: &Action) {
     let target = &action.target;
     let leads_there = || {
@@ -75,14 +75,14 @@ pub fn unless_busy(limit: Duration, mut unmap: impl FnMut() -> ActionResult) -> 
     }
 }
 
-/// What `rbd` says of a rebuild: `Object Map Rebuild: 10% complete...`.
+/// Parses the progress of a rebuild: `Object Map Rebuild: 10% complete...`.
 fn percent(bytes: &[u8]) -> Option<u64> {
     let text = String::from_utf8_lossy(bytes);
     let before = text.rsplit_once("% complete")?.0;
     before.rsplit(' ').next()?.parse().ok()
 }
 
-/// What a failure of Ceph or QEMU makes of a change.
+/// Converts a Ceph or QEMU failure into the result of a change.
 pub fn failed(failure: &Failure) -> ActionResult {
     ActionResult::Failed { errno: failure.errno, message: failure.to_string() }
 }
@@ -96,19 +96,19 @@ fn not_done(outcome: &Outcome) -> ActionResult {
     ActionResult::Failed { errno: outcome.errno(), message }
 }
 
-/// What an exit code of `rbd` means: 1 is a command line that it does not take. Any other has the
-/// lowest eight bits of the errno, whose full number is in the last words (`rbd: map failed: (524)
-/// Unknown error 524`, exit 12).
-fn exit_in_words(code: i32, said: &str) -> String {
-    let whole = said.rsplit('(').find_map(|rest| rest.split_once(')')?.0.parse().ok());
-    match whole.filter(|errno: &i32| errno & 0xff == code) {
+/// Describes an exit code of `rbd`. 1 is a usage error. Any other is the low eight bits of the
+/// errno, whose full value is in the last message (`rbd: map failed: (524) Unknown error 524`, exit
+/// 12).
+fn exit_in_words(code: i32, output: &str) -> String {
+    let full_errno = output.rsplit('(').find_map(|rest| rest.split_once(')')?.0.parse().ok());
+    match full_errno.filter(|errno: &i32| errno & 0xff == code) {
         Some(errno) => errno_text(errno),
         None if code == 1 => "exit code 1".to_owned(),
         None => errno_text(code),
     }
 }
 
-/// PVE's locks of guests that name the images: a task might open a device about to be unmapped.
+/// Locks on the guests that refer to the images, so that no task opens a device being unmapped.
 pub struct LockedGuests(BTreeMap<u32, Result<GuestLock, ActionResult>>);
 
 impl LockedGuests {
@@ -128,7 +128,7 @@ fn named<'a>(survey: &'a Survey, action: &Action) -> impl Iterator<Item = u32> +
     users.into_iter().flat_map(|users| users.locked.keys().copied())
 }
 
-/// Unmaps a device by `command` if it still is the judged image: its number may be another's now.
+/// Runs `command` to unmap a device if it still maps the expected image. Device numbers are reused.
 pub fn unmap(
     (root, guests): (&Root, &LockedGuests),
     survey: &Survey,

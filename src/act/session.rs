@@ -1,4 +1,4 @@
-//! One guest, with the settings for it, and how it is read.
+//! A guest together with its settings, and the functions that survey it.
 
 use super::permitted::run_for_outcome;
 use crate::flow::world::SurveyLimits;
@@ -27,7 +27,7 @@ use serde_json::Value;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// How long all images of the pools, some thousands, may be searched for the owner of a lock.
+/// The time limit for searching the pools' images, possibly thousands, for the owner of a lock.
 const SEARCH: Duration = Duration::from_secs(30);
 
 pub struct GuestSession {
@@ -129,8 +129,8 @@ impl GuestSession {
         self.policy.occasion.keeps_tasks_away(self.guest.kind)
     }
 
-    /// Adds what only this run knows: that the module could not be loaded, and that the task on the
-    /// guest is this run. Only then is it known which devices the kernel may be asked about.
+    /// Adds what only this run knows: a failure to load the module, and that the task working on
+    /// the guest is this run. Only then is it known which devices may be probed.
     pub fn in_situation(&self, mut survey: Survey) -> Survey {
         if let Some(Some(failure)) = self.load_failure.get() {
             survey.node.kernel.load_failure = Some(failure.clone());
@@ -152,8 +152,8 @@ pub fn guest(root: &Root, vmid: u32) -> Result<Guest> {
     Ok(load(root, vmid)?.0)
 }
 
-/// Why no guest starts that has this hookscript, in PVE's words: its file cannot be run, or that of
-/// the one that ours calls. `None` if it may start, and where only the storage's plugin knows.
+/// Returns Proxmox VE's error if this hookscript, or the one chained to it, cannot be run. Returns
+/// `None` if both can, or if only the storage plugin can tell.
 pub fn hookscript_refusal(root: &Root, storages: &StorageConfig, volid: &str) -> Option<String> {
     let foreign = |volid: &str| {
         snippet::parse(volid).is_some_and(|(of, _)| storages.foreign.contains_key(of))
@@ -185,7 +185,8 @@ fn modprobe(root: &Root) -> Result<()> {
 }
 
 /// # Errors
-/// What `modprobe` says. One that cannot be run, or takes too long, says nothing of the module.
+/// `modprobe` failed. If it cannot be run or times out, that says nothing about the module and is
+/// only logged.
 fn judge_modprobe(ran: Result<Outcome>) -> Result<()> {
     match ran {
         Ok(outcome) if matches!(outcome.status, Status::Exit(_)) => {

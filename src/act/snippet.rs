@@ -1,4 +1,4 @@
-//! Puts our snippet where Proxmox VE takes hookscripts from.
+//! Installs the hookscript snippet on a storage, on this node or another.
 
 use super::permitted::{run_for_outcome, write_own_file};
 use crate::journal::permit::Permit;
@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// Writes the snippet to `file` of a storage, whole or not at all, and through no link.
+/// Writes the snippet to `file` on a storage, atomically and without following symlinks.
 ///
 /// # Errors
 /// The storage is not mounted, or cannot be written.

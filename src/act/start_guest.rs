@@ -15,9 +15,9 @@ use std::time::Duration;
 /// What the journal calls a start with `--ignore`.
 pub const START_IGNORING: &str = "start-ignoring";
 
-/// Asks for the start of a guest: the HA manager if it is `managed`, which only notes the wish, or
-/// `qm` or `pct`, which return when the guest runs or has failed to start. Proxmox VE locks the
-/// guest, checks it, and keeps a log of the task.
+/// Starts a guest through the HA manager if it is `managed`, which only queues the request, or else
+/// with `qm` or `pct`, which return when the start has succeeded or failed. Proxmox VE locks the
+/// guest, checks it, and keeps a task log.
 ///
 /// # Errors
 /// The program cannot be run, or a start that ignores findings cannot be recorded.

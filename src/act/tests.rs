@@ -1,3 +1,5 @@
+//! Tests of how changes to images and devices are executed.
+
 use super::carry_out::{Executor, attribute, lock_batch, made_all_the_same};
 use super::session::GuestSession;
 use crate::flow::deadlines::TimeLimit;

@@ -19,13 +19,13 @@ const SLOW_CHECK: Duration = Duration::from_secs(4);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServiceEnd {
     Finished,
-    /// It has given a guest up because its starts failed.
+    /// It gave up on a guest whose starts kept failing.
     StartsFailed,
     TimedOut,
     ShuttingDown,
 }
 
-/// What the service keeps in memory. A restart loses it, and no guest stays down for that.
+/// The service's in-memory state. Losing it in a restart does not keep any guest from starting.
 pub struct Service {
     began: Duration,
     watcher_grace: Duration,
@@ -60,10 +60,10 @@ impl Service {
         })
     }
 
-    /// Has the waiting guests started, for at most `limit`.
+    /// Runs rounds until no guest is waiting, or `limit` expires.
     pub fn run(mut self, world: &impl World, limit: Duration) -> ServiceEnd {
         let deadline = world.now() + limit;
-        // A node that cannot be read has no last round.
+        // A hard limit, since no round completes while the node cannot be read.
         while world.now() < deadline + LONG_WAIT {
             match self.play_round(world, deadline) {
                 Ok(Some(end)) => return end,
@@ -84,7 +84,7 @@ impl Service {
         self.was_ceph_late |=
             world.now() >= checked + SLOW_CHECK || disks.values().any(DiskState::is_away);
 
-        // The units come first, because they write the tasks.
+        // Read the units before the tasks that they create.
         let (units, node) = (world.units()?, NodeReading::read(world.node())?);
         if units.is_shutting_down || !units.has_quorum {
             return Ok(units.is_shutting_down.then_some(ServiceEnd::ShuttingDown));
@@ -96,7 +96,7 @@ impl Service {
         let mut decision =
             Round { were_running, checked, disks, units, node, now, service }.decide();
 
-        // The ledger comes first: what was said or asked for must still be known after a crash.
+        // Write the ledger first, so that reports and requests are remembered after a crash.
         world.write_ledger(&decision.node.ledger)?;
         for (vmid, error) in &decision.failed {
             world.report(FlowEvent::TryFailed(*vmid, error.as_deref()));
@@ -124,7 +124,7 @@ impl Service {
         vmids.filter(|vmid| is_due(*vmid) && node.objection(*vmid).is_none()).collect()
     }
 
-    /// Tells people what is new, and then records that they were told.
+    /// Reports new events to the administrator, and then records that in the ledger.
     fn report(&mut self, world: &impl World, node: &mut NodeReading, is_last: bool) -> Result<()> {
         let (now, status) = (world.now(), node.status(true));
         let ledger = &mut node.ledger;

@@ -1,4 +1,5 @@
-//! The boots of this machine in which it has recorded the clients of guests: one boot ID a line.
+//! The list of this machine's boots in which it recorded guests' Ceph clients, one boot ID per
+//! line.
 //!
 //! Two machines that were made from one disk image can have the same name, machine-id and product
 //! UUID. Only this list tells an earlier boot of this machine from the current boot of its twin.

@@ -25,10 +25,10 @@ const LOCK: &str = "late-start";
 const LEDGER: &str = "late-start-ledger.json";
 /// The name of a note, before the guest's VMID.
 const NOTE: &str = "put-off,";
-/// How long to try for the lock: a hook that asks whether the service runs holds it for a moment.
+/// How long to retry the lock. A hook holds it briefly to test whether the service is running.
 const MOMENT: Duration = Duration::from_secs(2);
 
-/// The right to have deferred starts made; one process at a time has it.
+/// The lock that allows only one process at a time to make deferred starts.
 #[derive(Debug)]
 #[must_use = "the right is gone as soon as this is dropped"]
 pub struct ServiceLock {
@@ -36,7 +36,7 @@ pub struct ServiceLock {
 }
 
 impl ServiceLock {
-    /// Takes the right; `None` if another process has it.
+    /// Takes the lock, or returns `None` if another process holds it.
     pub fn take(root: &Root) -> Result<Option<Self>> {
         let file =
             PrivateDir::create(&root.path(RUN))?.file(LOCK, OFlag::O_CREAT | OFlag::O_RDWR)?;
@@ -97,7 +97,8 @@ pub fn read_ledger(root: &Root) -> Result<Ledger> {
     read_json(root, LEDGER)?.map_or_else(|| ledger_of_old_files(root), Ok)
 }
 
-/// Turns what a service without a ledger has left into one. It is empty if there was none.
+/// Builds a ledger from the files of a release that had none. It is empty if there are no such
+/// files.
 fn ledger_of_old_files(root: &Root) -> Result<Ledger> {
     #[derive(Deserialize)]
     struct OldState {

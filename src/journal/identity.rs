@@ -1,9 +1,9 @@
-//! What tells a guest from another one that has had its number: Proxmox VE gives numbers out again.
+//! Distinguishes guests that have had the same VMID, since Proxmox VE reuses VMIDs.
 
 use crate::rbd::identity::Same;
 use std::fmt;
 
-/// What a guest's config says of who it is, now or when something was recorded.
+/// The identifiers in a guest's config, now or at the time of a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GuestIdentity {
     /// `uid` of `meta`. It outlives restores and migrations, and is never given out twice. Proxmox
@@ -14,7 +14,7 @@ pub struct GuestIdentity {
 }
 
 impl GuestIdentity {
-    /// Whether two guests of one number are the same guest.
+    /// Whether two guests with the same VMID are the same guest.
     pub fn same(&self, other: &Self) -> Same {
         let compare =
             |one: &Option<String>, two: &Option<String>| Some(one.as_ref()? == two.as_ref()?);

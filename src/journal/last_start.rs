@@ -1,6 +1,6 @@
-//! The watches that a VM's images had when its last start was let through:
-//! `/run/rbd-preflight/last-start,VMID`. The note is removed once the VM runs. No hook is called
-//! after a start that fails, so a note that is still there is all that the next start has.
+//! The watchers of a VM's images when its last start was allowed, stored in
+//! `/run/rbd-preflight/last-start,VMID`. The file is removed once the VM runs. No hook is called
+//! after a failed start, so a leftover file is the next start's only evidence of it.
 
 use super::deferred_starts::{read_json, write_json};
 use crate::rbd::lock::Watcher;
@@ -28,7 +28,7 @@ pub struct StartNote {
 pub struct EarlierWatch {
     /// Its client and cookie.
     pub watcher: Watcher,
-    /// If the start before that one had left it behind: when that start failed, since the boot.
+    /// If the previous start left this watcher behind, the time since boot at which it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_at: Option<Duration>,
 }

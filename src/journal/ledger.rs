@@ -1,4 +1,5 @@
-//! What the hook and the service write down. All times are since the boot.
+//! The state of deferred starts: the hook's notes and the service's ledger. All times are since
+//! boot.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -18,10 +19,11 @@ pub struct HookNote {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     pub entries: BTreeMap<u32, LedgerEntry>,
-    /// Whether a service has begun, and has not ended by itself. If none runs then, it is
-    /// restarting, or a person has stopped it.
+    /// Whether the service has started and not finished normally. If it is not running then, it is
+    /// restarting or an administrator has stopped it.
     pub is_open: bool,
-    /// Whether a service has seen the boot through. From then on, only HA and people add guests.
+    /// Whether the service has finished handling the boot. After that, only HA and users add
+    /// guests.
     pub is_past_boot: bool,
     /// Whether systemd has been seen to be done with the boot's "Start all".
     pub is_start_all_over: bool,
@@ -47,11 +49,11 @@ impl Ledger {
     }
 }
 
-/// A guest's way through one episode: first it waits, then it is closed for good.
+/// A guest's state in one episode (one request to start it): first waiting, then closed for good.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerEntry {
-    /// When the episode began: with the boot, with `start --all --onboot`, or with a start by HA
-    /// that found no disks. What people did before that is no objection.
+    /// When the episode began: at boot, with `start --all --onboot`, or with an HA start whose
+    /// disks were unavailable. Earlier user actions do not count as objections.
     pub episode: Duration,
     /// Whether a person opened the episode, so that the guest does not wait for its turn.
     pub by_person: bool,
@@ -90,7 +92,7 @@ pub enum DiskState {
     /// There is nothing to wait for. That includes disks that could not be checked, and faults that
     /// do not pass by themselves: the start reports those.
     Ready,
-    /// Ceph does not serve them.
+    /// Ceph is not serving the disks.
     Away(String),
     /// Another client has one of them open. It may have died in the power cut.
     InUse(String),
@@ -102,7 +104,7 @@ impl DiskState {
     }
 }
 
-/// Why the service does not start a guest, or not any more.
+/// The reason why the service does not start a guest, or has stopped trying.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Closure {
     HasRun,
@@ -126,7 +128,7 @@ pub enum Closure {
 }
 
 impl Closure {
-    /// Whether the guest is down although nobody has said that they want just this guest down.
+    /// Whether the guest is down without a user having asked for that for this particular guest.
     pub fn needs_attention(&self) -> bool {
         use Closure::{Gone, GuestStopped, HasRun, StartStopped, Unwanted};
         !matches!(self, HasRun | Gone | Unwanted | GuestStopped | StartStopped)
@@ -142,7 +144,7 @@ pub enum Starter {
     Boot,
     /// Proxmox VE, asked by our service for a start that was deferred at boot.
     Deferred,
-    /// The HA manager, a backup, or a guest's own reboot. Nobody is there to try again.
+    /// The HA manager, a backup, or a guest's own reboot. No user is present to retry.
     Program,
 }
 

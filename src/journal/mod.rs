@@ -1,8 +1,8 @@
 //! What was changed, when and why: `/var/lib/rbd-preflight/journal.jsonl`, one JSON record a line.
 //!
-//! Every change is recorded durably before it is made (an intent, with what stood before) and again
-//! after (an outcome). So whatever interrupts us, the journal says where it stopped. If an intent
-//! cannot be recorded, the change must not be made.
+//! Every change is recorded durably before it is made (an intent, with the previous state) and
+//! again afterwards (an outcome), so the journal shows where an interrupted run stopped. If an
+//! intent cannot be recorded, the change must not be made.
 
 pub mod boots;
 pub mod deferred_starts;
@@ -41,9 +41,9 @@ pub const FILE: &str = "journal.jsonl";
 /// The version of the records.
 pub const SCHEMA: u32 = 1;
 
-/// A file that would grow beyond this is moved aside first.
+/// The size in bytes beyond which the file is rotated.
 const LARGEST_FILE: u64 = 4 << 20;
-/// As many files are kept besides the one that is written to.
+/// The number of rotated files that are kept.
 const KEPT: u32 = 4;
 /// How long another process may hold the journal: it writes one line.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,9 +70,8 @@ pub struct Intent {
     pub action: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest: Option<u32>,
-    /// What tells the guest from another one of its number
-    /// ([`crate::observe::pve::guest::Guest::uuid`]); not there for a container, and in journals of
-    /// versions before it was kept.
+    /// Distinguishes the guest from others with the same VMID
+    /// ([`crate::observe::pve::guest::Guest::uuid`]). Absent for containers and in older journals.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest_uuid: Option<String>,
     /// The guest's `uid` ([`crate::observe::pve::guest::Guest::uid`]), if it has one.
@@ -81,7 +80,7 @@ pub struct Intent {
     /// The image, `pool/image` or `pool/namespace/image`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// What stood before, enough to put it back: features, flags and lock of an image.
+    /// The previous state, enough to restore it: the features, flags and lock of an image.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub before: Value,
     /// The command, as an administrator can paste it.
@@ -90,9 +89,9 @@ pub struct Intent {
     /// The run that this change undoes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undoes: Option<RunId>,
-    /// The features that the same run puts back after it has taken them off here. This record holds
-    /// for both changes, so that the second one needs no room on the disk. The image has a mark of
-    /// it too ([`crate::observe::ceph::marks`]).
+    /// The features that the same run re-enables after disabling them here. This record covers both
+    /// changes, so the second one works on a full disk. They are also recorded in the image
+    /// metadata ([`crate::observe::ceph::marks`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub puts_back: Option<Features>,
 }
@@ -102,29 +101,29 @@ pub struct JournalRecord {
     /// The version of the records' form, [`SCHEMA`].
     pub schema: u32,
     pub run: RunId,
-    /// Which of the run's changes: intent and outcome of one change have the same.
+    /// The number of the change, shared by its intent and its outcome.
     pub step: u32,
     /// When, in seconds since 1970.
     pub at: u64,
     pub phase: RecordPhase,
     #[serde(flatten)]
     pub change: Intent,
-    /// What came of it; only in outcomes.
+    /// The result of the change. Only outcomes have one.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub result: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub duration_ms: Option<u64>,
 }
 
-/// What came of a change.
+/// The result of a change.
 pub trait ChangeResult: Sized {
-    /// As the journal has it.
+    /// Returns the result as the journal stores it.
     fn record(&self) -> Value;
 
     /// The change was not made, for this reason.
     fn refused(why: anyhow::Error) -> Self;
 
-    /// The same with how long it took, where it has a place for that.
+    /// Adds the duration, if the type has a field for it.
     #[must_use]
     fn after(self, _duration: Duration) -> Self {
         self
@@ -228,15 +227,15 @@ impl Journal {
         self.append(&record).context("the journal cannot be written")
     }
 
-    /// Makes a change whose intent is recorded, and records what came of it.
+    /// Makes a change whose intent is recorded, and records its outcome.
     fn between<T: ChangeResult>(&self, intent: JournalRecord, make: impl FnOnce() -> T) -> T {
         let began = Instant::now();
-        let made = make().after(began.elapsed());
+        let result = make().after(began.elapsed());
         // The change is made, even if the journal cannot be written now.
-        if let Err(error) = self.outcome(intent, now().as_secs(), made.record(), began.elapsed()) {
+        if let Err(error) = self.outcome(intent, now().as_secs(), result.record(), began.elapsed()) {
             log::error!("a change was made, but {}", error_text(&error));
         }
-        made
+        result
     }
 
     /// Every record, oldest first, and a note for each invalid line: torn, or a newer version's.
@@ -245,7 +244,7 @@ impl Journal {
         let Some(directory) = PrivateDir::open(&self.directory)? else {
             return Ok((records, notes));
         };
-        // Held so that no file is moved aside between two readings.
+        // Prevents a rotation while the files are being read.
         let _lock = directory.lock(FlockArg::LockSharedNonblock, LOCK_TIMEOUT)?;
         for name in (1..=KEPT).rev().map(rotated).chain([FILE.to_owned()]) {
             let Some(mut file) = directory.try_file(&name, OFlag::O_RDONLY)? else { continue };
@@ -262,9 +261,9 @@ impl Journal {
             directory.try_file(FILE, OFlag::O_RDWR | OFlag::O_APPEND)?;
         }
         let mut ancestors = self.directory.ancestors();
-        let there = ancestors.find(|path| path.exists()).unwrap_or(&self.directory);
-        nix::unistd::access(there, AccessFlags::W_OK | AccessFlags::X_OK)
-            .with_context(|| format!("{} cannot be written to", there.display()))
+        let existing = ancestors.find(|path| path.exists()).unwrap_or(&self.directory);
+        nix::unistd::access(existing, AccessFlags::W_OK | AccessFlags::X_OK)
+            .with_context(|| format!("{} cannot be written to", existing.display()))
     }
 
     fn append(&self, record: &JournalRecord) -> Result<()> {
@@ -295,12 +294,12 @@ fn open(directory: &PrivateDir) -> Result<File> {
     directory.file(FILE, OFlag::O_CREAT | OFlag::O_RDWR | OFlag::O_APPEND)
 }
 
-/// The name of the file that was moved aside `n` times.
+/// Returns the name of the `n`th rotated file.
 fn rotated(n: u32) -> String {
     format!("{FILE}.{n}")
 }
 
-/// Moves every file one place on; the last one goes.
+/// Rotates the files, dropping the oldest.
 fn rotate(directory: &PrivateDir) -> Result<()> {
     for n in (1..KEPT).rev() {
         directory.rename(&rotated(n), &rotated(n + 1))?;
@@ -308,7 +307,7 @@ fn rotate(directory: &PrivateDir) -> Result<()> {
     directory.rename(FILE, &rotated(1))
 }
 
-/// The file does not end with a line end: a crash cut its last record off.
+/// Whether the file lacks a final newline, which means that a crash truncated its last record.
 fn torn(file: &File, size: u64) -> Result<bool> {
     let mut last = *b"\n";
     if size > 0 {
@@ -317,7 +316,7 @@ fn torn(file: &File, size: u64) -> Result<bool> {
     Ok(last != *b"\n")
 }
 
-/// One write for one record: with a second one a crash between them could mix two processes' lines.
+/// Uses a single write per record. With two, a crash in between could mix two processes' lines.
 fn write_once(file: &mut File, line: &[u8]) -> Result<()> {
     match file.write(line)? {
         n if n == line.len() => Ok(()),

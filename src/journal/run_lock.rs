@@ -48,13 +48,13 @@ pub struct LockHolder {
 struct LockFileText {
     #[serde(flatten)]
     holder: LockHolder,
-    /// The run has not begun its change, so no client at the image is its own. Earlier releases do
-    /// not say that.
+    /// Whether the run has not begun its change yet, so that none of the image's clients is its
+    /// own. Earlier releases do not write this field.
     #[serde(default)]
     only_looks: bool,
 }
 
-/// The lock was held by another for as long as we would wait; found by `downcast_ref`.
+/// The error for a lock that another run held until the timeout. Detected with `downcast_ref`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Busy {
     pub name: Name,
@@ -80,14 +80,14 @@ impl Name {
         Self { parts: parts.map(String::from).into() }
     }
 
-    /// An image: by its name, which PVE and `rbd` find it by, and by its id where it is known
-    /// (format 1 has none), so that a rename between two runs does not part them.
+    /// Returns the lock names of an image: its name, which Proxmox VE and `rbd` use, and its ID if
+    /// known (format 1 has none), so that two runs still exclude each other across a rename.
     pub fn image(image: ImageIdentity<'_>) -> Vec<Self> {
         let by_id = image.id.filter(|id| !id.is_empty()).map(|id| Self::new("image-id", image, id));
         [Self::new("image", image, image.name)].into_iter().chain(by_id).collect()
     }
 
-    /// A rebuild of an image's object map, besides the image itself: a map need not wait for it.
+    /// An additional lock held during an object map rebuild. It tells a map not to wait.
     pub fn rebuild(image: ImageIdentity<'_>) -> Self {
         Self::new("rebuild", image, image.name)
     }
@@ -148,7 +148,7 @@ impl RunLock {
         Ok(lock)
     }
 
-    /// The holder only helps other runs: without it the lock holds as well.
+    /// Writes the holder into the lock files. This is only informational, so errors are logged.
     fn write_holder(&self, only_looks: bool) {
         for file in &self.files {
             if let Err(e) = write(file, &LockFileText { holder: self.holder, only_looks }) {
@@ -199,13 +199,13 @@ pub fn begin_change(locks: &[RunLock], image: ImageIdentity<'_>) {
     locks.iter().filter(|lock| names.contains(&lock.name)).for_each(|it| it.write_holder(false));
 }
 
-/// An error of a command that could not take a lock: it ends with [`Exit::Busy`] if that is why.
+/// Gives the error the exit code [`Exit::Busy`] if another run holds the lock.
 pub fn or_busy(error: anyhow::Error) -> anyhow::Error {
     if error.is::<Busy>() { Coded::error(Exit::Busy, error_text(&error)) } else { error }
 }
 
-/// The other run of this tool that is changing an image now, and so may have a client there.
-/// Nothing is locked or made for that; `None` too where it cannot be found out.
+/// Returns the other run that is changing an image, and so may be one of its clients. Creates no
+/// files and keeps no lock. Also returns `None` if that cannot be determined.
 pub fn at(root: &Root, image: ImageIdentity<'_>) -> Option<LockHolder> {
     let text = Name::image(image).iter().find_map(|name| holder(root, name))?;
     (!text.only_looks).then_some(text.holder)
@@ -226,7 +226,7 @@ fn holder_in(root: &Root, directory: &str, name: &Name) -> Option<LockFileText> 
         .ok()??
         .try_file(&name.file(), OFlag::O_RDONLY)
         .ok()??;
-    // A shared one disturbs nobody who asks, and a run that takes the lock tries again.
+    // A shared lock does not disturb other probes, and a run that wants the lock retries.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Err((file, Errno::EWOULDBLOCK)) => {
             read_text(&file).filter(|text| text.holder.pid != std::process::id())

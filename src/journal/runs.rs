@@ -1,4 +1,4 @@
-//! What the journal has, by run. Pure.
+//! Groups the journal's records by run. No I/O.
 
 use crate::journal::identity::GuestIdentity;
 use crate::journal::{Intent, JournalRecord, RecordPhase, RunId};
@@ -16,7 +16,7 @@ pub struct JournaledRun {
     /// When it made its first change, in seconds since 1970.
     pub at: u64,
     pub guest: Option<u32>,
-    /// What tells that guest from another one of its number, as far as the journal has it.
+    /// Distinguishes the guest from others with the same VMID, as far as the journal recorded it.
     pub identity: GuestIdentity,
     /// The run that it undid.
     pub undoes: Option<RunId>,
@@ -31,9 +31,9 @@ pub struct JournaledChange {
     pub recorded: Value,
     /// The command, as it could be pasted.
     pub command: Option<String>,
-    /// What stood before: features, flags and lock of an image.
+    /// The previous features, flags and lock of the image.
     pub before: Value,
-    /// What came of it; null where no outcome was recorded.
+    /// The result, or null if no outcome was recorded.
     pub result: Value,
     pub duration_ms: Option<u64>,
     /// When it was begun, in seconds since 1970.
@@ -46,7 +46,7 @@ pub struct JournaledChange {
 pub enum ChangeState {
     /// Its outcome was recorded.
     Ended,
-    /// Its process still is at it.
+    /// Its process is still running.
     UnderWay,
     /// Its process is gone and has recorded no outcome: it may have been made or not.
     Interrupted,
@@ -68,7 +68,7 @@ impl JournaledChange {
         serde_json::from_value(self.recorded.clone()).ok()
     }
 
-    /// What came of it, if that was recorded and is understood.
+    /// Returns the result, if it was recorded and this version can parse it.
     pub fn outcome(&self) -> Option<ActionResult> {
         serde_json::from_value(self.result.clone()).ok()
     }
@@ -125,10 +125,10 @@ fn journaled(
     }
 }
 
-/// The features that the last run which changed an image's exclusive lock has taken off and was to
-/// put back, if the image still is as that run left it. `now` are its features. If somebody has
-/// changed them since, they stay so. Only for runs of release 0.1.0: a later one notes it on the
-/// image ([`crate::observe::ceph::marks`]).
+/// Returns the features that the last run to change an image's exclusive-lock disabled and did not
+/// re-enable, provided that the image's features (`now`) are still as that run left them. This only
+/// applies to runs of release 0.1.0. Later ones record this in the image metadata
+/// ([`crate::observe::ceph::marks`]).
 pub fn taken_off(
     records: &[JournalRecord],
     image: ImageIdentity<'_>,
@@ -141,7 +141,7 @@ pub fn taken_off(
         let Some(Action { change, .. }) = own else { continue };
         match change {
             Change::DisableFeatures { features } if features.contains(Features::EXCLUSIVE_LOCK) => {
-                // An undo takes off what was not there before, for good.
+                // `undo` disables features permanently, so nothing is to be restored.
                 let is_unmarked =
                     record.change.undoes.is_none() && record.change.puts_back.is_none();
                 last = is_unmarked.then_some((record, features));
@@ -163,7 +163,7 @@ pub fn taken_off(
 }
 
 impl RunFilter {
-    /// Of the runs, those that are asked for, with those of their changes that are.
+    /// Returns the matching runs, each with only its matching changes.
     pub fn apply(&self, mut runs: Vec<JournaledRun>) -> Vec<JournaledRun> {
         let is_of =
             |image: &String, spec: &str| image == spec || image.rsplit('/').next() == Some(spec);

@@ -39,7 +39,7 @@ pub enum DelegatedTask {
 /// A file that this tool keeps for itself outside its own directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnFile {
-    /// The promise that a node may go down.
+    /// A node's reboot reservation.
     Promise { node: String },
     /// The hookscript that a guest had before release 0.1.0 attached it.
     NotedHookscript { vmid: u32 },

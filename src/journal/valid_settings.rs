@@ -1,5 +1,5 @@
-//! The last valid version of each settings file. It holds while an editing mistake keeps the file
-//! itself from being read, so that `ignore` and `map: false` are not lost.
+//! The last valid version of each settings file. It applies while an editing mistake makes the file
+//! unreadable, so that `ignore` and `map: false` are not lost.
 
 use super::DIRECTORY;
 use crate::sys::private_dir::PrivateDir;

@@ -1,4 +1,4 @@
-//! What is found and what is planned for a guest, as one value. Pure.
+//! A guest's report: its survey, findings, and planned or completed changes. No I/O.
 
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
@@ -23,7 +23,7 @@ impl GuestReport {
         Outlook::of(&self.findings)
     }
 
-    /// The same report with the reasons against the start that stand by now.
+    /// Returns the report with its reasons to refuse the start replaced by `reasons`.
     #[must_use]
     pub fn with_reasons(self, mut reasons: Vec<Finding>) -> Self {
         reasons.extend(self.findings.into_iter().filter(|finding| !finding.stops()));
@@ -39,8 +39,8 @@ impl GuestReport {
         self.verdict() == Verdict::Ready && self.finding(Code::NotChecked).is_some()
     }
 
-    /// The verdict for programs, in which "ready" never stands for "not checked". No exit code goes
-    /// by this.
+    /// Returns the verdict for machine-readable output, where an unchecked guest is never "ready".
+    /// Exit codes do not depend on it.
     pub fn reported_verdict(&self) -> Verdict {
         if self.is_unchecked() { Verdict::Unknown } else { self.verdict() }
     }

@@ -22,8 +22,8 @@ pub trait ChangeSource: Sync {
     }
 }
 
-/// Whether a change may be made, by the survey that was taken under its image's lock. `wanted` is
-/// what the source asks for by that survey.
+/// Checks that a change is still allowed, given the survey taken under its image's lock. `wanted`
+/// is what the source asks for based on that survey.
 ///
 /// # Errors
 /// Why it may not.

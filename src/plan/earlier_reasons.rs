@@ -1,8 +1,8 @@
-//! Reasons against a start that this run has seen. Pure.
+//! Remembers the reasons to refuse a start across the checks of one run. No I/O.
 //!
-//! To decide whether an earlier reason stands, what cannot be read now counts as it was last read
-//! ([`as_last_read`]), and [`diagnose`] judges that. An earlier reading can only keep a refusal
-//! alive: it adds no new reason, and justifies no change.
+//! To decide whether an earlier reason still applies, facts that cannot be read now are replaced by
+//! their last known values ([`as_last_read`]) and passed to [`diagnose`]. Old values can only
+//! sustain a refusal. They never add a reason or justify a change.
 
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::{Finding, RemedyKind};
@@ -14,8 +14,8 @@ use crate::rbd::findings::{Code, Trait};
 use crate::settings::policy::Policy;
 use std::cmp::Reverse;
 
-/// The states of one device, and of an image's clients. Only the gravest of each is reported, so
-/// another one may appear once it is gone.
+/// Groups of alternative states: of one device, and of an image's clients. Only the most severe of
+/// each group is reported, so another may appear once it clears.
 const STATES: [&[Code]; 2] = [
     &[Code::MappingDead, Code::MappingBusy, Code::MappingUnwatched, Code::MappingReadOnly],
     &[Code::InUseElsewhere, Code::LockDying],
@@ -102,8 +102,9 @@ impl EarlierReason {
         !actions.is_empty() && actions.iter().all(is_done)
     }
 
-    /// Whether a new finding adds nothing: it is this reason, less grave since less could be read,
-    /// or it only says that there was no time left to see why the cluster does not answer.
+    /// Whether a new finding is redundant: it is this reason with a lower severity because less
+    /// could be read, or it only says that there was no time to find out why the cluster does not
+    /// answer.
     fn covers(&self, survey: &Survey, new: &Finding) -> bool {
         let is_cut_off = [Code::ClusterNotAsked, Code::ImageUnreadable].contains(&new.code)
             && survey.is_unanswered()

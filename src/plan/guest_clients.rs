@@ -1,9 +1,9 @@
 //! Finds the Ceph client behind each image of a running guest, to be recorded in the image
 //! metadata. No I/O.
 //!
-//! The next start needs two things that nothing shows any more by then: whether krbd has added to
-//! the object map what the guest wrote ([`crate::diagnose::object_map`]), and which client has died
-//! if QEMU was killed or the node lost power.
+//! The next start needs two facts that can no longer be observed by then: whether krbd kept the
+//! object map up to date ([`crate::diagnose::object_map`]), and which client died if QEMU was
+//! killed or the node lost power.
 
 use crate::diagnose::object_map::writes_past_map;
 use crate::observe::ceph::image::ImageFacts;
@@ -57,8 +57,8 @@ fn kernel_client(
     })
 }
 
-/// QEMU's client is only known for certain while the guest runs: it is the one in QEMU's memory, or
-/// else the only one that has the image open. Only the former ends with QEMU for certain.
+/// Identifies QEMU's client while the guest runs: the watcher whose cookie is in QEMU's memory, or
+/// else the image's only watcher. Only the former is certain to die with QEMU.
 fn qemu_client(
     survey: &Survey,
     disk: &DiskFacts,

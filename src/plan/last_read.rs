@@ -43,14 +43,14 @@ pub(super) fn as_last_read(new: &Survey, last: &Survey) -> Survey {
     survey
 }
 
-/// Whether a failure says more than an earlier one. Some reasons rest on a failure, such as a
-/// refused key. A failure on our own side says nothing, and silence does not take back an answer.
+/// Whether a failure replaces an earlier one. Some reasons are based on a failure, such as a
+/// rejected key. An internal failure proves nothing, and a timeout does not override an answer.
 fn supersedes(failure: &Failure, earlier: &Failure) -> bool {
     let is_silence = failure.is_no_answer() && earlier.origin == Origin::Outside;
     !is_silence && !matches!(failure.origin, Origin::Own | Origin::Late)
 }
 
-/// Whether a reading failed, and the last one counts in its place.
+/// Whether a read failed, so that the last known value is used instead.
 fn is_unread(failure: Option<&Failure>, earlier: Option<&Failure>) -> bool {
     failure.is_some_and(|failure| !earlier.is_some_and(|earlier| supersedes(failure, earlier)))
 }

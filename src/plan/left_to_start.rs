@@ -11,9 +11,9 @@ use crate::observe::survey::{DiskFacts, Survey};
 use crate::rbd::action::Change;
 use crate::rbd::findings::{Advice, Code};
 
-/// Leaves a lock to the start if a client of this very node left it on a disk that QEMU opens, and
-/// no other change of the image needs it. The client of another node may be alive, so there the
-/// second look is worth its time.
+/// Leaves a stale lock for QEMU to break if its owner was on this node, the disk uses librbd, and
+/// no other change to the image needs it. A client on another node may be alive, so it is worth
+/// rechecking.
 pub fn leave_locks(survey: &Survey, findings: &mut [Finding]) {
     let changed: Vec<Option<String>> =
         findings.iter().filter(|f| !f.remedy.actions.is_empty()).map(|f| f.disk.clone()).collect();

@@ -1,5 +1,5 @@
-//! Which marks ([`crate::observe::ceph::marks`]) a run writes on an image before a change, and
-//! which it removes. Pure.
+//! Decides which image metadata ("marks", [`crate::observe::ceph::marks`]) a run writes before a
+//! change, and which it removes. No I/O.
 
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::object_map::is_last_repair;
@@ -11,8 +11,8 @@ use crate::rbd::features::Features;
 use crate::rbd::identity::Same;
 use crate::settings::policy::Policy;
 
-/// The mark of the features that a change takes off and that are to come `back`. `None` if the
-/// image was not read, and for any other change.
+/// Returns the mark for a change that disables features, where `back` are those to re-enable.
+/// Returns `None` for other changes, or if the image was not read.
 pub fn features_off(
     survey: &Survey,
     run: &RunId,
@@ -30,8 +30,9 @@ pub fn features_off(
     })
 }
 
-/// The mark to remove after a change: that of features which are back, or the note of an earlier
-/// client once no object map in use lacks what it wrote. `survey` is from before the change.
+/// Returns the mark that a change makes obsolete: the list of disabled features once they are
+/// re-enabled, or the record of an earlier client once no active object map misses its writes.
+/// `survey` is from before the change.
 pub fn settled_by(survey: &Survey, policy: &Policy, action: &Action) -> Option<MarkKey> {
     let disk = disk_of(survey, action)?;
     let marks = disk.facts()?.marks()?;

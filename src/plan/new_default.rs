@@ -1,4 +1,4 @@
-//! A change of the features that new images get. Pure.
+//! A change of the features that new images get. No I/O.
 
 use crate::observe::ceph::defaults::OPTION;
 use crate::sys::command::Command;

@@ -1,4 +1,4 @@
-//! Which changes to make, and in which order. Pure.
+//! Which changes to make, and in which order. No I/O.
 
 use crate::diagnose::finding::{Finding, RemedyKind};
 use crate::diagnose::outlook::Outlook;
@@ -7,9 +7,10 @@ use crate::rbd::features::Features;
 use crate::rbd::findings::Code;
 use crate::settings::policy::Policy;
 
-/// The changes of all automatic remedies, image by image and each once. Features go off, or come
-/// back, in one command; locks come before features, and features before object maps. If the start
-/// that follows will be refused, only features are put back that this run has taken off.
+/// Returns the changes of all automatic remedies, grouped by image and deduplicated. Features are
+/// disabled, or enabled, in one command. Locks come before features, and features before object
+/// maps. If the start will be refused anyway, features that this run disabled are still re-enabled,
+/// but no other image change is made.
 pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     if policy.occasion.forbids().is_some() {
         return Vec::new();
@@ -17,13 +18,13 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     let reasons = Outlook::of(findings).refusal(&policy.occasion);
     let refused = !reasons.is_empty();
     let may_pass = reasons.iter().all(|reason| reason.remedy.kind == RemedyKind::Wait);
-    // Leftovers are unmapped all the same if the reasons may pass with time: the start may be
-    // waiting for just that, and it changes no image.
-    let lets_go = |action: &Action| may_pass && matches!(action.change, Change::Unmap { .. });
+    // Leftover devices are still unmapped if all reasons are transient, since the start may be
+    // waiting for exactly that, and it changes no image.
+    let is_allowed_unmap = |action: &Action| may_pass && matches!(action.change, Change::Unmap { .. });
     let mut images: Vec<Vec<Action>> = Vec::new();
     let wanted = findings.iter().flat_map(|finding| {
         let all = !refused || puts_back(finding);
-        finding.remedy.actions.iter().filter(move |action| all || lets_go(action))
+        finding.remedy.actions.iter().filter(move |action| all || is_allowed_unmap(action))
     });
     for action in wanted {
         let same = |of: &&mut Vec<Action>| is_same_image(&of[0], action);
@@ -40,21 +41,21 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     images.into_iter().flatten().collect()
 }
 
-/// Whether a finding only puts back the features that this run has taken off.
+/// Whether a finding only re-enables the features that this run disabled.
 fn puts_back(finding: &Finding) -> bool {
     let takes_off = |action: &Action| matches!(action.change, Change::DisableFeatures { .. });
     finding.code == Code::FeatureReset && !finding.remedy.actions.iter().any(takes_off)
 }
 
-/// Leaves out rebuilds of an object map that the same plan takes off for good: `rbd` would fail
+/// Drops rebuilds of an object map that the same plan disables permanently, since `rbd` would fail
 /// with 22 (EINVAL).
 fn drop_needless_rebuilds(image: &mut Vec<Action>) {
     let has_map = |features: &Features| features.contains(Features::OBJECT_MAP);
-    let goes =
+    let disables_map =
         |a: &Action| matches!(&a.change, Change::DisableFeatures { features } if has_map(features));
-    let comes =
+    let enables_map =
         |a: &Action| matches!(&a.change, Change::EnableFeatures { features } if has_map(features));
-    if image.iter().any(goes) && !image.iter().any(comes) {
+    if image.iter().any(disables_map) && !image.iter().any(enables_map) {
         image.retain(|action| !matches!(action.change, Change::RebuildObjectMap { .. }));
     }
 }

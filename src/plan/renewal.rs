@@ -31,7 +31,7 @@ pub enum KeyStep {
         /// The keyring; those of other storages with the same user after it, separated by commas.
         keyring: String,
     },
-    /// Moves a keyring that nobody reads any more to where this node's root alone finds it.
+    /// Moves an unused keyring to a place that only root on this node can read.
     MoveCopy { storage: String, user: String, file: String, to: String },
     /// Makes the storage connect as the user; without one as client.admin.
     UseUser { storage: String, user: Option<String> },
@@ -96,13 +96,13 @@ impl KeyStep {
         }
     }
 
-    /// What moves a copy, and overwrites nothing.
+    /// Returns the `mv` command for a keyring copy. It never overwrites a file.
     pub fn mv(&self) -> Option<Command> {
         let Self::MoveCopy { file, to, .. } = self else { return None };
         Some(Command::new("mv").args(["--backup=numbered", file, to]))
     }
 
-    /// How Proxmox VE itself is told, which locks storage.cfg for it.
+    /// Returns the `pvesm` command that sets the user. It locks storage.cfg itself.
     pub fn pvesm(&self) -> Option<Command> {
         let Self::UseUser { storage, user } = self else { return None };
         let set = Command::new("pvesm").args(["set", storage]);

@@ -5,9 +5,9 @@
 //! error that names a disk is not enough, because QEMU quotes the whole option that it rejects,
 //! whatever the reason. Unrecognized messages never justify it.
 //!
-//! A task's two streams are one (`PVE::RESTEnvironment::fork_worker`), so `qm`'s stdout has what
-//! the hookscript and QEMU print. Its stderr has only the error that the task ended with. The exit
-//! code says no more: 255 for most refusals, 2 for some.
+//! A task's stdout and stderr are merged (`PVE::RESTEnvironment::fork_worker`), so `qm`'s stdout
+//! has the output of the hookscript and QEMU. Its stderr has only the task's final error. The exit
+//! code adds nothing: 255 for most refusals, 2 for some.
 
 use crate::observe::kernel::messages::{About, parse};
 use crate::observe::survey::{DiskFacts, Survey};
@@ -58,7 +58,7 @@ static OPENER: FailurePattern = FailurePattern::new(|| {
     Regex::new(line).ok()
 });
 
-/// Causes that may be gone at the next try.
+/// Matches transient causes, which may be gone by the next attempt.
 static PASSING: FailurePattern = FailurePattern::new(|| {
     Regex::new(r"(?i)time(?:d )?out|quorum|\block|busy|again|temporar").ok()
 });
@@ -92,12 +92,12 @@ impl StartFailure {
     /// Whether another try is useless: both starts failed for the same reason, and it is not one
     /// that may pass. The caller has to rule out [`Self::by_a_disk`].
     pub fn is_final(&self, before: &Self) -> bool {
-        let (errors, said) = (self.errors(), self.said_by_programs());
-        let has_reason = !said.is_empty()
+        let (errors, program_errors) = (self.errors(), self.said_by_programs());
+        let has_reason = !program_errors.is_empty()
             || !errors.is_empty() && !errors.iter().any(|line| matches(&LAUNCHED, line));
         let may_pass = errors.iter().any(|line| matches(&PASSING, line))
-            || said.iter().any(|line| matches(&PASSING, without_option(line)));
-        has_reason && !may_pass && self.error == before.error && said == before.said_by_programs()
+            || program_errors.iter().any(|line| matches(&PASSING, without_option(line)));
+        has_reason && !may_pass && self.error == before.error && program_errors == before.said_by_programs()
     }
 
     /// The line which says that an image of the guest could not be opened or mapped. `survey` is

@@ -17,7 +17,7 @@ pub enum Rung {
     Repair,
     /// The same after a pause.
     RepairAgain,
-    /// Take the changeable features off every disk and put them back, then start.
+    /// Disable and re-enable the changeable features of every disk, then start.
     FeatureReset,
 }
 
@@ -53,8 +53,8 @@ pub fn begin(survey: &Survey) -> Begin {
     let Guest { vmid, node, template, .. } = &survey.guest;
     let tool = survey.guest.tool();
     if *node != survey.node.name {
-        let there = Advice::StartThere { node: node.clone(), vmid: vmid.to_string() }.text();
-        return Begin::No(format!("guest {vmid} belongs to node {node}; {there}"));
+        let advice = Advice::StartThere { node: node.clone(), vmid: vmid.to_string() }.text();
+        return Begin::No(format!("guest {vmid} belongs to node {node}; {advice}"));
     }
     match &survey.node.running {
         Reading::Known(true) => return Begin::Runs,

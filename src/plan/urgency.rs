@@ -1,4 +1,4 @@
-//! How much of the time before a start a change may take. Pure.
+//! Classifies how urgent a change is, which limits how long it may take before a start. No I/O.
 
 use crate::diagnose::budget;
 use crate::diagnose::finding::Finding;
@@ -9,17 +9,17 @@ use crate::rbd::features::Features;
 use crate::rbd::identity::Same;
 use std::time::Duration;
 
-/// The least time to take features off and put them back: two commands, and a reading in between.
+/// The minimum time to disable and re-enable features: two commands with a survey in between.
 const OFF_AND_ON: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
     /// The start does not need it. It is made only if there is this much time to spare.
     Optional(Duration),
-    /// The start would be refused without it, or the image would lack what an earlier run has taken
-    /// off. It may take all that is left, if that is at least this much.
+    /// Without it the start would be refused, or features that an earlier run disabled would stay
+    /// off. It may use all remaining time, provided that at least this much is left.
     Required(Duration),
-    /// It puts back what this run has taken off, however late it is.
+    /// It re-enables features that this run disabled, so it is made regardless of the deadline.
     Owed,
 }
 
@@ -49,7 +49,7 @@ pub fn urgency(
     }
 }
 
-/// Whether a change gives an image its exclusive lock back that an earlier change has taken off.
+/// Whether a change re-enables exclusive-lock after an earlier change disabled it.
 pub fn is_owed(survey: &Survey, action: &Action) -> bool {
     let Change::EnableFeatures { features } = action.change else { return false };
     let image = action.target.identity();
@@ -57,18 +57,18 @@ pub fn is_owed(survey: &Survey, action: &Action) -> bool {
     features.contains(Features::EXCLUSIVE_LOCK) && disk.is_some_and(|disk| disk.taken_off.is_some())
 }
 
-/// The features that the same plan puts back after a change has taken them off with the exclusive
-/// lock; `None` for any other change.
+/// For a change that disables exclusive-lock, returns the features that the same plan re-enables.
+/// Returns `None` for any other change.
 pub fn put_back(planned: &[Action], action: &Action) -> Option<Features> {
-    let goes = matches!(action.change, Change::DisableFeatures { .. }) && is_of_the_lock(action);
-    let same = |other: &&Action| goes && is_of_the_lock(other) && is_same_image(other, action);
+    let disables_lock = matches!(action.change, Change::DisableFeatures { .. }) && is_of_the_lock(action);
+    let same = |other: &&Action| disables_lock && is_of_the_lock(other) && is_same_image(other, action);
     planned.iter().filter(same).find_map(|other| match other.change {
         Change::EnableFeatures { features } => Some(features),
         _ => None,
     })
 }
 
-/// Whether a change puts features back that this run has taken off.
+/// Whether a change re-enables features that this run disabled.
 fn puts_back(history: &[ActionReport], action: &Action) -> bool {
     let of_image = |report: &&ActionReport| {
         report.done() && is_of_the_lock(&report.action) && is_same_image(&report.action, action)
@@ -78,7 +78,7 @@ fn puts_back(history: &[ActionReport], action: &Action) -> bool {
     off && is_of_the_lock(action) && matches!(action.change, Change::EnableFeatures { .. })
 }
 
-/// Whether a change takes the exclusive lock off an image, or gives it one.
+/// Whether a change enables or disables exclusive-lock.
 fn is_of_the_lock(action: &Action) -> bool {
     match action.change {
         Change::DisableFeatures { features } | Change::EnableFeatures { features } => {

@@ -1,9 +1,9 @@
-//! The hookscript that a guest had before ours. Proxmox VE calls one script per guest, so ours
-//! calls the other: with the same arguments, after us in pre-start and post-start, before us in the
-//! stop phases.
+//! Runs the chained hookscript: the one that a guest had before ours. Proxmox VE allows one script
+//! per guest, so ours calls the other with the same arguments, after our own work in pre-start and
+//! post-start, and before it in the stop phases.
 //!
-//! Which script that is says the snippet's own name ([`crate::observe::pve::own_snippet`]), and so
-//! the guest's `hookscript:`, which only root may set (`PVE::API2::Qemu`, `PVE::LXC`):
+//! The chained script is encoded in the snippet's name ([`crate::observe::pve::own_snippet`]), and
+//! so in the guest's `hookscript:`, which only root may set (`PVE::API2::Qemu`, `PVE::LXC`):
 //! * it belongs to the guest and not to its number: it goes when the guest is destroyed, and
 //!   Proxmox VE copies it with the config to a clone, a snapshot, a backup, another node, and
 //!   brings it back with a rollback or a restore;
@@ -11,7 +11,7 @@
 //!   `vmgenid` is new after a rollback, and a container has neither;
 //! * the snippet needs no tool and no file to know it.
 //!
-//! The first release noted it down by the guest's number instead ([`crate::observe::noted`]).
+//! The first release recorded it in a file per VMID instead ([`crate::observe::noted`]).
 
 use crate::act::hook::phase::HookPhase;
 use crate::act::hook::verdict_fd;
@@ -34,19 +34,19 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-/// Tells a hook that is called by a chained script, however far down, which calls it is part of.
+/// The environment variable that lists the enclosing hook calls, to detect recursion through
+/// chained scripts.
 const CALLS: &str = "RBD_PREFLIGHT_CHAIN";
-/// How long a refusal waits for a change that is under way and not to be cut off.
+/// How long a refusal waits for a running change that must not be interrupted.
 const WORK: Duration = Duration::from_secs(8);
 
-/// The hookscript that the guest had before, in one call of the hook by Proxmox VE. There may be
-/// none.
+/// The chained hookscript, if any, for one invocation of the hook.
 #[derive(Debug, Clone)]
 pub struct EarlierScript {
     root: Root,
     vmid: u32,
     phase: HookPhase,
-    /// The earlier hookscript, as the snippet's name has it.
+    /// The volume ID of the chained hookscript, from the snippet's name.
     earlier: Option<String>,
 }
 
@@ -57,33 +57,34 @@ struct Script {
 }
 
 impl EarlierScript {
-    /// A call in a phase; `earlier` is the earlier hookscript, as the snippet's name has it.
+    /// `earlier` is the volume ID of the chained hookscript, from the snippet's name.
     pub fn new(root: &Root, vmid: u32, phase: HookPhase, earlier: Option<String>) -> Self {
-        // The name of a snippet that an older release has put there may have ours within ours.
+        // A snippet name from an older release may chain our snippet to itself.
         let earlier = earlier.and_then(|volid| innermost(&volid));
         Self { root: root.clone(), vmid, phase, earlier }
     }
 
-    /// Refuses a start that the earlier hookscript surely stops, since it cannot be run. Known
-    /// before our part changes anything.
+    /// Refuses the start before anything is changed if the chained hookscript cannot be run, since
+    /// that would fail the start anyway.
     pub fn refuse_if_broken(&self) -> Option<Exit> {
         let volid = self.earlier.as_deref()?;
-        // A call that is part of itself does not run the script again.
+        // A recursive call does not run the script again.
         deeper(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)?;
         let storages = storage::load(&self.root).ok()?;
         let why = hookscript_refusal(&self.root, &storages, volid)?;
         Some(self.cannot(&anyhow::Error::msg(why)))
     }
 
-    /// Ends the process from outside our part, which is stuck. The earlier script has its turn.
+    /// Exits the process while our own work is stuck. In pre-start, the chained script still gets
+    /// its turn.
     pub fn end(&self, exit: Exit) -> ! {
         ending::begin();
         let exit = if self.phase == HookPhase::PreStart { self.run_last(exit) } else { exit };
         exit.leave()
     }
 
-    /// Runs the earlier hookscript after our part, unless that has refused the start. If either
-    /// stops the start, what we have mapped is unmapped.
+    /// Runs the chained hookscript unless our own check refused the start. If either one refuses,
+    /// the devices that this process mapped are unmapped.
     pub fn run_last(&self, ours: Exit) -> Exit {
         ending::claim();
         let exit = if ours == Exit::Ready { self.become_earlier() } else { ours };
@@ -96,7 +97,7 @@ impl EarlierScript {
         exit
     }
 
-    /// Runs the earlier hookscript before our part.
+    /// Runs the chained hookscript before our own work.
     pub fn run_first(&self) -> Exit {
         let run = || match self.script()? {
             Some(script) => self.wait_for(&script),
@@ -105,11 +106,11 @@ impl EarlierScript {
         run().map_or_else(|error| self.cannot(&error), |()| Exit::Ready)
     }
 
-    /// Becomes the earlier hookscript: its end, its signals and its output are then what PVE sees.
-    /// Comes back only if there is none, or if it cannot be run, which stops a start as it would
-    /// without us.
+    /// Execs the chained hookscript, so that Proxmox VE sees its exit status, signals and output.
+    /// Returns if there is none or it cannot be run, which fails the start as it would without us.
     ///
-    /// Where our part has mapped disks it is run to its end, and this process ends as it did.
+    /// If this process has mapped disks, the script runs as a child instead, so that they can be
+    /// unmapped if it fails. Its exit status is passed on.
     fn become_earlier(&self) -> Exit {
         let script = match self.script() {
             Ok(Some(script)) => script,
@@ -143,25 +144,25 @@ impl EarlierScript {
         Ok(())
     }
 
-    /// The script that the first release noted down, if it is this guest's own.
+    /// Returns the script that the first release recorded, if it belongs to this guest.
     fn noted(&self) -> Option<String> {
         let (vmid, file) = (self.vmid, noted::file(self.vmid));
-        let what = match noted::noted(&self.root, vmid) {
+        let subject = match noted::noted(&self.root, vmid) {
             Ok(None | Some(Noted { owner: ScriptOwner::EarlierGuest, .. })) => return None,
             Ok(Some(Noted { owner: ScriptOwner::ThisGuest, script, .. })) => return Some(script),
             Ok(Some(Noted { owner: ScriptOwner::Unknown, script, .. })) => {
                 format!("the hookscript {script}")
             }
-            // What is noted down lies there too.
+            // The record is in pmxcfs too.
             Err(_) if !self.root.has_pmxcfs() => return None,
             Err(error) => format!("{}: an earlier hookscript", error_text(&error)),
         };
         if self.phase == HookPhase::PreStart {
             let (number, file) = (vmid.to_string(), file.to_string());
-            let how = Advice::KeepOrForgetHookscript { vmid: number, file }.text();
+            let advice = Advice::KeepOrForgetHookscript { vmid: number, file }.text();
             say(&format!(
-                "{what} was recorded for VMID {vmid}, but may belong to an earlier guest, so \
-                    it is not run: {how}"
+                "{subject} was recorded for VMID {vmid}, but may belong to an earlier guest, so \
+                    it is not run: {advice}"
             ));
         }
         None
@@ -177,7 +178,7 @@ impl EarlierScript {
         [self.vmid.to_string().into(), self.phase.name().into()]
     }
 
-    /// The earlier hookscript, if there is one and this call is not part of its own.
+    /// Returns the chained hookscript, unless there is none or this call is recursive.
     fn script(&self) -> Result<Option<Script>> {
         let Some(volid) = self.earlier.clone().or_else(|| self.noted()) else { return Ok(None) };
         let Some(calls) = deeper(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)
@@ -197,14 +198,14 @@ impl EarlierScript {
     }
 }
 
-/// The calls that a chained script is part of, with this one; `None` if this one is among them.
+/// Appends this call to the list of enclosing calls. Returns `None` if it is already listed.
 fn deeper(calls: &str, vmid: u32, phase: &HookPhase) -> Option<String> {
-    let this = format!("{vmid}/{}", phase.name());
+    let this_call = format!("{vmid}/{}", phase.name());
     let mut calls: Vec<&str> = calls.split(' ').filter(|call| !call.is_empty()).collect();
-    if calls.contains(&this.as_str()) {
+    if calls.contains(&this_call.as_str()) {
         return None;
     }
-    calls.push(&this);
+    calls.push(&this_call);
     Some(calls.join(" "))
 }
 

@@ -1,4 +1,4 @@
-//! Being Proxmox VE's hookscript: when it is called, what it answers, which guests have it.
+//! The hookscript protocol: phases, the chained hookscript, and the verdict sent to the snippet.
 
 pub mod earlier;
 pub mod phase;

@@ -1,4 +1,4 @@
-//! When Proxmox VE calls a hookscript, and what that is an occasion for. Pure.
+//! The phases in which Proxmox VE calls a hookscript, and what each one triggers. No I/O.
 //!
 //! Facts: `PVE::QemuServer::vm_start_nolock`, `PVE::QemuMigrate`, `PVE::VZDump::QemuServer`,
 //! `PVE::LXC::vm_start`.

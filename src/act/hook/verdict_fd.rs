@@ -1,6 +1,7 @@
-//! How the hook tells the snippet that its end is meant. The snippet (`hooks/rbd-preflight`) lets a
-//! guest start whatever becomes of the tool, unless a word came out of the descriptor that
-//! `RBD_PREFLIGHT_VERDICT` names. So no crash, signal, limit or missing library stops a start.
+//! Tells the snippet that the hook's exit status is deliberate. The snippet (`hooks/rbd-preflight`)
+//! lets the guest start however the tool exits, unless it reads a confirmation from the file
+//! descriptor in `RBD_PREFLIGHT_VERDICT`. So a crash, signal, resource limit or missing library
+//! never blocks a start.
 
 use std::fs::File;
 use std::io::Write;
@@ -11,8 +12,8 @@ const VARIABLE: &str = "RBD_PREFLIGHT_VERDICT";
 
 static CHANNEL: OnceLock<Option<File>> = OnceLock::new();
 
-/// Takes the descriptor over, once, before anything is run: nothing that this process becomes or
-/// runs has it, since the snippet waits until it is closed.
+/// Takes over the descriptor. Call this before running any program: none may inherit it, since the
+/// snippet waits until it is closed.
 pub fn open() {
     CHANNEL.get_or_init(|| {
         let fd: RawFd = std::env::var(VARIABLE).ok()?.parse().ok().filter(|fd| *fd > 2)?;
@@ -22,8 +23,8 @@ pub fn open() {
     });
 }
 
-/// From now on the process's end is meant, whatever it is: a refusal, the earlier hookscript's own,
-/// or any end at all where the settings say `on_error: block`.
+/// Confirms that any exit status from now on is deliberate: a refusal, the chained hookscript's
+/// status, or any exit at all with `on_error: block`.
 pub fn confirm_exit_code() {
     if let Some(Some(mut channel)) = CHANNEL.get().map(Option::as_ref) {
         // Without a reader the guest starts, as it does if the hook ends without a verdict.

@@ -1,4 +1,4 @@
-//! Makes a user of Ceph's.
+//! Creates a Ceph user.
 
 use crate::journal::permit::Permit;
 use crate::observe::ceph::connect::place;
@@ -8,7 +8,7 @@ use crate::plan::renewal::KeyStep;
 use crate::sys::reading::{Failure, OrFailure};
 use std::time::Duration;
 
-/// Makes the user of the step, or finds the one that is there.
+/// Creates the user named in the permit, unless it exists.
 ///
 /// # Errors
 /// The monitors refuse, or do not answer in time.
@@ -17,8 +17,8 @@ pub fn create_user(
     administrator: &Connection,
     limit: Duration,
 ) -> Result<(), Failure> {
-    let what = format!("make a user through {}", place(administrator));
+    let operation = format!("make a user through {}", place(administrator));
     let cluster = open_own(administrator, limit)?;
-    // The answer has the key, so it is dropped.
-    cluster.change_by_monitors(permit).map(drop).or_failure(what)
+    // The reply contains the key, so it is discarded.
+    cluster.change_by_monitors(permit).map(drop).or_failure(operation)
 }

@@ -119,7 +119,7 @@ fn lead_qemu(
     conf: &Path,
     keyring: &str,
 ) -> Result<()> {
-    // Taken last: a lock of the cluster outlives a killed run by two minutes.
+    // Taken last, because a cluster lock outlives a killed run by two minutes.
     let _lock = ceph_conf::lock(storage.root)?;
     has_quorum(storage.root)?;
     let old =
@@ -149,8 +149,8 @@ fn lead_qemu(
     Ok(())
 }
 
-/// Whether a copy of the user's key can go: QEMU does not read it, or an earlier step leads QEMU to
-/// the storage's own keyring.
+/// Whether a copy of the user's key can be moved away: QEMU does not read it, or an earlier step
+/// points QEMU at the storage's own keyring.
 pub fn may_put_away(storage: &KeyStorage<'_>, user: &str, copy: &str, is_led_away: bool) -> bool {
     let reads_another = || {
         let read = qemu_keyring::file(&storage.by(user));
@@ -159,8 +159,8 @@ pub fn may_put_away(storage: &KeyStorage<'_>, user: &str, copy: &str, is_led_awa
     (is_led_away || reads_another()) && is_spare(storage, user, copy)
 }
 
-/// Whether nobody needs a copy of the user's key that QEMU does not read: it has nobody else's key,
-/// and its key is the storage's own or one that Ceph refuses.
+/// Whether a copy of the user's key that QEMU does not read is redundant: it holds no other user's
+/// key, and its key is either the storage's own or rejected by Ceph.
 fn is_spare(storage: &KeyStorage<'_>, user: &str, copy: &str) -> bool {
     let (Ok(text), Ok(own)) = (std::fs::read(copy), std::fs::read(&storage.keyring)) else {
         return false;

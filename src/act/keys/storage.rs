@@ -51,12 +51,12 @@ impl<'a> KeyStorage<'a> {
         Ok(users.context("no monitor was asked; this is a bug in rbd-preflight")?.take()?)
     }
 
-    /// How the storage is reached as another user.
+    /// Returns the storage's connection with another user.
     pub fn by(&self, user: &str) -> Connection {
         Connection { user: user.to_owned(), ..self.own.clone() }
     }
 
-    /// The guests' disks that lie on it.
+    /// Returns the guest disks on this storage.
     ///
     /// # Errors
     /// A guest's config cannot be read: it may name such a disk.
@@ -69,7 +69,8 @@ impl<'a> KeyStorage<'a> {
         Ok(disks.filter(|disk| disk.storage == self.section.id).collect())
     }
 
-    /// What makes QEMU read a user's key in the storage's own keyring; `None` if it does already.
+    /// Returns the step that makes QEMU read the user's key from the storage's own keyring, or
+    /// `None` if it already does.
     pub fn lead_qemu(&self, user: &str) -> Result<Option<KeyStep>> {
         let by_user = self.by(user);
         if source(&by_user) == Some(KeySetting::Conf) {
@@ -111,8 +112,9 @@ impl<'a> KeyStorage<'a> {
         conf.starts_with(self.root.path("/etc/pve")).then(|| conf.to_string_lossy().into_owned())
     }
 
-    /// Its own keyring, and those of other storages whose QEMU reads the same ceph.conf as the same
-    /// user. The first that is there counts: Proxmox VE removes a keyring with its storage.
+    /// Returns this storage's keyring, then those of other storages with the same ceph.conf and
+    /// user. The first one that exists is used, and Proxmox VE removes a keyring along with its
+    /// storage.
     fn keyrings(&self, user: &str) -> Result<Vec<String>> {
         let mut all = vec![self.keyring.clone()];
         let config = storage::load(self.root)?;
@@ -140,7 +142,7 @@ impl<'a> KeyStorage<'a> {
         Ok(all)
     }
 
-    /// The storage's own keyring has a key of the user, and Ceph does not refuse it.
+    /// Whether the storage's keyring has a key for the user that Ceph does not reject.
     pub fn has_key(&self, user: &str) -> bool {
         let has = std::fs::read(&self.keyring)
             .is_ok_and(|text| holders(&text).iter().any(|one| one == user));
@@ -181,7 +183,8 @@ impl<'a> KeyStorage<'a> {
     }
 }
 
-/// Whether an image that the present user reads as `old` may be lost to one who reads it as `new`.
+/// Whether switching users may lose access to an image. `old` and `new` are the results of reading
+/// it as the current and the new user.
 fn loses_access(old: Option<&ImageReading>, new: &ImageReading) -> bool {
     let is_unread = matches!(new, ImageReading::Unknown(_));
     match old {

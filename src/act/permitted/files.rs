@@ -1,5 +1,5 @@
-//! Every file that is written outside this tool's own directories, by the change that writes it.
-//! Each is written whole or not at all, and through no link.
+//! All writes to files outside this tool's own directories. Each write is atomic and does not
+//! follow symlinks.
 
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::OwnFile;
@@ -15,7 +15,7 @@ use std::io::{Error, ErrorKind, Result, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Begins the name of a new file until it is whole. node_exporter reads only what ends in .prom.
+/// The prefix of temporary files. node_exporter only reads names that end in .prom.
 const UNFINISHED: &str = ".rbd-preflight.";
 
 /// Writes the file that the permit names. A snippet's directory is created if its storage is there.

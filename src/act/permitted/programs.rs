@@ -1,4 +1,4 @@
-//! Every program that changes something, by the change that it makes.
+//! The external commands that make changes, for each type of permit.
 
 use crate::journal::deferred_starts::UNIT;
 use crate::journal::permit::{KeepsOthersOut, LockedByCommand, Permit};
@@ -42,7 +42,7 @@ pub fn run_command(root: &Root, permit: &Permit<impl ByCommand>) -> Result<()> {
     run_for_outcome(root, permit).and_then(Outcome::check).map(drop)
 }
 
-/// The same for a command whose failure is an answer too.
+/// Like `run_command`, but a command that fails is returned as an outcome, not an error.
 ///
 /// # Errors
 /// The command cannot be run.
@@ -69,7 +69,8 @@ impl RbdRunner<'_> {
     ) -> Result<Outcome> {
         let action = permit.change();
         let command = action.command().context(NO_COMMAND)?.deadline(limit);
-        // A later run finds what is cut off: a device by its record, an object map by its flag.
+        // A later run recovers from an interruption: it finds a device by its record, and an object
+        // map by its invalid flag.
         let can_be_cut_off = action.is_map() || action.may_take_long();
         let command = if can_be_cut_off { command.can_be_cut_off() } else { command };
         self.0.run_watched(&command, watch)
@@ -189,9 +190,9 @@ impl ByCommand for DelegatedTask {
     }
 }
 
-/// `pvesh` runs in a unit of its own: if somebody stops its task, it hangs for as long as the
-/// guests run that it has started. Proxmox VE starts only those of the guests that start at boot.
-/// `force` would change that, and Proxmox VE 8 does not know `max-workers`.
+/// `pvesh` runs in its own unit because, if its task is stopped, it hangs for as long as the guests
+/// that it started are running. Proxmox VE starts only guests with `onboot`. `force` would change
+/// that, and Proxmox VE 8 does not support `max-workers`.
 fn bulk_start(vmids: &[u32]) -> Command {
     let guests = vmids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     let environment = format!("--setenv={DEFERRED}=1");
@@ -207,7 +208,7 @@ fn bulk_start(vmids: &[u32]) -> Command {
 /// What bash runs on the other node. Every value in it is quoted.
 fn snippet_script(folders: &[String], files: &[(String, bool)]) -> String {
     const SCRIPT: &str = include_str!("other_node.sh");
-    /// Ends the snippet in what is sent; no line of it.
+    /// The here-document delimiter. It must not occur as a line of the snippet.
     const END: &str = "END-OF-SNIPPET";
     let printing = |name, text| format!("{name}() {{ cat <<'{END}'\n{text}{END}\n}}\n");
     let mut script = printing("snippet", SNIPPET) + &printing("released", RELEASED) + SCRIPT;

@@ -1,4 +1,4 @@
-//! Every request that changes something in QEMU or on Ceph's monitors, by the change that needs it.
+//! The QMP and Ceph monitor commands that make changes, for each type of permit.
 
 use crate::observe::ceph::ffi::ByMonitors;
 use crate::observe::pve::qmp::ByQemu;
@@ -7,7 +7,7 @@ use crate::plan::rescue::{Reopen, Swap};
 use crate::rbd::action::{Action, Change};
 use serde_json::json;
 
-/// What puts another device or client under a disk of a paused VM, and closes the old one.
+/// The QMP commands that replace the device or client of a paused VM's disk and close the old one.
 const REPLACING: [&str; 4] = ["drive-mirror", "job-complete", "job-dismiss", "blockdev-del"];
 
 /// Lets a paused VM run again.

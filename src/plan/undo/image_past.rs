@@ -94,19 +94,19 @@ impl Past {
                     .remark("a leftover mapping was unmapped: the next start maps it again");
             }
         };
-        let Some(stood) = features_before(&change.before) else {
+        let Some(previous) = features_before(&change.before) else {
             self.unknown =
                 Some("the journal does not say which features it had before that run".to_owned());
             return;
         };
         if self.touched.is_empty() {
-            self.before = stood;
+            self.before = previous;
         }
-        let changed = if on { features.paired() - stood } else { features.paired() & stood };
+        let changed = if on { features.paired() - previous } else { features.paired() & previous };
         self.touched = self.touched | changed;
-        // What stood before this change tells what came of the ones before it.
+        // The state recorded before this change shows the result of the earlier ones.
         self.uncertain = if made.is_some() { Features::NONE } else { changed };
-        self.after = if on { stood | changed } else { stood - changed };
+        self.after = if on { previous | changed } else { previous - changed };
     }
 
     fn remark(&mut self, remark: impl Into<String>) {
@@ -127,9 +127,9 @@ impl Past {
         (present - self.touched) | (self.before & self.touched)
     }
 
-    /// What of the touched features was turned on, and what off, since the run; `None` if the image
-    /// has those that the run left, or those that undoing it leads over: first all goes that has to
-    /// go, then comes what can come.
+    /// Returns which of the touched features were enabled and which disabled since the run. Returns
+    /// `None` if the image is as the run left it, or at any stage of the undo, which first disables
+    /// and then enables features.
     pub fn changed_since(&self, present: Features) -> Option<(Features, Features)> {
         let (left, target, now) =
             (self.left(present), self.before & self.touched, present & self.touched);

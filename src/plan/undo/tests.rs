@@ -1,3 +1,5 @@
+//! Tests of the plans for `undo`.
+
 use super::had_its_name;
 use super::image_past::{self, Past};
 use crate::journal::runs::runs;
