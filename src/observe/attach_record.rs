@@ -13,7 +13,7 @@ use crate::sys::root::Root;
 use serde::{Deserialize, Serialize};
 
 pub const DIRECTORY: &str = "/etc/pve/rbd-preflight/attach-records";
-/// How many guests of one VMID are remembered. Short-lived guests may reuse it without end.
+/// How many guests are remembered per VMID. Short-lived guests may reuse a VMID indefinitely.
 const MOST_GUESTS: usize = 100;
 
 /// A line of the file.
@@ -48,14 +48,14 @@ impl AttachRecord {
         Ok(Self(root.read_text(Self::file(vmid))?.unwrap_or_default()))
     }
 
-    /// Whether this guest is in it. A line that is not understood may mean any guest.
+    /// Whether the record lists this guest. An unparsable line may refer to any guest.
     pub fn has(&self, guest: &RecordedGuest) -> Same {
         let answers: Vec<Same> =
             self.guests().map(|line| line.map_or(Same::Unknown, |it| it.same(guest))).collect();
         [Same::Yes, Same::Unknown].into_iter().find(|it| answers.contains(it)).unwrap_or(Same::No)
     }
 
-    /// The file's text with this guest in it; `None` if it has that line already.
+    /// Returns the file's text with this guest added, or `None` if it is already listed.
     pub fn with(&self, guest: &RecordedGuest) -> Option<String> {
         if self.guests().flatten().any(|known| known == *guest) {
             return None;

@@ -1,5 +1,5 @@
-//! Reads what a start needs besides the guest's RBD disks, and how the last one ended. Only `check`
-//! and `rehearse` do that: Proxmox VE refuses such starts itself, so the hook need not spend time.
+//! Reads what a start needs besides the guest's RBD disks, and how the last start ended. Only
+//! `check` and `rehearse` use this: Proxmox VE refuses such starts itself, so the hook skips it.
 
 use crate::observe::pve::failed_start::failed_start;
 use crate::observe::pve::file_server::FileServers;
@@ -17,7 +17,7 @@ use crate::rbd::findings::Severity;
 use crate::sys::reading::Failure;
 use crate::sys::root::Root;
 
-/// What is read once for all guests.
+/// The node's resources, read once for all guests.
 pub struct NodeResources<'a> {
     root: &'a Root,
     storages: StorageConfig,
@@ -31,7 +31,8 @@ impl<'a> NodeResources<'a> {
         Self { root, storages, equipment, servers: FileServers::default() }
     }
 
-    /// What a guest of any node would lack here. `file` is its config.
+    /// Returns the resources that a guest from any node would be missing here. `file` is its
+    /// config.
     pub fn for_rehearsal(&self, guest: &Guest, file: &GuestFile) -> BeyondDisks {
         let unread = |failure: Failure| Lack::new("config", Severity::Unknown, failure.to_string());
         let lacks = self.lacks(guest, file).unwrap_or_else(|failure| vec![unread(failure)]);
@@ -39,8 +40,8 @@ impl<'a> NodeResources<'a> {
         BeyondDisks { lacks, offline_files, ..BeyondDisks::default() }
     }
 
-    /// What a stopped guest of this node lacks, and what its last start has left. A fact that
-    /// could not be read is left out.
+    /// Returns the resources that a stopped guest of this node is missing, and the leftovers of its
+    /// last start. Facts that could not be read are omitted.
     pub fn for_check(&self, guest: &Guest, file: &GuestFile, tasks: &Tasks) -> BeyondDisks {
         let mut facts = self.for_rehearsal(guest, file);
         facts.lacks.retain(|lack| lack.severity != Severity::Unknown);

@@ -1,16 +1,17 @@
-//! What deferred starts are decided by: units, tasks and guests. All times are since the boot.
+//! The inputs for deciding deferred starts: systemd units, tasks and guests. All times are measured
+//! from boot.
 
 use crate::journal::ledger::Starter;
 use std::time::Duration;
 
-/// What systemd and the cluster say.
+/// The state of systemd's units and of the cluster's quorum.
 #[derive(Debug, Clone, Copy)]
 pub struct Units {
     pub has_quorum: bool,
     pub is_shutting_down: bool,
     /// Whether the boot's "Start all" (`pve-guests.service`) is queued or running.
     pub is_booting: bool,
-    /// Whether the unit of our bulk start is active. After a stop it outlives its task.
+    /// Whether the unit of our bulk start is active. When stopped, it outlives its task.
     pub has_bulk_start: bool,
 }
 
@@ -24,7 +25,7 @@ pub struct TaskFacts {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskKind {
-    /// `startall`. Who asked for it can only be read while it runs.
+    /// `startall`. The caller can only be identified while the task is running.
     BulkStart(Option<Starter>),
     Start(u32),
     /// A task that stops a guest, or replaces it by a restore or a rollback.
@@ -38,7 +39,7 @@ pub enum TaskStatus {
     Done,
     /// It ended with this error.
     Failed(String),
-    /// Somebody stopped it, or it was killed.
+    /// The task was stopped or killed.
     Stopped,
 }
 
@@ -55,11 +56,11 @@ pub struct GuestFacts {
     /// `None` if HA does not manage it.
     pub ha: Option<HaState>,
     pub lock: Option<ConfigLock>,
-    /// Whether its process runs. QEMU also does, paused, for the backup of a stopped VM.
+    /// Whether its process is running. QEMU also runs, paused, during the backup of a stopped VM.
     pub has_process: bool,
-    /// The number of a device that somebody other than Proxmox VE has mapped from one of its disks.
+    /// The number of a device mapped from one of its disks by something other than Proxmox VE.
     pub mapped: Option<u32>,
-    /// The guests that name one of its disks, and start neither at boot nor by HA.
+    /// Other guests that reference one of its disks and are started neither at boot nor by HA.
     pub sharers: Vec<DiskSharer>,
 }
 
@@ -84,7 +85,7 @@ pub enum ConfigLock {
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSharer {
     pub vmid: u32,
-    /// Whether it runs on this node. On another node, its watch shows that.
+    /// Whether it is running on this node. If it runs on another node, its watch reveals that.
     pub runs: bool,
     /// When its config was last written, zero if before the boot. `None` if it is an old copy: the
     /// guest that it shares the disk with has started since.

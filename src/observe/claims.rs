@@ -1,4 +1,4 @@
-//! Asks the kernel about devices that nobody was seen to have open.
+//! Asks the kernel whether devices with no visible user are held open exclusively.
 
 use crate::observe::kernel::claims::unseen;
 use crate::observe::survey::{MappingUsers, Survey};
@@ -6,7 +6,7 @@ use crate::sys::reading::Reading;
 use crate::sys::root::Root;
 use std::collections::BTreeSet;
 
-/// Adds to the users of this node's devices what has claimed one inside the kernel.
+/// Adds in-kernel exclusive holders to the users of this node's devices.
 pub fn add_claims(root: &Root, surveys: &mut [Survey]) {
     let users = surveys.iter().flat_map(|survey| &survey.node.mapping_users);
     let ids: BTreeSet<u32> =
@@ -21,8 +21,8 @@ pub fn add_claims(root: &Root, surveys: &mut [Survey]) {
     }
 }
 
-/// Whether nobody was seen to use a device, and no task of Proxmox VE works on its guests: such a
-/// task may be about to mount it, which fails at the very moment at which the kernel is asked.
+/// Whether a device has no visible user and no Proxmox VE task is working on its guests. Such a
+/// task may be about to mount the device, and the mount would fail if it coincided with the probe.
 fn is_to_be_asked(users: &MappingUsers) -> bool {
     let holders = users.holders.known();
     let is_unseen = holders.is_some_and(|all| all.iter().all(|holder| holder.is_built_on_it()));

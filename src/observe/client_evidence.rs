@@ -1,6 +1,6 @@
-//! What this node can see of the Ceph clients at a guest's images: its boots, its processes, and
+//! Local evidence about the Ceph clients of a guest's images: this node's boots and processes, and
 //! the guest's last start. [`super::lost_clients`] and [`crate::diagnose::failed_start`] draw the
-//! conclusions. Whatever is missing here proves nothing.
+//! conclusions. Missing evidence proves nothing.
 
 use crate::journal::last_start::StartNote;
 use crate::sys::procfs::{ProcessIdentity, ProcessStat};

@@ -1,5 +1,5 @@
-//! What a map would ask the kernel for. That is only read where it matters: where a kernel client
-//! is dead, which the map might share, and where the monitors have only one protocol.
+//! Reads the options that `rbd map` would pass to the kernel. They matter only if a new mapping
+//! might share a blocklisted kernel client, or if the monitors speak only one msgr protocol.
 
 use crate::observe::ceph::map_options::{read_map_options, read_release};
 use crate::observe::pve::connection::Connection;
@@ -10,9 +10,8 @@ use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Reads, for each survey with such a disk, the release of `rbd`, its default map options for each
-/// image that the kernel opens, and when the keyrings were written. No cluster is asked for longer
-/// than `limit`.
+/// For each survey with an affected disk, reads the `rbd` release, the default map options of each
+/// krbd image, and the keyrings' modification times. Each cluster has `limit` to answer.
 pub fn add_client_facts(surveys: &mut [Survey], limit: Duration) {
     let release = LazyCell::new(read_release);
     let mut wanted: HashMap<Connection, BTreeSet<(Spec, String)>> = HashMap::new();
@@ -43,8 +42,8 @@ pub fn add_client_facts(surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-/// The disks, by index, that the kernel opens and whose cluster has a dead kernel client here, or
-/// monitors with one protocol only.
+/// Returns the indices of the krbd disks whose cluster has a blocklisted kernel client on this
+/// node, or monitors that speak only one protocol.
 fn concerned(survey: &Survey) -> Vec<usize> {
     let dead: BTreeSet<&str> =
         survey.dead_mappings().map(|(mapping, _)| mapping.fsid.as_str()).collect();
@@ -58,7 +57,7 @@ fn concerned(survey: &Survey) -> Vec<usize> {
     (0..survey.disks.len()).filter(|disk| concerned(&survey.disks[*disk])).collect()
 }
 
-/// How a disk's image is reached, its name, and its id.
+/// Returns the connection, name and ID of a disk's image.
 fn image_of(survey: &Survey, disk: usize) -> Option<(Connection, (Spec, String))> {
     let disk = &survey.disks[disk];
     Some((survey.storage_of(disk)?.connection.clone(), (disk.spec()?, disk.facts()?.id.clone())))

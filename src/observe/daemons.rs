@@ -1,5 +1,5 @@
-//! Whether a client that watches an image may be one of Ceph's own daemons: rbd-mirror's, or the
-//! cluster's manager. Only read for an image that is watched and that a guest is to start from.
+//! Checks whether a watcher may be one of Ceph's own daemons: rbd-mirror or the manager. Applies
+//! only to watched images that a guest is about to start from.
 
 use crate::observe::ceph::manager::{Manager, read_clients, read_running_task, read_task};
 use crate::observe::ceph::mirror::read_mirror_daemons;
@@ -30,7 +30,7 @@ pub fn look_for_mirrors(surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-/// Where to ask about a disk; `None` unless its image is primary and watched.
+/// Returns the pool to query for a disk, or `None` unless its image is primary and has watchers.
 fn place(survey: &Survey, disk: &DiskFacts) -> Option<Place> {
     let facts = disk.facts()?;
     let primary = facts.mirroring.known()?.as_ref()?.primary;
@@ -40,11 +40,11 @@ fn place(survey: &Survey, disk: &DiskFacts) -> Option<Place> {
     (primary && watched).then_some(place)
 }
 
-/// How long `rados` may take for the tasks of a pool.
+/// The time limit for reading a pool's manager tasks with `rados`.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Reads whether the manager may work on a watched image. Asks the monitors once for each storage
-/// and the pool for each image, all together for `limit` and a little more.
+/// Checks whether the manager may be working on a watched image. Queries the monitors once per
+/// storage and the pool once per image. The total time may slightly exceed `limit`.
 pub fn look_for_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
     let left = || until.saturating_duration_since(Instant::now());
@@ -59,7 +59,7 @@ pub fn look_for_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
             let read = || read_clients(root, connection, left().max(Duration::from_secs(1)));
             let clients = known.entry(section.id.clone()).or_insert_with(read).clone();
             let place = (disk.disk.pool.as_str(), disk.disk.namespace.as_deref());
-            // Where the manager's clients are known, no task is needed to tell them from others.
+            // If the manager's clients are known, they can be identified without a task.
             let read = if clients.known().is_some() { read_task } else { read_running_task };
             let task = read(connection, place, id, left().clamp(Duration::from_secs(1), PATIENCE));
             survey.disks[index].manager = Some(Manager { clients, task });
@@ -67,8 +67,8 @@ pub fn look_for_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-/// The id of an image that has a parent, is being migrated or is mirrored, and that a client
-/// watches which is neither this node's kernel nor rbd-mirror.
+/// Returns the image's ID if it is a clone, migrating or mirrored, and has a watcher that is
+/// neither this node's kernel nor rbd-mirror.
 fn concerned<'a>(survey: &Survey, disk: &'a DiskFacts) -> Option<&'a str> {
     let facts = disk.facts()?;
     let daemons = disk.mirror_daemons.as_ref().and_then(Reading::known);

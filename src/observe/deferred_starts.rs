@@ -1,4 +1,4 @@
-//! The real node as [`crate::flow`] reads it: its guests, and systemd's units.
+//! Reads this node's guests and systemd units for the deferred start logic in [`crate::flow`].
 
 use crate::observe::boot_facts::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
 use crate::observe::kernel::{Mapping, sysfs};
@@ -33,7 +33,7 @@ pub fn read_guests(
 ) -> Result<BTreeMap<u32, GuestFacts>> {
     let (node, storages, managed) = (node_name(root)?, storage::load(root)?, ha::managed(root)?);
     let index = Index::read(root, &storages)?;
-    // Devices that cannot be read keep no guest down. Its hook still sees their watches.
+    // Unreadable mappings must not block a start. The guest's hook still sees their watches.
     let mappings = sysfs::mappings(root).take().unwrap_or_default();
     let is_ha_armed = ha::way(true, &ha::disarm(root)) == StartMethod::Manager;
     // A node may have hundreds of devices, and tens of thousands of task logs.
@@ -50,7 +50,7 @@ pub fn read_guests(
     for file in guests_of_node(root, &node)? {
         let vmid = file.vmid;
         let Ok(guest) = load(&file) else {
-            // It keeps its place until its config can be read.
+            // The guest keeps its place in the queue until its config can be read.
             let (should_run, may_be_deferred, lock) = (true, true, Some(ConfigLock::Other));
             guests.insert(
                 vmid,
@@ -94,7 +94,7 @@ pub fn read_guests(
         adjust(&guest, &mut facts);
         guests.insert(vmid, facts);
     }
-    // If /etc/pve went away meanwhile, a missing guest was not removed.
+    // Fail if /etc/pve disappeared meanwhile, so that missing guests do not look deleted.
     nodes(root)?;
     Ok(guests)
 }
@@ -119,10 +119,10 @@ pub fn read_units(root: &Root) -> Result<Units> {
 /// `inactive`, and only its job shows that it is going to run.
 fn is_at_work(unit: &str, state: &str) -> Result<bool> {
     let show = Command::new("systemctl").args(["show", "--property=ActiveState,Job", unit]);
-    let said = ask(&show.deadline(LIMIT))?.check()?.stdout;
-    let said = String::from_utf8_lossy(&said);
-    let value = |key: &str| said.lines().find_map(|line| line.strip_prefix(key));
-    let active = value("ActiveState=").with_context(|| format!("no state of {unit} in: {said}"))?;
+    let output = ask(&show.deadline(LIMIT))?.check()?.stdout;
+    let output = String::from_utf8_lossy(&output);
+    let value = |key: &str| output.lines().find_map(|line| line.strip_prefix(key));
+    let active = value("ActiveState=").with_context(|| format!("no state of {unit} in: {output}"))?;
     Ok(active == state || value("Job=").is_some_and(|job| !job.is_empty()))
 }
 

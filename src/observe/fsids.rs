@@ -1,5 +1,5 @@
-//! Which cluster a storage lies in, asked or not: an image's name alone does not say which image is
-//! meant.
+//! Maps each storage to its cluster's fsid, even if the storage was not queried. An image name
+//! alone is ambiguous across clusters.
 
 use crate::observe::ceph::cluster::ClusterFacts;
 use crate::observe::ceph::conf;
@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 pub struct Fsids(BTreeMap<String, String>);
 
 impl Fsids {
-    /// The clusters of all rbd storages: by asking them, by asking another storage with the same
-    /// ceph.conf and monitors, or by the fsid in the ceph.conf.
+    /// Determines each RBD storage's fsid from its own reading, from another storage with the same
+    /// ceph.conf and monitors, or from the fsid in its ceph.conf.
     pub fn read(
         root: &Root,
         config: &StorageConfig,
@@ -32,27 +32,27 @@ impl Fsids {
             .collect();
         let places: Vec<Connection> = all.iter().map(|(_, connection)| place(connection)).collect();
         let places = share(&places).of;
-        let told = |id: &str, place: usize| {
+        let reported_fsid = |id: &str, place: usize| {
             let alike = || all.iter().zip(&places).filter(|(_, other)| **other == place);
             asked(id).or_else(|| alike().find_map(|((other, _), _)| asked(other)))
         };
         let known = all.iter().zip(&places).filter_map(|((id, connection), at)| {
-            Some(((*id).to_owned(), told(id, *at).or_else(|| named(connection))?))
+            Some(((*id).to_owned(), reported_fsid(id, *at).or_else(|| named(connection))?))
         });
         Self(known.collect())
     }
 
-    /// The cluster that a storage lies in; `None` where that is not known.
+    /// Returns the fsid of a storage's cluster, if known.
     pub fn of(&self, storage: &str) -> Option<&str> {
         self.0.get(storage).map(String::as_str)
     }
 
-    /// Whether a storage may lie in this cluster.
+    /// Whether a storage may belong to this cluster.
     pub fn may_be(&self, storage: &str, fsid: &str) -> bool {
         self.of(storage).is_none_or(|own| own == fsid)
     }
 
-    /// Whether two storages are known to lie in one cluster.
+    /// Whether two storages are known to belong to the same cluster.
     pub fn same(&self, one: &str, two: &str) -> bool {
         one == two || self.of(one).is_some_and(|fsid| self.of(two) == Some(fsid))
     }
@@ -63,7 +63,7 @@ fn place(connection: &Connection) -> Connection {
     Connection { user: String::new(), keyring: None, ..connection.clone() }
 }
 
-/// The fsid that a ceph.conf names. Ceph's own tools write it there, and PVE's `pveceph init` does.
+/// Returns the fsid in the connection's ceph.conf. Ceph's tools and `pveceph init` both write it.
 fn named(connection: &Connection) -> Option<String> {
     let text = std::fs::read_to_string(connection.conf.as_ref()?).ok()?;
     let named = conf::settings(&text, "fsid");

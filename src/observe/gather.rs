@@ -1,5 +1,5 @@
-//! Takes a survey: PVE's files, this node's kernel, and every cluster that the guest's disks lie
-//! in, all at once.
+//! Builds a survey from Proxmox VE's config files, this node's kernel, and the Ceph clusters that
+//! hold the guest's disks. The clusters are queried in parallel.
 
 use crate::journal::run_lock;
 use crate::observe::ceph::caps::{Caps, find_caps, find_caps_as_admin};
@@ -52,9 +52,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::time::Duration;
 
-/// Reads a guest and all its images, or only one, without the disks on storages that are `off`.
-/// Ceph has the first limit to answer; what it has not answered by then is unknown. The second
-/// limit is for searching all images of the pools. `changes`: see [`Fleet`].
+/// Surveys a guest with all its images, or `only` one, skipping disks on storages that are `off`.
+/// Anything Ceph has not answered within `limit` is unknown. `search_limit` bounds the search of
+/// all pools for lock owners. For `changes`, see [`Fleet`].
 pub fn gather_some(
     root: &Root,
     (vmid, start): (u32, WhichStart),
@@ -79,38 +79,38 @@ pub fn gather_some(
     surveys.pop().context("no guest was checked; this is a bug in rbd-preflight")
 }
 
-/// An earlier survey with what PVE's files and the kernel say now; Ceph is not asked. `None` if the
-/// guest's config has changed.
-pub fn gather_node(root: &Root, seen: &Survey, start: WhichStart) -> Result<Option<Survey>> {
-    let (guest, config) = load_for(root, seen.guest.vmid, start)?;
-    if guest != seen.guest {
+/// Refreshes an earlier survey from Proxmox VE's files and the kernel, without querying Ceph.
+/// Returns `None` if the guest's config has changed.
+pub fn gather_node(root: &Root, previous: &Survey, start: WhichStart) -> Result<Option<Survey>> {
+    let (guest, config) = load_for(root, previous.guest.vmid, start)?;
+    if guest != previous.guest {
         return Ok(None);
     }
     let index = Index::read(root, &config)?;
     let node = NodeFacts {
-        whereabouts: seen.node.whereabouts.clone(),
-        rbd_release: seen.node.rbd_release.clone(),
-        qemu: seen.node.qemu.clone(),
-        client_evidence: seen.node.client_evidence.clone(),
-        ..node_facts(root, &config, &guest, &seen.node.name, (quorate(root), kernel::gather(root)))
+        whereabouts: previous.node.whereabouts.clone(),
+        rbd_release: previous.node.rbd_release.clone(),
+        qemu: previous.node.qemu.clone(),
+        client_evidence: previous.node.client_evidence.clone(),
+        ..node_facts(root, &config, &guest, &previous.node.name, (quorate(root), kernel::gather(root)))
     };
     let mut survey =
         Survey { node, taken_at: time::now().as_secs(), history: Vec::new(), ..seen.clone() };
-    let fsids = Fsids::read(root, &config, &seen.storages, &seen.clusters);
-    let named = ImageUsers { index: &index, fsids: &fsids };
-    look_at_mappings(root, &named, std::slice::from_mut(&mut survey));
-    lost_watch::exempt_new_devices(&mut survey, seen);
+    let fsids = Fsids::read(root, &config, &previous.storages, &previous.clusters);
+    let image_users = ImageUsers { index: &index, fsids: &fsids };
+    look_at_mappings(root, &image_users, std::slice::from_mut(&mut survey));
+    lost_watch::exempt_new_devices(&mut survey, previous);
     Ok(Some(survey))
 }
 
-/// How to read many guests.
+/// Options for surveying several guests.
 pub struct Fleet<'a> {
     pub config: &'a StorageConfig,
-    /// The images that guests of the cluster name.
+    /// The images referenced by the configs of all guests in the cluster.
     pub index: &'a Index,
     /// Whether to list the images in the pools of this node's storages too.
     pub list: bool,
-    /// Whether an image is about to be changed: then a lock's owner is looked for at more images.
+    /// Whether an image is about to be changed. If so, more images are searched for a lock's owner.
     pub changes: bool,
     /// How long Ceph has to answer.
     pub limit: Duration,
@@ -150,9 +150,8 @@ impl<'a> ImageUsers<'a> {
     }
 }
 
-/// Reads many guests over one connection to each cluster, and an image that several of them use
-/// once. Returns the surveys in the order of the guests, the names that were listed, and the
-/// clusters of the storages.
+/// Surveys several guests, with one connection per cluster and one read per shared image. Returns
+/// the surveys in the order of the guests, the pool listings, and the storages' fsids.
 pub fn gather_fleet(
     root: &Root,
     guests: Vec<Guest>,
@@ -169,7 +168,7 @@ struct Gathering<'a> {
     fleet: &'a Fleet<'a>,
     /// The only image to read.
     only: Option<&'a Spec>,
-    /// How long all images of the pools may be searched for the owner of a lock.
+    /// The time limit for searching all images of the pools for a lock's owner.
     search_limit: Duration,
 }
 
@@ -203,8 +202,8 @@ impl Gathering<'_> {
         read_evidence::add_client_evidence(root, &mut surveys, limit);
         surveys.iter_mut().for_each(lost_clients::add_lost_clients);
         let fsids = Fsids::read(root, config, &storages, &clusters);
-        let named = ImageUsers { index, fsids: &fsids };
-        look_at_mappings(root, &named, &mut surveys);
+        let image_users = ImageUsers { index, fsids: &fsids };
+        look_at_mappings(root, &image_users, &mut surveys);
         clients::add_client_facts(&mut surveys, limit);
         daemons::look_for_mirrors(&mut surveys, limit);
         made_anew::add_lost_data_pools(&mut surveys, limit);
@@ -220,8 +219,8 @@ impl Gathering<'_> {
         let places = LazyCell::new(|| Whereabouts::read(root));
         let programs = LazyCell::new(|| programs::of_ceph(root));
         for survey in &mut surveys {
-            share_out(&named, survey);
-            survey.node.whereabouts = whereabouts(&places, &programs, &named, survey);
+            share_out(&image_users, survey);
+            survey.node.whereabouts = whereabouts(&places, &programs, &image_users, survey);
         }
         lost_watch::add_lost_watches(root, &mut surveys);
         look_for_module(root, &mut surveys);
@@ -263,7 +262,7 @@ impl Gathering<'_> {
         disks.collect()
     }
 
-    /// Asks every cluster at once, over one connection each, for all images of the disks.
+    /// Reads the images of all disks, querying the clusters in parallel over one connection each.
     fn ask_ceph(&self, node: &str, disks: &mut [DiskFacts]) -> (StoragesAndClusters, ListedPools) {
         let &Fleet { config, list, limit, on_image, .. } = self.fleet;
         let ids: BTreeSet<&str> = disks.iter().map(|disk| disk.disk.storage.as_str()).collect();
@@ -292,7 +291,7 @@ impl Gathering<'_> {
         {
             add(section, connection, clusters.len() + index);
         }
-        let wishes = (clusters.len()..).take(shared.connections.len()).map(|cluster| {
+        let queries = (clusters.len()..).take(shared.connections.len()).map(|cluster| {
             let here = |id: &str| storages.get(id).filter(|storage| storage.cluster == cluster);
             let disks = disks.iter().filter(|disk| here(&disk.disk.storage).is_some());
             let specs: BTreeSet<Spec> = disks.filter_map(DiskFacts::spec).collect();
@@ -301,15 +300,15 @@ impl Gathering<'_> {
                 storages.map(|storage| owner_search::pool_of(&storage.section)).collect();
             (Vec::from_iter(specs), Vec::from_iter(pools))
         });
-        let wishes: Vec<(Vec<Spec>, Vec<PoolName>)> = wishes.collect();
-        let asked = shared.connections.iter().zip(&wishes);
+        let queries: Vec<(Vec<Spec>, Vec<PoolName>)> = queries.collect();
+        let asked = shared.connections.iter().zip(&queries);
         let readings = for_each(asked, usize::MAX, |(connection, (specs, pools))| {
             let wish = Wish { specs, pools };
             let read = || read_all(connection, &wish, limit, on_image);
             monitor_path::beside(connection, limit, read, |(read, _)| unanswered(read))
         });
         let mut names = ListedPools::new();
-        for (reading, (specs, pools)) in readings.into_iter().zip(&wishes) {
+        for (reading, (specs, pools)) in readings.into_iter().zip(&queries) {
             let ((reading, listed), way) =
                 reading.unwrap_or_else(|failure| ((Reading::Unknown(failure), Vec::new()), None));
             let (facts, images) = by_image(reading, specs);
@@ -333,21 +332,21 @@ impl Gathering<'_> {
     }
 }
 
-/// Adds the other guests that use the image of each disk. One name in two clusters is two images
-/// (PVE bug 3969).
-fn share_out(named: &ImageUsers, survey: &mut Survey) {
+/// Records which other guests use each disk's image. The same name in two clusters means two
+/// different images (Proxmox VE bug 3969).
+fn share_out(image_users: &ImageUsers, survey: &mut Survey) {
     let own = survey.guest.vmid;
     for disk in &mut survey.disks {
         let Some(spec) = disk.spec() else { continue };
-        let same = |storage: &str| named.fsids.same(storage, &disk.disk.storage);
+        let same = |storage: &str| image_users.fsids.same(storage, &disk.disk.storage);
         let others =
-            named.index.naming(&spec).filter(|(guest, storage)| guest.vmid != own && same(storage));
+            image_users.index.naming(&spec).filter(|(guest, storage)| guest.vmid != own && same(storage));
         let others: BTreeSet<u32> = others.map(|(guest, _)| guest.vmid).collect();
         disk.shared_with = others.into_iter().collect();
     }
 }
 
-/// This node, without the users of its mappings.
+/// Collects the facts about this node, except for the users of its mappings.
 fn node_facts(
     root: &Root,
     config: &StorageConfig,
@@ -386,7 +385,8 @@ fn node_facts(
     }
 }
 
-/// Why nobody can start the guest where its config is. HA moves its guests itself.
+/// Returns why the guest cannot be started on the node that owns its config. Returns `None` for HA
+/// guests, because HA relocates them itself.
 fn owner_away(root: &Root, guest: &Guest, is_quorate: bool) -> Option<OwnerAway> {
     let is_managed = ha::managed(root).ok()?.contains_key(&guest.vmid);
     if is_managed || !is_quorate {
@@ -396,7 +396,7 @@ fn owner_away(root: &Root, guest: &Guest, is_quorate: bool) -> Option<OwnerAway>
     Members::read(root).ok()??.owner_away(&guest.node, is_alone)
 }
 
-/// The storages of these disks, and the clusters of these storages.
+/// Returns only the storages and clusters that these disks use, with the clusters renumbered.
 fn under(
     disks: &[DiskFacts],
     storages: &BTreeMap<String, StorageFacts>,
@@ -424,7 +424,7 @@ fn look_for_module(root: &Root, surveys: &mut [Survey]) {
     needing.for_each(|survey| survey.node.kernel.load_failure.clone_from(&failure));
 }
 
-/// Checks for each image that is watched whether another run of this tool works on it.
+/// Checks, for each image with watchers, whether another run of this tool is working on it.
 fn look_for_own_runs(root: &Root, surveys: &mut [Survey]) {
     for survey in surveys {
         for index in 0..survey.disks.len() {
@@ -436,8 +436,8 @@ fn look_for_own_runs(root: &Root, surveys: &mut [Survey]) {
     }
 }
 
-/// Checks whether QEMU finds the keys for the disks that it opens, and the right ones: it does not
-/// get the keyring that `rbd` gets.
+/// Checks that QEMU finds the right keys for the disks it opens through librbd. QEMU is not given
+/// the keyring that `rbd` gets.
 fn look_for_qemus_keys(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let installed = LazyCell::new(|| qemu::installed(root));
     let mut tried: BTreeMap<String, Reading<bool>> = BTreeMap::new();
@@ -453,7 +453,7 @@ fn look_for_qemus_keys(root: &Root, surveys: &mut [Survey], limit: Duration) {
                 .map(|lacking| NoKeyForQemu { by_blockdev: by_blockdev(), ..lacking });
             let Some(second) = qemu_keyring::second_key(connection) else { continue };
             let by_blockdev = by_blockdev();
-            // Where the storage's own key does not lead to the cluster, the other one says nothing.
+            // Testing the second key proves nothing if the storage's own key cannot connect either.
             let reached = clusters.get(storage.cluster).and_then(Reading::known).is_some();
             let accepted = (!second.same && reached && by_blockdev != Some(false)).then(|| {
                 let accepted = || qemu_keyring::is_accepted(connection, &second.path, limit);
@@ -464,9 +464,8 @@ fn look_for_qemus_keys(root: &Root, surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-/// Compares the id in this node's own ceph.conf, by which Proxmox VE looks for devices
-/// (`get_rbd_dev_path` of its RBDPlugin), with that of each cluster. Ceph itself does not need it
-/// there.
+/// Compares each cluster's fsid with the one in this node's ceph.conf. Proxmox VE builds device
+/// paths from the latter (`get_rbd_dev_path` in its RBDPlugin); Ceph itself does not need it there.
 fn look_for_device_fsids(root: &Root, surveys: &mut [Survey]) {
     let text = LazyCell::new(|| root.read_text("/etc/pve/ceph.conf"));
     for Survey { storages, clusters, .. } in surveys {
@@ -486,7 +485,7 @@ fn look_for_device_fsids(root: &Root, surveys: &mut [Survey]) {
     }
 }
 
-/// Asks the QEMU of each VM that runs here.
+/// Queries QEMU for the status of each VM running on this node.
 fn ask_qemus(root: &Root, surveys: &mut [Survey]) {
     let runs = |survey: &&Survey| {
         survey.guest.kind == Kind::Qemu && survey.node.running == Reading::Known(true)
@@ -496,9 +495,9 @@ fn ask_qemus(root: &Root, surveys: &mut [Survey]) {
     surveys.iter_mut().for_each(|survey| survey.node.qemu = answers.remove(&survey.guest.vmid));
 }
 
-/// Reads what the storages' users may do. That matters if a lock is stale, since breaking it needs
-/// the right to blocklist, and if an OSD has refused something; elsewhere it is only read if it
-/// costs little.
+/// Reads the caps of the storages' Ceph users. They matter when a lock is stale, since breaking it
+/// requires permission to blocklist, and when an OSD has refused an operation. Otherwise they are
+/// read only if that is cheap.
 fn look_for_caps(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let mut known: BTreeMap<(String, bool), Option<Reading<Caps>>> = BTreeMap::new();
     for survey in surveys {
@@ -521,7 +520,7 @@ fn look_for_caps(root: &Root, surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-/// Where the clients are that have the guest's images open.
+/// Locates the clients that have the guest's images open, keyed by client address.
 fn whereabouts(
     places: &impl Deref<Target = Whereabouts>,
     programs: &impl Deref<Target = Programs>,
@@ -562,7 +561,8 @@ fn is_here(survey: &Survey, places: &Whereabouts, fsid: &str, address: &str) -> 
     places.is_own(address) || own.any(|cluster| cluster.is_of_this_node(address))
 }
 
-/// Reads who uses the mappings of the guests' images and of dead kernel clients.
+/// Finds the users of the mappings that belong to the guests' images or to blocklisted kernel
+/// clients.
 fn look_at_mappings(root: &Root, named: &ImageUsers, surveys: &mut [Survey]) {
     let mut wanted: Vec<BTreeMap<u32, Mapping>> = Vec::new();
     for survey in surveys.iter_mut() {
@@ -596,7 +596,7 @@ fn look_at_mappings(root: &Root, named: &ImageUsers, surveys: &mut [Survey]) {
     }
 }
 
-/// Reads what lies where PVE looks for the disks' devices.
+/// Checks what is at each disk's device path: a link to a device, or a regular file.
 fn link_devices(root: &Root, survey: &mut Survey) {
     for index in 0..survey.disks.len() {
         let disk = &survey.disks[index];
@@ -611,7 +611,7 @@ fn link_devices(root: &Root, survey: &mut Survey) {
 
 type StoragesAndClusters = (BTreeMap<String, StorageFacts>, Vec<Reading<ClusterFacts>>);
 
-/// Why the cluster could not be asked, or an image of it did not answer.
+/// Returns why the cluster could not be read, or the first image read that got no answer.
 fn unanswered(read: &Reading<(ClusterFacts, Vec<ImageReading>)>) -> Option<&Failure> {
     match read {
         Reading::Unknown(failure) => Some(failure),
@@ -646,7 +646,7 @@ fn storage(
     }
 }
 
-/// The reading of a cluster, and that of each of its images.
+/// Splits a reading into the cluster's facts and a map of its images.
 fn by_image(
     reading: Reading<(ClusterFacts, Vec<ImageReading>)>,
     specs: &[Spec],

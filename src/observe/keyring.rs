@@ -1,5 +1,5 @@
-//! A storage's keyring: the type of its user's key, and what Proxmox VE's own check
-//! ([`crate::observe::pve::keyring`]) makes of the file.
+//! Inspects a storage's keyring: the type of its user's key, and whether the file passes Proxmox
+//! VE's own check ([`crate::observe::pve::keyring`]).
 
 use crate::observe::ceph::keyring::{KeyType, Keyring, read_key};
 use crate::observe::pve::connection::Connection;
@@ -18,8 +18,8 @@ pub struct KeyringFacts {
     pub accepted: Reading<bool>,
 }
 
-/// Looks at a connection's keyring; `None` if it has none, which to Proxmox VE is a cluster without
-/// authentication.
+/// Inspects a connection's keyring. Returns `None` if it has none, which Proxmox VE treats as a
+/// cluster without authentication.
 pub fn keyring_facts(connection: &Connection, check: &KeyringPattern) -> Option<KeyringFacts> {
     let path = connection.keyring.as_deref()?;
     let (content, accepted) = match std::fs::read(path) {

@@ -1,8 +1,8 @@
-//! Whether the owner of a lock lives that does not watch the image. Taking the lock over would put
-//! it on the OSD blocklist ([`crate::diagnose::lock_takeover`]). Pure.
+//! Decides whether a lock owner that does not watch the image is still alive. Taking over the lock
+//! would put it on the OSD blocklist ([`crate::diagnose::lock_takeover`]). Does no I/O.
 //!
-//! A client is dead only if two readings show no sign of life. They are as far apart as an OSD
-//! keeps the watch of a silent client: after a hitch of the network the watch is back by then.
+//! A client counts as dead only if two readings show no sign of life. They must be at least the
+//! OSD's watch timeout apart: after a brief network outage, the watch is back by then.
 
 use crate::observe::ceph::image::LostClient;
 use crate::observe::kernel::Mapping;
@@ -14,15 +14,15 @@ use crate::sys::reading::Reading;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Life {
-    /// It is on the blocklist, and so dead.
+    /// The owner is blocklisted, so it counts as dead.
     Fenced,
-    /// The signs of its life.
+    /// The owner is alive; holds the evidence.
     Alive(Vec<String>),
-    /// Two readings, far enough apart, show no sign of life, or it is a lost client.
+    /// Two readings far enough apart show no sign of life, or the owner died with its QEMU or node.
     Dead,
-    /// One reading shows no sign of life; the second is due in so many seconds.
+    /// One reading shows no sign of life. The second is due in this many seconds.
     NotYet(u64),
-    /// Why it is not known.
+    /// Liveness could not be determined; holds the reason.
     Unknown(String),
 }
 
@@ -31,8 +31,7 @@ pub fn is_to_be_open(survey: &Survey) -> bool {
     survey.guest.node != survey.node.name || survey.node.running == Reading::Known(true)
 }
 
-/// The owner of a disk's lock if it does not watch the image. `None` too for a lock that was set by
-/// hand.
+/// Returns the owner of the disk's lock if it does not watch the image. Ignores manually set locks.
 pub fn unwatching(disk: &DiskFacts) -> Option<&Locker> {
     let facts = disk.facts()?;
     let (lock, watchers) = (facts.lock.known()?, facts.watchers.known()?);
@@ -42,21 +41,22 @@ pub fn unwatching(disk: &DiskFacts) -> Option<&Locker> {
     lock.lockers.iter().find(|locker| watcher_of(locker, watchers).is_none())
 }
 
-/// The disks, by index, whose lock's owner has to be searched for in all images: nothing cheaper
-/// tells whether it lives.
+/// Returns the indices of the disks whose lock owner must be searched for in all images, because no
+/// cheaper check shows whether it is alive.
 pub fn to_be_looked_for(survey: &Survey) -> Vec<usize> {
     let is_unknown =
         |disk: &usize| matches!(life(survey, &survey.disks[*disk]), Some(Life::Unknown(_)));
     (0..survey.disks.len()).filter(|disk| !is_to_be_open(survey) && is_unknown(disk)).collect()
 }
 
-/// The owner of a disk's lock if it died with its QEMU or its node; no second look is needed.
+/// Returns the lock's owner if it died with its QEMU or its node. This needs no second reading.
 pub fn lost_owner(disk: &DiskFacts) -> Option<&LostClient> {
     let owner = unwatching(disk)?;
     disk.facts()?.lost_client.as_ref().filter(|lost| lost.owns(owner))
 }
 
-/// Whether the owner of a disk's lock lives; `None` if it watches the image, or there is none.
+/// Returns whether the lock's owner is alive, or `None` if there is no owner or it watches the
+/// image.
 pub fn life(survey: &Survey, disk: &DiskFacts) -> Option<Life> {
     let owner = unwatching(disk)?;
     let blocklist = blocklist_of(survey, disk);
@@ -81,7 +81,7 @@ pub fn life(survey: &Survey, disk: &DiskFacts) -> Option<Life> {
     })
 }
 
-/// Whether the owner lives, by the images of other guests.
+/// Decides liveness from the search of other guests' images.
 fn by_other_images(look: &OwnerLook) -> Life {
     match (look.unread.first(), look.watch_timeout.saturating_sub(look.unwatched_for)) {
         (Some(first), _) => Life::Unknown(format!("not all images could be checked: {first}")),
@@ -95,7 +95,7 @@ pub fn blocklist_of<'a>(survey: &'a Survey, disk: &DiskFacts) -> Option<&'a [Blo
     survey.cluster_facts(disk)?.blocklist.known().map(Vec::as_slice)
 }
 
-/// What the owner has open, by this node's kernel and the guest's other images.
+/// Lists what the owner has open, according to this node's kernel and the guest's other images.
 fn open_here(survey: &Survey, owner: &Locker) -> Vec<String> {
     let own =
         survey.mappings().filter(|mapping| same_client(&mapping.client_address, &owner.address));

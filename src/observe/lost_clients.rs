@@ -1,14 +1,14 @@
-//! Clients that are proven dead: this node has booted since, or their QEMU has exited. Ceph keeps
-//! such a client's watch for 30 s, and its lock until somebody breaks it. Pure.
+//! Identifies clients that are provably dead because this node has rebooted or their QEMU has
+//! exited. Ceph keeps such a client's watch for 30 s, and its lock until it is broken. Does no I/O.
 //!
-//! The client's address proves nothing: it may have been given out again, or be another program's.
-//! But the hook has noted on the image which client the guest used, on which machine, in which boot
-//! and, for librbd, in which process ([`GuestClient`]). No client outlives its machine's boot, and
-//! none of librbd its process. A kernel's client does outlive the guest, and serves others too.
+//! The client's address proves nothing: it may have been reused, or belong to another program. But
+//! the hook records in the image metadata which client the guest used, on which machine, in which
+//! boot and, for librbd, in which process ([`GuestClient`]). No client survives a reboot, and no
+//! librbd client outlives its process. A kernel client does outlive the guest, and is shared.
 //!
-//! A machine from the same disk image may have this one's name and IDs. So an earlier boot has to
-//! be in this machine's own list. If the image was taken of a running machine, it has that list and
-//! the boot's ID too, and only the client's address shows that it is another machine's.
+//! A machine cloned from the same disk image may have this one's name and IDs, so an earlier boot
+//! must appear in this machine's own list of boots. A clone of a running machine also has that list
+//! and the boot ID; then only the client's address tells the two apart.
 
 use crate::observe::ceph::image::{ImageReading, LostClient};
 use crate::observe::ceph::marks::GuestClient;
@@ -20,7 +20,7 @@ use crate::rbd::lock::Watcher;
 use crate::sys::procfs::ProcessIdentity;
 use crate::sys::reading::Reading;
 
-/// Tells the lost clients from the watchers, of which each may be alive.
+/// Moves provably dead clients out of the watcher lists. Any remaining watcher may be alive.
 pub fn add_lost_clients(survey: &mut Survey) {
     let lost: Vec<_> = survey.disks.iter().map(|disk| lost_client(survey, disk)).collect();
     for (disk, lost) in survey.disks.iter_mut().zip(lost) {
@@ -34,38 +34,38 @@ pub fn add_lost_clients(survey: &mut Survey) {
 
 fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
     let (facts, evidence) = (disk.facts()?, &survey.node.client_evidence);
-    let noted = facts.marks()?.client_of(&facts.id)?;
-    if !is_of_this_machine(survey, noted) || is_address_in_use(survey, noted) {
+    let recorded = facts.marks()?.client_of(&facts.id)?;
+    if !is_of_this_machine(survey, recorded) || is_address_in_use(survey, recorded) {
         return None;
     }
-    let qemu = if noted.boot == *evidence.boot.as_ref()? {
+    let qemu = if recorded.boot == *evidence.boot.as_ref()? {
         let may_be_kernels =
             disk.disk.access != Access::Librbd || survey.node.kernel.mappings.failure().is_some();
-        Some(noted.process.as_ref().filter(|qemu| !may_be_kernels && is_gone(evidence, qemu))?.pid)
-    } else if evidence.own_boots.contains(&noted.boot) {
+        Some(recorded.process.as_ref().filter(|qemu| !may_be_kernels && is_gone(evidence, qemu))?.pid)
+    } else if evidence.own_boots.contains(&recorded.boot) {
         None
     } else {
         return None;
     };
-    let watches = facts.watchers.known()?.iter().any(|watcher| noted.is(watcher));
-    Some(LostClient { client: noted.client, address: noted.address.clone(), watches, qemu })
+    let watches = facts.watchers.known()?.iter().any(|watcher| recorded.is(watcher));
+    Some(LostClient { client: recorded.client, address: recorded.address.clone(), watches, qemu })
 }
 
-fn is_of_this_machine(survey: &Survey, noted: &GuestClient) -> bool {
+fn is_of_this_machine(survey: &Survey, recorded: &GuestClient) -> bool {
     let evidence = &survey.node.client_evidence;
     // Behind NAT, the cluster knows this node by the address of the tool's own client.
     let mut clusters = survey.clusters.iter().filter_map(Reading::known);
-    let is_here = evidence.own_addresses.contains(&noted.address)
-        || clusters.any(|cluster| cluster.is_of_this_node(&noted.address));
-    let is_same_machine = noted.machine.is_some() && noted.machine == evidence.machine;
-    noted.node == survey.node.name && is_same_machine && is_here
+    let is_here = evidence.own_addresses.contains(&recorded.address)
+        || clusters.any(|cluster| cluster.is_of_this_node(&recorded.address));
+    let is_same_machine = recorded.machine.is_some() && recorded.machine == evidence.machine;
+    recorded.node == survey.node.name && is_same_machine && is_here
 }
 
-/// Whether a kernel mapping or another client has the address. The blocklist goes by addresses.
-fn is_address_in_use(survey: &Survey, noted: &GuestClient) -> bool {
-    let is_other = |it: &Watcher| same_client(&it.address, &noted.address) && !noted.is(it);
+/// Whether a kernel mapping or another client uses the address. Blocklisting works by address.
+fn is_address_in_use(survey: &Survey, recorded: &GuestClient) -> bool {
+    let is_other = |it: &Watcher| same_client(&it.address, &recorded.address) && !recorded.is(it);
     let watchers = survey.disks.iter().filter_map(|disk| disk.facts()?.watchers.known());
-    survey.is_kernels(&noted.address) || watchers.flatten().any(is_other)
+    survey.is_kernels(&recorded.address) || watchers.flatten().any(is_other)
 }
 
 /// Whether a process of this boot is certain to have exited with all its threads.

@@ -1,5 +1,6 @@
-//! For how long a disk that this node uses has had no watch from here. The first look is kept for
-//! later runs: a watch that a hitch of the network took is normally back within ten seconds.
+//! Measures how long a disk in use on this node has had no watch from here. The first sighting is
+//! saved for later runs, because a watch lost to a brief network outage normally returns within 10
+//! s.
 
 use crate::observe::kernel::Mapping;
 use crate::observe::pve::guest::Access;
@@ -9,22 +10,20 @@ use crate::rbd::address::same_client;
 use crate::sys::lookup::Lookup;
 use crate::sys::reading::Reading;
 
-/// A device that is younger than this may have been mapped after Ceph was asked for the watchers,
-/// in seconds.
+/// A device younger than this many seconds may have been mapped after the watchers were read.
 const YOUNG: u64 = 5;
 
-/// Looks at the watches of every disk that is mapped here for writing, or that a guest which runs
-/// here has open.
-pub fn add_lost_watches(looks: &impl Sightings, surveys: &mut [Survey]) {
+/// Checks the watch of every disk that is mapped read-write here or open in a guest running here.
+pub fn add_lost_watches(sightings: &impl Sightings, surveys: &mut [Survey]) {
     for survey in surveys {
         for index in 0..survey.disks.len() {
-            survey.disks[index].unwatched_for = of_disk(looks, survey, &survey.disks[index]);
+            survey.disks[index].unwatched_for = of_disk(sightings, survey, &survey.disks[index]);
         }
     }
 }
 
-/// Corrects a survey in which only the node was read again: Ceph was asked for the watchers before
-/// its new devices were mapped.
+/// Corrects a survey in which only the node was refreshed: its watcher lists predate any newly
+/// mapped devices.
 pub fn exempt_new_devices(survey: &mut Survey, before: &Survey) {
     for disk in 0..survey.disks.len() {
         if survey.mapped(&survey.disks[disk]) != before.mapped(&before.disks[disk]) {
@@ -33,7 +32,7 @@ pub fn exempt_new_devices(survey: &mut Survey, before: &Survey) {
     }
 }
 
-fn of_disk(looks: &impl Sightings, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
+fn of_disk(sightings: &impl Sightings, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
     let (Some(facts), Some(cluster)) = (disk.facts(), survey.cluster_facts(disk)) else {
         return if disk.failure().is_some() { Lookup::Unknown } else { Lookup::Absent };
     };
@@ -58,10 +57,10 @@ fn of_disk(looks: &impl Sightings, survey: &Survey, disk: &DiskFacts) -> Lookup<
     let image = format!("image {}", facts.id);
     let watch = (cluster.fsid.as_str(), image.as_str());
     if watched {
-        looks.forget([watch]);
+        sightings.forget([watch]);
         return Lookup::Absent;
     }
-    Lookup::Found(silent_for(looks, watch, "", looks.since_boot()).as_secs())
+    Lookup::Found(silent_for(sightings, watch, "", sightings.since_boot()).as_secs())
 }
 
 #[cfg(test)]

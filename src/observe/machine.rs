@@ -1,5 +1,4 @@
-//! What QEMU says of a running VM: whether it runs, and what its disks stand on. Read by QMP;
-//! changes nothing.
+//! Reads a running VM's status and block graph from QEMU over QMP. Read-only.
 
 use crate::observe::kernel::device;
 use crate::observe::pve::node::{qemu_command, qemu_file};
@@ -14,15 +13,15 @@ use serde_json::{Value, json};
 use std::ops::Range;
 use std::time::Duration;
 
-/// What the names of this tool's jobs and nodes in QEMU begin with.
+/// The name prefix of this tool's block jobs and nodes in QEMU.
 pub const JOB: &str = "rescue-";
 
-/// A running VM, as its QEMU has it.
+/// A running VM as reported by QEMU.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Machine {
     /// QEMU's version, major and minor.
     pub version: (u64, u64),
-    /// QEMU's word for how it stands: `running`, `paused`, `io-error`.
+    /// QEMU's run state: `running`, `paused`, `io-error`.
     pub status: String,
     /// Its drives, by Proxmox VE's names.
     pub drives: Vec<QemuDrive>,
@@ -36,18 +35,17 @@ pub struct Machine {
     pub memory: Vec<Range<u64>>,
 }
 
-/// A drive of a VM and what it stands on.
+/// A drive of a VM and its backing storage.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct QemuDrive {
     /// Proxmox VE's key for it: `scsi0`.
     pub key: String,
-    /// The block node that the guest's disk has.
+    /// The block node attached to the guest's device.
     pub top: String,
-    /// The node under the filter that limits the disk's rates; `None` where the machine's version
-    /// has none (before 10.0).
+    /// The node below the throttle filter; `None` for machine versions before 10.0, which have
+    /// none.
     pub below: Option<String>,
-    /// The file that all of it leads to; `None` where there is no single one, as with a disk of
-    /// librbd.
+    /// The file at the bottom of the chain; `None` if there is no single file, as with librbd.
     pub file: Option<String>,
     /// The image that QEMU opens itself, through librbd.
     pub image: Option<Spec>,
@@ -60,12 +58,12 @@ pub struct QemuDrive {
     pub detect_zeroes: String,
     /// The guest cannot write to it.
     pub read_only: bool,
-    /// Every failed request pauses the guest and is repeated (`werror=stop,rerror=stop`): the guest
-    /// is told of none.
+    /// Every failed request pauses the guest and is retried (`werror=stop,rerror=stop`), so the
+    /// guest sees no errors.
     pub pauses: bool,
-    /// Requests that have failed since QEMU began, whether the guest was told or not.
+    /// The number of failed requests since QEMU started, whether or not the guest saw them.
     pub errors: u64,
-    /// QEMU has written to it since it began, or has tried to; `None` is not known.
+    /// Whether QEMU has written or tried to write to it since it started; `None` if unknown.
     pub has_written: Option<bool>,
 }
 
@@ -86,31 +84,31 @@ pub struct BlockJob {
 }
 
 impl Machine {
-    /// Asks a running VM's QEMU for all of it, within `limit`.
+    /// Queries a running VM's QEMU, within `limit`.
     pub fn read(root: &Root, vmid: u32, limit: Duration) -> Result<Self, Failure> {
         let qmp = &mut Qmp::connect(root, vmid, limit)?;
-        let mut said = QemuAnswers::ask(|command| match command {
+        let mut answers = QemuAnswers::ask(|command| match command {
             "query-block" => ask_disks(qmp),
             _ => qmp.ask(command, json!({})),
         })?;
         let command = qemu_command(root, vmid)?;
-        said.pausing = pausing_drives(&command).collect();
-        said.started_with = blockdevs(&command);
-        for device in said.block.as_array().into_iter().flatten().filter_map(device_of) {
+        answers.pausing = pausing_drives(&command).collect();
+        answers.started_with = blockdevs(&command);
+        for device in answers.block.as_array().into_iter().flatten().filter_map(device_of) {
             let mut stops = |property: &str| {
                 let path = format!("/machine/peripheral/{device}");
-                // Not every device has errors that could pause the guest.
+                // Not every device has these properties.
                 qmp.ask("qom-get", json!({ "path": path, "property": property }))
                     .is_ok_and(|value| value == "stop")
             };
             if stops("werror") && stops("rerror") {
-                said.pausing.push(device.to_owned());
+                answers.pausing.push(device.to_owned());
             }
         }
-        let machine = said.understood().ok_or_else(|| {
+        let machine = answers.understood().ok_or_else(|| {
             Failure::new("ask QEMU for its disks", "the answer is not understood")
         })?;
-        // Without it no client of Ceph is known to be this QEMU's.
+        // Without the memory map, no Ceph client can be attributed to this QEMU.
         let maps = qemu_file(root, vmid, "smaps").unwrap_or_default();
         Ok(Self { memory: own_memory(&String::from_utf8_lossy(&maps)), ..machine })
     }
@@ -152,7 +150,8 @@ struct QemuAnswers {
     block: Value,
     stats: Value,
     jobs: Value,
-    /// `None` where a disk of librbd is dead: QEMU reads from each, and fails.
+    /// `None` if a librbd disk is dead, because QEMU reads from every node for this query and
+    /// fails.
     nodes: Option<Value>,
     graph: Value,
 }
@@ -210,7 +209,7 @@ impl QemuAnswers {
             key,
             uncached: match cache {
                 Some(cache) => Some(cache["direct"] == true && cache["no-flush"] == false),
-                // A rescue has opened it.
+                // The node was opened by a rescue.
                 None => below.as_ref().filter(|node| node.starts_with(JOB)).map(|_| true),
             },
             below,
@@ -225,7 +224,7 @@ impl QemuAnswers {
         })
     }
 
-    /// The nodes without one above them.
+    /// Returns the nodes that have no parent.
     fn unused(&self) -> Vec<Unused> {
         let (nodes, edges) = (self.graph["nodes"].as_array(), self.graph["edges"].as_array());
         let is_used = |id: &Value| edges.into_iter().flatten().any(|edge| edge["child"] == *id);
@@ -235,14 +234,14 @@ impl QemuAnswers {
         names.map(|name| Unused { file: self.leaf(&name).and_then(leaf_file), name }).collect()
     }
 
-    /// The node that another one has below it in this part.
+    /// Returns the child of `parent` in the role `part`.
     fn child(&self, parent: &str, part: &str) -> Option<String> {
         let edge = self.edges(parent).find(|edge| edge["name"] == part)?;
         self.name_of(&edge["child"])
     }
 
-    /// The cache mode of a disk where QEMU does not list its nodes. The filter's own says nothing
-    /// of the disk's.
+    /// Returns a disk's cache mode when QEMU cannot list its nodes. The throttle filter's own cache
+    /// mode says nothing about the disk's.
     fn cache<'a>(
         &'a self,
         top: &str,
@@ -257,7 +256,7 @@ impl QemuAnswers {
     /// The node at the end of a chain without branches.
     fn leaf(&self, top: &str) -> Option<&Value> {
         let mut node = top.to_owned();
-        // No chain of Proxmox VE's is nearly as long.
+        // Proxmox VE never builds a chain anywhere near this long.
         for _ in 0..32 {
             let below: Vec<&Value> = self.edges(&node).collect();
             match below[..] {
@@ -295,7 +294,7 @@ fn errors(stats: &Value) -> Option<u64> {
     Some(failed.filter_map(|(_, count)| count.as_u64()).sum())
 }
 
-/// The last node of a file's name in QEMU, `json:{"driver": "raw", "file": {…}}`.
+/// Returns the innermost node of a QEMU pseudo-filename, `json:{"driver": "raw", "file": {…}}`.
 fn last_node(file: &Value) -> Option<Value> {
     let mut node: Value = serde_json::from_str(file.as_str()?.strip_prefix("json:")?).ok()?;
     while node["file"].is_object() {

@@ -1,5 +1,5 @@
-//! Whether Proxmox VE can make a missing image of cloud-init anew, in the data pool that the
-//! storage's section names. Only asked where such an image is missing.
+//! Checks whether Proxmox VE can recreate a missing cloud-init image, which requires the storage's
+//! data pool to exist. Ceph is queried only if such an image is missing.
 
 use crate::observe::ceph::image::ImageReading;
 use crate::observe::ceph::pool_images::is_pool;

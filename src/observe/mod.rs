@@ -1,4 +1,4 @@
-//! Looking: everything that is seen of a guest, as one plain value. Reads only.
+//! Collects the facts about a guest, its node and its Ceph clusters into a survey. Read-only.
 
 pub mod attach_record;
 pub mod beyond_disks;

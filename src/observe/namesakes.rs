@@ -1,5 +1,5 @@
-//! Images that may be a missing one under another name: they lie in its pool, are named after the
-//! same guest, and no guest's config names them. Read only where an image is missing.
+//! Finds images that may be a missing image under a new name: they are in the same pool, are named
+//! after the same guest, and no guest config references them. Runs only if an image is missing.
 
 use crate::observe::ceph::image::{ImageReading, Namesake};
 use crate::observe::ceph::pool_images::{ConnectedPool, find_image_names, is_unwatched};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// The most images that are read for one disk.
 const MAX_NAMESAKES: usize = 8;
 
-/// Lists each pool once. All together may take `limit`, and a little more.
+/// Lists each pool once. The whole search may slightly exceed `limit`.
 pub fn add_namesakes(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
     let left = || until.saturating_duration_since(Instant::now()).max(Duration::from_secs(1));
@@ -25,7 +25,7 @@ pub fn add_namesakes(root: &Root, surveys: &mut [Survey], limit: Duration) {
     for survey in surveys {
         for index in 0..survey.disks.len() {
             let Some((place, missing)) = missing(survey, &survey.disks[index]) else { continue };
-            // An image that an unread config may name is not offered.
+            // Suggest nothing if a config is unreadable, since it may reference the image.
             let Ok(named) = &*named else { return };
             let names = pools
                 .entry(place.clone())
@@ -42,7 +42,7 @@ pub fn add_namesakes(root: &Root, surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-/// Where an image of the guest's data is missing, and its name.
+/// Returns the pool and name of a data disk whose image is missing.
 fn missing(survey: &Survey, disk: &DiskFacts) -> Option<(ConnectedPool, String)> {
     let of_data = !matches!(disk.disk.role, Role::Cloudinit | Role::Vmstate);
     (disk.reading == Some(ImageReading::ImageMissing) && of_data).then_some(())?;
@@ -52,15 +52,15 @@ fn missing(survey: &Survey, disk: &DiskFacts) -> Option<(ConnectedPool, String)>
 }
 
 /// Whether an image may be the missing one: `base-516-disk-0` or `old-vm-516-disk-0` for
-/// `vm-516-disk-0`. Proxmox VE makes the images of cloud-init and of a VM's memory itself.
+/// `vm-516-disk-0`. Cloud-init and VM state images are excluded because Proxmox VE recreates them.
 fn is_alike(missing: &str, name: &str) -> bool {
     let made_anew = name.contains("-cloudinit") || name.contains("-state-");
     let same_owner = owner(missing).is_some_and(|vmid| owner(name) == Some(vmid));
     !made_anew && (same_owner || name.contains(missing))
 }
 
-/// Every word in the configs of all guests, so also what a snapshot, an unused disk or a linked
-/// clone names.
+/// Returns every word in all guest configs. This also covers images referenced by snapshots, unused
+/// disks and linked clones.
 fn named_anywhere(root: &Root) -> Result<BTreeSet<String>, Failure> {
     let mut words = BTreeSet::new();
     for file in all_guests(root)? {

@@ -22,7 +22,7 @@ pub struct Whereabouts {
 }
 
 impl Whereabouts {
-    /// Reads the sources that there are.
+    /// Reads all available sources.
     pub fn read(root: &Root) -> Self {
         let text = |file: &str| {
             let bytes = std::fs::read(root.path(file)).unwrap_or_default();

@@ -1,14 +1,13 @@
-//! What the first release noted down of guests' earlier hookscripts, by number:
+//! Reads the legacy records of chained hookscripts, which the first release stored by VMID in
 //! `/etc/pve/rbd-preflight/chain/VMID`.
 //!
-//! A number outlives its guest, and the script would run as root. So it is run for a guest only if
-//! that guest is known to have had the number when the file was written ([`ScriptOwner`]). `attach`
-//! then moves it into the guest's config, where the snippet's name says it
-//! ([`super::pve::own_snippet`]).
+//! VMIDs are reused, and the script would run as root. It is therefore run only for a guest known
+//! to have had the VMID when the file was written ([`ScriptOwner`]). `attach` then moves it into
+//! the guest's config, encoded in the snippet's name ([`super::pve::own_snippet`]).
 //!
-//! Snapshots of that time still name our snippet alone. What a rollback to one of them has to bring
-//! back is kept in `/etc/pve/rbd-preflight/snapshots/VMID`: the script, and a line with time and
-//! name for each such snapshot.
+//! Snapshots from that release still reference our plain snippet. What a rollback must restore is
+//! kept in `/etc/pve/rbd-preflight/snapshots/VMID`: the script, then one line with the time and
+//! name of each such snapshot.
 
 use crate::observe::pve::connection::{connection, rbd_arguments};
 use crate::observe::pve::guest::{self, Disk};
@@ -26,48 +25,48 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 pub const DIRECTORY: &str = "/etc/pve/rbd-preflight/chain";
-/// Where the scripts for rollbacks are.
+/// The directory that records the chained hookscripts to restore after a rollback.
 pub const SNAPSHOTS: &str = "/etc/pve/rbd-preflight/snapshots";
 /// Longer than any volume id, in bytes.
 const LONGEST: u64 = 4096;
 /// Time limit for reading when an image was created: the guest may be waiting for its start.
 const IMAGE_LIMIT: Duration = Duration::from_secs(3);
-/// A config that was written no later than this after the file is as the first release left it:
-/// `attach` wrote the file first.
+/// A config written within this many seconds after the record is unchanged since the first
+/// release's `attach`, which wrote the record first.
 const ATTACHING: i64 = 20;
-/// `creation-qemu=9.0.2,ctime=1700000000`: a clone and a restored guest have their origin's.
+/// As in `creation-qemu=9.0.2,ctime=1700000000`. Clones and restored guests inherit the value.
 const CREATED: &str = "ctime=";
 
-/// Whose hookscript a file names.
+/// The guest that a recorded hookscript belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScriptOwner {
-    /// The guest that has the number now.
+    /// The guest that has the VMID now.
     ThisGuest,
-    /// A guest that had the number before.
+    /// A guest that had the VMID before.
     EarlierGuest,
-    /// One of the two.
+    /// It could be either.
     Unknown,
 }
 
-/// An earlier hookscript that was noted down for a number.
+/// A chained hookscript recorded for a VMID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Noted {
     pub script: String,
     pub owner: ScriptOwner,
-    /// It is known from the snapshot that the guest was rolled back to, and not from a file of the
-    /// first release.
+    /// The script comes from the snapshot that the guest was rolled back to, not from a legacy
+    /// record.
     pub from_snapshot: bool,
 }
 
-/// The file of the first release for a number.
+/// Returns the path of the legacy record for a VMID.
 pub fn file(vmid: u32) -> String {
     format!("{DIRECTORY}/{vmid}")
 }
 
-/// What is noted down for a number; `None` if nothing is, or nothing but our own snippet.
+/// Returns the hookscript recorded for a VMID, or `None` if there is none or it is our own snippet.
 ///
 /// # Errors
-/// The file cannot be read or holds no snippet's volume id.
+/// The file cannot be read or does not hold a snippet's volume ID.
 pub fn noted(root: &Root, vmid: u32) -> Result<Option<Noted>> {
     let Some((volid, written)) = read_noted(root, vmid)? else { return rolled_back(root, vmid) };
     let Some(script) = own_snippet::innermost(&volid) else { return Ok(None) };
@@ -78,7 +77,7 @@ pub fn noted(root: &Root, vmid: u32) -> Result<Option<Noted>> {
     Ok(Some(Noted { script, owner, from_snapshot: false }))
 }
 
-/// The volume id in the file, and when that was written, in seconds since 1970.
+/// Returns the volume ID in the record and the file's mtime, in seconds since 1970.
 pub fn read_noted(root: &Root, vmid: u32) -> Result<Option<(String, i64)>> {
     let name = file(vmid);
     let what = || format!("cannot read {name}");
@@ -99,10 +98,10 @@ pub fn read_noted(root: &Root, vmid: u32) -> Result<Option<(String, i64)>> {
     Ok(Some((volid.to_owned(), written)))
 }
 
-/// Whether this guest had its number at a time.
+/// Determines whether this guest already had its VMID at the time `written`.
 fn owner(root: &Root, guest: &GuestFile, written: i64) -> Result<ScriptOwner> {
     let config = GuestPast::read(root, guest)?;
-    // A clone and a restored guest have no snapshots of their origin.
+    // Clones and restored guests do not inherit snapshots.
     if config.snapshots.iter().any(|snapshot| snapshot.time.is_some_and(|time| time < written)) {
         return Ok(ScriptOwner::ThisGuest);
     }
@@ -125,8 +124,8 @@ fn owner(root: &Root, guest: &GuestFile, written: i64) -> Result<ScriptOwner> {
     Ok(if older { ScriptOwner::ThisGuest } else { ScriptOwner::Unknown })
 }
 
-/// Whether the guest has an image of its own number that was there before a time. A clone or a
-/// restored guest has new ones.
+/// Whether the guest has an image named after its VMID that predates `written`. Clones and restored
+/// guests get new images.
 fn has_older_image(root: &Root, file: &GuestFile, written: i64) -> Result<bool> {
     let storages = storage::load(root)?;
     let guest = guest::load(root, file, &storages)?;
@@ -176,7 +175,7 @@ pub struct GuestPast {
     created: Option<i64>,
     /// The last snapshot, or the one that the guest was rolled back to.
     parent: Option<String>,
-    /// Its hookscript is our snippet, which calls another one.
+    /// Its hookscript is our snippet with a chained hookscript.
     calls_another: bool,
     pub snapshots: Vec<NotedSnapshot>,
 }
@@ -186,7 +185,7 @@ pub struct NotedSnapshot {
     pub name: String,
     pub time: Option<i64>,
     parent: Option<String>,
-    /// Its hookscript is our snippet, which calls no other.
+    /// Its hookscript is our snippet without a chained hookscript.
     pub plain: bool,
 }
 
@@ -230,20 +229,19 @@ impl GuestPast {
         config
     }
 
-    /// The snapshots that the guest stems from, the last one first, as long as each names our
-    /// snippet alone.
+    /// Yields the guest's ancestor snapshots, newest first, as long as each uses our plain snippet.
     fn plain_ancestors(&self) -> impl Iterator<Item = &NotedSnapshot> {
         let find = |name: &Option<String>| {
             let name = name.as_ref()?;
             self.snapshots.iter().find(|snapshot| snapshot.name == *name && snapshot.plain)
         };
-        // A config that somebody has edited may lead in a circle.
+        // A hand-edited config may contain a cycle.
         std::iter::successors(find(&self.parent), move |snapshot| find(&snapshot.parent))
             .take(self.snapshots.len())
     }
 }
 
-/// The numbers for which the first release has left a file.
+/// Returns the VMIDs that have a legacy record.
 pub fn all(root: &Root) -> Result<Vec<u32>> {
     let entries = match std::fs::read_dir(root.path(DIRECTORY)) {
         Ok(entries) => entries,
@@ -258,7 +256,7 @@ pub fn all(root: &Root) -> Result<Vec<u32>> {
     Ok(vmids)
 }
 
-/// The script that the guest had when the snapshot was taken that it was rolled back to.
+/// Returns the chained hookscript that the guest had in the snapshot it was rolled back to.
 fn rolled_back(root: &Root, vmid: u32) -> Result<Option<Noted>> {
     let Some(text) = root.read_text(format!("{SNAPSHOTS}/{vmid}"))? else { return Ok(None) };
     let Some(guest) = find_guest(root, vmid)? else { return Ok(None) };

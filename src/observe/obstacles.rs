@@ -1,4 +1,5 @@
-//! Looks for the causes behind refusals and other errors. Nothing is asked about a healthy disk.
+//! Finds the causes of permission errors and other failures to open an image. Sends no queries for
+//! a healthy disk.
 
 use crate::observe::ceph::ffi::Cluster;
 use crate::observe::ceph::image::DataPool;
@@ -15,8 +16,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Adds each disk's [`Obstacle`], and the cache tiers of clusters where rights seem to be missing.
-/// All together may take `limit`, and a little more.
+/// Adds each disk's [`Obstacle`], and the cache tiers of clusters where permissions seem to be
+/// missing. The total time may slightly exceed `limit`.
 pub fn add_obstacles(surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
     let left = || Some(until.saturating_duration_since(Instant::now())).filter(|it| !it.is_zero());

@@ -1,5 +1,5 @@
-//! Images that have a missing one's name in another pool: the disk was moved and an old config
-//! restored, or its pool was renamed. Read only where an image is missing.
+//! Searches other pools for a missing image, in case the disk was moved and an old config restored,
+//! or its pool was renamed. Runs only if an image is missing.
 
 use crate::observe::ceph::ffi::Cluster;
 use crate::observe::ceph::image::{ImageElsewhere, ImageReading};
@@ -47,7 +47,7 @@ pub fn add_images_elsewhere(
             let disk = &survey.disks[index];
             let missing = disk.spec().filter(|_| is_missing(disk) && Instant::now() < *until);
             let (Some(spec), Some(own)) = (missing, survey.storage_of(disk)) else { continue };
-            // An image that an unread config may name is not offered.
+            // Suggest nothing if a config is unreadable, since it may reference the image.
             let Ok(named) = &*named else { return };
             // Each storage numbers a guest's disks from 0, so the name may be another disk's.
             let is_candidate = |storage: &RbdStorage| {
@@ -58,7 +58,7 @@ pub fn add_images_elsewhere(
             let mut candidates = of_storages(root, (config, fsids), &spec, is_candidate);
             candidates.extend(without_storage(config, &own.connection, &spec, *until));
             let mut found = search(&candidates, *until);
-            // A storage whose cluster was not known may have led to an image a second time.
+            // A storage with an unknown fsid may have found the same image a second time.
             found.sort_by(|one, other| one.spec.cmp(&other.spec));
             found.dedup_by(|a, b| (&a.spec, a.size, a.changed) == (&b.spec, b.size, b.changed));
             survey.disks[index].elsewhere = found;
@@ -72,8 +72,8 @@ fn is_missing(disk: &DiskFacts) -> bool {
         && !matches!(disk.disk.role, Role::Cloudinit | Role::Vmstate)
 }
 
-/// The image's name in the pool of each storage that is a candidate. Several storages may lead to
-/// one pool, which is left out if any of them is none.
+/// Returns a candidate in the pool of each eligible storage. If several storages share a pool, it
+/// is skipped unless all of them are eligible.
 fn of_storages<'a>(
     root: &Root,
     (config, fsids): (&'a StorageConfig, &Fsids),
@@ -102,7 +102,7 @@ fn of_storages<'a>(
     others.into_iter().filter(is_new).filter_map(candidate).collect()
 }
 
-/// The image's name in each pool of its own cluster that no storage has.
+/// Returns a candidate in each pool of the disk's cluster that no storage uses.
 fn without_storage(
     config: &StorageConfig,
     connection: &Connection,
@@ -157,7 +157,7 @@ fn volumes_in_configs(root: &Root) -> Result<BTreeSet<(String, String)>, Failure
     Ok(volumes)
 }
 
-/// An unused disk is left out: a move leaves the source behind as one.
+/// Skips unused disks, because moving a disk leaves the source behind as one.
 fn volumes_in(config: &str) -> BTreeSet<(String, String)> {
     let lines = config.lines().filter(|line| !line.starts_with("unused"));
     let words = lines.flat_map(|line| line.split([' ', '\t', ',', '=']));

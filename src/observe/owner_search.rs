@@ -1,5 +1,5 @@
-//! Searches all images of a cluster, as far as the users of its storages may read them, for the
-//! owners of locks that do not watch their own image.
+//! Searches a cluster for lock owners that do not watch the locked image. Covers every image that
+//! the storages' Ceph users may read.
 
 use crate::observe::ceph::read_cluster::PoolName;
 use crate::observe::ceph::watches::{Search, WATCH_TIMEOUT, read_watches};
@@ -17,11 +17,11 @@ use crate::sys::root::Root;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// How long to search the images that the owner has not locked, before something is changed.
+/// The time spent, before a change, on images that the owner has not locked.
 const OTHERS: Duration = Duration::from_secs(1);
 
-/// Searches for the owners of which nothing else says whether they live, for at most `limit`.
-/// `changes`: whether an image may be changed afterwards.
+/// Searches for lock owners whose liveness is otherwise unknown, for at most `limit`. `changes`
+/// says whether an image may be changed afterwards.
 pub fn add_lock_owners(
     root: &Root,
     config: &StorageConfig,
@@ -35,14 +35,14 @@ pub fn add_lock_owners(
     });
 }
 
-/// The same with any `search` of a cluster, which gets its fsid and the numbers of the clients.
+/// Does the same with a custom `search`, which receives a cluster's fsid and the client IDs.
 pub fn add_owner_looks(
-    looks: &impl Sightings,
+    sightings: &impl Sightings,
     surveys: &mut [Survey],
     search: impl Fn(&[Survey], &str, &[u64]) -> ClusterWatches,
 ) {
     let living: BTreeSet<_> = watchers(surveys).map(|(fsid, _, address)| (fsid, address)).collect();
-    looks.forget(living);
+    sightings.forget(living);
     let mut wanted: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for survey in surveys.iter() {
         let disks = to_be_looked_for(survey).into_iter();
@@ -50,38 +50,38 @@ pub fn add_owner_looks(
             wanted.entry(owner.fsid).or_default().push(owner.client);
         }
     }
-    let begun = looks.since_boot();
-    let seen = |(fsid, clients): (String, Vec<u64>)| {
-        let seen = search(surveys, &fsid, &clients);
-        (fsid, seen)
+    let begun = sightings.since_boot();
+    let search_cluster = |(fsid, clients): (String, Vec<u64>)| {
+        let watches = search(surveys, &fsid, &clients);
+        (fsid, watches)
     };
-    let seen: BTreeMap<String, ClusterWatches> = wanted.into_iter().map(seen).collect();
+    let by_fsid: BTreeMap<String, ClusterWatches> = wanted.into_iter().map(search_cluster).collect();
     for survey in surveys {
         for disk in to_be_looked_for(survey) {
             let Some(SilentOwner { fsid, client, address }) = SilentOwner::of(survey, disk) else {
                 continue;
             };
-            let Some(seen) = seen.get(&fsid) else { continue };
-            let open = seen.open_by(&address);
+            let Some(watches) = by_fsid.get(&fsid) else { continue };
+            let open = watches.open_by(&address);
             if !open.is_empty() {
-                looks.forget([(fsid.as_str(), address.as_str())]);
+                sightings.forget([(fsid.as_str(), address.as_str())]);
             }
-            // An incomplete look does not count as the first one.
-            let locks = seen.locks_of(client).filter(|_| seen.unread.is_empty() && open.is_empty());
+            // An incomplete search does not count as a first sighting.
+            let locks = watches.locks_of(client).filter(|_| watches.unread.is_empty() && open.is_empty());
             let unwatched_for =
-                locks.map(|locks| silent_for(looks, (&fsid, &address), &locks, begun));
+                locks.map(|locks| silent_for(sightings, (&fsid, &address), &locks, begun));
             survey.disks[disk].lock_owner = Some(OwnerLook {
                 open,
-                looked_at: seen.images.len(),
-                unread: seen.unread.clone(),
+                looked_at: watches.images.len(),
+                unread: watches.unread.clone(),
                 unwatched_for: unwatched_for.unwrap_or_default().as_secs(),
-                watch_timeout: seen.watch_timeout.unwrap_or(WATCH_TIMEOUT).as_secs(),
+                watch_timeout: watches.watch_timeout.unwrap_or(WATCH_TIMEOUT).as_secs(),
             });
         }
     }
 }
 
-/// The owner of a lock that does not watch the image.
+/// A lock owner that does not watch the image.
 struct SilentOwner {
     fsid: String,
     /// 4127 of `client.4127`.
@@ -99,7 +99,7 @@ impl SilentOwner {
     }
 }
 
-/// The guests' own images: the cluster's fsid, the image, and the addresses of its watchers.
+/// Yields the guests' own images as (cluster fsid, image, watcher addresses).
 fn read_already(
     surveys: &[Survey],
 ) -> impl Iterator<Item = (&str, Spec, impl Iterator<Item = &str>)> {
@@ -112,8 +112,7 @@ fn read_already(
     })
 }
 
-/// The clients that watch the guests' own images: the cluster's fsid, the image, the client's
-/// address.
+/// Yields the watchers of the guests' own images as (cluster fsid, image, client address).
 pub fn watchers(surveys: &[Survey]) -> impl Iterator<Item = (&str, Spec, &str)> {
     read_already(surveys).flat_map(|(fsid, spec, watchers)| {
         watchers.map(move |address| (fsid, spec.clone(), address))
@@ -124,7 +123,7 @@ pub fn pool_of(storage: &RbdStorage) -> PoolName {
     (storage.pool.clone(), storage.namespace.clone())
 }
 
-/// What was seen of a cluster's images.
+/// The watchers and locks found on a cluster's images.
 #[derive(Default)]
 pub struct ClusterWatches {
     /// The addresses of each image's watchers.
@@ -135,13 +134,13 @@ pub struct ClusterWatches {
     pub watch_timeout: Option<Duration>,
 }
 
-/// The pools that could not be searched so far, and why; `None` if that was not tried.
+/// The pools not yet searched, each with its failure, or `None` if it has not been tried.
 type Closed = BTreeMap<PoolName, Option<Failure>>;
 
 impl ClusterWatches {
-    /// Searches all images of a cluster over the connection of one of the guests' storages. For
-    /// pools that its user may not list, the other storages are tried, also those that this node
-    /// does not use. A pool that no user may list only counts if a storage of this node lies on it.
+    /// Searches all images of a cluster over the connection of one of the guests' storages. Pools
+    /// that its user may not list are retried through the other storages, even those this node does
+    /// not use. A pool that no user may list is reported only if a storage of this node uses it.
     fn of(
         root: &Root,
         config: &StorageConfig,
@@ -195,8 +194,8 @@ impl ClusterWatches {
         seen
     }
 
-    /// Searches over one storage's connection, and returns whether it led to the cluster. Pools
-    /// that its user may not list are closed.
+    /// Searches over one storage's connection and returns whether it reached the cluster. Pools
+    /// that its user may not list are added to `closed`.
     fn ask(
         &mut self,
         root: &Root,
@@ -238,7 +237,7 @@ impl ClusterWatches {
         open.map(|(spec, _)| spec.to_string()).collect()
     }
 
-    /// All locks of a client, a line each; `None` if none was seen.
+    /// Returns all locks of a client, one per line, or `None` if none was found.
     fn locks_of(&self, client: u64) -> Option<String> {
         let locks = self.locks.iter().filter(|(owner, _)| *owner == client);
         let locks: Vec<&str> = locks.map(|(_, lock)| lock.as_str()).collect();

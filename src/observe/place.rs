@@ -1,4 +1,4 @@
-//! Where a client is that has an image open.
+//! The location of a watcher: the node and process that have an image open.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -10,15 +10,15 @@ use std::fmt;
 pub enum ClientPlace {
     /// This node, and the process or kernel that has the image open; `None` if that is not known.
     ThisNode(Option<String>),
-    /// It has an address of this node, where no process can be it.
+    /// The client has an address of this node, but matches no process here.
     Lost {
-        /// The node has booted so shortly ago that this may be why.
+        /// The node rebooted recently enough to explain this.
         by_reboot: bool,
     },
     /// This node, or any other host behind the same NAT: Ceph sees this node at the client's
     /// address, which the node does not have itself.
     BehindNat,
-    /// Another node of the cluster, and its guests whose configs name the image.
+    /// Another node of the cluster, with those of its guests that reference the image.
     Node {
         name: String,
         /// The guests, joined with commas; empty without one.
@@ -26,13 +26,13 @@ pub enum ClientPlace {
     },
 }
 
-/// What has an image open that this node's kernel has mapped.
+/// Stands in for the process name when this node's kernel has the image mapped.
 pub const ITS_KERNEL: &str = "its kernel";
 
 const HERE: &str = "this node";
 const LOST: &str = "this node, where no process has it open";
 const LOST_BY_REBOOT: &str = "this node, perhaps before its reboot";
-/// The same in the surveys of earlier releases.
+/// The spelling of `LOST_BY_REBOOT` in surveys saved by earlier releases.
 const BEFORE_REBOOT: &str = "this node, before its reboot";
 const BEHIND_NAT: &str = "this node, or another host behind the same NAT";
 const NODE: &str = "node ";

@@ -13,7 +13,7 @@ use crate::observe::survey::{DiskFacts, StorageFacts, Survey};
 use crate::sys::root::Root;
 use std::cell::LazyCell;
 
-/// Asks Ceph nothing: the monitors' map has been read already.
+/// Uses the monmap that was already read, without querying Ceph.
 pub fn add_qemu_ports(root: &Root, surveys: &mut [Survey]) {
     let installed = LazyCell::new(|| qemu::installed(root));
     for Survey { guest, storages, disks, clusters, .. } in surveys {
@@ -37,7 +37,8 @@ pub fn add_qemu_ports(root: &Root, surveys: &mut [Survey]) {
     }
 }
 
-/// `None` if a monitor has another port than 3300: one that answers is enough for QEMU.
+/// Rewrites `monhost` with msgr1 ports. Returns `None` if any monitor has a port other than 3300,
+/// since one reachable monitor is enough for QEMU.
 fn with_msgr1(monhost: &str) -> Option<String> {
     let with_port = |address: &[u8]| {
         let (host, port) = host_and_port(address)?;
@@ -49,7 +50,7 @@ fn with_msgr1(monhost: &str) -> Option<String> {
     all.filter(|all| !all.is_empty()).map(|all| all.join(","))
 }
 
-/// Whether the storage's ceph.conf names monitors that count instead of those in `monhost`.
+/// Whether the storage's ceph.conf overrides the monitors in `monhost`.
 fn is_overridden(storage: &StorageFacts) -> bool {
     let path = storage.connection.conf.as_deref().unwrap_or("/etc/ceph/ceph.conf");
     let text = std::fs::read_to_string(path).unwrap_or_default();

@@ -65,7 +65,7 @@ fn by_librbd(survey: &Survey) -> impl Iterator<Item = &DiskFacts> {
     survey.disks.iter().filter(|disk| disk.disk.access == Access::Librbd)
 }
 
-/// `None` if anything of it cannot be read.
+/// Identifies the guest's QEMU process. Returns `None` if any detail cannot be read.
 fn qemu_process(root: &Root, survey: &Survey, cookies: &[u64]) -> Option<QemuProcess> {
     let pid = qemu_pid(root, survey.guest.vmid).ok()?;
     let started = ProcessStat::read(root, pid).ok()??.started;
@@ -100,10 +100,10 @@ fn failed_start(
     })
 }
 
-/// Those of the cookies that lie in no process.
+/// Returns the watch cookies that do not point into the memory of any process.
 fn unowned(root: &Root, cookies: &[u64]) -> Result<BTreeSet<u64>, Failure> {
     let mut left = cookies.to_vec();
-    // Init is no client of Ceph, and on some systems not even root may inspect it.
+    // Skip init: it is not a Ceph client, and on some systems even root may not inspect it.
     for pid in procfs::pids(root)?.into_iter().filter(|pid| *pid != 1) {
         let owned = procfs::in_memory(root, pid, &left)?;
         left.retain(|cookie| !owned.contains(cookie));

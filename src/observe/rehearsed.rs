@@ -1,7 +1,9 @@
-//! A survey of a guest as if it were this node's and stopped: what a start here would meet. Pure.
+//! Simulates a failover: rewrites a survey as if the guest were stopped and on this node, to show
+//! what a start here would run into. Does no I/O.
 //!
-//! The watch and the lock of the guest's own node are taken away. Only that node knows whether the
-//! guest runs, which clients are its own, and so whether anybody else uses its disks.
+//! The watch and lock held by the guest's current node are removed. Only that node knows whether
+//! the guest is running and which clients are its own, and therefore whether its disks have other
+//! users.
 
 use crate::observe::ceph::image::{ImageFacts, ImageReading};
 use crate::observe::place::ClientPlace;
@@ -32,7 +34,7 @@ pub fn as_if_stopped_here(mut survey: Survey, home: &str) -> Survey {
             disk.mirror_daemons.as_ref().and_then(Reading::known).cloned().unwrap_or_default();
         let Some(ImageReading::Found(facts)) = &mut disk.reading else { continue };
         if runs {
-            // The guest's own client cannot be told from others.
+            // The guest's own client cannot be distinguished from others.
             facts.watchers = Reading::Known(Vec::new());
             without_owners(facts, None);
         } else if !is_home {
@@ -48,7 +50,7 @@ pub fn as_if_stopped_here(mut survey: Survey, home: &str) -> Survey {
     survey
 }
 
-/// Takes away what the guest that runs here has mapped: it is unmapped when the guest stops.
+/// Removes the mappings of a guest running here, since they are unmapped when it stops.
 fn unmap_own(survey: &mut Survey) {
     let own = survey.disks.iter().filter_map(|disk| survey.mapped(disk).known().cloned()).flatten();
     let own: Vec<u32> = own.map(|mapping| mapping.id).collect();
@@ -61,8 +63,8 @@ fn unmap_own(survey: &mut Survey) {
     }
 }
 
-/// Takes away the watches and the lock of clients on the guest's own node. Only that node knows
-/// whether any other client is the guest.
+/// Removes the watches and locks of clients on the guest's own node. Any other unrecognized client
+/// makes the watchers unknown, because only that node knows whether it is the guest.
 fn leave_to_home(
     facts: &mut ImageFacts,
     home: &str,
@@ -72,18 +74,18 @@ fn leave_to_home(
     let Reading::Known(watchers) = facts.watchers.clone() else { return };
     let (stay, go): (Vec<Watcher>, Vec<Watcher>) = watchers.into_iter().partition(known);
     without_owners(facts, Some(&go));
-    let strange = go.iter().filter(|watcher| !at_home(watcher));
-    let strange = strange.map(|watcher| watcher.address.as_str()).collect::<Vec<_>>().join(", ");
-    facts.watchers = if strange.is_empty() {
+    let unexplained = go.iter().filter(|watcher| !at_home(watcher));
+    let unexplained = unexplained.map(|watcher| watcher.address.as_str()).collect::<Vec<_>>().join(", ");
+    facts.watchers = if unexplained.is_empty() {
         Reading::Known(stay)
     } else {
-        let what = format!("find out whether the client at {strange} is the guest itself");
+        let what = format!("find out whether the client at {unexplained} is the guest itself");
         let why = format!("only {home}, the guest's own node, knows that");
         Reading::Unknown(Failure::new(what, why))
     };
 }
 
-/// Takes away the locks of these clients, or of all, except locks that were set by hand.
+/// Removes the locks of the given clients, or of all clients. Manually set locks are kept.
 fn without_owners(facts: &mut ImageFacts, of: Option<&[Watcher]>) {
     let Reading::Known(lock) = &mut facts.lock else { return };
     if lock.set_by_hand().is_some() {

@@ -1,5 +1,5 @@
-//! The guests that run here and what the kernel has mapped, which `watch` reads every half minute
-//! without Ceph.
+//! The guests running on this node and the kernel's RBD mappings. `watch` reads them every 30 s
+//! without querying Ceph.
 
 use crate::observe::ceph::connect::place;
 use crate::observe::ceph::sharing::share;
@@ -16,15 +16,16 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug)]
 pub struct Running {
     pub look: NodeLook,
-    /// How the clusters of the disks seen are reached, by [`seen::RunningDisk::cluster`]. `None`
-    /// where the guests could not be read: then they are reached as before.
+    /// The connections to the disks' clusters, keyed by [`seen::RunningDisk::cluster`]. `None` if
+    /// the guests could not be read, in which case the previous connections stay in use.
     pub clusters: Option<ClusterConnections>,
 }
 
 /// Whether the settings leave a guest's disk out.
 pub type IsOff<'a> = &'a dyn Fn(&Guest, &Disk) -> bool;
 
-/// Looks at this node. `unknown`: why it is not known which disks are left out.
+/// Reads this node's state. `unknown` is the failure, if any, to determine which disks are
+/// excluded.
 pub fn look_at_running_guests(
     root: &Root,
     unknown: Option<&Failure>,
@@ -74,7 +75,7 @@ fn guests(root: &Root, is_off: IsOff<'_>) -> Result<(RunningGuests, ClusterConne
     Ok((guests, clusters))
 }
 
-/// The cluster of each storage, by a name, and how each of these clusters is reached.
+/// Returns a cluster label for each storage, and the connection for each label.
 fn reached(
     root: &Root,
     config: &StorageConfig,
@@ -88,9 +89,9 @@ fn reached(
         match connection(root, section) {
             Ok(connection) => reachable.push((id, connection)),
             Err(failure) => {
-                let words = format!("the storage {id}");
-                clusters.insert(words.clone(), Err(failure));
-                places.insert(id.to_owned(), words);
+                let label = format!("the storage {id}");
+                clusters.insert(label.clone(), Err(failure));
+                places.insert(id.to_owned(), label);
             }
         }
     }
@@ -98,9 +99,9 @@ fn reached(
     let shared = share(&connections);
     for (id, index) in ids.into_iter().zip(shared.of) {
         if let Some(connection) = shared.connections.get(index) {
-            let words = place(connection);
-            clusters.insert(words.clone(), Ok(connection.clone()));
-            places.insert(id.to_owned(), words);
+            let label = place(connection);
+            clusters.insert(label.clone(), Ok(connection.clone()));
+            places.insert(id.to_owned(), label);
         }
     }
     (places, clusters)

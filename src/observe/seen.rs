@@ -1,4 +1,4 @@
-//! What the watcher sees, as plain values.
+//! The facts that the `watch` command collects, as plain values.
 
 use crate::observe::ceph::keep::WatchersAnswer;
 use crate::observe::kernel::Mapping;
@@ -17,14 +17,14 @@ pub struct NodeLook {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RunningGuests {
-    /// Their RBD disks, those on storages that are off left out.
+    /// Their RBD disks, except those on storages with `mode: off`.
     pub disks: Vec<RunningDisk>,
-    /// Guests of which it could not be found out whether they run, or which disks they have.
+    /// Guests whose running state or disks could not be determined.
     pub unsure: BTreeSet<u32>,
-    /// Disks, by guest and key, whose storage is not in storage.cfg: a running guest still has
-    /// them.
+    /// Disks, by VMID and key, whose storage is missing from storage.cfg. A running guest still has
+    /// them open.
     pub unread: BTreeSet<(u32, String)>,
-    /// Images on storages that are off: of those nothing is reported.
+    /// Images on storages with `mode: off`. Nothing is reported about them.
     pub off: BTreeSet<Spec>,
 }
 
@@ -35,7 +35,7 @@ pub struct RunningDisk {
     /// The key of its config: `scsi0`.
     pub key: String,
     pub storage: String,
-    /// How its cluster is reached, in words; one for all storages that share a connection.
+    /// A description of the cluster connection, the same for all storages that share it.
     pub cluster: String,
     pub image: Spec,
     pub access: Access,

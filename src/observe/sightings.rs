@@ -1,8 +1,8 @@
-//! Since when this node has seen a client without any watch. All runs share that for a while: after
-//! a crash only the first guest that starts has to wait for the second look.
+//! Tracks since when this node has seen a client without any watch. Runs share these records for a
+//! while, so after a crash only the first guest to start has to wait for the second check.
 //!
-//! Any sign of life voids the first look: a watch that a run reads ([`Sightings::forget`]), or a
-//! change of the client's locks, which shows that it was back meanwhile.
+//! Any sign of life resets the record: a watch seen by any run ([`Sightings::forget`]), or a change
+//! in the client's locks, which shows that it was active in between.
 
 use crate::rbd::address::bare_address;
 use crate::sys::private_dir::{PrivateDir, RUN, file_name};
@@ -13,10 +13,10 @@ use nix::fcntl::OFlag;
 use std::io::{Read, Write};
 use std::time::Duration;
 
-/// For how long a first look counts.
+/// How long a first sighting stays valid.
 const KEPT: Duration = Duration::from_secs(15 * 60);
 
-/// The most bytes of a file that are read; a client may own some thousand locks.
+/// The read limit for a record, in bytes. A client may own several thousand locks.
 const LONGEST: u64 = 4 << 20;
 
 /// A client of a cluster: the cluster's fsid, and the client's address.
@@ -29,30 +29,30 @@ pub struct Sighting {
     pub locks: String,
 }
 
-/// Where a node keeps its first looks: in /run, or in the memory of a simulation.
+/// Storage for first sightings: /run on a node, or memory in a simulation.
 pub trait Sightings {
     /// The time since the boot.
     fn since_boot(&self) -> Duration;
     fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<Sighting>>;
     fn keep(&self, client: ClientAddress<'_>, look: Sighting) -> Result<()>;
-    /// Voids the first looks at these clients, since they live.
+    /// Drops the records of these clients, which are known to be alive.
     fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>);
 }
 
-/// How long before `now` (since the boot) a client was first seen without a watch and with these
-/// locks. Zero if this is the first time, or if that cannot be read.
+/// Returns how long before `now` (time since boot) the client was first seen without a watch and
+/// with these locks. Returns zero on the first sighting, or if the record cannot be read.
 pub fn silent_for(
-    looks: &impl Sightings,
+    sightings: &impl Sightings,
     client: ClientAddress<'_>,
     locks: &str,
     now: Duration,
 ) -> Duration {
-    let Ok(first) = looks.first_look(client) else { return Duration::ZERO };
-    // A look that lies in the future or is too old does not count.
+    let Ok(first) = sightings.first_look(client) else { return Duration::ZERO };
+    // Ignore a record that has expired or is dated in the future.
     let age = first.filter(|first| first.locks == locks).and_then(|it| now.checked_sub(it.at));
     age.filter(|age| *age <= KEPT).unwrap_or_else(|| {
-        let look = Sighting { at: looks.since_boot().max(now), locks: locks.to_owned() };
-        looks.keep(client, look).unwrap_or_else(|error| log::debug!("{error:#}"));
+        let sighting = Sighting { at: sightings.since_boot().max(now), locks: locks.to_owned() };
+        sightings.keep(client, sighting).unwrap_or_else(|error| log::debug!("{error:#}"));
         Duration::ZERO
     })
 }
@@ -67,17 +67,17 @@ impl Sightings for Root {
         if let Some(file) = directory.try_file(&file_of(client), OFlag::O_RDONLY)? {
             file.take(LONGEST).read_to_string(&mut text)?;
         }
-        // A file that was cut short has no look.
+        // A truncated file counts as no record.
         Ok(text.split_once('\n').and_then(|(at, locks)| {
             let at = Duration::from_millis(at.parse().ok()?);
             Some(Sighting { at, locks: locks.strip_suffix('\n')?.to_owned() })
         }))
     }
 
-    fn keep(&self, client: ClientAddress<'_>, look: Sighting) -> Result<()> {
+    fn keep(&self, client: ClientAddress<'_>, sighting: Sighting) -> Result<()> {
         let flags = OFlag::O_CREAT | OFlag::O_WRONLY | OFlag::O_TRUNC;
         let mut file = PrivateDir::create(&self.path(RUN))?.file(&file_of(client), flags)?;
-        Ok(file.write_all(format!("{}\n{}\n", look.at.as_millis(), look.locks).as_bytes())?)
+        Ok(file.write_all(format!("{}\n{}\n", sighting.at.as_millis(), sighting.locks).as_bytes())?)
     }
 
     fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>) {

@@ -1,4 +1,6 @@
-//! The survey: everything that was seen of a guest, as one plain value.
+//! The survey: all facts collected about a guest, as one serializable value.
+//!
+//! The doc comments of the types and fields become the descriptions in the published JSON schema.
 
 use crate::journal::run_lock::LockHolder;
 use crate::observe::ceph::caps::Caps;
@@ -37,7 +39,7 @@ use crate::sys::reading::{Failure, Origin, Reading};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The version of the saved form.
+/// The version of the survey's JSON format.
 pub const SCHEMA: u32 = 1;
 
 /// Everything that was seen of a guest at one time.
@@ -223,8 +225,8 @@ pub struct StorageFacts {
 }
 
 impl StorageFacts {
-    /// The arguments of `rbd` and `rados` in a command that an administrator runs on this node:
-    /// Proxmox VE's own, without those that only repeat the node's defaults.
+    /// Returns the `rbd` and `rados` arguments for a command that an administrator runs on this
+    /// node: those Proxmox VE uses, minus any that only repeat the node's defaults.
     pub fn arguments_by_hand(&self) -> Vec<String> {
         let all = rbd_arguments(&self.section, &self.connection);
         let is_needed = |pair: &&[String]| match pair[0].as_str() {
@@ -336,8 +338,8 @@ pub struct OwnerLook {
 }
 
 impl Survey {
-    /// Which image a disk is; `None` where PVE cannot parse the volume's name, or its cluster is
-    /// not known.
+    /// Returns the identity of a disk's image, or `None` if Proxmox VE cannot parse the volume name
+    /// or the cluster is unknown.
     pub fn identity<'a>(&'a self, disk: &'a DiskFacts) -> Option<ImageIdentity<'a>> {
         let id = disk.facts().map(|facts| facts.id.as_str());
         let fsid = &self.cluster_facts(disk)?.fsid;
@@ -350,14 +352,14 @@ impl Survey {
         self.identity(disk).map_or(Same::No, |own| own.same(image))
     }
 
-    /// What was seen of this very image, whatever its name leads to by now; `None` where it is not
-    /// certain that a disk is it.
+    /// Returns the facts about exactly this image, whatever its name now refers to. Returns `None`
+    /// unless one of the disks is certain to be this image.
     pub fn image(&self, image: ImageIdentity<'_>) -> Option<&ImageFacts> {
         self.disks.iter().find(|disk| self.is_of(disk, image) == Same::Yes)?.facts()
     }
 
-    /// Where this node's kernel has the disk's image mapped, snapshots left aside: those are
-    /// read-only.
+    /// Returns this node's kernel mappings of the disk's image. Snapshot mappings are read-only and
+    /// are ignored.
     pub fn mapped(&self, disk: &DiskFacts) -> Reading<Vec<Mapping>> {
         let is_disk = |m: &&Mapping| self.is_mapping_of(disk, m);
         self.node.kernel.mappings.map(|all| all.iter().filter(is_disk).cloned().collect())
@@ -379,12 +381,12 @@ impl Survey {
         if renamed { ImageIdentity { pool: &disk.disk.pool, ..identity } } else { identity }
     }
 
-    /// What this node's kernel has mapped in the disk's place although it is another image: by its
-    /// name, which that one had when it was mapped, or at the end of PVE's link. `rbd rename` does
-    /// not ask whether an image is mapped.
+    /// Returns mappings of a different image that could be mistaken for this disk, because they
+    /// were mapped under its name or Proxmox VE's device link points to them. This can happen
+    /// because `rbd rename` does not check whether an image is mapped.
     pub fn wrong_devices<'a>(&'a self, disk: &'a DiskFacts) -> impl Iterator<Item = &'a Mapping> {
         let (own, linked) = (self.identity(disk), disk.linked_number());
-        // An image that was not read may be any other one.
+        // If the image was not read, its ID is unknown and no mapping can be ruled wrong.
         let read =
             disk.facts().is_some() || disk.reading.as_ref().is_some_and(ImageReading::is_gone);
         self.mappings().filter(move |mapping| {
@@ -394,13 +396,12 @@ impl Survey {
         })
     }
 
-    /// What this node's kernel has mapped; nothing where that could not be read.
+    /// Yields this node's kernel mappings, or nothing if they could not be read.
     pub fn mappings(&self) -> impl Iterator<Item = &Mapping> {
         self.node.kernel.mappings.known().into_iter().flat_map(|all| all.iter())
     }
 
-    /// Mappings of this node whose kernel client is on the blocklist, each with the entry that says
-    /// so.
+    /// Yields the mappings whose kernel client is blocklisted, each with its blocklist entry.
     pub fn dead_mappings(&self) -> impl Iterator<Item = (&Mapping, &BlocklistEntry)> {
         self.mappings().filter_map(|mapping| {
             // Two users may reach one cluster, and only one of them may read the blocklist.
@@ -432,23 +433,22 @@ impl Survey {
         self.cluster_of(disk)?.known()
     }
 
-    /// Whether something got no answer, or none in time: another reading with more time may tell
-    /// more.
+    /// Whether any request went unanswered or timed out, so a retry with more time may help.
     pub fn is_unanswered(&self) -> bool {
         let images = self.disks.iter().filter_map(DiskFacts::failure);
         let mut failures = self.clusters.iter().filter_map(Reading::failure).chain(images);
         failures.any(|failure| failure.is_no_answer() || failure.origin == Origin::Late)
     }
 
-    /// Forgets that a task is at a guest, where that task is this run's own.
+    /// Ignores the config lock on a guest, for use when this run's own task holds it.
     pub fn forget_task(&mut self, vmid: u32) {
         for users in self.node.mapping_users.values_mut() {
             users.locked.remove(&vmid);
         }
     }
 
-    /// The survey after a reading that was given less than `connect_timeout`. Its timeouts do not
-    /// prove that a cluster is down.
+    /// Marks unanswered requests as cut short by our own deadline. Use it after a survey that had
+    /// less than `connect_timeout`, since its timeouts do not prove that a cluster is down.
     #[must_use]
     pub fn timeouts_are_ours(mut self) -> Self {
         let of_clusters = self.clusters.iter_mut().filter_map(|cluster| match cluster {

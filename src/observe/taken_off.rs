@@ -1,6 +1,6 @@
-//! Features that a run of this tool has taken off an image and did not put back before it was
-//! ended. The image has a mark of them. Releases before 0.2.0 made none: for their runs this node's
-//! journal is read, if an image has no exclusive lock.
+//! Finds image features that an interrupted run of this tool disabled and did not re-enable. They
+//! are recorded in the image metadata. Releases before 0.2.0 wrote no such record, so this node's
+//! journal is the fallback for images without the exclusive-lock feature.
 
 use crate::journal::Journal;
 use crate::journal::runs::taken_off;
@@ -10,7 +10,7 @@ use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use std::cell::LazyCell;
 
-/// Reads them in the journal. If that fails, nothing is put back.
+/// Looks in the image metadata, then in the journal. An unreadable journal counts as empty.
 pub fn add_taken_off_features(root: &Root, surveys: &mut [Survey]) {
     let records = LazyCell::new(|| match Journal::open(root).read_all() {
         Ok((records, _)) => records,
@@ -32,14 +32,14 @@ pub fn add_taken_off_features(root: &Root, surveys: &mut [Survey]) {
     }
 }
 
-/// The features that the image's own mark names.
+/// Returns the disabled features recorded in the image metadata.
 pub fn by_mark(disk: &DiskFacts) -> Option<TakenOff> {
     let facts = disk.facts()?;
     let off = facts.marks()?.owed(&facts.id, without_lock(disk)?)?;
     Some(TakenOff { run: off.run.clone(), features: off.features, node: Some(off.node.clone()) })
 }
 
-/// The features of an image that could have an exclusive lock and has none.
+/// Returns the features of an image that supports exclusive-lock but has it disabled.
 fn without_lock(disk: &DiskFacts) -> Option<Features> {
     let facts = disk.facts().filter(|facts| facts.format != 1)?;
     Some(facts.features).filter(|features| !features.contains(Features::EXCLUSIVE_LOCK))

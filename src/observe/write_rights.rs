@@ -1,6 +1,6 @@
-//! Whether a storage's user may write to the pools of a disk, where its caps cannot be read: no key
-//! of an administrator of an external cluster is on the node. A user that may only read opens an
-//! image as well as any other, and QEMU and the kernel then fail.
+//! Tests whether a storage's user may write to a disk's pools when its caps cannot be read, as with
+//! an external cluster whose admin key is not on the node. A read-only user can open an image like
+//! any other, but QEMU and the kernel fail later.
 
 use crate::observe::ceph::image::{DataPool, ImageReading};
 use crate::observe::ceph::pool_images::{ConnectedPool, may_write};
@@ -17,7 +17,7 @@ pub fn add_write_rights(surveys: &mut [Survey], limit: Duration) {
         let answer = known.entry(place.clone());
         answer.or_insert_with(|| may_write(&place, id, data_of, limit)).clone()
     };
-    // Of a guest that runs its client shows what it may do.
+    // A running guest's own client already shows what it is allowed to do.
     for survey in surveys.iter_mut().filter(|survey| !is_to_be_open(survey)) {
         for index in 0..survey.disks.len() {
             let disk = &survey.disks[index];
@@ -41,8 +41,8 @@ pub fn add_write_rights(surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-/// Where to ask, and the id of an image there that the guest writes to. Nothing is asked while the
-/// cluster lets writes wait.
+/// Returns the pool to test and the ID of an image in it that the guest writes to. Returns `None`
+/// while the cluster is blocking writes.
 fn to_be_asked(survey: &Survey, disk: &DiskFacts) -> Option<(ConnectedPool, String)> {
     let StorageFacts { connection, caps, .. } = survey.storage_of(disk)?;
     let health = survey.cluster_facts(disk)?.health.known()?;

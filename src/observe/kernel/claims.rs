@@ -1,9 +1,10 @@
-//! Whether the kernel itself uses a device: an imported ZFS pool, an iSCSI export. Such a user has
-//! no process and no mount, and no device is built on the disk.
+//! Detects in-kernel users of a device, such as an imported ZFS pool or an iSCSI export. They have
+//! no process, mount or stacked device.
 //!
-//! It has claimed the device, as a mount or device-mapper does. While a claim lasts, `open` with
-//! `O_EXCL` ends with EBUSY, and a claimed partition claims the whole disk (Linux `block/bdev.c`,
-//! `bd_may_claim`). That `open` is a claim too, for some microseconds, and changes nothing.
+//! They do claim the device exclusively, like a mount or device-mapper. While a claim is held,
+//! `open` with `O_EXCL` fails with EBUSY, and a claim on a partition covers the whole disk (Linux
+//! `block/bdev.c`, `bd_may_claim`). The probing `open` is itself a claim for a few microseconds,
+//! and changes nothing.
 
 use crate::observe::kernel::holders::{Holder, holders_of, partitions};
 use crate::sys::reading::{Failure, Reading};
@@ -15,18 +16,18 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// How often a claim must be met to count: another run of this tool that asks at the same moment
-/// has one too.
+/// How many probes in a row must find a claim. A concurrent probe by another run of this tool looks
+/// like a claim too.
 const LOOKS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Asks the kernel for a device by its name in `/dev`; whether somebody has claimed it.
+/// Returns whether a device, given by its name in `/dev`, is claimed.
 type ClaimQuestion<'a> = &'a dyn Fn(&str) -> Result<bool, Failure>;
 
-/// The holders of those of some `/dev/rbdN` that the kernel reports as claimed, although nobody was
-/// seen to have them open. The others are not in the answer.
+/// Returns the holders of those `/dev/rbdN` in `ids` that are claimed although they had no visible
+/// user. Unclaimed devices are omitted.
 ///
-/// Unknown where the device cannot be opened for another reason.
+/// The reading is unknown if the device cannot be opened for another reason.
 pub fn unseen(root: &Root, ids: &[u32]) -> BTreeMap<u32, Reading<Vec<Holder>>> {
     find(root, ids, &|device| is_claimed(&root.path(format!("/dev/{device}"))))
 }
@@ -43,7 +44,7 @@ fn find(root: &Root, ids: &[u32], ask: ClaimQuestion) -> BTreeMap<u32, Reading<V
         std::thread::sleep(PAUSE);
         claims = look(&mut claims.into_keys());
     }
-    // A process or a mount that has come meanwhile shows in the lists now.
+    // Scan again to catch a process or mount that appeared in the meantime.
     let seen = holders_of(root, &claims.keys().copied().collect::<Vec<_>>());
     let holders = |(id, claim): (u32, Result<String, Failure>)| {
         let holders = match (&seen, claim) {
@@ -63,8 +64,7 @@ fn find(root: &Root, ids: &[u32], ask: ClaimQuestion) -> BTreeMap<u32, Reading<V
     claims.into_iter().map(holders).collect()
 }
 
-/// The part of a disk that somebody has claimed and on which no device is built: a partition, or
-/// the disk as a whole.
+/// Returns the partition, or the whole disk, that is claimed without a device stacked on it.
 fn unexplained(root: &Root, id: u32, ask: ClaimQuestion) -> Result<Option<String>, Failure> {
     let disk = format!("rbd{id}");
     let directory = root.path(format!("/sys/block/{disk}"));

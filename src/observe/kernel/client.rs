@@ -1,23 +1,21 @@
-//! Which maps share a kernel client, worked out as the kernel does it.
+//! Predicts whether a new mapping shares an existing kernel client, using the kernel's own rules.
 //!
-//! A map takes a client that is there if nothing tells the two apart that `ceph_compare_options`
-//! looks at (`net/ceph/ceph_common.c`; `rbd_client_find` in `drivers/block/rbd.c`): the cluster,
-//! the user, the key, libceph's flags and times, the way of connecting, the CRUSH location. Read in
-//! Linux 6.x and run option by option on 6.1; the same on 7.x. A client with `noshare` is nobody
-//! else's, and a map with `noshare` takes none that is there. The rbd driver's own options
-//! (`queue_depth`, `ro`, …) are not compared, nor is `cephx_require_signatures`, which the kernel
-//! has read and ignored since it deprecated the option.
+//! A mapping reuses a client if they agree in everything that `ceph_compare_options` checks
+//! (`net/ceph/ceph_common.c`; `rbd_client_find` in `drivers/block/rbd.c`): cluster, user, key,
+//! libceph's flags and timeouts, connection mode and CRUSH location. This comes from the Linux 6.x
+//! source, was tested option by option on 6.1, and is the same on 7.x. `noshare` on either side
+//! prevents sharing. The rbd driver's own options (`queue_depth`, `ro`, …) are not compared, nor is
+//! `cephx_require_signatures`, which is deprecated and ignored by the kernel.
 //!
-//! The kernel compares two things more, which are taken as given: both are in the host's network
-//! namespace, and one monitor of the new map is one of the client's, since both come from the
-//! cluster's own map of monitors.
+//! The kernel checks two more conditions, which are assumed to hold: both are in the host's network
+//! namespace, and they have a monitor in common, since both use the cluster's monmap.
 
 use crate::observe::kernel::Mapping;
 use crate::sys::reading::Reading;
 use std::collections::BTreeMap;
 
-/// libceph's options that are compared, each as it is if nothing is said (`ceph_alloc_options`).
-/// Times in seconds.
+/// The libceph options that are compared, with their defaults (`ceph_alloc_options`). Times are in
+/// seconds.
 const COMPARED: [(&str, &str); 15] = [
     ("share", YES),
     ("rxbounce", NO),
@@ -41,8 +39,8 @@ const NO: &str = "no";
 const BOTH_WAYS: [&str; 4] = ["share", "crc", "cephx_sign_messages", "tcp_nodelay"];
 /// Flags that can only be set.
 const ONE_WAY: [&str; 2] = ["abort_on_full", "rxbounce"];
-/// Options that nobody compares: the rbd driver's (`rbd_parameters`), those of `rbd map` that the
-/// kernel never sees (`udev`), and what the kernel ignores.
+/// Options that are not compared: the rbd driver's (`rbd_parameters`), those of `rbd map` that
+/// never reach the kernel (`udev`), and those the kernel ignores.
 const NOT_COMPARED: [&str; 16] = [
     "_pool_ns",
     "alloc_size",
@@ -61,27 +59,27 @@ const NOT_COMPARED: [&str; 16] = [
     "rw",
     "udev",
 ];
-/// The first release of Ceph whose `rbd map` asks for `ms_mode=prefer-crc` where nobody says
-/// otherwise (`build_map_buf` in `src/krbd.cc`, Ceph's pull request 64635, in no release before
-/// 20). 16.2.15 and 20.2.4 were run.
+/// The first Ceph release whose `rbd map` defaults to `ms_mode=prefer-crc` (`build_map_buf` in
+/// `src/krbd.cc`, Ceph pull request 64635, in no release before 20). Tested with 16.2.15 and
+/// 20.2.4.
 const PREFER_CRC_SINCE: u32 = 20;
 
-/// Whether a map would take a client that is there.
+/// Whether a new mapping would reuse an existing client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Sharing {
     Yes,
-    /// It would not, and what tells them apart: `rxbounce`.
+    /// It would not; holds the differences, such as `rxbounce`.
     No(String),
-    /// It cannot be told, and why.
+    /// It cannot be determined; holds the reason.
     Unknown(String),
 }
 
-/// What makes a kernel client the one that it is.
+/// The settings that distinguish one kernel client from another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientIdentity {
     /// By option, and `cluster`, `name` and `key`: the value, or why it is not known.
     values: BTreeMap<&'static str, FileText>,
-    /// Why something more may tell it apart, nobody knows what.
+    /// Describes an unrecognized option, which may distinguish the client in unknown ways.
     odd: Option<String>,
 }
 
@@ -96,7 +94,7 @@ pub struct PlainMap<'a> {
     pub keyring: bool,
     /// The caller's own option `rxbounce`.
     pub rxbounce: bool,
-    /// `rbd_default_map_options` as it holds for the image.
+    /// The effective `rbd_default_map_options` for the image.
     pub defaults: &'a Reading<String>,
     /// The release of the `rbd` that maps, `20.2.4`.
     pub release: &'a Reading<String>,
@@ -112,9 +110,9 @@ impl ClientIdentity {
         identity
     }
 
-    /// The client that a map asks for: what the caller says comes before what is set for all, and
-    /// only where neither names an `ms_mode` does the release of `rbd` (`execute_map` in Ceph's
-    /// `src/tools/rbd/action/Kernel.cc`).
+    /// Returns the client that a new mapping asks for. The caller's options override the configured
+    /// defaults, and the `rbd` release decides `ms_mode` only if neither sets it (`execute_map` in
+    /// Ceph's `src/tools/rbd/action/Kernel.cc`).
     pub fn of_map(map: &PlainMap<'_>) -> Self {
         let mut identity = Self::of_cluster(map.fsid);
         identity.set("ms_mode", mode_of_release(map.release));
@@ -133,8 +131,8 @@ impl ClientIdentity {
         identity
     }
 
-    /// Whether a map that asks for this client takes `client`, which is there. A difference is sure
-    /// whatever else is not known.
+    /// Whether a mapping that asks for this identity reuses the existing `client`. One known
+    /// difference is decisive, even if other values are unknown.
     pub fn takes(&self, client: &Self) -> Sharing {
         if self.is_private() || client.is_private() {
             return Sharing::No("noshare".to_owned());
@@ -161,7 +159,7 @@ impl ClientIdentity {
         }
     }
 
-    /// It is nobody else's client (`noshare`), as far as that is known.
+    /// Whether the client is known to be unshared (`noshare`).
     pub fn is_private(&self) -> bool {
         self.value("share") == Some(NO)
     }
@@ -172,14 +170,13 @@ impl ClientIdentity {
             + usize::from(self.odd.is_some())
     }
 
-    /// The options that set it apart from a client without any: `rxbounce, ms_mode=prefer-crc`;
-    /// empty for that one.
-    pub fn told(&self) -> String {
-        let told = COMPARED.iter().filter_map(|(option, default)| {
+    /// Lists the options that differ from the defaults, such as `rxbounce, ms_mode=prefer-crc`.
+    pub fn options(&self) -> String {
+        let options = COMPARED.iter().filter_map(|(option, default)| {
             let value = self.value(option)?;
             (value != *default).then(|| as_option(option, value))
         });
-        told.collect::<Vec<_>>().join(", ")
+        options.collect::<Vec<_>>().join(", ")
     }
 
     /// The `ms_mode`, if it is known: `legacy`, `crc`, `secure`, `prefer-crc`, `prefer-secure`.
@@ -208,7 +205,7 @@ impl ClientIdentity {
         self.values.insert(option, value);
     }
 
-    /// Nothing is known of it but its cluster.
+    /// Marks every value except the cluster as unknown.
     fn forget(&mut self, why: &str) {
         for (option, value) in &mut self.values {
             if *option != "cluster" {
@@ -217,8 +214,8 @@ impl ClientIdentity {
         }
     }
 
-    /// Options as they are written for the kernel and for `rbd map --options`, the last of a kind
-    /// holds.
+    /// Applies options in the syntax of the kernel and `rbd map --options`. The last occurrence
+    /// wins.
     fn take(&mut self, options: &str) {
         for option in options.trim_start().split(',').filter(|option| !option.is_empty()) {
             let (name, value) =
@@ -231,7 +228,7 @@ impl ClientIdentity {
         }
     }
 
-    /// An option that is compared, as the kernel understands it.
+    /// Parses a compared option the way the kernel does.
     fn understood(&self, name: &str, value: Option<&str>) -> Option<(&'static str, FileText)> {
         let (option, cleared) = match name.strip_prefix("no") {
             Some(flag) if BOTH_WAYS.contains(&flag) => (flag, true),
@@ -253,27 +250,27 @@ impl ClientIdentity {
     }
 }
 
-/// A value in the one form that can be compared.
+/// Normalizes a value for comparison.
 fn normal(option: &str, value: &str) -> FileText {
     match option {
         "mount_timeout" | "osd_idle_ttl" | "osdkeepalive" | "osd_request_timeout" => {
             let number = value.parse::<u32>().map(|number| number.to_string());
             number.map_err(|_| format!("`{option}={value}` is not a number of seconds"))
         }
-        // A set of places (`ceph_compare_crush_locs`).
+        // The order does not matter (`ceph_compare_crush_locs`).
         "crush_location" => {
             let mut places: Vec<&str> = value.split('|').collect();
             places.sort_unstable();
             Ok(places.join("|"))
         }
         "fsid" => Ok(value.to_ascii_lowercase()),
-        // `rbd` adds the port nought.
+        // `rbd` appends port 0.
         "ip" => Ok(value.strip_suffix(":0").unwrap_or(value).to_owned()),
         _ => Ok(value.to_owned()),
     }
 }
 
-/// What `rbd map` of a release asks for where nobody names an `ms_mode`.
+/// Returns the default `ms_mode` of `rbd map` in a release.
 fn mode_of_release(release: &Reading<String>) -> FileText {
     let unknown = |failure| format!("the release of rbd is not known: {failure}");
     let release = release.get().map_err(unknown)?;
@@ -291,7 +288,7 @@ fn as_option(option: &str, value: &str) -> String {
     }
 }
 
-/// What tells two clients apart, in words: the option, for a flag, or both values.
+/// Describes a difference between two clients: the option for a flag, otherwise both values.
 fn difference(option: &str, ours: &str, theirs: &str) -> String {
     let default = COMPARED.iter().find(|(name, _)| *name == option).map(|(_, default)| *default);
     if let Some(default @ (YES | NO)) = default {

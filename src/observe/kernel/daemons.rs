@@ -1,5 +1,5 @@
-//! Ceph's daemons that run on this node, however they were set up. Those in containers of cephadm
-//! count too: the host sees their processes.
+//! Counts the Ceph daemons running on this node, however they were deployed. Those in cephadm
+//! containers are included, since the host sees their processes.
 
 use crate::observe::kernel::holders::processes;
 use crate::sys::reading::Failure;
@@ -7,7 +7,7 @@ use crate::sys::root::Root;
 use nix::libc::{ENOENT, ESRCH};
 use serde::{Deserialize, Serialize};
 
-/// How many there are of each kind without which somebody may wait for a disk or a file.
+/// The number of daemons of each kind that disk or file I/O depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Daemons {
     pub mon: usize,
@@ -25,7 +25,7 @@ impl Daemons {
         Self { mon: self.mon + other.mon, osd: self.osd + other.osd, mds: self.mds + other.mds }
     }
 
-    /// The programs of which there are more than in `other`.
+    /// Returns the programs that have more instances here than in `other`.
     pub fn beyond(self, other: Self) -> Vec<&'static str> {
         let kinds = [
             ("ceph-mon", self.mon > other.mon),
@@ -36,17 +36,17 @@ impl Daemons {
     }
 }
 
-/// Counts the processes by their names.
+/// Counts the processes by name.
 ///
 /// # Errors
-/// The processes cannot be listed, or one keeps its name to itself.
+/// The processes cannot be listed, or a process's name cannot be read.
 pub fn running(root: &Root) -> Result<Daemons, Failure> {
     let mut found = Daemons::default();
     for pid in processes(root)? {
         let file = root.path(format!("/proc/{pid}/comm"));
         let name = match std::fs::read(&file) {
             Ok(name) => name,
-            // It has just ended.
+            // The process has just exited.
             Err(error) if matches!(error.raw_os_error(), Some(ENOENT | ESRCH)) => continue,
             Err(error) => return Err(Failure::path("read", file, &error)),
         };

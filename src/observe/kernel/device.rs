@@ -10,16 +10,16 @@ pub fn link(fsid: &str, spec: &Spec) -> String {
     format!("/dev/rbd-pve/{fsid}/{spec}")
 }
 
-/// The device that PVE's link to an image leads to, `rbd0`; `None` where there is no link. udev
-/// makes it from the name that the image had when it was mapped (`ceph-rbdnamer-pve`), so the
-/// device may be another image by now.
+/// Returns the target of Proxmox VE's link to an image, such as `rbd0`, or `None` without a link.
+/// udev creates it from the image's name at map time (`ceph-rbdnamer-pve`), so after a rename the
+/// device may be a different image.
 pub fn linked(root: &Root, fsid: &str, spec: &Spec) -> Option<String> {
     let target = std::fs::read_link(root.path(link(fsid, spec))).ok()?;
     Some(target.file_name()?.to_string_lossy().into_owned())
 }
 
-/// The size of a regular file that lies where Proxmox VE looks for the device: udev puts no link
-/// over it. Something wrote there while the image was not mapped.
+/// Returns the size of a regular file at the device path. Such a file appears if something writes
+/// there while the image is unmapped, and udev does not replace it with the link.
 pub fn file_at_link(root: &Root, fsid: &str, spec: &Spec) -> Lookup<u64> {
     match std::fs::symlink_metadata(root.path(link(fsid, spec))) {
         Ok(found) => Lookup::known(found.is_file().then_some(found.len())),

@@ -1,4 +1,4 @@
-//! Follows `/dev/kmsg`: what the kernel says of rbd from now on, as it says it.
+//! Follows `/dev/kmsg` and reports new rbd and libceph messages as they arrive.
 
 use crate::observe::kernel::kmsg::{self, Mark};
 use crate::observe::kernel::messages::{self, KernelLine};
@@ -8,11 +8,11 @@ use anyhow::Error;
 use std::thread;
 use std::time::Duration;
 
-/// How long to wait where nothing more is there to be read at once. The kernel could wake a reader
-/// for each of its lines, of which few are about rbd.
+/// The polling interval. A blocking read would wake up for every kernel line, and few are about
+/// rbd.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What has come since the last time that the kernel's log was read.
+/// An event from following the kernel log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HeardLines {
     Line(KernelLine),
@@ -20,11 +20,11 @@ pub enum HeardLines {
     Unreadable(Failure),
 }
 
-/// A reader of the log, from where it ended when the reader was made.
+/// Reads the kernel log from the position where it ended when the reader was created.
 pub struct Follower {
     root: Root,
     mark: Result<Mark, Failure>,
-    /// Whether it could be read, as was said last.
+    /// Whether the log was last reported as readable.
     said: Option<bool>,
 }
 
@@ -34,7 +34,7 @@ impl Follower {
         Self { root: root.clone(), mark: kmsg::mark(root).map_err(failure), said: None }
     }
 
-    /// Follows the log until `hear` says no. A log that cannot be read is tried again.
+    /// Follows the log until `hear` returns false. Retries if the log cannot be read.
     pub fn follow(mut self, mut hear: impl FnMut(HeardLines) -> bool) {
         while self.news().into_iter().all(&mut hear) {
             thread::sleep(PAUSE);
@@ -50,14 +50,14 @@ impl Follower {
             Ok(mark) => mark.since().map_err(failure),
             Err(failure) => Err(failure.clone()),
         };
-        let said = self.said.replace(read.is_ok());
+        let was_readable = self.said.replace(read.is_ok());
         match read {
             Ok(lines) => {
                 let lines = lines
                     .iter()
                     .filter_map(|line| messages::parse(&line.text))
                     .map(HeardLines::Line);
-                (said != Some(true))
+                (was_readable != Some(true))
                     .then_some(HeardLines::Readable)
                     .into_iter()
                     .chain(lines)
@@ -65,7 +65,7 @@ impl Follower {
             }
             Err(failure) => {
                 self.mark = Err(failure.clone());
-                if said == Some(false) { Vec::new() } else { vec![HeardLines::Unreadable(failure)] }
+                if was_readable == Some(false) { Vec::new() } else { vec![HeardLines::Unreadable(failure)] }
             }
         }
     }

@@ -1,11 +1,11 @@
-//! What holds `/dev/rbdN` open on this node: devices built on it, mounts, swap, processes.
+//! Finds what holds `/dev/rbdN` open on this node: stacked devices, mounts, swap and processes.
 //!
-//! The kernel shows no count of who has an rbd device open, so each kind of user is looked for
-//! where Linux tells of it: `/sys/block/*/holders` and `/sys/block/loop*/loop/backing_file`,
-//! `/proc/*/mountinfo`, `/proc/swaps`, `/proc/*/fd`. Users inside the kernel show in none of these:
+//! The kernel exposes no open count for an rbd device, so each kind of user is looked up
+//! separately: in `/sys/block/*/holders`, `/sys/block/loop*/loop/backing_file`,
+//! `/proc/*/mountinfo`, `/proc/swaps` and `/proc/*/fd`. In-kernel users appear in none of these.
 //! [`super::claims`] finds those that claim the device (ZFS, an iSCSI target). The NVMe target
-//! claims nothing, and lists its exports in configfs. Any other shows only when the kernel refuses
-//! to unmap the device with EBUSY.
+//! claims nothing, but lists its exports in configfs. Any other user shows up only when unmapping
+//! fails with EBUSY.
 
 use crate::observe::kernel::device;
 use crate::sys::procfs::ProcessStat;
@@ -84,7 +84,7 @@ pub enum Holder {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DeviceUsers {
     pub holders: Vec<Holder>,
-    /// udev is looking at it.
+    /// udev is probing the device.
     pub udev: bool,
 }
 
@@ -135,7 +135,7 @@ impl fmt::Display for Holder {
 }
 
 impl DeviceMaker {
-    /// By the prefix that each program gives to device-mapper's `uuid`.
+    /// Identifies the program by its prefix in device-mapper's `uuid`.
     fn of(uuid: &str) -> Option<Self> {
         match uuid {
             _ if uuid.starts_with("mpath-") => Some(Self::Multipath),
@@ -147,18 +147,18 @@ impl DeviceMaker {
 }
 
 impl Holder {
-    /// It may be gone in a moment: a process that is no guest's has the device open (`blkid`,
-    /// `lsblk`, `pvscan`, `qemu-img`). What is mounted, swapped to, built upon or a guest's stays.
+    /// Whether the holder is probably short-lived: a process that belongs to no guest (`blkid`,
+    /// `lsblk`, `pvscan`, `qemu-img`). Mounts, swap, stacked devices and guests' processes persist.
     pub fn may_pass(&self) -> bool {
         matches!(self, Self::Process { process: Process { guest: None, .. }, .. })
     }
 
-    /// Whether it is a device that is built on the disk, and perhaps used by nobody.
+    /// Whether this is a device stacked on the disk, which may itself be unused.
     pub fn is_built_on_it(&self) -> bool {
         matches!(self, Self::Block { .. })
     }
 
-    /// What it uses, or is: a device's name in sysfs.
+    /// Returns the sysfs name of the device in use, or of the stacked device itself.
     pub fn device(&self) -> &str {
         match self {
             Self::Block { device, .. }
@@ -170,15 +170,15 @@ impl Holder {
     }
 }
 
-/// Which device is meant, unless it is the disk as a whole.
+/// Names the device after `word`, or returns an empty string for the whole disk.
 fn unless_disk(word: &str, device: &str) -> String {
     if device::number(device).is_some() { String::new() } else { format!("{word} {device}") }
 }
 
-/// The holders of each of some `/dev/rbdN`: every one of `ids` is in the answer, one that is not
-/// mapped without holders. One look at each process, however many disks are asked for.
+/// Returns the holders of each `/dev/rbdN` in `ids`. An ID that is not mapped gets an empty entry.
+/// Each process is scanned once, regardless of the number of disks.
 ///
-/// Unknown where a place that shows holders cannot be read; only root can look at all processes.
+/// The reading is unknown if any source cannot be read. Only root can inspect all processes.
 pub fn holders_of(root: &Root, ids: &[u32]) -> Reading<BTreeMap<u32, DeviceUsers>> {
     read_holders(root, ids).into()
 }
@@ -208,8 +208,8 @@ fn read_holders(root: &Root, ids: &[u32]) -> Result<BTreeMap<u32, DeviceUsers>, 
     Ok(all)
 }
 
-/// A block device whose use is use of a mapped disk: the disk, a partition of it, or what is built
-/// on either.
+/// A block device that keeps a mapped disk busy when used: the disk, one of its partitions, or a
+/// device stacked on either.
 struct UsedDevice {
     /// `N` of the disk; several, where a device was built on many (LVM, MD).
     ids: BTreeSet<u32>,
@@ -235,7 +235,7 @@ fn loops(root: &Root) -> Result<Loops, Failure> {
     Ok(loops)
 }
 
-/// One look at everything.
+/// The state of one scan for holders.
 struct Scan<'a> {
     root: &'a Root,
     loops: Loops,
@@ -245,8 +245,7 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// Adds a disk with its partitions, and what is built on each. A disk that is not there has
-    /// neither.
+    /// Adds a disk, its partitions, and the devices stacked on them. A missing disk adds nothing.
     fn add_disk(&mut self, id: u32, disk: &str, stacked: bool) -> Result<(), Failure> {
         let directory = self.root.path(format!("/sys/block/{disk}"));
         let Some(entries) = if_there(names(&directory), "list", &directory)? else { return Ok(()) };
@@ -282,9 +281,9 @@ impl Scan<'_> {
         on_it.iter().chain(&loops).try_for_each(|above| self.add_disk(id, above, true))
     }
 
-    /// The device that a path below `/dev` names (`/dev/rbd0p1`, `/dev/mapper/vg-lv`, with `
-    /// (deleted)` where the node is gone), or that the node behind it is. Only there: to look at
-    /// any other file can take for ever (NFS, FUSE).
+    /// Resolves a path under `/dev` (`/dev/rbd0p1`, `/dev/mapper/vg-lv`, possibly marked as
+    /// deleted) to a tracked device, by name or by device number. Other paths are ignored because
+    /// `stat` can hang on them (NFS, FUSE).
     fn of_node(&self, path: &[u8], node: &Path) -> Option<&String> {
         let path = String::from_utf8_lossy(path.strip_prefix(b"/dev/")?);
         let path = path.strip_suffix(" (deleted)").unwrap_or(&path);
@@ -325,7 +324,7 @@ impl Scan<'_> {
                 let is_on = read("enable")?.is_some_and(|on| on.starts_with(b"1"));
                 let path = read("device_path")?.filter(|_| is_on).unwrap_or_default();
                 let path = Path::new(OsStr::from_bytes(path.trim_ascii_end()));
-                // It may be named by any link below /dev, as Proxmox VE's own.
+                // The export may use any symlink under /dev, such as Proxmox VE's own.
                 let node = self.root.path(path);
                 let device = self.of_node(path.as_os_str().as_bytes(), &node).cloned();
                 self.found.extend(device.map(|device| Holder::Kernel { device }));
@@ -357,8 +356,8 @@ impl Scan<'_> {
         Ok(())
     }
 
-    /// Adds what is mounted in a namespace, but for what is `known` from an earlier one: many
-    /// services have copies.
+    /// Adds the mounts of a namespace, skipping those already `known`. Many services have their own
+    /// copy of the mount table.
     fn add_mounts(
         &mut self,
         mountinfo: &[u8],
@@ -388,7 +387,7 @@ impl Scan<'_> {
         Some((device, String::from_utf8_lossy(&unescaped(fields.get(4)?)).into_owned()))
     }
 
-    /// A process's open files. One that ends meanwhile holds nothing.
+    /// Adds a process's open files. A process that exits during the scan holds nothing.
     fn open_files(&mut self, pid: u32, directory: &Path) -> Result<(), Failure> {
         let fds = directory.join("fd");
         let mut devices = BTreeSet::new();
@@ -407,14 +406,14 @@ impl Scan<'_> {
     }
 }
 
-/// udev's workers open every disk, and hold it as a whole while they look at its partitions: after
-/// each map, and after each time that somebody has written to it. They write nothing and are gone
-/// in a moment (systemd `udev-event.c`, `udev-worker.c`; the name is that of `worker_spawn`).
+/// udev workers open every disk, and hold the whole disk while probing its partitions, after each
+/// map and whenever the disk has been written to. They write nothing and exit quickly (systemd
+/// `udev-event.c`, `udev-worker.c`; the name comes from `worker_spawn`).
 fn is_udev(process: &Process) -> bool {
     ["(udev-worker)", "systemd-udevd", "udevd"].contains(&process.command.as_str())
 }
 
-/// What can be told of a process; one that has ended by now has no name.
+/// Reads a process's name and guest. The name is `?` if the process has exited.
 pub(super) fn process(pid: u32, directory: &Path) -> Process {
     let read = |name: &str| fs::read(directory.join(name)).unwrap_or_default();
     let command = String::from_utf8_lossy(&read("comm")).trim_end().to_owned();
@@ -423,7 +422,8 @@ pub(super) fn process(pid: u32, directory: &Path) -> Process {
     Process { pid, command: if command.is_empty() { "?".to_owned() } else { command }, guest }
 }
 
-/// The number that PVE gives QEMU: `/usr/bin/kvm -id 517 …` (`PVE::QemuServer::config_to_command`).
+/// Returns the VMID from QEMU's command line: `/usr/bin/kvm -id 517 …`
+/// (`PVE::QemuServer::config_to_command`).
 fn guest_of_qemu(cmdline: &[u8]) -> Option<u32> {
     let words: Vec<&[u8]> = cmdline.split(|&byte| byte == 0).collect();
     let program = words.first()?.rsplit(|&byte| byte == b'/').next()?;
@@ -453,7 +453,7 @@ fn device_number(text: &str) -> Option<u64> {
     Some(makedev(major.parse().ok()?, minor.parse().ok()?))
 }
 
-/// `\040` and its like, by which `/proc` writes blanks and backslashes in names.
+/// Decodes the octal escapes, such as `\040`, that `/proc` uses for spaces and backslashes.
 pub(crate) fn unescaped(text: &[u8]) -> Vec<u8> {
     let mut parts = text.split(|&byte| byte == b'\\');
     let mut plain = parts.next().unwrap_or_default().to_vec();
@@ -467,7 +467,7 @@ pub(crate) fn unescaped(text: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// The processes, in the order of their numbers as texts.
+/// Returns all PIDs, sorted as strings.
 pub(super) fn processes(root: &Root) -> Result<Vec<u32>, Failure> {
     let proc = root.path("/proc");
     let names = names(&proc).map_err(|e| Failure::path("list", &proc, &e))?;
@@ -495,7 +495,7 @@ fn if_there<T>(result: io::Result<T>, verb: &str, place: &Path) -> Result<Option
 /// What was read of a process in `/proc`; `None` if it has ended.
 fn of_process<T>(result: io::Result<T>, directory: &Path) -> Result<Option<T>, Failure> {
     match result {
-        // So the links of a process answer that has just ended (Linux `fs/proc/base.c`,
+        // The links of a process that has just exited return EACCES (Linux `fs/proc/base.c`,
         // `proc_pid_readlink`).
         Err(e) if e.raw_os_error() == Some(EACCES) && has_ended(directory) => Ok(None),
         result => if_there(result, "look at", directory),

@@ -21,36 +21,36 @@ use crate::sys::root::Root;
 use crate::sys::syscalls::offer_kernel_key;
 use nix::libc::{EINVAL, ENODEV};
 
-/// The first version that can by itself.
+/// The first kernel version that supports aes256k without a backport.
 pub const SINCE: (u32, u32) = (7, 0);
 
-/// Asks the running kernel. Unknown where the root is not its own, while libceph is not loaded, and
-/// where keys cannot be added.
+/// Asks the running kernel. The result is unknown for a root other than the system's, while libceph
+/// is not loaded, or if keys cannot be added.
 pub fn takes_aes256k(root: &Root) -> Reading<bool> {
     if !root.is_system() {
         return Reading::Unknown(Failure::new(WHAT, "this root is not the running kernel's"));
     }
-    // Of this process alone, and of each thread.
+    // The key is private to this process, and to each thread.
     ask(|secret| offer_kernel_key(c"rbd-preflight:aes256k", &payload(secret)))
 }
 
-/// A kernel of this version does not take such keys, unless the change was put into it. `(0, 0)` is
-/// no version.
+/// Whether this kernel version lacks aes256k support unless it was backported. `(0, 0)` means that
+/// the version is unknown.
 pub fn unlikely(version: (u32, u32)) -> bool {
     version != (0, 0) && version < SINCE
 }
 
-/// What stands for the answer where nobody has asked.
+/// The placeholder for a kernel that was not asked.
 pub fn not_asked() -> Reading<bool> {
     Reading::Unknown(Failure::new(WHAT, "it was not asked"))
 }
 
 const WHAT: &str = "ask the kernel for keys of type aes256k";
 
-/// The answer, by what becomes of a key with a secret of so many bytes.
+/// Derives the answer from `offer`, which submits a key with a secret of the given length in bytes.
 fn ask(offer: impl Fn(u16) -> Result<(), Errno>) -> Reading<bool> {
     let answer = match offer(16) {
-        // 22 here says nothing of the type: perhaps that the length is another type's.
+        // EINVAL says nothing about the type yet, because the kernel may only object to the length.
         Ok(()) | Err(EINVAL) => offer(32),
         refused => refused,
     };
@@ -62,7 +62,7 @@ fn ask(offer: impl Fn(u16) -> Result<(), Errno>) -> Reading<bool> {
     }
 }
 
-/// A key of type 2 that opens nothing.
+/// Builds a dummy key of type 2.
 fn payload(secret: u16) -> Vec<u8> {
     const AES256K: u16 = 2;
     let header = [AES256K.to_le_bytes().as_slice(), &[0; 8], &secret.to_le_bytes()].concat();

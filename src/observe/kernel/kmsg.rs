@@ -1,4 +1,4 @@
-//! `/dev/kmsg`: what the kernel's rbd driver and Ceph client said. Linux
+//! Reads the messages of krbd and libceph from `/dev/kmsg`. See Linux
 //! `Documentation/ABI/testing/dev-kmsg`.
 
 use crate::sys::process::masked;
@@ -11,8 +11,8 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
-/// The kernel's largest record: one read has to take it whole, or is EINVAL (`PRINTKRB_RECORD_MAX`
-/// and its escapes).
+/// The largest kernel record (`PRINTKRB_RECORD_MAX` plus escapes). A read into a smaller buffer
+/// fails with EINVAL.
 const LARGEST_RECORD: usize = 16 << 10;
 /// A reading ends after this many records, however fast the kernel writes more.
 const MOST_RECORDS: usize = 200_000;
@@ -34,7 +34,7 @@ pub struct LogLine {
 pub struct Mark(File);
 
 impl LogLine {
-    /// It is krbd's or its Ceph client's.
+    /// Whether the line comes from krbd or libceph.
     pub fn is_ours(&self) -> bool {
         self.text.starts_with("rbd: ") || self.text.starts_with("libceph: ")
     }
@@ -61,8 +61,8 @@ impl Mark {
                 Ok(0) => break,
                 Ok(length) => text.extend_from_slice(&buffer[..length]),
                 Err(e) if e.raw_os_error() == Some(EAGAIN) => break,
-                // EPIPE: the kernel wrote over records not yet read; the next read goes on with the
-                // oldest left.
+                // EPIPE: the kernel overwrote unread records. The next read continues with the
+                // oldest one left.
                 Err(e) if matches!(e.raw_os_error(), Some(EINTR | EPIPE)) => {}
                 Err(e) => return Err(e).context("cannot read /dev/kmsg"),
             }
@@ -71,18 +71,17 @@ impl Mark {
     }
 }
 
-/// The kernel's own records in `bytes`, as reads of `/dev/kmsg` give them. Programs may write there
-/// too, but cannot do so in the kernel's name: their records have another facility and are left
-/// out.
+/// Parses the kernel's own records from `/dev/kmsg` output. Records written by programs always have
+/// a different facility and are skipped.
 pub fn parse(bytes: &[u8]) -> Vec<LogLine> {
     bytes.split(|byte| *byte == b'\n').filter_map(record).collect()
 }
 
-/// With its debugging switched on the kernel writes keys too, which are masked.
+/// Parses one record. Keys, which the kernel logs when debugging is enabled, are masked.
 ///
-/// `6,1234,98765432,-;text`: priority and facility, sequence, microseconds, flags and perhaps more;
-/// then the text. A line that begins with a space continues a record (` DEVICE=b251:0`) and has no
-/// number in front, so it is none.
+/// The format is `6,1234,98765432,-;text`: priority and facility, sequence, microseconds, flags and
+/// optional fields, then the text. A continuation line (` DEVICE=b251:0`) starts with a space
+/// instead of a number and yields `None`.
 fn record(line: &[u8]) -> Option<LogLine> {
     let line = String::from_utf8_lossy(line);
     let (head, text) = line.split_once(';')?;

@@ -8,7 +8,7 @@ use nix::libc::{EBUSY, EINVAL, ENOENT, ENXIO, EROFS, ETIMEDOUT};
 use regex::{Captures, Regex};
 use std::sync::LazyLock;
 
-/// What a line is about, as `rbd_warn` puts it in front.
+/// The subject of a line, from the prefix that `rbd_warn` adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum About {
     /// `rbd: rbd3: …`: a disk, also one whose map still waits for its lock.
@@ -35,13 +35,12 @@ enum LogPrefix {
     Libceph,
 }
 
-/// The spellings of a message, and what makes it. Each pattern has to match all that follows the
-/// subject.
+/// A message's patterns and its constructor. Each pattern must match everything after the subject.
 type MessageRow = (&'static [(LogPrefix, &'static str)], Make);
 
-/// Makes the enum, what its messages mean, and how they are spelled from one table. A row is: the
-/// message with its fields; behind `=>` what a map ends with that the line is the reason for; the
-/// meaning, with `+ errno` if that belongs to it; the spellings, whose groups are named as the
+/// Generates the enum, its explanations and its patterns from one table. Each row has the variant
+/// with its fields; after `=>`, the errno of a map that fails for this reason; the explanation,
+/// with `+ errno` to append the error; and the patterns, whose capture groups are named after the
 /// fields.
 macro_rules! messages {
     ($(
@@ -56,8 +55,8 @@ macro_rules! messages {
 
         #[allow(unused_variables)] // not every field is part of each answer
         impl KernelMessage {
-            /// What a map ends with that this line is the reason for; `None` if the line is the
-            /// reason for none.
+            /// Returns the errno of a map that fails for this reason, or `None` if the line does
+            /// not explain a failed map.
             pub fn map_errno(&self) -> Option<i32> {
                 match self { $(Self::$name $({ $($field),* })? => None$(.or(Some($map)))?),* }
             }
@@ -116,21 +115,22 @@ messages! {
         Krbd r"incompatible lock type detected";
     BlankLockerAddress => EBUSY, "the owner of the lock has no address, so it cannot be fenced":
         Krbd r"locker has a blank address";
-    /// As it should be.
+    /// Part of normal recovery.
     BreakingLock { client: u64 }, "the lock of client.{client}, which seems gone, is being broken":
         Krbd r"breaking header lock owned by [a-z]+(?<client>\d+)",
         Krbd r"[a-z]+(?<client>\d+) seems dead, breaking lock";
-    /// EACCES is a user without the right to.
+    /// EACCES means that the user lacks permission to blocklist.
     BlocklistFailed { client: u64, errno: i32 } => *errno, "client.{client} could not be put on \
         the OSD blocklist" + errno:
         Krbd r"(?:failed to bl[ao]c?klist [a-z]+|bl[ao]c?klist of [a-z]+)(?<client>\d+)(?: failed)?: (?<errno>-?\d+)";
     BreakFailed { errno: i32 } => *errno, "the lock of a client without a watch could not be \
         broken" + errno:
         Krbd r"failed to break header lock: (?<errno>-?\d+)";
-    /// Not because another client has it. ESHUTDOWN is this node's client on the blocklist.
+    /// Not caused by another client holding the lock. ESHUTDOWN means that this node's client is
+    /// blocklisted.
     LockFailed { errno: i32 } => *errno, "the image's lock could not be taken" + errno:
         Krbd r"failed to lock header: (?<errno>-?\d+)";
-    /// The sum of the above.
+    /// The final message after any of the failures above.
     AcquireFailed { errno: i32 } => *errno, "the image's lock could not be taken" + errno:
         Krbd r"failed to acquire (?:exclusive )?lock: (?<errno>-?\d+)";
     /// The image is mapped with the option `exclusive`.
@@ -146,13 +146,13 @@ messages! {
         Krbd r"(?:failed to request lock|error requesting lock|failed to decode ResponseMessage): (?<errno>-?\d+)";
     ObjectMapLockFailed { errno: i32 }, "the object map's lock could not be taken" + errno:
         Krbd r"failed to lock object map: (?<errno>-?\d+)";
-    /// As it should be.
+    /// Part of normal recovery.
     BreakingObjectMapLock { client: u64 }, "the object map's lock of client.{client}, which is \
         gone, is being broken":
         Krbd r"breaking object map lock owned by [a-z]+(?<client>\d+)";
     ObjectMapBreakFailed { errno: i32 }, "the object map's lock could not be broken" + errno:
         Krbd r"failed to (?:break object map lock|get object map lockers): (?<errno>-?\d+)";
-    /// It wants a rebuild.
+    /// The object map needs a rebuild.
     ObjectMapInvalid, "the object map is flagged invalid and not used, which does not stop the map":
         Krbd r"object map is invalid";
     ObjectMapSizeMismatch => EINVAL, "the object map is not as large as the image":
@@ -172,7 +172,7 @@ messages! {
         Krbd r"encountered watch error: (?<errno>-?\d+)";
     UnwatchFailed { errno: i32 }, "the watch on the image could not be removed" + errno:
         Krbd r"failed to unwatch: (?<errno>-?\d+)";
-    /// ESHUTDOWN: krbd gives this client up for good.
+    /// With ESHUTDOWN, krbd gives up on this client permanently.
     ReregisterFailed { errno: i32 }, "the watch on the image was lost, and could not be \
         renewed" + errno:
         Krbd r"failed to reregister watch: (?<errno>-?\d+)";
@@ -189,7 +189,7 @@ messages! {
     UnknownOption { option: String } => EINVAL, "the kernel does not know the map option {option}":
         Krbd r"(?:Unknown parameter|bad option at) '(?<option>.*)'",
         Libceph r"Unknown parameter '(?<option>.*)'";
-    /// By the monitor's rank, which is no name. The client looks for another.
+    /// `monitor` is the rank, not the name. The client tries another monitor.
     SessionLost { monitor: u64 }, "the connection to monitor {monitor} was lost":
         Libceph r"mon(?<monitor>\d+) .*session lost.*";
     /// `mon0`, `osd3`.
@@ -222,7 +222,7 @@ messages! {
         Libceph r"osd(?<osd>\d+)(?: .*)? down";
 }
 
-/// A field of a message, from the group of its name.
+/// Parses a message field from the capture group of the same name.
 trait Caught: Sized {
     fn of(group: Option<regex::Match>) -> Option<Self>;
 }
@@ -266,8 +266,7 @@ impl Caught for ProtocolFeatures {
 
 type Make = fn(&Captures) -> Option<KernelMessage>;
 
-/// Every spelling. A pattern that does not compile is left out; a test sees to it that there is
-/// none.
+/// All patterns, compiled. An invalid pattern is skipped; a test ensures that there is none.
 static COMPILED: LazyLock<Vec<(LogPrefix, Regex, Make)>> = LazyLock::new(|| {
     let spellings = TABLE.iter().flat_map(|(all, make)| all.iter().map(move |one| (one, *make)));
     let compile = |((source, pattern), make): (&(LogPrefix, &str), Make)| {
@@ -296,8 +295,8 @@ fn message(source: LogPrefix, text: &str) -> Option<KernelMessage> {
     spellings.find_map(|(_, pattern, make)| make(&pattern.captures(text)?))
 }
 
-/// Each way to take the subject off a line: an image's name may hold a colon, and `image p/i does
-/// not exist` has none.
+/// Yields every way to split a line into subject and message. An image name may contain a colon,
+/// and `image p/i does not exist` has no subject.
 fn subjects(text: &str) -> impl Iterator<Item = (About, &str)> {
     let ends = text.match_indices(": ").map(|(at, _)| at);
     let named = ends.filter_map(move |at| Some((subject(&text[..at])?, &text[at + 2..])));

@@ -1,4 +1,5 @@
-//! What the kernel says: /sys/bus/rbd, kernel version, /dev/kmsg and what its messages mean.
+//! Facts from the kernel: /sys/bus/rbd, the kernel version, and /dev/kmsg with its messages
+//! decoded.
 
 pub mod claims;
 pub mod client;
@@ -110,7 +111,7 @@ pub struct KernelFacts {
     pub takes_aes256k: Reading<bool>,
 }
 
-/// Reads all of it; changes nothing and does not load the module.
+/// Reads the kernel facts without changing anything or loading the rbd module.
 pub fn gather(root: &Root) -> KernelFacts {
     let release = release(root);
     let version = version::parse(&release).unwrap_or_default();
@@ -131,7 +132,7 @@ pub fn gather(root: &Root) -> KernelFacts {
     }
 }
 
-/// The running kernel's release; from the kernel itself where the root has no `/proc`.
+/// Returns the running kernel's release, falling back to `uname` if the root has no `/proc`.
 fn release(root: &Root) -> String {
     if let Ok(text) = std::fs::read_to_string(root.path("/proc/sys/kernel/osrelease")) {
         return text.trim_end().to_owned();

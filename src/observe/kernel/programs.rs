@@ -1,8 +1,7 @@
-//! Programs of this node that are clients of Ceph by its own library: QEMU, `rbd`, `rbd-nbd`, a
-//! backup. Which of them an address belongs to is shown nowhere: a client has no port, and the
-//! number behind its address is made up by the library (`Messenger::create_client_messenger` in
-//! Ceph's `src/msg/Messenger.cc`). What there is: who has the library loaded, and what its command
-//! line says.
+//! Finds the librados clients on this node: QEMU, `rbd`, `rbd-nbd`, backups. Nothing maps a client
+//! address to a process, because a client has no port and the library picks the address's nonce
+//! (`Messenger::create_client_messenger` in Ceph's `src/msg/Messenger.cc`). The only evidence is
+//! which processes have the library loaded, and their command lines.
 
 use crate::observe::kernel::holders::{Process, process, processes};
 use crate::observe::place::ClientPlace;
@@ -14,10 +13,10 @@ use nix::libc::{ENOENT, ESRCH};
 use std::time::Duration;
 use std::{fs, io};
 
-/// How many are named at most.
+/// The maximum number of processes to list.
 const NAMED: usize = 4;
-/// How long after a boot a client without a process is taken for one from before it. Ceph forgets a
-/// dead client within 30 s of its own start, and may itself be slow to start after a power cut.
+/// How long after boot a client without a process is attributed to the previous boot. Ceph drops a
+/// dead client within 30 s of its own start, but may be slow to start after a power failure.
 const AFTER_BOOT: Duration = Duration::from_secs(600);
 
 /// The programs of this node that have librados loaded.
@@ -79,8 +78,9 @@ fn is_this_tool(root: &Root, pid: u32) -> bool {
 }
 
 impl Programs {
-    /// Where a client of this node is that has an image open. Only a process whose command line has
-    /// the image is named: people end what is named. `guests` have the image in their configs.
+    /// Locates a client of this node that has an image open. A process is named only if its command
+    /// line contains the image, because administrators may kill it. `guests` are the guests whose
+    /// configs reference the image.
     pub fn place_of(&self, image: &Spec, guests: &[u32]) -> ClientPlace {
         let naming = |program: &&Program| !program.is_own && program.names(image);
         let naming: Vec<&Program> = self.found.iter().filter(naming).collect();
@@ -115,8 +115,8 @@ impl Program {
     }
 }
 
-/// Whether a command line has the image, and not as a device of the kernel's, which has a client of
-/// its own.
+/// Whether a command line names the image. Paths of krbd devices do not count, since the kernel has
+/// its own client.
 pub fn names_image<'a>(mut arguments: impl Iterator<Item = &'a str>, image: &Spec) -> bool {
     arguments.any(|word| {
         !word.contains("/dev/rbd")
@@ -131,7 +131,7 @@ fn is_of_another_pool(word: &str, pool: &str) -> bool {
     named.is_some_and(|named| named != pool)
 }
 
-/// A word has this name in it, and not as a part of a longer one.
+/// Whether `word` contains `name`, other than as part of a longer name.
 fn holds_name(word: &str, name: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || ['-', '_', '.'].contains(&c);
     word.match_indices(name).any(|(at, _)| {

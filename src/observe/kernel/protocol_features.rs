@@ -4,11 +4,11 @@
 
 use std::fmt;
 
-/// Those that a cluster can come to demand of a client. Bits that are used a second or third time
-/// are only so used by servers since Jewel and Mimic, which every cluster of today is.
+/// The features that a cluster can require of a client. Reused bits have their meaning since Jewel
+/// and Mimic, which applies to every current cluster.
 ///
-/// The bit; its name in the header, the newest one where several share it; what demands it; the
-/// first Linux that has it, if one is known.
+/// Columns: the bit, its name in the header (the newest if several share it), what requires it, and
+/// the first Linux version that supports it, if known.
 const TABLE: [(u8, &str, &str, Option<&str>); 23] = [
     (2, "SERVER_NAUTILUS", "require_min_compat_client nautilus", None),
     (14, "SERVER_KRAKEN", "require_min_compat_client kraken", None),

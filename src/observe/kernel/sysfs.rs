@@ -16,9 +16,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// How often a device is read again that vanishes while it is read.
+/// How many times to read a device whose attributes disappear during the read.
 const TRIES: u32 = 5;
-/// How long an unmap takes to take the rest of a device away.
+/// The time for an unmap to finish removing a device.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// `/sys/bus/rbd/supported_features`; `None` while the module is not loaded (or is older than Linux
@@ -33,7 +33,7 @@ pub fn supported_features(root: &Root) -> Result<Option<Features>, Failure> {
     features(&text).map(Some).ok_or_else(wrong)
 }
 
-/// Every mapping, by number. Without the module there is none; without sysfs nothing is known.
+/// Returns all mappings by ID. The list is empty without the rbd module, and unknown without sysfs.
 pub fn mappings(root: &Root) -> Reading<Arc<Vec<Mapping>>> {
     read_mappings(root).map(Arc::new).into()
 }
@@ -113,7 +113,8 @@ pub fn mapping_now(root: &Root, id: u32) -> Reading<Option<Mapping>> {
     mapping(root, &root.path(format!("/sys/bus/rbd/devices/{id}")), id).into()
 }
 
-/// devtmpfs makes a device's file together with the device, and keeps the time.
+/// Returns when the device was mapped. devtmpfs creates the node with the device and records that
+/// time.
 fn made_at(file: &Path) -> Option<u64> {
     let made = fs::metadata(file).and_then(|file| file.created()).ok()?;
     made.duration_since(UNIX_EPOCH).ok().map(|time| time.as_secs())
@@ -129,8 +130,8 @@ fn client_number(text: &str) -> Option<u64> {
     text.strip_prefix("client")?.trim_start_matches('.').parse().ok()
 }
 
-/// The options of the line that mapped the image (`<mons> <options> <pool> <image> <snap>`), never
-/// with a key: `rbd` puts `secret=…` there where the kernel has no keyring.
+/// Returns the options from `config_info` (`<mons> <options> <pool> <image> <snap>`) with the key
+/// masked. `rbd` passes `secret=…` there if the kernel has no keyring support.
 fn options(config_info: &str) -> Option<String> {
     let options = config_info.split(' ').nth(1)?.split(',');
     let shown =

@@ -1,4 +1,4 @@
-//! A kernel's version, and what it says of krbd.
+//! Parses the kernel version and gives the krbd features that it implies.
 
 use crate::rbd::features::Features;
 

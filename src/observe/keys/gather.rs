@@ -1,4 +1,4 @@
-//! Gathers who has which key, and who uses it. Changes nothing.
+//! Collects which cephx keys exist and which clients use them. Read-only.
 
 use super::nodes::{Answers, NodeUse, ask_nodes, unasked};
 use super::pending::{RECORD, connected_before};
@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-/// What a cluster may take for each image, over the time that it has to answer within.
+/// The extra time that a cluster gets per image, on top of its time limit.
 const PER_IMAGE: Duration = Duration::from_millis(50);
 
 /// Looks at every rbd storage, and at the disks of all guests of the cluster. Each cluster has
@@ -35,7 +35,7 @@ pub fn gather(root: &Root, limit: Duration) -> Result<KeyFacts> {
     let config = storage::load(root)?;
     let connections: Vec<_> = config.rbd.iter().map(|section| connection(root, section)).collect();
     let known: Vec<_> = connections.iter().flatten().cloned().collect();
-    // First: what else this run asks would be among the clients.
+    // Do this first, or this run's other connections would show up among the clients.
     let mut users = read_users(root, &known, limit).into_iter();
     let mut storages = Vec::new();
     for (section, connection) in config.rbd.iter().zip(connections) {
@@ -60,7 +60,7 @@ pub fn gather(root: &Root, limit: Duration) -> Result<KeyFacts> {
             keys: keys.unwrap_or_default(),
         });
     }
-    // Only then it matters who may have a key unseen.
+    // Unseen key holders matter only if a keyring has other users or a key is being rotated.
     let is_changed =
         |keys: &Option<Fingerprints>| keys.as_ref().is_some_and(|keys| keys.pending.is_some());
     let matters =
@@ -73,7 +73,8 @@ pub fn gather(root: &Root, limit: Duration) -> Result<KeyFacts> {
     Ok(KeyFacts { storages, disks, silent, nodes, connected_before, files: files(root) })
 }
 
-/// The keys of these users and of all that are connected. None where nobody may ask.
+/// Returns the key fingerprints of these users and of all connected users. The map is empty without
+/// admin access.
 fn keys<'u>(
     users: &'u ClusterUsers,
     named: impl Iterator<Item = &'u String>,
@@ -85,10 +86,10 @@ fn keys<'u>(
     read_fingerprints(administrator, names, limit).known().cloned().unwrap_or_default()
 }
 
-/// The guests' disks whose images somebody watches, and those that may be open unseen.
+/// The guests' disks that have watchers, and those that may be open without Ceph seeing it.
 type WatchedDisks = (Vec<OpenDisk>, Vec<SilentDisk>);
 
-/// `nodes`: `None` where it does not matter who is silent.
+/// `nodes` is `None` if silent clients do not matter.
 fn read_disks(
     root: &Root,
     config: &StorageConfig,
@@ -151,8 +152,8 @@ pub fn holders(text: &[u8]) -> Vec<String> {
     keys.filter_map(|key| Some(key.section.strip_prefix("client.")?.to_owned())).collect()
 }
 
-/// Keyrings beside those of the storages. The one that QEMU finds by the user's name is for the
-/// storages too.
+/// Lists the other keyrings and the CephFS storages, each with its user. Skips the keyring that
+/// QEMU finds by user name, since that one serves the RBD storages too.
 fn files(root: &Root) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for directory in ["/etc/ceph", "/etc/pve/priv"] {
@@ -187,24 +188,24 @@ fn file_systems(config: &str) -> Vec<(String, String)> {
     sections(config).into_iter().filter(|section| section.kind == "cephfs").map(user).collect()
 }
 
-/// What a node says of keys (`keys --here`): what takes those of type aes256k, and who may have
-/// one. `None` is not known.
+/// A node's answer to `keys --here`: which components support aes256k keys, and what may be holding
+/// a key. `None` means unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fitness {
     pub node: String,
-    /// Ceph's libraries. Those that do not read nothing of a keyring that has such a key.
+    /// Ceph's libraries. Those without support reject the entire keyring if it contains such a key.
     pub libraries: Option<bool>,
     /// The kernel, for disks that it maps.
     pub kernel: Option<bool>,
     /// Proxmox VE's own check of keyrings.
     pub check: Option<bool>,
-    /// Its guests and its kernel's images; earlier releases do not say.
+    /// The node's guests and kernel mappings. Earlier releases do not report them.
     #[serde(default)]
     pub in_use: Option<Reading<NodeUse>>,
 }
 
 impl Fitness {
-    /// Of this node.
+    /// Reads the facts of this node.
     pub fn read(root: &Root) -> Result<Self> {
         const SAMPLE: &[u8] = b"[client.a]\n\tkey = Ag=\n";
         let kernel = kernel::gather(root);
@@ -218,8 +219,8 @@ impl Fitness {
         })
     }
 
-    /// What cannot use such a key; where it `may_be` unknown, that counts too. `by_kernel`: a
-    /// kernel opens the disks.
+    /// Names the first component that cannot use an aes256k key. With `may_be`, unknown support
+    /// counts too. `by_kernel` says whether the disks are opened through krbd.
     pub fn why_not(&self, by_kernel: bool, may_be: bool) -> Option<String> {
         let kernel = if by_kernel { self.kernel } else { Some(true) };
         let all = [

@@ -1,4 +1,4 @@
-//! The users of the storages' keys, and what is open by each.
+//! Facts about the storages' cephx users and keys, and the disks that are open with each.
 
 pub mod gather;
 pub mod nodes;
@@ -21,16 +21,16 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyFacts {
     pub storages: Vec<StorageKeyFacts>,
-    /// The guests' disks that somebody has open.
+    /// The guests' disks that a client has open.
     pub disks: Vec<OpenDisk>,
     /// The guests' disks that may be open although Ceph does not hear from the guest.
     pub silent: Vec<SilentDisk>,
-    /// What the nodes say; none was asked where no user may be removed and no key is being changed.
+    /// The nodes' answers. Empty unless a user may be removed or a key is being rotated.
     pub nodes: Answers,
     /// The clients that had connected before Proxmox VE made a new key, by their user.
     pub connected_before: BTreeMap<String, BTreeSet<u64>>,
-    /// Files of this node that hold keys for others than the storages, each with a user that it has
-    /// a key of.
+    /// Keyrings on this node that serve something other than the RBD storages, each paired with a
+    /// user whose key it holds.
     pub files: Vec<(String, String)>,
 }
 
@@ -62,7 +62,7 @@ pub struct OpenDisk {
     /// The numbers of the clients that watch its image.
     #[serde(skip)]
     pub clients: Vec<u64>,
-    /// Which of its user's keys it is open by, where there is more than one.
+    /// Which key the disk was opened with, if its user has more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<HeldKey>,
 }

@@ -1,6 +1,6 @@
-//! What each node of the cluster says of its guests and of its kernel. Ceph does not see a guest
-//! whose node was cut off for some minutes, and a guest that has never written holds no lock
-//! either: only its node knows that it runs.
+//! Asks each node of the cluster about its running guests and kernel mappings. Ceph does not see a
+//! guest whose node has been cut off for a few minutes, and a guest that has never written holds no
+//! lock either, so only its node knows that it is running.
 
 use crate::observe::kernel::client::ClientIdentity;
 use crate::observe::kernel::{self, KernelFacts};
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// How long another node may take to answer.
 const PEER: Duration = Duration::from_secs(20);
 
-/// What a node has that may hold a key.
+/// The guests and mappings of a node that may hold a key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeUse {
     /// Whether each of its guests runs, paused ones too.
@@ -40,9 +40,9 @@ pub struct Mapped {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysSilence {
-    /// To stand behind the node's name: `which is offline`.
+    /// A clause to follow the node's name: `which is offline`.
     pub why: String,
-    /// What ends it.
+    /// The condition that resolves it.
     pub until: String,
 }
 
@@ -50,7 +50,7 @@ pub struct KeysSilence {
 pub type Answers = BTreeMap<String, Result<NodeUse, KeysSilence>>;
 
 impl NodeUse {
-    /// Of this node.
+    /// Reads the guests and mappings of this node.
     pub fn read(root: &Root, kernel: &KernelFacts) -> Result<Self, Failure> {
         let mappings = kernel.mappings.get().map_err(Failure::clone)?;
         let mapped = mappings.iter().map(|mapping| Mapped {
@@ -65,7 +65,8 @@ impl NodeUse {
     }
 }
 
-/// Asks all nodes at once. A directory that a removed node has left, without a guest, is no node.
+/// Asks all nodes in parallel. Ignores the leftover directory of a removed node if it has no
+/// guests.
 pub fn ask_nodes(root: &Root) -> Result<Answers> {
     let (this, members) = (node_name(root)?, Members::read(root)?.unwrap_or_default());
     let mut names = nodes(root)?;
@@ -79,7 +80,7 @@ pub fn ask_nodes(root: &Root) -> Result<Answers> {
     Ok(names.iter().cloned().zip(answers).collect())
 }
 
-/// Why a node was not asked that is not offline.
+/// Describes a node that is not offline but could not be asked.
 pub fn unasked(why: &str) -> KeysSilence {
     let until = "it answers over ssh and has this release of rbd-preflight".to_owned();
     KeysSilence { why: format!("which could not be asked ({why})"), until }

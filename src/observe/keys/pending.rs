@@ -1,6 +1,5 @@
-//! A user with two keys: Proxmox VE's own change of keys lets the old one hold until the
-//! administrator confirms the new one (`pve-cephx-rotate-service-keys`). Which of them has each
-//! client? Pure.
+//! Determines which key each client holds during a key rotation. Proxmox VE keeps the old key valid
+//! until the administrator confirms the new one (`pve-cephx-rotate-service-keys`). Does no I/O.
 
 use crate::observe::ceph::users::{ConnectedClient, Fingerprints};
 use serde::{Deserialize, Serialize};
@@ -8,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use crate::observe::pve::key_migration::RECORD;
 
-/// Which of its user's keys a client has. The last is the gravest.
+/// Which of its user's keys a client holds, in order of increasing severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum HeldKey {
@@ -16,29 +15,29 @@ pub enum HeldKey {
     New,
     /// The monitors do not say.
     Unknown,
-    /// The one that ends when the new one is confirmed.
+    /// The key that expires when the new one is confirmed.
     Old,
-    /// One that the user has no more: the client freezes when the OSDs next restart.
+    /// A key that the user no longer has. The client hangs when the OSDs next restart.
     Ended,
 }
 
-/// How far the change of a user's key is, in its whole cluster.
+/// The progress of a user's key rotation across the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct KeyChange {
-    /// Guests with a disk open by the old key, or by one that has ended.
+    /// Guests with a disk opened with the old key or a revoked one.
     pub old: BTreeSet<u32>,
-    /// Guests of which the monitors do not say which key they have.
+    /// Guests whose key the monitors do not report.
     pub unknown: BTreeSet<u32>,
-    /// Guests that have the new key alone.
+    /// Guests that use only the new key.
     pub new: BTreeSet<u32>,
     /// Other clients that have the old key, or may have it, by host.
     pub programs: BTreeMap<String, usize>,
-    /// All that can be seen have the new key, and no guest is silent.
+    /// Every visible client has the new key, and no guest is silent.
     pub done: bool,
 }
 
 impl KeyChange {
-    /// A guest counts by the gravest of its keys.
+    /// Files a guest under the most severe of its keys.
     pub fn add_guest(&mut self, guest: u32, key: HeldKey) {
         let mut by_gravity = [&mut self.new, &mut self.unknown, &mut self.old];
         let gravity = match key {
@@ -55,9 +54,9 @@ impl KeyChange {
     }
 }
 
-/// Which key a client has; `None` where its user has one key, and nothing speaks against it.
-/// `keys`: `None` if the user does not exist any more. `connected_before`: the clients that Proxmox
-/// VE saw when it made the new key.
+/// Returns which key a client holds, or `None` if its user has a single key and nothing suggests a
+/// mismatch. `keys` is `None` if the user no longer exists. `connected_before` lists the clients
+/// that Proxmox VE saw when it created the new key.
 pub fn held_key(
     client: &ConnectedClient,
     keys: Option<&Fingerprints>,
@@ -76,8 +75,8 @@ pub fn held_key(
     }
 }
 
-/// The clients that were connected when Proxmox VE made a user's new key, by the user, from
-/// [`RECORD`]. None where it has another form.
+/// Parses [`RECORD`]: per user, the clients that were connected when Proxmox VE created the new
+/// key. Returns an empty map if the format is not recognized.
 pub fn connected_before(record: &[u8]) -> BTreeMap<String, BTreeSet<u64>> {
     #[derive(Deserialize)]
     struct RefreshRecord {

@@ -1,8 +1,8 @@
-//! Guests that may have a key although Ceph does not hear from them. Pure.
+//! Finds guests that may hold a key although Ceph does not hear from them. Does no I/O.
 //!
 //! A client that is cut off or stopped loses its watches after 30 s (`osd_client_watch_timeout`)
-//! and its session after five minutes (`mon_session_timeout`). It writes on as soon as it is back,
-//! unless it is on the blocklist by then.
+//! and its session after five minutes (`mon_session_timeout`). It resumes writing as soon as it is
+//! back, unless it has been blocklisted by then.
 
 use super::nodes::{KeysSilence, NodeUse};
 use crate::observe::ceph::image::{ImageFacts, ImageReading};
@@ -12,7 +12,7 @@ use crate::sys::reading::{Failure, Reading};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A disk that may be open unseen.
+/// A disk that may be open without Ceph seeing it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SilentDisk {
     pub guest: u32,
@@ -26,7 +26,7 @@ pub struct SilentDisk {
 /// Why a disk may be open unseen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SilentCause {
-    /// Something of the disk itself, as a sentence, and what ends it.
+    /// A cause specific to the disk, as a sentence, and the condition that resolves it.
     Disk {
         why: String,
         until: String,
@@ -38,19 +38,19 @@ pub enum SilentCause {
 }
 
 impl SilentDisk {
-    /// Whether it is the node's silence that it is about.
+    /// Whether the cause is that this node did not answer.
     pub fn is_on(&self, silent_node: &str) -> bool {
         matches!(&self.cause, SilentCause::Node { node, .. } if node == silent_node)
     }
 }
 
-/// Why somebody may have a key, for people and programs.
+/// A reason why a key may still be in use, for text and JSON output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KeyDoubt {
     /// The guests that may have it; none where it is about something else.
     pub guests: Vec<u32>,
     pub why: String,
-    /// What ends the doubt, to stand behind "when".
+    /// The condition that resolves the doubt, as a clause to follow "when".
     pub until: String,
 }
 
@@ -136,7 +136,7 @@ fn unread(survey: &Survey, disk: &DiskFacts, failure: Option<&Failure>) -> Silen
     }
 }
 
-/// The doubts that disks raise. Guests of a node that has not answered are one.
+/// Converts silent disks to doubts. All guests of an unresponsive node share one doubt.
 pub fn doubts<'a>(disks: impl Iterator<Item = &'a SilentDisk>) -> Vec<KeyDoubt> {
     let (mut all, mut nodes) = (Vec::new(), BTreeMap::<&str, (&KeysSilence, Vec<u32>)>::new());
     for SilentDisk { guest, cause, .. } in disks {

@@ -1,5 +1,5 @@
-//! Gathers what there is to know of a node. Changes nothing, and asks no cluster for longer than
-//! the settings allow.
+//! Collects the facts about this node for `doctor`. Changes nothing, and queries no cluster for
+//! longer than the settings allow.
 
 use super::{
     DoctorFacts, NotedFacts, PROGRAMS, PausingFacts, QemuState, Snippet, SnippetState,
@@ -38,12 +38,11 @@ use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The image that is looked for to see whether a pool can be looked into. Nobody has one of this
-/// name.
+/// A nonexistent image name, looked up to test access to a pool.
 const NO_IMAGE: &str = "rbd-preflight-doctor";
-/// How long a program of the system's may take.
+/// The time limit for system commands.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// What PVE's links to mapped images need, each with the places where it may be.
+/// The udev files that create Proxmox VE's device links, each with its possible locations.
 const UDEV: [(&str, &[&str]); 2] = [
     (
         "50-rbd-pve.rules",
@@ -56,7 +55,7 @@ const UDEV: [(&str, &[&str]); 2] = [
     ("ceph-rbdnamer-pve", &["/usr/libexec/ceph-rbdnamer-pve"]),
 ];
 
-/// Asks what the other nodes have of the program, and of the snippet under some names.
+/// Asks the other nodes whether they have the program, and the snippet under the given names.
 type Elsewhere<'a> = dyn Fn(&StorageConfig, &[String]) -> Vec<OtherNode> + Sync + 'a;
 
 /// Looks at this node. `not_found`: why the snippet does not find the program here. Each cluster
@@ -138,7 +137,8 @@ fn udev_missing(root: &Root) -> Vec<&'static str> {
     UDEV.iter().filter(|(_, places)| !there(places)).map(|(name, _)| *name).collect()
 }
 
-/// systemd-timesyncd says so in a file, and for chrony, ntpd and the like timedatectl does.
+/// Whether the clock is synchronized. systemd-timesyncd reports that in a file; for chrony, ntpd
+/// and others, timedatectl does.
 fn clock(root: &Root) -> Option<bool> {
     if root.path("/run/systemd/timesync/synchronized").exists() {
         return Some(true);
@@ -157,8 +157,7 @@ fn clock(root: &Root) -> Option<bool> {
     }
 }
 
-/// Each storage of this node in a thread of its own: one that does not answer keeps no other
-/// waiting.
+/// Checks each storage of this node in its own thread, so an unresponsive one delays no other.
 fn ask_storages(
     root: &Root,
     node: &str,
@@ -233,7 +232,7 @@ fn ask_storage(
     }
 }
 
-/// Looks for the keys that QEMU finds, which does not get the keyring that `rbd` gets.
+/// Checks which keys QEMU finds. QEMU is not given the keyring that `rbd` gets.
 fn look_for_qemus_keys(
     root: &Root,
     guests: &LoadedGuests,
@@ -248,7 +247,7 @@ fn look_for_qemus_keys(
             disks.any(|disk| disk.storage == storage.section.id && disk.access == Access::Librbd)
         };
         let read = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
-        // One guest that is told of no keyring is enough.
+        // A single guest that is started without a keyring option is enough.
         let by_blockdev =
             read.filter(opened).filter_map(|guest| qemu::by_blockdev(guest, &installed)).max();
         if by_blockdev == Some(true) {
@@ -277,8 +276,8 @@ fn look_for_lost_packets(storages: &mut [StorageCheck], limit: Duration) {
     }
 }
 
-/// Looks for images that keep Proxmox VE from listing any. That opens each image of a pool, so
-/// storages that differ only in who opens their disks are looked at once.
+/// Finds images that make Proxmox VE's image listing fail. This opens every image of a pool, so
+/// storages that differ only in krbd or librbd access are checked once.
 fn look_for_unlisted_images(storages: &mut [StorageCheck], limit: Duration) {
     let place = |storage: &StorageCheck| {
         storage.cluster.known()?;
@@ -326,13 +325,13 @@ fn hookscripts(guests: &LoadedGuests) -> impl Iterator<Item = (u32, &String)> {
     read.filter_map(|guest| Some((guest.vmid, guest.hookscript.as_ref()?)))
 }
 
-/// The names of our snippet that guests ask for.
+/// Returns the volume IDs under which guests reference our snippet.
 fn asked(guests: &LoadedGuests) -> BTreeSet<String> {
     let all = hookscripts(guests).map(|(_, volid)| volid.clone());
     all.filter(|volid| crate::observe::pve::own_snippet::ours(volid).is_some()).collect()
 }
 
-/// The snippet under each name that guests ask for; where none does, under its plain one.
+/// Checks the snippet under each name that guests reference, or under its plain name if none does.
 fn snippets(
     root: &Root,
     config: &Result<StorageConfig, Failure>,
@@ -363,7 +362,7 @@ fn snippet(root: &Root, config: &Result<StorageConfig, Failure>, volid: String) 
     SnippetState { volid, path, there }
 }
 
-/// The hookscripts that the snippet calls too, and whether they could be run.
+/// Returns the chained hookscripts and whether each can be run.
 fn earlier(
     root: &Root,
     config: &Result<StorageConfig, Failure>,
@@ -387,7 +386,8 @@ fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {
     noted::all(root)?.into_iter().map(found).collect()
 }
 
-/// Attached guests whose snippet calls nothing else, and whose snapshots know another hookscript.
+/// Returns attached guests without a chained hookscript whose snapshots reference another
+/// hookscript.
 fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec<String>)> {
     let plain = |volid: &str| {
         crate::observe::pve::own_snippet::ours(volid).is_some_and(|ours| ours.earlier.is_none())
@@ -411,8 +411,8 @@ fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec
     read.collect()
 }
 
-/// The QEMUs of the running VMs that a fence of their client may crash, if the release is one of
-/// those that can.
+/// Reads the QEMU versions of the running VMs that use librbd with an iothread. In affected
+/// releases, blocklisting their client may crash them.
 fn qemus(root: &Root, guests: &Reading<Vec<Result<Guest, (u32, String)>>>) -> QemuState {
     let guests = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
     let has_both = |guest: &&Guest| {
@@ -427,7 +427,7 @@ fn qemus(root: &Root, guests: &Reading<Vec<Result<Guest, (u32, String)>>>) -> Qe
     }
 }
 
-/// Which disks pause a VM at an I/O error; `None` where it has none that can.
+/// Reads which disks pause a VM on an I/O error. Returns `None` if no disk can.
 fn pausing(root: &Root, guest: &Guest) -> Option<PausingFacts> {
     let config = find_guest(root, guest.vmid).ok()??.read(root).ok()?;
     let Pausing { set, missing, .. } = Pausing::read(guest, &config);

@@ -1,4 +1,4 @@
-//! What there is to know of this node itself.
+//! The facts about this node that `doctor` reports on.
 
 pub mod gather;
 
@@ -21,7 +21,7 @@ use crate::sys::reading::Reading;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// What each program is for, how grave it is without it, and its package.
+/// The required programs: name, consequence and severity if it is missing, and package.
 pub const PROGRAMS: [(&str, &str, Option<Severity>, &str); 3] = [
     ("rbd", "nothing can be mapped or changed", Some(Severity::Blocker), "ceph-common"),
     (
@@ -33,7 +33,7 @@ pub const PROGRAMS: [(&str, &str, Option<Severity>, &str); 3] = [
     ("setpriv", "commands outlive the tool if it is killed", Some(Severity::Warning), "util-linux"),
 ];
 
-/// A check in words that went wrong; `Ok` holds nothing.
+/// The result of a check, with the error as text.
 pub type Works = Result<(), String>;
 
 #[derive(Debug, Clone)]
@@ -42,7 +42,7 @@ pub struct DoctorFacts {
     pub is_pve: bool,
     /// Its cluster file system is mounted.
     pub has_pmxcfs: bool,
-    /// Why it does not start, where that is known; only looked for where it is not mounted.
+    /// Why pmxcfs does not start, if known. Only checked if it is not mounted.
     pub why_no_pmxcfs: Option<String>,
     /// This user may read all that the tool needs.
     pub may_read: bool,
@@ -59,29 +59,26 @@ pub struct DoctorFacts {
     /// The files that are missing for PVE's links to mapped images.
     pub udev_missing: Vec<&'static str>,
     pub kernel_log: Works,
-    /// The clock is kept by a time server; `None` where that is not known.
+    /// Whether the clock is synchronized with a time server; `None` if unknown.
     pub clock: Option<bool>,
     pub journal: Works,
-    /// What PVE does not read in storage.cfg and in HA's files as it was meant.
+    /// Entries in storage.cfg and the HA config that Proxmox VE ignores or misreads.
     pub dropped: Vec<Note>,
     pub storages: Reading<Vec<StorageCheck>>,
-    /// The guests of this node; those that could not be read by their number and why.
+    /// The guests of this node. An unreadable one is given as its VMID and the error.
     pub guests: Reading<Vec<Result<Guest, (u32, String)>>>,
-    /// The snippet that PVE calls, under each name that guests of this node ask for; at least under
-    /// one.
+    /// The state of our snippet under each name that this node's guests reference. Never empty.
     pub snippets: Vec<SnippetState>,
-    /// The guests whose snippet calls another hookscript too, that one, and whether it could be
-    /// run.
+    /// Each guest with a chained hookscript, that script, and whether it can be run.
     pub earlier: Vec<(u32, String, Works)>,
-    /// The earlier hookscripts that the first release noted down by guests' numbers.
+    /// The chained hookscripts in the first release's legacy records, by VMID.
     pub noted: Result<Vec<NotedFacts>, String>,
     /// Why the snippet does not find the program on this node, and what helps.
     pub not_found: Option<String>,
     /// Attached guests whose snippet calls no other hookscript, and the hookscripts that their
     /// snapshots name.
     pub in_snapshots: Vec<(u32, Vec<String>)>,
-    /// What the other nodes of the cluster have of the program and the snippet that guests of this
-    /// one ask for.
+    /// Whether the other nodes have the program and the snippets that this node's guests reference.
     pub elsewhere: Vec<OtherNode>,
     pub pausing: Vec<PausingFacts>,
     pub qemu: QemuState,
@@ -89,32 +86,31 @@ pub struct DoctorFacts {
     pub boot_unit: bool,
     /// The unit that reports what happens to running guests' disks is enabled.
     pub watch_unit: bool,
-    /// The unit that makes up for starts that came before Ceph is enabled.
+    /// The unit for deferred starts is enabled.
     pub late_start_unit: bool,
 }
 
-/// An rbd storage and what came of using it.
+/// An RBD storage and the results of testing it.
 #[derive(Debug, Clone)]
 pub struct StorageCheck {
     pub section: RbdStorage,
     /// How PVE reaches it; `None` if that is not known.
     pub connection: Option<Connection>,
-    /// The cluster, and what came of looking for an image that is not there.
+    /// The cluster, and the result of looking up a nonexistent image.
     pub cluster: Reading<(ClusterFacts, ImageReading)>,
     pub caps: Reading<Caps>,
     /// What is known of its keyring; `None` without one.
     pub keyring: Option<KeyringFacts>,
-    /// QEMU does not find the user's key; only looked for where QEMU opens a disk of a guest here
-    /// and is told of no keyring.
+    /// Set if QEMU cannot find the user's key. Only checked if QEMU opens a disk of a local guest
+    /// and is given no keyring.
     pub qemu_keyring: Option<NoKeyForQemu>,
     /// A copy of the user's key that QEMU reads in place of the storage's keyring.
     pub second_key: Option<SecondKey>,
-    /// How far this node gets on the way to its monitors; only looked for where they could not be
-    /// asked.
+    /// The network path to the monitors. Only checked if they could not be queried.
     pub way: Option<MonitorPath>,
-    /// The hosts of its OSDs that packets of this size do not reach.
+    /// The OSD hosts that do not receive packets of the given size.
     pub lost: Vec<(IpAddr, u32)>,
-    /// Why Proxmox VE shows none of its images.
+    /// Why Proxmox VE cannot list the storage's images.
     pub unlisted: Option<Unlisted>,
 }
 
@@ -127,7 +123,7 @@ pub struct SnippetState {
     pub there: Snippet,
 }
 
-/// An earlier hookscript that the first release noted down for a number.
+/// A chained hookscript in a legacy record of the first release.
 #[derive(Debug, Clone)]
 pub struct NotedFacts {
     pub vmid: u32,
@@ -140,11 +136,11 @@ pub struct NotedFacts {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Snippet {
-    /// It is there and can be run.
+    /// It exists and is executable.
     Runs,
-    /// It is there and can be run, and is another version's.
+    /// It is executable, but belongs to another version.
     Other,
-    /// It is there and can be run, but it is no snippet that has been released.
+    /// It is executable, but matches no released snippet.
     Foreign,
     NotExecutable,
     Missing,
@@ -165,15 +161,15 @@ impl DoctorFacts {
     }
 }
 
-/// A VM with RBD disks that can pause it.
+/// A VM with RBD disks that can pause it on an I/O error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PausingFacts {
     pub vmid: u32,
-    /// Some of them are to.
+    /// Some disks are configured to pause the VM.
     pub set: bool,
-    /// Some of them are not to.
+    /// Some disks are not configured to pause the VM.
     pub missing: bool,
-    /// Some of them are to, and do not yet: QEMU was started before.
+    /// Some disks have the setting, but it takes effect only when QEMU is restarted.
     pub waiting: bool,
 }
 
