@@ -171,7 +171,7 @@ impl ClientIdentity {
     }
 
     /// Lists the options that differ from the defaults, such as `rxbounce, ms_mode=prefer-crc`.
-    pub fn options(&self) -> String {
+    pub fn told(&self) -> String {
         let options = COMPARED.iter().filter_map(|(option, default)| {
             let value = self.value(option)?;
             (value != *default).then(|| as_option(option, value))
