@@ -1,5 +1,5 @@
 //! Connects to a cluster by bare librados, and ends: `connect CONF USER KEYRING`. The floor for any
-//! client of Ceph, to measure the tool against (tests/bench), so it shares no code with it.
+//! client of Ceph, to measure the tool against (tests/scripts/bench), so it shares no code with it.
 #![allow(unsafe_code)] // Calling C needs it.
 
 use std::ffi::{CString, c_char, c_int, c_void};

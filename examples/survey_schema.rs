@@ -1,4 +1,4 @@
-//! Prints the JSON schema of a survey: docs/survey.schema.json, which `tests/survey-schema` holds
+//! Prints the JSON schema of a survey: docs/survey.schema.json, which `tests/scripts/survey-schema` holds
 //! to the code.
 
 use rbd_preflight::observe::survey::Survey;

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// Each makes a fault, runs the commands that are shown for it, and looks again. Which row of the
-/// tables each is for stands in `tests/golden/proofs.rs`.
+/// tables each is for stands in `tests/unit/proofs.rs`.
 const RUNS: &[(&str, fn())] = &[
     ("a_guest_whose_saved_memory_is_gone_boots", a_guest_whose_saved_memory_is_gone_boots),
     ("an_image_comes_back_from_the_trash", an_image_comes_back_from_the_trash),

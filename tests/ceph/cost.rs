@@ -1,5 +1,5 @@
 //! What a start costs, in what does not depend on the machine: libraries loaded, requests sent.
-//! `tests/bench` has the times.
+//! `tests/scripts/bench` has the times.
 
 use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, codes, new_vmid};

@@ -72,7 +72,7 @@ fn normal(text: &str) -> String {
 }
 
 /// These documents show this, in the block that begins as it does; or it is written there, where
-/// `tests/docs-generate` asks for that.
+/// `tests/scripts/docs-generate` asks for that.
 pub fn assert_shown(names: &[&str], shown: &str) {
     let first = shown.lines().next().unwrap();
     for name in names {
@@ -93,7 +93,7 @@ pub fn assert_shown(names: &[&str], shown: &str) {
         }
         assert!(
             normal(example) == normal(shown),
-            "{name} does not show what comes out; tests/docs-generate writes it anew:\n{shown}"
+            "{name} does not show what comes out; tests/scripts/docs-generate writes it anew:\n{shown}"
         );
     }
 }

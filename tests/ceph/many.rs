@@ -1,5 +1,5 @@
 //! Fifty hooks of fifty guests at once on a real Ceph. The same on a dead kernel client is
-//! `tests/kernel_lab`.
+//! `tests/kernel`.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use std::os::unix::process::ExitStatusExt;

@@ -1,5 +1,5 @@
-//! What the tool is worth: README's table of faults begins with what `tests/worth` prints. The rows
-//! about QEMU that follow are measured by `tests/bench`.
+//! What the tool is worth: README's table of faults begins with what `tests/scripts/worth` prints. The rows
+//! about QEMU that follow are measured by `tests/scripts/bench`.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
 fn the_table_of_faults_is_what_comes_out() {
-    let mut worth = Command::new(format!("{ROOT}/tests/worth"));
+    let mut worth = Command::new(format!("{ROOT}/tests/scripts/worth"));
     let ran = worth.env("RBD_PREFLIGHT", env!("CARGO_BIN_EXE_rbd-preflight")).output().unwrap();
     assert!(ran.status.success(), "{ran:?}");
     let table = String::from_utf8(ran.stdout).unwrap();

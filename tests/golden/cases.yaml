@@ -8,7 +8,7 @@
 #     settings: {...}       as in /etc/rbd-preflight/config.yaml
 #     survey: {...}         JSON merge patch on base.json: null removes, a list is replaced, or patched by {key or place: patch}
 #
-# To add one: write it here, run tests/docs-generate, and read the new text.
+# To add one: write it here, run tests/scripts/docs-generate, and read the new text.
 
 pieces:
   no-answer-of-image: &no-answer-of-image { reading: { found: null, unknown: { what: open vms/vm-516-disk-1, errno: 110, message: Connection timed out } } }

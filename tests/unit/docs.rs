@@ -1,0 +1,465 @@
+//! The documents say what the code says. `tests/scripts/docs-generate` writes anew those that are made from
+//! it.
+
+use clap::Parser;
+use clap::error::ErrorKind;
+use rbd_preflight::commands::cli::Cli;
+use rbd_preflight::observe::kernel::messages;
+use rbd_preflight::rbd::findings::{Code, Severity, Variant};
+use rbd_preflight::settings::{self, Settings};
+use regex::Regex;
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+const CONFIG: &str = include_str!("../../packaging/config.yaml");
+const GUIDE: &str = "docs/when-a-guest-does-not-start.md";
+const HEAD: &str =
+    "<!-- Made by tests/scripts/docs-generate; edit what it is made from instead. -->\n\n";
+
+fn path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
+}
+
+fn read(name: &str) -> String {
+    std::fs::read_to_string(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// As the package is built with it.
+#[allow(dead_code)] // its `main`
+#[path = "../../examples/docgen.rs"]
+mod docgen;
+
+/// Every document that people read: those at the top and those in docs/.
+fn documents() -> Vec<(String, String)> {
+    let mut names: Vec<String> =
+        ["README.md", "README.zh-CN.md", "CONTRIBUTING.md"].map(str::to_owned).into();
+    for entry in std::fs::read_dir(path("docs")).unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        if name.ends_with(".md") {
+            names.push(format!("docs/{name}"));
+        }
+    }
+    names
+        .into_iter()
+        .filter(|name| path(name).exists())
+        .map(|name| (name.clone(), read(&name)))
+        .collect()
+}
+
+/// Compares a document with what the code gives, or writes it where `tests/scripts/docs-generate` asks for
+/// that.
+fn assert_generated(name: &str, text: &str) {
+    if std::env::var_os("RBD_PREFLIGHT_WRITE_DOCS").is_some() {
+        std::fs::write(path(name), text).unwrap();
+    }
+    let there = std::fs::read_to_string(path(name)).unwrap_or_default();
+    assert!(
+        there == text,
+        "{name} is not what the code says; tests/scripts/docs-generate writes it anew"
+    );
+}
+
+#[test]
+fn the_findings_are_the_codes() {
+    let mut text = format!("{HEAD}# What rbd-preflight finds\n\n");
+    text.push_str(
+        "`check --json` uses these codes, and they never change. Each is listed under its usual \
+            severity; others that it can\n\
+         have are in brackets. `repair` does what the column \"what fixes it\" says if that is \
+         safe; the rest is up to you,\n\
+         and `check` says why. The column \"safe\" says when you can follow the advice without \
+         losing data or stopping a\n\
+         healthy guest. If a condition is not met yet, `check` puts it first and leaves out the \
+         commands.\n\n\
+         A printed command that could do harm later checks its own condition first. It begins with \
+         `if`, or with a test\n\
+         such as `rbd-preflight check 516 --still-advised ID`, which repeats the check and exits \
+         with 0 only if that still\n\
+         gives the same advice. Otherwise the line says \"nothing was done\". Steps that depend on \
+         each other are joined\n\
+         with `&&`. The same holds for `doctor`, `keys` and the output of `--dry-run`. Where the \
+         advice begins with\n\
+         something that only you can find out, no command can check that for you.\n",
+    );
+    for (severity, meaning) in [
+        (Severity::Unsafe, "The start would succeed and put data at risk. Exit code 4."),
+        (Severity::Blocker, "The start is certain to fail. Exit code 3."),
+        (Severity::Unknown, "It is not known whether the guest can start. Exit code 1."),
+        (Severity::Warning, "The guest starts, but something is not as it should be."),
+        (Severity::Note, "Worth knowing."),
+    ] {
+        let _ = write!(
+            text,
+            "\n## {severity}\n\n{meaning}\n\n| code | meaning | what fixes it | safe \
+                |\n|---|---|---|---|\n"
+        );
+        for code in Code::all().filter(|code| code.severity() == severity) {
+            let safe = code.safe_when().meaning();
+            let others: Vec<String> =
+                code.other_severities().iter().map(Severity::to_string).collect();
+            let others = match others.as_slice() {
+                [] => String::new(),
+                others => format!(" (sometimes {})", others.join(" or ")),
+            };
+            let _ = writeln!(
+                text,
+                "| `{code}`{others} | {} | {} | {safe} |",
+                cell(code.summary()),
+                cell(code.remedy())
+            );
+        }
+    }
+    text.push_str(
+        "\n## What `start --ignore` refuses\n\nA guest that starts despite one of these may \
+            lose its writes, or damage another client's:\n\n",
+    );
+    for code in Code::all().filter(|code| code.risks_data()) {
+        let _ = writeln!(text, "- `{code}`");
+    }
+    text.push_str(
+        "\n## Particular cases\n\n`check` is more specific where it can be. These are some of its \
+            texts; words in capitals\n\
+         stand for a name or a number.\n\n| code | meaning | what fixes it | safe \
+            |\n|---|---|---|---|\n",
+    );
+    for row in Variant::ROWS {
+        let summary = with_places_in_capitals(row.summary.unwrap_or(row.code.summary()));
+        let remedy = with_places_in_capitals(row.remedy.unwrap_or(row.code.remedy()));
+        if let (Some(summary), Some(remedy)) = (summary, remedy) {
+            let safe = row.safe.meaning();
+            let _ = writeln!(
+                text,
+                "| `{}` | {} | {} | {safe} |",
+                row.code,
+                cell(&summary),
+                cell(&remedy)
+            );
+        }
+    }
+    assert_generated("docs/findings.md", &text);
+}
+
+/// A variant's text with its places in capitals; `None` if one of them stands for more than a name
+/// or a number, and so cannot be understood without what `check` puts there.
+fn with_places_in_capitals(text: &str) -> Option<String> {
+    const PLAIN: [&str; 12] = [
+        "file", "host", "keyring", "network", "node", "number", "osd", "owner", "pool", "seconds",
+        "section", "vmid",
+    ];
+    let place = Regex::new(r"\{(\w+)\}").unwrap();
+    let is_plain = place.captures_iter(text).all(|found| PLAIN.contains(&&found[1]));
+    let text = place.replace_all(text, |found: &regex::Captures| found[1].to_uppercase());
+    // The table's texts are format strings.
+    is_plain.then(|| text.replace("{{", "{").replace("}}", "}"))
+}
+
+/// Text for a cell of a table.
+fn cell(text: &str) -> String {
+    text.replace('|', "\\|")
+}
+
+#[test]
+fn the_settings_are_those_that_are_shipped() {
+    let mut text = format!("{HEAD}# Settings\n\n");
+    text.push_str(
+        "The settings of a node are in `/etc/rbd-preflight/config.yaml`, which does not have to \
+            exist. `rbd-preflight doctor`\n\
+         reports lines that it cannot understand. The values below are the built-in ones.\n",
+    );
+    let mut paragraphs = CONFIG.split("\n\n");
+    let _ =
+        writeln!(text, "\n{}", prose(paragraphs.next().unwrap().split("\n#\n").nth(1).unwrap()));
+    let mut keys = BTreeSet::new();
+    for paragraph in paragraphs {
+        let value = paragraph.lines().filter(|line| !is_prose(line)).map(|line| &line[1..]);
+        let value = value.collect::<Vec<_>>().join("\n");
+        let (key, first) = value.split_once(':').unwrap();
+        let _ = write!(text, "\n## {key}\n\n{}\n", prose(paragraph));
+        if first.starts_with(' ') && !first.contains('[') {
+            let (_, possible) = settings::keys().find(|(known, _)| *known == key).unwrap();
+            let _ = write!(text, "\nPossible: {possible}.\n");
+        }
+        let _ = write!(text, "\n```yaml\n{value}\n```\n");
+        keys.insert(key.to_owned());
+    }
+    assert_eq!(
+        keys,
+        settings::keys().map(|(key, _)| key.to_owned()).collect(),
+        "packaging/config.yaml does not describe every key, or one that there is not"
+    );
+    assert_generated("docs/settings.md", &text);
+}
+
+/// A line of prose, where `#key: value` and what is indented below it are settings.
+fn is_prose(line: &&str) -> bool {
+    line.starts_with("# ") && !line.starts_with("#  ")
+}
+
+/// The prose of a paragraph of comments.
+fn prose(paragraph: &str) -> String {
+    paragraph.lines().filter(is_prose).map(|line| &line[2..]).collect::<Vec<_>>().join("\n")
+}
+
+/// The text of the fenced blocks in this language.
+fn blocks<'a>(document: &'a str, language: &str) -> Vec<&'a str> {
+    let opening = format!("```{language}\n");
+    document.split(opening.as_str()).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
+}
+
+#[test]
+fn every_command_that_is_shown_is_one() {
+    let word = Regex::new(r"[a-z0-9][^ ]*|--?[a-z][a-z-]*(=[^ ]+)?|[A-Z]+").unwrap();
+    let inline = Regex::new(r"`(rbd-preflight [^`]+)`").unwrap();
+    let in_block = Regex::new(r"(?m)^(?:[#$] )?(rbd-preflight [a-z][^#:\n]*)(?:#.*)?$").unwrap();
+    let mut seen = 0;
+    for (name, text) in documents() {
+        let shown = inline.captures_iter(&text).chain(in_block.captures_iter(&text));
+        for line in shown.map(|c| c[1].trim().to_owned()) {
+            let words = line.split(' ').take_while(|w| *w != "&&");
+            let words = words.filter(|w| word.is_match(w)).map(|w| match w {
+                "COMMAND" => "check",
+                "VMID" => "516",
+                "CODE" => "map-failed",
+                "RUN" => "20261123T061500Z-4711",
+                w => w,
+            });
+            // Only a missing argument may be left to the reader.
+            if let Err(error) = Cli::try_parse_from(words) {
+                let kind = error.kind();
+                let is_fine = matches!(
+                    kind,
+                    ErrorKind::MissingRequiredArgument
+                        | ErrorKind::DisplayHelp
+                        | ErrorKind::DisplayVersion
+                );
+                assert!(is_fine, "{name}: `{line}`: {kind:?}: {error}");
+            }
+            seen += 1;
+        }
+    }
+    assert!(seen > 20, "only {seen} commands were found in the documents");
+}
+
+#[test]
+fn every_link_leads_to_a_file() {
+    let link = Regex::new(r"\]\(([^)#:]+)(?:#[^)]*)?\)").unwrap();
+    for (name, text) in documents() {
+        for target in link.captures_iter(&text).map(|c| c[1].to_owned()) {
+            let file = path(&name).parent().unwrap().join(&target);
+            assert!(file.exists(), "{name}: there is no {target}");
+        }
+    }
+}
+
+#[test]
+fn every_man_page_that_another_one_names_is_there() {
+    let directory = tempfile::tempdir().unwrap();
+    docgen::write_all(directory.path()).unwrap();
+    let named = Regex::new(r"(rbd-preflight[a-z-]*)\(8\)").unwrap();
+    let mut seen = 0;
+    for page in
+        files_below(directory.path()).iter().filter(|file| file.extension() == Some("8".as_ref()))
+    {
+        let text = std::fs::read_to_string(page).unwrap().replace("\\-", "-");
+        for name in named.captures_iter(&text).map(|c| c[1].to_owned()) {
+            let file = directory.path().join(format!("{name}.8"));
+            assert!(file.exists(), "{} names {name}(8), which is not there", page.display());
+            seen += 1;
+        }
+    }
+    assert!(seen > 20, "only {seen} pages are named");
+}
+
+#[test]
+fn the_man_page_has_examples_that_work() {
+    let directory = tempfile::tempdir().unwrap();
+    docgen::write_all(directory.path()).unwrap();
+    let page = std::fs::read_to_string(directory.path().join("rbd-preflight.8")).unwrap();
+    assert!(page.contains(".SH EXAMPLES") && page.contains(".SH FILES"));
+    let manual: String = documents().into_iter().map(|(_, text)| text).collect();
+    for (_, subcommand, command) in docgen::EXAMPLES {
+        assert!(directory.path().join(format!("rbd-preflight-{subcommand}.8")).exists());
+        match command.starts_with("rbd-preflight ") {
+            true => assert!(Cli::try_parse_from(command.split(' ')).is_ok(), "{command}"),
+            false => assert!(manual.contains(command), "the manual does not have: {command}"),
+        }
+    }
+}
+
+/// Calls the function that the script registers, as bash does at a Tab.
+#[test]
+fn bash_completes_commands_options_and_values() {
+    const TAB: &str = r#"
+        . "$1"
+        shift
+        COMP_WORDS=("$@") COMP_CWORD=$(($# - 1))
+        function=$(complete -p rbd-preflight) && function=${function#*-F }
+        "${function%% *}" "$1" "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"
+        echo "${COMPREPLY[@]}""#;
+    let directory = tempfile::tempdir().unwrap();
+    docgen::write_all(directory.path()).unwrap();
+    for (typed, offered) in [
+        ("rbd-preflight che", "check"),
+        ("rbd-preflight check --sa", "--save-survey"),
+        ("rbd-preflight check 516 --js", "--json"),
+        ("/usr/sbin/rbd-preflight attach --dr", "--dry-run"),
+        ("rbd-preflight check --only bl", "blocked"),
+        ("rbd-preflight keys ren", "renew"),
+        ("rbd-preflight keys renew ceph --y", "--yes"),
+    ] {
+        let mut bash = std::process::Command::new("bash");
+        bash.args(["-c", TAB, "bash"]).arg(directory.path().join("rbd-preflight.bash"));
+        let output = bash.args(typed.split(' ')).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), offered, "{typed}: {output:?}");
+    }
+}
+
+#[test]
+fn settings_that_are_shown_are_understood() {
+    for (name, text) in documents() {
+        for block in blocks(&text, "yaml") {
+            assert_eq!(Settings::parse([(name.as_str(), block)]).problems(), [], "{block}");
+        }
+    }
+}
+
+#[test]
+fn the_guide_has_every_code_that_stops_a_start() {
+    let guide = read(GUIDE);
+    for code in Code::all().filter(|code| code.severity() >= Severity::Unknown) {
+        assert!(
+            guide.contains(&format!("`{code}`")),
+            "{GUIDE} does not say what to do about {code}"
+        );
+    }
+}
+
+#[test]
+fn the_guides_lines_of_the_kernel_are_understood() {
+    let guide = read(GUIDE);
+    let blocks = blocks(&guide, "kernel");
+    assert!(blocks.len() > 5, "only {} blocks of the kernel's lines", blocks.len());
+    for line in blocks.iter().flat_map(|block| block.lines()) {
+        assert!(messages::parse(line).is_some(), "the kernel does not say: {line}");
+    }
+}
+
+/// What a translation keeps as it is.
+#[derive(Debug, PartialEq)]
+struct Kept {
+    /// Codes of findings.
+    codes: BTreeSet<String>,
+    /// The headings' levels.
+    headings: Vec<usize>,
+    /// What stands in blocks, comments aside.
+    blocks: Vec<String>,
+}
+
+fn kept(document: &str) -> Kept {
+    let name = Regex::new("`([^`\n]+)`").unwrap();
+    let (mut headings, mut blocks, mut prose, mut inside) =
+        (Vec::new(), Vec::new(), String::new(), false);
+    for line in document.lines() {
+        if line.starts_with("```") {
+            inside = !inside;
+        } else if inside {
+            blocks.push(line.split(" # ").next().unwrap().trim_end().to_owned());
+        } else {
+            headings.extend(line.starts_with('#').then(|| line.split(' ').next().unwrap().len()));
+            prose += line;
+            prose.push('\n');
+        }
+    }
+    let names = name.captures_iter(&prose).map(|c| c[1].to_owned());
+    Kept { codes: names.filter(|name| Code::from_name(name).is_some()).collect(), headings, blocks }
+}
+
+#[test]
+fn pages_in_chinese_are_those_in_english() {
+    let names: Vec<String> = documents().into_iter().map(|(name, _)| name).collect();
+    let chinese = names.iter().filter(|name| name.starts_with("docs/") && name.contains(".zh-CN."));
+    let mut seen = 0;
+    for name in chinese {
+        assert_eq!(kept(&read(name)), kept(&read(&name.replace(".zh-CN.", "."))), "{name}");
+        seen += 1;
+    }
+    assert!(seen > 3, "{seen}");
+}
+
+#[test]
+fn what_readme_shows_in_chinese_it_shows_in_english() {
+    let (chinese, english) = (kept(&read("README.zh-CN.md")), kept(&read("README.md")));
+    assert!(chinese.blocks.len() > 5, "only {} lines are shown", chinese.blocks.len());
+    for line in &chinese.blocks {
+        assert!(english.blocks.contains(line), "README.md does not show: {line}");
+    }
+}
+
+/// The commands that README begins with, before any heading: comments aside.
+fn first_commands(name: &str) -> Vec<String> {
+    let text = read(name);
+    let first = text.split("\n## ").next().unwrap();
+    let lines = blocks(first, "sh").concat();
+    lines.lines().map(|line| line.split(" #").next().unwrap().trim().to_owned()).collect()
+}
+
+#[test]
+fn ci_runs_the_first_commands_of_readme() {
+    let commands = first_commands("README.md");
+    assert_eq!(commands.len(), 2, "{commands:?}");
+    assert_eq!(first_commands("README.zh-CN.md"), commands);
+    for (name, before) in [(".ci/run", "\n"), (".github/workflows/tests.yml", "- run: ")] {
+        let text = read(name);
+        for command in &commands {
+            let is_run = [" ||", "\n"]
+                .iter()
+                .any(|after| text.contains(&format!("{before}{command}{after}")));
+            assert!(is_run, "{name} does not run `{command}`");
+        }
+    }
+}
+
+/// A newcomer sees at once what the tool is, how to try it and how to install it.
+#[test]
+fn readme_begins_with_commands_and_is_short() {
+    let rows = |text: &str| text.lines().filter(|line| line.starts_with("| ")).count();
+    for name in ["README.md", "README.zh-CN.md"] {
+        let text = read(name);
+        let install = text.lines().position(|line| line.starts_with("## ")).unwrap();
+        assert!(install < 25, "{name}: the first heading is in line {}", install + 1);
+        assert!(text.contains("](docs/incident.svg)"), "{name} does not show the recording");
+        assert!(text.lines().count() <= 120, "{name} has {} lines", text.lines().count());
+    }
+    let worth = |name: &str| rows(read(name).split("\n## ").nth(2).unwrap());
+    assert_eq!(worth("README.zh-CN.md"), worth("README.md"), "rows of the table of faults");
+}
+
+/// Programs that the code runs, and the long options that it gives them, stand in
+/// docs/interfaces.md with the releases that know them.
+#[test]
+fn every_program_and_long_option_is_in_the_list_of_interfaces() {
+    let text = read("docs/interfaces.md");
+    let listed: Vec<&str> = text.split(|c: char| c.is_whitespace() || "`,|".contains(c)).collect();
+    let literal = Regex::new(r#"Command::new\("([a-z-]+)"\)|"(--[a-z][a-z_-]+)""#).unwrap();
+    let mut seen = 0;
+    for file in files_below(&path("src")) {
+        let text = std::fs::read_to_string(&file).unwrap();
+        let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+        for found in literal.captures_iter(code) {
+            let word = found.get(1).or(found.get(2)).unwrap().as_str();
+            assert!(
+                listed.contains(&word) || ["cp", "mv"].contains(&word),
+                "{}: {word}",
+                file.display()
+            );
+            seen += 1;
+        }
+    }
+    assert!(seen > 20, "{seen}");
+}
+
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    entries.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}

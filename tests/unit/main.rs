@@ -1,0 +1,33 @@
+//! Everything that needs no Ceph, in one program: a module for each subject.
+#![allow(clippy::unwrap_used)] // a helper that fails must fail the test
+
+mod architecture;
+mod cases;
+mod dependencies;
+mod diagnosis;
+mod disks;
+mod docs;
+mod earlier_reasons;
+mod fuzz_seeds;
+mod golden;
+mod metrics;
+#[allow(dead_code)] // only a part is used here
+#[path = "../common/model.rs"]
+mod model;
+mod object_map;
+mod output;
+mod platform;
+mod proofs;
+mod recording;
+mod released;
+mod rescue;
+mod scripts;
+mod security;
+mod settings;
+mod space;
+mod start_verdict;
+mod state;
+mod usage;
+mod users;
+mod vectors;
+mod watch;

@@ -1,0 +1,166 @@
+//! What a guest has written through krbd past the image's object map: found while the guest runs,
+//! and repaired before it starts again.
+
+use rbd_preflight::diagnose::diagnose;
+use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
+use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
+use rbd_preflight::plan::order::plan;
+use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
+use rbd_preflight::rbd::features::Features;
+use rbd_preflight::rbd::findings::{Code, Severity};
+use rbd_preflight::settings::Settings;
+use rbd_preflight::settings::occasion::Occasion;
+use rbd_preflight::settings::policy::Policy;
+use serde_json::{Value, json};
+
+const PLAIN: [&str; 1] = ["layering"];
+const REBUILD: Change = Change::RebuildObjectMap { snapshot: None };
+const SWITCH_OFF: Change = Change::DisableFeatures { features: Features::MAPS };
+
+/// A stopped VM; its disk scsi1 is opened by the kernel.
+fn healthy() -> Value {
+    serde_json::from_str(include_str!("../golden/base.json")).unwrap()
+}
+
+fn image(survey: &mut Value) -> &mut Value {
+    &mut survey["disks"][1]["reading"]["found"]
+}
+
+/// The note that the hook left after a start on pve2.
+fn note(survey: &mut Value, features: &[&str]) {
+    let id = image(survey)["id"].clone();
+    image(survey)["marks"] = json!({ "known": { "client": { "image": id, "node": "pve2",
+        "boot": "b", "client": 7, "address": "10.0.0.12:0/7", "features": features } } });
+}
+
+/// Maps the image on this node as a client that uses these features.
+fn map(survey: &mut Value, features: &[&str]) {
+    let id = image(survey)["id"].clone();
+    let fsid = survey["clusters"][0]["known"]["fsid"].clone();
+    survey["node"]["kernel"]["mappings"] = json!({ "known": [{ "id": 0, "pool": "vms",
+        "namespace": null, "image": "vm-516-disk-1", "snapshot": null, "fsid": fsid,
+        "client_address": "10.0.0.11:0/5", "client": 5, "image_id": id, "features": features,
+        "read_only": false, "made_at": 1 }] });
+    survey["node"]["mapping_users"] =
+        json!({ "0": { "holders": { "known": [] }, "guests": { "516": { "known": false } } } });
+    survey["disks"][1]["linked_device"] = json!("rbd0");
+}
+
+fn this_boot() -> ThisBoot {
+    ThisBoot { machine: Some("machine".to_owned()), id: "boot".to_owned() }
+}
+
+fn survey(value: &Value) -> Survey {
+    serde_json::from_value(value.clone()).unwrap()
+}
+
+fn policy(occasion: Occasion) -> Policy {
+    let settings = Settings::default().for_guest(516, ["ceph-vm", "ceph-krbd"]);
+    Policy::new(settings).on(occasion)
+}
+
+fn incomplete(value: &Value, occasion: Occasion) -> Option<Finding> {
+    let findings = diagnose(&survey(value), &policy(occasion));
+    findings.into_iter().find(|finding| finding.code == Code::ObjectMapIncomplete)
+}
+
+fn changes(survey: &Survey, occasion: Occasion) -> Vec<Action> {
+    let policy = policy(occasion);
+    plan(&diagnose(survey, &policy), &policy)
+}
+
+fn planned(value: &Value) -> Vec<Change> {
+    let planned = changes(&survey(value), Occasion::BeforeStart).into_iter();
+    planned
+        .map(|action| action.change)
+        .filter(|change| !matches!(change, Change::Map { .. }))
+        .collect()
+}
+
+#[test]
+fn a_map_is_rebuilt_before_the_start_of_a_guest_that_wrote_past_it() {
+    let mut value = healthy();
+    assert_eq!(planned(&value), []);
+    note(&mut value, &PLAIN);
+    assert_eq!(planned(&value), [REBUILD]);
+    let found = incomplete(&value, Occasion::BeforeStart).unwrap();
+    assert_eq!((found.severity, found.remedy.kind), (Severity::Unsafe, RemedyKind::Automatic));
+
+    note(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
+    assert_eq!(planned(&value), [], "that client kept the map");
+    note(&mut value, &PLAIN);
+    image(&mut value)["flags"]["known"]["object_map_invalid"] = json!(true);
+    assert!(incomplete(&value, Occasion::BeforeStart).is_none(), "nothing trusts the map");
+    let mut clone = healthy();
+    note(&mut clone, &PLAIN);
+    image(&mut clone)["id"] = json!("another");
+    assert_eq!(planned(&clone), [], "a clone has a copy of the note");
+}
+
+#[test]
+fn a_map_that_cannot_be_rebuilt_in_time_is_switched_off() {
+    let mut value = healthy();
+    note(&mut value, &PLAIN);
+    image(&mut value)["objects"] = json!(50_000_000);
+    assert_eq!(planned(&value), [SWITCH_OFF]);
+    image(&mut value)["objects"] = json!(8);
+    let mut tried = survey(&value);
+    let action = changes(&tried, Occasion::BeforeStart).remove(0);
+    let failed = ActionResult::Failed { errno: Some(5), message: "Input/output error".into() };
+    tried.history = vec![ActionReport::new(action, failed)];
+    let next = changes(&tried, Occasion::BeforeStart);
+    assert_eq!(next[0].change, SWITCH_OFF, "{next:?}");
+}
+
+#[test]
+fn under_a_running_guest_only_the_command_is_printed() {
+    let mut value = healthy();
+    map(&mut value, &PLAIN);
+    value["node"]["running"] = json!({ "known": true });
+    assert_eq!(planned(&value), []);
+    let found = incomplete(&value, Occasion::ByHand).unwrap();
+    assert_eq!(found.remedy.kind, RemedyKind::Manual);
+    let [command] = found.remedy.commands.as_slice() else { panic!("{found:?}") };
+    assert!(command.contains("feature disable vm-516-disk-1 fast-diff,object-map"), "{command}");
+}
+
+/// After a live migration the guest's device keeps the map, so it must not be switched off.
+#[test]
+fn a_map_that_the_guest_uses_again_stays() {
+    let mut value = healthy();
+    map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
+    value["node"]["running"] = json!({ "known": true });
+    note(&mut value, &PLAIN);
+    let found = incomplete(&value, Occasion::ByHand).unwrap();
+    assert_eq!(found.remedy.commands, [""; 0]);
+    assert!(found.remedy.text.contains("Shut the guest down"), "{found:?}");
+}
+
+#[test]
+fn a_leftover_device_that_ignores_the_map_is_not_used_and_not_forgotten() {
+    let mut value = healthy();
+    map(&mut value, &PLAIN);
+    assert_eq!(planned(&value), [Change::Unmap { device: 0 }]);
+    let noted = before_unmap(&survey(&value), 0, &this_boot()).unwrap();
+    assert!(noted.keeps_no_object_map() && noted.client == 5, "{noted:?}");
+    map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
+    assert_eq!(before_unmap(&survey(&value), 0, &this_boot()), None);
+}
+
+#[test]
+fn a_start_notes_the_guests_own_clients_and_forgets_nothing() {
+    let mut value = healthy();
+    map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
+    let features = |value: &Value| {
+        let survey = survey(value);
+        let notes = missing_notes(&survey, &this_boot());
+        notes.iter().map(|(disk, note)| (disk.disk.key.clone(), note.features)).collect::<Vec<_>>()
+    };
+    let all = Features::LAYERING | Features::EXCLUSIVE_LOCK | Features::MAPS;
+    image(&mut value)["marks"] = json!({ "known": {} });
+    assert_eq!(features(&value), [("scsi1".to_owned(), Some(all))]);
+    note(&mut value, &PLAIN);
+    let kept = features(&value);
+    assert_eq!(kept, [("scsi1".to_owned(), Some(Features::LAYERING))], "the map lacks its writes");
+}

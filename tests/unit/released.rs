@@ -1,0 +1,268 @@
+//! What each release has left on nodes and has printed, opened by today's program.
+//! `tests/release-data` made it.
+
+use rbd_preflight::diagnose::rehearsal::NodeReport;
+use rbd_preflight::journal::Journal;
+use rbd_preflight::journal::runs::runs;
+use rbd_preflight::settings::{CLUSTER_FILE, Mode, Settings};
+use rbd_preflight::sys::root::Root;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+/// Keys whose values are words for people, which may change, or times.
+const WORDS: [&str; 12] = [
+    "advice",
+    "at",
+    "command",
+    "commands",
+    "consequence",
+    "detail",
+    "duration_ms",
+    "error",
+    "message",
+    "remedy",
+    "summary",
+    "text",
+];
+
+/// A value of a build of 0.1.0 that the release before it does not know, and what stands there now,
+/// which both know.
+const BACK: (&str, &str) = ("image-in-trash", "image-missing");
+
+/// A release's data, and a node that has its files.
+struct Release {
+    data: PathBuf,
+    node: tempfile::TempDir,
+}
+
+impl Release {
+    fn all() -> Vec<Self> {
+        let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/released");
+        let data = std::fs::read_dir(released).unwrap().map(|release| release.unwrap().path());
+        let releases: Vec<_> = data.map(Self::new).collect();
+        assert!(releases.len() >= 2);
+        releases
+    }
+
+    fn new(data: PathBuf) -> Self {
+        let node = tempfile::tempdir().unwrap();
+        let copied =
+            Command::new("cp").arg("-RT").arg(data.join("node")).arg(node.path()).status().unwrap();
+        assert!(copied.success());
+        std::os::unix::fs::symlink("nodes/pve1", node.path().join("etc/pve/local")).unwrap();
+        std::fs::write(node.path().join("etc/hostname"), "pve1\n").unwrap();
+        let members = r#"{"nodename":"pve1","nodelist":{"pve1":{"online":1}}}"#;
+        std::fs::write(node.path().join("etc/pve/.members"), members).unwrap();
+        Self { data, node }
+    }
+
+    fn text(&self, file: &str) -> String {
+        std::fs::read_to_string(self.data.join(file)).unwrap()
+    }
+
+    fn json(&self, file: &str) -> Value {
+        serde_json::from_str(&self.text(file)).unwrap()
+    }
+
+    /// Today's program on the node.
+    fn run(&self, arguments: &[&str]) -> Output {
+        let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_rbd-preflight"));
+        command.args(arguments).stdin(Stdio::null()).env("RBD_PREFLIGHT_ROOT", self.node.path());
+        command.env("PATH", format!("{fakes}:{}", std::env::var("PATH").unwrap())).output().unwrap()
+    }
+
+    fn prints(&self, arguments: &[&str]) -> String {
+        let output = self.run(arguments);
+        assert!(!output.stdout.is_empty(), "{}: {arguments:?}: {output:?}", self.data.display());
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// What today's program prints as JSON has all that the release printed.
+    fn assert_holds(&self, file: &str, arguments: &[&str]) {
+        let mut lost = Vec::new();
+        compare(
+            "",
+            &self.json(file),
+            &serde_json::from_str(&self.prints(arguments)).unwrap(),
+            &mut lost,
+        );
+        assert!(
+            lost.is_empty(),
+            "{}/{file}: {arguments:?}:\n{}",
+            self.data.display(),
+            lost.join("\n")
+        );
+    }
+}
+
+/// Notes each value of `then` that `now` lacks or has another one for. Lists of findings and
+/// changes keep their order.
+fn compare(place: &str, then: &Value, now: &Value, lost: &mut Vec<String>) {
+    match (then, now) {
+        (Value::Object(then), Value::Object(now)) => {
+            for (key, value) in then {
+                let place = format!("{place}/{key}");
+                match now.get(key) {
+                    None => lost.push(format!("{place}: gone")),
+                    Some(_) if WORDS.contains(&key.as_str()) => {}
+                    Some(now) => compare(&place, value, now, lost),
+                }
+            }
+        }
+        (Value::Array(then), Value::Array(now)) if then.len() == now.len() => {
+            let pairs = then.iter().zip(now).enumerate();
+            pairs.for_each(|(index, (then, now))| {
+                compare(&format!("{place}/{index}"), then, now, lost)
+            });
+        }
+        _ if then == now || (then == BACK.0 && now == BACK.1) => {}
+        _ => lost.push(format!("{place}: {then} is now {now}")),
+    }
+}
+
+#[test]
+fn every_run_in_a_journal_is_understood() {
+    for release in Release::all() {
+        let lines = std::fs::read_to_string(
+            release.node.path().join("var/lib/rbd-preflight/journal.jsonl"),
+        )
+        .unwrap();
+        let (records, notes) = Journal::open(&Root::new(release.node.path())).read_all().unwrap();
+        assert_eq!((records.len(), notes), (lines.lines().count(), Vec::new()));
+        let runs = runs(&records, &|_| false);
+        let changes = runs.iter().filter(|run| run.guest.is_some()).flat_map(|run| &run.changes);
+        // `attach` changes a guest's config, and no image.
+        for change in changes.filter(|change| change.image.is_some()) {
+            assert!(change.action().is_some() && change.outcome().is_some(), "{change:?}");
+        }
+        release.assert_holds("json/history.json", &["history", "--json"]);
+        let text = release.prints(&["history"]);
+        assert!(!text.contains("unknown to this version"), "{text}");
+    }
+}
+
+#[test]
+fn every_setting_holds() {
+    let seconds = Duration::from_secs;
+    for release in Release::all() {
+        let root = Root::new(release.node.path());
+        let settings = Settings::load(&root).unwrap();
+        assert_eq!(settings.problems(), []);
+        let both = settings.for_guest(516, ["ceph-krbd"]);
+        let times =
+            [both.deadline, both.check_deadline, both.command_timeout, both.connect_timeout];
+        assert_eq!(times, [121, 31, 61, 11].map(seconds));
+        assert_eq!([both.rebuild_deadline, both.watcher_grace], [59, 41].map(seconds));
+        assert_eq!((both.mode, both.map, both.general.change.locks), (Mode::Repair, false, false));
+
+        let text = std::fs::read_to_string(root.path(CLUSTER_FILE)).unwrap();
+        let cluster = Settings::parse([(CLUSTER_FILE, text.as_str())]);
+        let poor = cluster.for_guest(518, ["ceph-poor"]);
+        assert_eq!((poor.mode, poor.deadline), (Mode::Check, seconds(300)));
+        assert!(!poor.disk("ceph-poor").change.journaling);
+    }
+}
+
+#[test]
+fn every_survey_is_judged_as_it_was() {
+    for release in Release::all() {
+        for guest in ["516", "517", "518"] {
+            let survey = release.data.join(format!("surveys/{guest}.json"));
+            let check = format!("surveys/{guest}.check.json");
+            release
+                .assert_holds(&check, &["check", "--survey", survey.to_str().unwrap(), "--json"]);
+        }
+    }
+}
+
+#[test]
+fn every_disk_is_listed_as_it_was() {
+    for release in Release::all() {
+        release.assert_holds("json/disks.json", &["disks", "516", "--json"]);
+    }
+}
+
+#[test]
+fn every_command_has_its_options() {
+    for release in Release::all() {
+        for line in release.text("options").lines() {
+            let (command, options) = line.split_once(' ').unwrap();
+            let help = release.prints(&[command, "--help"]);
+            let known: BTreeSet<&str> =
+                help.split(|c: char| c.is_whitespace() || c == ',' || c == '[').collect();
+            let lost: Vec<&str> =
+                options.split(' ').filter(|option| !known.contains(option)).collect();
+            assert!(lost.is_empty(), "{command} lost {lost:?}");
+        }
+    }
+}
+
+/// The names of metrics, each with its labels' names.
+fn metrics(text: &str) -> BTreeSet<String> {
+    let one = |line: &str| {
+        let (name, labels) = line.split_once('{').unwrap_or((line.split(' ').next()?, ""));
+        let names =
+            labels.split(',').filter_map(|label| label.split_once("=\"")).map(|(name, _)| name);
+        Some(format!("{name} {}", names.collect::<Vec<_>>().join(" ")))
+    };
+    text.lines().filter(|line| !line.starts_with('#')).filter_map(one).collect()
+}
+
+/// Without a Ceph, which changes the values alone.
+#[test]
+fn every_metric_has_its_name_and_labels() {
+    for release in Release::all() {
+        std::fs::write(
+            release.node.path().join("etc/rbd-preflight/config.yaml"),
+            "connect_timeout: 1\n",
+        )
+        .unwrap();
+        let now = metrics(&release.prints(&["check", "--all", "--prometheus"]));
+        let then = metrics(&release.text("metrics"));
+        assert!(then.is_subset(&now), "{then:#?} {now:#?}");
+    }
+}
+
+/// `rehearse` asks nodes that may still have an older release.
+#[test]
+fn every_answer_of_another_node_is_understood() {
+    let answers =
+        Release::all().into_iter().filter(|release| release.data.join("json/here.json").exists());
+    let answers: Vec<NodeReport> = answers
+        .map(|release| serde_json::from_value(release.json("json/here.json")).unwrap())
+        .collect();
+    assert!(!answers.is_empty() && answers.iter().all(|answer| answer.guests.len() == 3));
+}
+
+/// The package runs this at each upgrade.
+#[test]
+fn every_earlier_hookscript_is_called_after_an_update() {
+    for release in Release::all() {
+        // The snippet looks for the program where the package puts it.
+        let program = release.node.path().join("usr/sbin/rbd-preflight");
+        std::fs::create_dir_all(program.parent().unwrap()).unwrap();
+        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_rbd-preflight"), program).unwrap();
+        let updated = release.run(&["attach", "--update", "--yes"]);
+        assert!(updated.status.success(), "{updated:?}");
+        let config = release.node.path().join("etc/pve/local/qemu-server/517.conf");
+        let config = std::fs::read_to_string(config).unwrap();
+        let volid =
+            config.lines().find_map(|line| line.strip_prefix("hookscript: local:")).unwrap();
+        let mut snippet = Command::new(release.node.path().join("var/lib/vz").join(volid));
+        snippet
+            .args(["517", "post-start"])
+            .env("RBD_PREFLIGHT", env!("CARGO_BIN_EXE_rbd-preflight"));
+        let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
+        snippet.env("PATH", format!("{fakes}:{}", std::env::var("PATH").unwrap()));
+        let said = snippet.env("RBD_PREFLIGHT_ROOT", release.node.path()).output().unwrap();
+        assert_eq!(
+            String::from_utf8_lossy(&said.stdout),
+            "the earlier one: post-start\n",
+            "{volid}: {said:?}"
+        );
+    }
+}

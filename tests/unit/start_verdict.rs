@@ -1,0 +1,297 @@
+//! Whether a start is tried, what it waits for, and what the hook decides after that: on values,
+//! without Ceph.
+
+use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
+use rbd_preflight::diagnose::outlook::{Outlook, WaitReason};
+use rbd_preflight::flow::deadlines::longest_wait;
+use rbd_preflight::journal::ledger::Starter;
+use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::plan::tries::{Begin, begin};
+use rbd_preflight::rbd::findings::{Code, Severity};
+use rbd_preflight::settings::OnError;
+use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::sys::exit::Exit;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// VM 516 on pve1, which does not run.
+fn healthy() -> Value {
+    serde_json::from_str(include_str!("../golden/base.json")).unwrap()
+}
+
+/// What a start waits for after so many readings of a guest.
+fn wait_reason(guest: &Value, findings: &[Finding], readings: u32) -> Option<WaitReason> {
+    let survey: Survey = serde_json::from_value(guest.clone()).unwrap();
+    let waits =
+        |it: &WaitReason| !longest_wait(*it, readings, &Policy::default().settings).is_zero();
+    Outlook::of(findings).wait_reason(&survey).filter(waits)
+}
+
+fn finding(code: Code, fixed_by: RemedyKind) -> Finding {
+    Finding::new(code, "").fixed_by(fixed_by)
+}
+
+/// A reason that passes by itself.
+fn waits(code: Code) -> Finding {
+    finding(code, RemedyKind::Wait)
+}
+
+fn on(disk: &str, finding: Finding) -> Finding {
+    Finding { disk: Some(disk.to_owned()), ..finding }
+}
+
+fn unread() -> Finding {
+    finding(Code::ImageUnreadable, RemedyKind::None)
+}
+
+/// A finding that `repair` fixes.
+fn repaired(code: Code) -> Finding {
+    finding(code, RemedyKind::Automatic)
+}
+
+/// Of several reasons the one counts that takes longest.
+#[test]
+fn a_start_waits_for_what_passes_by_itself() {
+    use Code::{
+        ClusterFull, ClusterUnreachable, ImageMissing, InUseElsewhere, JournalingOnKrbd, LockDying,
+        LockOwnerAlive, LockStale, MappingBusy, MappingOtherImage, PacketsLost,
+    };
+    let manual = |code| finding(code, RemedyKind::Manual);
+    for (findings, expected) in [
+        (vec![waits(InUseElsewhere)], Some(WaitReason::Watcher)),
+        (vec![waits(LockDying)], Some(WaitReason::Watcher)),
+        (vec![waits(LockOwnerAlive)], Some(WaitReason::Watcher)),
+        (vec![waits(MappingBusy)], Some(WaitReason::Holder)),
+        (vec![waits(MappingOtherImage)], Some(WaitReason::Holder)),
+        (vec![waits(ClusterFull)], Some(WaitReason::Answer)),
+        (vec![waits(ClusterUnreachable)], Some(WaitReason::Answer)),
+        (vec![waits(PacketsLost)], Some(WaitReason::Answer)),
+        (vec![waits(MappingBusy), waits(LockDying)], Some(WaitReason::Watcher)),
+        (vec![waits(LockDying), waits(MappingBusy)], Some(WaitReason::Watcher)),
+        (
+            vec![waits(InUseElsewhere), waits(MappingBusy), waits(ClusterFull)],
+            Some(WaitReason::Answer),
+        ),
+        (vec![waits(MappingBusy), repaired(JournalingOnKrbd)], Some(WaitReason::Holder)),
+        (vec![waits(MappingBusy), manual(LockStale)], Some(WaitReason::Holder)),
+        // Whether the client is gone is not known while its disk cannot be read.
+        (vec![on("scsi0", waits(InUseElsewhere)), on("scsi0", unread())], Some(WaitReason::Answer)),
+        (
+            vec![on("scsi0", waits(InUseElsewhere)), on("scsi1", unread())],
+            Some(WaitReason::Watcher),
+        ),
+        // What the storage's user may never read says nothing of that.
+        (
+            vec![on("scsi0", waits(InUseElsewhere)), on("scsi0", manual(Code::FactsIncomplete))],
+            Some(WaitReason::Watcher),
+        ),
+        // An administrator is needed all the same.
+        (vec![waits(InUseElsewhere), manual(ImageMissing)], None),
+        (vec![manual(MappingBusy)], None),
+        // The start is not stopped.
+        (vec![waits(MappingBusy).severity(Severity::Warning)], None),
+        (vec![repaired(JournalingOnKrbd)], None),
+        (vec![manual(LockStale)], None),
+        (vec![], None),
+    ] {
+        for readings in [1, 9] {
+            let codes: Vec<Code> = findings.iter().map(|finding| finding.code).collect();
+            assert_eq!(
+                wait_reason(&healthy(), &findings, readings),
+                expected,
+                "{codes:?}, {readings} readings"
+            );
+        }
+    }
+}
+
+/// A large VM frees its memory for longer than a program looks at a disk.
+#[test]
+fn a_start_waits_longer_for_the_guests_own_earlier_process() {
+    let held_by = |guest: Value, running: bool| {
+        let mut survey = healthy();
+        let process = json!({ "pid": 4711, "command": "kvm", "guest": guest });
+        let holder = json!({ "process": { "device": "rbd0", "process": process } });
+        survey["node"]["mapping_users"] =
+            json!({ "0": { "holders": { "known": [holder] }, "guests": {} } });
+        survey["node"]["running"] = json!({ "known": running });
+        survey
+    };
+    let busy = waits(Code::MappingBusy);
+    let own = held_by(json!(516), false);
+    assert_eq!(wait_reason(&own, std::slice::from_ref(&busy), 1), Some(WaitReason::OldProcess));
+    assert_eq!(
+        wait_reason(&own, &[busy.clone(), waits(Code::LockDying)], 1),
+        Some(WaitReason::Watcher)
+    );
+    for other in
+        [held_by(json!(600), false), held_by(Value::Null, false), held_by(json!(516), true)]
+    {
+        assert_eq!(wait_reason(&other, std::slice::from_ref(&busy), 1), Some(WaitReason::Holder));
+    }
+}
+
+#[test]
+fn a_reading_that_failed_is_repeated_twice_where_that_may_help() {
+    let unread = Finding::new(Code::InUseUnknown, "");
+    let [library, not_asked] =
+        [Code::LibraryMissing, Code::ClusterNotAsked].map(|code| Finding::new(code, ""));
+    let key = Finding::new(Code::KeyTypeUnsupported, "").severity(Severity::Unknown);
+    for (readings, expected) in
+        [(1, Some(WaitReason::Reading)), (2, Some(WaitReason::Reading)), (3, None), (4, None)]
+    {
+        assert_eq!(
+            wait_reason(&healthy(), std::slice::from_ref(&unread), readings),
+            expected,
+            "{readings}"
+        );
+        assert_eq!(
+            wait_reason(&healthy(), &[library.clone(), unread.clone()], readings),
+            expected,
+            "{readings}"
+        );
+    }
+    for of_this_node in [&library, &not_asked, &key] {
+        let findings = [of_this_node.clone()];
+        assert_eq!(wait_reason(&healthy(), &findings, 1), None, "{:?}", of_this_node.code);
+        // Only more time shows whether a cluster answers.
+        let mut late = healthy();
+        late["clusters"][0] =
+            json!({ "unknown": { "what": "connect", "message": "late", "origin": "late" } });
+        assert_eq!(
+            wait_reason(&late, &findings, 1),
+            Some(WaitReason::Reading),
+            "{:?}",
+            of_this_node.code
+        );
+        assert_eq!(wait_reason(&late, &findings, 3), None, "{:?}", of_this_node.code);
+    }
+    let warning = Finding::new(Code::ClusterHealth, "");
+    assert_eq!(
+        wait_reason(&healthy(), &[library, warning], 1),
+        None,
+        "a warning is no failed reading"
+    );
+}
+
+/// Ceph keeps the watch of a client that has crashed for half a minute.
+#[test]
+fn a_start_waits_as_long_as_it_takes_to_pass() {
+    let settings = Policy::default().settings;
+    let patience = |passing: WaitReason| longest_wait(passing, 1, &settings);
+    assert!(patience(WaitReason::Watcher) > Duration::from_secs(30));
+    assert!(patience(WaitReason::Answer) > patience(WaitReason::Watcher));
+    assert!(patience(WaitReason::OldProcess) > patience(WaitReason::Holder));
+    assert!(patience(WaitReason::Holder) > Duration::ZERO);
+    assert!(
+        patience(WaitReason::Reading) >= settings.connect_timeout * 3,
+        "each reading may take that long"
+    );
+}
+
+/// A failed reading alone stops no start, unless the settings say so; a reason beside it does.
+#[test]
+fn the_hook_refuses_for_reasons_and_not_for_failed_readings() {
+    let unread = || Finding::new(Code::InUseUnknown, "");
+    for (findings, allow, block) in [
+        (vec![], Exit::Ready, Exit::Ready),
+        (vec![Finding::new(Code::LockStale, "")], Exit::Ready, Exit::Ready),
+        (vec![repaired(Code::LockStale)], Exit::Ready, Exit::Ready),
+        (vec![unread()], Exit::Ready, Exit::Error),
+        (vec![unread(), repaired(Code::LockStale)], Exit::Ready, Exit::Error),
+        (vec![Finding::new(Code::ImageMissing, "")], Exit::Stopped, Exit::Stopped),
+        (vec![Finding::new(Code::ImageMissing, ""), unread()], Exit::Stopped, Exit::Stopped),
+        // The repair was not made.
+        (vec![repaired(Code::JournalingOnKrbd)], Exit::Stopped, Exit::Stopped),
+        (vec![repaired(Code::JournalingOnKrbd), unread()], Exit::Stopped, Exit::Error),
+        (vec![waits(Code::InUseElsewhere)], Exit::Refused, Exit::Refused),
+        (vec![unread(), waits(Code::InUseElsewhere)], Exit::Refused, Exit::Refused),
+    ] {
+        for starter in [Starter::Person, Starter::Program] {
+            let exit = |on_error| Outlook::of(&findings).exit_of_hook(on_error, starter);
+            assert_eq!([OnError::Allow, OnError::Block].map(exit), [allow, block], "{findings:?}");
+        }
+    }
+}
+
+/// Nobody repeats a start that was refused at boot, and Proxmox VE waits for the cluster by itself.
+#[test]
+fn a_cluster_that_is_not_ready_stops_a_persons_start_alone() {
+    let silent = || waits(Code::ClusterUnreachable);
+    for (findings, by_program) in [
+        (vec![silent()], Exit::Ready),
+        (vec![silent(), Finding::new(Code::InUseUnknown, "")], Exit::Ready),
+        (vec![Finding::new(Code::ClusterPaused, "")], Exit::Ready),
+        (vec![waits(Code::ClusterFull)], Exit::Ready),
+        (vec![silent(), Finding::new(Code::ImageMissing, "")], Exit::Stopped),
+        (vec![silent(), repaired(Code::JournalingOnKrbd)], Exit::Stopped),
+        (vec![silent(), waits(Code::InUseElsewhere)], Exit::Refused),
+    ] {
+        let exit = |on_error, starter| Outlook::of(&findings).exit_of_hook(on_error, starter);
+        assert_eq!(exit(OnError::Allow, Starter::Program), by_program, "{findings:?}");
+        assert_ne!(exit(OnError::Allow, Starter::Person), Exit::Ready, "{findings:?}");
+        assert_ne!(exit(OnError::Block, Starter::Program), Exit::Ready, "{findings:?}");
+    }
+}
+
+/// The node may have quorum again in a moment, and then the repair is made.
+#[test]
+fn a_repair_that_is_withheld_for_now_is_waited_for() {
+    let mut journaling = repaired(Code::JournalingOnKrbd);
+    journaling.remedy.leave_unrepaired("the cluster has no quorum".to_owned());
+    assert_eq!(wait_reason(&healthy(), &[journaling.clone()], 1), None);
+    journaling.remedy.unrepaired_for_now = true;
+    assert_eq!(wait_reason(&healthy(), &[journaling], 1), Some(WaitReason::Repair));
+}
+
+/// They are shown beside the reasons: a full or unhealthy cluster explains what fails.
+#[test]
+fn only_warnings_that_explain_a_failure_are_its_causes() {
+    let warning = |code| Finding { severity: Severity::Warning, ..Finding::new(code, "") };
+    let explaining = [
+        Code::BlocklistExpireSet,
+        Code::ClusterFull,
+        Code::ClusterHealth,
+        Code::GuestStateUnknown,
+        Code::KeyTypeUnsupported,
+        Code::LockStale,
+        Code::NodeClientBlocklisted,
+        Code::PlacementGroupsInactive,
+        Code::QuorumMissing,
+    ];
+    let ignored = Finding { ignored: true, ..warning(Code::ImageMissing) };
+    let mut findings: Vec<Finding> = explaining.map(warning).into();
+    findings.push(ignored);
+    findings.extend([
+        warning(Code::ImageShared),
+        Finding { severity: Severity::Note, ..Finding::new(Code::LockStale, "") },
+        Finding::new(Code::ClusterFull, ""),
+        Finding::new(Code::KeyTypeUnsupported, "").severity(Severity::Unknown),
+    ]);
+    let causes: Vec<Code> = Outlook::of(&findings).causes().map(|finding| finding.code).collect();
+    let expected: Vec<Code> = explaining.into_iter().chain([Code::ImageMissing]).collect();
+    assert_eq!(causes, expected);
+}
+
+/// Proxmox VE starts no template and no locked guest, and a guest that runs needs no start.
+#[test]
+fn start_tries_only_a_stopped_guest_of_this_node() {
+    let tries = |part: &str, key: &str, value: Value| {
+        let mut survey = healthy();
+        survey[part][key] = value;
+        begin(&serde_json::from_value(survey).unwrap())
+    };
+    let failed =
+        json!({ "unknown": { "what": "read it", "errno": 5, "message": "Input/output error" } });
+    assert_eq!(tries("guest", "lock", Value::Null), Begin::Go);
+    assert_eq!(tries("guest", "lock", json!("suspended")), Begin::Go, "the start resumes it");
+    assert_eq!(tries("node", "running", json!({ "known": true })), Begin::Runs);
+    for (part, key, value) in [
+        ("guest", "node", json!("pve2")),
+        ("node", "running", failed),
+        ("guest", "template", json!(true)),
+        ("guest", "lock", json!("migrate")),
+    ] {
+        assert!(matches!(tries(part, key, value), Begin::No(_)), "{key}");
+    }
+}
