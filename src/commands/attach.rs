@@ -111,8 +111,11 @@ fn place_snippet(root: &Root, options: &Attach) -> Result<Exit> {
         }
     };
     let snippets = vec![place.placed(format!("{done} {}", place.path))];
-    let report =
-        AttachReport { snippets, notes: storage_warning.into_iter().collect(), ..AttachReport::default() };
+    let report = AttachReport {
+        snippets,
+        notes: storage_warning.into_iter().collect(),
+        ..AttachReport::default()
+    };
     show(manner.json, || report.json(), |width| report.text(width));
     Ok(Exit::Ready)
 }
@@ -338,7 +341,9 @@ impl AttachPlan {
         let names = self.guests.iter().filter_map(|(facts, decision)| {
             let current = facts.hookscript.as_ref().map(|script| &script.volid);
             match decision {
-                AttachDecision::Change(steps) => steps.iter().find_map(AttachStep::sets).or(current),
+                AttachDecision::Change(steps) => {
+                    steps.iter().find_map(AttachStep::sets).or(current)
+                }
                 AttachDecision::Nothing(_) => current,
                 AttachDecision::Skip(_) | AttachDecision::Refuse(_) => None,
             }
@@ -472,7 +477,9 @@ impl AttachPlan {
 
     /// Asks for confirmation if there is anything to change, in a guest or in a snippet file.
     fn confirm(&self, manner: &ChangeOptions, writes_snippet: bool) -> Result<()> {
-        if writes_snippet || self.report.guests.iter().any(|row| row.outcome == AttachOutcome::Planned) {
+        if writes_snippet
+            || self.report.guests.iter().any(|row| row.outcome == AttachOutcome::Planned)
+        {
             confirm(manner.yes, || {
                 format!("This will be done:\n{}", self.report.script(None, stderr_width()))
             })?;

@@ -147,7 +147,8 @@ fn set(node: &ThisNode<'_>, wanted: Features, options: &Defaults) -> Result<Exit
         value["change"] = made;
         value
     };
-    let text = |width| format!("{}\n{}", report(&defaults, &node.kernel, width), lines(&text, width));
+    let text =
+        |width| format!("{}\n{}", report(&defaults, &node.kernel, width), lines(&text, width));
     show(manner.json, json, text);
     Ok(Exit::Ready)
 }
@@ -169,7 +170,10 @@ fn may(node: &ThisNode<'_>, wanted: Features) -> Result<()> {
 fn in_conf(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefault>> {
     let file = node.root.path(CONF);
     let read_error = || format!("cannot read {CONF}: does this cluster have its own Ceph?");
-    ensure!(file.symlink_metadata().with_context(read_error)?.is_file(), "{CONF} is not a regular file");
+    ensure!(
+        file.symlink_metadata().with_context(read_error)?.is_file(),
+        "{CONF} is not a regular file"
+    );
     let old = std::fs::read_to_string(&file).with_context(read_error)?;
     let lines = settings(&old, OPTION);
     let users = node.own_users();
@@ -226,7 +230,8 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
     if let Some(specific) =
         held.iter().find(|held| held.section.starts_with("client") || !held.mask.is_empty())
     {
-        let mask = if specific.mask.is_empty() { String::new() } else { format!("/{}", specific.mask) };
+        let mask =
+            if specific.mask.is_empty() { String::new() } else { format!("/{}", specific.mask) };
         let section = &specific.section;
         let command = format!("ceph config rm {section}{mask} {OPTION}");
         let remove = Advice::RemoveStrongerDefault { command }.text();

@@ -127,7 +127,11 @@ fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<Leav
 }
 
 /// Writes the reservation that tells the other nodes that the surveyed node is going down.
-fn promise(root: &Root, survey: &LeaveSurvey, reservations: &Promises) -> Result<PromiseResult, Failure> {
+fn promise(
+    root: &Root,
+    survey: &LeaveSurvey,
+    reservations: &Promises,
+) -> Result<PromiseResult, Failure> {
     let boot = survey.answer_of(&survey.node).and_then(|answer| answer.boot.as_ref());
     let boot = boot.ok_or_else(|| {
         let why = "it did not say; is its rbd-preflight older than this one?";

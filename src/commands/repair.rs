@@ -240,7 +240,8 @@ fn of_guest(
         }
         Some(report) => report,
         None => {
-            let survey = session.observe(limit.map_or(check_deadline, |limit| limit.min(check_deadline)))?;
+            let survey =
+                session.observe(limit.map_or(check_deadline, |limit| limit.min(check_deadline)))?;
             assess(survey, &session.policy)
         }
     };

@@ -89,7 +89,8 @@ fn answers(
         let full: &[&str] = if is_reported(Code::ClusterFull) { &FULL } else { &[] };
         let inactive: &[&str] =
             if is_reported(Code::PlacementGroupsInactive) { &[UNAVAILABLE] } else { &[] };
-        let paused: &[&str] = if is_reported(Code::ClusterPaused) { &["OSDMAP_FLAGS"] } else { &[] };
+        let paused: &[&str] =
+            if is_reported(Code::ClusterPaused) { &["OSDMAP_FLAGS"] } else { &[] };
         let slow: &[&str] =
             if service::has_stuck_groups(survey, facts, storages) { &[SLOW_OPS] } else { &[] };
         findings.extend(unhealthy(health, &[full, inactive, paused, slow].concat()));

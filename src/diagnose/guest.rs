@@ -131,7 +131,8 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     // Whether Proxmox VE has yet to run its own checks. They are done by the time it calls the
     // hook.
     let pve_checks_pending = policy.occasion.foresees_pve() && !guest.template;
-    let to_start = pve_checks_pending && guest.node == node.name && node.running == Reading::Known(false);
+    let to_start =
+        pve_checks_pending && guest.node == node.name && node.running == Reading::Known(false);
     // Cluster-wide state in /etc/pve applies on whichever node the guest starts. It no longer
     // blocks a start once Proxmox VE's checks are done.
     let runs = if pve_checks_pending { may_run(survey) } else { Some(true) };
@@ -165,8 +166,10 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         let set = |state: &str| format!("ha-manager set {service} --state {state}");
         let finding = Finding::new(Code::HaError, format!("{service} is in state error"));
         // The manager reads the requested state every few seconds, and must have seen `disabled`.
-        let wait_for_manager = format!("while ha-manager status | grep '{service} .*error'; do sleep 2; done");
-        let finding = finding.steps(guest.vmid, [set("disabled"), wait_for_manager, set("started")]);
+        let wait_for_manager =
+            format!("while ha-manager status | grep '{service} .*error'; do sleep 2; done");
+        let finding =
+            finding.steps(guest.vmid, [set("disabled"), wait_for_manager, set("started")]);
         findings.push(if runs.is_some() { finding } else { finding.severity(Severity::Warning) });
     }
     for failure in [node.running.failure(), node.quorate.failure()].into_iter().flatten() {

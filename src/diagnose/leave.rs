@@ -388,7 +388,8 @@ fn nowhere(survey: &LeaveSurvey, others: &[(&Column, &Cell)]) -> Why {
     if !unknown.is_empty() {
         return Why::Unknown(format!("whether it could start on {}", unknown.join(" or ")));
     }
-    let code = |cell: &Cell| cell.reasons.first().map(|reason| reason.code.clone()).unwrap_or_default();
+    let code =
+        |cell: &Cell| cell.reasons.first().map(|reason| reason.code.clone()).unwrap_or_default();
     let away = survey.away.iter().filter(|away| survey.loses(&away.node));
     let away = away.map(|away| (away.node.clone(), "counts as down".to_owned()));
     let others = others.iter().map(|(column, cell)| (column.node.clone(), code(cell)));

@@ -125,8 +125,8 @@ fn fits(message: &KernelMessage, errno: Option<Errno>) -> bool {
 /// (`drivers/block/rbd.c`).
 fn cause(errno: Option<Errno>, logged: &[KernelMessage], by_rbd: Option<Code>) -> Code {
     use KernelMessage as M;
-    let by_kernel_log =
-        logged.iter().rev().filter(|logged| fits(logged, errno)).find_map(|message| match message {
+    let by_kernel_log = logged.iter().rev().filter(|logged| fits(logged, errno)).find_map(
+        |message| match message {
             // Any other errno is not about rights: monitors were busy or out of reach.
             M::BlocklistFailed { errno, .. } if [1, 13].contains(errno) => {
                 Some(Code::LockBreakNotPermitted)
@@ -150,7 +150,8 @@ fn cause(errno: Option<Errno>, logged: &[KernelMessage], by_rbd: Option<Code>) -
             M::FeaturesMissing { .. } => Some(Code::KernelTooOld),
             M::UnknownOption { .. } | M::ExclusiveLockNotEnabled => Some(Code::MapOptionUnknown),
             _ => None,
-        });
+        },
+    );
     by_kernel_log.or(by_rbd).unwrap_or(match errno {
         Some(Errno::ESHUTDOWN) => Code::NodeClientBlocklisted,
         Some(Errno::EBUSY) => Code::LockExternal,

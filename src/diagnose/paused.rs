@@ -44,8 +44,8 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
         // A new client would find no more room than the old one.
         return Finding::of(Variant::PausedWithoutSpace, evidence);
     }
-    let finding =
-        Finding::new(Code::GuestPaused, evidence).commands([format!("rbd-preflight rescue {vmid}")]);
+    let finding = Finding::new(Code::GuestPaused, evidence)
+        .commands([format!("rbd-preflight rescue {vmid}")]);
     let entries = survey.disks.iter().flat_map(|disk| entries(survey, disk));
     let Some(until) = entries.filter_map(rescue_until).min() else { return finding };
     finding.told_as(Variant::RescueUntil { until: shown(until) })

@@ -247,7 +247,12 @@ fn row(guest: &ListedGuest, columns: &[Column]) -> Option<RehearsalRow> {
     })
 }
 
-fn cell(guest: &ListedGuest, column: &Column, reported: Option<&Told>, home: Option<&Told>) -> Cell {
+fn cell(
+    guest: &ListedGuest,
+    column: &Column,
+    reported: Option<&Told>,
+    home: Option<&Told>,
+) -> Cell {
     let answer = match &column.answer {
         Ok(answer) => answer,
         Err((silence, _)) => {
@@ -255,22 +260,27 @@ fn cell(guest: &ListedGuest, column: &Column, reported: Option<&Told>, home: Opt
             return Cell { verdict: Verdict::Unknown, reasons, silent: Some(*silence), remarks };
         }
     };
-    let mut reasons = match (reported, answer.unread.iter().find(|unread| unread.vmid == guest.vmid)) {
-        (Some(reported), _) => reported.findings.clone(),
-        (None, Some(unread)) => vec![unsaid("its config could not be read", &unread.error)],
-        (None, None) => {
-            let detail = "its config may have just moved; try again";
-            vec![unsaid("the node does not mention this guest", detail)]
-        }
-    };
+    let mut reasons =
+        match (reported, answer.unread.iter().find(|unread| unread.vmid == guest.vmid)) {
+            (Some(reported), _) => reported.findings.clone(),
+            (None, Some(unread)) => vec![unsaid("its config could not be read", &unread.error)],
+            (None, None) => {
+                let detail = "its config may have just moved; try again";
+                vec![unsaid("the node does not mention this guest", detail)]
+            }
+        };
     if let Some(home) = home {
         // Only the guest's own node can tell which clients use its disks, so its findings apply to
         // all nodes.
         let is_of_users =
             |finding: &ReportedFinding| OF_USERS.iter().any(|code| code.name() == finding.code);
-        reasons.retain(|finding| !(is_of_users(finding) && home.knows_users_of(finding.disk.as_deref())));
-        let from_home =
-            home.findings.iter().filter(|finding| is_of_users(finding) && !reasons.contains(finding));
+        reasons.retain(|finding| {
+            !(is_of_users(finding) && home.knows_users_of(finding.disk.as_deref()))
+        });
+        let from_home = home
+            .findings
+            .iter()
+            .filter(|finding| is_of_users(finding) && !reasons.contains(finding));
         reasons.extend(from_home.cloned().collect::<Vec<_>>());
     }
     let is_remark = |finding: &&ReportedFinding| {
@@ -308,8 +318,9 @@ fn unsaid(summary: &str, detail: &str) -> ReportedFinding {
 /// The exit code: 0 only if every guest under HA could start on a node other than its own. If only
 /// `some` nodes were to be asked, guests without another node among them do not count.
 pub fn exit(rows: &[RehearsalRow], columns: &[Column], is_subset: bool) -> Exit {
-    let counts =
-        |row: &&RehearsalRow| !is_subset || columns.iter().any(|column| column.node != row.guest.node);
+    let counts = |row: &&RehearsalRow| {
+        !is_subset || columns.iter().any(|column| column.node != row.guest.node)
+    };
     let ha = || rows.iter().filter(|row| row.guest.ha).filter(counts);
     let alone = columns.len() == 1 && !is_subset;
     if ha().any(|row| row.elsewhere == Some(false) || alone) {

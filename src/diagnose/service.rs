@@ -19,7 +19,8 @@ pub(super) fn paused(facts: &ClusterFacts) -> Option<Finding> {
         Paused::Reads => "reads are",
         Paused::Writes => "writes are",
     };
-    let finding = Finding::new(Code::ClusterPaused, format!("{operations} paused for the whole cluster"));
+    let finding =
+        Finding::new(Code::ClusterPaused, format!("{operations} paused for the whole cluster"));
     Some(finding.commands(["ceph osd unpause".to_owned()]))
 }
 
@@ -43,7 +44,10 @@ pub(super) fn full(survey: &Survey, facts: &ClusterFacts, storages: &[String]) -
     }
     let health = facts.health.known().map(|health| {
         let checks_shown = health.checks.iter().filter(|(code, _)| FULL.contains(&code.as_str()));
-        checks_shown.map(|(code, summary)| format!("{code}: {summary}")).collect::<Vec<_>>().join("; ")
+        checks_shown
+            .map(|(code, summary)| format!("{code}: {summary}"))
+            .collect::<Vec<_>>()
+            .join("; ")
     });
     let hanging = hanging_disks(survey, full, storages);
     let ours = ours.into_iter().collect::<Vec<_>>().join(", ");

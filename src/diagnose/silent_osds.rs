@@ -132,7 +132,8 @@ fn unfound_object(
     let commands = ["ceph health detail", "ceph osd tree"].map(str::to_owned);
     let missing = match osds.down.as_slice() {
         [] => {
-            let evidence = format!("placement group {group} has unfound objects, and no OSD is down");
+            let evidence =
+                format!("placement group {group} has unfound objects, and no OSD is down");
             let variant = Variant::ObjectUnfoundAllUp { group: group.clone() };
             return Some(new_finding(&evidence).told_as(variant).commands([commands[0].clone()]));
         }
@@ -160,7 +161,8 @@ fn osds_down(
     if down.is_empty() || 2 * down.len() < *all && !lacks_osds {
         return None;
     }
-    let finding = new_finding(&format!("{} of {all} OSDs are down: {}", down.len(), down.join(", ")));
+    let finding =
+        new_finding(&format!("{} of {all} OSDs are down: {}", down.len(), down.join(", ")));
     if *noup {
         let commands = ["ceph osd unset noup", "ceph osd tree"].map(str::to_owned);
         return Some(finding.told_as(Variant::OsdsKeptDown).commands(commands));

@@ -103,7 +103,8 @@ fn deferred_start(
         return None;
     }
     // Refuse even if the note cannot be written. That only costs one attempt.
-    let defer_again = |why: String| defer(world, vmid, why.clone()).or(Some(HookAnswer::Deferred(why)));
+    let defer_again =
+        |why: String| defer(world, vmid, why.clone()).or(Some(HookAnswer::Deferred(why)));
     let refusal = || match service_is_there(world).then(|| read_node(world)) {
         None => defer_again(String::new()).and(Some(HookAnswer::ServiceStopped)),
         Some(Ok(node)) => node.objection(vmid).map(HookAnswer::CalledOff),
@@ -119,9 +120,11 @@ fn deferred_start(
 /// and may leave it in HA's `error` state, from which the service then hands it back to HA.
 fn look_after_ha_guest(world: &impl World, vmid: u32, reason: String) {
     let Ok(node) = read_node(world) else { return };
-    let is_ha_managed = node.guests.get(&vmid).is_some_and(|it| it.ha.is_some() && it.may_be_deferred);
+    let is_ha_managed =
+        node.guests.get(&vmid).is_some_and(|it| it.ha.is_some() && it.may_be_deferred);
     // A backup also calls the hook, but has no start task.
-    let Some(start) = node.last_start(vmid).filter(|_| is_ha_managed && node.is_starting(vmid)) else {
+    let Some(start) = node.last_start(vmid).filter(|_| is_ha_managed && node.is_starting(vmid))
+    else {
         return;
     };
     let note = HookNote { episode: start.begun, at: world.now(), reason };

@@ -180,7 +180,8 @@ fn record_bulk_starts(ledger: &mut Ledger, tasks: &[TaskFacts]) {
             _ => {}
         }
     }
-    let is_known = |starter, since| ledger.bulk_starts.iter().any(|it| it.0 >= since && it.1 == starter);
+    let is_known =
+        |starter, since| ledger.bulk_starts.iter().any(|it| it.0 >= since && it.1 == starter);
     let asked = ledger.asked.filter(|asked| !is_known(Starter::Deferred, *asked));
     let lacks_boot = !ledger.is_start_all_over && !is_known(Starter::Boot, Duration::ZERO);
     ledger.bulk_starts.extend(unread.iter().map(|task| match asked {

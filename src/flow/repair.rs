@@ -301,7 +301,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             if urgency != Urgency::Owed && !self.may_change() {
                 continue;
             }
-            let has_failed = |report: &&ActionReport| !report.done() && actions.contains(&report.action);
+            let has_failed =
+                |report: &&ActionReport| !report.done() && actions.contains(&report.action);
             let failures = check.changes.iter().filter(has_failed).count();
             if failures > 0 {
                 let pause = pause_after(failures) + world.jitter();
@@ -318,7 +319,9 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 // There is no time for it. The next survey finds the problem again.
                 None => report_all(&actions, &ActionResult::withheld(Advice::RepairMakesIt.text())),
             };
-            failed.extend(reports.iter().filter(|report| !report.done()).map(|report| report.action.clone()));
+            failed.extend(
+                reports.iter().filter(|report| !report.done()).map(|report| report.action.clone()),
+            );
             check.changes.extend(reports);
             self.reasons.drop_repaired(&check.changes);
             world.report(RunEvent::Reasons(&self.reasons.reasons()));
@@ -468,7 +471,8 @@ fn codes(report: &GuestReport) -> String {
 }
 
 fn log_end(report: &GuestReport, reason: &str, elapsed: Duration) {
-    let (vmid, verdict, seconds) = (report.survey.guest.vmid, report.verdict(), elapsed.as_secs_f32());
+    let (vmid, verdict, seconds) =
+        (report.survey.guest.vmid, report.verdict(), elapsed.as_secs_f32());
     let codes = Some(codes(report)).filter(|codes| !codes.is_empty());
     let codes = codes.map_or(String::new(), |codes| format!(" [{codes}]"));
     log::info!("guest {vmid}: the check ends as {verdict} after {seconds:.1} s: {reason}{codes}");

@@ -123,8 +123,10 @@ impl Round {
             };
         }
         let is_on_ceph = node.guests.get(&vmid).is_some_and(|guest| guest.is_on_ceph);
-        let checked_state = if is_on_ceph { self.disks.get(&vmid) } else { Some(&DiskState::Ready) };
-        let Some(disks) = checked_state.or(self.service.is_time_over.then_some(&waiting.disks)).cloned()
+        let checked_state =
+            if is_on_ceph { self.disks.get(&vmid) } else { Some(&DiskState::Ready) };
+        let Some(disks) =
+            checked_state.or(self.service.is_time_over.then_some(&waiting.disks)).cloned()
         else {
             return Ok(waiting);
         };
@@ -230,7 +232,10 @@ impl Round {
         let ready = queue.iter().filter_map(|(vmid, order, _, at)| Some((*vmid, *order, (*at)?)));
         let due = ready.clone().filter(|(_, order, since)| is_due(*order, *since));
         let last_due_order = due.map(|(_, order, _)| order).max();
-        ready.filter(|(_, order, _)| Some(*order) <= last_due_order).map(|(vmid, ..)| vmid).collect()
+        ready
+            .filter(|(_, order, _)| Some(*order) <= last_due_order)
+            .map(|(vmid, ..)| vmid)
+            .collect()
     }
 
     /// Whether no guest waits, and Proxmox VE and HA have none left to try.

@@ -232,7 +232,8 @@ impl Journal {
         let began = Instant::now();
         let result = make().after(began.elapsed());
         // The change is made, even if the journal cannot be written now.
-        if let Err(error) = self.outcome(intent, now().as_secs(), result.record(), began.elapsed()) {
+        if let Err(error) = self.outcome(intent, now().as_secs(), result.record(), began.elapsed())
+        {
             log::error!("a change was made, but {}", error_text(&error));
         }
         result

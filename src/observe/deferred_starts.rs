@@ -122,7 +122,8 @@ fn is_at_work(unit: &str, state: &str) -> Result<bool> {
     let output = ask(&show.deadline(LIMIT))?.check()?.stdout;
     let output = String::from_utf8_lossy(&output);
     let value = |key: &str| output.lines().find_map(|line| line.strip_prefix(key));
-    let active = value("ActiveState=").with_context(|| format!("no state of {unit} in: {output}"))?;
+    let active =
+        value("ActiveState=").with_context(|| format!("no state of {unit} in: {output}"))?;
     Ok(active == state || value("Job=").is_some_and(|job| !job.is_empty()))
 }
 

@@ -92,7 +92,13 @@ pub fn gather_node(root: &Root, previous: &Survey, start: WhichStart) -> Result<
         rbd_release: previous.node.rbd_release.clone(),
         qemu: previous.node.qemu.clone(),
         client_evidence: previous.node.client_evidence.clone(),
-        ..node_facts(root, &config, &guest, &previous.node.name, (quorate(root), kernel::gather(root)))
+        ..node_facts(
+            root,
+            &config,
+            &guest,
+            &previous.node.name,
+            (quorate(root), kernel::gather(root)),
+        )
     };
     let mut survey =
         Survey { node, taken_at: time::now().as_secs(), history: Vec::new(), ..seen.clone() };
@@ -339,8 +345,10 @@ fn share_out(image_users: &ImageUsers, survey: &mut Survey) {
     for disk in &mut survey.disks {
         let Some(spec) = disk.spec() else { continue };
         let same = |storage: &str| image_users.fsids.same(storage, &disk.disk.storage);
-        let others =
-            image_users.index.naming(&spec).filter(|(guest, storage)| guest.vmid != own && same(storage));
+        let others = image_users
+            .index
+            .naming(&spec)
+            .filter(|(guest, storage)| guest.vmid != own && same(storage));
         let others: BTreeSet<u32> = others.map(|(guest, _)| guest.vmid).collect();
         disk.shared_with = others.into_iter().collect();
     }

@@ -41,7 +41,13 @@ fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
     let qemu = if recorded.boot == *evidence.boot.as_ref()? {
         let may_be_kernels =
             disk.disk.access != Access::Librbd || survey.node.kernel.mappings.failure().is_some();
-        Some(recorded.process.as_ref().filter(|qemu| !may_be_kernels && is_gone(evidence, qemu))?.pid)
+        Some(
+            recorded
+                .process
+                .as_ref()
+                .filter(|qemu| !may_be_kernels && is_gone(evidence, qemu))?
+                .pid,
+        )
     } else if evidence.own_boots.contains(&recorded.boot) {
         None
     } else {

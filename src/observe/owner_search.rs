@@ -55,7 +55,8 @@ pub fn add_owner_looks(
         let watches = search(surveys, &fsid, &clients);
         (fsid, watches)
     };
-    let by_fsid: BTreeMap<String, ClusterWatches> = wanted.into_iter().map(search_cluster).collect();
+    let by_fsid: BTreeMap<String, ClusterWatches> =
+        wanted.into_iter().map(search_cluster).collect();
     for survey in surveys {
         for disk in to_be_looked_for(survey) {
             let Some(SilentOwner { fsid, client, address }) = SilentOwner::of(survey, disk) else {
@@ -67,7 +68,8 @@ pub fn add_owner_looks(
                 sightings.forget([(fsid.as_str(), address.as_str())]);
             }
             // An incomplete search does not count as a first sighting.
-            let locks = watches.locks_of(client).filter(|_| watches.unread.is_empty() && open.is_empty());
+            let locks =
+                watches.locks_of(client).filter(|_| watches.unread.is_empty() && open.is_empty());
             let unwatched_for =
                 locks.map(|locks| silent_for(sightings, (&fsid, &address), &locks, begun));
             survey.disks[disk].lock_owner = Some(OwnerLook {

@@ -75,7 +75,8 @@ fn leave_to_home(
     let (stay, go): (Vec<Watcher>, Vec<Watcher>) = watchers.into_iter().partition(known);
     without_owners(facts, Some(&go));
     let unexplained = go.iter().filter(|watcher| !at_home(watcher));
-    let unexplained = unexplained.map(|watcher| watcher.address.as_str()).collect::<Vec<_>>().join(", ");
+    let unexplained =
+        unexplained.map(|watcher| watcher.address.as_str()).collect::<Vec<_>>().join(", ");
     facts.watchers = if unexplained.is_empty() {
         Reading::Known(stay)
     } else {

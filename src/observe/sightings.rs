@@ -77,7 +77,8 @@ impl Sightings for Root {
     fn keep(&self, client: ClientAddress<'_>, sighting: Sighting) -> Result<()> {
         let flags = OFlag::O_CREAT | OFlag::O_WRONLY | OFlag::O_TRUNC;
         let mut file = PrivateDir::create(&self.path(RUN))?.file(&file_of(client), flags)?;
-        Ok(file.write_all(format!("{}\n{}\n", sighting.at.as_millis(), sighting.locks).as_bytes())?)
+        Ok(file
+            .write_all(format!("{}\n{}\n", sighting.at.as_millis(), sighting.locks).as_bytes())?)
     }
 
     fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>) {

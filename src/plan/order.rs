@@ -20,7 +20,8 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     let may_pass = reasons.iter().all(|reason| reason.remedy.kind == RemedyKind::Wait);
     // Leftover devices are still unmapped if all reasons are transient, since the start may be
     // waiting for exactly that, and it changes no image.
-    let is_allowed_unmap = |action: &Action| may_pass && matches!(action.change, Change::Unmap { .. });
+    let is_allowed_unmap =
+        |action: &Action| may_pass && matches!(action.change, Change::Unmap { .. });
     let mut images: Vec<Vec<Action>> = Vec::new();
     let wanted = findings.iter().flat_map(|finding| {
         let all = !refused || puts_back(finding);

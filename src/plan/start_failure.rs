@@ -97,7 +97,10 @@ impl StartFailure {
             || !errors.is_empty() && !errors.iter().any(|line| matches(&LAUNCHED, line));
         let may_pass = errors.iter().any(|line| matches(&PASSING, line))
             || program_errors.iter().any(|line| matches(&PASSING, without_option(line)));
-        has_reason && !may_pass && self.error == before.error && program_errors == before.said_by_programs()
+        has_reason
+            && !may_pass
+            && self.error == before.error
+            && program_errors == before.said_by_programs()
     }
 
     /// The line which says that an image of the guest could not be opened or mapped. `survey` is

@@ -60,8 +60,10 @@ pub fn is_owed(survey: &Survey, action: &Action) -> bool {
 /// For a change that disables exclusive-lock, returns the features that the same plan re-enables.
 /// Returns `None` for any other change.
 pub fn put_back(planned: &[Action], action: &Action) -> Option<Features> {
-    let disables_lock = matches!(action.change, Change::DisableFeatures { .. }) && is_of_the_lock(action);
-    let same = |other: &&Action| disables_lock && is_of_the_lock(other) && is_same_image(other, action);
+    let disables_lock =
+        matches!(action.change, Change::DisableFeatures { .. }) && is_of_the_lock(action);
+    let same =
+        |other: &&Action| disables_lock && is_of_the_lock(other) && is_same_image(other, action);
     planned.iter().filter(same).find_map(|other| match other.change {
         Change::EnableFeatures { features } => Some(features),
         _ => None,

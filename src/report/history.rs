@@ -47,17 +47,18 @@ fn block(run: &JournaledRun, guests: &GuestIdentities, width: Option<usize>) -> 
 
 /// Describes a change and its result.
 fn line(change: &JournaledChange) -> String {
-    let description = match (change.action(), serde_json::from_value(change.recorded["features"].clone()))
-    {
-        (Some(action), _) => action.describe(),
-        (None, Ok(features)) if change.recorded["change"] == "set-default-features" => {
-            let features: Features = features;
-            format!("give new images {features}")
-        }
-        _ => {
-            change.command.clone().unwrap_or_else(|| "a change unknown to this version".to_owned())
-        }
-    };
+    let description =
+        match (change.action(), serde_json::from_value(change.recorded["features"].clone())) {
+            (Some(action), _) => action.describe(),
+            (None, Ok(features)) if change.recorded["change"] == "set-default-features" => {
+                let features: Features = features;
+                format!("give new images {features}")
+            }
+            _ => change
+                .command
+                .clone()
+                .unwrap_or_else(|| "a change unknown to this version".to_owned()),
+        };
     // The journal stores the duration next to the result, not inside it.
     let mut result = change.result.clone();
     if let Some(fields) = result.as_object_mut() {
@@ -67,7 +68,9 @@ fn line(change: &JournaledChange) -> String {
         (ChangeState::UnderWay, _) => format!("under way: {description}"),
         (ChangeState::Interrupted, _) => format!("INTERRUPTED, possibly done: {description}"),
         (ChangeState::Ended, Ok(result)) => result.of(&description),
-        (ChangeState::Ended, Err(_)) => format!("ended in a way unknown to this version: {description}"),
+        (ChangeState::Ended, Err(_)) => {
+            format!("ended in a way unknown to this version: {description}")
+        }
     }
 }
 

@@ -33,8 +33,15 @@ fn as_sharer(storage: &StorageKeys) -> String {
 fn is_said_alike(one: &StorageKeys, other: &StorageKeys) -> bool {
     let comparable = |keys: &StorageKeys| {
         let users = keys.users.iter().map(|user| UserKeys { disks: Vec::new(), ..user.clone() });
-        let sharers: BTreeSet<_> = keys.shared_with.iter().cloned().chain([as_sharer(keys)]).collect();
-        (sharers, keys.key.clone(), users.collect::<Vec<_>>(), keys.renew.clone(), keys.unknown.clone())
+        let sharers: BTreeSet<_> =
+            keys.shared_with.iter().cloned().chain([as_sharer(keys)]).collect();
+        (
+            sharers,
+            keys.key.clone(),
+            users.collect::<Vec<_>>(),
+            keys.renew.clone(),
+            keys.unknown.clone(),
+        )
     };
     comparable(one) == comparable(other)
 }
@@ -97,7 +104,9 @@ impl Page {
                 self.line(1, &format!("{name}: {guests} its key. {why}"));
                 self.by_node(&user_keys.disks);
             }
-            UserState::InUse if user_keys.guests == 0 => self.line(1, &(earlier + ": still in use")),
+            UserState::InUse if user_keys.guests == 0 => {
+                self.line(1, &(earlier + ": still in use"))
+            }
             UserState::InUse => {
                 self.line(1, &format!("{earlier}: {guests} its key. {refresh}:"));
                 self.each(2, &user_keys.disks, |key| key != Some(HeldKey::Ended));
@@ -111,7 +120,11 @@ impl Page {
             ),
             UserState::Unknown { why } => {
                 // Multiple reasons are listed below instead.
-                let why = if user_keys.doubts.len() > 1 && is_first(&user_keys.doubts, why) { "" } else { why };
+                let why = if user_keys.doubts.len() > 1 && is_first(&user_keys.doubts, why) {
+                    ""
+                } else {
+                    why
+                };
                 let text = format!(
                     "{earlier}: it is not known whether somebody still uses it: \
                     {why}"
@@ -126,7 +139,9 @@ impl Page {
         }
         // A guest of an earlier user will switch to another user, and so to another key.
         let is_current = user_keys.state == UserState::Current;
-        if let Some(change) = user_keys.change.as_ref().filter(|_| is_current || user_keys.guests == 0) {
+        if let Some(change) =
+            user_keys.change.as_ref().filter(|_| is_current || user_keys.guests == 0)
+        {
             self.change(&name, user_keys, change);
         }
         if user_keys.disks.iter().any(|disk| disk.key == Some(HeldKey::Ended)) {
@@ -212,8 +227,7 @@ impl Page {
     }
 
     fn doubts(&mut self, user_keys: &UserKeys) {
-        let is_shown =
-            matches!(&user_keys.state, UserState::Unknown { why } if is_first(&user_keys.doubts, why));
+        let is_shown = matches!(&user_keys.state, UserState::Unknown { why } if is_first(&user_keys.doubts, why));
         match user_keys.doubts.as_slice() {
             [] => {}
             // The reason is already in the user's line.

@@ -368,7 +368,8 @@ pub fn disks(guest: &Guest, width: Option<usize>) -> String {
     if !guest.disks.is_empty() {
         out = out + "\n" + &table(guest.disks.iter().map(config_row).collect(), width);
     }
-    let refusals = guest.refusals.iter().map(|refusal| format!("{}: {}", refusal.key, refusal.message));
+    let refusals =
+        guest.refusals.iter().map(|refusal| format!("{}: {}", refusal.key, refusal.message));
     let notes =
         guest.notes.iter().map(|note| format!("{}:{}: {}", note.file, note.line, note.text));
     for text in refusals.chain(notes) {

@@ -61,8 +61,9 @@ fn of_user(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
     let copy = root.path(by_name(user)).to_string_lossy().into_owned();
     // No keyring is moved during Proxmox VE's key migration.
     let no_migration = is_under_way(root) == Reading::Known(false);
-    let is_spare =
-        no_migration && storage.keyring != copy && may_put_away(storage, user, &copy, lead.is_some());
+    let is_spare = no_migration
+        && storage.keyring != copy
+        && may_put_away(storage, user, &copy, lead.is_some());
     let to = root.path("/root/").to_string_lossy().into_owned();
     let put_away = is_spare.then(|| KeyStep::MoveCopy {
         storage: storage.section.id.clone(),

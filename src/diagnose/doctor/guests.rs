@@ -152,9 +152,10 @@ fn of_number(facts: &DoctorFacts, of: &NotedFacts) -> DoctorCheck {
     let forget = Advice::ForgetHookscript { command: rechecked(SOURCE, [format!("rm {file}")]) };
     let (detail, remedy) = match (&of.node, owner) {
         (None, _) => (format!("{evidence}, but there is no such guest"), forget),
-        (Some(_), _) if !facts.guests().any(is_plain) => {
-            (format!("{evidence}, but the guest's config names another hookscript, or none"), forget)
-        }
+        (Some(_), _) if !facts.guests().any(is_plain) => (
+            format!("{evidence}, but the guest's config names another hookscript, or none"),
+            forget,
+        ),
         (Some(_), ScriptOwner::ThisGuest) => (
             format!("{evidence}; the hook runs it, but a clone or a restored guest would lose it"),
             Advice::UpdateSnippets,

@@ -79,7 +79,8 @@ pub(super) fn of_qemu(storage: &StorageCheck) -> Option<DoctorCheck> {
 fn joined(name: String, parts: Vec<DoctorCheck>) -> DoctorCheck {
     let worst = parts.iter().map(|part| part.gravity).max_by_key(|gravity| rank(*gravity));
     let details: Vec<&str> = parts.iter().map(|part| part.detail.as_str()).collect();
-    let check = DoctorCheck::new(name, worst.unwrap_or(Some(Severity::Unknown)), details.join("; "));
+    let check =
+        DoctorCheck::new(name, worst.unwrap_or(Some(Severity::Unknown)), details.join("; "));
     match parts.into_iter().find(|part| part.remedy.is_some()) {
         Some(DoctorCheck { remedy, .. }) => DoctorCheck { remedy, ..check },
         None => check,

@@ -194,7 +194,8 @@ impl Memory {
             let is_same_device = |(id, client): &(u32, String), mapping: &Mapping| {
                 mapping.id == *id && mapping.client_address == *client
             };
-            self.devices.retain(|device, _| self.mappings.iter().any(|it| is_same_device(device, it)));
+            self.devices
+                .retain(|device, _| self.mappings.iter().any(|it| is_same_device(device, it)));
         }
         match look.guests {
             Reading::Known(guests) => self.take_guests(guests),

@@ -75,7 +75,10 @@ pub fn run_until<News: Send + 'static, Rest>(
         })
         .map_err(|error| Failure::io("start a thread", &error))?;
     loop {
-        match receiver.recv_timeout(until.saturating_duration_since(Instant::now())).map(&mut on_message) {
+        match receiver
+            .recv_timeout(until.saturating_duration_since(Instant::now()))
+            .map(&mut on_message)
+        {
             Ok(ControlFlow::Continue(())) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(true),
             Ok(ControlFlow::Break(())) | Err(RecvTimeoutError::Timeout) => {

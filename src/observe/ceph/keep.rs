@@ -66,7 +66,11 @@ impl KeptConnection {
 
     /// Reads the blocklist and the watchers of some images. Registers no watch and changes nothing.
     /// Returns within `deadline` plus at most a second, omitting images not read by then.
-    pub fn ask(&self, questions: &[WatchersQuestion], deadline: Duration) -> Reading<WatchersAnswer> {
+    pub fn ask(
+        &self,
+        questions: &[WatchersQuestion],
+        deadline: Duration,
+    ) -> Reading<WatchersAnswer> {
         let mut answer = Err(Failure::errno(format!("ask {}", self.place()), ETIMEDOUT));
         let now = Instant::now();
         let Some(session) = self.lend(now) else { return answer.into() };

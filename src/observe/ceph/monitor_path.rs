@@ -350,8 +350,9 @@ fn resolve(mut hosts: Vec<Host>) -> Vec<Host> {
 fn ask_for(name: &str) -> Receiver<ResolvedHost> {
     let (sender, receiver) = channel();
     let name = name.to_owned();
-    let _ =
-        thread::Builder::new().name("resolver".to_owned()).spawn(move || sender.send(lookup(&name)));
+    let _ = thread::Builder::new()
+        .name("resolver".to_owned())
+        .spawn(move || sender.send(lookup(&name)));
     receiver
 }
 

@@ -65,7 +65,11 @@ impl Follower {
             }
             Err(failure) => {
                 self.mark = Err(failure.clone());
-                if was_readable == Some(false) { Vec::new() } else { vec![HeardLines::Unreadable(failure)] }
+                if was_readable == Some(false) {
+                    Vec::new()
+                } else {
+                    vec![HeardLines::Unreadable(failure)]
+                }
             }
         }
     }

@@ -58,7 +58,8 @@ pub fn failed_start(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<Last
 
 fn is_new_beginning(task: &Task) -> bool {
     let action = task.kind.strip_prefix("qm").or_else(|| task.kind.strip_prefix("vz"));
-    let is_listed = task.kind == "qmigrate" || action.is_some_and(|action| NEW_BEGINNINGS.contains(&action));
+    let is_listed =
+        task.kind == "qmigrate" || action.is_some_and(|action| NEW_BEGINNINGS.contains(&action));
     is_listed && task.log().is_some_and(|log| log.is_done())
 }
 

@@ -585,7 +585,8 @@ fn volume_lines(kind: Kind, main: &GuestSection) -> Vec<VolumeLine<'_>> {
         };
         let mut drive = drive::read_drive(bus, &entry.value);
         if no_slot.is_none() && (kind == Kind::Lxc || drive.rejected.is_none()) {
-            let earlier = index_by_slot.insert(order, lines.len()).and_then(|index| lines.get_mut(index));
+            let earlier =
+                index_by_slot.insert(order, lines.len()).and_then(|index| lines.get_mut(index));
             if let Some(earlier) = earlier {
                 earlier.trouble = Some(LineTrouble::Replaced(entry.line));
             }

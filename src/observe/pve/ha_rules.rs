@@ -89,7 +89,8 @@ impl Rules {
     /// now, or nothing if it would. `at` maps each guest to its node.
     pub fn forbid(&self, sid: &str, node: &str, at: &BTreeMap<String, String>) -> Vec<String> {
         let applies = |rule: &&Placement| rule.resources.contains(sid);
-        let confined = self.confined.iter().filter(applies).filter(|rule| !rule.nodes.contains(node));
+        let confined =
+            self.confined.iter().filter(applies).filter(|rule| !rule.nodes.contains(node));
         let confined = confined
             .map(|rule| format!("{} lets it run on {} only", rule.name, listed(&rule.nodes)));
         let apart = self.apart.iter().filter(applies).filter_map(|rule| {

@@ -336,7 +336,8 @@ pub fn left_behind(
     guest: &Guest,
     target_node: &str,
 ) -> Vec<String> {
-    let is_replicated = replicas(root, target_node).is_ok_and(|guests| guests.contains(&guest.vmid));
+    let is_replicated =
+        replicas(root, target_node).is_ok_and(|guests| guests.contains(&guest.vmid));
     let has_replica = |volid: &str| {
         let storage = split_volid(volid.as_bytes()).and_then(|(id, _)| storages.others.get(id));
         is_replicated && storage.is_some_and(|storage| storage.storage_type == REPLICATED)
@@ -602,7 +603,8 @@ impl Judge<'_> {
 fn is_at(full: &str, configured: &str) -> bool {
     let configured = configured.trim();
     let without_domain = full.strip_prefix("0000:").unwrap_or(full);
-    !configured.is_empty() && (full.starts_with(configured) || without_domain.starts_with(configured))
+    !configured.is_empty()
+        && (full.starts_with(configured) || without_domain.starts_with(configured))
 }
 
 #[cfg(test)]

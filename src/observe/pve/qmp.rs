@@ -71,10 +71,7 @@ impl Qmp {
         let is_read_only = command.starts_with("query-")
             || matches!(command, "qom-get" | "x-debug-query-block-graph");
         if !is_read_only {
-            return Err(Failure::new(
-                format!("run QEMU's command {command}"),
-                "it is no question",
-            ));
+            return Err(Failure::new(format!("run QEMU's command {command}"), "it is no question"));
         }
         self.execute(command, arguments)
     }

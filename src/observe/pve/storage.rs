@@ -128,7 +128,8 @@ impl FileServer {
             _ => return None,
         };
         let is_tcp = !options.contains("rdma") && !options.contains("udp");
-        let named = options.split(',').find_map(|option| option.strip_prefix("port=")?.parse().ok());
+        let named =
+            options.split(',').find_map(|option| option.strip_prefix("port=")?.parse().ok());
         let ports = named.filter(|port| is_tcp && *port != 0).map_or(usual.into(), |it| vec![it]);
         Some(Self { host: host.trim_matches(['[', ']']).to_owned(), ports })
     }
@@ -177,7 +178,9 @@ impl StorageConfig {
     pub fn rules(&self, id: &str) -> Option<StorageRules<'_>> {
         let (storage_type, content, nodes, disabled) = match (self.rbd(id), self.others.get(id)) {
             (Some(rbd), _) => ("rbd", &rbd.content, &rbd.nodes, rbd.disabled),
-            (None, Some(other)) => (&*other.storage_type, &other.content, &other.nodes, other.disabled),
+            (None, Some(other)) => {
+                (&*other.storage_type, &other.content, &other.nodes, other.disabled)
+            }
             (None, None) => return None,
         };
         Some(StorageRules { storage_type, content, nodes: nodes.as_deref(), disabled })
@@ -206,7 +209,9 @@ fn older_word(kind: &str) -> Option<&'static str> {
 /// types is.
 pub fn allows(content: &[String], kind: &str) -> bool {
     let covers = |allowed: &String| {
-        allowed == kind || older_word(kind) == Some(allowed.as_str()) || older_word(allowed) == Some(kind)
+        allowed == kind
+            || older_word(kind) == Some(allowed.as_str())
+            || older_word(allowed) == Some(kind)
     };
     content.iter().any(covers)
 }

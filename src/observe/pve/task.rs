@@ -104,7 +104,8 @@ impl Tasks {
 
     fn latest_at(root: &Root, uptime: Duration, now: Duration) -> Self {
         let recorded: Option<EarlierNames> = read_json(root, EARLIER).ok().flatten();
-        let booted = recorded.as_ref().map_or(now.saturating_sub(uptime), |recorded| recorded.booted);
+        let booted =
+            recorded.as_ref().map_or(now.saturating_sub(uptime), |recorded| recorded.booted);
         let mut earlier_names: Vec<&str> = recorded.iter().flat_map(EarlierNames::names).collect();
         earlier_names.sort_unstable();
         let listed: Vec<(PathBuf, Vec<String>)> = directories(root).map(with_names).collect();
