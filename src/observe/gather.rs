@@ -101,7 +101,7 @@ pub fn gather_node(root: &Root, previous: &Survey, start: WhichStart) -> Result<
         )
     };
     let mut survey =
-        Survey { node, taken_at: time::now().as_secs(), history: Vec::new(), ..seen.clone() };
+        Survey { node, taken_at: time::now().as_secs(), history: Vec::new(), ..previous.clone() };
     let fsids = Fsids::read(root, &config, &previous.storages, &previous.clusters);
     let image_users = ImageUsers { index: &index, fsids: &fsids };
     look_at_mappings(root, &image_users, std::slice::from_mut(&mut survey));
