@@ -6,9 +6,10 @@ use clap::{Command, CommandFactory};
 use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
-use rbd_preflight::act::run_lock;
 use rbd_preflight::commands::cli::Cli;
-use rbd_preflight::observe::{attach_record, noted};
+use rbd_preflight::legacy::hookscript_chain;
+use rbd_preflight::read::pve::attach_record;
+use rbd_preflight::sys::private_dir;
 use rbd_preflight::{journal, settings};
 use std::path::Path;
 
@@ -117,13 +118,13 @@ fn files(roff: &mut Roff) {
                 leaves alone.",
         ),
         (
-            noted::DIRECTORY,
+            hookscript_chain::DIRECTORY,
             "Hookscripts that guests had before release 0.1.0 was attached, by VMID. They are run \
                 if the guest is known to be the same one.",
         ),
         (journal::DIRECTORY, "The journal of all changes."),
         (
-            run_lock::RUN,
+            private_dir::RUN,
             "Locks of running changes, and since when the owners of locks have had no watch.",
         ),
         ("/usr/share/doc/rbd-preflight", "The manual; begin with README.md."),

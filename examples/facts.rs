@@ -1,10 +1,10 @@
 //! Reads images as the tool does and prints what came of it as JSON: `facts CONF USER KEYRING
 //! SECONDS [POOL/[NAMESPACE/]IMAGE…]`. The tests use it to see how a process ends.
 
-use rbd_preflight::observe::ceph::read_cluster::read_cluster;
-use rbd_preflight::observe::pve::connection::Connection;
+use rbd_preflight::base::exit::Exit;
 use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::sys::exit::Exit;
+use rbd_preflight::read::ceph::cluster::read_cluster;
+use rbd_preflight::read::pve::connection::Connection;
 use std::time::{Duration, Instant};
 
 fn main() -> anyhow::Result<()> {

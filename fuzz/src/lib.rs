@@ -4,34 +4,34 @@
 //! `fuzz_targets/` calls them for cargo-fuzz, `tests/unit/fuzz_seeds.rs` for `tests/run`. Nothing here
 //! touches a file.
 
+use rbd_preflight::base::plain::is_hidden;
+use rbd_preflight::base::reading::{Failure, Reading};
 use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::observe::ceph::caps::{self, caps_command, may_blocklist};
-use rbd_preflight::observe::ceph::keyring;
-use rbd_preflight::observe::ceph::monitors::{parse_blocklist, parse_features, parse_health};
-use rbd_preflight::observe::kernel::{kmsg, messages, version};
-use rbd_preflight::observe::node_addresses::{Sources, Whereabouts};
-use rbd_preflight::observe::pve;
-use rbd_preflight::observe::pve::connection::{Connection, mon_host, rbd_arguments};
-use rbd_preflight::observe::pve::guest;
-use rbd_preflight::observe::pve::guest::{ConfigSource, Guest};
-use rbd_preflight::observe::pve::members::Members;
-use rbd_preflight::observe::pve::storage::{self, StorageConfig};
-use rbd_preflight::observe::pve::volume::rbd_name;
-use rbd_preflight::observe::pve::words::Kind;
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::facts::ceph::caps::{self, caps_command, may_blocklist};
+use rbd_preflight::facts::ceph::keyring;
+use rbd_preflight::facts::krbd::messages;
+use rbd_preflight::facts::pve::config_types::Kind;
+use rbd_preflight::facts::pve::volume::rbd_name;
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::assessment::GuestReport;
 use rbd_preflight::plan::order::plan;
 use rbd_preflight::rbd::action::{ActionReport, ActionResult, Change};
 use rbd_preflight::rbd::address::host_of;
 use rbd_preflight::rbd::blocklist::entry_of;
 use rbd_preflight::rbd::features::Features;
+use rbd_preflight::read::ceph::monitors::{parse_blocklist, parse_features, parse_health};
+use rbd_preflight::read::krbd::{kmsg, version};
+use rbd_preflight::read::node_addresses::{Sources, Whereabouts};
+use rbd_preflight::read::pve::connection::{Connection, mon_host, rbd_arguments};
+use rbd_preflight::read::pve::guest::{self, ConfigSource, Guest};
+use rbd_preflight::read::pve::keyring::pattern;
+use rbd_preflight::read::pve::members::Members;
+use rbd_preflight::read::pve::storage::{self, StorageConfig};
 use rbd_preflight::report::{json, text};
 use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::occasion::Occasion;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::sys::plain::is_hidden;
+use rbd_preflight::settings::trigger::Occasion;
 use rbd_preflight::sys::process::masked;
-use rbd_preflight::sys::reading::{Failure, Reading};
 use std::sync::LazyLock;
 
 /// Storages of many kinds, for guests to lie on.
@@ -177,7 +177,7 @@ pub fn keyring(data: &[u8]) {
         }
     }
     for text in files(data) {
-        if let Some(check) = pve::keyring::pattern(&text) {
+        if let Some(check) = pattern(&text) {
             check.is_match(data);
         }
         let masked = masked(&text);

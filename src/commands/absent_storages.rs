@@ -1,19 +1,19 @@
 //! Finds the storages whose Ceph is unavailable at boot. All guests wait for the boot-time repair,
 //! even those on local disks, so it skips guests on these storages instead of waiting for timeouts.
 
-use crate::observe::ceph::liveness::{Absence, find_absent_pools};
-use crate::observe::ceph::sharing::share;
-use crate::observe::pve::connection::connection;
-use crate::observe::pve::guest::{self, Disk};
-use crate::observe::pve::node::all_guests;
-use crate::observe::pve::storage;
+use crate::base::plain::plain;
 use crate::rbd::spec::Spec;
+use crate::read::ceph::liveness::{Absence, find_absent_pools};
+use crate::read::ceph::sharing::share;
+use crate::read::pve::connection::connection;
+use crate::read::pve::guest::{self, Disk};
+use crate::read::pve::node::all_guests;
+use crate::read::pve::storage;
 use crate::report::layout::listed;
 use crate::settings::policy::Policy;
 use crate::settings::{Mode, Settings};
-use crate::sys::plain::plain;
+use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
-use crate::sys::side_by_side::for_each;
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 

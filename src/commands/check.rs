@@ -1,25 +1,25 @@
 //! `check`: reports what would block a start, and what `repair` would do. Read-only.
 
-use crate::act::session::GuestSession;
+use crate::base::exit::{Coded, Exit};
+use crate::base::plain::plain;
+use crate::change::session::GuestSession;
 use crate::commands::checker::Checker;
 use crate::commands::cli::{CheckFilter, CheckOptions};
 use crate::commands::lost_guest::refuse_lost_guest;
-use crate::commands::many_guests::{self, LookOptions};
-use crate::commands::{gravest, guests, here, other_nodes, saved, show};
+use crate::commands::{check_here, gravest, guests, other_nodes, saved_survey, show};
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
-use crate::observe::pve::node::all_guests;
-use crate::observe::survey::Survey;
+use crate::facts::survey::Survey;
+use crate::node::many_guests::{LookOptions, look_at_guests};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::findings::Code;
+use crate::read::pve::node::all_guests;
 use crate::report::layout::hanging;
-use crate::report::many_guests::GuestReports;
-use crate::report::text::Detail;
-use crate::report::{self, json, text};
+use crate::report::many_guests::{self, GuestReports};
+use crate::report::text::{self, Detail};
+use crate::report::{deferred_starts, json, prometheus};
 use crate::settings::policy::Policy;
 use crate::settings::{Mode, Settings};
-use crate::sys::exit::{Coded, Exit};
-use crate::sys::plain::plain;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time;
@@ -59,13 +59,13 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
         // Same result as when the filter hides all of several guests.
         let title = plain(&text::title(&report.survey.guest));
         let text = |_| format!("{title} is {}, and not shown\n", report.verdict());
-        show(options.json, || report::many_guests::json(&GuestReports::default()), text);
+        show(options.json, || many_guests::json(&GuestReports::default()), text);
         return Ok(Exit::Ready);
     }
     show(options.json, || json::guest(&report), |_| in_words(&report, options.verbose));
     let is_live = options.survey.is_none() && !options.json;
     if is_live && checker.files.starts_later(report.survey.guest.vmid) {
-        let later = report::deferred_starts::starts_later();
+        let later = deferred_starts::starts_later();
         outln!("{}", hanging("", &format!("Its start at boot was deferred: {later}."), width()));
     }
     Ok(report.outlook().exit())
@@ -109,23 +109,23 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         quiet: options.quiet || options.json || options.prometheus,
     };
     let mut results = if options.here {
-        here::look_at_this_node(root, survey_options)?
+        check_here::look_at_this_node(root, survey_options)?
     } else {
         let files = match options.cluster {
             true => all_guests(root)?,
             false => guests::files(root, &options.guests)?,
         };
         let judge = |survey, policy: &Policy| checker.judge(survey, policy);
-        many_guests::look_at_guests(root, &files, survey_options, &judge)?
+        look_at_guests(root, &files, survey_options, &judge)?
     };
     refuse_unmatched_storage(root, &results.reports, options)?;
     results.reports.retain(|report| wanted(report, &options.filter));
     results.reports.sort_by_key(|report| (Reverse(report.verdict()), report.survey.guest.vmid));
     if options.json {
         let value = if options.here {
-            report::many_guests::here(&results, &here::speaker(root)?)
+            many_guests::here(&results, &check_here::speaker(root)?)
         } else {
-            report::many_guests::json(&results)
+            many_guests::json(&results)
         };
         outln!("{}", json::printed(&value));
     } else if options.prometheus {
@@ -135,7 +135,7 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         });
         let nodes =
             if options.guests.all { other_nodes::ask_for_attached(root, left) } else { Vec::new() };
-        out!("{}", report::prometheus::metrics_text(&results, &nodes, at, took));
+        out!("{}", prometheus::metrics_text(&results, &nodes, at, took));
         return Ok(Exit::Ready);
     } else {
         print_many(checker, &results, options);
@@ -155,9 +155,9 @@ fn wanted(report: &GuestReport, filter: &CheckFilter) -> bool {
 fn print_many(checker: &Checker, results: &GuestReports, options: &CheckOptions) {
     let named = !options.guests.named.is_empty();
     if !named {
-        out!("{}", report::many_guests::guests_text(results, options.quiet, width()));
+        out!("{}", many_guests::guests_text(results, options.quiet, width()));
         let status = options.guests.all.then(|| checker.files.boot_status()).flatten();
-        let lines = status.iter().flat_map(report::deferred_starts::status_lines);
+        let lines = status.iter().flat_map(deferred_starts::status_lines);
         let lines: String =
             lines.map(|line| format!("\n{}", hanging("", &line, width()))).collect();
         if !lines.is_empty() {
@@ -229,7 +229,7 @@ fn in_words(report: &GuestReport, verbose: bool) -> String {
 }
 
 fn of_saved(file: &Path) -> Result<GuestReport> {
-    let survey = saved::read_survey(file)?;
+    let survey = saved_survey::read_survey(file)?;
     let policy =
         Policy::new(Settings::default().for_guest(survey.guest.vmid, survey.storages.keys()));
     Ok(assess(survey, &policy))

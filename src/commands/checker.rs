@@ -1,16 +1,16 @@
 //! Adds the facts that only `check` uses to a survey, then assesses it. Commands that start or
 //! repair a guest do not read them.
 
-use crate::commands::node_files::NodeFiles;
-use crate::observe::beyond_disks::NodeResources;
-use crate::observe::pve::guest::Guest;
-use crate::observe::pve::node::{GuestFile, guests_of_node};
-use crate::observe::pve::storage;
-use crate::observe::survey::{BeyondDisks, ModeOff, Survey};
+use crate::base::reading::Reading;
+use crate::facts::survey::{BeyondDisks, ModeOff, Survey};
+use crate::node::files::NodeFiles;
 use crate::plan::assessment::{GuestReport, assess};
+use crate::read::pve::guest::Guest;
+use crate::read::pve::node::{GuestFile, guests_of_node};
+use crate::read::pve::storage;
+use crate::read::start_requirements::NodeResources;
 use crate::settings::policy::Policy;
 use crate::settings::{Mode, Settings};
-use crate::sys::reading::Reading;
 use crate::sys::root::Root;
 use std::cell::OnceCell;
 

@@ -1,13 +1,13 @@
 //! The command line: all clap definitions and value parsers.
 
-use crate::act::hook::phase::HookPhase;
-use crate::diagnose::defaults;
-use crate::diagnose::outlook::Verdict;
+use crate::base::dates::When;
+use crate::base::nearest::nearest;
+use crate::change::hook::phase::HookPhase;
+use crate::diagnose::start_verdict::Verdict;
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, RETIRED};
 use crate::settings::seconds_in;
-use crate::sys::dates::When;
-use crate::sys::nearest::nearest;
+use crate::tools::defaults::diagnose;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::convert::Infallible;
@@ -409,7 +409,7 @@ pub struct Defaults {
     /// with commas, or a number (29, 0x1d); without a value: layering, exclusive-lock, object-map,
     /// fast-diff
     #[arg(long, value_name = "FEATURES", num_args = 0..=1, default_missing_value = "29",
-        value_parser = defaults::parse)]
+        value_parser = diagnose::parse)]
     pub set: Option<Features>,
     /// Store it in the cluster's monitors instead (`ceph config set global`); a value in ceph.conf
     /// overrides it

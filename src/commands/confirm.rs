@@ -1,8 +1,8 @@
 //! The confirmation prompt and the wait for quorum, which both come before a change.
 
-use crate::observe::pve::node::{is_clustered, pve_has_quorum, quorate};
-use crate::sys::exit::{Coded, Exit};
-use crate::sys::reading::Reading;
+use crate::base::exit::{Coded, Exit};
+use crate::base::reading::Reading;
+use crate::read::pve::node::{is_clustered, pve_has_quorum, quorate};
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::io::{IsTerminal, Write};

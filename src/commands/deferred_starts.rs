@@ -1,26 +1,26 @@
 //! `start --all --onboot`: has Proxmox VE start the guests that should be running, as soon as their
 //! disks are available. With `--at-boot` it is the service that handles the starts deferred at
-//! boot. [`crate::flow::service`] does the work.
+//! boot. [`crate::flow::deferred_starts::service`] does the work.
 
-use crate::act::deferred_starts::end_bulk_start;
-use crate::act::{ha_hand_back, session};
+use crate::base::exit::{Coded, Exit};
+use crate::base::reading::error_text;
+use crate::change::deferred_starts::end_bulk_start;
+use crate::change::{ha_hand_back, session};
 use crate::commands::cli::Start as Options;
 use crate::commands::confirm::{await_quorum, confirm};
-use crate::commands::node_files::NodeFiles;
-use crate::commands::real_world::RealWorld;
 use crate::commands::{history, say};
-use crate::flow::node::NodeReading;
-use crate::flow::service::{Service, ServiceEnd};
+use crate::flow::deferred_starts::node_reading::NodeReading;
+use crate::flow::deferred_starts::service::{Service, ServiceEnd};
 use crate::journal::deferred_starts::{ServiceLock, service_runs};
-use crate::observe::pve::node::{guests_of_node, node_name};
-use crate::observe::pve::{guest, ha, storage};
+use crate::node::files::NodeFiles;
+use crate::node::world::RealWorld;
 use crate::rbd::findings::Code;
+use crate::read::pve::node::{guests_of_node, node_name};
+use crate::read::pve::{guest, ha, storage};
 use crate::report::deferred_starts::closed_line;
 use crate::report::text::title;
 use crate::settings::policy::Policy;
 use crate::settings::{Mode, Settings};
-use crate::sys::exit::{Coded, Exit};
-use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use anyhow::Result;

@@ -1,11 +1,10 @@
 //! `disks`: a guest's RBD disks and how each is opened, from the config files alone.
 
-use crate::act::session::guest;
+use crate::base::exit::Exit;
+use crate::change::session::guest;
 use crate::commands::cli::DisksOptions;
-use crate::commands::guests;
-use crate::commands::show;
+use crate::commands::{guests, show};
 use crate::report::{json, text};
-use crate::sys::exit::Exit;
 use crate::sys::root::Root;
 use anyhow::Result;
 

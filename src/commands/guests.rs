@@ -1,13 +1,12 @@
 //! Resolves the guests on the command line (VMIDs, names or `--all`) and validates `--storage`.
 
+use crate::base::exit::{Coded, Exit};
+use crate::base::nearest::nearest;
 use crate::commands::cli::{GuestArguments, GuestName, spoken_vmid};
-use crate::observe::pve;
-use crate::observe::pve::node::{GuestFile, all_guests, find_guest, guests_of_node, node_name};
-use crate::observe::pve::storage;
 use crate::rbd::findings::Advice;
+use crate::read::pve::node::{GuestFile, all_guests, find_guest, guests_of_node, node_name};
+use crate::read::pve::{guest, storage};
 use crate::report::layout::listed;
-use crate::sys::exit::{Coded, Exit};
-use crate::sys::nearest::nearest;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 
@@ -40,7 +39,7 @@ pub fn vmid(root: &Root, guest: &GuestName) -> Result<u32> {
         GuestName::Name(name) => name,
     };
     let config = storage::load(root)?;
-    let named = |file: GuestFile| Some((pve::guest::load(root, &file, &config).ok()?.name?, file));
+    let named = |file: GuestFile| Some((guest::load(root, &file, &config).ok()?.name?, file));
     let guests: Vec<(String, GuestFile)> =
         all_guests(root)?.into_iter().filter_map(named).collect();
     let has_name = |(known, _): &&(String, GuestFile)| known.eq_ignore_ascii_case(name);

@@ -1,16 +1,15 @@
 //! `history`: lists the changes in the journal, with their times and results.
 
+use crate::base::dates::When;
+use crate::base::exit::Exit;
+use crate::base::plain::plain;
 use crate::commands::cli::History;
-use crate::commands::guests;
-use crate::commands::show;
+use crate::commands::{guests, show};
 use crate::journal::runs::{JournaledRun, RunFilter, runs};
 use crate::journal::{Journal, RunId};
-use crate::observe::pve::guest;
-use crate::observe::pve::node::{GuestFile, all_guests};
+use crate::read::pve::guest;
+use crate::read::pve::node::{GuestFile, all_guests};
 use crate::report::history;
-use crate::sys::dates::When;
-use crate::sys::exit::Exit;
-use crate::sys::plain::plain;
 use crate::sys::root::Root;
 use crate::sys::time::now;
 use anyhow::{Context, Result};

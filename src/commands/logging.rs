@@ -1,7 +1,7 @@
 //! The `log` backend: changes are logged to the systemd journal, if there is one, and stderr gets
 //! the level that the administrator asks for.
 
-use crate::sys::plain::plain;
+use crate::base::plain::plain;
 use log::{LevelFilter, Log, Metadata, Record};
 use systemd_journal_logger::JournalLog;
 

@@ -1,14 +1,14 @@
 //! Detects a guest whose config is gone but whose disks are still in a pool or in the RBD trash.
 
-use crate::observe::ceph::pool_images::{find_image_names, find_trashed};
-use crate::observe::pve::connection::connection;
-use crate::observe::pve::node::{find_guest, node_name};
-use crate::observe::pve::storage;
-use crate::observe::pve::volume::owner;
+use crate::base::dates;
+use crate::base::exit::{Coded, Exit};
+use crate::facts::pve::volume::owner;
 use crate::rbd::findings::Advice;
+use crate::read::ceph::pool_images::{find_image_names, find_trashed};
+use crate::read::pve::connection::connection;
+use crate::read::pve::node::{find_guest, node_name};
+use crate::read::pve::storage;
 use crate::report::layout::listed;
-use crate::sys::dates;
-use crate::sys::exit::{Coded, Exit};
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::collections::BTreeMap;

@@ -1,71 +1,56 @@
 //! The subcommands and their shared output helpers. Each gathers facts, calls the core logic and
 //! prints the result.
 
-/// Like `print!`, but ends the process if stdout cannot be written ([`print()`]).
-macro_rules! out {
-    ($($arg:tt)*) => { $crate::commands::print(format_args!($($arg)*)) };
-}
-
-/// Like `out!`, with a newline.
-macro_rules! outln {
-    () => { out!("\n") };
-    ($($arg:tt)*) => {{
-        out!($($arg)*);
-        out!("\n");
-    }};
-}
-
 mod absent_storages;
-mod attach;
 mod check;
+pub mod check_here;
 mod checker;
 pub mod cli;
-mod confirm;
-mod defaults;
+pub mod confirm;
 mod deferred_starts;
 mod disks;
-mod doctor;
-mod guest_clients;
-mod guests;
-mod here;
-mod history;
+pub mod guests;
+pub mod history;
 mod hook;
-mod keys;
-mod leave;
 mod logging;
 mod lost_guest;
-mod many_guests;
-mod node_files;
-mod other_nodes;
-mod post;
-mod real_world;
-mod rehearse;
+pub mod other_nodes;
 mod repair;
-mod rescue;
-mod saved;
-mod snippet;
+mod saved_survey;
+pub mod snippet;
 mod start;
 mod still_advised;
-mod undo;
-mod watch;
 
+use crate::base::exit::{self, Exit};
+use crate::base::plain::plain;
+use crate::base::reading::cause_text;
 use crate::commands::cli::{Cli, CliCommand};
 use crate::flow::world::RunEvent;
 use crate::rbd::findings::Advice;
 use crate::report::json::printed;
 use crate::report::layout::hanging;
 use crate::report::text;
-use crate::sys::exit::{self, Exit};
-use crate::sys::plain::plain;
-use crate::sys::reading::cause_text;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
+use crate::tools::attach::command::detach;
+use crate::tools::defaults::command::show_or_set_defaults;
+use crate::tools::doctor::command::run_doctor;
+use crate::tools::keys::command::show_or_change_keys;
+use crate::tools::leave::command::ask_to_leave;
+use crate::tools::rehearse::command;
+use crate::tools::rescue::command::rescue_guest;
+use crate::tools::undo::command::undo_run;
+use crate::tools::watch::command::watch_disks;
 use serde_json::Value;
 use std::fmt;
 use std::io::{self, IsTerminal, Write as _};
 
 /// Prints a result: as JSON, or as text for a terminal of this width.
-fn show(as_json: bool, json: impl FnOnce() -> Value, text: impl FnOnce(Option<usize>) -> String) {
+pub fn show(
+    as_json: bool,
+    json: impl FnOnce() -> Value,
+    text: impl FnOnce(Option<usize>) -> String,
+) {
     if as_json {
         outln!("{}", printed(&json()));
     } else {
@@ -98,20 +83,20 @@ pub fn run_command_line(cli: Cli) -> Exit {
 fn run_subcommand(root: &Root, command: &CliCommand) -> anyhow::Result<Exit> {
     match command {
         CliCommand::Check(options) => check::check_guests(root, options),
-        CliCommand::Rehearse(options) => rehearse::rehearse(root, options),
-        CliCommand::Leave(options) => leave::ask_to_leave(root, options),
+        CliCommand::Rehearse(options) => command::rehearse(root, options),
+        CliCommand::Leave(options) => ask_to_leave(root, options),
         CliCommand::Repair(options) => repair::repair_guests(root, options),
         CliCommand::Start(options) => start::start_by_hand(root, options),
-        CliCommand::Rescue(options) => rescue::rescue_guest(root, options),
+        CliCommand::Rescue(options) => rescue_guest(root, options),
         CliCommand::Disks(options) => disks::show_disks(root, options),
-        CliCommand::Attach(options) => attach::attach(root, options),
-        CliCommand::Detach(options) => attach::detach(root, options),
+        CliCommand::Attach(options) => crate::tools::attach::command::attach(root, options),
+        CliCommand::Detach(options) => detach(root, options),
         CliCommand::History(options) => history::show_history(root, options),
-        CliCommand::Undo(options) => undo::undo_run(root, options),
-        CliCommand::Defaults(options) => defaults::show_or_set_defaults(root, options),
-        CliCommand::Keys(options) => keys::show_or_change_keys(root, options),
-        CliCommand::Doctor(options) => doctor::run_doctor(root, options),
-        CliCommand::Watch(options) => watch::watch_disks(root, options),
+        CliCommand::Undo(options) => undo_run(root, options),
+        CliCommand::Defaults(options) => show_or_set_defaults(root, options),
+        CliCommand::Keys(options) => show_or_change_keys(root, options),
+        CliCommand::Doctor(options) => run_doctor(root, options),
+        CliCommand::Watch(options) => watch_disks(root, options),
         CliCommand::Hook(options) => Ok(hook::run_hook(root, options)),
     }
 }
@@ -149,7 +134,7 @@ fn unfit(root: &Root, command: &CliCommand) -> Option<String> {
 /// Writes to stdout. On a broken pipe (`check 516 | head`) the process exits quietly. Any other
 /// error, such as a full disk, is reported and fatal, so a truncated report cannot pass as
 /// complete.
-fn print(arguments: fmt::Arguments) {
+pub(crate) fn print(arguments: fmt::Arguments) {
     if let Err(error) = crate::sys::stdout::stdout().write_fmt(arguments) {
         if is_lost(&error) { Exit::Error.leave() } else { Exit::Ready.leave() }
     }
@@ -178,7 +163,7 @@ fn say(head: &str, text: &str) {
 }
 
 /// Prints an event of a repair run.
-fn print_event(event: RunEvent<'_>) {
+pub fn print_event(event: RunEvent<'_>) {
     text::event(event).iter().for_each(|line| say("", line));
 }
 
@@ -196,6 +181,6 @@ fn complain(error: &anyhow::Error) {
 }
 
 /// Returns the terminal width of stderr, or `None` if it is not a terminal.
-fn stderr_width() -> Option<usize> {
+pub fn stderr_width() -> Option<usize> {
     io::stderr().is_terminal().then(|| usize::from(console::Term::stderr().size().1))
 }

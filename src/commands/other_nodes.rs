@@ -2,17 +2,17 @@
 //! snippet.
 //! Proxmox VE can neither start a guest on nor migrate it to a node that lacks its hookscript.
 
-use crate::act::snippet::{SnippetFile, check_snippet_on};
+use crate::base::quote::quoted;
+use crate::change::snippet::{SnippetFile, check_snippet_on};
 use crate::commands::snippet::{FOLDERS, SnippetPlace, program};
-use crate::observe::pve::members::{Member, Members};
-use crate::observe::pve::node::{guests_of_node, is_clustered, node_name};
-use crate::observe::pve::own_snippet::{NAME, NOT_RELEASED, OtherNode, Presence, ours};
-use crate::observe::pve::{guest, peer, storage};
 use crate::rbd::findings::Advice;
+use crate::read::pve::members::{Member, Members};
+use crate::read::pve::node::{guests_of_node, is_clustered, node_name};
+use crate::read::pve::own_snippet::{NAME, NOT_RELEASED, OtherNode, Presence, ours};
+use crate::read::pve::{guest, peer_ssh, storage};
+use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::process::{Outcome, Status};
-use crate::sys::quote::quoted;
 use crate::sys::root::Root;
-use crate::sys::side_by_side::{AT_ONCE, for_each};
 use anyhow::{Result, bail};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -166,7 +166,8 @@ impl Question<'_> {
         let mut texts = Vec::new();
         if answer.program.is_none() {
             let here = program(self.root).unwrap_or_else(|| format!("/usr/sbin/{NAME}"));
-            let copy = peer::copy(self.root, node, address, &here, &format!("/usr/sbin/{NAME}"));
+            let copy =
+                peer_ssh::copy(self.root, node, address, &here, &format!("/usr/sbin/{NAME}"));
             texts.push(format!(
                 "{NAME} is not installed there: install its package as on this node, or copy the \
                     program: `{}`",

@@ -1,29 +1,30 @@
 //! `repair`: shows the fixes that are safe to make, asks for confirmation and applies them.
 
-use crate::act::real_guest::RealGuest;
-use crate::act::session::{self, GuestSession};
-use crate::act::{marks, own_maps};
+use crate::base::exit::{self, Exit};
+use crate::base::plain::plain;
+use crate::change::session::{self, GuestSession};
+use crate::change::{image_meta, own_maps};
 use crate::commands::absent_storages::AbsentStorages;
 use crate::commands::cli::{GuestArguments, GuestName, Repair};
 use crate::commands::confirm::{FreshQuorum, confirm};
-use crate::commands::{complain, gravest, guests, many_guests, print_meanwhile, say};
-use crate::diagnose::budget;
+use crate::commands::{complain, gravest, guests, print_meanwhile, say};
+use crate::diagnose::rebuild_budget;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
 use crate::flow::world::RunEvent;
-use crate::observe::pve::ha;
-use crate::observe::pve::node::nodes;
+use crate::node::guest::RealGuest;
+use crate::node::many_guests;
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Severity;
+use crate::read::pve::ha;
+use crate::read::pve::node::nodes;
+use crate::report::json;
 use crate::report::layout::{hanging, listed};
-use crate::report::text::Detail;
-use crate::report::{json, text};
-use crate::settings::occasion::Occasion;
+use crate::report::text::{self, Detail};
 use crate::settings::policy::Policy;
+use crate::settings::trigger::Occasion;
 use crate::settings::{GuestSettings, Settings};
-use crate::sys::exit::{self, Exit};
-use crate::sys::plain::plain;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
@@ -149,7 +150,7 @@ impl Bounds {
 
     fn spend(&mut self, actions: &[ActionReport]) {
         if let Some(left) = &mut self.rebuilds {
-            *left = left.saturating_sub(budget::spent(actions));
+            *left = left.saturating_sub(rebuild_budget::spent(actions));
         }
     }
 }
@@ -253,7 +254,7 @@ fn of_guest(
     }
     if before.actions.is_empty() {
         if options.manner.yes {
-            marks::remove_outdated_marks(&session, &before.survey);
+            image_meta::remove_outdated_marks(&session, &before.survey);
         }
         show(&before, options);
         tell_refusal(&before, &session.policy);
@@ -327,7 +328,7 @@ fn outcome(report: &GuestReport) -> Exit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::act::tests::action;
+    use crate::change::tests::action;
     use crate::rbd::action::Change;
     use crate::rbd::features::Features;
 

@@ -1,13 +1,13 @@
 //! Locates our hookscript snippet on this node's storage, and the program that it calls.
 
-use crate::observe::pve::own_snippet::{NAME, NOT_RELEASED, is_ours, is_released};
-use crate::observe::pve::snippet;
-use crate::observe::pve::storage::StorageConfig;
+use crate::base::exit::{Coded, Exit};
+use crate::base::quote::quoted;
 use crate::rbd::findings::Advice;
-use crate::report::attach::Placed;
-use crate::sys::exit::{Coded, Exit};
-use crate::sys::quote::quoted;
+use crate::read::pve::own_snippet::{NAME, NOT_RELEASED, is_ours, is_released};
+use crate::read::pve::snippet;
+use crate::read::pve::storage::StorageConfig;
 use crate::sys::root::Root;
+use crate::tools::attach::report::Placed;
 use anyhow::{Context, Result, bail};
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
@@ -117,7 +117,7 @@ pub fn not_found(root: &Root) -> Option<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::pve::own_snippet::SNIPPET;
+    use crate::read::pve::own_snippet::SNIPPET;
 
     #[test]
     fn the_snippet_looks_for_the_program_where_attach_does() {

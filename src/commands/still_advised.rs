@@ -2,10 +2,10 @@
 //! ([`crate::rbd::findings::guard`]). It reruns the command that gave the advice with its output
 //! captured, and checks that the same advice still appears.
 
+use crate::base::exit::{Coded, Exit};
+use crate::base::reading::error_text;
 use crate::commands::cli::{CliCommand, KeysChange};
 use crate::rbd::findings::guard::STILL_ADVISED;
-use crate::sys::exit::{Coded, Exit};
-use crate::sys::reading::error_text;
 use crate::sys::stdout;
 use anyhow::{Context, Result};
 use std::io::{Read, Seek};

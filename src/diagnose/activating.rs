@@ -4,11 +4,11 @@
 //! `osd_max_pg_per_osd_hard_ratio` of them, and the group's other OSDs wait for it indefinitely.
 //! That happens when an OSD is out and the others have to take its groups. No restart helps.
 
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
-use crate::observe::ceph::cluster::{ClusterFacts, GroupsPerOsd};
-use crate::observe::ceph::monitors::is_activating;
+use crate::facts::ceph::cluster::{ClusterFacts, GroupsPerOsd};
 use crate::rbd::findings::Variant;
-use crate::sys::reading::Reading;
+use crate::read::ceph::monitors::is_activating;
 
 /// Whether groups stuck in `activating` explain why requests to a pool hang. `was_waited_for` is
 /// true if reading an image in the pool timed out.

@@ -1,8 +1,8 @@
 //! Advice for failures that have no finding of their own: based on the errno, or else what was
 //! ruled out and where to report the problem.
 
+use crate::base::reading::{Failure, Origin};
 use crate::rbd::findings::Advice;
-use crate::sys::reading::{Failure, Origin};
 use nix::errno::Errno;
 
 pub(super) fn unread(vmid: u32, failures: &[&Failure]) -> String {

@@ -1,14 +1,14 @@
 //! Findings about the Ceph clusters: connection, health checks and blocklist.
 
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::{connecting, service, silent_osds};
-use crate::observe::ceph::cluster::{ClusterFacts, FULL, Health, UNAVAILABLE};
-use crate::observe::lock_owner::unwatching;
-use crate::observe::pve::guest::Access;
-use crate::observe::survey::{DiskFacts, StorageFacts, Survey};
+use crate::diagnose::{connection_failure, pool_availability, silent_osds};
+use crate::facts::ceph::cluster::{ClusterFacts, FULL, Health, UNAVAILABLE};
+use crate::facts::lock_owner::unwatching;
+use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::findings::{Code, Severity, Variant};
-use crate::sys::reading::Reading;
+use crate::read::pve::guest::Access;
 
 /// Health checks under which some reads or writes hang (Ceph `doc/rados/operations/health-checks`).
 /// Others do not stop them, not even those of a cluster in `HEALTH_ERR`: scrub errors, a failed
@@ -30,7 +30,7 @@ fn stops_io((code, summary): &(String, String)) -> bool {
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let vmid = survey.guest.vmid;
     let dropped = survey.storages.values().filter_map(|storage| {
-        let finding = connecting::monhost_dropped(vmid, &storage.section)?;
+        let finding = connection_failure::monhost_dropped(vmid, &storage.section)?;
         Some(Finding { storages: vec![storage.section.id.clone()], ..finding })
     });
     let of_clusters = survey.clusters.iter().enumerate().flat_map(|(index, cluster)| {
@@ -41,10 +41,13 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
         let findings: Vec<Finding> = match (cluster, storages.first()) {
             (_, None) => Vec::new(),
             (Reading::Known(facts), _) => {
-                let full = service::full(survey, facts, &names);
-                let inactive = service::inactive(survey, facts, &names);
-                let service: Vec<Finding> =
-                    service::paused(facts).into_iter().chain(full).chain(inactive).collect();
+                let full = pool_availability::full(survey, facts, &names);
+                let inactive = pool_availability::inactive(survey, facts, &names);
+                let service: Vec<Finding> = pool_availability::paused(facts)
+                    .into_iter()
+                    .chain(full)
+                    .chain(inactive)
+                    .collect();
                 let answers = answers(survey, facts, &names, &service);
                 let service =
                     service.into_iter().chain(silent_osds::pools_without_osds(vmid, facts));
@@ -53,7 +56,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
             // The storages share one connection, so the first stands for all of them.
             (Reading::Unknown(failure), Some(first)) => {
                 let source = format!("check {vmid}");
-                vec![connecting::attempt(&source, first, &names.join(", "), failure).why()]
+                vec![connection_failure::attempt(&source, first, &names.join(", "), failure).why()]
             }
         };
         findings.into_iter().map(move |finding| Finding { storages: names.clone(), ..finding })
@@ -91,8 +94,11 @@ fn answers(
             if is_reported(Code::PlacementGroupsInactive) { &[UNAVAILABLE] } else { &[] };
         let paused: &[&str] =
             if is_reported(Code::ClusterPaused) { &["OSDMAP_FLAGS"] } else { &[] };
-        let slow: &[&str] =
-            if service::has_stuck_groups(survey, facts, storages) { &[SLOW_OPS] } else { &[] };
+        let slow: &[&str] = if pool_availability::has_stuck_groups(survey, facts, storages) {
+            &[SLOW_OPS]
+        } else {
+            &[]
+        };
         findings.extend(unhealthy(health, &[full, inactive, paused, slow].concat()));
     }
     if let Reading::Known(seconds @ 1..) = facts.blocklist_expire_seconds {

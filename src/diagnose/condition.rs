@@ -4,12 +4,12 @@
 //! that, the text starts with the condition and the commands are omitted, because pasting them now
 //! could lose a running guest's writes.
 
-use crate::diagnose::finding::{Finding, RemedyKind};
+use crate::base::reading::Reading;
+use crate::diagnose::finding::Finding;
 use crate::diagnose::guest::may_run;
-use crate::observe::pve::words::Kind;
-use crate::observe::survey::{DiskFacts, Survey};
-use crate::rbd::findings::SafeWhen;
-use crate::sys::reading::Reading;
+use crate::facts::pve::config_types::Kind;
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::rbd::findings::{RemedyKind, SafeWhen};
 
 /// Puts the condition first in the findings whose advice would do harm now, or might.
 pub fn put_first(survey: &Survey, findings: &mut [Finding]) {

@@ -4,12 +4,12 @@
 //! is enough to allow the next start, as would happen without this tool. The watch still counts as
 //! a watcher, so it forbids every change.
 
+use crate::base::reading::Reading;
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::last_start::{EarlierWatch, StartNote};
-use crate::observe::pve::guest::Access;
-use crate::observe::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
-use crate::sys::reading::Reading;
+use crate::read::pve::guest::Access;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -85,8 +85,8 @@ mod tests {
     use super::*;
     use crate::diagnose::diagnose;
     use crate::diagnose::finding::Finding;
-    use crate::diagnose::outlook::{Outlook, WaitReason};
-    use crate::observe::client_evidence::FailedStart;
+    use crate::diagnose::start_verdict::{Outlook, WaitReason};
+    use crate::facts::client_evidence::FailedStart;
     use crate::plan::earlier_reasons::EarlierReasons;
     use crate::plan::order::plan;
     use crate::rbd::findings::Code;

@@ -1,12 +1,12 @@
 //! Findings about image features: unsupported by the kernel, missing, or due to be reset.
 
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::object_map::rebuilds;
 use crate::rbd::action::Change;
 use crate::rbd::features::{Changeable, Features};
 use crate::rbd::findings::{Code, Variant};
-use crate::sys::reading::Reading;
 
 /// Features that have findings of their own.
 const OWN_CODES: Features =

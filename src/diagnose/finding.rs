@@ -1,11 +1,11 @@
 //! The `Finding` type: what is wrong, where, how severe it is, and its remedy.
 
+pub use crate::rbd::findings::RemedyKind;
+
 use crate::rbd::action::Action;
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, SafeWhen, Severity, Trait, Variant};
 use serde::Serialize;
-
-pub use crate::rbd::findings::RemedyKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Remedy {

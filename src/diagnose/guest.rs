@@ -1,20 +1,21 @@
 //! Findings about the guest itself, its config and its node.
 
+use crate::base::command::Command;
+use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::safety::HARMLESS_LOCKS;
 use crate::diagnose::{mode_off, paused};
-use crate::observe::pve::guest::{Guest, Refusal, RefusalKind, Role};
-use crate::observe::pve::members::{FILE as MEMBERS, OwnerAway};
-use crate::observe::pve::own_snippet::ours;
-use crate::observe::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts};
-use crate::observe::pve::words::{Kind, Note};
-use crate::observe::pve::{config_lock, firmware};
-use crate::observe::survey::{DiskFacts, Survey};
+use crate::facts::pve::config_lock;
+use crate::facts::pve::config_types::{Kind, Note};
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, Severity, Variant};
+use crate::read::pve::firmware;
+use crate::read::pve::guest::{Guest, Refusal, RefusalKind, Role};
+use crate::read::pve::members::{FILE as MEMBERS, OwnerAway};
+use crate::read::pve::own_snippet::ours;
+use crate::read::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts};
 use crate::settings::policy::Policy;
-use crate::sys::command::Command;
-use crate::sys::reading::{Failure, Reading};
 
 pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let mut findings: Vec<Finding> =

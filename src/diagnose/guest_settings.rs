@@ -1,11 +1,11 @@
 //! Findings about a guest's settings that keep it from starting or booting, whatever its storage.
 
+use crate::base::bytes::shown_size;
 use crate::diagnose::finding::Finding;
-use crate::observe::pve::boot_order::BootOrder;
-use crate::observe::pve::guest::{Guest, Role};
-use crate::observe::survey::{DiskFacts, Survey};
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, Variant};
-use crate::sys::bytes::shown_size;
+use crate::read::pve::boot_order::BootOrder;
+use crate::read::pve::guest::{Guest, Role};
 
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
     let guest = &survey.guest;

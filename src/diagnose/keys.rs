@@ -1,18 +1,18 @@
 //! Whether the kernel, QEMU and Proxmox VE can use the keys of the storages' users on this node.
 
+use crate::base::command::Command;
+use crate::base::quote::quoted;
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
-use crate::observe::ceph::caps::{Caps, caps_command};
-use crate::observe::ceph::keyring::{ADMIN, KeyType};
-use crate::observe::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
-use crate::observe::kernel::key_types;
-use crate::observe::pve::guest::{Access, Role};
-use crate::observe::pve::keyring::{repair_command, rewrite_command};
-use crate::observe::pve::words::Kind;
-use crate::observe::survey::{DiskFacts, StorageFacts, Survey};
+use crate::facts::ceph::caps::{Caps, caps_command};
+use crate::facts::ceph::keyring::{ADMIN, KeyType};
+use crate::facts::pve::config_types::Kind;
+use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::findings::{Code, Severity, Variant};
-use crate::sys::command::Command;
-use crate::sys::quote::quoted;
-use crate::sys::reading::Reading;
+use crate::read::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
+use crate::read::krbd::key_types;
+use crate::read::pve::guest::{Access, Role};
+use crate::read::pve::keyring::{repair_command, rewrite_command};
 
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -5,10 +5,10 @@
 //! client requests it. That client releases the lock when it closes the image, so an unlocked image
 //! does not prove that there were no other writes.
 
-use crate::observe::ceph::image::ImageFacts;
+use crate::base::reading::Reading;
+use crate::facts::ceph::image::ImageFacts;
 use crate::rbd::features::Features;
 use crate::rbd::lock::Locker;
-use crate::sys::reading::Reading;
 
 /// Why a guest cannot trust its cached view of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,9 +63,9 @@ pub fn rule_out_others(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::survey::Survey;
+    use crate::base::reading::Failure;
+    use crate::facts::survey::Survey;
     use crate::rbd::lock::Lock;
-    use crate::sys::reading::Failure;
 
     const OWN: &str = "10.0.0.11:0/5";
 

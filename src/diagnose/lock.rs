@@ -1,23 +1,21 @@
 //! Findings about an image's watchers and locks: in use elsewhere, stale lock, manual lock.
 
+use crate::base::reading::{Failure, Reading, is_not_permitted};
 use crate::diagnose::advice;
-use crate::diagnose::finding::{Finding, RemedyKind};
+use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::paused::fenced_owner;
-use crate::diagnose::users::{ClientDoubt, User, Who};
-use crate::observe::ceph::caps::{
-    Caps, caps_command, caps_template, may_blocklist, template_remark,
-};
-use crate::observe::ceph::image::LostClient;
-use crate::observe::lock_owner::{Life, blocklist_of, is_to_be_open, life, lost_owner, unwatching};
-use crate::observe::place::{ClientPlace, ITS_KERNEL};
+use crate::diagnose::watchers::{ClientDoubt, User, Who};
+use crate::facts::ceph::caps::{Caps, caps_command, caps_template, may_blocklist, template_remark};
+use crate::facts::ceph::image::LostClient;
+use crate::facts::lock_owner::{Life, blocklist_of, is_to_be_open, life, lost_owner, unwatching};
+use crate::facts::watcher_location::{ClientPlace, ITS_KERNEL};
 use crate::rbd::action::Change;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::entry_of;
 use crate::rbd::features::Features;
-use crate::rbd::findings::{Advice, Code, Severity, Variant};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
 use crate::rbd::lock::{Locker, Watcher};
-use crate::sys::reading::{Failure, Reading, is_not_permitted};
 
 /// The kernel numbers its watches from here (`CEPH_LINGER_ID_START`); librbd uses addresses in
 /// memory, which are lower.

@@ -1,16 +1,15 @@
 //! Explains a failed `rbd map` from its exit code (an errno) and the kernel log. Proxmox VE shows
 //! neither.
 
-use crate::diagnose::advice;
-use crate::diagnose::finding::{Finding, RemedyKind};
+use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::lock;
-use crate::observe::ceph::image::ImageFacts;
-use crate::observe::ceph::keyring::KeyType;
-use crate::observe::kernel::messages::{KernelMessage, parse};
+use crate::diagnose::{advice, lock};
+use crate::facts::ceph::image::ImageFacts;
+use crate::facts::ceph::keyring::KeyType;
+use crate::facts::krbd::messages::{KernelMessage, parse};
 use crate::rbd::action::{ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
-use crate::rbd::findings::{Advice, Code, Severity, Variant};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
 use nix::errno::Errno;
 
 /// The last failed map of an image, unless a later change may have fixed its cause. The remedy is

@@ -5,19 +5,19 @@
 //! writes in it. Any client that trusts the map then reads zeros there: the guest after its next
 //! start, and every backup, clone and export.
 
-use crate::diagnose::finding::{Finding, RemedyKind};
+use crate::base::reading::Reading;
+use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::users::Who;
-use crate::observe::ceph::image::{Flags, ImageFacts};
-use crate::observe::ceph::marks::GuestClient;
-use crate::observe::kernel::Mapping;
-use crate::observe::pve::guest::Role;
-use crate::observe::survey::Survey;
+use crate::diagnose::watchers::Who;
+use crate::facts::ceph::image::{Flags, ImageFacts};
+use crate::facts::ceph::image_meta::GuestClient;
+use crate::facts::survey::Survey;
 use crate::rbd::action::{Action, ActionReport, Change, is_same_image};
 use crate::rbd::features::Features;
 use crate::rbd::findings::guard::{device_has, has_same_id, only_if};
-use crate::rbd::findings::{Code, Severity, Variant};
-use crate::sys::reading::Reading;
+use crate::rbd::findings::{Code, RemedyKind, Severity, Variant};
+use crate::read::krbd::Mapping;
+use crate::read::pve::guest::Role;
 
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
     if !image.facts.features.contains(Features::OBJECT_MAP) {

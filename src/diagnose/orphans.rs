@@ -1,11 +1,11 @@
 //! Finds orphaned images, which are named after guests that no longer exist.
 
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
-use crate::observe::gather::{ListedPool, ListedPools};
-use crate::observe::pve::volume::owner;
+use crate::facts::pve::volume::owner;
 use crate::rbd::findings::Code;
 use crate::rbd::spec::Spec;
-use crate::sys::reading::Reading;
+use crate::read::gather::{ListedPool, ListedPools};
 use std::collections::BTreeSet;
 
 /// A note on each image that is named after a guest (`vm-516-disk-0`, `base-516-disk-0`), if no
@@ -44,7 +44,7 @@ pub fn findings(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::reading::Failure;
+    use crate::base::reading::Failure;
 
     #[test]
     fn only_images_of_guests_that_nobody_has_and_nobody_names() {

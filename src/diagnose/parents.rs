@@ -1,13 +1,13 @@
 //! Findings about a linked clone's ancestors. The kernel opens each of them read-only.
 
+use crate::base::reading::Reading;
 use crate::diagnose::advice;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::{ImageCase, SNAPSHOTS};
-use crate::observe::ceph::image::Parent;
+use crate::facts::ceph::image::Parent;
 use crate::rbd::features::Features;
 use crate::rbd::findings::guard::while_closed;
 use crate::rbd::findings::{Code, Variant};
-use crate::sys::reading::Reading;
 
 /// How many ancestors the kernel follows (`RBD_MAX_PARENT_CHAIN_LEN`, `drivers/block/rbd.c`).
 pub const MAX_CHAIN: usize = 16;

@@ -1,13 +1,13 @@
 //! An image that does not open because librbd lacks a plugin that `rbd_plugins` names.
 
+use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
-use crate::observe::ceph::image::WriteCache;
-use crate::observe::ceph::obstacle::{MissingPlugin, Obstacle, OptionLevel};
-use crate::observe::lock_owner::is_to_be_open;
-use crate::observe::pve::guest::Access;
-use crate::observe::survey::{DiskFacts, Survey};
+use crate::facts::ceph::image::WriteCache;
+use crate::facts::lock_owner::is_to_be_open;
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Severity, Variant};
-use crate::sys::reading::{Failure, Reading};
+use crate::read::ceph::obstacle::{MissingPlugin, Obstacle, OptionLevel};
+use crate::read::pve::guest::Access;
 use nix::errno::Errno;
 
 /// How to remove the setting from an image. `rbd config image remove` cannot open the image either.

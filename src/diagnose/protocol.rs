@@ -2,16 +2,16 @@
 //! `rbd map` fails before it asks the kernel: `failed to get mon address (possible ms_mode
 //! mismatch)`. QEMU waits until Proxmox VE gives up the start.
 
+use crate::base::command::Command;
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::sharing::wanted;
-use crate::observe::lock_owner::is_to_be_open;
-use crate::observe::pve::qemu::QemuPorts;
-use crate::observe::survey::{StorageFacts, Survey};
+use crate::diagnose::krbd_client_sharing::wanted;
+use crate::facts::lock_owner::is_to_be_open;
+use crate::facts::survey::{StorageFacts, Survey};
 use crate::rbd::findings::{Code, Severity, Variant};
-use crate::settings::occasion::Occasion;
-use crate::sys::command::Command;
-use crate::sys::reading::Reading;
+use crate::read::pve::qemu::QemuPorts;
+use crate::settings::trigger::Occasion;
 
 /// Reports an `ms_mode` mismatch, provided that the monitor map, the image's default map options
 /// and the `rbd` release were read. It is only a warning if a map follows, because the map settles

@@ -1,14 +1,14 @@
 //! The disks of a guest that runs here: which are dead, and whether it can be saved while it runs.
 
+use crate::base::reading::Reading;
 use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::paused::{fenced_owner, too_late};
-use crate::observe::kernel::Mapping;
-use crate::observe::pve::guest::Role;
-use crate::observe::pve::paused::QemuFacts;
 use crate::rbd::findings::{Code, Variant};
-use crate::sys::reading::Reading;
+use crate::read::krbd::Mapping;
+use crate::read::pve::guest::Role;
+use crate::read::pve::io_error_status::QemuFacts;
 
 /// The disk of a guest that runs here, if it is dead.
 pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {

@@ -1,14 +1,14 @@
 //! Explains why an image does not open although the monitors answer, from the placement of its
 //! header object and the OSDs that are down or unresponsive.
 
+use crate::base::command::Command;
+use crate::base::reading::{Failure, Reading};
 use crate::diagnose::activating;
-use crate::diagnose::finding::{Finding, RemedyKind};
-use crate::observe::ceph::cluster::{ClusterFacts, HeaderPlacement, Osds, PoolSpread, SilentOsd};
-use crate::observe::ceph::probe::ProbeAnswer;
-use crate::rbd::findings::{Code, Variant};
+use crate::diagnose::finding::Finding;
+use crate::facts::ceph::cluster::{ClusterFacts, HeaderPlacement, Osds, PoolSpread, SilentOsd};
+use crate::rbd::findings::{Code, RemedyKind, Variant};
 use crate::rbd::spec::Spec;
-use crate::sys::command::Command;
-use crate::sys::reading::{Failure, Reading};
+use crate::read::ceph::mon_probe::ProbeAnswer;
 use std::collections::BTreeMap;
 
 /// Pools whose CRUSH rule finds too few OSDs to serve any data, however many of them are up.

@@ -29,7 +29,7 @@
 //! - 20 s for another run at the same image, and 15 s for /etc/pve while `pve-cluster` restarts.
 //!
 //! At boot it waits neither for Ceph nor for another client, if the service for deferred starts can
-//! make the start later ([`super::hook`]). Otherwise it waits as in any start.
+//! make the start later ([`crate::flow::deferred_starts::hook`]). Otherwise it waits as in any start.
 //!
 //! # For how long in all
 //!
@@ -51,14 +51,14 @@
 //! even read its settings within 30 s lets the start go on. A hookscript that the guest had before
 //! runs after all this, and has no time limit.
 
-use crate::diagnose::budget;
-use crate::diagnose::outlook::WaitReason;
-use crate::journal::ledger::Starter;
+use crate::diagnose::rebuild_budget;
+use crate::diagnose::start_verdict::WaitReason;
+use crate::flow::deferred_starts::ledger::Starter;
 use crate::plan::urgency::Urgency;
 use crate::rbd::action::{Action, ActionReport};
 use crate::settings::GuestSettings;
-use crate::settings::occasion::Occasion;
 use crate::settings::policy::Policy;
+use crate::settings::trigger::Occasion;
 use std::time::Duration;
 
 /// The first and the longest pause between two checks. It doubles each time.
@@ -208,7 +208,7 @@ impl Deadlines {
     ) -> Option<TimeLimit> {
         let is_rebuild = batch.iter().any(Action::may_take_long);
         let usual = if is_rebuild {
-            let budget = budget::left_after(rebuilds, policy);
+            let budget = rebuild_budget::left_after(rebuilds, policy);
             budget.map_or(LONGEST_REBUILD, |budget| budget.min(LONGEST_REBUILD))
         } else {
             policy.settings.command_timeout
@@ -233,7 +233,7 @@ impl Deadlines {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::act::tests::action;
+    use crate::change::tests::action;
     use crate::rbd::action::Change;
     use crate::rbd::features::Features;
 

@@ -11,29 +11,29 @@
 //! - that survey no longer allows it ([`crate::plan::change_source::allow_now`]);
 //! - the journal cannot be written ([`crate::journal::permit::Request::make`]).
 
-use super::deadlines::{
+use crate::base::reading::error_text;
+use crate::diagnose::device;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::start_verdict::WaitReason;
+use crate::facts::lock_owner::{self, Life};
+use crate::facts::survey::Survey;
+use crate::flow::deadlines::{
     Deadlines, OTHER_RUN, PAUSES, PVE_FILES, TimeLimit, longest_wait, pause_after,
 };
-use super::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
-use crate::diagnose::device;
-use crate::diagnose::finding::{Finding, RemedyKind};
-use crate::diagnose::outlook::WaitReason;
+use crate::flow::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
 use crate::journal::RunId;
-use crate::observe::lock_owner::{self, Life};
-use crate::observe::survey::Survey;
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::{ChangeSource, RepairFindings};
 use crate::plan::earlier_reasons::EarlierReasons;
-use crate::plan::left_to_start::leave_locks;
+use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::order::plan;
 use crate::plan::urgency::{Urgency, put_back, urgency};
 use crate::rbd::action::{Action, ActionReport, ActionResult, is_same_image};
-use crate::rbd::findings::{Advice, Code, Severity};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::rbd::spec::Spec;
 use crate::settings::Mode;
-use crate::settings::occasion::Occasion;
 use crate::settings::policy::Policy;
-use crate::sys::reading::error_text;
+use crate::settings::trigger::Occasion;
 use anyhow::{Error, Result};
 use std::collections::BTreeSet;
 use std::time::Duration;

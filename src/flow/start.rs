@@ -1,16 +1,16 @@
 //! The retry loop of `start`. Each attempt is a [`RepairRun`] followed by a start by Proxmox VE.
 
-use super::deadlines::Deadlines;
-use super::repair::{Patience, RepairRun};
-use super::world::{GuestWorld, StartEvent, StartWorld};
-use crate::observe::survey::{DiskFacts, Survey};
+use crate::base::exit::Exit;
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::flow::deadlines::Deadlines;
+use crate::flow::repair::{Patience, RepairRun};
+use crate::flow::world::{GuestWorld, StartEvent, StartWorld};
 use crate::plan::earlier_reasons::EarlierReasons;
 use crate::plan::start_failure::StartFailure;
 use crate::plan::tries::{Rung, pause_before, rung};
 use crate::rbd::action::ActionReport;
-use crate::settings::occasion::Occasion;
 use crate::settings::policy::Policy;
-use crate::sys::exit::Exit;
+use crate::settings::trigger::Occasion;
 use anyhow::Result;
 use std::time::Duration;
 

@@ -2,12 +2,12 @@
 //! and to its start ([`StartWorld`]). Every call blocks, and other processes may run between any
 //! two calls.
 
-use super::deadlines::TimeLimit;
 use crate::diagnose::finding::Finding;
+use crate::facts::boot::{GuestFacts, TaskFacts, Units};
+use crate::facts::survey::Survey;
+use crate::flow::deadlines::TimeLimit;
+use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote, Ledger};
 use crate::journal::RunId;
-use crate::journal::ledger::{Closure, DiskState, HookNote, Ledger};
-use crate::observe::boot_facts::{GuestFacts, TaskFacts, Units};
-use crate::observe::survey::Survey;
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::start_failure::StartFailure;

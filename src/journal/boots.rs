@@ -5,7 +5,7 @@
 //! UUID. Only this list tells an earlier boot of this machine from the current boot of its twin.
 //! The package's postinst adds the current boot too, for records that an earlier release wrote.
 
-use super::DIRECTORY;
+use crate::journal::DIRECTORY;
 use crate::sys::boot;
 use crate::sys::private_dir::PrivateDir;
 use crate::sys::root::Root;

@@ -4,9 +4,9 @@
 //! Releases up to 16fc3f21 kept no ledger. Their service wrote into the notes, deleted a note when
 //! it was done with the guest, and listed in `late-start.json` who waited.
 
-use crate::journal::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
+use crate::base::reading::Failure;
+use crate::flow::deferred_starts::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
 use crate::sys::private_dir::{PrivateDir, RUN, lock_within};
-use crate::sys::reading::Failure;
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
 use crate::sys::write::unsynced;

@@ -2,7 +2,7 @@
 //! `/run/rbd-preflight/last-start,VMID`. The file is removed once the VM runs. No hook is called
 //! after a failed start, so a leftover file is the next start's only evidence of it.
 
-use super::deferred_starts::{read_json, write_json};
+use crate::journal::deferred_starts::{read_json, write_json};
 use crate::rbd::lock::Watcher;
 use crate::sys::private_dir::{PrivateDir, RUN};
 use crate::sys::root::Root;

@@ -6,20 +6,18 @@
 
 pub mod boots;
 pub mod deferred_starts;
-pub mod identity;
 pub mod last_start;
-pub mod ledger;
 pub mod permit;
 pub mod run_lock;
 pub mod runs;
 pub mod unrecorded;
 pub mod valid_settings;
 
+use crate::base::dates;
+use crate::base::reading::error_text;
 use crate::rbd::action::ActionResult;
 use crate::rbd::features::Features;
-use crate::sys::dates;
 use crate::sys::private_dir::PrivateDir;
-use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use crate::sys::time::now;
 use anyhow::{Context, Result, bail};
@@ -71,10 +69,10 @@ pub struct Intent {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest: Option<u32>,
     /// Distinguishes the guest from others with the same VMID
-    /// ([`crate::observe::pve::guest::Guest::uuid`]). Absent for containers and in older journals.
+    /// ([`crate::read::pve::guest::Guest::uuid`]). Absent for containers and in older journals.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest_uuid: Option<String>,
-    /// The guest's `uid` ([`crate::observe::pve::guest::Guest::uid`]), if it has one.
+    /// The guest's `uid` ([`crate::read::pve::guest::Guest::uid`]), if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest_uid: Option<String>,
     /// The image, `pool/image` or `pool/namespace/image`.
@@ -91,7 +89,7 @@ pub struct Intent {
     pub undoes: Option<RunId>,
     /// The features that the same run re-enables after disabling them here. This record covers both
     /// changes, so the second one works on a full disk. They are also recorded in the image
-    /// metadata ([`crate::observe::ceph::marks`]).
+    /// metadata ([`crate::facts::ceph::image_meta`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub puts_back: Option<Features>,
 }
@@ -341,7 +339,6 @@ fn parse(name: &str, bytes: &[u8], records: &mut Vec<JournalRecord>, notes: &mut
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn journal() -> (tempfile::TempDir, Journal) {
         let directory = tempfile::tempdir().unwrap();

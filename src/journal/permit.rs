@@ -7,7 +7,7 @@
 //!
 //! ```
 //! use rbd_preflight::journal::permit::Permit;
-//! use rbd_preflight::observe::ceph::ffi::Image;
+//! use rbd_preflight::read::ceph::ffi::Image;
 //! use rbd_preflight::rbd::action::Action;
 //!
 //! fn take_lock(permit: &Permit<Action>, image: &Image) {
@@ -18,7 +18,7 @@
 //! Nobody can take a lock without a permit or with one for something else, or make one up:
 //!
 //! ```compile_fail,E0061
-//! use rbd_preflight::observe::ceph::ffi::Image;
+//! use rbd_preflight::read::ceph::ffi::Image;
 //!
 //! fn take_lock(image: &Image) {
 //!     let _ = image.acquire_lock();
@@ -26,8 +26,9 @@
 //! ```
 //!
 //! ```compile_fail,E0308
-//! use rbd_preflight::journal::{permit::Permit, unrecorded::DelegatedTask};
-//! use rbd_preflight::observe::ceph::ffi::Image;
+//! use rbd_preflight::journal::permit::Permit;
+//! use rbd_preflight::journal::unrecorded::DelegatedTask;
+//! use rbd_preflight::read::ceph::ffi::Image;
 //!
 //! fn take_lock(image: &Image) {
 //!     let _ = image.acquire_lock(&Permit::for_task(DelegatedTask::LoadModule));
@@ -51,9 +52,9 @@
 //! }
 //! ```
 
-use super::{ChangeResult, Intent, Journal, RunId};
+use crate::base::reading::error_text;
 use crate::journal::unrecorded::{DelegatedTask, MarkChange, OwnFile};
-use crate::sys::reading::error_text;
+use crate::journal::{ChangeResult, Intent, Journal, RunId};
 use crate::sys::time::now;
 use anyhow::{Result, anyhow};
 
@@ -146,6 +147,7 @@ impl<C> Request<'_, C> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::journal;
     use crate::rbd::action::ActionResult;
     use crate::sys::root::Root;
     use anyhow::bail;
@@ -207,7 +209,7 @@ mod tests {
         let root = Root::new(directory.path());
         std::fs::create_dir_all(root.path("/var/lib")).unwrap();
         // A file stands where the journal's directory would be.
-        std::fs::write(root.path(super::super::DIRECTORY), "").unwrap();
+        std::fs::write(root.path(journal::DIRECTORY), "").unwrap();
         let journal = Journal::open(&root);
         for is_owed in [false, true] {
             let made = Cell::new(false);

@@ -5,11 +5,12 @@
 //! Release 0.1.0 has its locks in [`FORMER`]. Both programs can run on one node during an upgrade,
 //! so an image is locked there too.
 
-use crate::rbd::identity::ImageIdentity;
-use crate::sys::exit::{Coded, Exit};
 pub use crate::sys::private_dir::RUN;
+
+use crate::base::exit::{Coded, Exit};
+use crate::base::reading::error_text;
+use crate::rbd::identity::ImageIdentity;
 use crate::sys::private_dir::{PrivateDir, file_name, lock_within};
-use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 use nix::errno::Errno;

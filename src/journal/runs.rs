@@ -1,6 +1,6 @@
 //! Groups the journal's records by run. No I/O.
 
-use crate::journal::identity::GuestIdentity;
+use crate::facts::guest_identity::GuestIdentity;
 use crate::journal::{Intent, JournalRecord, RecordPhase, RunId};
 use crate::rbd::action::{Action, ActionResult, Change};
 use crate::rbd::features::Features;
@@ -128,7 +128,7 @@ fn journaled(
 /// Returns the features that the last run to change an image's exclusive-lock disabled and did not
 /// re-enable, provided that the image's features (`now`) are still as that run left them. This only
 /// applies to runs of release 0.1.0. Later ones record this in the image metadata
-/// ([`crate::observe::ceph::marks`]).
+/// ([`crate::facts::ceph::image_meta`]).
 pub fn taken_off(
     records: &[JournalRecord],
     image: ImageIdentity<'_>,

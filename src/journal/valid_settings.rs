@@ -1,9 +1,9 @@
 //! The last valid version of each settings file. It applies while an editing mistake makes the file
 //! unreadable, so that `ignore` and `map: false` are not lost.
 
-use super::DIRECTORY;
+use crate::base::reading::error_text;
+use crate::journal::DIRECTORY;
 use crate::sys::private_dir::PrivateDir;
-use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use crate::sys::write::unsynced;
 use anyhow::Result;

@@ -2,8 +2,8 @@
 
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::outlook::{Outlook, Verdict};
-use crate::observe::survey::Survey;
+use crate::diagnose::start_verdict::{Outlook, Verdict};
+use crate::facts::survey::Survey;
 use crate::plan::order::plan;
 use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Code;

@@ -1,10 +1,10 @@
 //! The justification for a change, evaluated during planning and again on a fresh survey just
 //! before the change is made. No I/O.
 
-use crate::diagnose::outlook::Outlook;
+use crate::diagnose::start_verdict::Outlook;
 use crate::diagnose::{device, diagnose, lock_takeover};
+use crate::facts::survey::Survey;
 use crate::journal::RunId;
-use crate::observe::survey::Survey;
 use crate::plan::order::plan;
 use crate::rbd::action::{Action, is_same_image};
 use crate::settings::policy::Policy;

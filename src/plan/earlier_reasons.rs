@@ -5,12 +5,12 @@
 //! sustain a refusal. They never add a reason or justify a change.
 
 use crate::diagnose::diagnose;
-use crate::diagnose::finding::{Finding, RemedyKind};
-use crate::observe::survey::Survey;
+use crate::diagnose::finding::Finding;
+use crate::facts::survey::Survey;
 use crate::plan::last_read::as_last_read;
 use crate::plan::urgency::is_part;
 use crate::rbd::action::{Action, ActionReport};
-use crate::rbd::findings::{Code, Trait};
+use crate::rbd::findings::{Code, RemedyKind, Trait};
 use crate::settings::policy::Policy;
 use std::cmp::Reverse;
 

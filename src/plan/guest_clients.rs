@@ -5,14 +5,14 @@
 //! object map up to date ([`crate::diagnose::object_map`]), and which client died if QEMU was
 //! killed or the node lost power.
 
+use crate::base::reading::Reading;
 use crate::diagnose::object_map::writes_past_map;
-use crate::observe::ceph::image::ImageFacts;
-use crate::observe::ceph::marks::GuestClient;
-use crate::observe::pve::guest::Access;
-use crate::observe::survey::{DiskFacts, Survey};
+use crate::facts::ceph::image::ImageFacts;
+use crate::facts::ceph::image_meta::GuestClient;
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
-use crate::sys::reading::Reading;
+use crate::read::pve::guest::Access;
 
 /// The machine that this node is, and its boot.
 #[derive(Debug, Clone)]

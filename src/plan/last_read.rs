@@ -6,12 +6,12 @@
 //! The patterns below name every field, so that a new fact does not compile until it has a place
 //! here. A field bound to `_` comes from Proxmox VE's files or is read with its parent.
 
-use crate::observe::ceph::cluster::ClusterFacts;
-use crate::observe::ceph::image::{ImageFacts, ImageReading};
-use crate::observe::survey::{DiskFacts, NodeFacts, StorageFacts, Survey};
+use crate::base::lookup::Lookup;
+use crate::base::reading::{Failure, Origin, Reading};
+use crate::facts::ceph::cluster::ClusterFacts;
+use crate::facts::ceph::image::{ImageFacts, ImageReading};
+use crate::facts::survey::{DiskFacts, NodeFacts, StorageFacts, Survey};
 use crate::rbd::action::ActionReport;
-use crate::sys::lookup::Lookup;
-use crate::sys::reading::{Failure, Origin, Reading};
 
 /// Returns the new survey with each fact that it could not read taken from the last one.
 pub(super) fn as_last_read(new: &Survey, last: &Survey) -> Survey {

@@ -1,10 +1,10 @@
 //! Which changes to make, and in which order. No I/O.
 
-use crate::diagnose::finding::{Finding, RemedyKind};
-use crate::diagnose::outlook::Outlook;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::start_verdict::Outlook;
 use crate::rbd::action::{Action, Change, is_same_image};
 use crate::rbd::features::Features;
-use crate::rbd::findings::Code;
+use crate::rbd::findings::{Code, RemedyKind};
 use crate::settings::policy::Policy;
 
 /// Returns the changes of all automatic remedies, grouped by image and deduplicated. Features are
@@ -81,9 +81,8 @@ fn add(image: &mut Vec<Action>, action: &Action) {
 mod tests {
     use super::*;
     use crate::rbd::action::Target;
-    use crate::rbd::findings::Code;
     use crate::rbd::spec::Spec;
-    use crate::settings::occasion::Occasion;
+    use crate::settings::trigger::Occasion;
 
     fn finding(image: &str, changes: Vec<Change>) -> Finding {
         let target = Target {

@@ -9,8 +9,8 @@
 //! has the output of the hookscript and QEMU. Its stderr has only the task's final error. The exit
 //! code adds nothing: 255 for most refusals, 2 for some.
 
-use crate::observe::kernel::messages::{About, parse};
-use crate::observe::survey::{DiskFacts, Survey};
+use crate::facts::krbd::messages::{About, parse};
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::spec::Spec;
 use regex::Regex;
 use std::sync::LazyLock;

@@ -3,11 +3,11 @@
 //! Each attempt is a repair followed by a start. Before the last one, the features of every disk
 //! are disabled and re-enabled, if the start failed because an image could not be opened or mapped.
 
-use crate::observe::pve::config_lock;
-use crate::observe::pve::guest::Guest;
-use crate::observe::survey::Survey;
+use crate::base::reading::Reading;
+use crate::facts::pve::config_lock;
+use crate::facts::survey::Survey;
 use crate::rbd::findings::Advice;
-use crate::sys::reading::Reading;
+use crate::read::pve::guest::Guest;
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]

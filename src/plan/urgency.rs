@@ -1,9 +1,9 @@
 //! Classifies how urgent a change is, which limits how long it may take before a start. No I/O.
 
-use crate::diagnose::budget;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::outlook::Outlook;
-use crate::observe::survey::Survey;
+use crate::diagnose::rebuild_budget;
+use crate::diagnose::start_verdict::Outlook;
+use crate::facts::survey::Survey;
 use crate::rbd::action::{Action, ActionReport, Change, is_same_image};
 use crate::rbd::features::Features;
 use crate::rbd::identity::Same;
@@ -45,7 +45,7 @@ pub fn urgency(
     let mut rest = planned.iter().skip_while(|other| *other != action);
     match rest.any(|other| is_same_image(other, action) && is_required(other)) {
         true => Urgency::Required(Duration::ZERO),
-        false => Urgency::Optional(budget::needed(survey, action)),
+        false => Urgency::Optional(rebuild_budget::needed(survey, action)),
     }
 }
 
@@ -105,8 +105,8 @@ pub(super) fn is_part(wanted: &Action, planned: &Action) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::act::tests::{action, of_example, owner};
-    use crate::observe::survey::TakenOff;
+    use crate::change::tests::{action, of_example, owner};
+    use crate::facts::survey::TakenOff;
     use crate::rbd::action::ActionResult;
     use crate::rbd::findings::Code;
 

@@ -1,11 +1,11 @@
 //! Changes to an RBD image and their results. `diagnose` proposes them, `plan` orders them, and
 //! `act` carries them out.
 
+use crate::base::command::Command;
 use crate::rbd::features::Features;
 use crate::rbd::identity::ImageIdentity;
 use crate::rbd::lock::Locker;
 use crate::rbd::spec::Spec;
-use crate::sys::command::Command;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

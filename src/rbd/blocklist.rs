@@ -1,5 +1,5 @@
 //! Matches client addresses against the OSD blocklist. A blocklisted kernel client breaks all its
-//! mappings, and every new mapping that shares it ([`crate::observe::kernel::client`]).
+//! mappings, and every new mapping that shares it ([`crate::facts::krbd::client`]).
 
 use crate::rbd::address::{host_of, in_range};
 use serde::{Deserialize, Serialize};

@@ -1,12 +1,12 @@
 //! The status lines and mails about guests whose start was deferred at boot.
 
+use crate::base::plain::plain;
 use crate::diagnose::finding::Finding;
+use crate::flow::deferred_starts::ledger::{Closure, DiskState};
 use crate::flow::world::BootStatus;
-use crate::journal::ledger::{Closure, DiskState};
 use crate::rbd::findings::Code;
 use crate::report::layout::{first_clause, listed};
-use crate::report::mail;
-use crate::sys::plain::plain;
+use crate::tools::watch::mail_text;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -117,12 +117,12 @@ pub fn waiting_mail(node: &str, to: &str, status: &BootStatus) -> String {
         "{line}. These guests will be started automatically as soon as Ceph serves their disks: \
             {guests}."
     );
-    mail::short(node, to, &subject, &body, LOG)
+    mail_text::short(node, to, &subject, &body, LOG)
 }
 
 /// The follow-up mail, sent once no guest is waiting any more.
 pub fn finished_mail(node: &str, to: &str, summary: &str) -> String {
-    mail::short(node, to, "no guest is waiting for Ceph any more", &format!("{summary}."), LOG)
+    mail_text::short(node, to, "no guest is waiting for Ceph any more", &format!("{summary}."), LOG)
 }
 
 /// The mail about guests that the service has given up on.
@@ -136,7 +136,7 @@ pub fn given_up_mail(node: &str, to: &str, guests: &[&(u32, Closure)]) -> String
         .map(|(vmid, why)| format!("Guest {vmid} stays down: {}. ", why_not_started(why)));
     let body =
         each.collect::<String>() + "`rbd-preflight check VMID` shows the state of a guest's disks.";
-    mail::short(node, to, &subject, &body, LOG)
+    mail_text::short(node, to, &subject, &body, LOG)
 }
 
 #[cfg(test)]

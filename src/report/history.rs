@@ -1,6 +1,8 @@
 //! Formats the journaled runs (`history`) as text and JSON.
 
-use crate::journal::identity::GuestIdentity;
+use crate::base::dates;
+use crate::base::plain::plain;
+use crate::facts::guest_identity::GuestIdentity;
 use crate::journal::runs::{ChangeState, JournaledChange, JournaledRun};
 use crate::rbd::action::ActionResult;
 use crate::rbd::features::Features;
@@ -8,8 +10,6 @@ use crate::rbd::identity::Same;
 use crate::report::json::SCHEMA;
 use crate::report::layout::hanging;
 use crate::report::text::count;
-use crate::sys::dates;
-use crate::sys::plain::plain;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 

@@ -1,12 +1,12 @@
 //! The JSON output of `check`, `repair` and `disks`. Field names are stable within a schema
 //! version.
 
-use crate::observe::ceph::image::{ImageFacts, ImageReading, Parent};
-use crate::observe::pve::guest::{Disk, Guest};
-use crate::observe::survey::DiskFacts;
+use crate::base::plain::is_hidden;
+use crate::facts::ceph::image::{ImageFacts, ImageReading, Parent};
+use crate::facts::survey::DiskFacts;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::ActionReport;
-use crate::sys::plain::is_hidden;
+use crate::read::pve::guest::{Disk, Guest};
 use serde_json::{Value, json};
 
 pub const SCHEMA: u32 = 1;
@@ -57,7 +57,7 @@ pub fn guests(reports: &[GuestReport]) -> Value {
 }
 
 /// Returns the JSON name of a fieldless enum variant.
-pub(super) fn word(value: &impl serde::Serialize) -> String {
+pub fn word(value: &impl serde::Serialize) -> String {
     json!(value).as_str().unwrap_or_default().to_owned()
 }
 

@@ -1,18 +1,18 @@
 //! Formats the reports of many guests as a table and as JSON.
 
+use crate::base::plain::plain;
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::outlook::Verdict;
-use crate::observe::kernel::daemons::Daemons;
-use crate::observe::pve::load::UnreadGuest;
-use crate::observe::pve::node::GuestFile;
+use crate::diagnose::start_verdict::Verdict;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::findings::Code;
+use crate::read::krbd::daemons::Daemons;
+use crate::read::pve::load::UnreadGuest;
+use crate::read::pve::node::GuestFile;
 use crate::report::layout::{alike, columns, first_clause, hanging, listed};
 use crate::report::text::{count, gravest_problem, name, not_checked};
 use crate::report::{NOT_CHECKED, coloured, json};
 use crate::sys::boot::Boot;
-use crate::sys::plain::plain;
-use crate::sys::reading::Reading;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 

@@ -1,26 +1,17 @@
 //! Output formatting: text, JSON, Prometheus metrics and mail.
 
-pub mod attach;
-pub mod defaults;
 pub mod deferred_starts;
-pub mod doctor;
 pub mod history;
 pub mod json;
-pub mod keys;
 pub mod layout;
-pub mod leave;
-pub mod mail;
 pub mod many_guests;
 pub mod prometheus;
-pub mod rehearsal;
-pub mod settings;
 pub mod text;
-pub mod watch;
 
-use crate::diagnose::outlook::Verdict;
+use crate::diagnose::start_verdict::Verdict;
 
 /// Shown instead of "ready" if disks were skipped because of `mode: off`.
-const NOT_CHECKED: &str = "not checked";
+pub const NOT_CHECKED: &str = "not checked";
 
 /// Colours a text by its verdict, if stdout is a terminal and NO_COLOR is not set.
 pub(crate) fn coloured(verdict: Verdict, text: &str) -> String {

@@ -1,10 +1,10 @@
 //! Prometheus metrics in the text format (`docs/instrumenting/exposition_formats`). Names are
 //! stable.
 
-use crate::observe::pve::guest::Guest;
-use crate::observe::pve::own_snippet::{OtherNode, Presence};
-use crate::observe::pve::words::Kind;
+use crate::facts::pve::config_types::Kind;
 use crate::plan::assessment::GuestReport;
+use crate::read::pve::guest::Guest;
+use crate::read::pve::own_snippet::{OtherNode, Presence};
 use crate::report::json;
 use crate::report::many_guests::{GuestReports, WORST_FIRST};
 use std::collections::BTreeMap;
@@ -78,17 +78,17 @@ fn labels(report: &GuestReport) -> String {
 }
 
 /// The labels of a guest.
-pub(super) fn labels_of(vmid: u32, node: &str, kind: Kind) -> String {
+pub fn labels_of(vmid: u32, node: &str, kind: Kind) -> String {
     format!("vmid=\"{vmid}\",node=\"{}\",kind=\"{}\"", escaped(node), json::word(&kind))
 }
 
 /// Escapes backslashes, quotes and newlines in a label value.
-pub(super) fn escaped(text: &str) -> String {
+pub fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 /// Formats a gauge with its help text. Each sample is a pair of labels and value.
-pub(super) fn family(name: &str, help: &str, samples: Vec<(String, String)>) -> String {
+pub fn family(name: &str, help: &str, samples: Vec<(String, String)>) -> String {
     let mut out =
         format!("# HELP rbd_preflight_{name} {help}\n# TYPE rbd_preflight_{name} gauge\n");
     for (labels, value) in samples {
@@ -99,7 +99,7 @@ pub(super) fn family(name: &str, help: &str, samples: Vec<(String, String)>) -> 
 }
 
 /// A gauge with one sample, which has no labels.
-pub(super) fn gauge(name: &str, help: &str, value: impl ToString) -> String {
+pub fn gauge(name: &str, help: &str, value: impl ToString) -> String {
     family(name, help, vec![(String::new(), value.to_string())])
 }
 

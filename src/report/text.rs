@@ -1,26 +1,26 @@
 //! Formats guest reports and findings as text. `width` is the terminal width in columns. Without
 //! one, lines are not wrapped.
 
-use crate::diagnose::finding::{Finding, RemedyKind};
-use crate::diagnose::outlook::{NextStep, Verdict};
+use crate::base::bytes::shown_size;
+use crate::base::plain::plain;
+use crate::base::reading::{Reading, error_text};
+use crate::diagnose::finding::Finding;
+use crate::diagnose::start_verdict::{NextStep, Verdict};
+use crate::facts::ceph::image::{ImageFacts, ImageReading};
+use crate::facts::pve::config_types::Kind;
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::world::RunEvent;
-use crate::observe::ceph::image::{ImageFacts, ImageReading};
-use crate::observe::pve::guest::{Disk, Guest, Role};
-use crate::observe::pve::words::Kind;
-use crate::observe::survey::{DiskFacts, Survey};
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::ActionReport;
 use crate::rbd::findings::guard::rechecked_script;
 use crate::rbd::findings::inspection::shows;
-use crate::rbd::findings::{Advice, Code, Severity, Trait};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Trait};
+use crate::read::pve::guest::{Disk, Guest, Role};
 use crate::report::coloured;
 use crate::report::json::word;
 use crate::report::layout::{alike, columns, comments, hanging, listed, steps};
 use crate::settings::ignore_once::joined;
 use crate::settings::{CLUSTER_FILE, OnError};
-use crate::sys::bytes::shown_size;
-use crate::sys::plain::plain;
-use crate::sys::reading::{Reading, error_text};
 use std::fmt::Write as _;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

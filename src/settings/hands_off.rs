@@ -2,7 +2,7 @@
 //!
 //! Never remove a word from this list: an existing file may rely on it to protect an image.
 
-use super::yaml::{Node, Value, yes_or_no};
+use crate::settings::yaml::{Node, Value, yes_or_no};
 
 /// Words that may mean "hands off", also as a part of a name such as `read_only`.
 const FORBIDDING: [&str; 17] = [

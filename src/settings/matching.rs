@@ -1,10 +1,10 @@
 //! Detects settings that match nothing: misnamed files, and unknown storages and guests.
 
-use super::{CLUSTER_FILE, Concerns, NODE_FILE, Problem};
-use crate::observe::pve::node::all_guests;
-use crate::observe::pve::storage;
+use crate::base::nearest::nearest;
 use crate::rbd::findings::Advice;
-use crate::sys::nearest::nearest;
+use crate::read::pve::node::all_guests;
+use crate::read::pve::storage;
+use crate::settings::{CLUSTER_FILE, Concerns, NODE_FILE, Problem};
 use crate::sys::root::Root;
 use std::collections::BTreeSet;
 

@@ -5,35 +5,36 @@
 //! gives [`GuestSettings`]. Within a layer, `guests` takes precedence over `storages`, and both
 //! over the top level. `packaging/config.yaml` describes every key.
 
-mod by_line;
 mod hands_off;
 pub mod ignore_once;
+mod lenient_parser;
 mod matching;
-pub mod occasion;
 pub mod origin;
 pub mod policy;
 mod read;
-pub(crate) use read::seconds as seconds_in;
+pub mod trigger;
 mod yaml;
+
+pub(crate) use read::seconds as seconds_in;
 
 pub use read::keys;
 
+use crate::base::plain::plain;
 use crate::journal::valid_settings;
 use crate::rbd::features::{Changeable, Features};
 use crate::rbd::findings::Code;
+use crate::settings::matching::KnownNames;
+use crate::settings::origin::{FileVersion, LayerSource};
+use crate::settings::read::{read_broken_layer, read_layer};
+use crate::settings::yaml::{Malformed, NodeNumber};
 use crate::sys::decode::decode;
-use crate::sys::plain::plain;
 use crate::sys::root::Root;
 use anyhow::{Result, anyhow, bail};
-use matching::KnownNames;
-use origin::{FileVersion, LayerSource};
-use read::{read_broken_layer, read_layer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
-use yaml::{Malformed, NodeNumber};
 
 /// The cluster-wide settings, which pmxcfs replicates to all nodes.
 pub const CLUSTER_FILE: &str = "/etc/pve/rbd-preflight.yaml";
@@ -601,7 +602,7 @@ fn changeable(name: &str) -> Result<Features, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::pve::tree;
+    use crate::read::pve::tree;
 
     const NODE: &str = "node.yaml";
     const SHIPPED: &str = include_str!("../../packaging/config.yaml");

@@ -1,9 +1,11 @@
 //! Finds the file and line that each effective setting comes from. Looking up a line parses its
 //! file again, so this is done only when an administrator asks.
 
-use super::read::CHANGE_NAMES;
-use super::yaml::{NodeNumber, line_in, with_ascii_punctuation};
-use super::{Concerns, DiskKeys, Layer, MayChange, Mode, Settings, TIMES, WantedFeatures};
+use crate::settings::read::CHANGE_NAMES;
+use crate::settings::yaml::{NodeNumber, line_in, with_ascii_punctuation};
+use crate::settings::{
+    Concerns, DiskKeys, Layer, MayChange, Mode, Settings, TIMES, WantedFeatures,
+};
 use std::fmt;
 
 /// The source of a setting's value. It prints as `/etc/pve/rbd-preflight.yaml:3`.
@@ -202,8 +204,9 @@ impl fmt::Display for SettingOrigin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::pve::tree;
-    use crate::settings::{NODE_FILE, keys};
+    use crate::read::pve::tree;
+    use crate::settings::NODE_FILE;
+    use crate::settings::read::keys;
 
     /// The settings that do not have their built-in value, a line each.
     fn written(settings: &Settings, vmid: u32, storage: Option<&str>) -> Vec<String> {

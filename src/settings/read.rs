@@ -3,13 +3,15 @@
 //! An unrecognized setting is reported and has no effect. If it may be meant to forbid changes,
 //! none are made for the guests in its scope.
 
-use super::by_line::read_by_line;
-use super::hands_off::{entry_says_hands_off, says_hands_off};
-use super::matching::KnownNames;
-use super::yaml::{Document, Malformed, Node, Value, with_ascii_punctuation, yes_or_no};
-use super::{Concerns, DiskKeys, GuestKeys, Layer, Mode, OnError, Problem, TIMES, WantedFeatures};
+use crate::base::nearest::nearest;
 use crate::rbd::findings::{Code, RETIRED};
-use crate::sys::nearest::nearest;
+use crate::settings::hands_off::{entry_says_hands_off, says_hands_off};
+use crate::settings::lenient_parser::read_by_line;
+use crate::settings::matching::KnownNames;
+use crate::settings::yaml::{Document, Malformed, Node, Value, with_ascii_punctuation, yes_or_no};
+use crate::settings::{
+    Concerns, DiskKeys, GuestKeys, Layer, Mode, OnError, Problem, TIMES, WantedFeatures,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! The current boot: its ID, the uptime, and whether a shutdown is scheduled or in progress.
 
-use crate::sys::command::Command;
+use crate::base::command::Command;
 use crate::sys::process::{Runner, System};
 use crate::sys::root::Root;
 use serde::{Deserialize, Serialize};

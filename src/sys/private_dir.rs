@@ -127,6 +127,7 @@ fn if_there<T>(result: nix::Result<T>) -> nix::Result<Option<T>> {
         result => result.map(Some),
     }
 }
+
 /// Builds a file name from parts. Different parts give different names, and the name is never
 /// hidden and never escapes the directory.
 pub(crate) fn file_name(parts: &[String]) -> String {

@@ -1,6 +1,6 @@
 //! Reads `/proc`: whether a process is still running, and which addresses are in its memory.
 
-use crate::sys::reading::Failure;
+use crate::base::reading::Failure;
 use crate::sys::root::Root;
 use nix::libc::{ENOENT, ESRCH};
 use serde::{Deserialize, Serialize};
@@ -155,7 +155,7 @@ pub fn stat_text(state: char, parent: u32, threads: u32, started: u64) -> String
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::pve::{put, tree};
+    use crate::read::pve::{put, tree};
     use crate::sys::retry::until;
     use std::process::{Command, Stdio};
     use std::time::Duration;

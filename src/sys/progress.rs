@@ -1,6 +1,6 @@
 //! A progress bar for work that takes long.
 
-use crate::sys::plain::plain;
+use crate::base::plain::plain;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::io::IsTerminal;
 

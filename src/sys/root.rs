@@ -1,7 +1,7 @@
 //! File access relative to a root directory (`/`, or a test's directory tree), and detection of an
 //! unmounted /etc/pve (pmxcfs).
 
-use crate::sys::reading::Failure;
+use crate::base::reading::Failure;
 use std::fs::File;
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::io::{Error, Read, Result as IoResult};

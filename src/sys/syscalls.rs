@@ -2,7 +2,7 @@
 // Apart from the FFI bindings to Ceph, this is the only non-test file that may use unsafe code.
 #![allow(unsafe_code)]
 
-use crate::sys::reading::Errno;
+use crate::base::reading::Errno;
 use nix::libc::{self, EINVAL};
 use std::ffi::{CStr, c_int};
 use std::fs::File;

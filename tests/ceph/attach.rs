@@ -7,7 +7,7 @@ use crate::common::guest::USUAL;
 use crate::common::node::{DEFAULT, Node, Ran, codes, program};
 use crate::examples::faults;
 use nix::fcntl::{Flock, FlockArg};
-use rbd_preflight::sys::quote::quoted;
+use rbd_preflight::base::quote::quoted;
 use serde_json::{Value, json};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};

@@ -3,10 +3,10 @@
 use crate::common::node::Node;
 use crate::common::permit::{ForMonitors, with_permit};
 use crate::common::{Lab, unique};
-use rbd_preflight::observe::ceph::caps::{Caps, caps_command, find_caps, may_blocklist};
-use rbd_preflight::observe::ceph::ffi::Cluster;
-use rbd_preflight::observe::pve::connection::Connection;
-use rbd_preflight::sys::reading::Reading;
+use rbd_preflight::base::reading::Reading;
+use rbd_preflight::facts::ceph::caps::{Caps, caps_command, find_caps, may_blocklist};
+use rbd_preflight::read::ceph::ffi::Cluster;
+use rbd_preflight::read::pve::connection::Connection;
 use rbd_preflight::sys::root::Root;
 use serde_json::{Value, json};
 use std::process::Command;

@@ -4,9 +4,10 @@
 use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, codes, new_vmid};
 use crate::common::wait_until;
-use rbd_preflight::observe::gather::{gather_node, gather_some};
-use rbd_preflight::observe::pve::start_config::WhichStart::Next;
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::facts::survey::Survey;
+use rbd_preflight::read::gather::{gather_node, gather_some};
+use rbd_preflight::read::pve::start_config;
+use rbd_preflight::read::pve::start_config::WhichStart::Next;
 use rbd_preflight::sys::root::Root;
 use std::process::Command;
 use std::time::Duration;
@@ -136,13 +137,21 @@ fn a_look_at_the_node_alone() {
     node.vm(vmid, &config);
     let root = Root::new(node.path("/"));
     let limit = Duration::from_secs(10);
-    let seen = gather_some(&root, (vmid, Next), None, (limit, limit), false, &|_| false).unwrap();
+    let seen = gather_some(
+        &root,
+        (vmid, start_config::WhichStart::Next),
+        None,
+        (limit, limit),
+        false,
+        &|_| false,
+    )
+    .unwrap();
     let before = answered(&node.lab);
-    let again = gather_node(&root, &seen, Next).unwrap().unwrap();
+    let again = gather_node(&root, &seen, start_config::WhichStart::Next).unwrap().unwrap();
     assert_eq!(answered(&node.lab), before);
     assert_eq!(Survey { taken_at: seen.taken_at, ..again }, seen);
     node.vm(vmid, &format!("{config}scsi1: ceph-librbd:vm-{vmid}-disk-1,size=8M\n"));
-    assert!(gather_node(&root, &seen, Next).unwrap().is_none());
+    assert!(gather_node(&root, &seen, start_config::WhichStart::Next).unwrap().is_none());
 }
 
 /// How often one check of a guest connects to a daemon of Ceph's, its own programs included.

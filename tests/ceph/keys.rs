@@ -5,7 +5,7 @@
 use super::advice::steps_of;
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use crate::common::{Lab, executable};
-use rbd_preflight::observe::ceph::ffi;
+use rbd_preflight::read::ceph::ffi;
 use serde_json::Value;
 use std::fmt::Write as _;
 

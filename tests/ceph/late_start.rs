@@ -6,8 +6,8 @@
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
 use crate::common::{Lab, executable, succeed, tool};
+use rbd_preflight::flow::deferred_starts::ledger::Ledger;
 use rbd_preflight::journal::deferred_starts::write_ledger;
-use rbd_preflight::journal::ledger::Ledger;
 use rbd_preflight::sys::boot;
 use rbd_preflight::sys::root::Root;
 use rbd_preflight::sys::time::since_boot;

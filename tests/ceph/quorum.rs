@@ -3,7 +3,7 @@
 
 use crate::common::node::{Node, Ran, new_vmid};
 use crate::common::wait_until;
-use rbd_preflight::act::run_lock::{LockHolder, Name, RunLock};
+use rbd_preflight::journal::run_lock::{LockHolder, Name, RunLock};
 use rbd_preflight::rbd::identity::ImageIdentity;
 use rbd_preflight::sys::root::Root;
 use serde_json::Value;

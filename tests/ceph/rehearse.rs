@@ -99,20 +99,20 @@ impl Pair {
 #[test]
 fn no_part_of_a_rehearsal_reaches_what_changes_anything() {
     let parts = [
-        "commands/rehearse.rs",
-        "commands/here.rs",
-        "commands/many_guests.rs",
-        "diagnose/rehearsal.rs",
-        "report/rehearsal.rs",
-        "commands/leave.rs",
-        "observe/ceph/outage.rs",
+        "tools/rehearse/command.rs",
+        "commands/check_here.rs",
+        "node/many_guests.rs",
+        "tools/rehearse/diagnose.rs",
+        "tools/rehearse/report.rs",
+        "tools/leave/command.rs",
+        "tools/leave/ok_to_stop.rs",
     ];
     let more = [
-        "observe/pve/peer.rs",
-        "observe/pve/needs.rs",
-        "observe/pve/ha_rules.rs",
-        "observe/rehearsed.rs",
-        "observe/gather.rs",
+        "read/pve/peer_ssh.rs",
+        "read/pve/local_resources.rs",
+        "read/pve/ha_rules.rs",
+        "facts/failover_survey.rs",
+        "read/gather.rs",
     ];
     for part in parts.into_iter().chain(more) {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(part);

@@ -11,7 +11,7 @@ use crate::common::{Lab, succeed, unique, wait_until};
 use crate::examples::faults;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rbd_preflight::observe::pve::qmp::Qmp;
+use rbd_preflight::read::pve::qmp::Qmp;
 use rbd_preflight::sys::root::Root;
 use serde_json::{Value, json};
 use std::path::Path;

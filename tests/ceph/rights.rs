@@ -5,8 +5,8 @@ use super::advice::{paste, steps_of};
 use super::caps::{as_ceph_says, as_user, new_user};
 use crate::common::Lab;
 use crate::common::node::{Node, codes, finding, new_vmid};
-use rbd_preflight::observe::ceph::caps::Caps;
-use rbd_preflight::observe::ceph::osd_caps::{ALL, PoolAndNamespace, READ, may};
+use rbd_preflight::facts::ceph::caps::{ALL, Caps, READ};
+use rbd_preflight::facts::ceph::osd_caps::{PoolAndNamespace, may};
 use serde_json::Value;
 
 const MON: (&str, &str) = ("mon", "profile rbd");

@@ -7,13 +7,12 @@
 
 use crate::common::model::{HANGS, Image, Locker, Mode, OK, Step};
 use crate::common::{Lab, Writer, until_closed, wait_until};
-use rbd_preflight::observe::ceph::image::{Flags, ImageFacts, ImageReading};
-use rbd_preflight::observe::ceph::read_cluster::read_cluster;
+use rbd_preflight::base::reading::Reading;
+use rbd_preflight::facts::ceph::image::{Flags, ImageFacts, ImageReading};
 use rbd_preflight::rbd::features::Features;
-use rbd_preflight::rbd::lock::Lock;
-use rbd_preflight::rbd::lock::watcher_of;
+use rbd_preflight::rbd::lock::{Lock, watcher_of};
 use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::sys::reading::Reading;
+use rbd_preflight::read::ceph::cluster::read_cluster;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

@@ -2,9 +2,9 @@
 
 use rbd_preflight::journal::permit::{KeepsOthersOut, Permit, Request};
 use rbd_preflight::journal::{Intent, Journal, RunId};
-use rbd_preflight::observe::ceph::ffi::ByMonitors;
-use rbd_preflight::observe::pve::qmp::ByQemu;
 use rbd_preflight::rbd::action::ActionResult;
+use rbd_preflight::read::ceph::ffi::ByMonitors;
+use rbd_preflight::read::pve::qmp::ByQemu;
 use rbd_preflight::sys::root::Root;
 
 /// A command for the monitors of the lab, in JSON.

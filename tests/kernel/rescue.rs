@@ -234,7 +234,7 @@ fn is_mapped(disk: &Disk) -> bool {
 }
 
 /// How the nodes' QEMU can have its disks. Older ones hang with the new form
-/// ([`rbd_preflight::plan::rescue`]), and no Proxmox VE gives it to them.
+/// ([`rbd_preflight::tools::rescue::plan`]), and no Proxmox VE gives it to them.
 pub fn forms(kernel: &Kernel) -> &'static [&'static str] {
     let version = kernel.node(1).must("qemu-system-x86_64 --version");
     let major = version.split(' ').nth(3).and_then(|version| version.split('.').next());

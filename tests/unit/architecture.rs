@@ -39,7 +39,7 @@ const ONCE: [(&[&str], &str, &str); 3] = [
     (
         &["sys::side_by_side", "observe::ceph::read_cluster"],
         r"\bthread::scope\b",
-        "work side by side begins in sys/side_by_side.rs",
+        "work side by side begins in sys/parallel.rs",
     ),
     (
         &["observe::ceph::session"],

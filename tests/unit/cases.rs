@@ -1,9 +1,9 @@
 //! The cases of `tests/golden/cases.yaml`: for every finding at least one survey that has it.
 
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::occasion::Occasion;
 use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::settings::trigger::Occasion;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -2,18 +2,18 @@
 //! Proxmox VE.
 
 use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
+use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::lock_takeover::allow_now;
-use rbd_preflight::diagnose::outlook::{Outlook, Verdict};
-use rbd_preflight::observe::rehearsed::as_if_stopped_here;
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::diagnose::start_verdict::{Outlook, Verdict};
+use rbd_preflight::facts::failover_survey::as_if_stopped_here;
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::change_source::{ChangeSource, RepairFindings};
 use rbd_preflight::plan::order::plan;
 use rbd_preflight::rbd::action::{Action, Change};
-use rbd_preflight::rbd::findings::Severity;
+use rbd_preflight::rbd::findings::{RemedyKind, Severity};
 use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::occasion::Occasion;
 use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::settings::trigger::Occasion;
 use regex::Regex;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -2368,7 +2368,7 @@ fn every_text_of_the_guide_is_produced_by_a_test() {
         };
         match source {
             Source::Kernel => {
-                assert!(rbd_preflight::observe::kernel::messages::parse(&text).is_some(), "{text}")
+                assert!(rbd_preflight::facts::krbd::messages::parse(&text).is_some(), "{text}")
             }
             // The other test looks at the errno and its words.
             Source::Rbd if text.starts_with("map failed: (") => {}
@@ -2399,7 +2399,7 @@ fn the_guides_texts_name_what_is_found_where_a_map_fails_with_them() {
     };
     let mut asked = 0;
     for Explained { text, source, log, codes } in explained() {
-        let by_kernel = rbd_preflight::observe::kernel::messages::parse(&text)
+        let by_kernel = rbd_preflight::facts::krbd::messages::parse(&text)
             .and_then(|line| line.message.map_errno());
         let told = match (source, by_kernel) {
             (Source::Kernel, Some(errno)) => {

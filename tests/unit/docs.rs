@@ -4,7 +4,7 @@
 use clap::Parser;
 use clap::error::ErrorKind;
 use rbd_preflight::commands::cli::Cli;
-use rbd_preflight::observe::kernel::messages;
+use rbd_preflight::facts::krbd::messages;
 use rbd_preflight::rbd::findings::{Code, Severity, Variant};
 use rbd_preflight::settings::{self, Settings};
 use regex::Regex;

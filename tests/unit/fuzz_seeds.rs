@@ -179,7 +179,7 @@ fn surveys_with_other_values() {
         }
         let bytes = survey.to_string();
         whole += usize::from(
-            serde_json::from_str::<rbd_preflight::observe::survey::Survey>(&bytes).is_ok(),
+            serde_json::from_str::<rbd_preflight::facts::survey::Survey>(&bytes).is_ok(),
         );
         targets::survey(bytes.as_bytes());
     }

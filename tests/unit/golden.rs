@@ -4,17 +4,17 @@
 
 use crate::cases::{Case, NOTHING, When, base, cases};
 use crate::proofs::{PROOFS, Proof};
+use rbd_preflight::base::reading::Reading;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::{diagnose, orphans};
-use rbd_preflight::observe::gather::ListedPool;
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::assessment::GuestReport;
 use rbd_preflight::plan::order::plan;
 use rbd_preflight::rbd::findings::{Advice, Code, Variant, inspection};
+use rbd_preflight::read::gather::ListedPool;
 use rbd_preflight::report::text::{self, Detail};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::sys::reading::Reading;
 use regex::Regex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

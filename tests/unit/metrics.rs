@@ -2,15 +2,16 @@
 //! docs/monitoring.md has every code.
 
 use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::diagnose::watch::trouble::Trouble;
-use rbd_preflight::observe::pve::own_snippet::{OtherNode, Presence};
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::assessment::GuestReport;
 use rbd_preflight::rbd::findings::Code;
+use rbd_preflight::read::pve::own_snippet::{OtherNode, Presence};
 use rbd_preflight::report::many_guests::GuestReports;
-use rbd_preflight::report::{prometheus, watch};
+use rbd_preflight::report::prometheus;
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::tools::watch::diagnose::trouble::Trouble;
+use rbd_preflight::tools::watch::report;
 use regex::Regex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -77,7 +78,7 @@ fn the_metrics_of_a_check_are_those_that_are_documented() {
 #[test]
 fn the_metrics_of_the_watcher_are_those_that_are_documented() {
     let troubles: Vec<Trouble> = Code::alarms().map(|code| Trouble::new(code, "seen")).collect();
-    let text = watch::metrics("pve1", troubles.iter(), 3, 5);
+    let text = report::metrics("pve1", troubles.iter(), 3, 5);
     assert_eq!(printed(&text), documented("watch"));
     for code in Code::alarms() {
         assert!(text.contains(&format!("code=\"{code}\"")), "{code}");
@@ -120,7 +121,7 @@ fn every_code_of_the_watcher_is_documented() {
     let mut text = format!("{before}|---|---|---|---|---|---|\n");
     for code in Code::alarms() {
         let (gravity, meaning, over) =
-            (watch::gravity(code), code.alarm().meaning, code.alarm().over);
+            (report::gravity(code), code.alarm().meaning, code.alarm().over);
         let _ = writeln!(
             text,
             "| `{code}` | {gravity} | {meaning} | {over} | {} | `{}` |",

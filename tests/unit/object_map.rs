@@ -2,16 +2,16 @@
 //! and repaired before it starts again.
 
 use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::diagnose::finding::Finding;
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
 use rbd_preflight::plan::order::plan;
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
 use rbd_preflight::rbd::features::Features;
-use rbd_preflight::rbd::findings::{Code, Severity};
+use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
 use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::occasion::Occasion;
 use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::settings::trigger::Occasion;
 use serde_json::{Value, json};
 
 const PLAIN: [&str; 1] = ["layering"];

@@ -1,11 +1,11 @@
 //! What each release has left on nodes and has printed, opened by today's program.
 //! `tests/release-data` made it.
 
-use rbd_preflight::diagnose::rehearsal::NodeReport;
 use rbd_preflight::journal::Journal;
 use rbd_preflight::journal::runs::runs;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, Settings};
 use rbd_preflight::sys::root::Root;
+use rbd_preflight::tools::rehearse::diagnose::NodeReport;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

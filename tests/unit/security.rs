@@ -60,14 +60,14 @@ fn the_page_names_every_permit_and_no_other() {
 fn the_page_names_every_program_request_and_key() {
     let page = read("SECURITY.md").replace("root@NODE ", "");
     let (reading, requests) =
-        (read("src/sys/process/reading.rs"), read("src/act/permitted/requests.rs"));
+        (read("src/sys/process/read_only.rs"), read("src/change/permitted/requests.rs"));
     let to_qemu = found(r#"(?m)(?:REPLACING: .* = |command == )(.*)$"#, &requests);
     let all = [
         found(r#"Command::new\("([^"]+)"\)"#, &read("src/act/permitted")),
         found(r#"(?m)^    "([a-z][^"]+)",$"#, &reading),
         found(r#""([^"]+)""#, &to_qemu.into_iter().collect::<String>()),
         found(r#""prefix": "([^"]+)""#, &requests),
-        found(r#"=> "(rbd-preflight\.[^"]+)""#, &read("src/observe/ceph/marks.rs")),
+        found(r#"=> "(rbd-preflight\.[^"]+)""#, &read("src/facts/ceph/image_meta.rs")),
     ];
     let is_named =
         |name: &String| ["`", " "].iter().any(|end| page.contains(&format!("`{name}{end}")));

@@ -15,19 +15,19 @@ use crate::model::Locker;
 use crate::state::{
     Caps, Context, Guest, Map, Mapped, Migration, Mirror, Neighbour, Owner, State, Watchers,
 };
+use rbd_preflight::base::reading::{Failure, Reading};
 use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
-use rbd_preflight::diagnose::outlook::{Outlook, Verdict};
-use rbd_preflight::observe::ceph::image::ImageReading;
-use rbd_preflight::observe::pve::guest::Access;
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::diagnose::finding::Finding;
+use rbd_preflight::diagnose::start_verdict::{Outlook, Verdict};
+use rbd_preflight::facts::ceph::image::ImageReading;
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::earlier_reasons::EarlierReasons;
 use rbd_preflight::plan::order::plan;
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change, Target};
 use rbd_preflight::rbd::features::Features;
-use rbd_preflight::rbd::findings::{Code, Severity};
+use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
+use rbd_preflight::read::pve::guest::Access;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::sys::reading::{Failure, Reading};
 use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -1,16 +1,16 @@
 //! Whether a start is tried, what it waits for, and what the hook decides after that: on values,
 //! without Ceph.
 
-use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
-use rbd_preflight::diagnose::outlook::{Outlook, WaitReason};
+use rbd_preflight::base::exit::Exit;
+use rbd_preflight::diagnose::finding::Finding;
+use rbd_preflight::diagnose::start_verdict::{Outlook, WaitReason};
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::deadlines::longest_wait;
-use rbd_preflight::journal::ledger::Starter;
-use rbd_preflight::observe::survey::Survey;
+use rbd_preflight::flow::deferred_starts::ledger::Starter;
 use rbd_preflight::plan::tries::{Begin, begin};
-use rbd_preflight::rbd::findings::{Code, Severity};
+use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
 use rbd_preflight::settings::OnError;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::sys::exit::Exit;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -3,22 +3,22 @@
 //! them.
 
 use crate::model::{Image, Locker, OK};
-use rbd_preflight::observe::ceph::caps::Caps as Granted;
-use rbd_preflight::observe::ceph::image::{Flags, ImageFacts, ImageReading, Mirroring};
-use rbd_preflight::observe::ceph::manager::Manager;
-use rbd_preflight::observe::ceph::marks::{Marks, Rebuild};
-use rbd_preflight::observe::kernel::Mapping;
-use rbd_preflight::observe::kernel::holders::{Holder, Process};
-use rbd_preflight::observe::pve::guest::Access;
-use rbd_preflight::observe::survey::{MappingUsers, OwnerLook, Survey};
+use rbd_preflight::base::lookup::Lookup;
+use rbd_preflight::base::reading::{Failure, Reading};
+use rbd_preflight::facts::ceph::caps::Caps as Granted;
+use rbd_preflight::facts::ceph::image::{Flags, ImageFacts, ImageReading, Mirroring};
+use rbd_preflight::facts::ceph::image_meta::{Marks, Rebuild};
+use rbd_preflight::facts::survey::{MappingUsers, OwnerLook, Survey};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::rbd::lock::{Lock, Locker as LockOwner, Watcher};
+use rbd_preflight::read::ceph::manager::Manager;
+use rbd_preflight::read::krbd::Mapping;
+use rbd_preflight::read::krbd::holders::{Holder, Process};
+use rbd_preflight::read::pve::guest::Access;
 use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::occasion::Occasion;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::sys::lookup::Lookup;
-use rbd_preflight::sys::reading::{Failure, Reading};
+use rbd_preflight::settings::trigger::Occasion;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -3,23 +3,22 @@
 //! tests/kernel.
 
 use anyhow::{Context, Result};
-use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::diagnose::finding::{Finding, RemedyKind};
-use rbd_preflight::diagnose::outlook::{Outlook, WaitReason};
-use rbd_preflight::diagnose::{device, lock_takeover};
+use rbd_preflight::diagnose::finding::Finding;
+use rbd_preflight::diagnose::start_verdict::{Outlook, WaitReason};
+use rbd_preflight::diagnose::{device, diagnose, lock_takeover};
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::deadlines::Deadlines;
 use rbd_preflight::flow::repair::{Patience, RepairRun};
 use rbd_preflight::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits};
 use rbd_preflight::journal::RunId;
-use rbd_preflight::observe::survey::Survey;
 use rbd_preflight::plan::earlier_reasons::EarlierReasons;
 use rbd_preflight::plan::order::plan;
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
-use rbd_preflight::rbd::findings::{Code, Severity};
+use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::occasion::Occasion;
 use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::settings::trigger::Occasion;
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;

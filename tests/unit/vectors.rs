@@ -3,12 +3,11 @@
 
 use nix::time::{ClockId, clock_gettime};
 use proptest::prelude::*;
-use rbd_preflight::observe::pve::connection::mon_host;
-use rbd_preflight::observe::pve::guest;
-use rbd_preflight::observe::pve::guest::{Access, ConfigSource, Disk, Guest, RefusalKind, Role};
-use rbd_preflight::observe::pve::storage::{self, RbdStorage, StorageConfig};
-use rbd_preflight::observe::pve::volume::is_cloudinit;
-use rbd_preflight::observe::pve::words::Kind;
+use rbd_preflight::facts::pve::config_types::Kind;
+use rbd_preflight::facts::pve::volume::is_cloudinit;
+use rbd_preflight::read::pve::connection::mon_host;
+use rbd_preflight::read::pve::guest::{self, Access, ConfigSource, Disk, Guest, RefusalKind, Role};
+use rbd_preflight::read::pve::storage::{self, RbdStorage, StorageConfig};
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
 

@@ -1,20 +1,21 @@
 //! What `watch` tells of which course of events, and when: played, with no Ceph and no kernel.
 
-use rbd_preflight::diagnose::watch::Watch;
-use rbd_preflight::diagnose::watch::mail::MailRecord;
-use rbd_preflight::diagnose::watch::trouble::TroubleEvent;
-use rbd_preflight::observe::ceph::keep::WatchersAnswer;
-use rbd_preflight::observe::kernel::{Mapping, messages};
-use rbd_preflight::observe::pve::guest::Access;
-use rbd_preflight::observe::pve::paused::QemuFacts;
-use rbd_preflight::observe::seen::{ClusterLook, NodeLook, RunningDisk, RunningGuests};
+use rbd_preflight::base::reading::{Failure, Origin, Reading};
+use rbd_preflight::facts::krbd::messages;
 use rbd_preflight::rbd::blocklist::BlocklistEntry;
 use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::rbd::lock::Watcher;
 use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::report::mail::mail_text;
-use rbd_preflight::report::watch as report;
-use rbd_preflight::sys::reading::{Failure, Origin, Reading};
+use rbd_preflight::read::krbd::Mapping;
+use rbd_preflight::read::pve::guest::Access;
+use rbd_preflight::read::pve::io_error_status::QemuFacts;
+use rbd_preflight::tools::watch::diagnose::Watch;
+use rbd_preflight::tools::watch::diagnose::mail::MailRecord;
+use rbd_preflight::tools::watch::diagnose::trouble::TroubleEvent;
+use rbd_preflight::tools::watch::facts::{ClusterLook, NodeLook, RunningDisk, RunningGuests};
+use rbd_preflight::tools::watch::mail_text::mail_text;
+use rbd_preflight::tools::watch::persistent_connection::WatchersAnswer;
+use rbd_preflight::tools::watch::report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -1074,7 +1075,7 @@ fn each_code_has_a_name_and_a_message_id_of_its_own() {
 #[test]
 fn the_watcher_names_nothing_that_changes_anything() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let outbox = std::fs::read_to_string(source.join("act/outbox.rs")).unwrap();
+    let outbox = std::fs::read_to_string(source.join("change/mail.rs")).unwrap();
     let tasks = (
         outbox.matches("DelegatedTask::").count(),
         outbox.matches("DelegatedTask::SendMail").count(),
@@ -1082,12 +1083,12 @@ fn the_watcher_names_nothing_that_changes_anything() {
     assert_eq!(tasks, (1, 1));
 
     let mut files = vec![
-        source.join("commands/watch.rs"),
-        source.join("commands/post.rs"),
-        source.join("report/watch.rs"),
-        source.join("observe/running.rs"),
-        source.join("observe/ceph/keep.rs"),
-        source.join("observe/kernel/follow.rs"),
+        source.join("tools/watch/command.rs"),
+        source.join("node/mail.rs"),
+        source.join("tools/watch/report.rs"),
+        source.join("tools/watch/read.rs"),
+        source.join("tools/watch/persistent_connection.rs"),
+        source.join("tools/watch/follow_kmsg.rs"),
     ];
     let rules = std::fs::read_dir(source.join("diagnose/watch")).unwrap();
     files.extend(rules.map(|file| file.unwrap().path()));

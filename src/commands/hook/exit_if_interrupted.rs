@@ -1,10 +1,10 @@
 //! Remembers that the start must be refused, in case a fault, panic or timeout ends the hook early.
 
+use crate::base::exit::Exit;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::outlook::Outlook;
-use crate::journal::ledger::Starter;
+use crate::diagnose::start_verdict::Outlook;
+use crate::flow::deferred_starts::ledger::Starter;
 use crate::settings::OnError;
-use crate::sys::exit::Exit;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 /// The exit code for the blockers found so far, or 0 if there are none. A blocker counts until a

@@ -1,20 +1,20 @@
 //! The hook's messages in the Proxmox VE task log.
 
-use crate::act::hook::verdict_fd;
-use crate::act::session::GuestSession;
+use crate::base::exit::Exit;
+use crate::base::plain::plain;
+use crate::change::hook::verdict_fd;
+use crate::change::session::GuestSession;
 use crate::commands::stderr_width;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::outlook::Verdict;
+use crate::diagnose::start_verdict::Verdict;
 use crate::flow::world::RunEvent;
-use crate::observe::pve::ha;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::{ActionReport, Change};
 use crate::rbd::findings::{Advice, Severity};
+use crate::read::pve::ha;
 use crate::report::layout::{hanging, listed};
 use crate::report::text;
 use crate::settings::Problem;
-use crate::sys::exit::Exit;
-use crate::sys::plain::plain;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

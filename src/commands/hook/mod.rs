@@ -5,33 +5,35 @@
 //! [`check_guest`] loads the guest and its settings, and [`pre_start`] decides on a start.
 //! [`crate::flow::deadlines`] defines all time limits.
 
+mod abnormal_exit;
 mod exit_if_interrupted;
 mod messages;
 mod other_phases;
 mod pre_start;
-mod undecided_end;
 
-use crate::act::hook::earlier::EarlierScript;
-use crate::act::hook::phase::HookPhase;
-use crate::act::hook::verdict_fd;
-use crate::act::session::GuestSession;
+use crate::base::exit::Exit;
+use crate::change::hook::chained_hookscript::EarlierScript;
+use crate::change::hook::phase::HookPhase;
+use crate::change::hook::verdict_fd;
+use crate::change::session::GuestSession;
 use crate::commands::cli::Hook;
+use crate::commands::hook::abnormal_exit::{
+    OnFault, end_after, report_fault, with_faults_reported,
+};
 use crate::flow::deadlines::{Deadlines, PVE_FILES, UNTIL_SETTINGS};
-use crate::observe::pve::load::load_for;
-use crate::observe::pve::node::find_guest;
-use crate::observe::pve::start_config::WhichStart;
-use crate::observe::pve::starter::{above, starter};
 use crate::rbd::findings::Code;
+use crate::read::pve::load::load_for;
+use crate::read::pve::node::find_guest;
+use crate::read::pve::start_config::WhichStart;
+use crate::read::pve::start_trigger::{above, starter};
 use crate::settings::ignore_once::{self, IgnoreOnce};
-use crate::settings::occasion::Occasion;
+use crate::settings::trigger::Occasion;
 use crate::settings::{Mode, OnError, Settings};
-use crate::sys::exit::Exit;
 use crate::sys::retry::until_ok;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use std::cell::Cell;
 use std::time::Duration;
-use undecided_end::{OnFault, end_after, report_fault, with_faults_reported};
 
 /// Runs our own work and the chained hookscript, in the order that the phase requires. If we refuse
 /// a start, the chained script is not run, because Proxmox VE would not call it for a later phase

@@ -1,31 +1,31 @@
 //! The hook's work in post-start, pre-stop and post-stop, and for a guest that is still running on
 //! another node.
 
-use super::load_settings_beside_guest;
-use super::messages::{described, say, tell, teller};
-use super::undecided_end::end_after;
-use crate::act::hook::earlier::EarlierScript;
-use crate::act::hook::phase::HookPhase;
-use crate::act::last_start::forget_start;
-use crate::act::marks;
-use crate::act::real_guest::RealGuest;
-use crate::act::session::{self, GuestSession};
+use crate::base::exit::Exit;
+use crate::base::reading::error_text;
+use crate::change::hook::chained_hookscript::EarlierScript;
+use crate::change::hook::phase::HookPhase;
+use crate::change::image_meta;
+use crate::change::last_start::forget_start;
+use crate::change::session::{self, GuestSession};
 use crate::commands::cli::Hook;
-use crate::commands::guest_clients::may_record;
+use crate::commands::hook::abnormal_exit::end_after;
+use crate::commands::hook::load_settings_beside_guest;
+use crate::commands::hook::messages::{described, say, tell, teller};
 use crate::diagnose::finding::Finding;
 use crate::flow::deadlines::{AFTER_START, Deadlines, UNTIL_SETTINGS};
 use crate::flow::repair::{Patience, RepairRun};
-use crate::observe::kernel::{Mapping, sysfs};
-use crate::observe::pve::guest::Guest;
-use crate::observe::pve::node::node_name;
+use crate::node::guest::RealGuest;
 use crate::plan::assessment::assess;
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, Severity};
+use crate::read::krbd::{Mapping, sysfs};
+use crate::read::pve::guest::Guest;
+use crate::read::pve::node::node_name;
 use crate::report::text;
-use crate::sys::exit::Exit;
-use crate::sys::reading::error_text;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
+use crate::tools::attach::running_guests::may_record;
 use anyhow::Result;
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
     let last_watchdog =
         end_after(earlier, Deadlines::within(Duration::ZERO, limit).watchdog, Exit::Ready);
     match session.observe(limit) {
-        Ok(survey) => marks::note_guest_clients(&session, &survey),
+        Ok(survey) => image_meta::note_guest_clients(&session, &survey),
         Err(error) => log::warn!("the guest's clients were not recorded: {}", error_text(&error)),
     }
     last_watchdog.call_off();

@@ -1,25 +1,25 @@
 //! The pre-start phase: checks and repairs the guest's disks, then allows, refuses or defers the
-//! start. [`crate::flow::repair`] has the repair loop, and [`crate::flow::hook`] decides how long
+//! start. [`crate::flow::repair`] has the repair loop, and [`crate::flow::deferred_starts::hook`] decides how long
 //! to wait.
 
-use super::exit_if_interrupted::refuse_from_now_on;
-use super::messages::{describe_stoppers, say, tell, tell_decision, teller};
-use crate::act::hook::verdict_fd;
-use crate::act::last_start::note_start;
-use crate::act::marks;
-use crate::act::real_guest::RealGuest;
-use crate::act::session::GuestSession;
-use crate::commands::real_world::{RealWorld, disk_state};
+use crate::base::exit::Exit;
+use crate::change::hook::verdict_fd;
+use crate::change::image_meta;
+use crate::change::last_start::note_start;
+use crate::change::session::GuestSession;
+use crate::commands::hook::exit_if_interrupted::refuse_from_now_on;
+use crate::commands::hook::messages::{describe_stoppers, say, tell, tell_decision, teller};
 use crate::flow::deadlines::Deadlines;
-use crate::flow::hook::{HookAnswer, decide_start};
+use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
+use crate::flow::deferred_starts::ledger::{DiskState, Starter};
 use crate::flow::repair::RepairRun;
 use crate::flow::world::{Clock, RunEvent};
 use crate::journal::deferred_starts::UNIT;
-use crate::journal::ledger::{DiskState, Starter};
+use crate::node::guest::RealGuest;
+use crate::node::world::{RealWorld, disk_state};
 use crate::report::deferred_starts::{starts_later, why_not_started};
 use crate::report::text;
 use crate::settings::Mode;
-use crate::sys::exit::Exit;
 use anyhow::{Result, anyhow};
 use std::cell::RefCell;
 use std::time::Duration;
@@ -65,7 +65,7 @@ pub fn decide_on_start(
             tell_decision(session, &report, exit, &printed.borrow(), world.now() - begun);
             if exit == Exit::Ready {
                 if settings.mode == Mode::Repair {
-                    marks::note_guest_clients(session, &report.survey);
+                    image_meta::note_guest_clients(session, &report.survey);
                 }
                 note_start(&session.root, &report.survey);
             }

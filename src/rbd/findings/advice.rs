@@ -1,7 +1,7 @@
 //! Advice that is not tied to one finding code: texts shared by several findings, the advice of
 //! `doctor`, and hints that commands print when they cannot continue.
 
-use super::SafeWhen;
+use crate::rbd::findings::safe_when::SafeWhen;
 
 /// A row of the advice table. The text has placeholders in braces: `{pool}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,9 @@
 //! The table of finding codes and alarms: name, severity, meaning and remedy.
 
-use super::{SafeWhen, Severity};
-use serde::{Deserialize, Serialize, de::Error as _};
+use crate::rbd::findings::safe_when::SafeWhen;
+use crate::rbd::findings::severity::Severity;
+use serde::de::Error as _;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::LazyLock;
@@ -960,7 +962,7 @@ mod tests {
     fn a_code_that_is_unsafe_in_any_case_risks_data_and_is_never_offered() {
         for code in Code::all() {
             let variants =
-                crate::rbd::findings::Variant::ROWS.iter().filter(|row| row.code == code);
+                crate::rbd::findings::variants::Variant::ROWS.iter().filter(|row| row.code == code);
             let mut all = vec![code.severity()];
             all.extend(code.other_severities());
             all.extend(variants.filter_map(|row| row.severity));

@@ -1,9 +1,9 @@
 //! Builds shell commands that are safe to paste at any time. Each checks its precondition first,
 //! stops at the first step that fails, and reports if it did nothing.
 
+use crate::base::command::Command;
+use crate::base::quote::quoted;
 use crate::rbd::action::{Action, Target};
-use crate::sys::command::Command;
-use crate::sys::quote::quoted;
 use sha2::{Digest, Sha256};
 
 /// The option that turns a read-only command into a test: it exits with 0 if the command would

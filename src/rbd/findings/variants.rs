@@ -1,7 +1,10 @@
 //! Variants of findings, for cases that a code's default texts do not fit. Each row has the texts
 //! that differ and says when its remedy is safe. A rule picks a variant and fills in the details.
 
-use super::{Code, RemedyKind, SafeWhen, Severity};
+use crate::rbd::findings::codes::Code;
+use crate::rbd::findings::remedy_kind::RemedyKind;
+use crate::rbd::findings::safe_when::SafeWhen;
+use crate::rbd::findings::severity::Severity;
 
 /// A row of the variant table. The texts have placeholders in braces: `{pool}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

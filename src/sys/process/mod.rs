@@ -4,17 +4,17 @@
 //! [`System`] is the [`Runner`] that actually executes a [`Command`]. Tests can wrap it to inject
 //! faults.
 
-mod pass;
-mod reading;
+mod passthrough;
+mod read_only;
 mod secret;
 mod system;
 
-pub use pass::{become_program, end_as, pass_on, pass_through};
-pub use reading::ask;
+pub use passthrough::{become_program, end_as, pass_on, pass_through};
+pub use read_only::ask;
 pub use secret::masked;
 pub use system::{System, find};
 
-use crate::sys::command::Command;
+use crate::base::command::Command;
 use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
 use std::fmt;

@@ -1,9 +1,10 @@
 //! Spawns child processes, captures their output and enforces their deadlines.
 
-use super::{Outcome, Runner, STDERR_TAIL, STDOUT_LIMIT, Status, Stream, masked};
-use crate::sys::command::Command;
-use crate::sys::ending;
+use crate::base::command::Command;
+use crate::sys::process::secret::masked;
+use crate::sys::process::{Outcome, Runner, STDERR_TAIL, STDOUT_LIMIT, Status, Stream};
 use crate::sys::retry::until;
+use crate::sys::shutdown;
 use anyhow::{Context, Result, anyhow};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -49,7 +50,7 @@ impl Runner for System {
         let mut output = Output::default();
         let deadline =
             started.checked_add(command.deadline).unwrap_or(started + Duration::from_secs(86_400));
-        let cut_off = || command.can_be_cut_off && ending::has_begun();
+        let cut_off = || command.can_be_cut_off && shutdown::has_begun();
         let mut ended = group.collect(&events, &mut output, watch, (deadline, &cut_off))?;
         let timed_out = ended.is_none();
         if timed_out {

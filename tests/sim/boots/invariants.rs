@@ -17,10 +17,10 @@ use super::machine::{Guest, Machine, Task, WATCHER_GRACE};
 use super::scenario::{FIRST, OtherConfig};
 use crate::chance::{NEVER, seconds};
 use crate::scheduler::Pid;
-use rbd_preflight::flow::hook::HookAnswer;
+use rbd_preflight::facts::boot::{TaskKind, TaskStatus};
+use rbd_preflight::flow::deferred_starts::hook::HookAnswer;
+use rbd_preflight::flow::deferred_starts::ledger::{Closure, DiskState, Starter};
 use rbd_preflight::flow::world::FlowEvent;
-use rbd_preflight::journal::ledger::{Closure, DiskState, Starter};
-use rbd_preflight::observe::boot_facts::{TaskKind, TaskStatus};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

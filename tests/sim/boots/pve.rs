@@ -8,10 +8,10 @@ use super::machine::{
 use super::systemd::await_quorum;
 use crate::chance::seconds;
 use crate::scheduler::Pid;
-use rbd_preflight::flow::hook::{HookAnswer, decide_start};
+use rbd_preflight::facts::boot::{TaskKind, TaskStatus};
+use rbd_preflight::flow::deferred_starts::hook::{HookAnswer, decide_start};
+use rbd_preflight::flow::deferred_starts::ledger::{DiskState, Starter};
 use rbd_preflight::flow::repair::Patience;
-use rbd_preflight::journal::ledger::{DiskState, Starter};
-use rbd_preflight::observe::boot_facts::{TaskKind, TaskStatus};
 use std::time::Duration;
 
 /// How long Proxmox VE waits for QEMU to open its disks.

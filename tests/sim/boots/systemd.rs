@@ -4,8 +4,8 @@ use super::Process;
 use super::machine::{LATE_START, WATCHER_GRACE};
 use super::{administrator, pve};
 use crate::chance::seconds;
-use rbd_preflight::flow::service::Service;
-use rbd_preflight::journal::ledger::Starter;
+use rbd_preflight::flow::deferred_starts::ledger::Starter;
+use rbd_preflight::flow::deferred_starts::service::Service;
 use std::time::Duration;
 
 pub fn power_on(p: &Process) {

@@ -5,11 +5,11 @@ use super::machine::{CHECK_DEADLINE, Guest, Machine, Task};
 use super::scenario::{FIRST, OtherConfig};
 use super::{pve, systemd};
 use anyhow::{Result, bail};
-use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
-use rbd_preflight::journal::ledger::{DiskState, HookNote, Ledger, Starter};
-use rbd_preflight::observe::boot_facts::{
+use rbd_preflight::facts::boot::{
     ConfigLock, DiskSharer, GuestFacts, HaState, TaskFacts, TaskKind, TaskStatus, Units,
 };
+use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger, Starter};
+use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use super::scenario::{HostId, ImageId};
 use crate::chance::{NEVER, seconds};
 use crate::model::{self, EBUSY, Locker, OK, Step};
 use crate::scheduler::Pid;
-use rbd_preflight::observe::ceph::marks::Marks;
+use rbd_preflight::facts::ceph::image_meta::Marks;
 use rbd_preflight::rbd::features::Features;
 use std::time::Duration;
 

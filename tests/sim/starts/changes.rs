@@ -9,19 +9,19 @@ use super::tool::Tool;
 use crate::chance::{NEVER, seconds};
 use crate::model::Step;
 use nix::libc::{EIO, ETIMEDOUT};
-use rbd_preflight::act::break_lock::verdict;
-use rbd_preflight::act::carry_out::made_all_the_same;
-use rbd_preflight::act::own_maps::MapRecord;
+use rbd_preflight::base::reading::errno_text;
+use rbd_preflight::change::break_stale_lock::verdict;
+use rbd_preflight::change::carry_out::made_all_the_same;
+use rbd_preflight::change::own_maps::MapRecord;
+use rbd_preflight::facts::ceph::image_meta::{MarkKey, Marks, Rebuild};
+use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::world::ChangeBatch;
-use rbd_preflight::observe::ceph::marks::{MarkKey, Marks, Rebuild};
-use rbd_preflight::observe::kernel::Mapping;
-use rbd_preflight::observe::survey::Survey;
 use rbd_preflight::plan::change_source::allow_now;
 use rbd_preflight::plan::guest_clients::before_unmap;
-use rbd_preflight::plan::marks::{features_off, settled_by};
+use rbd_preflight::plan::image_meta::{features_off, settled_by};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
 use rbd_preflight::rbd::lock::Locker;
-use rbd_preflight::sys::reading::errno_text;
+use rbd_preflight::read::krbd::Mapping;
 use std::time::Duration;
 
 /// How many objects a rebuild reads in a second.

@@ -7,11 +7,11 @@ use super::scenario::{FIRST, Fact, GuestPlan, HOSTS, HostId, ImageId, ImagePlan,
 use crate::model;
 use crate::scheduler::{Name, Pid};
 use fastrand::Rng;
-use rbd_preflight::act::own_maps::MapRecord;
+use rbd_preflight::change::own_maps::MapRecord;
+use rbd_preflight::facts::ceph::image_meta::Marks;
 use rbd_preflight::journal::last_start::StartNote;
-use rbd_preflight::observe::ceph::marks::Marks;
-use rbd_preflight::observe::sightings::Sighting;
 use rbd_preflight::rbd::features::Features;
+use rbd_preflight::read::unwatched_since::Sighting;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::{Rc, Weak};

@@ -1,5 +1,5 @@
 //! What a simulated node can see of the clients at a guest's images, as
-//! `src/observe/read_evidence.rs` reads it of a real one.
+//! `src/read/client_evidence.rs` reads it of a real one.
 
 use super::ceph::WATCH_TIMEOUT;
 use super::cluster::Cluster;
@@ -7,12 +7,12 @@ use super::scenario::{Fact, HOSTS, HostId};
 use super::survey::image_of;
 use super::tool::Tool;
 use crate::scheduler::Pid;
-use rbd_preflight::observe::client_evidence::{ClientEvidence, FailedStart, QemuProcess};
-use rbd_preflight::observe::survey::{DiskFacts, Survey};
+use rbd_preflight::base::reading::Reading;
+use rbd_preflight::facts::client_evidence::{ClientEvidence, FailedStart, QemuProcess};
+use rbd_preflight::facts::survey::{DiskFacts, Survey};
 use rbd_preflight::plan::guest_clients::ThisBoot;
 use rbd_preflight::rbd::lock::Watcher;
 use rbd_preflight::sys::procfs::{ProcessIdentity, ProcessStat};
-use rbd_preflight::sys::reading::Reading;
 
 fn boot_id(node: HostId, boot: u32) -> String {
     format!("boot {boot} of {}", HOSTS[node])

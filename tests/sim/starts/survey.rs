@@ -1,5 +1,5 @@
 //! What a run of the tool sees of the simulated cluster. It is read in the order of
-//! `src/observe/gather.rs`, and the product's own functions draw the conclusions.
+//! `src/read/gather.rs`, and the product's own functions draw the conclusions.
 
 use super::ceph::{Handle, Program};
 use super::cluster::{Cluster, Device};
@@ -8,23 +8,24 @@ use super::scenario::{Fact, HOSTS, HostId, ImageId};
 use super::tool::Tool;
 use anyhow::{Result, ensure};
 use nix::libc::{EIO, ETIMEDOUT};
+use rbd_preflight::base::lookup::Lookup;
+use rbd_preflight::base::reading::{Failure, Reading};
+use rbd_preflight::facts::ceph::cluster::ClusterFacts;
+use rbd_preflight::facts::ceph::image::{Flags, ImageFacts, ImageReading};
+use rbd_preflight::facts::previous_boot_clients;
+use rbd_preflight::facts::survey::{DiskFacts, MappingUsers, Survey};
+use rbd_preflight::facts::watcher_location::{ClientPlace, ITS_KERNEL};
 use rbd_preflight::flow::world::{Clock, SurveyLimits};
 use rbd_preflight::journal::run_lock::LockHolder;
-use rbd_preflight::observe::ceph::cluster::ClusterFacts;
-use rbd_preflight::observe::ceph::image::{Flags, ImageFacts, ImageReading};
-use rbd_preflight::observe::kernel::Mapping;
-use rbd_preflight::observe::kernel::holders::{self, Holder};
-use rbd_preflight::observe::owner_search::{ClusterWatches, add_owner_looks};
-use rbd_preflight::observe::place::{ClientPlace, ITS_KERNEL};
-use rbd_preflight::observe::pve::guest::{Disk, Guest};
-use rbd_preflight::observe::sightings::{ClientAddress, Sighting, Sightings};
-use rbd_preflight::observe::survey::{DiskFacts, MappingUsers, Survey};
-use rbd_preflight::observe::{lost_clients, lost_watch, taken_off};
 use rbd_preflight::rbd::blocklist::BlocklistEntry;
 use rbd_preflight::rbd::lock::{Lock, Locker, Watcher};
 use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::sys::lookup::Lookup;
-use rbd_preflight::sys::reading::{Failure, Reading};
+use rbd_preflight::read::krbd::Mapping;
+use rbd_preflight::read::krbd::holders::{self, Holder};
+use rbd_preflight::read::owner_search::{ClusterWatches, add_owner_looks};
+use rbd_preflight::read::pve::guest::{Disk, Guest};
+use rbd_preflight::read::unwatched_since::{ClientAddress, Sighting, Sightings};
+use rbd_preflight::read::{disabled_features, lost_watch};
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -166,13 +167,13 @@ impl Tool<'_> {
         p.pause_between(1, 20);
         self.read_node(&mut survey);
         survey.node.client_evidence = self.read_evidence(&survey);
-        lost_clients::add_lost_clients(&mut survey);
+        previous_boot_clients::add_lost_clients(&mut survey);
         let search = |_: &[Survey], _: &str, clients: &[u64]| self.search(clients, limit);
         add_owner_looks(self, std::slice::from_mut(&mut survey), search);
         lost_watch::add_lost_watches(self, std::slice::from_mut(&mut survey));
         let cluster = p.machine();
         for (disk, image) in survey.disks.iter_mut().zip(images) {
-            disk.taken_off = taken_off::by_mark(disk);
+            disk.taken_off = disabled_features::by_mark(disk);
             let watchers = disk.facts().and_then(|facts| facts.watchers.known());
             let lock = cluster.hosts[self.node].run_locks.get(&image).filter(|it| it.is_changing);
             let run = lock.and_then(|lock| lock.file.holder());

@@ -1,5 +1,0 @@
-//! The hookscript protocol: phases, the chained hookscript, and the verdict sent to the snippet.
-
-pub mod earlier;
-pub mod phase;
-pub(crate) mod verdict_fd;

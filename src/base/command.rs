@@ -1,0 +1,91 @@
+//! A command line, which [`crate::sys::process`] can run or an administrator can paste into a shell.
+
+use crate::base::quote::quoted;
+use std::ffi::{OsStr, OsString};
+use std::time::Duration;
+
+pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Command {
+    pub program: String,
+    pub args: Vec<OsString>,
+    pub env: Vec<(OsString, OsString)>,
+    pub deadline: Duration,
+    pub stdin: Option<Vec<u8>>,
+    pub can_be_cut_off: bool,
+}
+
+impl Command {
+    /// A program, by name or path, with nothing on stdin and [`DEFAULT_DEADLINE`].
+    pub fn new(program: impl Into<String>) -> Self {
+        Self {
+            program: program.into(),
+            args: vec![],
+            env: vec![],
+            deadline: DEFAULT_DEADLINE,
+            stdin: None,
+            can_be_cut_off: false,
+        }
+    }
+
+    #[must_use]
+    pub fn arg(self, arg: impl AsRef<OsStr>) -> Self {
+        self.args([arg])
+    }
+
+    /// Adds arguments. No shell sees them.
+    #[must_use]
+    pub fn args(mut self, args: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Self {
+        self.args.extend(args.into_iter().map(|arg| arg.as_ref().to_owned()));
+        self
+    }
+
+    /// Sets an environment variable, overriding the inherited value. `LC_ALL=C` is always set.
+    #[must_use]
+    pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
+        self.env.push((name.as_ref().to_owned(), value.as_ref().to_owned()));
+        self
+    }
+
+    #[must_use]
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = deadline;
+        self
+    }
+
+    /// Has the command killed as soon as this process begins to shut down ([`crate::sys::shutdown`]).
+    #[must_use]
+    pub fn can_be_cut_off(mut self) -> Self {
+        self.can_be_cut_off = true;
+        self
+    }
+
+    #[must_use]
+    pub fn stdin(mut self, bytes: impl Into<Vec<u8>>) -> Self {
+        self.stdin = Some(bytes.into());
+        self
+    }
+
+    /// Returns the command quoted for bash, for an administrator to paste.
+    pub fn display(&self) -> String {
+        let env =
+            self.env.iter().map(|(name, value)| format!("{}={}", quoted(name), quoted(value)));
+        let words = [quoted(&self.program)].into_iter().chain(self.args.iter().map(quoted));
+        env.chain(words).collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_shown_as_a_line_to_paste() {
+        let command = Command::new("rbd")
+            .args(["-p", "rbd pool", "map"])
+            .arg("vm-516-disk-0")
+            .env("A", "b c");
+        assert_eq!(command.display(), "A='b c' rbd -p 'rbd pool' map vm-516-disk-0");
+    }
+}

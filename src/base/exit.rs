@@ -1,0 +1,62 @@
+//! The exit codes, and errors that carry one.
+
+use crate::sys::shutdown;
+use crate::sys::syscalls::end_process;
+use std::fmt;
+use std::io::Write as _;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Exit {
+    /// Nothing prevents a start.
+    Ready = 0,
+    /// An error that says nothing about the state of the guest.
+    Error = 1,
+    /// The command line was wrong, or nothing was confirmed.
+    Usage = 2,
+    /// Something would stop the start.
+    Stopped = 3,
+    /// A safety rule forbids the start or the change.
+    Refused = 4,
+    /// Another run is in progress; try again later (`EX_TEMPFAIL`).
+    Busy = 75,
+    /// The deadline passed before the work was done (same code as `timeout`).
+    Deadline = 124,
+}
+
+impl Exit {
+    /// Exits with this code, even if an abandoned thread is still inside a Ceph library. No output
+    /// is lost: it always ends with a newline, which flushes stdout.
+    pub fn leave(self) -> ! {
+        shutdown::claim();
+        let _ = crate::sys::stdout::stdout().flush();
+        let _ = std::io::stderr().flush();
+        end_process(self as i32)
+    }
+}
+
+/// An error with an exit code of its own.
+#[derive(Debug)]
+pub struct Coded {
+    pub exit: Exit,
+    /// What went wrong and what to do.
+    pub message: String,
+}
+
+impl Coded {
+    pub fn error(exit: Exit, message: impl Into<String>) -> anyhow::Error {
+        anyhow::Error::new(Self { exit, message: message.into() })
+    }
+}
+
+impl fmt::Display for Coded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Coded {}
+
+pub fn exit_of(error: &anyhow::Error) -> Exit {
+    error.downcast_ref::<Coded>().map_or(Exit::Error, |coded| coded.exit)
+}

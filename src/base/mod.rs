@@ -1,0 +1,11 @@
+//! Small building blocks: a fact or why it is unknown, errnos, exit codes, dates, shell words.
+
+pub mod bytes;
+pub mod command;
+pub mod dates;
+pub mod exit;
+pub mod lookup;
+pub mod nearest;
+pub mod plain;
+pub mod quote;
+pub mod reading;

@@ -1,0 +1,342 @@
+//! Executes changes to images and devices. Each is locked against other runs, validated against a
+//! fresh survey, and journaled before and after.
+
+use crate::base::reading::error_text;
+use crate::change::break_stale_lock::{NotBroken, break_stale_lock};
+use crate::change::guest_lock::{GuestLock, WorkLength};
+use crate::change::image_meta::{self, RebuildMark};
+use crate::change::own_maps;
+use crate::change::permitted::RbdRunner;
+use crate::change::run_rbd::{LockedGuests, failed, run_rbd, unmap};
+use crate::change::session::{GuestSession, intent};
+use crate::facts::krbd::messages::{self, About};
+use crate::facts::survey::Survey;
+use crate::flow::world::ChangeBatch;
+use crate::journal::permit::{KeepsOthersOut, Permit, Request};
+use crate::journal::run_lock::{self, Busy, LockHolder, Name, RunLock};
+use crate::journal::{Intent, Journal};
+use crate::plan::change_source::allow_now;
+use crate::plan::urgency::is_owed;
+use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
+use crate::read::krbd::kmsg::{self, LogLine};
+use crate::sys::parallel::for_each;
+use crate::sys::shutdown::{self, AtWork};
+use anyhow::{Error, Result};
+use nix::errno::Errno;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// How long to wait for a run that holds an image's lock only to test it.
+const MOMENT: Duration = Duration::from_millis(100);
+
+/// Makes the changes of one batch.
+pub struct Executor<'a> {
+    pub session: &'a GuestSession,
+    pub batch: &'a ChangeBatch<'a>,
+    /// Taken under the batch's locks.
+    pub survey: &'a Survey,
+    pub runner: RbdRunner<'a>,
+}
+
+/// The locks held while a batch runs. The fields are dropped in this order.
+pub struct BatchLocks {
+    _guest: Option<GuestLock>,
+    images: LockedImages,
+    _signals: AtWork,
+}
+
+/// What the changes of a batch share.
+struct BatchState {
+    /// The changes that the source still asks for, given the fresh survey.
+    wanted: Vec<Action>,
+    /// Other guests whose configs refer to the images.
+    locked_guests: LockedGuests,
+    locks: BatchLocks,
+    /// Whether a librbd call on an image has timed out and is still running.
+    is_librbd_still_at_work: AtomicBool,
+}
+
+/// The locks of a batch's images.
+struct LockedImages {
+    locks: Vec<RunLock>,
+    /// The maps that proceed without the lock, because another run holds it for a rebuild.
+    beside_rebuild: Vec<Action>,
+}
+
+impl KeepsOthersOut<Action> for LockedImages {
+    fn covers(&self, action: &Action) -> bool {
+        run_lock::has_image(&self.locks, action.target.identity())
+            || self.beside_rebuild.contains(action)
+    }
+}
+
+/// Locks a batch's images against other runs, waiting up to `patience`, and its guest against
+/// Proxmox VE tasks. If Proxmox VE called this run, the calling task already holds the guest's
+/// lock.
+pub fn lock_batch(
+    session: &GuestSession,
+    actions: &[Action],
+    patience: Duration,
+) -> Result<BatchLocks, ActionResult> {
+    shutdown::on_signal(own_maps::end);
+    let _signals = shutdown::at_work();
+    let images = lock_images(session, actions, patience).map_err(|error| {
+        let why = error_text(&error);
+        if error.is::<Busy>() { ActionResult::Busy { why } } else { ActionResult::withheld(why) }
+    })?;
+    let is_long = actions.iter().any(Action::may_take_long);
+    let work = if is_long { WorkLength::Long } else { WorkLength::Short };
+    let lock_guest = || GuestLock::take(&session.root, session.guest.vmid, work);
+    let _guest = (!session.is_called_by_pve()).then(lock_guest).transpose()?;
+    Ok(BatchLocks { _guest, images, _signals })
+}
+
+/// A start does not wait for an object map rebuild. Maps proceed during the rebuild, since librbd
+/// hands over the exclusive lock, and any other change is skipped.
+fn lock_images(
+    session: &GuestSession,
+    actions: &[Action],
+    patience: Duration,
+) -> Result<LockedImages> {
+    let (root, starts) = (&session.root, session.policy.occasion.starts());
+    let holder = LockHolder { pid: std::process::id(), vmid: Some(session.guest.vmid) };
+    let is_rebuilt =
+        |action: &Action| starts && run_lock::rebuilding(root, action.target.identity()).is_some();
+    let (beside_rebuild, to_lock): (Vec<Action>, Vec<Action>) =
+        actions.iter().cloned().partition(|action| action.is_map() && is_rebuilt(action));
+    let waits = actions.iter().all(|action| action.is_map() || !is_rebuilt(action));
+    let names = to_lock.iter().flat_map(lock_names);
+    let locks = RunLock::acquire_all(root, names, holder, if waits { patience } else { MOMENT })?;
+    Ok(LockedImages { locks, beside_rebuild })
+}
+
+impl Executor<'_> {
+    /// Makes the changes that the survey allows, all at once. `progress` gets the percentage of a
+    /// rebuild.
+    pub fn make_all(
+        &self,
+        locks: BatchLocks,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Vec<ActionReport> {
+        let (root, batch) = (&self.session.root, self.batch.actions);
+        let state = BatchState {
+            wanted: self.batch.source.wanted(self.survey),
+            locked_guests: LockedGuests::take(root, self.survey, batch),
+            locks,
+            is_librbd_still_at_work: AtomicBool::new(false),
+        };
+        let log = kmsg::mark(root).ok().filter(|_| batch.iter().any(Action::is_kernels));
+        let results =
+            for_each(batch, usize::MAX, |action| self.change_if_allowed(action, &state, progress));
+        let panicked = |_| ActionResult::withheld("rbd-preflight itself failed; see stderr");
+        let mut reports: Vec<ActionReport> = batch
+            .iter()
+            .zip(results)
+            .map(|(action, result)| {
+                ActionReport::new(action.clone(), result.unwrap_or_else(panicked))
+            })
+            .collect();
+        if state.is_librbd_still_at_work.into_inner() {
+            // Hold the locks until the process exits, which also ends the librbd call.
+            std::mem::forget(state.locks.images);
+        }
+        if let Some(mut log) = log {
+            let mapped = self.survey.mappings().map(|mapping| mapping.id).collect();
+            attribute(&log.since().unwrap_or_default(), &mapped, &mut reports);
+        }
+        reports
+    }
+
+    /// Makes one change if the fresh survey allows it, and journals it before and after.
+    fn change_if_allowed(
+        &self,
+        action: &Action,
+        state: &BatchState,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> ActionResult {
+        let request = Request {
+            journal: &Journal::open(&self.session.root),
+            run: &self.batch.run,
+            lock: &state.locks.images,
+            change: action.clone(),
+            intent: self.intent(self.survey, action),
+            is_owed: is_owed(self.survey, action),
+        };
+        let result = request.make(
+            |action| self.judge(action, state),
+            |permit| self.change_image(permit, state, progress),
+        );
+        let (vmid, line) = (self.session.guest.vmid, result.of(&action.describe()));
+        log::info!("guest {vmid}: {line} [{}]", action.command_line());
+        result
+    }
+
+    /// Checks that the fresh survey still calls for the change.
+    ///
+    /// # Errors
+    /// Returns the reason if it does not.
+    fn judge(&self, action: &Action, state: &BatchState) -> Result<()> {
+        allow_now((self.batch.source, &state.wanted), self.survey, action).map_err(Error::msg)?;
+        if action.is_map() && self.session.policy.occasion.starts() {
+            // If no start follows, the record says what to unmap.
+            own_maps::record(self.session, &self.batch.run, action)?;
+        }
+        Ok(())
+    }
+
+    fn change_image(
+        &self,
+        permit: Permit<Action>,
+        state: &BatchState,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> ActionResult {
+        let root = &self.session.root;
+        let survey = self.survey;
+        let action = permit.change().clone();
+        run_lock::begin_change(&state.locks.images.locks, action.target.identity());
+        if let Some(features_to_restore) = self.batch.puts_back {
+            // Without this image metadata, other nodes would not know which features to restore.
+            if let Err(failure) =
+                image_meta::mark_features_off(survey, &self.batch.run, &action, features_to_restore)
+            {
+                return ActionResult::withheld(failure.to_string());
+            }
+        }
+        let result = match &action.change {
+            Change::BreakLock { .. } => self.break_lock(permit, state),
+            Change::Unmap { device } => {
+                match image_meta::note_before_unmap(root, survey, &action) {
+                    Ok(()) => unmap((root, &state.locked_guests), survey, &action, *device, || {
+                        run_rbd(&permit, self.runner, root, self.batch.time, progress)
+                    }),
+                    Err(failure) => ActionResult::withheld(failure.to_string()),
+                }
+            }
+            Change::RebuildObjectMap { .. } => {
+                let _mark = RebuildMark::begin(survey, &action);
+                run_rbd(&permit, self.runner, root, self.batch.time, progress)
+            }
+            _ => run_rbd(&permit, self.runner, root, self.batch.time, progress),
+        };
+        if action.is_map() {
+            own_maps::record_end(&action, &result);
+        }
+        let is_done = matches!(result, ActionResult::Done { .. });
+        let recheck = || self.session.observe_until(self.batch.only_image(), self.batch.recheck);
+        if !is_done && !made_all_the_same(&action, &result, recheck) {
+            return result;
+        }
+        image_meta::remove_settled_mark(self.session, survey, &action);
+        ActionResult::done()
+    }
+
+    /// Breaks the lock that a dead client has left on an image.
+    fn break_lock(&self, permit: Permit<Action>, state: &BatchState) -> ActionResult {
+        let survey = self.survey;
+        let target = &permit.change().target;
+        let Some(storage) = survey.storages.get(&target.storage) else {
+            return ActionResult::withheld("its storage is no longer in storage.cfg");
+        };
+        let facts = survey.image(target.identity());
+        let lost = facts.and_then(|facts| facts.lost_client.clone());
+        let broken = break_stale_lock(permit, &storage.connection, lost, self.batch.time.limit);
+        let Err(not_broken) = broken else { return ActionResult::done() };
+        if matches!(not_broken, NotBroken::StillAtIt(_)) {
+            state.is_librbd_still_at_work.store(true, Ordering::Relaxed);
+        }
+        match not_broken {
+            NotBroken::MayNotBlocklist(failure)
+            | NotBroken::HeldExternally(failure)
+            | NotBroken::BlocklistExpiry(failure)
+            | NotBroken::Failed(failure)
+            | NotBroken::StillAtIt(failure) => failed(&failure),
+            // The tool itself refused, and nothing was tried.
+            refusal => ActionResult::withheld(refusal.to_string()),
+        }
+    }
+
+    fn intent(&self, survey: &Survey, action: &Action) -> Intent {
+        let facts = survey.image(action.target.identity());
+        let before =
+            facts.map(|f| json!({ "features": f.features, "flags": f.flags, "lock": f.lock }));
+        Intent {
+            image: Some(action.target.spec.to_string()),
+            before: before.unwrap_or_default(),
+            undoes: self.batch.source.undoes().cloned(),
+            puts_back: self.batch.puts_back,
+            ..intent(&survey.guest, json!(action), action.command_line())
+        }
+    }
+}
+
+/// Returns the run locks that a change needs: one for its image, and another for a rebuild.
+fn lock_names(action: &Action) -> Vec<Name> {
+    let image = action.target.identity();
+    let rebuild = action.may_take_long().then(|| Name::rebuild(image));
+    Name::image(image).into_iter().chain(rebuild).collect()
+}
+
+/// Whether a change took effect although its command failed.
+pub fn made_all_the_same(
+    action: &Action,
+    result: &ActionResult,
+    recheck: impl FnOnce() -> Result<Survey>,
+) -> bool {
+    if !in_doubt(action, result) {
+        return false;
+    }
+    let Ok(survey) = recheck() else { return false };
+    let Some(facts) = survey.image(action.target.identity()) else { return false };
+    match &action.change {
+        Change::DisableFeatures { features } => !facts.features.intersects(*features),
+        Change::EnableFeatures { features } => facts.features.contains(*features),
+        Change::BreakLock { owner } => {
+            facts.lock.known().is_some_and(|lock| !lock.lockers.contains(owner))
+        }
+        _ => false,
+    }
+}
+
+/// Whether a change may have been made although it failed.
+///
+/// `rbd` writes features first and notifies the image's watchers last. A watcher that died less
+/// than 30 s ago does not answer, and `rbd` fails with 110 (ETIMEDOUT). After 22 (EINVAL) nothing
+/// was changed. A lock is in doubt only after a timeout.
+fn in_doubt(action: &Action, result: &ActionResult) -> bool {
+    let ActionResult::Failed { errno, .. } = result else { return false };
+    match action.change {
+        Change::DisableFeatures { .. } | Change::EnableFeatures { .. } => {
+            *errno != Some(Errno::EINVAL as i32)
+        }
+        Change::BreakLock { .. } => *errno == Some(Errno::ETIMEDOUT as i32),
+        _ => false,
+    }
+}
+
+/// Attaches the new kernel log lines to each failed map or unmap, except lines about other images
+/// or previously mapped disks. A line may still belong to a concurrent map, so compare it with the
+/// errno.
+pub(super) fn attribute(
+    log: &[LogLine],
+    mapped_before: &BTreeSet<u32>,
+    reports: &mut [ActionReport],
+) {
+    let images: Vec<String> = reports.iter().map(|r| r.action.target.spec.image.clone()).collect();
+    for report in reports.iter_mut().filter(|r| r.action.is_kernels() && !r.done()) {
+        let own_image = &report.action.target.spec.image;
+        let device = match report.action.change {
+            Change::Unmap { device } => Some(device),
+            _ => None,
+        };
+        let is_unrelated =
+            |line: &&LogLine| match messages::parse(&line.text).map(|line| line.about) {
+                Some(About::Image(image)) => image != *own_image && images.contains(&image),
+                Some(About::Disk(disk)) => Some(disk) != device && mapped_before.contains(&disk),
+                _ => false,
+            };
+        report.kernel_log =
+            log.iter().filter(|line| !is_unrelated(line)).map(|line| line.text.clone()).collect();
+    }
+}

@@ -1,0 +1,238 @@
+//! Runs the chained hookscript: the one that a guest had before ours. Proxmox VE allows one script
+//! per guest, so ours calls the other with the same arguments, after our own work in pre-start and
+//! post-start, and before it in the stop phases.
+//!
+//! The chained script is encoded in the snippet's name ([`crate::read::pve::own_snippet`]), and
+//! so in the guest's `hookscript:`, which only root may set (`PVE::API2::Qemu`, `PVE::LXC`):
+//! * it belongs to the guest and not to its number: it goes when the guest is destroyed, and
+//!   Proxmox VE copies it with the config to a clone, a snapshot, a backup, another node, and
+//!   brings it back with a rollback or a restore;
+//! * nothing else does all that: a clone gets a new `smbios1` uuid, a restore may keep it,
+//!   `vmgenid` is new after a rollback, and a container has neither;
+//! * the snippet needs no tool and no file to know it.
+//!
+//! The first release recorded it in a file per VMID instead ([`crate::legacy::hookscript_chain`]).
+
+use crate::base::exit::Exit;
+use crate::base::plain::plain;
+use crate::base::reading::error_text;
+use crate::change::hook::phase::HookPhase;
+use crate::change::hook::verdict_fd;
+use crate::change::own_maps;
+use crate::change::session::hookscript_refusal;
+use crate::legacy::hookscript_chain::{self, Noted, ScriptOwner};
+use crate::rbd::findings::Advice;
+use crate::read::pve::own_snippet::{innermost, is_ours};
+use crate::read::pve::{snippet, storage};
+use crate::sys::process::{become_program, end_as, pass_through};
+use crate::sys::root::Root;
+use crate::sys::shutdown;
+use anyhow::{Context, Result, ensure};
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+/// The environment variable that lists the enclosing hook calls, to detect recursion through
+/// chained scripts.
+const CALLS: &str = "RBD_PREFLIGHT_CHAIN";
+/// How long a refusal waits for a running change that must not be interrupted.
+const WORK: Duration = Duration::from_secs(8);
+
+/// The chained hookscript, if any, for one invocation of the hook.
+#[derive(Debug, Clone)]
+pub struct EarlierScript {
+    root: Root,
+    vmid: u32,
+    phase: HookPhase,
+    /// The volume ID of the chained hookscript, from the snippet's name.
+    earlier: Option<String>,
+}
+
+struct Script {
+    volid: String,
+    path: PathBuf,
+    calls: String,
+}
+
+impl EarlierScript {
+    /// `earlier` is the volume ID of the chained hookscript, from the snippet's name.
+    pub fn new(root: &Root, vmid: u32, phase: HookPhase, earlier: Option<String>) -> Self {
+        // A snippet name from an older release may chain our snippet to itself.
+        let earlier = earlier.and_then(|volid| innermost(&volid));
+        Self { root: root.clone(), vmid, phase, earlier }
+    }
+
+    /// Refuses the start before anything is changed if the chained hookscript cannot be run, since
+    /// that would fail the start anyway.
+    pub fn refuse_if_broken(&self) -> Option<Exit> {
+        let volid = self.earlier.as_deref()?;
+        // A recursive call does not run the script again.
+        deeper(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)?;
+        let storages = storage::load(&self.root).ok()?;
+        let why = hookscript_refusal(&self.root, &storages, volid)?;
+        Some(self.cannot(&anyhow::Error::msg(why)))
+    }
+
+    /// Exits the process while our own work is stuck. In pre-start, the chained script still gets
+    /// its turn.
+    pub fn end(&self, exit: Exit) -> ! {
+        shutdown::begin();
+        let exit = if self.phase == HookPhase::PreStart { self.run_last(exit) } else { exit };
+        exit.leave()
+    }
+
+    /// Runs the chained hookscript unless our own check refused the start. If either one refuses,
+    /// the devices that this process mapped are unmapped.
+    pub fn run_last(&self, ours: Exit) -> Exit {
+        shutdown::claim();
+        let exit = if ours == Exit::Ready { self.become_earlier() } else { ours };
+        if exit == Exit::Ready {
+            own_maps::hand_over();
+        } else {
+            shutdown::await_work(WORK);
+            own_maps::let_go();
+        }
+        exit
+    }
+
+    /// Runs the chained hookscript before our own work.
+    pub fn run_first(&self) -> Exit {
+        let run = || match self.script()? {
+            Some(script) => self.wait_for(&script),
+            None => Ok(()),
+        };
+        run().map_or_else(|error| self.cannot(&error), |()| Exit::Ready)
+    }
+
+    /// Execs the chained hookscript, so that Proxmox VE sees its exit status, signals and output.
+    /// Returns if there is none or it cannot be run, which fails the start as it would without us.
+    ///
+    /// If this process has mapped disks, the script runs as a child instead, so that they can be
+    /// unmapped if it fails. Its exit status is passed on.
+    fn become_earlier(&self) -> Exit {
+        let script = match self.script() {
+            Ok(Some(script)) => script,
+            Ok(None) => return Exit::Ready,
+            Err(error) => return self.cannot(&error),
+        };
+        say(&format!("running the guest's earlier hookscript {}", script.volid));
+        verdict_fd::confirm_exit_code();
+        let (arguments, calls) = (self.arguments(), (CALLS, script.calls.as_str()));
+        let error = if own_maps::any() {
+            match pass_through(&script.path, &arguments, calls) {
+                Ok(ended) if ended.success() => return Exit::Ready,
+                Ok(ended) => {
+                    own_maps::let_go();
+                    end_as(ended)
+                }
+                Err(error) => error,
+            }
+        } else {
+            become_program(&script.path, &arguments, calls)
+        };
+        self.cannot(&anyhow::Error::new(error).context(format!("cannot run {}", script.volid)))
+    }
+
+    fn wait_for(&self, script: &Script) -> Result<()> {
+        // From here on the snippet must not run it once more.
+        verdict_fd::confirm_exit_code();
+        let ended = pass_through(&script.path, &self.arguments(), (CALLS, &script.calls))
+            .with_context(|| format!("cannot run {}", script.volid))?;
+        ensure!(ended.success(), "{} failed: {}", script.volid, how(ended));
+        Ok(())
+    }
+
+    /// Returns the script that the first release recorded, if it belongs to this guest.
+    fn noted(&self) -> Option<String> {
+        let (vmid, file) = (self.vmid, hookscript_chain::file(self.vmid));
+        let subject = match hookscript_chain::noted(&self.root, vmid) {
+            Ok(None | Some(Noted { owner: ScriptOwner::EarlierGuest, .. })) => return None,
+            Ok(Some(Noted { owner: ScriptOwner::ThisGuest, script, .. })) => return Some(script),
+            Ok(Some(Noted { owner: ScriptOwner::Unknown, script, .. })) => {
+                format!("the hookscript {script}")
+            }
+            // The record is in pmxcfs too.
+            Err(_) if !self.root.has_pmxcfs() => return None,
+            Err(error) => format!("{}: an earlier hookscript", error_text(&error)),
+        };
+        if self.phase == HookPhase::PreStart {
+            let (number, file) = (vmid.to_string(), file.to_string());
+            let advice = Advice::KeepOrForgetHookscript { vmid: number, file }.text();
+            say(&format!(
+                "{subject} was recorded for VMID {vmid}, but may belong to an earlier guest, so \
+                    it is not run: {advice}"
+            ));
+        }
+        None
+    }
+
+    fn cannot(&self, error: &anyhow::Error) -> Exit {
+        verdict_fd::confirm_exit_code();
+        say(&format!("the earlier hookscript of guest {}: {}", self.vmid, error_text(error)));
+        Exit::Error
+    }
+
+    fn arguments(&self) -> [OsString; 2] {
+        [self.vmid.to_string().into(), self.phase.name().into()]
+    }
+
+    /// Returns the chained hookscript, unless there is none or this call is recursive.
+    fn script(&self) -> Result<Option<Script>> {
+        let Some(volid) = self.earlier.clone().or_else(|| self.noted()) else { return Ok(None) };
+        let Some(calls) = deeper(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)
+        else {
+            say(&format!("{volid} called this hook itself, so it is not run again"));
+            return Ok(None);
+        };
+        let path =
+            snippet::path(&storage::load(&self.root)?, &volid).map_err(anyhow::Error::msg)?;
+        snippet::check(&self.root, &path, &volid).map_err(anyhow::Error::msg)?;
+        let path = self.root.path(path);
+        if is_ours(&path) {
+            say(&format!("{volid} is this hook itself, so it is not run again"));
+            return Ok(None);
+        }
+        Ok(Some(Script { volid, path, calls }))
+    }
+}
+
+/// Appends this call to the list of enclosing calls. Returns `None` if it is already listed.
+fn deeper(calls: &str, vmid: u32, phase: &HookPhase) -> Option<String> {
+    let this_call = format!("{vmid}/{}", phase.name());
+    let mut calls: Vec<&str> = calls.split(' ').filter(|call| !call.is_empty()).collect();
+    if calls.contains(&this_call.as_str()) {
+        return None;
+    }
+    calls.push(&this_call);
+    Some(calls.join(" "))
+}
+
+fn how(ended: ExitStatus) -> String {
+    match (ended.code(), ended.signal()) {
+        (Some(code), _) => format!("exit code {code}"),
+        (None, signal) => format!("got signal {}", signal.unwrap_or_default()),
+    }
+}
+
+fn say(line: &str) {
+    errln!("rbd-preflight: {}", plain(line));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_is_never_part_of_itself() {
+        let calls = deeper("", 516, &HookPhase::PreStart).unwrap();
+        assert_eq!(calls, "516/pre-start");
+        assert_eq!(deeper(&calls, 516, &HookPhase::PreStart), None);
+        let other = deeper(&calls, 517, &HookPhase::PreStart).unwrap();
+        assert_eq!(other, "516/pre-start 517/pre-start");
+        assert_eq!(deeper(&other, 516, &HookPhase::PreStart), None);
+        // A script that starts its guest again after a stop is no loop.
+        assert!(deeper("516/post-stop", 516, &HookPhase::PreStart).is_some());
+    }
+}

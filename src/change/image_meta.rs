@@ -1,0 +1,209 @@
+//! Maintains the image metadata ("marks", [`crate::facts::ceph::image_meta`]) that tells other nodes
+//! what a run on this node is doing.
+
+use crate::base::reading::{Failure, error_text};
+use crate::change::image_meta_writer::{Marked, OpenMarked};
+use crate::change::session::GuestSession;
+use crate::facts::ceph::image_meta::{MarkKey, Rebuild};
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::journal::RunId;
+use crate::journal::boots::add_this_boot;
+use crate::journal::run_lock::{LockHolder, Name, RunLock, has_image};
+use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
+use crate::plan::image_meta::{disk_of, features_off, outdated, settled_by};
+use crate::rbd::action::{Action, Change};
+use crate::rbd::features::Features;
+use crate::settings::Mode;
+use crate::sys::parallel::for_each;
+use crate::sys::root::Root;
+use crate::sys::{boot, children};
+use serde::Serialize;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::time::Duration;
+
+/// How long writing one mark may take.
+const LIMIT: Duration = Duration::from_secs(5);
+/// The shorter limit in post-start and pre-stop, where the task waits for the write.
+const NOTE_LIMIT: Duration = Duration::from_secs(2);
+/// How long to wait for a run that holds an image's lock only to test it.
+const LOCKING: Duration = Duration::from_millis(100);
+/// The initial and the maximum interval for polling for the client of a rebuild.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(5));
+/// How long the end of a rebuild may wait until its mark is removed.
+const REMOVAL: Duration = Duration::from_secs(2);
+
+/// Records on the image which features a change disables that must be re-enabled.
+pub fn mark_features_off(
+    survey: &Survey,
+    run: &RunId,
+    action: &Action,
+    back: Features,
+) -> Result<(), Failure> {
+    let failure = || Failure::new("mark the image", "it was not read");
+    let marked = marked(survey, action).ok_or_else(failure)?;
+    let off = features_off(survey, run, action, back).ok_or_else(failure)?;
+    marked.write(MarkKey::Features, Some(mark_text(&off)), LIMIT)
+}
+
+/// Removes the mark that a change has made needless, if there is one.
+pub fn remove_settled_mark(session: &GuestSession, survey: &Survey, action: &Action) {
+    let key = settled_by(survey, &session.policy, action);
+    let Some((key, marked)) = key.zip(marked(survey, action)) else { return };
+    if let Err(failure) = marked.write(key, None, LIMIT) {
+        log::warn!("the mark {} stays until a later run: {failure}", key.name());
+    }
+}
+
+/// Removes obsolete marks from images that may be changed. As for a change, the images are locked
+/// and surveyed again first.
+pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey) {
+    let policy = &session.policy;
+    if policy.settings.mode != Mode::Repair || policy.occasion.forbids().is_some() {
+        return;
+    }
+    // A run marks an image before its change, and until then that mark looks outdated.
+    let images = outdated(survey, policy).into_iter().filter_map(|(disk, _)| survey.identity(disk));
+    let names: Vec<Name> = images.flat_map(Name::image).collect();
+    if names.is_empty() {
+        return;
+    }
+    let holder = LockHolder { pid: std::process::id(), vmid: Some(session.guest.vmid) };
+    let Ok(locks) = RunLock::acquire_all(&session.root, names, holder, LOCKING) else { return };
+    let Ok(survey) = &session.observe(policy.settings.connect_timeout) else { return };
+    let is_locked = |disk| survey.identity(disk).is_some_and(|image| has_image(&locks, image));
+    for (disk, key) in outdated(survey, policy).into_iter().filter(|(disk, _)| is_locked(*disk)) {
+        let Some(marked) = marked_disk(survey, disk) else { continue };
+        let (image, name) = (&marked.spec, key.name());
+        match marked.write(key, None, LIMIT) {
+            Ok(()) => log::info!("{image}: the mark {name} of an ended run was removed"),
+            Err(failure) => log::warn!("{failure}"),
+        }
+    }
+}
+
+/// Records on each image of a running guest which Ceph client it uses, for the next start. Failures
+/// are only logged.
+pub fn note_guest_clients(session: &GuestSession, survey: &Survey) {
+    if let Err(error) = try_note_guest_clients(session, survey, NOTE_LIMIT) {
+        log::warn!("{}", error_text(&error));
+    }
+}
+
+/// The same with a time limit for each note. Returns the first failure once all images were tried.
+pub fn try_note_guest_clients(
+    session: &GuestSession,
+    survey: &Survey,
+    limit: Duration,
+) -> anyhow::Result<()> {
+    let notes = missing_notes(survey, &this_boot(&session.root));
+    if notes.is_empty() {
+        return Ok(());
+    }
+    let results = for_each(&notes, usize::MAX, |(disk, client)| {
+        let Some(marked) = marked_disk(survey, disk) else { return Ok(()) };
+        marked.write(MarkKey::Client, Some(mark_text(client)), limit)
+    });
+    // This comes second because it waits for the disk, and the notes matter more.
+    let listed = add_this_boot(&session.root);
+    results.into_iter().try_for_each(|result| result?)?;
+    listed
+}
+
+/// Records, before a device is unmapped, that its writes bypassed the image's object map. Only the
+/// device shows that, and without the record the object map would not be rebuilt.
+pub fn note_before_unmap(root: &Root, survey: &Survey, action: &Action) -> Result<(), Failure> {
+    let Change::Unmap { device } = action.change else { return Ok(()) };
+    let Some(client) = before_unmap(survey, device, &this_boot(root)) else { return Ok(()) };
+    let marked = disk_of(survey, action).and_then(|disk| marked_disk(survey, disk));
+    let marked = marked.ok_or_else(|| Failure::new("mark the image", "it was not read"))?;
+    marked.write(MarkKey::Client, Some(mark_text(&client)), LIMIT)
+}
+
+/// Identifies this machine and boot. Without a machine ID, a record cannot prove a client dead.
+pub fn this_boot(root: &Root) -> ThisBoot {
+    ThisBoot { machine: boot::machine(root), id: boot::id(root).unwrap_or_default() }
+}
+
+/// Marks an image while a child process rebuilds its object map. The mark names the child's Ceph
+/// client, so it is only valid while that client lives. Dropping this removes the mark.
+pub struct RebuildMark {
+    over: Option<Sender<()>>,
+    removed: Receiver<()>,
+}
+
+impl RebuildMark {
+    /// Returns `None` if the image cannot be marked. Other nodes then see an ordinary client.
+    pub fn begin(survey: &Survey, action: &Action) -> Option<Self> {
+        let marked = marked(survey, action)?;
+        let node = survey.node.name.clone();
+        let ((over, ended), (done, removed)) = (channel(), channel::<()>());
+        let work = move || {
+            if let Err(failure) = keep(marked, &node, &ended) {
+                log::info!("the rebuild is not marked: {failure}");
+            }
+            drop(done);
+        };
+        std::thread::Builder::new().name("mark".to_owned()).spawn(work).ok()?;
+        Some(Self { over: Some(over), removed })
+    }
+}
+
+impl Drop for RebuildMark {
+    fn drop(&mut self) {
+        drop(self.over.take());
+        let _ = self.removed.recv_timeout(REMOVAL);
+    }
+}
+
+/// Looks for the client, writes the mark, and removes it when the rebuild has ended.
+fn keep(marked: Marked, node: &str, ended: &Receiver<()>) -> Result<(), Failure> {
+    let is_over = |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+    let (mut pause, id) = (PAUSES.0, marked.id.clone());
+    // Most rebuilds are over by now.
+    if is_over(pause) {
+        return Ok(());
+    }
+    let image = marked.open(LIMIT)?;
+    let rebuild = loop {
+        if let Some(rebuild) = client(&image, &id, node)? {
+            break rebuild;
+        }
+        if is_over(pause) {
+            return Ok(());
+        }
+        pause = (pause * 2).min(PAUSES.1);
+    };
+    image.write(MarkKey::Rebuild, Some(&mark_text(&rebuild)))?;
+    let _ = ended.recv();
+    image.write(MarkKey::Rebuild, None)
+}
+
+/// Finds the watcher that belongs to a child process. A watch cookie is the memory address of the
+/// watch's librados object in that process (`get_cookie` in Ceph's `src/osdc/Objecter.h`).
+fn client(image: &OpenMarked, id: &str, node: &str) -> Result<Option<Rebuild>, Failure> {
+    let watchers = image.watchers()?;
+    let own = watchers.into_iter().find(|watcher| children::have_address(watcher.cookie));
+    Ok(own.map(|watcher| Rebuild {
+        image: id.to_owned(),
+        node: node.to_owned(),
+        client: watcher.client,
+        address: watcher.address,
+    }))
+}
+
+fn mark_text(mark: &impl Serialize) -> String {
+    serde_json::to_string(mark).unwrap_or_default()
+}
+
+fn marked_disk(survey: &Survey, disk: &DiskFacts) -> Option<Marked> {
+    let connection = survey.storage_of(disk)?.connection.clone();
+    let id = disk.facts().map(|facts| facts.id.clone()).filter(|id| !id.is_empty())?;
+    Some(Marked { connection, spec: disk.spec()?, id })
+}
+
+/// Returns the image that an action changes, or `None` if it cannot have metadata (format 1).
+fn marked(survey: &Survey, action: &Action) -> Option<Marked> {
+    let storage = survey.storages.get(&action.target.storage)?;
+    let id = action.target.id.clone().filter(|id| !id.is_empty())?;
+    Some(Marked { connection: storage.connection.clone(), spec: action.target.spec.clone(), id })
+}

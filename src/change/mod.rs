@@ -1,0 +1,26 @@
+//! Makes changes, each with a permit. [`crate::flow`] decides when.
+
+pub mod break_stale_lock;
+pub mod carry_out;
+pub mod ceph_conf;
+pub mod cluster_lock;
+pub mod deferred_starts;
+pub(crate) mod guest_lock;
+pub mod ha_hand_back;
+pub mod hook;
+pub mod image_meta;
+mod image_meta_writer;
+pub mod last_start;
+pub mod mail;
+pub mod own_maps;
+pub mod permitted;
+pub mod quorum;
+pub mod run_rbd;
+pub mod session;
+pub mod snippet;
+pub mod start_guest;
+pub mod steps;
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub use crate::journal::run_lock;

@@ -1,0 +1,162 @@
+//! All writes to files outside this tool's own directories. Each write is atomic and does not
+//! follow symlinks.
+
+use crate::change::steps::new_default::NewDefault;
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::OwnFile;
+use crate::legacy::hookscript_chain;
+use crate::read::pve::attach_record::AttachRecord;
+use crate::sys::root::Root;
+use crate::sys::write::{unsynced, whole};
+use crate::tools::keys::plan::KeyStep;
+use crate::tools::leave::reboot_reservation;
+use std::fs::{File, OpenOptions, Permissions};
+use std::io::{Error, ErrorKind, Result, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+/// The prefix of temporary files. node_exporter only reads names that end in .prom.
+const UNFINISHED: &str = ".rbd-preflight.";
+
+/// Writes the file that the permit names. A snippet's directory is created if its storage is there.
+pub fn write_own_file(root: &Root, permit: &Permit<OwnFile>, text: &[u8]) -> Result<()> {
+    let file = own_path(root, permit.change())?;
+    let directory = file.parent().unwrap_or(Path::new("/"));
+    let mode = |mode| move |new: &File| new.set_permissions(Permissions::from_mode(mode));
+    match permit.change() {
+        // It is written again and again, and may be empty after a power cut.
+        OwnFile::Metrics { .. } => unsynced(&file, UNFINISHED, text, mode(0o644)),
+        OwnFile::Snippet { .. } => {
+            match std::fs::create_dir(directory) {
+                Ok(()) => std::fs::set_permissions(directory, Permissions::from_mode(0o755))?,
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                Err(error) => return Err(error),
+            }
+            whole(&file, UNFINISHED, text, mode(0o755))
+        }
+        OwnFile::Promise { .. }
+        | OwnFile::AttachRecord { .. }
+        | OwnFile::NotedHookscript { .. }
+        | OwnFile::NotedSnapshots { .. } => {
+            std::fs::create_dir_all(directory)?;
+            whole(&file, UNFINISHED, text, |_| Ok(()))
+        }
+    }
+}
+
+/// Removes the file that the permit names.
+pub fn remove_own_file(root: &Root, permit: &Permit<OwnFile>) -> Result<()> {
+    std::fs::remove_file(own_path(root, permit.change())?)
+}
+
+fn own_path(root: &Root, file: &OwnFile) -> Result<PathBuf> {
+    Ok(match file {
+        OwnFile::Promise { node } if node.contains('/') => {
+            return Err(Error::other("no node has such a name"));
+        }
+        OwnFile::Promise { node } => root.path(format!("{}/{node}", reboot_reservation::DIRECTORY)),
+        OwnFile::NotedHookscript { vmid } => root.path(hookscript_chain::file(*vmid)),
+        OwnFile::NotedSnapshots { vmid } => {
+            root.path(format!("{}/{vmid}", hookscript_chain::SNAPSHOTS))
+        }
+        OwnFile::AttachRecord { vmid } => root.path(AttachRecord::file(*vmid)),
+        OwnFile::Snippet { file } => root.path(file),
+        OwnFile::Metrics { file } => file.clone(),
+    })
+}
+
+/// A change of one of Ceph's files.
+pub trait InConfig {
+    /// `None` if this one is made in another way.
+    fn config(&self) -> Option<CephFile<'_>>;
+}
+
+pub enum CephFile<'a> {
+    /// It gets mode 0600, and pmxcfs lets only root read /etc/pve/priv.
+    Keyring(&'a Path),
+    /// It keeps its mode.
+    Conf(&'a Path),
+}
+
+impl InConfig for KeyStep {
+    fn config(&self) -> Option<CephFile<'_>> {
+        match self {
+            Self::AddKey { file, .. } => Some(CephFile::Keyring(Path::new(file))),
+            Self::LeadQemu { conf, .. } => Some(CephFile::Conf(Path::new(conf))),
+            Self::CreateUser { .. } | Self::MoveCopy { .. } | Self::UseUser { .. } => None,
+        }
+    }
+}
+
+impl InConfig for NewDefault {
+    fn config(&self) -> Option<CephFile<'_>> {
+        match self {
+            Self::File { file, .. } => Some(CephFile::Conf(file)),
+            Self::Monitors(_) => None,
+        }
+    }
+}
+
+/// Replaces the text `old` of the keyring or ceph.conf that the permit names by `new`. A keyring
+/// that does not exist counts as empty.
+///
+/// # Errors
+/// The file no longer says `old`, or cannot be written.
+pub fn write_config(permit: &Permit<impl InConfig>, old: &str, new: &str) -> Result<()> {
+    match permit.change().config().ok_or_else(no_file)? {
+        CephFile::Keyring(file) => {
+            match still_says(file, old) {
+                Err(error) if error.kind() == ErrorKind::NotFound && old.is_empty() => {}
+                other => other?,
+            }
+            whole(file, "keyring.new.", new.as_bytes(), |_| Ok(()))
+        }
+        CephFile::Conf(file) => {
+            still_says(file, old)?;
+            whole(file, "ceph.conf.new.", new.as_bytes(), |new| copy_mode(file, new))
+        }
+    }
+}
+
+/// Keeps the ceph.conf that the permit names in `backup`, which must not exist yet.
+pub fn back_up_config(permit: &Permit<NewDefault>, backup: &Path) -> Result<()> {
+    let NewDefault::File { file, old, .. } = permit.change() else { return Err(no_file()) };
+    still_says(file, old)?;
+    let mut kept = OpenOptions::new().write(true).create_new(true).mode(0o600).open(backup)?;
+    kept.write_all(old.as_bytes())?;
+    copy_mode(file, &kept)?;
+    kept.sync_all()
+}
+
+fn still_says(file: &Path, old: &str) -> Result<()> {
+    if std::fs::read(file)? == old.as_bytes() {
+        return Ok(());
+    }
+    Err(Error::other("somebody has just changed it; nothing was changed"))
+}
+
+fn copy_mode(from: &Path, to: &File) -> Result<()> {
+    // pmxcfs gives every file the mode that its path has, and refuses others.
+    drop(to.set_permissions(from.metadata()?.permissions()));
+    Ok(())
+}
+
+fn no_file() -> Error {
+    Error::other("this change is not made in a file")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::pve::tree;
+
+    #[test]
+    fn the_name_of_a_node_leads_to_no_other_file() {
+        let config = "/etc/pve/storage.cfg";
+        let (_tree, root) = tree(&[(config, "kept"), ("/etc/pve/rbd-preflight/leaving/pve1", "")]);
+        let permit = Permit::for_own_file(OwnFile::Promise { node: "../../storage.cfg".into() });
+        assert!(write_own_file(&root, &permit, b"{}").is_err());
+        assert!(remove_own_file(&root, &permit).is_err());
+        assert_eq!(std::fs::read(root.path(config)).unwrap(), b"kept");
+    }
+}

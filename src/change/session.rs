@@ -1,0 +1,223 @@
+//! A guest together with its settings, and the functions that survey it.
+
+use crate::base::reading::{Reading, error_text};
+use crate::change::permitted::run_for_outcome;
+use crate::facts::pve::config_lock;
+use crate::facts::survey::Survey;
+use crate::flow::world::SurveyLimits;
+use crate::journal::Intent;
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::DelegatedTask;
+use crate::rbd::spec::Spec;
+use crate::read::gather::{gather_node, gather_some};
+use crate::read::pve::guest::{Access, Guest};
+use crate::read::pve::load::load;
+use crate::read::pve::own_snippet::ours;
+use crate::read::pve::start_config::WhichStart;
+use crate::read::pve::storage::{self, StorageConfig};
+use crate::read::pve::{cluster_tasks, snippet};
+use crate::read::{exclusive_open, krbd};
+use crate::settings::policy::Policy;
+use crate::settings::trigger::Occasion;
+use crate::settings::{Mode, Problem, Settings, warn_of};
+use crate::sys::process::{Outcome, Status};
+use crate::sys::root::Root;
+use crate::sys::time::since_boot;
+use anyhow::{Context, Result};
+use serde_json::Value;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+/// The time limit for searching the pools' images, possibly thousands, for the owner of a lock.
+const SEARCH: Duration = Duration::from_secs(30);
+
+pub struct GuestSession {
+    pub root: Root,
+    pub guest: Guest,
+    pub policy: Policy,
+    pub settings_problems: Vec<Problem>,
+    /// Whether the guest's images are about to be changed, so that the marks of all are read.
+    pub changes: bool,
+    /// The start for which the guest's config is read.
+    pub start: WhichStart,
+    load_failure: OnceLock<Option<String>>,
+}
+
+impl GuestSession {
+    /// Reads a guest's config and the settings, and names problems of the settings on stderr.
+    pub fn open(root: &Root, vmid: u32) -> Result<Self> {
+        let session = Self::with(root, guest(root, vmid)?, &Settings::load(root)?);
+        warn_of(&session.settings_problems);
+        Ok(session)
+    }
+
+    pub fn with(root: &Root, guest: Guest, settings: &Settings) -> Self {
+        let (policy, settings_problems) = Policy::of(settings, &guest);
+        Self {
+            root: root.clone(),
+            guest,
+            policy,
+            settings_problems,
+            changes: false,
+            start: WhichStart::Next,
+            load_failure: OnceLock::new(),
+        }
+    }
+
+    /// The same session for another occasion.
+    #[must_use]
+    pub fn for_occasion(mut self, occasion: Occasion) -> Self {
+        self.policy.settings.map &= self.uses_krbd();
+        self.changes = occasion.forbids().is_none();
+        self.policy.occasion = occasion;
+        self
+    }
+
+    fn uses_krbd(&self) -> bool {
+        self.root.is_system() && self.guest.disks.iter().any(|disk| disk.access == Access::Krbd)
+    }
+
+    /// Loads the kernel's rbd module if a disk needs it; a session tries that once.
+    pub fn load_module(&self) {
+        self.load_failure.get_or_init(|| {
+            let is_needed = self.uses_krbd() && !krbd::gather(&self.root).module_loaded;
+            is_needed.then(|| modprobe(&self.root))?.err().map(|error| error_text(&error))
+        });
+    }
+
+    /// Why Proxmox VE refuses every start of the guest because of its hookscript.
+    pub fn hookscript_refuses(&self) -> Option<String> {
+        let storages = storage::load(&self.root).ok()?;
+        hookscript_refusal(&self.root, &storages, self.guest.hookscript.as_deref()?)
+    }
+
+    /// Reads the guest and all its images, in at most `limit`.
+    pub fn observe(&self, limit: Duration) -> Result<Survey> {
+        self.observe_some(None, limit, self.policy.settings.connect_timeout)
+    }
+
+    /// Reads the guest again, but not its images; `None` if its config has changed.
+    pub fn observe_node(&self, seen: &Survey) -> Result<Option<Survey>> {
+        Ok(gather_node(&self.root, seen, self.start)?.map(|survey| self.in_situation(survey)))
+    }
+
+    /// Reads the guest and all its images, or `only` one.
+    pub fn observe_until(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey> {
+        let limit =
+            self.policy.settings.check_deadline.min(limits.end.saturating_sub(since_boot()));
+        self.observe_some(only, limit, limits.connect_timeout)
+    }
+
+    /// Each cluster has `patience` to answer, which is `connect_timeout` or more.
+    fn observe_some(
+        &self,
+        only: Option<&Spec>,
+        limit: Duration,
+        patience: Duration,
+    ) -> Result<Survey> {
+        let usual = self.policy.settings.connect_timeout;
+        let off = |storage: &str| self.policy.disk(storage).mode == Mode::Off;
+        let limits = (limit.min(patience), limit.min(patience.max(SEARCH)));
+        let guest = (self.guest.vmid, self.start);
+        let survey = gather_some(&self.root, guest, only, limits, self.changes, &off)?;
+        let survey = self.in_situation(survey);
+        // A timeout shorter than `connect_timeout` does not prove that the cluster is down.
+        Ok(if limit < usual { survey.timeouts_are_ours() } else { survey })
+    }
+
+    /// Whether Proxmox VE has called this run and keeps its other tasks off the guest meanwhile.
+    pub fn is_called_by_pve(&self) -> bool {
+        self.policy.occasion.keeps_tasks_away(self.guest.kind)
+    }
+
+    /// Adds what only this run knows: a failure to load the module, and that the task working on
+    /// the guest is this run. Only then is it known which devices may be probed.
+    pub fn in_situation(&self, mut survey: Survey) -> Survey {
+        if let Some(Some(failure)) = self.load_failure.get() {
+            survey.node.kernel.load_failure = Some(failure.clone());
+        }
+        if self.is_called_by_pve() {
+            survey.forget_task(self.guest.vmid);
+        }
+        exclusive_open::add_claims(&self.root, std::slice::from_mut(&mut survey));
+        let guest = &survey.guest;
+        let to_come =
+            self.policy.occasion.foresees_pve() && survey.node.running != Reading::Known(true);
+        let lock = guest.locked().filter(|lock| to_come && config_lock::is_of_task(lock));
+        survey.node.lock_task =
+            lock.map(|lock| cluster_tasks::behind_lock(&self.root, guest.vmid, lock));
+        survey
+    }
+}
+
+pub fn guest(root: &Root, vmid: u32) -> Result<Guest> {
+    Ok(load(root, vmid)?.0)
+}
+
+/// Returns Proxmox VE's error if this hookscript, or the one chained to it, cannot be run. Returns
+/// `None` if both can, or if only the storage plugin can tell.
+pub fn hookscript_refusal(root: &Root, storages: &StorageConfig, volid: &str) -> Option<String> {
+    let foreign = |volid: &str| {
+        snippet::parse(volid).is_some_and(|(of, _)| storages.foreign.contains_key(of))
+    };
+    let check = |volid: &str| match snippet::path(storages, volid) {
+        Err(_) if foreign(volid) => Ok(()),
+        path => snippet::check(root, &path?, volid),
+    };
+    let earlier = ours(volid).and_then(|ours| ours.earlier);
+    check(volid).and_then(|()| earlier.map_or(Ok(()), |earlier| check(&earlier))).err()
+}
+
+/// The journal's record of a change that is about to be made for a guest.
+pub fn intent(guest: &Guest, action: Value, command: String) -> Intent {
+    Intent {
+        action,
+        guest: Some(guest.vmid),
+        guest_uuid: guest.uuid.clone(),
+        guest_uid: guest.uid.clone(),
+        command: Some(command),
+        ..Intent::default()
+    }
+}
+
+/// Loads the kernel's rbd module; harmless if it is loaded. `rbd map` does the same, but names no
+/// cause if that fails. Only a run that is about to map does that, never one that reads.
+fn modprobe(root: &Root) -> Result<()> {
+    judge_modprobe(run_for_outcome(root, &Permit::for_task(DelegatedTask::LoadModule)))
+}
+
+/// # Errors
+/// `modprobe` failed. If it cannot be run or times out, that says nothing about the module and is
+/// only logged.
+fn judge_modprobe(ran: Result<Outcome>) -> Result<()> {
+    match ran {
+        Ok(outcome) if matches!(outcome.status, Status::Exit(_)) => {
+            outcome.check().context("the kernel's rbd module cannot be loaded")?;
+        }
+        Ok(outcome) => log::warn!("{}: {}", outcome.command, outcome.status),
+        Err(error) => log::warn!("{error:#}"),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::command::Command;
+    use crate::change::tests::ended;
+
+    fn after(status: Status) -> Result<()> {
+        let command = Command::new("modprobe").arg("rbd");
+        judge_modprobe(Ok(ended(&command, status, "modprobe: FATAL: Module rbd not found\n")))
+    }
+
+    #[test]
+    fn only_what_modprobe_says_itself_is_an_error() {
+        assert!(after(Status::Exit(0)).is_ok());
+        assert!(after(Status::TimedOut).is_ok());
+        let said = format!("{:#}", after(Status::Exit(1)).unwrap_err());
+        let expected = "the kernel's rbd module cannot be loaded: modprobe rbd: exit 1: modprobe: \
+            FATAL: Module rbd not found";
+        assert_eq!(said, expected);
+    }
+}

@@ -1,0 +1,4 @@
+//! The changes that only the operators' tools ask for. They are defined here so that
+//! [`super::permitted`] can list every change without naming a tool.
+
+pub mod new_default;

@@ -1,0 +1,90 @@
+//! Findings about this node's kernel clients that are on the OSD blocklist, one per client.
+
+use crate::base::reading::errno_text;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::krbd_client_sharing::{KernelClientUse, clients, takes};
+use crate::diagnose::unmapping::{allow_unmap, gave_up, told, unmap, unmap_by_hand};
+use crate::facts::krbd::client::Sharing;
+use crate::facts::survey::Survey;
+use crate::rbd::action::Action;
+use crate::rbd::findings::{Advice, Code, Variant};
+use crate::read::krbd::Mapping;
+use nix::errno::Errno;
+
+/// Findings about the dead kernel clients; `allowed` is whether anything may be unmapped.
+pub fn findings(survey: &Survey, allowed: &Result<(), String>) -> Vec<Finding> {
+    let all = clients(survey);
+    let dead = all.iter().filter(|client| client.entry.is_some());
+    dead.map(|client| of_client(survey, client, &all, allowed)).collect()
+}
+
+/// What a dead client means to a guest.
+enum Concern {
+    /// Mapping one of its disks would share the client.
+    Taken,
+    /// A map might share it, with the reason why that is uncertain.
+    Perhaps(String),
+    /// One of its disks is mapped through it, but no new map would share it.
+    Mapped,
+    Nothing,
+}
+
+fn concern(survey: &Survey, client: &KernelClientUse<'_>, all: &[KernelClientUse<'_>]) -> Concern {
+    let mut perhaps = None;
+    for disk in &survey.disks {
+        match takes(survey, disk, client, all) {
+            Sharing::Yes => return Concern::Taken,
+            Sharing::Unknown(why) => perhaps = Some(Concern::Perhaps(why)),
+            Sharing::No(_) => {}
+        }
+    }
+    let is_through = |mapping: &Mapping| mapping.client_address == client.address;
+    let mut mapped = survey.disks.iter().filter_map(|disk| survey.mapped(disk).take().ok());
+    let mapped = mapped.any(|own| own.iter().any(is_through)).then_some(Concern::Mapped);
+    perhaps.or(mapped).unwrap_or(Concern::Nothing)
+}
+
+/// Reports one dead client. It exists as long as any image is mapped through it, so either all are
+/// unmapped or none. They are unmapped only if a map for this guest would share the client.
+fn of_client(
+    survey: &Survey,
+    client: &KernelClientUse<'_>,
+    all: &[KernelClientUse<'_>],
+    allowed: &Result<(), String>,
+) -> Finding {
+    let until = client.entry.map(|entry| entry.until.as_str()).unwrap_or_default();
+    let through: Vec<String> =
+        client.mappings.iter().map(|mapping| told(survey, mapping)).collect();
+    let (told, through) = (client.told(all), through.join("; "));
+    let detail = format!("{told}, on the blocklist until {until}; mapped through it: {through}");
+    let finding = Finding::new(Code::NodeClientBlocklisted, detail);
+    let unmaps: Vec<Action> = client.mappings.iter().map(|mapping| unmap(mapping)).collect();
+    let commands = client.mappings.iter().map(|mapping| unmap_by_hand(survey, mapping));
+    let kept: Vec<String> =
+        client.mappings.iter().filter_map(|mapping| allow_unmap(survey, mapping).err()).collect();
+    let others = Advice::RestartOnDeadClient.text();
+    match concern(survey, client, all) {
+        Concern::Taken if kept.is_empty() => {
+            let tried = || unmaps.iter().find_map(|action| gave_up(survey, action));
+            let mut finding = finding.commands(commands);
+            if let Some(why) = allowed.clone().err().or_else(tried) {
+                return finding.unrepaired(why);
+            }
+            finding.remedy.actions = unmaps;
+            finding.told_as(Variant::UnmapDeadClient)
+        }
+        Concern::Taken => {
+            let why = format!("the dead client is still in use: {}", kept.join("; "));
+            finding.unrepaired(why).told_as(Variant::DeadClientReplaced { others })
+        }
+        Concern::Perhaps(why) => {
+            let errno = errno_text(Errno::ESHUTDOWN as i32);
+            finding.told_as(Variant::DeadClientPerhapsShared { why, errno, others })
+        }
+        Concern::Mapped => finding.told_as(Variant::DeadClientUnderThisGuest { others }),
+        Concern::Nothing if !kept.is_empty() => {
+            finding.told_as(Variant::DeadClientOfOthers { others })
+        }
+        Concern::Nothing => finding.told_as(Variant::DeadClientLeftOver).commands(commands),
+    }
+}

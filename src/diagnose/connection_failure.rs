@@ -1,0 +1,543 @@
+//! Explains a failed connection to a storage's cluster by checking the steps in order: library,
+//! this tool's options, ceph.conf, monitor list, name resolution, keyring, network, protocol, user.
+//! The first step that failed is the cause, since the later ones were never tried.
+
+use crate::base::command::Command;
+use crate::base::reading::{Failure, Origin, Reading, is_not_permitted};
+use crate::diagnose::finding::Finding;
+use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
+use crate::facts::ceph::keyring::KeyType;
+use crate::facts::survey::StorageFacts;
+use crate::rbd::findings::guard::rechecked;
+use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
+use crate::read::ceph::mon_probe::{Knock, ProbeAnswer, Protocol};
+use crate::read::ceph::mon_reachability::{
+    Host, MonitorNames, MonitorPath, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
+};
+use crate::read::ceph::path_mtu::headers;
+use crate::read::keyring::KeyringFacts;
+use crate::read::pve::connection::Connection;
+use crate::read::pve::keyring::{move_away, rewrite_command};
+use crate::read::pve::storage::RbdStorage;
+use nix::errno::Errno;
+use std::fmt::Display;
+
+/// A connection that failed, and all that is known of its steps.
+#[derive(Debug, Clone, Copy)]
+pub struct Attempt<'a> {
+    /// The command that prints the advice, and is run again to confirm it: `check 516`.
+    pub source: &'a str,
+    /// The ids of the storages that share the connection.
+    pub storages: &'a str,
+    pub section: &'a RbdStorage,
+    pub connection: &'a Connection,
+    pub keyring: Option<&'a KeyringFacts>,
+    /// The results of probing the path to the monitors, or `None` if it was not probed.
+    pub way: Option<&'a MonitorPath>,
+    pub failure: &'a Failure,
+}
+
+pub fn attempt<'a>(
+    source: &'a str,
+    storage: &'a StorageFacts,
+    storages: &'a str,
+    failure: &'a Failure,
+) -> Attempt<'a> {
+    let StorageFacts { section, connection, keyring, way, .. } = storage;
+    Attempt {
+        source,
+        storages,
+        section,
+        connection,
+        keyring: keyring.as_ref(),
+        way: way.as_ref(),
+        failure,
+    }
+}
+
+impl Attempt<'_> {
+    pub fn why(&self) -> Finding {
+        let steps = [
+            Self::library,
+            Self::conf,
+            Self::monitors,
+            Self::names,
+            Self::keyring,
+            Self::network,
+            Self::user,
+        ];
+        steps.iter().find_map(|step| step(self)).unwrap_or_else(|| self.unknown())
+    }
+
+    fn found(&self, code: Code, detail: impl Display) -> Finding {
+        Finding::new(code, format!("storage {}: {detail}", self.storages))
+    }
+
+    fn library(&self) -> Option<Finding> {
+        match self.failure.origin {
+            Origin::Library => Some(self.found(Code::LibraryMissing, self.failure)),
+            Origin::Own => Some(self.not_asked(self.failure)),
+            // librados can overrun its own timeout: it reconnects up to ten times if a monitor
+            // accepts it and then advertises addresses other than the one it dialed.
+            Origin::Late => {
+                let seen =
+                    self.seen_at_monitors().map(|finding| finding.severity(Severity::Unknown));
+                Some(seen.unwrap_or_else(|| {
+                    Finding::new(Code::ClusterNotAsked, self.unreachable().detail)
+                }))
+            }
+            Origin::Outside | Origin::Conf | Origin::Keyring => None,
+        }
+    }
+
+    /// A failure on this node, which says nothing about the cluster.
+    fn not_asked(&self, failure: &Failure) -> Finding {
+        let finding = self.found(Code::ClusterNotAsked, failure);
+        match failure.errno.is_some_and(is_not_permitted) {
+            true => finding.told_as(Variant::NeedsRoot),
+            false => finding,
+        }
+    }
+
+    fn conf(&self) -> Option<Finding> {
+        if self.failure.origin != Origin::Conf {
+            return None;
+        }
+        let conf = self.way.and_then(|way| way.conf.known());
+        let junk = conf.and_then(|conf| Some((&conf.path, conf.junk?, conf.why.as_deref())));
+        Some(match (junk, self.failure.errno.map(Errno::from_raw)) {
+            (_, Some(Errno::ENOENT)) => self.found(Code::CephConfMissing, self.failure),
+            (_, Some(Errno::EACCES)) => self.not_asked(self.failure),
+            (Some((path, line, why)), Some(_)) => {
+                let why = why.unwrap_or("it is neither a section nor `name = value`");
+                let detail = format!("{path}, line {line}: {why}; {}", self.failure);
+                self.found(Code::CephConfInvalid, detail)
+            }
+            // Without an errno the failure itself names the line.
+            (_, None) | (None, _) => self.found(Code::CephConfInvalid, self.failure),
+        })
+    }
+
+    /// No monitor is configured. Ceph then asks the DNS, and fails with 2 (ENOENT) if that names
+    /// none either.
+    fn monitors(&self) -> Option<Finding> {
+        let way = self.way?;
+        if !self.failure.is_one_of(&[Errno::ENOENT]) || way.named.is_some() {
+            return None;
+        }
+        let conf = match &way.conf {
+            Reading::Known(conf) => {
+                let near = conf.near.as_ref().map(|near| format!(" ({near})")).unwrap_or_default();
+                format!("{} has no mon_host for client.{}{near}", conf.path, self.connection.user)
+            }
+            Reading::Unknown(failure) => failure.to_string(),
+        };
+        let detail = format!(
+            "{conf}, and the DNS has no record of them (ceph-mon); no monitor was \
+                contacted"
+        );
+        Some(self.found(Code::MonitorsNotNamed, detail))
+    }
+
+    /// If one name does not resolve, Ceph asks none of the monitors.
+    fn names(&self) -> Option<Finding> {
+        let way = self.way?;
+        let MonitorNames { by, text } = way.named.as_ref()?;
+        let unresolved = |host: &&Host| !matches!(host.found, ResolvedHost::At(_));
+        let lost: Vec<&Host> = way.hosts.iter().filter(unresolved).collect();
+        let first = lost.first()?;
+        if !self.failure.is_one_of(&[Errno::EINVAL]) && !self.failure.is_one_of(&NO_ANSWER) {
+            return None;
+        }
+        let words = |host: &&Host| match &host.found {
+            ResolvedHost::Unknown(words) | ResolvedHost::NotNow(words) => {
+                format!("{} ({words})", host.name)
+            }
+            ResolvedHost::At(_) => host.name.clone(),
+        };
+        let all = lost.iter().map(words).collect::<Vec<_>>().join(", ");
+        let detail =
+            format!("monitors: {text} ({by}); {all}; no monitor was contacted: {}", self.failure);
+        let getent = Command::new("getent").args(["ahosts", &first.name]).display();
+        let finding = self.found(Code::MonitorNameUnresolved, detail).commands([getent]);
+        // A resolver that fails now may answer in a moment, and then PVE's own start succeeds.
+        let for_good = lost.iter().any(|host| matches!(host.found, ResolvedHost::Unknown(_)));
+        Some(if for_good { finding } else { finding.severity(Severity::Unknown) })
+    }
+
+    fn keyring(&self) -> Option<Finding> {
+        let Self { section, connection, failure, .. } = self;
+        let user = &connection.user;
+        let Some(path) = &connection.keyring else {
+            let detail = format!(
+                "there is no /etc/pve/priv/ceph/{}.keyring, so Proxmox VE connects without \
+                    authentication, and the monitors refuse that: {failure}",
+                section.id
+            );
+            let finding = self.found(Code::KeyringMissing, detail).commands(self.key_commands());
+            return failure.is_one_of(&REFUSED).then_some(finding);
+        };
+        if failure.origin == Origin::Keyring {
+            let finding = self.found(Code::KeyringUnreadable, failure);
+            return Some(finding.commands(self.key_commands()));
+        }
+        // Ceph 20 treats an unreadable keyring as missing.
+        let without_key = failure.is_one_of(&REFUSED) || failure.is_one_of(&[Errno::ENOENT]);
+        let content = match &self.keyring?.content {
+            Reading::Known(content) => content,
+            // A keyring that could not be read is neither reported as wrong nor overwritten.
+            Reading::Unknown(unread) => return without_key.then(|| self.not_asked(unread)),
+        };
+        if let Some(why) = content.why_unread(failure) {
+            let detail = format!("{path}: {why}; no monitor was contacted: {failure}");
+            return Some(self.found(Code::KeyringUnreadable, detail).commands(self.key_commands()));
+        }
+        if !without_key || !matches!(content.key, KeyType::NoKey | KeyType::NoFile) {
+            return None;
+        }
+        let others = match content.others.as_slice() {
+            [] => "no key at all".to_owned(),
+            others => format!("the key of {}", others.join(", ")),
+        };
+        let detail = format!("{path} has no key for client.{user}; it has {others}: {failure}");
+        let finding = self.found(Code::KeyringWithoutUser, detail);
+        Some(match user.strip_prefix("client.") {
+            Some(short) => {
+                let set = Command::new("pvesm").args(["set", &section.id, "--username", short]);
+                let variant = Variant::UsernameWithPrefix { short: short.to_owned() };
+                finding.told_as(variant).commands([rechecked(self.source, [set.display()])])
+            }
+            None => finding.commands(self.key_commands()),
+        })
+    }
+
+    /// Returns the commands that install the user's key for the storage, preserving any existing
+    /// keyring.
+    fn key_commands(&self) -> Vec<String> {
+        rewrite_command(
+            self.source,
+            self.section,
+            &self.connection.user,
+            self.connection.keyring.is_some(),
+        )
+    }
+
+    fn network(&self) -> Option<Finding> {
+        if !self.failure.is_one_of(&NO_ANSWER) {
+            return None;
+        }
+        if let Some(finding) = self.seen_at_monitors() {
+            return Some(finding);
+        }
+        let finding = self.unreachable();
+        if !self.knocks().iter().any(Knock::is_right) {
+            let network = self.way.and_then(|way| way.network_without_us.clone());
+            if let Some(network) = network {
+                return Some(finding.told_as(Variant::NoAddressInNetwork { network }));
+            }
+            let Some(advice) = what_to_check(self.knocks().iter()) else {
+                return Some(finding.fixed_by(RemedyKind::Wait));
+            };
+            let alone = self.way.is_some_and(|way| way.hosts.len() == 1);
+            // If the other monitors were listed too, one being down would do no harm.
+            return Some(finding.told_as(match self.connection.mon_host.is_some() && alone {
+                true => Variant::OnlyMonitorSilent { advice },
+                false => Variant::MonitorsSilent { advice },
+            }));
+        }
+        Some(finding.told_as(match closed_for_msgr2(self.knocks()).as_slice() {
+            [] => Variant::MonitorsWithoutQuorum,
+            closed => Variant::Msgr2Rejected { addresses: addresses(closed) },
+        }))
+    }
+
+    fn knocks(&self) -> &[Knock] {
+        self.way.map_or(&[], |way| &way.knocks)
+    }
+
+    fn unreachable(&self) -> Finding {
+        let probes = self.knocks().iter().map(|knock| format!("; {knock}")).collect::<String>();
+        let named = self.way.and_then(|way| way.named.as_ref());
+        let by = named
+            .map(|MonitorNames { by, text }| format!("; monitors: {text} ({by})"))
+            .unwrap_or_default();
+        self.found(Code::ClusterUnreachable, format!("{}{by}{probes}", self.failure))
+    }
+
+    /// Returns the finding, if any, by which the monitor probes explain why none answers.
+    fn seen_at_monitors(&self) -> Option<Finding> {
+        let (knocks, finding) = (self.knocks(), self.unreachable());
+        if all_wrong(knocks) {
+            let forwarded = knocks.iter().any(|knock| knock.goes_by.is_some());
+            let code = if forwarded { Code::MonitorForwarded } else { Code::MonitorPortWrong };
+            return Some(Finding::new(code, finding.detail));
+        }
+        if let Some(finding) = self.way.and_then(|way| packets_lost(way, &finding.detail)) {
+            return Some(finding);
+        }
+        let mut dropped = closed_for_msgr2(knocks);
+        dropped.retain(|knock| !is_refused(knock));
+        if !dropped.is_empty() {
+            return Some(finding.told_as(Variant::Msgr2Dropped { addresses: addresses(&dropped) }));
+        }
+        if let Some(finding) = without_majority(knocks, &finding.detail) {
+            return Some(finding);
+        }
+        if !knocks.iter().any(|knock| knock.is_right() && knock.seen_as.is_some()) {
+            return None;
+        }
+        // NAT of this node alone does no harm, and then the monitors are silent for another reason.
+        Some(finding.told_as(Variant::MonitorsBehindRelay))
+    }
+
+    /// The monitors answered and refused.
+    fn user(&self) -> Option<Finding> {
+        if !self.failure.is_one_of(&REFUSED) {
+            return None;
+        }
+        let user = &self.connection.user;
+        let without_key = self.way.and_then(|way| way.without_key);
+        if let (Some(true), Some(keyring)) = (without_key, &self.connection.keyring) {
+            let detail = format!(
+                "the cluster has authentication (cephx) turned off and rejects clients that offer \
+                    a key; Proxmox VE offers one, because {keyring} exists: {}",
+                self.failure
+            );
+            let finding = self.found(Code::ClusterAuthFailed, detail);
+            let finding = finding.told_as(Variant::CephxSwitchedOff);
+            return Some(finding.commands([rechecked(self.source, [move_away(self.section)])]));
+        }
+        let detail = format!("the monitors reject client.{user} with its key: {}", self.failure);
+        Some(self.found(Code::ClusterAuthFailed, detail).commands(self.key_commands()))
+    }
+
+    fn unknown(&self) -> Finding {
+        let mut finding = self.found(Code::ClusterNotAsked, self.failure);
+        if let Some(conf) = self.way.and_then(|way| way.conf.known()) {
+            finding.detail += &format!("; {} is read", conf.path);
+        }
+        let hosts = self.way.map_or(&[][..], |way| &way.hosts);
+        if !hosts.is_empty() && hosts.iter().all(|host| matches!(host.found, ResolvedHost::At(_))) {
+            finding.detail += "; all monitors have an address";
+        }
+        if let Some(keyring) = self.keyring.and_then(|keyring| keyring.content.known()) {
+            finding.detail += &format!("; client.{} has {}", self.connection.user, keyring.key);
+        }
+        finding
+    }
+}
+
+/// Reports an MTU problem: large packets are lost. A monitor's banner is small, but cluster maps
+/// and image data are not.
+pub(super) fn packets_lost(way: &MonitorPath, detail: &str) -> Option<Finding> {
+    let host = way.knocks.iter().find(|knock| knock.is_right())?.address.ip();
+    let size = way.lost?;
+    let detail =
+        format!("{detail}; packets of {size} bytes do not reach {host}, but small ones do");
+    let ping = format!("ping -c 3 -W 1 -M do -s {} {host}", size.saturating_sub(headers(host)));
+    // A firewall that drops large pings looks the same, and then the cluster is merely slow.
+    Some(Finding::new(Code::PacketsLost, detail).fixed_by(RemedyKind::Wait).commands([ping]))
+}
+
+/// Reports that the responding monitors are too few for a quorum. Each is counted by one address
+/// only, because a monitor without msgr2 listens on a single port.
+fn without_majority(knocks: &[Knock], detail: &str) -> Option<Finding> {
+    let spoken = knocks.iter().find(|knock| knock.is_right())?.asked;
+    let all: Vec<&Knock> = knocks.iter().filter(|knock| knock.asked == spoken).collect();
+    let is_missing =
+        |knock: &&&Knock| matches!(knock.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
+    let missing: Vec<&Knock> = all.iter().filter(is_missing).copied().collect();
+    let (answering, all) = (all.len() - missing.len(), all.len());
+    let advice = what_to_check(missing.iter().copied()).filter(|_| 2 * answering <= all)?;
+    let missing = addresses(&missing);
+    let detail = format!("{answering} of {all} monitors answer, but {missing} do not; {detail}");
+    Some(Finding::of(Variant::MonitorsMissing { advice }, detail))
+}
+
+/// The closed ports of monitors that answer in msgr1, if no monitor answers in msgr2. Ceph's
+/// libraries do not go back to msgr1 where a monitor has both.
+fn closed_for_msgr2(knocks: &[Knock]) -> Vec<&Knock> {
+    if knocks.iter().any(|knock| knock.answer == ProbeAnswer::Ceph(Protocol::V2)) {
+        return Vec::new();
+    }
+    knocks.iter().filter(|knock| is_closed_beside_msgr1(knock, knocks)).collect()
+}
+
+fn is_refused(knock: &Knock) -> bool {
+    matches!(&knock.answer, ProbeAnswer::Failed(why) if why.is_one_of(&[Errno::ECONNREFUSED]))
+}
+
+fn addresses(knocks: &[&Knock]) -> String {
+    knocks.iter().map(|knock| knock.address.to_string()).collect::<Vec<_>>().join(" and ")
+}
+
+/// What to check about addresses that do not answer, by the error of each.
+fn what_to_check<'a>(knocks: impl Iterator<Item = &'a Knock>) -> Option<String> {
+    const NO_ROUTE: [Errno; 3] = [Errno::EHOSTUNREACH, Errno::ENETUNREACH, Errno::EHOSTDOWN];
+    let [mut refused, mut unrouted, mut dropped, mut hanging] = [const { Vec::new() }; 4];
+    for knock in knocks {
+        match &knock.answer {
+            _ if is_refused(knock) => refused.push(knock),
+            ProbeAnswer::Failed(failure) if failure.is_one_of(&NO_ROUTE) => unrouted.push(knock),
+            ProbeAnswer::Failed(_) => dropped.push(knock),
+            ProbeAnswer::Silence => hanging.push(knock),
+            ProbeAnswer::Ceph(_) | ProbeAnswer::Other => {}
+        }
+    }
+    let of = |knocks: Vec<&Knock>| (!knocks.is_empty()).then(|| addresses(&knocks));
+    let advice = [
+        of(refused).map(|addresses| Advice::MonitorNotListening { addresses }),
+        of(unrouted).map(|addresses| Advice::MonitorWithoutRoute { addresses }),
+        of(dropped).map(|addresses| Advice::MonitorOutOfReach { addresses }),
+        of(hanging).map(|addresses| Advice::MonitorHangs { addresses }),
+    ];
+    let texts: Vec<String> = advice.iter().flatten().map(Advice::text).collect();
+    (!texts.is_empty()).then(|| texts.join(". "))
+}
+
+/// Whether nothing at the monitors' addresses speaks the expected protocol, and none of them could
+/// be just a slow monitor.
+fn all_wrong(knocks: &[Knock]) -> bool {
+    // A monitor that advertises a different address in one protocol does so in the other too.
+    let forwarded = |knock: &Knock| {
+        let mut forwarded = knocks.iter().filter(|other| other.goes_by.is_some());
+        forwarded.any(|other| other.address.ip() == knock.address.ip())
+    };
+    let wrong = |knock: &Knock| match &knock.answer {
+        ProbeAnswer::Ceph(_) if forwarded(knock) => true,
+        ProbeAnswer::Ceph(_) => !knock.is_right(),
+        ProbeAnswer::Other => true,
+        ProbeAnswer::Silence | ProbeAnswer::Failed(_) => false,
+    };
+    knocks.iter().any(wrong) && knocks.iter().all(|knock| wrong(knock) || is_refused(knock))
+}
+
+/// Reports a `monhost` line that Proxmox VE ignores, so that it connects to this node's own cluster
+/// instead.
+pub fn monhost_dropped(vmid: u32, section: &RbdStorage) -> Option<Finding> {
+    let dropped = section.monhost_dropped.as_ref()?;
+    let detail = format!(
+        "storage {}: storage.cfg, line {}: Proxmox VE ignores `monhost {}`, and uses this node's \
+            own /etc/pve/ceph.conf",
+        section.id, dropped.line, dropped.text
+    );
+    let set = |list: String| Command::new("pvesm").args(["set", &section.id, "--monhost", &list]);
+    let finding = Finding::new(Code::MonhostDropped, detail);
+    let Some(list) = as_pve_takes(&dropped.text) else { return Some(finding) };
+    Some(finding.steps(vmid, [set(list).display()]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnose::start_verdict::{Outlook, WaitReason};
+    use crate::facts::survey::Survey;
+    use serde_json::{Value, from_value, json};
+
+    /// The finding about a storage with a good keyring whose connection failed with this errno.
+    fn why(errno: i32, way: Value) -> Finding {
+        why_failed(&Failure::errno("connect", errno), way)
+    }
+
+    fn why_failed(failure: &Failure, way: Value) -> Finding {
+        let config = crate::read::pve::storage::parse("storage.cfg", b"rbd: ceph\n\tpool p\n");
+        let [conf, keyring] = ["c", "k"].map(|file| Some(file.to_owned()));
+        let connection = Connection { conf, mon_host: None, user: "admin".into(), keyring };
+        let keyring =
+            json!({ "content": { "known": { "key": "aes" } }, "accepted": { "known": true } });
+        let (section, connection) = (&config.rbd[0], &connection);
+        let (keyring, way) = (&from_value(keyring).unwrap(), &from_value(way).unwrap());
+        let (keyring, way) = (Some(keyring), Some(way));
+        Attempt { source: "doctor", storages: "ceph", section, connection, keyring, way, failure }
+            .why()
+    }
+
+    fn way(found: Value, answers: &[Value]) -> Value {
+        let knock =
+            |answer: &Value| json!({ "address": "10.0.0.1:3300", "asked": "v2", "answer": answer });
+        json!({
+            "conf": { "known": { "path": "c" } }, "named": { "by": "c, line 2", "text": "m" },
+            "hosts": [{ "name": "m", "protocol": "any", "found": found }],
+            "knocks": answers.iter().map(knock).collect::<Vec<_>>(),
+        })
+    }
+
+    fn at() -> Value {
+        json!({ "at": ["10.0.0.1"] })
+    }
+
+    #[test]
+    fn a_name_service_that_does_not_answer_now_stops_nothing() {
+        let late = || json!({ "not_now": "Temporary failure" });
+        let gone = || json!({ "unknown": "Name or service not known" });
+        for (errno, found, code, severity) in [
+            (22, late(), Code::MonitorNameUnresolved, Severity::Unknown),
+            (110, late(), Code::MonitorNameUnresolved, Severity::Unknown),
+            (22, gone(), Code::MonitorNameUnresolved, Severity::Blocker),
+            (110, gone(), Code::MonitorNameUnresolved, Severity::Blocker),
+            // A monitor was asked.
+            (13, late(), Code::ClusterAuthFailed, Severity::Blocker),
+        ] {
+            let finding = why(errno, way(found, &[]));
+            assert_eq!((finding.code, finding.severity), (code, severity), "{errno}");
+        }
+    }
+
+    #[test]
+    fn a_monitor_that_may_be_late_is_waited_for_whatever_else_listens() {
+        let [closed, silent] =
+            [111, 110].map(|errno| json!({ "failed": Failure::errno("connect", errno) }));
+        let (other, v1, v2) = (json!("other"), json!({ "ceph": "v1" }), json!({ "ceph": "v2" }));
+        for (answers, expected) in [
+            (vec![], Code::ClusterUnreachable),
+            (vec![closed.clone()], Code::ClusterUnreachable),
+            (vec![json!("silence")], Code::ClusterUnreachable),
+            (vec![other.clone()], Code::MonitorPortWrong),
+            (vec![v1.clone(), closed], Code::MonitorPortWrong),
+            (vec![other, silent], Code::ClusterUnreachable),
+            (vec![v1, v2.clone()], Code::ClusterUnreachable),
+        ] {
+            assert_eq!(why(110, way(at(), &answers)).code, expected, "{answers:?}");
+        }
+        assert!(why(110, way(at(), &[v2])).remedy.text.contains("quorum"));
+    }
+
+    /// With msgr2 behind a port forward, librados usually overruns its timeout.
+    #[test]
+    fn a_connection_that_took_too_long_is_judged_by_what_answers_there() {
+        let late = |relayed: bool, answer: Value| {
+            let mut way = way(at(), &[answer]);
+            if relayed {
+                way["knocks"][0]["seen_as"] = json!("10.0.0.9:4000");
+            }
+            let Finding { code, severity, detail, .. } = why_failed(&Failure::late("connect"), way);
+            assert_eq!(severity, Severity::Unknown, "{detail}");
+            code
+        };
+        assert_eq!(late(true, json!({ "ceph": "v2" })), Code::ClusterUnreachable);
+        assert_eq!(late(false, json!("other")), Code::MonitorPortWrong);
+        assert_eq!(late(false, json!({ "ceph": "v2" })), Code::ClusterNotAsked);
+        assert_eq!(late(false, json!("silence")), Code::ClusterNotAsked);
+    }
+
+    #[test]
+    fn packets_that_are_lost_are_waited_for() {
+        let mut way = way(at(), &[json!({ "ceph": "v2" })]);
+        way["lost"] = json!(9000);
+        let lost = why(110, way);
+        assert_eq!((lost.code, lost.remedy.kind), (Code::PacketsLost, RemedyKind::Wait));
+        assert_eq!(lost.remedy.commands, ["ping -c 3 -W 1 -M do -s 8972 10.0.0.1"]);
+        assert_eq!(Outlook::of(&[lost]).wait_reason(&Survey::example()), Some(WaitReason::Answer));
+    }
+
+    #[test]
+    fn what_no_step_explains_is_not_told_as_a_refusal_and_says_what_was_ruled_out() {
+        for errno in [2, 22, 5, 95 + 1000] {
+            let Finding { code, severity, detail, .. } = why(errno, way(at(), &[]));
+            assert_eq!((code, severity), (Code::ClusterNotAsked, Severity::Unknown), "{errno}");
+            let ruled_out =
+                "; c is read; all monitors have an address; client.admin has a key of type aes";
+            assert!(detail.ends_with(ruled_out), "{detail}");
+        }
+    }
+}

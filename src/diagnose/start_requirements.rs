@@ -1,0 +1,74 @@
+//! Findings about what a start needs besides the guest's RBD disks, and about its last start. Only
+//! the surveys of `check` and `rehearse` have these facts.
+
+use crate::base::plain::plain;
+use crate::diagnose::finding::Finding;
+use crate::facts::survey::Survey;
+use crate::rbd::findings::{Code, Variant};
+use crate::read::pve::failed_start::LastStartFailure;
+use crate::read::pve::file_server::OfflineFile;
+use crate::read::pve::guest::Guest;
+use crate::read::pve::local_resources::{Lack, LackKind};
+use crate::read::pve::stuck_process::StuckProcess;
+
+/// Lists the failed start first, so that the heading quotes it unless something is more severe.
+pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
+    let (guest, facts) = (&survey.guest, &survey.node.beyond_disks);
+    let failed = facts.failed_start.iter().map(failed_start);
+    let stuck = facts.stuck_processes.iter().map(|process| stuck(guest.vmid, process));
+    let offline = facts.offline_files.iter().map(|file| offline(guest, file));
+    failed.chain(stuck).chain(offline).chain(facts.lacks.iter().map(lacking)).collect()
+}
+
+fn failed_start(start: &LastStartFailure) -> Finding {
+    let LastStartFailure { age, error, cause, log, config_changed } = start;
+    let mut evidence = Vec::from_iter(cause.as_ref().map(|_| error.clone()));
+    evidence.push(format!("the task log is {log}"));
+    evidence.extend(config_changed.then(|| "the guest's config has changed since".to_owned()));
+    let (age, why) = (shown_age(*age), plain(cause.as_ref().unwrap_or(error)));
+    Finding::of(Variant::StartFailedWith { age, why }, evidence.join("; "))
+}
+
+/// `40 s`, `3 min`, `5 h`, `12 days`
+fn shown_age(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+fn stuck(vmid: u32, process: &StuckProcess) -> Finding {
+    let StuckProcess { pid, command, function, modules } = process;
+    let mut detail = format!("process {pid} ({command}) in {vmid}.scope is in state D");
+    if let Some(function) = function {
+        detail += &format!(", and waits in {function}");
+    }
+    if !modules.is_empty() {
+        detail += &format!(" (kernel modules: {})", modules.join(", "));
+    }
+    Finding::new(Code::ProcessStuck, detail)
+}
+
+fn offline(guest: &Guest, OfflineFile { option, volid, failure }: &OfflineFile) -> Finding {
+    let detail = format!("{option}: {volid}: {failure}");
+    if !guest.isos.contains_key(option) {
+        return Finding::new(Code::ShareOffline, detail);
+    }
+    let empty = format!("{} set {} --{option} none,media=cdrom", guest.tool(), guest.vmid);
+    Finding::of(Variant::IsoShareOffline, detail).steps(guest.vmid, [empty])
+}
+
+fn lacking(lack: &Lack) -> Finding {
+    let finding = Finding::new(Code::ResourceMissing, format!("{}: {}", lack.key, lack.text));
+    // A saved survey may have any severity.
+    let finding = Finding { severity: lack.severity, ..finding };
+    match lack.kind {
+        LackKind::Kvm => finding.told_as(Variant::KvmMissing),
+        LackKind::Memory => finding.told_as(Variant::MemoryTooSmall),
+        LackKind::NewerQemu => finding.told_as(Variant::MachineTooNew),
+        LackKind::OlderQemu => finding.told_as(Variant::MachineTooOld),
+        LackKind::Processors | LackKind::Other => finding,
+    }
+}

@@ -1,0 +1,382 @@
+//! The start verdict: whether findings block a start, which of them are transient, and what to do
+//! next. Pure.
+//!
+//! The hook, `start`, `repair`, `check`, `rehearse` and the report all get these answers from here.
+
+use crate::base::exit::Exit;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::mapping::has_old_process;
+use crate::facts::survey::Survey;
+use crate::flow::deferred_starts::ledger::Starter;
+use crate::rbd::action::{Action, Change};
+use crate::rbd::findings::{Code, RemedyKind, Severity, Trait};
+use crate::settings::OnError;
+use crate::settings::trigger::Occasion;
+use clap::ValueEnum;
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+/// Whether the guest can start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// Nothing stops the start, and there is nothing to repair.
+    Ready,
+    /// `repair` can fix everything that stops the start.
+    Repairable,
+    /// A reading failed.
+    Unknown,
+    /// The start is certain to fail, and fixing it needs an administrator.
+    Blocked,
+    /// The start would put data at risk.
+    Refused,
+}
+
+impl std::fmt::Display for Verdict {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let value = self.to_possible_value();
+        f.pad(value.as_ref().map_or("", |value| value.get_name()))
+    }
+}
+
+impl Verdict {
+    /// The verdict where nothing is repaired, by the gravest finding.
+    pub fn by_gravest(severity: Option<Severity>) -> Self {
+        match severity {
+            Some(Severity::Unsafe) => Self::Refused,
+            Some(Severity::Blocker) => Self::Blocked,
+            Some(Severity::Unknown) => Self::Unknown,
+            Some(Severity::Warning | Severity::Note) | None => Self::Ready,
+        }
+    }
+}
+
+/// The transient condition that a start waits out. `flow/deadlines.rs` sets the time limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitReason {
+    /// A process that has a disk open for a moment.
+    Holder,
+    /// The guest's own earlier process, which is still exiting.
+    OldProcess,
+    /// Ceph forgets a client that crashed within half a minute.
+    Watcher,
+    /// Quorum may return shortly, or a read that a repair depends on may succeed.
+    Repair,
+    /// A cluster or an image that does not answer may answer later, and a full pool may get room.
+    Answer,
+    /// A reading that failed may succeed the next time.
+    Reading,
+}
+
+impl std::fmt::Display for WaitReason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Holder => "a process to close a disk",
+            Self::OldProcess => "the guest's last process to exit",
+            Self::Watcher => "another client to let go of a disk",
+            Self::Repair => "a repair to become possible",
+            Self::Answer => "Ceph to serve the disks",
+            Self::Reading => "a failed reading to succeed",
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextStep {
+    /// `repair` fixes everything that blocks the start.
+    Repair,
+    /// `repair` fixes some of it; the rest needs an administrator.
+    RepairAndMore,
+    /// An administrator has to fix it.
+    Administrator,
+    /// A read failed, but the guest starts anyway.
+    Unknown,
+}
+
+impl Finding {
+    /// Whether this finding currently blocks the start.
+    pub fn stops(&self) -> bool {
+        self.severity >= Severity::Blocker
+    }
+
+    /// Whether the start is stopped, and `repair` does not fix it.
+    pub fn stops_for_good(&self) -> bool {
+        self.stops() && !self.is_repaired()
+    }
+
+    fn is_repaired(&self) -> bool {
+        self.remedy.kind == RemedyKind::Automatic
+    }
+
+    fn waits(&self) -> bool {
+        self.remedy.kind == RemedyKind::Wait
+    }
+
+    /// Whether it blocks the start only while a process has the device open, which may be brief.
+    pub fn is_a_moment(&self) -> bool {
+        matches!(self.code, Code::MappingBusy | Code::MappingOtherImage)
+            && self.stops()
+            && self.waits()
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Outlook<'a>(&'a [Finding]);
+
+impl<'a> Outlook<'a> {
+    pub fn of(findings: &'a [Finding]) -> Self {
+        Self(findings)
+    }
+
+    pub fn verdict(self) -> Verdict {
+        let left = self.0.iter().filter(|finding| !finding.is_repaired());
+        match Verdict::by_gravest(left.map(|finding| finding.severity).max()) {
+            Verdict::Ready if self.0.iter().any(Finding::is_repaired) => Verdict::Repairable,
+            verdict => verdict,
+        }
+    }
+
+    pub fn stops(self) -> bool {
+        self.0.iter().any(Finding::stops)
+    }
+
+    pub fn stops_for_good(self) -> bool {
+        self.0.iter().any(Finding::stops_for_good)
+    }
+
+    /// The exit code of `check`.
+    pub fn exit(self) -> Exit {
+        match self.verdict() {
+            Verdict::Refused => Exit::Refused,
+            Verdict::Blocked => Exit::Stopped,
+            Verdict::Unknown => Exit::Error,
+            Verdict::Repairable if self.stops() => Exit::Stopped,
+            Verdict::Repairable | Verdict::Ready => Exit::Ready,
+        }
+    }
+
+    /// Returns the hook's exit code, which decides whether the guest starts. Unless the settings
+    /// say otherwise, a failed read never blocks a start, and a cluster that is not ready yet does
+    /// not block an automated one ([`Self::awaits_cluster`]).
+    pub fn exit_of_hook(self, on_error: OnError, starter: Starter) -> Exit {
+        match self.exit_by_reasons() {
+            _ if on_error == OnError::Block => self.exit(),
+            Some(Exit::Stopped) if starter != Starter::Person && self.awaits_cluster() => {
+                Exit::Ready
+            }
+            refusal => refusal.unwrap_or(Exit::Ready),
+        }
+    }
+
+    /// Returns the exit code for refusing the start now, or `None` if nothing blocks it. A blocking
+    /// finding takes precedence over a failed read.
+    pub fn exit_by_reasons(self) -> Option<Exit> {
+        let exit = if self.verdict() == Verdict::Refused { Exit::Refused } else { Exit::Stopped };
+        self.stops().then_some(exit)
+    }
+
+    /// The reasons against the start in one line: `scsi0: in-use-elsewhere`.
+    pub fn reasons_in_short(self) -> String {
+        let place = |reason: &Finding| reason.disk.clone().unwrap_or_else(|| "guest".to_owned());
+        Vec::from_iter(self.reasons().map(|it| format!("{}: {}", place(it), it.code))).join(", ")
+    }
+
+    /// Whether the only blocker is a cluster that does not serve the disks yet. Proxmox VE waits
+    /// for the cluster when it maps them, whereas a refused start is not retried at boot or by the
+    /// HA manager.
+    pub fn awaits_cluster(self) -> bool {
+        let awaits = |reason: &Finding| reason.code.has(Trait::AwaitsCluster);
+        self.stops() && self.0.iter().filter(|finding| finding.stops()).all(awaits)
+    }
+
+    /// Whether Ceph does not serve the disks yet, and may soon.
+    pub fn awaits_disks(self, survey: &Survey) -> bool {
+        self.awaits_cluster() || self.wait_reason(survey) == Some(WaitReason::Answer)
+    }
+
+    /// Whether the disks may become ready without intervention: Ceph does not serve them yet, or
+    /// has not dropped a client that died with the node. At boot, such a start is deferred.
+    pub fn may_be_ready_later(self, survey: &Survey) -> bool {
+        self.awaits_disks(survey) || self.wait_reason(survey) == Some(WaitReason::Watcher)
+    }
+
+    /// Returns the findings that block the start. If `repair` cannot fix them all, those that it
+    /// can fix are omitted.
+    pub fn reasons(self) -> impl Iterator<Item = &'a Finding> {
+        let for_good = self.stops_for_good();
+        self.0.iter().filter(move |finding| finding.stops() && !(for_good && finding.is_repaired()))
+    }
+
+    /// The reasons against the start, and the readings that failed.
+    pub fn reasons_and_failures(self) -> impl Iterator<Item = &'a Finding> {
+        self.reasons().chain(self.0.iter().filter(|finding| finding.severity == Severity::Unknown))
+    }
+
+    /// The warnings that may be the cause of what stops the start.
+    pub fn causes(self) -> impl Iterator<Item = &'a Finding> {
+        self.0.iter().filter(|finding| {
+            finding.severity == Severity::Warning
+                && (finding.ignored || finding.code.has(Trait::MayExplain))
+        })
+    }
+
+    /// Whether trying again is useless: an administrator has to fix one of the reasons.
+    pub fn is_hopeless(self) -> bool {
+        self.reasons().any(|reason| !reason.is_repaired() && !self.passes(reason))
+    }
+
+    /// Whether a blocker is transient. That includes a repair withheld on a disk with another
+    /// transient blocker, which is most likely why it was withheld.
+    fn passes(self, reason: &Finding) -> bool {
+        let same_disk = |other: &Finding| reason.disk.is_some() && other.disk == reason.disk;
+        let unrepaired = reason.remedy.unrepaired.is_some();
+        reason.waits()
+            || unrepaired
+                && (reason.remedy.unrepaired_for_now
+                    || self.reasons().any(|other| other.waits() && same_disk(other)))
+    }
+
+    /// Returns the codes that must be ignored for the guest to start, including those already given
+    /// to `start --ignore`. Returns `None` if one of them would make the start fail anyway, or put
+    /// data at risk.
+    pub fn codes_to_ignore(self, on_error: OnError) -> Option<BTreeSet<Code>> {
+        let is_unknown = |finding: &Finding| finding.severity == Severity::Unknown;
+        let counts = |finding: &&Finding| !is_unknown(finding) || on_error == OnError::Block;
+        let reasons: Vec<&Finding> = self.reasons_and_failures().filter(counts).collect();
+        let may_start = |reason: &&Finding| {
+            (is_unknown(reason) || reason.code.has(Trait::MayStartAnyway))
+                && !reason.code.risks_data()
+        };
+        let is_offered = !reasons.is_empty() && reasons.iter().all(may_start);
+        let all = reasons.into_iter().chain(self.0.iter().filter(|finding| finding.ignored_once));
+        is_offered.then(|| all.map(|finding| finding.code).collect())
+    }
+
+    /// Whether a reason against the start is one that only an administrator can remove, whatever
+    /// is repaired or waited for.
+    pub fn needs_administrator(self) -> bool {
+        let is_manual = |reason: &Finding| {
+            reason.remedy.kind == RemedyKind::Manual && reason.remedy.unrepaired.is_none()
+        };
+        self.reasons().any(is_manual)
+    }
+
+    /// Returns the findings for which Proxmox VE itself refuses the start, regardless of repairs.
+    pub fn refused_by_pve(self) -> impl Iterator<Item = &'a Finding> {
+        self.0.iter().filter(|finding| finding.stops() && finding.code.has(Trait::ByProxmoxVe))
+    }
+
+    /// The reasons for which the start that follows this run will be refused, whatever is repaired.
+    pub fn refusal(self, occasion: &Occasion) -> Vec<&'a Finding> {
+        let is_fixed = |reason: &Finding| match reason.remedy.kind {
+            RemedyKind::Automatic => true,
+            // At boot, the start comes later, so there is time for this to clear.
+            RemedyKind::Wait => matches!(occasion, Occasion::AtBoot { .. }),
+            RemedyKind::Manual | RemedyKind::Hint | RemedyKind::None => {
+                self.is_unmapped_first(reason)
+            }
+        };
+        let refuses = |reason: &&Finding| reason.stops() && !is_fixed(reason);
+        self.0.iter().filter(|_| occasion.comes_before_a_start()).filter(refuses).collect()
+    }
+
+    /// Whether the repair is withheld while the disk is mapped, and an unmap is planned.
+    fn is_unmapped_first(self, reason: &Finding) -> bool {
+        let same_disk = |other: &&Finding| other.disk.is_some() && other.disk == reason.disk;
+        let mut actions = self.0.iter().filter(same_disk).flat_map(|other| &other.remedy.actions);
+        reason.remedy.unrepaired.is_some()
+            && actions.any(|action| matches!(action.change, Change::Unmap { .. }))
+    }
+
+    /// Whether the start that follows would be refused without a change.
+    pub fn requires(self, is_wanted: impl Fn(&Action) -> bool) -> bool {
+        let stopping = self.0.iter().filter(|finding| finding.stops());
+        stopping.flat_map(|finding| &finding.remedy.actions).any(is_wanted)
+    }
+
+    /// What the hook waits for; `None` if waiting changes nothing.
+    pub fn wait_reason(self, survey: &Survey) -> Option<WaitReason> {
+        let mut failed = self.0.iter().filter(|finding| finding.severity == Severity::Unknown);
+        match self.verdict() {
+            Verdict::Refused | Verdict::Blocked => {
+                (!self.is_hopeless()).then(|| self.first_wait_reason(survey))
+            }
+            Verdict::Unknown => {
+                let may_succeed = survey.is_unanswered()
+                    || !failed.all(|finding| finding.code.has(Trait::OfThisNode));
+                may_succeed.then_some(WaitReason::Reading)
+            }
+            Verdict::Repairable | Verdict::Ready => None,
+        }
+    }
+
+    fn first_wait_reason(self, survey: &Survey) -> WaitReason {
+        // After a failed read, it is not known whether the client is gone.
+        let unread = |reason: &Finding| {
+            let same_disk = |other: &&Finding| reason.disk.is_some() && other.disk == reason.disk;
+            reason.waits()
+                && self.0.iter().filter(same_disk).any(|other| other.code == Code::ImageUnreadable)
+        };
+        if self.reasons().any(|reason| reason.code.has(Trait::MayAnswerLater) || unread(reason)) {
+            WaitReason::Answer
+        } else if self.reasons().any(|reason| reason.remedy.unrepaired_for_now) {
+            WaitReason::Repair
+        } else if !self.reasons().filter(|reason| reason.waits()).all(Finding::is_a_moment) {
+            WaitReason::Watcher
+        } else if has_old_process(survey) {
+            WaitReason::OldProcess
+        } else {
+            WaitReason::Holder
+        }
+    }
+
+    /// What to do after a check; `None` if there is nothing to do.
+    pub fn next_step(self) -> Option<NextStep> {
+        match (self.verdict(), self.0.iter().any(Finding::is_repaired)) {
+            (Verdict::Unknown, false) => Some(NextStep::Unknown),
+            (Verdict::Ready, _) => None,
+            (_, false) if self.reasons().all(Finding::waits) => None,
+            (_, false) => Some(NextStep::Administrator),
+            (_, true) if self.stops_for_good() => Some(NextStep::RepairAndMore),
+            (_, true) => Some(NextStep::Repair),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ignoring_is_offered_only_where_the_guest_may_then_start_safely() {
+        let offered = |codes: &[Code], on_error| {
+            let findings: Vec<Finding> = codes.iter().map(|code| Finding::new(*code, "")).collect();
+            Outlook::of(&findings).codes_to_ignore(on_error).map(Vec::from_iter)
+        };
+        let (old, unread) = (Code::KernelTooOld, Code::ImageUnreadable);
+        assert_eq!(offered(&[old, unread], OnError::Allow), Some(vec![old]));
+        assert_eq!(offered(&[old, unread], OnError::Block), Some(vec![unread, old]));
+        for other in [Code::ImageMissing, Code::InUseElsewhere, Code::InUseUnknown] {
+            assert_eq!(offered(&[old, other], OnError::Block), None, "{other}");
+        }
+        assert_eq!(offered(&[], OnError::Block), None);
+    }
+
+    #[test]
+    fn what_is_unrepaired_for_what_passes_leaves_hope() {
+        let of =
+            |code, disk: &str| Finding { disk: Some(disk.to_owned()), ..Finding::new(code, "") };
+        let open = of(Code::InUseElsewhere, "scsi0").fixed_by(RemedyKind::Wait);
+        let mut journaling = of(Code::JournalingOnKrbd, "scsi0").fixed_by(RemedyKind::Automatic);
+        journaling.remedy.leave_unrepaired("another client has the image open".to_owned());
+        let is_hopeless = |findings: &[Finding]| Outlook::of(findings).is_hopeless();
+        assert!(!is_hopeless(&[open.clone(), journaling.clone()]));
+        assert!(is_hopeless(&[journaling.clone()]), "nothing passes");
+        let other = Finding { disk: Some("scsi1".to_owned()), ..journaling };
+        assert!(is_hopeless(&[open.clone(), other]), "what passes is at another disk");
+        assert!(
+            is_hopeless(&[open, of(Code::ImageMissing, "scsi0")]),
+            "nothing is left unrepaired"
+        );
+    }
+}

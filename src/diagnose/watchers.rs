@@ -1,0 +1,244 @@
+//! Classifies an image's watchers and decides which of them block a start. Every decision about
+//! other clients is based on this classification. Pure.
+
+use crate::base::reading::{Failure, Reading};
+use crate::diagnose::failed_start::left_by_failed_start;
+use crate::facts::ceph::image::ImageFacts;
+use crate::facts::lock_owner::blocklist_of;
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::journal::run_lock::LockHolder;
+use crate::rbd::address::same_client;
+use crate::rbd::blocklist::entry_of;
+use crate::rbd::lock::Watcher;
+use crate::read::krbd::Mapping;
+use std::time::Duration;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Who {
+    /// This node's kernel. Its device has users of its own: [`super::device`].
+    Kernel,
+    /// Another run of this tool on this node, which hands the lock over.
+    OwnRun(LockHolder),
+    /// A run of this tool on the named node that rebuilds the object map, and hands the lock over.
+    Rebuild(String),
+    /// rbd-mirror, which copies the image to another cluster and writes nothing to it.
+    MirrorDaemon,
+    /// The cluster's manager, which hands the lock over.
+    Manager,
+    /// A client on the OSD blocklist: Ceph drops its watch within half a minute.
+    Dead,
+    /// Almost certainly the guest's own QEMU, whose start failed this long ago. It does not block a
+    /// start, but without proof it still forbids changes.
+    FailedStart(Duration),
+    /// A client that may be harmless, with the reason why that could not be confirmed.
+    Unsure(ClientDoubt),
+    /// A second user of the disk.
+    Other,
+}
+
+/// Why it is not known whether a client is harmless.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClientDoubt {
+    /// The image is mirrored, and rbd-mirror's clients could not be read.
+    Mirror(Failure),
+    /// The manager has this task for the image, and its clients could not be read.
+    Manager(String, Failure),
+}
+
+impl Who {
+    /// Whether the image may be mapped while this client has it open.
+    fn lets_map(&self) -> bool {
+        matches!(self, Self::OwnRun(_) | Self::Rebuild(_) | Self::MirrorDaemon | Self::Manager)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct User<'a> {
+    pub watcher: &'a Watcher,
+    pub who: Who,
+}
+
+/// The clients that have an image open.
+#[derive(Debug, Clone)]
+pub struct ImageClients<'a>(Result<Vec<User<'a>>, &'a Failure>);
+
+impl<'a> ImageClients<'a> {
+    /// The users of a disk's image; `mapped` is where this node's kernel has it.
+    pub fn of(
+        survey: &'a Survey,
+        disk: &'a DiskFacts,
+        facts: &'a ImageFacts,
+        mapped: &Reading<Vec<Mapping>>,
+    ) -> Self {
+        let watchers = match &facts.watchers {
+            Reading::Known(watchers) => watchers,
+            Reading::Unknown(failure) => return Self(Err(failure)),
+        };
+        let evidence =
+            Evidence { survey, disk, facts, mapped: mapped.known().map_or(&[][..], Vec::as_slice) };
+        let mut users: Vec<User> =
+            watchers.iter().map(|watcher| User { watcher, who: evidence.who(watcher) }).collect();
+        evidence.find_own_run(&mut users);
+        evidence.doubt(&mut users);
+        Self(Ok(users))
+    }
+
+    /// All of them.
+    ///
+    /// # Errors
+    /// Why they could not be read.
+    pub fn all(&self) -> Result<&[User<'a>], &'a Failure> {
+        self.0.as_deref().map_err(|failure| *failure)
+    }
+
+    /// Returns the clients that block a start. Empty if the watchers could not be read.
+    pub fn in_the_way(&self) -> impl Iterator<Item = &User<'a>> {
+        let is_harmless = |who: &Who| matches!(who, Who::Kernel | Who::FailedStart(_));
+        self.0.iter().flatten().filter(move |user| !is_harmless(&user.who) && !user.who.lets_map())
+    }
+
+    /// The watches of one kind of user.
+    pub fn which(&self, is: impl Fn(&Who) -> bool) -> Vec<&'a Watcher> {
+        self.0.iter().flatten().filter(|user| is(&user.who)).map(|user| user.watcher).collect()
+    }
+
+    /// Returns the watchers that do not prevent mapping the image.
+    pub fn let_map(&self) -> Vec<Watcher> {
+        self.which(Who::lets_map).into_iter().cloned().collect()
+    }
+}
+
+struct Evidence<'a, 'b> {
+    survey: &'a Survey,
+    disk: &'a DiskFacts,
+    facts: &'a ImageFacts,
+    mapped: &'b [Mapping],
+}
+
+impl Evidence<'_, '_> {
+    /// Classifies a watcher by its address.
+    fn who(&self, watcher: &Watcher) -> Who {
+        // A kernel client has one address for all its mappings.
+        let kernel = self.mapped.iter().any(|mapping| mapping.client_address == watcher.address);
+        let daemons =
+            self.disk.mirror_daemons.as_ref().and_then(Reading::known).into_iter().flatten();
+        // rbd-mirror's watches on the pool and on the image have different cookies. A lock owner
+        // always counts as a writer.
+        let mirror = daemons
+            .into_iter()
+            .any(|daemon| (daemon.client, &daemon.address) == (watcher.client, &watcher.address))
+            && !self.facts.is_locked_by(watcher);
+        let managers = self.disk.manager.as_ref().and_then(|manager| manager.clients.known());
+        let manager =
+            managers.into_iter().flatten().any(|client| same_client(client, &watcher.address));
+        let dead = || {
+            let blocklist = blocklist_of(self.survey, self.disk);
+            blocklist.is_some_and(|list| entry_of(&watcher.address, list).is_some())
+        };
+        let marks = self.facts.marks();
+        if let Some(rebuild) = marks.and_then(|marks| marks.rebuild_by(&self.facts.id, watcher)) {
+            return Who::Rebuild(rebuild.node.clone());
+        }
+        match () {
+            () if kernel => Who::Kernel,
+            () if mirror => Who::MirrorDaemon,
+            () if manager => Who::Manager,
+            () if dead() => Who::Dead,
+            () => left_by_failed_start(self.survey, self.disk, watcher)
+                .map_or(Who::Other, Who::FailedStart),
+        }
+    }
+
+    /// Identifies the client of another run of this tool on this node: the one named in the image
+    /// metadata, or else the only unexplained local client.
+    fn find_own_run(&self, users: &mut [User]) {
+        let Some(run) = &self.disk.own_run else { return };
+        if users.iter().any(|user| user.who == Who::Rebuild(self.survey.node.name.clone())) {
+            return;
+        }
+        let here = |user: &User| {
+            user.who == Who::Other && self.survey.node.has_own_client(&user.watcher.address)
+        };
+        let mut all = users.iter_mut().filter(|user| here(user));
+        if let (Some(user), None) = (all.next(), all.next()) {
+            user.who = Who::OwnRun(*run);
+        }
+    }
+
+    /// Marks unexplained clients that may be rbd-mirror or the manager.
+    fn doubt(&self, users: &mut [User]) {
+        let task = self.disk.manager.as_ref().and_then(|manager| {
+            let failure = manager.clients.failure()?;
+            Some(ClientDoubt::Manager(manager.task.known()?.clone()?, failure.clone()))
+        });
+        let daemon = match &self.disk.mirror_daemons {
+            Some(Reading::Unknown(failure)) => Some(ClientDoubt::Mirror(failure.clone())),
+            _ => None,
+        };
+        let mut others: Vec<&mut User> =
+            users.iter_mut().filter(|user| matches!(user.who, Who::Other | Who::Dead)).collect();
+        // The manager opens images with a single client.
+        let task = task.filter(|_| others.len() == 1);
+        for user in &mut others {
+            let daemon = daemon.clone().filter(|_| !self.facts.is_locked_by(user.watcher));
+            if let Some(doubt) = daemon.or_else(|| task.clone()) {
+                user.who = Who::Unsure(doubt);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::watcher_location::ClientPlace;
+    use serde_json::{Value, json};
+
+    const HERE: &str = "10.0.0.11:0/77";
+    const AWAY: &str = "10.0.0.12:0/78";
+    const BEHIND_NAT: &str = "10.0.0.99:0/80";
+
+    /// What the clients of scsi0 are, by their addresses, while a run of this node works on it.
+    fn who(addresses: &[&str], marks: Value) -> Vec<Who> {
+        let mut survey = json!(Survey::example());
+        let client = |address: &&str| json!({ "address": address, "client": 9, "cookie": 8 });
+        let watchers: Vec<Value> = addresses.iter().map(client).collect();
+        survey["disks"][0]["reading"]["found"]["watchers"] = json!({ "known": watchers });
+        survey["disks"][0]["reading"]["found"]["marks"] = json!({ "known": marks });
+        survey["disks"][0]["own_run"] = json!({ "pid": 4711, "vmid": 516 });
+        survey["node"]["whereabouts"] = json!({ HERE: "this node", "10.0.0.11:0/79": "this node",
+            BEHIND_NAT: ClientPlace::BehindNat });
+        let survey: Survey = serde_json::from_value(survey).unwrap();
+        let disk = &survey.disks[0];
+        let users =
+            ImageClients::of(&survey, disk, disk.facts().unwrap(), &Reading::Known(Vec::new()));
+        users.all().unwrap().iter().map(|user| user.who.clone()).collect()
+    }
+
+    fn rebuild(image: &str, address: &str) -> Value {
+        json!({ "rebuild": { "image": image, "node": "pve2", "client": 9, "address": address } })
+    }
+
+    #[test]
+    fn a_run_of_this_node_explains_the_only_client_here_and_none_elsewhere() {
+        let run = Who::OwnRun(LockHolder { pid: 4711, vmid: Some(516) });
+        assert_eq!(who(&[HERE], json!({})), std::slice::from_ref(&run));
+        assert_eq!(who(&[AWAY], json!({})), [Who::Other]);
+        assert_eq!(who(&[BEHIND_NAT], json!({})), [Who::Other]);
+        assert_eq!(who(&[AWAY, HERE], json!({})), [Who::Other, run]);
+        assert_eq!(who(&[HERE, "10.0.0.11:0/79"], json!({})), [Who::Other, Who::Other]);
+    }
+
+    #[test]
+    fn a_mark_explains_the_client_that_it_names_on_whichever_node() {
+        let id = Survey::example().disks[0].facts().unwrap().id.clone();
+        let (there, here) = (Who::Rebuild("pve2".into()), Who::Rebuild("pve1".into()));
+        assert_eq!(who(&[AWAY], rebuild(&id, AWAY)), [there]);
+        assert_eq!(who(&[AWAY], rebuild("another", AWAY)), [Who::Other]);
+        assert_eq!(who(&[AWAY], rebuild(&id, "10.0.0.12:0/79")), [Who::Other]);
+        // The image metadata names this node's run, so the other client is unrelated.
+        let mut own = rebuild(&id, HERE);
+        own["rebuild"]["node"] = json!("pve1");
+        assert_eq!(who(&[HERE, "10.0.0.11:0/79"], own), [here, Who::Other]);
+    }
+}

@@ -1,0 +1,93 @@
+//! The inputs for deciding deferred starts: systemd units, tasks and guests. All times are measured
+//! from boot.
+
+use crate::flow::deferred_starts::ledger::Starter;
+use std::time::Duration;
+
+/// The state of systemd's units and of the cluster's quorum.
+#[derive(Debug, Clone, Copy)]
+pub struct Units {
+    pub has_quorum: bool,
+    pub is_shutting_down: bool,
+    /// Whether the boot's "Start all" (`pve-guests.service`) is queued or running.
+    pub is_booting: bool,
+    /// Whether the unit of our bulk start is active. When stopped, it outlives its task.
+    pub has_bulk_start: bool,
+}
+
+/// A task of Proxmox VE.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TaskFacts {
+    pub kind: TaskKind,
+    pub begun: Duration,
+    pub status: TaskStatus,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TaskKind {
+    /// `startall`. The caller can only be identified while the task is running.
+    BulkStart(Option<Starter>),
+    Start(u32),
+    /// A task that stops a guest, or replaces it by a restore or a rollback.
+    Stop(u32),
+    Backup,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TaskStatus {
+    Running,
+    Done,
+    /// It ended with this error.
+    Failed(String),
+    /// The task was stopped or killed.
+    Stopped,
+}
+
+/// A guest of this node.
+#[derive(Debug, Clone, Default)]
+pub struct GuestFacts {
+    /// `startup: order`; `u32::MAX` without one.
+    pub order: u32,
+    pub is_on_ceph: bool,
+    /// Whether it starts at boot or HA is asked to run it, and the settings do not say `mode: off`.
+    pub should_run: bool,
+    /// Whether `late_start` is more than 0 for it.
+    pub may_be_deferred: bool,
+    /// `None` if HA does not manage it.
+    pub ha: Option<HaState>,
+    pub lock: Option<ConfigLock>,
+    /// Whether its process is running. QEMU also runs, paused, during the backup of a stopped VM.
+    pub has_process: bool,
+    /// The number of a device mapped from one of its disks by something other than Proxmox VE.
+    pub mapped: Option<u32>,
+    /// Other guests that reference one of its disks and are started neither at boot nor by HA.
+    pub sharers: Vec<DiskSharer>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HaState {
+    /// HA runs the guest, or is going to try.
+    Active,
+    /// State `error`.
+    GaveUp,
+    /// HA is disarmed, and starts nothing.
+    Frozen,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConfigLock {
+    /// A bulk start removes it, unless a backup is running.
+    Backup,
+    /// Any other lock that prevents a start, or a config that cannot be read.
+    Other,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct DiskSharer {
+    pub vmid: u32,
+    /// Whether it is running on this node. If it runs on another node, its watch reveals that.
+    pub runs: bool,
+    /// When its config was last written, zero if before the boot. `None` if it is an old copy: the
+    /// guest that it shares the disk with has started since.
+    pub written: Option<Duration>,
+}

@@ -1,0 +1,493 @@
+//! Checks whether a Ceph user's caps allow breaking a stale lock, and builds the `ceph auth caps`
+//! command that fixes them.
+//!
+//! Before krbd and librbd break a lock they blocklist its owner with the monitor command
+//! `osd blocklist` (they fall back to `osd blacklist` only if the monitor does not know the newer
+//! name, not if it denies it). `mon 'allow r'`, which many users were created with, does not allow
+//! that; `profile rbd` does, for one client address at a time (Ceph `src/mon/MonCap.cc`,
+//! `doc/rados/operations/user-management`). A user can rarely read its own caps, so a denied query
+//! is repeated as client.admin.
+
+use crate::base::quote::quoted;
+use crate::base::reading::{Failure, OrFailure, Reading};
+use crate::facts::ceph::conf::is_outside;
+use crate::facts::ceph::keyring::ADMIN;
+use crate::read::ceph::connect::place;
+use crate::read::ceph::deadline::{self, StillWanted};
+use crate::read::ceph::ffi::Cluster;
+use crate::read::ceph::session::open;
+use crate::read::pve::connection::Connection;
+use crate::read::pve::storage::RbdStorage;
+use crate::sys::root::Root;
+use nix::libc::ETIMEDOUT;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A user's caps by service (`mon`, `osd`, `mgr`, `mds`), as the monitors store them. Never
+/// includes the key.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Caps(pub BTreeMap<String, String>);
+
+/// The order in which Ceph's documentation writes them.
+const SERVICES: [&str; 4] = ["mon", "osd", "mgr", "mds"];
+
+/// Whether the caps allow `osd blocklist add` of a client's address. `None`: a grant is bound to a
+/// network, or of a form that is not known here, and nothing else allows it.
+pub fn may_blocklist(caps: &Caps) -> Option<bool> {
+    let mon = caps.0.get("mon").map_or("", String::as_str);
+    let grants: Vec<Option<u8>> = grants(mon).map(|grant| allows(&words(grant))).collect();
+    let allowed = grants.iter().flatten().fold(0, |all, one| all | one);
+    match allowed == BLOCKLIST {
+        true => Some(true),
+        false if grants.contains(&None) => None,
+        false => Some(false),
+    }
+}
+
+/// Returns the grants that no daemon can parse. One such grant voids all caps for its service. The
+/// monitors reject it (errno 22), but an older release or `ceph auth import` may have let it in.
+pub fn broken_grants(caps: &Caps) -> Vec<String> {
+    let all =
+        caps.0.iter().flat_map(|(service, text)| grants(text).map(move |grant| (service, grant)));
+    let broken = all.filter(|(service, grant)| is_broken(service, grant));
+    broken.map(|(service, grant)| format!("{service} '{grant}'")).collect()
+}
+
+/// Every release requires a grant to start with `allow` or `profile` (`OSDCap.cc`, `MonCap.cc`,
+/// `MgrCap.cc`, `MDSAuthCaps.cc`).
+fn is_broken(service: &str, grant: &str) -> bool {
+    let begins = words(grant).first().is_some_and(|first| first == "allow" || first == "profile");
+    SERVICES.contains(&service) && !begins
+}
+
+/// Returns the caps without the grants that no daemon can parse.
+fn parsable(caps: &Caps) -> Caps {
+    let kept = |service: &str, text: &str| {
+        let (broken, fit): (Vec<&str>, Vec<&str>) =
+            grants(text).partition(|grant| is_broken(service, grant));
+        if broken.is_empty() { text.to_owned() } else { fit.join(", ") }
+    };
+    let all = caps.0.iter().map(|(service, text)| (service.clone(), kept(service, text)));
+    Caps(all.filter(|(_, text)| !text.is_empty()).collect())
+}
+
+/// Builds the `ceph auth caps` command that lets the user break locks and keeps its current rights.
+/// The command replaces all caps, so it lists them all except [`broken_grants`].
+pub fn caps_command(user: &str, caps: &Caps) -> String {
+    let mut caps = parsable(caps);
+    if may_blocklist(&caps) != Some(true) {
+        let mon = caps.0.remove("mon").unwrap_or_default();
+        let mon = with_profile(&mon, caps.0.contains_key("mds"));
+        caps.0.insert("mon".to_owned(), mon);
+    }
+    let order = |service: &str| {
+        SERVICES.iter().position(|known| *known == service).unwrap_or(SERVICES.len())
+    };
+    let mut all: Vec<_> =
+        caps.0.iter().map(|(service, caps)| (service.as_str(), caps.as_str())).collect();
+    all.sort_by_key(|(service, _)| order(service));
+    line(user, &all)
+}
+
+/// Returns the caps with `profile rbd` added for each pool and namespace.
+pub fn with_pools(caps: &Caps, pools: &[(&str, Option<&str>)]) -> Caps {
+    let mut caps = caps.clone();
+    let osd = caps.0.get("osd").map(|osd| osd.trim().trim_end_matches([',', ';']).to_owned());
+    let further = pools.iter().map(|(pool, namespace)| pool_grant(pool, *namespace));
+    let all: Vec<String> = osd.into_iter().filter(|osd| !osd.is_empty()).chain(further).collect();
+    if !all.is_empty() {
+        caps.0.insert("osd".to_owned(), all.join(", "));
+    }
+    caps
+}
+
+/// Builds the command for a user whose caps are unknown, with the caps that Ceph's documentation
+/// recommends for these storages. For client.admin it only shows the caps. Always show it with
+/// [`template_remark`].
+pub fn caps_template<'a>(user: &str, storages: impl IntoIterator<Item = &'a RbdStorage>) -> String {
+    if user == ADMIN {
+        return format!("ceph auth get client.{ADMIN}");
+    }
+    let mut osd: Vec<String> = Vec::new();
+    for storage in storages {
+        for pool in [Some(&storage.pool), storage.data_pool.as_ref()].into_iter().flatten() {
+            let grant = pool_grant(pool, storage.namespace.as_deref());
+            if !osd.contains(&grant) {
+                osd.push(grant);
+            }
+        }
+    }
+    line(user, &[("mon", "profile rbd"), ("osd", &osd.join(", "))])
+}
+
+/// The warning to show with a [`caps_template`].
+pub fn template_remark(user: &str) -> String {
+    let who = format!("client.{user}");
+    if user == ADMIN {
+        return format!(
+            "{who} is made with all rights (mon 'allow *'): see who took them from it, and why"
+        );
+    }
+    format!(
+        "The caps of {who} could not be read, and this command replaces all of them: look at `ceph \
+            auth get {}` first, and add what else it has (pools of clones' parents, mgr, mds)",
+        quoted(&who)
+    )
+}
+
+fn line(user: &str, caps: &[(&str, &str)]) -> String {
+    let words: Vec<String> =
+        caps.iter().flat_map(|(service, caps)| [quoted(service), quoted(caps)]).collect();
+    format!("ceph auth caps {} {}", quoted(format!("client.{user}")), words.join(" "))
+}
+
+fn pool_grant(pool: &str, namespace: Option<&str>) -> String {
+    let namespace =
+        namespace.map(|name| format!(" namespace={}", cap_word(name))).unwrap_or_default();
+    format!("profile rbd pool={}{namespace}", cap_word(pool))
+}
+
+/// Quotes a name for use in caps, unless it has only letters, digits and `_./-`.
+fn cap_word(name: &str) -> String {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_./-".contains(&byte);
+    if name.bytes().all(plain) { name.to_owned() } else { format!("\"{name}\"") }
+}
+
+/// Adds `profile rbd` to the mon caps in place of `allow r`; the profile covers what RBD needs.
+/// `allow r` stays if the user also uses CephFS.
+fn with_profile(mon: &str, file_systems: bool) -> String {
+    let contained = |grant: &&str| !file_systems && words(grant) == ["allow", "r"];
+    let place = grants(mon).position(|grant| contained(&grant));
+    let mut kept: Vec<&str> = grants(mon).filter(|grant| !contained(grant)).collect();
+    kept.insert(place.unwrap_or(kept.len()).min(kept.len()), "profile rbd");
+    kept.join(", ")
+}
+
+/// The right to read (`r`).
+pub const READ: u8 = 1;
+/// The right to write (`w`). On an OSD it also allows watching objects.
+pub const WRITE: u8 = 2;
+/// Calling object class methods (`x`), which implement RBD's lock and header.
+pub const EXECUTE: u8 = 4;
+/// The OSD rights needed to open an image for writing.
+pub const ALL: u8 = READ | WRITE | EXECUTE;
+/// The monitor rights needed for `osd blocklist`.
+const BLOCKLIST: u8 = READ | WRITE;
+
+/// The bits of [`BLOCKLIST`] that one grant allows (`MonCapGrant::get_allowed`); `None` if unknown.
+fn allows(grant: &[String]) -> Option<u8> {
+    let grant: Vec<&str> = grant.iter().map(String::as_str).collect();
+    match grant[..] {
+        // Where the user connects from is not known here.
+        [ref granted @ .., "network", _] => {
+            allowed_anywhere(granted).filter(|allowed| *allowed == 0)
+        }
+        ref granted => allowed_anywhere(granted),
+    }
+}
+
+fn allowed_anywhere(grant: &[&str]) -> Option<u8> {
+    match *grant {
+        ["profile", name] | ["allow", "profile", name] => profile(name),
+        ["allow", "service", "osd", letters]
+        | ["allow", letters]
+        | ["allow", letters, "fsname", _] => access(letters).map(|rights| rights & BLOCKLIST),
+        ["allow", "service", _, letters] => access(letters).map(|_| 0),
+        ["allow", "command", "osd blocklist", ref conditions @ ..] => {
+            adds(conditions).then_some(BLOCKLIST)
+        }
+        // A grant for any other command does not allow blocklisting.
+        ["allow", "command", other, ..] if !other.contains("blocklist") => Some(0),
+        _ => None,
+    }
+}
+
+/// Every RBD profile allows blocklisting, even `rbd-read-only` (seen on 16.2.15). `None` for an
+/// unknown profile.
+fn profile(name: &str) -> Option<u8> {
+    const ALLOWED: [&str; 5] =
+        ["simple-rados-client-with-blocklist", "read-write", "osd", "mds", "mgr"];
+    const NOT_ALLOWED: [&str; 6] =
+        ["simple-rados-client", "read-only", "crash", "role-definer", "fs-client", "cephfs-mirror"];
+    if name.starts_with("rbd") || ALLOWED.contains(&name) {
+        return Some(BLOCKLIST);
+    }
+    (NOT_ALLOWED.contains(&name) || name.starts_with("bootstrap-")).then_some(0)
+}
+
+/// The rights of `*`, `all`, or letters of `rwx`.
+pub(super) fn access(letters: &str) -> Option<u8> {
+    if letters == "*" || letters == "all" {
+        return Some(ALL);
+    }
+    let right = |letter| match letter {
+        'r' => Some(READ),
+        'w' => Some(WRITE),
+        'x' => Some(EXECUTE),
+        _ => None,
+    };
+    letters.chars().try_fold(0, |all, letter| Some(all | right(letter)?))
+}
+
+/// Whether the conditions are absent, or no stricter than those of `profile rbd`.
+fn adds(conditions: &[&str]) -> bool {
+    const CLIENT: [&str; 3] = ["addr", "regex", "^[^/]+/[0-9]+$"];
+    let Some((with, rest)) = conditions.split_first() else { return true };
+    let rest = rest.strip_prefix(&["blocklistop", "add"]).unwrap_or(rest);
+    *with == "with" && (rest.is_empty() || rest == CLIENT)
+}
+
+/// The grants of a service's caps, which commas or semicolons outside of quotes separate.
+pub fn grants(caps: &str) -> impl Iterator<Item = &str> {
+    let mut quote = None;
+    let separates = move |c: char| is_outside(&mut quote, c) && matches!(c, ',' | ';');
+    caps.split(separates).map(str::trim).filter(|grant| !grant.is_empty())
+}
+
+/// Splits a grant into unquoted words. `=` separates words like a space.
+pub fn words(grant: &str) -> Vec<String> {
+    let mut quote = None;
+    let separates =
+        move |c: char| is_outside(&mut quote, c) && (c.is_ascii_whitespace() || c == '=');
+    let words = grant.split(separates).filter(|word| !word.is_empty());
+    words.map(|word| word.trim_matches(['"', '\'']).to_owned()).collect()
+}
+
+/// Reads a user's caps from the monitors. Errno 13: permission denied; 2: no such user.
+pub fn ask(cluster: &Cluster, user: &str) -> Result<Caps, Failure> {
+    let what = format!("ask the monitors for `auth get client.{user}`");
+    let entity = format!("client.{user}");
+    let request = json!({ "prefix": "auth get", "entity": entity, "format": "json" });
+    let answer = cluster.mon_command(&request.to_string()).or_failure(&what)?;
+    // Drop the parser's error, because it could quote the reply, which contains the key.
+    parse(&answer).ok_or_else(|| Failure::new(what, "answer not understood"))
+}
+
+/// One user in the reply. Other fields, especially the key, are never deserialized.
+#[derive(Deserialize)]
+struct RawUser {
+    caps: Caps,
+}
+
+/// The caps in the answer to `auth get`.
+pub fn parse(answer: &[u8]) -> Option<Caps> {
+    let [user] =
+        <[RawUser; 1]>::try_from(serde_json::from_slice::<Vec<RawUser>>(answer).ok()?).ok()?;
+    Some(user.caps)
+}
+
+/// Reads a user's caps over the storage's connection. If that fails, falls back to client.admin,
+/// whose keyring a hyperconverged node has, provided that it is for the same cluster. Takes up to
+/// `deadline` plus a second, so it is meant for when breaking a lock has failed.
+///
+/// If both fail, the result is unknown with the error of the storage's connection.
+pub fn find_caps(
+    root: &Root,
+    connection: &Connection,
+    user: &str,
+    deadline: Duration,
+) -> Reading<Caps> {
+    let what = format!("read the caps of client.{user} through {}", place(connection));
+    let (own, admin, user) = (connection.clone(), admin(root), user.to_owned());
+    let work = move |_: &StillWanted| {
+        let session = open(&own, deadline);
+        let ask = |session: &Cluster| ask(session, &user);
+        let found = session.as_deref().map_err(Failure::clone).and_then(ask);
+        let as_admin =
+            || ask_as_admin(admin.as_ref()?, &own, session.as_deref().ok(), deadline, ask);
+        found.or_else(|failure| as_admin().ok_or(failure))
+    };
+    deadline::answer(deadline, Failure::errno(what, ETIMEDOUT), work).into()
+}
+
+/// Runs a query as client.admin, but only if it certainly reaches the same cluster as the storage's
+/// user. `session` is the storage's connection, if one is open.
+pub fn ask_as_admin<T>(
+    admin: &Connection,
+    own: &Connection,
+    session: Option<&Cluster>,
+    limit: Duration,
+    ask: impl Fn(&Cluster) -> Result<T, Failure>,
+) -> Option<T> {
+    let as_admin = open(admin, limit).ok()?;
+    let same = match session {
+        Some(session) => session.fsid().ok()? == as_admin.fsid().ok()?,
+        None => own.mon_host.is_none() && own.conf == admin.conf,
+    };
+    if same { ask(&as_admin).ok() } else { None }
+}
+
+/// The client.admin connection to the local Proxmox VE cluster (`PVE::Ceph::Tools`:
+/// `pve_ckeyring_path`).
+pub fn admin(root: &Root) -> Option<Connection> {
+    let file = |path: &str| {
+        Some(root.path(path)).filter(|path| path.is_file())?.to_str().map(str::to_owned)
+    };
+    Some(Connection {
+        conf: Some(file("/etc/pve/ceph.conf")?),
+        mon_host: None,
+        user: "admin".to_owned(),
+        keyring: Some(file("/etc/pve/priv/ceph.client.admin.keyring")?),
+    })
+}
+
+/// Reads a user's caps as client.admin of the local Proxmox VE cluster, which is cheap. `None` for
+/// client.admin itself and for external clusters: their admin key is not on this node, and other
+/// users can rarely read caps.
+pub fn find_caps_as_admin(
+    root: &Root,
+    connection: &Connection,
+    deadline: Duration,
+) -> Option<Reading<Caps>> {
+    let admin = admin(root)?;
+    if connection.user == ADMIN || connection.mon_host.is_some() || connection.conf != admin.conf {
+        return None;
+    }
+    Some(find_caps(root, &admin, &connection.user, deadline))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::pve::storage;
+
+    fn caps(all: &[(&str, &str)]) -> Caps {
+        Caps(
+            all.iter().map(|(service, caps)| ((*service).to_owned(), (*caps).to_owned())).collect(),
+        )
+    }
+
+    fn mon(text: &str) -> Caps {
+        caps(&[("mon", text)])
+    }
+
+    /// `tests/ceph/caps.rs` asks a real monitor the same.
+    #[test]
+    fn blocklisting_is_allowed_by_rights_on_the_osds_or_by_the_command() {
+        for (text, expected) in [
+            ("allow *", Some(true)),
+            ("allow rw", Some(true)),
+            ("allow r, allow w", Some(true)),
+            ("profile rbd", Some(true)),
+            ("allow command \"osd blocklist\"", Some(true)),
+            ("", Some(false)),
+            ("allow r", Some(false)),
+            ("allow command \"osd blacklist\"", Some(false)),
+            ("allow r network 10.0.0.0/8, allow w", None),
+        ] {
+            assert_eq!(may_blocklist(&mon(text)), expected, "{text}");
+        }
+        assert_eq!(may_blocklist(&caps(&[("osd", "allow *")])), Some(false));
+    }
+
+    #[test]
+    fn what_is_bound_to_a_network_or_not_understood_is_not_known() {
+        for text in [
+            "profile rbd network 127.0.0.0/8",
+            "allow rw network 10.0.0.0/8",
+            "allow r, profile of-a-later-release",
+            "allow command \"osd blocklist\" with blocklistop=rm",
+            "allow everything and more",
+        ] {
+            assert_eq!(may_blocklist(&mon(text)), None, "{text}");
+            assert_eq!(may_blocklist(&mon(&format!("{text}, profile rbd"))), Some(true), "{text}");
+        }
+    }
+
+    #[test]
+    fn no_line_takes_rights_from_the_one_that_has_all() {
+        assert_eq!(caps_template("admin", &[]), "ceph auth get client.admin");
+        assert!(!template_remark("admin").contains("replaces"));
+    }
+
+    #[test]
+    fn the_line_keeps_all_and_puts_the_profile_in_place_of_reading() {
+        let command =
+            |mon: &str| caps_command("vms", &caps(&[("mon", mon), ("osd", "profile rbd pool=p")]));
+        let table = [
+            ("allow r", "'profile rbd'"),
+            (
+                "allow r, allow command \"osd blacklist\"",
+                r#"'profile rbd, allow command "osd blacklist"'"#,
+            ),
+            ("allow command \"a, b\";allow r", r#"'allow command "a, b", profile rbd'"#),
+            ("allow  profile=rbd-read-only", "'allow  profile=rbd-read-only'"),
+            ("allow r network 10.0.0.0/8", "'allow r network 10.0.0.0/8, profile rbd'"),
+            ("allow r, allow r", "'profile rbd'"),
+            ("profile rbd", "'profile rbd'"),
+            ("allow rw; allow r", "'allow rw; allow r'"),
+        ];
+        for (text, mon) in table {
+            let expected = format!("ceph auth caps client.vms mon {mon} osd 'profile rbd pool=p'");
+            assert_eq!(command(text), expected, "{text}");
+        }
+    }
+
+    /// `tests/ceph/advice.rs` has a real monitor refuse the first and take the line.
+    #[test]
+    fn a_grant_that_no_daemon_parses_is_left_out_and_named() {
+        let all = caps(&[("mon", "profile rbd"), ("osd", "profile rbd pool=rbd, osd blacklist")]);
+        assert_eq!(broken_grants(&all), ["osd 'osd blacklist'"]);
+        let line = "ceph auth caps client.v mon 'profile rbd' osd 'profile rbd pool=rbd'";
+        assert_eq!(caps_command("v", &all), line);
+        let further = with_pools(&all, &[("data", None)]);
+        assert_eq!(
+            caps_command("v", &further),
+            "ceph auth caps client.v mon 'profile rbd' osd 'profile rbd pool=rbd, profile rbd \
+                pool=data'"
+        );
+        let sound = caps(&[("osd", "allow rwx; profile=rbd"), ("mds", "allow *")]);
+        assert!(broken_grants(&sound).is_empty());
+    }
+
+    #[test]
+    fn every_service_is_restated_in_order_and_quoted() {
+        let all = caps(&[
+            ("mds", "allow r"),
+            ("mgr", "profile rbd"),
+            ("mon", "allow r"),
+            ("osd", "allow rw pool=it's"),
+            ("x", "y"),
+        ]);
+        let expected = r"ceph auth caps 'client.a b' mon 'allow r, profile rbd' osd 'allow rw pool=it'\''s' mgr 'profile rbd' mds 'allow r' x y";
+        assert_eq!(caps_command("a b", &all), expected);
+        assert_eq!(caps_command("v", &caps(&[])), "ceph auth caps client.v mon 'profile rbd'");
+    }
+
+    #[test]
+    fn further_pools_are_added_to_what_is_there() {
+        let with = |osd: &str| {
+            let all = caps(&[("mon", "profile rbd"), ("osd", osd)]);
+            let line = caps_command("v", &with_pools(&all, &[("d", Some("n"))]));
+            line.split_once(" osd ").unwrap().1.to_owned()
+        };
+        let expected = "'profile rbd pool=p, profile rbd pool=d namespace=n'";
+        assert_eq!(with("profile rbd pool=p"), expected);
+        assert_eq!(with("allow r; "), "'allow r, profile rbd pool=d namespace=n'");
+        assert_eq!(with(""), "'profile rbd pool=d namespace=n'");
+    }
+
+    #[test]
+    fn without_known_caps_the_line_names_the_storages_pools_and_says_what_it_replaces() {
+        let text = b"rbd: sa\n\tpool p\n\tdata-pool d\n\nrbd: sb\n\tpool p\n\tdata-pool d\n\nrbd: \
+            sc\n\tpool q\n\tnamespace n\n";
+        let storages = storage::parse("storage.cfg", text).rbd;
+        let expected = "ceph auth caps client.v mon 'profile rbd' osd 'profile rbd pool=p, profile \
+            rbd pool=d, profile rbd pool=q namespace=n'";
+        assert_eq!(caps_template("v", &storages), expected);
+        assert_eq!(pool_grant("a b", Some("c,d")), r#"profile rbd pool="a b" namespace="c,d""#);
+        assert!(template_remark("v").contains("`ceph auth get client.v`"));
+    }
+
+    #[test]
+    fn an_answer_is_read_without_its_key() {
+        let answer = br#"[{"entity":"client.v","key":"AQB==","caps":{"mon":"allow r","osd":"profile rbd"}}]"#;
+        assert_eq!(parse(answer), Some(caps(&[("mon", "allow r"), ("osd", "profile rbd")])));
+        for not in [&b"[]"[..], b"{", b"[{\"key\":\"AQB==\"}]"] {
+            assert_eq!(parse(not), None);
+        }
+    }
+}

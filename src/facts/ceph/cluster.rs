@@ -1,0 +1,288 @@
+//! Types for the cluster state that the monitors report: health, OSDs, placement groups, blocklist.
+
+use crate::base::lookup::Lookup;
+use crate::base::reading::Reading;
+use crate::rbd::address::host_of;
+use crate::rbd::blocklist::{BlocklistEntry, entry_of_host};
+use crate::rbd::features::Features;
+use crate::rbd::spec::Spec;
+use crate::read::ceph::mon_probe::Knock;
+use nix::errno::Errno;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The errors of `rados_connect` when the monitors reject the user, or Ceph finds no key for it.
+/// ENOENT (2) and EINVAL (22) occur before any monitor is contacted.
+pub const REFUSED: [Errno; 3] = [Errno::EPERM, Errno::EACCES, Errno::EOPNOTSUPP];
+
+/// The errors of `rados_connect` when no monitor answers.
+pub const NO_ANSWER: [Errno; 5] = [
+    Errno::ETIMEDOUT,
+    Errno::ECONNREFUSED,
+    Errno::EHOSTUNREACH,
+    Errno::ENETUNREACH,
+    Errno::EHOSTDOWN,
+];
+
+/// The health checks for a full OSD or pool, which blocks writes.
+pub const FULL: [&str; 2] = ["OSD_FULL", "POOL_FULL"];
+
+/// The health check for inactive placement groups. It comes from the manager, so without one it is
+/// missing or stale.
+pub const UNAVAILABLE: &str = "PG_AVAILABILITY";
+
+/// Which I/O is paused cluster-wide (`ceph osd pause`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Paused {
+    Reads,
+    Writes,
+    All,
+}
+
+/// What `ceph health` says, without its details.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Health {
+    /// `HEALTH_OK`, `HEALTH_WARN`, `HEALTH_ERR`.
+    pub status: String,
+    /// Check code and its summary, such as `PG_AVAILABILITY`.
+    pub checks: Vec<(String, String)>,
+    /// The codes of those for which the status is `HEALTH_ERR`; muted ones are left out. `None` in
+    /// older surveys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub errors: Option<Vec<String>>,
+}
+
+impl Health {
+    /// Whether the check is about keys and tickets that CVE-2025-30156 lets an attacker forge, or
+    /// about allowing them: `AUTH_INSECURE_CLIENT_KEY_TYPE`, `…_SERVICE_KEY_TYPE`,
+    /// `…_SERVICE_TICKETS`, `…_ROTATING_SERVICE_KEY_TYPE`, `…_KEYS_ALLOWED`, `…_KEYS_CREATABLE`,
+    /// since Ceph 19.2.6 and 20.2.4 (`doc/rados/operations/health-checks`). None of them blocks
+    /// I/O. `…_GLOBAL_ID_RECLAIM` and `…_GLOBAL_ID_RECLAIM_ALLOWED` are older and unrelated.
+    pub fn is_about_keys(code: &str) -> bool {
+        code.strip_prefix("AUTH_INSECURE_").is_some_and(|what| !what.starts_with("GLOBAL_ID"))
+    }
+
+    /// Whether there are health checks, and all of them are about insecure keys.
+    pub fn only_keys(&self) -> bool {
+        !self.checks.is_empty() && self.checks.iter().all(|(code, _)| Self::is_about_keys(code))
+    }
+
+    /// Whether the status is `HEALTH_ERR` for a reason other than insecure keys.
+    pub fn is_error(&self) -> bool {
+        let by_others = match &self.errors {
+            Some(errors) => {
+                errors.is_empty() || errors.iter().any(|code| !Self::is_about_keys(code))
+            }
+            None => !self.only_keys(),
+        };
+        self.status == "HEALTH_ERR" && by_others
+    }
+
+    /// Which I/O is paused, according to the OSD map flags. The monitors know these even if no OSD
+    /// answers.
+    pub fn paused(&self) -> Option<Paused> {
+        let (_, summary) = self.checks.iter().find(|(code, _)| code == "OSDMAP_FLAGS")?;
+        let flags = summary.split(' ').next().unwrap_or_default();
+        let has = |flag| flags.split(',').any(|set| set == flag);
+        match (has("pauserd"), has("pausewr")) {
+            (true, true) => Some(Paused::All),
+            (true, false) => Some(Paused::Reads),
+            (false, true) => Some(Paused::Writes),
+            (false, false) => None,
+        }
+    }
+
+    fn has(&self, code: &str) -> bool {
+        self.checks.iter().any(|(known, _)| known == code)
+    }
+
+    pub fn is_full(&self) -> bool {
+        FULL.iter().any(|code| self.has(code))
+    }
+
+    /// Whether a manager runs, which reports the state of the placement groups.
+    pub fn has_manager(&self) -> bool {
+        !self.has("MGR_DOWN")
+    }
+
+    /// Whether placement groups are inactive, as a running manager says.
+    pub fn has_inactive_groups(&self) -> bool {
+        self.has(UNAVAILABLE) && self.has_manager()
+    }
+}
+
+/// A pool some of whose placement groups are inactive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct InactivePool {
+    /// The pool's name.
+    pub pool: String,
+    /// How many of its groups `health detail` names; it names 50 of all pools together at most
+    /// (`mon_health_max_detail`).
+    pub count: usize,
+    /// The health messages for some of them: `pg 2.1f is stuck inactive for 5m, current state
+    /// unknown, last acting []`.
+    pub groups: Vec<String>,
+}
+
+/// The numbers behind the health check `TOO_MANY_PGS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GroupsPerOsd {
+    /// How many placement groups an OSD that is in has to hold, on average.
+    pub average: u64,
+    /// Above this number Ceph warns (`mon_max_pg_per_osd`).
+    pub warning: u64,
+    /// The hard limit per OSD: `warning` times `osd_max_pg_per_osd_hard_ratio`.
+    pub limit: u64,
+}
+
+/// What keeps a cluster's OSDs from answering.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Osds {
+    /// How many the cluster has.
+    pub all: usize,
+    /// Those that the monitors know to be down: `osd.0 on pve1`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub down: Vec<String>,
+    /// The OSDs that are marked up but do not answer this node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub silent: Vec<SilentOsd>,
+    /// Whether the `noup` flag keeps starting OSDs from being marked up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub noup: bool,
+    /// The only mode in which this client connects (`ms_client_mode`: `crc`, `secure`); `None` if
+    /// it takes several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_mode: Option<String>,
+    /// How many placement groups are `activating`, which the health only says after a minute.
+    /// `None` if that could not be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub activating: Option<u64>,
+}
+
+/// An OSD that does not answer this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SilentOsd {
+    /// `osd.0 on pve1`.
+    pub osd: String,
+    /// The result of probing its address.
+    pub knock: Knock,
+}
+
+/// The placement (`osd map`) of an image that does not open although the monitors answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct HeaderPlacement {
+    /// The image.
+    pub image: Spec,
+    /// The object that does not answer: `rbd_id.vm-516-disk-0` or `rbd_header.5e2c74b0dc51`.
+    pub object: String,
+    /// Its placement group: `2.1f`.
+    pub group: String,
+    /// The OSDs that serve the group: `osd.1 on pve2`. All requests go to the first one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub osds: Vec<String>,
+    /// The group has objects whose newest copy is on no OSD that is up, as the manager reported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unfound: bool,
+    /// How its pool spreads copies. `None` if that could not be read, or the pool's CRUSH rule is
+    /// not a simple one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spread: Option<PoolSpread>,
+}
+
+/// A pool's replication settings, and the failure domains available to its CRUSH rule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PoolSpread {
+    /// How many copies the pool wants.
+    pub size: usize,
+    /// With fewer copies than this, a placement group serves neither reads nor writes.
+    pub min_size: usize,
+    /// The pool's CRUSH rule.
+    pub rule: String,
+    /// The bucket below which the rule chooses: `default`.
+    pub root: String,
+    /// The device class that the rule asks for: `ssd`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_class: Option<String>,
+    /// The failure domain: `host`, `osd`, `rack`.
+    pub bucket: String,
+    /// How many of them have an OSD that the rule can choose.
+    pub buckets: usize,
+    /// How many more of them have OSDs that it cannot choose: they are out, of another device class
+    /// or below another root.
+    #[serde(default)]
+    pub left_out: usize,
+    /// How many OSDs the rule can choose from.
+    pub osds: usize,
+}
+
+/// The state of a cluster, as its monitors report it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ClusterFacts {
+    /// The cluster's unique id.
+    pub fsid: String,
+    /// The addresses of this tool's own client: `10.0.0.1:0/492268007`. Other clients on this node
+    /// have the same IP address. Empty if they could not be read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own_addresses: Vec<String>,
+    /// The pools that take no more writes (`full`: an OSD is full, or the pool's quota is used up).
+    /// `None` in older surveys if the cluster's health names none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_pools: Option<Reading<Vec<String>>>,
+    /// The pools with inactive placement groups (`health detail`); unknown without a running
+    /// manager. `None` in older surveys if the cluster's health names none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inactive_pools: Option<Reading<Vec<InactivePool>>>,
+    /// How many placement groups the OSDs have, if the cluster's health says that these are too
+    /// many.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups_per_osd: Option<GroupsPerOsd>,
+    /// The cache tiers that serve all requests for other pools, by the names of those pools; only
+    /// read where a user seems to lack rights.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub cache_tiers: BTreeMap<String, String>,
+    /// Why the OSDs do not answer. Only probed if an image was slow to open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub osds: Option<Reading<Osds>>,
+    /// The placement of the images that were slow to open, where the monitors report it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub header_placements: Vec<HeaderPlacement>,
+    /// `v1` or `v2` if the monmap has addresses for only that protocol. `rbd map` takes its
+    /// addresses from the monmap, whatever ceph.conf says (verified on 16.2.15). Absent if it has
+    /// both, `null` if it could not be read.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub only_protocol: Lookup<String>,
+    /// The OSD blocklist (`osd blocklist ls`).
+    pub blocklist: Reading<Vec<BlocklistEntry>>,
+    /// What the monitors say of the cluster's health (`health`).
+    pub health: Reading<Health>,
+    /// The default features of new images.
+    pub default_features: Reading<Features>,
+    /// Seconds a broken lock's owner stays on the blocklist; 0 is the cluster's own default
+    /// (tracker 54613: keep it 0).
+    pub blocklist_expire_seconds: Reading<u64>,
+}
+
+impl ClusterFacts {
+    /// The blocklist entry that blocks every client on this node (`ceph osd blocklist add HOST`, or
+    /// a range). Assumes that the other clients use the same IP address as this tool.
+    pub fn node_entry(&self) -> Option<&BlocklistEntry> {
+        let list = self.blocklist.known()?;
+        self.own_addresses.iter().find_map(|address| entry_of_host(address, list))
+    }
+
+    /// Whether a client has the same IP address as this tool, so that it is or was on this node or
+    /// behind the same NAT.
+    pub fn is_of_this_node(&self, address: &str) -> bool {
+        let host = host_of(address);
+        host.is_some() && self.own_addresses.iter().any(|own| host_of(own) == host)
+    }
+}

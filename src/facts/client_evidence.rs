@@ -1,0 +1,68 @@
+//! Local evidence about the Ceph clients of a guest's images: this node's boots and processes, and
+//! the guest's last start. [`super::previous_boot_clients`] and [`crate::diagnose::failed_start`] draw the
+//! conclusions. Missing evidence proves nothing.
+
+use crate::base::reading::Reading;
+use crate::journal::last_start::StartNote;
+use crate::sys::procfs::{ProcessIdentity, ProcessStat};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// What this node can see of the clients that watch or have locked a guest's images.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ClientEvidence {
+    /// The machine that this node is.
+    pub machine: Option<String>,
+    /// The ID of its current boot.
+    pub boot: Option<String>,
+    /// The boots in the images' records that are in this machine's own list.
+    pub own_boots: BTreeSet<String>,
+    /// The addresses in the images' records whose host is an interface of this node.
+    pub own_addresses: BTreeSet<String>,
+    /// The namespace of the process IDs below.
+    pub pid_namespace: Option<String>,
+    /// The processes that have the IDs in the images' records now; `null` if there is none.
+    pub processes: BTreeMap<u32, Reading<Option<ProcessStat>>>,
+    /// The guest's QEMU, if it runs here.
+    pub qemu: Option<QemuProcess>,
+    /// The guest's last start, if it has failed.
+    pub failed_start: Option<FailedStart>,
+}
+
+/// The process of a running VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct QemuProcess {
+    /// Which process it is.
+    pub identity: ProcessIdentity,
+    /// The keys of the disks whose images its command line tells it to open with librbd.
+    pub disks: BTreeSet<String>,
+    /// The cookies of watches that lie in its memory. librbd's cookie is the address of what it
+    /// keeps of the watch (`get_cookie` in Ceph's `src/osdc/Objecter.h`).
+    pub cookies: BTreeSet<u64>,
+}
+
+/// A start that was let through, after which the guest did not run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct FailedStart {
+    /// What was there before it.
+    pub note: StartNote,
+    /// When it failed, since the boot. Without a task log, the earliest time that is possible.
+    pub failed_at: Duration,
+    /// The time since the boot.
+    pub now: Duration,
+    /// How long an OSD keeps the watch of a dead client.
+    pub watch_timeout: Reading<Duration>,
+    /// The cookies of watches that lie in no living process of this node.
+    pub unowned_cookies: Reading<BTreeSet<u64>>,
+}
+
+impl ClientEvidence {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}

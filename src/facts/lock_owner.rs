@@ -1,0 +1,130 @@
+//! Decides whether a lock owner that does not watch the image is still alive. Taking over the lock
+//! would put it on the OSD blocklist ([`crate::diagnose::lock_takeover`]). Does no I/O.
+//!
+//! A client counts as dead only if two readings show no sign of life. They must be at least the
+//! OSD's watch timeout apart: after a brief network outage, the watch is back by then.
+
+use crate::base::reading::Reading;
+use crate::facts::ceph::image::LostClient;
+use crate::facts::survey::{DiskFacts, OwnerLook, Survey};
+use crate::rbd::address::same_client;
+use crate::rbd::blocklist::{BlocklistEntry, entry_of};
+use crate::rbd::lock::{Locker, watcher_of};
+use crate::read::krbd::Mapping;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Life {
+    /// The owner is blocklisted, so it counts as dead.
+    Fenced,
+    /// The owner is alive; holds the evidence.
+    Alive(Vec<String>),
+    /// Two readings far enough apart show no sign of life, or the owner died with its QEMU or node.
+    Dead,
+    /// One reading shows no sign of life. The second is due in this many seconds.
+    NotYet(u64),
+    /// Liveness could not be determined; holds the reason.
+    Unknown(String),
+}
+
+/// Whether the guest is expected to have its images open: it runs, or another node owns it.
+pub fn is_to_be_open(survey: &Survey) -> bool {
+    survey.guest.node != survey.node.name || survey.node.running == Reading::Known(true)
+}
+
+/// Returns the owner of the disk's lock if it does not watch the image. Ignores manually set locks.
+pub fn unwatching(disk: &DiskFacts) -> Option<&Locker> {
+    let facts = disk.facts()?;
+    let (lock, watchers) = (facts.lock.known()?, facts.watchers.known()?);
+    if lock.set_by_hand().is_some() {
+        return None;
+    }
+    lock.lockers.iter().find(|locker| watcher_of(locker, watchers).is_none())
+}
+
+/// Returns the indices of the disks whose lock owner must be searched for in all images, because no
+/// cheaper check shows whether it is alive.
+pub fn to_be_looked_for(survey: &Survey) -> Vec<usize> {
+    let is_unknown =
+        |disk: &usize| matches!(life(survey, &survey.disks[*disk]), Some(Life::Unknown(_)));
+    (0..survey.disks.len()).filter(|disk| !is_to_be_open(survey) && is_unknown(disk)).collect()
+}
+
+/// Returns the lock's owner if it died with its QEMU or its node. This needs no second reading.
+pub fn lost_owner(disk: &DiskFacts) -> Option<&LostClient> {
+    let owner = unwatching(disk)?;
+    disk.facts()?.lost_client.as_ref().filter(|lost| lost.owns(owner))
+}
+
+/// Returns whether the lock's owner is alive, or `None` if there is no owner or it watches the
+/// image.
+pub fn life(survey: &Survey, disk: &DiskFacts) -> Option<Life> {
+    let owner = unwatching(disk)?;
+    let blocklist = blocklist_of(survey, disk);
+    if blocklist.is_some_and(|list| entry_of(&owner.address, list).is_some()) {
+        return Some(Life::Fenced);
+    }
+    if lost_owner(disk).is_some() {
+        return Some(Life::Dead);
+    }
+    let look = disk.lock_owner.as_ref();
+    let mut open = open_here(survey, owner);
+    let elsewhere = look.into_iter().flat_map(|look| &look.open);
+    open.extend(elsewhere.map(|spec| format!("it has {spec} open")));
+    Some(match (open.is_empty(), blocklist, look) {
+        (false, Some(_), _) => Life::Alive(open),
+        (false, None, _) => {
+            let open = open.join(", ");
+            Life::Unknown(format!("{open}; it is not known whether it is on the blocklist"))
+        }
+        (true, _, Some(look)) => by_other_images(look),
+        (true, _, None) => Life::Unknown("its other images were not checked".to_owned()),
+    })
+}
+
+/// Decides liveness from the search of other guests' images.
+fn by_other_images(look: &OwnerLook) -> Life {
+    match (look.unread.first(), look.watch_timeout.saturating_sub(look.unwatched_for)) {
+        (Some(first), _) => Life::Unknown(format!("not all images could be checked: {first}")),
+        (None, 0) => Life::Dead,
+        (None, left) => Life::NotYet(left),
+    }
+}
+
+/// The OSD blocklist of a disk's cluster, if it could be read.
+pub fn blocklist_of<'a>(survey: &'a Survey, disk: &DiskFacts) -> Option<&'a [BlocklistEntry]> {
+    survey.cluster_facts(disk)?.blocklist.known().map(Vec::as_slice)
+}
+
+/// Lists what the owner has open, according to this node's kernel and the guest's other images.
+fn open_here(survey: &Survey, owner: &Locker) -> Vec<String> {
+    let own =
+        survey.mappings().filter(|mapping| same_client(&mapping.client_address, &owner.address));
+    let here = own.map(|Mapping { image, id, .. }| {
+        format!("it is this node's kernel client and has {image} mapped at /dev/rbd{id}")
+    });
+    let watching = survey.disks.iter().filter_map(|disk| {
+        let mut watchers = disk.facts()?.watchers.known()?.iter();
+        let watches = watchers.any(|watcher| same_client(&watcher.address, &owner.address));
+        watches.then(|| format!("it has {} open", disk.disk.volid))
+    });
+    here.chain(watching).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_is_dead_only_by_two_whole_looks_far_enough_apart() {
+        let look = |unread: &[String], unwatched_for| {
+            let (open, unread) = (Vec::new(), unread.to_vec());
+            let look = OwnerLook { open, looked_at: 9, unread, unwatched_for, watch_timeout: 30 };
+            by_other_images(&look)
+        };
+        assert_eq!(look(&[], 0), Life::NotYet(30));
+        assert_eq!(look(&[], 29), Life::NotYet(1));
+        assert_eq!(look(&[], 30), Life::Dead);
+        let unread = ["rbd/a: (1) Operation not permitted".to_owned()];
+        assert!(matches!(look(&unread, 90), Life::Unknown(_)));
+    }
+}

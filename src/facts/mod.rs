@@ -1,0 +1,14 @@
+//! What is known about a guest, its node and its clusters, as plain values. [`survey::Survey`]
+//! holds all of it. `read` in the program's crate fills it.
+
+pub mod boot;
+pub mod ceph;
+pub mod client_evidence;
+pub mod failover_survey;
+pub mod guest_identity;
+pub mod krbd;
+pub mod lock_owner;
+pub mod previous_boot_clients;
+pub mod pve;
+pub mod survey;
+pub mod watcher_location;

@@ -1,0 +1,524 @@
+//! The survey: all facts collected about a guest, as one serializable value.
+//!
+//! The doc comments of the types and fields become the descriptions in the published JSON schema.
+
+use crate::base::lookup::Lookup;
+use crate::base::reading::{Failure, Origin, Reading};
+use crate::facts::ceph::caps::Caps;
+use crate::facts::ceph::cluster::ClusterFacts;
+use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, Namesake};
+use crate::facts::ceph::keyring::ADMIN;
+use crate::facts::client_evidence::ClientEvidence;
+use crate::facts::watcher_location::ClientPlace;
+use crate::journal::run_lock::LockHolder;
+use crate::rbd::action::ActionReport;
+use crate::rbd::address::same_client;
+use crate::rbd::blocklist::{BlocklistEntry, entry_of};
+use crate::rbd::features::Features;
+use crate::rbd::identity::{ImageIdentity, Same};
+use crate::rbd::lock::Watcher;
+use crate::rbd::spec::Spec;
+use crate::read::ceph::manager::Manager;
+use crate::read::ceph::mon_reachability::MonitorPath;
+use crate::read::ceph::obstacle::Obstacle;
+use crate::read::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
+use crate::read::keyring::KeyringFacts;
+use crate::read::krbd::{KernelFacts, Mapping, device, holders};
+use crate::read::pve::connection::{Connection, rbd_arguments};
+use crate::read::pve::failed_start::LastStartFailure;
+use crate::read::pve::file_server::OfflineFile;
+use crate::read::pve::guest::{Disk, Guest};
+use crate::read::pve::io_error_status::QemuFacts;
+use crate::read::pve::local_resources::Lack;
+use crate::read::pve::members::OwnerAway;
+use crate::read::pve::qemu::QemuPorts;
+use crate::read::pve::snippet::SnippetFacts;
+use crate::read::pve::storage::RbdStorage;
+use crate::read::pve::stuck_process::StuckProcess;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The version of the survey's JSON format.
+pub const SCHEMA: u32 = 1;
+
+/// Everything that was seen of a guest at one time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Survey {
+    /// The version of the survey's form, [`SCHEMA`].
+    pub schema: u32,
+    /// When it was taken, seconds since 1970.
+    pub taken_at: u64,
+    /// The node that was looked from.
+    pub node: NodeFacts,
+    /// The guest, as its config has it.
+    pub guest: Guest,
+    /// The rbd storages that the guest's disks lie on, by id.
+    pub storages: BTreeMap<String, StorageFacts>,
+    /// The clusters, one per connection.
+    pub clusters: Vec<Reading<ClusterFacts>>,
+    /// The guest's disks and what Ceph says of each.
+    pub disks: Vec<DiskFacts>,
+    /// What this run has done so far, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<ActionReport>,
+    /// The settings that switch the tool off for the guest or some of its disks, if these were read
+    /// all the same because an administrator asked for this guest.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checked_despite: Vec<ModeOff>,
+}
+
+/// A `mode: off` in the settings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ModeOff {
+    /// The storage that it holds for; `None` if it holds for the whole guest.
+    pub storage: Option<String>,
+    /// Its file and line.
+    pub origin: String,
+}
+
+/// What a start needs besides the guest's RBD disks, and how the last one ended.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct BeyondDisks {
+    /// What the guest needs and the node does not have.
+    pub lacks: Vec<Lack>,
+    /// The guest's files on shares whose servers do not answer.
+    pub offline_files: Vec<OfflineFile>,
+    /// The guest's last start, if it failed and nothing shows that the failure is over.
+    pub failed_start: Option<LastStartFailure>,
+    /// Processes of the stopped VM that cannot end.
+    pub stuck_processes: Vec<StuckProcess>,
+}
+
+impl BeyondDisks {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// What was seen of the node that was looked from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct NodeFacts {
+    /// The node's name.
+    pub name: String,
+    /// The PVE cluster has quorum.
+    pub quorate: Reading<bool>,
+    /// The guest runs here.
+    pub running: Reading<bool>,
+    /// What the kernel can do and has mapped.
+    pub kernel: KernelFacts,
+    /// The users of this node's mappings, by the mapping's number.
+    #[serde(default)]
+    pub mapping_users: BTreeMap<u32, MappingUsers>,
+    /// Where clients are that have an image of the guest open, by their addresses.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, String>"))]
+    pub whereabouts: BTreeMap<String, ClientPlace>,
+    /// Why nobody can start the guest on the node that has its config; only looked for where that
+    /// is another one and HA does not look after the guest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner_away: Option<OwnerAway>,
+    /// The guest's disks that its node has and this one does not, by their keys; only looked for
+    /// where that node is away.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_behind: Vec<String>,
+    /// Snippets that the guest's config names and that a start here fails at, or that could not be
+    /// looked at; only looked for where the guest is this node's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snippets: Vec<SnippetFacts>,
+    /// The HA manager has given the guest up, and refuses its start until somebody clears that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ha_error: bool,
+    /// The running task that may have set the lock in the guest's config, on any node; only asked
+    /// for one guest that does not start with its lock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock_task: Option<Reading<Option<String>>>,
+    /// The release of this node's `rbd`, `20.2.4`; only looked for where one of its kernel clients
+    /// is dead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rbd_release: Option<Reading<String>>,
+    /// What QEMU says of the guest; only asked where it is a VM that runs here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub qemu: Option<Reading<QemuFacts>>,
+    /// What shows whether clients of this node are alive; only looked for where an image of the
+    /// guest is watched or locked.
+    #[serde(default, skip_serializing_if = "ClientEvidence::is_empty")]
+    pub client_evidence: ClientEvidence,
+    /// Only read by `check`, for a stopped guest of this node, and by `rehearse`.
+    #[serde(default, skip_serializing_if = "BeyondDisks::is_empty")]
+    pub beyond_disks: BeyondDisks,
+}
+
+/// The users of a mapping of this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MappingUsers {
+    /// What holds the device open.
+    pub holders: Reading<Vec<holders::Holder>>,
+    /// Guests of this node whose configs name the image, and whether each runs.
+    pub guests: BTreeMap<u32, Reading<bool>>,
+    /// Of these, those that do not run: whether somebody is at the guest, so that it may be just
+    /// about to open the device ([`crate::read::pve::guest_flock`]). Less the guest whose hook this is:
+    /// PVE, which called it, is at that one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub locked: BTreeMap<u32, Reading<bool>>,
+    /// udev is looking at the device: it cannot be unmapped for a moment.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub udev: bool,
+}
+
+/// A storage and how to reach it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StorageFacts {
+    /// The section of storage.cfg.
+    pub section: RbdStorage,
+    /// How PVE reaches it.
+    pub connection: Connection,
+    /// Index into [`Survey::clusters`].
+    pub cluster: usize,
+    /// What its user may do; only looked for where a lock is to be broken.
+    #[serde(default)]
+    pub caps: Option<Reading<Caps>>,
+    /// Its user may write to its pool, as an OSD says; only asked where its caps could not be read
+    /// and the guest writes to a disk there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub may_write: Option<Reading<bool>>,
+    /// What is known of its keyring, of whose content nothing but the key's type is kept; `None`
+    /// without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyring: Option<KeyringFacts>,
+    /// QEMU does not find the user's key, which `rbd` is given; only looked for where QEMU opens a
+    /// disk of the guest's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub qemu_keyring: Option<NoKeyForQemu>,
+    /// A copy of the user's key that QEMU reads in place of the storage's keyring; only looked for
+    /// where QEMU opens a disk of the guest's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_key: Option<SecondKey>,
+    /// QEMU may be sent to port 3300 of every monitor; only looked for where the monitors have no
+    /// address for msgr2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub qemu_ports: Option<QemuPorts>,
+    /// The cluster's id as `[global]` of /etc/pve/ceph.conf has it, by which Proxmox VE looks for
+    /// devices, where that is not the cluster's own; empty where the file has none.
+    /// `null` if that is not known.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub device_fsid: Lookup<String>,
+    /// How far this node gets on the way to its monitors; only looked for where they could not be
+    /// asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub way: Option<MonitorPath>,
+    /// When its keyring was last written, seconds since 1970; only looked for where a kernel client
+    /// of the cluster is dead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyring_written: Option<u64>,
+    /// On this node, `rbd` reaches its cluster with its key even without Proxmox VE's options.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reached_by_default: bool,
+}
+
+impl StorageFacts {
+    /// Returns the `rbd` and `rados` arguments for a command that an administrator runs on this
+    /// node: those Proxmox VE uses, minus any that only repeat the node's defaults.
+    pub fn arguments_by_hand(&self) -> Vec<String> {
+        let all = rbd_arguments(&self.section, &self.connection);
+        let is_needed = |pair: &&[String]| match pair[0].as_str() {
+            "-p" | "--namespace" => true,
+            "-n" if self.connection.user != ADMIN => true,
+            _ => !self.reached_by_default,
+        };
+        all.chunks(2).filter(is_needed).flatten().cloned().collect()
+    }
+}
+
+/// A disk and what Ceph says of its image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DiskFacts {
+    /// The disk in the guest's config.
+    #[serde(flatten)]
+    pub disk: Disk,
+    /// What Ceph says; `None` where there is no image to look for.
+    pub reading: Option<ImageReading>,
+    /// Images of the same pool that may be this one under another name; only looked for where the
+    /// image is missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub namesakes: Vec<Namesake>,
+    /// Images of its name in other pools; only looked for where the image, its pool or its
+    /// namespace is missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub elsewhere: Vec<ImageElsewhere>,
+    /// Why the image cannot be opened or created, where the error does not say it. `null` if that
+    /// is not known.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<Obstacle>"))]
+    pub obstacle: Lookup<Obstacle>,
+    /// The data pool in which Proxmox VE would make the image anew, where the cluster has no such
+    /// pool; only looked for where the image of cloud-init is missing. `null` if that is not
+    /// known.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub lost_data_pool: Lookup<String>,
+    /// The device that PVE's link to the image leads to: `rbd0`.
+    #[serde(default)]
+    pub linked_device: Option<String>,
+    /// What `rbd map` takes by default for the image (`rbd_default_map_options`); only looked for
+    /// where the kernel opens it and a kernel client of its cluster is dead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub map_options: Option<Reading<String>>,
+    /// The size of a regular file that lies where Proxmox VE looks for the device, in bytes. `null`
+    /// if that place could not be checked, neither for a file nor for a link.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
+    pub file_at_link: Lookup<u64>,
+    /// For how many seconds no client of this node has been seen to watch the image, although the
+    /// kernel has it mapped for writing or the guest runs on it; absent where one does, or none
+    /// should. `null` if that is not known.
+    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
+    pub unwatched_for: Lookup<u64>,
+    /// Another run of this tool on this node that is at work on the image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_run: Option<LockHolder>,
+    /// Other guests whose configs name the same image.
+    pub shared_with: Vec<u32>,
+    /// Features that a run of this tool has taken off and was to put back; only looked for where
+    /// the image has no exclusive lock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taken_off: Option<TakenOff>,
+    /// rbd-mirror's daemons at the image's pool; only looked for where a mirrored primary image is
+    /// watched.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror_daemons: Option<Reading<Vec<Watcher>>>,
+    /// What the cluster's manager may be doing with the image; only looked for where somebody
+    /// watches it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub manager: Option<Manager>,
+    /// What speaks for the life of the owner of the image's lock; only looked for where it does not
+    /// watch the image and nothing else tells ([`crate::diagnose::lock_takeover`]).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock_owner: Option<OwnerLook>,
+}
+
+/// Features that a run has taken off an image and not put back.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TakenOff {
+    /// The run, by its name in the journal.
+    pub run: String,
+    /// The features.
+    pub features: Features,
+    /// The node whose journal has the run; `None` is the one that was looked from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+}
+
+/// A look for a client at all images of the pools that guests of this node use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct OwnerLook {
+    /// The images that it watches.
+    pub open: Vec<String>,
+    /// How many images were looked at.
+    pub looked_at: usize,
+    /// What could not be looked at, and why.
+    pub unread: Vec<String>,
+    /// How long ago this node first saw it without any watch, in seconds; 0 by the first look.
+    pub unwatched_for: u64,
+    /// How long an OSD keeps the watch of a client that it does not hear of, in seconds
+    /// (`osd_client_watch_timeout`).
+    pub watch_timeout: u64,
+}
+
+impl Survey {
+    /// Returns the identity of a disk's image, or `None` if Proxmox VE cannot parse the volume name
+    /// or the cluster is unknown.
+    pub fn identity<'a>(&'a self, disk: &'a DiskFacts) -> Option<ImageIdentity<'a>> {
+        let id = disk.facts().map(|facts| facts.id.as_str());
+        let fsid = &self.cluster_facts(disk)?.fsid;
+        let Disk { pool, namespace, image, .. } = &disk.disk;
+        let (namespace, name) = (namespace.as_deref(), image.as_deref()?);
+        Some(ImageIdentity { fsid, pool, namespace, name, id })
+    }
+
+    pub fn is_of(&self, disk: &DiskFacts, image: ImageIdentity<'_>) -> Same {
+        self.identity(disk).map_or(Same::No, |own| own.same(image))
+    }
+
+    /// Returns the facts about exactly this image, whatever its name now refers to. Returns `None`
+    /// unless one of the disks is certain to be this image.
+    pub fn image(&self, image: ImageIdentity<'_>) -> Option<&ImageFacts> {
+        self.disks.iter().find(|disk| self.is_of(disk, image) == Same::Yes)?.facts()
+    }
+
+    /// Returns this node's kernel mappings of the disk's image. Snapshot mappings are read-only and
+    /// are ignored.
+    pub fn mapped(&self, disk: &DiskFacts) -> Reading<Vec<Mapping>> {
+        let is_disk = |m: &&Mapping| self.is_mapping_of(disk, m);
+        self.node.kernel.mappings.map(|all| all.iter().filter(is_disk).cloned().collect())
+    }
+
+    pub fn is_mapping_of(&self, disk: &DiskFacts, mapping: &Mapping) -> bool {
+        let gone = disk.reading.as_ref().is_some_and(ImageReading::is_gone);
+        mapping.snapshot.is_none()
+            && !gone
+            && self.is_of(disk, self.as_named_now(disk, mapping)) != Same::No
+    }
+
+    /// The image of a mapping, with the name that its pool has now: a pool keeps its number when it
+    /// is renamed.
+    fn as_named_now<'a>(&self, disk: &'a DiskFacts, mapping: &'a Mapping) -> ImageIdentity<'a> {
+        let own_pool = disk.facts().and_then(|facts| facts.pool_id);
+        let renamed = own_pool.is_some() && own_pool == mapping.pool_id;
+        let identity = mapping.identity();
+        if renamed { ImageIdentity { pool: &disk.disk.pool, ..identity } } else { identity }
+    }
+
+    /// Returns mappings of a different image that could be mistaken for this disk, because they
+    /// were mapped under its name or Proxmox VE's device link points to them. This can happen
+    /// because `rbd rename` does not check whether an image is mapped.
+    pub fn wrong_devices<'a>(&'a self, disk: &'a DiskFacts) -> impl Iterator<Item = &'a Mapping> {
+        let (own, linked) = (self.identity(disk), disk.linked_number());
+        // If the image was not read, its ID is unknown and no mapping can be ruled wrong.
+        let read =
+            disk.facts().is_some() || disk.reading.as_ref().is_some_and(ImageReading::is_gone);
+        self.mappings().filter(move |mapping| {
+            let theirs = ImageIdentity { id: None, ..mapping.identity() };
+            let by_name = mapping.snapshot.is_none() && own.is_some_and(|own| own.may_be(theirs));
+            read && (by_name || linked == Some(mapping.id)) && !self.is_mapping_of(disk, mapping)
+        })
+    }
+
+    /// Yields this node's kernel mappings, or nothing if they could not be read.
+    pub fn mappings(&self) -> impl Iterator<Item = &Mapping> {
+        self.node.kernel.mappings.known().into_iter().flat_map(|all| all.iter())
+    }
+
+    /// Yields the mappings whose kernel client is blocklisted, each with its blocklist entry.
+    pub fn dead_mappings(&self) -> impl Iterator<Item = (&Mapping, &BlocklistEntry)> {
+        self.mappings().filter_map(|mapping| {
+            // Two users may reach one cluster, and only one of them may read the blocklist.
+            let here =
+                self.clusters.iter().filter_map(Reading::known).filter(|c| c.fsid == mapping.fsid);
+            let lists = here.filter_map(|cluster| cluster.blocklist.known());
+            let entry = lists.filter_map(|list| entry_of(&mapping.client_address, list)).next()?;
+            Some((mapping, entry))
+        })
+    }
+
+    /// Whether the address is that of a kernel client of this node.
+    pub fn is_kernels(&self, address: &str) -> bool {
+        self.mappings().any(|mapping| same_client(&mapping.client_address, address))
+    }
+
+    /// The disk's storage; `None` where storage.cfg has none of that name.
+    pub fn storage_of(&self, disk: &DiskFacts) -> Option<&StorageFacts> {
+        self.storages.get(&disk.disk.storage)
+    }
+
+    /// The reading of the disk's cluster.
+    pub fn cluster_of(&self, disk: &DiskFacts) -> Option<&Reading<ClusterFacts>> {
+        self.clusters.get(self.storage_of(disk)?.cluster)
+    }
+
+    /// The disk's cluster, if it could be read.
+    pub fn cluster_facts(&self, disk: &DiskFacts) -> Option<&ClusterFacts> {
+        self.cluster_of(disk)?.known()
+    }
+
+    /// Whether any request went unanswered or timed out, so a retry with more time may help.
+    pub fn is_unanswered(&self) -> bool {
+        let images = self.disks.iter().filter_map(DiskFacts::failure);
+        let mut failures = self.clusters.iter().filter_map(Reading::failure).chain(images);
+        failures.any(|failure| failure.is_no_answer() || failure.origin == Origin::Late)
+    }
+
+    /// Ignores the config lock on a guest, for use when this run's own task holds it.
+    pub fn forget_task(&mut self, vmid: u32) {
+        for users in self.node.mapping_users.values_mut() {
+            users.locked.remove(&vmid);
+        }
+    }
+
+    /// Marks unanswered requests as cut short by our own deadline. Use it after a survey that had
+    /// less than `connect_timeout`, since its timeouts do not prove that a cluster is down.
+    #[must_use]
+    pub fn timeouts_are_ours(mut self) -> Self {
+        let of_clusters = self.clusters.iter_mut().filter_map(|cluster| match cluster {
+            Reading::Unknown(failure) => Some(failure),
+            Reading::Known(_) => None,
+        });
+        let of_images = self.disks.iter_mut().filter_map(|disk| match &mut disk.reading {
+            Some(ImageReading::Unknown(failure)) => Some(failure),
+            _ => None,
+        });
+        for failure in of_clusters.chain(of_images).filter(|failure| failure.is_no_answer()) {
+            failure.origin = Origin::Late;
+            failure.message = "there was not enough time left to wait for an answer".to_owned();
+            failure.errno = None;
+        }
+        self
+    }
+}
+
+#[cfg(test)]
+impl Survey {
+    /// The healthy guest of the golden texts: its disk scsi0 is opened by QEMU, its disk scsi1 by
+    /// the kernel.
+    pub fn example() -> Self {
+        serde_json::from_str(include_str!("../../tests/golden/base.json")).unwrap()
+    }
+}
+
+impl NodeFacts {
+    /// Whether a client of an image is on this node, and not only behind the same NAT.
+    pub fn has_own_client(&self, address: &str) -> bool {
+        self.has_client(address) && self.whereabouts.get(address) != Some(&ClientPlace::BehindNat)
+    }
+
+    /// Whether a client that has an image of the guest open has this node's address, as Ceph sees
+    /// it.
+    pub fn has_client(&self, address: &str) -> bool {
+        let place = self.whereabouts.get(address);
+        matches!(
+            place,
+            Some(ClientPlace::ThisNode(_) | ClientPlace::Lost { .. } | ClientPlace::BehindNat)
+        )
+    }
+}
+
+impl DiskFacts {
+    /// `N` of the `/dev/rbdN` that PVE's link to the image leads to.
+    pub fn linked_number(&self) -> Option<u32> {
+        device::number(self.linked_device.as_ref()?)
+    }
+
+    /// What Ceph says of the image; `None` if it was not found, or not read.
+    pub fn facts(&self) -> Option<&ImageFacts> {
+        let Some(ImageReading::Found(facts)) = &self.reading else { return None };
+        Some(facts)
+    }
+
+    /// Why the image could not be read.
+    pub fn failure(&self) -> Option<&Failure> {
+        let Some(ImageReading::Unknown(failure)) = &self.reading else { return None };
+        Some(failure)
+    }
+
+    /// The disk's image; `None` where PVE cannot parse the volume's name.
+    pub fn spec(&self) -> Option<Spec> {
+        self.disk.spec()
+    }
+
+    /// Whether PVE drops the disk's line because of a mistake in it, and not of an option that a
+    /// newer PVE may know.
+    pub fn is_dropped(&self) -> bool {
+        self.disk.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option)
+    }
+}

@@ -1,0 +1,192 @@
+//! A snapshot of the node's tasks, guests and deferred starts. Querying it does no I/O.
+
+use crate::facts::boot::{ConfigLock, GuestFacts, HaState, TaskFacts, TaskKind, TaskStatus};
+use crate::flow::deferred_starts::ledger::{
+    Closure, EntryState, HookNote, Ledger, LedgerEntry, Starter, WaitingGuest,
+};
+use crate::flow::world::{BootStatus, NodeReader};
+use anyhow::Result;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub struct NodeReading {
+    pub tasks: Vec<TaskFacts>,
+    pub notes: BTreeMap<u32, HookNote>,
+    pub guests: BTreeMap<u32, GuestFacts>,
+    /// The service's ledger, with the notes and bulk starts that it has not seen yet.
+    pub ledger: Ledger,
+}
+
+impl NodeReading {
+    /// Reads each writer before its output: the service's ledger, then the tasks it requested, then
+    /// the notes from their hooks. So if a task is seen as finished, all its notes are seen too.
+    pub fn read(reader: &impl NodeReader) -> Result<Self> {
+        let (mut ledger, tasks) = (reader.ledger()?, reader.tasks());
+        let (notes, guests) = (reader.notes()?, reader.guests()?);
+        for (vmid, note) in &notes {
+            if ledger.entries.get(vmid).is_none_or(|entry| entry.episode < note.episode) {
+                ledger
+                    .entries
+                    .insert(*vmid, LedgerEntry::waiting(note.episode, note.reason.clone()));
+            }
+        }
+        record_bulk_starts(&mut ledger, &tasks);
+        Ok(Self { tasks, notes, guests, ledger })
+    }
+
+    /// Returns the reason, if any, why a guest must not be started automatically.
+    pub fn objection(&self, vmid: u32) -> Option<Closure> {
+        let entry = self.ledger.entries.get(&vmid);
+        if let Some(LedgerEntry { state: EntryState::Closed { closure, .. }, .. }) = entry {
+            return Some(closure.clone());
+        }
+        let Some(guest) = self.guests.get(&vmid) else { return Some(Closure::Gone) };
+        let episode = self.episode(vmid);
+        let by_task = |task: &TaskFacts| match (task.kind, &task.status) {
+            (TaskKind::Start(id), TaskStatus::Done) if id == vmid => Some(Closure::HasRun),
+            (TaskKind::Start(id), TaskStatus::Stopped) if id == vmid => Some(Closure::StartStopped),
+            (TaskKind::Stop(id), _) if id == vmid => Some(Closure::GuestStopped),
+            _ if guest.ha.is_none() && self.ends_episodes(task) => Some(Closure::BulkStartStopped),
+            _ => None,
+        };
+        let is_wanted =
+            guest.should_run && (guest.may_be_deferred || entry.is_some_and(|e| e.by_person));
+        let sharer = guest.sharers.iter().find(|it| it.runs || it.written >= Some(episode));
+        let mut tasks = self.tasks.iter().filter(|task| task.begun >= episode);
+        tasks
+            .find_map(by_task)
+            .or((!is_wanted).then_some(Closure::Unwanted))
+            .or(sharer.map(|sharer| Closure::SharesDisk(sharer.vmid)))
+            .or(guest.mapped.map(Closure::Mapped))
+    }
+
+    /// Whether a task is the boot's "Start all" or our own bulk start, and was stopped.
+    pub fn ends_episodes(&self, task: &TaskFacts) -> bool {
+        matches!((task.kind, &task.status), (TaskKind::BulkStart(_), TaskStatus::Stopped))
+            && self.ledger.starter_at(task.begun) != Some(Starter::Person)
+    }
+
+    fn episode(&self, vmid: u32) -> Duration {
+        self.ledger.entries.get(&vmid).map_or(Duration::ZERO, |entry| entry.episode)
+    }
+
+    /// Returns the guests that are waiting according to the ledger and still have no objection.
+    pub fn waiting(&self) -> impl Iterator<Item = (u32, &WaitingGuest)> {
+        self.ledger.entries.iter().filter_map(|(vmid, entry)| match &entry.state {
+            EntryState::Waiting(waiting) if self.objection(*vmid).is_none() => {
+                Some((*vmid, waiting))
+            }
+            _ => None,
+        })
+    }
+
+    /// The guest's last start in its episode.
+    pub fn last_start(&self, vmid: u32) -> Option<&TaskFacts> {
+        let last = self.tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid));
+        last.filter(|task| task.begun >= self.episode(vmid))
+    }
+
+    fn is_running(&self, kind: TaskKind) -> bool {
+        self.tasks.iter().any(|task| task.kind == kind && task.status == TaskStatus::Running)
+    }
+
+    pub fn is_starting(&self, vmid: u32) -> bool {
+        self.is_running(TaskKind::Start(vmid))
+    }
+
+    /// Whether a start would fail now because a task is working on the guest.
+    pub fn is_busy(&self, vmid: u32) -> bool {
+        self.is_starting(vmid)
+            || match self.guests.get(&vmid).and_then(|guest| guest.lock) {
+                Some(ConfigLock::Backup) => self.is_running(TaskKind::Backup),
+                lock => lock.is_some(),
+            }
+    }
+
+    /// Whether the guest runs, and not just for a backup or in a start that may still fail.
+    pub fn runs(&self, vmid: u32) -> bool {
+        self.guests.get(&vmid).is_some_and(|guest| {
+            let is_sure = guest.lock != Some(ConfigLock::Backup) && !self.is_starting(vmid);
+            guest.has_process && (is_sure || self.has_started(vmid))
+        })
+    }
+
+    fn has_started(&self, vmid: u32) -> bool {
+        let mut tasks = self.tasks.iter().filter(|task| task.begun >= self.episode(vmid));
+        tasks.any(|task| task.kind == TaskKind::Start(vmid) && task.status == TaskStatus::Done)
+    }
+
+    /// The last bulk start that this starter asked for.
+    pub fn bulk_start(&self, starter: Starter) -> Option<&TaskFacts> {
+        let mut all = self.tasks.iter().filter(|task| matches!(task.kind, TaskKind::BulkStart(_)));
+        all.rfind(|task| self.ledger.starter_at(task.begun) == Some(starter))
+    }
+
+    pub fn is_bulk_start_running(&self, starter: Starter) -> bool {
+        self.bulk_start(starter).is_some_and(|task| task.status == TaskStatus::Running)
+    }
+
+    /// Returns the guests that should run but are stopped, unless Proxmox VE or HA is about to
+    /// start them. Each comes with the objection that would remain if a user requested its start
+    /// `now`.
+    pub fn startable(mut self, now: Duration) -> Vec<(u32, Option<Closure>)> {
+        let is_booting = self.is_bulk_start_running(Starter::Boot);
+        let is_startable = |(vmid, guest): &(&u32, &GuestFacts)| {
+            let has_had_turn = match guest.ha {
+                Some(state) => state == HaState::GaveUp,
+                None => !is_booting || self.last_start(**vmid).is_some(),
+            };
+            guest.should_run && has_had_turn && !guest.has_process && !self.is_busy(**vmid)
+        };
+        let vmids: Vec<u32> = self.guests.iter().filter(is_startable).map(|it| *it.0).collect();
+        self.ledger.open_episodes(&vmids, now);
+        vmids.into_iter().map(|vmid| (vmid, self.objection(vmid))).collect()
+    }
+
+    /// How the guests are doing. If the service does not run, no guest waits.
+    pub fn status(&self, service_runs: bool) -> BootStatus {
+        let mut status = BootStatus::default();
+        let waiting = self.waiting().filter(|(vmid, _)| service_runs && !self.runs(*vmid));
+        status.waiting = waiting.map(|(vmid, waiting)| (vmid, waiting.disks.clone())).collect();
+        for (&vmid, guest) in self.guests.iter().filter(|(_, guest)| guest.should_run) {
+            status.wanted += 1;
+            status.running += usize::from(self.runs(vmid));
+            let has_entry = self.ledger.entries.contains_key(&vmid);
+            let closure = self.objection(vmid).filter(|_| has_entry);
+            let has_run = self.has_started(vmid) || closure == Some(Closure::HasRun);
+            let is_to_come = status.waiting.contains_key(&vmid)
+                || self.is_starting(vmid)
+                || guest.ha == Some(HaState::Active);
+            let was_tried = has_entry || self.last_start(vmid).is_some();
+            if was_tried && !has_run && !is_to_come && !self.runs(vmid) {
+                status.down.insert(vmid, closure);
+            }
+        }
+        status
+    }
+}
+
+/// Records the initiator of each bulk start. A task that ended before its initiator could be read
+/// is attributed to the service or the boot, if their bulk start has not been seen yet.
+fn record_bulk_starts(ledger: &mut Ledger, tasks: &[TaskFacts]) {
+    let mut unread = Vec::new();
+    for task in tasks {
+        match task.kind {
+            TaskKind::BulkStart(_) if ledger.starter_at(task.begun).is_some() => {}
+            TaskKind::BulkStart(Some(starter)) => ledger.bulk_starts.push((task.begun, starter)),
+            TaskKind::BulkStart(None) => unread.push(task),
+            _ => {}
+        }
+    }
+    let is_known =
+        |starter, since| ledger.bulk_starts.iter().any(|it| it.0 >= since && it.1 == starter);
+    let asked = ledger.asked.filter(|asked| !is_known(Starter::Deferred, *asked));
+    let lacks_boot = !ledger.is_start_all_over && !is_known(Starter::Boot, Duration::ZERO);
+    ledger.bulk_starts.extend(unread.iter().map(|task| match asked {
+        // A successful task changes nothing, and must not mask a bulk start that is still to come.
+        _ if task.status == TaskStatus::Done => (task.begun, Starter::Person),
+        Some(asked) if task.begun >= asked => (task.begun, Starter::Deferred),
+        _ if lacks_boot => (task.begun, Starter::Boot),
+        _ => (task.begun, Starter::Person),
+    }));
+}

@@ -1,0 +1,168 @@
+//! The main loop of the deferred start service: opens the ledger and runs [`Round`]s until no guest
+//! is waiting.
+
+use crate::flow::deferred_starts::ledger::{Closure, DiskState, EntryState};
+use crate::flow::deferred_starts::node_reading::NodeReading;
+use crate::flow::deferred_starts::round::{Round, ServiceFacts};
+use crate::flow::world::{BootStatus, FlowEvent, NodeReader, World};
+use anyhow::Result;
+use std::time::Duration;
+
+/// Between two rounds.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Root gets a mail once guests have been waiting for this long. If only their reason changes, the
+/// log repeats it no more often either.
+const LONG_WAIT: Duration = Duration::from_secs(300);
+/// A check that takes this long has waited for Ceph. Proxmox VE's shortest timeout for Ceph is 5 s.
+const SLOW_CHECK: Duration = Duration::from_secs(4);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServiceEnd {
+    Finished,
+    /// It gave up on a guest whose starts kept failing.
+    StartsFailed,
+    TimedOut,
+    ShuttingDown,
+}
+
+/// The service's in-memory state. Losing it in a restart does not keep any guest from starting.
+pub struct Service {
+    began: Duration,
+    watcher_grace: Duration,
+    /// Whether Ceph was away or slow at any time. If so, a failed start may have been its fault.
+    was_ceph_late: bool,
+    has_checked: bool,
+    has_reported: bool,
+    end: ServiceEnd,
+    last_status: (Duration, BootStatus),
+}
+
+impl Service {
+    /// Opens the ledger, and in it an episode for the guests that a person has asked for.
+    pub fn open(
+        world: &impl World,
+        watcher_grace: Duration,
+        (vmids, asked_at): (&[u32], Duration),
+    ) -> Result<Self> {
+        let mut ledger = world.node().ledger()?;
+        // An earlier service may have been killed while it waited for Ceph.
+        let was_ceph_late = std::mem::replace(&mut ledger.is_open, true);
+        ledger.open_episodes(vmids, asked_at);
+        world.write_ledger(&ledger)?;
+        Ok(Self {
+            began: world.now(),
+            watcher_grace,
+            was_ceph_late,
+            has_checked: false,
+            has_reported: false,
+            end: ServiceEnd::Finished,
+            last_status: Default::default(),
+        })
+    }
+
+    /// Runs rounds until no guest is waiting, or `limit` expires.
+    pub fn run(mut self, world: &impl World, limit: Duration) -> ServiceEnd {
+        let deadline = world.now() + limit;
+        // A hard limit, since no round completes while the node cannot be read.
+        while world.now() < deadline + LONG_WAIT {
+            match self.play_round(world, deadline) {
+                Ok(Some(end)) => return end,
+                Ok(None) => {}
+                Err(error) => world.report(FlowEvent::Error(&error)),
+            }
+            world.sleep(PAUSE);
+        }
+        ServiceEnd::TimedOut
+    }
+
+    fn play_round(&mut self, world: &impl World, deadline: Duration) -> Result<Option<ServiceEnd>> {
+        let before = NodeReading::read(world.node())?;
+        let were_running = before.guests.keys().copied().filter(|it| before.runs(*it)).collect();
+        let checked = world.now();
+        let disks = world.check_disks(&self.guests_to_check(&before));
+        self.has_checked = true;
+        self.was_ceph_late |=
+            world.now() >= checked + SLOW_CHECK || disks.values().any(DiskState::is_away);
+
+        // Read the units before the tasks that they create.
+        let (units, node) = (world.units()?, NodeReading::read(world.node())?);
+        if units.is_shutting_down || !units.has_quorum {
+            return Ok(units.is_shutting_down.then_some(ServiceEnd::ShuttingDown));
+        }
+        let now = world.now();
+        let is_time_over = now >= deadline;
+        let Self { began, watcher_grace, was_ceph_late, .. } = *self;
+        let service = ServiceFacts { began, watcher_grace, was_ceph_late, is_time_over };
+        let mut decision =
+            Round { were_running, checked, disks, units, node, now, service }.decide();
+
+        // Write the ledger first, so that reports and requests are remembered after a crash.
+        world.write_ledger(&decision.node.ledger)?;
+        for (vmid, error) in &decision.failed {
+            world.report(FlowEvent::TryFailed(*vmid, error.as_deref()));
+        }
+        for vmid in &decision.hand_back {
+            world.report(FlowEvent::HandingBack(*vmid));
+            world.hand_back_to_ha(*vmid);
+        }
+        if !decision.start.is_empty() {
+            world.report(FlowEvent::Starting(&decision.start));
+            world.start_guests(&decision.start)?;
+        }
+        self.report(world, &mut decision.node, decision.is_last)?;
+        Ok(decision.is_last.then_some(if is_time_over { ServiceEnd::TimedOut } else { self.end }))
+    }
+
+    /// The waiting guests, and during the boot those that were tried and are not up. The first
+    /// round checks them all, to learn whether Ceph is late.
+    fn guests_to_check(&self, node: &NodeReading) -> Vec<u32> {
+        let is_due = |vmid| {
+            let is_tried = !self.has_checked || node.last_start(vmid).is_some();
+            node.ledger.entries.contains_key(&vmid) || is_tried && !node.ledger.is_past_boot
+        };
+        let vmids = node.guests.iter().filter(|(_, guest)| guest.is_on_ceph).map(|(vmid, _)| *vmid);
+        vmids.filter(|vmid| is_due(*vmid) && node.objection(*vmid).is_none()).collect()
+    }
+
+    /// Reports new events to the administrator, and then records that in the ledger.
+    fn report(&mut self, world: &impl World, node: &mut NodeReading, is_last: bool) -> Result<()> {
+        let (now, status) = (world.now(), node.status(true));
+        let ledger = &mut node.ledger;
+        let mut closed = Vec::new();
+        for (vmid, entry) in &mut ledger.entries {
+            if let EntryState::Closed { closure, is_reported: is_reported @ false } =
+                &mut entry.state
+            {
+                closed.push((*vmid, closure.clone()));
+                *is_reported = true;
+            }
+        }
+        if !closed.is_empty() {
+            world.report(FlowEvent::Closed(&closed));
+            self.has_reported = true;
+        }
+        if closed.iter().any(|(_, closure)| matches!(closure, Closure::Failed(_))) {
+            self.end = ServiceEnd::StartsFailed;
+        }
+        if status.waiting.values().any(|disks| *disks != DiskState::Ready) {
+            let (at, last) = &self.last_status;
+            let has_new_reason = last.waiting != status.waiting && now >= *at + LONG_WAIT;
+            if has_new_reason || !last.waiting.keys().eq(status.waiting.keys()) {
+                world.report(FlowEvent::Waiting(&status));
+                self.last_status = (now, status.clone());
+            }
+            if now >= *ledger.waiting_since.get_or_insert(now) + LONG_WAIT && !ledger.is_mailed {
+                world.report(FlowEvent::WaitingLong(&status));
+                ledger.is_mailed = true;
+            }
+        }
+        if is_last {
+            if self.has_reported || ledger.is_mailed {
+                world.report(FlowEvent::Finished(&status, ledger.is_mailed));
+            }
+            (ledger.waiting_since, ledger.is_mailed) = (None, false);
+            (ledger.is_open, ledger.is_past_boot) = (false, true);
+        }
+        world.write_ledger(ledger)
+    }
+}

@@ -1,0 +1,5 @@
+//! Code that exists only for what release 0.1.0 left on nodes, or for nodes that still run it.
+
+pub mod hookscript_chain;
+pub mod hookscript_migration;
+pub mod rbd_id_mtime;

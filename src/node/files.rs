@@ -1,0 +1,87 @@
+//! The real node's files as [`crate::flow`] reads them, with the settings applied.
+
+use crate::facts::boot::{GuestFacts, HaState, TaskFacts};
+use crate::flow::deferred_starts::ledger::{HookNote, Ledger};
+use crate::flow::deferred_starts::node_reading::NodeReading;
+use crate::flow::world::{BootStatus, NodeReader};
+use crate::journal::deferred_starts::{read_ledger, read_notes, service_runs};
+use crate::read::deferred_starts::read_guests;
+use crate::read::pve::task_log::Tasks;
+use crate::settings::{Mode, Settings};
+use crate::sys::root::Root;
+use anyhow::Result;
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::thread::JoinHandle;
+
+pub struct NodeFiles {
+    pub root: Root,
+    /// Loaded lazily, because most hook runs never need the task logs.
+    tasks: OnceCell<Tasks>,
+    list_tasks: fn(&Root) -> Tasks,
+    /// The threads that hand guests back to HA. Such a guest is disabled for a moment.
+    pub hand_backs: RefCell<BTreeMap<u32, JoinHandle<()>>>,
+}
+
+impl NodeFiles {
+    pub fn new(root: &Root) -> Self {
+        Self {
+            root: root.clone(),
+            tasks: OnceCell::new(),
+            list_tasks: Tasks::of_this_boot,
+            hand_backs: RefCell::default(),
+        }
+    }
+
+    /// Like `new`, but for reports, which use [`Tasks::latest`].
+    pub fn for_report(root: &Root) -> Self {
+        Self { list_tasks: Tasks::latest, ..Self::new(root) }
+    }
+
+    pub fn task_logs(&self) -> &Tasks {
+        self.tasks.get_or_init(|| (self.list_tasks)(&self.root))
+    }
+
+    /// Returns the status of the starts at boot, or `None` if the service has not run since boot.
+    pub fn boot_status(&self) -> Option<BootStatus> {
+        self.ledger().ok().filter(|ledger| ledger.is_open || ledger.is_past_boot)?;
+        Some(NodeReading::read(self).ok()?.status(self.service_runs()))
+    }
+
+    /// Whether the deferred-start service is going to start this guest.
+    pub fn starts_later(&self, vmid: u32) -> bool {
+        self.service_runs() && self.boot_status().is_some_and(|it| it.waiting.contains_key(&vmid))
+    }
+}
+
+impl NodeReader for NodeFiles {
+    fn tasks(&self) -> Vec<TaskFacts> {
+        self.task_logs().facts()
+    }
+
+    fn notes(&self) -> Result<BTreeMap<u32, HookNote>> {
+        read_notes(&self.root)
+    }
+
+    fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
+        let mut hand_backs = self.hand_backs.borrow_mut();
+        hand_backs.retain(|_, thread| !thread.is_finished());
+        let (settings, _) = Settings::load_readable(&self.root);
+        read_guests(&self.root, self.task_logs(), |guest, facts| {
+            let settings = settings.for_guest(guest.vmid, guest.disks.iter().map(|it| &it.storage));
+            facts.should_run &= settings.mode != Mode::Off;
+            facts.may_be_deferred = !settings.late_start.is_zero();
+            if hand_backs.contains_key(&guest.vmid) {
+                (facts.should_run, facts.ha) = (true, Some(HaState::Active));
+            }
+        })
+    }
+
+    fn ledger(&self) -> Result<Ledger> {
+        read_ledger(&self.root)
+    }
+
+    fn service_runs(&self) -> bool {
+        service_runs(&self.root)
+    }
+}

@@ -1,0 +1,173 @@
+//! The [`World`] implementation that runs deferred starts on a real node.
+
+use crate::base::reading::error_text;
+use crate::change::{deferred_starts, ha_hand_back, session};
+use crate::facts::boot::Units;
+use crate::facts::survey::Survey;
+use crate::flow::deadlines::PVE_FILES;
+use crate::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
+use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
+use crate::journal::deferred_starts::{write_ledger, write_note};
+use crate::node::files::NodeFiles;
+use crate::node::mail::mail_root;
+use crate::node::many_guests::{LookOptions, look_at_guests};
+use crate::plan::assessment::{GuestReport, assess};
+use crate::read::deferred_starts::read_units;
+use crate::read::pve::node::all_guests;
+use crate::report::deferred_starts::{
+    closed_line, finished_mail, given_up_mail, line, waiting_mail, why_not_started,
+};
+use crate::report::layout::listed;
+use crate::settings::policy::Policy;
+use crate::sys::retry::until_ok;
+use crate::sys::root::Root;
+use crate::sys::time::since_boot;
+use anyhow::Result;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub struct RealWorld {
+    pub files: NodeFiles,
+    /// Prints a line to the task log or the service's log.
+    say: fn(&str),
+    /// Suppresses repeats, because the service may hit the same error every second.
+    last_error: RefCell<String>,
+}
+
+impl RealWorld {
+    pub fn new(root: &Root, say: fn(&str)) -> Self {
+        Self { files: NodeFiles::new(root), say, last_error: RefCell::default() }
+    }
+}
+
+impl Clock for RealWorld {
+    fn now(&self) -> Duration {
+        since_boot()
+    }
+
+    fn sleep(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
+}
+
+impl World for RealWorld {
+    fn node(&self) -> &impl NodeReader {
+        &self.files
+    }
+
+    fn units(&self) -> Result<Units> {
+        read_units(&self.files.root)
+    }
+
+    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
+        // A failed check must not keep a guest down. The start itself will show what is wrong.
+        let mut disks: BTreeMap<_, _> = vmids.iter().map(|it| (*it, DiskState::Ready)).collect();
+        if !vmids.is_empty() {
+            match until_ok(PVE_FILES, || check_guests(&self.files.root, vmids)) {
+                Ok(reports) => {
+                    disks.extend(reports.iter().map(|it| (it.survey.guest.vmid, disk_state(it))))
+                }
+                Err(error) => self.report(FlowEvent::Error(&error)),
+            }
+        }
+        disks
+    }
+
+    fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {
+        write_note(&self.files.root, vmid, note)
+    }
+
+    fn write_ledger(&self, ledger: &Ledger) -> Result<()> {
+        write_ledger(&self.files.root, ledger)
+    }
+
+    fn start_service(&self) -> Result<()> {
+        deferred_starts::start_service(&self.files.root)
+    }
+
+    fn start_guests(&self, vmids: &[u32]) -> Result<()> {
+        deferred_starts::begin_bulk_start(&self.files.root, vmids)
+    }
+
+    fn hand_back_to_ha(&self, vmid: u32) {
+        let (root, say) = (self.files.root.clone(), self.say);
+        let thread = std::thread::spawn(move || {
+            let guest = session::guest(&root, vmid);
+            if let Err(error) = guest.and_then(|guest| ha_hand_back::hand_back(&root, &guest)) {
+                say(&error_text(&error));
+            }
+        });
+        self.files.hand_backs.borrow_mut().insert(vmid, thread);
+    }
+
+    fn report(&self, event: FlowEvent<'_>) {
+        let (root, say) = (&self.files.root, self.say);
+        match event {
+            FlowEvent::NoPromise(vmid, closure) => say(&format!(
+                "guest {vmid} will not be started later if its disks are not ready now: {}",
+                why_not_started(closure)
+            )),
+            FlowEvent::Waiting(status) => say(&line(status)),
+            FlowEvent::WaitingLong(status) => {
+                mail_root(root, |node, to| waiting_mail(node, to, status));
+            }
+            FlowEvent::Starting(vmids) => {
+                say(&format!("the disks are ready: asking Proxmox VE to start {}", listed(vmids)));
+            }
+            FlowEvent::HandingBack(vmid) => {
+                say(&format!("the disks are ready: guest {vmid} is handed back to HA"));
+            }
+            FlowEvent::TryFailed(vmid, error) => say(&format!(
+                "guest {vmid} did not start, and will be tried again: {}",
+                error.unwrap_or("Proxmox VE made no attempt")
+            )),
+            FlowEvent::Closed(closed) => {
+                closed.iter().for_each(|(vmid, closure)| say(&closed_line(*vmid, closure)));
+                let given_up: Vec<_> = closed.iter().filter(|it| it.1.needs_attention()).collect();
+                if !given_up.is_empty() {
+                    mail_root(root, |node, to| given_up_mail(node, to, &given_up));
+                }
+            }
+            FlowEvent::Finished(status, was_mailed) => {
+                let summary = crate::report::deferred_starts::summary(status, since_boot());
+                say(&summary);
+                if was_mailed {
+                    mail_root(root, |node, to| finished_mail(node, to, &summary));
+                }
+            }
+            FlowEvent::Error(error) => {
+                let error = error_text(error);
+                if self.last_error.replace(error.clone()) != error {
+                    say(&format!("deferred starts: {error}"));
+                }
+            }
+        }
+    }
+}
+
+/// Checks guests by the same rules as the hook, but ignores the HA `error` state.
+fn check_guests(root: &Root, vmids: &[u32]) -> Result<Vec<GuestReport>> {
+    let mut files = all_guests(root)?;
+    files.retain(|file| vmids.contains(&file.vmid));
+    let judge = |mut survey: Survey, policy: &Policy| {
+        survey.node.ha_error = false;
+        assess(survey, policy)
+    };
+    let options = LookOptions { quiet: true, patient: true, ..LookOptions::default() };
+    Ok(look_at_guests(root, &files, options, &judge)?.reports)
+}
+
+/// Classifies a guest's disks by whether they may become ready without intervention.
+pub fn disk_state(report: &GuestReport) -> DiskState {
+    let outlook = report.outlook();
+    let reason =
+        || outlook.reasons().next().map(crate::report::deferred_starts::reason).unwrap_or_default();
+    if outlook.awaits_disks(&report.survey) {
+        DiskState::Away(reason())
+    } else if outlook.may_be_ready_later(&report.survey) {
+        DiskState::InUse(reason())
+    } else {
+        DiskState::Ready
+    }
+}

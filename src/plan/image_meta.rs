@@ -1,0 +1,61 @@
+//! Decides which image metadata ("marks", [`crate::facts::ceph::image_meta`]) a run writes before a
+//! change, and which it removes. No I/O.
+
+use crate::diagnose::image::ImageCase;
+use crate::diagnose::object_map::is_last_repair;
+use crate::facts::ceph::image_meta::{FeaturesOff, MarkKey};
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::journal::RunId;
+use crate::rbd::action::{Action, Change};
+use crate::rbd::features::Features;
+use crate::rbd::identity::Same;
+use crate::settings::policy::Policy;
+
+/// Returns the mark for a change that disables features, where `back` are those to re-enable.
+/// Returns `None` for other changes, or if the image was not read.
+pub fn features_off(
+    survey: &Survey,
+    run: &RunId,
+    action: &Action,
+    back: Features,
+) -> Option<FeaturesOff> {
+    let Change::DisableFeatures { features } = action.change else { return None };
+    let facts = survey.image(action.target.identity())?;
+    Some(FeaturesOff {
+        image: facts.id.clone(),
+        node: survey.node.name.clone(),
+        run: run.to_string(),
+        features: back,
+        left: facts.features - features,
+    })
+}
+
+/// Returns the mark that a change makes obsolete: the list of disabled features once they are
+/// re-enabled, or the record of an earlier client once no active object map misses its writes.
+/// `survey` is from before the change.
+pub fn settled_by(survey: &Survey, policy: &Policy, action: &Action) -> Option<MarkKey> {
+    let disk = disk_of(survey, action)?;
+    let marks = disk.facts()?.marks()?;
+    if matches!(action.change, Change::EnableFeatures { .. }) {
+        return marks.features.is_some().then_some(MarkKey::Features);
+    }
+    marks.client.as_ref()?;
+    is_last_repair(&ImageCase::of(survey, policy, disk)?, &action.change).then_some(MarkKey::Client)
+}
+
+/// The marks that mean nothing any more, on images that may be changed.
+pub fn outdated<'a>(survey: &'a Survey, policy: &Policy) -> Vec<(&'a DiskFacts, MarkKey)> {
+    let of_disk = |disk: &'a DiskFacts| {
+        let facts = disk.facts()?;
+        let keys = facts.marks()?.outdated(&facts.id, facts.features, facts.watchers.known()?);
+        let may_change =
+            !keys.is_empty() && ImageCase::of(survey, policy, disk)?.may_change.is_ok();
+        may_change.then(|| keys.into_iter().map(move |key| (disk, key)))
+    };
+    survey.disks.iter().filter_map(of_disk).flatten().collect()
+}
+
+/// The disk whose image a change is for.
+pub fn disk_of<'a>(survey: &'a Survey, action: &Action) -> Option<&'a DiskFacts> {
+    survey.disks.iter().find(|disk| survey.is_of(disk, action.target.identity()) == Same::Yes)
+}

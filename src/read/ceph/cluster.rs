@@ -1,0 +1,374 @@
+//! Reads a cluster and any number of its images over one connection, within a deadline.
+
+use crate::base::lookup::Lookup;
+use crate::base::reading::{Failure, OrFailure, Origin, Reading};
+use crate::facts::ceph::cluster::{ClusterFacts, Health, Paused};
+use crate::facts::ceph::image::ImageReading;
+use crate::rbd::spec::Spec;
+use crate::read::ceph::connect::place;
+use crate::read::ceph::deadline::{self, StillWanted};
+use crate::read::ceph::ffi::{Cluster, Image, libraries};
+use crate::read::ceph::header_placement::read_header_placements;
+use crate::read::ceph::image::{ImagePool, read_facts};
+use crate::read::ceph::session::open;
+use crate::read::ceph::{enoent_cause, image_names, monitors, osds};
+use crate::read::pve::connection::Connection;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+/// How many images are read in parallel.
+const READERS: usize = 16;
+
+/// Reads the cluster's state and each image of `specs` (any pools and namespaces of one cluster),
+/// in the order of `specs`. Registers no watch and changes nothing. librbd is loaded only if there
+/// are specs.
+///
+/// Returns within `deadline` plus at most a second. Anything not read by then is `Unknown` with
+/// [`Origin::Late`]. Errno 110 comes from Ceph's own timeout, which is shorter. The whole result is
+/// `Unknown` only if connecting failed: errno 110 for no answer, 13 or 1 for a wrong key, 2 for a
+/// missing ceph.conf or keyring, no errno if librados is not installed.
+pub fn read_cluster(
+    connection: &Connection,
+    specs: &[Spec],
+    deadline: Duration,
+) -> Reading<(ClusterFacts, Vec<ImageReading>)> {
+    read_all(connection, &Wish { specs, ..Wish::default() }, deadline, &|| ()).0
+}
+
+/// What to read of a cluster.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Wish<'a> {
+    pub specs: &'a [Spec],
+    /// Pools, and namespaces in them, whose images are to be listed.
+    pub pools: &'a [PoolName],
+}
+
+/// A pool's name, and a namespace in it.
+pub type PoolName = (String, Option<String>);
+
+pub type ClusterReading = Reading<(ClusterFacts, Vec<ImageReading>)>;
+
+/// [`read_cluster`], and over the same connection the names of all images in some pools, in the
+/// order of the pools. `on_image` is called after each image that was read.
+pub fn read_all(
+    connection: &Connection,
+    query: &Wish<'_>,
+    deadline: Duration,
+    on_image: &dyn Fn(),
+) -> (ClusterReading, Vec<Reading<Vec<String>>>) {
+    let Wish { specs, pools } = *query;
+    let mut collected = HeardFacts::nothing(query);
+    let hear = |news| {
+        match news {
+            ClusterNews::Image(index, reading) => {
+                collected.images[index] = Some(reading);
+                on_image();
+            }
+            ClusterNews::Fact(put) => put(&mut collected),
+        }
+        // While reads are paused no OSD answers, so there is no point in waiting.
+        match collected.cluster.health.known().and_then(Health::paused) {
+            Some(Paused::Reads | Paused::All) => ControlFlow::Break(()),
+            Some(Paused::Writes) | None => ControlFlow::Continue(()),
+        }
+    };
+    let (own, images, lists) = (connection.clone(), specs.to_vec(), pools.to_vec());
+    let work = move |sender: &Sender<ClusterNews>, wanted: &StillWanted| {
+        read_and_tell(&own, &Wish { specs: &images, pools: &lists }, deadline, sender, wanted)
+    };
+    let ended = deadline::run_until(deadline, work, hear);
+    let listed = std::mem::take(&mut collected.listed);
+    let cluster = match ended {
+        Ok(ended) => collected.finish(connection, specs, ended),
+        Err(failure) => Reading::Unknown(failure.on(Origin::Own)),
+    };
+    (cluster, listed)
+}
+
+/// A partial result, which the worker sends as soon as it has it.
+enum ClusterNews {
+    Image(usize, ImageReading),
+    /// Stores any other result in its field.
+    Fact(Box<dyn FnOnce(&mut HeardFacts) + Send>),
+}
+
+/// The results received so far. The others are preset to a timeout.
+struct HeardFacts {
+    fsid: Option<Result<String, Failure>>,
+    cluster: ClusterFacts,
+    images: Vec<Option<ImageReading>>,
+    listed: Vec<Reading<Vec<String>>>,
+}
+
+impl HeardFacts {
+    fn nothing(Wish { specs, pools, .. }: &Wish<'_>) -> Self {
+        let cluster = ClusterFacts {
+            fsid: String::new(),
+            own_addresses: Vec::new(),
+            full_pools: Some(late("ask the monitors for `osd pool ls detail`")),
+            inactive_pools: Some(late("ask the monitors for `health detail`")),
+            groups_per_osd: None,
+            cache_tiers: BTreeMap::new(),
+            osds: None,
+            header_placements: Vec::new(),
+            only_protocol: Lookup::Unknown,
+            blocklist: late("ask the monitors for `osd blocklist ls`"),
+            health: late("ask the monitors for `health`"),
+            default_features: late("read the option rbd_default_features"),
+            blocklist_expire_seconds: late("read the option rbd_blocklist_expire_seconds"),
+        };
+        let listed = pools.iter().map(|(pool, _)| late(&format!("list the images of {pool}")));
+        Self { fsid: None, cluster, images: vec![None; specs.len()], listed: listed.collect() }
+    }
+
+    /// Builds the result. If the worker has `ended` with results missing, it hit a resource limit.
+    fn finish(self, connection: &Connection, specs: &[Spec], ended: bool) -> ClusterReading {
+        let missing = |what: String| if ended { given_up(what) } else { Failure::late(what) };
+        let fsid = match self.fsid {
+            Some(Ok(fsid)) => fsid,
+            Some(Err(failure)) => return Reading::Unknown(failure),
+            None => return Reading::Unknown(missing(format!("connect to {}", place(connection)))),
+        };
+        let unread = |spec: &Spec| ImageReading::Unknown(missing(format!("open and read {spec}")));
+        let images = self.images.into_iter().zip(specs);
+        let images = images.map(|(image, spec)| image.unwrap_or_else(|| unread(spec))).collect();
+        Reading::Known((ClusterFacts { fsid, ..self.cluster }, images))
+    }
+}
+
+fn late<T>(what: &str) -> Reading<T> {
+    Reading::Unknown(Failure::late(what))
+}
+
+/// The failure for a worker that ended early, most likely because it could not spawn a thread.
+fn given_up(what: String) -> Failure {
+    Failure::new(
+        what,
+        "rbd-preflight itself gave up halfway; is there a limit on memory or processes?",
+    )
+    .on(Origin::Own)
+}
+
+/// Sends a cluster fact along with the field to store it in. A closed channel is not an error: the
+/// caller has stopped waiting.
+fn tell_fact<T: Send + 'static>(
+    sender: &Sender<ClusterNews>,
+    fact: T,
+    place: fn(&mut ClusterFacts) -> &mut T,
+) {
+    let _ = sender
+        .send(ClusterNews::Fact(Box::new(move |collected| *place(&mut collected.cluster) = fact)));
+}
+
+/// Reads everything requested and sends the results. Returns the handles that are still open.
+fn read_and_tell(
+    connection: &Connection,
+    Wish { specs, pools }: &Wish<'_>,
+    deadline: Duration,
+    sender: &Sender<ClusterNews>,
+    wanted: &StillWanted,
+) -> Option<(Vec<Image>, Arc<Cluster>)> {
+    if !specs.is_empty() {
+        // Load librbd while the monitors are queried. The first librbd call waits for it.
+        thread::spawn(|| drop(libraries()));
+    }
+    let cluster = open(connection, deadline);
+    let fsid = cluster.as_ref().map_err(Failure::clone).and_then(|cluster| cluster.fsid());
+    let _ = sender.send(ClusterNews::Fact(Box::new(|collected| collected.fsid = Some(fsid))));
+    let cluster = cluster.ok()?;
+    tell_fact(sender, monitors::read_own_addresses(&cluster), |facts| &mut facts.own_addresses);
+    let unread = Mutex::new(specs.iter().collect::<BTreeSet<_>>());
+    let open = thread::scope(|scope| {
+        scope.spawn(|| ask_monitors(&cluster, sender));
+        scope.spawn(|| list_pools(&cluster, pools, sender, wanted));
+        let (done, late) = channel::<()>();
+        let (asked, unread) = (&cluster, &unread);
+        let look_at_osds = move || {
+            // Ceph times out after three quarters of the deadline. The OSD probe must finish before
+            // that.
+            if late.recv_timeout(deadline / 2) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+            scope.spawn(move || {
+                let images = lock(unread).iter().map(|spec| (*spec).clone()).collect();
+                let placements = read_header_placements(asked, images);
+                tell_fact(sender, placements, |facts| &mut facts.header_placements);
+            });
+            tell_fact(sender, Some(osds::probe_osds(asked)), |facts| &mut facts.osds);
+        };
+        scope.spawn(look_at_osds);
+        let on_read = |spec: &Spec| {
+            lock(unread).remove(spec);
+        };
+        let open = read_images(&cluster, specs, sender, wanted, on_read);
+        drop(done);
+        open
+    });
+    Some((open, cluster))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn ask_monitors(cluster: &Cluster, sender: &Sender<ClusterNews>) {
+    let features = monitors::read_default_features(cluster).into();
+    tell_fact(sender, features, |facts| &mut facts.default_features);
+    let expiry = monitors::read_blocklist_expiry(cluster);
+    tell_fact(sender, expiry, |facts| &mut facts.blocklist_expire_seconds);
+    tell_fact(sender, monitors::read_blocklist(cluster), |facts| &mut facts.blocklist);
+    tell_fact(sender, monitors::read_only_protocol(cluster), |facts| &mut facts.only_protocol);
+    let health = monitors::read_health(cluster);
+    tell_fact(sender, health.clone(), |facts| &mut facts.health);
+    let per_osd = monitors::read_groups_per_osd(cluster, &health);
+    tell_fact(sender, per_osd, |facts| &mut facts.groups_per_osd);
+    let full = monitors::read_full_pools(cluster, &health);
+    tell_fact(sender, Some(full), |facts| &mut facts.full_pools);
+    let inactive = monitors::read_inactive_pools(cluster, &health);
+    tell_fact(sender, Some(inactive), |facts| &mut facts.inactive_pools);
+}
+
+fn list_pools(
+    cluster: &Arc<Cluster>,
+    pools: &[PoolName],
+    sender: &Sender<ClusterNews>,
+    wanted: &StillWanted,
+) {
+    for (index, (pool, namespace)) in pools.iter().enumerate() {
+        if !wanted.still() {
+            return;
+        }
+        let images =
+            cluster.pool(pool, namespace.as_deref()).and_then(|pool| image_names::images(&pool));
+        let names = images.map(|images| images.into_iter().map(|(name, _)| name).collect());
+        let names = names.or_failure(format_args!("list the images of {pool}"));
+        let _ = sender.send(ClusterNews::Fact(Box::new(move |collected| {
+            collected.listed[index] = names.into()
+        })));
+    }
+}
+
+/// Reads the images from a shared queue, so that a slow image delays few others. Returns the images
+/// that are still open.
+fn read_images(
+    cluster: &Arc<Cluster>,
+    specs: &[Spec],
+    sender: &Sender<ClusterNews>,
+    wanted: &StillWanted,
+    on_read: impl Fn(&Spec) + Sync,
+) -> Vec<Image> {
+    let mut pools = HashMap::new();
+    let look_for = |Spec { pool, namespace, .. }: &Spec| {
+        let namespace = namespace.as_deref();
+        Arc::new(cluster.pool(pool, namespace).map(ImagePool::new))
+    };
+    let images: Vec<_> = specs
+        .iter()
+        .map(|spec| {
+            let pool = pools.entry((&spec.pool, &spec.namespace)).or_insert_with(|| look_for(spec));
+            (spec, Arc::clone(pool))
+        })
+        .collect();
+    thread::scope(|scope| {
+        // Prefetch in the background: the image readers need this last.
+        for pool in pools.values() {
+            scope.spawn(|| pool.as_ref().as_ref().map(ImagePool::has_mirroring));
+        }
+        let last = side_by_side(&images, wanted, |index, (spec, pool)| {
+            let (reading, image) = match &**pool {
+                Ok(pool) => read_image(pool, spec),
+                Err(errno) => (enoent_cause::of_pool(spec, *errno), None),
+            };
+            on_read(spec);
+            let _ = sender.send(ClusterNews::Image(index, reading));
+            image
+        });
+        last.into_iter().flatten().collect()
+    })
+}
+
+/// Calls `with` on each item, on several threads. A thread keeps each result until it takes the
+/// next item. Returns the last result of each thread.
+pub(crate) fn side_by_side<'a, T: Sync, Kept: Send>(
+    all: &'a [T],
+    wanted: &StillWanted,
+    with: impl Fn(usize, &'a T) -> Kept + Sync,
+) -> Vec<Kept> {
+    let next = AtomicUsize::new(0);
+    let take = || {
+        let index = next.fetch_add(1, Ordering::Relaxed);
+        all.get(index).map(|one| (index, one))
+    };
+    let work = || {
+        let mut kept = None;
+        while let Some((index, one)) = take().filter(|_| wanted.still()) {
+            drop(kept.take());
+            kept = Some(with(index, one));
+        }
+        kept
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..READERS.min(all.len())).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect()
+    })
+}
+
+/// What was read of an image, and the image itself if it could be opened.
+fn read_image(pool: &ImagePool, spec: &Spec) -> (ImageReading, Option<Image>) {
+    match pool.pool.open(&spec.image) {
+        Ok(image) => {
+            let facts = read_facts(spec, &image, pool).map(Box::new);
+            (facts.map_or_else(ImageReading::Unknown, ImageReading::Found), Some(image))
+        }
+        Err(Failure { errno: Some(errno), .. }) => {
+            (enoent_cause::of_image(spec, &pool.pool, errno), None)
+        }
+        Err(failure) => (ImageReading::Unknown(failure), None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn connection() -> Connection {
+        Connection {
+            conf: Some("/nonexistent/ceph.conf".to_owned()),
+            mon_host: None,
+            user: "admin".to_owned(),
+            keyring: None,
+        }
+    }
+
+    fn spec(image: &str) -> Spec {
+        Spec { pool: "rbd".to_owned(), namespace: None, image: image.to_owned() }
+    }
+
+    #[test]
+    fn what_was_read_in_time_is_kept_and_the_rest_is_late() {
+        let specs = [spec("a"), spec("b")];
+        let mut heard = HeardFacts::nothing(&Wish { specs: &specs, ..Wish::default() });
+        heard.fsid = Some(Ok("f".to_owned()));
+        heard.cluster.blocklist_expire_seconds = Reading::Known(0);
+        heard.images[1] = Some(ImageReading::ImageMissing);
+        let reading = heard.finish(&connection(), &specs, false);
+        let (cluster, images) = reading.known().unwrap();
+        assert_eq!(cluster.blocklist_expire_seconds, Reading::Known(0));
+        assert_eq!(cluster.health.failure().unwrap().origin, Origin::Late);
+        let late = Failure::late("open and read rbd/a");
+        assert_eq!(images, &[ImageReading::Unknown(late), ImageReading::ImageMissing]);
+    }
+
+    #[test]
+    fn no_word_at_all_is_not_known_to_be_the_clusters_fault() {
+        let reading = HeardFacts::nothing(&Wish::default()).finish(&connection(), &[], false);
+        let failure = reading.failure().unwrap();
+        assert_eq!(failure.what, "connect to Ceph as client.admin, conf /nonexistent/ceph.conf");
+        assert_eq!((failure.origin, failure.is_no_answer()), (Origin::Late, false));
+    }
+}

@@ -1,0 +1,184 @@
+//! Configures a librados client for a storage and connects it to the cluster.
+
+use crate::base::command::Command;
+use crate::base::reading::{Failure, OrFailure, Origin};
+use crate::facts::ceph::conf::first_odd_character;
+use crate::read::ceph::ffi::Cluster;
+use crate::read::pve::connection::Connection;
+use crate::sys::process::{self, Status};
+use nix::libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The client's authentication method: `cephx` or `none`. Ceph 16 to 20 all accept this option,
+/// also on the `rbd` command line (`src/common/options/global.yaml.in`).
+pub(crate) const AUTHENTICATION: &str = "auth_client_required";
+
+/// Turns off what a short-lived client does not need, and logging that would mix with our output.
+/// See `doc/rados/configuration/{ceph-conf,log-and-debug}`, `doc/rbd/rbd-config-ref`.
+const QUIET: [(&str, &str); 17] = [
+    ("log_file", ""),
+    ("log_to_stderr", "false"),
+    ("err_to_stderr", "false"),
+    ("log_to_syslog", "false"),
+    ("err_to_syslog", "false"),
+    ("log_to_journald", "false"),
+    ("err_to_journald", "false"),
+    ("log_to_graylog", "false"),
+    ("err_to_graylog", "false"),
+    // The in-memory crash log is never written out, and it slows down every request.
+    ("debug_ms", "0/0"),
+    ("debug_monc", "0/0"),
+    ("debug_auth", "0/0"),
+    ("debug_objecter", "0/0"),
+    ("debug_rbd", "0/0"),
+    ("admin_socket", ""),
+    ("rbd_cache", "false"),
+    ("rbd_tracing", "false"),
+];
+
+/// The options that bound Ceph's own calls, in whole seconds.
+const TIMEOUTS: [&str; 3] =
+    ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"];
+
+/// Connects as Proxmox VE does (`PVE::CephConfig::ceph_connect_option`), with every Ceph call
+/// bounded by `deadline`. Errno 2: no keyring; 13 or 1: wrong key; 110: no answer. A failure before
+/// any monitor is contacted has an [`Origin`] other than `Outside`.
+pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluster>, Failure> {
+    refuse_fatal_conf(connection.conf.as_deref())?;
+    if let Some(keyring) = &connection.keyring {
+        refuse_fatal_text(keyring, Origin::Keyring)?;
+    }
+    let cluster = Cluster::create(&connection.user)?;
+    configure(&cluster, connection, deadline)?;
+    cluster.connect().or_failure(format_args!("connect to {}", place(connection)))?;
+    Ok(Arc::new(cluster))
+}
+
+/// The first path that Ceph tries when no ceph.conf is given.
+pub(super) const DEFAULT_CONF: &str = "/etc/ceph/ceph.conf";
+
+/// The timeout for `ceph-conf`.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Rejects a ceph.conf that would crash this process. `None` means Ceph's default file.
+pub fn refuse_fatal_conf(path: Option<&str>) -> Result<(), Failure> {
+    let by_environment = || std::env::var("CEPH_CONF").ok();
+    let path = path.map(str::to_owned).or_else(by_environment);
+    refuse_fatal_text(path.as_deref().unwrap_or(DEFAULT_CONF), Origin::Conf)
+}
+
+/// Rejects a ceph.conf or keyring that would crash this process. Some Ceph builds abort on a
+/// non-ASCII character (SIGABRT, an assertion in the parser). Such a file is therefore tested first
+/// with `ceph-conf`, which has the same parser. The failure names the line and the character. Its
+/// origin is `Origin::Own` if `ceph-conf` cannot be run.
+fn refuse_fatal_text(path: &str, origin: Origin) -> Result<(), Failure> {
+    let odd = fs::read(path).ok().and_then(|text| first_odd_character(&text));
+    let Some((line, why)) = odd else { return Ok(()) };
+    let refused = |rest: &str, origin| {
+        let message = format!("line {line}: {why}{rest}");
+        Err(Failure::new(format!("read {path}"), message).on(origin))
+    };
+    let read = Command::new("ceph-conf").args(["-c", path, "--lookup", "fsid"]).deadline(PATIENCE);
+    match process::ask(&read) {
+        Ok(outcome) if matches!(outcome.status, Status::Signal(_)) => {
+            refused("; Ceph's programs on this node abort there", origin)
+        }
+        Ok(_) => Ok(()),
+        Err(_) => {
+            refused("; `ceph-conf` cannot be run to see whether Ceph reads that", Origin::Own)
+        }
+    }
+}
+
+/// Describes a connection for messages: user, ceph.conf, monitors and keyring.
+pub fn place(connection: &Connection) -> String {
+    let Connection { conf, mon_host, user, keyring } = connection;
+    let mut words = format!("Ceph as client.{user}");
+    for (label, value) in [("conf", conf), ("monitors", mon_host), ("keyring", keyring)] {
+        if let Some(value) = value {
+            words.push_str(&format!(", {label} {value}"));
+        }
+    }
+    words
+}
+
+/// Configures a client as Proxmox VE does. Only options that select the cluster or the identity are
+/// required. Others are skipped if this Ceph release rejects them.
+fn configure(
+    cluster: &Cluster,
+    connection: &Connection,
+    deadline: Duration,
+) -> Result<(), Failure> {
+    read_conf(cluster, connection)?;
+    let place = place(connection);
+    let set = |option: &str, value: &str| {
+        cluster.set(option, value).or_failure(format_args!("set {option} = {value} for {place}"))
+    };
+    let require =
+        |option: &str, value: &str| set(option, value).map_err(|failure| failure.on(Origin::Own));
+    let try_set = |option: &str, value: &str| {
+        set(option, value).unwrap_or_else(|failure| log::debug!("{failure}"));
+    };
+    // Silence logging first: once the keyring is set, Ceph may log errors that quote the key.
+    for (option, value) in QUIET {
+        try_set(option, value);
+    }
+    if let Some(monitors) = &connection.mon_host {
+        require("mon_host", monitors)?;
+    }
+    // Proxmox VE always passes both (`PVE::CephConfig`): no keyring file means a cluster without
+    // cephx. The option that it uses, `auth_supported`, was removed in 20.2.4.
+    match &connection.keyring {
+        Some(keyring) => {
+            require("keyring", keyring)?;
+            // This is the default in every release.
+            try_set(AUTHENTICATION, "cephx");
+        }
+        None => require(AUTHENTICATION, "none")?,
+    }
+    for option in TIMEOUTS {
+        try_set(option, &of_ceph(deadline).as_secs().to_string());
+    }
+    Ok(())
+}
+
+/// The timeout for one Ceph call, in whole seconds. It is shorter than the overall deadline so that
+/// Ceph itself reports an unresponsive cluster, which our clock cannot distinguish from a slow
+/// node. Never 0, which would disable the timeout.
+fn of_ceph(deadline: Duration) -> Duration {
+    Duration::from_secs((deadline * 3 / 4).as_secs().max(1))
+}
+
+fn read_conf(cluster: &Cluster, connection: &Connection) -> Result<(), Failure> {
+    let Some(conf) = &connection.conf else {
+        // Like rbd and QEMU when given only monitors, read Ceph's default file if it exists.
+        let _ = cluster.read_conf(None);
+        return Ok(());
+    };
+    cluster.read_conf(Some(conf)).map_err(|errno| {
+        // Any other errno is a resource limit of this process.
+        let of_file = [ENOENT, ENOTDIR, EACCES, EINVAL].contains(&errno);
+        let origin = if of_file { Origin::Conf } else { Origin::Own };
+        Failure::errno(format!("read {conf}"), errno).on(origin)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_place_names_files_and_never_their_content() {
+        let connection = Connection {
+            conf: Some("/etc/pve/ceph.conf".to_owned()),
+            mon_host: None,
+            user: "admin".to_owned(),
+            keyring: Some("/etc/pve/priv/ceph/vms.keyring".to_owned()),
+        };
+        let expected =
+            "Ceph as client.admin, conf /etc/pve/ceph.conf, keyring /etc/pve/priv/ceph/vms.keyring";
+        assert_eq!(place(&connection), expected);
+    }
+}

@@ -1,0 +1,295 @@
+//! Distinguishes an unavailable cluster from a slow one within two seconds.
+//!
+//! A timeout cannot do that: authenticating and opening an image take dozens of round trips. But
+//! every daemon sends its banner as soon as it accepts a connection, so a slow cluster shows signs
+//! of life long before it serves an image.
+
+use crate::rbd::spec::Spec;
+use crate::read::ceph::ffi::Cluster;
+use crate::read::ceph::header_placement::{PoolSize, map_object};
+use crate::read::ceph::mon_probe::{Knock, ProbeAnswer, Protocol};
+use crate::read::ceph::mon_reachability::{Host, ResolvedHost, monitor_hosts};
+use crate::read::ceph::monitors::ask;
+use crate::read::ceph::osds::MapOsd;
+use crate::read::ceph::session::open_own;
+use crate::read::pve::connection::Connection;
+use crate::sys::parallel::{AT_ONCE, beside, for_each};
+use crate::tools::leave::ok_to_stop::NO_OSD;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+/// How long a cluster has to show signs of life.
+const LIMIT: Duration = Duration::from_secs(2);
+/// The minimum wait for an OSD's banner, even if the monitors have used up most of [`LIMIT`].
+const LEAST_FOR_OSDS: Duration = Duration::from_millis(700);
+/// The pause before a daemon that has refused the connection is tried again. It may be starting.
+const RETRY: Duration = Duration::from_millis(200);
+/// How many images of a pool are sampled to find the OSDs that it needs.
+const SAMPLES: usize = 16;
+
+/// Why a pool cannot serve images now.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Absence {
+    /// Authentication has not succeeded, and too few monitors for a quorum sent a banner.
+    NoMajority,
+    /// `ceph osd pause`.
+    Paused,
+    /// A placement group has fewer OSDs than the pool's `min_size`.
+    OsdsDown,
+    /// These OSDs sent no banner, although they are still in an acting set. Writes wait for every
+    /// OSD of a placement group.
+    OsdsSilent(BTreeSet<u32>),
+}
+
+/// Returns the unavailable pools among those of `images`. A pool that could not be probed is not
+/// included.
+pub fn find_absent_pools(connection: &Connection, images: &[Spec]) -> BTreeMap<String, Absence> {
+    probe_pools(connection, images).unwrap_or_default()
+}
+
+fn probe_pools(connection: &Connection, images: &[Spec]) -> Option<BTreeMap<String, Absence>> {
+    let until = Instant::now() + LIMIT;
+    let (sender, receiver) = channel();
+    let (own, samples) = (connection.clone(), sample(images));
+    in_background(move || {
+        // Ceph's own timeout must come after ours.
+        let Ok(cluster) = open_own(&own, 2 * LIMIT) else { return };
+        let _ = sender.send(read_needs(&cluster, samples));
+    })?;
+    // A healthy cluster answers within this time, so its monitors need not be probed.
+    let mut answer = receiver.recv_timeout(RETRY);
+    if matches!(answer, Err(RecvTimeoutError::Timeout)) {
+        let monitors = group_monitors(monitor_hosts(connection)).unwrap_or_default();
+        let greetings = knock_until(monitors.values().flatten().flatten().copied(), until)?;
+        answer = receiver.recv_timeout(until.saturating_duration_since(Instant::now()));
+        let is_late = matches!(answer, Err(RecvTimeoutError::Timeout));
+        if is_late && lacks_majority(&monitors, &greetings.try_iter().collect()) {
+            let pools = images.iter().map(|image| (image.pool.clone(), Absence::NoMajority));
+            return Some(pools.collect());
+        }
+    }
+    let needs = answer.ok()??;
+    let until = until.max(Instant::now() + LEAST_FOR_OSDS);
+    let osds = || needs.values().flatten().flat_map(BTreeMap::values);
+    let greetings = knock_until(osds().flatten().copied(), until)?;
+    let mut greeted = BTreeSet::new();
+    while !osds().all(|osd| has_greeted(osd, &greeted)) {
+        match greetings.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            Ok(address) => greeted.insert(address),
+            Err(_) => break,
+        };
+    }
+    let absent = |(pool, need)| Some((pool, judge_pool(need, &greeted)?));
+    Some(needs.into_iter().filter_map(absent).collect())
+}
+
+/// Starts a thread that is left behind if it hangs. Returns `None` if none can be started.
+fn in_background(work: impl FnOnce() + Send + 'static) -> Option<()> {
+    thread::Builder::new().name("ceph".to_owned()).spawn(work).ok().map(drop)
+}
+
+/// Probes all addresses in parallel, and reports each one that sends a Ceph banner.
+fn knock_until(
+    addresses: impl Iterator<Item = SocketAddr>,
+    until: Instant,
+) -> Option<Receiver<SocketAddr>> {
+    let (sender, receiver) = channel();
+    for address in addresses.collect::<BTreeSet<_>>() {
+        let sender = sender.clone();
+        in_background(move || {
+            while let Some(left) = until.checked_duration_since(Instant::now()) {
+                if let ProbeAnswer::Ceph(_) = Knock::at(address, Protocol::Any, left).answer {
+                    let _ = sender.send(address);
+                    return;
+                }
+                thread::sleep(RETRY);
+            }
+        })?;
+    }
+    Some(receiver)
+}
+
+/// The addresses of one daemon.
+type DaemonAddresses = Vec<SocketAddr>;
+
+fn has_greeted(daemon: &DaemonAddresses, greeted: &BTreeSet<SocketAddr>) -> bool {
+    daemon.iter().any(|address| greeted.contains(address))
+}
+
+/// The monitors that are named with `v1:`, and the others. A list may name each monitor once for
+/// each protocol, and only one of the protocols needs to get through.
+type MonitorGroups = BTreeMap<bool, BTreeSet<DaemonAddresses>>;
+
+/// Returns `None` if a name does not resolve, because the monitors cannot be counted then.
+fn group_monitors(hosts: Vec<Host>) -> Option<MonitorGroups> {
+    let mut groups = MonitorGroups::new();
+    for host in hosts {
+        let ResolvedHost::At(ips) = &host.found else { return None };
+        let addresses = |ip| host.ports().into_iter().map(move |(port, _)| (ip, port).into());
+        let monitors = ips.iter().map(|ip| addresses(*ip).collect());
+        groups.entry(host.protocol == Protocol::V1).or_default().extend(monitors);
+    }
+    Some(groups)
+}
+
+fn lacks_majority(groups: &MonitorGroups, greeted: &BTreeSet<SocketAddr>) -> bool {
+    let has_majority = |monitors: &BTreeSet<DaemonAddresses>| {
+        2 * monitors.iter().filter(|monitor| has_greeted(monitor, greeted)).count() > monitors.len()
+    };
+    !groups.is_empty() && !groups.values().any(has_majority)
+}
+
+/// The OSDs that a pool needs, or why the OSD map alone shows that it is unavailable.
+type PoolNeed = Result<BTreeMap<u32, DaemonAddresses>, Absence>;
+
+/// `osd dump`.
+#[derive(Deserialize)]
+struct ServiceMap {
+    #[serde(default)]
+    flags: String,
+    pools: Vec<PoolSize>,
+    osds: Vec<MapOsd>,
+}
+
+fn sample(images: &[Spec]) -> Vec<Spec> {
+    let mut pools: BTreeMap<&str, Vec<Spec>> = BTreeMap::new();
+    for image in images {
+        pools.entry(&image.pool).or_default().push(image.clone());
+    }
+    pools.into_values().flat_map(|images| images.into_iter().take(SAMPLES)).collect()
+}
+
+/// Asks the monitors which OSDs hold the first object that a client reads of each image.
+fn read_needs(cluster: &Cluster, images: Vec<Spec>) -> Option<BTreeMap<String, PoolNeed>> {
+    let place = |image: Spec| {
+        let mapping = map_object(cluster, &image, &format!("rbd_id.{}", image.image)).ok()?;
+        Some((image.pool, mapping.acting))
+    };
+    let (map, placed) =
+        beside(|| ask::<ServiceMap>(cluster, "osd dump"), || for_each(images, AT_ONCE, place));
+    let map = map.ok()?.ok()?;
+    let mut pools: BTreeMap<String, Vec<Vec<u32>>> = BTreeMap::new();
+    for (pool, acting) in placed.into_iter().flatten().flatten() {
+        pools.entry(pool).or_default().push(acting);
+    }
+    Some(pools.iter().map(|(pool, groups)| (pool.clone(), map.need_of(pool, groups))).collect())
+}
+
+impl ServiceMap {
+    /// `groups` holds the acting sets of some of the pool's placement groups. One inactive group
+    /// makes the pool unavailable, because every image is spread over all groups.
+    fn need_of(&self, pool: &str, groups: &[Vec<u32>]) -> PoolNeed {
+        if self.flags.split(',').any(|flag| flag == "pauserd") {
+            return Err(Absence::Paused);
+        }
+        let pool = self.pools.iter().find(|one| one.pool_name == pool);
+        let min_size = pool.map_or(0, |pool| pool.min_size);
+        let count = |acting: &Vec<u32>| acting.iter().filter(|osd| **osd != NO_OSD).count();
+        if groups.iter().any(|acting| count(acting) < min_size) {
+            return Err(Absence::OsdsDown);
+        }
+        let needed = self.osds.iter().filter(|osd| groups.iter().flatten().any(|n| *n == osd.osd));
+        let needed = needed.map(|osd| (osd.osd, osd.addresses()));
+        Ok(needed.filter(|(_, addresses)| !addresses.is_empty()).collect())
+    }
+}
+
+fn judge_pool(need: PoolNeed, greeted: &BTreeSet<SocketAddr>) -> Option<Absence> {
+    let osds = match need {
+        Ok(osds) => osds,
+        Err(absence) => return Some(absence),
+    };
+    let silent = osds.iter().filter(|(_, addresses)| !has_greeted(addresses, greeted));
+    let silent: BTreeSet<u32> = silent.map(|(osd, _)| *osd).collect();
+    (!silent.is_empty()).then_some(Absence::OsdsSilent(silent))
+}
+
+impl fmt::Display for Absence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let seconds = LIMIT.as_secs();
+        match self {
+            Self::NoMajority => {
+                write!(f, "too few monitors for a quorum answered within {seconds} s")
+            }
+            Self::Paused => f.write_str("the cluster is paused"),
+            Self::OsdsDown => f.write_str("too few of the pool's OSDs are up"),
+            Self::OsdsSilent(osds) => {
+                let names: Vec<String> = osds.iter().map(|osd| format!("osd.{osd}")).collect();
+                write!(f, "{} did not answer within {seconds} s", names.join(", "))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    fn addresses(list: &str) -> BTreeSet<SocketAddr> {
+        list.split_whitespace().map(|address| address.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn each_monitor_counts_once_for_the_majority() {
+        let three = "127.0.0.1,127.0.0.2,127.0.0.3";
+        let both = "[v2:127.0.0.1:1,v1:127.0.0.1:2],[v2:127.0.0.1:3,v1:127.0.0.1:4],\
+            [v2:127.0.0.1:5,v1:127.0.0.1:6]";
+        for (list, greeted, is_away) in [
+            (three, "", true),
+            (three, "127.0.0.1:3300 127.0.0.1:6789", true),
+            (three, "127.0.0.1:3300 127.0.0.3:6789", false),
+            ("127.0.0.1,127.0.0.2", "127.0.0.1:3300", true),
+            ("127.0.0.1", "127.0.0.1:6789", false),
+            (both, "127.0.0.1:1 127.0.0.1:2", true),
+            (both, "127.0.0.1:1 127.0.0.1:3", false),
+            (both, "127.0.0.1:2 127.0.0.1:6", false),
+            // Ceph finds the monitors in DNS then.
+            ("", "", false),
+        ] {
+            let connection = Connection {
+                conf: Some("/nonexistent/ceph.conf".to_owned()),
+                mon_host: Some(list.to_owned()),
+                user: "admin".to_owned(),
+                keyring: None,
+            };
+            let groups = group_monitors(monitor_hosts(&connection)).unwrap();
+            assert_eq!(lacks_majority(&groups, &addresses(greeted)), is_away, "{list}: {greeted}");
+        }
+    }
+
+    #[test]
+    fn monitors_are_not_counted_while_a_name_does_not_resolve() {
+        let host =
+            |found| Host { name: "a".to_owned(), port: None, protocol: Protocol::Any, found };
+        let found =
+            [ResolvedHost::At(vec![[127, 0, 0, 1].into()]), ResolvedHost::NotNow("".into())];
+        assert_eq!(group_monitors(found.map(host).into()), None);
+    }
+
+    #[test]
+    fn a_pool_is_away_only_for_osds_that_it_needs() {
+        let osd = |osd: u32| {
+            let addrvec = [1, 2].map(|port| json!({ "addr": format!("127.0.0.{osd}:{port}") }));
+            json!({ "osd": osd, "up": 1, "public_addrs": { "addrvec": addrvec } })
+        };
+        let pool = json!({ "pool_name": "vms", "size": 3, "min_size": 2, "crush_rule": 0 });
+        let osds = [1, 2, 3, 4].map(osd);
+        let greeted = addresses("127.0.0.1:1 127.0.0.2:2 127.0.0.3:1");
+        for (flags, groups, expected) in [
+            ("noout", vec![vec![1, 2, 3], vec![2, 1]], None),
+            ("", vec![vec![1, 2, 3], vec![1]], Some(Absence::OsdsDown)),
+            ("", vec![vec![NO_OSD, 2, NO_OSD]], Some(Absence::OsdsDown)),
+            ("", vec![vec![1, 2, 4]], Some(Absence::OsdsSilent([4].into()))),
+            ("pauserd,pausewr", vec![vec![1, 2, 3]], Some(Absence::Paused)),
+        ] {
+            let map = json!({ "flags": flags, "pools": [pool], "osds": osds });
+            let need = from_value::<ServiceMap>(map).unwrap().need_of("vms", &groups);
+            assert_eq!(judge_pool(need, &greeted), expected, "{flags} {groups:?}");
+        }
+    }
+}

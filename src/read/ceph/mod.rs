@@ -1,0 +1,36 @@
+//! Reads the state of Ceph: the librados/librbd binding, clusters, images, locks, caps, ceph.conf
+//! and keyrings.
+//!
+//! [`crate::read::ceph::cluster::read_cluster`] reads everything over one connection; [`crate::read::ceph::sharing::share`] finds
+//! the storages that can share a connection. [`read_only_commands`] lists the requests that need no permit.
+
+pub mod cluster;
+pub(crate) mod connect;
+pub(crate) mod deadline;
+pub mod default_client;
+pub(crate) mod encoding;
+mod enoent_cause;
+pub mod ffi;
+mod header_placement;
+pub(crate) mod image;
+pub mod image_meta;
+pub mod image_names;
+pub mod liveness;
+pub mod manager;
+pub mod map_options;
+pub mod mirror;
+pub mod mon_probe;
+pub mod mon_reachability;
+pub mod monitors;
+pub(crate) mod objects;
+pub mod obstacle;
+pub mod osds;
+mod parents;
+pub mod path_mtu;
+pub mod pool_images;
+pub mod qemu_keyring;
+pub mod read_only_commands;
+pub(crate) mod session;
+pub mod sharing;
+pub mod watches;
+pub mod write_cache;

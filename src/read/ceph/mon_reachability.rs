@@ -1,0 +1,514 @@
+//! Checks step by step whether this node can reach a storage's monitors: ceph.conf, `mon_host`,
+//! name resolution, and what answers at each address.
+//!
+//! Runs only if a connection failed or is slow. The monitor list is parsed as Ceph does it
+//! (`MonMap::build_initial`, `resolve_addrs` in `src/include/addr_parsing.c`; verified on 16.2.15):
+//! a list of only addresses is used as is. Otherwise every entry goes to the resolver, and one that
+//! does not resolve invalidates the whole list.
+
+use crate::base::reading::{Failure, Origin, Reading};
+use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
+use crate::facts::ceph::conf::{
+    first_junk, first_refused, first_without_section, nearly_set, settings, strongest,
+};
+use crate::rbd::address::in_range;
+use crate::read::ceph::connect::DEFAULT_CONF;
+use crate::read::ceph::ffi;
+use crate::read::ceph::mon_probe::{Knock, ProbeAnswer, Protocol};
+use crate::read::ceph::path_mtu::lost_on_the_way;
+use crate::read::ceph::session::open_own;
+use crate::read::node_addresses::own_addresses;
+use crate::read::pve::connection::Connection;
+use crate::sys::parallel;
+use crate::sys::root::Root;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// How far this node gets when it tries to reach the monitors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MonitorPath {
+    /// The ceph.conf that Proxmox VE passes to `rbd` and QEMU, or Ceph's default file.
+    pub conf: Reading<ConfFile>,
+    /// Where the monitors are named; `None`: nowhere.
+    pub named: Option<MonitorNames>,
+    /// The monitors' hosts, in the order in which they are named.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<Host>,
+    /// The probe results for their addresses. Only probed if a connection got no answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub knocks: Vec<Knock>,
+    /// This node's MTU, if packets of that size do not reach the first monitor but small ones do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost: Option<u32>,
+    /// Ceph's `public_network`, where all monitors are in it and this node has no address there;
+    /// only looked for where a connection got no answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_without_us: Option<String>,
+    /// Whether the cluster lets the user in without a key; only asked where it has refused the user
+    /// with one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub without_key: Option<bool>,
+}
+
+/// A ceph.conf that was read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ConfFile {
+    /// The file's path, as Proxmox VE passes it.
+    pub path: String,
+    /// The first line that Ceph cannot parse, counting from 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub junk: Option<usize>,
+    /// What is wrong with that line.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub why: Option<String>,
+    /// The line that was most likely meant to name the monitors, and why Ceph does not read it so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub near: Option<String>,
+}
+
+/// Where the monitors are named.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MonitorNames {
+    /// `monhost` of storage.cfg, or a line of a ceph.conf: `/etc/pve/ceph.conf, line 4`.
+    pub by: String,
+    /// The monitor list as written there.
+    pub text: String,
+}
+
+/// A monitor's host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Host {
+    /// Its address or name.
+    pub name: String,
+    /// Its port, where one is named.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// The protocol that is asked of it.
+    pub protocol: Protocol,
+    /// What the resolver says of it.
+    pub found: ResolvedHost,
+}
+
+/// What the resolver says of a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum ResolvedHost {
+    /// The addresses that the name resolves to here.
+    At(Vec<IpAddr>),
+    /// The name does not exist. Holds the resolver's message.
+    Unknown(String),
+    /// The resolver did not answer.
+    NotNow(String),
+}
+
+/// The maximum number of monitors to try.
+const MOST: usize = 16;
+/// The longest name that a resolver takes (RFC 1035).
+const LONGEST: usize = 255;
+/// The timeout for each step: name resolution, connecting, and the first bytes of the banner.
+pub(super) const PATIENCE: Duration = Duration::from_millis(700);
+/// The time for all three steps, plus the rest of the handshake.
+const LOOKING: Duration = PATIENCE.saturating_mul(4);
+/// Ports of a monitor (`CEPH_MON_PORT_LEGACY`, `CEPH_MON_PORT_IANA`).
+pub const PORT_V1: u16 = 6789;
+pub const PORT_V2: u16 = 3300;
+
+/// Runs `read`, which takes up to `limit`, and checks the monitors' reachability if it `failed`. If
+/// `limit` is long enough, an unresponsive cluster is probed before it expires. Otherwise the probe
+/// runs afterwards and adds [`LOOKING`].
+pub fn beside<T>(
+    connection: &Connection,
+    limit: Duration,
+    read: impl FnOnce() -> T,
+    failed: impl FnOnce(&T) -> Option<&Failure>,
+) -> (T, Option<MonitorPath>) {
+    let (done, late) = channel::<()>();
+    let wait = limit.saturating_sub(LOOKING);
+    let knock = move || match late.recv_timeout(wait) {
+        Err(RecvTimeoutError::Timeout) if wait >= LOOKING => Some(find_path(connection, true)),
+        Ok(()) | Err(_) => None,
+    };
+    let read = || {
+        let result = read();
+        drop(done);
+        result
+    };
+    let (knocked, result) = parallel::beside(knock, read);
+    let knocked = knocked.ok().flatten();
+    let reachability = failed(&result).and_then(|failure| match failure.origin {
+        Origin::Outside | Origin::Conf => {
+            let silent = failure.is_one_of(&NO_ANSWER);
+            let reachability = knocked.unwrap_or_else(|| find_path(connection, silent));
+            let refused = failure.is_one_of(&REFUSED);
+            Some(MonitorPath {
+                without_key: if refused { without_key(connection) } else { None },
+                ..reachability
+            })
+        }
+        Origin::Late => Some(knocked.unwrap_or_else(|| find_path(connection, true))),
+        // The failure occurred before the monitors were involved.
+        Origin::Own | Origin::Library | Origin::Keyring => None,
+    });
+    (result, reachability)
+}
+
+/// Checks the monitors' reachability; with `knock` it also probes their addresses. Takes up to
+/// [`LOOKING`], or longer if `ip` or `ping` hang: see [`lost_on_the_way`].
+fn find_path(connection: &Connection, knock: bool) -> MonitorPath {
+    let path = connection.conf.clone().unwrap_or_else(|| DEFAULT_CONF.to_owned());
+    let text = std::fs::read(&path);
+    let words = String::from_utf8_lossy(text.as_deref().unwrap_or_default()).into_owned();
+    let named = named(connection, &path, &words);
+    let conf = match text {
+        Ok(text) => {
+            let words = String::from_utf8_lossy(&text);
+            let (junk, why) = first_junk(&text)
+                .or_else(|| first_without_section(&words))
+                .or_else(|| first_refused(&words))
+                .unzip();
+            Reading::Known(ConfFile { path, junk, why, near: nearly_set(&words, "mon_host") })
+        }
+        Err(error) => Reading::Unknown(Failure::path("read", path, &error)),
+    };
+    let hosts = named.as_ref().map(|named| resolve(monitors(&named.text))).unwrap_or_default();
+    let (knocks, lost) = if knock { knock_at(&hosts) } else { (Vec::new(), None) };
+    let network_without_us = knock.then(|| network_without_us(&words, &hosts)).flatten();
+    MonitorPath { conf, named, hosts, knocks, lost, network_without_us, without_key: None }
+}
+
+/// Returns the hosts of a storage's monitors. Resolving their names takes [`PATIENCE`] at most.
+pub(super) fn monitor_hosts(connection: &Connection) -> Vec<Host> {
+    find_path(connection, false).hosts
+}
+
+/// The monitors' network, if this node has no address in it. Clients behind a router need none.
+fn network_without_us(conf: &str, hosts: &[Host]) -> Option<String> {
+    let networks = settings(conf, "public_network");
+    let networks = &networks.iter().rfind(|setting| setting.section == "global")?.value;
+    let monitors = hosts.iter().filter_map(|host| match &host.found {
+        ResolvedHost::At(addresses) => Some(addresses),
+        ResolvedHost::Unknown(_) | ResolvedHost::NotNow(_) => None,
+    });
+    let monitors: Vec<IpAddr> = monitors.flatten().copied().collect();
+    let own = own_addresses(&Root::new("/")).ok()?;
+    is_without_us(networks, &monitors, &own).then(|| networks.clone())
+}
+
+fn is_without_us(networks: &str, monitors: &[IpAddr], own: &BTreeSet<IpAddr>) -> bool {
+    let networks = networks.split([',', ' ']).filter(|network| !network.is_empty());
+    let networks: Vec<&str> = networks.collect();
+    let is_in = |address: &IpAddr| {
+        let address = SocketAddr::new(*address, 0);
+        networks.iter().any(|network| in_range(&format!("{address}/0"), network))
+    };
+    !monitors.is_empty() && monitors.iter().all(is_in) && !own.iter().any(is_in)
+}
+
+/// Whether the cluster lets the user in without a key. A cluster with cephx switched off refuses a
+/// client that offers one.
+fn without_key(connection: &Connection) -> Option<bool> {
+    connection.keyring.as_ref()?;
+    let keyless = Connection { keyring: None, ..connection.clone() };
+    match open_own(&keyless, LOOKING) {
+        Ok(_) => Some(true),
+        Err(failure) => failure.is_one_of(&REFUSED).then_some(false),
+    }
+}
+
+impl MonitorPath {
+    /// Whether ceph.conf was read or certainly does not exist.
+    pub fn is_read(&self) -> bool {
+        self.conf.failure().is_none_or(|failure| failure.errno == Some(nix::libc::ENOENT))
+    }
+}
+
+/// Finds the monitor list. `-m` takes precedence over any file.
+fn named(connection: &Connection, path: &str, text: &str) -> Option<MonitorNames> {
+    if let Some(text) = &connection.mon_host {
+        return Some(MonitorNames { by: "monhost in storage.cfg".to_owned(), text: text.clone() });
+    }
+    let all = settings(text, "mon_host");
+    let setting = strongest(&all, &connection.user)?;
+    let by = format!("{path}, line {}", setting.line);
+    (!setting.value.trim().is_empty()).then(|| MonitorNames { by, text: setting.value.clone() })
+}
+
+/// Parses a monitor list without resolving names.
+fn monitors(text: &str) -> Vec<Host> {
+    let names =
+        || text.split([',', ';', ' ', '\t']).filter(|token| !token.is_empty()).map(name_entry);
+    let mut all = addresses(text).unwrap_or_else(|| names().collect());
+    all.truncate(MOST);
+    all
+}
+
+/// The hosts in a list of nothing but addresses.
+fn addresses(text: &str) -> Option<Vec<Host>> {
+    let all: Option<Vec<_>> = entries(text).into_iter().map(address_entry).collect();
+    Some(all?.into_iter().flatten().collect())
+}
+
+/// Splits a list into entries. A bracketed group is one entry.
+fn entries(text: &str) -> Vec<&str> {
+    let mut depth = 0_usize;
+    let separates = |c: char| {
+        match c {
+            '[' => depth += 1,
+            ']' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        depth == 0 && (matches!(c, ',' | ';') || c.is_ascii_whitespace())
+    };
+    text.split(separates).filter(|entry| !entry.is_empty()).collect()
+}
+
+/// `10.0.0.1`, `[fd00::1]:6789`, `v2:10.0.0.1:3300/0`, or several of these in brackets.
+fn address_entry(entry: &str) -> Option<Vec<Host>> {
+    if let Some(one) = address(entry) {
+        return Some(vec![one]);
+    }
+    let group = entry.strip_prefix('[')?.strip_suffix(']')?;
+    entries(group).into_iter().map(address).collect()
+}
+
+fn address(text: &str) -> Option<Host> {
+    let (protocol, rest) = match text.split_at_checked(3) {
+        Some(("v1:", rest)) => (Protocol::V1, rest),
+        Some(("v2:", rest)) => (Protocol::V2, rest),
+        _ => (Protocol::Any, text.strip_prefix("any:").unwrap_or(text)),
+    };
+    let rest = rest.split('/').next().unwrap_or(rest);
+    let bare = unbracketed(rest);
+    let (host, port) = match (bare.parse::<IpAddr>(), rest.parse::<SocketAddr>()) {
+        (Ok(host), _) => (host, None),
+        (_, Ok(address)) => (address.ip(), Some(address.port()).filter(|port| *port != 0)),
+        _ => return None,
+    };
+    Some(Host::new(host.to_string(), port, protocol))
+}
+
+/// What is in brackets, or the text as it is.
+fn unbracketed(text: &str) -> &str {
+    text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text)
+}
+
+/// Parses an entry as `resolve_addrs` does: a name or address, with an optional port after a single
+/// colon or the closing bracket.
+fn name_entry(token: &str) -> Host {
+    let (host, port) = match token.split_once("]:") {
+        Some((host, port)) => (host.strip_prefix('[').unwrap_or(host), Some(port)),
+        None => match token.split_once(':').filter(|(_, port)| !port.contains(':')) {
+            Some((host, port)) => (host, Some(port)),
+            None => (unbracketed(token), None),
+        },
+    };
+    let port = port.and_then(|port| port.parse().ok());
+    Host::new(host.chars().take(LONGEST).collect(), port, Protocol::Any)
+}
+
+/// Converts an address list to the format of `monhost` in Proxmox VE: ports only if non-default,
+/// brackets only around IPv6. `None` if the list has anything but addresses.
+pub fn as_pve_takes(text: &str) -> Option<String> {
+    let mut hosts: Vec<String> = Vec::new();
+    for Host { name: host, port, .. } in addresses(text)?.into_iter().take(MOST) {
+        let host = match port.filter(|port| ![PORT_V1, PORT_V2].contains(port)) {
+            Some(port) if host.contains(':') => format!("[{host}]:{port}"),
+            Some(port) => format!("{host}:{port}"),
+            None => host,
+        };
+        if !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
+    (!hosts.is_empty()).then(|| hosts.join(","))
+}
+
+/// Asks the resolver for all names at once.
+fn resolve(mut hosts: Vec<Host>) -> Vec<Host> {
+    let ask =
+        |host: &Host| matches!(host.found, ResolvedHost::NotNow(_)).then(|| ask_for(&host.name));
+    let asked: Vec<_> = hosts.iter().map(ask).collect();
+    let until = Instant::now() + PATIENCE;
+    for (host, answer) in hosts.iter_mut().zip(asked) {
+        let left = until.saturating_duration_since(Instant::now());
+        if let Some(Ok(found)) = answer.map(|answer| answer.recv_timeout(left)) {
+            host.found = found;
+        }
+    }
+    hosts
+}
+
+/// Resolves a name on a thread that is abandoned if the resolver hangs. If the thread cannot be
+/// spawned, nothing is sent and the name stays unresolved.
+fn ask_for(name: &str) -> Receiver<ResolvedHost> {
+    let (sender, receiver) = channel();
+    let name = name.to_owned();
+    let _ = thread::Builder::new()
+        .name("resolver".to_owned())
+        .spawn(move || sender.send(lookup(&name)));
+    receiver
+}
+
+fn lookup(name: &str) -> ResolvedHost {
+    match ffi::resolve(name) {
+        Ok(addresses) => ResolvedHost::At(addresses),
+        Err(failed) if failed.for_good => ResolvedHost::Unknown(failed.words),
+        Err(failed) => ResolvedHost::NotNow(failed.words),
+    }
+}
+
+impl Host {
+    fn new(name: String, port: Option<u16>, protocol: Protocol) -> Self {
+        let found = match name.parse() {
+            Ok(address) => ResolvedHost::At(vec![address]),
+            Err(_) => ResolvedHost::NotNow("no answer yet".to_owned()),
+        };
+        Self { name, port, protocol, found }
+    }
+
+    /// The ports and protocols to try for this monitor (`MonMap::_add_ambiguous_addr`).
+    pub fn ports(&self) -> Vec<(u16, Protocol)> {
+        match (self.protocol, self.port) {
+            (Protocol::Any, None) => vec![(PORT_V2, Protocol::V2), (PORT_V1, Protocol::V1)],
+            (Protocol::Any, Some(PORT_V2)) | (Protocol::V2, None) => vec![(PORT_V2, Protocol::V2)],
+            (Protocol::Any, Some(PORT_V1)) | (Protocol::V1, None) => vec![(PORT_V1, Protocol::V1)],
+            (protocol, Some(port)) => vec![(port, protocol)],
+        }
+    }
+}
+
+/// Probes all addresses in parallel, while testing whether MTU-sized packets reach the first.
+fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
+    let endpoints = hosts.iter().flat_map(|host| {
+        let at = match &host.found {
+            ResolvedHost::At(addresses) => addresses.as_slice(),
+            ResolvedHost::Unknown(_) | ResolvedHost::NotNow(_) => &[],
+        };
+        at.iter().flat_map(|ip| {
+            host.ports().into_iter().map(|(port, protocol)| (SocketAddr::new(*ip, port), protocol))
+        })
+    });
+    let mut endpoints: Vec<(SocketAddr, Protocol)> = endpoints.collect();
+    endpoints.dedup();
+    endpoints.truncate(2 * MOST);
+    // A client that has reached a monitor by msgr1 changes to msgr2 if the monitor offers that.
+    let of_v1 = endpoints.iter().filter(|(address, _)| address.port() == PORT_V1);
+    let unnamed = of_v1.map(|(address, _)| (SocketAddr::new(address.ip(), PORT_V2), Protocol::V2));
+    let unnamed: Vec<_> = unnamed.filter(|endpoint| !endpoints.contains(endpoint)).collect();
+    endpoints.extend(&unnamed);
+    let first = endpoints.first().map(|(address, _)| address.ip());
+    let knock = |(address, asked)| Knock::at(address, asked, PATIENCE);
+    let large = move || lost_on_the_way(first?);
+    let (lost, knocks) =
+        parallel::beside(large, || parallel::for_each(endpoints, usize::MAX, knock));
+    let is_named = |knock: &Knock| !unnamed.contains(&(knock.address, knock.asked));
+    let (mut knocks, unnamed): (Vec<_>, Vec<_>) = knocks.into_iter().flatten().partition(is_named);
+    let closed: Vec<Knock> =
+        unnamed.into_iter().filter(|knock| is_closed_beside_msgr1(knock, &knocks)).collect();
+    knocks.extend(closed);
+    (knocks, lost.ok().flatten())
+}
+
+/// Whether a monitor's port for msgr2 takes no connection, although its host answers in msgr1.
+pub fn is_closed_beside_msgr1(knock: &Knock, all: &[Knock]) -> bool {
+    let speaks_msgr1 = |other: &Knock| {
+        other.address.ip() == knock.address.ip() && other.asked == Protocol::V1 && other.is_right()
+    };
+    knock.asked == Protocol::V2
+        && matches!(knock.answer, ProbeAnswer::Failed(_))
+        && all.iter().any(speaks_msgr1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(text: &str) -> Vec<String> {
+        let shown = |host: &Host| {
+            let port = host.port.map(|port| format!(" {port}")).unwrap_or_default();
+            format!("{}{port} {:?}", host.name, host.protocol)
+        };
+        monitors(text).iter().map(shown).collect()
+    }
+
+    #[test]
+    fn a_node_outside_the_monitors_network_is_told_apart_from_a_routed_one() {
+        let addresses = |all: &[&str]| -> Vec<IpAddr> {
+            all.iter().map(|address| address.parse().unwrap()).collect()
+        };
+        for (networks, monitors, own, expected) in [
+            ("10.77.0.0/24", &["10.77.0.1", "10.77.0.2"][..], &["192.168.1.2"][..], true),
+            ("10.77.0.1/24", &["10.77.0.1"], &["10.77.0.9"], false),
+            ("10.77.0.0/24, fd00::/64", &["fd00::1"], &["fd00::2"], false),
+            ("10.77.0.0/24, fd00::/64", &["fd00::1"], &["fd01::2"], true),
+            // The monitors are elsewhere, so the line says nothing of the way to them.
+            ("10.77.0.0/24", &["10.78.0.1"], &["192.168.1.2"], false),
+            ("10.77.0.0/24", &[], &["192.168.1.2"], false),
+            ("", &["10.77.0.1"], &["192.168.1.2"], false),
+        ] {
+            let own = addresses(own).into_iter().collect();
+            let found = is_without_us(networks, &addresses(monitors), &own);
+            assert_eq!(found, expected, "{networks} {monitors:?} {own:?}");
+        }
+    }
+
+    #[test]
+    fn a_list_of_addresses_is_taken_as_ceph_takes_it() {
+        for (text, expected) in [
+            ("10.0.0.1", "10.0.0.1 Any"),
+            ("10.0.0.1:3300, 10.0.0.2;10.0.0.3", "10.0.0.1 3300 Any, 10.0.0.2 Any, 10.0.0.3 Any"),
+            ("[v2:10.0.0.1:3300/0,v1:10.0.0.1:6789/0]", "10.0.0.1 3300 V2, 10.0.0.1 6789 V1"),
+            ("[v2:10.0.0.1] v1:10.0.0.2", "10.0.0.1 V2, 10.0.0.2 V1"),
+            ("[fd00::1]:6789,[fd00::2],fd00::3", "fd00::1 6789 Any, fd00::2 Any, fd00::3 Any"),
+            ("[v2:[fd00::1]:3300,v1:[fd00::1]:6789]", "fd00::1 3300 V2, fd00::1 6789 V1"),
+            ("", ""),
+        ] {
+            assert_eq!(shown(text).join(", "), expected, "{text}");
+        }
+    }
+
+    /// `rbd` 16.2.15 says of the last: `server name not found: [v2 …`.
+    #[test]
+    fn one_name_in_a_list_makes_each_entry_a_name() {
+        assert_eq!(shown("mon-a, 10.0.0.1:6789"), ["mon-a Any", "10.0.0.1 6789 Any"]);
+        assert_eq!(shown("mon-a.example:3300"), ["mon-a.example 3300 Any"]);
+        let expected = ["[v2:mon-a:3300 Any", "v1:mon-a:6789] Any"];
+        assert_eq!(shown("[v2:mon-a:3300,v1:mon-a:6789]"), expected);
+        assert_eq!(shown(&"a".repeat(1 << 20))[0].len(), LONGEST + " Any".len());
+        assert_eq!(shown(&"a,".repeat(1000)).len(), MOST);
+    }
+
+    #[test]
+    fn a_port_says_which_protocol_is_asked() {
+        for (text, expected) in [
+            ("10.0.0.1", &[(3300, Protocol::V2), (6789, Protocol::V1)][..]),
+            ("10.0.0.1:3300", &[(3300, Protocol::V2)]),
+            ("10.0.0.1:6789", &[(6789, Protocol::V1)]),
+            ("10.0.0.1:7000", &[(7000, Protocol::Any)]),
+            ("[v1:10.0.0.1]", &[(6789, Protocol::V1)]),
+            ("[v2:10.0.0.1:6789]", &[(6789, Protocol::V2)]),
+        ] {
+            assert_eq!(monitors(text)[0].ports(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn what_pve_takes_is_hosts_and_no_protocols() {
+        let list = |text| as_pve_takes(text).unwrap_or_default();
+        let expected = "10.0.0.1,10.0.0.2";
+        assert_eq!(list("[v2:10.0.0.1:3300/0,v1:10.0.0.1:6789/0],[v2:10.0.0.2:3300/0]"), expected);
+        let expected = "127.0.0.1:25980,127.0.0.1:25981";
+        assert_eq!(list("[v2:127.0.0.1:25980,v1:127.0.0.1:25981]"), expected);
+        assert_eq!(list("[v2:[fd00::1]:3300,v1:[fd00::1]:7000]"), "fd00::1,[fd00::1]:7000");
+        assert_eq!((list("mon_a"), list("")), (String::new(), String::new()));
+    }
+}

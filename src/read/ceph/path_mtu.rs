@@ -1,0 +1,60 @@
+//! Detects a path MTU black hole with ping. If a switch or tunnel silently drops large packets, a
+//! monitor accepts the connection and then appears to hang.
+
+use crate::base::command::Command;
+use crate::read::ceph::monitors::osd_hosts;
+use crate::read::ceph::session::open;
+use crate::read::pve::connection::Connection;
+use crate::sys::parallel::{AT_ONCE, beside, for_each};
+use crate::sys::process::{self, Status};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The payload size, in bytes, of a ping that fits any MTU.
+const SMALL: u32 = 56;
+/// Time limit of each program.
+const LIMIT: Duration = Duration::from_secs(2);
+
+/// Bytes of the IP and ICMP headers of a ping.
+pub fn headers(host: IpAddr) -> u32 {
+    if host.is_ipv4() { 28 } else { 48 }
+}
+
+/// Returns this node's MTU if packets of that size do not reach `host` but small ones do. `None` if
+/// they arrive or the result is unknown.
+pub fn lost_on_the_way(host: IpAddr) -> Option<u32> {
+    let route = process::ask(
+        &Command::new("ip").args(["-j", "route", "get", &host.to_string()]).deadline(LIMIT),
+    );
+    let route: serde_json::Value = route.ok()?.json().ok()?;
+    let device = route.get(0)?.get("dev")?.as_str().filter(|device| *device != "lo")?;
+    let size = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok()?;
+    let size: u32 = size.trim().parse().ok()?;
+    let payload = size.checked_sub(headers(host))?;
+    let (small, large) = beside(|| answers(host, SMALL), || answers(host, payload));
+    (small.ok()?? && !large?).then_some(size)
+}
+
+/// Returns the OSD hosts that MTU-sized packets do not reach, each with that size. Omits hosts with
+/// an unknown result, and is empty if the OSDs cannot be listed.
+pub fn lost_to_osds(connection: &Connection, limit: Duration) -> Vec<(IpAddr, u32)> {
+    let hosts = open(connection, limit).and_then(|cluster| osd_hosts(&cluster)).unwrap_or_default();
+    let lost = for_each(hosts, AT_ONCE, |host| Some((host, lost_on_the_way(host)?)));
+    lost.into_iter().filter_map(|lost| lost.ok().flatten()).collect()
+}
+
+/// Whether a ping with the don't-fragment bit is answered within a second.
+fn answers(host: IpAddr, payload: u32) -> Option<bool> {
+    let ping = Command::new("ping")
+        .args(["-n", "-q", "-w", "1", "-i", "0.2", "-M", "do", "-s", &payload.to_string()])
+        .arg(host.to_string());
+    let outcome = process::ask(&ping.deadline(LIMIT)).ok()?;
+    // An ICMP error is harmless: TCP reacts to it by sending smaller packets.
+    let told = [outcome.stdout.as_slice(), outcome.stderr_tail.as_bytes()].concat();
+    let told = String::from_utf8_lossy(&told).contains("error");
+    match outcome.status {
+        Status::Exit(0) => Some(true),
+        Status::Exit(1) if !told => Some(false),
+        _ => None,
+    }
+}

@@ -1,0 +1,130 @@
+//! Queries a pool: whether it exists, its images and trash, and which images make `rbd ls -l` fail.
+
+use crate::base::command::Command;
+use crate::base::reading::{Errno, Failure, OrFailure, Reading};
+use crate::facts::ceph::image::{ImageReading, Trashed};
+use crate::rbd::spec::Spec;
+use crate::read::ceph::cluster::read_cluster;
+use crate::read::ceph::ffi::Pool;
+use crate::read::ceph::image_names;
+use crate::read::ceph::objects::header;
+use crate::read::ceph::session::ask;
+use crate::read::ceph::watches::listed_by_rados;
+use crate::read::pve::connection::{Connection, arguments};
+use crate::sys::process::{self, Status};
+use nix::libc::ENOENT;
+use std::time::Duration;
+
+/// A storage's connection, pool and namespace.
+pub type ConnectedPool = (Connection, String, Option<String>);
+
+/// Runs a query on a pool. `what` describes it in a failure.
+fn ask_pool<T: Send + 'static>(
+    (connection, pool, namespace): &ConnectedPool,
+    limit: Duration,
+    what: String,
+    question: impl FnOnce(&Pool) -> Result<T, Errno> + Send + 'static,
+) -> Result<T, Failure> {
+    let (pool, namespace) = (pool.clone(), namespace.clone());
+    ask(connection, limit, Failure::late(&what), move |cluster| {
+        let pool = cluster.pool(&pool, namespace.as_deref());
+        pool.and_then(|pool| question(&pool)).or_failure(what)
+    })
+}
+
+/// The names of all images, each with its id.
+pub fn find_image_names(
+    place: &ConnectedPool,
+    limit: Duration,
+) -> Result<Vec<(String, String)>, Failure> {
+    ask_pool(place, limit, format!("list the images of {}", place.1), image_names::images)
+}
+
+/// The images in the trash that can be restored, each with the name that it had.
+pub fn find_trashed(
+    (connection, pool, namespace): &ConnectedPool,
+    limit: Duration,
+) -> Result<Vec<(String, Trashed)>, Failure> {
+    let (pool, namespace) = (pool.clone(), namespace.clone());
+    let what = format!("list the trash of {pool}");
+    ask(connection, limit, Failure::late(&what), move |cluster| {
+        let mut all = cluster.pool(&pool, namespace.as_deref()).or_failure(what)?.trash()?;
+        all.retain(|(_, trashed)| trashed.can_be_restored());
+        Ok(all)
+    })
+}
+
+/// Whether it is certain that no client has the image of this id open for writing.
+pub fn is_unwatched(
+    (connection, pool, namespace): &ConnectedPool,
+    id: &str,
+    limit: Duration,
+) -> bool {
+    let place = (pool.as_str(), namespace.as_deref());
+    listed_by_rados(connection, place, &header(id), limit).is_ok_and(|watchers| watchers.is_empty())
+}
+
+/// Whether the cluster has a pool of this name.
+pub fn is_pool(connection: &Connection, pool: &str, limit: Duration) -> Reading<bool> {
+    let (pool, what) = (pool.to_owned(), format!("look for the pool {pool}"));
+    let answer = ask(connection, limit, Failure::late(&what), move |cluster| {
+        match cluster.pool(&pool, None) {
+            Ok(_) => Ok(true),
+            Err(ENOENT) => Ok(false),
+            Err(errno) => Err(Failure::errno(what, errno)),
+        }
+    });
+    answer.into()
+}
+
+/// Whether the user may write an image's objects. Tests the data objects if `data_of` is the id of
+/// the image's own pool, otherwise the header. Changes nothing.
+pub fn may_write(
+    place: &ConnectedPool,
+    id: &str,
+    data_of: Option<i64>,
+    limit: Duration,
+) -> Reading<bool> {
+    let (connection, pool, _) = place;
+    let what = format!("ask an OSD whether client.{} may write to {pool}", connection.user);
+    let object = data_of.map_or_else(|| header(id), |pool| format!("rbd_data.{pool}.{id}"));
+    ask_pool(place, limit, what, move |pool| pool.may_write_beside(&object)).into()
+}
+
+/// Why Proxmox VE shows none of a storage's images: it lists them with `rbd ls -l`, which fails as
+/// soon as it cannot open one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unlisted {
+    /// The error message of `rbd`.
+    pub message: String,
+    /// The images that cannot be opened, each with its lookup result.
+    pub images: Vec<(String, ImageReading)>,
+}
+
+/// `None` if the images are listed, or if that was not found out in time.
+pub fn find_unlisted(place: &ConnectedPool, limit: Duration) -> Option<Unlisted> {
+    let (connection, pool, namespace) = place;
+    let command = Command::new("rbd")
+        .args(arguments(pool, namespace.as_deref(), connection))
+        .args(["ls", "-l", "--format", "json"]);
+    let outcome = process::ask(&command.deadline(limit)).ok()?;
+    if !matches!(outcome.status, Status::Exit(code) if code != 0) {
+        return None;
+    }
+    // librbd lists an image whose removal has begun among the others.
+    let names = ask_pool(place, limit, format!("list the images of {pool}"), |pool| {
+        let removed = image_names::being_removed(pool)?.into_iter().map(|(name, _)| name);
+        let listed = image_names::images(pool)?.into_iter().map(|(name, _)| name);
+        Ok(listed.chain(removed).collect::<Vec<String>>())
+    });
+    let spec = |image| Spec { pool: pool.clone(), namespace: namespace.clone(), image };
+    let specs: Vec<Spec> = names.ok()?.into_iter().map(spec).collect();
+    let (_, readings) = read_cluster(connection, &specs, limit).take().ok()?;
+    let unopened = specs.into_iter().zip(readings).filter(|(_, reading)| match reading {
+        ImageReading::Unknown(failure) => failure.errno.is_some() && !failure.is_no_answer(),
+        reading => !matches!(reading, ImageReading::Found(_)),
+    });
+    let images: Vec<_> = unopened.map(|(spec, reading)| (spec.image, reading)).collect();
+    let message = outcome.stderr_tail.lines().rfind(|line| line.starts_with("rbd: "))?.to_owned();
+    (!images.is_empty()).then_some(Unlisted { message, images })
+}

@@ -1,0 +1,147 @@
+//! Reads this node's guests and systemd units for the deferred start logic in [`crate::flow`].
+
+use crate::base::command::Command;
+use crate::base::reading::Reading;
+use crate::facts::boot::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
+use crate::read::krbd::{Mapping, sysfs};
+use crate::read::pve::config::parse_config;
+use crate::read::pve::guest::{self, Disk, Guest};
+use crate::read::pve::ha::{self, StartMethod};
+use crate::read::pve::load::Index;
+use crate::read::pve::node::{
+    GuestFile, guests_of_node, node_name, nodes, pve_has_quorum, running,
+};
+use crate::read::pve::start_trigger::BULK_START;
+use crate::read::pve::storage;
+use crate::read::pve::task_log::Tasks;
+use crate::sys::boot::is_going_down;
+use crate::sys::process::ask;
+use crate::sys::root::Root;
+use anyhow::{Context, Result};
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Time limit for systemd's answer.
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// Reads all guests of this node. `adjust` applies what only the caller knows.
+pub fn read_guests(
+    root: &Root,
+    tasks: &Tasks,
+    adjust: impl Fn(&Guest, &mut GuestFacts),
+) -> Result<BTreeMap<u32, GuestFacts>> {
+    let (node, storages, managed) = (node_name(root)?, storage::load(root)?, ha::managed(root)?);
+    let index = Index::read(root, &storages)?;
+    // Unreadable mappings must not block a start. The guest's hook still sees their watches.
+    let mappings = sysfs::mappings(root).take().unwrap_or_default();
+    let is_ha_armed = ha::way(true, &ha::disarm(root)) == StartMethod::Manager;
+    // A node may have hundreds of devices, and tens of thousands of task logs.
+    let logs = LazyCell::new(|| tasks.read());
+    let load = |file: &GuestFile| guest::load(root, file, &storages);
+    let runs = |file: &GuestFile| {
+        file.node == node && running(root, file.kind, file.vmid) == Reading::Known(true)
+    };
+    let should_run = |guest: &Guest| {
+        let resource = managed.get(&guest.vmid);
+        !guest.template && resource.map_or(guest.onboot, |resource| resource.state == "started")
+    };
+    let mut guests = BTreeMap::new();
+    for file in guests_of_node(root, &node)? {
+        let vmid = file.vmid;
+        let Ok(guest) = load(&file) else {
+            // The guest keeps its place in the queue until its config can be read.
+            let (should_run, may_be_deferred, lock) = (true, true, Some(ConfigLock::Other));
+            guests.insert(
+                vmid,
+                GuestFacts { should_run, may_be_deferred, lock, ..Default::default() },
+            );
+            continue;
+        };
+        let written = guest.disks.iter().filter(|disk| disk.is_written());
+        let specs: Vec<_> = written.filter_map(Disk::spec).collect();
+        // While a guest is down, only its tasks and backups leave devices behind.
+        let is_foreign = |mapping: &&Mapping| {
+            specs.contains(&mapping.spec())
+                && !mapping.made_at.is_some_and(|at| tasks.was_working_on(&logs, vmid, at))
+        };
+        let others = specs.iter().flat_map(|spec| index.naming(spec)).map(|(other, _)| other);
+        let others =
+            others.filter(|it| it.vmid != vmid && !load(it).is_ok_and(|it| should_run(&it)));
+        let sharer = |other: &GuestFile| DiskSharer {
+            vmid: other.vmid,
+            runs: runs(other),
+            written: tasks.written_since_last_start(vmid, &root.path(&other.file)),
+        };
+        let mut facts = GuestFacts {
+            order: startup_order(root, &file).unwrap_or(u32::MAX),
+            is_on_ceph: !guest.disks.is_empty(),
+            should_run: should_run(&guest),
+            may_be_deferred: true,
+            ha: managed.contains_key(&vmid).then(|| match is_ha_armed {
+                false => HaState::Frozen,
+                true if ha::gave_up(root, file.kind, vmid) => HaState::GaveUp,
+                true => HaState::Active,
+            }),
+            lock: guest.locked().filter(|lock| *lock != "suspended").map(|lock| match lock {
+                "backup" => ConfigLock::Backup,
+                _ => ConfigLock::Other,
+            }),
+            has_process: runs(&file),
+            mapped: mappings.iter().find(is_foreign).map(|mapping| mapping.id),
+            sharers: others.map(sharer).collect(),
+        };
+        adjust(&guest, &mut facts);
+        guests.insert(vmid, facts);
+    }
+    // Fail if /etc/pve disappeared meanwhile, so that missing guests do not look deleted.
+    nodes(root)?;
+    Ok(guests)
+}
+
+/// `startup: order=2,up=30`, or `startup: 2,up=30`.
+fn startup_order(root: &Root, file: &GuestFile) -> Option<u32> {
+    let config = parse_config(file.kind, &file.file, &file.read(root).ok()?);
+    let startup = String::from_utf8_lossy(&config.main.last("startup")?.value).into_owned();
+    startup.split(',').find_map(|part| part.strip_prefix("order=").unwrap_or(part).parse().ok())
+}
+
+pub fn read_units(root: &Root) -> Result<Units> {
+    Ok(Units {
+        has_quorum: pve_has_quorum(root),
+        is_shutting_down: is_going_down() == Some(true),
+        is_booting: is_at_work("pve-guests.service", "activating")?,
+        has_bulk_start: is_at_work(BULK_START, "active")?,
+    })
+}
+
+/// Whether a unit is in this state, or has a job. Early in the boot `pve-guests.service` is still
+/// `inactive`, and only its job shows that it is going to run.
+fn is_at_work(unit: &str, state: &str) -> Result<bool> {
+    let show = Command::new("systemctl").args(["show", "--property=ActiveState,Job", unit]);
+    let output = ask(&show.deadline(LIMIT))?.check()?.stdout;
+    let output = String::from_utf8_lossy(&output);
+    let value = |key: &str| output.lines().find_map(|line| line.strip_prefix(key));
+    let active =
+        value("ActiveState=").with_context(|| format!("no state of {unit} in: {output}"))?;
+    Ok(active == state || value("Job=").is_some_and(|job| !job.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::pve::{put, quorate_node};
+
+    #[test]
+    fn guests_are_read_although_the_kernels_devices_cannot_be() {
+        let (_directory, root) = quorate_node();
+        put(&root, "/etc/pve/storage.cfg", "rbd: ceph\n\tpool rbd\n\tcontent images\n");
+        let config = "onboot: 1\nscsi0: ceph:vm-516-disk-0\n";
+        let node = node_name(&root).unwrap();
+        put(&root, &format!("/etc/pve/nodes/{node}/qemu-server/516.conf"), config);
+        put(&root, "/sys/bus/rbd/devices/0/pool", "rbd\n");
+        assert!(sysfs::mappings(&root).known().is_none());
+        let guests = read_guests(&root, &Tasks::from_now(&root), |_, _| ()).unwrap();
+        assert!(guests[&516].should_run && guests[&516].mapped.is_none());
+    }
+}

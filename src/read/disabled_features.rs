@@ -1,0 +1,46 @@
+//! Finds image features that an interrupted run of this tool disabled and did not re-enable. They
+//! are recorded in the image metadata. Releases before 0.2.0 wrote no such record, so this node's
+//! journal is the fallback for images without the exclusive-lock feature.
+
+use crate::base::reading::error_text;
+use crate::facts::survey::{DiskFacts, Survey, TakenOff};
+use crate::journal::Journal;
+use crate::journal::runs::taken_off;
+use crate::rbd::features::Features;
+use crate::sys::root::Root;
+use std::cell::LazyCell;
+
+/// Looks in the image metadata, then in the journal. An unreadable journal counts as empty.
+pub fn add_taken_off_features(root: &Root, surveys: &mut [Survey]) {
+    let records = LazyCell::new(|| match Journal::open(root).read_all() {
+        Ok((records, _)) => records,
+        Err(error) => {
+            log::warn!("the journal cannot be read: {}", error_text(&error));
+            Vec::new()
+        }
+    });
+    for survey in surveys {
+        for number in 0..survey.disks.len() {
+            let disk = &survey.disks[number];
+            let Some(features) = without_lock(disk) else { continue };
+            let by_journal = || {
+                let (run, features) = taken_off(&records, survey.identity(disk)?, features)?;
+                Some(TakenOff { run: run.0, features, node: None })
+            };
+            survey.disks[number].taken_off = by_mark(disk).or_else(by_journal);
+        }
+    }
+}
+
+/// Returns the disabled features recorded in the image metadata.
+pub fn by_mark(disk: &DiskFacts) -> Option<TakenOff> {
+    let facts = disk.facts()?;
+    let off = facts.marks()?.owed(&facts.id, without_lock(disk)?)?;
+    Some(TakenOff { run: off.run.clone(), features: off.features, node: Some(off.node.clone()) })
+}
+
+/// Returns the features of an image that supports exclusive-lock but has it disabled.
+fn without_lock(disk: &DiskFacts) -> Option<Features> {
+    let facts = disk.facts().filter(|facts| facts.format != 1)?;
+    Some(facts.features).filter(|features| !features.contains(Features::EXCLUSIVE_LOCK))
+}

@@ -1,0 +1,70 @@
+//! Reads the options that `rbd map` would pass to the kernel. They matter only if a new mapping
+//! might share a blocklisted kernel client, or if the monitors speak only one msgr protocol.
+
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::rbd::spec::Spec;
+use crate::read::ceph::map_options::{read_map_options, read_release};
+use crate::read::pve::connection::Connection;
+use crate::read::pve::guest::Access;
+use std::cell::LazyCell;
+use std::collections::{BTreeSet, HashMap};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// For each survey with an affected disk, reads the `rbd` release, the default map options of each
+/// krbd image, and the keyrings' modification times. Each cluster has `limit` to answer.
+pub fn add_client_facts(surveys: &mut [Survey], limit: Duration) {
+    let release = LazyCell::new(read_release);
+    let mut wanted: HashMap<Connection, BTreeSet<(Spec, String)>> = HashMap::new();
+    for survey in surveys.iter_mut() {
+        let disks = concerned(survey);
+        if disks.is_empty() {
+            continue;
+        }
+        survey.node.rbd_release = Some((*release).clone());
+        for (connection, image) in disks.iter().filter_map(|disk| image_of(survey, *disk)) {
+            wanted.entry(connection).or_default().insert(image);
+        }
+        for storage in survey.storages.values_mut() {
+            storage.keyring_written = storage.connection.keyring.as_deref().and_then(written);
+        }
+    }
+    let mut read = HashMap::new();
+    for (connection, images) in wanted {
+        let images = Vec::from_iter(images);
+        let options = read_map_options(&connection, &images, limit);
+        read.extend(images.into_iter().map(|image| (connection.clone(), image)).zip(options));
+    }
+    for survey in surveys {
+        for disk in concerned(survey) {
+            survey.disks[disk].map_options =
+                image_of(survey, disk).and_then(|image| read.get(&image).cloned());
+        }
+    }
+}
+
+/// Returns the indices of the krbd disks whose cluster has a blocklisted kernel client on this
+/// node, or monitors that speak only one protocol.
+fn concerned(survey: &Survey) -> Vec<usize> {
+    let dead: BTreeSet<&str> =
+        survey.dead_mappings().map(|(mapping, _)| mapping.fsid.as_str()).collect();
+    let concerned = |disk: &DiskFacts| {
+        let cluster = survey.cluster_facts(disk);
+        disk.disk.access == Access::Krbd
+            && cluster.is_some_and(|facts| {
+                dead.contains(facts.fsid.as_str()) || facts.only_protocol.found().is_some()
+            })
+    };
+    (0..survey.disks.len()).filter(|disk| concerned(&survey.disks[*disk])).collect()
+}
+
+/// Returns the connection, name and ID of a disk's image.
+fn image_of(survey: &Survey, disk: usize) -> Option<(Connection, (Spec, String))> {
+    let disk = &survey.disks[disk];
+    Some((survey.storage_of(disk)?.connection.clone(), (disk.spec()?, disk.facts()?.id.clone())))
+}
+
+/// When a file was last written, seconds since 1970.
+fn written(path: &str) -> Option<u64> {
+    let written = std::fs::metadata(path).and_then(|file| file.modified()).ok()?;
+    written.duration_since(UNIX_EPOCH).ok().map(|time| time.as_secs())
+}

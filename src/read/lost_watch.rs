@@ -1,0 +1,96 @@
+//! Measures how long a disk in use on this node has had no watch from here. The first sighting is
+//! saved for later runs, because a watch lost to a brief network outage normally returns within 10
+//! s.
+
+use crate::base::lookup::Lookup;
+use crate::base::reading::Reading;
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::rbd::address::same_client;
+use crate::read::krbd::Mapping;
+use crate::read::pve::guest::Access;
+use crate::read::unwatched_since::{Sightings, silent_for};
+
+/// A device younger than this many seconds may have been mapped after the watchers were read.
+const YOUNG: u64 = 5;
+
+/// Checks the watch of every disk that is mapped read-write here or open in a guest running here.
+pub fn add_lost_watches(sightings: &impl Sightings, surveys: &mut [Survey]) {
+    for survey in surveys {
+        for index in 0..survey.disks.len() {
+            survey.disks[index].unwatched_for = of_disk(sightings, survey, &survey.disks[index]);
+        }
+    }
+}
+
+/// Corrects a survey in which only the node was refreshed: its watcher lists predate any newly
+/// mapped devices.
+pub fn exempt_new_devices(survey: &mut Survey, before: &Survey) {
+    for disk in 0..survey.disks.len() {
+        if survey.mapped(&survey.disks[disk]) != before.mapped(&before.disks[disk]) {
+            survey.disks[disk].unwatched_for = Lookup::Absent;
+        }
+    }
+}
+
+fn of_disk(sightings: &impl Sightings, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
+    let (Some(facts), Some(cluster)) = (disk.facts(), survey.cluster_facts(disk)) else {
+        return if disk.failure().is_some() { Lookup::Unknown } else { Lookup::Absent };
+    };
+    let Reading::Known(watchers) = &facts.watchers else { return Lookup::Unknown };
+    let runs = survey.node.running == Reading::Known(true) && survey.guest.locked().is_none();
+    let watched = match disk.disk.access {
+        Access::Librbd if runs && disk.disk.is_written() => {
+            watchers.iter().any(|watcher| survey.node.has_client(&watcher.address))
+        }
+        _ => {
+            let Reading::Known(mapped) = survey.mapped(disk) else { return Lookup::Unknown };
+            let old = |made: u64| survey.taken_at.saturating_sub(made) > YOUNG;
+            let counts = |m: &&Mapping| m.read_only != Some(true) && m.made_at.is_none_or(old);
+            let mut clients = mapped.iter().filter(counts).map(|m| &m.client_address).peekable();
+            if clients.peek().is_none() {
+                return Lookup::Absent;
+            }
+            clients
+                .all(|client| watchers.iter().any(|watcher| same_client(&watcher.address, client)))
+        }
+    };
+    let image = format!("image {}", facts.id);
+    let watch = (cluster.fsid.as_str(), image.as_str());
+    if watched {
+        sightings.forget([watch]);
+        return Lookup::Absent;
+    }
+    Lookup::Found(silent_for(sightings, watch, "", sightings.since_boot()).as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::reading::Failure;
+    use crate::facts::ceph::image::ImageReading;
+    use crate::sys::root::Root;
+    use serde_json::json;
+
+    #[test]
+    fn a_watch_that_could_not_be_checked_is_unknown_also_in_the_saved_survey() {
+        let failures: [fn(&mut Survey); 3] = [
+            |survey| survey.node.kernel.mappings = Reading::Unknown(Failure::late("read sysfs")),
+            |survey| survey.disks[1].reading = Some(ImageReading::Unknown(Failure::late("open"))),
+            |survey| {
+                if let Some(ImageReading::Found(facts)) = &mut survey.disks[1].reading {
+                    facts.watchers = Reading::Unknown(Failure::late("read the watchers"));
+                }
+            },
+        ];
+        let directory = tempfile::tempdir().unwrap();
+        let saved_after = |fail: fn(&mut Survey)| {
+            let mut surveys = [Survey::example()];
+            fail(&mut surveys[0]);
+            add_lost_watches(&Root::new(directory.path()), &mut surveys);
+            let saved: Survey = serde_json::from_value(json!(surveys[0])).unwrap();
+            saved.disks[1].unwatched_for
+        };
+        assert_eq!(saved_after(|_| ()), Lookup::Absent);
+        assert_eq!(failures.map(saved_after), [Lookup::Unknown; 3]);
+    }
+}

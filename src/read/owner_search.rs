@@ -1,0 +1,248 @@
+//! Searches a cluster for lock owners that do not watch the locked image. Covers every image that
+//! the storages' Ceph users may read.
+
+use crate::base::reading::{Failure, Reading};
+use crate::facts::lock_owner::{to_be_looked_for, unwatching};
+use crate::facts::survey::{OwnerLook, Survey};
+use crate::rbd::address::same_client;
+use crate::rbd::lock::Watcher;
+use crate::rbd::spec::Spec;
+use crate::read::ceph::cluster::PoolName;
+use crate::read::ceph::watches::{Search, WATCH_TIMEOUT, read_watches};
+use crate::read::fsids::Fsids;
+use crate::read::pve::connection::{Connection, connection};
+use crate::read::pve::storage::{RbdStorage, StorageConfig};
+use crate::read::unwatched_since::{Sightings, silent_for};
+use crate::sys::root::Root;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// The time spent, before a change, on images that the owner has not locked.
+const OTHERS: Duration = Duration::from_secs(1);
+
+/// Searches for lock owners whose liveness is otherwise unknown, for at most `limit`. `changes`
+/// says whether an image may be changed afterwards.
+pub fn add_lock_owners(
+    root: &Root,
+    config: &StorageConfig,
+    fsids: &Fsids,
+    surveys: &mut [Survey],
+    (limit, changes): (Duration, bool),
+) {
+    let others = if changes { OTHERS } else { Duration::ZERO };
+    add_owner_looks(root, surveys, |surveys, fsid, clients| {
+        ClusterWatches::of(root, config, fsids, surveys, (fsid, clients, others), limit)
+    });
+}
+
+/// Does the same with a custom `search`, which receives a cluster's fsid and the client IDs.
+pub fn add_owner_looks(
+    sightings: &impl Sightings,
+    surveys: &mut [Survey],
+    search: impl Fn(&[Survey], &str, &[u64]) -> ClusterWatches,
+) {
+    let living: BTreeSet<_> = watchers(surveys).map(|(fsid, _, address)| (fsid, address)).collect();
+    sightings.forget(living);
+    let mut wanted: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+    for survey in surveys.iter() {
+        let disks = to_be_looked_for(survey).into_iter();
+        for owner in disks.filter_map(|disk| SilentOwner::of(survey, disk)) {
+            wanted.entry(owner.fsid).or_default().push(owner.client);
+        }
+    }
+    let begun = sightings.since_boot();
+    let search_cluster = |(fsid, clients): (String, Vec<u64>)| {
+        let watches = search(surveys, &fsid, &clients);
+        (fsid, watches)
+    };
+    let by_fsid: BTreeMap<String, ClusterWatches> =
+        wanted.into_iter().map(search_cluster).collect();
+    for survey in surveys {
+        for disk in to_be_looked_for(survey) {
+            let Some(SilentOwner { fsid, client, address }) = SilentOwner::of(survey, disk) else {
+                continue;
+            };
+            let Some(watches) = by_fsid.get(&fsid) else { continue };
+            let open = watches.open_by(&address);
+            if !open.is_empty() {
+                sightings.forget([(fsid.as_str(), address.as_str())]);
+            }
+            // An incomplete search does not count as a first sighting.
+            let locks =
+                watches.locks_of(client).filter(|_| watches.unread.is_empty() && open.is_empty());
+            let unwatched_for =
+                locks.map(|locks| silent_for(sightings, (&fsid, &address), &locks, begun));
+            survey.disks[disk].lock_owner = Some(OwnerLook {
+                open,
+                looked_at: watches.images.len(),
+                unread: watches.unread.clone(),
+                unwatched_for: unwatched_for.unwrap_or_default().as_secs(),
+                watch_timeout: watches.watch_timeout.unwrap_or(WATCH_TIMEOUT).as_secs(),
+            });
+        }
+    }
+}
+
+/// A lock owner that does not watch the image.
+struct SilentOwner {
+    fsid: String,
+    /// 4127 of `client.4127`.
+    client: u64,
+    address: String,
+}
+
+impl SilentOwner {
+    fn of(survey: &Survey, disk: usize) -> Option<Self> {
+        let disk = &survey.disks[disk];
+        let owner = unwatching(disk)?;
+        let client = owner.client.strip_prefix("client.")?.parse().ok()?;
+        let fsid = survey.cluster_facts(disk)?.fsid.clone();
+        Some(Self { fsid, client, address: owner.address.clone() })
+    }
+}
+
+/// Yields the guests' own images as (cluster fsid, image, watcher addresses).
+fn read_already(
+    surveys: &[Survey],
+) -> impl Iterator<Item = (&str, Spec, impl Iterator<Item = &str>)> {
+    let disks =
+        surveys.iter().flat_map(|survey| survey.disks.iter().map(move |disk| (survey, disk)));
+    disks.filter_map(|(survey, disk)| {
+        let watchers =
+            disk.facts()?.watchers.known()?.iter().map(|watcher| watcher.address.as_str());
+        Some((survey.identity(disk)?.fsid, disk.spec()?, watchers))
+    })
+}
+
+/// Yields the watchers of the guests' own images as (cluster fsid, image, client address).
+pub fn watchers(surveys: &[Survey]) -> impl Iterator<Item = (&str, Spec, &str)> {
+    read_already(surveys).flat_map(|(fsid, spec, watchers)| {
+        watchers.map(move |address| (fsid, spec.clone(), address))
+    })
+}
+
+pub fn pool_of(storage: &RbdStorage) -> PoolName {
+    (storage.pool.clone(), storage.namespace.clone())
+}
+
+/// The watchers and locks found on a cluster's images.
+#[derive(Default)]
+pub struct ClusterWatches {
+    /// The addresses of each image's watchers.
+    pub images: BTreeMap<Spec, Vec<String>>,
+    /// As in [`crate::read::ceph::watches::Watches`].
+    pub locks: BTreeSet<(u64, String)>,
+    pub unread: Vec<String>,
+    pub watch_timeout: Option<Duration>,
+}
+
+/// The pools not yet searched, each with its failure, or `None` if it has not been tried.
+type Closed = BTreeMap<PoolName, Option<Failure>>;
+
+impl ClusterWatches {
+    /// Searches all images of a cluster over the connection of one of the guests' storages. Pools
+    /// that its user may not list are retried through the other storages, even those this node does
+    /// not use. A pool that no user may list is reported only if a storage of this node uses it.
+    fn of(
+        root: &Root,
+        config: &StorageConfig,
+        fsids: &Fsids,
+        surveys: &[Survey],
+        (fsid, clients, others): (&str, &[u64], Duration),
+        limit: Duration,
+    ) -> Self {
+        let read = read_already(surveys).filter(|(cluster, ..)| *cluster == fsid);
+        let images = read.map(|(_, spec, watchers)| (spec, watchers.map(str::to_owned).collect()));
+        let mut seen = Self { images: images.collect(), ..Self::default() };
+        let known: BTreeSet<Spec> = seen.images.keys().cloned().collect();
+        let Some(node) = surveys.first().map(|survey| survey.node.name.as_str()) else {
+            return seen;
+        };
+        let until = Instant::now() + limit;
+        let own = |id: &str| surveys.iter().any(|survey| survey.storages.contains_key(id));
+        let mut storages: Vec<&RbdStorage> =
+            config.rbd.iter().filter(|storage| fsids.of(&storage.id) == Some(fsid)).collect();
+        storages.sort_by_key(|storage| (!own(&storage.id), !storage.is_on(node)));
+        let here = storages.iter().filter(|storage| storage.is_on(node));
+        let needed: BTreeSet<PoolName> = here.map(|storage| pool_of(storage)).collect();
+        let mut closed: Closed = needed.iter().map(|pool| (pool.clone(), None)).collect();
+        let (mut everywhere, mut users) = (true, BTreeSet::new());
+        for storage in storages {
+            let may_know_more =
+                closed.contains_key(&pool_of(storage)) || !users.contains(&storage.username);
+            if !everywhere && (closed.is_empty() || !may_know_more) {
+                continue;
+            }
+            let left = until.saturating_duration_since(Instant::now());
+            // A storage that this node does not use may not answer.
+            let left = if storage.is_on(node) { left } else { left / 2 };
+            let (pools, known) = (closed.keys().cloned().collect(), known.clone());
+            let (clients, others) = (clients.to_vec(), others.min(left / 2));
+            let search = Search { pools, everywhere, known, clients, others };
+            if seen.ask(root, (storage, fsid), &search, left, &mut closed) {
+                everywhere = false;
+                users.insert(&storage.username);
+            }
+        }
+        if everywhere {
+            seen.unread.push("no storage led to the cluster's pools".to_owned());
+        }
+        let unread = closed.into_iter().filter_map(|(pool, failure)| match failure {
+            Some(failure) if failure.is_refusal() && !needed.contains(&pool) => None,
+            Some(failure) => Some(failure.to_string()),
+            None => Some(format!("the pool {} was not looked into", pool.0)),
+        });
+        seen.unread.extend(unread);
+        seen
+    }
+
+    /// Searches over one storage's connection and returns whether it reached the cluster. Pools
+    /// that its user may not list are added to `closed`.
+    fn ask(
+        &mut self,
+        root: &Root,
+        (storage, fsid): (&RbdStorage, &str),
+        search: &Search,
+        limit: Duration,
+        closed: &mut Closed,
+    ) -> bool {
+        let read = |connection: Connection| read_watches(&connection, search, limit);
+        let failure = match connection(root, storage).map_or_else(Reading::Unknown, read) {
+            Reading::Known(watches) if watches.fsid == fsid => {
+                search.pools.iter().for_each(|pool| drop(closed.remove(pool)));
+                let refused = watches.closed.into_iter();
+                closed.extend(refused.map(|(pool, failure)| (pool, Some(failure))));
+                self.watch_timeout = self.watch_timeout.max(watches.watch_timeout);
+                self.unread.extend(watches.unread.iter().map(Failure::to_string));
+                self.locks.extend(watches.locks);
+                let addresses =
+                    |watchers: Vec<Watcher>| watchers.into_iter().map(|one| one.address).collect();
+                let images = watches.images.into_iter();
+                self.images.extend(images.map(|(spec, watchers)| (spec, addresses(watchers))));
+                return true;
+            }
+            Reading::Known(watches) => {
+                let why = format!("it leads to another cluster, {}", watches.fsid);
+                Failure::new(format!("ask the storage {}", storage.id), why)
+            }
+            Reading::Unknown(failure) => failure,
+        };
+        for why in closed.values_mut().filter(|why| why.is_none()) {
+            *why = Some(failure.clone());
+        }
+        false
+    }
+
+    fn open_by(&self, address: &str) -> Vec<String> {
+        let has_it = |by: &[String]| by.iter().any(|watcher| same_client(watcher, address));
+        let open = self.images.iter().filter(|(_, watchers)| has_it(watchers));
+        open.map(|(spec, _)| spec.to_string()).collect()
+    }
+
+    /// Returns all locks of a client, one per line, or `None` if none was found.
+    fn locks_of(&self, client: u64) -> Option<String> {
+        let locks = self.locks.iter().filter(|(owner, _)| *owner == client);
+        let locks: Vec<&str> = locks.map(|(_, lock)| lock.as_str()).collect();
+        (!locks.is_empty()).then(|| locks.join("\n"))
+    }
+}

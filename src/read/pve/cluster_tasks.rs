@@ -1,0 +1,93 @@
+//! Finds out whether a task is working on a guest anywhere in the cluster. Each node broadcasts its
+//! task list when a task starts or ends (`PVE::Cluster::broadcast_tasklist`), and `pvesh` lists
+//! them.
+
+use crate::base::command::Command;
+use crate::base::reading::{Failure, Reading};
+use crate::read::pve::members::Members;
+use crate::sys::process;
+use crate::sys::root::Root;
+use serde::Deserialize;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// An entry in the cluster's task list. A running task has no `endtime`.
+#[derive(Debug, Deserialize)]
+struct ListedTask {
+    node: String,
+    #[serde(rename = "type")]
+    kind: String,
+    /// The VMID. Empty for a backup of several guests.
+    #[serde(default)]
+    id: String,
+    endtime: Option<serde_json::Value>,
+}
+
+impl ListedTask {
+    /// Whether it may have set this lock on the guest. A clone task carries the VMID of the source.
+    fn may_lock(&self, vmid: u32, lock: &str) -> bool {
+        let is_clone = lock == "clone" && self.kind.ends_with("clone");
+        let is_bulk_backup = self.kind == "vzdump" && self.id.parse::<u32>().is_err();
+        self.endtime.is_none() && (is_clone || is_bulk_backup || self.id == vmid.to_string())
+    }
+}
+
+/// Describes the running task that may have set a guest's lock, or returns `None` if there is none
+/// on any node.
+pub fn behind_lock(root: &Root, vmid: u32, lock: &str) -> Reading<Option<String>> {
+    let what = "list the cluster's tasks";
+    let ask = Command::new("pvesh")
+        .args(["get", "/cluster/tasks", "--output-format", "json"])
+        .deadline(LIMIT);
+    let answer = process::ask(&ask).and_then(|outcome| outcome.json::<Vec<ListedTask>>());
+    let tasks = answer.map_err(|error| Failure::new(what, format!("{error:#}")));
+    let members = Members::read(root).map(Option::unwrap_or_default);
+    tasks.and_then(|tasks| judge(&tasks, &members?, vmid, lock)).into()
+}
+
+fn judge(
+    tasks: &[ListedTask],
+    members: &Members,
+    vmid: u32,
+    lock: &str,
+) -> Result<Option<String>, Failure> {
+    if let Some(task) = tasks.iter().find(|task| task.may_lock(vmid, lock)) {
+        return Ok(Some(format!("`{}` on {}", task.kind, task.node)));
+    }
+    match members.nodes.iter().find(|(_, member)| member.online != 1) {
+        Some((node, _)) => Err(Failure::new(format!("ask {node} for its tasks"), "it is offline")),
+        None => Ok(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_is_left_behind_only_if_no_task_on_any_node_may_have_set_it() {
+        let task = |kind: &str, id: &str, end: &str| {
+            format!(r#"{{"node":"pve2","type":"{kind}","id":"{id}","starttime":5{end}}}"#)
+        };
+        let found = |task: &str, online: u8, lock: &str| {
+            let tasks: Vec<ListedTask> = serde_json::from_str(&format!("[{task}]")).unwrap();
+            let members =
+                format!(r#"{{"nodelist":{{"pve1":{{"online":1}},"pve2":{{"online":{online}}}}}}}"#);
+            judge(&tasks, &Members::parse(members.as_bytes()).unwrap(), 516, lock)
+        };
+        let runs = |kind: &str| Ok(Some(format!("`{kind}` on pve2")));
+        let (migration, ended) =
+            (task("qmigrate", "516", ""), task("qmigrate", "516", r#","endtime":9"#));
+        assert_eq!(found(&migration, 1, "migrate"), runs("qmigrate"));
+        assert_eq!(found(&ended, 1, "migrate"), Ok(None));
+        assert_eq!(found(&task("qmigrate", "517", ""), 1, "migrate"), Ok(None));
+        let offline = found("", 0, "migrate").unwrap_err().to_string();
+        assert_eq!(offline, "cannot ask pve2 for its tasks: it is offline");
+        assert_eq!(found(&migration, 0, "migrate"), runs("qmigrate"));
+        assert_eq!(found(&task("vzdump", "", ""), 1, "backup"), runs("vzdump"));
+        assert_eq!(found(&task("vzdump", "517", ""), 1, "backup"), Ok(None));
+        assert_eq!(found(&task("qmclone", "100", ""), 1, "clone"), runs("qmclone"));
+        assert_eq!(found(&task("qmclone", "100", ""), 1, "migrate"), Ok(None));
+    }
+}

@@ -1,0 +1,143 @@
+//! How Proxmox VE connects to a storage's Ceph cluster: conf file, monitors, user and keyring.
+
+use crate::base::reading::{Failure, Origin};
+use crate::facts::pve::perl::{is_true, split_list};
+use crate::read::pve::hosts::monitor;
+use crate::read::pve::storage::RbdStorage;
+use crate::sys::root::Root;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// The connection options of one rbd storage (`PVE::CephConfig::ceph_connect_option`).
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Connection {
+    /// `/etc/pve/ceph.conf`, or the external storage's own conf if that file exists. The path
+    /// includes the root prefix.
+    pub conf: Option<String>,
+    /// The monitors for `-m`, joined with commas; external clusters only.
+    pub mon_host: Option<String>,
+    /// The user without `client.`.
+    pub user: String,
+    /// The keyring's path, including the root prefix, if the file exists. Its content is never
+    /// stored here.
+    pub keyring: Option<String>,
+}
+
+impl Connection {
+    /// Returns a placeholder for options that could not be determined. It is never used to connect.
+    pub fn unknown(storage: &RbdStorage) -> Self {
+        let user = storage.username.clone().unwrap_or_else(|| "admin".to_owned());
+        Self { conf: None, mon_host: None, user, keyring: None }
+    }
+}
+
+/// Returns the options Proxmox VE uses to connect to the storage's cluster. Fails if it cannot tell
+/// whether a file exists.
+///
+/// Keyrings and conf files are only checked for existence, never read.
+pub fn connection(root: &Root, storage: &RbdStorage) -> Result<Connection, Failure> {
+    let private = format!("/etc/pve/priv/ceph/{}", storage.id);
+    let conf = match storage.monhost {
+        None => Some(shown(root.path("/etc/pve/ceph.conf"))),
+        Some(_) => existing(root, &format!("{private}.conf"))?,
+    };
+    let monitors = storage.monhost.as_deref().map(mon_host);
+    let user = storage.username.clone().filter(|user| user != "0");
+    Ok(Connection {
+        conf,
+        mon_host: monitors.filter(|list| is_true(list.as_bytes())),
+        user: user.unwrap_or_else(|| "admin".to_owned()),
+        keyring: existing(root, &format!("{private}.keyring"))?,
+    })
+}
+
+/// A `monhost` line as PVE hands it to `rbd -m` (`PVE::CephConfig::hostlist`).
+pub fn mon_host(monhost: &str) -> String {
+    // Proxmox VE also splits at the raw bytes 0x85 and 0xA0, which decoding turned into U+FFFD.
+    let monhost = monhost.replace('\u{fffd}', " ");
+    split_list(monhost.as_bytes()).into_iter().map(monitor).collect::<Vec<_>>().join(",")
+}
+
+/// The arguments that PVE gives to `rbd` before the subcommand (`PVE::Storage::RBDPlugin`'s
+/// `rbd_cmd`).
+pub fn rbd_arguments(storage: &RbdStorage, connection: &Connection) -> Vec<String> {
+    arguments(&storage.pool, storage.namespace.as_deref(), connection)
+}
+
+/// Returns the connection arguments for any pool and namespace. `rados` accepts them too.
+pub fn arguments(pool: &str, namespace: Option<&str>, connection: &Connection) -> Vec<String> {
+    let authentication = if connection.keyring.is_some() { "cephx" } else { "none" };
+    let user = format!("client.{}", connection.user);
+    let options = [
+        ("-p", Some(pool)),
+        ("--namespace", namespace),
+        ("-c", connection.conf.as_deref()),
+        ("-m", connection.mon_host.as_deref()),
+        ("--auth_client_required", Some(authentication)),
+        ("-n", Some(&user)),
+        ("--keyring", connection.keyring.as_deref()),
+    ];
+    let given = options.into_iter().filter_map(|(option, value)| Some([option, value?]));
+    given.flatten().map(str::to_owned).collect()
+}
+
+fn existing(root: &Root, path: &str) -> Result<Option<String>, Failure> {
+    // Only root can access /etc/pve/priv, so a failure here is ours and not the storage's.
+    let exists = root.exists(path).map_err(|failure| failure.on(Origin::Own))?;
+    Ok(exists.then(|| shown(root.path(path))))
+}
+
+fn shown(path: PathBuf) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::pve::storage;
+    use crate::read::pve::tests::tree;
+
+    fn section(text: &str) -> RbdStorage {
+        storage::parse("storage.cfg", text.as_bytes()).rbd.remove(0)
+    }
+
+    #[test]
+    fn the_clusters_own_storage() {
+        let files = ["/etc/pve/priv/ceph/ceph.keyring", "/etc/pve/priv/ceph/ceph.conf"];
+        let (_directory, root) = tree(&files.map(|file| (file, "")));
+        let storage = section("rbd: ceph\n\tpool p\n\tnamespace ns\n");
+        let found = connection(&root, &storage).unwrap();
+        let (keyring, conf) = (shown(root.path(files[0])), shown(root.path("/etc/pve/ceph.conf")));
+        assert_eq!(found.conf.as_ref(), Some(&conf), "an own conf of a managed storage is ignored");
+        let user = "--auth_client_required cephx -n client.admin";
+        let expected = format!("-p p --namespace ns -c {conf} {user} --keyring {keyring}");
+        assert_eq!(rbd_arguments(&storage, &found).join(" "), expected);
+    }
+
+    #[test]
+    fn an_external_storage() {
+        let (_directory, root) = tree::<&str>(&[]);
+        let storage = section("rbd: far\n\tmonhost 10.0.0.1; fd00::1.6789\n\tusername vms\n");
+        let found = connection(&root, &storage).unwrap();
+        assert_eq!(found.conf, None);
+        let expected =
+            "-p rbd -m 10.0.0.1,[fd00::1]:6789 --auth_client_required none -n client.vms";
+        assert_eq!(rbd_arguments(&storage, &found).join(" "), expected);
+    }
+
+    #[test]
+    fn an_empty_monhost_list_is_still_external() {
+        let (_directory, root) = tree::<&str>(&[]);
+        let found = connection(&root, &section("rbd: far\n\tmonhost ,\n")).unwrap();
+        assert_eq!((found.conf, found.mon_host), (None, None));
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_looked_for_is_a_failure() {
+        let (_directory, root) = tree(&[("/etc/pve/priv/x", "")]);
+        std::os::unix::fs::symlink("ceph", root.path("/etc/pve/priv/ceph")).unwrap();
+        let failure = connection(&root, &section("rbd: ceph\n")).unwrap_err();
+        assert_eq!((failure.errno, failure.origin), (Some(40), Origin::Own), "ELOOP");
+    }
+}

@@ -1,0 +1,150 @@
+//! The guests that the HA manager controls, and whether it is armed: `/etc/pve/ha/resources.cfg`
+//! and `manager_status` (`PVE::HA::Config`).
+
+use crate::base::reading::{Failure, Reading};
+use crate::facts::pve::config_types::Kind;
+use crate::read::pve::sections::{Section, sections};
+use crate::sys::root::Root;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+
+pub const RESOURCES: &str = "/etc/pve/ha/resources.cfg";
+const STATUS: &str = "/etc/pve/ha/manager_status";
+
+/// An HA-managed guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Resource {
+    pub kind: Kind,
+    /// The requested state: `started`, `stopped`, `disabled`.
+    pub state: String,
+}
+
+/// Returns the HA resources by VMID. Empty if the file does not exist.
+pub fn resources(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
+    Ok(root.read_text(RESOURCES)?.map(|text| parse(&text)).unwrap_or_default())
+}
+
+/// Returns the guests that HA starts and stops, by VMID. Empty while HA is disarmed in `ignore`
+/// mode.
+pub fn managed(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
+    let managed = resources(root)?;
+    let disarm = disarm(root);
+    let is_ignored = way(true, &disarm) == StartMethod::Direct;
+    Ok(if is_ignored { BTreeMap::new() } else { managed })
+}
+
+/// How a cluster's HA stack was disarmed (`ha-manager crm-command disarm-ha MODE`, pve-ha-manager
+/// 5.2 and later).
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Disarm {
+    /// `freeze`: the guests stay as they are. `ignore`: the manager leaves them alone.
+    pub mode: String,
+    /// The progress: `disarming` or `disarmed`.
+    #[serde(default)]
+    pub state: String,
+}
+
+/// Returns how the HA stack is disarmed, if it is. A missing status, as before the manager's first
+/// run, counts as armed.
+pub fn disarm(root: &Root) -> Reading<Option<Disarm>> {
+    #[derive(Deserialize)]
+    struct HaStatus {
+        #[serde(default)]
+        disarm: Option<Disarm>,
+    }
+    let error =
+        |error| Failure::new(format!("read {STATUS}"), format!("not pmxcfs's JSON: {error}"));
+    let status = root.read(STATUS).map(Option::unwrap_or_default);
+    let disarm = status.and_then(|status| match status.trim_ascii() {
+        b"" => Ok(None),
+        status => serde_json::from_slice(status).map(|HaStatus { disarm }| disarm).map_err(error),
+    });
+    disarm.into()
+}
+
+/// Whether the guest is in HA's `error` state, in which the manager does not start it until the
+/// error is cleared. An unreadable status counts as `false`.
+pub fn gave_up(root: &Root, kind: Kind, vmid: u32) -> bool {
+    let Ok(bytes) = std::fs::read(root.path(STATUS)) else { return false };
+    let status: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    status["service_status"][kind.service(vmid)]["state"] == "error"
+}
+
+/// How a guest is started.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StartMethod {
+    /// `qm start` or `pct start`.
+    Direct,
+    /// `ha-manager set … --state started`.
+    Manager,
+    /// It cannot be started now, for this reason: the manager starts nothing, and `qm start` only
+    /// forwards the request to the manager.
+    Nobody(String),
+}
+
+/// Returns how to start a guest. An unreadable HA status counts as armed.
+pub fn way(managed: bool, disarm: &Reading<Option<Disarm>>) -> StartMethod {
+    match disarm.known().and_then(Option::as_ref) {
+        _ if !managed => StartMethod::Direct,
+        Some(disarm) if disarm.mode == "ignore" => StartMethod::Direct,
+        Some(Disarm { mode, state }) => StartMethod::Nobody(format!(
+            "the HA stack is disarmed (mode {mode}, {state}) and starts nothing; arm it first: \
+                ha-manager crm-command arm-ha"
+        )),
+        None => StartMethod::Manager,
+    }
+}
+
+/// Parses the sections `vm: 100` and `ct: 101`, skipping guests whose state is `ignored`.
+fn parse(text: &str) -> BTreeMap<u32, Resource> {
+    let resource = |section: Section| {
+        let kind = match section.kind.as_str() {
+            "vm" => Kind::Qemu,
+            "ct" => Kind::Lxc,
+            _ => return None,
+        };
+        // `enabled` is the old name of `started`.
+        let state = section.get("state").filter(|state| *state != "enabled");
+        let state = state.unwrap_or("started").to_owned();
+        let is_managed = state != "ignored";
+        Some((section.id.parse().ok()?, Resource { kind, state })).filter(|_| is_managed)
+    };
+    sections(text).into_iter().filter_map(resource).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::pve::tests::tree;
+
+    #[test]
+    fn a_disarmed_manager_starts_nothing_and_an_ignored_guest_is_started_directly() {
+        let told = |text: &str| disarm(&tree(&[(STATUS, text)]).1);
+        let disarmed = |mode: &str| {
+            let status = r#"{"master_node":"pve1","disarm":{"mode":"MODE","state":"disarmed","time":1},"node_status":{}}"#;
+            told(&status.replace("MODE", mode))
+        };
+        assert_eq!(way(true, &told("")), StartMethod::Manager);
+        assert_eq!(way(true, &told("{}")), StartMethod::Manager);
+        assert_eq!(way(true, &told("{")), StartMethod::Manager, "not known");
+        assert_eq!(way(true, &disarmed("ignore")), StartMethod::Direct);
+        assert_eq!(way(false, &disarmed("freeze")), StartMethod::Direct);
+        let StartMethod::Nobody(why) = way(true, &disarmed("freeze")) else {
+            panic!("a frozen guest is not started")
+        };
+        assert!(why.contains("freeze, disarmed") && why.contains("arm-ha"), "{why}");
+    }
+
+    #[test]
+    fn managed_guests_and_what_is_asked_of_them() {
+        let text = "vm: 100\n\tstate stopped\n\tmax_restart 2\n\nct: 101\n\tgroup a\n\n\
+            vm: 102\n\tstate ignored\n\nfoo: 103\n\nvm: 104\n\tstate enabled\n";
+        let resource = |kind, state: &str| Resource { kind, state: state.into() };
+        let expected = [
+            (100, resource(Kind::Qemu, "stopped")),
+            (101, resource(Kind::Lxc, "started")),
+            (104, resource(Kind::Qemu, "started")),
+        ];
+        assert_eq!(parse(text), BTreeMap::from(expected));
+    }
+}

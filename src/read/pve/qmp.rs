@@ -1,0 +1,219 @@
+//! A QMP client for querying and controlling a running VM's QEMU, over the socket that Proxmox VE
+//! creates for each VM (`PVE::QemuServer::Monitor`).
+//!
+//! QEMU serves one client at a time, and Proxmox VE only waits a few seconds for its turn. A
+//! connection is therefore used for a few commands and then closed.
+
+use crate::base::reading::Failure;
+use crate::journal::permit::Permit;
+use crate::sys::root::Root;
+use nix::errno::Errno;
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
+use serde_json::{Value, json};
+use std::io::{ErrorKind, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// The maximum size of a reply, in bytes. A VM with 30 disks replies with 100 KB.
+const LONGEST: usize = 16 << 20;
+/// The interval between connection attempts.
+const POLL: Duration = Duration::from_millis(20);
+
+/// A change that QEMU makes. Only `act::permitted` may implement this.
+pub trait ByQemu {
+    /// Whether this QMP command is part of the change.
+    fn needs(&self, command: &str) -> bool;
+}
+
+/// A connection to a VM's QEMU.
+pub struct Qmp {
+    stream: UnixStream,
+    /// Received bytes that do not form a complete line yet.
+    rest: Vec<u8>,
+    /// The deadline for everything on this connection.
+    end: Instant,
+}
+
+impl Qmp {
+    /// Connects to a VM's QEMU. `limit` covers both the connection and all commands sent over it.
+    ///
+    /// # Errors
+    /// Fails if the socket is missing, or if QEMU does not respond because it is serving another
+    /// client or is blocked on a disk.
+    pub fn connect(root: &Root, vmid: u32, limit: Duration) -> Result<Self, Failure> {
+        let what = || format!("ask QEMU of guest {vmid}");
+        let path = root.path(format!("/var/run/qemu-server/{vmid}.qmp"));
+        let end = Instant::now() + limit;
+        let stream = loop {
+            match connect_now(&path) {
+                // The listen backlog is full.
+                Err(Errno::EAGAIN) if Instant::now() < end => std::thread::sleep(POLL),
+                Err(Errno::EAGAIN) => return Err(no_answer(what())),
+                connected => {
+                    break connected.map_err(|errno| Failure::errno(what(), errno as i32))?;
+                }
+            }
+        };
+        let mut qmp = Self { stream, rest: Vec::new(), end };
+        // The greeting.
+        qmp.line(&what())?;
+        qmp.execute("qmp_capabilities", json!({}))?;
+        Ok(qmp)
+    }
+
+    /// Runs a read-only command and returns its result.
+    ///
+    /// # Errors
+    /// Fails if the command is not read-only, or if QEMU returns an error or times out.
+    pub fn ask(&mut self, command: &str, arguments: Value) -> Result<Value, Failure> {
+        let is_read_only = command.starts_with("query-")
+            || matches!(command, "qom-get" | "x-debug-query-block-graph");
+        if !is_read_only {
+            return Err(Failure::new(format!("run QEMU's command {command}"), "it is no question"));
+        }
+        self.execute(command, arguments)
+    }
+
+    /// Runs a command that is part of the permitted change.
+    ///
+    /// # Errors
+    /// Fails if QEMU returns an error or times out. After a timeout, the command may or may not
+    /// have been carried out.
+    pub fn change(
+        &mut self,
+        permit: &Permit<impl ByQemu>,
+        command: &str,
+        arguments: Value,
+    ) -> Result<Value, Failure> {
+        if !permit.change().needs(command) {
+            let what = format!("run QEMU's command {command}");
+            return Err(Failure::new(what, "the permit is for another change"));
+        }
+        self.execute(command, arguments)
+    }
+
+    /// Sends a command and returns its result, skipping events.
+    fn execute(&mut self, command: &str, arguments: Value) -> Result<Value, Failure> {
+        let what = format!("run QEMU's command {command}");
+        let line = json!({ "execute": command, "arguments": arguments }).to_string() + "\n";
+        let left = self.left(&what)?;
+        let sent = self.stream.set_write_timeout(Some(left));
+        sent.and_then(|()| self.stream.write_all(line.as_bytes()))
+            .map_err(|error| Failure::io(what.clone(), &error))?;
+        loop {
+            let mut answer = self.line(&what)?;
+            if let Some(value) = answer.get_mut("return") {
+                return Ok(value.take());
+            }
+            if let Some(description) = answer["error"]["desc"].as_str() {
+                return Err(Failure::new(what, description));
+            }
+        }
+    }
+
+    fn left(&self, what: &str) -> Result<Duration, Failure> {
+        let left = self.end.saturating_duration_since(Instant::now());
+        if left.is_zero() { Err(no_answer(what)) } else { Ok(left) }
+    }
+
+    /// Reads one line, which is one JSON object.
+    fn line(&mut self, what: &str) -> Result<Value, Failure> {
+        loop {
+            if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.rest.drain(..=end).collect();
+                return serde_json::from_slice(&line)
+                    .map_err(|error| Failure::new(what, error.to_string()));
+            }
+            if self.rest.len() > LONGEST {
+                return Err(Failure::new(what, "the answer has no end"));
+            }
+            let left = self.left(what)?;
+            let mut part = [0; 4096];
+            let limited = self.stream.set_read_timeout(Some(left));
+            match limited.and_then(|()| self.stream.read(&mut part)) {
+                Ok(0) => return Err(Failure::new(what, "QEMU has closed the connection")),
+                Ok(count) => self.rest.extend_from_slice(&part[..count]),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(no_answer(what)),
+                Err(error) => return Err(Failure::io(what, &error)),
+            }
+        }
+    }
+}
+
+/// Connects without blocking, because a blocked `connect` could not be cancelled. Fails with EAGAIN
+/// if it would block.
+fn connect_now(path: &Path) -> Result<UnixStream, Errno> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    connect(socket.as_raw_fd(), &UnixAddr::new(path)?)?;
+    let stream = UnixStream::from(socket);
+    stream.set_nonblocking(false).map_err(|_| Errno::last())?;
+    Ok(stream)
+}
+
+fn no_answer(what: impl Into<String>) -> Failure {
+    Failure::new(what, "QEMU does not answer: another client asks it, or it waits for a disk")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::pve::tests::tree;
+    use std::io::{BufRead, BufReader};
+    use std::os::unix::net::UnixListener;
+
+    #[test]
+    fn a_qemu_that_takes_no_connection_does_not_answer() {
+        let (_directory, root) = tree(&[("/var/run/qemu-server/x", "")]);
+        let path = root.path("/var/run/qemu-server/516.qmp");
+        let _hangs = UnixListener::bind(&path).unwrap();
+        // Fill the listen backlog.
+        let waiting: Vec<UnixStream> = std::iter::from_fn(|| connect_now(&path).ok()).collect();
+        assert!(!waiting.is_empty());
+        let failure = Qmp::connect(&root, 516, Duration::from_millis(100)).err().unwrap();
+        assert!(failure.to_string().contains("does not answer"), "{failure}");
+    }
+
+    /// A QEMU that answers each command with the next of these lines.
+    fn qemu(answers: &'static [&'static str]) -> (tempfile::TempDir, Root) {
+        let (directory, root) = tree(&[("/var/run/qemu-server/x", "")]);
+        let listener = UnixListener::bind(root.path("/var/run/qemu-server/516.qmp")).unwrap();
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            stream.write_all(b"{\"QMP\": {}}\r\n").unwrap();
+            let mut commands = BufReader::new(stream.try_clone().unwrap()).lines();
+            for answer in ["{\"return\": {}}"].iter().chain(answers) {
+                if commands.next().is_none() {
+                    return;
+                }
+                stream.write_all(format!("{answer}\r\n").as_bytes()).unwrap();
+            }
+            // It keeps the connection open and sends nothing more.
+            commands.for_each(drop);
+        });
+        (directory, root)
+    }
+
+    #[test]
+    fn an_answer_is_told_from_an_event_and_from_a_refusal() {
+        let (_directory, root) = qemu(&[
+            "{\"event\": \"STOP\"}\r\n{\"return\": {\"status\": \"io-error\"}}",
+            "{\"error\": {\"desc\": \"no\"}}",
+        ]);
+        let mut qmp = Qmp::connect(&root, 516, Duration::from_secs(20)).unwrap();
+        assert_eq!(qmp.ask("query-status", json!({})).unwrap()["status"], "io-error");
+        assert_eq!(qmp.execute("cont", json!({})).unwrap_err().message, "no");
+    }
+
+    #[test]
+    fn who_does_not_answer_is_not_waited_for() {
+        let (_directory, root) = qemu(&[]);
+        let mut qmp = Qmp::connect(&root, 516, Duration::from_secs(1)).unwrap();
+        let failure = qmp.ask("query-status", json!({})).unwrap_err();
+        assert!(failure.message.contains("does not answer"));
+        assert!(Qmp::connect(&root, 517, Duration::from_secs(1)).is_err());
+    }
+}

@@ -1,0 +1,415 @@
+//! Checks the files that a guest's start needs: hookscripts, cloud-init snippets, ISO images,
+//! file-based disks and firmware.
+//!
+//! The hookscript checks follow `PVE::GuestHelpers::check_hookscript`, which Proxmox VE runs when a
+//! hookscript is set and again before every call.
+
+use crate::base::command::Command;
+use crate::base::reading::{Failure, Reading, cause_text, error_text};
+use crate::facts::pve::perl::{excerpt, is_blank};
+use crate::facts::pve::volume::{own_file, split_volid};
+use crate::read::pve::firmware;
+use crate::read::pve::guest::Guest;
+use crate::read::pve::mounts::Mounts;
+use crate::read::pve::storage::{OtherStorage, StorageConfig};
+use crate::sys::process::{self, Status};
+use crate::sys::root::Root;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsStr;
+use std::fs::Metadata;
+use std::io::{BufRead, BufReader, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
+
+/// The timeout for checking a file, which may be on an unreachable file server.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// A file named in the guest's config that Proxmox VE will reject, or that could not be checked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SnippetFacts {
+    /// The option that names it: `hookscript`, `cicustom user`, `ide2`; `bios` for a firmware file.
+    pub option: String,
+    /// The file as the config names it: `local:snippets/x`.
+    pub volid: String,
+    /// Proxmox VE's error message, with the file's path.
+    pub refused: Reading<String>,
+}
+
+/// The value of [`SnippetFacts::option`] for a chained hookscript.
+pub const EARLIER: &str = "earlier hookscript";
+
+/// Returns the files that make a guest's start fail, and those that cannot be checked. `earlier` is
+/// the chained hookscript.
+pub fn check_snippets(
+    root: &Root,
+    storages: &StorageConfig,
+    guest: &Guest,
+    earlier: Option<&str>,
+) -> Vec<SnippetFacts> {
+    type Look = fn(&Root, &StorageConfig, &str) -> Result<(), Reading<String>>;
+    let refused = |option: &str, volid: &str, look: Look| {
+        let refused = look(root, storages, volid).err()?;
+        Some(SnippetFacts { option: option.to_owned(), volid: volid.to_owned(), refused })
+    };
+    let own = guest.hookscript.iter().filter_map(|id| refused("hookscript", id, hookscript));
+    let earlier = earlier.and_then(|volid| refused(EARLIER, volid, hookscript));
+    let parts = guest.cicustom.iter();
+    let parts = parts.filter_map(|(part, id)| refused(&format!("cicustom {part}"), id, cicustom));
+    let isos = guest.isos.iter().filter_map(|(key, volid)| refused(key, volid, iso));
+    // A storage that is disabled, or not on this node, has a finding of its own.
+    let is_not_refused = |key: &str| !guest.refusals.iter().any(|refusal| refusal.key == key);
+    let files = guest.files.iter().filter(|(key, _)| is_not_refused(key));
+    let files = files.filter_map(|(key, volid)| refused(key, volid, disk));
+    let files = files.filter(|file| file.refused.known().is_some());
+    let firmware = guest.firmware.iter().filter_map(|path| missing_firmware(root, path));
+    own.chain(earlier).chain(parts).chain(isos).chain(files).chain(firmware).collect()
+}
+
+/// [`SnippetFacts::option`] of a firmware file.
+pub const FIRMWARE: &str = "bios";
+
+fn missing_firmware(root: &Root, path: &str) -> Option<SnippetFacts> {
+    if !firmware::is_known(root) || root.path(path).exists() {
+        return None;
+    }
+    let refused = Reading::Known(format!("EFI base image '{path}' not found"));
+    Some(SnippetFacts { option: FIRMWARE.to_owned(), volid: path.to_owned(), refused })
+}
+
+/// Like [`check`], but reports a file that cannot be checked as unknown instead of refused.
+fn hookscript(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
+    let path = file(storages, volid)?;
+    let why = match stat(root, &path).map_err(Reading::Unknown)? {
+        Some(FoundFile { file: true, not_called: None }) => return Ok(()),
+        Some(FoundFile { file: true, not_called: Some(why) }) => why,
+        _ => "does not exist".to_owned(),
+    };
+    Err(Reading::Known(format!("script '{}' {why} ({path})", excerpt(volid.as_bytes()))))
+}
+
+/// Returns why Proxmox VE cannot execute a file. For root, any execute bit is enough.
+fn not_called(file: &Path, meta: &Metadata) -> Option<String> {
+    if !meta.is_file() {
+        return None;
+    }
+    let executable = meta.permissions().mode() & 0o111 != 0;
+    if executable { cannot_run(file) } else { Some("is not executable".to_owned()) }
+}
+
+/// Returns why the kernel cannot run a script that exists and is executable. Proxmox VE only
+/// reports "No such file or directory" or "Permission denied" in these cases.
+fn cannot_run(script: &Path) -> Option<String> {
+    let mut first = Vec::new();
+    let file = std::fs::File::open(script).ok()?;
+    BufReader::new(file.take(LONGEST_FIRST_LINE)).read_until(b'\n', &mut first).ok()?;
+    let mounted = nix::sys::statvfs::statvfs(script).ok()?;
+    if mounted.flags().contains(nix::sys::statvfs::FsFlags::ST_NOEXEC) {
+        return Some("is on a file system that is mounted with noexec".to_owned());
+    }
+    let line = first.strip_prefix(b"#!")?.strip_suffix(b"\n")?;
+    if line.ends_with(b"\r") {
+        let why = "has Windows line endings, so its interpreter is not found: `sed -i 's/\\r$//'` \
+            fixes that";
+        return Some(why.to_owned());
+    }
+    let interpreter = line.split(|&byte| is_blank(byte)).find(|word| !word.is_empty())?;
+    let interpreter = Path::new(OsStr::from_bytes(interpreter));
+    let missing =
+        matches!(std::fs::metadata(interpreter), Err(error) if error.kind() == ErrorKind::NotFound);
+    missing.then(|| format!("needs {}, which is not there", interpreter.display()))
+}
+
+/// The kernel reads no more of a script's first line (`BINPRM_BUF_SIZE`).
+const LONGEST_FIRST_LINE: u64 = 256;
+
+/// `PVE::QemuServer::Cloudinit::read_cloudinit_snippets_file`: the storage is activated, which
+/// mounts it, and the file read.
+fn cicustom(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
+    is_there(root, storages, volid, &file(storages, volid)?)
+}
+
+/// Checks that an ISO image exists, because `PVE::Storage::Plugin::activate_volume` fails the start
+/// otherwise. Skips storages that are unknown or cannot hold ISO images.
+fn iso(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
+    let path = volid.split_once(":iso/").and_then(|(storage, name)| {
+        Some(format!("{}/{name}", storages.others.get(storage)?.isos.as_deref()?))
+    });
+    path.map_or(Ok(()), |path| is_there(root, storages, volid, &path))
+}
+
+/// Checks a file-based disk. `PVE::Storage::activate_volumes` fails the start if the disk is
+/// missing or the storage's mount point is not mounted. The result is unknown if the file server
+/// does not respond.
+fn disk(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
+    let found = volid.split_once(':').and_then(|(id, name)| {
+        let storage = storages.others.get(id)?;
+        Some((id, storage, format!("{}/{}", storage.images.as_deref()?, own_file(name))))
+    });
+    let Some((id, storage, path)) = found.filter(|_| !volid.contains("..")) else { return Ok(()) };
+    if let Some(point) = &storage.mount_point {
+        if is_mounted(root, point) == Some(false) {
+            return Err(Reading::Known(format!(
+                "unable to activate storage '{id}' - directory is expected to be a mount point but \
+                    is not mounted: '{point}'"
+            )));
+        }
+    }
+    // A container's volume may be a directory (`subvol`).
+    match stat(root, &path) {
+        Ok(Some(_)) => Ok(()),
+        Ok(None) => is_there(root, storages, volid, &path),
+        Err(failure) => Err(Reading::Unknown(failure)),
+    }
+}
+
+/// Whether a directory is a mount point, following symlinks. Returns `None` if unknown.
+fn is_mounted(root: &Root, directory: &str) -> Option<bool> {
+    let mounts = Mounts::read(root)?;
+    if mounts.has(directory) {
+        return Some(true);
+    }
+    if mounts.is_remote(directory) {
+        return None;
+    }
+    match std::fs::canonicalize(root.path(directory)) {
+        Ok(real) => {
+            let real_root = std::fs::canonicalize(root.path("/")).ok()?;
+            let real = Path::new("/").join(real.strip_prefix(real_root).ok()?);
+            Some(mounts.has(real.to_str()?))
+        }
+        Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
+    }
+}
+
+/// Checks that a volume's file exists. The result is unknown if Proxmox VE has yet to mount its
+/// storage.
+fn is_there(
+    root: &Root,
+    storages: &StorageConfig,
+    volid: &str,
+    path: &str,
+) -> Result<(), Reading<String>> {
+    let found = stat(root, path).map_err(Reading::Unknown)?;
+    if found.as_ref().is_some_and(|found| found.file) {
+        return Ok(());
+    }
+    let storage = volid.split_once(':').and_then(|(storage, _)| storages.others.get(storage));
+    let is_mounted = || Mounts::read(root).is_some_and(|mounts| mounts.is_remote(path));
+    // While the storage is not mounted, the directory says nothing about its contents.
+    if storage.is_some_and(OtherStorage::is_mounted_by_pve) && !is_mounted() {
+        let why = "the storage is not mounted; Proxmox VE mounts it at the start";
+        return Err(Reading::Unknown(Failure::new(format!("look at {path}"), why)));
+    }
+    Err(Reading::Known(format!("volume '{}' does not exist ({path})", excerpt(volid.as_bytes()))))
+}
+
+/// Returns the snippet's file, or the error from [`path`]. The result is unknown for a third-party
+/// plugin's storage.
+fn file(storages: &StorageConfig, volid: &str) -> Result<String, Reading<String>> {
+    path(storages, volid).map_err(|why| match parse(volid) {
+        Some((storage, _)) if storages.foreign.contains_key(storage) => {
+            Reading::Unknown(Failure::new(format!("look for {}", excerpt(volid.as_bytes())), why))
+        }
+        _ => Reading::Known(why),
+    })
+}
+
+struct FoundFile {
+    file: bool,
+    /// Why Proxmox VE cannot execute it even though it exists.
+    not_called: Option<String>,
+}
+
+/// Whether a path exists. Unknown if its file server does not respond.
+pub fn exists(root: &Root, path: &str) -> Reading<bool> {
+    stat(root, path).map(|found| found.is_some()).into()
+}
+
+/// Fails if the path's file server does not respond. The probe runs in a child process, because a
+/// process that is blocked on such a server may be unable to exit.
+fn ask_server(root: &Root, path: &str) -> Result<(), Failure> {
+    let real = root.path(path);
+    let ls = Command::new("ls").args(["-d", "--"]).args([real.as_os_str()]).deadline(PATIENCE);
+    let silent = || Failure::new(format!("look at {path}"), "its file server does not answer");
+    match process::ask(&ls) {
+        Ok(outcome) if outcome.status == Status::TimedOut => Err(silent()),
+        Ok(_) => Ok(()),
+        Err(error) => Err(Failure::new(format!("look at {path}"), error_text(&error))),
+    }
+}
+
+/// Stats a path, with [`PATIENCE`] as the timeout. Returns `None` if it does not exist.
+fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
+    if Mounts::read(root).is_some_and(|mounts| mounts.is_remote(path)) {
+        ask_server(root, path)?;
+    }
+    let (sender, receiver) = mpsc::channel();
+    let real = root.path(path);
+    let look = move || {
+        let found = |meta: Metadata| FoundFile {
+            file: meta.is_file(),
+            not_called: not_called(&real, &meta),
+        };
+        let _ = sender.send(std::fs::metadata(&real).map(found));
+    };
+    let what = || format!("look at {path}");
+    std::thread::Builder::new().spawn(look).map_err(|error| Failure::io(what(), &error))?;
+    match receiver.recv_timeout(PATIENCE) {
+        Ok(Ok(found)) => Ok(Some(found)),
+        Ok(Err(error)) => match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(None),
+            _ => Err(Failure::io(what(), &error)),
+        },
+        Err(_) => {
+            Err(Failure::new(what(), "no answer within 2 s; is it on a file server that is gone?"))
+        }
+    }
+}
+
+/// Splits a snippet's volume ID into its storage and file name (`^snippets/([^/]+)$`).
+pub fn parse(volid: &str) -> Option<(&str, &str)> {
+    let (storage, volume) = split_volid(volid.as_bytes())?;
+    let name = std::str::from_utf8(volume).ok()?.strip_prefix("snippets/")?;
+    let plain = !name.is_empty() && !name.contains(['/', '\n']) && name != "." && name != "..";
+    plain.then_some((storage, name))
+}
+
+/// Returns a snippet's path as Proxmox VE resolves it, or why it has none. Proxmox VE does not
+/// check whether the storage is enabled or mounted.
+pub fn path(storages: &StorageConfig, volid: &str) -> Result<String, String> {
+    let Some((storage, name)) = parse(volid) else {
+        return Err(format!("'{}' is not in the snippets directory", excerpt(volid.as_bytes())));
+    };
+    if let Some(OtherStorage { snippets, storage_type, .. }) = storages.others.get(storage) {
+        let none = || format!("the storage '{storage}' ({storage_type}) has no snippets directory");
+        return snippets.as_ref().map(|at| format!("{at}/{name}")).ok_or_else(none);
+    }
+    Err(match storages.foreign.get(storage) {
+        _ if storages.rbd(storage).is_some() => {
+            format!("the storage '{storage}' (rbd) holds no files")
+        }
+        Some(kind) => format!("the storage '{storage}' is of type {kind}, which is not known here"),
+        None => format!("storage '{storage}' does not exist"),
+    })
+}
+
+/// Runs Proxmox VE's checks on a hookscript's file, with the same error messages.
+pub fn check(root: &Root, path: &str, volid: &str) -> Result<(), String> {
+    let file = root.path(path);
+    let why = match std::fs::metadata(&file) {
+        Ok(meta) if !meta.is_file() => format!("does not exist ({path} is not a file)"),
+        Ok(meta) => match not_called(&file, &meta) {
+            Some(why) => format!("{why} ({path})"),
+            None => return Ok(()),
+        },
+        Err(error) => format!("does not exist ({path}: {})", cause_text(&error)),
+    };
+    Err(format!("script '{}' {why}", excerpt(volid.as_bytes())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::pve::config_types::Kind;
+    use crate::read::pve::guest::{ConfigSource, read_guest};
+    use crate::read::pve::storage;
+    use crate::read::pve::tests::{put, tree};
+
+    fn set_mode(root: &Root, path: &str, mode: u32) {
+        let permissions = std::fs::Permissions::from_mode(mode);
+        std::fs::set_permissions(root.path(path), permissions).unwrap();
+    }
+
+    #[test]
+    fn a_file_is_checked_as_pve_and_the_kernel_do() {
+        let (_directory, root) = tree::<&str>(&[]);
+        let refused = || check(&root, "/x", "local:snippets/x").err().unwrap_or_default();
+        assert!(refused().starts_with("script 'local:snippets/x' does not exist ("));
+        for (text, mode, why) in [
+            ("", 0o644, "script 'local:snippets/x' is not executable ("),
+            ("", 0o700, ""),
+            ("#!/bin/sh\nexit 0\n", 0o755, ""),
+            ("#! /bin/sh -e\n", 0o755, ""),
+            ("#!/bin/sh\r\nexit 0\r\n", 0o755, "Windows line endings"),
+            ("#!/usr/bin/env bash\r\n", 0o755, "Windows line endings"),
+            ("#!/opt/nothing/python2\n", 0o755, "needs /opt/nothing/python2, which is not there"),
+        ] {
+            put(&root, "/x", text);
+            set_mode(&root, "/x", mode);
+            let refused = refused();
+            assert!(refused.contains(why), "{text}: {refused}");
+            assert_eq!(refused.is_empty(), why.is_empty(), "{text}: {refused}");
+        }
+    }
+
+    #[test]
+    fn a_snippet_is_one_file_in_one_directory() {
+        assert_eq!(parse("local:snippets/a.sh"), Some(("local", "a.sh")));
+        for bad in ["iso/a", "snippets/", "snippets/a/b", "snippets/.."] {
+            assert_eq!(parse(&format!("local:{bad}")), None, "{bad}");
+        }
+        assert_eq!(parse("snippets/a"), None);
+    }
+
+    #[test]
+    fn paths_follow_the_storage() {
+        let config = "dir: aa\n\tpath /srv\n\tcontent-dirs snippets=hooks\n\nrbd: ceph\n\n\
+            linbit: cc\n\nlvm: l1\n\tvgname v\n";
+        let storages = storage::parse("storage.cfg", config.as_bytes());
+        assert_eq!(path(&storages, "aa:snippets/x").unwrap(), "/srv/hooks/x");
+        assert_eq!(path(&storages, "local:snippets/x").unwrap(), "/var/lib/vz/snippets/x");
+        for bad in
+            ["ceph:snippets/x", "cc:snippets/x", "l1:snippets/x", "none:snippets/x", "aa:iso/x"]
+        {
+            assert!(path(&storages, bad).is_err(), "{bad}");
+        }
+    }
+
+    /// What is reported of a VM's hookscript and of its cloud-init snippet.
+    fn told(root: &Root, hookscript: &str, user: &str) -> Vec<(String, Option<String>)> {
+        let config = "dir: aa\n\tpath /srv\n\nlinbit: cc\n\nrbd: ceph\n\tpool rbd\n\n\
+            nfs: far\n\tpath /mnt/far\n\tserver s\n\texport /e\n";
+        let storages = storage::parse("storage.cfg", config.as_bytes());
+        let text =
+            format!("hookscript: {hookscript}\ncicustom: user={user}\nide2: ceph:vm-7-cloudinit\n");
+        let (kind, config) = (Kind::Qemu, text.as_bytes());
+        let source = ConfigSource { vmid: 7, kind, node: "n1", file: "7.conf", config };
+        let all =
+            check_snippets(root, &storages, &read_guest(&source, &storages), None).into_iter();
+        all.map(|facts| (facts.option, facts.refused.known().cloned())).collect()
+    }
+
+    #[test]
+    fn what_a_start_will_fail_at_is_told_apart_from_what_is_not_known() {
+        let (_directory, root) = tree(&[("/srv/snippets/good", ""), ("/srv/snippets/plain", "")]);
+        set_mode(&root, "/srv/snippets/good", 0o755);
+        let good = "aa:snippets/good";
+        assert_eq!(told(&root, good, "aa:snippets/plain"), []);
+        let refused = |option: &str, why: &str| vec![(option.to_owned(), Some(why.to_owned()))];
+        let unknown = |option: &str| vec![(option.to_owned(), None)];
+        let script = |volid| told(&root, volid, good);
+        let snippet = |volid| told(&root, good, volid);
+        let missing = "script 'aa:snippets/no' does not exist (/srv/snippets/no)";
+        assert_eq!(script("aa:snippets/no"), refused("hookscript", missing));
+        let plain = "script 'aa:snippets/plain' is not executable (/srv/snippets/plain)";
+        assert_eq!(script("aa:snippets/plain"), refused("hookscript", plain));
+        let none = "storage 'none' does not exist";
+        assert_eq!(script("none:snippets/x"), refused("hookscript", none));
+        // Proxmox VE mounts nothing for a hookscript.
+        let far = "script 'far:snippets/x' does not exist (/mnt/far/snippets/x)";
+        assert_eq!(script("far:snippets/x"), refused("hookscript", far));
+        assert_eq!(script("cc:snippets/x"), unknown("hookscript"));
+        let missing = "volume 'aa:snippets/no' does not exist (/srv/snippets/no)";
+        assert_eq!(snippet("aa:snippets/no"), refused("cicustom user", missing));
+        assert_eq!(snippet("far:snippets/x"), unknown("cicustom user"));
+        std::fs::create_dir_all(root.path("/mnt/far/snippets")).unwrap();
+        assert_eq!(snippet("far:snippets/x"), unknown("cicustom user"), "nothing is mounted there");
+        put(&root, "/proc/self/mountinfo", "30 22 0:40 / /mnt/far rw - nfs4 s:/e rw\n");
+        let missing = "volume 'far:snippets/x' does not exist (/mnt/far/snippets/x)";
+        assert_eq!(snippet("far:snippets/x"), refused("cicustom user", missing));
+    }
+}

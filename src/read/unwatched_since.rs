@@ -1,0 +1,137 @@
+//! Tracks since when this node has seen a client without any watch. Runs share these records for a
+//! while, so after a crash only the first guest to start has to wait for the second check.
+//!
+//! Any sign of life resets the record: a watch seen by any run ([`Sightings::forget`]), or a change
+//! in the client's locks, which shows that it was active in between.
+
+use crate::rbd::address::bare_address;
+use crate::sys::private_dir::{PrivateDir, RUN, file_name};
+use crate::sys::root::Root;
+use crate::sys::time;
+use anyhow::Result;
+use nix::fcntl::OFlag;
+use std::io::{Read, Write};
+use std::time::Duration;
+
+/// How long a first sighting stays valid.
+const KEPT: Duration = Duration::from_secs(15 * 60);
+
+/// The read limit for a record, in bytes. A client may own several thousand locks.
+const LONGEST: u64 = 4 << 20;
+
+/// A client of a cluster: the cluster's fsid, and the client's address.
+pub type ClientAddress<'a> = (&'a str, &'a str);
+
+/// When a client was first seen without a watch, and the locks that it had then.
+#[derive(Debug, Clone)]
+pub struct Sighting {
+    pub at: Duration,
+    pub locks: String,
+}
+
+/// Storage for first sightings: /run on a node, or memory in a simulation.
+pub trait Sightings {
+    /// The time since the boot.
+    fn since_boot(&self) -> Duration;
+    fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<Sighting>>;
+    fn keep(&self, client: ClientAddress<'_>, look: Sighting) -> Result<()>;
+    /// Drops the records of these clients, which are known to be alive.
+    fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>);
+}
+
+/// Returns how long before `now` (time since boot) the client was first seen without a watch and
+/// with these locks. Returns zero on the first sighting, or if the record cannot be read.
+pub fn silent_for(
+    sightings: &impl Sightings,
+    client: ClientAddress<'_>,
+    locks: &str,
+    now: Duration,
+) -> Duration {
+    let Ok(first) = sightings.first_look(client) else { return Duration::ZERO };
+    // Ignore a record that has expired or is dated in the future.
+    let age = first.filter(|first| first.locks == locks).and_then(|it| now.checked_sub(it.at));
+    age.filter(|age| *age <= KEPT).unwrap_or_else(|| {
+        let sighting = Sighting { at: sightings.since_boot().max(now), locks: locks.to_owned() };
+        sightings.keep(client, sighting).unwrap_or_else(|error| log::debug!("{error:#}"));
+        Duration::ZERO
+    })
+}
+
+impl Sightings for Root {
+    fn since_boot(&self) -> Duration {
+        time::since_boot()
+    }
+
+    fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<Sighting>> {
+        let (directory, mut text) = (PrivateDir::create(&self.path(RUN))?, String::new());
+        if let Some(file) = directory.try_file(&file_of(client), OFlag::O_RDONLY)? {
+            file.take(LONGEST).read_to_string(&mut text)?;
+        }
+        // A truncated file counts as no record.
+        Ok(text.split_once('\n').and_then(|(at, locks)| {
+            let at = Duration::from_millis(at.parse().ok()?);
+            Some(Sighting { at, locks: locks.strip_suffix('\n')?.to_owned() })
+        }))
+    }
+
+    fn keep(&self, client: ClientAddress<'_>, sighting: Sighting) -> Result<()> {
+        let flags = OFlag::O_CREAT | OFlag::O_WRONLY | OFlag::O_TRUNC;
+        let mut file = PrivateDir::create(&self.path(RUN))?.file(&file_of(client), flags)?;
+        Ok(file
+            .write_all(format!("{}\n{}\n", sighting.at.as_millis(), sighting.locks).as_bytes())?)
+    }
+
+    fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>) {
+        let forget = || {
+            // Without the directory there was no first look.
+            let Some(directory) = PrivateDir::open(&self.path(RUN))? else { return Ok(()) };
+            clients.into_iter().try_for_each(|client| directory.remove(&file_of(client)))
+        };
+        if let Err(error) = forget() {
+            log::debug!("cannot forget that clients were not seen: {error:#}");
+        }
+    }
+}
+
+fn file_of((fsid, address): ClientAddress<'_>) -> String {
+    file_name(&["unwatched", fsid, bare_address(address)].map(str::to_owned))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::pve::tree;
+
+    const CLIENT: ClientAddress = ("f", "10.0.0.1:0/1");
+
+    fn far(seconds: u64) -> Duration {
+        time::since_boot() + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn the_first_look_counts_until_anything_speaks_for_a_life() {
+        let (_directory, root) = tree(&[("/run/x", "")]);
+        let seconds = |client, locks, after| silent_for(&root, client, locks, far(after)).as_secs();
+        root.forget([CLIENT]);
+        assert_eq!(seconds(CLIENT, "a 1", 0), 0);
+        assert!((98..=100).contains(&seconds(CLIENT, "a 1", 100)));
+        assert_eq!(seconds(("f", "10.0.0.1:0/2"), "a 1", 100), 0, "another client");
+        assert_eq!(seconds(("g", CLIENT.1), "a 1", 100), 0, "another cluster");
+        assert_eq!(seconds(CLIENT, "a 2", 100), 0, "it has been back");
+        assert!((98..=100).contains(&seconds(CLIENT, "a 2", 200)));
+        root.forget([("f", "v1:10.0.0.1:0/1")]);
+        assert_eq!(seconds(CLIENT, "a 2", 200), 0, "it was seen alive");
+        let too_late = 201 + KEPT.as_secs();
+        assert_eq!(seconds(CLIENT, "a 2", too_late), 0, "it may have been back meanwhile");
+    }
+
+    #[test]
+    fn a_note_of_another_form_or_that_was_cut_short_is_none() {
+        let (_directory, root) = tree(&[("/run/x", "")]);
+        for text in ["", "12", "12\n", "12\na 1", "x\na 1\n", "99999999999999\na 1\n"] {
+            silent_for(&root, CLIENT, "a 1", far(0));
+            std::fs::write(root.path(format!("{RUN}/{}", file_of(CLIENT))), text).unwrap();
+            assert_eq!(silent_for(&root, CLIENT, "a 1", far(100)), Duration::ZERO, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! What triggered this run (hook phase, boot or manual command), and what that allows. No I/O.
+
+use crate::facts::pve::config_types::Kind;
+use std::time::Duration;
+
+/// How long object maps may be rebuilt after a stop: Proxmox VE holds the guest's lock meanwhile.
+const REBUILDS_AFTER_STOP: Duration = Duration::from_secs(2);
+
+/// Why the tool runs.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Occasion {
+    /// An administrator calls `check`, `repair` or `undo`.
+    #[default]
+    ByHand,
+    /// `start` starts the guest next.
+    Start {
+        /// Whether to first disable the changeable features of every disk and enable them again.
+        reset: bool,
+    },
+    /// Proxmox VE calls the hook before a start.
+    BeforeStart,
+    /// `repair --onboot`: no guest of the node starts before it has ended.
+    AtBoot {
+        /// The time that is left for rebuilding object maps.
+        rebuilds: Duration,
+    },
+    /// Proxmox VE calls the hook after a stop.
+    AfterStop,
+    /// A read-only run, with the reason: the guest may be running elsewhere, or its start may be
+    /// refused.
+    LookOnly(String),
+}
+
+impl Occasion {
+    /// Why nothing may be changed; `None` if changes are allowed.
+    pub fn forbids(&self) -> Option<&str> {
+        match self {
+            Self::LookOnly(why) => Some(why),
+            _ => None,
+        }
+    }
+
+    /// Whether the guest starts right after this run. If so, nothing may take long, and krbd disks
+    /// are mapped.
+    pub fn starts(&self) -> bool {
+        matches!(self, Self::Start { .. } | Self::BeforeStart)
+    }
+
+    /// Whether a start follows, either immediately or later with its own hook run.
+    pub fn comes_before_a_start(&self) -> bool {
+        self.starts() || matches!(self, Self::AtBoot { .. })
+    }
+
+    /// Whether Proxmox VE called us as a hook, and so has already made its own checks.
+    pub fn is_by_pve(&self) -> bool {
+        matches!(self, Self::BeforeStart | Self::AfterStop)
+    }
+
+    /// Whether Proxmox VE blocks other tasks on the guest during this run. It does not during a
+    /// container's post-stop hook, which LXC may call after `pct stop` has finished.
+    pub fn keeps_tasks_away(&self, kind: Kind) -> bool {
+        self.is_by_pve() && !(*self == Self::AfterStop && kind == Kind::Lxc)
+    }
+
+    /// Whether the run has to predict why Proxmox VE itself would refuse the start.
+    pub fn foresees_pve(&self) -> bool {
+        self.forbids().is_none() && !self.is_by_pve()
+    }
+
+    /// Returns the time limit for object map rebuilds, given the configured `limit` for a start.
+    /// `None` means unlimited.
+    pub fn rebuild_budget(&self, limit: Duration) -> Option<Duration> {
+        match self {
+            Self::ByHand | Self::Start { .. } | Self::LookOnly(_) => None,
+            Self::BeforeStart => Some(limit),
+            Self::AtBoot { rebuilds } => Some(limit.min(*rebuilds)),
+            Self::AfterStop => Some(limit.min(REBUILDS_AFTER_STOP)),
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! `attach` and `detach`: make our snippet a guest's hookscript, or give the old one back.
+
+pub mod change;
+pub mod command;
+pub mod plan;
+pub mod report;
+pub mod running_guests;
+pub mod write_record;

@@ -1,0 +1,163 @@
+//! The report of `attach` and `detach`: the result for each guest, and where the snippet is.
+
+use crate::base::exit::Exit;
+use crate::base::plain::plain;
+use crate::rbd::findings::guard::rechecked_script;
+use crate::read::pve::own_snippet::{OtherNode, Presence};
+use crate::report::json::{self, SCHEMA};
+use crate::report::layout::{alike, comments, hanging, listed};
+use crate::report::text::{name, table};
+use crate::tools::attach::plan::AttachFacts;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AttachOutcome {
+    Planned,
+    /// The guest was changed, and the change was verified in its config.
+    Done,
+    Unchanged,
+    Skipped,
+    /// The guest cannot be changed in its current state.
+    Refused,
+    Busy,
+    Failed,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct AttachRow {
+    /// The guest, as it was before.
+    #[serde(flatten)]
+    pub guest: AttachFacts,
+    pub outcome: AttachOutcome,
+    pub text: String,
+    /// The equivalent shell commands.
+    pub commands: Vec<String>,
+}
+
+/// The snippet on this node.
+#[derive(Debug, Clone, Serialize)]
+pub struct Placed {
+    pub volid: String,
+    pub path: String,
+    pub text: String,
+}
+
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct AttachReport {
+    /// The snippet, if it was needed, under each volume ID that guests use.
+    pub snippets: Vec<Placed>,
+    pub guests: Vec<AttachRow>,
+    pub nodes: Vec<OtherNode>,
+    pub notes: Vec<String>,
+}
+
+impl AttachReport {
+    pub fn exit(&self) -> Exit {
+        let had = |outcome| self.guests.iter().any(|row| row.outcome == outcome);
+        match () {
+            () if had(AttachOutcome::Failed) => Exit::Error,
+            () if had(AttachOutcome::Busy) => Exit::Busy,
+            () if had(AttachOutcome::Refused) => Exit::Refused,
+            () => Exit::Ready,
+        }
+    }
+
+    pub fn json(&self) -> Value {
+        let mut value = json!(self);
+        value["schema"] = json!(SCHEMA);
+        // Kept for compatibility with the first release, which had only one snippet.
+        value["snippet"] = json!(self.snippets.first());
+        value
+    }
+
+    pub fn text(&self, width: Option<usize>) -> String {
+        let mut out = match self.guests.as_slice() {
+            [] => "No guests to change.\n".to_owned(),
+            [_] => String::new(),
+            all => {
+                let outcomes = alike(all, |one, other| one.outcome == other.outcome).into_iter();
+                let count = |rows: Vec<&AttachRow>| {
+                    format!("{} {}", rows.len(), json::word(&rows[0].outcome))
+                };
+                format!("{} guests: {}\n\n", all.len(), listed(outcomes.map(count)))
+            }
+        };
+        out.push_str(&table(self.guests.iter().map(row).collect(), width));
+        let paragraph = |text: &str| format!("\n{}\n", hanging("", &plain(text), width));
+        for Placed { volid, text, .. } in &self.snippets {
+            out += &paragraph(&format!("The snippet {volid} {text}."));
+        }
+        if !self.nodes.is_empty() {
+            out += &paragraph(
+                "On the other nodes (Proxmox VE does not start a guest where its snippet is \
+                    missing):",
+            );
+            let same = |one: &&OtherNode, other: &&OtherNode| {
+                one.volid == other.volid && describe(one) == describe(other)
+            };
+            let row = |nodes: Vec<&OtherNode>| {
+                let names = listed(nodes.iter().map(|node| &node.node));
+                vec![names, nodes[0].volid.clone(), describe(nodes[0])]
+            };
+            out.push_str(&table(alike(&self.nodes, same).into_iter().map(row).collect(), width));
+        }
+        out.extend(self.notes.iter().map(|note| paragraph(note)));
+        out
+    }
+
+    /// Formats the commands that would be run, with everything else as shell comments. `source`
+    /// returns the command that plans them for a VMID. With it they get a guard, and are safe to
+    /// paste later.
+    pub fn script(&self, source: Option<&dyn Fn(u32) -> String>, width: Option<usize>) -> String {
+        let comment = |text: &str| comments(&plain(text), width);
+        let mut out = String::new();
+        for row in &self.guests {
+            let name = name(row.guest.kind, row.guest.vmid, row.guest.name.as_deref());
+            out += &comment(&format!("{name}: {}", row.text));
+            let lines = row.commands.iter().map(|line| plain(line));
+            match source {
+                Some(source) => {
+                    out += &rechecked_script(&source(row.guest.vmid), lines);
+                }
+                None => out.extend(lines.map(|line| line + "\n")),
+            }
+        }
+        if self.guests.is_empty() {
+            out.push_str("# no guests to change\n");
+        }
+        for Placed { volid, text, .. } in &self.snippets {
+            out += &comment(&format!("the snippet {volid} {text}"));
+        }
+        for other in &self.nodes {
+            out += &comment(&format!("{}: {}: {}", other.node, other.volid, describe(other)));
+        }
+        self.notes.iter().for_each(|note| out += &comment(note));
+        out
+    }
+}
+
+fn row(row: &AttachRow) -> Vec<String> {
+    let result = match row.outcome {
+        AttachOutcome::Failed | AttachOutcome::Refused | AttachOutcome::Busy => {
+            format!("NOT DONE: {}", row.text)
+        }
+        AttachOutcome::Skipped => format!("skipped: {}", row.text),
+        AttachOutcome::Planned | AttachOutcome::Done | AttachOutcome::Unchanged => row.text.clone(),
+    };
+    let result = result.lines().collect::<Vec<_>>().join(" / ");
+    vec![name(row.guest.kind, row.guest.vmid, row.guest.name.as_deref()), result]
+}
+
+fn describe(other: &OtherNode) -> String {
+    match (other.snippet, other.program) {
+        (Presence::Present, Presence::Present) => "there".to_owned(),
+        (Presence::Present, _) => format!("there, but guests start unchecked: {}", other.text),
+        (Presence::Missing, Presence::Present) if other.is_writable => {
+            "will be written there".to_owned()
+        }
+        (Presence::Missing, _) => format!("MISSING: {}", other.text),
+        (Presence::Unknown, _) => format!("not known: {}", other.text),
+    }
+}

@@ -1,0 +1,119 @@
+//! Records the Ceph clients of guests that are already running when they are attached, as the hook
+//! does after a start ([`crate::plan::guest_clients`]).
+
+use crate::base::plain::plain;
+use crate::base::reading::{Failure, Reading, error_text};
+use crate::change::guest_lock::{GuestLock, WorkLength};
+use crate::change::image_meta;
+use crate::change::session::{self, GuestSession};
+use crate::commands::stderr_width;
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::journal::boots::add_this_boot;
+use crate::node::many_guests::{LookOptions, look_at_guests};
+use crate::plan::assessment::GuestReport;
+use crate::plan::guest_clients::missing_notes;
+use crate::rbd::findings::Advice;
+use crate::read::pve::guest::Guest;
+use crate::read::pve::node::{GuestFile, guests_of_node, node_name, running};
+use crate::read::pve::own_snippet::{is_ours, ours};
+use crate::read::pve::{snippet, storage};
+use crate::report::layout::hanging;
+use crate::settings::policy::Policy;
+use crate::settings::{Mode, Settings};
+use crate::sys::parallel::for_each;
+use crate::sys::root::Root;
+use anyhow::{Result, bail};
+
+/// The number of guests that are recorded at once. Each has its own connection to Ceph.
+const AT_ONCE: usize = 8;
+
+/// Whether the settings allow a record on the guest's images.
+pub fn may_record(policy: &Policy) -> bool {
+    policy.settings.mode == Mode::Repair
+}
+
+/// Records the clients of the `wanted` guests that are attached and run on this node. A failure is
+/// only a warning on stderr: the guest is attached anyway, and its next start records it.
+pub fn record_running_guests(root: &Root, wanted: impl Fn(u32) -> bool) {
+    if let Err(error) = record_all(root, wanted) {
+        warn_of_unrecorded("running guests", &error_text(&error));
+    }
+}
+
+fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
+    let (storages, settings) = (storage::load(root)?, Settings::load(root)?);
+    let is_attached = |guest: &Guest| {
+        guest.hookscript.as_ref().is_some_and(|volid| {
+            let path = snippet::path(&storages, volid);
+            ours(volid).is_some() || path.is_ok_and(|path| is_ours(&root.path(path)))
+        })
+    };
+    let is_due = |file: &GuestFile| {
+        wanted(file.vmid)
+            && running(root, file.kind, file.vmid) == Reading::Known(true)
+            && session::guest(root, file.vmid).is_ok_and(|guest| {
+                let is_allowed = may_record(&Policy::of(&settings, &guest).0);
+                is_attached(&guest) && !guest.disks.is_empty() && is_allowed
+            })
+    };
+    let mut files = guests_of_node(root, &node_name(root)?)?;
+    files.retain(is_due);
+    if files.is_empty() {
+        return Ok(());
+    }
+    // Records that an earlier release wrote during this boot are only valid once the boot is
+    // listed.
+    let listed = add_this_boot(root);
+    // Survey all guests together first. An unresponsive cluster then costs only one timeout, and
+    // guests that already have their records are not locked.
+    let survey_options = LookOptions { quiet: true, ..LookOptions::default() };
+    let unjudged =
+        |survey, _: &Policy| GuestReport { survey, findings: Vec::new(), actions: Vec::new() };
+    let reports = look_at_guests(root, &files, survey_options, &unjudged)?.reports;
+    let boot = image_meta::this_boot(root);
+    for_each(&reports, AT_ONCE, |GuestReport { survey, .. }| {
+        let vmid = survey.guest.vmid;
+        let result = match missing_notes(survey, &boot).is_empty() {
+            true => all_read(survey),
+            false => record_under_lock(root, vmid, &settings),
+        };
+        if let Err(error) = result {
+            warn_of_unrecorded(&format!("guest {vmid}"), &error_text(&error));
+        }
+    });
+    listed
+}
+
+/// Records the clients under Proxmox VE's guest lock, as the hook does after a start. Otherwise the
+/// guest could be restarted or migrated meanwhile, and this record would replace a newer one.
+fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> {
+    let Ok(_lock) = GuestLock::take(root, vmid, WorkLength::Short) else {
+        bail!("another task is working on the guest");
+    };
+    let session = GuestSession::with(root, session::guest(root, vmid)?, settings);
+    if session.guest.locked() == Some("migrate") {
+        bail!("the guest is being migrated");
+    }
+    // No start waits for this, so a slow cluster gets more time than it does in the hook.
+    let settings = &session.policy.settings;
+    let survey = session.observe(settings.check_deadline)?;
+    if survey.guest.node != survey.node.name || survey.node.running != Reading::Known(true) {
+        return Ok(());
+    }
+    image_meta::try_note_guest_clients(&session, &survey, settings.connect_timeout)?;
+    all_read(&survey)
+}
+
+/// Fails if an image or its metadata could not be read, since its record may then be missing.
+fn all_read(survey: &Survey) -> Result<()> {
+    fn unread(disk: &DiskFacts) -> Option<&Failure> {
+        disk.failure().or_else(|| disk.facts()?.marks.as_ref()?.failure())
+    }
+    survey.disks.iter().find_map(unread).map_or(Ok(()), |failure| Err(failure.clone().into()))
+}
+
+fn warn_of_unrecorded(guests: &str, why: &str) {
+    let again = Advice::RecordAgain.text();
+    let text = format!("the Ceph clients of {guests} were not recorded: {why}; {again}");
+    errln!("{}", hanging("rbd-preflight: ", &plain(&text), stderr_width()));
+}

@@ -1,0 +1,19 @@
+//! Records that a guest has been attached or detached ([`crate::read::pve::attach_record`]).
+
+use crate::change::permitted::write_own_file;
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::OwnFile;
+use crate::read::pve::attach_record::{AttachRecord, RecordedGuest};
+use crate::sys::root::Root;
+use anyhow::{Context, Result};
+
+/// Adds a guest to the record of its VMID, unless it is there.
+///
+/// # Errors
+/// The record cannot be read or written.
+pub fn add_to_record(root: &Root, vmid: u32, guest: &RecordedGuest) -> Result<()> {
+    let Some(text) = AttachRecord::read(root, vmid)?.with(guest) else { return Ok(()) };
+    let permit = Permit::for_own_file(OwnFile::AttachRecord { vmid });
+    write_own_file(root, &permit, text.as_bytes())
+        .with_context(|| format!("cannot write {}", AttachRecord::file(vmid)))
+}

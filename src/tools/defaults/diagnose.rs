@@ -1,0 +1,246 @@
+//! Default features for new images (`rbd_default_features`): which sets are valid, and which
+//! setting takes effect. Pure.
+
+use crate::base::reading::{Failure, Reading};
+use crate::facts::ceph::conf::{Setting, strongest};
+use crate::rbd::features::{Changeable, Features};
+use crate::read::ceph::monitors::{HeldOption, parse_features};
+use crate::read::pve::connection::Connection;
+use crate::tools::defaults::read::{DefaultFeatures, OPTION};
+
+/// The features that every kernel since 5.3 can map and that Proxmox VE enables for krbd disks
+/// anyway. Excludes deep-flatten, which can be disabled but never re-enabled.
+pub const RECOMMENDED: Features = Features(0x1d);
+
+/// Why [`RECOMMENDED`] is recommended.
+pub const WHY: &str = "every kernel since 5.3 supports them, and Proxmox VE turns them on for krbd \
+    disks anyway, so a start has nothing left to change; deep-flatten can be removed from an \
+    image, but never added again";
+
+/// The features that `text` names, by names joined with commas or by a number, if new images may
+/// get them by default.
+///
+/// # Errors
+/// What is wrong with it: the rules are those of `librbd/image/CreateRequest.cc`
+/// (`validate_features`), and of PVE, whose linked clones need layering.
+pub fn parse(text: &str) -> Result<Features, String> {
+    let text = text.trim();
+    let number = match text.strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok(),
+    };
+    let features = match number {
+        Some(number) => Features(number),
+        None => text.split(',').map(str::trim).try_fold(Features::NONE, |all, name| {
+            let feature = Features::from_name(name).filter(|_| !name.starts_with("0x"));
+            let feature = feature.map(|feature| all | feature);
+            feature.ok_or_else(|| {
+                format!(
+                    "`{name}` is not a feature; the features are: \
+                {}",
+                    choice()
+                )
+            })
+        })?,
+    };
+    check(features)?;
+    Ok(features)
+}
+
+/// Returns the features that are allowed as defaults.
+fn choice() -> Features {
+    Features::LAYERING | Features::DEEP_FLATTEN | Features::with_change(Changeable::Both)
+}
+
+fn check(features: Features) -> Result<(), String> {
+    let internal = features & Features::with_change(Changeable::Internal);
+    if !internal.is_empty() {
+        return Err(format!("Ceph sets {internal} itself"));
+    }
+    let single = features & (Features::STRIPING | Features::DATA_POOL);
+    if !single.is_empty() {
+        return Err(format!("{single} can only be set for a single image, when it is created"));
+    }
+    let unknown = features - choice();
+    if !unknown.is_empty() {
+        return Err(format!("no feature has the bits {unknown}"));
+    }
+    if !features.contains(Features::LAYERING) {
+        return Err("layering is missing: Proxmox VE's linked clones need it".to_owned());
+    }
+    for (feature, needed) in Features::NEEDS {
+        if features.contains(feature) && !features.contains(needed) {
+            return Err(format!(
+                "{feature} needs {needed}: without it, Ceph could not create any \
+                image"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// What decides which features new images get.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DefaultSource {
+    /// This line of ceph.conf.
+    File(Setting),
+    /// A line in ceph.conf that Ceph finds but this tool does not.
+    FileSomewhere,
+    /// The monitors hold the value (`ceph config set`).
+    Monitors(HeldOption),
+    /// Ceph's own default.
+    BuiltIn,
+    Unknown,
+}
+
+/// Returns the source of the value for `client.USER`. ceph.conf overrides the monitors
+/// (`common/config.h`, `CONF_FILE` over `CONF_MON`). `lines` are the lines of ceph.conf that set
+/// it.
+pub fn source(lines: &[Setting], user: &str, observed: &DefaultFeatures) -> DefaultSource {
+    if let Some(line) = strongest(lines, user) {
+        return DefaultSource::File(line.clone());
+    }
+    if observed.by_file.known() != observed.built_in.known() {
+        return DefaultSource::FileSomewhere;
+    }
+    match observed.cluster.known().map(|cluster| &cluster.held) {
+        Some(Reading::Known(held)) => strongest_held(held, user)
+            .map_or(DefaultSource::BuiltIn, |held| DefaultSource::Monitors(held.clone())),
+        _ => DefaultSource::Unknown,
+    }
+}
+
+/// The value that the monitors hold for `client.USER`. Values for single hosts do not count.
+pub fn strongest_held<'a>(held: &'a [HeldOption], user: &str) -> Option<&'a HeldOption> {
+    let of = |section: String| {
+        held.iter().find(move |held| held.section == section && held.mask.is_empty())
+    };
+    [format!("client.{user}"), "client".to_owned(), "global".to_owned()].into_iter().find_map(of)
+}
+
+/// Whether Ceph reads a value different from the one on this line of ceph.conf.
+pub fn misread(line: &Setting, observed: &DefaultFeatures) -> bool {
+    observed.by_file.known().is_some_and(|taken| parse_features(&line.value) != Some(*taken))
+}
+
+/// The line of ceph.conf that `client.USER` follows instead of one in `[global]`.
+pub fn overruled<'a>(lines: &'a [Setting], user: &str) -> Option<&'a Setting> {
+    strongest(lines, user).filter(|line| line.section != "global")
+}
+
+pub fn value(features: Features) -> String {
+    features.to_string()
+}
+
+pub fn line(features: Features) -> String {
+    format!("{OPTION} = {}", value(features))
+}
+
+/// A user of a cluster, and the features that this user's new images get.
+#[derive(Debug, Clone)]
+pub struct UserDefaults {
+    /// The storages of this cluster with this user.
+    pub storages: Vec<String>,
+    pub connection: Connection,
+    pub conf: String,
+    pub seen: DefaultFeatures,
+    pub source: DefaultSource,
+}
+
+impl UserDefaults {
+    /// Returns the features that new images get, and the failure if the cluster could not be asked.
+    pub fn effective(&self) -> (&Reading<Features>, Option<&Failure>) {
+        match &self.seen.cluster {
+            Reading::Known(cluster) => (&cluster.effective, None),
+            Reading::Unknown(failure) => (&self.seen.by_file, Some(failure)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::ceph::conf::settings;
+    use crate::tools::defaults::read::FromCluster;
+
+    #[test]
+    fn names_and_numbers_are_taken() {
+        for text in ["29", "0x1d", "layering, exclusive-lock, object-map, fast-diff", " 29 "] {
+            assert_eq!(parse(text), Ok(RECOMMENDED), "{text}");
+        }
+        assert_eq!(parse("fast-diff,layering,object-map,exclusive-lock"), Ok(RECOMMENDED));
+        assert_eq!(parse("layering"), Ok(Features(1)));
+        assert_eq!(parse("125").map(|all| all.0), Ok(125));
+    }
+
+    #[test]
+    fn what_ceph_or_pve_could_not_use_is_refused() {
+        let refused = [
+            ("", "is not a feature"),
+            ("layering,warp", "`warp` is not a feature"),
+            ("layering,0x4", "`0x4` is not a feature"),
+            ("layering,,exclusive-lock", "is not a feature"),
+            ("0", "layering is missing"),
+            ("-1", "is not a feature"),
+            ("0x", "is not a feature"),
+            ("18446744073709551616", "is not a feature"),
+            ("exclusive-lock", "layering is missing"),
+            ("layering,object-map", "object-map needs exclusive-lock"),
+            ("layering,exclusive-lock,fast-diff", "fast-diff needs object-map"),
+            ("65", "journaling needs exclusive-lock"),
+            ("0x101", "Ceph sets operations itself"),
+            ("layering,migrating", "Ceph sets migrating itself"),
+            ("0x83", "striping, data-pool can only"),
+            ("0x1001", "no feature has the bits 0x1000"),
+        ];
+        for (text, why) in refused {
+            assert!(parse(text).is_err_and(|said| said.contains(why)), "{text}: {:?}", parse(text));
+        }
+    }
+
+    fn seen(built_in: u64, by_file: u64, held: Reading<Vec<HeldOption>>) -> DefaultFeatures {
+        let known = |bits| Reading::Known(Features(bits));
+        let cluster =
+            FromCluster { fsid: String::new(), effective: known(by_file), held, pools: Vec::new() };
+        DefaultFeatures {
+            built_in: known(built_in),
+            by_file: known(by_file),
+            cluster: Reading::Known(cluster),
+        }
+    }
+
+    fn held(section: &str, mask: &str) -> HeldOption {
+        HeldOption {
+            section: section.into(),
+            name: OPTION.into(),
+            value: "5".into(),
+            mask: mask.into(),
+        }
+    }
+
+    #[test]
+    fn the_file_is_stronger_than_the_monitors_and_those_than_nobody() {
+        let monitors =
+            Reading::Known(vec![held("global", ""), held("client", "host:pve2"), held("mgr", "")]);
+        let lines = settings("[global]\nrbd default features = 1\n", OPTION);
+        let by_file = DefaultSource::File(lines[0].clone());
+        assert_eq!(source(&lines, "admin", &seen(61, 1, monitors.clone())), by_file);
+        let global = DefaultSource::Monitors(held("global", ""));
+        assert_eq!(source(&[], "admin", &seen(61, 61, monitors.clone())), global);
+        assert_eq!(source(&[], "admin", &seen(61, 1, monitors)), DefaultSource::FileSomewhere);
+        assert_eq!(
+            source(&[], "admin", &seen(61, 61, Reading::Known(vec![]))),
+            DefaultSource::BuiltIn
+        );
+        let unknown = Reading::Unknown(Failure::errno("x", 13));
+        assert_eq!(source(&[], "admin", &seen(61, 61, unknown)), DefaultSource::Unknown);
+    }
+
+    #[test]
+    fn a_value_that_ceph_does_not_understand_is_seen() {
+        let lines = settings("[global]\nrbd_default_features = 0x1\n", OPTION);
+        assert!(misread(&lines[0], &seen(61, 61, Reading::Known(vec![]))));
+        let lines = settings("[global]\nrbd_default_features = layering, exclusive-lock\n", OPTION);
+        assert!(!misread(&lines[0], &seen(61, 5, Reading::Known(vec![]))));
+    }
+}

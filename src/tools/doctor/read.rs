@@ -1,0 +1,442 @@
+//! Collects the facts about this node for `doctor`. Changes nothing, and queries no cluster for
+//! longer than the settings allow.
+
+use crate::base::command::Command;
+use crate::base::reading::{Failure, Reading, error_text};
+use crate::facts::ceph::caps::find_caps;
+use crate::facts::ceph::image::ImageReading;
+use crate::journal::{Journal, deferred_starts};
+use crate::legacy::hookscript_chain;
+use crate::rbd::spec::Spec;
+use crate::read::ceph::cluster::read_cluster;
+use crate::read::ceph::path_mtu::lost_to_osds;
+use crate::read::ceph::pool_images::{ConnectedPool, Unlisted, find_unlisted};
+use crate::read::ceph::qemu_keyring::{self, SecondKey};
+use crate::read::ceph::{ffi, mon_reachability};
+use crate::read::keyring::keyring_facts;
+use crate::read::krbd::{self, kmsg, module};
+use crate::read::pve::connection::connection;
+use crate::read::pve::guest::{self, Access, Guest};
+use crate::read::pve::keyring::{self, KeyringPattern};
+use crate::read::pve::node::{find_guest, guests_of_node, node_name, qemu_command, running};
+use crate::read::pve::own_snippet::{ON_LOCAL, OtherNode, is_released};
+use crate::read::pve::storage::{self, RbdStorage, StorageConfig};
+use crate::read::pve::werror::{Pausing, started_drives};
+use crate::read::pve::{ha_rules, qemu, snippet};
+use crate::sys::parallel::{beside, for_each};
+use crate::sys::process::{self, Outcome, find};
+use crate::sys::root::Root;
+use crate::tools::doctor::facts::{
+    DoctorFacts, NotedFacts, PROGRAMS, PausingFacts, QemuState, Snippet, SnippetState,
+    StorageCheck, Works,
+};
+use anyhow::Result;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A nonexistent image name, looked up to test access to a pool.
+const NO_IMAGE: &str = "rbd-preflight-doctor";
+/// The time limit for system commands.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The udev files that create Proxmox VE's device links, each with its possible locations.
+const UDEV: [(&str, &[&str]); 2] = [
+    (
+        "50-rbd-pve.rules",
+        &[
+            "/usr/lib/udev/rules.d/50-rbd-pve.rules",
+            "/lib/udev/rules.d/50-rbd-pve.rules",
+            "/etc/udev/rules.d/50-rbd-pve.rules",
+        ],
+    ),
+    ("ceph-rbdnamer-pve", &["/usr/libexec/ceph-rbdnamer-pve"]),
+];
+
+/// Asks the other nodes whether they have the program, and the snippet under the given names.
+type Elsewhere<'a> = dyn Fn(&StorageConfig, &[String]) -> Vec<OtherNode> + Sync + 'a;
+
+/// Looks at this node. `not_found`: why the snippet does not find the program here. Each cluster
+/// has `limit` to answer.
+pub fn gather(
+    root: &Root,
+    not_found: Option<String>,
+    elsewhere: &Elsewhere<'_>,
+    limit: Duration,
+) -> Result<DoctorFacts> {
+    let node = node_name(root)?;
+    let config = storage::load(root);
+    let kernel = krbd::gather(root);
+    let guests = guests(root, &node, &config);
+    let snippets = snippets(root, &config, &guests);
+    let names: Vec<String> = asked(&guests).into_iter().collect();
+    let elsewhere = || config.as_ref().map(|config| elsewhere(config, &names)).unwrap_or_default();
+    let ask = || match &config {
+        Ok(config) => {
+            let mut storages = ask_storages(root, &node, config, limit);
+            look_for_lost_packets(&mut storages, limit);
+            look_for_unlisted_images(&mut storages, limit);
+            look_for_qemus_keys(root, &guests, &mut storages, limit);
+            Reading::Known(storages)
+        }
+        Err(failure) => Reading::Unknown(failure.clone()),
+    };
+    let (elsewhere, (clock, storages)) = beside(elsewhere, || beside(|| clock(root), ask));
+    Ok(DoctorFacts {
+        is_pve: root.is_pve().unwrap_or(true),
+        has_pmxcfs: root.has_pmxcfs(),
+        why_no_pmxcfs: if root.has_pmxcfs() { None } else { root.why_no_pmxcfs() },
+        may_read: root.is_readable_whole(),
+        programs: PROGRAMS
+            .map(|(name, ..)| (name, find(name).map(|path| path.display().to_string())))
+            .into(),
+        libraries: ffi::libraries()
+            .map_err(|missing| format!("{}: {}", missing.library, missing.detail)),
+        release: ffi::release(),
+        loadable: module::loadable(root, &kernel).map(works),
+        kernel,
+        udev_missing: udev_missing(root),
+        kernel_log: works(kmsg::mark(root)),
+        clock: clock.ok().flatten(),
+        journal: works(Journal::open(root).writable()),
+        dropped: config
+            .iter()
+            .flat_map(|config| config.notes.clone())
+            .chain(ha_rules::unseen(root))
+            .collect(),
+        storages,
+        earlier: earlier(root, &config, &guests),
+        noted: all_noted(root).map_err(|error| error_text(&error)),
+        not_found,
+        in_snapshots: in_snapshots(root, &node, &guests),
+        pausing: guests
+            .known()
+            .into_iter()
+            .flatten()
+            .filter_map(|guest| pausing(root, guest.as_ref().ok()?))
+            .collect(),
+        qemu: qemus(root, &guests),
+        snippets,
+        guests,
+        elsewhere: elsewhere.unwrap_or_default(),
+        boot_unit: is_enabled(root, "rbd-preflight-boot.service"),
+        watch_unit: is_enabled(root, "rbd-preflight-watch.service"),
+        late_start_unit: is_enabled(root, deferred_starts::UNIT),
+        node,
+    })
+}
+
+fn works<T>(result: Result<T>) -> Works {
+    result.map(drop).map_err(|error| error_text(&error))
+}
+
+fn udev_missing(root: &Root) -> Vec<&'static str> {
+    let there = |places: &[&str]| places.iter().any(|place| root.path(place).is_file());
+    UDEV.iter().filter(|(_, places)| !there(places)).map(|(name, _)| *name).collect()
+}
+
+/// Whether the clock is synchronized. systemd-timesyncd reports that in a file; for chrony, ntpd
+/// and others, timedatectl does.
+fn clock(root: &Root) -> Option<bool> {
+    if root.path("/run/systemd/timesync/synchronized").exists() {
+        return Some(true);
+    }
+    if !root.is_system() || find("timedatectl").is_none() {
+        return None;
+    }
+    let command = Command::new("timedatectl")
+        .args(["show", "-p", "NTPSynchronized", "--value"])
+        .deadline(PATIENCE);
+    let outcome = process::ask(&command).and_then(Outcome::check).ok()?;
+    match String::from_utf8_lossy(&outcome.stdout).trim() {
+        "yes" => Some(true),
+        "no" => Some(false),
+        _ => None,
+    }
+}
+
+/// Checks each storage of this node in its own thread, so an unresponsive one delays no other.
+fn ask_storages(
+    root: &Root,
+    node: &str,
+    config: &StorageConfig,
+    limit: Duration,
+) -> Vec<StorageCheck> {
+    let check = &keyring::installed_check(root);
+    let asked: Vec<&RbdStorage> = config.rbd.iter().filter(|storage| storage.is_on(node)).collect();
+    let facts = for_each(&asked, usize::MAX, |section| ask_storage(root, section, check, limit));
+    let pairs = asked.iter().zip(facts);
+    pairs
+        .map(|(section, facts)| facts.unwrap_or_else(|failure| unasked(section, failure)))
+        .collect()
+}
+
+fn unasked(section: &RbdStorage, failure: Failure) -> StorageCheck {
+    StorageCheck {
+        section: section.clone(),
+        connection: None,
+        cluster: Reading::Unknown(failure.clone()),
+        caps: Reading::Unknown(failure),
+        keyring: None,
+        qemu_keyring: None,
+        second_key: None,
+        way: None,
+        lost: Vec::new(),
+        unlisted: None,
+    }
+}
+
+fn ask_storage(
+    root: &Root,
+    section: &RbdStorage,
+    check: &KeyringPattern,
+    limit: Duration,
+) -> StorageCheck {
+    let connection = match connection(root, section) {
+        Ok(connection) => connection,
+        Err(failure) => return unasked(section, failure),
+    };
+    let spec = Spec {
+        pool: section.pool.clone(),
+        namespace: section.namespace.clone(),
+        image: NO_IMAGE.to_owned(),
+    };
+    let read = || read_cluster(&connection, &[spec], limit);
+    let (cluster, way) = mon_reachability::beside(&connection, limit, read, Reading::failure);
+    let cluster = match cluster {
+        Reading::Known((facts, images)) => {
+            Reading::Known((facts, images.into_iter().next().unwrap_or(ImageReading::ImageMissing)))
+        }
+        Reading::Unknown(failure) => Reading::Unknown(failure),
+    };
+    let caps = match &cluster {
+        Reading::Known(_) => find_caps(root, &connection, &connection.user, limit),
+        Reading::Unknown(failure) => Reading::Unknown(failure.clone()),
+    };
+    let keyring = keyring_facts(&connection, check);
+    let (section, connection, lost) = (section.clone(), Some(connection), Vec::new());
+    let (qemu_keyring, second_key, unlisted) = (None, None, None);
+    StorageCheck {
+        section,
+        connection,
+        cluster,
+        caps,
+        keyring,
+        qemu_keyring,
+        second_key,
+        way,
+        lost,
+        unlisted,
+    }
+}
+
+/// Checks which keys QEMU finds. QEMU is not given the keyring that `rbd` gets.
+fn look_for_qemus_keys(
+    root: &Root,
+    guests: &LoadedGuests,
+    storages: &mut [StorageCheck],
+    limit: Duration,
+) {
+    let installed = qemu::installed(root);
+    for storage in storages.iter_mut().filter(|storage| !storage.section.krbd) {
+        let Some(connection) = &storage.connection else { continue };
+        let opened = |guest: &&Guest| {
+            let mut disks = guest.disks.iter();
+            disks.any(|disk| disk.storage == storage.section.id && disk.access == Access::Librbd)
+        };
+        let read = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
+        // A single guest that is started without a keyring option is enough.
+        let by_blockdev =
+            read.filter(opened).filter_map(|guest| qemu::by_blockdev(guest, &installed)).max();
+        if by_blockdev == Some(true) {
+            storage.qemu_keyring = qemu_keyring::lacking(connection);
+        }
+        let second = qemu_keyring::second_key(connection).filter(|_| by_blockdev != Some(false));
+        let accepted =
+            second.as_ref().filter(|second| !second.same && storage.cluster.known().is_some());
+        let accepted =
+            accepted.map(|second| qemu_keyring::is_accepted(connection, &second.path, limit));
+        storage.second_key = second.map(|second| SecondKey { accepted, by_blockdev, ..second });
+    }
+}
+
+/// Looks for packets that are lost on the way to OSDs, once for each cluster.
+fn look_for_lost_packets(storages: &mut [StorageCheck], limit: Duration) {
+    let mut known = BTreeMap::new();
+    for storage in storages {
+        let (Some(connection), Some((cluster, _))) = (&storage.connection, storage.cluster.known())
+        else {
+            continue;
+        };
+        let lost =
+            known.entry(cluster.fsid.clone()).or_insert_with(|| lost_to_osds(connection, limit));
+        storage.lost.clone_from(lost);
+    }
+}
+
+/// Finds images that make Proxmox VE's image listing fail. This opens every image of a pool, so
+/// storages that differ only in krbd or librbd access are checked once.
+fn look_for_unlisted_images(storages: &mut [StorageCheck], limit: Duration) {
+    let place = |storage: &StorageCheck| {
+        storage.cluster.known()?;
+        let connection = storage.connection.clone()?;
+        Some((connection, storage.section.pool.clone(), storage.section.namespace.clone()))
+    };
+    let is_same = |(one, pool, namespace): &ConnectedPool, other: &ConnectedPool| {
+        (&one.conf, &one.mon_host, &one.user) == (&other.0.conf, &other.0.mon_host, &other.0.user)
+            && (pool, namespace) == (&other.1, &other.2)
+    };
+    let mut places: Vec<ConnectedPool> = Vec::new();
+    for place in storages.iter().filter_map(place) {
+        if !places.iter().any(|known| is_same(known, &place)) {
+            places.push(place);
+        }
+    }
+    let found = for_each(&places, usize::MAX, |place| find_unlisted(place, limit));
+    let found: Vec<Option<Unlisted>> =
+        found.into_iter().map(|found| found.unwrap_or_default()).collect();
+    for storage in storages {
+        let Some(own) = place(storage) else { continue };
+        let looked_at = places.iter().position(|known| is_same(known, &own));
+        storage.unlisted = looked_at.and_then(|at| found[at].clone());
+    }
+}
+
+type LoadedGuests = Reading<Vec<Result<Guest, (u32, String)>>>;
+
+fn guests(root: &Root, node: &str, config: &Result<StorageConfig, Failure>) -> LoadedGuests {
+    let read = || -> Result<Vec<_>, Failure> {
+        let config = config.as_ref().map_err(Failure::clone)?;
+        let all = guests_of_node(root, node)?.into_iter();
+        Ok(all
+            .map(|file| {
+                guest::load(root, &file, config).map_err(|failure| (file.vmid, failure.to_string()))
+            })
+            .collect())
+    };
+    read().into()
+}
+
+/// The hookscripts of the guests that could be read.
+fn hookscripts(guests: &LoadedGuests) -> impl Iterator<Item = (u32, &String)> {
+    let read = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
+    read.filter_map(|guest| Some((guest.vmid, guest.hookscript.as_ref()?)))
+}
+
+/// Returns the volume IDs under which guests reference our snippet.
+fn asked(guests: &LoadedGuests) -> BTreeSet<String> {
+    let all = hookscripts(guests).map(|(_, volid)| volid.clone());
+    all.filter(|volid| crate::read::pve::own_snippet::ours(volid).is_some()).collect()
+}
+
+/// Checks the snippet under each name that guests reference, or under its plain name if none does.
+fn snippets(
+    root: &Root,
+    config: &Result<StorageConfig, Failure>,
+    guests: &LoadedGuests,
+) -> Vec<SnippetState> {
+    let mut names = asked(guests);
+    if names.is_empty() {
+        names.insert(ON_LOCAL.to_owned());
+    }
+    names.into_iter().map(|volid| snippet(root, config, volid)).collect()
+}
+
+fn snippet(root: &Root, config: &Result<StorageConfig, Failure>, volid: String) -> SnippetState {
+    let usual = || {
+        format!("/var/lib/vz/{}", volid.split_once(':').map_or(volid.as_str(), |(_, name)| name))
+    };
+    let path = config.as_ref().ok().and_then(|config| snippet::path(config, &volid).ok());
+    let path = path.unwrap_or_else(usual);
+    let there = match (snippet::check(root, &path, &volid), root.path(&path).is_file()) {
+        (Ok(()), _) if crate::read::pve::own_snippet::is_ours(&root.path(&path)) => Snippet::Runs,
+        (Ok(()), _) if is_released(&root.path(&path)) => Snippet::Other,
+        (Ok(()), _) => Snippet::Foreign,
+        (Err(_), true) => Snippet::NotExecutable,
+        (Err(_), false) => Snippet::Missing,
+    };
+    SnippetState { volid, path, there }
+}
+
+/// Returns the chained hookscripts and whether each can be run.
+fn earlier(
+    root: &Root,
+    config: &Result<StorageConfig, Failure>,
+    guests: &LoadedGuests,
+) -> Vec<(u32, String, Works)> {
+    let runs = |volid: &str| -> Works {
+        let config = config.as_ref().map_err(Failure::to_string)?;
+        snippet::path(config, volid).and_then(|path| snippet::check(root, &path, volid))
+    };
+    let named = hookscripts(guests).filter_map(|(vmid, volid)| {
+        Some((vmid, crate::read::pve::own_snippet::ours(volid)?.earlier?))
+    });
+    named.map(|(vmid, earlier)| (vmid, earlier.clone(), runs(&earlier))).collect()
+}
+
+fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {
+    let found = |vmid| -> Result<NotedFacts> {
+        let noted = hookscript_chain::noted(root, vmid).map_err(|error| error_text(&error));
+        Ok(NotedFacts { vmid, noted, node: find_guest(root, vmid)?.map(|guest| guest.node) })
+    };
+    hookscript_chain::all(root)?.into_iter().map(found).collect()
+}
+
+/// Returns attached guests without a chained hookscript whose snapshots reference another
+/// hookscript.
+fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec<String>)> {
+    let plain = |volid: &str| {
+        crate::read::pve::own_snippet::ours(volid).is_some_and(|ours| ours.earlier.is_none())
+    };
+    let attached: BTreeSet<u32> =
+        hookscripts(guests).filter(|(_, volid)| plain(volid)).map(|(vmid, _)| vmid).collect();
+    let files = guests_of_node(root, node).unwrap_or_default().into_iter();
+    let read = files.filter(|file| attached.contains(&file.vmid)).filter_map(|file| {
+        let text = file.read(root).ok()?;
+        let text = String::from_utf8_lossy(&text);
+        let snapshots = text.lines().skip_while(|line| !line.starts_with('['));
+        let named = snapshots.filter_map(|line| line.strip_prefix("hookscript:")).map(str::trim);
+        let others: BTreeSet<String> = named
+            .filter_map(|volid| match crate::read::pve::own_snippet::ours(volid) {
+                Some(ours) => ours.earlier,
+                None => Some(volid.to_owned()),
+            })
+            .collect();
+        (!others.is_empty()).then(|| (file.vmid, others.into_iter().collect()))
+    });
+    read.collect()
+}
+
+/// Reads the QEMU versions of the running VMs that use librbd with an iothread. In affected
+/// releases, blocklisting their client may crash them.
+fn qemus(root: &Root, guests: &Reading<Vec<Result<Guest, (u32, String)>>>) -> QemuState {
+    let guests = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
+    let has_both = |guest: &&Guest| {
+        running(root, guest.kind, guest.vmid) == Reading::Known(true)
+            && qemu_command(root, guest.vmid)
+                .is_ok_and(|command| qemu::has_librbd_and_iothread(&command))
+    };
+    let version = |guest: &Guest| (guest.vmid, qemu::running_version(root, guest.vmid).into());
+    QemuState {
+        installed: qemu::installed(root),
+        running: guests.filter(has_both).map(version).collect(),
+    }
+}
+
+/// Reads which disks pause a VM on an I/O error. Returns `None` if no disk can.
+fn pausing(root: &Root, guest: &Guest) -> Option<PausingFacts> {
+    let config = find_guest(root, guest.vmid).ok()??.read(root).ok()?;
+    let Pausing { set, missing, .. } = Pausing::read(guest, &config);
+    let started_drives =
+        qemu_command(root, guest.vmid).map(|command| started_drives(&command)).unwrap_or_default();
+    (!guest.template && set.len() + missing.len() > 0).then(|| PausingFacts {
+        vmid: guest.vmid,
+        set: !set.is_empty(),
+        missing: !missing.is_empty(),
+        waiting: set.iter().any(|key| started_drives.get(key) == Some(&false)),
+    })
+}
+
+/// The unit is linked to a target, as `systemctl enable` does.
+fn is_enabled(root: &Root, unit: &str) -> bool {
+    let link = root.path("/etc/systemd/system/multi-user.target.wants").join(unit);
+    link.symlink_metadata().is_ok()
+}

@@ -1,0 +1,51 @@
+//! Formats the results of `doctor` as text and JSON.
+
+use crate::base::plain::plain;
+use crate::rbd::findings::Severity;
+use crate::report::json::SCHEMA;
+use crate::report::layout::{alike, hanging, listed};
+use crate::report::text::count;
+use crate::tools::doctor::diagnose::{DoctorCheck, fails, rank, state};
+use serde_json::{Value, json};
+use std::cmp::Reverse;
+
+/// Lists the problems with their remedies, most severe first, and merges checks with identical
+/// results. Passed checks are only counted, unless `verbose` is set.
+pub fn doctor_text(checks: &[DoctorCheck], verbose: bool, width: Option<usize>) -> String {
+    let of = |state| checks.iter().filter(|check| check.gravity == state).count();
+    let verdict =
+        if fails(checks) { "This node is not ready" } else { "This node has what it needs" };
+    let mut out = format!(
+        "{verdict}: of {}, {} failed; {}, {} unknown\n\n",
+        count(checks.len(), "check"),
+        of(Some(Severity::Blocker)),
+        count(of(Some(Severity::Warning)), "warning"),
+        of(Some(Severity::Unknown))
+    );
+    let mut shown: Vec<&DoctorCheck> =
+        checks.iter().filter(|check| verbose || check.gravity.is_some()).collect();
+    shown.sort_by_key(|check| Reverse(rank(check.gravity)));
+    let same = |one: &&DoctorCheck, other: &&DoctorCheck| {
+        (one.gravity, &one.detail, &one.remedy) == (other.gravity, &other.detail, &other.remedy)
+    };
+    for group in alike(shown, same) {
+        let names = listed(group.iter().map(|check| &check.name));
+        let DoctorCheck { gravity, detail, remedy, .. } = group[0];
+        let word = state(*gravity).replace("fail", "FAIL");
+        out += &hanging(&format!("{word:<8} "), &plain(&format!("{names}: {detail}")), width);
+        if let Some(remedy) = remedy {
+            // Not wrapped, so that a command can be copied.
+            out += &format!("\n         to do:  {}", plain(remedy));
+        }
+        out.push('\n');
+    }
+    if !verbose && of(None) > 0 {
+        out += &format!("ok       {}; --verbose lists them\n", count(of(None), "check"));
+    }
+    out
+}
+
+/// `{"schema": 1, "checks": [...]}`.
+pub fn json(checks: &[DoctorCheck]) -> Value {
+    json!({ "schema": SCHEMA, "checks": checks })
+}

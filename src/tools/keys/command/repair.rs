@@ -1,0 +1,95 @@
+//! `keys repair`: makes QEMU read the storage's own keyring instead of another copy of the key. No
+//! key is changed, so this also works during Proxmox VE's key migration.
+
+use crate::base::exit::Exit;
+use crate::base::quote::quoted;
+use crate::base::reading::Reading;
+use crate::change::quorum::refuse;
+use crate::commands::cli;
+use crate::facts::ceph::keyring::ADMIN;
+use crate::rbd::findings::Advice;
+use crate::read::ceph::qemu_keyring::{by_name, is_accepted, lacking, second_key};
+use crate::sys::root::Root;
+use crate::tools::keys::change::may_put_away;
+use crate::tools::keys::change::storage::KeyStorage;
+use crate::tools::keys::command::renew::add_key;
+use crate::tools::keys::command::steps::PlannedKeySteps;
+use crate::tools::keys::command::{not_during_migration, read_storage};
+use crate::tools::keys::plan::KeyStep;
+use crate::tools::keys::pve_key_migration::is_under_way;
+use anyhow::Result;
+use std::path::Path;
+
+pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
+    let storage = read_storage(root, &options.storage)?;
+    let (id, user) = (&storage.section.id, &storage.own.user);
+    match is_accepted(&storage.own, &storage.keyring, storage.limit) {
+        Reading::Known(true) => {}
+        Reading::Known(false) => {
+            return refuse(format!(
+                "Ceph refuses the key of client.{user} in the storage's own keyring: {}",
+                Advice::DoctorShowsWhat.text()
+            ));
+        }
+        Reading::Unknown(failure) => {
+            let why = "cannot tell whether Ceph accepts the storage's own key";
+            return refuse(format!("{why}: {failure}"));
+        }
+    }
+    let steps = if user == ADMIN { of_admin(&storage)? } else { of_user(&storage)? };
+    if steps.is_empty() {
+        outln!("nothing to repair: QEMU finds the key that {id} has");
+        return Ok(Exit::Ready);
+    }
+    let plan = PlannedKeySteps {
+        storage: &storage,
+        steps,
+        administrator: Some(&storage.own),
+        source: format!("keys repair {}", quoted(&storage.section.id)),
+        undoes: None,
+        meaning: "No key changes, and running guests are not affected.".to_owned(),
+    };
+    if plan.carry_out(&options.manner)?.is_some() {
+        outln!("QEMU now reads the key of client.{user} from {}.", storage.keyring);
+    }
+    Ok(Exit::Ready)
+}
+
+/// Plans pointing ceph.conf at the storage's own keyring, and moving a redundant copy away.
+fn of_user(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
+    let (root, user) = (storage.root, &storage.own.user);
+    let is_needed = lacking(&storage.own).is_some() || second_key(&storage.own).is_some();
+    let lead = if is_needed { storage.lead_qemu(user)? } else { None };
+    let copy = root.path(by_name(user)).to_string_lossy().into_owned();
+    // No keyring is moved during Proxmox VE's key migration.
+    let no_migration = is_under_way(root) == Reading::Known(false);
+    let is_spare = no_migration
+        && storage.keyring != copy
+        && may_put_away(storage, user, &copy, lead.is_some());
+    let to = root.path("/root/").to_string_lossy().into_owned();
+    let put_away = is_spare.then(|| KeyStep::MoveCopy {
+        storage: storage.section.id.clone(),
+        user: user.clone(),
+        file: copy,
+        to,
+    });
+    Ok(lead.into_iter().chain(put_away).collect())
+}
+
+/// Plans correcting or creating client.admin's keyring in place, because Ceph's tools read it too.
+fn of_admin(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
+    let missing =
+        || lacking(&storage.own).and_then(|none| none.found.or(none.paths.into_iter().next()));
+    let Some(file) = second_key(&storage.own).map(|second| second.path).or_else(missing) else {
+        return Ok(Vec::new());
+    };
+    not_during_migration(storage.root)?;
+    if !Path::new(&file).starts_with(storage.root.path("/etc/pve")) {
+        let why = "belongs to this node only: put client.admin's key into it by hand";
+        return refuse(format!("{file} {why}"));
+    }
+    let KeyStep::AddKey { storage, user, .. } = add_key(storage, ADMIN) else {
+        return Ok(Vec::new());
+    };
+    Ok(vec![KeyStep::AddKey { storage, user, file }])
+}

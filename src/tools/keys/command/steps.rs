@@ -1,0 +1,81 @@
+//! Shows the steps of a key change, asks for confirmation, and runs and journals them.
+
+use crate::commands::cli::ChangeOptions;
+use crate::commands::confirm::confirm;
+use crate::facts::ceph::conf::settings;
+use crate::journal::{Intent, RunId};
+use crate::rbd::findings::guard::rechecked_script;
+use crate::read::pve::connection::Connection;
+use crate::report::json::printed;
+use crate::tools::keys::change::change_keys;
+use crate::tools::keys::change::storage::KeyStorage;
+use crate::tools::keys::plan::KeyStep;
+use crate::tools::keys::report::steps_json;
+use anyhow::Result;
+use serde_json::{Value, json};
+
+/// The planned key changes for one storage.
+pub struct PlannedKeySteps<'a> {
+    pub storage: &'a KeyStorage<'a>,
+    pub steps: Vec<KeyStep>,
+    /// The command that plans these steps, quoted for a shell: `keys renew ceph`.
+    pub source: String,
+    /// The connection for creating users and reading keys, if a step needs one.
+    pub administrator: Option<&'a Connection>,
+    /// The run that this one undoes.
+    pub undoes: Option<&'a RunId>,
+    /// The effect on running guests, shown in the confirmation prompt.
+    pub meaning: String,
+}
+
+impl PlannedKeySteps<'_> {
+    /// Shows the steps, asks for confirmation and runs them. Returns the run's ID, or `None` with
+    /// `--dry-run` or `--json`, where the caller must print nothing more.
+    pub fn carry_out(&self, manner: &ChangeOptions) -> Result<Option<RunId>> {
+        if manner.dry_run {
+            if manner.json {
+                outln!("{}", printed(&steps_json("planned", None, &self.steps)));
+            } else {
+                out!("{}", rechecked_script(&self.source, self.steps.iter().map(KeyStep::command)));
+            }
+            return Ok(None);
+        }
+        confirm(manner.yes, || {
+            let lines: String =
+                self.steps.iter().map(|step| format!("  {}\n", step.describe())).collect();
+            format!("This will be done:\n{lines}{}\n", self.meaning)
+        })?;
+        let run = RunId::begin();
+        for step in &self.steps {
+            let intent = Intent {
+                action: serde_json::to_value(step)?,
+                before: self.before(step),
+                command: Some(step.command()),
+                undoes: self.undoes.cloned(),
+                ..Intent::default()
+            };
+            change_keys(self.storage, self.administrator, step, &run, intent)?;
+            if !manner.json {
+                outln!("done: {}", step.describe());
+            }
+        }
+        if manner.json {
+            outln!("{}", printed(&steps_json("done", Some(&run.0), &self.steps)));
+            return Ok(None);
+        }
+        outln!();
+        Ok(Some(run))
+    }
+
+    /// Returns the state before a step, for the journal.
+    fn before(&self, step: &KeyStep) -> Value {
+        let mut before = json!({ "username": self.storage.section.username });
+        if let KeyStep::LeadQemu { user, conf, .. } = step {
+            let section = format!("client.{user}");
+            let set = settings(&std::fs::read_to_string(conf).unwrap_or_default(), "keyring");
+            let own = set.into_iter().rfind(|setting| setting.section == section);
+            before["keyring"] = json!(own.map(|setting| setting.value));
+        }
+        before
+    }
+}

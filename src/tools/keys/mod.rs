@@ -1,0 +1,11 @@
+//! `keys`: shows who uses the storages' Ceph keys, and rotates them.
+
+pub mod ceph_users;
+pub mod change;
+pub mod command;
+pub mod diagnose;
+pub mod facts;
+pub mod plan;
+pub mod pve_key_migration;
+pub mod read;
+pub mod report;

@@ -1,0 +1,125 @@
+//! Grants and withdraws a node's reboot reservation ([`crate::tools::leave::reboot_reservation`]).
+
+use crate::base::reading::Failure;
+use crate::change::cluster_lock::ClusterLock;
+use crate::change::permitted::{remove_own_file, write_own_file};
+use crate::journal::permit::Permit;
+use crate::journal::unrecorded::OwnFile;
+use crate::read::pve::node::quorate;
+use crate::sys::root::Root;
+use crate::tools::leave::reboot_reservation::{self, DIRECTORY, Promise, Promises};
+
+const LOCK: &str = "rbd-preflight-leaving";
+
+/// The result of requesting a reservation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PromiseResult {
+    Yes,
+    /// Another node got a reservation after `seen` was read, so the checks must be repeated.
+    Overtaken,
+}
+
+/// Grants a node a reservation, unless another node has one that is not in `seen`. Also removes the
+/// reservations that are `spent`.
+///
+/// # Errors
+/// The other nodes cannot be told: there is no quorum, or /etc/pve cannot be written.
+pub fn promise_departure(
+    root: &Root,
+    node: &str,
+    promise: &Promise,
+    seen: &Promises,
+    spent: &[String],
+) -> Result<PromiseResult, Failure> {
+    let _lock = lock(root)?;
+    let now = reboot_reservation::read_promises(root)?;
+    if now.iter().any(|(other, promise)| other != node && seen.get(other) != Some(promise)) {
+        return Ok(PromiseResult::Overtaken);
+    }
+    let file = root.path(DIRECTORY).join(node);
+    let failure = |error| Failure::path("write", &file, &error);
+    let text = serde_json::to_vec(promise).map_err(|error| failure(error.into()))?;
+    write_own_file(root, &permit(node), &text).map_err(failure)?;
+    for other in spent.iter().filter(|other| *other != node) {
+        // If the removal fails, the reservation still counts as spent.
+        let _ = remove_own_file(root, &permit(other));
+    }
+    Ok(PromiseResult::Yes)
+}
+
+/// Withdraws a node's reservation, and returns whether it had one.
+pub fn withdraw_promise(root: &Root, node: &str) -> Result<bool, Failure> {
+    let file = root.path(format!("{DIRECTORY}/{node}"));
+    if !file.exists() {
+        return Ok(false);
+    }
+    let _lock = lock(root)?;
+    remove_own_file(root, &permit(node)).map_err(|error| Failure::path("remove", &file, &error))?;
+    Ok(true)
+}
+
+fn permit(node: &str) -> Permit<OwnFile> {
+    Permit::for_own_file(OwnFile::Promise { node: node.to_owned() })
+}
+
+fn lock(root: &Root) -> Result<ClusterLock, Failure> {
+    let lock = ClusterLock::take(root, LOCK)?.ok_or_else(|| {
+        Failure::new(format!("lock {DIRECTORY}"), "another node holds the lock; try again later")
+    })?;
+    if quorate(root).take()? {
+        Ok(lock)
+    } else {
+        Err(Failure::new(format!("write {DIRECTORY}"), "the cluster has no quorum"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::pve::{promise, put, quorate_node};
+
+    #[test]
+    fn a_node_that_asks_at_the_same_time_sees_the_first_ones_promise() {
+        let (_tree, root) = quorate_node();
+        let seen = reboot_reservation::read_promises(&root).unwrap();
+        assert_eq!(
+            promise_departure(&root, "pve1", &promise(1), &seen, &[]),
+            Ok(PromiseResult::Yes)
+        );
+        assert_eq!(
+            promise_departure(&root, "pve2", &promise(1), &seen, &[]),
+            Ok(PromiseResult::Overtaken)
+        );
+        let renewed = promise_departure(&root, "pve1", &promise(2), &seen, &[]);
+        assert_eq!(renewed, Ok(PromiseResult::Yes), "its own is no news");
+        assert_eq!(
+            reboot_reservation::read_promises(&root).unwrap(),
+            [("pve1".to_owned(), Some(promise(2)))].into()
+        );
+        let seen = reboot_reservation::read_promises(&root).unwrap();
+        assert_eq!(
+            promise_departure(&root, "pve2", &promise(1), &seen, &["pve1".to_owned()]),
+            Ok(PromiseResult::Yes)
+        );
+        assert_eq!(
+            reboot_reservation::read_promises(&root).unwrap().into_keys().collect::<Vec<_>>(),
+            ["pve2"]
+        );
+        assert_eq!(
+            (withdraw_promise(&root, "pve2"), withdraw_promise(&root, "pve2")),
+            (Ok(true), Ok(false))
+        );
+        assert_eq!(reboot_reservation::read_promises(&root), Ok(Promises::new()));
+    }
+
+    #[test]
+    fn nobody_is_promised_anything_that_the_others_cannot_see() {
+        let (_tree, root) = quorate_node();
+        put(&root, "/etc/pve/.members", r#"{"nodename":"pve1","cluster":{"quorate":0}}"#);
+        assert!(promise_departure(&root, "pve1", &promise(1), &Promises::new(), &[]).is_err());
+        assert_eq!(reboot_reservation::read_promises(&root), Ok(Promises::new()));
+        put(&root, "/etc/pve/.members", r#"{"nodename":"pve1","cluster":{"quorate":1}}"#);
+        put(&root, "/etc/pve/rbd-preflight/leaving", "a file is in the way");
+        assert!(promise_departure(&root, "pve1", &promise(1), &Promises::new(), &[]).is_err());
+    }
+}

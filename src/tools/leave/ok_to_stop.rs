@@ -1,0 +1,353 @@
+//! Predicts what stalls while all Ceph daemons on a host are stopped. The monitors answer
+//! `mon ok-to-stop` and `mds ok-to-stop`, and forward `osd ok-to-stop` to the manager. Without a
+//! manager the state of the placement groups is unknown.
+
+use crate::base::reading::{Errno, Failure, OrFailure, Reading};
+use crate::rbd::features::Features;
+use crate::rbd::spec::Spec;
+use crate::read::ceph::cluster::side_by_side;
+use crate::read::ceph::encoding::Decoder;
+use crate::read::ceph::ffi::Cluster;
+use crate::read::ceph::objects::{HEAD, HeaderObject};
+use crate::read::ceph::{deadline, monitors, session};
+use crate::read::krbd::daemons::Daemons;
+use crate::read::pve::connection::Connection;
+use crate::tools::leave::placement::{RJENKINS, group_of};
+use crate::tools::leave::stretch::{Demand, Sites, StretchMode};
+use nix::libc::{EAGAIN, EBUSY, EIO, ENOENT, ETIMEDOUT};
+use serde::Deserialize;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+/// A host's daemons in one cluster, and the effect of stopping them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Part {
+    pub fsid: String,
+    /// Omits metadata servers if the user may not list them.
+    pub daemons: Daemons,
+    pub outage: Reading<Outage>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Outage {
+    pub fsid: String,
+    /// The monitors' message if they would lose quorum.
+    pub majority_lost: Option<String>,
+    /// The monitors' message if a CephFS file system would lose its metadata server.
+    pub servers_lost: Option<String>,
+    /// The placement groups that would become inactive, by pool id.
+    pub pools: BTreeMap<i64, Stopped>,
+}
+
+/// The placement groups of a pool that would become inactive.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Stopped {
+    pub name: String,
+    /// How many placement groups the pool has.
+    pub size: u32,
+    /// Whether the pool uses rjenkins, the only object hash implemented here.
+    pub hashed: bool,
+    pub groups: BTreeSet<u32>,
+}
+
+impl Stopped {
+    fn has(&self, namespace: &str, object: &str) -> bool {
+        !self.hashed || self.groups.contains(&group_of(namespace, object, self.size))
+    }
+}
+
+#[derive(Deserialize)]
+struct Daemon {
+    /// An OSD's number.
+    id: Option<u32>,
+    /// The name of a monitor or metadata server.
+    name: Option<String>,
+    /// Missing until the daemon's first start.
+    #[serde(default)]
+    hostname: String,
+}
+
+#[derive(Deserialize)]
+struct OutageMap {
+    pools: Vec<RawPool>,
+    osds: Vec<RawOsd>,
+    #[serde(default)]
+    stretch_mode: StretchMode,
+}
+
+#[derive(Deserialize)]
+struct RawPool {
+    pool: i64,
+    pool_name: String,
+    pg_num: u32,
+    min_size: usize,
+    object_hash: u8,
+    #[serde(flatten)]
+    sites: Demand,
+}
+
+#[derive(Deserialize)]
+struct RawOsd {
+    osd: u32,
+    up: u8,
+}
+
+/// What `osd ok-to-stop` says: placement groups by their ids, `2.1f`.
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct StopReport {
+    ok_to_stop: bool,
+    bad_no_pool_pgs: Vec<String>,
+    bad_already_inactive: Vec<String>,
+    bad_become_inactive: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct GroupDump {
+    pg_stats: Vec<PlacementGroup>,
+}
+
+#[derive(Deserialize)]
+struct PlacementGroup {
+    /// `2.1f`.
+    pgid: String,
+    acting: Vec<u32>,
+}
+
+/// Stands for a missing OSD of an erasure-coded group (`CRUSH_ITEM_NONE`).
+pub const NO_OSD: u32 = 0x7fff_ffff;
+
+/// Reads which daemons run on `host`, and what stalls if they stop along with those on the `away`
+/// hosts. Ceph itself takes up to half a minute to notice that those are down. Returns within
+/// `limit` plus at most a second.
+pub fn read_outage(
+    connection: &Connection,
+    host: &str,
+    away: Vec<String>,
+    limit: Duration,
+) -> Reading<Part> {
+    let host = host.to_owned();
+    let late = Failure::late("ask Ceph what the node's daemons are needed for");
+    session::ask(connection, limit, late, move |cluster| ask(cluster, &host, &away)).into()
+}
+
+/// For each image, whether a guest that has it open would block on one of its objects. False if the
+/// connection leads to a cluster that is not in `outages`.
+pub fn stalls(
+    outages: &[Outage],
+    connection: &Connection,
+    images: &[Spec],
+    limit: Duration,
+) -> Vec<Reading<bool>> {
+    let (outages, connection, specs) = (outages.to_vec(), connection.clone(), images.to_vec());
+    let what = "look where the guests' images are";
+    let found = deadline::answer(limit, Failure::late(what), move |wanted| {
+        let cluster = session::open(&connection, limit)?;
+        let fsid = cluster.fsid()?;
+        let outage = outages.iter().find(|outage| outage.fsid == fsid);
+        let found = Mutex::new(vec![Reading::Unknown(Failure::late(what)); specs.len()]);
+        side_by_side(&specs, wanted, |index, spec| {
+            let stalls = outage.map_or(Ok(false), |outage| outage.stalls(&cluster, spec));
+            let stalls = stalls.or_failure(format_args!("look where {spec} is"));
+            found.lock().unwrap_or_else(PoisonError::into_inner)[index] = stalls.into();
+        });
+        Ok(found.into_inner().unwrap_or_else(PoisonError::into_inner))
+    });
+    found.unwrap_or_else(|failure| vec![Reading::Unknown(failure); images.len()])
+}
+
+fn ask(cluster: &Cluster, host: &str, away: &[String]) -> Result<Part, Failure> {
+    let fsid = cluster.fsid()?;
+    let list = |command: &str| {
+        monitors::ask::<Vec<Daemon>>(cluster, command).map(|all| split(all, host, away))
+    };
+    let (monitors, osds) = (list("mon metadata")?, list("osd metadata")?);
+    // `profile rbd` does not allow this command. The host itself knows whether it runs an MDS.
+    let servers = list("mds metadata").unwrap_or_default();
+    let daemons = Daemons { mon: monitors.0.len(), osd: osds.0.len(), mds: servers.0.len() };
+    let outage = judge(cluster, &fsid, monitors, &osds, servers).into();
+    Ok(Part { fsid, daemons, outage })
+}
+
+/// The daemons of the host, and those of the hosts that are away.
+type Split = (Vec<Daemon>, Vec<Daemon>);
+
+fn split(all: Vec<Daemon>, host: &str, away: &[String]) -> Split {
+    // Ceph has the fully qualified host name, Proxmox VE only the short one.
+    let is_on = |daemon: &Daemon, host: &str| daemon.hostname.split('.').next() == Some(host);
+    let (own, others): Split = all.into_iter().partition(|daemon| is_on(daemon, host));
+    let is_away = |daemon: &Daemon| away.iter().any(|host| is_on(daemon, host));
+    (own, others.into_iter().filter(is_away).collect())
+}
+
+/// Works out what stalls without these daemons.
+fn judge(
+    cluster: &Cluster,
+    fsid: &str,
+    monitors: Split,
+    (osds, osds_away): &Split,
+    servers: Split,
+) -> Result<Outage, Failure> {
+    let monitors_down = monitors.0.iter().chain(&monitors.1).filter_map(|one| one.name.clone());
+    let monitors_down: Vec<String> = monitors_down.collect();
+    // Daemons on away hosts matter only if this host stops one of the same kind.
+    let words = |kind: &str, (own, away): Split| {
+        if own.is_empty() {
+            return Ok(None);
+        }
+        let names: Vec<String> =
+            own.into_iter().chain(away).filter_map(|daemon| daemon.name).collect();
+        ok_to_stop(cluster, kind, &names).map(|(_, words)| words)
+    };
+    let (majority_lost, servers_lost) = (words("mon", monitors)?, words("mds", servers)?);
+    let mut outage =
+        Outage { fsid: fsid.to_owned(), majority_lost, servers_lost, ..Outage::default() };
+    let numbers =
+        |daemons: &[Daemon]| daemons.iter().filter_map(|one| one.id).collect::<BTreeSet<u32>>();
+    let (osds, osds_away) = (numbers(osds), numbers(osds_away));
+    if osds.is_empty() {
+        return Ok(outage);
+    }
+    let map: OutageMap = monitors::ask(cluster, "osd dump")?;
+    let mut stopped = bad_groups(cluster, &osds)?;
+    let sites = match map.pools.iter().any(|pool| pool.sites.is_stretched()) {
+        true => Some(Sites {
+            mode: &map.stretch_mode,
+            tree: monitors::ask(cluster, "osd tree")?,
+            monitors: monitors::ask(cluster, "mon dump")?,
+            monitors_down,
+        }),
+        false => None,
+    };
+    // Ceph's answer is incomplete. 20.2.4 lists a group only if its last OSD would stop. Every
+    // release omits a degraded group if the host's OSD has no complete copy, learns late that
+    // another OSD is down, and ignores stretch sites. Any of these can leave a group short. Without
+    // quorum the monitors cannot mark OSDs down, so all of their groups stall.
+    let is_down = |osd: &u32| map.osds.iter().any(|one| one.osd == *osd && one.up == 0);
+    let gone = |osd: &u32| osds.contains(osd) || osds_away.contains(osd) || is_down(osd);
+    for PlacementGroup { pgid, acting } in groups(cluster)? {
+        let pool =
+            map.pools.iter().find(|pool| pgid.split('.').next() == Some(&pool.pool.to_string()));
+        let left = acting.iter().filter(|osd| **osd != NO_OSD && !gone(osd)).copied();
+        let left: BTreeSet<u32> = left.collect();
+        let spans_too_few = |pool: &RawPool| {
+            let met = |sites| pool.sites.is_met(&left, sites, gone);
+            pool.sites.is_stretched() && !sites.as_ref().is_some_and(met)
+        };
+        let is_too_few = |pool: &RawPool| left.len() < pool.min_size || spans_too_few(pool);
+        let too_few = outage.majority_lost.is_some() || pool.is_none_or(is_too_few);
+        if too_few && acting.iter().any(|osd| osds.contains(osd)) {
+            stopped.insert(pgid);
+        }
+    }
+    outage.pools = pools(&stopped, map.pools);
+    Ok(outage)
+}
+
+/// Every placement group, and the OSDs that serve it.
+fn groups(cluster: &Cluster) -> Result<Vec<PlacementGroup>, Failure> {
+    let command = json!({ "prefix": "pg dump", "dumpcontents": ["pgs_brief"], "format": "json" });
+    let parse = |text: &[u8]| serde_json::from_slice::<GroupDump>(text).map(|dump| dump.pg_stats);
+    monitors::request(cluster, "ask Ceph for `pg dump pgs_brief`", &command, parse)
+}
+
+/// The groups that `osd ok-to-stop` says would be inactive without these OSDs.
+fn bad_groups(cluster: &Cluster, osds: &BTreeSet<u32>) -> Result<BTreeSet<String>, Failure> {
+    let ids: Vec<String> = osds.iter().map(ToString::to_string).collect();
+    let (answer, _) = ok_to_stop(cluster, "osd", &ids)?;
+    let failure = |message: String| Failure::new("ask Ceph for `osd ok-to-stop`", message);
+    let report: StopReport = serde_json::from_slice(&answer)
+        .map_err(|error| failure(format!("answer not understood: {error}")))?;
+    let bad = [report.bad_no_pool_pgs, report.bad_already_inactive, report.bad_become_inactive];
+    let bad: BTreeSet<String> = bad.into_iter().flatten().collect();
+    if !report.ok_to_stop && bad.is_empty() {
+        return Err(failure("it says no, but names no placement group".to_owned()));
+    }
+    Ok(bad)
+}
+
+/// Runs `ok-to-stop` for monitors (`mon`), OSDs (`osd`) or metadata servers (`mds`). Returns the
+/// output, and the status message if the answer is no.
+fn ok_to_stop(
+    cluster: &Cluster,
+    kind: &str,
+    ids: &[String],
+) -> Result<(Vec<u8>, Option<String>), Failure> {
+    let what = format!("ask Ceph for `{kind} ok-to-stop`");
+    let request = json!({ "prefix": format!("{kind} ok-to-stop"), "ids": ids, "format": "json" });
+    match cluster.mon_reply(&request.to_string()) {
+        Ok((None, answer, _)) => Ok((answer, None)),
+        Ok((Some(EBUSY), answer, words)) => Ok((answer, Some(words))),
+        Ok((Some(ETIMEDOUT), ..)) if kind == "osd" => Err(Failure::new(
+            what,
+            "no manager answers (`ceph mgr stat`); only one knows the placement groups",
+        )),
+        // For example, a new manager has no report of some placement groups yet.
+        Ok((Some(EAGAIN), _, words)) => Err(Failure::new(what, words)),
+        Ok((Some(errno), ..)) | Err(errno) => Err(Failure::errno(what, errno)),
+    }
+}
+
+/// Placement groups (`2.1f`) by their pools.
+fn pools(groups: &BTreeSet<String>, known: Vec<RawPool>) -> BTreeMap<i64, Stopped> {
+    let mut pools: BTreeMap<i64, Stopped> = BTreeMap::new();
+    for (pool, group) in groups.iter().filter_map(|id| id.split_once('.')) {
+        if let (Ok(pool), Ok(group)) = (pool.parse(), u32::from_str_radix(group, 16)) {
+            pools.entry(pool).or_default().groups.insert(group);
+        }
+    }
+    for RawPool { pool, pool_name, pg_num, object_hash, .. } in known {
+        if let Some(stopped) = pools.get_mut(&pool) {
+            (stopped.name, stopped.size, stopped.hashed) =
+                (pool_name, pg_num, object_hash == RJENKINS);
+        }
+    }
+    pools
+}
+
+impl Outage {
+    /// Whether any object that a running guest uses is in a group that would be inactive. A clone's
+    /// parent counts even where the clone has overwritten its data.
+    fn stalls(&self, cluster: &Arc<Cluster>, spec: &Spec) -> Result<bool, Errno> {
+        let mut pool = cluster.pool(&spec.pool, spec.namespace.as_deref())?;
+        let mut namespace = spec.namespace.clone().unwrap_or_default();
+        let mut id = match pool.class_call(&format!("rbd_id.{}", spec.image), "get_id", &[]) {
+            Ok(answer) => Decoder::new(&answer).text().ok_or(EIO)?,
+            // An image of format 1, whose objects have other names.
+            Err(ENOENT) => return Ok(self.pools.contains_key(&pool.id())),
+            Err(errno) => return Err(errno),
+        };
+        let (mut snapshot, mut length) = (HEAD, u64::MAX);
+        loop {
+            let header = HeaderObject::of(&pool, &id);
+            let (object_size, size) = header.sizes(snapshot)?;
+            let (prefix, data_pool) = (header.object_prefix()?, header.data_pool()?);
+            let own = self.pools.get(&pool.id());
+            if let Some(own) = own.filter(|_| snapshot == HEAD) {
+                let features = header.features(HEAD)?;
+                // The journal's objects change all the time.
+                let journal = features.contains(Features::JOURNALING);
+                let map = features.contains(Features::OBJECT_MAP);
+                if journal || map && own.has(&namespace, &format!("rbd_object_map.{id}")) {
+                    return Ok(true);
+                }
+            }
+            if let Some(data) = self.pools.get(&data_pool.unwrap_or(pool.id())) {
+                let objects = 0..size.min(length).div_ceil(object_size);
+                let mut names = objects.map(|number| format!("{prefix}.{number:016x}"));
+                if names.any(|name| data.has(&namespace, &name)) {
+                    return Ok(true);
+                }
+            }
+            let Some(parent) = header.parent()? else { return Ok(false) };
+            length = header.overlap(snapshot)?;
+            if length == 0 {
+                return Ok(false);
+            }
+            pool = cluster.pool_by_id(parent.pool, Some(&parent.namespace))?;
+            (namespace, id, snapshot) = (parent.namespace, parent.image, parent.snapshot);
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! `rescue`: replaces the dead Ceph clients of a running guest's disks.
+
+use crate::base::exit::{Coded, Exit};
+use crate::base::plain::plain;
+use crate::base::reading::error_text;
+use crate::change::session::GuestSession;
+use crate::commands::cli::Rescue;
+use crate::commands::confirm::confirm;
+use crate::commands::guests;
+use crate::rbd::findings::Advice;
+use crate::rbd::findings::guard::{rechecked, rechecked_script};
+use crate::read::pve::guest::Disk;
+use crate::report::text;
+use crate::sys::root::Root;
+use crate::tools::rescue::change::{RescueOutcome, RescueScene, rescue};
+use crate::tools::rescue::plan::{Instead, RescueRefusal, RescueStep, unlocked};
+use anyhow::{Error, Result};
+use std::io::Write as _;
+
+/// Shows the remaining rescue steps for a guest, asks for confirmation and runs them.
+pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
+    let vmid = guests::vmid(root, &options.guest)?;
+    let session = GuestSession::open(root, vmid)?;
+    let title = text::title(&session.guest);
+    let scene = RescueScene::take(&session)?;
+    let steps = scene.steps(&session).map_err(|refusal| refused(vmid, &refusal))?;
+    if steps.is_empty() {
+        if let Some(refusal) = unlocked(&scene.survey) {
+            return Err(refused(vmid, &refusal));
+        }
+        outln!("{title}: none of its disks has a dead Ceph client; nothing to do");
+        return Ok(Exit::Ready);
+    }
+    if options.dry_run {
+        outln!("# {title}");
+        let lines = steps.iter().map(|step| plain(&step.command_line()));
+        out!("{}", rechecked_script(&format!("rescue {vmid}"), lines));
+        return Ok(Exit::Ready);
+    }
+    confirm(options.yes, || question(&title, &scene.machine.status, &steps))?;
+    // A closed stdout does not abort the work.
+    let tell = |line: &str| drop(writeln!(crate::sys::stdout::stdout(), "{}", plain(line)));
+    match rescue(&session, &scene.survey, &|_| true, &tell)? {
+        RescueOutcome::Done => {
+            tell(&format!("{title} is running, and all its disks have working Ceph clients"))
+        }
+        RescueOutcome::Refused(refusal) => return Err(refused(vmid, &refusal)),
+    }
+    Ok(Exit::Ready)
+}
+
+/// Returns the confirmation prompt: QEMU's status and the planned steps.
+fn question(title: &str, status: &str, steps: &[RescueStep]) -> String {
+    let state = plain(&format!("{title}: QEMU says `{status}`"));
+    let steps = steps.iter().map(|step| format!("  {}\n", plain(&step.describe())));
+    format!("{state}\n\nThis will be done:\n{}", steps.collect::<String>())
+}
+
+fn refused(vmid: u32, refusal: &RescueRefusal) -> anyhow::Error {
+    let RescueRefusal { disk, why, instead } = refusal;
+    let disk = disk.as_ref().map(|disk| format!("{disk}: ")).unwrap_or_default();
+    let vmid = vmid.to_string();
+    let source = format!("rescue {vmid} --dry-run");
+    let advice = match instead {
+        Instead::Migrate => Advice::MigrateInstead { vmid },
+        Instead::Restart => {
+            let steps = [format!("qm stop {vmid}"), format!("rbd-preflight start {vmid}")];
+            Advice::RestartInstead { command: rechecked(&source, steps) }
+        }
+        Instead::Suspend => {
+            Advice::SuspendFirst { command: rechecked(&source, [format!("qm suspend {vmid}")]) }
+        }
+        Instead::Again => Advice::RescueAgain,
+    };
+    let instead = advice.text();
+    Coded::error(Exit::Refused, format!("{disk}{why}. {instead}"))
+}
+
+/// For `watch --resume`: resumes a guest that was paused by an I/O error, if `rescue` considers
+/// that safe, and takes no other step. Runs in its own thread and logs the result.
+pub fn begin_resume(root: &Root, vmid: u32) {
+    let root = root.clone();
+    std::thread::spawn(move || match resume(&root, vmid) {
+        Ok(true) => {
+            log::info!(
+                "guest {vmid} was paused by an I/O error and has been resumed: its disks answer \
+                    again"
+            )
+        }
+        Ok(false) => {
+            let how = Advice::RescueSaysWhy { vmid: vmid.to_string() }.text();
+            log::info!("guest {vmid} stays paused: {how}")
+        }
+        Err(error) => log::warn!("guest {vmid} stays paused: {}", error_text(&error)),
+    });
+}
+
+/// Whether the guest was resumed.
+fn resume(root: &Root, vmid: u32) -> Result<bool> {
+    let session = GuestSession::open(root, vmid)?;
+    // The settings only restrict automatic resumes. A manual `rescue` still works.
+    let allow = |disk: &Disk| session.policy.allow(&disk.storage).map_err(Error::msg);
+    session.guest.disks.iter().try_for_each(allow)?;
+    let scene = RescueScene::take(&session)?;
+    let outcome = rescue(&session, &scene.survey, &|step| *step == RescueStep::Resume, &|_| ())?;
+    Ok(matches!(outcome, RescueOutcome::Done))
+}
+
+#[cfg(test)]
+mod tests {
+
+    #[test]
+    fn the_question_has_its_lines() {
+        let asked = super::question("VM 516 \"web\"", "io-error", &[]);
+        assert_eq!(asked, "VM 516 \"web\": QEMU says `io-error`\n\nThis will be done:\n");
+    }
+}

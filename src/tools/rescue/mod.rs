@@ -1,0 +1,6 @@
+//! `rescue`: gives a running guest new Ceph clients for disks whose client is blocklisted.
+
+pub mod change;
+pub mod command;
+pub mod plan;
+pub mod qemu_block_graph;

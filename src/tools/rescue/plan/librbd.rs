@@ -1,0 +1,153 @@
+//! Plans the rescue of disks that QEMU opens through librbd: finds those whose client is
+//! blocklisted, and checks that a new client is safe. No I/O.
+//!
+//! Only the image reveals such a client. Its watcher disappears as soon as it is blocklisted, but
+//! it keeps the lock until another client writes, so the lock proves that no other client has
+//! written.
+
+use crate::base::reading::Reading;
+use crate::diagnose::image::ImageCase;
+use crate::diagnose::last_writer::{self, WriterDoubt};
+use crate::facts::ceph::image::ImageReading;
+use crate::facts::lock_owner::blocklist_of;
+use crate::facts::survey::DiskFacts;
+use crate::rbd::action::Target;
+use crate::rbd::address::same_client;
+use crate::rbd::blocklist::{BlocklistEntry, entry_of};
+use crate::rbd::lock::Locker;
+use crate::read::pve::guest::{Access, Role};
+use crate::tools::rescue::plan::{
+    Instead, NewClient, Reopen, RescueRefusal, RescueStep, Scene, lock_can_be_broken, replaced,
+    stays_fenced, usable,
+};
+use crate::tools::rescue::qemu_block_graph::{JOB, QemuDrive};
+
+/// A disk whose client is on the blocklist. The image's lock is still the client's, or that of one
+/// before it.
+pub(super) struct Fenced<'a> {
+    pub disk: &'a DiskFacts,
+    pub drive: Option<&'a QemuDrive>,
+    client: &'a Locker,
+    entry: Option<&'a BlocklistEntry>,
+    /// A rescue has given the disk a new client, and the guest has not gone on yet.
+    pub is_reopened: bool,
+}
+
+/// The disks whose clients are on the blocklist.
+///
+/// # Errors
+/// It is not known of a disk, or others may have written to its image.
+pub(super) fn fenced_disks<'a>(scene: &Scene<'a>) -> Result<Vec<Fenced<'a>>, RescueRefusal> {
+    let is_disk = |disk: &&DiskFacts| disk.disk.access == Access::Librbd && !disk.disk.cdrom;
+    let disks = scene.survey.disks.iter().filter(is_disk);
+    disks.filter_map(|disk| fenced(scene, disk).transpose()).collect()
+}
+
+fn fenced<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> Result<Option<Fenced<'a>>, RescueRefusal> {
+    let Scene { survey, machine, .. } = *scene;
+    let Some(facts) = disk.facts() else {
+        return Err(RescueRefusal::of(disk, "its image could not be read", Instead::Again));
+    };
+    let (Reading::Known(watchers), Reading::Known(lock), Some(blocklist)) =
+        (&facts.watchers, &facts.lock, blocklist_of(survey, disk))
+    else {
+        let why = "it is not known whether its client is on the blocklist";
+        return Err(RescueRefusal::of(disk, why, Instead::Again));
+    };
+    let entry = |address: &str| entry_of(address, blocklist);
+    let has_client = watchers
+        .iter()
+        .any(|watch| machine.has_client(watch.cookie) && entry(&watch.address).is_none());
+    let has_job = machine.jobs.iter().any(|job| job.id.strip_prefix(JOB) == Some(&disk.disk.key));
+    let is_reopened = has_client && !has_job;
+    let owner = if let [owner] = &lock.lockers[..] { Some(owner) } else { None };
+    // A client that a rescue has replaced is gone from QEMU's memory, and may be off the blocklist
+    // by now. While it owns the lock, the guest has not written.
+    let is_of_owner =
+        |step: &&NewClient| owner.is_some_and(|owner| same_client(&step.dead, &owner.address));
+    let replaced: Vec<&NewClient> = replaced(scene, disk).filter(is_of_owner).collect();
+    let is_own = |owner: &Locker| owner.watch().is_some_and(|cookie| machine.has_client(cookie));
+    let is_dead = |owner: &&Locker| {
+        !replaced.is_empty() || (entry(&owner.address).is_some() && is_own(owner))
+    };
+    match owner.filter(is_dead) {
+        Some(client) if !is_reopened || replaced.iter().any(|step| !step.resumed) => {
+            let (drive, entry) = (machine.drive(&disk.disk.key), entry(&client.address));
+            Ok(Some(Fenced { disk, drive, client, entry, is_reopened }))
+        }
+        // The config may have a disk that QEMU does not.
+        _ if has_client
+            || machine.status == "running"
+            || machine.drive(&disk.disk.key).is_none() =>
+        {
+            Ok(None)
+        }
+        // Only the lock shows whether its client has written.
+        _ => {
+            let doubt = last_writer::rule_out_others(facts, None, |_| false).err();
+            let doubt = doubt.unwrap_or(WriterDoubt::LockLost);
+            Err(RescueRefusal::of(disk, doubt.why(), Instead::Restart))
+        }
+    }
+}
+
+impl Fenced<'_> {
+    fn is_efi(&self) -> bool {
+        self.disk.disk.role == Role::Efi
+    }
+
+    /// Whether nobody else is at the image.
+    pub fn allowed(&self, scene: &Scene<'_>) -> Result<(), RescueRefusal> {
+        lock_can_be_broken(scene, self.disk, self.drive)?;
+        let refuse = |why| RescueRefusal::of(self.disk, why, Instead::Again);
+        self.image(scene, |image| image.may_change.clone().map_err(refuse))?;
+        let entry = self.entry.filter(|_| !self.is_reopened);
+        entry.map_or(Ok(()), |entry| stays_fenced(scene.survey, self.disk, entry))
+    }
+
+    pub fn reopen(&self, scene: &Scene<'_>) -> Result<RescueStep, RescueRefusal> {
+        // A variable that the firmware could not write is lost by a new start as well, so that is
+        // no better.
+        let drive = match self.drive {
+            Some(drive) if self.is_efi() => drive,
+            drive => usable(self.disk, drive)?,
+        };
+        if drive.image != self.disk.spec() {
+            let why = "QEMU has a different image open than the guest's config names";
+            return Err(RescueRefusal::of(self.disk, why, Instead::Restart));
+        }
+        let target = self.image(scene, |image| {
+            Ok(Target {
+                storage: self.disk.disk.storage.clone(),
+                fsid: image.fsid().to_owned(),
+                spec: image.spec.clone(),
+                id: Some(image.facts.id.clone()),
+                rbd_arguments: Vec::new(),
+            })
+        })?;
+        let (key, dead) = (self.disk.disk.key.clone(), self.client.address.clone());
+        let size = self.is_efi().then_some(drive.size);
+        Ok(RescueStep::Reopen(Reopen { key, target, dead, drive: drive.clone(), size }))
+    }
+
+    /// Evaluates the image, ignoring this QEMU's own watchers and lock.
+    fn image<T>(
+        &self,
+        scene: &Scene<'_>,
+        judge: impl FnOnce(&ImageCase<'_>) -> Result<T, RescueRefusal>,
+    ) -> Result<T, RescueRefusal> {
+        let mut disk = self.disk.clone();
+        if let Some(ImageReading::Found(facts)) = &mut disk.reading {
+            if let Reading::Known(watchers) = &mut facts.watchers {
+                watchers.retain(|watch| !scene.machine.has_client(watch.cookie));
+            }
+            match &mut facts.lock {
+                Reading::Known(lock) if lock.set_by_hand().is_none() => lock.lockers.clear(),
+                _ => {}
+            }
+        }
+        let image = ImageCase::of(scene.survey, scene.policy, &disk);
+        let unread = || RescueRefusal::of(self.disk, "its image could not be read", Instead::Again);
+        judge(&image.ok_or_else(unread)?)
+    }
+}

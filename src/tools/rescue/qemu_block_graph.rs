@@ -1,0 +1,407 @@
+//! Reads a running VM's status and block graph from QEMU over QMP. Read-only.
+
+use crate::base::reading::Failure;
+use crate::rbd::spec::Spec;
+use crate::read::krbd::device;
+use crate::read::pve::io_error_status::{ask_disks, device_of, has_written, key_of, stats_of};
+use crate::read::pve::node::{qemu_command, qemu_file};
+use crate::read::pve::qmp::Qmp;
+use crate::read::pve::werror::pausing_drives;
+use crate::sys::procfs::own_memory;
+use crate::sys::root::Root;
+use serde_json::{Value, json};
+use std::ops::Range;
+use std::time::Duration;
+
+/// The name prefix of this tool's block jobs and nodes in QEMU.
+pub const JOB: &str = "rescue-";
+
+/// A running VM as reported by QEMU.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Machine {
+    /// QEMU's version, major and minor.
+    pub version: (u64, u64),
+    /// QEMU's run state: `running`, `paused`, `io-error`.
+    pub status: String,
+    /// Its drives, by Proxmox VE's names.
+    pub drives: Vec<QemuDrive>,
+    /// The block jobs under way, by their ids: a backup, a move of a disk.
+    pub jobs: Vec<BlockJob>,
+    /// The names of all block nodes.
+    pub nodes: Vec<String>,
+    /// The block nodes that nothing uses: QEMU keeps their files open all the same.
+    pub unused: Vec<Unused>,
+    /// The memory of QEMU's process, without the guest's.
+    pub memory: Vec<Range<u64>>,
+}
+
+/// A drive of a VM and its backing storage.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct QemuDrive {
+    /// Proxmox VE's key for it: `scsi0`.
+    pub key: String,
+    /// The block node attached to the guest's device.
+    pub top: String,
+    /// The node below the throttle filter; `None` for machine versions before 10.0, which have
+    /// none.
+    pub below: Option<String>,
+    /// The file at the bottom of the chain; `None` if there is no single file, as with librbd.
+    pub file: Option<String>,
+    /// The image that QEMU opens itself, through librbd.
+    pub image: Option<Spec>,
+    /// No cache of the host or of librbd is in use (`cache=none`, `directsync`), and flushes are
+    /// not ignored (`unsafe`). `None` is not known.
+    pub uncached: Option<bool>,
+    /// How much of the image the guest sees, in bytes.
+    pub size: u64,
+    /// `off`, `on` or `unmap`.
+    pub detect_zeroes: String,
+    /// The guest cannot write to it.
+    pub read_only: bool,
+    /// Every failed request pauses the guest and is retried (`werror=stop,rerror=stop`), so the
+    /// guest sees no errors.
+    pub pauses: bool,
+    /// The number of failed requests since QEMU started, whether or not the guest saw them.
+    pub errors: u64,
+    /// Whether QEMU has written or tried to write to it since it started; `None` if unknown.
+    pub has_written: Option<bool>,
+}
+
+/// A block node that nothing in QEMU uses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unused {
+    pub name: String,
+    /// The file that it leads to, as in [`QemuDrive::file`].
+    pub file: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BlockJob {
+    pub id: String,
+    /// `running`, `ready`, `concluded`.
+    pub status: String,
+    pub error: Option<String>,
+}
+
+impl Machine {
+    /// Queries a running VM's QEMU, within `limit`.
+    pub fn read(root: &Root, vmid: u32, limit: Duration) -> Result<Self, Failure> {
+        let qmp = &mut Qmp::connect(root, vmid, limit)?;
+        let mut answers = QemuAnswers::ask(|command| match command {
+            "query-block" => ask_disks(qmp),
+            _ => qmp.ask(command, json!({})),
+        })?;
+        let command = qemu_command(root, vmid)?;
+        answers.pausing = pausing_drives(&command).collect();
+        answers.started_with = blockdevs(&command);
+        for device in answers.block.as_array().into_iter().flatten().filter_map(device_of) {
+            let mut stops = |property: &str| {
+                let path = format!("/machine/peripheral/{device}");
+                // Not every device has these properties.
+                qmp.ask("qom-get", json!({ "path": path, "property": property }))
+                    .is_ok_and(|value| value == "stop")
+            };
+            if stops("werror") && stops("rerror") {
+                answers.pausing.push(device.to_owned());
+            }
+        }
+        let machine = answers.understood().ok_or_else(|| {
+            Failure::new("ask QEMU for its disks", "the answer is not understood")
+        })?;
+        // Without the memory map, no Ceph client can be attributed to this QEMU.
+        let maps = qemu_file(root, vmid, "smaps").unwrap_or_default();
+        Ok(Self { memory: own_memory(&String::from_utf8_lossy(&maps)), ..machine })
+    }
+
+    /// Whether a client of Ceph is this QEMU's own, by the cookie of its watch: librbd's is an
+    /// address in its process.
+    pub fn has_client(&self, cookie: u64) -> bool {
+        self.memory.iter().any(|piece| piece.contains(&cookie))
+    }
+
+    pub fn drive(&self, key: &str) -> Option<&QemuDrive> {
+        self.drives.iter().find(|drive| drive.key == key)
+    }
+}
+
+impl QemuDrive {
+    /// `N` of the `/dev/rbdN` that it was given by that name. Proxmox VE gives a disk by its link,
+    /// which leads to the image's newest device by now.
+    pub fn device(&self) -> Option<u32> {
+        device::number(self.file.as_deref()?.strip_prefix("/dev/")?)
+    }
+}
+
+/// The block nodes on QEMU's command line, each with those below it. Proxmox VE gives them there
+/// since machine version 10.0.
+fn blockdevs(command: &[u8]) -> Vec<Value> {
+    let words: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
+    let pairs = words.windows(2).filter(|pair| pair[0] == b"-blockdev");
+    pairs.filter_map(|pair| serde_json::from_slice(pair[1]).ok()).collect()
+}
+
+struct QemuAnswers {
+    /// The drives that pause the guest when a request fails.
+    pausing: Vec<String>,
+    /// The block nodes that QEMU was started with.
+    started_with: Vec<Value>,
+    version: Value,
+    status: Value,
+    block: Value,
+    stats: Value,
+    jobs: Value,
+    /// `None` if a librbd disk is dead, because QEMU reads from every node for this query and
+    /// fails.
+    nodes: Option<Value>,
+    graph: Value,
+}
+
+impl QemuAnswers {
+    fn ask(mut ask: impl FnMut(&str) -> Result<Value, Failure>) -> Result<Self, Failure> {
+        Ok(Self {
+            pausing: Vec::new(),
+            started_with: Vec::new(),
+            version: ask("query-version")?,
+            status: ask("query-status")?,
+            block: ask("query-block")?,
+            stats: ask("query-blockstats")?,
+            jobs: ask("query-jobs")?,
+            nodes: ask("query-named-block-nodes").ok(),
+            graph: ask("x-debug-query-block-graph")?,
+        })
+    }
+
+    fn understood(&self) -> Option<Machine> {
+        let version = &self.version["qemu"];
+        let jobs = self.jobs.as_array()?.iter().map(|job| {
+            let (id, status) = (json_text(&job["id"])?, json_text(&job["status"])?);
+            Some(BlockJob { id, status, error: json_text(&job["error"]) })
+        });
+        let nodes =
+            self.graph["nodes"].as_array()?.iter().filter(|node| node["type"] == "block-driver");
+        Some(Machine {
+            version: (version["major"].as_u64()?, version["minor"].as_u64()?),
+            status: json_text(&self.status["status"])?,
+            drives: self.block.as_array()?.iter().filter_map(|entry| self.drive(entry)).collect(),
+            jobs: jobs.collect::<Option<_>>()?,
+            nodes: nodes.filter_map(|node| json_text(&node["name"])).collect(),
+            unused: self.unused(),
+            memory: Vec::new(),
+        })
+    }
+
+    /// A drive of `query-block`; `None` for an empty one, and for what Proxmox VE did not name.
+    fn drive(&self, entry: &Value) -> Option<QemuDrive> {
+        let inserted = entry.get("inserted")?;
+        let top = json_text(&inserted["node-name"])?;
+        let key = key_of(entry)?.to_owned();
+        let stats = stats_of(&self.stats, entry)?;
+        let filter = inserted["drv"] == "throttle";
+        let below = if filter { Some(self.child(&top, "file")?) } else { None };
+        let leaf = self.leaf(&top);
+        let file = leaf.map_or_else(|| device_file(&inserted["file"]), leaf_file);
+        let cache = match leaf {
+            Some(leaf) => Some(&leaf["cache"]),
+            None => self.cache(&top, below.as_deref(), inserted),
+        };
+        Some(QemuDrive {
+            pauses: self.pausing.contains(&key),
+            key,
+            uncached: match cache {
+                Some(cache) => Some(cache["direct"] == true && cache["no-flush"] == false),
+                // The node was opened by a rescue.
+                None => below.as_ref().filter(|node| node.starts_with(JOB)).map(|_| true),
+            },
+            below,
+            file,
+            image: image_of(&inserted["file"]),
+            size: inserted["image"]["virtual-size"].as_u64().unwrap_or_default(),
+            detect_zeroes: json_text(&inserted["detect_zeroes"])?,
+            read_only: inserted["ro"].as_bool()?,
+            errors: errors(stats)?,
+            has_written: has_written(stats),
+            top,
+        })
+    }
+
+    /// Returns the nodes that have no parent.
+    fn unused(&self) -> Vec<Unused> {
+        let (nodes, edges) = (self.graph["nodes"].as_array(), self.graph["edges"].as_array());
+        let is_used = |id: &Value| edges.into_iter().flatten().any(|edge| edge["child"] == *id);
+        let nodes = nodes.into_iter().flatten().filter(|node| node["type"] == "block-driver");
+        let unused = nodes.filter(|node| !is_used(&node["id"]));
+        let names = unused.filter_map(|node| json_text(&node["name"]));
+        names.map(|name| Unused { file: self.leaf(&name).and_then(leaf_file), name }).collect()
+    }
+
+    /// Returns the child of `parent` in the role `part`.
+    fn child(&self, parent: &str, part: &str) -> Option<String> {
+        let edge = self.edges(parent).find(|edge| edge["name"] == part)?;
+        self.name_of(&edge["child"])
+    }
+
+    /// Returns a disk's cache mode when QEMU cannot list its nodes. The throttle filter's own cache
+    /// mode says nothing about the disk's.
+    fn cache<'a>(
+        &'a self,
+        top: &str,
+        below: Option<&str>,
+        inserted: &'a Value,
+    ) -> Option<&'a Value> {
+        let Some(below) = below else { return Some(&inserted["cache"]) };
+        let filter = self.started_with.iter().find(|node| node["node-name"] == *top)?;
+        Some(&filter["file"]).filter(|node| node["node-name"] == *below).map(|node| &node["cache"])
+    }
+
+    /// The node at the end of a chain without branches.
+    fn leaf(&self, top: &str) -> Option<&Value> {
+        let mut node = top.to_owned();
+        // Proxmox VE never builds a chain anywhere near this long.
+        for _ in 0..32 {
+            let below: Vec<&Value> = self.edges(&node).collect();
+            match below[..] {
+                [] => {
+                    let mut nodes = self.nodes.as_ref()?.as_array()?.iter();
+                    return nodes.find(|entry| entry["node-name"] == *node);
+                }
+                [edge] => node = self.name_of(&edge["child"])?,
+                _ => return None,
+            }
+        }
+        None
+    }
+
+    fn edges(&self, parent: &str) -> impl Iterator<Item = &Value> {
+        let nodes = self.graph["nodes"].as_array().into_iter().flatten();
+        let is_it = |node: &&Value| node["type"] == "block-driver" && node["name"] == *parent;
+        let id = nodes.filter(is_it).map(|node| &node["id"]).next();
+        let edges = self.graph["edges"].as_array().into_iter().flatten();
+        edges.filter(move |edge| id == Some(&edge["parent"]))
+    }
+
+    fn name_of(&self, id: &Value) -> Option<String> {
+        json_text(&self.graph["nodes"].as_array()?.iter().find(|node| node["id"] == *id)?["name"])
+    }
+}
+
+/// The device that the last node of a chain has open.
+fn leaf_file(leaf: &Value) -> Option<String> {
+    json_text(&leaf["file"]).filter(|_| leaf["drv"] == "host_device")
+}
+
+fn errors(stats: &Value) -> Option<u64> {
+    let failed = stats.as_object()?.iter().filter(|(name, _)| name.starts_with("failed_"));
+    Some(failed.filter_map(|(_, count)| count.as_u64()).sum())
+}
+
+/// Returns the innermost node of a QEMU pseudo-filename, `json:{"driver": "raw", "file": {…}}`.
+fn last_node(file: &Value) -> Option<Value> {
+    let mut node: Value = serde_json::from_str(file.as_str()?.strip_prefix("json:")?).ok()?;
+    while node["file"].is_object() {
+        node = node["file"].take();
+    }
+    Some(node)
+}
+
+/// The device that a file's name leads to.
+fn device_file(file: &Value) -> Option<String> {
+    let Some(node) = last_node(file) else {
+        return json_text(file).filter(|name| name.starts_with("/dev/"));
+    };
+    json_text(&node["filename"]).filter(|_| node["driver"] == "host_device")
+}
+
+/// The image that a file's name leads to.
+fn image_of(file: &Value) -> Option<Spec> {
+    let node = last_node(file).filter(|node| node["driver"] == "rbd")?;
+    let namespace = json_text(&node["namespace"]).filter(|name| !name.is_empty());
+    Some(Spec { pool: json_text(&node["pool"])?, namespace, image: json_text(&node["image"])? })
+}
+
+fn json_text(value: &Value) -> Option<String> {
+    value.as_str().map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What real ones have said, less what is not looked at.
+    fn machine(answers: &str, command: &[u8]) -> Machine {
+        let answers: Value = serde_json::from_str(answers).unwrap();
+        let mut said = QemuAnswers::ask(|command| Ok(answers[command].clone())).unwrap();
+        said.pausing = pausing_drives(command).collect();
+        said.started_with = blockdevs(command);
+        said.understood().unwrap()
+    }
+
+    #[test]
+    fn a_disk_under_a_filter() {
+        let machine = machine(
+            include_str!("../../../tests/fixtures/qemu/blockdev.json"),
+            b"kvm\0-id\x00622\0",
+        );
+        assert_eq!((machine.version, machine.drives.len()), ((10, 0), 2));
+        assert_eq!(machine.status, "running");
+        let drive = machine.drive("scsi0").unwrap();
+        assert_eq!((drive.top.as_str(), drive.below.as_deref()), ("drive-scsi0", Some("fscsi0")));
+        assert!(drive.file.as_ref().unwrap().ends_with("/rbd/vm-622-disk-0"));
+        assert_eq!((drive.device(), drive.uncached, drive.errors), (None, Some(true), 1395));
+        assert!(!drive.read_only && !drive.pauses);
+    }
+
+    /// QEMU keeps the node that the disk was moved to, and the dead device with it.
+    #[test]
+    fn a_disk_that_was_moved_online_and_then_rescued() {
+        let machine = machine(include_str!("../../../tests/fixtures/qemu/moved.json"), b"");
+        let drive = machine.drive("scsi0").unwrap();
+        assert_eq!((drive.device(), drive.has_written), (Some(4), Some(true)));
+        let file = Some("/dev/rbd-pve/f/rbd/a".to_owned());
+        assert_eq!(machine.unused, [Unused { name: "moved".to_owned(), file }]);
+    }
+
+    /// QEMU does not list its nodes then, and the filter's cache mode is not the disk's.
+    #[test]
+    fn a_dead_disk_that_qemu_opens_itself() {
+        let answers = r##"{
+            "query-version": {"qemu": {"micro": 0, "minor": 0, "major": 10}}, "query-status": {"status": "io-error"},
+            "query-block": [{"device": "", "qdev": "scsi0", "inserted": {
+                "node-name": "drive-scsi0", "drv": "throttle", "ro": false, "detect_zeroes": "on",
+                "cache": {"no-flush": false, "direct": false}, "image": {"virtual-size": 8388608},
+                "file": "json:{\"driver\": \"throttle\", \"file\": {\"driver\": \"raw\", \"file\": {\"driver\": \"rbd\", \"pool\": \"rbd\", \"namespace\": \"\", \"image\": \"a\"}}}"
+            }}],
+            "query-blockstats": [{"device": "", "qdev": "scsi0", "stats": {"failed_wr_operations": 4}}], "query-jobs": [],
+            "x-debug-query-block-graph": {
+                "nodes": [{"name": "drive-scsi0", "type": "block-driver", "id": 1}, {"name": "f0", "type": "block-driver", "id": 2}],
+                "edges": [{"parent": 1, "child": 2, "name": "file"}]
+            }
+        }"##;
+        let node = |cache: bool, below: &str| {
+            let below =
+                json!({ "node-name": below, "cache": { "direct": cache, "no-flush": false } });
+            format!("kvm\0-blockdev\0{}\0", json!({ "node-name": "drive-scsi0", "file": below }))
+        };
+        let drive =
+            |command: &str| machine(answers, command.as_bytes()).drive("scsi0").unwrap().clone();
+        let image = drive("kvm").image.unwrap().to_string();
+        assert_eq!((image.as_str(), drive("kvm").uncached), ("rbd/a", None));
+        // To `f1` the disk was moved since.
+        for (cache, below, uncached) in
+            [(true, "f0", Some(true)), (false, "f0", Some(false)), (true, "f1", None)]
+        {
+            assert_eq!(drive(&node(cache, below)).uncached, uncached, "{cache} {below}");
+        }
+    }
+
+    #[test]
+    fn a_disk_without_a_filter_that_was_rescued_before() {
+        let command = b"kvm\0-drive\0file=/dev/rbd-pve/f/rbd/a,id=drive-scsi0,\
+            werror=stop,rerror=stop\0-drive\0id=drive-scsi1\0";
+        let machine = machine(include_str!("../../../tests/fixtures/qemu/drive.json"), command);
+        let drive = machine.drive("scsi0").unwrap();
+        assert_eq!((drive.top.as_str(), drive.device()), ("rescue-scsi0-rbd0", Some(0)));
+        assert_eq!((&drive.below, drive.uncached), (&None, Some(true)));
+        assert!(drive.pauses && !machine.drive("scsi1").unwrap().pauses);
+        assert_eq!(machine.status, "io-error");
+    }
+}

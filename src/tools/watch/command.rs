@@ -1,0 +1,297 @@
+//! `watch`: monitors the disks of running guests by polling Ceph and following the kernel log. It
+//! changes nothing, except that with `--resume` [`crate::tools::rescue::command`] resumes paused guests.
+
+use crate::base::exit::Exit;
+use crate::base::reading::{Failure, Origin, Reading};
+use crate::change::mail::MetricsFile;
+use crate::commands::cli::WatchOptions as Options;
+use crate::node::mail::{MailClock, Post};
+use crate::read::pve::connection::Connection;
+use crate::read::pve::guest::{Disk, Guest};
+use crate::read::pve::io_error_status;
+use crate::read::pve::node::node_name;
+use crate::report::json;
+use crate::settings::{Mode, Settings};
+use crate::sys::parallel::for_each;
+use crate::sys::root::Root;
+use crate::sys::stdout::width;
+use crate::sys::time;
+use crate::tools::rescue::command;
+use crate::tools::watch::diagnose::Watch;
+use crate::tools::watch::diagnose::trouble::TroubleEvent;
+use crate::tools::watch::facts::ClusterLook;
+use crate::tools::watch::follow_kmsg::{Follower, HeardLines};
+use crate::tools::watch::persistent_connection::KeptConnection;
+use crate::tools::watch::read::{self, Running};
+use crate::tools::watch::report;
+use anyhow::{Context, Result};
+use nix::sys::signal::{SigSet, Signal};
+use std::collections::BTreeMap;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The capacity of the queue of kernel log lines. Further lines stay in the kernel's buffer.
+const WAITING: usize = 1000;
+/// How long to batch kernel log lines. A dying client logs dozens at once.
+const GATHER: Duration = Duration::from_millis(250);
+
+/// A cluster's connection parameters and persistent connection, or the reason there are none.
+type KeptAccess = Result<(Connection, KeptConnection), Failure>;
+
+/// An input to the main loop.
+enum Input {
+    Kernel(HeardLines),
+    Stop,
+}
+
+/// Runs until SIGTERM, SIGINT or SIGHUP.
+pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
+    let (sender, inputs) = sync_channel(WAITING);
+    let stop = sender.clone();
+    // This must come before any other thread is spawned, so that all inherit the signal mask.
+    wait_for_the_end(move || drop(stop.send(Input::Stop)))?;
+    listen(root, sender);
+    let metrics = options.metrics.clone().map(|file| MetricsFile::new(root, file));
+    let every = Duration::from_secs(options.every);
+    let mut watch = Watch::default();
+    let to = Some(options.mail.as_str()).filter(|to| !["", "off"].contains(to));
+    let post = to.map(|to| Post::open(root, to, MailClock::new(options.mail_speed), &mut watch));
+    let mut service = WatchService {
+        root: root.clone(),
+        json: options.json,
+        plain: !systemd_journal_logger::connected_to_journal(),
+        resume: options.resume,
+        watch,
+        post,
+        kept: BTreeMap::new(),
+        settings: None,
+        metrics,
+    };
+    service.follow(&inputs, every);
+    service.metrics = None;
+    // Exit without cleanup: closing a connection to an unresponsive cluster can block indefinitely.
+    Exit::Ready.leave()
+}
+
+fn wait_for_the_end(stop: impl FnOnce() + Send + 'static) -> Result<()> {
+    let signals: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect();
+    signals.thread_block().context("cannot set signals aside")?;
+    thread::spawn(move || {
+        let _ = signals.wait();
+        stop();
+    });
+    Ok(())
+}
+
+/// Follows the kernel log in a thread. If that panics, the service exits and systemd restarts it.
+fn listen(root: &Root, sender: SyncSender<Input>) {
+    struct Deaf(SyncSender<Input>);
+    impl Drop for Deaf {
+        fn drop(&mut self) {
+            let _ = self.0.send(Input::Stop);
+        }
+    }
+    let follower = Follower::new(root);
+    thread::spawn(move || {
+        let stop_guard = Deaf(sender);
+        follower.follow(|heard| stop_guard.0.send(Input::Kernel(heard)).is_ok());
+    });
+}
+
+struct WatchService {
+    root: Root,
+    json: bool,
+    /// Whether to print events as text on stdout. False if stdout already goes to the systemd
+    /// journal.
+    plain: bool,
+    /// Whether to resume paused guests.
+    resume: bool,
+    watch: Watch,
+    /// The persistent connections, keyed by the description of the cluster access.
+    kept: BTreeMap<String, KeptAccess>,
+    /// The last settings that loaded successfully.
+    settings: Option<Settings>,
+    metrics: Option<MetricsFile>,
+    post: Option<Post>,
+}
+
+impl WatchService {
+    fn follow(&mut self, inputs: &Receiver<Input>, every: Duration) {
+        let mut next = Instant::now();
+        loop {
+            if next <= Instant::now() {
+                self.look();
+                next = Instant::now() + self.soon().map_or(every, |soon| soon.min(every));
+            }
+            match inputs.recv_timeout(next.saturating_duration_since(Instant::now())) {
+                Ok(Input::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) => {}
+                Ok(Input::Kernel(first)) => {
+                    let Some(heard) = gathered(first, inputs) else { return };
+                    self.hear(&heard);
+                    if let Some(soon) = self.soon() {
+                        next = next.min(Instant::now() + soon);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the delay until an early poll, if one is needed. Mail is sent right after a poll.
+    fn soon(&self) -> Option<Duration> {
+        let mail = self.post.as_ref().and_then(|post| post.wait(&self.watch));
+        self.watch.hurry().into_iter().chain(mail).min()
+    }
+
+    /// Handles kernel log lines. Rereads the mappings first, since a device may be newer than the
+    /// last poll.
+    fn hear(&mut self, heard: &[HeardLines]) {
+        self.look_at_node();
+        let now = time::since_boot();
+        for entry in heard {
+            let events = match entry {
+                HeardLines::Line(line) => self.watch.lines(now, std::slice::from_ref(line)),
+                HeardLines::Readable => self.watch.kernel_log(now, None),
+                HeardLines::Unreadable(failure) => {
+                    self.watch.kernel_log(now, Some(failure.clone()))
+                }
+            };
+            self.tell(&events);
+        }
+        self.write_metrics();
+        if let Some(post) = &self.post {
+            post.note(&mut self.watch);
+        }
+    }
+
+    fn look(&mut self) {
+        self.look_at_node();
+        let looks = self.ask_clusters();
+        let events = self.watch.clusters(time::since_boot(), looks);
+        self.tell(&events);
+        // Query QEMU after the clusters, whose state may explain why a guest is paused.
+        let events = self
+            .watch
+            .qemus(time::since_boot(), io_error_status::read_all(&self.root, &self.watch.guests()));
+        self.tell(&events);
+        if self.resume {
+            let ready = self.watch.resumes(time::since_boot());
+            ready.into_iter().for_each(|vmid| command::begin_resume(&self.root, vmid));
+        }
+        if let Some(metrics) = &mut self.metrics {
+            metrics.looked_at = time::now().as_secs();
+        }
+        self.write_metrics();
+        if let Some(post) = &mut self.post {
+            post.mail(&mut self.watch);
+        }
+    }
+
+    fn look_at_node(&mut self) {
+        let settings = self.read_settings();
+        let is_off = |guest: &Guest, disk: &Disk| {
+            settings.known().is_some_and(|settings| {
+                let storages = guest.disks.iter().map(|disk| &disk.storage);
+                settings.for_guest(guest.vmid, storages).disk(&disk.storage).mode == Mode::Off
+            })
+        };
+        let Running { look, clusters } =
+            read::look_at_running_guests(&self.root, settings.failure(), &is_off);
+        if let Some(clusters) = clusters {
+            self.keep(clusters);
+        }
+        let events = self.watch.node(time::since_boot(), look);
+        self.tell(&events);
+    }
+
+    fn read_settings(&mut self) -> Reading<Settings> {
+        match Settings::load(&self.root) {
+            Ok(settings) => {
+                self.settings = Some(settings.clone());
+                Reading::Known(settings)
+            }
+            Err(error) => {
+                let failure = Failure::new("read the settings", format!("{error:#}"));
+                Reading::Unknown(failure.on(Origin::Own))
+            }
+        }
+    }
+
+    /// Updates the persistent connections: keeps those still in use and closes the others.
+    fn keep(&mut self, clusters: BTreeMap<String, Result<Connection, Failure>>) {
+        let mut before = std::mem::take(&mut self.kept);
+        for (place, connection) in clusters {
+            let kept = match connection {
+                Err(failure) => Err(failure),
+                Ok(connection) => Ok(match before.remove(&place) {
+                    Some(Ok((old, kept))) if old == connection => (old, kept),
+                    _ => (connection.clone(), KeptConnection::new(connection)),
+                }),
+            };
+            self.kept.insert(place, kept);
+        }
+        if !before.is_empty() {
+            thread::spawn(move || drop(before));
+        }
+    }
+
+    /// Queries all clusters in parallel, so that an unresponsive one does not delay the others.
+    fn ask_clusters(&self) -> Vec<ClusterLook> {
+        let limit = self.settings.clone().unwrap_or_default().general().connect_timeout;
+        let ask = |(place, kept): (&String, &KeptAccess)| match kept {
+            Ok((_, kept)) => kept.ask(&self.watch.asks(place), limit),
+            Err(failure) => Reading::Unknown(failure.clone()),
+        };
+        let answers = for_each(&self.kept, usize::MAX, ask);
+        let looks = self.kept.keys().zip(answers).map(|(place, answer)| ClusterLook {
+            cluster: place.clone(),
+            answer: answer.unwrap_or_else(Reading::Unknown),
+        });
+        looks.collect()
+    }
+
+    fn tell(&self, events: &[TroubleEvent]) {
+        for event in events {
+            let line = report::line(event);
+            to_journal(event, &line);
+            if self.json {
+                outln!("{}", json::in_one_line(&report::json(event, time::now().as_secs())));
+            } else if self.plain {
+                out!("{}", report::event_text(event, width()));
+            }
+        }
+    }
+
+    fn write_metrics(&mut self) {
+        if let Some(metrics) = self.metrics.as_mut().filter(|metrics| metrics.looked_at > 0) {
+            let node = node_name(&self.root).unwrap_or_default();
+            let (standing, disks) = (self.watch.standing(), self.watch.disks());
+            metrics.write(&report::metrics(&node, standing, disks, metrics.looked_at));
+        }
+    }
+}
+
+/// Batches the kernel log lines that follow `first`. Returns `None` if the service is stopping.
+fn gathered(first: HeardLines, inputs: &Receiver<Input>) -> Option<Vec<HeardLines>> {
+    let until = Instant::now() + GATHER;
+    let mut heard = vec![first];
+    while heard.len() < WAITING {
+        match inputs.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            Ok(Input::Kernel(more)) => heard.push(more),
+            Ok(Input::Stop) | Err(RecvTimeoutError::Disconnected) => return None,
+            Err(RecvTimeoutError::Timeout) => break,
+        }
+    }
+    Some(heard)
+}
+
+/// Logs an event as one systemd journal entry with structured fields, if there is a journal.
+fn to_journal(event: &TroubleEvent, line: &str) {
+    let fields = report::fields(event);
+    let values: Vec<(&str, &str)> =
+        fields.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let mut record = log::Record::builder();
+    record.level(report::level(event)).target("rbd_preflight::diagnose::watch");
+    log::logger().log(&record.args(format_args!("{line}")).key_values(&values.as_slice()).build());
+}

@@ -1,0 +1,51 @@
+//! The facts that the `watch` command collects, as plain values.
+
+use crate::base::reading::Reading;
+use crate::rbd::spec::Spec;
+use crate::read::krbd::Mapping;
+use crate::read::pve::guest::Access;
+use crate::tools::watch::persistent_connection::WatchersAnswer;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// What this node's files and its kernel say.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeLook {
+    pub guests: Reading<RunningGuests>,
+    pub mappings: Reading<Arc<Vec<Mapping>>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RunningGuests {
+    /// Their RBD disks, except those on storages with `mode: off`.
+    pub disks: Vec<RunningDisk>,
+    /// Guests whose running state or disks could not be determined.
+    pub unsure: BTreeSet<u32>,
+    /// Disks, by VMID and key, whose storage is missing from storage.cfg. A running guest still has
+    /// them open.
+    pub unread: BTreeSet<(u32, String)>,
+    /// Images on storages with `mode: off`. Nothing is reported about them.
+    pub off: BTreeSet<Spec>,
+}
+
+/// A disk of a guest that runs here.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunningDisk {
+    pub vmid: u32,
+    /// The key of its config: `scsi0`.
+    pub key: String,
+    pub storage: String,
+    /// A description of the cluster connection, the same for all storages that share it.
+    pub cluster: String,
+    pub image: Spec,
+    pub access: Access,
+    /// It is open for writing, so its client watches it.
+    pub writes: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterLook {
+    /// How it is reached, as in [`RunningDisk::cluster`].
+    pub cluster: String,
+    pub answer: Reading<WatchersAnswer>,
+}

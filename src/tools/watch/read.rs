@@ -1,0 +1,123 @@
+//! The guests running on this node and the kernel's RBD mappings. `watch` reads them every 30 s
+//! without querying Ceph.
+
+use crate::base::reading::{Failure, Reading};
+use crate::read::ceph::connect::place;
+use crate::read::ceph::sharing::share;
+use crate::read::krbd::sysfs;
+use crate::read::pve::connection::{Connection, connection};
+use crate::read::pve::guest::{self, Disk, Guest, RefusalKind};
+use crate::read::pve::node::{guests_of_node, node_name, nodes, running};
+use crate::read::pve::storage::{self, StorageConfig};
+use crate::sys::root::Root;
+use crate::tools::watch::facts::{self, NodeLook, RunningGuests};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug)]
+pub struct Running {
+    pub look: NodeLook,
+    /// The connections to the disks' clusters, keyed by [`crate::tools::watch::facts::RunningDisk::cluster`]. `None` if
+    /// the guests could not be read, in which case the previous connections stay in use.
+    pub clusters: Option<ClusterConnections>,
+}
+
+/// Whether the settings leave a guest's disk out.
+pub type IsOff<'a> = &'a dyn Fn(&Guest, &Disk) -> bool;
+
+/// Reads this node's state. `unknown` is the failure, if any, to determine which disks are
+/// excluded.
+pub fn look_at_running_guests(
+    root: &Root,
+    unknown: Option<&Failure>,
+    is_off: IsOff<'_>,
+) -> Running {
+    let mappings = sysfs::mappings(root);
+    let found = unknown.map_or_else(|| guests(root, is_off), |failure| Err(failure.clone()));
+    let (guests, clusters) = match found {
+        Ok((guests, clusters)) => (Reading::Known(guests), Some(clusters)),
+        Err(failure) => (Reading::Unknown(failure), None),
+    };
+    Running { look: NodeLook { guests, mappings }, clusters }
+}
+
+pub type ClusterConnections = BTreeMap<String, Result<Connection, Failure>>;
+
+fn guests(root: &Root, is_off: IsOff<'_>) -> Result<(RunningGuests, ClusterConnections), Failure> {
+    let node = node_name(root)?;
+    let all = nodes(root)?;
+    if !all.contains(&node) {
+        let what = "look for this node under /etc/pve/nodes";
+        return Err(Failure::new(what, format!("there is no {node}")));
+    }
+    let config = storage::load(root)?;
+    let (mut guests, mut disks) = (RunningGuests::default(), Vec::new());
+    for file in guests_of_node(root, &node)? {
+        let guest = match running(root, file.kind, file.vmid) {
+            Reading::Known(false) => continue,
+            Reading::Known(true) => guest::load(root, &file, &config).ok(),
+            Reading::Unknown(_) => None,
+        };
+        let Some(guest) = guest else {
+            guests.unsure.insert(file.vmid);
+            continue;
+        };
+        let unread =
+            guest.refusals.iter().filter(|refusal| refusal.kind == RefusalKind::StorageUnknown);
+        guests.unread.extend(unread.map(|refusal| (guest.vmid, refusal.key.clone())));
+        let (off, on): (Vec<Disk>, Vec<Disk>) =
+            guest.disks.iter().cloned().partition(|disk| is_off(&guest, disk));
+        guests.off.extend(off.iter().filter_map(Disk::spec));
+        disks.extend(on.into_iter().map(|disk| (guest.vmid, disk)));
+    }
+    let (places, clusters) = reached(root, &config, &disks);
+    guests.disks =
+        disks.into_iter().filter_map(|(vmid, disk)| seen_disk(vmid, disk, &places)).collect();
+    Ok((guests, clusters))
+}
+
+/// Returns a cluster label for each storage, and the connection for each label.
+fn reached(
+    root: &Root,
+    config: &StorageConfig,
+    disks: &[(u32, Disk)],
+) -> (BTreeMap<String, String>, ClusterConnections) {
+    let (mut places, mut clusters, mut reachable) =
+        (BTreeMap::new(), ClusterConnections::new(), Vec::new());
+    let used: BTreeSet<&str> = disks.iter().map(|(_, disk)| disk.storage.as_str()).collect();
+    for id in used {
+        let Some(section) = config.rbd(id) else { continue };
+        match connection(root, section) {
+            Ok(connection) => reachable.push((id, connection)),
+            Err(failure) => {
+                let label = format!("the storage {id}");
+                clusters.insert(label.clone(), Err(failure));
+                places.insert(id.to_owned(), label);
+            }
+        }
+    }
+    let (ids, connections): (Vec<&str>, Vec<Connection>) = reachable.into_iter().unzip();
+    let shared = share(&connections);
+    for (id, index) in ids.into_iter().zip(shared.of) {
+        if let Some(connection) = shared.connections.get(index) {
+            let label = place(connection);
+            clusters.insert(label.clone(), Ok(connection.clone()));
+            places.insert(id.to_owned(), label);
+        }
+    }
+    (places, clusters)
+}
+
+fn seen_disk(
+    vmid: u32,
+    disk: Disk,
+    places: &BTreeMap<String, String>,
+) -> Option<facts::RunningDisk> {
+    let image = disk.spec()?;
+    let cluster = places.get(&disk.storage)?.clone();
+    if !disk.is_open_while_running() {
+        return None;
+    }
+    let writes = disk.is_written();
+    let Disk { key, storage, access, .. } = disk;
+    Some(facts::RunningDisk { vmid, key, storage, cluster, image, access, writes })
+}
