@@ -2,6 +2,7 @@
 //! SECONDS [POOL/[NAMESPACE/]IMAGE…]`. The tests use it to see how a process ends.
 
 use rbd_preflight::base::exit::Exit;
+use rbd_preflight::base::exit::exit_process;
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::read::ceph::cluster::read_cluster;
 use rbd_preflight::read::pve::connection::Connection;
@@ -24,7 +25,7 @@ fn main() -> anyhow::Result<()> {
     let milliseconds = begun.elapsed().as_millis();
     println!("{}", serde_json::json!({ "milliseconds": milliseconds, "reading": reading }));
     // As the tool itself ends, whatever is still being closed.
-    Exit::Ready.leave()
+    exit_process(Exit::Ready)
 }
 
 fn spec(text: &str) -> anyhow::Result<Spec> {

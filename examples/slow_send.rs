@@ -2,7 +2,7 @@
 //! (`tests/ceph/hook.rs`).
 #![allow(unsafe_code)] // It stands in for a function of the C library's.
 
-use nix::libc::{RTLD_NEXT, c_int, dlsym, msghdr, ssize_t};
+use libc::{RTLD_NEXT, c_int, dlsym, msghdr, ssize_t};
 use std::time::Duration;
 
 type SendMsg = unsafe extern "C" fn(c_int, *const msghdr, c_int) -> ssize_t;

@@ -1,11 +1,12 @@
 //! The `rbd-preflight` binary: builds the version string, parses the arguments and runs the
 //! command.
 
+use rbd_preflight::base::exit::exit_process;
 use rbd_preflight::commands::{self, cli};
 
 fn main() -> ! {
     let parsed = cli::parse(std::env::args_os(), version().leak());
-    commands::run_command_line(parsed.unwrap_or_else(|error| error.exit())).leave()
+    exit_process(commands::run_command_line(parsed.unwrap_or_else(|error| error.exit())))
 }
 
 /// The commit that the program was built from, as build.rs found it.

@@ -24,15 +24,13 @@ pub enum Exit {
     Deadline = 124,
 }
 
-impl Exit {
-    /// Exits with this code, even if an abandoned thread is still inside a Ceph library. No output
-    /// is lost: it always ends with a newline, which flushes stdout.
-    pub fn leave(self) -> ! {
-        shutdown::claim();
-        let _ = crate::sys::stdout::stdout().flush();
-        let _ = std::io::stderr().flush();
-        end_process(self as i32)
-    }
+/// Exits with this code, even if an abandoned thread is still inside a Ceph library. No output
+/// is lost: it always ends with a newline, which flushes stdout.
+pub fn exit_process(exit: Exit) -> ! {
+    shutdown::claim();
+    let _ = crate::sys::stdout::stdout().flush();
+    let _ = std::io::stderr().flush();
+    end_process(exit as i32)
 }
 
 /// An error with an exit code of its own.

@@ -3,6 +3,7 @@
 pub mod bytes;
 pub mod command;
 pub mod dates;
+pub mod errno;
 pub mod exit;
 pub mod lookup;
 pub mod nearest;

@@ -1,6 +1,7 @@
 //! The result of reading a fact from Ceph, the kernel or a file: its value, or why it is unknown. A
 //! read error is never treated as "no". Also formats errnos for messages.
 
+use crate::base::errno::{self, ENOTSUPP};
 use serde::{Deserialize, Serialize};
 use std::error::Error;
 use std::path::Path;
@@ -104,21 +105,13 @@ impl<T> From<Result<T, Failure>> for Reading<T> {
 /// `error 108 (ESHUTDOWN, Cannot send after transport endpoint shutdown)`.
 pub fn errno_text(errno: i32) -> String {
     let errno = errno.saturating_abs();
-    let name = match (errno, nix::errno::Errno::from_raw(errno)) {
-        (ENOTSUPP, _) => "ENOTSUPP".to_owned(),
-        (_, nix::errno::Errno::UnknownErrno) => return format!("error {errno}"),
-        (_, known) => format!("{known:?}"),
-    };
+    let Some(name) = errno::name(errno) else { return format!("error {errno}") };
     format!("error {errno} ({name}, {})", errno_words(errno))
 }
 
-/// The kernel-internal errno for "not supported" (`include/linux/errno.h`). The C library has no
-/// name or text for it.
-pub const ENOTSUPP: Errno = 524;
-
 /// Whether an errno means that permission was denied.
 pub fn is_not_permitted(errno: Errno) -> bool {
-    matches!(errno, nix::libc::EPERM | nix::libc::EACCES)
+    matches!(errno, libc::EPERM | libc::EACCES)
 }
 
 /// Returns the `strerror` text of a positive errno, as shown by `rbd`, QEMU and the shell.
@@ -137,10 +130,11 @@ pub fn error_text(error: &anyhow::Error) -> String {
 
 /// Formats an error without its causes.
 pub fn cause_text(error: &(dyn Error + 'static)) -> String {
-    match error.downcast_ref::<nix::errno::Errno>() {
-        Some(errno) => errno_text(*errno as i32),
-        None => with_errnos(&error.to_string()),
-    }
+    // A system call through the nix crate fails with an enum whose variants are the errnos' names.
+    let text = error.to_string();
+    let name = text.split_once(": ").map(|(name, _)| name);
+    let errno = name.and_then(errno::by_name).filter(|_| name == Some(&format!("{error:?}")));
+    errno.map_or_else(|| with_errnos(&text), errno_text)
 }
 
 /// Replaces every errno in the standard library's format, `No such file or directory (os error 2)`,
@@ -196,14 +190,13 @@ impl Failure {
     }
 
     /// Whether the other side answered with one of these errnos.
-    pub fn is_one_of(&self, errnos: &[nix::errno::Errno]) -> bool {
-        self.origin == Origin::Outside
-            && self.errno.is_some_and(|errno| errnos.iter().any(|wanted| *wanted as i32 == errno))
+    pub fn is_one_of(&self, errnos: &[Errno]) -> bool {
+        self.origin == Origin::Outside && self.errno.is_some_and(|errno| errnos.contains(&errno))
     }
 
     /// Whether the other side timed out (110 ETIMEDOUT).
     pub fn is_no_answer(&self) -> bool {
-        self.is_one_of(&[nix::errno::Errno::ETIMEDOUT])
+        self.is_one_of(&[libc::ETIMEDOUT])
     }
 
     /// Whether an OSD or a monitor denied permission.
@@ -258,8 +251,6 @@ mod tests {
         let error = anyhow::Error::new(nested).context("cannot write");
         let expected = "cannot write: error 13 (EACCES, Permission denied) at path \"/x\"";
         assert_eq!(error_text(&error), expected);
-        let error = anyhow::Error::new(nix::errno::Errno::EBUSY).context("lock it");
-        assert_eq!(error_text(&error), "lock it: error 16 (EBUSY, Device or resource busy)");
         for text in ["what (os error 13)", "(os error ", "a (os error x) b"] {
             assert_eq!(with_errnos(text), text);
         }

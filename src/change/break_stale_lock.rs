@@ -19,7 +19,7 @@ use crate::read::ceph::ffi::Image;
 use crate::read::ceph::image::{read_lock, read_watchers};
 use crate::read::ceph::session::open_own;
 use crate::read::pve::connection::Connection;
-use nix::libc::{EBUSY, EINVAL, ETIMEDOUT};
+use libc::{EBUSY, EINVAL, ETIMEDOUT};
 use serde::{Deserialize, Serialize};
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};

@@ -3,9 +3,10 @@
 
 use crate::change::permitted::{HaRequest, run_command};
 use crate::change::session;
+use crate::journal::Journal;
+use crate::journal::new_run_id;
 use crate::journal::permit::{LockedByCommand, Permit, Request};
 use crate::journal::runs::{ChangeState, JournaledChange, JournaledRun};
-use crate::journal::{Journal, RunId};
 use crate::rbd::identity::Same;
 use crate::read::pve::guest::Guest;
 use crate::read::pve::ha;
@@ -114,7 +115,7 @@ fn recorded(
     let change = json!({ "change": HAND_BACK, "state": state });
     let request = Request {
         journal: &Journal::open(root),
-        run: &RunId::begin(),
+        run: &new_run_id(),
         lock: &LockedByCommand,
         intent: session::intent(guest, change, ha_request.command().display()),
         change: ha_request,

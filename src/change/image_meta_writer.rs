@@ -13,7 +13,7 @@ use crate::read::ceph::ffi::Pool;
 use crate::read::ceph::objects::header;
 use crate::read::ceph::session::open_own;
 use crate::read::pve::connection::Connection;
-use nix::libc::ETIMEDOUT;
+use libc::ETIMEDOUT;
 use std::sync::Arc;
 use std::time::Duration;
 

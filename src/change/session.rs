@@ -17,6 +17,7 @@ use crate::read::pve::start_config::WhichStart;
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::{cluster_tasks, snippet};
 use crate::read::{exclusive_open, krbd};
+use crate::settings::load_settings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Occasion;
 use crate::settings::{Mode, Problem, Settings, warn_of};
@@ -46,7 +47,7 @@ pub struct GuestSession {
 impl GuestSession {
     /// Reads a guest's config and the settings, and names problems of the settings on stderr.
     pub fn open(root: &Root, vmid: u32) -> Result<Self> {
-        let session = Self::with(root, guest(root, vmid)?, &Settings::load(root)?);
+        let session = Self::with(root, guest(root, vmid)?, &load_settings(root)?);
         warn_of(&session.settings_problems);
         Ok(session)
     }

@@ -3,9 +3,10 @@
 use crate::change::permitted::run_for_outcome;
 use crate::change::session::{GuestSession, intent};
 use crate::facts::pve::config_types::Kind;
+use crate::journal::Journal;
+use crate::journal::new_run_id;
 use crate::journal::permit::{LockedByCommand, Permit, Request};
 use crate::journal::unrecorded::DelegatedTask;
-use crate::journal::{Journal, RunId};
 use crate::settings::ignore_once::{IgnoreOnce, joined};
 use crate::sys::process::Outcome;
 use anyhow::{Context, Result, ensure};
@@ -43,7 +44,7 @@ fn start_recorded(session: &GuestSession, start: DelegatedTask) -> Result<Outcom
     let command = format!("rbd-preflight start {} --ignore {}", guest.vmid, joined(codes));
     let request = Request {
         journal: &Journal::open(root),
-        run: &RunId::begin(),
+        run: &new_run_id(),
         lock: &LockedByCommand,
         change: start,
         intent: intent(guest, json!({ "change": START_IGNORING, "codes": codes }), command),

@@ -10,8 +10,9 @@ use crate::read::pve::guest::{self, Disk};
 use crate::read::pve::node::all_guests;
 use crate::read::pve::storage;
 use crate::report::layout::listed;
+use crate::settings::Mode;
+use crate::settings::load_settings;
 use crate::settings::policy::Policy;
-use crate::settings::{Mode, Settings};
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use anyhow::Result;
@@ -64,7 +65,7 @@ impl AbsentStorages {
 
 /// Returns the RBD disks of each guest that can be read, except those with `mode: off`.
 fn read_disks(root: &Root, vmids: &[u32]) -> Result<BTreeMap<u32, Vec<Disk>>> {
-    let (config, settings) = (storage::load(root)?, Settings::load(root)?);
+    let (config, settings) = (storage::load(root)?, load_settings(root)?);
     let files = all_guests(root)?.into_iter().filter(|file| vmids.contains(&file.vmid));
     let guests = files.filter_map(|file| guest::load(root, &file, &config).ok());
     let disks = guests.map(|mut guest| {

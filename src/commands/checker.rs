@@ -9,8 +9,9 @@ use crate::read::pve::guest::Guest;
 use crate::read::pve::node::{GuestFile, guests_of_node};
 use crate::read::pve::storage;
 use crate::read::start_requirements::NodeResources;
+use crate::settings::Mode;
+use crate::settings::load_readable_settings;
 use crate::settings::policy::Policy;
-use crate::settings::{Mode, Settings};
 use crate::sys::root::Root;
 use std::cell::OnceCell;
 
@@ -64,7 +65,7 @@ impl<'a> Checker<'a> {
             }
             storages.push(None);
         }
-        let (settings, _) = Settings::load_readable(self.root);
+        let (settings, _) = load_readable_settings(self.root);
         let mode_off = |storage: Option<&str>| {
             let origin = settings.origin_of_mode(vmid, storage).map(|origin| origin.to_string());
             let storage = storage.filter(|_| !is_whole_guest).map(str::to_owned);

@@ -8,6 +8,7 @@ use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, RETIRED};
 use crate::settings::seconds_in;
 use crate::tools::defaults::diagnose;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::convert::Infallible;
@@ -152,7 +153,7 @@ pub struct CheckOptions {
 #[derive(Debug, Args)]
 pub struct CheckFilter {
     /// Only guests with this verdict; may be given more than once
-    #[arg(long, value_name = "VERDICT")]
+    #[arg(long, value_name = "VERDICT", value_parser = verdict_parser())]
     pub only: Vec<Verdict>,
     /// Only guests with a disk on this storage
     #[arg(long, value_name = "STORAGE")]
@@ -604,6 +605,21 @@ fn guest(text: &str) -> Result<GuestName, String> {
 /// Accepts any phase, because a later Proxmox VE may add new ones.
 fn hook_phase(text: &str) -> Result<HookPhase, String> {
     Ok(HookPhase::from(text))
+}
+
+fn verdict_parser() -> impl TypedValueParser<Value = Verdict> {
+    const VERDICTS: [(Verdict, &str); 5] = [
+        (Verdict::Ready, "Nothing stops the start, and there is nothing to repair"),
+        (Verdict::Repairable, "`repair` can fix everything that stops the start"),
+        (Verdict::Unknown, "A reading failed"),
+        (Verdict::Blocked, "The start is certain to fail, and fixing it needs an administrator"),
+        (Verdict::Refused, "The start would put data at risk"),
+    ];
+    let values = VERDICTS.map(|(verdict, help)| PossibleValue::new(verdict.name()).help(help));
+    PossibleValuesParser::new(values).try_map(|name| {
+        let mut verdicts = VERDICTS.into_iter().map(|(verdict, _)| verdict);
+        verdicts.find(|verdict| verdict.name() == name).ok_or("there is no such verdict")
+    })
 }
 
 #[cfg(test)]

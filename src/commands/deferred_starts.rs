@@ -19,8 +19,9 @@ use crate::read::pve::node::{guests_of_node, node_name};
 use crate::read::pve::{guest, ha, storage};
 use crate::report::deferred_starts::closed_line;
 use crate::report::text::title;
+use crate::settings::Mode;
+use crate::settings::load_readable_settings;
 use crate::settings::policy::Policy;
-use crate::settings::{Mode, Settings};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use anyhow::Result;
@@ -30,7 +31,7 @@ use std::time::Duration;
 const ONE_START: Duration = Duration::from_secs(600);
 
 pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
-    let settings = Settings::load_readable(root).0.general();
+    let settings = load_readable_settings(root).0.general();
     if options.at_boot && settings.late_start.is_zero() {
         return Ok(Exit::Ready);
     }
@@ -79,7 +80,7 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
 
 /// Lists the onboot and HA guests with RBD disks that are not checked because of `mode: off`.
 fn name_unchecked_guests(root: &Root) {
-    let (settings, _) = Settings::load_readable(root);
+    let (settings, _) = load_readable_settings(root);
     let managed = ha::managed(root).unwrap_or_default();
     let Ok(storages) = storage::load(root) else { return };
     let files = node_name(root).and_then(|node| guests_of_node(root, &node)).unwrap_or_default();

@@ -21,6 +21,7 @@ pub mod snippet;
 mod start;
 mod still_advised;
 
+use crate::base::exit::exit_process;
 use crate::base::exit::{self, Exit};
 use crate::base::plain::plain;
 use crate::base::reading::cause_text;
@@ -136,7 +137,7 @@ fn unfit(root: &Root, command: &CliCommand) -> Option<String> {
 /// complete.
 pub(crate) fn print(arguments: fmt::Arguments) {
     if let Err(error) = crate::sys::stdout::stdout().write_fmt(arguments) {
-        if is_lost(&error) { Exit::Error.leave() } else { Exit::Ready.leave() }
+        exit_process(if is_lost(&error) { Exit::Error } else { Exit::Ready })
     }
 }
 

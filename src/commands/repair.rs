@@ -1,5 +1,6 @@
 //! `repair`: shows the fixes that are safe to make, asks for confirmation and applies them.
 
+use crate::base::exit::exit_process;
 use crate::base::exit::{self, Exit};
 use crate::base::plain::plain;
 use crate::change::session::{self, GuestSession};
@@ -22,9 +23,10 @@ use crate::read::pve::node::nodes;
 use crate::report::json;
 use crate::report::layout::{hanging, listed};
 use crate::report::text::{self, Detail};
+use crate::settings::GuestSettings;
+use crate::settings::load_settings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Occasion;
-use crate::settings::{GuestSettings, Settings};
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
@@ -118,12 +120,12 @@ struct Bounds {
 impl Bounds {
     fn new(root: &Root, options: &Repair) -> Result<Self> {
         let limit = options.deadline.map(Duration::from_secs);
-        let general = Settings::load(root)?.general();
+        let general = load_settings(root)?.general();
         if let (true, Some(limit)) = (options.onboot, limit) {
             Watchdog::start(limit + LAST_GRACE, move || {
                 let seconds = (limit + LAST_GRACE).as_secs();
                 errln!("rbd-preflight: gave up after {seconds} s; the hook does the rest");
-                Exit::Deadline.leave()
+                exit_process(Exit::Deadline)
             });
         }
         Ok(Self {

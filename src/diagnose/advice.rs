@@ -1,13 +1,13 @@
 //! Advice for failures that have no finding of their own: based on the errno, or else what was
 //! ruled out and where to report the problem.
 
+use crate::base::reading::Errno;
 use crate::base::reading::{Failure, Origin};
 use crate::rbd::findings::Advice;
-use nix::errno::Errno;
 
 pub(super) fn unread(vmid: u32, failures: &[&Failure]) -> String {
     let advice = failures.iter().filter_map(|failure| match failure.errno {
-        Some(errno) => by_errno(Errno::from_raw(errno)),
+        Some(errno) => by_errno(errno),
         None => (failure.origin == Origin::Own).then_some(Advice::RunWithMoreTime),
     });
     let mut advice: Vec<String> = advice.map(|advice| advice.text()).collect();
@@ -23,15 +23,15 @@ pub(super) fn unread(vmid: u32, failures: &[&Failure]) -> String {
 /// What to do about an errno of Ceph's.
 pub(super) fn by_errno(errno: Errno) -> Option<Advice> {
     Some(match errno {
-        Errno::EPERM | Errno::EACCES => Advice::CompareCaps,
-        Errno::ENOENT => Advice::PartOfImageMissing,
-        Errno::EIO => Advice::OsdReadError,
-        Errno::ETIMEDOUT => Advice::NoAnswerInTime,
-        Errno::ESHUTDOWN => Advice::ClientBlocklisted,
-        Errno::ENOMEM | Errno::EMFILE | Errno::ENFILE | Errno::EAGAIN => Advice::NodeLacksResources,
-        Errno::EOPNOTSUPP => Advice::OsdsTooOld,
-        Errno::ENOSYS => Advice::PluginNotLoaded,
-        Errno::EBADMSG | Errno::EINVAL => Advice::HeaderNotUnderstood,
+        libc::EPERM | libc::EACCES => Advice::CompareCaps,
+        libc::ENOENT => Advice::PartOfImageMissing,
+        libc::EIO => Advice::OsdReadError,
+        libc::ETIMEDOUT => Advice::NoAnswerInTime,
+        libc::ESHUTDOWN => Advice::ClientBlocklisted,
+        libc::ENOMEM | libc::EMFILE | libc::ENFILE | libc::EAGAIN => Advice::NodeLacksResources,
+        libc::EOPNOTSUPP => Advice::OsdsTooOld,
+        libc::ENOSYS => Advice::PluginNotLoaded,
+        libc::EBADMSG | libc::EINVAL => Advice::HeaderNotUnderstood,
         _ => return None,
     })
 }

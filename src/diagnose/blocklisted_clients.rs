@@ -9,7 +9,6 @@ use crate::facts::survey::Survey;
 use crate::rbd::action::Action;
 use crate::rbd::findings::{Advice, Code, Variant};
 use crate::read::krbd::Mapping;
-use nix::errno::Errno;
 
 /// Findings about the dead kernel clients; `allowed` is whether anything may be unmapped.
 pub fn findings(survey: &Survey, allowed: &Result<(), String>) -> Vec<Finding> {
@@ -78,7 +77,7 @@ fn of_client(
             finding.unrepaired(why).told_as(Variant::DeadClientReplaced { others })
         }
         Concern::Perhaps(why) => {
-            let errno = errno_text(Errno::ESHUTDOWN as i32);
+            let errno = errno_text(libc::ESHUTDOWN);
             finding.told_as(Variant::DeadClientPerhapsShared { why, errno, others })
         }
         Concern::Mapped => finding.told_as(Variant::DeadClientUnderThisGuest { others }),

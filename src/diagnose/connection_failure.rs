@@ -3,6 +3,7 @@
 //! The first step that failed is the cause, since the later ones were never tried.
 
 use crate::base::command::Command;
+use crate::base::reading::Errno;
 use crate::base::reading::{Failure, Origin, Reading, is_not_permitted};
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
@@ -19,7 +20,6 @@ use crate::read::keyring::KeyringFacts;
 use crate::read::pve::connection::Connection;
 use crate::read::pve::keyring::{move_away, rewrite_command};
 use crate::read::pve::storage::RbdStorage;
-use nix::errno::Errno;
 use std::fmt::Display;
 
 /// A connection that failed, and all that is known of its steps.
@@ -105,9 +105,9 @@ impl Attempt<'_> {
         }
         let conf = self.way.and_then(|way| way.conf.known());
         let junk = conf.and_then(|conf| Some((&conf.path, conf.junk?, conf.why.as_deref())));
-        Some(match (junk, self.failure.errno.map(Errno::from_raw)) {
-            (_, Some(Errno::ENOENT)) => self.found(Code::CephConfMissing, self.failure),
-            (_, Some(Errno::EACCES)) => self.not_asked(self.failure),
+        Some(match (junk, self.failure.errno) {
+            (_, Some(libc::ENOENT)) => self.found(Code::CephConfMissing, self.failure),
+            (_, Some(libc::EACCES)) => self.not_asked(self.failure),
             (Some((path, line, why)), Some(_)) => {
                 let why = why.unwrap_or("it is neither a section nor `name = value`");
                 let detail = format!("{path}, line {line}: {why}; {}", self.failure);
@@ -122,7 +122,7 @@ impl Attempt<'_> {
     /// none either.
     fn monitors(&self) -> Option<Finding> {
         let way = self.way?;
-        if !self.failure.is_one_of(&[Errno::ENOENT]) || way.named.is_some() {
+        if !self.failure.is_one_of(&[libc::ENOENT]) || way.named.is_some() {
             return None;
         }
         let conf = match &way.conf {
@@ -146,7 +146,7 @@ impl Attempt<'_> {
         let unresolved = |host: &&Host| !matches!(host.found, ResolvedHost::At(_));
         let lost: Vec<&Host> = way.hosts.iter().filter(unresolved).collect();
         let first = lost.first()?;
-        if !self.failure.is_one_of(&[Errno::EINVAL]) && !self.failure.is_one_of(&NO_ANSWER) {
+        if !self.failure.is_one_of(&[libc::EINVAL]) && !self.failure.is_one_of(&NO_ANSWER) {
             return None;
         }
         let words = |host: &&Host| match &host.found {
@@ -182,7 +182,7 @@ impl Attempt<'_> {
             return Some(finding.commands(self.key_commands()));
         }
         // Ceph 20 treats an unreadable keyring as missing.
-        let without_key = failure.is_one_of(&REFUSED) || failure.is_one_of(&[Errno::ENOENT]);
+        let without_key = failure.is_one_of(&REFUSED) || failure.is_one_of(&[libc::ENOENT]);
         let content = match &self.keyring?.content {
             Reading::Known(content) => content,
             // A keyring that could not be read is neither reported as wrong nor overwritten.
@@ -364,7 +364,7 @@ fn closed_for_msgr2(knocks: &[Knock]) -> Vec<&Knock> {
 }
 
 fn is_refused(knock: &Knock) -> bool {
-    matches!(&knock.answer, ProbeAnswer::Failed(why) if why.is_one_of(&[Errno::ECONNREFUSED]))
+    matches!(&knock.answer, ProbeAnswer::Failed(why) if why.is_one_of(&[libc::ECONNREFUSED]))
 }
 
 fn addresses(knocks: &[&Knock]) -> String {
@@ -373,7 +373,7 @@ fn addresses(knocks: &[&Knock]) -> String {
 
 /// What to check about addresses that do not answer, by the error of each.
 fn what_to_check<'a>(knocks: impl Iterator<Item = &'a Knock>) -> Option<String> {
-    const NO_ROUTE: [Errno; 3] = [Errno::EHOSTUNREACH, Errno::ENETUNREACH, Errno::EHOSTDOWN];
+    const NO_ROUTE: [Errno; 3] = [libc::EHOSTUNREACH, libc::ENETUNREACH, libc::EHOSTDOWN];
     let [mut refused, mut unrouted, mut dropped, mut hanging] = [const { Vec::new() }; 4];
     for knock in knocks {
         match &knock.answer {

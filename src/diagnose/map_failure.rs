@@ -1,6 +1,7 @@
 //! Explains a failed `rbd map` from its exit code (an errno) and the kernel log. Proxmox VE shows
 //! neither.
 
+use crate::base::reading::Errno;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::{advice, lock};
@@ -10,7 +11,6 @@ use crate::facts::krbd::messages::{KernelMessage, parse};
 use crate::rbd::action::{ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
-use nix::errno::Errno;
 
 /// The last failed map of an image, unless a later change may have fixed its cause. The remedy is
 /// another try, if one is left: `next` is how the image would be mapped now.
@@ -19,7 +19,6 @@ pub fn finding(image: &ImageCase, next: &Change) -> Option<Finding> {
     let (errno, message) = failed.failure()?;
     let logged: Vec<KernelMessage> =
         failed.kernel_log.iter().filter_map(|line| parse(line)).map(|line| line.message).collect();
-    let errno = errno.map(Errno::from_raw);
     let ended = if message.starts_with("error ") { " fails with" } else { ":" };
     let mut detail = match failed.kernel_log.as_slice() {
         [] => format!("`rbd map`{ended} {message}"),
@@ -79,7 +78,7 @@ const WORDS: [(&str, Code); 8] = [
 
 /// The exit codes of `rbd map` when the kernel does not know the key type: 22 (EINVAL), or 524
 /// (ENOTSUPP) truncated to eight bits, which reads as ENOMEM.
-const KEY_TYPE: [Errno; 2] = [Errno::EINVAL, Errno::ENOMEM];
+const KEY_TYPE: [Errno; 2] = [libc::EINVAL, libc::ENOMEM];
 
 /// Returns the cause according to the last recognized line from `rbd`. `new_key` is true for an
 /// aes256k key.
@@ -106,7 +105,7 @@ fn try_again(image: &ImageCase, finding: Finding, next: &Change) -> Finding {
 /// Whether a map failed because the kernel client is dead, regardless of sysfs and the blocklist.
 pub fn client_is_dead(image: &ImageCase) -> bool {
     let failure = last_failure(image).and_then(ActionReport::failure);
-    failure.is_some_and(|(errno, _)| errno == Some(Errno::ESHUTDOWN as i32))
+    failure.is_some_and(|(errno, _)| errno == Some(libc::ESHUTDOWN))
 }
 
 fn last_failure<'a>(image: &ImageCase<'a>) -> Option<&'a ActionReport> {
@@ -152,11 +151,11 @@ fn cause(errno: Option<Errno>, logged: &[KernelMessage], by_rbd: Option<Code>) -
         },
     );
     by_kernel_log.or(by_rbd).unwrap_or(match errno {
-        Some(Errno::ESHUTDOWN) => Code::NodeClientBlocklisted,
-        Some(Errno::EBUSY) => Code::LockExternal,
-        Some(Errno::EROFS) => Code::InUseElsewhere,
-        Some(Errno::ENXIO) => Code::FeaturesUnsupported,
-        Some(Errno::ETIMEDOUT) => Code::ClusterUnreachable,
+        Some(libc::ESHUTDOWN) => Code::NodeClientBlocklisted,
+        Some(libc::EBUSY) => Code::LockExternal,
+        Some(libc::EROFS) => Code::InUseElsewhere,
+        Some(libc::ENXIO) => Code::FeaturesUnsupported,
+        Some(libc::ETIMEDOUT) => Code::ClusterUnreachable,
         _ => Code::MapFailed,
     })
 }
@@ -175,12 +174,12 @@ fn broken_object_map(image: &ImageCase, detail: String) -> Finding {
 fn advice_on(image: &ImageCase, errno: Option<Errno>) -> String {
     let report = advice::report(image.survey.guest.vmid, &ruled_out(image));
     let advice = match errno {
-        Some(Errno::EPERM | Errno::EACCES) => Advice::CompareCaps,
-        Some(Errno::EIO) => Advice::OsdReadError,
-        Some(Errno::ENOENT) => Advice::PartOfMapMissing,
-        Some(Errno::ENOMEM) => Advice::KernelLacksMemory,
-        Some(Errno::EINVAL) => Advice::MapOptionsRefused,
-        Some(Errno::ESHUTDOWN) => Advice::MapOfDeadClient,
+        Some(libc::EPERM | libc::EACCES) => Advice::CompareCaps,
+        Some(libc::EIO) => Advice::OsdReadError,
+        Some(libc::ENOENT) => Advice::PartOfMapMissing,
+        Some(libc::ENOMEM) => Advice::KernelLacksMemory,
+        Some(libc::EINVAL) => Advice::MapOptionsRefused,
+        Some(libc::ESHUTDOWN) => Advice::MapOfDeadClient,
         // A map that did not end was killed.
         None => Advice::MapTimedOut,
         _ => return report,
@@ -247,7 +246,6 @@ mod tests {
             (110, "rbd: Unknown parameter 'x'", Code::ClusterUnreachable),
             (5, "", Code::MapFailed),
         ] {
-            let errno = Errno::from_raw(errno);
             assert_eq!(cause(Some(errno), &line(text), None), code, "{errno} {text}");
         }
     }
@@ -283,13 +281,13 @@ mod tests {
             (shut_out, 108, false, None),
             ("", 22, false, None),
         ] {
-            let errno = Some(Errno::from_raw(errno));
+            let errno = Some(errno);
             assert_eq!(by_rbd(said, errno, new_key), code, "{errno:?} {new_key} {said}");
             let expected = code.unwrap_or(cause(errno, &[], None));
             assert_eq!(cause(errno, &[], code), expected);
         }
         let locked = [KernelMessage::IncompatibleLockType];
         let by_rbd = Some(Code::MsModeMismatch);
-        assert_eq!(cause(Some(Errno::EBUSY), &locked, by_rbd), Code::LockExternal);
+        assert_eq!(cause(Some(libc::EBUSY), &locked, by_rbd), Code::LockExternal);
     }
 }

@@ -30,7 +30,7 @@ pub fn findings(image: &ImageCase) -> Vec<Finding> {
 fn unopened(image: &ImageCase, parent: &Parent) -> Option<Finding> {
     let failure = parent.features.failure()?;
     let detail = format!("parent {}@{}: {failure}", parent.spec, parent.snapshot);
-    if failure.errno == Some(nix::errno::Errno::ENOENT as i32) {
+    if failure.errno == Some(libc::ENOENT) {
         return Some(Finding::new(Code::ParentMissing, detail));
     }
     let advice = advice::unread(image.survey.guest.vmid, &[failure]);

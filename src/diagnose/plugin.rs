@@ -8,7 +8,6 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Severity, Variant};
 use crate::read::ceph::obstacle::{MissingPlugin, Obstacle, OptionLevel};
 use crate::read::pve::guest::Access;
-use nix::errno::Errno;
 
 /// How to remove the setting from an image. `rbd config image remove` cannot open the image either.
 const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_header.ID and the \
@@ -16,7 +15,7 @@ const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_hea
 
 /// Reports the missing plugin. `failure` is the error from opening the image.
 pub(super) fn finding(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Finding> {
-    let obstacle = disk.obstacle.found().filter(|_| failure.is_one_of(&[Errno::ENOSYS]))?;
+    let obstacle = disk.obstacle.found().filter(|_| failure.is_one_of(&[libc::ENOSYS]))?;
     let Obstacle::PluginMissing(MissingPlugin { name, path, set_for, unwritten }) = obstacle else {
         return None;
     };

@@ -12,12 +12,11 @@ use crate::rbd::action::{Action, Change};
 use crate::rbd::findings::{Code, RemedyKind, Severity, Trait};
 use crate::settings::OnError;
 use crate::settings::trigger::Occasion;
-use clap::ValueEnum;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
 /// Whether the guest can start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// Nothing stops the start, and there is nothing to repair.
@@ -34,12 +33,21 @@ pub enum Verdict {
 
 impl std::fmt::Display for Verdict {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let value = self.to_possible_value();
-        f.pad(value.as_ref().map_or("", |value| value.get_name()))
+        f.pad(self.name())
     }
 }
 
 impl Verdict {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Repairable => "repairable",
+            Self::Unknown => "unknown",
+            Self::Blocked => "blocked",
+            Self::Refused => "refused",
+        }
+    }
+
     /// The verdict where nothing is repaired, by the gravest finding.
     pub fn by_gravest(severity: Option<Severity>) -> Self {
         match severity {

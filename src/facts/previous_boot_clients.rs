@@ -93,7 +93,7 @@ mod tests {
     use crate::plan::order::plan;
     use crate::rbd::action::Change;
     use crate::read::client_evidence::add_client_evidence;
-    use crate::read::pve::{put, tree};
+    use crate::read::pve::tests::{put, tree};
     use crate::settings::Settings;
     use crate::settings::policy::Policy;
     use crate::sys::boot;

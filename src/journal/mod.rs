@@ -172,14 +172,14 @@ impl RunId {
         Self(format!("{time}.{:03}Z-{pid}-{counter}", now.subsec_millis()))
     }
 
-    /// The id of a run of this process that begins now.
-    pub fn begin() -> Self {
-        Self::new(now(), std::process::id())
-    }
-
     pub fn pid(&self) -> Option<u32> {
         self.0.split('-').nth(1)?.parse().ok()
     }
+}
+
+/// The id of a run of this process that begins now.
+pub fn new_run_id() -> RunId {
+    RunId::new(now(), std::process::id())
 }
 
 impl fmt::Display for RunId {

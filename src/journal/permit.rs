@@ -148,6 +148,7 @@ impl<C> Request<'_, C> {
 mod tests {
     use super::*;
     use crate::journal;
+    use crate::journal::new_run_id;
     use crate::rbd::action::ActionResult;
     use crate::sys::root::Root;
     use anyhow::bail;
@@ -171,7 +172,7 @@ mod tests {
     fn a_change_is_in_the_journal_before_it_is_made() {
         let directory = tempfile::tempdir().unwrap();
         let journal = Journal::open(&Root::new(directory.path()));
-        let result = request(&journal, &RunId::begin(), false).make(
+        let result = request(&journal, &new_run_id(), false).make(
             |_| Ok(()),
             |permit| {
                 assert_eq!(*permit.change(), 7);
@@ -187,7 +188,7 @@ mod tests {
     fn what_the_rules_refuse_is_neither_made_nor_recorded() {
         let directory = tempfile::tempdir().unwrap();
         let journal = Journal::open(&Root::new(directory.path()));
-        let result = request(&journal, &RunId::begin(), true)
+        let result = request(&journal, &new_run_id(), true)
             .make(|_| bail!("in use"), |_| -> ActionResult { unreachable!() });
         assert_eq!(result, ActionResult::withheld("in use"));
         assert_eq!(journal.read_all().unwrap().0.len(), 0);
@@ -196,7 +197,7 @@ mod tests {
     #[test]
     fn the_lock_of_another_target_allows_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let (journal, run) = (Journal::open(&Root::new(directory.path())), RunId::begin());
+        let (journal, run) = (Journal::open(&Root::new(directory.path())), new_run_id());
         let request = Request { lock: &LockOf(8), ..request(&journal, &run, true) };
         let result = request.make(|_| Ok(()), |_| ActionResult::done());
         assert_eq!(result, ActionResult::withheld("this run has not locked what it would change"));
@@ -213,7 +214,7 @@ mod tests {
         let journal = Journal::open(&root);
         for is_owed in [false, true] {
             let made = Cell::new(false);
-            let _ = request(&journal, &RunId::begin(), is_owed).make(
+            let _ = request(&journal, &new_run_id(), is_owed).make(
                 |_| Ok(()),
                 |_| {
                     made.set(true);

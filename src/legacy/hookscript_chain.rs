@@ -275,7 +275,7 @@ fn rolled_back(root: &Root, vmid: u32) -> Result<Option<Noted>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::{put, tree};
+    use crate::read::pve::tests::{put, tree};
     use std::time::UNIX_EPOCH;
 
     /// When the first release wrote its file.

@@ -53,7 +53,7 @@ pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
 mod tests {
     use super::*;
     use crate::legacy::hookscript_chain::noted;
-    use crate::read::pve::{put, tree};
+    use crate::read::pve::tests::{put, tree};
 
     #[test]
     fn what_is_forgotten_is_gone() {

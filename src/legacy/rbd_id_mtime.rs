@@ -10,7 +10,7 @@ use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::session::read_each;
 use crate::read::pve::connection::Connection;
-use nix::libc::EIO;
+use libc::EIO;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -7,7 +7,8 @@ use crate::flow::world::{BootStatus, NodeReader};
 use crate::journal::deferred_starts::{read_ledger, read_notes, service_runs};
 use crate::read::deferred_starts::read_guests;
 use crate::read::pve::task_log::Tasks;
-use crate::settings::{Mode, Settings};
+use crate::settings::Mode;
+use crate::settings::load_readable_settings;
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::cell::{OnceCell, RefCell};
@@ -66,7 +67,7 @@ impl NodeReader for NodeFiles {
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
         let mut hand_backs = self.hand_backs.borrow_mut();
         hand_backs.retain(|_, thread| !thread.is_finished());
-        let (settings, _) = Settings::load_readable(&self.root);
+        let (settings, _) = load_readable_settings(&self.root);
         read_guests(&self.root, self.task_logs(), |guest, facts| {
             let settings = settings.for_guest(guest.vmid, guest.disks.iter().map(|it| &it.storage));
             facts.should_run &= settings.mode != Mode::Off;

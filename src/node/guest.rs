@@ -7,6 +7,7 @@ use crate::change::{image_meta, own_maps};
 use crate::facts::survey::Survey;
 use crate::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits};
 use crate::journal::RunId;
+use crate::journal::new_run_id;
 use crate::rbd::action::{Action, ActionReport, ActionResult};
 use crate::rbd::spec::Spec;
 use crate::sys::{progress, shutdown, time};
@@ -88,7 +89,7 @@ impl<P: FnMut(RunEvent<'_>)> GuestWorld for RealGuest<'_, P> {
     }
 
     fn new_run_id(&self) -> RunId {
-        RunId::begin()
+        new_run_id()
     }
 
     fn jitter(&self) -> Duration {

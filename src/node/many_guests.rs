@@ -9,8 +9,9 @@ use crate::read::pve::load::{Index, UnreadGuest};
 use crate::read::pve::node::{GuestFile, all_guests};
 use crate::read::pve::storage;
 use crate::report::many_guests::GuestReports;
+use crate::settings::load_settings;
 use crate::settings::policy::Policy;
-use crate::settings::{Mode, Settings, warn_of};
+use crate::settings::{Mode, warn_of};
 use crate::sys::progress;
 use crate::sys::root::Root;
 use anyhow::Result;
@@ -46,7 +47,7 @@ pub fn look_at_guests(
     judge: &dyn Fn(Survey, &Policy) -> GuestReport,
 ) -> Result<GuestReports> {
     let config = storage::load(root)?;
-    let settings = Settings::load(root)?;
+    let settings = load_settings(root)?;
     let index = Index::read(root, &config)?;
     let (mut guests, mut unread) = (Vec::new(), Vec::new());
     for file in files {

@@ -14,7 +14,8 @@ use crate::read::node_addresses::Whereabouts;
 use crate::read::pve::guest::Access;
 use crate::read::pve::node::qemu_pid;
 use crate::read::pve::task_log::Tasks;
-use crate::sys::procfs::{self, ProcessIdentity, ProcessStat};
+use crate::sys::procfs::read_process_stat;
+use crate::sys::procfs::{self, ProcessIdentity};
 use crate::sys::root::Root;
 use crate::sys::{boot, time};
 use std::cell::LazyCell;
@@ -42,7 +43,7 @@ pub fn add_client_evidence(root: &Root, surveys: &mut [Survey], limit: Duration)
             evidence.own_boots.extend(boots.contains(boot).then(|| boot.clone()));
             evidence.own_addresses.extend(places.is_own(address).then(|| address.clone()));
             if let Some(ProcessIdentity { pid, .. }) = *process {
-                evidence.processes.insert(pid, ProcessStat::read(root, pid).into());
+                evidence.processes.insert(pid, read_process_stat(root, pid).into());
             }
         }
         let watchers = by_librbd(survey).filter_map(|disk| disk.facts()?.watchers.known());
@@ -68,7 +69,7 @@ fn by_librbd(survey: &Survey) -> impl Iterator<Item = &DiskFacts> {
 /// Identifies the guest's QEMU process. Returns `None` if any detail cannot be read.
 fn qemu_process(root: &Root, survey: &Survey, cookies: &[u64]) -> Option<QemuProcess> {
     let pid = qemu_pid(root, survey.guest.vmid).ok()?;
-    let started = ProcessStat::read(root, pid).ok()??.started;
+    let started = read_process_stat(root, pid).ok()??.started;
     let command = root.read(format!("/proc/{pid}/cmdline")).ok()??;
     let command = String::from_utf8_lossy(&command);
     let is_named =

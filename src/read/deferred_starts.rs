@@ -130,7 +130,7 @@ fn is_at_work(unit: &str, state: &str) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::{put, quorate_node};
+    use crate::read::pve::tests::{put, quorate_node};
 
     #[test]
     fn guests_are_read_although_the_kernels_devices_cannot_be() {

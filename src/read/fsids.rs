@@ -74,7 +74,8 @@ fn named(connection: &Connection) -> Option<String> {
 mod tests {
     use super::*;
     use crate::facts::survey::Survey;
-    use crate::read::pve::{storage, tree};
+    use crate::read::pve::storage;
+    use crate::read::pve::tests::tree;
     use serde_json::{from_value, json};
 
     const STORAGES: &str = "rbd: own\n\tpool rbd\n\trbd: own-krbd\n\n\

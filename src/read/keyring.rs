@@ -44,7 +44,7 @@ pub fn keyring_facts(connection: &Connection, check: &KeyringPattern) -> Option<
 mod tests {
     use super::*;
     use crate::read::pve::keyring::installed_check;
-    use crate::read::pve::tree;
+    use crate::read::pve::tests::tree;
     use regex::bytes::Regex;
 
     #[test]

@@ -12,7 +12,6 @@ use crate::read::ceph::monitors::{lacks_overwrites, read_cache_tiers};
 use crate::read::ceph::obstacle::{Obstacle, find_missing_plugin, find_refused_ancestor};
 use crate::read::ceph::session::ask;
 use crate::read::pve::guest::Role;
-use nix::errno::Errno;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,7 +52,7 @@ fn find_obstacle(survey: &Survey, disk: &DiskFacts, limit: Option<Duration>) -> 
         disk.disk.role == Role::Cloudinit && disk.reading.as_ref().is_some_and(|it| it.is_gone());
     let search: ObstacleSearch = match (disk.failure(), storage.section.data_pool.clone()) {
         (Some(_), _) if survey.cluster_facts(disk).is_none() => return Lookup::Unknown,
-        (Some(failure), _) if failure.is_one_of(&[Errno::ENOSYS]) => {
+        (Some(failure), _) if failure.is_one_of(&[libc::ENOSYS]) => {
             Box::new(move |cluster| find_missing_plugin(cluster, &spec).or_failure(WHAT))
         }
         (Some(failure), _) if failure.is_refusal() => {

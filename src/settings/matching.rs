@@ -41,17 +41,6 @@ pub(super) struct KnownNames {
 }
 
 impl KnownNames {
-    /// Returns `None` if Proxmox VE's files cannot be read. No name is reported as unknown then.
-    pub fn read(root: &Root) -> Option<Self> {
-        let (config, guests) = (storage::load(root).ok()?, all_guests(root).ok()?);
-        let pools =
-            config.rbd.iter().map(|storage| (storage.pool.clone(), storage.id.clone())).collect();
-        let rbd = config.rbd.into_iter().map(|storage| storage.id);
-        let storages =
-            rbd.chain(config.others.into_keys()).chain(config.foreign.into_keys()).collect();
-        Some(Self { storages, pools, guests: guests.into_iter().map(|guest| guest.vmid).collect() })
-    }
-
     pub fn has_storage(&self, id: &str) -> bool {
         self.storages.iter().any(|known| known.eq_ignore_ascii_case(id))
     }
@@ -67,4 +56,18 @@ impl KnownNames {
         similar.retain(|storage| !sections.iter().any(|id| id.eq_ignore_ascii_case(storage)));
         similar
     }
+}
+
+/// Returns `None` if Proxmox VE's files cannot be read. No name is reported as unknown then.
+pub fn read_known_names(root: &Root) -> Option<KnownNames> {
+    let (config, guests) = (storage::load(root).ok()?, all_guests(root).ok()?);
+    let pools =
+        config.rbd.iter().map(|storage| (storage.pool.clone(), storage.id.clone())).collect();
+    let rbd = config.rbd.into_iter().map(|storage| storage.id);
+    let storages = rbd.chain(config.others.into_keys()).chain(config.foreign.into_keys()).collect();
+    Some(KnownNames {
+        storages,
+        pools,
+        guests: guests.into_iter().map(|guest| guest.vmid).collect(),
+    })
 }

@@ -24,6 +24,7 @@ use crate::journal::valid_settings;
 use crate::rbd::features::{Changeable, Features};
 use crate::rbd::findings::Code;
 use crate::settings::matching::KnownNames;
+use crate::settings::matching::read_known_names;
 use crate::settings::origin::{FileVersion, LayerSource};
 use crate::settings::read::{read_broken_layer, read_layer};
 use crate::settings::yaml::{Malformed, NodeNumber};
@@ -210,49 +211,6 @@ struct DiskKeys {
 }
 
 impl Settings {
-    /// Reads both files; a missing one counts as empty. While a file is not valid YAML, no changes
-    /// are made, and its last valid version applies, plus any `mode: off` and `ignore` in the
-    /// broken one. An invalid setting in a valid file has no effect. [`Settings::problems`] lists
-    /// all such mistakes.
-    ///
-    /// # Errors
-    /// A file exists but cannot be read.
-    pub fn load(root: &Root) -> Result<Self> {
-        let (settings, read_error) = Self::load_readable(root);
-        read_error.map_or(Ok(settings), Err)
-    }
-
-    /// Like `load`, but falls back to the last valid version of an unreadable file, and returns the
-    /// error alongside the settings.
-    pub fn load_readable(root: &Root) -> (Self, Option<anyhow::Error>) {
-        let (mut settings, mut read_error) = (Self::default(), None);
-        let files = [CLUSTER_FILE, NODE_FILE].map(|file| (file, read_file(root, file)));
-        // Most nodes have no settings, so most starts need no list of all guests.
-        let has_text = files.iter().any(|(_, text)| text.as_ref().is_ok_and(|t| !t.is_empty()));
-        let cluster = if has_text { KnownNames::read(root) } else { None };
-        for (file, text) in files {
-            let text = match text {
-                Ok(text) => text,
-                Err(error) => {
-                    read_error = Some(error);
-                    settings.add_last_valid(file, &valid_settings::last(root, file));
-                    continue;
-                }
-            };
-            match settings.add(file, &text, cluster.as_ref()) {
-                Ok(()) => valid_settings::keep(root, file, &text),
-                Err(why) => {
-                    settings.add_broken(file, &text, why, &valid_settings::last(root, file))
-                }
-            }
-        }
-        settings.problems.extend(matching::other_files(root, |file| {
-            let text = read_file(root, file).unwrap_or_default();
-            Self::parse([(file, text.as_str())]).forbids()
-        }));
-        (settings, read_error)
-    }
-
     /// Parses pairs of file name and text. Later files override earlier ones.
     pub fn parse<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut settings = Self::default();
@@ -392,6 +350,47 @@ impl Settings {
         let mut problems = self.problems.iter();
         problems.find(|problem| problem.forbids && problem.concerns.include(vmid, storage))
     }
+}
+
+/// Like `load`, but falls back to the last valid version of an unreadable file, and returns the
+/// error alongside the settings.
+pub fn load_readable_settings(root: &Root) -> (Settings, Option<anyhow::Error>) {
+    let (mut settings, mut read_error) = (Settings::default(), None);
+    let files = [CLUSTER_FILE, NODE_FILE].map(|file| (file, read_file(root, file)));
+    // Most nodes have no settings, so most starts need no list of all guests.
+    let has_text = files.iter().any(|(_, text)| text.as_ref().is_ok_and(|t| !t.is_empty()));
+    let cluster = if has_text { read_known_names(root) } else { None };
+    for (file, text) in files {
+        let text = match text {
+            Ok(text) => text,
+            Err(error) => {
+                read_error = Some(error);
+                settings.add_last_valid(file, &valid_settings::last(root, file));
+                continue;
+            }
+        };
+        match settings.add(file, &text, cluster.as_ref()) {
+            Ok(()) => valid_settings::keep(root, file, &text),
+            Err(why) => settings.add_broken(file, &text, why, &valid_settings::last(root, file)),
+        }
+    }
+    settings.problems.extend(matching::other_files(root, |file| {
+        let text = read_file(root, file).unwrap_or_default();
+        Settings::parse([(file, text.as_str())]).forbids()
+    }));
+    (settings, read_error)
+}
+
+/// Reads both files; a missing one counts as empty. While a file is not valid YAML, no changes
+/// are made, and its last valid version applies, plus any `mode: off` and `ignore` in the
+/// broken one. An invalid setting in a valid file has no effect. [`Settings::problems`] lists
+/// all such mistakes.
+///
+/// # Errors
+/// A file exists but cannot be read.
+pub fn load_settings(root: &Root) -> Result<Settings> {
+    let (settings, read_error) = load_readable_settings(root);
+    read_error.map_or(Ok(settings), Err)
 }
 
 /// Finds an entry in the cluster's file that makes release 0.1.0 reject the whole file. Returns its
@@ -602,7 +601,7 @@ fn changeable(name: &str) -> Result<Features, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tree;
+    use crate::read::pve::tests::tree;
 
     const NODE: &str = "node.yaml";
     const SHIPPED: &str = include_str!("../../packaging/config.yaml");
@@ -620,7 +619,7 @@ mod tests {
     #[test]
     fn without_any_file_the_built_in_values_hold() {
         let empty = tempfile::tempdir().unwrap();
-        let settings = Settings::load(&Root::new(empty.path())).unwrap();
+        let settings = load_settings(&Root::new(empty.path())).unwrap();
         assert_eq!(settings.for_guest(516, NO_STORAGE), GuestSettings::default());
     }
 
@@ -628,7 +627,7 @@ mod tests {
     fn both_files_are_read_and_the_node_wins() {
         let cluster = (CLUSTER_FILE, "deadline: 50\ncommand_timeout: 7");
         let (_dir, root) = tree(&[cluster, (NODE_FILE, "deadline: 70")]);
-        let resolved = Settings::load(&root).unwrap().for_guest(516, NO_STORAGE);
+        let resolved = load_settings(&root).unwrap().for_guest(516, NO_STORAGE);
         assert_eq!((resolved.deadline.as_secs(), resolved.command_timeout.as_secs()), (70, 7));
     }
 
@@ -640,7 +639,7 @@ mod tests {
             (b"\xef\xbb\xbfon_error: block\n", b"# f\xfcr pve1\non_error: block\n");
         for bytes in [utf8.as_slice(), &utf16, latin1] {
             let (_dir, root) = tree(&[(NODE_FILE, bytes)]);
-            let settings = Settings::load(&root).unwrap();
+            let settings = load_settings(&root).unwrap();
             assert_eq!(settings.for_guest(516, NO_STORAGE).on_error, OnError::Block, "{bytes:x?}");
             assert_eq!(settings.problems(), [], "{bytes:x?}");
         }
@@ -650,13 +649,13 @@ mod tests {
     fn a_file_that_is_there_but_unreadable_is_an_error() {
         let (_dir, root) = tree(&[(CLUSTER_FILE, "on_error: block")]);
         std::fs::create_dir_all(root.path(NODE_FILE)).unwrap();
-        assert!(Settings::load(&root).unwrap_err().to_string().contains(NODE_FILE));
-        let (readable, unread) = Settings::load_readable(&root);
+        assert!(load_settings(&root).unwrap_err().to_string().contains(NODE_FILE));
+        let (readable, unread) = load_readable_settings(&root);
         let on_error = readable.for_guest(1, NO_STORAGE).on_error;
         assert_eq!((on_error, unread.is_some()), (OnError::Block, true));
         std::fs::remove_dir(root.path(NODE_FILE)).unwrap();
         std::os::unix::fs::symlink("config.yaml", root.path(NODE_FILE)).unwrap();
-        assert!(Settings::load(&root).unwrap_err().to_string().contains(NODE_FILE));
+        assert!(load_settings(&root).unwrap_err().to_string().contains(NODE_FILE));
     }
 
     #[test]
@@ -781,11 +780,11 @@ mod tests {
                 &[0; 40],
             ] {
                 let (_dir, root) = tree(&[(file, valid)]);
-                assert_eq!(Settings::load(&root).unwrap().problems(), []);
+                assert_eq!(load_settings(&root).unwrap().problems(), []);
                 std::fs::write(root.path(file), broken).unwrap();
                 // The broken version must not take the place of the valid one.
                 for _ in 0..2 {
-                    let settings = Settings::load(&root).unwrap();
+                    let settings = load_settings(&root).unwrap();
                     let resolved = settings.for_guest(7, ["ceph", "other"]);
                     assert_eq!((resolved.map, resolved.mode), (false, Mode::Check));
                     assert_eq!(resolved.general.ignore, [Code::ImageMissing]);
@@ -794,7 +793,7 @@ mod tests {
                     assert!(problem.file == file && problem.line.is_some(), "{problem}");
                 }
                 std::fs::write(root.path(file), "map: true\n").unwrap();
-                let corrected = Settings::load(&root).unwrap();
+                let corrected = load_settings(&root).unwrap();
                 assert_eq!(
                     corrected.for_guest(7, ["ceph"]),
                     node("map: true").for_guest(7, ["ceph"])
@@ -807,23 +806,23 @@ mod tests {
     #[test]
     fn settings_hold_where_no_copy_of_them_can_be_kept() {
         let (_dir, root) = tree(&[(NODE_FILE, "map: false"), ("/var/lib/rbd-preflight", "")]);
-        let settings = Settings::load(&root).unwrap();
+        let settings = load_settings(&root).unwrap();
         assert_eq!((settings.general().map, settings.problems()), (false, &[][..]));
         std::fs::write(root.path(NODE_FILE), "'").unwrap();
-        assert_eq!(Settings::load(&root).unwrap().general().mode, Mode::Check);
+        assert_eq!(load_settings(&root).unwrap().general().mode, Mode::Check);
     }
 
     /// Settings that were removed with their file do not come back.
     #[test]
     fn without_a_valid_version_the_built_in_values_hold() {
         let (_dir, root) = tree(&[(NODE_FILE, "ignore: [image-missing]")]);
-        Settings::load(&root).unwrap();
+        load_settings(&root).unwrap();
         std::fs::remove_file(root.path(NODE_FILE)).unwrap();
-        Settings::load(&root).unwrap();
+        load_settings(&root).unwrap();
         std::fs::write(root.path(NODE_FILE), "'").unwrap();
         let mut expected = GuestSettings { mode: Mode::Check, ..GuestSettings::default() };
         expected.general.mode = Mode::Check;
-        assert_eq!(Settings::load(&root).unwrap().for_guest(7, NO_STORAGE), expected);
+        assert_eq!(load_settings(&root).unwrap().for_guest(7, NO_STORAGE), expected);
     }
 
     #[test]
@@ -996,7 +995,7 @@ mod tests {
         for (text, mode) in [("mode: off", Mode::Check), ("deadline: 5\n# mode: off", Mode::Repair)]
         {
             let (_dir, root) = tree(&[("/etc/rbd-preflight/config.yml", text)]);
-            let settings = Settings::load(&root).unwrap();
+            let settings = load_settings(&root).unwrap();
             assert_eq!(settings.for_guest(7, NO_STORAGE).mode, mode);
             let said = settings.problems()[0].to_string();
             let is_named = said.starts_with("/etc/rbd-preflight/config.yml: ");

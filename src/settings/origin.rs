@@ -204,8 +204,9 @@ impl fmt::Display for SettingOrigin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tree;
+    use crate::read::pve::tests::tree;
     use crate::settings::NODE_FILE;
+    use crate::settings::load_settings;
     use crate::settings::read::keys;
 
     /// The settings that do not have their built-in value, a line each.
@@ -255,13 +256,13 @@ mod tests {
         assert_eq!(written(&settings, 7, None), [mode]);
 
         let (_dir, root) = tree(&[(NODE_FILE, "map: false")]);
-        Settings::load(&root).unwrap();
+        load_settings(&root).unwrap();
         std::fs::write(root.path(NODE_FILE), "mode: off\nmap: true\ndeadline: '").unwrap();
         let expected = [
             format!("mode off {NODE_FILE} (not valid YAML)"),
             format!("map false {NODE_FILE} (its last valid version)"),
         ];
-        assert_eq!(written(&Settings::load(&root).unwrap(), 7, None), expected);
+        assert_eq!(written(&load_settings(&root).unwrap(), 7, None), expected);
     }
 
     #[test]

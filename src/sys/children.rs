@@ -1,13 +1,14 @@
 //! Looks up memory addresses in the running child processes of this process.
 
-use crate::sys::procfs::{ProcessStat, in_memory, pids};
+use crate::sys::procfs::read_process_stat;
+use crate::sys::procfs::{in_memory, pids};
 use crate::sys::root::Root;
 
 /// Whether an address is in the memory of one of our child processes.
 pub fn have_address(address: u64) -> bool {
     let root = Root::new("/");
     let is_child = |pid: &u32| {
-        let stat = ProcessStat::read(&root, *pid).ok().flatten();
+        let stat = read_process_stat(&root, *pid).ok().flatten();
         stat.is_some_and(|stat| stat.parent == std::process::id())
     };
     let mut children = pids(&root).into_iter().flatten().filter(is_child);

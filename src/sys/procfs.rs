@@ -2,7 +2,7 @@
 
 use crate::base::reading::Failure;
 use crate::sys::root::Root;
-use nix::libc::{ENOENT, ESRCH};
+use libc::{ENOENT, ESRCH};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -25,18 +25,6 @@ pub struct ProcessStat {
 }
 
 impl ProcessStat {
-    /// Returns `None` if there is no such process.
-    ///
-    /// # Errors
-    /// The file cannot be read or parsed, or `/proc` may be hiding the process.
-    pub fn read(root: &Root, pid: u32) -> Result<Option<Self>, Failure> {
-        let Some(text) = read_file(root, pid, "stat")? else {
-            return shows_all(root).map(|()| None);
-        };
-        let failure = || Failure::new(format!("read /proc/{pid}/stat"), "it is not understood");
-        Self::parse(&text).map(Some).ok_or_else(failure)
-    }
-
     /// Parses the file. Its second field, the program's name, may hold blanks and `)`.
     pub fn parse(text: &str) -> Option<Self> {
         let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
@@ -58,6 +46,18 @@ impl ProcessStat {
     pub fn has_exited(self) -> bool {
         self.is_zombie() && self.threads <= 1
     }
+}
+
+/// Returns `None` if there is no such process.
+///
+/// # Errors
+/// The file cannot be read or parsed, or `/proc` may be hiding the process.
+pub fn read_process_stat(root: &Root, pid: u32) -> Result<Option<ProcessStat>, Failure> {
+    let Some(text) = read_file(root, pid, "stat")? else {
+        return shows_all(root).map(|()| None);
+    };
+    let failure = || Failure::new(format!("read /proc/{pid}/stat"), "it is not understood");
+    ProcessStat::parse(&text).map(Some).ok_or_else(failure)
 }
 
 /// One process in one boot. Its ID alone may be given out again.
@@ -112,7 +112,7 @@ fn read_file(root: &Root, pid: u32, name: &str) -> Result<Option<String>, Failur
 pub fn in_memory(root: &Root, pid: u32, addresses: &[u64]) -> Result<Vec<u64>, Failure> {
     let maps = read_file(root, pid, "maps")?.unwrap_or_default();
     // `maps` belongs to the main thread, and is empty if that has exited before the others.
-    if maps.is_empty() && ProcessStat::read(root, pid)?.is_some_and(|stat| stat.threads > 1) {
+    if maps.is_empty() && read_process_stat(root, pid)?.is_some_and(|stat| stat.threads > 1) {
         return Err(Failure::new(format!("read /proc/{pid}/maps"), "the process is exiting"));
     }
     let mut memory = own_memory(&maps);
@@ -155,7 +155,7 @@ pub fn stat_text(state: char, parent: u32, threads: u32, started: u64) -> String
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::{put, tree};
+    use crate::read::pve::tests::{put, tree};
     use crate::sys::retry::until;
     use std::process::{Command, Stdio};
     use std::time::Duration;
@@ -172,8 +172,8 @@ mod tests {
         let (_directory, root) = tree::<&str>(&[]);
         put(&root, "/proc/8/stat", "");
         put(&root, "/proc/9/stat/x", "");
-        assert_eq!(ProcessStat::read(&root, 7), Ok(None));
-        assert!(ProcessStat::read(&root, 8).is_err() && ProcessStat::read(&root, 9).is_err());
+        assert_eq!(read_process_stat(&root, 7), Ok(None));
+        assert!(read_process_stat(&root, 8).is_err() && read_process_stat(&root, 9).is_err());
     }
 
     /// Its first thread exits, and a second one waits for the end of the input.
@@ -185,7 +185,7 @@ mod tests {
         let mut python = Command::new("python3");
         let mut child = python.args(["-c", script]).stdin(Stdio::piped()).spawn().unwrap();
         let (root, pid) = (Root::new("/"), child.id());
-        let stat = || ProcessStat::read(&root, pid).unwrap().unwrap();
+        let stat = || read_process_stat(&root, pid).unwrap().unwrap();
         let soon = |is: &dyn Fn() -> bool| {
             assert!(until(Duration::from_secs(60), Duration::from_millis(10), is));
         };
@@ -196,7 +196,7 @@ mod tests {
         soon(&|| stat().has_exited());
         assert_eq!(in_memory(&root, pid, &[4096]), Ok(Vec::new()));
         child.wait().unwrap();
-        assert_eq!(ProcessStat::read(&root, pid), Ok(None));
+        assert_eq!(read_process_stat(&root, pid), Ok(None));
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub fn read_config(path: &Path) -> IoResult<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(LARGEST_FILE + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > LARGEST_FILE {
-        return Err(Error::from_raw_os_error(nix::libc::EFBIG));
+        return Err(Error::from_raw_os_error(libc::EFBIG));
     }
     Ok(bytes)
 }
@@ -27,7 +27,7 @@ pub fn read_config(path: &Path) -> IoResult<Vec<u8>> {
 /// Converts an error of [`read_config`] to a failure. It names the size limit if that was exceeded.
 pub fn unread_config(path: &Path, error: &Error) -> Failure {
     let mut failure = Failure::path("read", path, error);
-    if failure.errno == Some(nix::libc::EFBIG) {
+    if failure.errno == Some(libc::EFBIG) {
         failure.message += &format!("; the limit is {} MiB", LARGEST_FILE >> 20);
     }
     failure
@@ -250,11 +250,11 @@ mod tests {
         let expected = (Ok(false), Ok(None), Ok(None));
         assert_eq!((root.exists("/b"), root.read("/b"), root.read_text("/b")), expected);
         let failure = root.exists("/loop").unwrap_err();
-        let expected = ("look for /loop", Some(nix::libc::ELOOP));
+        let expected = ("look for /loop", Some(libc::ELOOP));
         assert_eq!((failure.what.as_str(), failure.errno), expected);
         assert_eq!(root.read_text("/a"), Ok(Some("x\u{fffd}".to_owned())));
         assert!(root.read("/a/b").is_err() && root.read_text("/a/b").is_err());
         File::create(root.path("/huge")).unwrap().set_len(1 << 40).unwrap();
-        assert_eq!(root.read("/huge").unwrap_err().errno, Some(nix::libc::EFBIG));
+        assert_eq!(root.read("/huge").unwrap_err().errno, Some(libc::EFBIG));
     }
 }

@@ -3,7 +3,7 @@
 #![allow(unsafe_code)]
 
 use crate::base::reading::Errno;
-use nix::libc::{self, EINVAL};
+use libc::{self, EINVAL};
 use std::ffi::{CStr, c_int};
 use std::fs::File;
 use std::io::{self, Read};
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 /// die of signal 11 or 6 instead of exiting with `code`. Flush any buffered output first.
 pub fn end_process(code: c_int) -> ! {
     // SAFETY: `_exit` takes any number, touches no memory of ours and does not return.
-    unsafe { nix::libc::_exit(code) }
+    unsafe { libc::_exit(code) }
 }
 
 /// Tests whether the kernel accepts a Ceph key, by adding it to this process's keyring

@@ -8,6 +8,7 @@ use crate::common::{Lab, executable, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rbd_preflight::sys::procfs::ProcessStat;
+use rbd_preflight::sys::procfs::read_process_stat;
 use rbd_preflight::sys::root::Root;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -115,7 +116,7 @@ impl<'a> Vm<'a> {
     fn kill(&mut self) -> u32 {
         self.signal(Signal::SIGKILL);
         let pid = self.qemu.take().unwrap();
-        let stat = || ProcessStat::read(&Root::new("/"), pid).unwrap();
+        let stat = || read_process_stat(&Root::new("/"), pid).unwrap();
         wait_until("QEMU to exit", SOON, || stat().is_none_or(ProcessStat::has_exited));
         pid
     }

@@ -21,12 +21,12 @@ struct Ended {
 /// Waits for one child, with what only `wait4` tells.
 #[allow(unsafe_code)] // `wait4` has no safe wrapper in std or nix
 fn wait(child: &Child) -> (ExitStatus, i64) {
-    let (mut status, mut usage) = (0, std::mem::MaybeUninit::<nix::libc::rusage>::zeroed());
+    let (mut status, mut usage) = (0, std::mem::MaybeUninit::<libc::rusage>::zeroed());
     let pid = i32::try_from(child.id()).unwrap();
     // SAFETY: both point to memory of the right size, the child is ours and waited for once; zeroes
     // are a rusage.
     let usage = unsafe {
-        assert_eq!(nix::libc::wait4(pid, &mut status, 0, usage.as_mut_ptr()), pid);
+        assert_eq!(libc::wait4(pid, &mut status, 0, usage.as_mut_ptr()), pid);
         usage.assume_init()
     };
     (ExitStatus::from_raw(status), usage.ru_maxrss)

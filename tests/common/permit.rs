@@ -1,5 +1,6 @@
 //! Permits for tests that change Ceph or QEMU by the product's own functions.
 
+use rbd_preflight::journal::new_run_id;
 use rbd_preflight::journal::permit::{KeepsOthersOut, Permit, Request};
 use rbd_preflight::journal::{Intent, Journal, RunId};
 use rbd_preflight::rbd::action::ActionResult;
@@ -39,7 +40,7 @@ pub fn with_permit<C, T>(change: C, make: impl FnOnce(Permit<C>) -> T) -> T {
     let directory = tempfile::tempdir().unwrap();
     let request = Request {
         journal: &Journal::open(&Root::new(directory.path())),
-        run: &RunId::begin(),
+        run: &new_run_id(),
         lock: &OwnLab,
         change,
         intent: Intent::default(),

@@ -1,6 +1,8 @@
 //! What becomes of output that cannot be written, and where the program says what it does
 //! meanwhile.
 
+use nix::errno::Errno;
+use rbd_preflight::base::reading::error_text;
 use std::fs::File;
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output, Stdio};
@@ -78,4 +80,17 @@ fn the_version_is_the_release_and_the_commit() {
     let commit = print(Command::new("git").args(["rev-parse", "--short=12", "HEAD"]));
     let wanted = if commit.is_empty() { release } else { format!("{release} ({commit})") };
     assert_eq!(print(Command::new(env!("CARGO_BIN_EXE_rbd-preflight")).arg("--version")), wanted);
+}
+
+/// The core has its own table of names, because it must not depend on a crate that does I/O.
+#[test]
+fn each_error_of_a_system_call_is_shown_with_its_number_and_name() {
+    let errnos = (1..200).map(Errno::from_raw).filter(|errno| *errno != Errno::UnknownErrno);
+    assert!(errnos.clone().count() > 130);
+    for errno in errnos {
+        let text = error_text(&anyhow::Error::new(errno).context("lock it"));
+        let expected = format!("lock it: error {} ({errno:?}, ", errno as i32);
+        assert!(text.starts_with(&expected), "{text}");
+    }
+    assert_eq!(error_text(&anyhow::anyhow!("EIO: a file's own text")), "EIO: a file's own text");
 }

@@ -3,6 +3,7 @@
 
 use rbd_preflight::journal::Journal;
 use rbd_preflight::journal::runs::runs;
+use rbd_preflight::settings::load_settings;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, Settings};
 use rbd_preflight::sys::root::Root;
 use rbd_preflight::tools::rehearse::diagnose::NodeReport;
@@ -150,7 +151,7 @@ fn every_setting_holds() {
     let seconds = Duration::from_secs;
     for release in Release::all() {
         let root = Root::new(release.node.path());
-        let settings = Settings::load(&root).unwrap();
+        let settings = load_settings(&root).unwrap();
         assert_eq!(settings.problems(), []);
         let both = settings.for_guest(516, ["ceph-krbd"]);
         let times =

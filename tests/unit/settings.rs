@@ -1,6 +1,8 @@
 //! A written "off" holds, however it is written; what has nothing to do with it holds nobody back.
 
 use rbd_preflight::rbd::findings::Code;
+use rbd_preflight::settings::load_readable_settings;
+use rbd_preflight::settings::load_settings;
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, NODE_FILE, Settings};
 use rbd_preflight::sys::root::Root;
@@ -383,7 +385,7 @@ fn a_no_holds_in_any_encoding() {
         let root = Root::new(directory.path());
         std::fs::create_dir_all(root.path(NODE_FILE).parent().unwrap()).unwrap();
         std::fs::write(root.path(NODE_FILE), &bytes).unwrap();
-        assert!(!may_change(&Settings::load(&root).unwrap(), 100), "{bytes:x?}");
+        assert!(!may_change(&load_settings(&root).unwrap(), 100), "{bytes:x?}");
     }
 }
 
@@ -397,17 +399,17 @@ fn settings_that_cannot_be_seen_for_a_moment_are_not_forgotten() {
     }
     let write = |text: &str| std::fs::write(root.path(CLUSTER_FILE), text).unwrap();
     write("map: false\n");
-    assert!(!Settings::load(&root).unwrap().general().map);
+    assert!(!load_settings(&root).unwrap().general().map);
 
     std::fs::rename(root.path("/etc/pve"), root.path("/away")).unwrap();
     std::fs::create_dir(root.path("/etc/pve")).unwrap();
-    assert!(Settings::load(&root).is_err());
-    assert!(!Settings::load_readable(&root).0.general().map, "the last valid version holds");
+    assert!(load_settings(&root).is_err());
+    assert!(!load_readable_settings(&root).0.general().map, "the last valid version holds");
     std::fs::remove_dir(root.path("/etc/pve")).unwrap();
     std::fs::rename(root.path("/away"), root.path("/etc/pve")).unwrap();
 
     write("map: [false\n");
-    let settings = Settings::load(&root).unwrap();
+    let settings = load_settings(&root).unwrap();
     assert!(!settings.general().map, "the last valid version holds");
     assert!(!may_change(&settings, 100));
 }
@@ -438,7 +440,7 @@ impl SettingsNode {
 
     fn load(&self, file: &str, text: &str) -> Settings {
         self.write(file, text);
-        Settings::load(&Root::new(self.directory.path())).unwrap()
+        load_settings(&Root::new(self.directory.path())).unwrap()
     }
 }
 
@@ -567,7 +569,7 @@ fn a_file_beyond_the_limits_is_refused_at_once() {
 
     let node = SettingsNode::new();
     node.write(NODE_FILE, &"#".repeat((1 << 20) + 1));
-    let error = Settings::load(&Root::new(node.directory.path())).unwrap_err();
+    let error = load_settings(&Root::new(node.directory.path())).unwrap_err();
     assert!(error.to_string().contains("larger than 1048576 bytes"), "{error}");
 }
 

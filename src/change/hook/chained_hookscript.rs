@@ -14,6 +14,7 @@
 //! The first release recorded it in a file per VMID instead ([`crate::legacy::hookscript_chain`]).
 
 use crate::base::exit::Exit;
+use crate::base::exit::exit_process;
 use crate::base::plain::plain;
 use crate::base::reading::error_text;
 use crate::change::hook::phase::HookPhase;
@@ -80,7 +81,7 @@ impl EarlierScript {
     pub fn end(&self, exit: Exit) -> ! {
         shutdown::begin();
         let exit = if self.phase == HookPhase::PreStart { self.run_last(exit) } else { exit };
-        exit.leave()
+        exit_process(exit)
     }
 
     /// Runs the chained hookscript unless our own check refused the start. If either one refuses,

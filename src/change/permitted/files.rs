@@ -5,7 +5,7 @@ use crate::change::steps::new_default::NewDefault;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::OwnFile;
 use crate::legacy::hookscript_chain;
-use crate::read::pve::attach_record::AttachRecord;
+use crate::read::pve::attach_record;
 use crate::sys::root::Root;
 use crate::sys::write::{unsynced, whole};
 use crate::tools::keys::plan::KeyStep;
@@ -59,7 +59,7 @@ fn own_path(root: &Root, file: &OwnFile) -> Result<PathBuf> {
         OwnFile::NotedSnapshots { vmid } => {
             root.path(format!("{}/{vmid}", hookscript_chain::SNAPSHOTS))
         }
-        OwnFile::AttachRecord { vmid } => root.path(AttachRecord::file(*vmid)),
+        OwnFile::AttachRecord { vmid } => root.path(format!("{}/{vmid}", attach_record::DIRECTORY)),
         OwnFile::Snippet { file } => root.path(file),
         OwnFile::Metrics { file } => file.clone(),
     })
@@ -148,7 +148,7 @@ fn no_file() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tree;
+    use crate::read::pve::tests::tree;
 
     #[test]
     fn the_name_of_a_node_leads_to_no_other_file() {

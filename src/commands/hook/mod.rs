@@ -27,6 +27,7 @@ use crate::read::pve::node::find_guest;
 use crate::read::pve::start_config::WhichStart;
 use crate::read::pve::start_trigger::{above, starter};
 use crate::settings::ignore_once::{self, IgnoreOnce};
+use crate::settings::load_readable_settings;
 use crate::settings::trigger::Occasion;
 use crate::settings::{Mode, OnError, Settings};
 use crate::sys::retry::until_ok;
@@ -102,7 +103,7 @@ fn check_guest(
         Ok((guest, _)) => guest,
         Err(error) => {
             // The guest's disks are unknown, but its own settings still apply.
-            let (settings, _) = Settings::load_readable(root);
+            let (settings, _) = load_readable_settings(root);
             let settings = settings.for_guest(options.vmid, [""; 0]);
             if settings.mode == Mode::Off {
                 return Exit::Ready;
@@ -176,8 +177,8 @@ fn load_settings_beside_guest(
 ) -> (Settings, Option<anyhow::Error>) {
     let mut last = None;
     let _ = until_ok(patience, || {
-        last = Some(Settings::load_readable(root));
+        last = Some(load_readable_settings(root));
         find_guest(root, vmid).ok().flatten().ok_or(())
     });
-    last.unwrap_or_else(|| Settings::load_readable(root))
+    last.unwrap_or_else(|| load_readable_settings(root))
 }

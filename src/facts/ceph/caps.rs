@@ -19,7 +19,7 @@ use crate::read::ceph::session::open;
 use crate::read::pve::connection::Connection;
 use crate::read::pve::storage::RbdStorage;
 use crate::sys::root::Root;
-use nix::libc::ETIMEDOUT;
+use libc::ETIMEDOUT;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -1,28 +1,23 @@
 //! Types for the cluster state that the monitors report: health, OSDs, placement groups, blocklist.
 
 use crate::base::lookup::Lookup;
+use crate::base::reading::Errno;
 use crate::base::reading::Reading;
 use crate::rbd::address::host_of;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of_host};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::mon_probe::Knock;
-use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The errors of `rados_connect` when the monitors reject the user, or Ceph finds no key for it.
 /// ENOENT (2) and EINVAL (22) occur before any monitor is contacted.
-pub const REFUSED: [Errno; 3] = [Errno::EPERM, Errno::EACCES, Errno::EOPNOTSUPP];
+pub const REFUSED: [Errno; 3] = [libc::EPERM, libc::EACCES, libc::EOPNOTSUPP];
 
 /// The errors of `rados_connect` when no monitor answers.
-pub const NO_ANSWER: [Errno; 5] = [
-    Errno::ETIMEDOUT,
-    Errno::ECONNREFUSED,
-    Errno::EHOSTUNREACH,
-    Errno::ENETUNREACH,
-    Errno::EHOSTDOWN,
-];
+pub const NO_ANSWER: [Errno; 5] =
+    [libc::ETIMEDOUT, libc::ECONNREFUSED, libc::EHOSTUNREACH, libc::ENETUNREACH, libc::EHOSTDOWN];
 
 /// The health checks for a full OSD or pool, which blocks writes.
 pub const FULL: [&str; 2] = ["OSD_FULL", "POOL_FULL"];

@@ -11,7 +11,7 @@ use crate::base::reading::{Failure, Origin};
 use crate::facts::ceph::conf::{
     SectionType, bad_encoding, first_odd_character, first_refused, lines, settings,
 };
-use nix::libc::{EIO, ENOENT};
+use libc::{EIO, ENOENT};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

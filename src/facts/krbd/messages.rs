@@ -4,7 +4,7 @@
 use crate::base::reading::errno_text;
 use crate::facts::krbd::protocol_features::ProtocolFeatures;
 use crate::rbd::features::Features;
-use nix::libc::{EBUSY, EINVAL, ENOENT, ENXIO, EROFS, ETIMEDOUT};
+use libc::{EBUSY, EINVAL, ENOENT, ENXIO, EROFS, ETIMEDOUT};
 use regex::{Captures, Regex};
 use std::sync::LazyLock;
 

@@ -6,7 +6,7 @@ use crate::facts::ceph::conf::first_odd_character;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::pve::connection::Connection;
 use crate::sys::process::{self, Status};
-use nix::libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
+use libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;

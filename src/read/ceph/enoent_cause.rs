@@ -10,7 +10,7 @@ use crate::read::ceph::image_names;
 use crate::read::ceph::monitors::is_erasure_coded;
 use crate::read::ceph::objects::{HeaderObject, exists, image_id};
 use crate::read::ceph::parents::MAX_PARENTS;
-use nix::libc::{EIO, ENOENT, EPERM};
+use libc::{EIO, ENOENT, EPERM};
 use std::sync::Arc;
 
 pub fn of_pool(spec: &Spec, errno: Errno) -> ImageReading {

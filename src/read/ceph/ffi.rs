@@ -19,7 +19,7 @@ use crate::rbd::spec::Spec;
 use crate::read::ceph::encoding::encoded_text;
 use crate::read::ceph::read_only_commands::{is_reading_command, is_reading_method};
 use crate::sys::deferred_drop::drop_at;
-use nix::libc::{EINVAL, ENAMETOOLONG, ENOENT, EPERM, ERANGE, ETIMEDOUT};
+use libc::{EINVAL, ENAMETOOLONG, ENOENT, EPERM, ERANGE, ETIMEDOUT};
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::iter::repeat_with;
 use std::mem::{MaybeUninit, zeroed};
@@ -44,7 +44,7 @@ pub struct Unresolved {
 /// as long as the resolver takes. The standard library cannot distinguish an unknown name from a
 /// resolver that does not answer.
 pub fn resolve(name: &str) -> Result<Vec<IpAddr>, Unresolved> {
-    use nix::libc::{
+    use libc::{
         AF_INET, AF_INET6, AF_UNSPEC, EAI_NODATA, EAI_NONAME, SOCK_STREAM, addrinfo, freeaddrinfo,
         gai_strerror, getaddrinfo, sockaddr_in, sockaddr_in6,
     };

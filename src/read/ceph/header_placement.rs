@@ -180,7 +180,7 @@ fn answer_in_time<T: Send + 'static>(
         Ok(answer) => Some(answer),
         Err(failure) if failure.origin == Origin::Late => None,
         // No thread could be started, which says nothing of the OSD.
-        Err(_) => Some(Err(nix::libc::EAGAIN)),
+        Err(_) => Some(Err(libc::EAGAIN)),
     }
 }
 

@@ -9,7 +9,7 @@ use crate::read::ceph::ffi::{Image, Pool, Sizes, name_of};
 use crate::read::ceph::objects::{HeaderObject, MIRRORING, exists};
 use crate::read::ceph::parents::read_parents;
 use crate::read::ceph::{image_meta, write_cache};
-use nix::libc::{ENOENT, EPERM};
+use libc::{ENOENT, EPERM};
 use std::sync::{Arc, OnceLock};
 
 /// A pool or namespace, with a cache for facts that all of its images share.

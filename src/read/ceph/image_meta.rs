@@ -4,7 +4,7 @@ use crate::base::reading::Errno;
 use crate::facts::ceph::image_meta::{Marks, PREFIX};
 use crate::read::ceph::encoding::{Decoder, encoded_text};
 use crate::read::ceph::objects::HeaderObject;
-use nix::libc::EIO;
+use libc::EIO;
 
 pub fn read_marks(header: &HeaderObject) -> Result<Marks, Errno> {
     // Keys are listed in sorted order, so ours come right after their common prefix.

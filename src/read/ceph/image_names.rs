@@ -6,7 +6,7 @@ use crate::facts::ceph::image::{REMOVING, Trashed};
 use crate::read::ceph::encoding::{Decoder, encoded_text};
 use crate::read::ceph::ffi::Pool;
 use crate::read::ceph::objects::{DIRECTORY, NAMESPACES, TRASH};
-use nix::libc::{EIO, ENOENT, ERANGE};
+use libc::{EIO, ENOENT, ERANGE};
 
 /// Entries per request. The reply has to fit into 4 KiB.
 const PAGE: u64 = 32;

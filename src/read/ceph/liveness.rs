@@ -7,7 +7,8 @@
 use crate::rbd::spec::Spec;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::header_placement::{PoolSize, map_object};
-use crate::read::ceph::mon_probe::{Knock, ProbeAnswer, Protocol};
+use crate::read::ceph::mon_probe::probe_monitor;
+use crate::read::ceph::mon_probe::{ProbeAnswer, Protocol};
 use crate::read::ceph::mon_reachability::{Host, ResolvedHost, monitor_hosts};
 use crate::read::ceph::monitors::ask;
 use crate::read::ceph::osds::MapOsd;
@@ -102,7 +103,7 @@ fn knock_until(
         let sender = sender.clone();
         in_background(move || {
             while let Some(left) = until.checked_duration_since(Instant::now()) {
-                if let ProbeAnswer::Ceph(_) = Knock::at(address, Protocol::Any, left).answer {
+                if let ProbeAnswer::Ceph(_) = probe_monitor(address, Protocol::Any, left).answer {
                     let _ = sender.send(address);
                     return;
                 }

@@ -76,32 +76,6 @@ const TAG_HELLO: u8 = 1;
 const LONGEST: usize = 256;
 
 impl Knock {
-    /// Connects and reads the greeting. Waits up to `patience` each for the connection and for the
-    /// banner, and a third of that for the rest.
-    pub fn at(address: SocketAddr, asked: Protocol, patience: Duration) -> Self {
-        let knock = |answer| Self { address, asked, answer, goes_by: None, seen_as: None };
-        let mut stream = match TcpStream::connect_timeout(&address, patience) {
-            Ok(stream) => stream,
-            Err(error) => return knock(ProbeAnswer::Failed(failure(address, &error))),
-        };
-        let _ = stream.set_read_timeout(Some(patience));
-        let answer = spoken(&read_up_to(&mut stream, BANNER));
-        let _ = stream.set_read_timeout(Some(patience / 3));
-        let (goes_by, seen_as) = match answer {
-            ProbeAnswer::Ceph(Protocol::V1) => {
-                (address_of_v1(&read_up_to(&mut stream, ADDRESS_V1)), None)
-            }
-            ProbeAnswer::Ceph(_) => (None, address_in_greeting(&mut stream)),
-            ProbeAnswer::Other | ProbeAnswer::Silence | ProbeAnswer::Failed(_) => (None, None),
-        };
-        let own = stream.local_addr().ok();
-        Self {
-            goes_by: goes_by.filter(|goes_by| *goes_by != address),
-            seen_as: seen_as.filter(|_| own.is_some() && seen_as != own),
-            ..knock(answer)
-        }
-    }
-
     /// Whether a Ceph daemon answered in the expected protocol.
     pub fn is_right(&self) -> bool {
         matches!(self.answer,
@@ -109,11 +83,37 @@ impl Knock {
     }
 }
 
+/// Connects and reads the greeting. Waits up to `patience` each for the connection and for the
+/// banner, and a third of that for the rest.
+pub fn probe_monitor(address: SocketAddr, asked: Protocol, patience: Duration) -> Knock {
+    let knock = |answer| Knock { address, asked, answer, goes_by: None, seen_as: None };
+    let mut stream = match TcpStream::connect_timeout(&address, patience) {
+        Ok(stream) => stream,
+        Err(error) => return knock(ProbeAnswer::Failed(failure(address, &error))),
+    };
+    let _ = stream.set_read_timeout(Some(patience));
+    let answer = spoken(&read_up_to(&mut stream, BANNER));
+    let _ = stream.set_read_timeout(Some(patience / 3));
+    let (goes_by, seen_as) = match answer {
+        ProbeAnswer::Ceph(Protocol::V1) => {
+            (address_of_v1(&read_up_to(&mut stream, ADDRESS_V1)), None)
+        }
+        ProbeAnswer::Ceph(_) => (None, address_in_greeting(&mut stream)),
+        ProbeAnswer::Other | ProbeAnswer::Silence | ProbeAnswer::Failed(_) => (None, None),
+    };
+    let own = stream.local_addr().ok();
+    Knock {
+        goes_by: goes_by.filter(|goes_by| *goes_by != address),
+        seen_as: seen_as.filter(|_| own.is_some() && seen_as != own),
+        ..knock(answer)
+    }
+}
+
 fn failure(address: SocketAddr, error: &std::io::Error) -> Failure {
     let what = format!("connect to {address}");
     // The standard library's own time limit has no errno.
     match error.raw_os_error() {
-        None if error.kind() == ErrorKind::TimedOut => Failure::errno(what, nix::libc::ETIMEDOUT),
+        None if error.kind() == ErrorKind::TimedOut => Failure::errno(what, libc::ETIMEDOUT),
         _ => Failure::io(what, error),
     }
 }
@@ -162,8 +162,8 @@ fn socket_address(bytes: &[u8], family: fn([u8; 2]) -> u16) -> Option<SocketAddr
     let (kind, rest) = bytes.split_first_chunk::<2>()?;
     let (port, rest) = rest.split_first_chunk::<2>()?;
     let ip: IpAddr = match i32::from(family(*kind)) {
-        nix::libc::AF_INET => <[u8; 4]>::try_from(rest.get(..4)?).ok()?.into(),
-        nix::libc::AF_INET6 => <[u8; 16]>::try_from(rest.get(4..20)?).ok()?.into(),
+        libc::AF_INET => <[u8; 4]>::try_from(rest.get(..4)?).ok()?.into(),
+        libc::AF_INET6 => <[u8; 16]>::try_from(rest.get(4..20)?).ok()?.into(),
         _ => return None,
     };
     Some(SocketAddr::new(ip, u16::from_be_bytes(*port)))

@@ -14,6 +14,7 @@ use crate::facts::ceph::conf::{
 use crate::rbd::address::in_range;
 use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::ffi;
+use crate::read::ceph::mon_probe::probe_monitor;
 use crate::read::ceph::mon_probe::{Knock, ProbeAnswer, Protocol};
 use crate::read::ceph::path_mtu::lost_on_the_way;
 use crate::read::ceph::session::open_own;
@@ -227,7 +228,7 @@ fn without_key(connection: &Connection) -> Option<bool> {
 impl MonitorPath {
     /// Whether ceph.conf was read or certainly does not exist.
     pub fn is_read(&self) -> bool {
-        self.conf.failure().is_none_or(|failure| failure.errno == Some(nix::libc::ENOENT))
+        self.conf.failure().is_none_or(|failure| failure.errno == Some(libc::ENOENT))
     }
 }
 
@@ -406,7 +407,7 @@ fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
     let unnamed: Vec<_> = unnamed.filter(|endpoint| !endpoints.contains(endpoint)).collect();
     endpoints.extend(&unnamed);
     let first = endpoints.first().map(|(address, _)| address.ip());
-    let knock = |(address, asked)| Knock::at(address, asked, PATIENCE);
+    let knock = |(address, asked)| probe_monitor(address, asked, PATIENCE);
     let large = move || lost_on_the_way(first?);
     let (lost, knocks) =
         parallel::beside(large, || parallel::for_each(endpoints, usize::MAX, knock));

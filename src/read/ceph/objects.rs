@@ -6,7 +6,7 @@ use crate::base::reading::Errno;
 use crate::rbd::features::Features;
 use crate::read::ceph::encoding::{Decoder, encoded_text};
 use crate::read::ceph::ffi::Pool;
-use nix::libc::{EIO, ENOENT};
+use libc::{EIO, ENOENT};
 use std::sync::Arc;
 
 /// Holds the names and ids of all images of format 2 in a pool or namespace.

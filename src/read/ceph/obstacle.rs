@@ -10,7 +10,7 @@ use crate::read::ceph::objects::{HEAD, HeaderObject, exists, image_id};
 use crate::read::ceph::parents::MAX_PARENTS;
 use crate::read::ceph::write_cache::read_write_cache;
 use crate::tools::defaults::read::own_value;
-use nix::libc::EPERM;
+use libc::EPERM;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;

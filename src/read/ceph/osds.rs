@@ -3,7 +3,8 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::cluster::{Osds, SilentOsd};
 use crate::read::ceph::ffi::Cluster;
-use crate::read::ceph::mon_probe::{Knock, Protocol};
+use crate::read::ceph::mon_probe::Protocol;
+use crate::read::ceph::mon_probe::probe_monitor;
 use crate::read::ceph::mon_reachability::PATIENCE;
 use crate::read::ceph::monitors::{ask, count_activating_groups};
 use crate::sys::parallel;
@@ -115,7 +116,7 @@ fn told(
 
 fn knock_at(endpoints: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {
     let knock =
-        |(osd, address)| SilentOsd { osd, knock: Knock::at(address, Protocol::Any, PATIENCE) };
+        |(osd, address)| SilentOsd { osd, knock: probe_monitor(address, Protocol::Any, PATIENCE) };
     let all = parallel::for_each(endpoints, usize::MAX, knock).into_iter().flatten();
     all.filter(|osd| !osd.knock.is_right()).collect()
 }

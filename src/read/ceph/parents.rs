@@ -10,7 +10,7 @@ use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::ffi::{Cluster, Image, ParentLink};
 use crate::read::ceph::objects::{HeaderObject, image_name};
-use nix::libc::EIO;
+use libc::EIO;
 use std::sync::Arc;
 
 /// krbd follows 16 parents (`RBD_MAX_PARENT_CHAIN_LEN`); one more shows that there are too many.

@@ -12,7 +12,7 @@ use crate::read::ceph::session::ask;
 use crate::read::ceph::watches::listed_by_rados;
 use crate::read::pve::connection::{Connection, arguments};
 use crate::sys::process::{self, Status};
-use nix::libc::ENOENT;
+use libc::ENOENT;
 use std::time::Duration;
 
 /// A storage's connection, pool and namespace.

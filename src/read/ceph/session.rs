@@ -6,7 +6,7 @@ use crate::read::ceph::connect::connect;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::pve::connection::Connection;
-use nix::libc::ETIMEDOUT;
+use libc::ETIMEDOUT;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;

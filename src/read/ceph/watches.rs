@@ -24,7 +24,7 @@ use crate::read::ceph::objects::header;
 use crate::read::ceph::session::{ask, open};
 use crate::read::pve::connection::{Connection, arguments};
 use crate::sys::process::{self, Status};
-use nix::libc::{ENOENT, ERANGE, ETIMEDOUT};
+use libc::{ENOENT, ERANGE, ETIMEDOUT};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};

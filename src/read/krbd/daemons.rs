@@ -4,7 +4,7 @@
 use crate::base::reading::Failure;
 use crate::read::krbd::holders::processes;
 use crate::sys::root::Root;
-use nix::libc::{ENOENT, ESRCH};
+use libc::{ENOENT, ESRCH};
 use serde::{Deserialize, Serialize};
 
 /// The number of daemons of each kind that disk or file I/O depends on.

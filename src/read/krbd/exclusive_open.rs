@@ -9,7 +9,7 @@
 use crate::base::reading::{Failure, Reading};
 use crate::read::krbd::holders::{Holder, holders_of, partitions};
 use crate::sys::root::Root;
-use nix::libc::{EBUSY, ENODEV, ENOENT, ENXIO, O_EXCL, O_NONBLOCK};
+use libc::{EBUSY, ENODEV, ENOENT, ENXIO, O_EXCL, O_NONBLOCK};
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;

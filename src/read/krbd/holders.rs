@@ -11,7 +11,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::read::krbd::device;
 use crate::sys::procfs::ProcessStat;
 use crate::sys::root::Root;
-use nix::libc::{EACCES, ENODEV, ENOENT, ESRCH};
+use libc::{EACCES, ENODEV, ENOENT, ESRCH};
 use nix::sys::stat::{major, makedev};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -763,7 +763,7 @@ mod tests {
         // A file where a directory should be: what is not gone and cannot be read.
         tree.write("/proc/80/fd", "");
         let reading = holders_of(&tree.root(), &[0]);
-        assert_eq!(reading.failure().unwrap().errno, Some(nix::libc::ENOTDIR));
+        assert_eq!(reading.failure().unwrap().errno, Some(libc::ENOTDIR));
     }
 
     #[test]

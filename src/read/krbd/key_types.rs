@@ -16,10 +16,11 @@
 //! could be taken for the word on a map that is being made at the same time. A kernel that does not
 //! refuse the type over that is offered one of 32.
 
-use crate::base::reading::{ENOTSUPP, Errno, Failure, Reading};
+use crate::base::errno::ENOTSUPP;
+use crate::base::reading::{Errno, Failure, Reading};
 use crate::sys::root::Root;
 use crate::sys::syscalls::offer_kernel_key;
-use nix::libc::{EINVAL, ENODEV};
+use libc::{EINVAL, ENODEV};
 
 /// The first kernel version that supports aes256k without a backport.
 pub const SINCE: (u32, u32) = (7, 0);

@@ -4,7 +4,7 @@
 use crate::sys::process::masked;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
-use nix::libc::{EAGAIN, EINTR, EPIPE};
+use libc::{EAGAIN, EINTR, EPIPE};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -44,7 +44,7 @@ impl LogLine {
 /// 0).
 pub fn mark(root: &Root) -> Result<Mark> {
     let mut options = OpenOptions::new();
-    options.read(true).custom_flags(nix::libc::O_NONBLOCK);
+    options.read(true).custom_flags(libc::O_NONBLOCK);
     let mut file = options.open(root.path("/dev/kmsg")).context("cannot open /dev/kmsg")?;
     file.seek(SeekFrom::End(0)).context("cannot go to the end of /dev/kmsg")?;
     Ok(Mark(file))

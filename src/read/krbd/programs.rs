@@ -9,7 +9,7 @@ use crate::read::krbd::holders::{Process, process, processes};
 use crate::read::pve::own_snippet::NAME;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
-use nix::libc::{ENOENT, ESRCH};
+use libc::{ENOENT, ESRCH};
 use std::time::Duration;
 use std::{fs, io};
 

@@ -8,8 +8,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::rbd::features::Features;
 use crate::read::krbd::Mapping;
 use crate::sys::root::Root;
-use nix::errno::Errno;
-use nix::libc::{ENODEV, ENOENT};
+use libc::{ENODEV, ENOENT};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -61,7 +60,7 @@ fn mapping(root: &Root, device: &Path, id: u32) -> Result<Option<Mapping>, Failu
     loop {
         tries += 1;
         match try_mapping(root, device, id) {
-            Err(failure) if failure.is_one_of(&[Errno::ENOENT, Errno::ENODEV]) => {
+            Err(failure) if failure.is_one_of(&[libc::ENOENT, libc::ENODEV]) => {
                 if !device.exists() {
                     return Ok(None);
                 }

@@ -12,6 +12,7 @@ use crate::read::pve::guest::Guest;
 use crate::sys::root::Root;
 use serde::{Deserialize, Serialize};
 
+/// Where `attach` records which guests it has attached or detached before.
 pub const DIRECTORY: &str = "/etc/pve/rbd-preflight/attach-records";
 /// How many guests are remembered per VMID. Short-lived guests may reuse a VMID indefinitely.
 const MOST_GUESTS: usize = 100;

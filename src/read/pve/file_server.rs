@@ -75,7 +75,7 @@ fn refusal(address: SocketAddr) -> Option<Failure> {
     let error = TcpStream::connect_timeout(&address, PATIENCE).err()?;
     let what = format!("connect to {address}");
     match error.kind() {
-        TimedOut => Some(Failure::errno(what, nix::libc::ETIMEDOUT)),
+        TimedOut => Some(Failure::errno(what, libc::ETIMEDOUT)),
         ConnectionRefused | HostUnreachable | NetworkUnreachable => Some(Failure::io(what, &error)),
         _ => None,
     }

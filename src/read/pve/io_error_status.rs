@@ -38,22 +38,6 @@ pub struct QemuFacts {
 }
 
 impl QemuFacts {
-    /// Asks a VM's QEMU.
-    pub fn read(root: &Root, vmid: u32) -> Result<Self, Failure> {
-        let pausing = pausing_drives(&qemu_command(root, vmid)?).collect();
-        let mut qmp = Qmp::connect(root, vmid, ANSWER)?;
-        let status =
-            qmp.ask("query-status", json!({}))?["status"].as_str().unwrap_or_default().to_owned();
-        if status != "io-error" {
-            return Ok(Self { status, pausing, ..Self::default() });
-        }
-        let block = ask_disks(&mut qmp)?;
-        let stats = qmp.ask("query-blockstats", json!({})).ok();
-        let written = stats.as_ref().map(|stats| written(&block, stats));
-        let succeeded = stats.as_ref().map(succeeded);
-        Ok(Self { status, failed: failed(&block), pausing, written, succeeded })
-    }
-
     /// Whether the VM is paused on an I/O error.
     pub fn is_paused_by_error(&self) -> bool {
         self.status == "io-error"
@@ -80,9 +64,25 @@ impl QemuFacts {
     }
 }
 
+/// Asks a VM's QEMU.
+pub fn read_io_status(root: &Root, vmid: u32) -> Result<QemuFacts, Failure> {
+    let pausing = pausing_drives(&qemu_command(root, vmid)?).collect();
+    let mut qmp = Qmp::connect(root, vmid, ANSWER)?;
+    let status =
+        qmp.ask("query-status", json!({}))?["status"].as_str().unwrap_or_default().to_owned();
+    if status != "io-error" {
+        return Ok(QemuFacts { status, pausing, ..QemuFacts::default() });
+    }
+    let block = ask_disks(&mut qmp)?;
+    let stats = qmp.ask("query-blockstats", json!({})).ok();
+    let written = stats.as_ref().map(|stats| written(&block, stats));
+    let succeeded = stats.as_ref().map(succeeded);
+    Ok(QemuFacts { status, failed: failed(&block), pausing, written, succeeded })
+}
+
 /// Queries these VMs in parallel, so that a hung QEMU delays few of the others.
 pub fn read_all(root: &Root, vmids: &[u32]) -> BTreeMap<u32, Reading<QemuFacts>> {
-    let facts = for_each(vmids, AT_ONCE, |vmid| QemuFacts::read(root, *vmid));
+    let facts = for_each(vmids, AT_ONCE, |vmid| read_io_status(root, *vmid));
     let facts = facts.into_iter().map(|facts| facts.and_then(|facts| facts).into());
     vmids.iter().copied().zip(facts).collect()
 }

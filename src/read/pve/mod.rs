@@ -36,9 +36,6 @@ pub mod stuck_process;
 pub mod task_log;
 pub mod task_status;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod vm_setting;
 pub mod werror;
-
-#[cfg(test)]
-pub(crate) use tests::{promise, put, quorate_node, tree};

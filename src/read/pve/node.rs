@@ -5,7 +5,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::perl::lossy;
 use crate::read::pve::members::{self, Members};
 use crate::sys::root::{Root, read_config, unread_config};
-use nix::libc::{ENOENT, ESRCH};
+use libc::{ENOENT, ESRCH};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

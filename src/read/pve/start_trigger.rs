@@ -8,7 +8,7 @@
 use crate::flow::deferred_starts::ledger::Starter;
 use crate::read::pve::guest_flock::title;
 use crate::read::pve::ha;
-use crate::sys::procfs::ProcessStat;
+use crate::sys::procfs::read_process_stat;
 use crate::sys::root::Root;
 
 /// The transient unit in which our service has Proxmox VE start guests.
@@ -39,7 +39,7 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
 
 /// Returns a process and its ancestors.
 pub fn above(root: &Root, pid: u32) -> impl Iterator<Item = u32> {
-    let parent = |pid: &u32| Some(ProcessStat::read(root, *pid).ok()??.parent);
+    let parent = |pid: &u32| Some(read_process_stat(root, *pid).ok()??.parent);
     let above = std::iter::successors(Some(pid), parent);
     above.take_while(|pid| *pid > 1).take(MOST)
 }

@@ -10,7 +10,6 @@ use crate::facts::pve::volume::{is_lvm_name, is_storage_id};
 use crate::read::pve::hosts::{host_and_port, is_node_name, is_server};
 use crate::read::pve::sections::{Block, blocks, property, typed};
 use crate::sys::root::{Root, read_config, unread_config};
-use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -239,7 +238,7 @@ pub fn load(root: &Root) -> Result<StorageConfig, Failure> {
     let bytes = read_config(&path).map_err(|error| {
         let mut failure = unread_config(&path, &error);
         // pmxcfs is not mounted, or its daemon has died.
-        if failure.is_one_of(&[Errno::ENOENT, Errno::ENOTCONN, Errno::ECONNABORTED, Errno::EIO]) {
+        if failure.is_one_of(&[libc::ENOENT, libc::ENOTCONN, libc::ECONNABORTED, libc::EIO]) {
             failure.message.push_str("; is pmxcfs (pve-cluster.service) running?");
         }
         failure

@@ -12,6 +12,7 @@ use crate::journal::deferred_starts::{read_json, write_json};
 use crate::read::pve::start_trigger::bulk_starter;
 use crate::read::pve::task_status::TaskLog;
 use crate::sys::procfs::ProcessStat;
+use crate::sys::procfs::read_process_stat;
 use crate::sys::retry::until;
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
@@ -406,7 +407,7 @@ impl Task {
         let is_worker = |stat: ProcessStat| {
             !stat.is_zombie() && u128::from(stat.started) == self.begun.as_millis() / 10
         };
-        ProcessStat::read(root, self.pid).map_or(true, |stat| stat.is_some_and(is_worker))
+        read_process_stat(root, self.pid).map_or(true, |stat| stat.is_some_and(is_worker))
     }
 }
 

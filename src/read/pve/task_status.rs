@@ -42,7 +42,7 @@ impl TaskLog {
     /// Reads the end of a log; `None` if it cannot be read.
     pub fn read(path: &Path) -> Option<Self> {
         let mut options = std::fs::File::options();
-        let mut file = options.read(true).custom_flags(nix::libc::O_NONBLOCK).open(path).ok()?;
+        let mut file = options.read(true).custom_flags(libc::O_NONBLOCK).open(path).ok()?;
         let size = file.metadata().ok()?.len();
         if size > TAIL {
             file.seek(SeekFrom::Start(size - TAIL)).ok()?;

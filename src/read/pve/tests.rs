@@ -24,6 +24,7 @@ pub fn quorate_node() -> (tempfile::TempDir, Root) {
 }
 
 /// Returns a reboot reservation made `uptime` seconds after boot.
+#[cfg(test)]
 pub fn promise(uptime: u64) -> Promise {
     Promise { boot: "a".to_owned(), uptime, at: 1_800_000_000 }
 }

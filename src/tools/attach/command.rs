@@ -11,7 +11,7 @@ use crate::commands::confirm::confirm;
 use crate::commands::other_nodes::{self, Errand};
 use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show, stderr_width};
-use crate::journal::RunId;
+use crate::journal::new_run_id;
 use crate::legacy::hookscript_chain;
 use crate::rbd::findings::Advice;
 use crate::rbd::identity::Same;
@@ -25,6 +25,7 @@ use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::Pausing;
 use crate::report::layout::{hanging, listed};
 use crate::report::text;
+use crate::settings::load_settings;
 use crate::settings::{Mode, Settings};
 use crate::sys::parallel::for_each;
 use crate::sys::process::Failed;
@@ -225,7 +226,7 @@ impl<'a> Here<'a> {
         let vmids: BTreeSet<u32> = guests::vmids(root, guests)?.into_iter().collect();
         let others =
             if guests.all { all_guests(root)?.len().saturating_sub(vmids.len()) } else { 0 };
-        let (storages, settings) = (storage::load(root)?, Settings::load(root)?);
+        let (storages, settings) = (storage::load(root)?, load_settings(root)?);
         let extent = Extent { node, all: guests.all };
         Ok(Self { root, vmids, others, storages, settings, extent })
     }
@@ -555,7 +556,7 @@ fn take_all(
     done: &str,
     row: &mut AttachRow,
 ) {
-    let run = RunId::begin();
+    let run = new_run_id();
     let result = steps.iter().try_for_each(|step| set_hookscript(root, facts, step, &run));
     match result.and_then(|()| verify(root, facts, steps)) {
         Ok(earlier) => {

@@ -18,6 +18,7 @@ use crate::read::pve::node::{GuestFile, guests_of_node, node_name, running};
 use crate::read::pve::own_snippet::{is_ours, ours};
 use crate::read::pve::{snippet, storage};
 use crate::report::layout::hanging;
+use crate::settings::load_settings;
 use crate::settings::policy::Policy;
 use crate::settings::{Mode, Settings};
 use crate::sys::parallel::for_each;
@@ -41,7 +42,7 @@ pub fn record_running_guests(root: &Root, wanted: impl Fn(u32) -> bool) {
 }
 
 fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
-    let (storages, settings) = (storage::load(root)?, Settings::load(root)?);
+    let (storages, settings) = (storage::load(root)?, load_settings(root)?);
     let is_attached = |guest: &Guest| {
         guest.hookscript.as_ref().is_some_and(|volid| {
             let path = snippet::path(&storages, volid);

@@ -12,7 +12,8 @@ use crate::commands::confirm::confirm;
 use crate::commands::show;
 use crate::facts::ceph::caps::admin;
 use crate::facts::ceph::conf::{difference, settings, strongest, with_global};
-use crate::journal::{Intent, RunId};
+use crate::journal::Intent;
+use crate::journal::new_run_id;
 use crate::rbd::features::Features;
 use crate::rbd::findings::Advice;
 use crate::read::ceph::monitors::{HeldOption, parse_features};
@@ -23,7 +24,7 @@ use crate::read::pve::node::node_name;
 use crate::read::pve::storage::{self, RbdStorage};
 use crate::report::json::SCHEMA;
 use crate::report::layout::lines;
-use crate::settings::Settings;
+use crate::settings::load_settings;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use crate::tools::defaults::change::set_default;
@@ -70,7 +71,7 @@ struct ClusterAccess {
 impl<'a> ThisNode<'a> {
     fn read(root: &'a Root) -> Result<Self> {
         let name = node_name(root)?;
-        let limit = Settings::load(root)?.general().connect_timeout;
+        let limit = load_settings(root)?.general().connect_timeout;
         let config = storage::load(root)?;
         let here: Vec<&RbdStorage> =
             config.rbd.iter().filter(|storage| storage.is_on(&name)).collect();
@@ -264,7 +265,7 @@ impl NewDefault {
 
     /// Makes the change, journaled before and after. Returns the result as text and as JSON.
     fn make(&self, node: &ThisNode<'_>, wanted: Features) -> Result<(String, Value)> {
-        let run = RunId::begin();
+        let run = new_run_id();
         let backup = format!("{CONF}.rbd-preflight-{run}");
         let (before, command) = match self {
             Self::File { .. } => (

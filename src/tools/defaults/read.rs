@@ -8,7 +8,7 @@ use crate::read::ceph::monitors::{self, HeldOption};
 use crate::read::ceph::objects::metadata;
 use crate::read::ceph::session;
 use crate::read::pve::connection::Connection;
-use nix::libc::ETIMEDOUT;
+use libc::ETIMEDOUT;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -10,6 +10,7 @@ use crate::read::pve::load::load;
 use crate::read::pve::node::node_name;
 use crate::read::pve::storage::StorageConfig;
 use crate::report::text;
+use crate::settings::load_settings;
 use crate::settings::{CLUSTER_FILE, NODE_FILE, Settings, unknown_to_0_1_0};
 use crate::sys::root::Root;
 use crate::tools::doctor::diagnose::{OwnSettings, examine, fails};
@@ -29,7 +30,7 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
         other_nodes::ask(root, &places.collect::<Vec<_>>(), Errand::Ask)
     };
     let not_found = not_found(root).map(|(why, command)| format!("{why}: {command}"));
-    let settings = Settings::load(root);
+    let settings = load_settings(root);
     let general = settings.as_ref().map(Settings::general).unwrap_or_default();
     let facts = gather(root, not_found, &elsewhere, general.connect_timeout)?;
     let files = [CLUSTER_FILE, NODE_FILE].into_iter().filter(|file| root.path(file).exists());
@@ -52,7 +53,7 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
 }
 
 fn show_settings(root: &Root, guest: Option<&GuestName>, as_json: bool) -> Result<Exit> {
-    let (settings, node) = (Settings::load(root)?, node_name(root)?);
+    let (settings, node) = (load_settings(root)?, node_name(root)?);
     let report = match guest {
         None => SettingsReport::general(&settings, &node),
         Some(guest) => {

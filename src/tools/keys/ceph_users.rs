@@ -20,7 +20,7 @@ use crate::read::pve::connection::Connection;
 use crate::read::pve::storage::RbdStorage;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
-use nix::libc::ENOENT;
+use libc::ENOENT;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -76,7 +76,7 @@ fn lock(root: &Root) -> Result<ClusterLock, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::{promise, put, quorate_node};
+    use crate::read::pve::tests::{promise, put, quorate_node};
 
     #[test]
     fn a_node_that_asks_at_the_same_time_sees_the_first_ones_promise() {

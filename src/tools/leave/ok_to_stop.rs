@@ -14,7 +14,7 @@ use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::connection::Connection;
 use crate::tools::leave::placement::{RJENKINS, group_of};
 use crate::tools::leave::stretch::{Demand, Sites, StretchMode};
-use nix::libc::{EAGAIN, EBUSY, EIO, ENOENT, ETIMEDOUT};
+use libc::{EAGAIN, EBUSY, EIO, ENOENT, ETIMEDOUT};
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};

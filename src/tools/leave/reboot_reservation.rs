@@ -62,7 +62,7 @@ pub fn read_promises(root: &Root) -> Result<Promises, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::{promise, put, quorate_node, tree};
+    use crate::read::pve::tests::{promise, put, quorate_node, tree};
 
     fn boot(id: &str, uptime: u64, ending: Option<bool>) -> Boot {
         Boot { id: id.to_owned(), uptime, ending }

@@ -13,6 +13,7 @@ use crate::change::run_rbd::{failed, run_rbd, still_there, unless_busy};
 use crate::change::session::{GuestSession, intent};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::deadlines::TimeLimit;
+use crate::journal::new_run_id;
 use crate::journal::permit::{KeepsOthersOut, Permit, Request};
 use crate::journal::run_lock::{LockHolder, Name, RunLock, has_image, or_busy};
 use crate::journal::{Intent, Journal, JournalRecord, RunId};
@@ -144,7 +145,7 @@ pub fn rescue(
             if matches!(result, ActionResult::Busy { .. }) { Exit::Busy } else { Exit::Error };
         Coded::error(exit, result.of("rescue the guest"))
     })?;
-    let work = RescueRun { session, id: RunId::begin(), images, _guest: guest, tell };
+    let work = RescueRun { session, id: new_run_id(), images, _guest: guest, tell };
     let mut scene = RescueScene::take(session)?;
     let mut finished_steps: Vec<RescueStep> = Vec::new();
     loop {
@@ -553,7 +554,7 @@ mod tests {
         let (names, holder) = (Name::image(locked.identity()), LockHolder { pid: 1, vmid: None });
         let run = RescueRun {
             session: &session,
-            id: RunId::begin(),
+            id: new_run_id(),
             images: RunLock::acquire_all(&root, names, holder, Duration::ZERO).unwrap(),
             _guest: GuestLock::take(&root, 516, WorkLength::Rescue).unwrap(),
             tell: &|_| (),

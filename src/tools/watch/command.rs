@@ -2,6 +2,7 @@
 //! changes nothing, except that with `--resume` [`crate::tools::rescue::command`] resumes paused guests.
 
 use crate::base::exit::Exit;
+use crate::base::exit::exit_process;
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::change::mail::MetricsFile;
 use crate::commands::cli::WatchOptions as Options;
@@ -11,6 +12,7 @@ use crate::read::pve::guest::{Disk, Guest};
 use crate::read::pve::io_error_status;
 use crate::read::pve::node::node_name;
 use crate::report::json;
+use crate::settings::load_settings;
 use crate::settings::{Mode, Settings};
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
@@ -71,7 +73,7 @@ pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
     service.follow(&inputs, every);
     service.metrics = None;
     // Exit without cleanup: closing a connection to an unresponsive cluster can block indefinitely.
-    Exit::Ready.leave()
+    exit_process(Exit::Ready)
 }
 
 fn wait_for_the_end(stop: impl FnOnce() + Send + 'static) -> Result<()> {
@@ -206,7 +208,7 @@ impl WatchService {
     }
 
     fn read_settings(&mut self) -> Reading<Settings> {
-        match Settings::load(&self.root) {
+        match load_settings(&self.root) {
             Ok(settings) => {
                 self.settings = Some(settings.clone());
                 Reading::Known(settings)

@@ -10,7 +10,7 @@ use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{read_blocklist, read_own_addresses};
 use crate::read::ceph::session::open_own;
 use crate::read::pve::connection::Connection;
-use nix::libc::{ESHUTDOWN, ETIMEDOUT};
+use libc::{ESHUTDOWN, ETIMEDOUT};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};

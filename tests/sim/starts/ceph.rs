@@ -245,7 +245,7 @@ impl Process<'_> {
         }
         let features = self.machine().ceph.images[image].model.features;
         if features.contains(Features::JOURNALING) {
-            return Err(nix::libc::ENXIO);
+            return Err(libc::ENXIO);
         }
         self.check_change(image, true);
         let client = shared.unwrap_or_else(|| self.connect(host, Program::Kernel));

@@ -8,7 +8,7 @@ use super::survey::{date, image_of};
 use super::tool::Tool;
 use crate::chance::{NEVER, seconds};
 use crate::model::Step;
-use nix::libc::{EIO, ETIMEDOUT};
+use libc::{EIO, ETIMEDOUT};
 use rbd_preflight::base::reading::errno_text;
 use rbd_preflight::change::break_stale_lock::verdict;
 use rbd_preflight::change::carry_out::made_all_the_same;

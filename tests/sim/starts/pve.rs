@@ -173,7 +173,7 @@ fn open_disk(
     }
     let cluster = &mut *p.machine();
     let id = cluster.linked(node, image).map(|device| device.id);
-    let device = id.and_then(|id| cluster.device(node, id)).ok_or(nix::libc::ENOENT)?;
+    let device = id.and_then(|id| cluster.device(node, id)).ok_or(libc::ENOENT)?;
     device.holders.push((p.pid, Some(vmid)));
     Ok(None)
 }

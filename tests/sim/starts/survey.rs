@@ -7,7 +7,7 @@ use super::events::meddle;
 use super::scenario::{Fact, HOSTS, HostId, ImageId};
 use super::tool::Tool;
 use anyhow::{Result, ensure};
-use nix::libc::{EIO, ETIMEDOUT};
+use libc::{EIO, ETIMEDOUT};
 use rbd_preflight::base::lookup::Lookup;
 use rbd_preflight::base::reading::{Failure, Reading};
 use rbd_preflight::facts::ceph::cluster::ClusterFacts;

@@ -199,8 +199,8 @@ mod tests {
     use super::*;
     use crate::base::reading::Failure;
     use crate::facts::survey::Survey;
-    use crate::read::pve::{put, quorate_node};
-    use nix::libc::{EACCES, EPERM, ETIMEDOUT};
+    use crate::read::pve::tests::{put, quorate_node};
+    use libc::{EACCES, EPERM, ETIMEDOUT};
 
     #[test]
     fn a_new_user_has_to_open_every_disk_that_the_present_one_may_open() {

@@ -11,7 +11,7 @@ use crate::base::reading::Reading;
 use crate::change::quorum::refuse;
 use crate::commands::cli::{KeysChange, KeysOptions};
 use crate::commands::{guests, show};
-use crate::settings::Settings;
+use crate::settings::load_settings;
 use crate::sys::root::Root;
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::diagnose::StorageKeys;
@@ -63,5 +63,5 @@ fn read_storage<'a>(root: &'a Root, id: &str) -> Result<KeyStorage<'a>> {
 
 /// Returns the timeout for a cluster's answer.
 fn limit(root: &Root) -> Result<Duration> {
-    Ok(Settings::load(root)?.general().connect_timeout)
+    Ok(load_settings(root)?.general().connect_timeout)
 }

@@ -3,6 +3,7 @@
 use crate::commands::cli::ChangeOptions;
 use crate::commands::confirm::confirm;
 use crate::facts::ceph::conf::settings;
+use crate::journal::new_run_id;
 use crate::journal::{Intent, RunId};
 use crate::rbd::findings::guard::rechecked_script;
 use crate::read::pve::connection::Connection;
@@ -45,7 +46,7 @@ impl PlannedKeySteps<'_> {
                 self.steps.iter().map(|step| format!("  {}\n", step.describe())).collect();
             format!("This will be done:\n{lines}{}\n", self.meaning)
         })?;
-        let run = RunId::begin();
+        let run = new_run_id();
         for step in &self.steps {
             let intent = Intent {
                 action: serde_json::to_value(step)?,

@@ -3,7 +3,7 @@
 use crate::journal::runs::{JournaledChange, JournaledRun};
 use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::rbd::features::{Changeable, Features};
-use nix::libc::ETIMEDOUT;
+use libc::ETIMEDOUT;
 use serde_json::Value;
 
 #[derive(Debug, Clone, Default)]

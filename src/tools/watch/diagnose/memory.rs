@@ -14,7 +14,7 @@ use crate::read::pve::io_error_status::QemuFacts;
 use crate::tools::watch::diagnose::trouble::Trouble;
 use crate::tools::watch::facts::{ClusterLook, NodeLook, RunningDisk, RunningGuests};
 use crate::tools::watch::persistent_connection::WatchersAnswer;
-use nix::libc::ESHUTDOWN;
+use libc::ESHUTDOWN;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -12,7 +12,7 @@ use crate::read::pve::io_error_status::QemuFacts;
 use crate::tools::watch::diagnose::memory::{FailureCause, KnownCluster, Memory, QUIET};
 use crate::tools::watch::diagnose::trouble::{Trouble, TroubleKey};
 use crate::tools::watch::facts::RunningDisk;
-use nix::libc::ESHUTDOWN;
+use libc::ESHUTDOWN;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
