@@ -7,10 +7,10 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
 use rbd_preflight::commands::cli::Cli;
+use rbd_preflight::journal::{self, unrecorded};
 use rbd_preflight::legacy::hookscript_chain;
-use rbd_preflight::read::pve::attach_record;
+use rbd_preflight::settings;
 use rbd_preflight::sys::private_dir;
-use rbd_preflight::{journal, settings};
 use std::path::Path;
 
 /// Of system administration's commands.
@@ -113,7 +113,7 @@ fn files(roff: &mut Roff) {
                 Removing the package leaves it, since guests do not start without it.",
         ),
         (
-            attach_record::DIRECTORY,
+            unrecorded::ATTACH_RECORDS,
             "The guests that have been attached or detached, which rbd-preflight-attach.timer \
                 leaves alone.",
         ),

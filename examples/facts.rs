@@ -2,10 +2,10 @@
 //! SECONDS [POOL/[NAMESPACE/]IMAGE…]`. The tests use it to see how a process ends.
 
 use rbd_preflight::base::exit::Exit;
-use rbd_preflight::base::exit::exit_process;
+use rbd_preflight::facts::pve::connection::Connection;
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::read::ceph::cluster::read_cluster;
-use rbd_preflight::read::pve::connection::Connection;
+use rbd_preflight::sys::exit::exit_process;
 use std::time::{Duration, Instant};
 
 fn main() -> anyhow::Result<()> {

@@ -53,6 +53,7 @@ pub mod base;
 pub mod change;
 pub mod commands;
 pub mod diagnose;
+pub mod dispatch;
 pub mod facts;
 pub mod flow;
 pub mod journal;
@@ -62,6 +63,10 @@ pub mod plan;
 pub mod rbd;
 pub mod read;
 pub mod report;
+#[cfg(test)]
+mod samples;
 pub mod settings;
 pub mod sys;
+#[cfg(test)]
+pub(crate) mod testing;
 pub mod tools;

@@ -1,12 +1,13 @@
 //! The `rbd-preflight` binary: builds the version string, parses the arguments and runs the
 //! command.
 
-use rbd_preflight::base::exit::exit_process;
-use rbd_preflight::commands::{self, cli};
+use rbd_preflight::commands::cli;
+use rbd_preflight::dispatch;
+use rbd_preflight::sys::exit::exit_process;
 
 fn main() -> ! {
     let parsed = cli::parse(std::env::args_os(), version().leak());
-    exit_process(commands::run_command_line(parsed.unwrap_or_else(|error| error.exit())))
+    exit_process(dispatch::run_command_line(parsed.unwrap_or_else(|error| error.exit())))
 }
 
 /// The commit that the program was built from, as build.rs found it.

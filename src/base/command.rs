@@ -1,4 +1,4 @@
-//! A command line, which [`crate::sys::process`] can run or an administrator can paste into a shell.
+//! A command line, which `sys::process` can run or an administrator can paste into a shell.
 
 use crate::base::quote::quoted;
 use std::ffi::{OsStr, OsString};
@@ -54,7 +54,7 @@ impl Command {
         self
     }
 
-    /// Has the command killed as soon as this process begins to shut down ([`crate::sys::shutdown`]).
+    /// Has the command killed as soon as this process begins to shut down (`sys::shutdown`).
     #[must_use]
     pub fn can_be_cut_off(mut self) -> Self {
         self.can_be_cut_off = true;

@@ -1,9 +1,6 @@
 //! The exit codes, and errors that carry one.
 
-use crate::sys::shutdown;
-use crate::sys::syscalls::end_process;
 use std::fmt;
-use std::io::Write as _;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -22,15 +19,6 @@ pub enum Exit {
     Busy = 75,
     /// The deadline passed before the work was done (same code as `timeout`).
     Deadline = 124,
-}
-
-/// Exits with this code, even if an abandoned thread is still inside a Ceph library. No output
-/// is lost: it always ends with a newline, which flushes stdout.
-pub fn exit_process(exit: Exit) -> ! {
-    shutdown::claim();
-    let _ = crate::sys::stdout::stdout().flush();
-    let _ = std::io::stderr().flush();
-    end_process(exit as i32)
 }
 
 /// An error with an exit code of its own.

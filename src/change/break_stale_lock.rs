@@ -8,6 +8,7 @@
 
 use crate::base::reading::{Errno, Failure, is_not_permitted};
 use crate::facts::ceph::image::LostClient;
+use crate::facts::pve::connection::Connection;
 use crate::journal::permit::Permit;
 use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
@@ -18,7 +19,6 @@ use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Image;
 use crate::read::ceph::image::{read_lock, read_watchers};
 use crate::read::ceph::session::open_own;
-use crate::read::pve::connection::Connection;
 use libc::{EBUSY, EINVAL, ETIMEDOUT};
 use serde::{Deserialize, Serialize};
 use std::sync::mpsc::Sender;

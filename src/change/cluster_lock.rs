@@ -61,7 +61,7 @@ impl Drop for ClusterLock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     #[test]
     fn one_task_at_a_time_has_a_lock() {

@@ -3,12 +3,11 @@
 
 use crate::change::permitted::{HaRequest, run_command};
 use crate::change::session;
-use crate::journal::Journal;
-use crate::journal::new_run_id;
+use crate::facts::pve::guest::Guest;
 use crate::journal::permit::{LockedByCommand, Permit, Request};
 use crate::journal::runs::{ChangeState, JournaledChange, JournaledRun};
+use crate::journal::{Journal, new_run_id};
 use crate::rbd::identity::Same;
-use crate::read::pve::guest::Guest;
 use crate::read::pve::ha;
 use crate::sys::retry::{until, until_ok};
 use crate::sys::root::Root;

@@ -5,21 +5,27 @@ use crate::base::reading::{Failure, error_text};
 use crate::change::image_meta_writer::{Marked, OpenMarked};
 use crate::change::session::GuestSession;
 use crate::facts::ceph::image_meta::{MarkKey, Rebuild};
+use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::journal::RunId;
 use crate::journal::boots::add_this_boot;
-use crate::journal::run_lock::{LockHolder, Name, RunLock, has_image};
+use crate::journal::run_lock::{Name, RunLock, has_image};
 use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
 use crate::plan::image_meta::{disk_of, features_off, outdated, settled_by};
 use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
 use crate::settings::Mode;
+use crate::settings::policy::Policy;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use crate::sys::{boot, children};
 use serde::Serialize;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
+
+/// Whether the settings allow a record on the guest's images.
+pub fn may_record(policy: &Policy) -> bool {
+    policy.settings.mode == Mode::Repair
+}
 
 /// How long writing one mark may take.
 const LIMIT: Duration = Duration::from_secs(5);

@@ -3,6 +3,7 @@
 
 use crate::base::reading::{Failure, OrFailure};
 use crate::facts::ceph::image_meta::MarkKey;
+use crate::facts::pve::connection::Connection;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::MarkChange;
 use crate::rbd::lock::Watcher;
@@ -12,7 +13,6 @@ use crate::read::ceph::deadline;
 use crate::read::ceph::ffi::Pool;
 use crate::read::ceph::objects::header;
 use crate::read::ceph::session::open_own;
-use crate::read::pve::connection::Connection;
 use libc::ETIMEDOUT;
 use std::sync::Arc;
 use std::time::Duration;

@@ -17,14 +17,16 @@ use crate::change::permitted::RbdRunner;
 use crate::change::run_rbd::{run_rbd, unless_busy};
 use crate::change::session::GuestSession;
 use crate::diagnose::unmapping::unmap;
+use crate::facts::krbd::Mapping;
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::Guest;
+use crate::facts::run_id::RunId;
 use crate::flow::deadlines::TimeLimit;
 use crate::journal::permit::{KeepsOthersOut, Request};
-use crate::journal::{Intent, Journal, RunId};
+use crate::journal::{Intent, Journal};
 use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::rbd::identity::Same;
-use crate::read::krbd::{Mapping, sysfs};
-use crate::read::pve::guest::Guest;
+use crate::read::krbd::sysfs;
 use crate::read::pve::load::load;
 use crate::read::pve::node::{find_guest, running};
 use crate::sys::parallel::for_each;
@@ -354,7 +356,7 @@ impl MapRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::change::tests::action;
+    use crate::samples::action;
 
     fn mapping(id: u32, image: (&str, &str), snapshot: Option<&str>, made_at: u64) -> Mapping {
         let mapping = json!({

@@ -4,11 +4,12 @@
 use crate::base::reading::{Failure, Reading, errno_text, error_text};
 use crate::change::guest_lock::{GuestLock, WorkLength};
 use crate::change::permitted::RbdRunner;
+use crate::facts::krbd::{Mapping, holders};
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::TimeLimit;
 use crate::journal::permit::Permit;
 use crate::rbd::action::{Action, ActionResult, Change};
-use crate::read::krbd::{Mapping, device, sysfs};
+use crate::read::krbd::{device, sysfs};
 use crate::sys::process::{Outcome, Status, Stream};
 use crate::sys::retry::until;
 use crate::sys::root::Root;
@@ -55,7 +56,7 @@ fn await_link(root: &Root, action: &Action) {
     let target = &action.target;
     let leads_there = || {
         let device = device::linked(root, &target.fsid, &target.spec)?;
-        let now = sysfs::mapping_now(root, device::number(&device)?);
+        let now = sysfs::mapping_now(root, holders::device_number_of(&device)?);
         Some(still_there(&now, action).is_ok())
     };
     until(LINK_PATIENCE, Duration::from_millis(20), || leads_there() == Some(true));

@@ -2,7 +2,9 @@
 
 use crate::base::reading::{Reading, error_text};
 use crate::change::permitted::run_for_outcome;
-use crate::facts::pve::config_lock;
+use crate::facts::pve::guest::{Access, Guest};
+use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::{config_lock, snippet};
 use crate::facts::survey::Survey;
 use crate::flow::world::SurveyLimits;
 use crate::journal::Intent;
@@ -10,17 +12,15 @@ use crate::journal::permit::Permit;
 use crate::journal::unrecorded::DelegatedTask;
 use crate::rbd::spec::Spec;
 use crate::read::gather::{gather_node, gather_some};
-use crate::read::pve::guest::{Access, Guest};
+use crate::read::pve::cluster_tasks;
 use crate::read::pve::load::load;
-use crate::read::pve::own_snippet::ours;
 use crate::read::pve::start_config::WhichStart;
 use crate::read::pve::storage::{self, StorageConfig};
-use crate::read::pve::{cluster_tasks, snippet};
+use crate::read::settings::{load_settings, warn_of};
 use crate::read::{exclusive_open, krbd};
-use crate::settings::load_settings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Occasion;
-use crate::settings::{Mode, Problem, Settings, warn_of};
+use crate::settings::{Mode, Problem, Settings};
 use crate::sys::process::{Outcome, Status};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -161,9 +161,9 @@ pub fn hookscript_refusal(root: &Root, storages: &StorageConfig, volid: &str) ->
     let foreign = |volid: &str| {
         snippet::parse(volid).is_some_and(|(of, _)| storages.foreign.contains_key(of))
     };
-    let check = |volid: &str| match snippet::path(storages, volid) {
+    let check = |volid: &str| match crate::read::pve::snippet::path(storages, volid) {
         Err(_) if foreign(volid) => Ok(()),
-        path => snippet::check(root, &path?, volid),
+        path => crate::read::pve::snippet::check(root, &path?, volid),
     };
     let earlier = ours(volid).and_then(|ours| ours.earlier);
     check(volid).and_then(|()| earlier.map_or(Ok(()), |earlier| check(&earlier))).err()

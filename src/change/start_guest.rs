@@ -3,10 +3,9 @@
 use crate::change::permitted::run_for_outcome;
 use crate::change::session::{GuestSession, intent};
 use crate::facts::pve::config_types::Kind;
-use crate::journal::Journal;
-use crate::journal::new_run_id;
 use crate::journal::permit::{LockedByCommand, Permit, Request};
 use crate::journal::unrecorded::DelegatedTask;
+use crate::journal::{Journal, new_run_id};
 use crate::settings::ignore_once::{IgnoreOnce, joined};
 use crate::sys::process::Outcome;
 use anyhow::{Context, Result, ensure};

@@ -5,17 +5,17 @@ use crate::base::reading::Reading;
 use crate::change::carry_out::{Executor, attribute, lock_batch, made_all_the_same};
 use crate::change::permitted;
 use crate::change::session::GuestSession;
+use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{MappingUsers, Survey};
 use crate::flow::deadlines::TimeLimit;
 use crate::flow::world::{ChangeBatch, SurveyLimits};
-use crate::journal::RunId;
-use crate::journal::run_lock::{LockHolder, Name, RunLock};
+use crate::journal::run_lock::{Name, RunLock};
 use crate::plan::change_source::ChangeSource;
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, Target};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Locker;
-use crate::rbd::spec::Spec;
 use crate::read::krbd::kmsg::LogLine;
+use crate::samples::{action, of_example, owner, sample_survey};
 use crate::settings::Settings;
 use crate::settings::trigger::Occasion;
 use crate::sys::process::{Outcome, Runner, Status, Stream};
@@ -26,28 +26,6 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::time::Duration;
-
-/// A change of an image that has its name as its id.
-pub(crate) fn action(image: &str, change: Change) -> Action {
-    let spec = Spec { pool: "rbd".into(), namespace: None, image: image.into() };
-    let (storage, fsid, id) = ("s".into(), "f".into(), Some(image.into()));
-    Action { target: Target { storage, fsid, spec, id, rbd_arguments: vec![] }, change }
-}
-
-/// A change of the example's first image.
-pub(crate) fn of_example(change: Change) -> Action {
-    let survey = Survey::example();
-    let image = survey.identity(&survey.disks[0]).unwrap();
-    let (fsid, id) = (image.fsid.to_owned(), image.id.map(str::to_owned));
-    let Action { target, change } = action("a", change);
-    Action { target: Target { fsid, id, spec: survey.disks[0].spec().unwrap(), ..target }, change }
-}
-
-/// The owner of a lock.
-pub(crate) fn owner() -> Locker {
-    let (client, cookie) = ("client.4".into(), "auto 7".into());
-    Locker { client, cookie, address: "10.0.0.1:0/1".into() }
-}
 
 /// A node on which /dev/rbd0 is the image of this id, and guest 516 names it.
 pub fn node(image_id: &str) -> (tempfile::TempDir, Root) {
@@ -80,7 +58,7 @@ fn seen() -> Survey {
     let users = MappingUsers { holders, guests: stopped(), locked: stopped(), udev: false };
     // The guest's first disk is the image of `action("a", …)`.
     let Target { fsid, spec, id, .. } = of_example(Change::Unmap { device: 0 }).target;
-    let text = json!(Survey::example()).to_string().replace(&fsid, "f");
+    let text = json!(sample_survey()).to_string().replace(&fsid, "f");
     let text = text.replace(&spec.image, "a").replace(&json!(id).to_string(), r#""a""#);
     let mut survey: Survey = serde_json::from_str(&text).unwrap();
     survey.disks[0].disk.pool = "rbd".to_owned();
@@ -205,7 +183,7 @@ fn what_the_kernel_says_of_another_guests_disk_is_not_this_maps() {
 fn a_lock_is_broken_if_its_owner_is_gone_whatever_the_time_said() {
     let action = of_example(Change::BreakLock { owner: owner() });
     let broken = |errno: i32, lockers: &[Locker]| {
-        let mut survey = json!(Survey::example());
+        let mut survey = json!(sample_survey());
         survey["disks"][0]["reading"]["found"]["lock"]["known"]["lockers"] = json!(lockers);
         let result = ActionResult::Failed { errno: Some(errno), message: "".into() };
         made_all_the_same(&action, &result, || Ok(serde_json::from_value(survey.clone())?))

@@ -2,16 +2,16 @@
 //! even those on local disks, so it skips guests on these storages instead of waiting for timeouts.
 
 use crate::base::plain::plain;
+use crate::facts::pve::guest::Disk;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::liveness::{Absence, find_absent_pools};
 use crate::read::ceph::sharing::share;
 use crate::read::pve::connection::connection;
-use crate::read::pve::guest::{self, Disk};
 use crate::read::pve::node::all_guests;
-use crate::read::pve::storage;
+use crate::read::pve::{guest, storage};
+use crate::read::settings::load_settings;
 use crate::report::layout::listed;
 use crate::settings::Mode;
-use crate::settings::load_settings;
 use crate::settings::policy::Policy;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;

@@ -2,8 +2,10 @@
 //! were stopped and on this node.
 
 use crate::base::reading::{Failure, error_text};
+use crate::diagnose::failover::as_rehearsed;
 use crate::diagnose::finding::Finding;
 use crate::facts::failover_survey::as_if_stopped_here;
+use crate::facts::pve::own_snippet::ours;
 use crate::facts::survey::Survey;
 use crate::node::many_guests::{self, LookOptions};
 use crate::plan::assessment::{GuestReport, assess};
@@ -11,7 +13,6 @@ use crate::rbd::findings::{Code, Severity};
 use crate::read::krbd::{self, daemons, module};
 use crate::read::pve::ha_rules::Rules;
 use crate::read::pve::node::{GuestFile, all_guests, node_name, nodes};
-use crate::read::pve::own_snippet::ours;
 use crate::read::pve::{ha, storage};
 use crate::read::start_requirements::NodeResources;
 use crate::report::many_guests::{GuestReports, Speaker};
@@ -19,7 +20,6 @@ use crate::settings::policy::Policy;
 use crate::sys::boot::Boot;
 use crate::sys::memory::available;
 use crate::sys::root::Root;
-use crate::tools::rehearse::diagnose::as_rehearsed;
 use anyhow::Result;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,15 +2,15 @@
 //! repair a guest do not read them.
 
 use crate::base::reading::Reading;
+use crate::facts::pve::guest::Guest;
 use crate::facts::survey::{BeyondDisks, ModeOff, Survey};
 use crate::node::files::NodeFiles;
 use crate::plan::assessment::{GuestReport, assess};
-use crate::read::pve::guest::Guest;
 use crate::read::pve::node::{GuestFile, guests_of_node};
 use crate::read::pve::storage;
+use crate::read::settings::load_readable_settings;
 use crate::read::start_requirements::NodeResources;
 use crate::settings::Mode;
-use crate::settings::load_readable_settings;
 use crate::settings::policy::Policy;
 use crate::sys::root::Root;
 use std::cell::OnceCell;

@@ -4,10 +4,10 @@ use crate::base::dates::When;
 use crate::base::nearest::nearest;
 use crate::change::hook::phase::HookPhase;
 use crate::diagnose::start_verdict::Verdict;
+use crate::rbd::default_features;
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, RETIRED};
 use crate::settings::seconds_in;
-use crate::tools::defaults::diagnose;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -410,7 +410,7 @@ pub struct Defaults {
     /// with commas, or a number (29, 0x1d); without a value: layering, exclusive-lock, object-map,
     /// fast-diff
     #[arg(long, value_name = "FEATURES", num_args = 0..=1, default_missing_value = "29",
-        value_parser = diagnose::parse)]
+        value_parser = default_features::parse)]
     pub set: Option<Features>,
     /// Store it in the cluster's monitors instead (`ceph config set global`); a value in ceph.conf
     /// overrides it

@@ -1,6 +1,5 @@
 //! `repair`: shows the fixes that are safe to make, asks for confirmation and applies them.
 
-use crate::base::exit::exit_process;
 use crate::base::exit::{self, Exit};
 use crate::base::plain::plain;
 use crate::change::session::{self, GuestSession};
@@ -20,13 +19,14 @@ use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Severity;
 use crate::read::pve::ha;
 use crate::read::pve::node::nodes;
+use crate::read::settings::load_settings;
 use crate::report::json;
 use crate::report::layout::{hanging, listed};
 use crate::report::text::{self, Detail};
 use crate::settings::GuestSettings;
-use crate::settings::load_settings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Occasion;
+use crate::sys::exit::exit_process;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
@@ -330,9 +330,9 @@ fn outcome(report: &GuestReport) -> Exit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::change::tests::action;
     use crate::rbd::action::Change;
     use crate::rbd::features::Features;
+    use crate::samples::action;
 
     fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)

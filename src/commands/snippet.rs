@@ -2,15 +2,25 @@
 
 use crate::base::exit::{Coded, Exit};
 use crate::base::quote::quoted;
+use crate::facts::pve::own_snippet::NAME;
+use crate::facts::pve::snippet::parse;
 use crate::rbd::findings::Advice;
-use crate::read::pve::own_snippet::{NAME, NOT_RELEASED, is_ours, is_released};
+use crate::read::pve::own_snippet::{NOT_RELEASED, is_ours, is_released};
 use crate::read::pve::snippet;
 use crate::read::pve::storage::StorageConfig;
 use crate::sys::root::Root;
-use crate::tools::attach::report::Placed;
 use anyhow::{Context, Result, bail};
+use serde::Serialize;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
+
+/// The snippet on this node.
+#[derive(Debug, Clone, Serialize)]
+pub struct Placed {
+    pub volid: String,
+    pub path: String,
+    pub text: String,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnippetPlace {
@@ -44,7 +54,7 @@ impl SnippetPlace {
     /// Returns the snippet's location for one of its volume IDs.
     pub fn of(storages: &StorageConfig, volid: &str) -> Result<Self> {
         let path = snippet::path(storages, volid).map_err(anyhow::Error::msg)?;
-        let storage = snippet::parse(volid).map_or("", |(storage, _)| storage);
+        let storage = parse(volid).map_or("", |(storage, _)| storage);
         let shared = storages.others.get(storage).is_some_and(|storage| storage.shared);
         Ok(Self { storage: storage.to_owned(), volid: volid.to_owned(), path, shared })
     }

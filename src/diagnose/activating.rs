@@ -6,9 +6,8 @@
 
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
-use crate::facts::ceph::cluster::{ClusterFacts, GroupsPerOsd};
+use crate::facts::ceph::cluster::{ClusterFacts, GroupsPerOsd, is_activating};
 use crate::rbd::findings::Variant;
-use crate::read::ceph::monitors::is_activating;
 
 /// Whether groups stuck in `activating` explain why requests to a pool hang. `was_waited_for` is
 /// true if reading an image in the pool timed out.

@@ -1,8 +1,7 @@
 //! Advice for failures that have no finding of their own: based on the errno, or else what was
 //! ruled out and where to report the problem.
 
-use crate::base::reading::Errno;
-use crate::base::reading::{Failure, Origin};
+use crate::base::reading::{Errno, Failure, Origin};
 use crate::rbd::findings::Advice;
 
 pub(super) fn unread(vmid: u32, failures: &[&Failure]) -> String {

@@ -4,11 +4,11 @@ use crate::base::reading::errno_text;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::krbd_client_sharing::{KernelClientUse, clients, takes};
 use crate::diagnose::unmapping::{allow_unmap, gave_up, told, unmap, unmap_by_hand};
+use crate::facts::krbd::Mapping;
 use crate::facts::krbd::client::Sharing;
 use crate::facts::survey::Survey;
 use crate::rbd::action::Action;
 use crate::rbd::findings::{Advice, Code, Variant};
-use crate::read::krbd::Mapping;
 
 /// Findings about the dead kernel clients; `allowed` is whether anything may be unmapped.
 pub fn findings(survey: &Survey, allowed: &Result<(), String>) -> Vec<Finding> {

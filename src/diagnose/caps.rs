@@ -11,12 +11,12 @@ use crate::facts::ceph::caps::{
     with_pools,
 };
 use crate::facts::ceph::image::{DataPool, ImageFacts};
+use crate::facts::ceph::open_failure_cause::Obstacle;
 use crate::facts::ceph::osd_caps::{PoolAndNamespace, may};
 use crate::facts::lock_owner::unwatching;
+use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::findings::{Code, Variant};
-use crate::read::ceph::obstacle::Obstacle;
-use crate::read::pve::storage::RbdStorage;
 
 /// Findings about an image that was read.
 pub fn findings(survey: &Survey, disk: &DiskFacts, facts: &ImageFacts) -> Vec<Finding> {

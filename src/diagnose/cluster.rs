@@ -5,10 +5,10 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::{connection_failure, pool_availability, silent_osds};
 use crate::facts::ceph::cluster::{ClusterFacts, FULL, Health, UNAVAILABLE};
 use crate::facts::lock_owner::unwatching;
+use crate::facts::pve::guest::Access;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::findings::{Code, Severity, Variant};
-use crate::read::pve::guest::Access;
 
 /// Health checks under which some reads or writes hang (Ceph `doc/rados/operations/health-checks`).
 /// Others do not stop them, not even those of a cluster in `HEALTH_ERR`: scrub errors, a failed

@@ -3,23 +3,20 @@
 //! The first step that failed is the cause, since the later ones were never tried.
 
 use crate::base::command::Command;
-use crate::base::reading::Errno;
-use crate::base::reading::{Failure, Origin, Reading, is_not_permitted};
+use crate::base::reading::{Errno, Failure, Origin, Reading, is_not_permitted};
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::facts::ceph::keyring::KeyType;
+use crate::facts::ceph::mon_probe::{Knock, ProbeAnswer, Protocol, packet_header_size};
+use crate::facts::ceph::mon_reachability::{
+    Host, MonitorNames, MonitorPath, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
+};
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::keyring::{KeyringFacts, move_away, rewrite_command};
+use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::StorageFacts;
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
-use crate::read::ceph::mon_probe::{Knock, ProbeAnswer, Protocol};
-use crate::read::ceph::mon_reachability::{
-    Host, MonitorNames, MonitorPath, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
-};
-use crate::read::ceph::path_mtu::headers;
-use crate::read::keyring::KeyringFacts;
-use crate::read::pve::connection::Connection;
-use crate::read::pve::keyring::{move_away, rewrite_command};
-use crate::read::pve::storage::RbdStorage;
 use std::fmt::Display;
 
 /// A connection that failed, and all that is known of its steps.
@@ -334,7 +331,8 @@ pub(super) fn packets_lost(way: &MonitorPath, detail: &str) -> Option<Finding> {
     let size = way.lost?;
     let detail =
         format!("{detail}; packets of {size} bytes do not reach {host}, but small ones do");
-    let ping = format!("ping -c 3 -W 1 -M do -s {} {host}", size.saturating_sub(headers(host)));
+    let ping =
+        format!("ping -c 3 -W 1 -M do -s {} {host}", size.saturating_sub(packet_header_size(host)));
     // A firewall that drops large pings looks the same, and then the cluster is merely slow.
     Some(Finding::new(Code::PacketsLost, detail).fixed_by(RemedyKind::Wait).commands([ping]))
 }
@@ -431,7 +429,7 @@ pub fn monhost_dropped(vmid: u32, section: &RbdStorage) -> Option<Finding> {
 mod tests {
     use super::*;
     use crate::diagnose::start_verdict::{Outlook, WaitReason};
-    use crate::facts::survey::Survey;
+    use crate::samples::sample_survey;
     use serde_json::{Value, from_value, json};
 
     /// The finding about a storage with a good keyring whose connection failed with this errno.
@@ -440,12 +438,12 @@ mod tests {
     }
 
     fn why_failed(failure: &Failure, way: Value) -> Finding {
-        let config = crate::read::pve::storage::parse("storage.cfg", b"rbd: ceph\n\tpool p\n");
+        let storage = sample_survey().storages.into_values().next().unwrap();
         let [conf, keyring] = ["c", "k"].map(|file| Some(file.to_owned()));
         let connection = Connection { conf, mon_host: None, user: "admin".into(), keyring };
         let keyring =
             json!({ "content": { "known": { "key": "aes" } }, "accepted": { "known": true } });
-        let (section, connection) = (&config.rbd[0], &connection);
+        let (section, connection) = (&storage.section, &connection);
         let (keyring, way) = (&from_value(keyring).unwrap(), &from_value(way).unwrap());
         let (keyring, way) = (Some(keyring), Some(way));
         Attempt { source: "doctor", storages: "ceph", section, connection, keyring, way, failure }
@@ -527,7 +525,7 @@ mod tests {
         let lost = why(110, way);
         assert_eq!((lost.code, lost.remedy.kind), (Code::PacketsLost, RemedyKind::Wait));
         assert_eq!(lost.remedy.commands, ["ping -c 3 -W 1 -M do -s 8972 10.0.0.1"]);
-        assert_eq!(Outlook::of(&[lost]).wait_reason(&Survey::example()), Some(WaitReason::Answer));
+        assert_eq!(Outlook::of(&[lost]).wait_reason(&sample_survey()), Some(WaitReason::Answer));
     }
 
     #[test]

@@ -5,11 +5,11 @@
 //! a watcher, so it forbids every change.
 
 use crate::base::reading::Reading;
+use crate::facts::last_start::{EarlierWatch, StartNote};
+use crate::facts::pve::guest::Access;
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::journal::last_start::{EarlierWatch, StartNote};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
-use crate::read::pve::guest::Access;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -90,6 +90,7 @@ mod tests {
     use crate::plan::earlier_reasons::EarlierReasons;
     use crate::plan::order::plan;
     use crate::rbd::findings::Code;
+    use crate::samples::sample_survey;
     use crate::settings::Settings;
     use crate::settings::policy::Policy;
     use serde_json::{Value, json};
@@ -131,7 +132,7 @@ mod tests {
     }
 
     fn after_failure() -> Value {
-        let mut survey = json!(Survey::example());
+        let mut survey = json!(sample_survey());
         fail(&mut survey, 100, HERE);
         survey
     }
@@ -232,7 +233,7 @@ mod tests {
 
     #[test]
     fn earlier_evidence_removes_no_reason() {
-        let (mut locked, mut unreadable) = (after_failure(), json!(Survey::example()));
+        let (mut locked, mut unreadable) = (after_failure(), json!(sample_survey()));
         image(&mut locked)["lock"] = unread();
         image(&mut unreadable)["watchers"] = unread();
         let mut earlier = EarlierReasons::default();

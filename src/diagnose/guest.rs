@@ -7,14 +7,13 @@ use crate::diagnose::safety::HARMLESS_LOCKS;
 use crate::diagnose::{mode_off, paused};
 use crate::facts::pve::config_lock;
 use crate::facts::pve::config_types::{Kind, Note};
+use crate::facts::pve::guest::{Guest, Refusal, RefusalKind, Role};
+use crate::facts::pve::members::{MEMBERS_FILE as MEMBERS, OwnerAway};
+use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::snippet::{self, EARLIER, FIRMWARE, SnippetFacts};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, Severity, Variant};
-use crate::read::pve::firmware;
-use crate::read::pve::guest::{Guest, Refusal, RefusalKind, Role};
-use crate::read::pve::members::{FILE as MEMBERS, OwnerAway};
-use crate::read::pve::own_snippet::ours;
-use crate::read::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts};
 use crate::settings::policy::Policy;
 
 pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
@@ -322,7 +321,7 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
         }
         Code::VolumeMissing => finding,
         Code::FirmwareMissing => {
-            let package = firmware::package(&facts.volid).to_owned();
+            let package = snippet::firmware_package(&facts.volid).to_owned();
             finding.commands([Advice::ReinstallPackage { package }.text()])
         }
         _ => finding.commands([format!("{tool} config {vmid}")]),

@@ -2,10 +2,9 @@
 
 use crate::base::bytes::shown_size;
 use crate::diagnose::finding::Finding;
+use crate::facts::pve::guest::{BootOrder, Guest, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, Variant};
-use crate::read::pve::boot_order::BootOrder;
-use crate::read::pve::guest::{Guest, Role};
 
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
     let guest = &survey.guest;

@@ -6,13 +6,13 @@ use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::caps::{Caps, caps_command};
 use crate::facts::ceph::keyring::{ADMIN, KeyType};
+use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
+use crate::facts::krbd::key_types;
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::{Access, Role};
+use crate::facts::pve::keyring::{repair_command, rewrite_command};
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::findings::{Code, Severity, Variant};
-use crate::read::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
-use crate::read::krbd::key_types;
-use crate::read::pve::guest::{Access, Role};
-use crate::read::pve::keyring::{repair_command, rewrite_command};
 
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();

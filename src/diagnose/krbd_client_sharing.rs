@@ -2,11 +2,11 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::krbd::Mapping;
 use crate::facts::krbd::client::{ClientIdentity, PlainMap, Sharing};
+use crate::facts::pve::guest::Access;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::blocklist::BlocklistEntry;
-use crate::read::krbd::Mapping;
-use crate::read::pve::guest::Access;
 use std::collections::BTreeMap;
 
 /// A kernel client on this node, with its mappings.

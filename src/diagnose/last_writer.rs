@@ -64,13 +64,13 @@ pub fn rule_out_others(
 mod tests {
     use super::*;
     use crate::base::reading::Failure;
-    use crate::facts::survey::Survey;
     use crate::rbd::lock::Lock;
+    use crate::samples::sample_survey;
 
     const OWN: &str = "10.0.0.11:0/5";
 
     fn image(owners: &[&str]) -> ImageFacts {
-        let survey = Survey::example();
+        let survey = sample_survey();
         let owner = |address: &&str| {
             let [client, cookie, address] = ["client.5", "auto 5", address].map(str::to_owned);
             Locker { client, cookie, address }

@@ -2,9 +2,9 @@
 //! checked although the hook does not.
 
 use crate::diagnose::finding::Finding;
+use crate::facts::pve::guest::Disk;
 use crate::facts::survey::{ModeOff, Survey};
 use crate::rbd::findings::{Code, Variant};
-use crate::read::pve::guest::Disk;
 use crate::settings::Mode;
 use crate::settings::policy::Policy;
 use std::collections::BTreeSet;

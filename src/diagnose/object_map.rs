@@ -11,13 +11,13 @@ use crate::diagnose::image::ImageCase;
 use crate::diagnose::watchers::Who;
 use crate::facts::ceph::image::{Flags, ImageFacts};
 use crate::facts::ceph::image_meta::GuestClient;
+use crate::facts::krbd::Mapping;
+use crate::facts::pve::guest::Role;
 use crate::facts::survey::Survey;
 use crate::rbd::action::{Action, ActionReport, Change, is_same_image};
 use crate::rbd::features::Features;
 use crate::rbd::findings::guard::{device_has, has_same_id, only_if};
 use crate::rbd::findings::{Code, RemedyKind, Severity, Variant};
-use crate::read::krbd::Mapping;
-use crate::read::pve::guest::Role;
 
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
     if !image.facts.features.contains(Features::OBJECT_MAP) {

@@ -2,10 +2,10 @@
 
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
+use crate::facts::ceph::pools::{ListedPool, ListedPools};
 use crate::facts::pve::volume::owner;
 use crate::rbd::findings::Code;
 use crate::rbd::spec::Spec;
-use crate::read::gather::{ListedPool, ListedPools};
 use std::collections::BTreeSet;
 
 /// A note on each image that is named after a guest (`vm-516-disk-0`, `base-516-disk-0`), if no

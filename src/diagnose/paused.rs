@@ -2,20 +2,20 @@
 //! when. Pure.
 //!
 //! This is only advice. `rescue` queries QEMU further and makes the decision
-//! ([`crate::tools::rescue::plan`]).
+//! (`tools::rescue::plan`).
 
 use crate::base::dates::{When, shown};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::last_writer::{self, WriterDoubt};
+use crate::facts::krbd::Mapping;
 use crate::facts::lock_owner::{blocklist_of, unwatching};
+use crate::facts::pve::guest::Access;
+use crate::facts::pve::qemu::QemuFacts;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::findings::{Code, Variant};
 use crate::rbd::lock::{LOST_AFTER, Locker};
-use crate::read::krbd::Mapping;
-use crate::read::pve::guest::Access;
-use crate::read::pve::io_error_status::QemuFacts;
 use std::time::Duration;
 
 /// For how long the dead client must stay on the blocklist, in seconds. Once it is off, its pending

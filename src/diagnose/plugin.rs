@@ -3,11 +3,11 @@
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::image::WriteCache;
+use crate::facts::ceph::open_failure_cause::{MissingPlugin, Obstacle, OptionLevel};
 use crate::facts::lock_owner::is_to_be_open;
+use crate::facts::pve::guest::Access;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Severity, Variant};
-use crate::read::ceph::obstacle::{MissingPlugin, Obstacle, OptionLevel};
-use crate::read::pve::guest::Access;
 
 /// How to remove the setting from an image. `rbd config image remove` cannot open the image either.
 const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_header.ID and the \

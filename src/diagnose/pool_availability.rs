@@ -4,9 +4,9 @@ use crate::base::reading::{Failure, Origin, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::{activating, silent_osds};
 use crate::facts::ceph::cluster::{ClusterFacts, FULL, InactivePool, Paused};
+use crate::facts::pve::guest::Role;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, RemedyKind, Variant};
-use crate::read::pve::guest::Role;
 use std::collections::BTreeSet;
 
 const WOULD_HANG: &str = "the pool is full: the change would wait for room";

@@ -8,9 +8,9 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::wanted;
 use crate::facts::lock_owner::is_to_be_open;
+use crate::facts::pve::qemu::QemuPorts;
 use crate::facts::survey::{StorageFacts, Survey};
 use crate::rbd::findings::{Code, Severity, Variant};
-use crate::read::pve::qemu::QemuPorts;
 use crate::settings::trigger::Occasion;
 
 /// Reports an `ms_mode` mismatch, provided that the monitor map, the image's default map options

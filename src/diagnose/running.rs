@@ -5,10 +5,10 @@ use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::paused::{fenced_owner, too_late};
+use crate::facts::krbd::Mapping;
+use crate::facts::pve::guest::Role;
+use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::findings::{Code, Variant};
-use crate::read::krbd::Mapping;
-use crate::read::pve::guest::Role;
-use crate::read::pve::io_error_status::QemuFacts;
 
 /// The disk of a guest that runs here, if it is dead.
 pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {

@@ -6,9 +6,9 @@ use crate::base::reading::{Failure, Reading};
 use crate::diagnose::activating;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{ClusterFacts, HeaderPlacement, Osds, PoolSpread, SilentOsd};
+use crate::facts::ceph::mon_probe::ProbeAnswer;
 use crate::rbd::findings::{Code, RemedyKind, Variant};
 use crate::rbd::spec::Spec;
-use crate::read::ceph::mon_probe::ProbeAnswer;
 use std::collections::BTreeMap;
 
 /// Pools whose CRUSH rule finds too few OSDs to serve any data, however many of them are up.

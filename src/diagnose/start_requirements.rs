@@ -3,13 +3,12 @@
 
 use crate::base::plain::plain;
 use crate::diagnose::finding::Finding;
+use crate::facts::pve::guest::Guest;
+use crate::facts::pve::start_requirements::{
+    Lack, LackKind, LastStartFailure, OfflineFile, StuckProcess,
+};
 use crate::facts::survey::Survey;
 use crate::rbd::findings::{Code, Variant};
-use crate::read::pve::failed_start::LastStartFailure;
-use crate::read::pve::file_server::OfflineFile;
-use crate::read::pve::guest::Guest;
-use crate::read::pve::local_resources::{Lack, LackKind};
-use crate::read::pve::stuck_process::StuckProcess;
 
 /// Lists the failed start first, so that the heading quotes it unless something is more severe.
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {

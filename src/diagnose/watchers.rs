@@ -4,13 +4,13 @@
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::failed_start::left_by_failed_start;
 use crate::facts::ceph::image::ImageFacts;
+use crate::facts::krbd::Mapping;
 use crate::facts::lock_owner::blocklist_of;
+use crate::facts::run_id::LockHolder;
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::journal::run_lock::LockHolder;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::entry_of;
 use crate::rbd::lock::Watcher;
-use crate::read::krbd::Mapping;
 use std::time::Duration;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -192,6 +192,7 @@ impl Evidence<'_, '_> {
 mod tests {
     use super::*;
     use crate::facts::watcher_location::ClientPlace;
+    use crate::samples::sample_survey;
     use serde_json::{Value, json};
 
     const HERE: &str = "10.0.0.11:0/77";
@@ -200,7 +201,7 @@ mod tests {
 
     /// What the clients of scsi0 are, by their addresses, while a run of this node works on it.
     fn who(addresses: &[&str], marks: Value) -> Vec<Who> {
-        let mut survey = json!(Survey::example());
+        let mut survey = json!(sample_survey());
         let client = |address: &&str| json!({ "address": address, "client": 9, "cookie": 8 });
         let watchers: Vec<Value> = addresses.iter().map(client).collect();
         survey["disks"][0]["reading"]["found"]["watchers"] = json!({ "known": watchers });
@@ -231,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_mark_explains_the_client_that_it_names_on_whichever_node() {
-        let id = Survey::example().disks[0].facts().unwrap().id.clone();
+        let id = sample_survey().disks[0].facts().unwrap().id.clone();
         let (there, here) = (Who::Rebuild("pve2".into()), Who::Rebuild("pve1".into()));
         assert_eq!(who(&[AWAY], rebuild(&id, AWAY)), [there]);
         assert_eq!(who(&[AWAY], rebuild("another", AWAY)), [Who::Other]);

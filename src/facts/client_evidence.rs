@@ -3,8 +3,8 @@
 //! conclusions. Missing evidence proves nothing.
 
 use crate::base::reading::Reading;
-use crate::journal::last_start::StartNote;
-use crate::sys::procfs::{ProcessIdentity, ProcessStat};
+use crate::facts::last_start::StartNote;
+use crate::facts::process::{ProcessIdentity, ProcessStat};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -6,11 +6,11 @@
 
 use crate::base::reading::Reading;
 use crate::facts::ceph::image::LostClient;
+use crate::facts::krbd::Mapping;
 use crate::facts::survey::{DiskFacts, OwnerLook, Survey};
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::lock::{Locker, watcher_of};
-use crate::read::krbd::Mapping;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Life {

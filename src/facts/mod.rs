@@ -1,4 +1,4 @@
-//! What is known about a guest, its node and its clusters, as plain values. [`survey::Survey`]
+//! What is known about a guest, its node and its clusters, as plain values. [`crate::facts::survey::Survey`]
 //! holds all of it. `read` in the program's crate fills it.
 
 pub mod boot;
@@ -7,8 +7,11 @@ pub mod client_evidence;
 pub mod failover_survey;
 pub mod guest_identity;
 pub mod krbd;
+pub mod last_start;
 pub mod lock_owner;
 pub mod previous_boot_clients;
+pub mod process;
 pub mod pve;
+pub mod run_id;
 pub mod survey;
 pub mod watcher_location;

@@ -8,9 +8,22 @@ use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, Namesake};
 use crate::facts::ceph::keyring::ADMIN;
+use crate::facts::ceph::manager::Manager;
+use crate::facts::ceph::mon_reachability::MonitorPath;
+use crate::facts::ceph::open_failure_cause::Obstacle;
+use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::client_evidence::ClientEvidence;
+use crate::facts::krbd::{KernelFacts, Mapping, holders};
+use crate::facts::pve::connection::{Connection, rbd_arguments};
+use crate::facts::pve::guest::{Disk, Guest};
+use crate::facts::pve::keyring::KeyringFacts;
+use crate::facts::pve::members::OwnerAway;
+use crate::facts::pve::qemu::{QemuFacts, QemuPorts};
+use crate::facts::pve::snippet::SnippetFacts;
+use crate::facts::pve::start_requirements::{Lack, LastStartFailure, OfflineFile, StuckProcess};
+use crate::facts::pve::storage::RbdStorage;
+use crate::facts::run_id::LockHolder;
 use crate::facts::watcher_location::ClientPlace;
-use crate::journal::run_lock::LockHolder;
 use crate::rbd::action::ActionReport;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
@@ -18,23 +31,6 @@ use crate::rbd::features::Features;
 use crate::rbd::identity::{ImageIdentity, Same};
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::manager::Manager;
-use crate::read::ceph::mon_reachability::MonitorPath;
-use crate::read::ceph::obstacle::Obstacle;
-use crate::read::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
-use crate::read::keyring::KeyringFacts;
-use crate::read::krbd::{KernelFacts, Mapping, device, holders};
-use crate::read::pve::connection::{Connection, rbd_arguments};
-use crate::read::pve::failed_start::LastStartFailure;
-use crate::read::pve::file_server::OfflineFile;
-use crate::read::pve::guest::{Disk, Guest};
-use crate::read::pve::io_error_status::QemuFacts;
-use crate::read::pve::local_resources::Lack;
-use crate::read::pve::members::OwnerAway;
-use crate::read::pve::qemu::QemuPorts;
-use crate::read::pve::snippet::SnippetFacts;
-use crate::read::pve::storage::RbdStorage;
-use crate::read::pve::stuck_process::StuckProcess;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -162,7 +158,7 @@ pub struct MappingUsers {
     /// Guests of this node whose configs name the image, and whether each runs.
     pub guests: BTreeMap<u32, Reading<bool>>,
     /// Of these, those that do not run: whether somebody is at the guest, so that it may be just
-    /// about to open the device ([`crate::read::pve::guest_flock`]). Less the guest whose hook this is:
+    /// about to open the device (`read::pve::guest_flock`). Less the guest whose hook this is:
     /// PVE, which called it, is at that one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub locked: BTreeMap<u32, Reading<bool>>,
@@ -467,15 +463,6 @@ impl Survey {
     }
 }
 
-#[cfg(test)]
-impl Survey {
-    /// The healthy guest of the golden texts: its disk scsi0 is opened by QEMU, its disk scsi1 by
-    /// the kernel.
-    pub fn example() -> Self {
-        serde_json::from_str(include_str!("../../tests/golden/base.json")).unwrap()
-    }
-}
-
 impl NodeFacts {
     /// Whether a client of an image is on this node, and not only behind the same NAT.
     pub fn has_own_client(&self, address: &str) -> bool {
@@ -496,7 +483,7 @@ impl NodeFacts {
 impl DiskFacts {
     /// `N` of the `/dev/rbdN` that PVE's link to the image leads to.
     pub fn linked_number(&self) -> Option<u32> {
-        device::number(self.linked_device.as_ref()?)
+        holders::device_number_of(self.linked_device.as_ref()?)
     }
 
     /// What Ceph says of the image; `None` if it was not found, or not read.

@@ -233,9 +233,9 @@ impl Deadlines {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::change::tests::action;
     use crate::rbd::action::Change;
     use crate::rbd::features::Features;
+    use crate::samples::action;
 
     fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)

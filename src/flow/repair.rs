@@ -9,19 +9,19 @@
 //! - the run has no time for it, is being ended, or has just failed at the same image;
 //! - another run works on the image, Proxmox VE works on the guest, or the fresh survey fails;
 //! - that survey no longer allows it ([`crate::plan::change_source::allow_now`]);
-//! - the journal cannot be written ([`crate::journal::permit::Request::make`]).
+//! - the journal cannot be written (`journal::permit::Request::make`).
 
 use crate::base::reading::error_text;
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::WaitReason;
 use crate::facts::lock_owner::{self, Life};
+use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{
     Deadlines, OTHER_RUN, PAUSES, PVE_FILES, TimeLimit, longest_wait, pause_after,
 };
 use crate::flow::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
-use crate::journal::RunId;
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::{ChangeSource, RepairFindings};
 use crate::plan::earlier_reasons::EarlierReasons;

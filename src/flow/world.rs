@@ -4,10 +4,10 @@
 
 use crate::diagnose::finding::Finding;
 use crate::facts::boot::{GuestFacts, TaskFacts, Units};
+use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::TimeLimit;
 use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote, Ledger};
-use crate::journal::RunId;
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::start_failure::StartFailure;

@@ -13,8 +13,8 @@ pub mod runs;
 pub mod unrecorded;
 pub mod valid_settings;
 
-use crate::base::dates;
 use crate::base::reading::error_text;
+use crate::facts::run_id::RunId;
 use crate::rbd::action::ActionResult;
 use crate::rbd::features::Features;
 use crate::sys::private_dir::PrivateDir;
@@ -25,7 +25,6 @@ use nix::fcntl::{FlockArg, OFlag};
 use nix::unistd::AccessFlags;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::fmt;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
@@ -46,11 +45,6 @@ const KEPT: u32 = 4;
 /// How long another process may hold the journal: it writes one line.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Names one run: `20261123T050000.123Z-4242-0` (time, process, counter). Sorts by time.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct RunId(pub String);
-
 /// Before or after the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -69,10 +63,10 @@ pub struct Intent {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest: Option<u32>,
     /// Distinguishes the guest from others with the same VMID
-    /// ([`crate::read::pve::guest::Guest::uuid`]). Absent for containers and in older journals.
+    /// ([`crate::facts::pve::guest::Guest::uuid`]). Absent for containers and in older journals.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guest_uuid: Option<String>,
-    /// The guest's `uid` ([`crate::read::pve::guest::Guest::uid`]), if it has one.
+    /// The guest's `uid` ([`crate::facts::pve::guest::Guest::uid`]), if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest_uid: Option<String>,
     /// The image, `pool/image` or `pool/namespace/image`.
@@ -162,30 +156,9 @@ pub struct Journal {
     largest_file: u64,
 }
 
-impl RunId {
-    /// The id of a run begun at `now` (since 1970) in the process `pid`. Never the same twice.
-    pub fn new(now: Duration, pid: u32) -> Self {
-        static COUNTER: AtomicU32 = AtomicU32::new(0);
-        let counter = COUNTER.fetch_add(1, Ordering::Relaxed);
-        let time = dates::shown(now.as_secs()).replace(['-', ':'], "").replace(" UTC", "");
-        let time = time.replace(' ', "T");
-        Self(format!("{time}.{:03}Z-{pid}-{counter}", now.subsec_millis()))
-    }
-
-    pub fn pid(&self) -> Option<u32> {
-        self.0.split('-').nth(1)?.parse().ok()
-    }
-}
-
 /// The id of a run of this process that begins now.
 pub fn new_run_id() -> RunId {
     RunId::new(now(), std::process::id())
-}
-
-impl fmt::Display for RunId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
 }
 
 impl Journal {
@@ -362,19 +335,6 @@ mod tests {
             undoes: None,
             puts_back: None,
         }
-    }
-
-    #[test]
-    fn run_ids_are_dates_sort_by_time_and_are_unique() {
-        let id = run().0;
-        assert!(id.starts_with("20261123T050000.123Z-4242-"), "{id}");
-        let at = |seconds| RunId::new(Duration::from_secs(seconds), 1);
-        assert!(at(951_782_400).0.starts_with("20000229T000000.000Z-"));
-        assert!(at(4_107_542_399).0.starts_with("21000228T235959.000Z-"));
-        assert!(at(4_107_542_400).0.starts_with("21000301T000000.000Z-"));
-        assert!(at(0).0.starts_with("19700101T"));
-        assert!(at(9) < at(10) && at(99_999) < at(100_000));
-        assert_ne!(at(9), at(9));
     }
 
     #[test]

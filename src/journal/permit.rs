@@ -53,8 +53,9 @@
 //! ```
 
 use crate::base::reading::error_text;
+use crate::facts::run_id::RunId;
 use crate::journal::unrecorded::{DelegatedTask, MarkChange, OwnFile};
-use crate::journal::{ChangeResult, Intent, Journal, RunId};
+use crate::journal::{ChangeResult, Intent, Journal};
 use crate::sys::time::now;
 use anyhow::{Result, anyhow};
 
@@ -147,8 +148,7 @@ impl<C> Request<'_, C> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::journal;
-    use crate::journal::new_run_id;
+    use crate::journal::{self, new_run_id};
     use crate::rbd::action::ActionResult;
     use crate::sys::root::Root;
     use anyhow::bail;

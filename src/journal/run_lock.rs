@@ -2,13 +2,15 @@
 //! `/run/rbd-preflight/`, which the kernel frees when its process ends, however it ends. The files
 //! stay; an unlocked one means nothing.
 //!
-//! Release 0.1.0 has its locks in [`FORMER`]. Both programs can run on one node during an upgrade,
+//! Release 0.1.0 has its locks in [`crate::legacy::lock_files::LEGACY_LOCKS`]. Both programs can run on one node during an upgrade,
 //! so an image is locked there too.
 
 pub use crate::sys::private_dir::RUN;
 
 use crate::base::exit::{Coded, Exit};
 use crate::base::reading::error_text;
+use crate::facts::run_id::LockHolder;
+use crate::legacy::lock_files::LEGACY_LOCKS;
 use crate::rbd::identity::ImageIdentity;
 use crate::sys::private_dir::{PrivateDir, file_name, lock_within};
 use crate::sys::root::Root;
@@ -22,8 +24,6 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-/// Where release 0.1.0 has its locks. Any user may write to the directory above it.
-const FORMER: &str = "/run/lock/rbd-preflight";
 /// How long a command waits for another run that changes keys.
 const KEYS_PATIENCE: Duration = Duration::from_secs(20);
 
@@ -32,16 +32,6 @@ const KEYS_PATIENCE: Duration = Duration::from_secs(20);
 pub struct Name {
     /// The parts, such as `image`, fsid, pool, namespace, image.
     parts: Vec<String>,
-}
-
-/// The run that holds a lock; written into its file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct LockHolder {
-    /// Its process id.
-    pub pid: u32,
-    /// The guest it works for.
-    pub vmid: Option<u32>,
 }
 
 /// What a lock's file says while the lock is held.
@@ -218,7 +208,7 @@ pub fn rebuilding(root: &Root, image: ImageIdentity<'_>) -> Option<LockHolder> {
 }
 
 fn holder(root: &Root, name: &Name) -> Option<LockFileText> {
-    let former = name.is_former().then_some(FORMER);
+    let former = name.is_former().then_some(LEGACY_LOCKS);
     [RUN].into_iter().chain(former).find_map(|directory| holder_in(root, directory, name))
 }
 
@@ -249,7 +239,7 @@ impl Drop for RunLock {
 /// so changes nothing: it opens the same directory in the same way, and refuses one that is a link
 /// or another user's.
 fn former_file(root: &Root, name: &Name) -> Option<File> {
-    let directory = PrivateDir::create(&root.path(FORMER));
+    let directory = PrivateDir::create(&root.path(LEGACY_LOCKS));
     let file = directory
         .and_then(|directory| directory.file(&name.file(), OFlag::O_CREAT | OFlag::O_RDWR));
     file.inspect_err(|error| log::debug!("{name} is not locked against release 0.1.0: {error:#}"))
@@ -266,13 +256,6 @@ fn write(file: &File, text: &impl Serialize) -> Result<()> {
     file.set_len(0)?;
     file.write_all_at(serde_json::to_string(text)?.as_bytes(), 0)?;
     Ok(())
-}
-
-impl fmt::Display for LockHolder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "process {}", self.pid)?;
-        self.vmid.map_or(Ok(()), |vmid| write!(f, " for guest {vmid}"))
-    }
 }
 
 impl fmt::Display for Busy {
@@ -449,7 +432,7 @@ mod tests {
     fn an_image_that_is_locked_here_is_locked_for_release_0_1_0_too() {
         let (_directory, root) = root();
         let held = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();
-        let directory = PrivateDir::open(&root.path(FORMER)).unwrap().unwrap();
+        let directory = PrivateDir::open(&root.path(LEGACY_LOCKS)).unwrap().unwrap();
         let file = || directory.file(FILE, OFlag::O_RDWR).unwrap();
         assert_eq!(read_text(&file()).map(|text| text.holder), Some(US));
         assert!(lock_within(file(), FlockArg::LockExclusiveNonblock, SOON).is_err());
@@ -478,7 +461,7 @@ mod tests {
             let victim = directory.path().join("victim");
             std::fs::create_dir(&victim).unwrap();
             std::fs::create_dir_all(root.path("/run/lock")).unwrap();
-            plant(&root.path(FORMER), &victim);
+            plant(&root.path(LEGACY_LOCKS), &victim);
             let _held = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();
             let second = RunLock::acquire(&root, &disk("a"), US, SOON);
             assert!(second.unwrap_err().is::<Busy>(), "{number}");

@@ -1,7 +1,8 @@
 //! Groups the journal's records by run. No I/O.
 
 use crate::facts::guest_identity::GuestIdentity;
-use crate::journal::{Intent, JournalRecord, RecordPhase, RunId};
+use crate::facts::run_id::RunId;
+use crate::journal::{Intent, JournalRecord, RecordPhase};
 use crate::rbd::action::{Action, ActionResult, Change};
 use crate::rbd::features::Features;
 use crate::rbd::identity::ImageIdentity;

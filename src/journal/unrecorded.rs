@@ -63,3 +63,8 @@ pub struct MarkChange {
     /// `None` removes the key.
     pub value: Option<String>,
 }
+
+/// Where `attach` records which guests it has attached or detached before.
+pub const ATTACH_RECORDS: &str = "/etc/pve/rbd-preflight/attach-records";
+
+pub const REBOOT_RESERVATIONS: &str = "/etc/pve/rbd-preflight/leaving";

@@ -11,10 +11,12 @@
 
 use crate::base::command::Command;
 use crate::base::dates::When;
-use crate::read::pve::connection::{connection, rbd_arguments};
-use crate::read::pve::guest::{self, Disk};
+use crate::facts::pve::connection::rbd_arguments;
+use crate::facts::pve::guest::Disk;
+use crate::facts::pve::own_snippet;
+use crate::read::pve::connection::connection;
 use crate::read::pve::node::{GuestFile, all_guests, find_guest};
-use crate::read::pve::{own_snippet, storage};
+use crate::read::pve::{guest, storage};
 use crate::sys::process;
 use crate::sys::root::Root;
 use anyhow::{Context, Result, bail};
@@ -91,7 +93,7 @@ pub fn read_noted(root: &Root, vmid: u32) -> Result<Option<(String, i64)>> {
     let mut text = String::new();
     file.take(LONGEST).read_to_string(&mut text).with_context(what)?;
     let volid = text.trim_end_matches('\n');
-    if crate::read::pve::snippet::parse(volid).is_none() {
+    if crate::facts::pve::snippet::parse(volid).is_none() {
         bail!("{name} does not hold a snippet's volume id");
     }
     Ok(Some((volid.to_owned(), written)))
@@ -268,14 +270,14 @@ fn rolled_back(root: &Root, vmid: u32) -> Result<Option<Noted>> {
     };
     let found = !config.calls_another
         && config.plain_ancestors().any(is_kept)
-        && crate::read::pve::snippet::parse(&script).is_some();
+        && crate::facts::pve::snippet::parse(&script).is_some();
     Ok(found.then_some(Noted { script, owner: ScriptOwner::ThisGuest, from_snapshot: true }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::{put, tree};
+    use crate::testing::{put, tree};
     use std::time::UNIX_EPOCH;
 
     /// When the first release wrote its file.

@@ -2,11 +2,11 @@
 //! guest's config, or removes it.
 
 use crate::change::permitted::{remove_own_file, write_own_file};
+use crate::facts::pve::own_snippet;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::OwnFile;
 use crate::legacy::hookscript_chain::{GuestPast, NotedSnapshot, SNAPSHOTS, file, read_noted};
 use crate::read::pve::node::find_guest;
-use crate::read::pve::own_snippet;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 use std::io::ErrorKind;
@@ -53,7 +53,7 @@ pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
 mod tests {
     use super::*;
     use crate::legacy::hookscript_chain::noted;
-    use crate::read::pve::tests::{put, tree};
+    use crate::testing::{put, tree};
 
     #[test]
     fn what_is_forgotten_is_gone() {

@@ -4,12 +4,12 @@
 //! `create_timestamp` does not prove that, because an older image can be renamed.
 
 use crate::base::reading::{Errno, OrFailure, Reading};
+use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::connect::place;
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::session::read_each;
-use crate::read::pve::connection::Connection;
 use libc::EIO;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,17 +1,17 @@
 //! Surveys many guests at once, in a single pass over each Ceph cluster.
 
 use crate::diagnose::orphans;
+use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
 use crate::plan::assessment::GuestReport;
 use crate::read::gather::{Fleet, gather_fleet};
-use crate::read::pve::guest::{self, Guest};
 use crate::read::pve::load::{Index, UnreadGuest};
 use crate::read::pve::node::{GuestFile, all_guests};
-use crate::read::pve::storage;
+use crate::read::pve::{guest, storage};
+use crate::read::settings::{load_settings, warn_of};
 use crate::report::many_guests::GuestReports;
-use crate::settings::load_settings;
+use crate::settings::Mode;
 use crate::settings::policy::Policy;
-use crate::settings::{Mode, warn_of};
 use crate::sys::progress;
 use crate::sys::root::Root;
 use anyhow::Result;

@@ -3,8 +3,8 @@
 
 use crate::diagnose::start_verdict::Outlook;
 use crate::diagnose::{device, diagnose, lock_takeover};
+use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
-use crate::journal::RunId;
 use crate::plan::order::plan;
 use crate::rbd::action::{Action, is_same_image};
 use crate::settings::policy::Policy;

@@ -9,10 +9,10 @@ use crate::base::reading::Reading;
 use crate::diagnose::object_map::writes_past_map;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::GuestClient;
+use crate::facts::pve::guest::Access;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
-use crate::read::pve::guest::Access;
 
 /// The machine that this node is, and its boot.
 #[derive(Debug, Clone)]

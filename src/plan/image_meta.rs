@@ -4,8 +4,8 @@
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::object_map::is_last_repair;
 use crate::facts::ceph::image_meta::{FeaturesOff, MarkKey};
+use crate::facts::run_id::RunId;
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::journal::RunId;
 use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
 use crate::rbd::identity::Same;

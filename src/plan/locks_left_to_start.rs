@@ -6,10 +6,10 @@
 
 use crate::diagnose::finding::Finding;
 use crate::facts::lock_owner::{Life, life, lost_owner};
+use crate::facts::pve::guest::Access;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::Change;
 use crate::rbd::findings::{Advice, Code, RemedyKind};
-use crate::read::pve::guest::Access;
 
 /// Leaves a stale lock for QEMU to break if its owner was on this node, the disk uses librbd, and
 /// no other change to the image needs it. A client on another node may be alive, so it is worth

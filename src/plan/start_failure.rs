@@ -216,11 +216,12 @@ fn is_failed_map(line: &str, survey: &Survey) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::samples::sample_survey;
     use serde_json::json;
 
     /// The disk scsi0 is mapped as /dev/rbd3; /dev/rbd4 is another guest's, of the same client.
     fn example() -> Survey {
-        let mut survey = Survey::example();
+        let mut survey = sample_survey();
         let fsid = &survey.clusters[0].known().unwrap().fsid;
         let mappings = [(3, "vm-516-disk-0"), (4, "vm-600-disk-0")].map(|(id, image)| {
             json!({ "id": id, "pool": "vms", "namespace": null, "image": image, "snapshot": null,

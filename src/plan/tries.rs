@@ -5,9 +5,9 @@
 
 use crate::base::reading::Reading;
 use crate::facts::pve::config_lock;
+use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
 use crate::rbd::findings::Advice;
-use crate::read::pve::guest::Guest;
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]

@@ -105,10 +105,10 @@ pub(super) fn is_part(wanted: &Action, planned: &Action) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::change::tests::{action, of_example, owner};
     use crate::facts::survey::TakenOff;
     use crate::rbd::action::ActionResult;
     use crate::rbd::findings::Code;
+    use crate::samples::{action, of_example, owner, sample_survey};
 
     const LOCK: Features = Features::EXCLUSIVE_LOCK;
 
@@ -125,7 +125,7 @@ mod tests {
         finding.remedy.actions = stopping.to_vec();
         let done = |action: &Action| ActionReport::new(action.clone(), ActionResult::done());
         let history: Vec<ActionReport> = history.iter().map(done).collect();
-        urgency(&Survey::example(), &[finding], planned, action, &history)
+        urgency(&sample_survey(), &[finding], planned, action, &history)
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn what_an_earlier_run_has_taken_off_may_take_all_the_time_that_is_left() {
-        let mut survey = Survey::example();
+        let mut survey = sample_survey();
         let on = of_example(Change::EnableFeatures { features: LOCK });
         let plan = std::slice::from_ref(&on);
         assert_eq!(urgency(&survey, &[], plan, &on, &[]), Urgency::Optional(Duration::ZERO));

@@ -3,6 +3,7 @@
 pub mod action;
 pub mod address;
 pub mod blocklist;
+pub mod default_features;
 pub mod features;
 pub mod findings;
 pub mod identity;

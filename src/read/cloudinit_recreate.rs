@@ -4,9 +4,9 @@
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading;
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::pve::guest::Role;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::read::ceph::pool_images::is_pool;
-use crate::read::pve::guest::Role;
 use std::time::Duration;
 
 pub fn add_lost_data_pools(surveys: &mut [Survey], limit: Duration) {

@@ -2,13 +2,14 @@
 //! only to watched images that a guest is about to start from.
 
 use crate::base::reading::Reading;
+use crate::facts::ceph::manager::Manager;
 use crate::facts::lock_owner::is_to_be_open;
+use crate::facts::pve::connection::Connection;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
-use crate::read::ceph::manager::{Manager, read_clients, read_running_task, read_task};
+use crate::read::ceph::manager::{read_clients, read_running_task, read_task};
 use crate::read::ceph::mirror::read_mirror_daemons;
-use crate::read::pve::connection::Connection;
 use crate::sys::root::Root;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};

@@ -3,17 +3,18 @@
 use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::facts::boot::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
-use crate::read::krbd::{Mapping, sysfs};
+use crate::facts::krbd::Mapping;
+use crate::facts::pve::guest::{Disk, Guest};
+use crate::read::krbd::sysfs;
 use crate::read::pve::config::parse_config;
-use crate::read::pve::guest::{self, Disk, Guest};
 use crate::read::pve::ha::{self, StartMethod};
 use crate::read::pve::load::Index;
 use crate::read::pve::node::{
     GuestFile, guests_of_node, node_name, nodes, pve_has_quorum, running,
 };
 use crate::read::pve::start_trigger::BULK_START;
-use crate::read::pve::storage;
 use crate::read::pve::task_log::Tasks;
+use crate::read::pve::{guest, storage};
 use crate::sys::boot::is_going_down;
 use crate::sys::process::ask;
 use crate::sys::root::Root;
@@ -130,7 +131,7 @@ fn is_at_work(unit: &str, state: &str) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::{put, quorate_node};
+    use crate::testing::{put, quorate_node};
 
     #[test]
     fn guests_are_read_although_the_kernels_devices_cannot_be() {

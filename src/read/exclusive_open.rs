@@ -32,7 +32,7 @@ fn is_to_be_asked(users: &MappingUsers) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::krbd::holders::Holder;
+    use crate::facts::krbd::holders::Holder;
     use std::collections::BTreeMap;
 
     #[test]

@@ -4,9 +4,10 @@
 use crate::base::reading::Reading;
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::conf;
+use crate::facts::pve::connection::Connection;
 use crate::facts::survey::StorageFacts;
 use crate::read::ceph::sharing::share;
-use crate::read::pve::connection::{Connection, connection};
+use crate::read::pve::connection::connection;
 use crate::read::pve::storage::StorageConfig;
 use crate::sys::root::Root;
 use std::collections::BTreeMap;
@@ -73,9 +74,9 @@ fn named(connection: &Connection) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::survey::Survey;
     use crate::read::pve::storage;
-    use crate::read::pve::tests::tree;
+    use crate::samples::sample_survey;
+    use crate::testing::tree;
     use serde_json::{from_value, json};
 
     const STORAGES: &str = "rbd: own\n\tpool rbd\n\trbd: own-krbd\n\n\
@@ -95,7 +96,7 @@ mod tests {
             let facts =
                 json!({ "section": section, "connection": connection, "cluster": clusters.len() });
             storages.insert((*id).to_owned(), from_value(facts).unwrap());
-            let mut cluster = json!(Survey::example().clusters[0]);
+            let mut cluster = json!(sample_survey().clusters[0]);
             cluster["known"]["fsid"] = json!(fsid);
             clusters.push(from_value(cluster).unwrap());
         }

@@ -3,41 +3,47 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, Reading, error_text};
-use crate::facts::ceph::caps::{Caps, find_caps, find_caps_as_admin};
+use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::conf::settings;
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::ceph::pools::{ListedPool, ListedPools, PoolName};
+use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::client_evidence::ClientEvidence;
+use crate::facts::krbd::{KernelFacts, Mapping};
 use crate::facts::lock_owner::unwatching;
 use crate::facts::previous_boot_clients;
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::guest::{Access, Disk, Guest};
+use crate::facts::pve::members::OwnerAway;
+use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{
     BeyondDisks, DiskFacts, MappingUsers, NodeFacts, SCHEMA, StorageFacts, Survey,
 };
 use crate::facts::watcher_location::{ClientPlace, ITS_KERNEL};
 use crate::journal::run_lock;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::cluster::{PoolName, Wish, read_all};
+use crate::read::ceph::caps::{find_caps, find_caps_as_admin};
+use crate::read::ceph::cluster::{Wish, read_all};
 use crate::read::ceph::default_client::is_reached_by_default;
-use crate::read::ceph::qemu_keyring::{self, NoKeyForQemu, SecondKey};
 use crate::read::ceph::sharing::share;
-use crate::read::ceph::{mon_reachability, session};
+use crate::read::ceph::{mon_reachability, qemu_keyring, session};
 use crate::read::fsids::Fsids;
 use crate::read::keyring::keyring_facts;
 use crate::read::krbd::holders::holders_of;
 use crate::read::krbd::programs::{self, Programs};
-use crate::read::krbd::{self, KernelFacts, Mapping, device, module};
+use crate::read::krbd::{self, device, module};
 use crate::read::node_addresses::Whereabouts;
-use crate::read::pve::connection::{Connection, connection};
-use crate::read::pve::guest::{Access, Disk, Guest};
+use crate::read::pve::connection::connection;
 use crate::read::pve::keyring::{self, KeyringPattern};
 use crate::read::pve::load::{Index, load_for};
 use crate::read::pve::local_resources::left_behind;
-use crate::read::pve::members::{Members, OwnerAway};
+use crate::read::pve::members::Members;
 use crate::read::pve::node::{GuestFile, node_name, quorate, running};
-use crate::read::pve::own_snippet::ours;
 use crate::read::pve::start_config::WhichStart;
-use crate::read::pve::storage::{RbdStorage, StorageConfig};
+use crate::read::pve::storage::StorageConfig;
 use crate::read::pve::{guest_flock, ha, io_error_status, qemu, snippet};
 use crate::read::{
     client_evidence, cloudinit_recreate, daemons, disabled_features, exclusive_open,
@@ -125,19 +131,6 @@ pub struct Fleet<'a> {
     pub on_image: &'a (dyn Fn() + Sync),
     /// Whether to leave out a guest's disks on a storage.
     pub off: &'a (dyn Fn(u32, &str) -> bool + Sync),
-}
-
-/// The images in each pool and namespace, once per cluster and user.
-pub type ListedPools = Vec<ListedPool>;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListedPool {
-    /// `None` if the cluster did not answer.
-    pub fsid: Option<String>,
-    /// The pool and namespace.
-    pub pool: PoolName,
-    /// In Ceph's order.
-    pub names: Reading<Vec<String>>,
 }
 
 /// The images that guests use, and the clusters of their storages.

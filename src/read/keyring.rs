@@ -3,20 +3,10 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::keyring::{KeyType, Keyring, read_key};
-use crate::read::pve::connection::Connection;
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::keyring::KeyringFacts;
 use crate::read::pve::keyring::{KeyringPattern, accepts};
-use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
-
-/// What is known of a storage's keyring. Nothing of its content but the key's type.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct KeyringFacts {
-    /// What a client of Ceph reads in it.
-    pub content: Reading<Keyring>,
-    /// Proxmox VE's own check accepts it.
-    pub accepted: Reading<bool>,
-}
 
 /// Inspects a connection's keyring. Returns `None` if it has none, which Proxmox VE treats as a
 /// cluster without authentication.
@@ -44,7 +34,7 @@ pub fn keyring_facts(connection: &Connection, check: &KeyringPattern) -> Option<
 mod tests {
     use super::*;
     use crate::read::pve::keyring::installed_check;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
     use regex::bytes::Regex;
 
     #[test]

@@ -1,11 +1,11 @@
 //! Reads the options that `rbd map` would pass to the kernel. They matter only if a new mapping
 //! might share a blocklisted kernel client, or if the monitors speak only one msgr protocol.
 
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::guest::Access;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::map_options::{read_map_options, read_release};
-use crate::read::pve::connection::Connection;
-use crate::read::pve::guest::Access;
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, UNIX_EPOCH};

@@ -4,10 +4,10 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading;
+use crate::facts::krbd::Mapping;
+use crate::facts::pve::guest::Access;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
-use crate::read::krbd::Mapping;
-use crate::read::pve::guest::Access;
 use crate::read::unwatched_since::{Sightings, silent_for};
 
 /// A device younger than this many seconds may have been mapped after the watchers were read.
@@ -68,6 +68,7 @@ mod tests {
     use super::*;
     use crate::base::reading::Failure;
     use crate::facts::ceph::image::ImageReading;
+    use crate::samples::sample_survey;
     use crate::sys::root::Root;
     use serde_json::json;
 
@@ -84,7 +85,7 @@ mod tests {
         ];
         let directory = tempfile::tempdir().unwrap();
         let saved_after = |fail: fn(&mut Survey)| {
-            let mut surveys = [Survey::example()];
+            let mut surveys = [sample_survey()];
             fail(&mut surveys[0]);
             add_lost_watches(&Root::new(directory.path()), &mut surveys);
             let saved: Survey = serde_json::from_value(json!(surveys[0])).unwrap();

@@ -20,6 +20,7 @@ pub mod owner_search;
 pub mod pve;
 mod qemu_ports;
 mod renamed_images;
+pub mod settings;
 pub mod start_requirements;
 pub mod unwatched_since;
 mod write_permission;

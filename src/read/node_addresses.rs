@@ -213,7 +213,7 @@ fn v6_of_line(line: &str) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     const TRIE: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n\
         |-- 10.0.0.0\n        /24 link UNICAST\n     |-- 10.0.0.1\n        /32 host LOCAL\n\

@@ -3,16 +3,18 @@
 
 use crate::base::reading::{Errno, Failure, OrFailure};
 use crate::facts::ceph::image::{ImageElsewhere, ImageReading};
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::guest::Role;
+use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::objects::{HEAD, HeaderObject, image_id};
 use crate::read::ceph::session::ask;
 use crate::read::fsids::Fsids;
-use crate::read::pve::connection::{Connection, connection};
-use crate::read::pve::guest::Role;
+use crate::read::pve::connection::connection;
 use crate::read::pve::node::all_guests;
-use crate::read::pve::storage::{RbdStorage, StorageConfig};
+use crate::read::pve::storage::StorageConfig;
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::root::Root;
 use std::cell::LazyCell;

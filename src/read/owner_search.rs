@@ -2,16 +2,18 @@
 //! the storages' Ceph users may read.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::ceph::pools::PoolName;
 use crate::facts::lock_owner::{to_be_looked_for, unwatching};
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{OwnerLook, Survey};
 use crate::rbd::address::same_client;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::cluster::PoolName;
 use crate::read::ceph::watches::{Search, WATCH_TIMEOUT, read_watches};
 use crate::read::fsids::Fsids;
-use crate::read::pve::connection::{Connection, connection};
-use crate::read::pve::storage::{RbdStorage, StorageConfig};
+use crate::read::pve::connection::connection;
+use crate::read::pve::storage::StorageConfig;
 use crate::read::unwatched_since::{Sightings, silent_for};
 use crate::sys::root::Root;
 use std::collections::{BTreeMap, BTreeSet};

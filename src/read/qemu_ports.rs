@@ -4,12 +4,13 @@
 //! a port (`PVE::Storage::RBDPlugin::qemu_blockdev_options`). `rbd` and this tool try 6789 too.
 
 use crate::facts::ceph::conf::settings;
+use crate::facts::ceph::mon_reachability::{PORT_V1, PORT_V2};
+use crate::facts::pve::guest::Access;
 use crate::facts::pve::perl::split_list;
+use crate::facts::pve::qemu::QemuPorts;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
-use crate::read::ceph::mon_reachability::{PORT_V1, PORT_V2};
-use crate::read::pve::guest::Access;
 use crate::read::pve::hosts::{host_and_port, monitor};
-use crate::read::pve::qemu::{self, QemuPorts};
+use crate::read::pve::qemu;
 use crate::sys::root::Root;
 use std::cell::LazyCell;
 

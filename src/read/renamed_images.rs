@@ -3,10 +3,10 @@
 
 use crate::base::reading::Failure;
 use crate::facts::ceph::image::{ImageReading, Namesake};
+use crate::facts::pve::guest::Role;
 use crate::facts::pve::volume::owner;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::read::ceph::pool_images::{ConnectedPool, find_image_names, is_unwatched};
-use crate::read::pve::guest::Role;
 use crate::read::pve::node::all_guests;
 use crate::sys::root::Root;
 use std::cell::LazyCell;

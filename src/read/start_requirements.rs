@@ -3,14 +3,15 @@
 
 use crate::base::reading::Failure;
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::Guest;
+use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::start_requirements::Lack;
 use crate::facts::survey::BeyondDisks;
 use crate::rbd::findings::Severity;
 use crate::read::pve::failed_start::failed_start;
 use crate::read::pve::file_server::FileServers;
-use crate::read::pve::guest::Guest;
-use crate::read::pve::local_resources::{self, Lack, NodeEquipment};
+use crate::read::pve::local_resources::{self, NodeEquipment};
 use crate::read::pve::node::GuestFile;
-use crate::read::pve::own_snippet::ours;
 use crate::read::pve::snippet;
 use crate::read::pve::storage::StorageConfig;
 use crate::read::pve::stuck_process::stuck_processes;

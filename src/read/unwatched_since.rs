@@ -100,7 +100,7 @@ fn file_of((fsid, address): ClientAddress<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     const CLIENT: ClientAddress = ("f", "10.0.0.1:0/1");
 

@@ -6,7 +6,7 @@ use crate::flow::deferred_starts::ledger::{Closure, DiskState};
 use crate::flow::world::BootStatus;
 use crate::rbd::findings::Code;
 use crate::report::layout::{first_clause, listed};
-use crate::tools::watch::mail_text;
+use crate::report::mail;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -117,12 +117,12 @@ pub fn waiting_mail(node: &str, to: &str, status: &BootStatus) -> String {
         "{line}. These guests will be started automatically as soon as Ceph serves their disks: \
             {guests}."
     );
-    mail_text::short(node, to, &subject, &body, LOG)
+    mail::short(node, to, &subject, &body, LOG)
 }
 
 /// The follow-up mail, sent once no guest is waiting any more.
 pub fn finished_mail(node: &str, to: &str, summary: &str) -> String {
-    mail_text::short(node, to, "no guest is waiting for Ceph any more", &format!("{summary}."), LOG)
+    mail::short(node, to, "no guest is waiting for Ceph any more", &format!("{summary}."), LOG)
 }
 
 /// The mail about guests that the service has given up on.
@@ -136,7 +136,7 @@ pub fn given_up_mail(node: &str, to: &str, guests: &[&(u32, Closure)]) -> String
         .map(|(vmid, why)| format!("Guest {vmid} stays down: {}. ", why_not_started(why)));
     let body =
         each.collect::<String>() + "`rbd-preflight check VMID` shows the state of a guest's disks.";
-    mail_text::short(node, to, &subject, &body, LOG)
+    mail::short(node, to, &subject, &body, LOG)
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 
 use crate::base::plain::is_hidden;
 use crate::facts::ceph::image::{ImageFacts, ImageReading, Parent};
+use crate::facts::pve::guest::{Disk, Guest};
 use crate::facts::survey::DiskFacts;
 use crate::plan::assessment::GuestReport;
 use crate::rbd::action::ActionReport;
-use crate::read::pve::guest::{Disk, Guest};
 use serde_json::{Value, json};
 
 pub const SCHEMA: u32 = 1;

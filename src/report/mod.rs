@@ -4,6 +4,7 @@ pub mod deferred_starts;
 pub mod history;
 pub mod json;
 pub mod layout;
+pub mod mail;
 pub mod many_guests;
 pub mod prometheus;
 pub mod text;

@@ -8,41 +8,33 @@
 mod hands_off;
 pub mod ignore_once;
 mod lenient_parser;
-mod matching;
+pub mod matching;
 pub mod origin;
 pub mod policy;
-mod read;
+pub mod read;
 pub mod trigger;
-mod yaml;
+pub mod yaml;
 
 pub(crate) use read::seconds as seconds_in;
 
 pub use read::keys;
 
-use crate::base::plain::plain;
-use crate::journal::valid_settings;
 use crate::rbd::features::{Changeable, Features};
 use crate::rbd::findings::Code;
 use crate::settings::matching::KnownNames;
-use crate::settings::matching::read_known_names;
 use crate::settings::origin::{FileVersion, LayerSource};
 use crate::settings::read::{read_broken_layer, read_layer};
 use crate::settings::yaml::{Malformed, NodeNumber};
-use crate::sys::decode::decode;
-use crate::sys::root::Root;
-use anyhow::{Result, anyhow, bail};
-use std::collections::{BTreeMap, BTreeSet};
+use anyhow::Result;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// The cluster-wide settings, which pmxcfs replicates to all nodes.
 pub const CLUSTER_FILE: &str = "/etc/pve/rbd-preflight.yaml";
 /// This node's settings, which override the cluster's.
 pub const NODE_FILE: &str = "/etc/rbd-preflight/config.yaml";
-/// The size limit for a settings file, in bytes (the same as that of pmxcfs).
-const LARGEST_FILE: usize = 1 << 20;
 
 /// What the tool may do for a guest or a storage's disks, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,7 +120,7 @@ pub struct GuestSettings {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Settings {
     layers: Vec<Layer>,
-    problems: Vec<Problem>,
+    pub problems: Vec<Problem>,
 }
 
 /// A mistake in a settings file, or a part of it without effect.
@@ -187,7 +179,7 @@ struct GuestKeys {
 /// A duration setting: its name, its allowed range in seconds, and an accessor for its field.
 type Time = (&'static str, RangeInclusive<u64>, fn(&mut GuestSettings) -> &mut Duration);
 
-static TIMES: [Time; 7] = [
+pub static TIMES: [Time; 7] = [
     ("deadline", 1..=3600, |resolved| &mut resolved.deadline),
     ("check_deadline", 1..=3600, |resolved| &mut resolved.check_deadline),
     ("command_timeout", 1..=3600, |resolved| &mut resolved.command_timeout),
@@ -223,7 +215,7 @@ impl Settings {
     }
 
     /// Adds a file as the top layer, if it is valid.
-    fn add(
+    pub fn add(
         &mut self,
         file: &str,
         text: &str,
@@ -238,7 +230,7 @@ impl Settings {
 
     /// Adds an invalid file as the top layer and forbids all changes. A typo must not change which
     /// starts are refused, so the lines that can be parsed still apply.
-    fn add_broken(&mut self, file: &str, text: &str, error: Malformed, last_valid: &str) {
+    pub fn add_broken(&mut self, file: &str, text: &str, error: Malformed, last_valid: &str) {
         let is_addition = self.add_last_valid(file, last_valid);
         let source = LayerSource::new(file, FileVersion::Broken);
         self.layers.push(Layer { is_addition, source, ..read_broken_layer(text) });
@@ -261,7 +253,7 @@ impl Settings {
 
     /// Adds the last valid version of a file as the top layer, and returns whether it sets
     /// anything. Its own problems are dropped, since no changes are made anyway.
-    fn add_last_valid(&mut self, file: &str, text: &str) -> bool {
+    pub fn add_last_valid(&mut self, file: &str, text: &str) -> bool {
         let layer = read_layer(file, text, None).map(|(layer, _)| layer).unwrap_or_default();
         let sets_anything = layer != Layer::default();
         let source = LayerSource::new(file, FileVersion::LastValid);
@@ -270,7 +262,7 @@ impl Settings {
     }
 
     /// Whether any setting or problem forbids changes for any guest.
-    fn forbids(&self) -> bool {
+    pub fn forbids(&self) -> bool {
         self.layers.iter().any(Layer::forbids)
             || self.problems.iter().any(|problem| problem.forbids)
     }
@@ -350,67 +342,6 @@ impl Settings {
         let mut problems = self.problems.iter();
         problems.find(|problem| problem.forbids && problem.concerns.include(vmid, storage))
     }
-}
-
-/// Like `load`, but falls back to the last valid version of an unreadable file, and returns the
-/// error alongside the settings.
-pub fn load_readable_settings(root: &Root) -> (Settings, Option<anyhow::Error>) {
-    let (mut settings, mut read_error) = (Settings::default(), None);
-    let files = [CLUSTER_FILE, NODE_FILE].map(|file| (file, read_file(root, file)));
-    // Most nodes have no settings, so most starts need no list of all guests.
-    let has_text = files.iter().any(|(_, text)| text.as_ref().is_ok_and(|t| !t.is_empty()));
-    let cluster = if has_text { read_known_names(root) } else { None };
-    for (file, text) in files {
-        let text = match text {
-            Ok(text) => text,
-            Err(error) => {
-                read_error = Some(error);
-                settings.add_last_valid(file, &valid_settings::last(root, file));
-                continue;
-            }
-        };
-        match settings.add(file, &text, cluster.as_ref()) {
-            Ok(()) => valid_settings::keep(root, file, &text),
-            Err(why) => settings.add_broken(file, &text, why, &valid_settings::last(root, file)),
-        }
-    }
-    settings.problems.extend(matching::other_files(root, |file| {
-        let text = read_file(root, file).unwrap_or_default();
-        Settings::parse([(file, text.as_str())]).forbids()
-    }));
-    (settings, read_error)
-}
-
-/// Reads both files; a missing one counts as empty. While a file is not valid YAML, no changes
-/// are made, and its last valid version applies, plus any `mode: off` and `ignore` in the
-/// broken one. An invalid setting in a valid file has no effect. [`Settings::problems`] lists
-/// all such mistakes.
-///
-/// # Errors
-/// A file exists but cannot be read.
-pub fn load_settings(root: &Root) -> Result<Settings> {
-    let (settings, read_error) = load_readable_settings(root);
-    read_error.map_or(Ok(settings), Err)
-}
-
-/// Finds an entry in the cluster's file that makes release 0.1.0 reject the whole file. Returns its
-/// location, its text, and an equivalent that both releases understand.
-pub fn unknown_to_0_1_0(root: &Root) -> Option<(String, String, String)> {
-    let text = read_file(root, CLUSTER_FILE).ok()?;
-    let (line, written, plain) = read::first_time_with_unit(&text)?;
-    Some((format!("{CLUSTER_FILE}:{line}"), written, plain))
-}
-
-/// The text of a settings file; empty if there is none.
-fn read_file(root: &Root, name: &str) -> Result<String> {
-    let bytes = root
-        .read(name)
-        .map_err(|failure| anyhow!("cannot read the settings {name}: {}", failure.message))?
-        .unwrap_or_default();
-    if bytes.len() > LARGEST_FILE {
-        bail!("the settings {name} are larger than {LARGEST_FILE} bytes");
-    }
-    Ok(decode(&bytes))
 }
 
 impl DiskKeys {
@@ -531,18 +462,6 @@ fn set<T>(value: &mut T, configured: Option<T>) {
     }
 }
 
-/// Prints problems to stderr, each only once, however many guests it affects.
-pub fn warn_of(problems: &[Problem]) {
-    static NAMED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut printed = NAMED.lock().unwrap_or_else(PoisonError::into_inner);
-    for problem in problems {
-        let line = plain(&problem.to_string());
-        if printed.insert(line.clone()) {
-            errln!("rbd-preflight: settings: {line}");
-        }
-    }
-}
-
 impl WantedFeatures {
     pub fn set(self) -> Features {
         match self {
@@ -601,7 +520,6 @@ fn changeable(name: &str) -> Result<Features, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
 
     const NODE: &str = "node.yaml";
     const SHIPPED: &str = include_str!("../../packaging/config.yaml");
@@ -614,48 +532,6 @@ mod tests {
     /// What is said of a file, a problem a line.
     fn complaint(text: &str) -> String {
         node(text).problems().iter().map(|problem| format!("{problem}\n")).collect()
-    }
-
-    #[test]
-    fn without_any_file_the_built_in_values_hold() {
-        let empty = tempfile::tempdir().unwrap();
-        let settings = load_settings(&Root::new(empty.path())).unwrap();
-        assert_eq!(settings.for_guest(516, NO_STORAGE), GuestSettings::default());
-    }
-
-    #[test]
-    fn both_files_are_read_and_the_node_wins() {
-        let cluster = (CLUSTER_FILE, "deadline: 50\ncommand_timeout: 7");
-        let (_dir, root) = tree(&[cluster, (NODE_FILE, "deadline: 70")]);
-        let resolved = load_settings(&root).unwrap().for_guest(516, NO_STORAGE);
-        assert_eq!((resolved.deadline.as_secs(), resolved.command_timeout.as_secs()), (70, 7));
-    }
-
-    #[test]
-    fn a_file_may_be_in_any_encoding_that_editors_save() {
-        let utf16 = "\u{feff}on_error: block\r\n".encode_utf16().flat_map(u16::to_le_bytes);
-        let utf16: Vec<u8> = utf16.collect();
-        let (utf8, latin1) =
-            (b"\xef\xbb\xbfon_error: block\n", b"# f\xfcr pve1\non_error: block\n");
-        for bytes in [utf8.as_slice(), &utf16, latin1] {
-            let (_dir, root) = tree(&[(NODE_FILE, bytes)]);
-            let settings = load_settings(&root).unwrap();
-            assert_eq!(settings.for_guest(516, NO_STORAGE).on_error, OnError::Block, "{bytes:x?}");
-            assert_eq!(settings.problems(), [], "{bytes:x?}");
-        }
-    }
-
-    #[test]
-    fn a_file_that_is_there_but_unreadable_is_an_error() {
-        let (_dir, root) = tree(&[(CLUSTER_FILE, "on_error: block")]);
-        std::fs::create_dir_all(root.path(NODE_FILE)).unwrap();
-        assert!(load_settings(&root).unwrap_err().to_string().contains(NODE_FILE));
-        let (readable, unread) = load_readable_settings(&root);
-        let on_error = readable.for_guest(1, NO_STORAGE).on_error;
-        assert_eq!((on_error, unread.is_some()), (OnError::Block, true));
-        std::fs::remove_dir(root.path(NODE_FILE)).unwrap();
-        std::os::unix::fs::symlink("config.yaml", root.path(NODE_FILE)).unwrap();
-        assert!(load_settings(&root).unwrap_err().to_string().contains(NODE_FILE));
     }
 
     #[test]
@@ -766,63 +642,6 @@ mod tests {
                 assert!(said.contains(&format!("node.yaml:{line}: ")), "{text}\n{said}");
             }
         }
-    }
-
-    /// While a file is not valid, its last valid version holds, and nothing is changed.
-    #[test]
-    fn a_broken_edit_loses_no_setting_and_forbids_changes() {
-        let valid = "map: false\nignore: [image-missing]\nstorages: {ceph: off}\n";
-        for file in [CLUSTER_FILE, NODE_FILE] {
-            for broken in [
-                "deadline: 'x\nmap: true\n".as_bytes(),
-                b"map: true\n- deadline: 5\n",
-                b"mode = repair\n",
-                &[0; 40],
-            ] {
-                let (_dir, root) = tree(&[(file, valid)]);
-                assert_eq!(load_settings(&root).unwrap().problems(), []);
-                std::fs::write(root.path(file), broken).unwrap();
-                // The broken version must not take the place of the valid one.
-                for _ in 0..2 {
-                    let settings = load_settings(&root).unwrap();
-                    let resolved = settings.for_guest(7, ["ceph", "other"]);
-                    assert_eq!((resolved.map, resolved.mode), (false, Mode::Check));
-                    assert_eq!(resolved.general.ignore, [Code::ImageMissing]);
-                    assert_eq!(resolved.disk("ceph").mode, Mode::Off);
-                    let problem = &settings.problems_of(7, &["ceph"])[0];
-                    assert!(problem.file == file && problem.line.is_some(), "{problem}");
-                }
-                std::fs::write(root.path(file), "map: true\n").unwrap();
-                let corrected = load_settings(&root).unwrap();
-                assert_eq!(
-                    corrected.for_guest(7, ["ceph"]),
-                    node("map: true").for_guest(7, ["ceph"])
-                );
-            }
-        }
-    }
-
-    /// A start does not depend on it.
-    #[test]
-    fn settings_hold_where_no_copy_of_them_can_be_kept() {
-        let (_dir, root) = tree(&[(NODE_FILE, "map: false"), ("/var/lib/rbd-preflight", "")]);
-        let settings = load_settings(&root).unwrap();
-        assert_eq!((settings.general().map, settings.problems()), (false, &[][..]));
-        std::fs::write(root.path(NODE_FILE), "'").unwrap();
-        assert_eq!(load_settings(&root).unwrap().general().mode, Mode::Check);
-    }
-
-    /// Settings that were removed with their file do not come back.
-    #[test]
-    fn without_a_valid_version_the_built_in_values_hold() {
-        let (_dir, root) = tree(&[(NODE_FILE, "ignore: [image-missing]")]);
-        load_settings(&root).unwrap();
-        std::fs::remove_file(root.path(NODE_FILE)).unwrap();
-        load_settings(&root).unwrap();
-        std::fs::write(root.path(NODE_FILE), "'").unwrap();
-        let mut expected = GuestSettings { mode: Mode::Check, ..GuestSettings::default() };
-        expected.general.mode = Mode::Check;
-        assert_eq!(load_settings(&root).unwrap().for_guest(7, NO_STORAGE), expected);
     }
 
     #[test]
@@ -987,19 +806,6 @@ mod tests {
                 let mode = in_cluster(text).for_guest(516, [storage]).mode;
                 assert_eq!(mode < Mode::Repair, held.contains(&storage), "{text}: {storage}");
             }
-        }
-    }
-
-    #[test]
-    fn a_file_of_another_name_is_named_and_forbids_what_it_says() {
-        for (text, mode) in [("mode: off", Mode::Check), ("deadline: 5\n# mode: off", Mode::Repair)]
-        {
-            let (_dir, root) = tree(&[("/etc/rbd-preflight/config.yml", text)]);
-            let settings = load_settings(&root).unwrap();
-            assert_eq!(settings.for_guest(7, NO_STORAGE).mode, mode);
-            let said = settings.problems()[0].to_string();
-            let is_named = said.starts_with("/etc/rbd-preflight/config.yml: ");
-            assert!(is_named && said.contains(NODE_FILE), "{said}");
         }
     }
 

@@ -204,9 +204,6 @@ impl fmt::Display for SettingOrigin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
-    use crate::settings::NODE_FILE;
-    use crate::settings::load_settings;
     use crate::settings::read::keys;
 
     /// The settings that do not have their built-in value, a line each.
@@ -247,22 +244,6 @@ mod tests {
         for (key, _) in keys().filter(|(key, _)| !["storages", "guests"].contains(key)) {
             assert!(applied.iter().any(|it| it.name.split('.').next() == Some(key)), "{key}");
         }
-    }
-
-    #[test]
-    fn a_mistake_or_a_broken_file_is_named_as_the_origin() {
-        let settings = Settings::parse([("n", "mode: repair\nread_only: yes")]);
-        let mode = "mode check n:2 (a mistake there forbids changes)";
-        assert_eq!(written(&settings, 7, None), [mode]);
-
-        let (_dir, root) = tree(&[(NODE_FILE, "map: false")]);
-        load_settings(&root).unwrap();
-        std::fs::write(root.path(NODE_FILE), "mode: off\nmap: true\ndeadline: '").unwrap();
-        let expected = [
-            format!("mode off {NODE_FILE} (not valid YAML)"),
-            format!("map false {NODE_FILE} (its last valid version)"),
-        ];
-        assert_eq!(written(&load_settings(&root).unwrap(), 7, None), expected);
     }
 
     #[test]

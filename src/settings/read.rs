@@ -111,7 +111,7 @@ struct Reader<'d> {
 }
 
 /// A key and its value.
-type Entry<'d> = (&'d Node, &'d Node);
+pub type Entry<'d> = (&'d Node, &'d Node);
 
 impl<'d> Reader<'d> {
     fn new(file: &'d str, document: Option<&'d Document>, cluster: Option<&'d KnownNames>) -> Self {
@@ -504,28 +504,4 @@ pub fn seconds(word: &str) -> Option<u64> {
         _ => return None,
     };
     number.parse::<u64>().ok()?.checked_mul(unit)
-}
-
-/// Finds the first duration with a unit. Returns its line, the entry, and the entry in plain
-/// seconds. Release 0.1.0 rejects a file with such an entry, and then checks and repairs no guest.
-pub(super) fn first_time_with_unit(text: &str) -> Option<(usize, String, String)> {
-    let document = Document::parse(text).ok()?;
-    let (key, value) = find_time_with_unit(&document.root)?;
-    let (name, written) = (key.text(), value.text());
-    let seconds = seconds(&value.word())?;
-    Some((document.line(key)?, format!("{name}: {written}"), format!("{name}: {seconds}")))
-}
-
-fn find_time_with_unit(node: &Node) -> Option<Entry<'_>> {
-    for (key, value) in node.entries()? {
-        let is_time = TIMES.iter().any(|(name, ..)| *name == key.text());
-        let has_unit = value.text().parse::<u64>().is_err() && seconds(&value.word()).is_some();
-        if is_time && has_unit {
-            return Some((key, value));
-        }
-        if let Some(found) = find_time_with_unit(value) {
-            return Some(found);
-        }
-    }
-    None
 }

@@ -1,7 +1,7 @@
 //! Parses a settings file into a tree of YAML values whose line numbers can be looked up.
 
 use crate::base::plain::is_hidden;
-use crate::settings::LARGEST_FILE;
+use crate::read::settings::LARGEST_FILE;
 use serde::Deserializer;
 use serde::de::{DeserializeSeed, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
 use std::cell::Cell;
@@ -15,14 +15,14 @@ const LARGEST_EXPANSION: usize = 2 * LARGEST_FILE;
 
 /// Why a text is not a settings file.
 #[derive(Debug)]
-pub(super) struct Malformed {
+pub struct Malformed {
     pub line: Option<usize>,
     pub why: String,
 }
 
 /// A settings file that is valid YAML.
 #[derive(Debug)]
-pub(super) struct Document {
+pub struct Document {
     /// A list of the file's YAML documents; usually there is one.
     pub root: Node,
     text: String,
@@ -30,7 +30,7 @@ pub(super) struct Document {
 
 /// A value in the file.
 #[derive(Debug)]
-pub(super) struct Node {
+pub struct Node {
     pub value: Value,
     pub number: NodeNumber,
 }
@@ -39,7 +39,7 @@ pub(super) struct Node {
 pub(super) type NodeNumber = usize;
 
 #[derive(Debug)]
-pub(super) enum Value {
+pub enum Value {
     /// `key:` with nothing behind it, or `~`.
     Nothing,
     /// A number, a word or a sentence, with or without quotes.

@@ -1,7 +1,6 @@
 //! Looks up memory addresses in the running child processes of this process.
 
-use crate::sys::procfs::read_process_stat;
-use crate::sys::procfs::{in_memory, pids};
+use crate::sys::procfs::{in_memory, pids, read_process_stat};
 use crate::sys::root::Root;
 
 /// Whether an address is in the memory of one of our child processes.

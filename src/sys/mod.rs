@@ -4,6 +4,7 @@ pub mod boot;
 pub mod children;
 pub mod decode;
 pub(crate) mod deferred_drop;
+pub mod exit;
 pub mod memory;
 pub mod parallel;
 pub(crate) mod private_dir;

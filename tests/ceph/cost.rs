@@ -7,7 +7,6 @@ use crate::common::wait_until;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::read::gather::{gather_node, gather_some};
 use rbd_preflight::read::pve::start_config;
-use rbd_preflight::read::pve::start_config::WhichStart::Next;
 use rbd_preflight::sys::root::Root;
 use std::process::Command;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{Lab, executable, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rbd_preflight::sys::procfs::ProcessStat;
+use rbd_preflight::facts::process::ProcessStat;
 use rbd_preflight::sys::procfs::read_process_stat;
 use rbd_preflight::sys::root::Root;
 use std::io::{BufRead, BufReader};

@@ -3,7 +3,8 @@
 
 use crate::common::node::{Node, Ran, new_vmid};
 use crate::common::wait_until;
-use rbd_preflight::journal::run_lock::{LockHolder, Name, RunLock};
+use rbd_preflight::facts::run_id::LockHolder;
+use rbd_preflight::journal::run_lock::{Name, RunLock};
 use rbd_preflight::rbd::identity::ImageIdentity;
 use rbd_preflight::sys::root::Root;
 use serde_json::Value;

@@ -10,8 +10,8 @@ pub mod model;
 pub mod node;
 pub mod permit;
 
+use rbd_preflight::facts::pve::connection::Connection;
 use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::read::pve::connection::Connection;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};

@@ -1,8 +1,8 @@
 //! Permits for tests that change Ceph or QEMU by the product's own functions.
 
-use rbd_preflight::journal::new_run_id;
+use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::journal::permit::{KeepsOthersOut, Permit, Request};
-use rbd_preflight::journal::{Intent, Journal, RunId};
+use rbd_preflight::journal::{Intent, Journal, new_run_id};
 use rbd_preflight::rbd::action::ActionResult;
 use rbd_preflight::read::ceph::ffi::ByMonitors;
 use rbd_preflight::read::pve::qmp::ByQemu;

@@ -4,8 +4,8 @@
 use crate::assert_said;
 use crate::common::kernel::{Disk, KRBD, Kernel, KernelNode, on_the_kernel};
 use crate::common::node::DEFAULT;
+use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::krbd::client::{ClientIdentity, Sharing};
-use rbd_preflight::read::krbd::Mapping;
 use serde_json::{Value, json};
 
 /// Options of a map, each with what the kernel is to make of it: whether it takes the client that a

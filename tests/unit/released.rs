@@ -3,7 +3,7 @@
 
 use rbd_preflight::journal::Journal;
 use rbd_preflight::journal::runs::runs;
-use rbd_preflight::settings::load_settings;
+use rbd_preflight::read::settings::load_settings;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, Settings};
 use rbd_preflight::sys::root::Root;
 use rbd_preflight::tools::rehearse::diagnose::NodeReport;

@@ -1,15 +1,16 @@
 //! Which steps a rescue takes, and what it refuses: from a survey and what QEMU says, without
 //! either.
 
+use rbd_preflight::change::steps::disk_swap::{QemuDrive, Reopen};
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::rbd::action::{Action, Change};
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::tools::rescue::plan::{
-    Instead, NewClient, Reopen, RescueRefusal, RescueStep, Scene, steps, unlocked,
+    Instead, NewClient, RescueRefusal, RescueStep, Scene, steps, unlocked,
 };
-use rbd_preflight::tools::rescue::qemu_block_graph::{BlockJob, Machine, QemuDrive};
+use rbd_preflight::tools::rescue::qemu_block_graph::{BlockJob, Machine};
 use serde_json::{Value, json};
 
 const DEAD: &str = "10.0.0.11:0/492268007";

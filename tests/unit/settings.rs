@@ -1,8 +1,7 @@
 //! A written "off" holds, however it is written; what has nothing to do with it holds nobody back.
 
 use rbd_preflight::rbd::findings::Code;
-use rbd_preflight::settings::load_readable_settings;
-use rbd_preflight::settings::load_settings;
+use rbd_preflight::read::settings::{load_readable_settings, load_settings};
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, NODE_FILE, Settings};
 use rbd_preflight::sys::root::Root;

@@ -4,10 +4,12 @@
 use nix::time::{ClockId, clock_gettime};
 use proptest::prelude::*;
 use rbd_preflight::facts::pve::config_types::Kind;
+use rbd_preflight::facts::pve::guest::{Access, Disk, Guest, RefusalKind, Role};
+use rbd_preflight::facts::pve::storage::RbdStorage;
 use rbd_preflight::facts::pve::volume::is_cloudinit;
 use rbd_preflight::read::pve::connection::mon_host;
-use rbd_preflight::read::pve::guest::{self, Access, ConfigSource, Disk, Guest, RefusalKind, Role};
-use rbd_preflight::read::pve::storage::{self, RbdStorage, StorageConfig};
+use rbd_preflight::read::pve::guest::{self, ConfigSource};
+use rbd_preflight::read::pve::storage::{self, StorageConfig};
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
 

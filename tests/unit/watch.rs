@@ -1,14 +1,13 @@
 //! What `watch` tells of which course of events, and when: played, with no Ceph and no kernel.
 
 use rbd_preflight::base::reading::{Failure, Origin, Reading};
-use rbd_preflight::facts::krbd::messages;
+use rbd_preflight::facts::krbd::{Mapping, messages};
+use rbd_preflight::facts::pve::guest::Access;
+use rbd_preflight::facts::pve::qemu::QemuFacts;
 use rbd_preflight::rbd::blocklist::BlocklistEntry;
 use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::rbd::lock::Watcher;
 use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::read::krbd::Mapping;
-use rbd_preflight::read::pve::guest::Access;
-use rbd_preflight::read::pve::io_error_status::QemuFacts;
 use rbd_preflight::tools::watch::diagnose::Watch;
 use rbd_preflight::tools::watch::diagnose::mail::MailRecord;
 use rbd_preflight::tools::watch::diagnose::trouble::TroubleEvent;

@@ -14,17 +14,18 @@
 //! The first release recorded it in a file per VMID instead ([`crate::legacy::hookscript_chain`]).
 
 use crate::base::exit::Exit;
-use crate::base::exit::exit_process;
 use crate::base::plain::plain;
 use crate::base::reading::error_text;
 use crate::change::hook::phase::HookPhase;
 use crate::change::hook::verdict_fd;
 use crate::change::own_maps;
 use crate::change::session::hookscript_refusal;
+use crate::facts::pve::own_snippet::innermost;
 use crate::legacy::hookscript_chain::{self, Noted, ScriptOwner};
 use crate::rbd::findings::Advice;
-use crate::read::pve::own_snippet::{innermost, is_ours};
+use crate::read::pve::own_snippet::is_ours;
 use crate::read::pve::{snippet, storage};
+use crate::sys::exit::exit_process;
 use crate::sys::process::{become_program, end_as, pass_through};
 use crate::sys::root::Root;
 use crate::sys::shutdown;

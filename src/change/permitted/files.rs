@@ -1,15 +1,13 @@
 //! All writes to files outside this tool's own directories. Each write is atomic and does not
 //! follow symlinks.
 
+use crate::change::steps::key_step::KeyStep;
 use crate::change::steps::new_default::NewDefault;
 use crate::journal::permit::Permit;
-use crate::journal::unrecorded::OwnFile;
+use crate::journal::unrecorded::{self, OwnFile};
 use crate::legacy::hookscript_chain;
-use crate::read::pve::attach_record;
 use crate::sys::root::Root;
 use crate::sys::write::{unsynced, whole};
-use crate::tools::keys::plan::KeyStep;
-use crate::tools::leave::reboot_reservation;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{Error, ErrorKind, Result, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -54,12 +52,16 @@ fn own_path(root: &Root, file: &OwnFile) -> Result<PathBuf> {
         OwnFile::Promise { node } if node.contains('/') => {
             return Err(Error::other("no node has such a name"));
         }
-        OwnFile::Promise { node } => root.path(format!("{}/{node}", reboot_reservation::DIRECTORY)),
+        OwnFile::Promise { node } => {
+            root.path(format!("{}/{node}", unrecorded::REBOOT_RESERVATIONS))
+        }
         OwnFile::NotedHookscript { vmid } => root.path(hookscript_chain::file(*vmid)),
         OwnFile::NotedSnapshots { vmid } => {
             root.path(format!("{}/{vmid}", hookscript_chain::SNAPSHOTS))
         }
-        OwnFile::AttachRecord { vmid } => root.path(format!("{}/{vmid}", attach_record::DIRECTORY)),
+        OwnFile::AttachRecord { vmid } => {
+            root.path(format!("{}/{vmid}", unrecorded::ATTACH_RECORDS))
+        }
         OwnFile::Snippet { file } => root.path(file),
         OwnFile::Metrics { file } => file.clone(),
     })
@@ -148,7 +150,7 @@ fn no_file() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     #[test]
     fn the_name_of_a_node_leads_to_no_other_file() {

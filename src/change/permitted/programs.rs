@@ -2,6 +2,8 @@
 
 use crate::base::command::Command;
 use crate::base::quote::quoted;
+use crate::change::steps::attach_step::AttachStep;
+use crate::change::steps::key_step::KeyStep;
 use crate::change::steps::new_default::NewDefault;
 use crate::facts::pve::config_types::Kind;
 use crate::journal::deferred_starts::UNIT;
@@ -14,8 +16,6 @@ use crate::read::pve::start_trigger::{BULK_START, DEFERRED};
 use crate::settings::ignore_once;
 use crate::sys::process::{Outcome, Runner, Stream, System};
 use crate::sys::root::Root;
-use crate::tools::attach::plan::AttachStep;
-use crate::tools::keys::plan::KeyStep;
 use anyhow::{Context, Result};
 use std::time::Duration;
 

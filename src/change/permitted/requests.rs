@@ -1,10 +1,10 @@
 //! The QMP and Ceph monitor commands that make changes, for each type of permit.
 
+use crate::change::steps::disk_swap::{Reopen, Swap};
+use crate::change::steps::key_step::KeyStep;
 use crate::rbd::action::{Action, Change};
 use crate::read::ceph::ffi::ByMonitors;
 use crate::read::pve::qmp::ByQemu;
-use crate::tools::keys::plan::KeyStep;
-use crate::tools::rescue::plan::{Reopen, Swap};
 use serde_json::json;
 
 /// The QMP commands that replace the device or client of a paused VM's disk and close the old one.

@@ -1,7 +1,7 @@
 //! A change of the features that new images get. No I/O.
 
 use crate::base::command::Command;
-use crate::tools::defaults::read::OPTION;
+use crate::rbd::default_features::DEFAULT_FEATURES_OPTION;
 use std::path::PathBuf;
 
 /// Where the new default is set.
@@ -26,6 +26,6 @@ impl MonitorDefault {
     pub fn command(&self) -> Command {
         Command::new("ceph")
             .args(["-c", &self.conf, "-n", "client.admin", "--keyring", &self.keyring])
-            .args(["config", "set", "global", OPTION, &self.value])
+            .args(["config", "set", "global", DEFAULT_FEATURES_OPTION, &self.value])
     }
 }

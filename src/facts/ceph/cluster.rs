@@ -1,13 +1,12 @@
 //! Types for the cluster state that the monitors report: health, OSDs, placement groups, blocklist.
 
 use crate::base::lookup::Lookup;
-use crate::base::reading::Errno;
-use crate::base::reading::Reading;
+use crate::base::reading::{Errno, Reading};
+use crate::facts::ceph::mon_probe::Knock;
 use crate::rbd::address::host_of;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of_host};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::mon_probe::Knock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -280,4 +279,9 @@ impl ClusterFacts {
         let host = host_of(address);
         host.is_some() && self.own_addresses.iter().any(|own| host_of(own) == host)
     }
+}
+
+/// Whether a placement group's state (`activating+degraded`), or a line about it, has that state.
+pub fn is_activating(text: &str) -> bool {
+    text.split([' ', '+', ',']).any(|word| word == "activating")
 }

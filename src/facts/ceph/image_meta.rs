@@ -1,9 +1,9 @@
 //! Marks: records that rbd-preflight stores in image metadata (`rbd image-meta ls IMAGE`) for other
 //! nodes to read. A clone inherits the metadata, so each mark includes the id of its image. No I/O.
 
+use crate::facts::process::ProcessIdentity;
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
-use crate::sys::procfs::ProcessIdentity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +81,7 @@ pub struct GuestClient {
     pub image: String,
     /// The node on which the guest was started.
     pub node: String,
-    /// The node's machine identity ([`crate::sys::boot::machine`]), because two clusters may have
+    /// The node's machine identity (`sys::boot::machine`), because two clusters may have
     /// nodes of the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,

@@ -11,7 +11,7 @@
 //! namespace, and they have a monitor in common, since both use the cluster's monmap.
 
 use crate::base::reading::Reading;
-use crate::read::krbd::Mapping;
+use crate::facts::krbd::Mapping;
 use std::collections::BTreeMap;
 
 /// The libceph options that are compared, with their defaults (`ceph_alloc_options`). Times are in

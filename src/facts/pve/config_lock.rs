@@ -94,7 +94,7 @@ pub fn is_of_task(lock: &str) -> bool {
 }
 
 /// Returns advice on a lock, including the unlock command, for an administrator to decide on.
-/// `task` is the running task that may have set it ([`crate::read::pve::cluster_tasks`]), or `None` if
+/// `task` is the running task that may have set it (`read::pve::cluster_tasks`), or `None` if
 /// the task list was not queried.
 pub fn way_out(
     kind: Kind,

@@ -2,5 +2,14 @@
 
 pub mod config_lock;
 pub mod config_types;
-pub(crate) mod perl;
+pub mod connection;
+pub mod guest;
+pub mod keyring;
+pub mod members;
+pub mod own_snippet;
+pub mod perl;
+pub mod qemu;
+pub mod snippet;
+pub mod start_requirements;
+pub mod storage;
 pub mod volume;

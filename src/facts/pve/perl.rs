@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 /// A constant regex over bytes, with Perl's meaning of `\s` and `\d`. An invalid pattern matches
 /// nothing.
-pub(crate) struct PerlPattern(&'static str, OnceLock<Option<Regex>>);
+pub struct PerlPattern(&'static str, OnceLock<Option<Regex>>);
 
 impl PerlPattern {
     pub const fn new(pattern: &'static str) -> Self {
@@ -27,32 +27,32 @@ impl PerlPattern {
 }
 
 /// Whether a byte matches Perl's `\s`: ASCII whitespace, including vertical tab and form feed.
-pub(crate) fn is_blank(byte: u8) -> bool {
+pub fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c)
 }
 
-pub(crate) fn all_blank(bytes: &[u8]) -> bool {
+pub fn all_blank(bytes: &[u8]) -> bool {
     bytes.iter().all(|&byte| is_blank(byte))
 }
 
-pub(crate) fn trim_end(bytes: &[u8]) -> &[u8] {
+pub fn trim_end(bytes: &[u8]) -> &[u8] {
     let end = bytes.iter().rposition(|&byte| !is_blank(byte)).map_or(0, |last| last + 1);
     &bytes[..end]
 }
 
-pub(crate) fn trim_start(bytes: &[u8]) -> &[u8] {
+pub fn trim_start(bytes: &[u8]) -> &[u8] {
     let start = bytes.iter().position(|&byte| !is_blank(byte)).unwrap_or(bytes.len());
     &bytes[start..]
 }
 
 /// Converts bytes for display and JSON. Invalid UTF-8 becomes U+FFFD.
-pub(crate) fn lossy(bytes: &[u8]) -> String {
+pub fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Returns the start of a text for use in a message, so that a huge line cannot produce a huge
 /// message.
-pub(crate) fn excerpt(bytes: &[u8]) -> String {
+pub fn excerpt(bytes: &[u8]) -> String {
     const LIMIT: usize = 80;
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * LIMIT)]);
     let shown = |c: char| match c {
@@ -68,12 +68,12 @@ pub(crate) fn excerpt(bytes: &[u8]) -> String {
 }
 
 /// Whether Perl considers a string true: neither empty nor `0`.
-pub(crate) fn is_true(bytes: &[u8]) -> bool {
+pub fn is_true(bytes: &[u8]) -> bool {
     !matches!(bytes, b"" | b"0")
 }
 
 /// A boolean as PVE's configs spell it, in any case (`PVE::JSONSchema::parse_boolean`).
-pub(crate) fn boolean(bytes: &[u8]) -> Option<bool> {
+pub fn boolean(bytes: &[u8]) -> Option<bool> {
     match &bytes.to_ascii_lowercase()[..] {
         b"1" | b"on" | b"yes" | b"true" => Some(true),
         b"0" | b"off" | b"no" | b"false" => Some(false),
@@ -85,7 +85,7 @@ pub(crate) fn boolean(bytes: &[u8]) -> Option<bool> {
 /// semicolons and whitespace.
 ///
 /// Only that module uses Perl's Unicode whitespace, so the bytes 0x85 and 0xA0 are separators too.
-pub(crate) fn split_list(bytes: &[u8]) -> Vec<&[u8]> {
+pub fn split_list(bytes: &[u8]) -> Vec<&[u8]> {
     let separates = |byte: &u8| is_blank(*byte) || matches!(byte, b',' | b';' | 0x85 | 0xa0);
     if !bytes.contains(&0) {
         return bytes.split(separates).filter(|item| !item.is_empty()).collect();
@@ -98,7 +98,7 @@ pub(crate) fn split_list(bytes: &[u8]) -> Vec<&[u8]> {
 }
 
 /// The number of ASCII digits that a text begins with.
-pub(crate) fn leading_digits(bytes: &[u8]) -> usize {
+pub fn leading_digits(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| byte.is_ascii_digit()).count()
 }
 

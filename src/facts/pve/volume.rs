@@ -83,7 +83,7 @@ pub fn content_type(storage_type: &str, name: &[u8]) -> Result<&'static str, Str
 }
 
 /// A volume group's or logical volume's name (`PVE::Storage::Plugin::parse_lvm_name`).
-pub(crate) fn is_lvm_name(name: &[u8]) -> bool {
+pub fn is_lvm_name(name: &[u8]) -> bool {
     static NAME: PerlPattern = PerlPattern::new(r"^[a-zA-Z0-9][\w.-]*[a-zA-Z0-9]$");
     NAME.is_match(name)
 }

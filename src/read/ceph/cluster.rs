@@ -4,6 +4,8 @@ use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, OrFailure, Origin, Reading};
 use crate::facts::ceph::cluster::{ClusterFacts, Health, Paused};
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::ceph::pools::PoolName;
+use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::connect::place;
 use crate::read::ceph::deadline::{self, StillWanted};
@@ -12,7 +14,6 @@ use crate::read::ceph::header_placement::read_header_placements;
 use crate::read::ceph::image::{ImagePool, read_facts};
 use crate::read::ceph::session::open;
 use crate::read::ceph::{enoent_cause, image_names, monitors, osds};
-use crate::read::pve::connection::Connection;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,9 +48,6 @@ pub struct Wish<'a> {
     /// Pools, and namespaces in them, whose images are to be listed.
     pub pools: &'a [PoolName],
 }
-
-/// A pool's name, and a namespace in it.
-pub type PoolName = (String, Option<String>);
 
 pub type ClusterReading = Reading<(ClusterFacts, Vec<ImageReading>)>;
 

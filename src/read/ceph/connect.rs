@@ -3,8 +3,8 @@
 use crate::base::command::Command;
 use crate::base::reading::{Failure, OrFailure, Origin};
 use crate::facts::ceph::conf::first_odd_character;
+use crate::facts::pve::connection::Connection;
 use crate::read::ceph::ffi::Cluster;
-use crate::read::pve::connection::Connection;
 use crate::sys::process::{self, Status};
 use libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
 use std::fs;

@@ -2,9 +2,9 @@
 //! connection options.
 
 use crate::facts::ceph::keyring::has_same_key;
+use crate::facts::pve::connection::Connection;
 use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::qemu_keyring;
-use crate::read::pve::connection::Connection;
 use std::fs;
 use std::path::Path;
 

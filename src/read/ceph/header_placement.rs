@@ -5,6 +5,7 @@
 use crate::base::reading::{Errno, Failure, Origin};
 use crate::facts::ceph::cluster::{HeaderPlacement, PoolSpread};
 use crate::rbd::spec::Spec;
+use crate::read::ceph::crush_tree::Tree;
 use crate::read::ceph::deadline;
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::{Cluster, Pool};
@@ -13,7 +14,6 @@ use crate::read::ceph::monitors::{self, ask, from_slice, request};
 use crate::read::ceph::objects::header;
 use crate::read::ceph::osds::OsdHosts;
 use crate::sys::parallel::{AT_ONCE, for_each};
-use crate::tools::leave::stretch::Tree;
 use serde::Deserialize;
 use serde_json::json;
 use std::sync::Arc;

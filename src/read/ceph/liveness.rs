@@ -4,18 +4,19 @@
 //! every daemon sends its banner as soon as it accepts a connection, so a slow cluster shows signs
 //! of life long before it serves an image.
 
+use crate::facts::ceph::mon_probe::{ProbeAnswer, Protocol};
+use crate::facts::ceph::mon_reachability::{Host, ResolvedHost};
+use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
+use crate::read::ceph::crush_tree::NO_OSD;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::header_placement::{PoolSize, map_object};
 use crate::read::ceph::mon_probe::probe_monitor;
-use crate::read::ceph::mon_probe::{ProbeAnswer, Protocol};
-use crate::read::ceph::mon_reachability::{Host, ResolvedHost, monitor_hosts};
+use crate::read::ceph::mon_reachability::monitor_hosts;
 use crate::read::ceph::monitors::ask;
 use crate::read::ceph::osds::MapOsd;
 use crate::read::ceph::session::open_own;
-use crate::read::pve::connection::Connection;
 use crate::sys::parallel::{AT_ONCE, beside, for_each};
-use crate::tools::leave::ok_to_stop::NO_OSD;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -11,14 +11,14 @@
 //! read them (`status`, `progress_events`).
 
 use crate::base::reading::{Failure, Reading};
-use crate::facts::ceph::caps::{admin, ask_as_admin};
+use crate::facts::pve::connection::Connection;
+use crate::read::ceph::caps::{admin, ask_as_admin};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{self, MonitorAddress};
 use crate::read::ceph::session;
 use crate::read::ceph::watches::ask_rados;
-use crate::read::pve::connection::Connection;
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,17 +26,6 @@ use std::time::Duration;
 const MODULE: &str = "rbd_support";
 /// Where it keeps its tasks.
 const TASKS: &str = "rbd_task";
-
-/// What is known of the manager and one image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Manager {
-    /// The addresses of the manager's clients that may open images.
-    pub clients: Reading<Vec<String>>,
-    /// The message of its task for the image: `Flattening image rbd/vm-516-disk-0`. If its clients
-    /// are unknown, only a running task counts, because a queued one does not open the image.
-    pub task: Reading<Option<String>>,
-}
 
 /// Reads the manager's client addresses within `limit` plus a second. Uses the storage's
 /// connection, and falls back to client.admin on a hyperconverged node. If both fail, the result is

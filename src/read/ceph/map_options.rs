@@ -7,14 +7,13 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, Reading, error_text};
+use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::connect::place;
 use crate::read::ceph::ffi::{Cluster, Pool};
-use crate::read::ceph::objects::header;
+use crate::read::ceph::objects::{header, own_value};
 use crate::read::ceph::session::read_each;
-use crate::read::pve::connection::Connection;
 use crate::sys::process::{self, Outcome};
-use crate::tools::defaults::read::own_value;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

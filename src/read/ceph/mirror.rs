@@ -7,10 +7,10 @@
 //! Seen on 16.2.15, 18.2.7 and 20.2.4.
 
 use crate::base::reading::Reading;
+use crate::facts::pve::connection::Connection;
 use crate::rbd::lock::Watcher;
 use crate::read::ceph::objects::MIRRORING;
 use crate::read::ceph::watches::listed_by_rados;
-use crate::read::pve::connection::Connection;
 use std::time::Duration;
 
 /// Lists the rbd-mirror daemons that watch a pool and namespace. Uses `rados`, because the librados

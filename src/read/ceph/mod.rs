@@ -4,8 +4,10 @@
 //! [`crate::read::ceph::cluster::read_cluster`] reads everything over one connection; [`crate::read::ceph::sharing::share`] finds
 //! the storages that can share a connection. [`read_only_commands`] lists the requests that need no permit.
 
+pub mod caps;
 pub mod cluster;
 pub(crate) mod connect;
+pub mod crush_tree;
 pub(crate) mod deadline;
 pub mod default_client;
 pub(crate) mod encoding;

@@ -5,59 +5,10 @@
 //! a proxy or NAT, which Ceph clients cannot get through. Layouts: `src/include/msgr.h`,
 //! `src/msg/msg_types.h`, `ProtocolV2::_send_peer_banner`, `HelloFrame` of Ceph 16 to 20.
 
-use crate::base::reading::Failure;
-use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::io::{ErrorKind, Read, Write};
+use crate::facts::ceph::mon_probe::{Knock, ProbeAnswer, Protocol, failure, spoken};
+use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
-
-/// A Ceph messenger protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum Protocol {
-    /// Either protocol.
-    Any,
-    /// msgr1, at port 6789.
-    V1,
-    /// msgr2, at port 3300.
-    V2,
-}
-
-/// The result of a TCP probe of a daemon's address.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Knock {
-    /// `10.0.0.1:3300`.
-    pub address: SocketAddr,
-    /// The protocol expected at this address.
-    pub asked: Protocol,
-    /// What answered.
-    pub answer: ProbeAnswer,
-    /// The daemon's own address, if it differs from the probed one. Only msgr1 reports it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub goes_by: Option<SocketAddr>,
-    /// This node's address as the daemon sees it, if it differs from the local one. Only msgr2
-    /// reports it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seen_as: Option<SocketAddr>,
-}
-
-/// What answers at an address.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum ProbeAnswer {
-    /// A Ceph daemon that speaks this protocol.
-    Ceph(Protocol),
-    /// Something other than Ceph.
-    Other,
-    /// The connection was accepted, but nothing was received.
-    Silence,
-    /// Connecting failed.
-    Failed(Failure),
-}
 
 /// The number of banner bytes that identify the protocol.
 const BANNER: usize = 8;
@@ -74,14 +25,6 @@ const BEFORE_ADDRESS_V2: usize = 20;
 const TAG_HELLO: u8 = 1;
 /// No greeting is longer, in bytes.
 const LONGEST: usize = 256;
-
-impl Knock {
-    /// Whether a Ceph daemon answered in the expected protocol.
-    pub fn is_right(&self) -> bool {
-        matches!(self.answer,
-            ProbeAnswer::Ceph(spoken) if self.asked == Protocol::Any || spoken == self.asked)
-    }
-}
 
 /// Connects and reads the greeting. Waits up to `patience` each for the connection and for the
 /// banner, and a third of that for the rest.
@@ -109,31 +52,12 @@ pub fn probe_monitor(address: SocketAddr, asked: Protocol, patience: Duration) -
     }
 }
 
-fn failure(address: SocketAddr, error: &std::io::Error) -> Failure {
-    let what = format!("connect to {address}");
-    // The standard library's own time limit has no errno.
-    match error.raw_os_error() {
-        None if error.kind() == ErrorKind::TimedOut => Failure::errno(what, libc::ETIMEDOUT),
-        _ => Failure::io(what, error),
-    }
-}
-
 /// Reads up to `length` bytes.
 fn read_up_to(stream: &mut impl Read, length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     // What came before an error is kept.
     let _ = stream.take(length as u64).read_to_end(&mut bytes);
     bytes
-}
-
-/// `CEPH_BANNER` and `CEPH_BANNER_V2_PREFIX`.
-fn spoken(banner: &[u8]) -> ProbeAnswer {
-    match banner {
-        b"" => ProbeAnswer::Silence,
-        b"ceph v2\n" => ProbeAnswer::Ceph(Protocol::V2),
-        bytes if bytes.starts_with(b"ceph v0") => ProbeAnswer::Ceph(Protocol::V1),
-        _ => ProbeAnswer::Other,
-    }
 }
 
 fn address_of_v1(bytes: &[u8]) -> Option<SocketAddr> {
@@ -167,46 +91,6 @@ fn socket_address(bytes: &[u8], family: fn([u8; 2]) -> u16) -> Option<SocketAddr
         _ => return None,
     };
     Some(SocketAddr::new(ip, u16::from_be_bytes(*port)))
-}
-
-impl fmt::Display for Protocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Any => "msgr1 or msgr2",
-            Self::V1 => "msgr1 (v1)",
-            Self::V2 => "msgr2 (v2)",
-        })
-    }
-}
-
-impl fmt::Display for Knock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { address, asked, answer, goes_by, seen_as } = self;
-        if let (ProbeAnswer::Ceph(_), Some(own)) = (answer, goes_by) {
-            return write!(f, "{address} leads to a Ceph daemon whose own address is {own}");
-        }
-        match answer {
-            ProbeAnswer::Ceph(spoken) if !self.is_right() => {
-                write!(f, "{address} speaks {spoken}, but the configuration asks for {asked}")
-            }
-            ProbeAnswer::Ceph(spoken) => {
-                write!(f, "{address} accepts the connection and speaks {spoken}")?;
-                let Some(other) = seen_as else { return Ok(()) };
-                write!(f, "; it sees this node as {other}, so something in between ")?;
-                f.write_str("relays the connection")
-            }
-            ProbeAnswer::Other => {
-                write!(f, "{address} is not a port of Ceph: something else listens there")
-            }
-            ProbeAnswer::Silence => {
-                write!(f, "{address} accepts the connection, but sends nothing")
-            }
-            ProbeAnswer::Failed(failure) => match failure.errno {
-                Some(errno) => write!(f, "{address}: error {errno} ({})", failure.message),
-                None => write!(f, "{address}: {}", failure.message),
-            },
-        }
-    }
 }
 
 #[cfg(test)]
@@ -258,18 +142,5 @@ mod tests {
         assert_eq!(address_of_v1(&told(&v6)), Some("[fd00::1]:7".parse().unwrap()));
         assert_eq!(address_of_v1(&told(&[0, 2, 0x1a, 0x85, 0, 0, 0, 0])), None);
         assert_eq!(address_of_v1(b"7"), None);
-    }
-
-    #[test]
-    fn a_daemon_says_at_once_what_it_speaks() {
-        for (banner, expected) in [
-            (&b"ceph v2\n"[..], ProbeAnswer::Ceph(Protocol::V2)),
-            (b"ceph v02", ProbeAnswer::Ceph(Protocol::V1)),
-            (b"SSH-2.0-", ProbeAnswer::Other),
-            (b"ceph", ProbeAnswer::Other),
-            (b"", ProbeAnswer::Silence),
-        ] {
-            assert_eq!(spoken(banner), expected);
-        }
     }
 }

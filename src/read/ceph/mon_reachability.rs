@@ -11,117 +11,33 @@ use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::facts::ceph::conf::{
     first_junk, first_refused, first_without_section, nearly_set, settings, strongest,
 };
+use crate::facts::ceph::mon_probe::{Knock, Protocol};
+use crate::facts::ceph::mon_reachability::{
+    ConfFile, Host, MOST, MonitorNames, MonitorPath, PORT_V1, PORT_V2, ResolvedHost, addresses,
+    is_closed_beside_msgr1, unbracketed,
+};
+use crate::facts::pve::connection::Connection;
 use crate::rbd::address::in_range;
 use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::ffi;
 use crate::read::ceph::mon_probe::probe_monitor;
-use crate::read::ceph::mon_probe::{Knock, ProbeAnswer, Protocol};
 use crate::read::ceph::path_mtu::lost_on_the_way;
 use crate::read::ceph::session::open_own;
 use crate::read::node_addresses::own_addresses;
-use crate::read::pve::connection::Connection;
 use crate::sys::parallel;
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How far this node gets when it tries to reach the monitors.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct MonitorPath {
-    /// The ceph.conf that Proxmox VE passes to `rbd` and QEMU, or Ceph's default file.
-    pub conf: Reading<ConfFile>,
-    /// Where the monitors are named; `None`: nowhere.
-    pub named: Option<MonitorNames>,
-    /// The monitors' hosts, in the order in which they are named.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub hosts: Vec<Host>,
-    /// The probe results for their addresses. Only probed if a connection got no answer.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub knocks: Vec<Knock>,
-    /// This node's MTU, if packets of that size do not reach the first monitor but small ones do.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost: Option<u32>,
-    /// Ceph's `public_network`, where all monitors are in it and this node has no address there;
-    /// only looked for where a connection got no answer.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub network_without_us: Option<String>,
-    /// Whether the cluster lets the user in without a key; only asked where it has refused the user
-    /// with one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub without_key: Option<bool>,
-}
-
-/// A ceph.conf that was read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct ConfFile {
-    /// The file's path, as Proxmox VE passes it.
-    pub path: String,
-    /// The first line that Ceph cannot parse, counting from 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub junk: Option<usize>,
-    /// What is wrong with that line.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub why: Option<String>,
-    /// The line that was most likely meant to name the monitors, and why Ceph does not read it so.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub near: Option<String>,
-}
-
-/// Where the monitors are named.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct MonitorNames {
-    /// `monhost` of storage.cfg, or a line of a ceph.conf: `/etc/pve/ceph.conf, line 4`.
-    pub by: String,
-    /// The monitor list as written there.
-    pub text: String,
-}
-
-/// A monitor's host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Host {
-    /// Its address or name.
-    pub name: String,
-    /// Its port, where one is named.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub port: Option<u16>,
-    /// The protocol that is asked of it.
-    pub protocol: Protocol,
-    /// What the resolver says of it.
-    pub found: ResolvedHost,
-}
-
-/// What the resolver says of a host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum ResolvedHost {
-    /// The addresses that the name resolves to here.
-    At(Vec<IpAddr>),
-    /// The name does not exist. Holds the resolver's message.
-    Unknown(String),
-    /// The resolver did not answer.
-    NotNow(String),
-}
-
-/// The maximum number of monitors to try.
-const MOST: usize = 16;
 /// The longest name that a resolver takes (RFC 1035).
 const LONGEST: usize = 255;
 /// The timeout for each step: name resolution, connecting, and the first bytes of the banner.
 pub(super) const PATIENCE: Duration = Duration::from_millis(700);
 /// The time for all three steps, plus the rest of the handshake.
 const LOOKING: Duration = PATIENCE.saturating_mul(4);
-/// Ports of a monitor (`CEPH_MON_PORT_LEGACY`, `CEPH_MON_PORT_IANA`).
-pub const PORT_V1: u16 = 6789;
-pub const PORT_V2: u16 = 3300;
 
 /// Runs `read`, which takes up to `limit`, and checks the monitors' reachability if it `failed`. If
 /// `limit` is long enough, an unresponsive cluster is probed before it expires. Otherwise the probe
@@ -225,13 +141,6 @@ fn without_key(connection: &Connection) -> Option<bool> {
     }
 }
 
-impl MonitorPath {
-    /// Whether ceph.conf was read or certainly does not exist.
-    pub fn is_read(&self) -> bool {
-        self.conf.failure().is_none_or(|failure| failure.errno == Some(libc::ENOENT))
-    }
-}
-
 /// Finds the monitor list. `-m` takes precedence over any file.
 fn named(connection: &Connection, path: &str, text: &str) -> Option<MonitorNames> {
     if let Some(text) = &connection.mon_host {
@@ -252,56 +161,6 @@ fn monitors(text: &str) -> Vec<Host> {
     all
 }
 
-/// The hosts in a list of nothing but addresses.
-fn addresses(text: &str) -> Option<Vec<Host>> {
-    let all: Option<Vec<_>> = entries(text).into_iter().map(address_entry).collect();
-    Some(all?.into_iter().flatten().collect())
-}
-
-/// Splits a list into entries. A bracketed group is one entry.
-fn entries(text: &str) -> Vec<&str> {
-    let mut depth = 0_usize;
-    let separates = |c: char| {
-        match c {
-            '[' => depth += 1,
-            ']' => depth = depth.saturating_sub(1),
-            _ => {}
-        }
-        depth == 0 && (matches!(c, ',' | ';') || c.is_ascii_whitespace())
-    };
-    text.split(separates).filter(|entry| !entry.is_empty()).collect()
-}
-
-/// `10.0.0.1`, `[fd00::1]:6789`, `v2:10.0.0.1:3300/0`, or several of these in brackets.
-fn address_entry(entry: &str) -> Option<Vec<Host>> {
-    if let Some(one) = address(entry) {
-        return Some(vec![one]);
-    }
-    let group = entry.strip_prefix('[')?.strip_suffix(']')?;
-    entries(group).into_iter().map(address).collect()
-}
-
-fn address(text: &str) -> Option<Host> {
-    let (protocol, rest) = match text.split_at_checked(3) {
-        Some(("v1:", rest)) => (Protocol::V1, rest),
-        Some(("v2:", rest)) => (Protocol::V2, rest),
-        _ => (Protocol::Any, text.strip_prefix("any:").unwrap_or(text)),
-    };
-    let rest = rest.split('/').next().unwrap_or(rest);
-    let bare = unbracketed(rest);
-    let (host, port) = match (bare.parse::<IpAddr>(), rest.parse::<SocketAddr>()) {
-        (Ok(host), _) => (host, None),
-        (_, Ok(address)) => (address.ip(), Some(address.port()).filter(|port| *port != 0)),
-        _ => return None,
-    };
-    Some(Host::new(host.to_string(), port, protocol))
-}
-
-/// What is in brackets, or the text as it is.
-fn unbracketed(text: &str) -> &str {
-    text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text)
-}
-
 /// Parses an entry as `resolve_addrs` does: a name or address, with an optional port after a single
 /// colon or the closing bracket.
 fn name_entry(token: &str) -> Host {
@@ -314,23 +173,6 @@ fn name_entry(token: &str) -> Host {
     };
     let port = port.and_then(|port| port.parse().ok());
     Host::new(host.chars().take(LONGEST).collect(), port, Protocol::Any)
-}
-
-/// Converts an address list to the format of `monhost` in Proxmox VE: ports only if non-default,
-/// brackets only around IPv6. `None` if the list has anything but addresses.
-pub fn as_pve_takes(text: &str) -> Option<String> {
-    let mut hosts: Vec<String> = Vec::new();
-    for Host { name: host, port, .. } in addresses(text)?.into_iter().take(MOST) {
-        let host = match port.filter(|port| ![PORT_V1, PORT_V2].contains(port)) {
-            Some(port) if host.contains(':') => format!("[{host}]:{port}"),
-            Some(port) => format!("{host}:{port}"),
-            None => host,
-        };
-        if !hosts.contains(&host) {
-            hosts.push(host);
-        }
-    }
-    (!hosts.is_empty()).then(|| hosts.join(","))
 }
 
 /// Asks the resolver for all names at once.
@@ -367,26 +209,6 @@ fn lookup(name: &str) -> ResolvedHost {
     }
 }
 
-impl Host {
-    fn new(name: String, port: Option<u16>, protocol: Protocol) -> Self {
-        let found = match name.parse() {
-            Ok(address) => ResolvedHost::At(vec![address]),
-            Err(_) => ResolvedHost::NotNow("no answer yet".to_owned()),
-        };
-        Self { name, port, protocol, found }
-    }
-
-    /// The ports and protocols to try for this monitor (`MonMap::_add_ambiguous_addr`).
-    pub fn ports(&self) -> Vec<(u16, Protocol)> {
-        match (self.protocol, self.port) {
-            (Protocol::Any, None) => vec![(PORT_V2, Protocol::V2), (PORT_V1, Protocol::V1)],
-            (Protocol::Any, Some(PORT_V2)) | (Protocol::V2, None) => vec![(PORT_V2, Protocol::V2)],
-            (Protocol::Any, Some(PORT_V1)) | (Protocol::V1, None) => vec![(PORT_V1, Protocol::V1)],
-            (protocol, Some(port)) => vec![(port, protocol)],
-        }
-    }
-}
-
 /// Probes all addresses in parallel, while testing whether MTU-sized packets reach the first.
 fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
     let endpoints = hosts.iter().flat_map(|host| {
@@ -417,16 +239,6 @@ fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
         unnamed.into_iter().filter(|knock| is_closed_beside_msgr1(knock, &knocks)).collect();
     knocks.extend(closed);
     (knocks, lost.ok().flatten())
-}
-
-/// Whether a monitor's port for msgr2 takes no connection, although its host answers in msgr1.
-pub fn is_closed_beside_msgr1(knock: &Knock, all: &[Knock]) -> bool {
-    let speaks_msgr1 = |other: &Knock| {
-        other.address.ip() == knock.address.ip() && other.asked == Protocol::V1 && other.is_right()
-    };
-    knock.asked == Protocol::V2
-        && matches!(knock.answer, ProbeAnswer::Failed(_))
-        && all.iter().any(speaks_msgr1)
 }
 
 #[cfg(test)]
@@ -500,16 +312,5 @@ mod tests {
         ] {
             assert_eq!(monitors(text)[0].ports(), expected, "{text}");
         }
-    }
-
-    #[test]
-    fn what_pve_takes_is_hosts_and_no_protocols() {
-        let list = |text| as_pve_takes(text).unwrap_or_default();
-        let expected = "10.0.0.1,10.0.0.2";
-        assert_eq!(list("[v2:10.0.0.1:3300/0,v1:10.0.0.1:6789/0],[v2:10.0.0.2:3300/0]"), expected);
-        let expected = "127.0.0.1:25980,127.0.0.1:25981";
-        assert_eq!(list("[v2:127.0.0.1:25980,v1:127.0.0.1:25981]"), expected);
-        assert_eq!(list("[v2:[fd00::1]:3300,v1:[fd00::1]:7000]"), "fd00::1,[fd00::1]:7000");
-        assert_eq!((list("mon_a"), list("")), (String::new(), String::new()));
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, OrFailure, Reading};
-use crate::facts::ceph::cluster::{GroupsPerOsd, Health, InactivePool, UNAVAILABLE};
+use crate::facts::ceph::cluster::{GroupsPerOsd, Health, InactivePool, UNAVAILABLE, is_activating};
 use crate::rbd::address::bare_address;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::features::Features;
@@ -124,11 +124,6 @@ pub fn count_activating_groups(cluster: &Cluster) -> Result<u64, Failure> {
             |state: &&Value| state["state_name"].as_str().is_some_and(is_activating);
         Ok(states.filter(is_activating).filter_map(|state| state["count"].as_u64()).sum())
     })
-}
-
-/// Whether a placement group's state (`activating+degraded`), or a line about it, has that state.
-pub fn is_activating(text: &str) -> bool {
-    text.split([' ', '+', ',']).any(|word| word == "activating")
 }
 
 /// The pools that take no more writes. If the cluster's health names none, there are none.

@@ -202,6 +202,12 @@ fn trash_name(answer: &mut Decoder<'_>) -> Option<String> {
     spec.text()
 }
 
+/// Reads a pool-level (`rbd_info`) or image-level (header object) override of an option, as written
+/// by `rbd config pool|image set`.
+pub fn own_value(pool: &Pool, object: &str, option: &str) -> Result<Option<String>, Errno> {
+    metadata(pool, object, &format!("conf_{option}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,66 +1,17 @@
 //! Finds the cause behind the errno when an image cannot be opened or created. The header can still
 //! be read with OSD class methods, which do not need librbd.
 
-use crate::base::reading::{Errno, Reading};
-use crate::facts::ceph::image::WriteCache;
+use crate::base::reading::Errno;
+use crate::facts::ceph::open_failure_cause::{MissingPlugin, Obstacle, OptionLevel};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::ffi::{Cluster, Pool};
-use crate::read::ceph::objects::{HEAD, HeaderObject, exists, image_id};
+use crate::read::ceph::objects::{HEAD, HeaderObject, exists, image_id, own_value};
 use crate::read::ceph::parents::MAX_PARENTS;
 use crate::read::ceph::write_cache::read_write_cache;
-use crate::tools::defaults::read::own_value;
 use libc::EPERM;
-use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
-
-/// Why an image cannot be opened or created.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum Obstacle {
-    /// librbd is told to load a plugin that this node does not have.
-    PluginMissing(MissingPlugin),
-    /// The OSDs do not let the user read an ancestor of the clone.
-    AncestorRefused {
-        /// The ancestor's pool.
-        pool: String,
-        /// Its namespace in that pool.
-        namespace: Option<String>,
-    },
-    /// The image of cloud-init is still to be created, and this data pool is erasure coded without
-    /// `allow_ec_overwrites`.
-    NoOverwrites(String),
-}
-
-/// A plugin in `rbd_plugins` whose file does not exist on this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct MissingPlugin {
-    /// `pwl_cache`.
-    pub name: String,
-    /// The file that librbd looks for first.
-    pub path: String,
-    /// Where the option is set.
-    pub set_for: OptionLevel,
-    /// The image's persistent cache, if it has writes that the cluster does not have yet.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unwritten: Option<Reading<WriteCache>>,
-}
-
-/// Where an option of librbd's is set. The first one overrides the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum OptionLevel {
-    /// `rbd config image set`.
-    Image,
-    /// `rbd config pool set`.
-    Pool,
-    /// ceph.conf, or `ceph config set`.
-    Client,
-}
 
 const PLUGINS: &str = "rbd_plugins";
 

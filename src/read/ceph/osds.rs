@@ -2,8 +2,8 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::cluster::{Osds, SilentOsd};
+use crate::facts::ceph::mon_probe::Protocol;
 use crate::read::ceph::ffi::Cluster;
-use crate::read::ceph::mon_probe::Protocol;
 use crate::read::ceph::mon_probe::probe_monitor;
 use crate::read::ceph::mon_reachability::PATIENCE;
 use crate::read::ceph::monitors::{ask, count_activating_groups};

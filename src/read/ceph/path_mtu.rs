@@ -2,9 +2,10 @@
 //! monitor accepts the connection and then appears to hang.
 
 use crate::base::command::Command;
+use crate::facts::ceph::mon_probe::packet_header_size;
+use crate::facts::pve::connection::Connection;
 use crate::read::ceph::monitors::osd_hosts;
 use crate::read::ceph::session::open;
-use crate::read::pve::connection::Connection;
 use crate::sys::parallel::{AT_ONCE, beside, for_each};
 use crate::sys::process::{self, Status};
 use std::net::IpAddr;
@@ -14,11 +15,6 @@ use std::time::Duration;
 const SMALL: u32 = 56;
 /// Time limit of each program.
 const LIMIT: Duration = Duration::from_secs(2);
-
-/// Bytes of the IP and ICMP headers of a ping.
-pub fn headers(host: IpAddr) -> u32 {
-    if host.is_ipv4() { 28 } else { 48 }
-}
 
 /// Returns this node's MTU if packets of that size do not reach `host` but small ones do. `None` if
 /// they arrive or the result is unknown.
@@ -30,7 +26,7 @@ pub fn lost_on_the_way(host: IpAddr) -> Option<u32> {
     let device = route.get(0)?.get("dev")?.as_str().filter(|device| *device != "lo")?;
     let size = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok()?;
     let size: u32 = size.trim().parse().ok()?;
-    let payload = size.checked_sub(headers(host))?;
+    let payload = size.checked_sub(packet_header_size(host))?;
     let (small, large) = beside(|| answers(host, SMALL), || answers(host, payload));
     (small.ok()?? && !large?).then_some(size)
 }

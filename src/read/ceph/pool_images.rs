@@ -3,6 +3,7 @@
 use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, OrFailure, Reading};
 use crate::facts::ceph::image::{ImageReading, Trashed};
+use crate::facts::pve::connection::{Connection, arguments};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::read_cluster;
 use crate::read::ceph::ffi::Pool;
@@ -10,7 +11,6 @@ use crate::read::ceph::image_names;
 use crate::read::ceph::objects::header;
 use crate::read::ceph::session::ask;
 use crate::read::ceph::watches::listed_by_rados;
-use crate::read::pve::connection::{Connection, arguments};
 use crate::sys::process::{self, Status};
 use libc::ENOENT;
 use std::time::Duration;

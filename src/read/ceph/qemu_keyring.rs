@@ -6,42 +6,13 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::conf::{settings, strongest};
 use crate::facts::ceph::keyring::{ADMIN, KeyType, has_same_key, read_key};
+use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
+use crate::facts::pve::connection::Connection;
 use crate::read::ceph::deadline;
 use crate::read::ceph::session::open_own;
-use crate::read::pve::connection::Connection;
-use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
-
-/// The paths that QEMU searches without finding the user's key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct NoKeyForQemu {
-    /// The files, in the order in which they are looked for.
-    pub paths: Vec<String>,
-    /// The first of them that exists, which is the only one that Ceph reads.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub found: Option<String>,
-    /// Whether the disk is attached with `-blockdev`, which passes no keyring; `None` if unknown.
-    pub by_blockdev: Option<bool>,
-}
-
-/// A second copy of the user's key that QEMU reads. Rotating the key in the storage's keyring does
-/// not update it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct SecondKey {
-    /// The file that QEMU reads.
-    pub path: String,
-    /// It is the same key as the one in the storage's own keyring.
-    pub same: bool,
-    /// Whether Ceph accepts it; only tried where it is another key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub accepted: Option<Reading<bool>>,
-    /// Whether the disk is attached with `-blockdev`, which passes no keyring; `None` if unknown.
-    pub by_blockdev: Option<bool>,
-}
 
 /// What a ceph.conf says of a user's key.
 #[derive(Debug, Clone, PartialEq, Eq)]

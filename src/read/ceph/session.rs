@@ -2,10 +2,10 @@
 //! more than most queries.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::pve::connection::Connection;
 use crate::read::ceph::connect::connect;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Cluster;
-use crate::read::pve::connection::Connection;
 use libc::ETIMEDOUT;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

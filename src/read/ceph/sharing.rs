@@ -1,6 +1,6 @@
 //! Groups the storages that can share one Ceph connection.
 
-use crate::read::pve::connection::Connection;
+use crate::facts::pve::connection::Connection;
 use std::collections::BTreeSet;
 use std::fs;
 

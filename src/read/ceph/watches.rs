@@ -11,10 +11,12 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, OrFailure, Reading, error_text};
+use crate::facts::ceph::pools::PoolName;
+use crate::facts::pve::connection::{Connection, arguments};
 use crate::rbd::address::bare_address;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::cluster::{PoolName, side_by_side};
+use crate::read::ceph::cluster::side_by_side;
 use crate::read::ceph::connect::place;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::encoding::Decoder;
@@ -22,7 +24,6 @@ use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::image_names;
 use crate::read::ceph::objects::header;
 use crate::read::ceph::session::{ask, open};
-use crate::read::pve::connection::{Connection, arguments};
 use crate::sys::process::{self, Status};
 use libc::{ENOENT, ERANGE, ETIMEDOUT};
 use std::collections::{BTreeMap, BTreeSet};

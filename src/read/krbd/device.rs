@@ -27,8 +27,3 @@ pub fn file_at_link(root: &Root, fsid: &str, spec: &Spec) -> Lookup<u64> {
         Err(_) => Lookup::Unknown,
     }
 }
-
-/// `N` of `rbdN`; `None` for any other device, and for a partition.
-pub fn number(device: &str) -> Option<u32> {
-    device.strip_prefix("rbd")?.parse().ok()
-}

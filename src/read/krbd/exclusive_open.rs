@@ -7,7 +7,8 @@
 //! and changes nothing.
 
 use crate::base::reading::{Failure, Reading};
-use crate::read::krbd::holders::{Holder, holders_of, partitions};
+use crate::facts::krbd::holders::Holder;
+use crate::read::krbd::holders::{holders_of, partitions};
 use crate::sys::root::Root;
 use libc::{EBUSY, ENODEV, ENOENT, ENXIO, O_EXCL, O_NONBLOCK};
 use std::collections::BTreeMap;

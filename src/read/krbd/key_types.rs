@@ -18,12 +18,10 @@
 
 use crate::base::errno::ENOTSUPP;
 use crate::base::reading::{Errno, Failure, Reading};
+use crate::facts::krbd::key_types::WHAT;
 use crate::sys::root::Root;
 use crate::sys::syscalls::offer_kernel_key;
 use libc::{EINVAL, ENODEV};
-
-/// The first kernel version that supports aes256k without a backport.
-pub const SINCE: (u32, u32) = (7, 0);
 
 /// Asks the running kernel. The result is unknown for a root other than the system's, while libceph
 /// is not loaded, or if keys cannot be added.
@@ -34,19 +32,6 @@ pub fn takes_aes256k(root: &Root) -> Reading<bool> {
     // The key is private to this process, and to each thread.
     ask(|secret| offer_kernel_key(c"rbd-preflight:aes256k", &payload(secret)))
 }
-
-/// Whether this kernel version lacks aes256k support unless it was backported. `(0, 0)` means that
-/// the version is unknown.
-pub fn unlikely(version: (u32, u32)) -> bool {
-    version != (0, 0) && version < SINCE
-}
-
-/// The placeholder for a kernel that was not asked.
-pub fn not_asked() -> Reading<bool> {
-    Reading::Unknown(Failure::new(WHAT, "it was not asked"))
-}
-
-const WHAT: &str = "ask the kernel for keys of type aes256k";
 
 /// Derives the answer from `offer`, which submits a key with a secret of the given length in bytes.
 fn ask(offer: impl Fn(u16) -> Result<(), Errno>) -> Reading<bool> {
@@ -73,6 +58,7 @@ fn payload(secret: u16) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::facts::krbd::key_types::unlikely;
     use std::cell::RefCell;
 
     /// The answer, and what was offered.

@@ -1,7 +1,7 @@
 //! Whether the kernel's rbd module can be loaded.
 
 use crate::base::command::Command;
-use crate::read::krbd::KernelFacts;
+use crate::facts::krbd::KernelFacts;
 use crate::sys::process::{self, Outcome};
 use crate::sys::root::Root;
 use anyhow::Result;

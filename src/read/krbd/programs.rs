@@ -3,10 +3,11 @@
 //! (`Messenger::create_client_messenger` in Ceph's `src/msg/Messenger.cc`). The only evidence is
 //! which processes have the library loaded, and their command lines.
 
+use crate::facts::krbd::holders::Process;
+use crate::facts::pve::own_snippet::NAME;
 use crate::facts::watcher_location::ClientPlace;
 use crate::rbd::spec::Spec;
-use crate::read::krbd::holders::{Process, process, processes};
-use crate::read::pve::own_snippet::NAME;
+use crate::read::krbd::holders::{process, processes};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use libc::{ENOENT, ESRCH};

@@ -5,8 +5,8 @@
 //! that still waits for a lock is not seen here.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::krbd::Mapping;
 use crate::rbd::features::Features;
-use crate::read::krbd::Mapping;
 use crate::sys::root::Root;
 use libc::{ENODEV, ENOENT};
 use std::path::Path;

@@ -1,24 +1,11 @@
 //! Detects VMs whose boot order skips all their disks, so the firmware reports "No bootable
 //! device".
 
+use crate::facts::pve::guest::BootOrder;
 use crate::facts::pve::perl::lossy;
 use crate::facts::pve::volume::is_cloudinit;
 use crate::read::pve::config::GuestSection;
 use crate::read::pve::drive::{self, Bus, DriveOption, vm_key};
-use serde::{Deserialize, Serialize};
-
-/// A boot order that lists other devices of the VM but none of its disks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct BootOrder {
-    /// The devices that it names: `scsi0`, `net0`.
-    pub order: Vec<String>,
-    /// The entries that name disk slots missing from the VM's config.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub gone: Vec<String>,
-    /// The VM's disks.
-    pub disks: Vec<String>,
-}
 
 /// Returns the boot order if it keeps the VM from booting from any disk. `boot` is the value of the
 /// `boot` setting, or empty if it is not set.

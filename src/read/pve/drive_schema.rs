@@ -4,8 +4,7 @@
 
 use crate::facts::pve::perl::PerlPattern;
 use crate::facts::pve::volume::split_volid;
-use crate::read::pve::property::ValueType::{self};
-use crate::read::pve::property::{self, Schema, is_size};
+use crate::read::pve::property::{self, Schema, ValueType, is_size};
 
 /// A group of options.
 type Options = &'static [(&'static str, ValueType)];

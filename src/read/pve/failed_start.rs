@@ -1,34 +1,16 @@
 //! Finds a guest's last start on this node, if it failed and nothing suggests it has been fixed.
 
 use crate::facts::pve::perl::lossy;
+use crate::facts::pve::start_requirements::LastStartFailure;
 use crate::read::pve::config::parse_config;
 use crate::read::pve::node::GuestFile;
 use crate::read::pve::task_log::{Task, Tasks, modified};
 use crate::read::pve::task_status::quotable;
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
 
 /// Task types that make earlier starts irrelevant, because the VMID now belongs to another guest or
 /// the guest has been on another node. Each is prefixed with `qm` or `vz`, except `qmigrate`.
 const NEW_BEGINNINGS: [&str; 4] = ["create", "restore", "destroy", "migrate"];
-
-/// A failed start, as recorded in its task log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct LastStartFailure {
-    /// How many seconds ago it began.
-    pub age: u64,
-    /// The error that the task ended with, shortened.
-    pub error: String,
-    /// The earlier line with the cause, if the error only says that a program failed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cause: Option<String>,
-    /// The log's file.
-    pub log: String,
-    /// The guest's config was written after the task had ended.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub config_changed: bool,
-}
 
 /// Returns the last start of a stopped guest on this node if it failed, or `None` if its log is
 /// unreadable.

@@ -3,11 +3,11 @@
 //! online" (`PVE::Storage::activate_storage`).
 
 use crate::base::reading::Failure;
-use crate::read::pve::guest::Guest;
-use crate::read::pve::own_snippet::ours;
+use crate::facts::pve::guest::Guest;
+use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::start_requirements::OfflineFile;
 use crate::read::pve::storage::{FileServer, StorageConfig};
 use crate::sys::parallel::{AT_ONCE, for_each};
-use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -18,18 +18,6 @@ use std::time::Duration;
 /// The timeout for connecting to a server, and for resolving its name. It allows for one
 /// retransmission of a lost packet.
 const PATIENCE: Duration = Duration::from_millis(2500);
-
-/// A file that a guest's start needs, on a share whose server does not answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct OfflineFile {
-    /// The option that names it: `ide2`, `hookscript`, `cicustom user`.
-    pub option: String,
-    /// The file as the config names it: `nas:iso/debian.iso`.
-    pub volid: String,
-    /// The connection error.
-    pub failure: Failure,
-}
 
 /// The servers probed so far, each with its error if it is offline.
 #[derive(Default)]

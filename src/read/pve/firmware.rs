@@ -31,16 +31,6 @@ pub(super) fn files<'c>(setting: &dyn Fn(&str) -> Option<&'c [u8]>) -> Vec<Strin
     })
 }
 
-/// Returns the package that provides a firmware file.
-pub fn package(file: &str) -> &'static str {
-    match file {
-        // This package is not installed by default.
-        _ if file.contains("AAVMF") => "pve-edk2-firmware-aarch64",
-        _ if file.contains("_4M") => "pve-edk2-firmware-ovmf",
-        _ => "pve-edk2-firmware-legacy",
-    }
-}
-
 /// Whether the firmware directory exists, as it does on every Proxmox VE node. Only then is a
 /// missing file meaningful.
 pub(super) fn is_known(root: &crate::sys::root::Root) -> bool {
@@ -51,6 +41,7 @@ pub(super) fn is_known(root: &crate::sys::root::Root) -> bool {
 mod tests {
     use super::*;
     use crate::facts::pve::config_types::Kind;
+    use crate::facts::pve::snippet::firmware_package;
     use crate::read::pve::config;
 
     #[test]
@@ -83,7 +74,7 @@ mod tests {
         ] {
             assert_eq!(of(&config), expected, "{config}");
         }
-        assert_eq!(package("/x/OVMF_CODE.fd"), "pve-edk2-firmware-legacy");
-        assert_eq!(package("/x/AAVMF_CODE.fd"), "pve-edk2-firmware-aarch64");
+        assert_eq!(firmware_package("/x/OVMF_CODE.fd"), "pve-edk2-firmware-legacy");
+        assert_eq!(firmware_package("/x/AAVMF_CODE.fd"), "pve-edk2-firmware-aarch64");
     }
 }

@@ -3,275 +3,18 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::guest_identity::{GuestIdentity, uid};
 use crate::facts::pve::config_types::{Dropped, Kind, Note};
+use crate::facts::pve::guest::{Access, Disk, Guest, Refusal, RefusalKind, Role};
 use crate::facts::pve::perl::{boolean, excerpt, is_true, lossy};
 use crate::facts::pve::volume::{content_type, is_cloudinit, rbd_name, split_volid};
-use crate::rbd::spec::Spec;
-use crate::read::pve::boot_order::{self, BootOrder};
 use crate::read::pve::config::{self, GuestConfig, GuestSection, KeyValue};
 use crate::read::pve::drive::{self, Bus, DriveLine, DriveOption, container_key, vm_key};
-use crate::read::pve::firmware;
 use crate::read::pve::node::{GuestFile, node_name, running};
 use crate::read::pve::start_config::{WhichStart, start_config};
 use crate::read::pve::storage::{OtherStorage, StorageConfig, allows, volume_type, volume_types};
 use crate::read::pve::vm_setting::cicustom;
+use crate::read::pve::{boot_order, firmware};
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-
-/// The RBD driver that opens a disk when the guest starts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "lowercase")]
-pub enum Access {
-    /// The kernel client, through `rbd map`.
-    Krbd,
-    /// QEMU, through librbd. Nothing is mapped.
-    Librbd,
-}
-
-/// What a disk is for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// An ordinary disk.
-    Disk,
-    /// The EFI variables, `efidisk0`.
-    Efi,
-    /// `tpmstate0`: always mapped by the kernel.
-    Tpm,
-    /// The cloud-init image: PVE opens it before the hook is called.
-    Cloudinit,
-    /// Any other `media=cdrom`.
-    Cdrom,
-    /// The memory of a hibernated guest.
-    Vmstate,
-    /// A container's root file system.
-    Rootfs,
-    /// A container's mount point.
-    Mountpoint,
-}
-
-/// One RBD volume of a guest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Disk {
-    /// The config key: `scsi0`, `efidisk0`, `vmstate`, `rootfs`, `mp3`.
-    pub key: String,
-    /// The volume ID: `ceph:base-100-disk-0/vm-101-disk-0`.
-    pub volid: String,
-    /// The storage's id in storage.cfg.
-    pub storage: String,
-    /// The storage's pool.
-    pub pool: String,
-    /// The storage's RBD namespace.
-    pub namespace: Option<String>,
-    /// The image's name; `None` where PVE cannot parse the volume name.
-    pub image: Option<String>,
-    /// The parent part of a linked clone's volume name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub base: Option<String>,
-    /// The storage has `krbd 1`.
-    pub krbd_storage: bool,
-    /// The RBD driver that opens it.
-    pub access: Access,
-    /// What it is for.
-    pub role: Role,
-    /// It is in a CD drive (`media=cdrom`).
-    #[serde(default)]
-    pub cdrom: bool,
-    /// The guest only reads it (`ro=1`).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub read_only: bool,
-    /// PVE opens it before it calls the pre-start hook: the cloud-init image, a container's volume
-    /// on a krbd storage.
-    #[serde(default)]
-    pub before_hook: bool,
-    /// No process of the guest opens it, such as an `efidisk0` without `bios: ovmf`. Proxmox VE
-    /// still maps it on every start if the storage has `krbd 1`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unopened: bool,
-    /// The size given in the config, in bytes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub named_size: Option<u64>,
-    /// The drive has `aio=native` with a cache mode that uses the host's page cache. QEMU rejects
-    /// this for krbd devices, but not for librbd.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub native_aio_cached: bool,
-    /// Why Proxmox VE 9.2 ignores this disk, if it does.
-    pub pve_drops: Option<Dropped>,
-}
-
-impl Disk {
-    /// The disk's image; `None` where PVE cannot parse the volume's name.
-    pub fn spec(&self) -> Option<Spec> {
-        let Self { pool, namespace, image, .. } = self;
-        Some(Spec { pool: pool.clone(), namespace: namespace.clone(), image: image.clone()? })
-    }
-
-    /// Whether a running guest has the image open for writing, so that its client is a watcher.
-    /// krbd always maps read-write, however the guest uses the disk.
-    pub fn is_written(&self) -> bool {
-        let only_read = self.cdrom
-            || self.read_only
-            || self.unopened
-            || matches!(self.role, Role::Cdrom | Role::Cloudinit | Role::Vmstate);
-        !only_read || self.access == Access::Krbd
-    }
-
-    /// Whether the guest keeps it open while running. A hibernation state is only read once.
-    pub fn is_open_while_running(&self) -> bool {
-        let is_dropped = self.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option);
-        !self.unopened && self.role != Role::Vmstate && !is_dropped
-    }
-
-    /// Whether a start of the guest opens or maps it (`PVE::Storage::RBDPlugin::activate_volume`).
-    pub fn is_needed_at_start(&self) -> bool {
-        !self.unopened || self.krbd_storage
-    }
-}
-
-/// Why PVE refuses a start before it opens any volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum RefusalKind {
-    /// The storage is not in storage.cfg, or PVE removed it there.
-    StorageUnknown,
-    /// The storage's plugin cannot parse the volume's name.
-    VolumeNameInvalid,
-    /// The storage may not hold this kind of volume.
-    ContentMissing,
-    /// The storage has `disable`.
-    StorageDisabled,
-    /// The storage's `nodes` does not name this node.
-    StorageNotOnNode,
-}
-
-/// A reason why Proxmox VE will refuse the start because of one volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Refusal {
-    /// The volume's key in the config: `scsi0`, `rootfs`.
-    pub key: String,
-    /// The volume id: `ceph:vm-516-disk-0`.
-    pub volid: String,
-    /// The storage's id.
-    pub storage: String,
-    /// Which rule refuses it.
-    pub kind: RefusalKind,
-    /// The error message in Proxmox VE's task log.
-    pub message: String,
-    /// The storage's type, if it is not built into Proxmox VE. If a third-party plugin provides it,
-    /// the start is not refused.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub foreign_type: Option<String>,
-}
-
-/// A guest as its config file describes it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Guest {
-    /// The guest's number (VMID).
-    pub vmid: u32,
-    /// Virtual machine or container.
-    pub kind: Kind,
-    /// The node whose directory holds the config: the guest's owner.
-    pub node: String,
-    /// `name` or `hostname`.
-    pub name: Option<String>,
-    /// The `lock` property, any text; see [`Guest::locked`].
-    pub lock: Option<String>,
-    /// It is a template.
-    pub template: bool,
-    /// PVE starts it at boot.
-    #[serde(default)]
-    pub onboot: bool,
-    /// The volume id of its hookscript.
-    pub hookscript: Option<String>,
-    /// The custom cloud-init snippets (`cicustom`), by purpose: `user`, `network`, … Empty if the
-    /// VM has no cloud-init drive, because Proxmox VE then ignores them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub cicustom: BTreeMap<String, String>,
-    /// The ISO images in a VM's drives, by the drive's key.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub isos: BTreeMap<String, String>,
-    /// Disks that are files on a storage that can be unavailable (a file server or a mount point),
-    /// by config key.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub files: BTreeMap<String, String>,
-    /// Disks on non-shared storages, by config key.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub local_disks: BTreeMap<String, String>,
-    /// The VM's boot order, if it lists only other devices and so skips all disks.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub boot_order: Option<BootOrder>,
-    /// The firmware files that a VM with UEFI needs on its node.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub firmware: Vec<String>,
-    /// Snapshots that an interrupted task left half created or half deleted. Empty while the config
-    /// is locked, because a task may still be working on them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unfinished_snapshots: Vec<String>,
-    /// The unused disks (`unused0`) of a VM that has nothing else to boot from.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub detached: Vec<String>,
-    /// The guest's OS type (`win11`, `l26`).
-    pub ostype: Option<String>,
-    /// The VM's machine type from its config (`q35`, `pc-q35-9.2+pve1`).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub machine: Option<String>,
-    /// The `uuid` of `smbios1`, which distinguishes a VM from an earlier one with the same VMID.
-    /// Proxmox VE generates it for every new VM and clone, and preserves it across snapshots,
-    /// migrations and restores. Containers have none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub uuid: Option<String>,
-    /// The `uid` of `meta`, which uniquely identifies a guest. Guests have one since Proxmox VE
-    /// 9.3.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub uid: Option<String>,
-    /// Its RBD volumes, in PVE's order.
-    pub disks: Vec<Disk>,
-    /// Why PVE would refuse the start before it opens anything, in PVE's order.
-    pub refusals: Vec<Refusal>,
-    /// The storages that PVE skips, because storage.cfg has a byte order mark before their section.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub storages_behind_mark: BTreeSet<String>,
-    /// Other anomalies in the config files.
-    pub notes: Vec<Note>,
-    /// Why Proxmox VE's parser dies on this config, if it does. No start can succeed then, and
-    /// Proxmox VE sees no volumes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub parser_dies: Option<Note>,
-}
-
-/// `ostype` values of Windows guests (`PVE::QemuServer::Helpers::windows_version`).
-const WINDOWS: [&str; 9] =
-    ["wxp", "w2k", "w2k3", "w2k8", "wvista", "win7", "win8", "win10", "win11"];
-
-impl Guest {
-    /// Returns `qm` or `pct`.
-    pub fn tool(&self) -> &'static str {
-        self.kind.tool()
-    }
-
-    /// Whether it is a Windows VM, whose disks Proxmox VE maps with `rxbounce`.
-    pub fn is_windows(&self) -> bool {
-        self.kind == Kind::Qemu
-            && self.ostype.as_deref().is_some_and(|ostype| WINDOWS.contains(&ostype))
-    }
-
-    /// Returns the IDs that distinguish it from another guest with the same VMID.
-    pub fn identity(&self) -> GuestIdentity {
-        GuestIdentity { uid: self.uid.clone(), uuid: self.uuid.clone() }
-    }
-
-    /// Returns the lock that keeps Proxmox VE from starting the guest. Perl treats an empty value
-    /// and `0` as unlocked.
-    pub fn locked(&self) -> Option<&str> {
-        self.lock.as_deref().filter(|lock| is_true(lock.as_bytes()))
-    }
-}
+use std::collections::{BTreeSet, HashMap};
 
 /// A guest's config, and where it comes from.
 #[derive(Debug, Clone, Copy)]
@@ -616,7 +359,7 @@ fn parse_size(text: &[u8]) -> Option<u64> {
 }
 
 /// The type in `machine: q35`, `machine: type=pc-q35-9.2+pve1,viommu=virtio`.
-pub(super) fn machine(value: &[u8]) -> Option<String> {
+pub fn machine(value: &[u8]) -> Option<String> {
     let mut parts = value.split(|byte| *byte == b',');
     let named = parts.clone().find_map(|part| part.strip_prefix(b"type="));
     named.or_else(|| parts.find(|part| !part.contains(&b'='))).map(lossy)
@@ -720,7 +463,7 @@ fn storage_refusal(node: &str, storages: &StorageConfig, line: &VolumeLine<'_>) 
 mod tests {
     use super::*;
     use crate::read::pve::storage;
-    use crate::read::pve::tests::{put, tree};
+    use crate::testing::{put, tree};
 
     fn storages() -> StorageConfig {
         let text = "rbd: ceph\n\tpool p\n\tnamespace ns\n\nrbd: kernel\n\tkrbd 1\n\n\

@@ -128,7 +128,7 @@ fn take(root: &Root, vmid: u32, create_for: Option<Kind>) -> Result<Option<HeldL
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::{put, tree};
+    use crate::testing::{put, tree};
     use std::sync::atomic::{AtomicBool, Ordering};
 
     /// Creates a node with both of Proxmox VE's lock directories and VM 516.

@@ -115,7 +115,7 @@ fn parse(text: &str) -> BTreeMap<u32, Resource> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     #[test]
     fn a_disarmed_manager_starts_nothing_and_an_ignored_guest_is_started_directly() {

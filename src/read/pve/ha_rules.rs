@@ -295,7 +295,7 @@ fn sid(resource: &Section) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
     use serde::Deserialize;
 
     const RESOURCES: &str = "vm: 100\n\tstate started\n\nvm: 101\n\n\

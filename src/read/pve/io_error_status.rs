@@ -2,67 +2,18 @@
 //! [`crate::tools::rescue::qemu_block_graph`] reads more detail.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::pve::qemu::QemuFacts;
 use crate::read::pve::node::qemu_command;
 use crate::read::pve::qmp::Qmp;
 use crate::read::pve::werror::pausing_drives;
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The timeout for QEMU's reply. A QEMU that is blocked on a disk does not reply at all.
 const ANSWER: Duration = Duration::from_secs(1);
-
-/// The state of a running VM as QEMU reports it.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct QemuFacts {
-    /// QEMU's run state: `running`, `paused`, `io-error`.
-    pub status: String,
-    /// The disks with failed requests, each with its `io-status`: `failed`, `nospace`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub failed: BTreeMap<String, String>,
-    /// The disks that pause the VM at an I/O error.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub pausing: BTreeSet<String>,
-    /// The disks that QEMU has written to, or tried to, since it started. Only queried if the VM is
-    /// paused on an I/O error.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub written: Option<BTreeSet<String>>,
-    /// The number of successful disk requests since QEMU started, if the VM is paused on an I/O
-    /// error. An increase means that the VM ran in between.
-    #[serde(skip)]
-    pub succeeded: Option<u64>,
-}
-
-impl QemuFacts {
-    /// Whether the VM is paused on an I/O error.
-    pub fn is_paused_by_error(&self) -> bool {
-        self.status == "io-error"
-    }
-
-    /// Whether the VM has run since `before` and is now paused on a new I/O error.
-    pub fn is_paused_anew(&self, before: &Self) -> bool {
-        let more = self.succeeded.zip(before.succeeded).is_some_and(|(now, before)| now > before);
-        more && self.is_paused_by_error() && before.is_paused_by_error()
-    }
-
-    /// Whether requests have failed, and all of them for lack of space.
-    pub fn only_lacks_space(&self) -> bool {
-        !self.failed.is_empty() && self.failed.values().all(|status| status == "nospace")
-    }
-
-    /// `requests have failed at scsi0, scsi1 (no space)`.
-    pub fn failures(&self) -> String {
-        let disks = self.failed.iter().map(|(key, status)| match status.as_str() {
-            "nospace" => format!("{key} (no space)"),
-            _ => key.clone(),
-        });
-        format!("requests have failed at {}", disks.collect::<Vec<_>>().join(", "))
-    }
-}
 
 /// Asks a VM's QEMU.
 pub fn read_io_status(root: &Root, vmid: u32) -> Result<QemuFacts, Failure> {

@@ -7,11 +7,7 @@
 //! which an aes256k key does not. Since 9.1.9 any value passes. Both reject caps before the key. We
 //! therefore extract the regex from the installed module and apply that.
 
-use crate::base::command::Command;
-use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Reading};
-use crate::rbd::findings::guard::rechecked;
-use crate::read::pve::storage::RbdStorage;
 use crate::sys::root::Root;
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -69,54 +65,6 @@ fn pattern_end(test: &str) -> Option<usize> {
         ends
     })
 }
-
-/// Returns shell commands that rewrite a storage's keyring in a form that every version of Ceph and
-/// Proxmox VE accepts: only the key, without the caps or `pending key` that `ceph auth get` may
-/// print. The key is never displayed.
-///
-/// The commands run on a Proxmox VE node, except that for an external cluster (`monhost`) the first
-/// runs on a node of that cluster. With `keep`, the existing keyring, which may still be valid, is
-/// backed up first. `source` is the command that gives this advice.
-pub fn rewrite_command(source: &str, storage: &RbdStorage, user: &str, keep: bool) -> Vec<String> {
-    let entity = quoted(format!("client.{user}"));
-    let path = path(storage);
-    let own = quoted(&path);
-    let copy =
-        keep.then(|| Command::new("cp").args(["--backup=numbered", &path, KEPT_IN]).display());
-    let write = |file: &str| {
-        let format = quoted("[%s]\n\tkey = %s\n");
-        // If the cluster does not respond, the keyring stays unchanged.
-        format!(
-            "key=$(ceph auth get-key {entity}) && (umask 077; printf {format} {entity} \"$key\" \
-                >{file})"
-        )
-    };
-    match storage.monhost {
-        None => vec![rechecked(source, copy.into_iter().chain([write(&own)]))],
-        Some(_) => {
-            let set = Command::new("pvesm").args(["set", &storage.id, "--keyring", "FILE"]);
-            vec![write("FILE"), rechecked(source, copy.into_iter().chain([set.display()]))]
-        }
-    }
-}
-
-/// Returns the command that makes QEMU read the storage's own keyring and no other copy of the key.
-pub fn repair_command(storage: &str) -> String {
-    Command::new("rbd-preflight").args(["keys", "repair", storage]).display()
-}
-
-/// Returns the command that moves a storage's keyring to the backup directory, so that Proxmox VE
-/// connects without a key.
-pub fn move_away(storage: &RbdStorage) -> String {
-    Command::new("mv").args(["--backup=numbered", &path(storage), KEPT_IN]).display()
-}
-
-fn path(storage: &RbdStorage) -> String {
-    format!("/etc/pve/priv/ceph/{}.keyring", storage.id)
-}
-
-/// The backup directory for replaced keyrings. Only root can read it.
-const KEPT_IN: &str = "/root/";
 
 /// Whether a keyring passes the check. Perl treats an empty file or `0` as missing.
 pub fn accepts(check: &Regex, text: &[u8]) -> bool {

@@ -1,9 +1,10 @@
 //! Loads a guest and the storage configuration, and indexes which guests use which RBD images.
 
 use crate::base::reading::Failure;
+use crate::facts::pve::guest::Guest;
 use crate::facts::pve::volume::rbd_name;
 use crate::rbd::spec::Spec;
-use crate::read::pve::guest::{self, Guest};
+use crate::read::pve::guest;
 use crate::read::pve::node::{GuestFile, all_guests, find_guest};
 use crate::read::pve::start_config::WhichStart;
 use crate::read::pve::storage::{self, StorageConfig};

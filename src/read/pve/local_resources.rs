@@ -8,18 +8,19 @@
 use crate::base::bytes::shown_size;
 use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::{boolean, lossy};
+use crate::facts::pve::start_requirements::{Lack, LackKind};
 use crate::facts::pve::volume::{is_cloudinit, own_file, split_volid};
 use crate::rbd::findings::Severity;
 use crate::read::pve::config::{self, GuestSection};
-use crate::read::pve::guest::{Guest, drives, machine};
+use crate::read::pve::guest::{drives, machine};
 use crate::read::pve::qemu::pinned;
-use crate::read::pve::sections::{self, mappings, sections};
+use crate::read::pve::sections::{Section, mappings, sections};
 use crate::read::pve::start_config::{WhichStart, start_config};
 use crate::read::pve::storage::StorageConfig;
 use crate::sys::memory::with_swap;
 use crate::sys::root::{Root, names};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::env::consts::ARCH;
 use std::path::Path;
@@ -317,7 +318,7 @@ fn machine_versions(root: &Root, arch: &str) -> Option<BTreeSet<(u32, u32)>> {
 
 /// Returns a node's entries for each mapping name: `map node=pve1,path=0000:01:00.0,id=10de:1eb8`.
 fn entries(text: &str, node: &str) -> BTreeMap<String, Vec<MappingEntry>> {
-    let of = |section: sections::Section| {
+    let of = |section: Section| {
         let here = section.all("map").filter(|map| option(map, "node") == Some(node));
         let entries = here.map(|map| MappingEntry {
             path: option(map, "path").unwrap_or_default().to_owned(),
@@ -360,54 +361,6 @@ fn replicated_guests(text: &str, node: &str) -> BTreeSet<u32> {
             && job.get("remove_job").is_none()
     });
     jobs.filter_map(|job| job.id.split('-').next()?.parse().ok()).collect()
-}
-
-/// Something that a guest needs and a node does not have.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Lack {
-    /// The config key that requires it: `net0`, `cores`.
-    pub key: String,
-    /// A description of what is missing.
-    pub text: String,
-    /// How it affects a start.
-    pub severity: Severity,
-    /// The kind of resource.
-    pub kind: LackKind,
-}
-
-/// The kind of resource that a node lacks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum LackKind {
-    /// Processors.
-    Processors,
-    /// Hardware virtualization.
-    Kvm,
-    /// Memory.
-    Memory,
-    /// A QEMU that already has the VM's machine version.
-    NewerQemu,
-    /// A QEMU that still has the VM's machine version.
-    OlderQemu,
-    /// A bridge, a device, a file or a volume.
-    Other,
-}
-
-impl Lack {
-    pub fn new(key: &str, severity: Severity, text: String) -> Self {
-        Self { key: key.to_owned(), text, severity, kind: LackKind::Other }
-    }
-
-    /// Downgrades a blocker to a warning if a hookscript could provide the resource before the
-    /// start, for example by mounting a directory or setting up a bridge.
-    pub fn allow_for_hookscript(&mut self) {
-        if let (LackKind::Other, Severity::Blocker) = (self.kind, self.severity) {
-            self.severity = Severity::Warning;
-            self.text += "; the start fails unless the guest's hookscript provides it";
-        }
-    }
 }
 
 /// Returns the resources that a guest needs and the node `place` lacks. `home` is the guest's own
@@ -612,7 +565,7 @@ mod tests {
     use super::*;
     use crate::read::pve::guest::{ConfigSource, read_guest};
     use crate::read::pve::storage;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     const STORAGES: &str = "dir: local\n\tpath /var/lib/vz\n\tcontent iso,snippets,images\n\n\
         lvmthin: local-lvm\n\tvgname pve\n\tthinpool data\n\nzfspool: tank\n\tpool tank\n\n\

@@ -2,12 +2,11 @@
 //! `cfs_create_memberlist_msg`).
 
 use crate::base::reading::Failure;
+use crate::facts::pve::members::{MEMBERS_FILE, OwnerAway};
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-
-pub const FILE: &str = "/etc/pve/.members";
 
 /// The cluster membership as pmxcfs reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
@@ -42,17 +41,6 @@ impl Member {
     }
 }
 
-/// Why a node cannot start the guests it owns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum OwnerAway {
-    /// Corosync does not see it: it is off, or cut off from the cluster.
-    Offline,
-    /// The cluster has no node of this name: it was removed or renamed.
-    NoMember,
-}
-
 impl Members {
     /// Returns why a node cannot start its guests, or `None` if it can or that is unknown.
     /// `is_standalone` means that this node is not in a cluster.
@@ -67,12 +55,13 @@ impl Members {
 
     /// Reads the file. Returns `None` if it does not exist.
     pub fn read(root: &Root) -> Result<Option<Self>, Failure> {
-        root.read(FILE)?.map(|text| Self::parse(&text)).transpose()
+        root.read(MEMBERS_FILE)?.map(|text| Self::parse(&text)).transpose()
     }
 
     pub fn parse(text: &[u8]) -> Result<Self, Failure> {
-        let error =
-            |error| Failure::new(format!("read {FILE}"), format!("not pmxcfs's JSON: {error}"));
+        let error = |error| {
+            Failure::new(format!("read {MEMBERS_FILE}"), format!("not pmxcfs's JSON: {error}"))
+        };
         serde_json::from_slice(text).map_err(error)
     }
 }

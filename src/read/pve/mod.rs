@@ -1,6 +1,5 @@
 //! Reads Proxmox VE's state: guest configs, drive strings, storage.cfg, node and cluster files.
 
-pub mod attach_record;
 pub mod boot_order;
 pub mod cluster_tasks;
 pub mod config;
@@ -35,7 +34,5 @@ pub mod storage;
 pub mod stuck_process;
 pub mod task_log;
 pub mod task_status;
-#[cfg(test)]
-pub(crate) mod tests;
-mod vm_setting;
+pub mod vm_setting;
 pub mod werror;

@@ -43,7 +43,7 @@ fn mount(line: &[u8]) -> Option<(String, bool)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     #[test]
     fn the_nearest_mount_says_whether_a_server_has_to_answer() {

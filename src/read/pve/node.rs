@@ -2,8 +2,9 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::members;
 use crate::facts::pve::perl::lossy;
-use crate::read::pve::members::{self, Members};
+use crate::read::pve::members::Members;
 use crate::sys::root::{Root, read_config, unread_config};
 use libc::{ENOENT, ESRCH};
 use std::io::ErrorKind;
@@ -139,7 +140,7 @@ fn ask_quorum(root: &Root) -> Result<bool, Failure> {
     if reported.is_none() && root.exists("/etc/pve/corosync.conf")? {
         let why = "this node has not connected to its cluster yet: corosync is not up, or has just \
             started (`systemctl status corosync`)";
-        return Err(Failure::new(format!("read {}", members::FILE), why));
+        return Err(Failure::new(format!("read {}", members::MEMBERS_FILE), why));
     }
     if reported == Some(false) {
         return Ok(false);
@@ -231,8 +232,8 @@ fn container_running(root: &Root, vmid: u32) -> Result<bool, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::{put, tree};
     use crate::sys::root::PMXCFS_IS_AWAY;
+    use crate::testing::{put, tree};
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     /// Sets the mode of `/etc/pve/local`. It is a regular file here, because only pmxcfs can set

@@ -5,17 +5,12 @@
 //! `rbd-preflight+STORAGE+NAME` for `STORAGE:snippets/NAME` ([`crate::change::hook::chained_hookscript`] explains
 //! why).
 
-use crate::read::pve::snippet;
+use crate::facts::pve::own_snippet::{MARK, NAME, innermost};
+use crate::facts::pve::snippet;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use std::io::Read;
 use std::path::Path;
-
-/// The file name of our snippet. The chained hookscript may be appended to it.
-pub const NAME: &str = "rbd-preflight";
-
-/// Precedes each part of the chained hookscript's name. Storage IDs cannot contain it.
-const MARK: char = '+';
 
 /// The maximum length of a file name, in bytes.
 const LONGEST_NAME: usize = 255;
@@ -52,46 +47,6 @@ pub fn snippet_for(storage: &str, earlier: Option<&str>) -> Result<String, Strin
         ));
     }
     Ok(format!("{storage}:snippets/{file}"))
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ours {
-    pub storage: String,
-    /// The chained hookscript, which our snippet also calls.
-    pub earlier: Option<String>,
-}
-
-/// Parses a volume ID as a name of our snippet.
-pub fn ours(volid: &str) -> Option<Ours> {
-    let (storage, earlier) = parts(volid)?;
-    let earlier = earlier.and_then(|earlier| innermost(&earlier));
-    Some(Ours { storage: storage.to_owned(), earlier })
-}
-
-/// Strips our snippet from a hookscript's volume ID and returns the chained hookscript, or `None`
-/// if there is none. Any other hookscript is returned unchanged. The names can be nested if two
-/// releases attached the guest one after the other.
-pub fn innermost(volid: &str) -> Option<String> {
-    let mut volid = volid.to_owned();
-    while let Some((_, earlier)) = parts(&volid) {
-        volid = earlier?;
-    }
-    Some(volid)
-}
-
-/// Splits our snippet's volume ID into its storage and the chained hookscript, one level deep.
-fn parts(volid: &str) -> Option<(&str, Option<String>)> {
-    let (storage, name) = snippet::parse(volid)?;
-    let chained = match name.strip_prefix(NAME)? {
-        "" => None,
-        rest => {
-            let (chained_storage, name) = rest.strip_prefix(MARK)?.split_once(MARK)?;
-            let chained = format!("{chained_storage}:snippets/{name}");
-            snippet::parse(&chained)?;
-            Some(chained)
-        }
-    };
-    Some((storage, chained))
 }
 
 /// The snippet's volume ID on the default storage, with no chained hookscript.
@@ -163,6 +118,7 @@ impl OtherNode {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::facts::pve::own_snippet::{Ours, ours};
 
     #[test]
     fn the_snippets_name_says_what_it_calls_too() {

@@ -48,7 +48,7 @@ fn host_key(root: &Root, node: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     #[test]
     fn ssh_is_called_as_proxmox_ve_calls_it() {

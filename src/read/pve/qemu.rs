@@ -4,12 +4,11 @@
 //! keyring.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::lossy;
 use crate::read::krbd::version;
-use crate::read::pve::guest::Guest;
 use crate::read::pve::qmp::Qmp;
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::time::Duration;
 
@@ -18,16 +17,6 @@ const BLOCKDEV: (u32, u32) = (10, 0);
 
 /// dpkg's database of installed packages.
 const INSTALLED: &str = "/var/lib/dpkg/status";
-
-/// A `monhost` line that points QEMU only at port 3300.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct QemuPorts {
-    /// The same line with port 6789 for each monitor.
-    pub with_msgr1: String,
-    /// Whether the disk is passed to QEMU with `-blockdev`, or `None` if unknown.
-    pub by_blockdev: Option<bool>,
-}
 
 /// Whether Proxmox VE passes a VM's disks with `-blockdev`, or `None` if unknown. `installed` is
 /// this node's QEMU version.

@@ -161,7 +161,7 @@ fn no_answer(what: impl Into<String>) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
     use std::io::{BufRead, BufReader};
     use std::os::unix::net::UnixListener;
 

@@ -6,15 +6,15 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, cause_text, error_text};
+use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::{excerpt, is_blank};
-use crate::facts::pve::volume::{own_file, split_volid};
+use crate::facts::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts, parse};
+use crate::facts::pve::volume::own_file;
 use crate::read::pve::firmware;
-use crate::read::pve::guest::Guest;
 use crate::read::pve::mounts::Mounts;
 use crate::read::pve::storage::{OtherStorage, StorageConfig};
 use crate::sys::process::{self, Status};
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::io::{BufRead, BufReader, ErrorKind, Read};
@@ -26,21 +26,6 @@ use std::time::Duration;
 
 /// The timeout for checking a file, which may be on an unreachable file server.
 const PATIENCE: Duration = Duration::from_secs(2);
-
-/// A file named in the guest's config that Proxmox VE will reject, or that could not be checked.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct SnippetFacts {
-    /// The option that names it: `hookscript`, `cicustom user`, `ide2`; `bios` for a firmware file.
-    pub option: String,
-    /// The file as the config names it: `local:snippets/x`.
-    pub volid: String,
-    /// Proxmox VE's error message, with the file's path.
-    pub refused: Reading<String>,
-}
-
-/// The value of [`SnippetFacts::option`] for a chained hookscript.
-pub const EARLIER: &str = "earlier hookscript";
 
 /// Returns the files that make a guest's start fail, and those that cannot be checked. `earlier` is
 /// the chained hookscript.
@@ -68,9 +53,6 @@ pub fn check_snippets(
     let firmware = guest.firmware.iter().filter_map(|path| missing_firmware(root, path));
     own.chain(earlier).chain(parts).chain(isos).chain(files).chain(firmware).collect()
 }
-
-/// [`SnippetFacts::option`] of a firmware file.
-pub const FIRMWARE: &str = "bios";
 
 fn missing_firmware(root: &Root, path: &str) -> Option<SnippetFacts> {
     if !firmware::is_known(root) || root.path(path).exists() {
@@ -270,14 +252,6 @@ fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
     }
 }
 
-/// Splits a snippet's volume ID into its storage and file name (`^snippets/([^/]+)$`).
-pub fn parse(volid: &str) -> Option<(&str, &str)> {
-    let (storage, volume) = split_volid(volid.as_bytes())?;
-    let name = std::str::from_utf8(volume).ok()?.strip_prefix("snippets/")?;
-    let plain = !name.is_empty() && !name.contains(['/', '\n']) && name != "." && name != "..";
-    plain.then_some((storage, name))
-}
-
 /// Returns a snippet's path as Proxmox VE resolves it, or why it has none. Proxmox VE does not
 /// check whether the storage is enabled or mounted.
 pub fn path(storages: &StorageConfig, volid: &str) -> Result<String, String> {
@@ -317,7 +291,7 @@ mod tests {
     use crate::facts::pve::config_types::Kind;
     use crate::read::pve::guest::{ConfigSource, read_guest};
     use crate::read::pve::storage;
-    use crate::read::pve::tests::{put, tree};
+    use crate::testing::{put, tree};
 
     fn set_mode(root: &Root, path: &str, mode: u32) {
         let permissions = std::fs::Permissions::from_mode(mode);
@@ -344,15 +318,6 @@ mod tests {
             assert!(refused.contains(why), "{text}: {refused}");
             assert_eq!(refused.is_empty(), why.is_empty(), "{text}: {refused}");
         }
-    }
-
-    #[test]
-    fn a_snippet_is_one_file_in_one_directory() {
-        assert_eq!(parse("local:snippets/a.sh"), Some(("local", "a.sh")));
-        for bad in ["iso/a", "snippets/", "snippets/a/b", "snippets/.."] {
-            assert_eq!(parse(&format!("local:{bad}")), None, "{bad}");
-        }
-        assert_eq!(parse("snippets/a"), None);
     }
 
     #[test]

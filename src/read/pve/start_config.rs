@@ -66,11 +66,10 @@ fn snapshot<'c>(config: &'c GuestConfig, name: &[u8]) -> Option<&'c GuestSection
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::guest::Guest;
+    use crate::facts::pve::guest::Guest;
     use crate::read::pve::load::load_for;
     use crate::read::pve::start_config;
-    use crate::read::pve::start_config::WhichStart::{Begun, Next, Rollback};
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     /// The stopped guest 100 of this node.
     fn guest(kind: Kind, config: &str, start: WhichStart) -> Guest {

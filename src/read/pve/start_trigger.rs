@@ -81,8 +81,8 @@ fn program(title: &str) -> Option<Starter> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::{put, tree};
     use crate::sys::procfs::stat_text;
+    use crate::testing::{put, tree};
 
     /// Returns the starter for a hookscript with these ancestors, nearest first.
     fn below(titles: &[&str]) -> Starter {

@@ -6,51 +6,13 @@ use crate::facts::pve::config_types::Note;
 use crate::facts::pve::perl::{
     PerlPattern, excerpt, is_blank, leading_digits, lossy, split_list, trim_end, trim_start,
 };
+use crate::facts::pve::storage::{DroppedLine, RbdStorage};
 use crate::facts::pve::volume::{is_lvm_name, is_storage_id};
 use crate::read::pve::hosts::{host_and_port, is_node_name, is_server};
 use crate::read::pve::sections::{Block, blocks, property, typed};
 use crate::sys::root::{Root, read_config, unread_config};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// An rbd section of storage.cfg, after Proxmox VE's validation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct RbdStorage {
-    /// The storage's id.
-    pub id: String,
-    /// The pool (`rbd` where the section names none).
-    pub pool: String,
-    /// The RBD namespace.
-    pub namespace: Option<String>,
-    /// The pool that holds the data of an erasure coded storage.
-    pub data_pool: Option<String>,
-    /// `krbd 1`: the kernel opens VMs' disks too, not only containers'.
-    pub krbd: bool,
-    /// The Ceph user without `client.`. Proxmox VE defaults to `admin`.
-    pub username: Option<String>,
-    /// The `monhost` line. Without it, the storage uses Proxmox VE's own Ceph cluster.
-    pub monhost: Option<String>,
-    /// A `monhost` line that Proxmox VE ignores. Only set if there is no valid one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub monhost_dropped: Option<DroppedLine>,
-    /// The allowed content types.
-    pub content: Vec<String>,
-    /// The nodes it is restricted to. `None` means all nodes.
-    pub nodes: Option<Vec<String>>,
-    /// The storage is switched off (`disable`).
-    pub disabled: bool,
-}
-
-/// A line of storage.cfg that PVE ignores.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct DroppedLine {
-    /// Its number, from 1.
-    pub line: usize,
-    /// The text after the key.
-    pub text: String,
-}
 
 /// The contents of storage.cfg after Proxmox VE's validation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,14 +103,6 @@ pub struct StorageRules<'a> {
     pub content: &'a [String],
     pub nodes: Option<&'a [String]>,
     pub disabled: bool,
-}
-
-impl RbdStorage {
-    /// Whether it is enabled and available on this node.
-    pub fn is_on(&self, node: &str) -> bool {
-        !self.disabled
-            && self.nodes.as_ref().is_none_or(|nodes| nodes.iter().any(|name| name == node))
-    }
 }
 
 /// The storage types that Proxmox VE mounts automatically when one of their volumes is used.
@@ -748,7 +702,7 @@ fn sorted(names: impl Iterator<Item = String>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::{put, tree};
+    use crate::testing::{put, tree};
 
     fn config(text: &str) -> StorageConfig {
         parse("storage.cfg", text.as_bytes())

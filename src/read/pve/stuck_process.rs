@@ -3,29 +3,15 @@
 //! They keep the VM's systemd scope alive. Proxmox VE waits 20 s for the scope to disappear, and
 //! then fails with "timeout waiting on systemd" (`PVE::QemuServer::vm_start_nolock`).
 
-use crate::sys::procfs::ProcessStat;
+use crate::facts::process::ProcessStat;
+use crate::facts::pve::start_requirements::StuckProcess;
 use crate::sys::root::Root;
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Where systemd has its control groups, in cgroup v2 and v1.
 const GROUPS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd"];
 /// The delay before checking again, because any process is briefly in state D during disk I/O.
 const MOMENT: Duration = Duration::from_millis(200);
-
-/// A process in a stopped VM's scope that has a thread in state D.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct StuckProcess {
-    /// Its process ID.
-    pub pid: u32,
-    /// Its name: `kvm`, `swtpm`.
-    pub command: String,
-    /// The kernel function it is blocked in (`wchan`), if available.
-    pub function: Option<String>,
-    /// The kernel modules on its stack, innermost first: `sunrpc`, `nfs`.
-    pub modules: Vec<String>,
-}
 
 /// Returns the stuck processes of a VM that is not running. What cannot be read is left out.
 pub fn stuck_processes(root: &Root, vmid: u32) -> Vec<StuckProcess> {

@@ -8,10 +8,10 @@
 //! earlier boots, and the service records that before the first guest starts.
 
 use crate::facts::boot::{TaskFacts, TaskKind, TaskStatus};
+use crate::facts::process::ProcessStat;
 use crate::journal::deferred_starts::{read_json, write_json};
 use crate::read::pve::start_trigger::bulk_starter;
 use crate::read::pve::task_status::TaskLog;
-use crate::sys::procfs::ProcessStat;
 use crate::sys::procfs::read_process_stat;
 use crate::sys::retry::until;
 use crate::sys::root::Root;
@@ -415,7 +415,7 @@ impl Task {
 mod tests {
     use super::*;
     use crate::flow::deferred_starts::ledger::Starter;
-    use crate::read::pve::tests::{put, tree};
+    use crate::testing::{put, tree};
 
     /// Writes the log of a task, given its start in seconds after boot and the boot time.
     fn write(root: &Root, booted: u64, begun: u64, what: &str, text: &str) {

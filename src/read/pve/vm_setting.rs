@@ -26,7 +26,7 @@ pub(super) fn vm_setting<'v>(key: &str, value: &'v [u8]) -> Option<&'v [u8]> {
 
 /// `user=local:snippets/u.yaml,network=…` (`PVE::QemuServer`, `$cicustom_fmt`); `None` where PVE
 /// drops the line.
-pub(super) fn cicustom(value: &[u8]) -> Option<BTreeMap<String, String>> {
+pub fn cicustom(value: &[u8]) -> Option<BTreeMap<String, String>> {
     const VOLUME: ValueType = ValueType::Valid(|value| split_volid(value).is_some(), "a volume");
     const PARTS: &[(&str, ValueType)] =
         &[("meta", VOLUME), ("network", VOLUME), ("user", VOLUME), ("vendor", VOLUME)];

@@ -2,9 +2,9 @@
 //! it to the guest, from the VM's config and from QEMU's command line.
 
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::{Guest, Role};
 use crate::facts::pve::perl::lossy;
 use crate::read::pve::config;
-use crate::read::pve::guest::{Guest, Role};
 use sha1::{Digest, Sha1};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -2,13 +2,15 @@
 
 use crate::change::permitted::{GuestSetting, run_command};
 use crate::change::session::intent;
+use crate::change::steps::attach_step::AttachStep;
+use crate::facts::run_id::RunId;
 use crate::journal::permit::{LockedByCommand, Request};
-use crate::journal::{Intent, Journal, RunId};
+use crate::journal::{Intent, Journal};
 use crate::legacy::hookscript_migration;
-use crate::read::pve::attach_record::RecordedGuest;
 use crate::read::pve::load::load;
 use crate::sys::root::Root;
-use crate::tools::attach::plan::{AttachFacts, AttachStep};
+use crate::tools::attach::plan::AttachFacts;
+use crate::tools::attach::record::RecordedGuest;
 use anyhow::{Result, ensure};
 use serde_json::json;
 

@@ -3,6 +3,7 @@
 pub mod change;
 pub mod command;
 pub mod plan;
+pub mod record;
 pub mod report;
 pub mod running_guests;
 pub mod write_record;

@@ -2,6 +2,7 @@
 
 use crate::base::exit::Exit;
 use crate::base::plain::plain;
+use crate::commands::snippet::Placed;
 use crate::rbd::findings::guard::rechecked_script;
 use crate::read::pve::own_snippet::{OtherNode, Presence};
 use crate::report::json::{self, SCHEMA};
@@ -34,14 +35,6 @@ pub struct AttachRow {
     pub text: String,
     /// The equivalent shell commands.
     pub commands: Vec<String>,
-}
-
-/// The snippet on this node.
-#[derive(Debug, Clone, Serialize)]
-pub struct Placed {
-    pub volid: String,
-    pub path: String,
-    pub text: String,
 }
 
 #[derive(Debug, Clone, Default, Serialize)]

@@ -4,34 +4,30 @@
 use crate::base::plain::plain;
 use crate::base::reading::{Failure, Reading, error_text};
 use crate::change::guest_lock::{GuestLock, WorkLength};
-use crate::change::image_meta;
+use crate::change::image_meta::{self, may_record};
 use crate::change::session::{self, GuestSession};
 use crate::commands::stderr_width;
+use crate::facts::pve::guest::Guest;
+use crate::facts::pve::own_snippet::ours;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::boots::add_this_boot;
 use crate::node::many_guests::{LookOptions, look_at_guests};
 use crate::plan::assessment::GuestReport;
 use crate::plan::guest_clients::missing_notes;
 use crate::rbd::findings::Advice;
-use crate::read::pve::guest::Guest;
 use crate::read::pve::node::{GuestFile, guests_of_node, node_name, running};
-use crate::read::pve::own_snippet::{is_ours, ours};
+use crate::read::pve::own_snippet::is_ours;
 use crate::read::pve::{snippet, storage};
+use crate::read::settings::load_settings;
 use crate::report::layout::hanging;
-use crate::settings::load_settings;
+use crate::settings::Settings;
 use crate::settings::policy::Policy;
-use crate::settings::{Mode, Settings};
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use anyhow::{Result, bail};
 
 /// The number of guests that are recorded at once. Each has its own connection to Ceph.
 const AT_ONCE: usize = 8;
-
-/// Whether the settings allow a record on the guest's images.
-pub fn may_record(policy: &Policy) -> bool {
-    policy.settings.mode == Mode::Repair
-}
 
 /// Records the clients of the `wanted` guests that are attached and run on this node. A failure is
 /// only a warning on stderr: the guest is attached anyway, and its next start records it.

@@ -1,10 +1,10 @@
-//! Records that a guest has been attached or detached ([`crate::read::pve::attach_record`]).
+//! Records that a guest has been attached or detached ([`crate::tools::attach::record`]).
 
 use crate::change::permitted::write_own_file;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::OwnFile;
-use crate::read::pve::attach_record::{AttachRecord, RecordedGuest};
 use crate::sys::root::Root;
+use crate::tools::attach::record::{AttachRecord, RecordedGuest};
 use anyhow::{Context, Result};
 
 /// Adds a guest to the record of its VMID, unless it is there.

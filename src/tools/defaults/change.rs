@@ -4,9 +4,10 @@ use crate::change::ceph_conf::{self, CONF};
 use crate::change::permitted::{back_up_config, run_command, write_config};
 use crate::change::quorum::has_quorum;
 use crate::change::steps::new_default::NewDefault;
+use crate::facts::run_id::RunId;
 use crate::journal::permit::{KeepsOthersOut, Permit, Request};
 use crate::journal::run_lock::RunLock;
-use crate::journal::{Intent, Journal, RunId};
+use crate::journal::{Intent, Journal};
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 

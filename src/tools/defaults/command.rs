@@ -10,26 +10,29 @@ use crate::change::steps::new_default::{MonitorDefault, NewDefault};
 use crate::commands::cli::Defaults;
 use crate::commands::confirm::confirm;
 use crate::commands::show;
-use crate::facts::ceph::caps::admin;
 use crate::facts::ceph::conf::{difference, settings, strongest, with_global};
-use crate::journal::Intent;
-use crate::journal::new_run_id;
+use crate::facts::krbd::KernelFacts;
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::storage::RbdStorage;
+use crate::journal::{Intent, new_run_id};
+use crate::rbd::default_features::DEFAULT_FEATURES_OPTION;
 use crate::rbd::features::Features;
 use crate::rbd::findings::Advice;
+use crate::read::ceph::caps::admin;
 use crate::read::ceph::monitors::{HeldOption, parse_features};
 use crate::read::ceph::sharing::share;
-use crate::read::krbd::{self, KernelFacts};
-use crate::read::pve::connection::{Connection, connection};
+use crate::read::krbd;
+use crate::read::pve::connection::connection;
 use crate::read::pve::node::node_name;
-use crate::read::pve::storage::{self, RbdStorage};
+use crate::read::pve::storage;
+use crate::read::settings::load_settings;
 use crate::report::json::SCHEMA;
 use crate::report::layout::lines;
-use crate::settings::load_settings;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use crate::tools::defaults::change::set_default;
 use crate::tools::defaults::diagnose::{UserDefaults, overruled, source, value};
-use crate::tools::defaults::read::{OPTION, in_file, read_defaults};
+use crate::tools::defaults::read::{in_file, read_defaults};
 use crate::tools::defaults::report::{json, report};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -103,7 +106,7 @@ impl<'a> ThisNode<'a> {
         // Ceph's default, for a connection that names no config file.
         let conf = connection.conf.clone().unwrap_or_else(|| "/etc/ceph/ceph.conf".to_owned());
         let text = std::fs::read(&conf).unwrap_or_default();
-        let lines = settings(&String::from_utf8_lossy(&text), OPTION);
+        let lines = settings(&String::from_utf8_lossy(&text), DEFAULT_FEATURES_OPTION);
         let source = source(&lines, &connection.user, &seen);
         UserDefaults { storages: way.storages.clone(), connection, conf, seen, source }
     }
@@ -176,7 +179,7 @@ fn in_conf(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefault>> 
         "{CONF} is not a regular file"
     );
     let old = std::fs::read_to_string(&file).with_context(read_error)?;
-    let lines = settings(&old, OPTION);
+    let lines = settings(&old, DEFAULT_FEATURES_OPTION);
     let users = node.own_users();
     for user in &users {
         if let Some(stronger) = overruled(&lines, user) {
@@ -194,7 +197,7 @@ fn in_conf(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefault>> 
     if is_set && hold(&path, wanted, &users).is_ok() {
         return Ok(None);
     }
-    let new = with_global(&old, OPTION, &value(wanted));
+    let new = with_global(&old, DEFAULT_FEATURES_OPTION, &value(wanted));
     let mut trial =
         tempfile::NamedTempFile::new().context("cannot make a file to try the new text with")?;
     trial.write_all(new.as_bytes())?;
@@ -218,7 +221,7 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
     })?;
     let conf = connection.conf.clone().unwrap_or_default();
     let text = std::fs::read_to_string(&conf).with_context(|| format!("cannot read {CONF}"))?;
-    let lines = settings(&text, OPTION);
+    let lines = settings(&text, DEFAULT_FEATURES_OPTION);
     for user in node.own_users() {
         if let Some(strong) = strongest(&lines, &user) {
             let why = format!("line {} of {CONF} sets it, and overrides", strong.line);
@@ -226,15 +229,16 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
         }
     }
     let held = read_defaults(&connection, &[], node.limit).cluster.take()?.held.take();
-    let held =
-        held.with_context(|| format!("the monitors' value of {OPTION} could not be read"))?;
+    let held = held.with_context(|| {
+        format!("the monitors' value of {DEFAULT_FEATURES_OPTION} could not be read")
+    })?;
     if let Some(specific) =
         held.iter().find(|held| held.section.starts_with("client") || !held.mask.is_empty())
     {
         let mask =
             if specific.mask.is_empty() { String::new() } else { format!("/{}", specific.mask) };
         let section = &specific.section;
-        let command = format!("ceph config rm {section}{mask} {OPTION}");
+        let command = format!("ceph config rm {section}{mask} {DEFAULT_FEATURES_OPTION}");
         let remove = Advice::RemoveStrongerDefault { command }.text();
         return refuse(format!("the monitors have a more specific value for {section}: {remove}"));
     }

@@ -3,10 +3,11 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::conf::{Setting, strongest};
-use crate::rbd::features::{Changeable, Features};
+use crate::facts::pve::connection::Connection;
+use crate::rbd::default_features::DEFAULT_FEATURES_OPTION;
+use crate::rbd::features::Features;
 use crate::read::ceph::monitors::{HeldOption, parse_features};
-use crate::read::pve::connection::Connection;
-use crate::tools::defaults::read::{DefaultFeatures, OPTION};
+use crate::tools::defaults::read::DefaultFeatures;
 
 /// The features that every kernel since 5.3 can map and that Proxmox VE enables for krbd disks
 /// anyway. Excludes deep-flatten, which can be disabled but never re-enabled.
@@ -16,68 +17,6 @@ pub const RECOMMENDED: Features = Features(0x1d);
 pub const WHY: &str = "every kernel since 5.3 supports them, and Proxmox VE turns them on for krbd \
     disks anyway, so a start has nothing left to change; deep-flatten can be removed from an \
     image, but never added again";
-
-/// The features that `text` names, by names joined with commas or by a number, if new images may
-/// get them by default.
-///
-/// # Errors
-/// What is wrong with it: the rules are those of `librbd/image/CreateRequest.cc`
-/// (`validate_features`), and of PVE, whose linked clones need layering.
-pub fn parse(text: &str) -> Result<Features, String> {
-    let text = text.trim();
-    let number = match text.strip_prefix("0x") {
-        Some(digits) => u64::from_str_radix(digits, 16).ok(),
-        None => text.parse().ok(),
-    };
-    let features = match number {
-        Some(number) => Features(number),
-        None => text.split(',').map(str::trim).try_fold(Features::NONE, |all, name| {
-            let feature = Features::from_name(name).filter(|_| !name.starts_with("0x"));
-            let feature = feature.map(|feature| all | feature);
-            feature.ok_or_else(|| {
-                format!(
-                    "`{name}` is not a feature; the features are: \
-                {}",
-                    choice()
-                )
-            })
-        })?,
-    };
-    check(features)?;
-    Ok(features)
-}
-
-/// Returns the features that are allowed as defaults.
-fn choice() -> Features {
-    Features::LAYERING | Features::DEEP_FLATTEN | Features::with_change(Changeable::Both)
-}
-
-fn check(features: Features) -> Result<(), String> {
-    let internal = features & Features::with_change(Changeable::Internal);
-    if !internal.is_empty() {
-        return Err(format!("Ceph sets {internal} itself"));
-    }
-    let single = features & (Features::STRIPING | Features::DATA_POOL);
-    if !single.is_empty() {
-        return Err(format!("{single} can only be set for a single image, when it is created"));
-    }
-    let unknown = features - choice();
-    if !unknown.is_empty() {
-        return Err(format!("no feature has the bits {unknown}"));
-    }
-    if !features.contains(Features::LAYERING) {
-        return Err("layering is missing: Proxmox VE's linked clones need it".to_owned());
-    }
-    for (feature, needed) in Features::NEEDS {
-        if features.contains(feature) && !features.contains(needed) {
-            return Err(format!(
-                "{feature} needs {needed}: without it, Ceph could not create any \
-                image"
-            ));
-        }
-    }
-    Ok(())
-}
 
 /// What decides which features new images get.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,7 +72,7 @@ pub fn value(features: Features) -> String {
 }
 
 pub fn line(features: Features) -> String {
-    format!("{OPTION} = {}", value(features))
+    format!("{DEFAULT_FEATURES_OPTION} = {}", value(features))
 }
 
 /// A user of a cluster, and the features that this user's new images get.
@@ -161,6 +100,7 @@ impl UserDefaults {
 mod tests {
     use super::*;
     use crate::facts::ceph::conf::settings;
+    use crate::rbd::default_features::parse;
     use crate::tools::defaults::read::FromCluster;
 
     #[test]
@@ -171,31 +111,6 @@ mod tests {
         assert_eq!(parse("fast-diff,layering,object-map,exclusive-lock"), Ok(RECOMMENDED));
         assert_eq!(parse("layering"), Ok(Features(1)));
         assert_eq!(parse("125").map(|all| all.0), Ok(125));
-    }
-
-    #[test]
-    fn what_ceph_or_pve_could_not_use_is_refused() {
-        let refused = [
-            ("", "is not a feature"),
-            ("layering,warp", "`warp` is not a feature"),
-            ("layering,0x4", "`0x4` is not a feature"),
-            ("layering,,exclusive-lock", "is not a feature"),
-            ("0", "layering is missing"),
-            ("-1", "is not a feature"),
-            ("0x", "is not a feature"),
-            ("18446744073709551616", "is not a feature"),
-            ("exclusive-lock", "layering is missing"),
-            ("layering,object-map", "object-map needs exclusive-lock"),
-            ("layering,exclusive-lock,fast-diff", "fast-diff needs object-map"),
-            ("65", "journaling needs exclusive-lock"),
-            ("0x101", "Ceph sets operations itself"),
-            ("layering,migrating", "Ceph sets migrating itself"),
-            ("0x83", "striping, data-pool can only"),
-            ("0x1001", "no feature has the bits 0x1000"),
-        ];
-        for (text, why) in refused {
-            assert!(parse(text).is_err_and(|said| said.contains(why)), "{text}: {:?}", parse(text));
-        }
     }
 
     fn seen(built_in: u64, by_file: u64, held: Reading<Vec<HeldOption>>) -> DefaultFeatures {
@@ -212,7 +127,7 @@ mod tests {
     fn held(section: &str, mask: &str) -> HeldOption {
         HeldOption {
             section: section.into(),
-            name: OPTION.into(),
+            name: DEFAULT_FEATURES_OPTION.into(),
             value: "5".into(),
             mask: mask.into(),
         }
@@ -222,7 +137,7 @@ mod tests {
     fn the_file_is_stronger_than_the_monitors_and_those_than_nobody() {
         let monitors =
             Reading::Known(vec![held("global", ""), held("client", "host:pve2"), held("mgr", "")]);
-        let lines = settings("[global]\nrbd default features = 1\n", OPTION);
+        let lines = settings("[global]\nrbd default features = 1\n", DEFAULT_FEATURES_OPTION);
         let by_file = DefaultSource::File(lines[0].clone());
         assert_eq!(source(&lines, "admin", &seen(61, 1, monitors.clone())), by_file);
         let global = DefaultSource::Monitors(held("global", ""));
@@ -238,9 +153,12 @@ mod tests {
 
     #[test]
     fn a_value_that_ceph_does_not_understand_is_seen() {
-        let lines = settings("[global]\nrbd_default_features = 0x1\n", OPTION);
+        let lines = settings("[global]\nrbd_default_features = 0x1\n", DEFAULT_FEATURES_OPTION);
         assert!(misread(&lines[0], &seen(61, 61, Reading::Known(vec![]))));
-        let lines = settings("[global]\nrbd_default_features = layering, exclusive-lock\n", OPTION);
+        let lines = settings(
+            "[global]\nrbd_default_features = layering, exclusive-lock\n",
+            DEFAULT_FEATURES_OPTION,
+        );
         assert!(!misread(&lines[0], &seen(61, 5, Reading::Known(vec![]))));
     }
 }

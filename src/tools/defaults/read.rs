@@ -1,19 +1,17 @@
 //! Reads a cluster's default image features (`rbd_default_features`) and where they are set.
 
-use crate::base::reading::{Errno, Failure, OrFailure, Reading};
+use crate::base::reading::{Failure, OrFailure, Reading};
+use crate::facts::pve::connection::Connection;
+use crate::rbd::default_features::DEFAULT_FEATURES_OPTION;
 use crate::rbd::features::Features;
 use crate::read::ceph::connect::{place, refuse_fatal_conf};
-use crate::read::ceph::ffi::{Cluster, Pool};
+use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{self, HeldOption};
-use crate::read::ceph::objects::metadata;
+use crate::read::ceph::objects::own_value;
 use crate::read::ceph::session;
-use crate::read::pve::connection::Connection;
 use libc::ETIMEDOUT;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The option of librbd that new images' features come from.
-pub const OPTION: &str = "rbd_default_features";
 
 /// The default features for one user of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +46,10 @@ pub fn read_defaults(
     let built_in = in_file(None, &connection.user);
     let by_file = in_file(Some(connection.conf.as_deref()), &connection.user);
     let pools = pools.to_vec();
-    let late = Failure::errno(format!("ask {} for {OPTION}", place(connection)), ETIMEDOUT);
+    let late = Failure::errno(
+        format!("ask {} for {DEFAULT_FEATURES_OPTION}", place(connection)),
+        ETIMEDOUT,
+    );
     let cluster = session::ask(connection, deadline, late, move |cluster| ask(cluster, &pools));
     DefaultFeatures { built_in: built_in.into(), by_file: by_file.into(), cluster: cluster.into() }
 }
@@ -72,19 +73,15 @@ fn ask(session: &Arc<Cluster>, pools: &[String]) -> Result<FromCluster, Failure>
     Ok(FromCluster {
         fsid: session.fsid()?,
         effective: monitors::read_default_features(session).into(),
-        held: monitors::read_held(session, OPTION),
+        held: monitors::read_held(session, DEFAULT_FEATURES_OPTION),
         pools,
     })
 }
 
 /// A pool's own value: an entry of its `rbd_info` (`librbd/api/Config.cc`).
 fn of_pool(session: &Arc<Cluster>, pool: &str) -> Result<Option<String>, Failure> {
-    let value = session.pool(pool, None).and_then(|pool| own_value(&pool, "rbd_info", OPTION));
+    let value = session
+        .pool(pool, None)
+        .and_then(|pool| own_value(&pool, "rbd_info", DEFAULT_FEATURES_OPTION));
     value.or_failure(format_args!("read the settings of the pool {pool}"))
-}
-
-/// Reads a pool-level (`rbd_info`) or image-level (header object) override of an option, as written
-/// by `rbd config pool|image set`.
-pub fn own_value(pool: &Pool, object: &str, option: &str) -> Result<Option<String>, Errno> {
-    metadata(pool, object, &format!("conf_{option}"))
 }

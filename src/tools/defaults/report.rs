@@ -3,10 +3,10 @@
 use crate::base::plain::plain;
 use crate::base::reading::Reading;
 use crate::facts::ceph::conf::Setting;
+use crate::facts::krbd::KernelFacts;
 use crate::rbd::features::Features;
 use crate::rbd::findings::Advice;
 use crate::read::ceph::monitors::parse_features;
-use crate::read::krbd::KernelFacts;
 use crate::report::json::SCHEMA;
 use crate::report::layout::{hanging, lines};
 use crate::report::text;

@@ -3,26 +3,27 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, error_text};
-use crate::facts::ceph::caps::find_caps;
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::ceph::qemu_keyring::SecondKey;
+use crate::facts::pve::guest::{Access, Guest};
+use crate::facts::pve::storage::RbdStorage;
 use crate::journal::{Journal, deferred_starts};
 use crate::legacy::hookscript_chain;
 use crate::rbd::spec::Spec;
+use crate::read::ceph::caps::find_caps;
 use crate::read::ceph::cluster::read_cluster;
 use crate::read::ceph::path_mtu::lost_to_osds;
 use crate::read::ceph::pool_images::{ConnectedPool, Unlisted, find_unlisted};
-use crate::read::ceph::qemu_keyring::{self, SecondKey};
-use crate::read::ceph::{ffi, mon_reachability};
+use crate::read::ceph::{ffi, mon_reachability, qemu_keyring};
 use crate::read::keyring::keyring_facts;
 use crate::read::krbd::{self, kmsg, module};
 use crate::read::pve::connection::connection;
-use crate::read::pve::guest::{self, Access, Guest};
 use crate::read::pve::keyring::{self, KeyringPattern};
 use crate::read::pve::node::{find_guest, guests_of_node, node_name, qemu_command, running};
 use crate::read::pve::own_snippet::{ON_LOCAL, OtherNode, is_released};
-use crate::read::pve::storage::{self, RbdStorage, StorageConfig};
+use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::{Pausing, started_drives};
-use crate::read::pve::{ha_rules, qemu, snippet};
+use crate::read::pve::{guest, ha_rules, qemu, snippet};
 use crate::sys::parallel::{beside, for_each};
 use crate::sys::process::{self, Outcome, find};
 use crate::sys::root::Root;
@@ -324,7 +325,7 @@ fn hookscripts(guests: &LoadedGuests) -> impl Iterator<Item = (u32, &String)> {
 /// Returns the volume IDs under which guests reference our snippet.
 fn asked(guests: &LoadedGuests) -> BTreeSet<String> {
     let all = hookscripts(guests).map(|(_, volid)| volid.clone());
-    all.filter(|volid| crate::read::pve::own_snippet::ours(volid).is_some()).collect()
+    all.filter(|volid| crate::facts::pve::own_snippet::ours(volid).is_some()).collect()
 }
 
 /// Checks the snippet under each name that guests reference, or under its plain name if none does.
@@ -367,7 +368,7 @@ fn earlier(
         snippet::path(config, volid).and_then(|path| snippet::check(root, &path, volid))
     };
     let named = hookscripts(guests).filter_map(|(vmid, volid)| {
-        Some((vmid, crate::read::pve::own_snippet::ours(volid)?.earlier?))
+        Some((vmid, crate::facts::pve::own_snippet::ours(volid)?.earlier?))
     });
     named.map(|(vmid, earlier)| (vmid, earlier.clone(), runs(&earlier))).collect()
 }
@@ -384,7 +385,7 @@ fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {
 /// hookscript.
 fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec<String>)> {
     let plain = |volid: &str| {
-        crate::read::pve::own_snippet::ours(volid).is_some_and(|ours| ours.earlier.is_none())
+        crate::facts::pve::own_snippet::ours(volid).is_some_and(|ours| ours.earlier.is_none())
     };
     let attached: BTreeSet<u32> =
         hookscripts(guests).filter(|(_, volid)| plain(volid)).map(|(vmid, _)| vmid).collect();
@@ -395,7 +396,7 @@ fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec
         let snapshots = text.lines().skip_while(|line| !line.starts_with('['));
         let named = snapshots.filter_map(|line| line.strip_prefix("hookscript:")).map(str::trim);
         let others: BTreeSet<String> = named
-            .filter_map(|volid| match crate::read::pve::own_snippet::ours(volid) {
+            .filter_map(|volid| match crate::facts::pve::own_snippet::ours(volid) {
                 Some(ours) => ours.earlier,
                 None => Some(volid.to_owned()),
             })

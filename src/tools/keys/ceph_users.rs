@@ -6,9 +6,12 @@
 //! quorum for more than a few seconds drops its sessions (`Monitor::tick`).
 
 use crate::base::reading::{Errno, Failure, OrFailure, Reading, is_not_permitted};
-use crate::facts::ceph::caps::{self, Caps, admin, grants, with_pools, words};
+use crate::facts::ceph::caps::{Caps, grants, with_pools, words};
+use crate::facts::ceph::pools::PoolName;
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::storage::RbdStorage;
 use crate::rbd::address::same_client;
-use crate::read::ceph::cluster::PoolName;
+use crate::read::ceph::caps::{self, admin};
 use crate::read::ceph::connect::place;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::{Cluster, Pool};
@@ -16,8 +19,6 @@ use crate::read::ceph::image_names::images;
 use crate::read::ceph::monitors::{MonitorAddress, read_own_addresses};
 use crate::read::ceph::objects::HeaderObject;
 use crate::read::ceph::session::{open, open_own};
-use crate::read::pve::connection::Connection;
-use crate::read::pve::storage::RbdStorage;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use libc::ENOENT;

@@ -325,8 +325,9 @@ mod tests {
     use super::*;
     use crate::base::reading::Failure;
     use crate::facts::pve::config_types::Kind;
-    use crate::read::pve::guest::Access;
-    use crate::read::pve::storage::{self, RbdStorage};
+    use crate::facts::pve::guest::Access;
+    use crate::facts::pve::storage::RbdStorage;
+    use crate::read::pve::storage;
     use crate::tools::keys::ceph_users::{ClusterUsers, Fingerprints};
     use crate::tools::keys::facts::nodes::{Answers, NodeUse};
     use crate::tools::keys::facts::silent::{SilentCause, SilentDisk};

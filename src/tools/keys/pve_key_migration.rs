@@ -39,7 +39,7 @@ fn has_staged(text: &[u8]) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     #[test]
     fn what_is_staged_is_seen_and_another_form_is_not_known() {

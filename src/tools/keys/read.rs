@@ -3,12 +3,14 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::conf::settings;
 use crate::facts::ceph::keyring::{ADMIN, read_key};
+use crate::facts::krbd::key_types;
+use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
 use crate::read::ceph::ffi;
 use crate::read::gather::{Fleet, gather_fleet};
-use crate::read::krbd::{self, key_types};
+use crate::read::krbd;
 use crate::read::pve::connection::connection;
-use crate::read::pve::guest::{self, Guest};
+use crate::read::pve::guest;
 use crate::read::pve::keyring::{accepts, installed_check};
 use crate::read::pve::load::Index;
 use crate::read::pve::node::{all_guests, node_name};

@@ -1,8 +1,9 @@
 //! Formats the report of `keys` as text and JSON: which clients use each storage's key.
 
 use crate::base::plain::plain;
+use crate::change::steps::key_step::KeyStep;
+use crate::facts::pve::guest::Access;
 use crate::rbd::findings::Advice;
-use crate::read::pve::guest::Access;
 use crate::report::json::SCHEMA;
 use crate::report::layout::{alike, hanging, listed};
 use crate::report::text::count;
@@ -10,7 +11,6 @@ use crate::tools::keys::diagnose::{StorageKeys, UserKeys, UserState};
 use crate::tools::keys::facts::OpenDisk;
 use crate::tools::keys::facts::pending::{HeldKey, KeyChange};
 use crate::tools::keys::facts::silent::KeyDoubt;
-use crate::tools::keys::plan::KeyStep;
 use crate::tools::keys::pve_key_migration::PROGRAM;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

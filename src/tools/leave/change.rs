@@ -4,10 +4,10 @@ use crate::base::reading::Failure;
 use crate::change::cluster_lock::ClusterLock;
 use crate::change::permitted::{remove_own_file, write_own_file};
 use crate::journal::permit::Permit;
-use crate::journal::unrecorded::OwnFile;
+use crate::journal::unrecorded::{OwnFile, REBOOT_RESERVATIONS};
 use crate::read::pve::node::quorate;
 use crate::sys::root::Root;
-use crate::tools::leave::reboot_reservation::{self, DIRECTORY, Promise, Promises};
+use crate::tools::leave::reboot_reservation::{self, Promise, Promises};
 
 const LOCK: &str = "rbd-preflight-leaving";
 
@@ -36,7 +36,7 @@ pub fn promise_departure(
     if now.iter().any(|(other, promise)| other != node && seen.get(other) != Some(promise)) {
         return Ok(PromiseResult::Overtaken);
     }
-    let file = root.path(DIRECTORY).join(node);
+    let file = root.path(REBOOT_RESERVATIONS).join(node);
     let failure = |error| Failure::path("write", &file, &error);
     let text = serde_json::to_vec(promise).map_err(|error| failure(error.into()))?;
     write_own_file(root, &permit(node), &text).map_err(failure)?;
@@ -49,7 +49,7 @@ pub fn promise_departure(
 
 /// Withdraws a node's reservation, and returns whether it had one.
 pub fn withdraw_promise(root: &Root, node: &str) -> Result<bool, Failure> {
-    let file = root.path(format!("{DIRECTORY}/{node}"));
+    let file = root.path(format!("{REBOOT_RESERVATIONS}/{node}"));
     if !file.exists() {
         return Ok(false);
     }
@@ -64,19 +64,23 @@ fn permit(node: &str) -> Permit<OwnFile> {
 
 fn lock(root: &Root) -> Result<ClusterLock, Failure> {
     let lock = ClusterLock::take(root, LOCK)?.ok_or_else(|| {
-        Failure::new(format!("lock {DIRECTORY}"), "another node holds the lock; try again later")
+        Failure::new(
+            format!("lock {REBOOT_RESERVATIONS}"),
+            "another node holds the lock; try again later",
+        )
     })?;
     if quorate(root).take()? {
         Ok(lock)
     } else {
-        Err(Failure::new(format!("write {DIRECTORY}"), "the cluster has no quorum"))
+        Err(Failure::new(format!("write {REBOOT_RESERVATIONS}"), "the cluster has no quorum"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::{promise, put, quorate_node};
+    use crate::testing::{put, quorate_node};
+    use crate::tools::leave::reboot_reservation::promise;
 
     #[test]
     fn a_node_that_asks_at_the_same_time_sees_the_first_ones_promise() {

@@ -3,15 +3,16 @@
 //! manager the state of the placement groups is unknown.
 
 use crate::base::reading::{Errno, Failure, OrFailure, Reading};
+use crate::facts::pve::connection::Connection;
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::side_by_side;
+use crate::read::ceph::crush_tree::NO_OSD;
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::objects::{HEAD, HeaderObject};
 use crate::read::ceph::{deadline, monitors, session};
 use crate::read::krbd::daemons::Daemons;
-use crate::read::pve::connection::Connection;
 use crate::tools::leave::placement::{RJENKINS, group_of};
 use crate::tools::leave::stretch::{Demand, Sites, StretchMode};
 use libc::{EAGAIN, EBUSY, EIO, ENOENT, ETIMEDOUT};
@@ -115,9 +116,6 @@ struct PlacementGroup {
     pgid: String,
     acting: Vec<u32>,
 }
-
-/// Stands for a missing OSD of an erasure-coded group (`CRUSH_ITEM_NONE`).
-pub const NO_OSD: u32 = 0x7fff_ffff;
 
 /// Reads which daemons run on `host`, and what stalls if they stop along with those on the `away`
 /// hosts. Ceph itself takes up to half a minute to notice that those are down. Returns within

@@ -109,7 +109,7 @@ fn has_device(text: &str) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::tree;
+    use crate::testing::tree;
 
     /// Returns a corosync.conf as `pvecm` writes it, with extra settings in its `quorum` section.
     fn conf(votes: &[u32], quorum: &str) -> String {

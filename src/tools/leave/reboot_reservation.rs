@@ -3,12 +3,18 @@
 //! an existing reservation before it gets its own.
 
 use crate::base::reading::Failure;
+use crate::journal::unrecorded::REBOOT_RESERVATIONS;
 use crate::sys::boot::Boot;
 use crate::sys::root::{PMXCFS_IS_AWAY, Root};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-pub const DIRECTORY: &str = "/etc/pve/rbd-preflight/leaving";
+/// Returns a reboot reservation made `uptime` seconds after boot.
+#[cfg(test)]
+pub fn promise(uptime: u64) -> Promise {
+    Promise { boot: "a".to_owned(), uptime, at: 1_800_000_000 }
+}
+
 /// How many seconds a node has to begin its shutdown.
 pub const PATIENCE: u64 = 15 * 60;
 
@@ -43,26 +49,26 @@ impl Promise {
 /// Fails if they cannot be read or /etc/pve is not mounted.
 pub fn read_promises(root: &Root) -> Result<Promises, Failure> {
     let mut promises = Promises::new();
-    for node in root.names(DIRECTORY)? {
+    for node in root.names(REBOOT_RESERVATIONS)? {
         // A name with a leading dot is a file that another node is still writing.
         if node.starts_with('.') {
             continue;
         }
-        if let Some(text) = root.read(format!("{DIRECTORY}/{node}"))? {
+        if let Some(text) = root.read(format!("{REBOOT_RESERVATIONS}/{node}"))? {
             promises.insert(node, serde_json::from_slice(&text).ok());
         }
     }
     // Without pmxcfs, /etc/pve is empty, which does not mean that there are no reservations.
     match root.has_pmxcfs() {
         true => Ok(promises),
-        false => Err(Failure::new(format!("read {DIRECTORY}"), PMXCFS_IS_AWAY)),
+        false => Err(Failure::new(format!("read {REBOOT_RESERVATIONS}"), PMXCFS_IS_AWAY)),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::tests::{promise, put, quorate_node, tree};
+    use crate::testing::{put, quorate_node, tree};
 
     fn boot(id: &str, uptime: u64, ending: Option<bool>) -> Boot {
         Boot { id: id.to_owned(), uptime, ending }

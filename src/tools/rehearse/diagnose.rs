@@ -1,10 +1,9 @@
 //! Which guest could start on which node, by what each node reports (`check --here --json`). Pure.
 
 use crate::base::exit::Exit;
-use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::Verdict;
 use crate::facts::pve::config_types::Kind;
-use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
+use crate::rbd::findings::{Code, Severity};
 use crate::read::krbd::daemons::Daemons;
 use crate::sys::boot::Boot;
 use serde::Deserialize;
@@ -332,34 +331,6 @@ pub fn exit(rows: &[RehearsalRow], columns: &[Column], is_subset: bool) -> Exit 
     }
 }
 
-/// Adapts a finding for a failover rehearsal. It offers no changes, and a problem that the hook
-/// repairs does not block the start. `hooked` is whether the hook runs early enough to repair it.
-#[must_use]
-pub fn as_rehearsed(mut finding: Finding, hooked: bool) -> Finding {
-    if finding.remedy.kind == RemedyKind::Automatic {
-        finding.remedy.actions.clear();
-        finding.remedy.commands.clear();
-        finding = match (finding.stops(), hooked) {
-            (stops, true) => {
-                if stops {
-                    finding.severity = Severity::Warning;
-                }
-                finding.fixed_by(RemedyKind::Hint).advised(&Advice::HookRepairsFirst)
-            }
-            (true, false) => finding.fixed_by(RemedyKind::Manual).advised(&Advice::AttachForRepair),
-            (false, false) => finding.fixed_by(RemedyKind::Hint),
-        };
-    }
-    finding.remedy.unrepaired = None;
-    match finding.code {
-        // Proxmox VE then starts no guest and calls no hook.
-        Code::QuorumMissing => finding.severity = Severity::Blocker,
-        Code::GuestStateUnknown => finding.severity = Severity::Unknown,
-        _ => {}
-    }
-    finding
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -508,20 +479,5 @@ mod tests {
         let one = [100, 101, 102, 103].map(|vmid| told(vmid, &[])).to_vec();
         let rows = rows(&guests, &[says("pve1", one), says("pve2", two)]);
         assert_eq!(rows.iter().map(|row| row.guest.vmid).collect::<Vec<_>>(), [102, 101, 100]);
-    }
-
-    #[test]
-    fn what_the_hook_does_in_time_stops_no_start_and_nothing_is_offered() {
-        let automatic = |severity| {
-            let finding = Finding::new(Code::MappingDead, "").fixed_by(RemedyKind::Automatic);
-            Finding { severity, ..finding }
-        };
-        let hooked = as_rehearsed(automatic(Blocker), true);
-        assert_eq!((hooked.severity, hooked.remedy.kind), (Warning, RemedyKind::Hint));
-        let bare = as_rehearsed(automatic(Blocker), false);
-        assert_eq!((bare.severity, bare.remedy.kind), (Blocker, RemedyKind::Manual));
-        assert_eq!(as_rehearsed(automatic(Warning), false).remedy.kind, RemedyKind::Hint);
-        assert_eq!(as_rehearsed(Finding::new(Code::QuorumMissing, ""), true).severity, Blocker);
-        assert_eq!(as_rehearsed(Finding::new(Code::GuestStateUnknown, ""), true).severity, Unknown);
     }
 }

@@ -11,23 +11,23 @@ use crate::change::guest_lock::{GuestLock, WorkLength};
 use crate::change::permitted::{RbdRunner, ResumeGuest};
 use crate::change::run_rbd::{failed, run_rbd, still_there, unless_busy};
 use crate::change::session::{GuestSession, intent};
+use crate::change::steps::disk_swap::{QemuDrive, Reopen, Swap};
+use crate::facts::krbd::holders;
+use crate::facts::pve::connection::Connection;
+use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::deadlines::TimeLimit;
-use crate::journal::new_run_id;
 use crate::journal::permit::{KeepsOthersOut, Permit, Request};
-use crate::journal::run_lock::{LockHolder, Name, RunLock, has_image, or_busy};
-use crate::journal::{Intent, Journal, JournalRecord, RunId};
+use crate::journal::run_lock::{Name, RunLock, has_image, or_busy};
+use crate::journal::{Intent, Journal, JournalRecord, new_run_id};
 use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::read::krbd::{device, sysfs};
-use crate::read::pve::connection::Connection;
 use crate::read::pve::guest::drive_option;
 use crate::read::pve::node::find_guest;
 use crate::read::pve::qmp::{ByQemu, Qmp};
 use crate::sys::retry::until;
-use crate::tools::rescue::plan::{
-    Instead, NewClient, Reopen, RescueRefusal, RescueStep, Scene, Swap, steps,
-};
-use crate::tools::rescue::qemu_block_graph::{JOB, Machine, QemuDrive, Unused};
+use crate::tools::rescue::plan::{Instead, NewClient, RescueRefusal, RescueStep, Scene, steps};
+use crate::tools::rescue::qemu_block_graph::{JOB, Machine, Unused};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -349,7 +349,8 @@ impl RescueRun<'_> {
         }
         let result = unless_busy(UDEV, || self.run_rbd(permit));
         let leads_on = || {
-            let linked = device::linked(root, fsid, spec).and_then(|path| device::number(&path));
+            let linked =
+                device::linked(root, fsid, spec).and_then(|path| holders::device_number_of(&path));
             linked.is_some_and(|linked| linked != device)
         };
         if matches!(result, ActionResult::Done { .. }) && !until(UDEV, POLL, leads_on) {
@@ -542,13 +543,14 @@ fn told(result: Result<(), Failure>) -> ActionResult {
 mod tests {
     use super::*;
     use crate::base::reading::Reading;
-    use crate::change::tests::{action, node};
+    use crate::change::tests::node;
+    use crate::samples::{action, sample_survey};
     use crate::settings::Settings;
 
     /// Why a rescue of a stopped guest does not make a step while it has locked the image `locked`.
     fn refusal(step: &RescueStep, locked: &str) -> String {
         let (_directory, root) = node("b");
-        let survey = Survey::example();
+        let survey = sample_survey();
         let session = GuestSession::with(&root, survey.guest.clone(), &Settings::default());
         let locked = action(locked, Change::Unmap { device: 0 }).target;
         let (names, holder) = (Name::image(locked.identity()), LockHolder { pid: 1, vmid: None });
@@ -578,7 +580,7 @@ mod tests {
     #[test]
     fn the_lock_of_a_disks_image_covers_its_device_also_after_the_pool_was_renamed() {
         let (_directory, root) = node("a");
-        let mut survey = json!(Survey::example());
+        let mut survey = json!(sample_survey());
         survey["disks"][1]["reading"]["found"]["pool_id"] = json!(3);
         let mut survey: Survey = serde_json::from_value(survey).unwrap();
         let image = survey.identity(&survey.disks[1]).unwrap();

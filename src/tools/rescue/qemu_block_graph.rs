@@ -1,8 +1,8 @@
 //! Reads a running VM's status and block graph from QEMU over QMP. Read-only.
 
 use crate::base::reading::Failure;
+use crate::change::steps::disk_swap::QemuDrive;
 use crate::rbd::spec::Spec;
-use crate::read::krbd::device;
 use crate::read::pve::io_error_status::{ask_disks, device_of, has_written, key_of, stats_of};
 use crate::read::pve::node::{qemu_command, qemu_file};
 use crate::read::pve::qmp::Qmp;
@@ -35,43 +35,11 @@ pub struct Machine {
     pub memory: Vec<Range<u64>>,
 }
 
-/// A drive of a VM and its backing storage.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct QemuDrive {
-    /// Proxmox VE's key for it: `scsi0`.
-    pub key: String,
-    /// The block node attached to the guest's device.
-    pub top: String,
-    /// The node below the throttle filter; `None` for machine versions before 10.0, which have
-    /// none.
-    pub below: Option<String>,
-    /// The file at the bottom of the chain; `None` if there is no single file, as with librbd.
-    pub file: Option<String>,
-    /// The image that QEMU opens itself, through librbd.
-    pub image: Option<Spec>,
-    /// No cache of the host or of librbd is in use (`cache=none`, `directsync`), and flushes are
-    /// not ignored (`unsafe`). `None` is not known.
-    pub uncached: Option<bool>,
-    /// How much of the image the guest sees, in bytes.
-    pub size: u64,
-    /// `off`, `on` or `unmap`.
-    pub detect_zeroes: String,
-    /// The guest cannot write to it.
-    pub read_only: bool,
-    /// Every failed request pauses the guest and is retried (`werror=stop,rerror=stop`), so the
-    /// guest sees no errors.
-    pub pauses: bool,
-    /// The number of failed requests since QEMU started, whether or not the guest saw them.
-    pub errors: u64,
-    /// Whether QEMU has written or tried to write to it since it started; `None` if unknown.
-    pub has_written: Option<bool>,
-}
-
 /// A block node that nothing in QEMU uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unused {
     pub name: String,
-    /// The file that it leads to, as in [`QemuDrive::file`].
+    /// The file that it leads to, as in [`crate::change::steps::disk_swap::QemuDrive::file`].
     pub file: Option<String>,
 }
 
@@ -121,14 +89,6 @@ impl Machine {
 
     pub fn drive(&self, key: &str) -> Option<&QemuDrive> {
         self.drives.iter().find(|drive| drive.key == key)
-    }
-}
-
-impl QemuDrive {
-    /// `N` of the `/dev/rbdN` that it was given by that name. Proxmox VE gives a disk by its link,
-    /// which leads to the image's newest device by now.
-    pub fn device(&self) -> Option<u32> {
-        device::number(self.file.as_deref()?.strip_prefix("/dev/")?)
     }
 }
 

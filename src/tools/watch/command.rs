@@ -2,18 +2,16 @@
 //! changes nothing, except that with `--resume` [`crate::tools::rescue::command`] resumes paused guests.
 
 use crate::base::exit::Exit;
-use crate::base::exit::exit_process;
 use crate::base::reading::{Failure, Origin, Reading};
-use crate::change::mail::MetricsFile;
 use crate::commands::cli::WatchOptions as Options;
-use crate::node::mail::{MailClock, Post};
-use crate::read::pve::connection::Connection;
-use crate::read::pve::guest::{Disk, Guest};
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::guest::{Disk, Guest};
 use crate::read::pve::io_error_status;
 use crate::read::pve::node::node_name;
+use crate::read::settings::load_settings;
 use crate::report::json;
-use crate::settings::load_settings;
 use crate::settings::{Mode, Settings};
+use crate::sys::exit::exit_process;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
@@ -23,6 +21,8 @@ use crate::tools::watch::diagnose::Watch;
 use crate::tools::watch::diagnose::trouble::TroubleEvent;
 use crate::tools::watch::facts::ClusterLook;
 use crate::tools::watch::follow_kmsg::{Follower, HeardLines};
+use crate::tools::watch::mailer::{MailClock, Post};
+use crate::tools::watch::metrics_file::MetricsFile;
 use crate::tools::watch::persistent_connection::KeptConnection;
 use crate::tools::watch::read::{self, Running};
 use crate::tools::watch::report;

@@ -1,9 +1,9 @@
 //! The facts that the `watch` command collects, as plain values.
 
 use crate::base::reading::Reading;
+use crate::facts::krbd::Mapping;
+use crate::facts::pve::guest::Access;
 use crate::rbd::spec::Spec;
-use crate::read::krbd::Mapping;
-use crate::read::pve::guest::Access;
 use crate::tools::watch::persistent_connection::WatchersAnswer;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use crate::base::dates::shown;
 use crate::base::plain::plain;
 use crate::rbd::findings::Code;
-use crate::report::layout::hanging;
+use crate::report::mail::{with_headers, wrapped};
 use crate::tools::watch::diagnose::mail::MailRecord;
 use crate::tools::watch::report::{about, guests, remedy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,24 +25,6 @@ pub fn mail_text(node: &str, to: &str, records: &[MailRecord], boot: Option<&str
     let body: Vec<String> = boot.into_iter().chain(parts).collect();
     let log = "journalctl -t rbd-preflight";
     with_headers(node, to, &subject.join("; "), &body.join("\n"), log)
-}
-
-/// A mail of one paragraph; `log` is the command that shows more.
-pub fn short(node: &str, to: &str, subject: &str, body: &str, log: &str) -> String {
-    with_headers(node, to, &plain(subject), &wrapped("", &plain(body)), log)
-}
-
-fn with_headers(node: &str, to: &str, subject: &str, body: &str, log: &str) -> String {
-    let (to, node) = (plain(to), plain(node));
-    let more = wrapped("", &format!("Sent by rbd-preflight; `{log}` on {node} has more."));
-    let headers = "Auto-Submitted: auto-generated\nMIME-Version: 1.0\n\
-        Content-Type: text/plain; charset=UTF-8\nContent-Transfer-Encoding: 8bit";
-    format!("To: {to}\nSubject: {node}: {subject}\n{headers}\n\n{body}\n-- \n{more}")
-}
-
-/// Wraps a paragraph at 80 columns, with a hanging indent after its heading.
-fn wrapped(heading: &str, text: &str) -> String {
-    hanging(heading, text, Some(80)) + "\n"
 }
 
 /// `disk is dead (guests 516, 517)`.

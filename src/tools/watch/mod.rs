@@ -5,6 +5,8 @@ pub mod diagnose;
 pub mod facts;
 pub mod follow_kmsg;
 pub mod mail_text;
+pub mod mailer;
+pub mod metrics_file;
 pub mod persistent_connection;
 pub mod read;
 pub mod report;

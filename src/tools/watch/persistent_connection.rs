@@ -1,6 +1,7 @@
 //! A persistent Ceph connection, so that `watch` does not authenticate again every half minute.
 
 use crate::base::reading::{Failure, OrFailure, Reading};
+use crate::facts::pve::connection::Connection;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
@@ -9,7 +10,6 @@ use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{read_blocklist, read_own_addresses};
 use crate::read::ceph::session::open_own;
-use crate::read::pve::connection::Connection;
 use libc::{ESHUTDOWN, ETIMEDOUT};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};

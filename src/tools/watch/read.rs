@@ -2,11 +2,13 @@
 //! without querying Ceph.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::guest::{Disk, Guest, RefusalKind};
 use crate::read::ceph::connect::place;
 use crate::read::ceph::sharing::share;
 use crate::read::krbd::sysfs;
-use crate::read::pve::connection::{Connection, connection};
-use crate::read::pve::guest::{self, Disk, Guest, RefusalKind};
+use crate::read::pve::connection::connection;
+use crate::read::pve::guest;
 use crate::read::pve::node::{guests_of_node, node_name, nodes, running};
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::sys::root::Root;

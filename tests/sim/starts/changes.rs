@@ -14,6 +14,7 @@ use rbd_preflight::change::break_stale_lock::verdict;
 use rbd_preflight::change::carry_out::made_all_the_same;
 use rbd_preflight::change::own_maps::MapRecord;
 use rbd_preflight::facts::ceph::image_meta::{MarkKey, Marks, Rebuild};
+use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::world::ChangeBatch;
 use rbd_preflight::plan::change_source::allow_now;
@@ -21,7 +22,6 @@ use rbd_preflight::plan::guest_clients::before_unmap;
 use rbd_preflight::plan::image_meta::{features_off, settled_by};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
 use rbd_preflight::rbd::lock::Locker;
-use rbd_preflight::read::krbd::Mapping;
 use std::time::Duration;
 
 /// How many objects a rebuild reads in a second.

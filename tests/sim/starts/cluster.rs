@@ -9,7 +9,7 @@ use crate::scheduler::{Name, Pid};
 use fastrand::Rng;
 use rbd_preflight::change::own_maps::MapRecord;
 use rbd_preflight::facts::ceph::image_meta::Marks;
-use rbd_preflight::journal::last_start::StartNote;
+use rbd_preflight::facts::last_start::StartNote;
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::read::unwatched_since::Sighting;
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,10 +9,10 @@ use super::tool::Tool;
 use crate::scheduler::Pid;
 use rbd_preflight::base::reading::Reading;
 use rbd_preflight::facts::client_evidence::{ClientEvidence, FailedStart, QemuProcess};
+use rbd_preflight::facts::process::{ProcessIdentity, ProcessStat};
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
 use rbd_preflight::plan::guest_clients::ThisBoot;
 use rbd_preflight::rbd::lock::Watcher;
-use rbd_preflight::sys::procfs::{ProcessIdentity, ProcessStat};
 
 fn boot_id(node: HostId, boot: u32) -> String {
     format!("boot {boot} of {}", HOSTS[node])

@@ -14,6 +14,7 @@ use rbd_preflight::diagnose::failed_start::start_note;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::start_verdict::Outlook;
 use rbd_preflight::facts::pve::config_types::Kind;
+use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
 use rbd_preflight::flow::deadlines::Deadlines;
 use rbd_preflight::flow::deferred_starts::ledger::Starter;
@@ -22,7 +23,6 @@ use rbd_preflight::flow::start::{TryOptions, start_with_tries};
 use rbd_preflight::flow::world::{
     ChangeBatch, Clock, GuestWorld, RunEvent, StartEvent, StartWorld, SurveyLimits,
 };
-use rbd_preflight::journal::RunId;
 use rbd_preflight::plan::guest_clients::missing_notes;
 use rbd_preflight::plan::image_meta::outdated;
 use rbd_preflight::plan::start_failure::StartFailure;

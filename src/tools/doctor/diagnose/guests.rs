@@ -3,11 +3,12 @@
 
 use crate::base::quote::quoted;
 use crate::base::reading::Reading;
+use crate::facts::pve::guest::{Guest, Role};
+use crate::facts::pve::own_snippet::ours;
 use crate::legacy::hookscript_chain::{self, ScriptOwner};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
-use crate::read::pve::guest::{Guest, Role};
-use crate::read::pve::own_snippet::{NOT_RELEASED, ON_LOCAL, OtherNode, Presence, ours};
+use crate::read::pve::own_snippet::{NOT_RELEASED, ON_LOCAL, OtherNode, Presence};
 use crate::read::pve::qemu::{SAFE, may_crash};
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if};
 use crate::tools::doctor::facts::{

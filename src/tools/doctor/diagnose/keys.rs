@@ -3,10 +3,10 @@
 use crate::base::reading::Reading;
 use crate::diagnose::keys::code_of;
 use crate::facts::ceph::keyring::{KeyType, Keyring};
+use crate::facts::krbd::key_types;
+use crate::facts::pve::guest::{Access, Disk};
+use crate::facts::pve::keyring::{repair_command, rewrite_command};
 use crate::rbd::findings::{Advice, Code, Severity};
-use crate::read::krbd::key_types;
-use crate::read::pve::guest::{Access, Disk};
-use crate::read::pve::keyring::{repair_command, rewrite_command};
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if, in_one_line, rank};
 use crate::tools::doctor::facts::{DoctorFacts, StorageCheck};
 

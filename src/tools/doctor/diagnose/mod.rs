@@ -36,7 +36,7 @@ fn blocks_if(is_grave: bool) -> Option<Severity> {
 const SOURCE: &str = "doctor";
 
 /// A finding's commands in one line. Of two, the first is for a node of the storage's own cluster
-/// ([`crate::read::pve::keyring::rewrite_command`]).
+/// ([`crate::facts::pve::keyring::rewrite_command`]).
 fn in_one_line(commands: &[String]) -> String {
     match commands {
         [there, here] => format!("`{there}` on that cluster, then here `{here}`"),

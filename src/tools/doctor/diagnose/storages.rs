@@ -9,10 +9,10 @@ use crate::facts::ceph::caps::{ALL, caps_command, caps_template, may_blocklist, 
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::osd_caps::{PoolAndNamespace, may};
+use crate::facts::pve::connection::rbd_arguments;
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::read::ceph::pool_images::Unlisted;
-use crate::read::pve::connection::rbd_arguments;
 use crate::tools::doctor::diagnose::keys::{self, user_of};
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, in_one_line};
 use crate::tools::doctor::facts::{DoctorFacts, StorageCheck};

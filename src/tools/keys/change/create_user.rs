@@ -1,11 +1,11 @@
 //! Creates a Ceph user.
 
 use crate::base::reading::{Failure, OrFailure};
+use crate::change::steps::key_step::KeyStep;
+use crate::facts::pve::connection::Connection;
 use crate::journal::permit::Permit;
 use crate::read::ceph::connect::place;
 use crate::read::ceph::session::open_own;
-use crate::read::pve::connection::Connection;
-use crate::tools::keys::plan::KeyStep;
 use std::time::Duration;
 
 /// Creates the user named in the permit, unless it exists.

@@ -3,19 +3,21 @@
 use crate::base::exit::{Coded, Exit};
 use crate::base::reading::Reading;
 use crate::change::quorum::{has_quorum, refuse};
+use crate::change::steps::key_step::KeyStep;
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::keyring::{ADMIN, has_same_key};
+use crate::facts::pve::connection::Connection;
+use crate::facts::pve::guest::Disk;
+use crate::facts::pve::storage::RbdStorage;
 use crate::rbd::findings::Advice;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::read_cluster;
 use crate::read::ceph::qemu_keyring::{KeySetting, file, is_accepted, lacking, second_key, source};
-use crate::read::pve::connection::{Connection, connection};
-use crate::read::pve::guest::{self, Disk};
+use crate::read::pve::connection::connection;
 use crate::read::pve::node::all_guests;
-use crate::read::pve::storage::{self, RbdStorage};
+use crate::read::pve::{guest, storage};
 use crate::sys::root::Root;
 use crate::tools::keys::ceph_users::{ClusterUsers, read_users};
-use crate::tools::keys::plan::KeyStep;
 use crate::tools::keys::read::holders;
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
@@ -198,13 +200,13 @@ fn loses_access(old: Option<&ImageReading>, new: &ImageReading) -> bool {
 mod tests {
     use super::*;
     use crate::base::reading::Failure;
-    use crate::facts::survey::Survey;
-    use crate::read::pve::tests::{put, quorate_node};
+    use crate::samples::sample_survey;
+    use crate::testing::{put, quorate_node};
     use libc::{EACCES, EPERM, ETIMEDOUT};
 
     #[test]
     fn a_new_user_has_to_open_every_disk_that_the_present_one_may_open() {
-        let found = Survey::example().disks[0].reading.clone().unwrap();
+        let found = sample_survey().disks[0].reading.clone().unwrap();
         let failed = |errno| ImageReading::Unknown(Failure::errno("open it", errno));
         for (old, new, expected) in [
             (found.clone(), found.clone(), false),

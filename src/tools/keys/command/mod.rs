@@ -11,7 +11,7 @@ use crate::base::reading::Reading;
 use crate::change::quorum::refuse;
 use crate::commands::cli::{KeysChange, KeysOptions};
 use crate::commands::{guests, show};
-use crate::settings::load_settings;
+use crate::read::settings::load_settings;
 use crate::sys::root::Root;
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::diagnose::StorageKeys;

@@ -1,16 +1,16 @@
 //! Shows the steps of a key change, asks for confirmation, and runs and journals them.
 
+use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli::ChangeOptions;
 use crate::commands::confirm::confirm;
 use crate::facts::ceph::conf::settings;
-use crate::journal::new_run_id;
-use crate::journal::{Intent, RunId};
+use crate::facts::pve::connection::Connection;
+use crate::facts::run_id::RunId;
+use crate::journal::{Intent, new_run_id};
 use crate::rbd::findings::guard::rechecked_script;
-use crate::read::pve::connection::Connection;
 use crate::report::json::printed;
 use crate::tools::keys::change::change_keys;
 use crate::tools::keys::change::storage::KeyStorage;
-use crate::tools::keys::plan::KeyStep;
 use crate::tools::keys::report::steps_json;
 use anyhow::Result;
 use serde_json::{Value, json};

@@ -3,8 +3,9 @@
 //! lock either, so only its node knows that it is running.
 
 use crate::base::reading::{Failure, Reading, error_text};
+use crate::facts::krbd::KernelFacts;
 use crate::facts::krbd::client::ClientIdentity;
-use crate::read::krbd::{self, KernelFacts};
+use crate::read::krbd;
 use crate::read::pve::members::Members;
 use crate::read::pve::node::{guests_of_node, node_name, nodes, running};
 use crate::read::pve::peer_ssh;

@@ -6,21 +6,22 @@
 //! written.
 
 use crate::base::reading::Reading;
+use crate::change::steps::disk_swap::{QemuDrive, Reopen};
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::lock_owner::blocklist_of;
+use crate::facts::pve::guest::{Access, Role};
 use crate::facts::survey::DiskFacts;
 use crate::rbd::action::Target;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::lock::Locker;
-use crate::read::pve::guest::{Access, Role};
 use crate::tools::rescue::plan::{
-    Instead, NewClient, Reopen, RescueRefusal, RescueStep, Scene, lock_can_be_broken, replaced,
+    Instead, NewClient, RescueRefusal, RescueStep, Scene, lock_can_be_broken, replaced,
     stays_fenced, usable,
 };
-use crate::tools::rescue::qemu_block_graph::{JOB, QemuDrive};
+use crate::tools::rescue::qemu_block_graph::JOB;
 
 /// A disk whose client is on the blocklist. The image's lock is still the client's, or that of one
 /// before it.

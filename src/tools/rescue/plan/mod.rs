@@ -9,6 +9,7 @@
 mod librbd;
 
 use crate::base::reading::Reading;
+use crate::change::steps::disk_swap::{QemuDrive, Reopen, Swap};
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::rxbounce;
 use crate::diagnose::last_writer::{self, WriterDoubt};
@@ -17,20 +18,20 @@ use crate::diagnose::paused::rescue_until;
 use crate::diagnose::safety::allow_guest;
 use crate::diagnose::unmapping::unmap;
 use crate::facts::ceph::caps::{caps_command, may_blocklist};
+use crate::facts::krbd::Mapping;
+use crate::facts::krbd::holders::Holder;
 use crate::facts::lock_owner::blocklist_of;
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::{Access, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, Change, Target};
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::identity::Same;
 use crate::rbd::lock::{LOST_AFTER, Locker, Watcher};
-use crate::read::krbd::Mapping;
-use crate::read::krbd::holders::Holder;
-use crate::read::pve::guest::{Access, Role};
 use crate::settings::policy::Policy;
 use crate::tools::rescue::plan::librbd::{Fenced, fenced_disks};
-use crate::tools::rescue::qemu_block_graph::{JOB, Machine, QemuDrive};
+use crate::tools::rescue::qemu_block_graph::{JOB, Machine};
 
 /// The oldest QEMU with which a device swap has been tested.
 const OLDEST: (u64, u64) = (7, 2);
@@ -73,27 +74,6 @@ pub enum RescueStep {
     Resume,
     /// Unmaps the dead device, which nobody has open any more.
     Unmap(Action),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Swap {
-    /// The disk, `scsi0`.
-    pub key: String,
-    /// `N` of the new `/dev/rbdN`; `None` before it is mapped.
-    pub device: Option<u32>,
-    /// The disk in QEMU, as it is now.
-    pub drive: QemuDrive,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reopen {
-    pub key: String,
-    pub target: Target,
-    /// The address of the dead client.
-    pub dead: String,
-    pub drive: QemuDrive,
-    /// How much of the image the guest may see, in bytes, where that is not all of it (`efidisk0`).
-    pub size: Option<u64>,
 }
 
 /// Why no step is safe, and what an administrator can do instead.

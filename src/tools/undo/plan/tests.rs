@@ -1,8 +1,9 @@
 //! Tests of the plans for `undo`.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::run_id::RunId;
 use crate::journal::runs::runs;
-use crate::journal::{Intent, JournalRecord, RecordPhase, RunId, SCHEMA};
+use crate::journal::{Intent, JournalRecord, RecordPhase, SCHEMA};
 use crate::legacy::rbd_id_mtime::NameGiven;
 use crate::rbd::features::Features;
 use crate::tools::undo::plan::had_its_name;

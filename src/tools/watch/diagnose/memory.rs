@@ -2,15 +2,15 @@
 //! keeps its previous state.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::krbd::Mapping;
 use crate::facts::krbd::messages::{About, KernelLine, KernelMessage as M};
+use crate::facts::pve::guest::Access;
+use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::address::host_of;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::identity::ImageIdentity;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
-use crate::read::krbd::Mapping;
-use crate::read::pve::guest::Access;
-use crate::read::pve::io_error_status::QemuFacts;
 use crate::tools::watch::diagnose::trouble::Trouble;
 use crate::tools::watch::facts::{ClusterLook, NodeLook, RunningDisk, RunningGuests};
 use crate::tools::watch::persistent_connection::WatchersAnswer;

@@ -12,9 +12,9 @@ mod troubles;
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::krbd::messages::KernelLine;
+use crate::facts::pve::guest::Access;
+use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::findings::Code;
-use crate::read::pve::guest::Access;
-use crate::read::pve::io_error_status::QemuFacts;
 use crate::tools::watch::diagnose::mail::Mails;
 use crate::tools::watch::diagnose::memory::{KilledClients, Memory};
 use crate::tools::watch::diagnose::trouble::{Trouble, TroubleEvent, TroubleKey};

@@ -2,13 +2,13 @@
 
 use crate::base::reading::{Failure, errno_text};
 use crate::facts::ceph::cluster::NO_ANSWER;
+use crate::facts::krbd::Mapping;
+use crate::facts::pve::guest::Access;
+use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::address::host_of;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::findings::Code;
 use crate::rbd::lock::LOST_AFTER;
-use crate::read::krbd::Mapping;
-use crate::read::pve::guest::Access;
-use crate::read::pve::io_error_status::QemuFacts;
 use crate::tools::watch::diagnose::memory::{FailureCause, KnownCluster, Memory, QUIET};
 use crate::tools::watch::diagnose::trouble::{Trouble, TroubleKey};
 use crate::tools::watch::facts::RunningDisk;

@@ -7,13 +7,12 @@
 use crate::base::reading::Failure;
 use crate::facts::guest_identity::GuestIdentity;
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::Guest;
+use crate::journal::unrecorded::ATTACH_RECORDS;
 use crate::rbd::identity::Same;
-use crate::read::pve::guest::Guest;
 use crate::sys::root::Root;
 use serde::{Deserialize, Serialize};
 
-/// Where `attach` records which guests it has attached or detached before.
-pub const DIRECTORY: &str = "/etc/pve/rbd-preflight/attach-records";
 /// How many guests are remembered per VMID. Short-lived guests may reuse a VMID indefinitely.
 const MOST_GUESTS: usize = 100;
 
@@ -42,7 +41,7 @@ pub struct AttachRecord(String);
 
 impl AttachRecord {
     pub fn file(vmid: u32) -> String {
-        format!("{DIRECTORY}/{vmid}")
+        format!("{ATTACH_RECORDS}/{vmid}")
     }
 
     pub fn read(root: &Root, vmid: u32) -> Result<Self, Failure> {

@@ -1,7 +1,6 @@
 //! Test helpers that build a fake node file tree.
 
 use crate::sys::root::Root;
-use crate::tools::leave::reboot_reservation::Promise;
 
 /// A root with these files, for tests.
 pub fn tree<T: AsRef<[u8]>>(files: &[(&str, T)]) -> (tempfile::TempDir, Root) {
@@ -21,10 +20,4 @@ pub fn put(root: &Root, file: &str, text: impl AsRef<[u8]>) {
 pub fn quorate_node() -> (tempfile::TempDir, Root) {
     let members = r#"{"nodename":"pve1","cluster":{"quorate":1}}"#;
     tree(&[("/etc/pve/nodes/pve1/x", ""), ("/etc/pve/priv/x", ""), ("/etc/pve/.members", members)])
-}
-
-/// Returns a reboot reservation made `uptime` seconds after boot.
-#[cfg(test)]
-pub fn promise(uptime: u64) -> Promise {
-    Promise { boot: "a".to_owned(), uptime, at: 1_800_000_000 }
 }

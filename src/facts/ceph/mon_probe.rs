@@ -1,0 +1,144 @@
+//! What answered at the address of a monitor or an OSD, before any authentication.
+
+use crate::base::reading::Failure;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+
+/// A Ceph messenger protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Protocol {
+    /// Either protocol.
+    Any,
+    /// msgr1, at port 6789.
+    V1,
+    /// msgr2, at port 3300.
+    V2,
+}
+
+/// The result of a TCP probe of a daemon's address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Knock {
+    /// `10.0.0.1:3300`.
+    pub address: SocketAddr,
+    /// The protocol expected at this address.
+    pub asked: Protocol,
+    /// What answered.
+    pub answer: ProbeAnswer,
+    /// The daemon's own address, if it differs from the probed one. Only msgr1 reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub goes_by: Option<SocketAddr>,
+    /// This node's address as the daemon sees it, if it differs from the local one. Only msgr2
+    /// reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seen_as: Option<SocketAddr>,
+}
+
+/// What answers at an address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum ProbeAnswer {
+    /// A Ceph daemon that speaks this protocol.
+    Ceph(Protocol),
+    /// Something other than Ceph.
+    Other,
+    /// The connection was accepted, but nothing was received.
+    Silence,
+    /// Connecting failed.
+    Failed(Failure),
+}
+
+impl Knock {
+    /// Whether a Ceph daemon answered in the expected protocol.
+    pub fn is_right(&self) -> bool {
+        matches!(self.answer,
+            ProbeAnswer::Ceph(spoken) if self.asked == Protocol::Any || spoken == self.asked)
+    }
+}
+
+pub fn failure(address: SocketAddr, error: &std::io::Error) -> Failure {
+    let what = format!("connect to {address}");
+    // The standard library's own time limit has no errno.
+    match error.raw_os_error() {
+        None if error.kind() == ErrorKind::TimedOut => Failure::errno(what, libc::ETIMEDOUT),
+        _ => Failure::io(what, error),
+    }
+}
+
+/// `CEPH_BANNER` and `CEPH_BANNER_V2_PREFIX`.
+pub fn spoken(banner: &[u8]) -> ProbeAnswer {
+    match banner {
+        b"" => ProbeAnswer::Silence,
+        b"ceph v2\n" => ProbeAnswer::Ceph(Protocol::V2),
+        bytes if bytes.starts_with(b"ceph v0") => ProbeAnswer::Ceph(Protocol::V1),
+        _ => ProbeAnswer::Other,
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Any => "msgr1 or msgr2",
+            Self::V1 => "msgr1 (v1)",
+            Self::V2 => "msgr2 (v2)",
+        })
+    }
+}
+
+impl fmt::Display for Knock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { address, asked, answer, goes_by, seen_as } = self;
+        if let (ProbeAnswer::Ceph(_), Some(own)) = (answer, goes_by) {
+            return write!(f, "{address} leads to a Ceph daemon whose own address is {own}");
+        }
+        match answer {
+            ProbeAnswer::Ceph(spoken) if !self.is_right() => {
+                write!(f, "{address} speaks {spoken}, but the configuration asks for {asked}")
+            }
+            ProbeAnswer::Ceph(spoken) => {
+                write!(f, "{address} accepts the connection and speaks {spoken}")?;
+                let Some(other) = seen_as else { return Ok(()) };
+                write!(f, "; it sees this node as {other}, so something in between ")?;
+                f.write_str("relays the connection")
+            }
+            ProbeAnswer::Other => {
+                write!(f, "{address} is not a port of Ceph: something else listens there")
+            }
+            ProbeAnswer::Silence => {
+                write!(f, "{address} accepts the connection, but sends nothing")
+            }
+            ProbeAnswer::Failed(failure) => match failure.errno {
+                Some(errno) => write!(f, "{address}: error {errno} ({})", failure.message),
+                None => write!(f, "{address}: {}", failure.message),
+            },
+        }
+    }
+}
+
+/// Bytes of the IP and ICMP headers of a ping.
+pub fn packet_header_size(host: IpAddr) -> u32 {
+    if host.is_ipv4() { 28 } else { 48 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_daemon_says_at_once_what_it_speaks() {
+        for (banner, expected) in [
+            (&b"ceph v2\n"[..], ProbeAnswer::Ceph(Protocol::V2)),
+            (b"ceph v02", ProbeAnswer::Ceph(Protocol::V1)),
+            (b"SSH-2.0-", ProbeAnswer::Other),
+            (b"ceph", ProbeAnswer::Other),
+            (b"", ProbeAnswer::Silence),
+        ] {
+            assert_eq!(spoken(banner), expected);
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! How Proxmox VE reaches a storage's cluster: ceph.conf, monitors, user and keyring.
+
+use crate::facts::pve::storage::RbdStorage;
+use serde::{Deserialize, Serialize};
+
+/// The connection options of one rbd storage (`PVE::CephConfig::ceph_connect_option`).
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Connection {
+    /// `/etc/pve/ceph.conf`, or the external storage's own conf if that file exists. The path
+    /// includes the root prefix.
+    pub conf: Option<String>,
+    /// The monitors for `-m`, joined with commas; external clusters only.
+    pub mon_host: Option<String>,
+    /// The user without `client.`.
+    pub user: String,
+    /// The keyring's path, including the root prefix, if the file exists. Its content is never
+    /// stored here.
+    pub keyring: Option<String>,
+}
+
+impl Connection {
+    /// Returns a placeholder for options that could not be determined. It is never used to connect.
+    pub fn unknown(storage: &RbdStorage) -> Self {
+        let user = storage.username.clone().unwrap_or_else(|| "admin".to_owned());
+        Self { conf: None, mon_host: None, user, keyring: None }
+    }
+}
+
+/// The arguments that PVE gives to `rbd` before the subcommand (`PVE::Storage::RBDPlugin`'s
+/// `rbd_cmd`).
+pub fn rbd_arguments(storage: &RbdStorage, connection: &Connection) -> Vec<String> {
+    arguments(&storage.pool, storage.namespace.as_deref(), connection)
+}
+
+/// Returns the connection arguments for any pool and namespace. `rados` accepts them too.
+pub fn arguments(pool: &str, namespace: Option<&str>, connection: &Connection) -> Vec<String> {
+    let authentication = if connection.keyring.is_some() { "cephx" } else { "none" };
+    let user = format!("client.{}", connection.user);
+    let options = [
+        ("-p", Some(pool)),
+        ("--namespace", namespace),
+        ("-c", connection.conf.as_deref()),
+        ("-m", connection.mon_host.as_deref()),
+        ("--auth_client_required", Some(authentication)),
+        ("-n", Some(&user)),
+        ("--keyring", connection.keyring.as_deref()),
+    ];
+    let given = options.into_iter().filter_map(|(option, value)| Some([option, value?]));
+    given.flatten().map(str::to_owned).collect()
+}

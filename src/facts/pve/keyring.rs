@@ -1,0 +1,67 @@
+//! A storage's keyring file: what it holds, and the commands that repair it.
+
+use crate::base::command::Command;
+use crate::base::quote::quoted;
+use crate::base::reading::Reading;
+use crate::facts::ceph::keyring::Keyring;
+use crate::facts::pve::storage::RbdStorage;
+use crate::rbd::findings::guard::rechecked;
+use serde::{Deserialize, Serialize};
+
+/// What is known of a storage's keyring. Nothing of its content but the key's type.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct KeyringFacts {
+    /// What a client of Ceph reads in it.
+    pub content: Reading<Keyring>,
+    /// Proxmox VE's own check accepts it.
+    pub accepted: Reading<bool>,
+}
+
+/// Returns shell commands that rewrite a storage's keyring in a form that every version of Ceph and
+/// Proxmox VE accepts: only the key, without the caps or `pending key` that `ceph auth get` may
+/// print. The key is never displayed.
+///
+/// The commands run on a Proxmox VE node, except that for an external cluster (`monhost`) the first
+/// runs on a node of that cluster. With `keep`, the existing keyring, which may still be valid, is
+/// backed up first. `source` is the command that gives this advice.
+pub fn rewrite_command(source: &str, storage: &RbdStorage, user: &str, keep: bool) -> Vec<String> {
+    let entity = quoted(format!("client.{user}"));
+    let path = path(storage);
+    let own = quoted(&path);
+    let copy =
+        keep.then(|| Command::new("cp").args(["--backup=numbered", &path, KEPT_IN]).display());
+    let write = |file: &str| {
+        let format = quoted("[%s]\n\tkey = %s\n");
+        // If the cluster does not respond, the keyring stays unchanged.
+        format!(
+            "key=$(ceph auth get-key {entity}) && (umask 077; printf {format} {entity} \"$key\" \
+                >{file})"
+        )
+    };
+    match storage.monhost {
+        None => vec![rechecked(source, copy.into_iter().chain([write(&own)]))],
+        Some(_) => {
+            let set = Command::new("pvesm").args(["set", &storage.id, "--keyring", "FILE"]);
+            vec![write("FILE"), rechecked(source, copy.into_iter().chain([set.display()]))]
+        }
+    }
+}
+
+/// Returns the command that makes QEMU read the storage's own keyring and no other copy of the key.
+pub fn repair_command(storage: &str) -> String {
+    Command::new("rbd-preflight").args(["keys", "repair", storage]).display()
+}
+
+/// Returns the command that moves a storage's keyring to the backup directory, so that Proxmox VE
+/// connects without a key.
+pub fn move_away(storage: &RbdStorage) -> String {
+    Command::new("mv").args(["--backup=numbered", &path(storage), KEPT_IN]).display()
+}
+
+fn path(storage: &RbdStorage) -> String {
+    format!("/etc/pve/priv/ceph/{}.keyring", storage.id)
+}
+
+/// The backup directory for replaced keyrings. Only root can read it.
+const KEPT_IN: &str = "/root/";

@@ -1,0 +1,55 @@
+//! Files that a guest's start needs: hookscripts, cloud-init snippets, ISO images and firmware.
+
+use crate::base::reading::Reading;
+use crate::facts::pve::volume::split_volid;
+use serde::{Deserialize, Serialize};
+
+/// Returns the package that provides a firmware file.
+pub fn firmware_package(file: &str) -> &'static str {
+    match file {
+        // This package is not installed by default.
+        _ if file.contains("AAVMF") => "pve-edk2-firmware-aarch64",
+        _ if file.contains("_4M") => "pve-edk2-firmware-ovmf",
+        _ => "pve-edk2-firmware-legacy",
+    }
+}
+
+/// A file named in the guest's config that Proxmox VE will reject, or that could not be checked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SnippetFacts {
+    /// The option that names it: `hookscript`, `cicustom user`, `ide2`; `bios` for a firmware file.
+    pub option: String,
+    /// The file as the config names it: `local:snippets/x`.
+    pub volid: String,
+    /// Proxmox VE's error message, with the file's path.
+    pub refused: Reading<String>,
+}
+
+/// The value of [`SnippetFacts::option`] for a chained hookscript.
+pub const EARLIER: &str = "earlier hookscript";
+
+/// [`SnippetFacts::option`] of a firmware file.
+pub const FIRMWARE: &str = "bios";
+
+/// Splits a snippet's volume ID into its storage and file name (`^snippets/([^/]+)$`).
+pub fn parse(volid: &str) -> Option<(&str, &str)> {
+    let (storage, volume) = split_volid(volid.as_bytes())?;
+    let name = std::str::from_utf8(volume).ok()?.strip_prefix("snippets/")?;
+    let plain = !name.is_empty() && !name.contains(['/', '\n']) && name != "." && name != "..";
+    plain.then_some((storage, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snippet_is_one_file_in_one_directory() {
+        assert_eq!(parse("local:snippets/a.sh"), Some(("local", "a.sh")));
+        for bad in ["iso/a", "snippets/", "snippets/a/b", "snippets/.."] {
+            assert_eq!(parse(&format!("local:{bad}")), None, "{bad}");
+        }
+        assert_eq!(parse("snippets/a"), None);
+    }
+}

@@ -1,0 +1,97 @@
+//! What a start needs besides the guest's RBD disks and does not find, and how the last start failed.
+
+use crate::base::reading::Failure;
+use crate::rbd::findings::Severity;
+use serde::{Deserialize, Serialize};
+
+/// A file that a guest's start needs, on a share whose server does not answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct OfflineFile {
+    /// The option that names it: `ide2`, `hookscript`, `cicustom user`.
+    pub option: String,
+    /// The file as the config names it: `nas:iso/debian.iso`.
+    pub volid: String,
+    /// The connection error.
+    pub failure: Failure,
+}
+
+/// A process in a stopped VM's scope that has a thread in state D.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StuckProcess {
+    /// Its process ID.
+    pub pid: u32,
+    /// Its name: `kvm`, `swtpm`.
+    pub command: String,
+    /// The kernel function it is blocked in (`wchan`), if available.
+    pub function: Option<String>,
+    /// The kernel modules on its stack, innermost first: `sunrpc`, `nfs`.
+    pub modules: Vec<String>,
+}
+
+/// Something that a guest needs and a node does not have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Lack {
+    /// The config key that requires it: `net0`, `cores`.
+    pub key: String,
+    /// A description of what is missing.
+    pub text: String,
+    /// How it affects a start.
+    pub severity: Severity,
+    /// The kind of resource.
+    pub kind: LackKind,
+}
+
+/// The kind of resource that a node lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum LackKind {
+    /// Processors.
+    Processors,
+    /// Hardware virtualization.
+    Kvm,
+    /// Memory.
+    Memory,
+    /// A QEMU that already has the VM's machine version.
+    NewerQemu,
+    /// A QEMU that still has the VM's machine version.
+    OlderQemu,
+    /// A bridge, a device, a file or a volume.
+    Other,
+}
+
+impl Lack {
+    pub fn new(key: &str, severity: Severity, text: String) -> Self {
+        Self { key: key.to_owned(), text, severity, kind: LackKind::Other }
+    }
+
+    /// Downgrades a blocker to a warning if a hookscript could provide the resource before the
+    /// start, for example by mounting a directory or setting up a bridge.
+    pub fn allow_for_hookscript(&mut self) {
+        if let (LackKind::Other, Severity::Blocker) = (self.kind, self.severity) {
+            self.severity = Severity::Warning;
+            self.text += "; the start fails unless the guest's hookscript provides it";
+        }
+    }
+}
+
+/// A failed start, as recorded in its task log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LastStartFailure {
+    /// How many seconds ago it began.
+    pub age: u64,
+    /// The error that the task ended with, shortened.
+    pub error: String,
+    /// The earlier line with the cause, if the error only says that a program failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The log's file.
+    pub log: String,
+    /// The guest's config was written after the task had ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub config_changed: bool,
+}
