@@ -21,7 +21,7 @@ use crate::tools::watch::command::watch_disks;
 pub fn run_command_line(cli: Cli) -> Exit {
     let root = Root::new(cli.root);
     logging::begin(cli.log);
-    if let Some(why) = unfit(&root, &cli.command) {
+    if let Some(why) = why_it_cannot_run(&root, &cli.command) {
         errln!("rbd-preflight: {why}");
         return Exit::Error;
     }
@@ -63,7 +63,7 @@ fn run_subcommand(root: &Root, command: &CliCommand) -> anyhow::Result<Exit> {
 /// Returns why the command cannot work on this machine or for this user, with advice. `doctor` has
 /// its own check. The hook and the services handle it themselves, because Proxmox VE's files appear
 /// late at boot.
-fn unfit(root: &Root, command: &CliCommand) -> Option<String> {
+fn why_it_cannot_run(root: &Root, command: &CliCommand) -> Option<String> {
     let is_exempt = match command {
         CliCommand::Check(options) => options.survey.is_some(),
         CliCommand::Repair(options) => options.wait_quorum,

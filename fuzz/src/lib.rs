@@ -24,7 +24,7 @@ use rbd_preflight::rbd::features::Features;
 use rbd_preflight::read::ceph::caps;
 use rbd_preflight::read::ceph::monitors::{parse_blocklist, parse_features, parse_health};
 use rbd_preflight::read::krbd::{kmsg, version};
-use rbd_preflight::read::node_addresses::{Sources, Whereabouts};
+use rbd_preflight::read::node_addresses::{NodeAddresses, Sources};
 use rbd_preflight::read::pve::connection::mon_host;
 use rbd_preflight::read::pve::guest::{self, ConfigSource};
 use rbd_preflight::read::pve::keyring::pattern;
@@ -33,7 +33,7 @@ use rbd_preflight::read::pve::storage::{self, StorageConfig};
 use rbd_preflight::report::{json, text};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Occasion;
+use rbd_preflight::settings::trigger::Trigger;
 use rbd_preflight::sys::process::masked;
 use std::sync::LazyLock;
 
@@ -147,7 +147,7 @@ pub fn ceph_conf(data: &[u8]) {
         corosync: next(),
         hosts: next(),
     };
-    let whereabouts = Whereabouts::of(&sources);
+    let whereabouts = NodeAddresses::of(&sources);
     for address in ["10.0.0.1:0/7", "[fd00::1]:0/7", "v1:10.9.0.1:6789/0", &next()] {
         if let Some(node) = whereabouts.node_of(address) {
             assert!(!node.is_empty());
@@ -256,10 +256,10 @@ pub fn survey(data: &[u8]) {
     let settings = Settings::default().for_guest(survey.guest.vmid, survey.storages.keys());
     let ordinary = Policy::new(settings);
     let policies = [
-        ordinary.clone().on(Occasion::BeforeStart),
-        ordinary.clone().on(Occasion::AfterStop),
-        ordinary.clone().on(Occasion::Start { reset: true }),
-        ordinary.clone().on(Occasion::LookOnly("the guest is elsewhere".to_owned())),
+        ordinary.clone().on(Trigger::BeforeStart),
+        ordinary.clone().on(Trigger::AfterStop),
+        ordinary.clone().on(Trigger::Start { reset: true }),
+        ordinary.clone().on(Trigger::LookOnly("the guest is elsewhere".to_owned())),
         ordinary,
     ];
     for policy in policies {

@@ -23,26 +23,26 @@ pub enum Exit {
 
 /// An error with an exit code of its own.
 #[derive(Debug)]
-pub struct Coded {
+pub struct ExitCodeError {
     pub exit: Exit,
     /// What went wrong and what to do.
     pub message: String,
 }
 
-impl Coded {
+impl ExitCodeError {
     pub fn error(exit: Exit, message: impl Into<String>) -> anyhow::Error {
         anyhow::Error::new(Self { exit, message: message.into() })
     }
 }
 
-impl fmt::Display for Coded {
+impl fmt::Display for ExitCodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Coded {}
+impl std::error::Error for ExitCodeError {}
 
 pub fn exit_of(error: &anyhow::Error) -> Exit {
-    error.downcast_ref::<Coded>().map_or(Exit::Error, |coded| coded.exit)
+    error.downcast_ref::<ExitCodeError>().map_or(Exit::Error, |coded| coded.exit)
 }

@@ -14,7 +14,7 @@ use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
 use crate::rbd::lock::{Lock, Locker, Watcher};
 use crate::rbd::spec::Spec;
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Image;
 use crate::read::ceph::image::{read_lock, read_watchers};
@@ -111,7 +111,10 @@ pub fn break_stale_lock(
 }
 
 fn late(connection: &Connection, spec: &Spec) -> Failure {
-    Failure::errno(format!("break the lock of {spec} through {}", place(connection)), ETIMEDOUT)
+    Failure::errno(
+        format!("break the lock of {spec} through {}", describe_connection(connection)),
+        ETIMEDOUT,
+    )
 }
 
 struct LockBreaker {

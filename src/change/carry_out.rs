@@ -9,19 +9,19 @@ use crate::change::own_maps;
 use crate::change::permitted::RbdRunner;
 use crate::change::run_rbd::{LockedGuests, failed, run_rbd, unmap};
 use crate::change::session::{GuestSession, intent};
-use crate::facts::krbd::messages::{self, About};
+use crate::facts::krbd::messages::{self, LogSubject};
 use crate::facts::run_id::LockHolder;
 use crate::facts::survey::Survey;
 use crate::flow::world::ChangeBatch;
-use crate::journal::permit::{KeepsOthersOut, Permit, Request};
-use crate::journal::run_lock::{self, Busy, Name, RunLock};
+use crate::journal::permit::{ChangeGuard, Permit, Request};
+use crate::journal::run_lock::{self, Busy, LockName, RunLock};
 use crate::journal::{Intent, Journal};
 use crate::plan::change_source::allow_now;
 use crate::plan::urgency::is_owed;
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
 use crate::read::krbd::kmsg::{self, LogLine};
 use crate::sys::parallel::for_each;
-use crate::sys::shutdown::{self, AtWork};
+use crate::sys::shutdown::{self, ShutdownGuard};
 use anyhow::{Error, Result};
 use nix::errno::Errno;
 use serde_json::json;
@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// How long to wait for a run that holds an image's lock only to test it.
-const MOMENT: Duration = Duration::from_millis(100);
+const LOCK_PROBE_WAIT: Duration = Duration::from_millis(100);
 
 /// Makes the changes of one batch.
 pub struct Executor<'a> {
@@ -45,7 +45,7 @@ pub struct Executor<'a> {
 pub struct BatchLocks {
     _guest: Option<GuestLock>,
     images: LockedImages,
-    _signals: AtWork,
+    _signals: ShutdownGuard,
 }
 
 /// What the changes of a batch share.
@@ -66,7 +66,7 @@ struct LockedImages {
     beside_rebuild: Vec<Action>,
 }
 
-impl KeepsOthersOut<Action> for LockedImages {
+impl ChangeGuard<Action> for LockedImages {
     fn covers(&self, action: &Action) -> bool {
         run_lock::has_image(&self.locks, action.target.identity())
             || self.beside_rebuild.contains(action)
@@ -82,7 +82,7 @@ pub fn lock_batch(
     patience: Duration,
 ) -> Result<BatchLocks, ActionResult> {
     shutdown::on_signal(own_maps::end);
-    let _signals = shutdown::at_work();
+    let _signals = shutdown::delay_shutdown();
     let images = lock_images(session, actions, patience).map_err(|error| {
         let why = error_text(&error);
         if error.is::<Busy>() { ActionResult::Busy { why } } else { ActionResult::withheld(why) }
@@ -109,7 +109,8 @@ fn lock_images(
         actions.iter().cloned().partition(|action| action.is_map() && is_rebuilt(action));
     let waits = actions.iter().all(|action| action.is_map() || !is_rebuilt(action));
     let names = to_lock.iter().flat_map(lock_names);
-    let locks = RunLock::acquire_all(root, names, holder, if waits { patience } else { MOMENT })?;
+    let locks =
+        RunLock::acquire_all(root, names, holder, if waits { patience } else { LOCK_PROBE_WAIT })?;
     Ok(LockedImages { locks, beside_rebuild })
 }
 
@@ -208,7 +209,7 @@ impl Executor<'_> {
         let result = match &action.change {
             Change::BreakLock { .. } => self.break_lock(permit, state),
             Change::Unmap { device } => {
-                match image_meta::note_before_unmap(root, survey, &action) {
+                match image_meta::record_before_unmap(root, survey, &action) {
                     Ok(()) => unmap((root, &state.locked_guests), survey, &action, *device, || {
                         run_rbd(&permit, self.runner, root, self.batch.time, progress)
                     }),
@@ -226,7 +227,7 @@ impl Executor<'_> {
         }
         let is_done = matches!(result, ActionResult::Done { .. });
         let recheck = || self.session.observe_until(self.batch.only_image(), self.batch.recheck);
-        if !is_done && !made_all_the_same(&action, &result, recheck) {
+        if !is_done && !took_effect_despite_error(&action, &result, recheck) {
             return result;
         }
         image_meta::remove_settled_mark(self.session, survey, &action);
@@ -273,14 +274,14 @@ impl Executor<'_> {
 }
 
 /// Returns the run locks that a change needs: one for its image, and another for a rebuild.
-fn lock_names(action: &Action) -> Vec<Name> {
+fn lock_names(action: &Action) -> Vec<LockName> {
     let image = action.target.identity();
-    let rebuild = action.may_take_long().then(|| Name::rebuild(image));
-    Name::image(image).into_iter().chain(rebuild).collect()
+    let rebuild = action.may_take_long().then(|| LockName::rebuild(image));
+    LockName::image(image).into_iter().chain(rebuild).collect()
 }
 
 /// Whether a change took effect although its command failed.
-pub fn made_all_the_same(
+pub fn took_effect_despite_error(
     action: &Action,
     result: &ActionResult,
     recheck: impl FnOnce() -> Result<Survey>,
@@ -331,12 +332,13 @@ pub(super) fn attribute(
             Change::Unmap { device } => Some(device),
             _ => None,
         };
-        let is_unrelated =
-            |line: &&LogLine| match messages::parse(&line.text).map(|line| line.about) {
-                Some(About::Image(image)) => image != *own_image && images.contains(&image),
-                Some(About::Disk(disk)) => Some(disk) != device && mapped_before.contains(&disk),
-                _ => false,
-            };
+        let is_unrelated = |line: &&LogLine| match messages::parse(&line.text)
+            .map(|line| line.about)
+        {
+            Some(LogSubject::Image(image)) => image != *own_image && images.contains(&image),
+            Some(LogSubject::Disk(disk)) => Some(disk) != device && mapped_before.contains(&disk),
+            _ => false,
+        };
         report.kernel_log =
             log.iter().filter(|line| !is_unrelated(line)).map(|line| line.text.clone()).collect();
     }

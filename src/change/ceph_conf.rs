@@ -1,6 +1,6 @@
 //! The lock that Proxmox VE's own commands hold while they change /etc/pve/ceph.conf.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::change::cluster_lock::{ClusterLock, LOCKS};
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
@@ -20,6 +20,6 @@ pub fn lock(root: &Root) -> Result<ClusterLock> {
         let why = format!(
             "nothing was changed: another task has locked {CONF} ({LOCKS}/{LOCK}); try again later"
         );
-        Coded::error(Exit::Busy, why)
+        ExitCodeError::error(Exit::Busy, why)
     })
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// Where the locks are. The directory comes with `pvecm updatecerts`.
 pub const LOCKS: &str = "/etc/pve/priv/lock";
 /// How long Proxmox VE waits for such a lock.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -40,7 +40,7 @@ impl ClusterLock {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => {
                     return Err(Failure::path("make the lock", &path, &error));
                 }
-                Err(_) if began.elapsed() > PATIENCE => return Ok(None),
+                Err(_) if began.elapsed() > LOCK_TIMEOUT => return Ok(None),
                 Err(_) => {
                     // Setting both timestamps to 0 asks pmxcfs to drop a lock older than 120 s.
                     // Otherwise it keeps the lock of a killed owner forever.
@@ -76,7 +76,7 @@ mod tests {
             drop(lock);
             other.join().unwrap()
         });
-        assert!(waited.is_some_and(|waited| waited < PATIENCE), "{waited:?}");
+        assert!(waited.is_some_and(|waited| waited < LOCK_TIMEOUT), "{waited:?}");
         assert!(!root.path("/etc/pve/priv/lock/file-x").exists());
     }
 

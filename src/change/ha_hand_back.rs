@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 const ENABLE: Duration = Duration::from_secs(300);
 /// A guest that has been disabled for longer than this, in seconds, is assumed to be disabled on
 /// purpose.
-const OWED: u64 = 24 * 3600;
+const MAX_DISABLED_SECS: u64 = 24 * 3600;
 
 /// A snapshot of HA's resource config.
 #[derive(Debug, PartialEq, Eq)]
@@ -58,13 +58,13 @@ impl Resources {
 /// The guest's requested state is not `started`, it is not in `error`, or HA refuses.
 pub fn hand_back(root: &Root, guest: &Guest) -> Result<()> {
     let vmid = guest.vmid;
-    let gave_up = || ha::gave_up(root, guest.kind, vmid);
+    let gave_up = || ha::is_in_error_state(root, guest.kind, vmid);
     let is_due = || {
         let is_due = gave_up() && is_asked_for(root, vmid, "started")?;
         ensure!(is_due, "HA has not given up on guest {vmid}, or is not meant to run it");
         Ok(())
     };
-    let _at_work = shutdown::at_work();
+    let _at_work = shutdown::delay_shutdown();
     recorded(root, guest, "disabled", is_due, |permit| run_command(root, permit))?;
     let mut last_resources = Resources::read(root)?;
     let mut is_wanted_down = false;
@@ -131,13 +131,13 @@ pub fn finish(root: &Root, runs: &[JournaledRun]) -> Result<()> {
         .filter_map(|run| Some((run.guest?, (run, run.changes.iter().rfind(is_ours)?))))
         .collect();
     for (vmid, (run, change)) in last {
-        let is_recent = run.at + OWED >= now().as_secs();
+        let is_recent = run.at + MAX_DISABLED_SECS >= now().as_secs();
         if !is_recent || !left_disabled(change) || !is_asked_for(root, vmid, "disabled")? {
             continue;
         }
         let guest = session::guest(root, vmid)?;
         if guest.identity().same(&run.identity) != Same::No {
-            until(NOTICE, PAUSE, || !ha::gave_up(root, guest.kind, vmid));
+            until(NOTICE, PAUSE, || !ha::is_in_error_state(root, guest.kind, vmid));
             enable(root, &guest)?;
         }
     }

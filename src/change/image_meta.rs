@@ -2,13 +2,13 @@
 //! what a run on this node is doing.
 
 use crate::base::reading::{Failure, error_text};
-use crate::change::image_meta_writer::{Marked, OpenMarked};
+use crate::change::image_meta_writer::{ImageMetaWriter, OpenImageMetaWriter};
 use crate::change::session::GuestSession;
-use crate::facts::ceph::image_meta::{MarkKey, Rebuild};
+use crate::facts::ceph::image_meta::{ImageMetaKey, Rebuild};
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::boots::add_this_boot;
-use crate::journal::run_lock::{Name, RunLock, has_image};
+use crate::journal::run_lock::{LockName, RunLock, has_image};
 use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
 use crate::plan::image_meta::{disk_of, features_off, outdated, settled_by};
 use crate::rbd::action::{Action, Change};
@@ -46,15 +46,15 @@ pub fn mark_features_off(
     back: Features,
 ) -> Result<(), Failure> {
     let failure = || Failure::new("mark the image", "it was not read");
-    let marked = marked(survey, action).ok_or_else(failure)?;
+    let marked = writer_for_action(survey, action).ok_or_else(failure)?;
     let off = features_off(survey, run, action, back).ok_or_else(failure)?;
-    marked.write(MarkKey::Features, Some(mark_text(&off)), LIMIT)
+    marked.write(ImageMetaKey::Features, Some(mark_text(&off)), LIMIT)
 }
 
 /// Removes the mark that a change has made needless, if there is one.
 pub fn remove_settled_mark(session: &GuestSession, survey: &Survey, action: &Action) {
     let key = settled_by(survey, &session.policy, action);
-    let Some((key, marked)) = key.zip(marked(survey, action)) else { return };
+    let Some((key, marked)) = key.zip(writer_for_action(survey, action)) else { return };
     if let Err(failure) = marked.write(key, None, LIMIT) {
         log::warn!("the mark {} stays until a later run: {failure}", key.name());
     }
@@ -69,7 +69,7 @@ pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey) {
     }
     // A run marks an image before its change, and until then that mark looks outdated.
     let images = outdated(survey, policy).into_iter().filter_map(|(disk, _)| survey.identity(disk));
-    let names: Vec<Name> = images.flat_map(Name::image).collect();
+    let names: Vec<LockName> = images.flat_map(LockName::image).collect();
     if names.is_empty() {
         return;
     }
@@ -78,7 +78,7 @@ pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey) {
     let Ok(survey) = &session.observe(policy.settings.connect_timeout) else { return };
     let is_locked = |disk| survey.identity(disk).is_some_and(|image| has_image(&locks, image));
     for (disk, key) in outdated(survey, policy).into_iter().filter(|(disk, _)| is_locked(*disk)) {
-        let Some(marked) = marked_disk(survey, disk) else { continue };
+        let Some(marked) = writer_for_disk(survey, disk) else { continue };
         let (image, name) = (&marked.spec, key.name());
         match marked.write(key, None, LIMIT) {
             Ok(()) => log::info!("{image}: the mark {name} of an ended run was removed"),
@@ -89,14 +89,14 @@ pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey) {
 
 /// Records on each image of a running guest which Ceph client it uses, for the next start. Failures
 /// are only logged.
-pub fn note_guest_clients(session: &GuestSession, survey: &Survey) {
-    if let Err(error) = try_note_guest_clients(session, survey, NOTE_LIMIT) {
+pub fn record_guest_clients(session: &GuestSession, survey: &Survey) {
+    if let Err(error) = try_record_guest_clients(session, survey, NOTE_LIMIT) {
         log::warn!("{}", error_text(&error));
     }
 }
 
 /// The same with a time limit for each note. Returns the first failure once all images were tried.
-pub fn try_note_guest_clients(
+pub fn try_record_guest_clients(
     session: &GuestSession,
     survey: &Survey,
     limit: Duration,
@@ -106,8 +106,8 @@ pub fn try_note_guest_clients(
         return Ok(());
     }
     let results = for_each(&notes, usize::MAX, |(disk, client)| {
-        let Some(marked) = marked_disk(survey, disk) else { return Ok(()) };
-        marked.write(MarkKey::Client, Some(mark_text(client)), limit)
+        let Some(marked) = writer_for_disk(survey, disk) else { return Ok(()) };
+        marked.write(ImageMetaKey::Client, Some(mark_text(client)), limit)
     });
     // This comes second because it waits for the disk, and the notes matter more.
     let listed = add_this_boot(&session.root);
@@ -117,12 +117,12 @@ pub fn try_note_guest_clients(
 
 /// Records, before a device is unmapped, that its writes bypassed the image's object map. Only the
 /// device shows that, and without the record the object map would not be rebuilt.
-pub fn note_before_unmap(root: &Root, survey: &Survey, action: &Action) -> Result<(), Failure> {
+pub fn record_before_unmap(root: &Root, survey: &Survey, action: &Action) -> Result<(), Failure> {
     let Change::Unmap { device } = action.change else { return Ok(()) };
     let Some(client) = before_unmap(survey, device, &this_boot(root)) else { return Ok(()) };
-    let marked = disk_of(survey, action).and_then(|disk| marked_disk(survey, disk));
+    let marked = disk_of(survey, action).and_then(|disk| writer_for_disk(survey, disk));
     let marked = marked.ok_or_else(|| Failure::new("mark the image", "it was not read"))?;
-    marked.write(MarkKey::Client, Some(mark_text(&client)), LIMIT)
+    marked.write(ImageMetaKey::Client, Some(mark_text(&client)), LIMIT)
 }
 
 /// Identifies this machine and boot. Without a machine ID, a record cannot prove a client dead.
@@ -140,11 +140,11 @@ pub struct RebuildMark {
 impl RebuildMark {
     /// Returns `None` if the image cannot be marked. Other nodes then see an ordinary client.
     pub fn begin(survey: &Survey, action: &Action) -> Option<Self> {
-        let marked = marked(survey, action)?;
+        let marked = writer_for_action(survey, action)?;
         let node = survey.node.name.clone();
         let ((over, ended), (done, removed)) = (channel(), channel::<()>());
         let work = move || {
-            if let Err(failure) = keep(marked, &node, &ended) {
+            if let Err(failure) = hold_rebuild_mark(marked, &node, &ended) {
                 log::info!("the rebuild is not marked: {failure}");
             }
             drop(done);
@@ -162,7 +162,11 @@ impl Drop for RebuildMark {
 }
 
 /// Looks for the client, writes the mark, and removes it when the rebuild has ended.
-fn keep(marked: Marked, node: &str, ended: &Receiver<()>) -> Result<(), Failure> {
+fn hold_rebuild_mark(
+    marked: ImageMetaWriter,
+    node: &str,
+    ended: &Receiver<()>,
+) -> Result<(), Failure> {
     let is_over = |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
     let (mut pause, id) = (PAUSES.0, marked.id.clone());
     // Most rebuilds are over by now.
@@ -179,14 +183,14 @@ fn keep(marked: Marked, node: &str, ended: &Receiver<()>) -> Result<(), Failure>
         }
         pause = (pause * 2).min(PAUSES.1);
     };
-    image.write(MarkKey::Rebuild, Some(&mark_text(&rebuild)))?;
+    image.write(ImageMetaKey::Rebuild, Some(&mark_text(&rebuild)))?;
     let _ = ended.recv();
-    image.write(MarkKey::Rebuild, None)
+    image.write(ImageMetaKey::Rebuild, None)
 }
 
 /// Finds the watcher that belongs to a child process. A watch cookie is the memory address of the
 /// watch's librados object in that process (`get_cookie` in Ceph's `src/osdc/Objecter.h`).
-fn client(image: &OpenMarked, id: &str, node: &str) -> Result<Option<Rebuild>, Failure> {
+fn client(image: &OpenImageMetaWriter, id: &str, node: &str) -> Result<Option<Rebuild>, Failure> {
     let watchers = image.watchers()?;
     let own = watchers.into_iter().find(|watcher| children::have_address(watcher.cookie));
     Ok(own.map(|watcher| Rebuild {
@@ -201,15 +205,19 @@ fn mark_text(mark: &impl Serialize) -> String {
     serde_json::to_string(mark).unwrap_or_default()
 }
 
-fn marked_disk(survey: &Survey, disk: &DiskFacts) -> Option<Marked> {
+fn writer_for_disk(survey: &Survey, disk: &DiskFacts) -> Option<ImageMetaWriter> {
     let connection = survey.storage_of(disk)?.connection.clone();
     let id = disk.facts().map(|facts| facts.id.clone()).filter(|id| !id.is_empty())?;
-    Some(Marked { connection, spec: disk.spec()?, id })
+    Some(ImageMetaWriter { connection, spec: disk.spec()?, id })
 }
 
 /// Returns the image that an action changes, or `None` if it cannot have metadata (format 1).
-fn marked(survey: &Survey, action: &Action) -> Option<Marked> {
+fn writer_for_action(survey: &Survey, action: &Action) -> Option<ImageMetaWriter> {
     let storage = survey.storages.get(&action.target.storage)?;
     let id = action.target.id.clone().filter(|id| !id.is_empty())?;
-    Some(Marked { connection: storage.connection.clone(), spec: action.target.spec.clone(), id })
+    Some(ImageMetaWriter {
+        connection: storage.connection.clone(),
+        spec: action.target.spec.clone(),
+        id,
+    })
 }

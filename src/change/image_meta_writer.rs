@@ -2,13 +2,13 @@
 //! object class, because `rbd image-meta` would take the exclusive lock away from its owner.
 
 use crate::base::reading::{Failure, OrFailure};
-use crate::facts::ceph::image_meta::MarkKey;
+use crate::facts::ceph::image_meta::ImageMetaKey;
 use crate::facts::pve::connection::Connection;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::MarkChange;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline;
 use crate::read::ceph::ffi::Pool;
 use crate::read::ceph::objects::header;
@@ -19,22 +19,23 @@ use std::time::Duration;
 
 /// An image, and how to reach it.
 #[derive(Debug, Clone)]
-pub struct Marked {
+pub struct ImageMetaWriter {
     pub connection: Connection,
     pub spec: Spec,
     pub id: String,
 }
 
-impl Marked {
+impl ImageMetaWriter {
     /// Sets a metadata key, or removes it if `value` is `None`. Returns at most a second after
     /// `limit`.
     pub fn write(
         &self,
-        key: MarkKey,
+        key: ImageMetaKey,
         value: Option<String>,
         limit: Duration,
     ) -> Result<(), Failure> {
-        let operation = format!("mark {} through {}", self.spec, place(&self.connection));
+        let operation =
+            format!("mark {} through {}", self.spec, describe_connection(&self.connection));
         let marked = self.clone();
         deadline::answer(limit, Failure::errno(operation, ETIMEDOUT), move |_| {
             marked.open(limit)?.write(key, value.as_deref())
@@ -42,24 +43,24 @@ impl Marked {
     }
 
     /// Connects to the image's pool, with each call of Ceph's bounded by `limit`.
-    pub fn open(self, limit: Duration) -> Result<OpenMarked, Failure> {
+    pub fn open(self, limit: Duration) -> Result<OpenImageMetaWriter, Failure> {
         let cluster = open_own(&self.connection, limit)?;
         let Spec { pool, namespace, .. } = &self.spec;
         let pool = cluster.pool(pool, namespace.as_deref());
         let pool = pool.or_failure(format_args!("reach the pool of {}", self.spec))?;
-        Ok(OpenMarked { marked: self, pool })
+        Ok(OpenImageMetaWriter { marked: self, pool })
     }
 }
 
 /// An image whose pool is connected.
-pub struct OpenMarked {
-    marked: Marked,
+pub struct OpenImageMetaWriter {
+    marked: ImageMetaWriter,
     pool: Arc<Pool>,
 }
 
-impl OpenMarked {
+impl OpenImageMetaWriter {
     /// Sets a metadata key, or removes it if `value` is `None`.
-    pub fn write(&self, key: MarkKey, value: Option<&str>) -> Result<(), Failure> {
+    pub fn write(&self, key: ImageMetaKey, value: Option<&str>) -> Result<(), Failure> {
         let (object, value) = (header(&self.marked.id), value.map(str::to_owned));
         let permit = Permit::for_mark(MarkChange { object, key: key.name(), value });
         self.pool.change_metadata(&permit).or_failure(format_args!("mark {}", self.marked.spec))

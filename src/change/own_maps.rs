@@ -22,7 +22,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::facts::run_id::RunId;
 use crate::flow::deadlines::TimeLimit;
-use crate::journal::permit::{KeepsOthersOut, Request};
+use crate::journal::permit::{ChangeGuard, Request};
 use crate::journal::{Intent, Journal};
 use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::rbd::identity::Same;
@@ -46,7 +46,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The first part of a record's name.
-const WHAT: &str = "mapped";
+const RECORD_PREFIX: &str = "mapped";
 /// How many seconds after the record its device may appear. The kernel may finish a map after `rbd`
 /// was killed.
 const LONGEST_MAP: u64 = 300;
@@ -92,7 +92,7 @@ enum TasksKeptAway {
 }
 
 /// The image itself is not locked, so nothing but this node's device may be changed.
-impl KeepsOthersOut<Action> for TasksKeptAway {
+impl ChangeGuard<Action> for TasksKeptAway {
     fn covers(&self, action: &Action) -> bool {
         matches!(action.change, Change::Unmap { .. })
     }
@@ -147,7 +147,7 @@ pub fn record_end(action: &Action, result: &ActionResult) {
 /// The name of the file with an image's record.
 fn name_of(Target { fsid, spec, .. }: &Target) -> String {
     let namespace = spec.namespace.as_deref().unwrap_or_default();
-    file_name(&[WHAT, fsid, &spec.pool, namespace, &spec.image].map(str::to_owned))
+    file_name(&[RECORD_PREFIX, fsid, &spec.pool, namespace, &spec.image].map(str::to_owned))
 }
 
 /// Whether this process has mapped something for a start.
@@ -185,7 +185,7 @@ fn try_clear_left(root: &Root, starting: Option<u32>, called_by_pve: bool) -> Re
     let Some(directory) = PrivateDir::open(&root.path(RUN))? else { return Ok(()) };
     for entry in std::fs::read_dir(root.path(RUN))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if !name.starts_with(&format!("{WHAT},")) {
+        if !name.starts_with(&format!("{RECORD_PREFIX},")) {
             continue;
         }
         let Some(file) = directory.try_file(&name, OFlag::O_RDWR)? else { continue };

@@ -1,13 +1,13 @@
 //! Refuses changes while the Proxmox VE cluster has no quorum.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Reading;
 use crate::read::pve::node::quorate;
 use crate::sys::root::Root;
 use anyhow::Result;
 
 pub fn refuse<T>(why: impl Into<String>) -> Result<T> {
-    Err(Coded::error(Exit::Refused, format!("nothing was changed: {}", why.into())))
+    Err(ExitCodeError::error(Exit::Refused, format!("nothing was changed: {}", why.into())))
 }
 
 /// Fails without quorum. Call it before showing a plan and again right before the change, since

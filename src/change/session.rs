@@ -2,7 +2,7 @@
 
 use crate::base::reading::{Reading, error_text};
 use crate::change::permitted::run_for_outcome;
-use crate::facts::pve::guest::{Access, Guest};
+use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::own_snippet::ours;
 use crate::facts::pve::{config_lock, snippet};
 use crate::facts::survey::Survey;
@@ -11,7 +11,7 @@ use crate::journal::Intent;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::DelegatedTask;
 use crate::rbd::spec::Spec;
-use crate::read::gather::{gather_node, gather_some};
+use crate::read::gather::{resurvey_node, survey_guest};
 use crate::read::pve::cluster_tasks;
 use crate::read::pve::load::load;
 use crate::read::pve::start_config::WhichStart;
@@ -19,7 +19,7 @@ use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::settings::{load_settings, warn_of};
 use crate::read::{exclusive_open, krbd};
 use crate::settings::policy::Policy;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use crate::settings::{Mode, Problem, Settings};
 use crate::sys::process::{Outcome, Status};
 use crate::sys::root::Root;
@@ -67,7 +67,7 @@ impl GuestSession {
 
     /// The same session for another occasion.
     #[must_use]
-    pub fn for_occasion(mut self, occasion: Occasion) -> Self {
+    pub fn for_occasion(mut self, occasion: Trigger) -> Self {
         self.policy.settings.map &= self.uses_krbd();
         self.changes = occasion.forbids().is_none();
         self.policy.occasion = occasion;
@@ -75,7 +75,7 @@ impl GuestSession {
     }
 
     fn uses_krbd(&self) -> bool {
-        self.root.is_system() && self.guest.disks.iter().any(|disk| disk.access == Access::Krbd)
+        self.root.is_system() && self.guest.disks.iter().any(|disk| disk.access == RbdDriver::Krbd)
     }
 
     /// Loads the kernel's rbd module if a disk needs it; a session tries that once.
@@ -99,7 +99,7 @@ impl GuestSession {
 
     /// Reads the guest again, but not its images; `None` if its config has changed.
     pub fn observe_node(&self, seen: &Survey) -> Result<Option<Survey>> {
-        Ok(gather_node(&self.root, seen, self.start)?.map(|survey| self.in_situation(survey)))
+        Ok(resurvey_node(&self.root, seen, self.start)?.map(|survey| self.in_situation(survey)))
     }
 
     /// Reads the guest and all its images, or `only` one.
@@ -120,7 +120,7 @@ impl GuestSession {
         let off = |storage: &str| self.policy.disk(storage).mode == Mode::Off;
         let limits = (limit.min(patience), limit.min(patience.max(SEARCH)));
         let guest = (self.guest.vmid, self.start);
-        let survey = gather_some(&self.root, guest, only, limits, self.changes, &off)?;
+        let survey = survey_guest(&self.root, guest, only, limits, self.changes, &off)?;
         let survey = self.in_situation(survey);
         // A timeout shorter than `connect_timeout` does not prove that the cluster is down.
         Ok(if limit < usual { survey.timeouts_are_ours() } else { survey })
@@ -140,13 +140,13 @@ impl GuestSession {
         if self.is_called_by_pve() {
             survey.forget_task(self.guest.vmid);
         }
-        exclusive_open::add_claims(&self.root, std::slice::from_mut(&mut survey));
+        exclusive_open::probe_exclusive_opens(&self.root, std::slice::from_mut(&mut survey));
         let guest = &survey.guest;
         let to_come =
             self.policy.occasion.foresees_pve() && survey.node.running != Reading::Known(true);
         let lock = guest.locked().filter(|lock| to_come && config_lock::is_of_task(lock));
         survey.node.lock_task =
-            lock.map(|lock| cluster_tasks::behind_lock(&self.root, guest.vmid, lock));
+            lock.map(|lock| cluster_tasks::find_lock_task(&self.root, guest.vmid, lock));
         survey
     }
 }

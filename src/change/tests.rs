@@ -2,14 +2,14 @@
 
 use crate::base::command::Command;
 use crate::base::reading::Reading;
-use crate::change::carry_out::{Executor, attribute, lock_batch, made_all_the_same};
+use crate::change::carry_out::{Executor, attribute, lock_batch, took_effect_despite_error};
 use crate::change::permitted;
 use crate::change::session::GuestSession;
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{MappingUsers, Survey};
 use crate::flow::deadlines::TimeLimit;
 use crate::flow::world::{ChangeBatch, SurveyLimits};
-use crate::journal::run_lock::{Name, RunLock};
+use crate::journal::run_lock::{LockName, RunLock};
 use crate::plan::change_source::ChangeSource;
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, Target};
 use crate::rbd::features::Features;
@@ -17,7 +17,7 @@ use crate::rbd::lock::Locker;
 use crate::read::krbd::kmsg::LogLine;
 use crate::samples::{action, of_example, owner, sample_survey};
 use crate::settings::Settings;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use crate::sys::process::{Outcome, Runner, Status, Stream};
 use crate::sys::root::Root;
 use anyhow::Result;
@@ -104,7 +104,7 @@ pub(super) fn ended(command: &Command, status: Status, stderr: &str) -> Outcome 
 }
 
 /// Makes a change for guest 516.
-fn make(root: &Root, occasion: Occasion, action: Action, runner: &Notes) -> ActionResult {
+fn make(root: &Root, occasion: Trigger, action: Action, runner: &Notes) -> ActionResult {
     let session =
         GuestSession::with(root, seen().guest, &Settings::default()).for_occasion(occasion);
     let (run, source) = (RunId("r".into()), Asks(action.clone()));
@@ -127,7 +127,7 @@ fn make(root: &Root, occasion: Occasion, action: Action, runner: &Notes) -> Acti
 fn unmapped(root: &Root) -> (ActionResult, Vec<bool>) {
     let action = action("a", Change::Unmap { device: 0 });
     let runner = Notes(root, std::sync::Mutex::default());
-    let result = make(root, Occasion::ByHand, action, &runner);
+    let result = make(root, Trigger::ByHand, action, &runner);
     (result, runner.1.into_inner().unwrap())
 }
 
@@ -186,7 +186,7 @@ fn a_lock_is_broken_if_its_owner_is_gone_whatever_the_time_said() {
         let mut survey = json!(sample_survey());
         survey["disks"][0]["reading"]["found"]["lock"]["known"]["lockers"] = json!(lockers);
         let result = ActionResult::Failed { errno: Some(errno), message: "".into() };
-        made_all_the_same(&action, &result, || Ok(serde_json::from_value(survey.clone())?))
+        took_effect_despite_error(&action, &result, || Ok(serde_json::from_value(survey.clone())?))
     };
     assert!(broken(110, &[]));
     assert!(!broken(110, &[owner()]));
@@ -203,13 +203,13 @@ fn a_map_for_a_start_does_not_wait_for_a_rebuild_and_another_change_is_left() {
     std::fs::create_dir_all(root.path("/dev/rbd-pve/f/rbd")).unwrap();
     std::os::unix::fs::symlink("../../../rbd0", root.path("/dev/rbd-pve/f/rbd/a")).unwrap();
     let repair = LockHolder { pid: 1, vmid: Some(516) };
-    let names = Name::image(image).into_iter().chain([Name::rebuild(image)]);
+    let names = LockName::image(image).into_iter().chain([LockName::rebuild(image)]);
     let _repair = RunLock::acquire_all(&root, names, repair, Duration::from_secs(5)).unwrap();
     let enable = action("a", Change::EnableFeatures { features: Features::OBJECT_MAP });
     for (action, is_made) in [(map, true), (enable, false)] {
         let runner = Notes(&root, std::sync::Mutex::default());
         let begun = std::time::Instant::now();
-        let result = make(&root, Occasion::BeforeStart, action, &runner);
+        let result = make(&root, Trigger::BeforeStart, action, &runner);
         assert_eq!(matches!(result, ActionResult::Busy { .. }), !is_made, "{result:?}");
         assert_eq!(runner.1.into_inner().unwrap().len(), usize::from(is_made), "{result:?}");
         assert!(is_made || begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());

@@ -1,6 +1,6 @@
 //! `check`: reports what would block a start, and what `repair` would do. Read-only.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
 use crate::change::session::GuestSession;
 use crate::commands::checker::Checker;
@@ -10,7 +10,7 @@ use crate::commands::{check_here, gravest, guests, other_nodes, saved_survey, sh
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
 use crate::facts::survey::Survey;
-use crate::node::many_guests::{LookOptions, look_at_guests};
+use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::findings::Code;
 use crate::read::pve::node::all_guests;
@@ -30,10 +30,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// How long to wait for a process to close a disk's device, and the interval between checks.
-const MOMENT: Duration = Duration::from_secs(4);
+const DEVICE_CLOSE_WAIT: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(500);
 /// Extra delay before the second survey, because observation times are stored in whole seconds.
-const CLOCKS: Duration = Duration::from_millis(1100);
+const ROUNDING_MARGIN: Duration = Duration::from_millis(1100);
 
 /// Checks each guest and prints its report. Returns the most severe exit code.
 pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
@@ -88,7 +88,7 @@ fn refuse_unmatched_storage(
     let guests =
         reports.iter().map(|report| report.survey.guest.vmid.to_string()).collect::<Vec<_>>();
     let message = format!("no disk of guest {} is on the storage `{id}`", guests.join(", "));
-    Err(Coded::error(Exit::Usage, message))
+    Err(ExitCodeError::error(Exit::Usage, message))
 }
 
 fn is_on(report: &GuestReport, storage: &str) -> bool {
@@ -99,7 +99,7 @@ fn is_on(report: &GuestReport, storage: &str) -> bool {
 fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> {
     ensure!(options.save_survey.is_none(), "--save-survey works for one guest at a time");
     let (began, at) = (Instant::now(), time::now().as_secs());
-    let survey_options = LookOptions {
+    let survey_options = BulkSurveyOptions {
         // For a rehearsal it is only an upper limit, so a dead cluster takes no longer than usual.
         deadline: options.deadline.filter(|_| !options.here).map(Duration::from_secs),
         at_most: options.deadline.filter(|_| options.here).map(Duration::from_secs),
@@ -200,7 +200,7 @@ fn of_guest(
         options.deadline.map_or(session.policy.settings.check_deadline, Duration::from_secs);
     let end = time::since_boot() + deadline;
     let mut report = assess(session.observe(deadline)?, &session.policy);
-    let end = end.min(time::since_boot() + MOMENT);
+    let end = end.min(time::since_boot() + DEVICE_CLOSE_WAIT);
     while report.findings.iter().any(Finding::is_a_moment) && time::since_boot() + PAUSE < end {
         std::thread::sleep(PAUSE);
         // If the config has changed in the meantime, keep the report on the old config.
@@ -208,7 +208,7 @@ fn of_guest(
         report = assess(survey, &session.policy);
     }
     let recheck_in = report.survey.disks.iter().filter_map(device::second_look_in).max();
-    let recheck_in = recheck_in.map(|seconds| Duration::from_secs(seconds) + CLOCKS);
+    let recheck_in = recheck_in.map(|seconds| Duration::from_secs(seconds) + ROUNDING_MARGIN);
     if let Some(wait) = recheck_in.filter(|wait| *wait < deadline) {
         std::thread::sleep(wait);
         report = assess(session.observe(deadline)?, &session.policy);

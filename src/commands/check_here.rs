@@ -7,7 +7,7 @@ use crate::diagnose::finding::Finding;
 use crate::facts::failover_survey::as_if_stopped_here;
 use crate::facts::pve::own_snippet::ours;
 use crate::facts::survey::Survey;
-use crate::node::many_guests::{self, LookOptions};
+use crate::node::many_guests::{self, BulkSurveyOptions};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::rbd::findings::{Code, Severity};
 use crate::read::krbd::{self, daemons, module};
@@ -15,7 +15,7 @@ use crate::read::pve::ha_rules::Rules;
 use crate::read::pve::node::{GuestFile, all_guests, node_name, nodes};
 use crate::read::pve::{ha, storage};
 use crate::read::start_requirements::NodeResources;
-use crate::report::many_guests::{GuestReports, Speaker};
+use crate::report::many_guests::{GuestReports, ReportingNode};
 use crate::settings::policy::Policy;
 use crate::sys::boot::Boot;
 use crate::sys::memory::available;
@@ -24,7 +24,7 @@ use anyhow::Result;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub fn look_at_this_node(root: &Root, options: LookOptions) -> Result<GuestReports> {
+pub fn look_at_this_node(root: &Root, options: BulkSurveyOptions) -> Result<GuestReports> {
     let homes: BTreeMap<u32, GuestFile> =
         all_guests(root)?.into_iter().map(|file| (file.vmid, file)).collect();
     let node = node_name(root)?;
@@ -52,8 +52,8 @@ pub fn look_at_this_node(root: &Root, options: LookOptions) -> Result<GuestRepor
 }
 
 /// Returns this node's name, available memory, boot and running Ceph daemons.
-pub fn speaker(root: &Root) -> Result<Speaker> {
-    Ok(Speaker {
+pub fn speaker(root: &Root) -> Result<ReportingNode> {
+    Ok(ReportingNode {
         node: node_name(root)?,
         memory: available(root),
         boot: Boot::read(root),

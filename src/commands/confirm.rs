@@ -1,6 +1,6 @@
 //! The confirmation prompt and the wait for quorum, which both come before a change.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Reading;
 use crate::read::pve::node::{is_clustered, pve_has_quorum, quorate};
 use crate::sys::root::Root;
@@ -17,7 +17,7 @@ pub fn confirm(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
     if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
         let why = "nothing was changed: there is no terminal to ask on. Use --yes to go ahead, or \
             --dry-run to see the commands";
-        return Err(Coded::error(Exit::Usage, why));
+        return Err(ExitCodeError::error(Exit::Usage, why));
     }
     eprint!("{}Continue? [y/N] ", show());
     std::io::stderr().flush()?;
@@ -25,7 +25,7 @@ pub fn confirm(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
     std::io::stdin().read_line(&mut answer)?;
     match answer.trim() {
         "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Coded::error(Exit::Usage, "nothing was changed")),
+        _ => Err(ExitCodeError::error(Exit::Usage, "nothing was changed")),
     }
 }
 
@@ -33,7 +33,7 @@ pub fn confirm(yes: bool, show: impl FnOnce() -> String) -> Result<()> {
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long to wait for the member list once Proxmox VE has quorum. It starts guests from then on,
 /// so they must not be delayed longer. Quorum is checked again before each change.
-const DOUBT: Duration = Duration::from_secs(15);
+const MEMBER_LIST_WAIT: Duration = Duration::from_secs(15);
 /// pmxcfs has quorum as soon as corosync does, and syncs the other nodes' changes right after
 /// (`dfsm`, "all data is up to date"). Until then /etc/pve is as it was when this node went down.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -67,7 +67,7 @@ impl FreshQuorum {
 
     /// Waits until /etc/pve is in sync. The time since [`Self::wait`] counts towards the wait.
     pub fn settle(self, root: &Root) {
-        while !is_quorate(root) && self.since.elapsed() < DOUBT {
+        while !is_quorate(root) && self.since.elapsed() < MEMBER_LIST_WAIT {
             sleep(PAUSE);
         }
         let settled = if self.is_confirmed { self.since.elapsed() } else { Duration::ZERO };

@@ -2,7 +2,7 @@
 //! disks are available. With `--at-boot` it is the service that handles the starts deferred at
 //! boot. [`crate::flow::deferred_starts::service`] does the work.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::error_text;
 use crate::change::deferred_starts::end_bulk_start;
 use crate::change::{ha_hand_back, session};
@@ -50,7 +50,7 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
     else {
         let why = "the service is already starting the guests: `journalctl -u \
             rbd-preflight-late-start`";
-        return Err(Coded::error(Exit::Busy, why));
+        return Err(ExitCodeError::error(Exit::Busy, why));
     };
     world.files.task_logs().keep_boot()?;
     let service = Service::open(&world, settings.watcher_grace, (&chosen, asked_at))?;

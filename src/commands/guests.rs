@@ -1,6 +1,6 @@
 //! Resolves the guests on the command line (VMIDs, names or `--all`) and validates `--storage`.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::nearest::nearest;
 use crate::commands::cli::{GuestArguments, GuestName, spoken_vmid};
 use crate::rbd::findings::Advice;
@@ -19,7 +19,10 @@ pub fn known_storage(root: &Root, id: &str) -> Result<()> {
     let known = config.rbd.iter().map(|storage| storage.id.as_str());
     let hint =
         nearest(id, known).map(|meant| format!("; did you mean `{meant}`?")).unwrap_or_default();
-    Err(Coded::error(Exit::Usage, format!("there is no storage `{id}` in storage.cfg{hint}")))
+    Err(ExitCodeError::error(
+        Exit::Usage,
+        format!("there is no storage `{id}` in storage.cfg{hint}"),
+    ))
 }
 
 /// Returns the VMIDs of the named guests, or with `--all` those of all guests on this node.
@@ -28,7 +31,7 @@ pub fn vmids(root: &Root, guests: &GuestArguments) -> Result<Vec<u32>> {
         return Ok(files(root, guests)?.into_iter().map(|guest| guest.vmid).collect());
     }
     if guests.named.is_empty() {
-        return Err(Coded::error(Exit::Usage, "which guest? Give a VMID, or use --all"));
+        return Err(ExitCodeError::error(Exit::Usage, "which guest? Give a VMID, or use --all"));
     }
     guests.named.iter().map(|guest| vmid(root, guest)).collect()
 }
@@ -58,7 +61,7 @@ pub fn vmid(root: &Root, guest: &GuestName) -> Result<u32> {
             format!("several guests are called `{name}`: {each}; name the VMID")
         }
     };
-    Err(Coded::error(Exit::Usage, message))
+    Err(ExitCodeError::error(Exit::Usage, message))
 }
 
 /// Returns the config files of the selected guests, without duplicates.

@@ -1,7 +1,7 @@
 //! Detects a guest whose config is gone but whose disks are still in a pool or in the RBD trash.
 
 use crate::base::dates;
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::facts::pve::volume::owner;
 use crate::rbd::findings::Advice;
 use crate::read::ceph::pool_images::{find_image_names, find_trashed};
@@ -37,7 +37,7 @@ pub fn refuse_lost_guest(root: &Root, vmid: u32) -> Result<()> {
     advice.push(Advice::RecreateLostGuest { vmid: vmid.to_string() }.text());
     let (places, advice) = (places.join("; others are "), advice.join(". "));
     let message = format!("there is no guest {vmid}, but its disks are {places}. {advice}");
-    Err(Coded::error(Exit::Error, message))
+    Err(ExitCodeError::error(Exit::Error, message))
 }
 
 /// Whether the image's name marks it as a disk of the guest. A leftover cloud-init image or

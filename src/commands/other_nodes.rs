@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 const METRICS_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Errand {
+pub enum SnippetRequest {
     Ask,
     /// Write the snippet where it is missing. A shared storage has it from this node.
     Write,
@@ -52,8 +52,8 @@ struct ScriptAnswer {
 }
 
 /// Queries the other nodes in parallel. Returns one row per node and place, in order.
-pub fn ask(root: &Root, places: &[SnippetPlace], errand: Errand) -> Vec<OtherNode> {
-    Question { root, places, errand, limit: LIMIT }.ask_all()
+pub fn ask(root: &Root, places: &[SnippetPlace], errand: SnippetRequest) -> Vec<OtherNode> {
+    PeerSnippetQuery { root, places, errand, limit: LIMIT }.ask_all()
 }
 
 /// For metrics: checks the other nodes for the snippets that this node's guests use. Skips
@@ -75,7 +75,7 @@ pub fn ask_for_attached(root: &Root, left: Duration) -> Vec<OtherNode> {
     let names: BTreeSet<String> = hookscripts.filter(|volid| ours(volid).is_some()).collect();
     let places: Vec<SnippetPlace> =
         names.iter().filter_map(|volid| SnippetPlace::of(&storages, volid).ok()).collect();
-    Question { root, places: &places, errand: Errand::Ask, limit }.ask_all()
+    PeerSnippetQuery { root, places: &places, errand: SnippetRequest::Ask, limit }.ask_all()
 }
 
 /// The cluster's other nodes by name; none where there is no cluster.
@@ -89,14 +89,14 @@ fn others(root: &Root) -> Result<Vec<(String, Member)>> {
 }
 
 /// A request to the other nodes, with the timeout for each.
-struct Question<'a> {
+struct PeerSnippetQuery<'a> {
     root: &'a Root,
     places: &'a [SnippetPlace],
-    errand: Errand,
+    errand: SnippetRequest,
     limit: Duration,
 }
 
-impl Question<'_> {
+impl PeerSnippetQuery<'_> {
     fn ask_all(&self) -> Vec<OtherNode> {
         if self.places.is_empty() {
             return Vec::new();
@@ -122,7 +122,7 @@ impl Question<'_> {
         };
         let target = (node, address);
         let outcome = check_snippet_on(self.root, target, &FOLDERS, &self.files(), self.limit);
-        match outcome.and_then(|outcome| understood(&outcome, self.places.len())) {
+        match outcome.and_then(|outcome| parse_answer(&outcome, self.places.len())) {
             Ok(answer) => {
                 let rows = self.places.iter().zip(&answer.files);
                 rows.map(|(place, file)| self.row(node, address, place, file, &answer)).collect()
@@ -150,7 +150,7 @@ impl Question<'_> {
     fn files(&self) -> Vec<SnippetFile<'_>> {
         let mut files = Vec::new();
         for place in self.places {
-            let writes = self.errand == Errand::Write && !place.shared;
+            let writes = self.errand == SnippetRequest::Write && !place.shared;
             files.push(SnippetFile { path: &place.path, writes });
         }
         files
@@ -202,13 +202,13 @@ impl Question<'_> {
             },
             program: presence(answer.program.is_some()),
             release: answer.release.clone(),
-            is_writable: *file == File::Missing && self.errand == Errand::Ask,
+            is_writable: *file == File::Missing && self.errand == SnippetRequest::Ask,
             text: texts.join("; "),
         }
     }
 }
 
-fn understood(outcome: &Outcome, files: usize) -> Result<ScriptAnswer> {
+fn parse_answer(outcome: &Outcome, files: usize) -> Result<ScriptAnswer> {
     if outcome.status != Status::Exit(0) {
         let last = outcome.stderr_tail.trim().lines().last().unwrap_or("no reason given");
         bail!("ssh: {}: {last}", outcome.status);

@@ -25,7 +25,7 @@ use crate::report::layout::{hanging, listed};
 use crate::report::text::{self, Detail};
 use crate::settings::GuestSettings;
 use crate::settings::policy::Policy;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use crate::sys::exit::exit_process;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long the initial survey of many guests stays valid as the basis for a confirmation prompt.
-const FRESH: Duration = Duration::from_secs(30);
+const MAX_SURVEY_AGE: Duration = Duration::from_secs(30);
 /// How long after the deadline the watchdog ends a boot-time repair, which all guests wait for.
 const LAST_GRACE: Duration = Duration::from_secs(5);
 /// At boot, rebuilds get a guest's time limit divided by this, to leave time for other changes.
@@ -57,8 +57,8 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     if options.manner.yes && !options.manner.dry_run {
         own_maps::clear_left(root, None, false);
     }
-    let mut bounds = Bounds::new(root, options)?;
-    let mut first = FirstLook::take(root, &vmids, options, bounds.left());
+    let mut bounds = RepairTimeLimits::new(root, options)?;
+    let mut first = InitialSurvey::take(root, &vmids, options, bounds.left());
     for vmid in vmids {
         if bounds.left().is_some_and(|left| left.is_zero()) {
             errln!(
@@ -111,13 +111,13 @@ fn await_guests(root: &Root, options: &Repair, known: &[u32]) -> Result<(Vec<u32
 
 /// The time limits of a run. At boot no guest starts until the run ends, so each guest gets no more
 /// time than its hook would, and all rebuilds share one budget.
-struct Bounds {
+struct RepairTimeLimits {
     end: Option<Duration>,
     /// The remaining rebuild budget at boot; `None` in a manual run.
     rebuilds: Option<Duration>,
 }
 
-impl Bounds {
+impl RepairTimeLimits {
     fn new(root: &Root, options: &Repair) -> Result<Self> {
         let limit = options.deadline.map(Duration::from_secs);
         let general = load_settings(root)?.general();
@@ -177,24 +177,24 @@ fn vmids(root: &Root, options: &Repair) -> Result<Vec<u32>> {
 
 /// An initial survey over one connection per cluster, for display and the confirmation prompt. The
 /// repair itself surveys each guest again.
-struct FirstLook {
+struct InitialSurvey {
     at: Duration,
     /// At boot there is no prompt, and a guest that needed no repair is not surveyed again.
     boot: bool,
     reports: BTreeMap<u32, GuestReport>,
 }
 
-impl FirstLook {
+impl InitialSurvey {
     /// Leaves out guests that could not be surveyed. Their individual survey then reports the
     /// error.
     fn take(root: &Root, vmids: &[u32], options: &Repair, at_most: Option<Duration>) -> Self {
         let survey_all = || -> Result<Vec<GuestReport>> {
             let named = vmids.iter().copied().map(GuestName::Vmid).collect();
             let files = guests::files(root, &GuestArguments { named, all: false })?;
-            let survey_options = many_guests::LookOptions {
+            let survey_options = many_guests::BulkSurveyOptions {
                 at_most,
                 quiet: options.quiet || options.manner.json,
-                ..many_guests::LookOptions::default()
+                ..many_guests::BulkSurveyOptions::default()
             };
             Ok(many_guests::look_at_guests(root, &files, survey_options, &assess)?.reports)
         };
@@ -206,7 +206,7 @@ impl FirstLook {
     /// Returns a guest's report if it is still fresh. Repairing other guests may have taken a
     /// while.
     fn of(&mut self, vmid: u32) -> Option<GuestReport> {
-        self.reports.remove(&vmid).filter(|_| self.boot || since_boot() < self.at + FRESH)
+        self.reports.remove(&vmid).filter(|_| self.boot || since_boot() < self.at + MAX_SURVEY_AGE)
     }
 }
 
@@ -214,7 +214,7 @@ fn of_guest(
     root: &Root,
     vmid: u32,
     options: &Repair,
-    bounds: &mut Bounds,
+    bounds: &mut RepairTimeLimits,
     first_report: Option<GuestReport>,
 ) -> Result<GuestReport> {
     let mut session = GuestSession::open(root, vmid)?;
@@ -224,8 +224,8 @@ fn of_guest(
         None => session,
         Some(rebuilds) => {
             let occasion = match session.hookscript_refuses() {
-                Some(why) => Occasion::LookOnly(format!("its start will be refused: {why}")),
-                None => Occasion::AtBoot { rebuilds },
+                Some(why) => Trigger::LookOnly(format!("its start will be refused: {why}")),
+                None => Trigger::AtBoot { rebuilds },
             };
             session.for_occasion(occasion)
         }
@@ -338,12 +338,16 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn bounds(limit: Option<u64>, rebuilds: u64) -> Bounds {
+    fn bounds(limit: Option<u64>, rebuilds: u64) -> RepairTimeLimits {
         let end = limit.map(|limit| since_boot() + seconds(limit));
-        Bounds { end, rebuilds: Some(seconds(rebuilds)) }
+        RepairTimeLimits { end, rebuilds: Some(seconds(rebuilds)) }
     }
 
-    fn given(bounds: &Bounds, deadline: u64, rebuild_deadline: u64) -> [Option<Duration>; 2] {
+    fn given(
+        bounds: &RepairTimeLimits,
+        deadline: u64,
+        rebuild_deadline: u64,
+    ) -> [Option<Duration>; 2] {
         let settings = GuestSettings {
             deadline: seconds(deadline),
             rebuild_deadline: seconds(rebuild_deadline),
@@ -382,6 +386,10 @@ mod tests {
             let given = given(&bounds(limit, rebuilds), deadline, rebuild_deadline);
             assert_eq!(given, [expected.0, expected.1].map(|limit| Some(seconds(limit))));
         }
-        assert_eq!(given(&Bounds { end: None, rebuilds: None }, 120, 60), [None, None], "by hand");
+        assert_eq!(
+            given(&RepairTimeLimits { end: None, rebuilds: None }, 120, 60),
+            [None, None],
+            "by hand"
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Locates our hookscript snippet on this node's storage, and the program that it calls.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::quote::quoted;
 use crate::facts::pve::own_snippet::NAME;
 use crate::facts::pve::snippet::parse;
@@ -37,7 +37,10 @@ impl SnippetPlace {
     pub fn on(storages: &StorageConfig, storage: &str) -> Result<(Self, Option<String>)> {
         let volid = format!("{storage}:snippets/{NAME}");
         let place = Self::of(storages, &volid).map_err(|why| {
-            Coded::error(Exit::Usage, format!("{why}; `local` is a directory on every node"))
+            ExitCodeError::error(
+                Exit::Usage,
+                format!("{why}; `local` is a directory on every node"),
+            )
         })?;
         let rules = storages.rules(storage);
         let kind = rules.map_or("", |rules| rules.storage_type);

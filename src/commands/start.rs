@@ -1,7 +1,7 @@
 //! `start`: repairs and starts a guest. If that fails, diagnoses it and retries while that can
 //! help.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
 use crate::base::reading::Reading;
 use crate::change::last_start::note_start;
@@ -21,7 +21,7 @@ use crate::node::files::NodeFiles;
 use crate::node::guest::RealGuest;
 use crate::plan::assessment::GuestReport;
 use crate::plan::start_failure::StartFailure;
-use crate::plan::tries::{Begin, Rung, begin};
+use crate::plan::tries::{Begin, RetryStage, begin};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::read::krbd::kmsg;
 use crate::read::pve::ha::{self, StartMethod};
@@ -31,7 +31,7 @@ use crate::report::deferred_starts::starts_later;
 use crate::report::layout::{hanging, listed};
 use crate::report::{json, text};
 use crate::settings::CLUSTER_FILE;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use crate::sys::process::masked;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
@@ -71,7 +71,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         }
         // Its node cannot start it either. The findings say what to do instead.
         Begin::No(_) if is_owner_away => {}
-        Begin::No(why) => return Err(Coded::error(Exit::Refused, why)),
+        Begin::No(why) => return Err(ExitCodeError::error(Exit::Refused, why)),
     }
     let first = GuestReport { survey: first, findings, actions: Vec::new() };
     let outlook = first.outlook();
@@ -97,7 +97,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         tell(options, &format!("{title}: {skipped}"));
     }
     confirm(options.yes, || question(&first, options.tries))?;
-    let session = session.for_occasion(Occasion::Start { reset: false });
+    let session = session.for_occasion(Trigger::Start { reset: false });
     let world = RealGuest::new(&session, |event: RunEvent<'_>| {
         text::event(event).iter().for_each(|line| tell(options, line));
     });
@@ -181,7 +181,7 @@ fn answer(session: &GuestSession, why: &str) -> String {
 }
 
 fn not_started(session: &GuestSession, exit: Exit, why: &str) -> anyhow::Error {
-    Coded::error(exit, answer(session, why))
+    ExitCodeError::error(exit, answer(session, why))
 }
 
 /// Prints that the guest was not started, the full findings and any workaround.
@@ -210,7 +210,7 @@ fn refuse(
 
 fn way_past(session: &GuestSession, report: &GuestReport) -> Option<String> {
     let is_managed = way(session).is_ok_and(|way| way != StartMethod::Direct);
-    text::way_past(report, session.policy.settings.on_error, is_managed)
+    text::override_advice(report, session.policy.settings.on_error, is_managed)
 }
 
 /// The [`StartWorld`] of a real node.
@@ -254,7 +254,9 @@ impl StartWorld for RealStart<'_> {
             }
             StartEvent::Try(number, rung) => {
                 let last = match rung {
-                    Rung::FeatureReset => ", the last: the features of every disk are reset first",
+                    RetryStage::FeatureReset => {
+                        ", the last: the features of every disk are reset first"
+                    }
                     _ if number == options.tries => ", the last: image features stay as they are",
                     _ => "",
                 };
@@ -337,7 +339,7 @@ fn await_running(session: &GuestSession, until: Duration, managed: bool) -> bool
         if running(root, kind, vmid) == Reading::Known(true) {
             return true;
         }
-        if since_boot() >= until || managed && ha::gave_up(root, kind, vmid) {
+        if since_boot() >= until || managed && ha::is_in_error_state(root, kind, vmid) {
             return false;
         }
         std::thread::sleep(Duration::from_millis(500));

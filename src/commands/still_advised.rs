@@ -2,7 +2,7 @@
 //! ([`crate::rbd::findings::guard`]). It reruns the command that gave the advice with its output
 //! captured, and checks that the same advice still appears.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::error_text;
 use crate::commands::cli::{CliCommand, KeysChange};
 use crate::rbd::findings::guard::STILL_ADVISED;
@@ -18,7 +18,7 @@ pub fn test_advice(
 ) -> Result<Exit> {
     if !only_reads(command) {
         let why = format!("{STILL_ADVISED} needs `check`, `doctor`, `keys` or --dry-run");
-        return Err(Coded::error(Exit::Usage, why));
+        return Err(ExitCodeError::error(Exit::Usage, why));
     }
     let (result, output) = captured(run).context("nothing was done: cannot check the advice")?;
     // The advice of a refusal is in its error.
@@ -34,7 +34,7 @@ pub fn test_advice(
         ),
         Err(_) => format!("nothing was done: {refusal}"),
     };
-    Err(Coded::error(Exit::Refused, why))
+    Err(ExitCodeError::error(Exit::Refused, why))
 }
 
 fn captured<T>(run: impl FnOnce() -> T) -> std::io::Result<(T, String)> {

@@ -11,9 +11,9 @@ use crate::facts::ceph::caps::{
     with_pools,
 };
 use crate::facts::ceph::image::{DataPool, ImageFacts};
-use crate::facts::ceph::open_failure_cause::Obstacle;
+use crate::facts::ceph::open_failure_cause::OpenFailureCause;
 use crate::facts::ceph::osd_caps::{PoolAndNamespace, may};
-use crate::facts::lock_owner::unwatching;
+use crate::facts::lock_owner::owner_without_watch;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::findings::{Code, Variant};
@@ -49,7 +49,9 @@ pub fn findings(survey: &Survey, disk: &DiskFacts, facts: &ImageFacts) -> Vec<Fi
         let finding = Finding::new(Code::RightsMissing, detail);
         findings.push(with_line(survey, finding, storage, &pools, namespace));
     }
-    if caps.is_some_and(|caps| may_blocklist(caps) == Some(false)) && unwatching(disk).is_none() {
+    if caps.is_some_and(|caps| may_blocklist(caps) == Some(false))
+        && owner_without_watch(disk).is_none()
+    {
         let detail = format!("client.{user} is not allowed to put a client on the OSD blocklist");
         let finding = Finding::new(Code::BlocklistNotPermitted, detail);
         findings.push(with_line(survey, finding, storage, &[], namespace));
@@ -68,7 +70,7 @@ pub fn refused(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<F
         return None;
     }
     let (pool, namespace) = match disk.obstacle.found() {
-        Some(Obstacle::AncestorRefused { pool, namespace }) => (pool, namespace.as_deref()),
+        Some(OpenFailureCause::AncestorRefused { pool, namespace }) => (pool, namespace.as_deref()),
         _ => (&disk.disk.pool, disk.disk.namespace.as_deref()),
     };
     let why = if shut_out { "cannot parse the caps of" } else { "refuses" };

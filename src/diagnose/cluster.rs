@@ -4,8 +4,8 @@ use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::{connection_failure, pool_availability, silent_osds};
 use crate::facts::ceph::cluster::{ClusterFacts, FULL, Health, UNAVAILABLE};
-use crate::facts::lock_owner::unwatching;
-use crate::facts::pve::guest::Access;
+use crate::facts::lock_owner::owner_without_watch;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::findings::{Code, Severity, Variant};
@@ -67,9 +67,9 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
 /// Whether librbd has to break a lock on these storages. krbd breaks one whatever the option says.
 fn lock_to_break(survey: &Survey, storages: &[String]) -> bool {
     let here = |disk: &&DiskFacts| {
-        storages.contains(&disk.disk.storage) && disk.disk.access != Access::Krbd
+        storages.contains(&disk.disk.storage) && disk.disk.access != RbdDriver::Krbd
     };
-    survey.disks.iter().filter(here).any(|disk| unwatching(disk).is_some())
+    survey.disks.iter().filter(here).any(|disk| owner_without_watch(disk).is_some())
 }
 
 fn shut_out(facts: &ClusterFacts) -> Option<Finding> {

@@ -7,9 +7,9 @@ use crate::base::reading::{Errno, Failure, Origin, Reading, is_not_permitted};
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::facts::ceph::keyring::KeyType;
-use crate::facts::ceph::mon_probe::{Knock, ProbeAnswer, Protocol, packet_header_size};
+use crate::facts::ceph::mon_probe::{MonProbe, ProbeAnswer, Protocol, packet_header_size};
 use crate::facts::ceph::mon_reachability::{
-    Host, MonitorNames, MonitorPath, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
+    Host, MonReachability, MonitorNames, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
 };
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::keyring::{KeyringFacts, move_away, rewrite_command};
@@ -30,7 +30,7 @@ pub struct Attempt<'a> {
     pub connection: &'a Connection,
     pub keyring: Option<&'a KeyringFacts>,
     /// The results of probing the path to the monitors, or `None` if it was not probed.
-    pub way: Option<&'a MonitorPath>,
+    pub way: Option<&'a MonReachability>,
     pub failure: &'a Failure,
 }
 
@@ -227,7 +227,7 @@ impl Attempt<'_> {
             return Some(finding);
         }
         let finding = self.unreachable();
-        if !self.knocks().iter().any(Knock::is_right) {
+        if !self.knocks().iter().any(MonProbe::is_right) {
             let network = self.way.and_then(|way| way.network_without_us.clone());
             if let Some(network) = network {
                 return Some(finding.told_as(Variant::NoAddressInNetwork { network }));
@@ -248,7 +248,7 @@ impl Attempt<'_> {
         }))
     }
 
-    fn knocks(&self) -> &[Knock] {
+    fn knocks(&self) -> &[MonProbe] {
         self.way.map_or(&[], |way| &way.knocks)
     }
 
@@ -326,7 +326,7 @@ impl Attempt<'_> {
 
 /// Reports an MTU problem: large packets are lost. A monitor's banner is small, but cluster maps
 /// and image data are not.
-pub(super) fn packets_lost(way: &MonitorPath, detail: &str) -> Option<Finding> {
+pub(super) fn packets_lost(way: &MonReachability, detail: &str) -> Option<Finding> {
     let host = way.knocks.iter().find(|knock| knock.is_right())?.address.ip();
     let size = way.lost?;
     let detail =
@@ -339,12 +339,12 @@ pub(super) fn packets_lost(way: &MonitorPath, detail: &str) -> Option<Finding> {
 
 /// Reports that the responding monitors are too few for a quorum. Each is counted by one address
 /// only, because a monitor without msgr2 listens on a single port.
-fn without_majority(knocks: &[Knock], detail: &str) -> Option<Finding> {
+fn without_majority(knocks: &[MonProbe], detail: &str) -> Option<Finding> {
     let spoken = knocks.iter().find(|knock| knock.is_right())?.asked;
-    let all: Vec<&Knock> = knocks.iter().filter(|knock| knock.asked == spoken).collect();
+    let all: Vec<&MonProbe> = knocks.iter().filter(|knock| knock.asked == spoken).collect();
     let is_missing =
-        |knock: &&&Knock| matches!(knock.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
-    let missing: Vec<&Knock> = all.iter().filter(is_missing).copied().collect();
+        |knock: &&&MonProbe| matches!(knock.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
+    let missing: Vec<&MonProbe> = all.iter().filter(is_missing).copied().collect();
     let (answering, all) = (all.len() - missing.len(), all.len());
     let advice = what_to_check(missing.iter().copied()).filter(|_| 2 * answering <= all)?;
     let missing = addresses(&missing);
@@ -354,23 +354,23 @@ fn without_majority(knocks: &[Knock], detail: &str) -> Option<Finding> {
 
 /// The closed ports of monitors that answer in msgr1, if no monitor answers in msgr2. Ceph's
 /// libraries do not go back to msgr1 where a monitor has both.
-fn closed_for_msgr2(knocks: &[Knock]) -> Vec<&Knock> {
+fn closed_for_msgr2(knocks: &[MonProbe]) -> Vec<&MonProbe> {
     if knocks.iter().any(|knock| knock.answer == ProbeAnswer::Ceph(Protocol::V2)) {
         return Vec::new();
     }
     knocks.iter().filter(|knock| is_closed_beside_msgr1(knock, knocks)).collect()
 }
 
-fn is_refused(knock: &Knock) -> bool {
+fn is_refused(knock: &MonProbe) -> bool {
     matches!(&knock.answer, ProbeAnswer::Failed(why) if why.is_one_of(&[libc::ECONNREFUSED]))
 }
 
-fn addresses(knocks: &[&Knock]) -> String {
+fn addresses(knocks: &[&MonProbe]) -> String {
     knocks.iter().map(|knock| knock.address.to_string()).collect::<Vec<_>>().join(" and ")
 }
 
 /// What to check about addresses that do not answer, by the error of each.
-fn what_to_check<'a>(knocks: impl Iterator<Item = &'a Knock>) -> Option<String> {
+fn what_to_check<'a>(knocks: impl Iterator<Item = &'a MonProbe>) -> Option<String> {
     const NO_ROUTE: [Errno; 3] = [libc::EHOSTUNREACH, libc::ENETUNREACH, libc::EHOSTDOWN];
     let [mut refused, mut unrouted, mut dropped, mut hanging] = [const { Vec::new() }; 4];
     for knock in knocks {
@@ -382,7 +382,7 @@ fn what_to_check<'a>(knocks: impl Iterator<Item = &'a Knock>) -> Option<String> 
             ProbeAnswer::Ceph(_) | ProbeAnswer::Other => {}
         }
     }
-    let of = |knocks: Vec<&Knock>| (!knocks.is_empty()).then(|| addresses(&knocks));
+    let of = |knocks: Vec<&MonProbe>| (!knocks.is_empty()).then(|| addresses(&knocks));
     let advice = [
         of(refused).map(|addresses| Advice::MonitorNotListening { addresses }),
         of(unrouted).map(|addresses| Advice::MonitorWithoutRoute { addresses }),
@@ -395,13 +395,13 @@ fn what_to_check<'a>(knocks: impl Iterator<Item = &'a Knock>) -> Option<String> 
 
 /// Whether nothing at the monitors' addresses speaks the expected protocol, and none of them could
 /// be just a slow monitor.
-fn all_wrong(knocks: &[Knock]) -> bool {
+fn all_wrong(knocks: &[MonProbe]) -> bool {
     // A monitor that advertises a different address in one protocol does so in the other too.
-    let forwarded = |knock: &Knock| {
+    let forwarded = |knock: &MonProbe| {
         let mut forwarded = knocks.iter().filter(|other| other.goes_by.is_some());
         forwarded.any(|other| other.address.ip() == knock.address.ip())
     };
-    let wrong = |knock: &Knock| match &knock.answer {
+    let wrong = |knock: &MonProbe| match &knock.answer {
         ProbeAnswer::Ceph(_) if forwarded(knock) => true,
         ProbeAnswer::Ceph(_) => !knock.is_right(),
         ProbeAnswer::Other => true,
@@ -428,7 +428,7 @@ pub fn monhost_dropped(vmid: u32, section: &RbdStorage) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnose::start_verdict::{Outlook, WaitReason};
+    use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
     use crate::samples::sample_survey;
     use serde_json::{Value, from_value, json};
 
@@ -525,7 +525,10 @@ mod tests {
         let lost = why(110, way);
         assert_eq!((lost.code, lost.remedy.kind), (Code::PacketsLost, RemedyKind::Wait));
         assert_eq!(lost.remedy.commands, ["ping -c 3 -W 1 -M do -s 8972 10.0.0.1"]);
-        assert_eq!(Outlook::of(&[lost]).wait_reason(&sample_survey()), Some(WaitReason::Answer));
+        assert_eq!(
+            StartVerdict::of(&[lost]).wait_reason(&sample_survey()),
+            Some(WaitReason::Answer)
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use crate::base::reading::Reading;
 use crate::facts::last_start::{EarlierWatch, StartNote};
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
@@ -63,7 +63,7 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
 
 /// The name of a disk's image in a [`StartNote`]; `None` unless QEMU opens it with librbd.
 fn image_key(survey: &Survey, disk: &DiskFacts) -> Option<String> {
-    let image = survey.identity(disk).filter(|_| disk.disk.access == Access::Librbd)?;
+    let image = survey.identity(disk).filter(|_| disk.disk.access == RbdDriver::Librbd)?;
     Some(format!("{}/{}/{}", image.fsid, image.pool, image.id?))
 }
 
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
     use crate::diagnose::diagnose;
     use crate::diagnose::finding::Finding;
-    use crate::diagnose::start_verdict::{Outlook, WaitReason};
+    use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
     use crate::facts::client_evidence::FailedStart;
     use crate::plan::earlier_reasons::EarlierReasons;
     use crate::plan::order::plan;
@@ -154,7 +154,7 @@ mod tests {
         let mut survey = after_failure();
         image(&mut survey)["flags"]["known"]["object_map_invalid"] = json!(true);
         let found = findings(&survey);
-        assert!(!Outlook::of(&found).stops(), "{found:#?}");
+        assert!(!StartVerdict::of(&found).stops(), "{found:#?}");
         assert_eq!(plan(&found, &policy()), []);
         let said = "left by the guest's own QEMU, whose start failed 10 s ago";
         assert!(found.iter().any(|finding| finding.detail.ends_with(said)), "{found:#?}");
@@ -166,7 +166,7 @@ mod tests {
         let record = json!({ "image": image(&mut survey)["id"], "node": "pve1", "boot": "b",
             "client": 3, "address": SECOND, "features": ["layering"] });
         image(&mut survey)["marks"] = json!({ "known": { "client": record } });
-        let wait = Outlook::of(&findings(&survey)).wait_reason(&parsed(&survey));
+        let wait = StartVerdict::of(&findings(&survey)).wait_reason(&parsed(&survey));
         assert_eq!(wait, Some(WaitReason::Repair));
     }
 
@@ -238,7 +238,7 @@ mod tests {
         image(&mut unreadable)["watchers"] = unread();
         let mut earlier = EarlierReasons::default();
         let stops = [locked, unreadable, after_failure()]
-            .map(|survey| Outlook::of(&earlier.judge(&parsed(&survey), &policy())).stops());
+            .map(|survey| StartVerdict::of(&earlier.judge(&parsed(&survey), &policy())).stops());
         assert_eq!(stops, [true, true, false]);
     }
 }

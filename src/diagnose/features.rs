@@ -90,7 +90,8 @@ fn missing(image: &ImageCase) -> Option<Finding> {
     }
     // `reset` re-enables the features that this run disabled.
     let taken_off = image.disk.taken_off.as_ref().filter(|_| image.reset_so_far().0.is_none());
-    let to_come_back = taken_off.map_or(Features::NONE, |off| off.features & can_come_back(image));
+    let to_come_back =
+        taken_off.map_or(Features::NONE, |off| off.features & restorable_features(image));
     let supported = image.kernel().supported.known().copied().filter(|_| image.by_kernel());
     let wanted = image.settings.krbd_features.set() & supported.unwrap_or(Features::NONE);
     let missing = (wanted | to_come_back) - image.facts.features;
@@ -117,7 +118,7 @@ fn reset(image: &ImageCase) -> Option<Finding> {
         return None;
     }
     let (off, back) = image.reset_so_far();
-    let set = off.unwrap_or(image.facts.features) & can_come_back(image);
+    let set = off.unwrap_or(image.facts.features) & restorable_features(image);
     if set.is_empty() || back.contains(set) {
         return None;
     }
@@ -134,7 +135,7 @@ fn reset(image: &ImageCase) -> Option<Finding> {
 
 /// Returns the features that a reset re-enables: those this kernel can map. The others stay
 /// disabled.
-fn can_come_back(image: &ImageCase) -> Features {
+fn restorable_features(image: &ImageCase) -> Features {
     let all = Features::EXCLUSIVE_LOCK | Features::MAPS;
     let supported = image.kernel().supported.known().filter(|_| image.by_kernel());
     supported.map_or(all, |supported| all & *supported)

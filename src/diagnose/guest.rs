@@ -71,7 +71,7 @@ fn without_base_snapshot(disk: &DiskFacts) -> Option<Finding> {
 
 /// Reports a volume whose storage Proxmox VE skips because of a byte order mark. Returns `None`
 /// otherwise.
-fn behind_mark(guest: &Guest, option: &str, volid: &str) -> Option<Finding> {
+fn hidden_by_bom(guest: &Guest, option: &str, volid: &str) -> Option<Finding> {
     let (storage, _) = volid.split_once(':')?;
     let storage = guest.storages_behind_mark.get(storage)?.clone();
     let detail = format!("{option} is {volid}: storage '{storage}' does not exist");
@@ -84,7 +84,7 @@ fn at(note: &Note) -> String {
 }
 
 fn refusal(guest: &Guest, refusal: &Refusal) -> Finding {
-    if let Some(finding) = behind_mark(guest, &refusal.key, &refusal.volid) {
+    if let Some(finding) = hidden_by_bom(guest, &refusal.key, &refusal.volid) {
         return Finding { disk: Some(refusal.key.clone()), ..finding };
     }
     let code = match refusal.kind {
@@ -184,10 +184,12 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let snippets =
         node.snippets.iter().filter(|it| !offline.iter().any(|file| file.volid == it.volid));
     let is_checked = to_start && !mode_off::skips_guest(survey, policy);
-    findings.extend(snippets.map(|facts| match behind_mark(guest, &facts.option, &facts.volid) {
-        Some(finding) if is_checked => finding,
-        Some(_) => snippet(guest, facts, false),
-        None => snippet(guest, facts, to_start),
+    findings.extend(snippets.map(|facts| {
+        match hidden_by_bom(guest, &facts.option, &facts.volid) {
+            Some(finding) if is_checked => finding,
+            Some(_) => snippet(guest, facts, false),
+            None => snippet(guest, facts, to_start),
+        }
     }));
     findings
 }
@@ -257,7 +259,7 @@ fn locked(survey: &Survey, lock: &str, is_down: bool) -> Finding {
     let (guest, task) = (&survey.guest, survey.node.lock_task.as_ref());
     let finding = Finding::new(Code::GuestLocked, format!("lock: {lock}"));
     if is_down && !config_lock::lets_start(guest.kind, lock) {
-        return finding.advised(&config_lock::way_out(guest.kind, guest.vmid, lock, task));
+        return finding.advised(&config_lock::lock_advice(guest.kind, guest.vmid, lock, task));
     }
     finding.told_as(match HARMLESS_LOCKS.contains(&lock) {
         true => Variant::LockedButRepairable,

@@ -9,7 +9,7 @@ use crate::facts::ceph::keyring::{ADMIN, KeyType};
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::krbd::key_types;
 use crate::facts::pve::config_types::Kind;
-use crate::facts::pve::guest::{Access, Role};
+use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::pve::keyring::{repair_command, rewrite_command};
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::findings::{Code, Severity, Variant};
@@ -56,7 +56,7 @@ fn refused(survey: &Survey, storage: &StorageFacts) -> Option<Finding> {
 
 /// Reports a key type that the kernel does not support, if the storage has krbd disks.
 fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) -> Option<Finding> {
-    let by_kernel = disks.iter().copied().filter(|disk| disk.disk.access == Access::Krbd);
+    let by_kernel = disks.iter().copied().filter(|disk| disk.disk.access == RbdDriver::Krbd);
     let disks: Vec<&DiskFacts> = by_kernel.collect();
     if disks.is_empty() || storage.keyring.as_ref()?.content.known()?.key != KeyType::Aes256k {
         return None;
@@ -67,7 +67,7 @@ fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) ->
         Reading::Known(false) => (Severity::Blocker, "rejects such a key".to_owned()),
         Reading::Unknown(_) if !key_types::unlikely(kernel.version) => return None,
         Reading::Unknown(failure) => {
-            let (major, minor) = key_types::SINCE;
+            let (major, minor) = key_types::AES256K_SINCE;
             let why = &failure.message;
             let guess = format!("is older than {major}.{minor}, and could not be tested: {why}");
             (Severity::Unknown, guess)

@@ -4,7 +4,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::client::{ClientIdentity, PlainMap, Sharing};
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::blocklist::BlocklistEntry;
 use std::collections::BTreeMap;
@@ -116,7 +116,7 @@ pub(super) fn wanted(survey: &Survey, disk: &DiskFacts) -> Option<ClientIdentity
         defaults: disk.map_options.as_ref().unwrap_or(&unread),
         release: survey.node.rbd_release.as_ref().unwrap_or(&unread),
     };
-    (there && disk.disk.access == Access::Krbd).then(|| ClientIdentity::of_map(&map))
+    (there && disk.disk.access == RbdDriver::Krbd).then(|| ClientIdentity::of_map(&map))
 }
 
 /// PVE maps the disks of Windows guests with `rxbounce` (bug 5779; libpve-storage-perl 9.0.16).

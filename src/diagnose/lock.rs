@@ -5,11 +5,14 @@ use crate::diagnose::advice;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::paused::fenced_owner;
-use crate::diagnose::watchers::{ClientDoubt, User, Who};
+use crate::diagnose::watchers::{ClientDoubt, User, WatcherKind};
 use crate::facts::ceph::caps::{Caps, caps_command, caps_template, may_blocklist, template_remark};
 use crate::facts::ceph::image::LostClient;
-use crate::facts::lock_owner::{Life, blocklist_of, is_to_be_open, life, lost_owner, unwatching};
-use crate::facts::watcher_location::{ClientPlace, ITS_KERNEL};
+use crate::facts::lock_owner::{
+    LockOwnerLiveness, blocklist_of, is_expected_open, lock_owner_liveness, lost_owner,
+    owner_without_watch,
+};
+use crate::facts::watcher_location::{ITS_KERNEL, WatcherLocation};
 use crate::rbd::action::Change;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::entry_of;
@@ -22,7 +25,8 @@ use crate::rbd::lock::{Locker, Watcher};
 const FIRST_KERNEL_COOKIE: u64 = 0xffff_0000_0000_0000;
 
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = in_use(image).into_iter().chain(left_watches(image)).collect();
+    let mut findings: Vec<Finding> =
+        in_use(image).into_iter().chain(stale_watches(image)).collect();
     if let Reading::Known(lock) = &image.facts.lock {
         match lock.set_by_hand() {
             Some(locker) => findings.push(external(image, locker)),
@@ -34,7 +38,7 @@ pub fn findings(image: &ImageCase) -> Vec<Finding> {
 
 fn in_use(image: &ImageCase) -> Option<Finding> {
     // A non-primary image is reported as `image-non-primary`. Only rbd-mirror writes to it.
-    if is_to_be_open(image.survey) || image.is_copy() {
+    if is_expected_open(image.survey) || image.is_copy() {
         return None;
     }
     if let Err(failure) = image.users.all() {
@@ -45,12 +49,12 @@ fn in_use(image: &ImageCase) -> Option<Finding> {
     let detail =
         watchers.iter().map(|watcher| client(image, watcher)).collect::<Vec<_>>().join("; ");
     let command = image.rbd(&["status", &image.spec.image]);
-    if others.iter().any(|user| user.who == Who::Other) {
-        let advice = found_and_stopped(image, &watchers);
+    if others.iter().any(|user| user.who == WatcherKind::Other) {
+        let advice = advice_to_stop_clients(image, &watchers);
         return Some(Finding::of(by_lock(image, &watchers, advice), detail).commands([command]));
     }
     let doubt = others.iter().find_map(|user| match &user.who {
-        Who::Unsure(doubt) => Some(doubt),
+        WatcherKind::Unsure(doubt) => Some(doubt),
         _ => None,
     });
     match doubt {
@@ -74,8 +78,8 @@ fn in_use(image: &ImageCase) -> Option<Finding> {
 
 /// Reports stale watches left by the guest's exited QEMU. A watcher that owns the lock is reported
 /// with the lock instead.
-fn left_watches(image: &ImageCase) -> Option<Finding> {
-    if is_to_be_open(image.survey) {
+fn stale_watches(image: &ImageCase) -> Option<Finding> {
+    if is_expected_open(image.survey) {
         return None;
     }
     let is_fenced = |address: &str| {
@@ -84,7 +88,7 @@ fn left_watches(image: &ImageCase) -> Option<Finding> {
     let lost = image.facts.lost_client.as_ref().filter(|lost| lost.watches && lost.qemu.is_some());
     let lost = lost.filter(|lost| lost_owner(image.disk).is_none() && !is_fenced(&lost.address));
     let failed = image.users.all().into_iter().flatten().filter_map(|User { watcher, who }| {
-        let Who::FailedStart(age) = who else { return None };
+        let WatcherKind::FailedStart(age) = who else { return None };
         let (Watcher { client, address, .. }, age) = (watcher, age.as_secs());
         Some(format!(
             "client.{client} at {address}, left by the guest's own QEMU, whose start failed \
@@ -122,32 +126,32 @@ fn by_lock(image: &ImageCase, clients: &[&Watcher], advice: String) -> Variant {
 /// Returns advice on finding and stopping the clients. Commands get pasted, so none of them fences
 /// a client that may be alive, and ending a process is advised only if it certainly has the image
 /// open.
-fn found_and_stopped(image: &ImageCase, others: &[&Watcher]) -> String {
+fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
     let place = |watcher: &&Watcher| image.survey.node.whereabouts.get(&watcher.address);
-    let is_lost = |watcher: &&Watcher| matches!(place(watcher), Some(ClientPlace::Lost { .. }));
+    let is_lost = |watcher: &&Watcher| matches!(place(watcher), Some(WatcherLocation::Lost { .. }));
     let (mut texts, vmid) = (Vec::new(), image.survey.guest.vmid);
     if !others.iter().all(is_lost) {
         texts.push(Code::InUseElsewhere.remedy().to_owned());
     }
     for watcher in others {
         let advice = match place(watcher) {
-            Some(ClientPlace::ThisNode(Some(program))) if program == ITS_KERNEL => {
+            Some(WatcherLocation::ThisNode(Some(program))) if program == ITS_KERNEL => {
                 Advice::UsedByThisKernel
             }
-            Some(ClientPlace::ThisNode(Some(program))) => {
+            Some(WatcherLocation::ThisNode(Some(program))) => {
                 Advice::UsedByProcessHere { program: program.to_string() }
             }
-            Some(ClientPlace::ThisNode(None)) => Advice::UsedSomewhereHere,
-            Some(ClientPlace::Lost { by_reboot: true }) => Advice::LostInReboot,
-            Some(ClientPlace::Lost { by_reboot: false }) => Advice::LostWithItsProcess,
-            Some(ClientPlace::BehindNat) => Advice::UsedBehindNat,
-            Some(ClientPlace::Node { name, guests }) if guests.is_empty() => {
+            Some(WatcherLocation::ThisNode(None)) => Advice::UsedSomewhereHere,
+            Some(WatcherLocation::Lost { by_reboot: true }) => Advice::LostInReboot,
+            Some(WatcherLocation::Lost { by_reboot: false }) => Advice::LostWithItsProcess,
+            Some(WatcherLocation::BehindNat) => Advice::UsedBehindNat,
+            Some(WatcherLocation::Node { name, guests }) if guests.is_empty() => {
                 Advice::LookForMapping { host: name.clone(), vmid: vmid.to_string() }
             }
             None if watcher.cookie >= FIRST_KERNEL_COOKIE => {
                 Advice::LookForMapping { host: "its host".to_owned(), vmid: vmid.to_string() }
             }
-            Some(ClientPlace::Node { .. }) | None => continue,
+            Some(WatcherLocation::Node { .. }) | None => continue,
         };
         let text = advice.text();
         if !texts.contains(&text) {
@@ -192,7 +196,7 @@ fn external(image: &ImageCase, locker: &Locker) -> Finding {
 }
 
 fn stale(image: &ImageCase) -> Option<Finding> {
-    let owner = unwatching(image.disk)?;
+    let owner = owner_without_watch(image.disk)?;
     // A lock held by a running guest's dead client proves that no other client has written.
     // `disk-dead` reports that case.
     if image.survey.node.running == Reading::Known(true)
@@ -211,9 +215,13 @@ fn stale(image: &ImageCase) -> Option<Finding> {
         Some(lost) => lost_client(image, lost),
         None => format!("{} at {} has no watch on the image", owner.client, owner.address),
     };
-    let life = if is_to_be_open(image.survey) { None } else { life(image.survey, image.disk) };
+    let life = if is_expected_open(image.survey) {
+        None
+    } else {
+        lock_owner_liveness(image.survey, image.disk)
+    };
     let lock_ls = || [image.rbd(&["lock", "ls", &image.spec.image])];
-    if let Some(Life::Alive(open)) = &life {
+    if let Some(LockOwnerLiveness::Alive(open)) = &life {
         let finding =
             Finding::new(Code::LockOwnerAlive, format!("{detail}, but {}", open.join(", ")));
         return Some(finding.fixed_by(RemedyKind::Wait).commands(lock_ls()));
@@ -225,7 +233,7 @@ fn stale(image: &ImageCase) -> Option<Finding> {
         return Some(not_permitted(image, &detail));
     }
     let finding = Finding::new(Code::LockStale, detail);
-    if let Some(Life::Unknown(why)) = life {
+    if let Some(LockOwnerLiveness::Unknown(why)) = life {
         let why = format!("its owner may be alive: {why}");
         let finding = finding.told_as(Variant::LockOwnerPerhapsAlive);
         return Some(finding.unrepaired(why).commands(lock_ls()));
@@ -242,15 +250,15 @@ fn stale(image: &ImageCase) -> Option<Finding> {
             ),
         });
     }
-    let finding = finding.told_as(what_it_does(owner, life.as_ref()));
+    let finding = finding.told_as(stale_lock_variant(owner, life.as_ref()));
     Some(image.fix(finding, image.settings.change.locks, vec![change]))
 }
 
-fn what_it_does(owner: &Locker, life: Option<&Life>) -> Variant {
+fn stale_lock_variant(owner: &Locker, life: Option<&LockOwnerLiveness>) -> Variant {
     let owner = owner.address.clone();
     match life {
-        Some(Life::Fenced) => Variant::LockOfFencedOwner,
-        Some(Life::NotYet(seconds)) => {
+        Some(LockOwnerLiveness::Fenced) => Variant::LockOfFencedOwner,
+        Some(LockOwnerLiveness::NotYet(seconds)) => {
             Variant::LockAfterSecondLook { seconds: seconds.to_string(), owner }
         }
         Some(_) => Variant::LockOfDeadOwner { owner },

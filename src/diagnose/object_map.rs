@@ -8,7 +8,7 @@
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::watchers::Who;
+use crate::diagnose::watchers::WatcherKind;
 use crate::facts::ceph::image::{Flags, ImageFacts};
 use crate::facts::ceph::image_meta::GuestClient;
 use crate::facts::krbd::Mapping;
@@ -32,7 +32,7 @@ pub fn findings(image: &ImageCase) -> Vec<Finding> {
 /// A valid object map that lacks what a guest has written through krbd.
 fn incomplete_map(image: &ImageCase) -> Option<Finding> {
     let mapped = image.mapped.known().map_or(&[][..], Vec::as_slice);
-    let device = mapped.iter().find(|mapping| writes_past_map(image.facts, mapping));
+    let device = mapped.iter().find(|mapping| bypasses_object_map(image.facts, mapping));
     let earlier = earlier_client(image.facts);
     let detail = match (device, earlier) {
         (Some(device), _) => {
@@ -101,7 +101,7 @@ fn repaired_before_start(image: &ImageCase, finding: Finding, is_mapped: bool) -
 }
 
 /// Whether writes through this device bypass the image's object map.
-pub fn writes_past_map(facts: &ImageFacts, mapping: &Mapping) -> bool {
+pub fn bypasses_object_map(facts: &ImageFacts, mapping: &Mapping) -> bool {
     let without = |features: Features| !features.contains(Features::OBJECT_MAP);
     facts.features.contains(Features::OBJECT_MAP)
         && mapping.read_only != Some(true)
@@ -165,7 +165,7 @@ fn invalid_map(image: &ImageCase) -> Option<Finding> {
 fn rebuilt_now(image: &ImageCase, detail: &str) -> Option<Finding> {
     let users = image.users.all().ok()?;
     let (watcher, node) = users.iter().find_map(|user| match &user.who {
-        Who::Rebuild(node) => Some((user.watcher, node)),
+        WatcherKind::Rebuild(node) => Some((user.watcher, node)),
         _ => None,
     })?;
     let detail = format!("{detail}; client.{} at {}", watcher.client, watcher.address);

@@ -8,8 +8,8 @@ use crate::base::dates::{When, shown};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::facts::krbd::Mapping;
-use crate::facts::lock_owner::{blocklist_of, unwatching};
-use crate::facts::pve::guest::Access;
+use crate::facts::lock_owner::{blocklist_of, owner_without_watch};
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
@@ -57,7 +57,7 @@ pub fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<S
         disk.disk.is_written() && disk.disk.is_open_while_running() && !disk.disk.cdrom;
     let facts = disk.facts().filter(|_| is_written)?;
     let mapped = survey.mapped(disk).known().cloned().unwrap_or_default();
-    let by_kernel = disk.disk.access == Access::Krbd;
+    let by_kernel = disk.disk.access == RbdDriver::Krbd;
     if by_kernel && mapped.is_empty() {
         return None;
     }
@@ -97,13 +97,15 @@ fn entries<'a>(survey: &'a Survey, disk: &'a DiskFacts) -> Vec<&'a BlocklistEntr
         return Vec::new();
     }
     match disk.disk.access {
-        Access::Krbd => {
+        RbdDriver::Krbd => {
             let mapped = survey.mapped(disk).known().cloned().unwrap_or_default();
             let is_its = |dead: &Mapping| mapped.iter().any(|mapping| mapping.id == dead.id);
             let dead = survey.dead_mappings().filter(|(mapping, _)| is_its(mapping));
             dead.map(|(_, entry)| entry).collect()
         }
-        Access::Librbd => fenced_owner(survey, disk).map(|(_, entry)| entry).into_iter().collect(),
+        RbdDriver::Librbd => {
+            fenced_owner(survey, disk).map(|(_, entry)| entry).into_iter().collect()
+        }
     }
 }
 
@@ -113,7 +115,7 @@ pub fn fenced_owner<'a>(
     survey: &'a Survey,
     disk: &'a DiskFacts,
 ) -> Option<(&'a str, &'a BlocklistEntry)> {
-    let owner = unwatching(disk).filter(|_| disk.disk.access == Access::Librbd)?;
+    let owner = owner_without_watch(disk).filter(|_| disk.disk.access == RbdDriver::Librbd)?;
     let entry = entry_of(&owner.address, blocklist_of(survey, disk)?)?;
     Some((&owner.address, entry))
 }

@@ -3,9 +3,9 @@
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::image::WriteCache;
-use crate::facts::ceph::open_failure_cause::{MissingPlugin, Obstacle, OptionLevel};
-use crate::facts::lock_owner::is_to_be_open;
-use crate::facts::pve::guest::Access;
+use crate::facts::ceph::open_failure_cause::{MissingPlugin, OpenFailureCause, OptionLevel};
+use crate::facts::lock_owner::is_expected_open;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Severity, Variant};
 
@@ -16,7 +16,9 @@ const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_hea
 /// Reports the missing plugin. `failure` is the error from opening the image.
 pub(super) fn finding(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Finding> {
     let obstacle = disk.obstacle.found().filter(|_| failure.is_one_of(&[libc::ENOSYS]))?;
-    let Obstacle::PluginMissing(MissingPlugin { name, path, set_for, unwritten }) = obstacle else {
+    let OpenFailureCause::PluginMissing(MissingPlugin { name, path, set_for, unwritten }) =
+        obstacle
+    else {
         return None;
     };
     let (set, setting) = match set_for {
@@ -39,8 +41,8 @@ pub(super) fn finding(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> O
     };
     // `rbd map` also opens the image with librbd, but Proxmox VE skips the map if the image is
     // already mapped.
-    let is_opened = disk.disk.access == Access::Librbd
+    let is_opened = disk.disk.access == RbdDriver::Librbd
         || survey.mapped(disk).known().is_some_and(Vec::is_empty);
-    let is_certain = is_opened && !is_to_be_open(survey);
+    let is_certain = is_opened && !is_expected_open(survey);
     Some(if is_certain { finding } else { finding.severity(Severity::Unknown) })
 }

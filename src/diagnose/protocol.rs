@@ -7,11 +7,11 @@ use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::wanted;
-use crate::facts::lock_owner::is_to_be_open;
+use crate::facts::lock_owner::is_expected_open;
 use crate::facts::pve::qemu::QemuPorts;
 use crate::facts::survey::{StorageFacts, Survey};
 use crate::rbd::findings::{Code, Severity, Variant};
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 
 /// Reports an `ms_mode` mismatch, provided that the monitor map, the image's default map options
 /// and the `rbd` release were read. It is only a warning if a map follows, because the map settles
@@ -55,13 +55,13 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
 }
 
 /// Reports storages where QEMU would use the msgr2 port, although the monitors do not offer it.
-pub(super) fn of_qemu(survey: &Survey, occasion: &Occasion) -> Vec<Finding> {
+pub(super) fn of_qemu(survey: &Survey, occasion: &Trigger) -> Vec<Finding> {
     let of_storage = |storage: &StorageFacts| {
         let QemuPorts { with_msgr1, by_blockdev } = storage.qemu_ports.as_ref()?;
         let only = survey.clusters.get(storage.cluster)?.known()?.only_protocol.found()?;
         // The port is Proxmox VE's choice, and a later release may make another. So a start is
         // always tried.
-        let is_forecast = *occasion == Occasion::ByHand && !is_to_be_open(survey);
+        let is_forecast = *occasion == Trigger::ByHand && !is_expected_open(survey);
         let severity = match by_blockdev {
             Some(false) => return None,
             Some(true) if is_forecast => Severity::Blocker,

@@ -5,7 +5,7 @@ use crate::base::plain::plain;
 use crate::diagnose::finding::Finding;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::start_requirements::{
-    Lack, LackKind, LastStartFailure, OfflineFile, StuckProcess,
+    LastStartFailure, MissingResource, MissingResourceKind, OfflineFile, StuckProcess,
 };
 use crate::facts::survey::Survey;
 use crate::rbd::findings::{Code, Variant};
@@ -59,15 +59,15 @@ fn offline(guest: &Guest, OfflineFile { option, volid, failure }: &OfflineFile) 
     Finding::of(Variant::IsoShareOffline, detail).steps(guest.vmid, [empty])
 }
 
-fn lacking(lack: &Lack) -> Finding {
+fn lacking(lack: &MissingResource) -> Finding {
     let finding = Finding::new(Code::ResourceMissing, format!("{}: {}", lack.key, lack.text));
     // A saved survey may have any severity.
     let finding = Finding { severity: lack.severity, ..finding };
     match lack.kind {
-        LackKind::Kvm => finding.told_as(Variant::KvmMissing),
-        LackKind::Memory => finding.told_as(Variant::MemoryTooSmall),
-        LackKind::NewerQemu => finding.told_as(Variant::MachineTooNew),
-        LackKind::OlderQemu => finding.told_as(Variant::MachineTooOld),
-        LackKind::Processors | LackKind::Other => finding,
+        MissingResourceKind::Kvm => finding.told_as(Variant::KvmMissing),
+        MissingResourceKind::Memory => finding.told_as(Variant::MemoryTooSmall),
+        MissingResourceKind::NewerQemu => finding.told_as(Variant::MachineTooNew),
+        MissingResourceKind::OlderQemu => finding.told_as(Variant::MachineTooOld),
+        MissingResourceKind::Processors | MissingResourceKind::Other => finding,
     }
 }

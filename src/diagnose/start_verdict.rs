@@ -11,7 +11,7 @@ use crate::flow::deferred_starts::ledger::Starter;
 use crate::rbd::action::{Action, Change};
 use crate::rbd::findings::{Code, RemedyKind, Severity, Trait};
 use crate::settings::OnError;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -129,9 +129,9 @@ impl Finding {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Outlook<'a>(&'a [Finding]);
+pub struct StartVerdict<'a>(&'a [Finding]);
 
-impl<'a> Outlook<'a> {
+impl<'a> StartVerdict<'a> {
     pub fn of(findings: &'a [Finding]) -> Self {
         Self(findings)
     }
@@ -275,11 +275,11 @@ impl<'a> Outlook<'a> {
     }
 
     /// The reasons for which the start that follows this run will be refused, whatever is repaired.
-    pub fn refusal(self, occasion: &Occasion) -> Vec<&'a Finding> {
+    pub fn refusal(self, occasion: &Trigger) -> Vec<&'a Finding> {
         let is_fixed = |reason: &Finding| match reason.remedy.kind {
             RemedyKind::Automatic => true,
             // At boot, the start comes later, so there is time for this to clear.
-            RemedyKind::Wait => matches!(occasion, Occasion::AtBoot { .. }),
+            RemedyKind::Wait => matches!(occasion, Trigger::AtBoot { .. }),
             RemedyKind::Manual | RemedyKind::Hint | RemedyKind::None => {
                 self.is_unmapped_first(reason)
             }
@@ -359,7 +359,7 @@ mod tests {
     fn ignoring_is_offered_only_where_the_guest_may_then_start_safely() {
         let offered = |codes: &[Code], on_error| {
             let findings: Vec<Finding> = codes.iter().map(|code| Finding::new(*code, "")).collect();
-            Outlook::of(&findings).codes_to_ignore(on_error).map(Vec::from_iter)
+            StartVerdict::of(&findings).codes_to_ignore(on_error).map(Vec::from_iter)
         };
         let (old, unread) = (Code::KernelTooOld, Code::ImageUnreadable);
         assert_eq!(offered(&[old, unread], OnError::Allow), Some(vec![old]));
@@ -377,7 +377,7 @@ mod tests {
         let open = of(Code::InUseElsewhere, "scsi0").fixed_by(RemedyKind::Wait);
         let mut journaling = of(Code::JournalingOnKrbd, "scsi0").fixed_by(RemedyKind::Automatic);
         journaling.remedy.leave_unrepaired("another client has the image open".to_owned());
-        let is_hopeless = |findings: &[Finding]| Outlook::of(findings).is_hopeless();
+        let is_hopeless = |findings: &[Finding]| StartVerdict::of(findings).is_hopeless();
         assert!(!is_hopeless(&[open.clone(), journaling.clone()]));
         assert!(is_hopeless(&[journaling.clone()]), "nothing passes");
         let other = Finding { disk: Some("scsi1".to_owned()), ..journaling };

@@ -14,7 +14,7 @@ use crate::rbd::lock::Watcher;
 use std::time::Duration;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Who {
+pub enum WatcherKind {
     /// This node's kernel. Its device has users of its own: [`super::device`].
     Kernel,
     /// Another run of this tool on this node, which hands the lock over.
@@ -45,7 +45,7 @@ pub enum ClientDoubt {
     Manager(String, Failure),
 }
 
-impl Who {
+impl WatcherKind {
     /// Whether the image may be mapped while this client has it open.
     fn lets_map(&self) -> bool {
         matches!(self, Self::OwnRun(_) | Self::Rebuild(_) | Self::MirrorDaemon | Self::Manager)
@@ -55,7 +55,7 @@ impl Who {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User<'a> {
     pub watcher: &'a Watcher,
-    pub who: Who,
+    pub who: WatcherKind,
 }
 
 /// The clients that have an image open.
@@ -93,18 +93,19 @@ impl<'a> ImageClients<'a> {
 
     /// Returns the clients that block a start. Empty if the watchers could not be read.
     pub fn in_the_way(&self) -> impl Iterator<Item = &User<'a>> {
-        let is_harmless = |who: &Who| matches!(who, Who::Kernel | Who::FailedStart(_));
+        let is_harmless =
+            |who: &WatcherKind| matches!(who, WatcherKind::Kernel | WatcherKind::FailedStart(_));
         self.0.iter().flatten().filter(move |user| !is_harmless(&user.who) && !user.who.lets_map())
     }
 
     /// The watches of one kind of user.
-    pub fn which(&self, is: impl Fn(&Who) -> bool) -> Vec<&'a Watcher> {
+    pub fn which(&self, is: impl Fn(&WatcherKind) -> bool) -> Vec<&'a Watcher> {
         self.0.iter().flatten().filter(|user| is(&user.who)).map(|user| user.watcher).collect()
     }
 
     /// Returns the watchers that do not prevent mapping the image.
     pub fn let_map(&self) -> Vec<Watcher> {
-        self.which(Who::lets_map).into_iter().cloned().collect()
+        self.which(WatcherKind::lets_map).into_iter().cloned().collect()
     }
 }
 
@@ -117,7 +118,7 @@ struct Evidence<'a, 'b> {
 
 impl Evidence<'_, '_> {
     /// Classifies a watcher by its address.
-    fn who(&self, watcher: &Watcher) -> Who {
+    fn who(&self, watcher: &Watcher) -> WatcherKind {
         // A kernel client has one address for all its mappings.
         let kernel = self.mapped.iter().any(|mapping| mapping.client_address == watcher.address);
         let daemons =
@@ -137,15 +138,15 @@ impl Evidence<'_, '_> {
         };
         let marks = self.facts.marks();
         if let Some(rebuild) = marks.and_then(|marks| marks.rebuild_by(&self.facts.id, watcher)) {
-            return Who::Rebuild(rebuild.node.clone());
+            return WatcherKind::Rebuild(rebuild.node.clone());
         }
         match () {
-            () if kernel => Who::Kernel,
-            () if mirror => Who::MirrorDaemon,
-            () if manager => Who::Manager,
-            () if dead() => Who::Dead,
+            () if kernel => WatcherKind::Kernel,
+            () if mirror => WatcherKind::MirrorDaemon,
+            () if manager => WatcherKind::Manager,
+            () if dead() => WatcherKind::Dead,
             () => left_by_failed_start(self.survey, self.disk, watcher)
-                .map_or(Who::Other, Who::FailedStart),
+                .map_or(WatcherKind::Other, WatcherKind::FailedStart),
         }
     }
 
@@ -153,15 +154,16 @@ impl Evidence<'_, '_> {
     /// metadata, or else the only unexplained local client.
     fn find_own_run(&self, users: &mut [User]) {
         let Some(run) = &self.disk.own_run else { return };
-        if users.iter().any(|user| user.who == Who::Rebuild(self.survey.node.name.clone())) {
+        if users.iter().any(|user| user.who == WatcherKind::Rebuild(self.survey.node.name.clone()))
+        {
             return;
         }
         let here = |user: &User| {
-            user.who == Who::Other && self.survey.node.has_own_client(&user.watcher.address)
+            user.who == WatcherKind::Other && self.survey.node.has_own_client(&user.watcher.address)
         };
         let mut all = users.iter_mut().filter(|user| here(user));
         if let (Some(user), None) = (all.next(), all.next()) {
-            user.who = Who::OwnRun(*run);
+            user.who = WatcherKind::OwnRun(*run);
         }
     }
 
@@ -175,14 +177,16 @@ impl Evidence<'_, '_> {
             Some(Reading::Unknown(failure)) => Some(ClientDoubt::Mirror(failure.clone())),
             _ => None,
         };
-        let mut others: Vec<&mut User> =
-            users.iter_mut().filter(|user| matches!(user.who, Who::Other | Who::Dead)).collect();
+        let mut others: Vec<&mut User> = users
+            .iter_mut()
+            .filter(|user| matches!(user.who, WatcherKind::Other | WatcherKind::Dead))
+            .collect();
         // The manager opens images with a single client.
         let task = task.filter(|_| others.len() == 1);
         for user in &mut others {
             let daemon = daemon.clone().filter(|_| !self.facts.is_locked_by(user.watcher));
             if let Some(doubt) = daemon.or_else(|| task.clone()) {
-                user.who = Who::Unsure(doubt);
+                user.who = WatcherKind::Unsure(doubt);
             }
         }
     }
@@ -191,7 +195,7 @@ impl Evidence<'_, '_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::watcher_location::ClientPlace;
+    use crate::facts::watcher_location::WatcherLocation;
     use crate::samples::sample_survey;
     use serde_json::{Value, json};
 
@@ -200,7 +204,7 @@ mod tests {
     const BEHIND_NAT: &str = "10.0.0.99:0/80";
 
     /// What the clients of scsi0 are, by their addresses, while a run of this node works on it.
-    fn who(addresses: &[&str], marks: Value) -> Vec<Who> {
+    fn who(addresses: &[&str], marks: Value) -> Vec<WatcherKind> {
         let mut survey = json!(sample_survey());
         let client = |address: &&str| json!({ "address": address, "client": 9, "cookie": 8 });
         let watchers: Vec<Value> = addresses.iter().map(client).collect();
@@ -208,7 +212,7 @@ mod tests {
         survey["disks"][0]["reading"]["found"]["marks"] = json!({ "known": marks });
         survey["disks"][0]["own_run"] = json!({ "pid": 4711, "vmid": 516 });
         survey["node"]["whereabouts"] = json!({ HERE: "this node", "10.0.0.11:0/79": "this node",
-            BEHIND_NAT: ClientPlace::BehindNat });
+            BEHIND_NAT: WatcherLocation::BehindNat });
         let survey: Survey = serde_json::from_value(survey).unwrap();
         let disk = &survey.disks[0];
         let users =
@@ -222,24 +226,28 @@ mod tests {
 
     #[test]
     fn a_run_of_this_node_explains_the_only_client_here_and_none_elsewhere() {
-        let run = Who::OwnRun(LockHolder { pid: 4711, vmid: Some(516) });
+        let run = WatcherKind::OwnRun(LockHolder { pid: 4711, vmid: Some(516) });
         assert_eq!(who(&[HERE], json!({})), std::slice::from_ref(&run));
-        assert_eq!(who(&[AWAY], json!({})), [Who::Other]);
-        assert_eq!(who(&[BEHIND_NAT], json!({})), [Who::Other]);
-        assert_eq!(who(&[AWAY, HERE], json!({})), [Who::Other, run]);
-        assert_eq!(who(&[HERE, "10.0.0.11:0/79"], json!({})), [Who::Other, Who::Other]);
+        assert_eq!(who(&[AWAY], json!({})), [WatcherKind::Other]);
+        assert_eq!(who(&[BEHIND_NAT], json!({})), [WatcherKind::Other]);
+        assert_eq!(who(&[AWAY, HERE], json!({})), [WatcherKind::Other, run]);
+        assert_eq!(
+            who(&[HERE, "10.0.0.11:0/79"], json!({})),
+            [WatcherKind::Other, WatcherKind::Other]
+        );
     }
 
     #[test]
     fn a_mark_explains_the_client_that_it_names_on_whichever_node() {
         let id = sample_survey().disks[0].facts().unwrap().id.clone();
-        let (there, here) = (Who::Rebuild("pve2".into()), Who::Rebuild("pve1".into()));
+        let (there, here) =
+            (WatcherKind::Rebuild("pve2".into()), WatcherKind::Rebuild("pve1".into()));
         assert_eq!(who(&[AWAY], rebuild(&id, AWAY)), [there]);
-        assert_eq!(who(&[AWAY], rebuild("another", AWAY)), [Who::Other]);
-        assert_eq!(who(&[AWAY], rebuild(&id, "10.0.0.12:0/79")), [Who::Other]);
+        assert_eq!(who(&[AWAY], rebuild("another", AWAY)), [WatcherKind::Other]);
+        assert_eq!(who(&[AWAY], rebuild(&id, "10.0.0.12:0/79")), [WatcherKind::Other]);
         // The image metadata names this node's run, so the other client is unrelated.
         let mut own = rebuild(&id, HERE);
         own["rebuild"]["node"] = json!("pve1");
-        assert_eq!(who(&[HERE, "10.0.0.11:0/79"], own), [here, Who::Other]);
+        assert_eq!(who(&[HERE, "10.0.0.11:0/79"], own), [here, WatcherKind::Other]);
     }
 }

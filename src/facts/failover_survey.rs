@@ -8,7 +8,7 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::image::{ImageFacts, ImageReading};
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::facts::watcher_location::ClientPlace;
+use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::lock::{Watcher, watcher_of};
 use std::sync::Arc;
 
@@ -41,10 +41,10 @@ pub fn as_if_stopped_here(mut survey: Survey, home: &str) -> Survey {
             let known =
                 |watcher: &Watcher| mirrors.contains(watcher) || mapped.contains(&watcher.address);
             let at_home = |watcher: &Watcher| match places.get(&watcher.address) {
-                Some(ClientPlace::Node { name, .. }) => name == home,
+                Some(WatcherLocation::Node { name, .. }) => name == home,
                 _ => false,
             };
-            leave_to_home(facts, home, &known, &at_home);
+            remove_home_node_clients(facts, home, &known, &at_home);
         }
     }
     survey
@@ -65,7 +65,7 @@ fn unmap_own(survey: &mut Survey) {
 
 /// Removes the watches and locks of clients on the guest's own node. Any other unrecognized client
 /// makes the watchers unknown, because only that node knows whether it is the guest.
-fn leave_to_home(
+fn remove_home_node_clients(
     facts: &mut ImageFacts,
     home: &str,
     known: &dyn Fn(&Watcher) -> bool,

@@ -13,7 +13,7 @@ use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::lock::{Locker, watcher_of};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Life {
+pub enum LockOwnerLiveness {
     /// The owner is blocklisted, so it counts as dead.
     Fenced,
     /// The owner is alive; holds the evidence.
@@ -27,12 +27,12 @@ pub enum Life {
 }
 
 /// Whether the guest is expected to have its images open: it runs, or another node owns it.
-pub fn is_to_be_open(survey: &Survey) -> bool {
+pub fn is_expected_open(survey: &Survey) -> bool {
     survey.guest.node != survey.node.name || survey.node.running == Reading::Known(true)
 }
 
 /// Returns the owner of the disk's lock if it does not watch the image. Ignores manually set locks.
-pub fn unwatching(disk: &DiskFacts) -> Option<&Locker> {
+pub fn owner_without_watch(disk: &DiskFacts) -> Option<&Locker> {
     let facts = disk.facts()?;
     let (lock, watchers) = (facts.lock.known()?, facts.watchers.known()?);
     if lock.set_by_hand().is_some() {
@@ -43,50 +43,60 @@ pub fn unwatching(disk: &DiskFacts) -> Option<&Locker> {
 
 /// Returns the indices of the disks whose lock owner must be searched for in all images, because no
 /// cheaper check shows whether it is alive.
-pub fn to_be_looked_for(survey: &Survey) -> Vec<usize> {
-    let is_unknown =
-        |disk: &usize| matches!(life(survey, &survey.disks[*disk]), Some(Life::Unknown(_)));
-    (0..survey.disks.len()).filter(|disk| !is_to_be_open(survey) && is_unknown(disk)).collect()
+pub fn disks_needing_owner_search(survey: &Survey) -> Vec<usize> {
+    let is_unknown = |disk: &usize| {
+        matches!(
+            lock_owner_liveness(survey, &survey.disks[*disk]),
+            Some(LockOwnerLiveness::Unknown(_))
+        )
+    };
+    (0..survey.disks.len()).filter(|disk| !is_expected_open(survey) && is_unknown(disk)).collect()
 }
 
 /// Returns the lock's owner if it died with its QEMU or its node. This needs no second reading.
 pub fn lost_owner(disk: &DiskFacts) -> Option<&LostClient> {
-    let owner = unwatching(disk)?;
+    let owner = owner_without_watch(disk)?;
     disk.facts()?.lost_client.as_ref().filter(|lost| lost.owns(owner))
 }
 
 /// Returns whether the lock's owner is alive, or `None` if there is no owner or it watches the
 /// image.
-pub fn life(survey: &Survey, disk: &DiskFacts) -> Option<Life> {
-    let owner = unwatching(disk)?;
+pub fn lock_owner_liveness(survey: &Survey, disk: &DiskFacts) -> Option<LockOwnerLiveness> {
+    let owner = owner_without_watch(disk)?;
     let blocklist = blocklist_of(survey, disk);
     if blocklist.is_some_and(|list| entry_of(&owner.address, list).is_some()) {
-        return Some(Life::Fenced);
+        return Some(LockOwnerLiveness::Fenced);
     }
     if lost_owner(disk).is_some() {
-        return Some(Life::Dead);
+        return Some(LockOwnerLiveness::Dead);
     }
     let look = disk.lock_owner.as_ref();
     let mut open = open_here(survey, owner);
     let elsewhere = look.into_iter().flat_map(|look| &look.open);
     open.extend(elsewhere.map(|spec| format!("it has {spec} open")));
     Some(match (open.is_empty(), blocklist, look) {
-        (false, Some(_), _) => Life::Alive(open),
+        (false, Some(_), _) => LockOwnerLiveness::Alive(open),
         (false, None, _) => {
             let open = open.join(", ");
-            Life::Unknown(format!("{open}; it is not known whether it is on the blocklist"))
+            LockOwnerLiveness::Unknown(format!(
+                "{open}; it is not known whether it is on the blocklist"
+            ))
         }
         (true, _, Some(look)) => by_other_images(look),
-        (true, _, None) => Life::Unknown("its other images were not checked".to_owned()),
+        (true, _, None) => {
+            LockOwnerLiveness::Unknown("its other images were not checked".to_owned())
+        }
     })
 }
 
 /// Decides liveness from the search of other guests' images.
-fn by_other_images(look: &OwnerLook) -> Life {
+fn by_other_images(look: &OwnerLook) -> LockOwnerLiveness {
     match (look.unread.first(), look.watch_timeout.saturating_sub(look.unwatched_for)) {
-        (Some(first), _) => Life::Unknown(format!("not all images could be checked: {first}")),
-        (None, 0) => Life::Dead,
-        (None, left) => Life::NotYet(left),
+        (Some(first), _) => {
+            LockOwnerLiveness::Unknown(format!("not all images could be checked: {first}"))
+        }
+        (None, 0) => LockOwnerLiveness::Dead,
+        (None, left) => LockOwnerLiveness::NotYet(left),
     }
 }
 
@@ -121,10 +131,10 @@ mod tests {
             let look = OwnerLook { open, looked_at: 9, unread, unwatched_for, watch_timeout: 30 };
             by_other_images(&look)
         };
-        assert_eq!(look(&[], 0), Life::NotYet(30));
-        assert_eq!(look(&[], 29), Life::NotYet(1));
-        assert_eq!(look(&[], 30), Life::Dead);
+        assert_eq!(look(&[], 0), LockOwnerLiveness::NotYet(30));
+        assert_eq!(look(&[], 29), LockOwnerLiveness::NotYet(1));
+        assert_eq!(look(&[], 30), LockOwnerLiveness::Dead);
         let unread = ["rbd/a: (1) Operation not permitted".to_owned()];
-        assert!(matches!(look(&unread, 90), Life::Unknown(_)));
+        assert!(matches!(look(&unread, 90), LockOwnerLiveness::Unknown(_)));
     }
 }

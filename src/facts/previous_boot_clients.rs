@@ -15,13 +15,13 @@ use crate::facts::ceph::image::{ImageReading, LostClient};
 use crate::facts::ceph::image_meta::GuestClient;
 use crate::facts::client_evidence::ClientEvidence;
 use crate::facts::process::ProcessIdentity;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
 use crate::rbd::lock::Watcher;
 
 /// Moves provably dead clients out of the watcher lists. Any remaining watcher may be alive.
-pub fn add_lost_clients(survey: &mut Survey) {
+pub fn add_dead_clients(survey: &mut Survey) {
     let lost: Vec<_> = survey.disks.iter().map(|disk| lost_client(survey, disk)).collect();
     for (disk, lost) in survey.disks.iter_mut().zip(lost) {
         let Some(ImageReading::Found(facts)) = &mut disk.reading else { continue };
@@ -39,8 +39,8 @@ fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
         return None;
     }
     let qemu = if recorded.boot == *evidence.boot.as_ref()? {
-        let may_be_kernels =
-            disk.disk.access != Access::Librbd || survey.node.kernel.mappings.failure().is_some();
+        let may_be_kernels = disk.disk.access != RbdDriver::Librbd
+            || survey.node.kernel.mappings.failure().is_some();
         Some(
             recorded
                 .process

@@ -9,8 +9,8 @@ use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, Namesake};
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::ceph::manager::Manager;
-use crate::facts::ceph::mon_reachability::MonitorPath;
-use crate::facts::ceph::open_failure_cause::Obstacle;
+use crate::facts::ceph::mon_reachability::MonReachability;
+use crate::facts::ceph::open_failure_cause::OpenFailureCause;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::client_evidence::ClientEvidence;
 use crate::facts::krbd::{KernelFacts, Mapping, holders};
@@ -20,10 +20,12 @@ use crate::facts::pve::keyring::KeyringFacts;
 use crate::facts::pve::members::OwnerAway;
 use crate::facts::pve::qemu::{QemuFacts, QemuPorts};
 use crate::facts::pve::snippet::SnippetFacts;
-use crate::facts::pve::start_requirements::{Lack, LastStartFailure, OfflineFile, StuckProcess};
+use crate::facts::pve::start_requirements::{
+    LastStartFailure, MissingResource, OfflineFile, StuckProcess,
+};
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::run_id::LockHolder;
-use crate::facts::watcher_location::ClientPlace;
+use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::action::ActionReport;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
@@ -80,7 +82,7 @@ pub struct ModeOff {
 #[serde(default)]
 pub struct BeyondDisks {
     /// What the guest needs and the node does not have.
-    pub lacks: Vec<Lack>,
+    pub lacks: Vec<MissingResource>,
     /// The guest's files on shares whose servers do not answer.
     pub offline_files: Vec<OfflineFile>,
     /// The guest's last start, if it failed and nothing shows that the failure is over.
@@ -113,7 +115,7 @@ pub struct NodeFacts {
     /// Where clients are that have an image of the guest open, by their addresses.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, String>"))]
-    pub whereabouts: BTreeMap<String, ClientPlace>,
+    pub whereabouts: BTreeMap<String, WatcherLocation>,
     /// Why nobody can start the guest on the node that has its config; only looked for where that
     /// is another one and HA does not look after the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -209,7 +211,7 @@ pub struct StorageFacts {
     /// How far this node gets on the way to its monitors; only looked for where they could not be
     /// asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub way: Option<MonitorPath>,
+    pub way: Option<MonReachability>,
     /// When its keyring was last written, seconds since 1970; only looked for where a kernel client
     /// of the cluster is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -253,8 +255,8 @@ pub struct DiskFacts {
     /// Why the image cannot be opened or created, where the error does not say it. `null` if that
     /// is not known.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<Obstacle>"))]
-    pub obstacle: Lookup<Obstacle>,
+    #[cfg_attr(feature = "schema", schemars(with = "Option<OpenFailureCause>"))]
+    pub obstacle: Lookup<OpenFailureCause>,
     /// The data pool in which Proxmox VE would make the image anew, where the cluster has no such
     /// pool; only looked for where the image of cloud-init is missing. `null` if that is not
     /// known.
@@ -287,7 +289,7 @@ pub struct DiskFacts {
     /// Features that a run of this tool has taken off and was to put back; only looked for where
     /// the image has no exclusive lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub taken_off: Option<TakenOff>,
+    pub taken_off: Option<DisabledFeatures>,
     /// rbd-mirror's daemons at the image's pool; only looked for where a mirrored primary image is
     /// watched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -304,8 +306,8 @@ pub struct DiskFacts {
 
 /// Features that a run has taken off an image and not put back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct TakenOff {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TakenOff"))]
+pub struct DisabledFeatures {
     /// The run, by its name in the journal.
     pub run: String,
     /// The features.
@@ -466,7 +468,8 @@ impl Survey {
 impl NodeFacts {
     /// Whether a client of an image is on this node, and not only behind the same NAT.
     pub fn has_own_client(&self, address: &str) -> bool {
-        self.has_client(address) && self.whereabouts.get(address) != Some(&ClientPlace::BehindNat)
+        self.has_client(address)
+            && self.whereabouts.get(address) != Some(&WatcherLocation::BehindNat)
     }
 
     /// Whether a client that has an image of the guest open has this node's address, as Ceph sees
@@ -475,7 +478,11 @@ impl NodeFacts {
         let place = self.whereabouts.get(address);
         matches!(
             place,
-            Some(ClientPlace::ThisNode(_) | ClientPlace::Lost { .. } | ClientPlace::BehindNat)
+            Some(
+                WatcherLocation::ThisNode(_)
+                    | WatcherLocation::Lost { .. }
+                    | WatcherLocation::BehindNat
+            )
         )
     }
 }

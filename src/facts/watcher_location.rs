@@ -7,7 +7,7 @@ use std::fmt;
 /// guest 516`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", from = "String")]
-pub enum ClientPlace {
+pub enum WatcherLocation {
     /// This node, and the process or kernel that has the image open; `None` if that is not known.
     ThisNode(Option<String>),
     /// The client has an address of this node, but matches no process here.
@@ -38,7 +38,7 @@ const BEHIND_NAT: &str = "this node, or another host behind the same NAT";
 const NODE: &str = "node ";
 const GUESTS: &str = ", with guest ";
 
-impl From<String> for ClientPlace {
+impl From<String> for WatcherLocation {
     fn from(text: String) -> Self {
         if [LOST, LOST_BY_REBOOT, BEFORE_REBOOT].contains(&text.as_str()) {
             return Self::Lost { by_reboot: text != LOST };
@@ -55,13 +55,13 @@ impl From<String> for ClientPlace {
     }
 }
 
-impl From<ClientPlace> for String {
-    fn from(place: ClientPlace) -> Self {
+impl From<WatcherLocation> for String {
+    fn from(place: WatcherLocation) -> Self {
         place.to_string()
     }
 }
 
-impl fmt::Display for ClientPlace {
+impl fmt::Display for WatcherLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ThisNode(None) => f.write_str(HERE),
@@ -81,17 +81,21 @@ mod tests {
 
     #[test]
     fn a_survey_has_places_in_words() {
-        let node = |guests: &str| ClientPlace::Node { name: "pve2".into(), guests: guests.into() };
+        let node =
+            |guests: &str| WatcherLocation::Node { name: "pve2".into(), guests: guests.into() };
         for (words, place) in [
-            ("this node", ClientPlace::ThisNode(None)),
-            ("this node: process 77 (nbd)", ClientPlace::ThisNode(Some("process 77 (nbd)".into()))),
-            ("this node, where no process has it open", ClientPlace::Lost { by_reboot: false }),
-            ("this node, perhaps before its reboot", ClientPlace::Lost { by_reboot: true }),
-            ("this node, or another host behind the same NAT", ClientPlace::BehindNat),
+            ("this node", WatcherLocation::ThisNode(None)),
+            (
+                "this node: process 77 (nbd)",
+                WatcherLocation::ThisNode(Some("process 77 (nbd)".into())),
+            ),
+            ("this node, where no process has it open", WatcherLocation::Lost { by_reboot: false }),
+            ("this node, perhaps before its reboot", WatcherLocation::Lost { by_reboot: true }),
+            ("this node, or another host behind the same NAT", WatcherLocation::BehindNat),
             ("node pve2", node("")),
             ("node pve2, with guest 516, 517", node("516, 517")),
         ] {
-            assert_eq!(ClientPlace::from(words.to_owned()), place);
+            assert_eq!(WatcherLocation::from(words.to_owned()), place);
             assert_eq!(place.to_string(), words);
         }
     }

@@ -17,7 +17,7 @@
 //! | another process to close the disk's device | 10 s |
 //! | a failed reading to succeed | three checks |
 //!
-//! It checks again after each of the [`PAUSES`], so it answers at most 5 s and one check after the
+//! It checks again after each of the [`RECHECK_DELAYS`], so it answers at most 5 s and one check after the
 //! cause has gone. A new cause gets its own time. Within a check it also waits
 //!
 //! - for each cluster: `connect_timeout`, twice as long each time that one did not answer, and for
@@ -58,15 +58,16 @@ use crate::plan::urgency::Urgency;
 use crate::rbd::action::{Action, ActionReport};
 use crate::settings::GuestSettings;
 use crate::settings::policy::Policy;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use std::time::Duration;
 
 /// The first and the longest pause between two checks. It doubles each time.
-pub const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+pub const RECHECK_DELAYS: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_secs(5));
 /// How long the hook tries to read /etc/pve before a start.
-pub const PVE_FILES: Duration = Duration::from_secs(15);
+pub const PMXCFS_WAIT: Duration = Duration::from_secs(15);
 /// How long a change waits for another run to unlock its image.
-pub const OTHER_RUN: Duration = Duration::from_secs(20);
+pub const RUN_LOCK_WAIT: Duration = Duration::from_secs(20);
 /// The hook's time limit until it has read `deadline` from the settings.
 pub const UNTIL_SETTINGS: Duration = Duration::from_secs(30);
 /// The time limit in post-start for finding the Ceph clients that the guest uses.
@@ -148,12 +149,12 @@ impl Deadlines {
         match policy.occasion {
             // Proxmox VE holds the guest's lock meanwhile, and a start waits 10 s for that
             // (`PVE::QemuConfig`, `lock_config`).
-            Occasion::AfterStop => {
+            Trigger::AfterStop => {
                 let usual = Self::within(begun, settings.deadline.min(seconds(4)));
                 Self { watchdog: usual.answer + seconds(1), ..usual }
             }
             // The guest is alive on another node, and its migration waits for this one.
-            Occasion::LookOnly(_) => {
+            Trigger::LookOnly(_) => {
                 let usual = Self::within(begun, seconds(5));
                 Self { watchdog: usual.answer, ..usual }
             }
@@ -242,7 +243,7 @@ mod tests {
     }
 
     fn before_start() -> Policy {
-        let mut policy = Policy::default().on(Occasion::BeforeStart);
+        let mut policy = Policy::default().on(Trigger::BeforeStart);
         (policy.settings.deadline, policy.settings.watcher_grace) = (seconds(100), seconds(40));
         policy.settings.command_timeout = seconds(30);
         policy

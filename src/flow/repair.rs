@@ -15,11 +15,11 @@ use crate::base::reading::error_text;
 use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::WaitReason;
-use crate::facts::lock_owner::{self, Life};
+use crate::facts::lock_owner::{self, LockOwnerLiveness};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{
-    Deadlines, OTHER_RUN, PAUSES, PVE_FILES, TimeLimit, longest_wait, pause_after,
+    Deadlines, PMXCFS_WAIT, RECHECK_DELAYS, RUN_LOCK_WAIT, TimeLimit, longest_wait, pause_after,
 };
 use crate::flow::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
 use crate::plan::assessment::GuestReport;
@@ -33,7 +33,7 @@ use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::rbd::spec::Spec;
 use crate::settings::Mode;
 use crate::settings::policy::Policy;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use anyhow::{Error, Result};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -200,12 +200,14 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Surveys the guest. `begun` is the start time of the run and is set only for its first check,
     /// in which the hook retries while /etc/pve is unreadable.
     fn survey(&mut self, begun: Option<Duration>) -> Result<Survey> {
-        let begun = begun.filter(|_| self.policy.occasion == Occasion::BeforeStart);
+        let begun = begun.filter(|_| self.policy.occasion == Trigger::BeforeStart);
         let until =
-            begun.map_or(Duration::ZERO, |begun| self.deadlines.ceph.min(begun + PVE_FILES));
+            begun.map_or(Duration::ZERO, |begun| self.deadlines.ceph.min(begun + PMXCFS_WAIT));
         loop {
             match self.survey_once() {
-                Err(_) if self.world.now() + PAUSES.0 < until => self.world.sleep(PAUSES.0),
+                Err(_) if self.world.now() + RECHECK_DELAYS.0 < until => {
+                    self.world.sleep(RECHECK_DELAYS.0)
+                }
                 result => return result,
             }
         }
@@ -356,7 +358,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         let (world, actions) = (self.world, batch.actions);
         let are_maps = actions.iter().all(Action::is_map);
         let last = self.last_survey.take().filter(|_| are_maps);
-        let reports = match world.lock(actions, OTHER_RUN.min(batch.time.limit)) {
+        let reports = match world.lock(actions, RUN_LOCK_WAIT.min(batch.time.limit)) {
             Err(refusal) => report_all(actions, &refusal),
             Ok(locks) => match self.survey_for(batch, last.as_ref()) {
                 Err(error) => report_all(actions, &ActionResult::withheld(error_text(&error))),
@@ -405,11 +407,12 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         if patience != Patience::Deadline && outlook.may_be_ready_later(&report.survey) {
             return AfterCheck::Answer(format!("a start at boot does not wait for {reason}"));
         }
-        let pause = before.map_or(PAUSES.0, |before| PAUSES.1.min(before.pause * 2));
+        let pause =
+            before.map_or(RECHECK_DELAYS.0, |before| RECHECK_DELAYS.1.min(before.pause * 2));
         // Each cause is timed from when it was first seen, since an earlier rebuild may have been
         // slow.
         let ongoing = before.filter(|before| before.reason == reason);
-        let since = ongoing.filter(|_| !leaves_a_client(report)).map_or(now, |it| it.since);
+        let since = ongoing.filter(|_| !may_have_left_watcher(report)).map_or(now, |it| it.since);
         let longest = longest_wait(reason, checks, &self.policy.settings);
         let until = (since + longest).min(self.deadlines.end_of_wait(reason));
         if now + pause >= until {
@@ -449,8 +452,8 @@ fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {
 /// Returns the images whose lock owner or device watcher needs a recheck, each with the delay.
 fn second_looks(survey: &Survey) -> impl Iterator<Item = (Spec, Duration)> {
     survey.disks.iter().filter_map(|disk| {
-        let owner = match lock_owner::life(survey, disk) {
-            Some(Life::NotYet(seconds)) => Some(seconds),
+        let owner = match lock_owner::lock_owner_liveness(survey, disk) {
+            Some(LockOwnerLiveness::NotYet(seconds)) => Some(seconds),
             _ => None,
         };
         let seconds = owner.max(device::second_look_in(disk))?;
@@ -459,7 +462,7 @@ fn second_looks(survey: &Survey) -> impl Iterator<Item = (Spec, Duration)> {
 }
 
 /// Whether an image change has failed. A killed `rbd` leaves its watcher behind for 30 s.
-fn leaves_a_client(report: &GuestReport) -> bool {
+fn may_have_left_watcher(report: &GuestReport) -> bool {
     let failed = |action: &ActionReport| matches!(action.result, ActionResult::Failed { .. });
     report.actions.iter().any(|action| !action.action.is_kernels() && failed(action))
 }

@@ -7,10 +7,10 @@ use crate::flow::repair::{Patience, RepairRun};
 use crate::flow::world::{GuestWorld, StartEvent, StartWorld};
 use crate::plan::earlier_reasons::EarlierReasons;
 use crate::plan::start_failure::StartFailure;
-use crate::plan::tries::{Rung, pause_before, rung};
+use crate::plan::tries::{RetryStage, pause_before, retry_stage};
 use crate::rbd::action::ActionReport;
 use crate::settings::policy::Policy;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use anyhow::Result;
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub struct TryOptions {
 #[derive(Debug)]
 pub struct Try {
     pub number: u32,
-    pub rung: Rung,
+    pub rung: RetryStage,
     pub actions: Vec<ActionReport>,
     /// Why it failed; `None` if the guest runs.
     pub failure: Option<String>,
@@ -67,10 +67,10 @@ fn try_until_it_runs(
             return Ok(Exit::Deadline);
         }
         world.sleep(pause);
-        let rung = rung(number, options.tries, by_a_disk.is_some());
+        let rung = retry_stage(number, options.tries, by_a_disk.is_some());
         pve.report(StartEvent::Try(number, rung));
 
-        let policy = policy.clone().on(Occasion::Start { reset: rung == Rung::FeatureReset });
+        let policy = policy.clone().on(Trigger::Start { reset: rung == RetryStage::FeatureReset });
         let now = world.now();
         let mut run =
             RepairRun::new(world, &policy, Deadlines::within(now, end.saturating_sub(now)));

@@ -11,7 +11,7 @@ use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote, Ledger}
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::start_failure::StartFailure;
-use crate::plan::tries::Rung;
+use crate::plan::tries::RetryStage;
 use crate::rbd::action::{Action, ActionReport, ActionResult};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
@@ -159,7 +159,7 @@ pub enum RunEvent<'a> {
 #[derive(Debug, Clone, Copy)]
 pub enum StartEvent<'a> {
     /// A try begins, counted from 1.
-    Try(u32, Rung),
+    Try(u32, RetryStage),
     Checked(&'a GuestReport),
     Failed(&'a str),
     /// Another try would not help.

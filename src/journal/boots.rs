@@ -16,7 +16,7 @@ use std::io::Read;
 
 const FILE: &str = "boots";
 /// The number of boots that are kept. The lock of an older boot's client is broken like any other.
-const KEPT: usize = 100;
+const MAX_BOOTS: usize = 100;
 
 /// Adds the current boot to the list. It is on the disk when this returns, because it is needed
 /// after a power cut.
@@ -27,7 +27,7 @@ pub fn add_this_boot(root: &Root) -> Result<()> {
         return Ok(());
     }
     boots.push(id);
-    let text = boots[boots.len().saturating_sub(KEPT)..].join("\n") + "\n";
+    let text = boots[boots.len().saturating_sub(MAX_BOOTS)..].join("\n") + "\n";
     let path = root.path(DIRECTORY);
     let directory = PrivateDir::create(&path)?;
     whole(&path.join(FILE), ".boots-", text.as_bytes(), |_| Ok(()))
@@ -76,10 +76,10 @@ mod tests {
         };
         ["a", "a", "b"].into_iter().for_each(boot_as);
         assert_eq!(own_boots(&root), ["a", "b"]);
-        let full: String = (0..KEPT).map(|number| format!("{number}\n")).collect();
+        let full: String = (0..MAX_BOOTS).map(|number| format!("{number}\n")).collect();
         std::fs::write(root.path(DIRECTORY).join(FILE), full).unwrap();
         boot_as("c");
         let boots = own_boots(&root);
-        assert_eq!((boots.len(), &*boots[0], &*boots[KEPT - 1]), (KEPT, "1", "c"));
+        assert_eq!((boots.len(), &*boots[0], &*boots[MAX_BOOTS - 1]), (MAX_BOOTS, "1", "c"));
     }
 }

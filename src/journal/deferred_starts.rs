@@ -26,7 +26,7 @@ const LEDGER: &str = "late-start-ledger.json";
 /// The name of a note, before the guest's VMID.
 const NOTE: &str = "put-off,";
 /// How long to retry the lock. A hook holds it briefly to test whether the service is running.
-const MOMENT: Duration = Duration::from_secs(2);
+const SERVICE_LOCK_WAIT: Duration = Duration::from_secs(2);
 
 /// The lock that allows only one process at a time to make deferred starts.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl ServiceLock {
     pub fn take(root: &Root) -> Result<Option<Self>> {
         let file =
             PrivateDir::create(&root.path(RUN))?.file(LOCK, OFlag::O_CREAT | OFlag::O_RDWR)?;
-        match lock_within(file, FlockArg::LockExclusiveNonblock, MOMENT) {
+        match lock_within(file, FlockArg::LockExclusiveNonblock, SERVICE_LOCK_WAIT) {
             Ok(lock) => Ok(Some(Self { _lock: lock })),
             Err((_, Errno::EWOULDBLOCK)) => Ok(None),
             Err((_, errno)) => Err(errno.into()),

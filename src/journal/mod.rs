@@ -41,7 +41,7 @@ pub const SCHEMA: u32 = 1;
 /// The size in bytes beyond which the file is rotated.
 const LARGEST_FILE: u64 = 4 << 20;
 /// The number of rotated files that are kept.
-const KEPT: u32 = 4;
+const MAX_ROTATED_FILES: u32 = 4;
 /// How long another process may hold the journal: it writes one line.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -218,7 +218,7 @@ impl Journal {
         };
         // Prevents a rotation while the files are being read.
         let _lock = directory.lock(FlockArg::LockSharedNonblock, LOCK_TIMEOUT)?;
-        for name in (1..=KEPT).rev().map(rotated).chain([FILE.to_owned()]) {
+        for name in (1..=MAX_ROTATED_FILES).rev().map(rotated).chain([FILE.to_owned()]) {
             let Some(mut file) = directory.try_file(&name, OFlag::O_RDONLY)? else { continue };
             let mut bytes = Vec::new();
             file.read_to_end(&mut bytes).with_context(|| format!("cannot read {name}"))?;
@@ -273,7 +273,7 @@ fn rotated(n: u32) -> String {
 
 /// Rotates the files, dropping the oldest.
 fn rotate(directory: &PrivateDir) -> Result<()> {
-    for n in (1..KEPT).rev() {
+    for n in (1..MAX_ROTATED_FILES).rev() {
         directory.rename(&rotated(n), &rotated(n + 1))?;
     }
     directory.rename(FILE, &rotated(1))
@@ -405,7 +405,7 @@ mod tests {
             journal.intent(&run(), at, intent()).unwrap();
         }
         let names = std::fs::read_dir(&journal.directory).unwrap().count();
-        assert_eq!(names, KEPT as usize + 1);
+        assert_eq!(names, MAX_ROTATED_FILES as usize + 1);
         let (records, notes) = journal.read_all().unwrap();
         let times: Vec<_> = records.iter().map(|r| r.at).collect();
         assert!(notes.is_empty() && times.len() < 40 && times.len() > 5);

@@ -92,7 +92,7 @@ impl Permit<MarkChange> {
 }
 
 /// A lock that excludes other processes while a change of type `C` is made.
-pub trait KeepsOthersOut<C> {
+pub trait ChangeGuard<C> {
     /// Whether the lock covers the target of this change.
     fn covers(&self, change: &C) -> bool;
 }
@@ -105,7 +105,7 @@ pub struct Request<'a, C> {
     pub journal: &'a Journal,
     pub run: &'a RunId,
     /// Held until the change is over.
-    pub lock: &'a dyn KeepsOthersOut<C>,
+    pub lock: &'a dyn ChangeGuard<C>,
     pub change: C,
     /// What the journal records.
     pub intent: Intent,
@@ -157,7 +157,7 @@ mod tests {
     /// The lock of the target with this number.
     struct LockOf(u8);
 
-    impl KeepsOthersOut<u8> for LockOf {
+    impl ChangeGuard<u8> for LockOf {
         fn covers(&self, change: &u8) -> bool {
             self.0 == *change
         }

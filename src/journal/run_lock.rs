@@ -7,7 +7,7 @@
 
 pub use crate::sys::private_dir::RUN;
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::error_text;
 use crate::facts::run_id::LockHolder;
 use crate::legacy::lock_files::LEGACY_LOCKS;
@@ -29,7 +29,7 @@ const KEYS_PATIENCE: Duration = Duration::from_secs(20);
 
 /// The name of what is locked, which becomes its file's name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Name {
+pub struct LockName {
     /// The parts, such as `image`, fsid, pool, namespace, image.
     parts: Vec<String>,
 }
@@ -48,7 +48,7 @@ struct LockFileText {
 /// The error for a lock that another run held until the timeout. Detected with `downcast_ref`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Busy {
-    pub name: Name,
+    pub name: LockName,
     /// The run that holds it, as far as the file says.
     pub holder: Option<LockHolder>,
     pub waited: Duration,
@@ -58,13 +58,13 @@ pub struct Busy {
 #[derive(Debug)]
 #[must_use = "the lock is free as soon as this is dropped"]
 pub struct RunLock {
-    name: Name,
+    name: LockName,
     holder: LockHolder,
     /// The lock itself, and release 0.1.0's of the same image.
     files: Vec<Flock<File>>,
 }
 
-impl Name {
+impl LockName {
     fn new(what: &str, image: ImageIdentity<'_>, which: &str) -> Self {
         let ImageIdentity { fsid, pool, namespace, .. } = image;
         let parts = [what, fsid, pool, namespace.unwrap_or_default(), which];
@@ -98,7 +98,7 @@ impl Name {
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for LockName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = self.parts.iter().filter(|part| !part.is_empty());
         let parts = parts.map(|part| part.escape_debug().to_string());
@@ -110,7 +110,7 @@ impl RunLock {
     /// Takes a lock, waiting at most `timeout` for another process or thread, or [`Busy`].
     pub fn acquire(
         root: &Root,
-        name: &Name,
+        name: &LockName,
         holder: LockHolder,
         timeout: Duration,
     ) -> Result<Self> {
@@ -154,65 +154,65 @@ impl RunLock {
     /// Another run still holds it ([`Exit::Busy`]), or it cannot be taken.
     pub fn of_keys(root: &Root) -> Result<Self> {
         let holder = LockHolder { pid: std::process::id(), vmid: None };
-        Self::acquire(root, &Name::keys(), holder, KEYS_PATIENCE).map_err(or_busy)
+        Self::acquire(root, &LockName::keys(), holder, KEYS_PATIENCE).map_err(or_busy)
     }
 
     /// Takes several locks, always in the same order, so that two runs cannot each hold what the
     /// other waits for. They wait `timeout` in all.
     pub fn acquire_all(
         root: &Root,
-        names: impl IntoIterator<Item = Name>,
+        names: impl IntoIterator<Item = LockName>,
         holder: LockHolder,
         timeout: Duration,
     ) -> Result<Vec<Self>> {
         let started = Instant::now();
-        let names: BTreeSet<Name> = names.into_iter().collect();
+        let names: BTreeSet<LockName> = names.into_iter().collect();
         let left = || timeout.saturating_sub(started.elapsed());
         names.iter().map(|name| Self::acquire(root, name, holder, left())).collect()
     }
 
     /// Whether this is the lock that [`Self::of_keys`] takes.
     pub fn is_of_keys(&self) -> bool {
-        self.name == Name::keys()
+        self.name == LockName::keys()
     }
 }
 
 /// Whether these locks keep other runs from an image. Each run takes all names of an image, so one
 /// of them is enough.
 pub fn has_image(locks: &[RunLock], image: ImageIdentity<'_>) -> bool {
-    let names = Name::image(image);
+    let names = LockName::image(image);
     locks.iter().any(|lock| names.contains(&lock.name))
 }
 
 /// Tells other runs that a fresh survey has allowed a change of the image, which now begins.
 pub fn begin_change(locks: &[RunLock], image: ImageIdentity<'_>) {
-    let names = Name::image(image);
+    let names = LockName::image(image);
     locks.iter().filter(|lock| names.contains(&lock.name)).for_each(|it| it.write_holder(false));
 }
 
 /// Gives the error the exit code [`Exit::Busy`] if another run holds the lock.
 pub fn or_busy(error: anyhow::Error) -> anyhow::Error {
-    if error.is::<Busy>() { Coded::error(Exit::Busy, error_text(&error)) } else { error }
+    if error.is::<Busy>() { ExitCodeError::error(Exit::Busy, error_text(&error)) } else { error }
 }
 
 /// Returns the other run that is changing an image, and so may be one of its clients. Creates no
 /// files and keeps no lock. Also returns `None` if that cannot be determined.
-pub fn at(root: &Root, image: ImageIdentity<'_>) -> Option<LockHolder> {
-    let text = Name::image(image).iter().find_map(|name| holder(root, name))?;
+pub fn changing_run(root: &Root, image: ImageIdentity<'_>) -> Option<LockHolder> {
+    let text = LockName::image(image).iter().find_map(|name| holder(root, name))?;
     (!text.only_looks).then_some(text.holder)
 }
 
 /// The other run that rebuilds the image's object map now. librbd hands its lock over meanwhile.
 pub fn rebuilding(root: &Root, image: ImageIdentity<'_>) -> Option<LockHolder> {
-    holder(root, &Name::rebuild(image)).map(|text| text.holder)
+    holder(root, &LockName::rebuild(image)).map(|text| text.holder)
 }
 
-fn holder(root: &Root, name: &Name) -> Option<LockFileText> {
+fn holder(root: &Root, name: &LockName) -> Option<LockFileText> {
     let former = name.is_former().then_some(LEGACY_LOCKS);
     [RUN].into_iter().chain(former).find_map(|directory| holder_in(root, directory, name))
 }
 
-fn holder_in(root: &Root, directory: &str, name: &Name) -> Option<LockFileText> {
+fn holder_in(root: &Root, directory: &str, name: &LockName) -> Option<LockFileText> {
     let file = PrivateDir::open(&root.path(directory))
         .ok()??
         .try_file(&name.file(), OFlag::O_RDONLY)
@@ -238,7 +238,7 @@ impl Drop for RunLock {
 /// Release 0.1.0's lock file of an image; `None` where that release could not lock it either, and
 /// so changes nothing: it opens the same directory in the same way, and refuses one that is a link
 /// or another user's.
-fn former_file(root: &Root, name: &Name) -> Option<File> {
+fn former_file(root: &Root, name: &LockName) -> Option<File> {
     let directory = PrivateDir::create(&root.path(LEGACY_LOCKS));
     let file = directory
         .and_then(|directory| directory.file(&name.file(), OFlag::O_CREAT | OFlag::O_RDWR));
@@ -281,11 +281,11 @@ mod tests {
         ImageIdentity { fsid: "b1d8", pool: "rbd", namespace: None, name: image, id: None }
     }
 
-    fn named(image: ImageIdentity<'_>) -> Name {
-        Name::image(image).remove(0)
+    fn named(image: ImageIdentity<'_>) -> LockName {
+        LockName::image(image).remove(0)
     }
 
-    fn disk(name: &str) -> Name {
+    fn disk(name: &str) -> LockName {
         named(image(name))
     }
 
@@ -320,7 +320,7 @@ mod tests {
             named(ImageIdentity { namespace: Some("ns"), ..image("a") }),
             named(ImageIdentity { pool: "rbd2", ..image("a") }),
             named(ImageIdentity { fsid: "b1d9", ..image("a") }),
-            Name::rebuild(image("a")),
+            LockName::rebuild(image("a")),
         ];
         let held: Vec<_> =
             names.iter().map(|n| RunLock::acquire(&root, n, US, SOON).unwrap()).collect();
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn a_rename_does_not_part_two_runs() {
         let (_directory, root) = root();
-        let renamed = |name| Name::image(ImageIdentity { id: Some("12ab"), ..image(name) });
+        let renamed = |name| LockName::image(ImageIdentity { id: Some("12ab"), ..image(name) });
         let held = RunLock::acquire_all(&root, renamed("a"), US, SOON).unwrap();
         assert_eq!(held.len(), 2);
         assert!(RunLock::acquire_all(&root, renamed("b"), US, SOON).unwrap_err().is::<Busy>());
@@ -340,30 +340,40 @@ mod tests {
         assert!(RunLock::acquire_all(&root, [disk("a")], US, SOON).unwrap_err().is::<Busy>());
         assert!(RunLock::acquire_all(&root, [disk("b")], US, SOON).is_ok());
         let format_1 = ImageIdentity { id: Some(""), ..image("a") };
-        assert_eq!(Name::image(format_1).len(), 1, "it has no id");
+        assert_eq!(LockName::image(format_1).len(), 1, "it has no id");
     }
 
     #[test]
     fn a_run_at_an_image_is_seen_until_its_end() {
         let (_directory, root) = root();
         let renamed = ImageIdentity { id: Some("12ab"), ..image("b") };
-        let held = Name::image(ImageIdentity { id: Some("12ab"), ..image("a") });
-        assert_eq!(at(&root, image("a")), None);
+        let held = LockName::image(ImageIdentity { id: Some("12ab"), ..image("a") });
+        assert_eq!(changing_run(&root, image("a")), None);
         let lock = RunLock::acquire_all(&root, held.clone(), US, SOON).unwrap();
-        let rebuild = RunLock::acquire(&root, &Name::rebuild(image("a")), US, SOON).unwrap();
-        assert_eq!(at(&root, image("a")), None, "a client there would be somebody else's");
+        let rebuild = RunLock::acquire(&root, &LockName::rebuild(image("a")), US, SOON).unwrap();
+        assert_eq!(
+            changing_run(&root, image("a")),
+            None,
+            "a client there would be somebody else's"
+        );
         begin_change(&lock, ImageIdentity { id: Some("12ab"), ..image("a") });
-        assert_eq!((at(&root, image("a")), at(&root, renamed)), (Some(US), Some(US)));
-        assert_eq!((at(&root, image("b")), rebuilding(&root, image("a"))), (None, Some(US)));
+        assert_eq!(
+            (changing_run(&root, image("a")), changing_run(&root, renamed)),
+            (Some(US), Some(US))
+        );
+        assert_eq!(
+            (changing_run(&root, image("b")), rebuilding(&root, image("a"))),
+            (None, Some(US))
+        );
         drop((lock, rebuild));
-        assert_eq!((at(&root, image("a")), rebuilding(&root, image("a"))), (None, None));
+        assert_eq!((changing_run(&root, image("a")), rebuilding(&root, image("a"))), (None, None));
         // What a killed run has left in the file says nothing.
         write(&File::create(root.path(RUN).join(held[0].file())).unwrap(), &US).unwrap();
-        assert_eq!(at(&root, image("a")), None);
+        assert_eq!(changing_run(&root, image("a")), None);
         let own = LockHolder { pid: std::process::id(), vmid: None };
         let own = RunLock::acquire_all(&root, held, own, SOON).unwrap();
         begin_change(&own, image("a"));
-        assert_eq!(at(&root, image("a")), None, "it is this one");
+        assert_eq!(changing_run(&root, image("a")), None, "it is this one");
     }
 
     #[test]
@@ -422,7 +432,7 @@ mod tests {
         write(&held, &US).unwrap();
         let busy = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap_err();
         assert_eq!(busy.downcast_ref::<Busy>().unwrap().holder, Some(US));
-        assert_eq!(at(&root, image("a")), Some(US));
+        assert_eq!(changing_run(&root, image("a")), Some(US));
         let _other = RunLock::acquire(&root, &disk("b"), US, SOON).unwrap();
         drop(held);
         let _taken = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();

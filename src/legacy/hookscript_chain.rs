@@ -29,12 +29,12 @@ pub const DIRECTORY: &str = "/etc/pve/rbd-preflight/chain";
 /// The directory that records the chained hookscripts to restore after a rollback.
 pub const SNAPSHOTS: &str = "/etc/pve/rbd-preflight/snapshots";
 /// Longer than any volume id, in bytes.
-const LONGEST: u64 = 4096;
+const MAX_FILE_BYTES: u64 = 4096;
 /// Time limit for reading when an image was created: the guest may be waiting for its start.
 const IMAGE_LIMIT: Duration = Duration::from_secs(3);
 /// A config written within this many seconds after the record is unchanged since the first
 /// release's `attach`, which wrote the record first.
-const ATTACHING: i64 = 20;
+const ATTACH_WINDOW_SECS: i64 = 20;
 /// As in `creation-qemu=9.0.2,ctime=1700000000`. Clones and restored guests inherit the value.
 const CREATED: &str = "ctime=";
 
@@ -51,7 +51,7 @@ pub enum ScriptOwner {
 
 /// A chained hookscript recorded for a VMID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Noted {
+pub struct LegacyChainedScript {
     pub script: String,
     pub owner: ScriptOwner,
     /// The script comes from the snapshot that the guest was rolled back to, not from a legacy
@@ -68,14 +68,14 @@ pub fn file(vmid: u32) -> String {
 ///
 /// # Errors
 /// The file cannot be read or does not hold a snippet's volume ID.
-pub fn noted(root: &Root, vmid: u32) -> Result<Option<Noted>> {
+pub fn read_chained_script(root: &Root, vmid: u32) -> Result<Option<LegacyChainedScript>> {
     let Some((volid, written)) = read_noted(root, vmid)? else { return rolled_back(root, vmid) };
     let Some(script) = own_snippet::innermost(&volid) else { return Ok(None) };
     let owner = match find_guest(root, vmid)? {
         Some(guest) => owner(root, &guest, written)?,
         None => ScriptOwner::EarlierGuest,
     };
-    Ok(Some(Noted { script, owner, from_snapshot: false }))
+    Ok(Some(LegacyChainedScript { script, owner, from_snapshot: false }))
 }
 
 /// Returns the volume ID in the record and the file's mtime, in seconds since 1970.
@@ -91,7 +91,7 @@ pub fn read_noted(root: &Root, vmid: u32) -> Result<Option<(String, i64)>> {
     };
     let written = file.metadata().with_context(what)?.mtime();
     let mut text = String::new();
-    file.take(LONGEST).read_to_string(&mut text).with_context(what)?;
+    file.take(MAX_FILE_BYTES).read_to_string(&mut text).with_context(what)?;
     let volid = text.trim_end_matches('\n');
     if crate::facts::pve::snippet::parse(volid).is_none() {
         bail!("{name} does not hold a snippet's volume id");
@@ -109,7 +109,7 @@ fn owner(root: &Root, guest: &GuestFile, written: i64) -> Result<ScriptOwner> {
     if config.created.is_some_and(|created| created >= written) {
         return Ok(ScriptOwner::EarlierGuest);
     }
-    if config.written <= written + ATTACHING {
+    if config.written <= written + ATTACH_WINDOW_SECS {
         return Ok(ScriptOwner::ThisGuest);
     }
     if let Some(created) = config.created {
@@ -258,7 +258,7 @@ pub fn all(root: &Root) -> Result<Vec<u32>> {
 }
 
 /// Returns the chained hookscript that the guest had in the snapshot it was rolled back to.
-fn rolled_back(root: &Root, vmid: u32) -> Result<Option<Noted>> {
+fn rolled_back(root: &Root, vmid: u32) -> Result<Option<LegacyChainedScript>> {
     let Some(text) = root.read_text(format!("{SNAPSHOTS}/{vmid}"))? else { return Ok(None) };
     let Some(guest) = find_guest(root, vmid)? else { return Ok(None) };
     let mut lines = text.lines();
@@ -271,7 +271,11 @@ fn rolled_back(root: &Root, vmid: u32) -> Result<Option<Noted>> {
     let found = !config.calls_another
         && config.plain_ancestors().any(is_kept)
         && crate::facts::pve::snippet::parse(&script).is_some();
-    Ok(found.then_some(Noted { script, owner: ScriptOwner::ThisGuest, from_snapshot: true }))
+    Ok(found.then_some(LegacyChainedScript {
+        script,
+        owner: ScriptOwner::ThisGuest,
+        from_snapshot: true,
+    }))
 }
 
 #[cfg(test)]
@@ -311,24 +315,28 @@ mod tests {
             write(&root, "/etc/pve/nodes/pve2/qemu-server/516.conf", &meta(-5), later);
             write(&root, &file(517), "local:snippets/a b.sh\n", THEN);
             let script = "local:snippets/a b.sh".to_owned();
-            let expected = Noted { script, owner, from_snapshot: false };
-            assert_eq!(noted(&root, 517).unwrap(), Some(expected), "{config:?} {written}");
+            let expected = LegacyChainedScript { script, owner, from_snapshot: false };
+            assert_eq!(
+                read_chained_script(&root, 517).unwrap(),
+                Some(expected),
+                "{config:?} {written}"
+            );
         }
     }
 
     #[test]
     fn files_are_found() {
         let (_directory, root) = tree(&[("/etc/pve/nodes/pve1/x", "")]);
-        assert_eq!((noted(&root, 516).unwrap(), all(&root).unwrap()), (None, vec![]));
+        assert_eq!((read_chained_script(&root, 516).unwrap(), all(&root).unwrap()), (None, vec![]));
         for name in ["517", "516", "new.x1"] {
             put(&root, &format!("{DIRECTORY}/{name}"), "local:snippets/a\n");
         }
-        let owner = noted(&root, 516).unwrap().unwrap().owner;
+        let owner = read_chained_script(&root, 516).unwrap().unwrap().owner;
         assert_eq!(owner, ScriptOwner::EarlierGuest, "there is no such guest");
         assert_eq!(all(&root).unwrap(), [516, 517]);
         for text in ["", "/bin/sh\n", "local:snippets/a\nlocal:snippets/b\n", "local:iso/a\n"] {
             put(&root, &file(516), text);
-            assert!(noted(&root, 516).is_err(), "{text:?}");
+            assert!(read_chained_script(&root, 516).is_err(), "{text:?}");
         }
     }
 

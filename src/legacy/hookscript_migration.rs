@@ -52,7 +52,7 @@ pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::legacy::hookscript_chain::noted;
+    use crate::legacy::hookscript_chain::read_chained_script;
     use crate::testing::{put, tree};
 
     #[test]
@@ -60,8 +60,8 @@ mod tests {
         let (_directory, root) = tree(&[("/etc/pve/nodes/pve1/x", "")]);
         forget(&root, 516).unwrap();
         put(&root, &file(516), "local:snippets/a\n");
-        assert!(noted(&root, 516).unwrap().is_some());
+        assert!(read_chained_script(&root, 516).unwrap().is_some());
         forget(&root, 516).unwrap();
-        assert_eq!(noted(&root, 516).unwrap(), None);
+        assert_eq!(read_chained_script(&root, 516).unwrap(), None);
     }
 }

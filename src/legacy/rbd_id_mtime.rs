@@ -6,7 +6,7 @@
 use crate::base::reading::{Errno, OrFailure, Reading};
 use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::session::read_each;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Which image has a name, and since when.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NameGiven {
+pub struct RbdIdMtime {
     pub id: String,
     /// In seconds since 1970, by the clock of the client that gave the name.
     pub at: u64,
@@ -28,18 +28,18 @@ pub fn read_names(
     connection: &Connection,
     specs: &[Spec],
     deadline: Duration,
-) -> Vec<Reading<NameGiven>> {
-    let what = format!("read when images got their names from {}", place(connection));
+) -> Vec<Reading<RbdIdMtime>> {
+    let what = format!("read when images got their names from {}", describe_connection(connection));
     read_each(connection, specs, what, deadline, |session, spec| {
         read_name(session, spec).or_failure(format_args!("read when {spec} got its name"))
     })
 }
 
 /// The id is read before the time: a rename in between makes the time later, never earlier.
-fn read_name(session: &Arc<Cluster>, spec: &Spec) -> Result<NameGiven, Errno> {
+fn read_name(session: &Arc<Cluster>, spec: &Spec) -> Result<RbdIdMtime, Errno> {
     let pool = session.pool(&spec.pool, spec.namespace.as_deref())?;
     let object = format!("rbd_id.{}", spec.image);
     let id = Decoder::new(&pool.read(&object)?).text().ok_or(EIO)?;
     let at = u64::try_from(pool.modified(&object)?).map_err(|_| EIO)?;
-    Ok(NameGiven { id, at })
+    Ok(RbdIdMtime { id, at })
 }

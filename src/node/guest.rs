@@ -81,7 +81,7 @@ impl<P: FnMut(RunEvent<'_>)> GuestWorld for RealGuest<'_, P> {
     }
 
     fn hold_signals(&self) -> impl Sized {
-        shutdown::at_work()
+        shutdown::delay_shutdown()
     }
 
     fn is_ending(&self) -> bool {

@@ -4,7 +4,7 @@ use crate::diagnose::orphans;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
 use crate::plan::assessment::GuestReport;
-use crate::read::gather::{Fleet, gather_fleet};
+use crate::read::gather::{SurveyOptions, survey_guests};
 use crate::read::pve::load::{Index, UnreadGuest};
 use crate::read::pve::node::{GuestFile, all_guests};
 use crate::read::pve::{guest, storage};
@@ -23,7 +23,7 @@ const PER_IMAGE: Duration = Duration::from_millis(50);
 
 /// The time limits and scope of a survey of many guests.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LookOptions {
+pub struct BulkSurveyOptions {
     /// The timeout. The default comes from the settings and grows with the number of images.
     pub deadline: Option<Duration>,
     /// An upper limit on the timeout, however it was chosen.
@@ -43,7 +43,7 @@ pub struct LookOptions {
 pub fn look_at_guests(
     root: &Root,
     files: &[GuestFile],
-    options: LookOptions,
+    options: BulkSurveyOptions,
     judge: &dyn Fn(Survey, &Policy) -> GuestReport,
 ) -> Result<GuestReports> {
     let config = storage::load(root)?;
@@ -80,7 +80,7 @@ pub fn look_at_guests(
         let is_off = |policy: &Policy| policy.disk(storage).mode == Mode::Off;
         !options.despite_mode && policies.get(&vmid).is_some_and(is_off)
     };
-    let fleet = Fleet {
+    let fleet = SurveyOptions {
         config: &config,
         index: &index,
         list: options.orphans,
@@ -89,7 +89,7 @@ pub fn look_at_guests(
         on_image: &on_image,
         off: &off,
     };
-    let (surveys, names, fsids) = gather_fleet(root, guests, &fleet)?;
+    let (surveys, names, fsids) = survey_guests(root, guests, &fleet)?;
     bar.finish_and_clear();
     // A timeout shorter than `connect_timeout` does not prove that the cluster is down.
     let fair = |survey: Survey| if limit < usual { survey.timeouts_are_ours() } else { survey };

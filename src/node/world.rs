@@ -4,13 +4,13 @@ use crate::base::reading::error_text;
 use crate::change::{deferred_starts, ha_hand_back, session};
 use crate::facts::boot::Units;
 use crate::facts::survey::Survey;
-use crate::flow::deadlines::PVE_FILES;
+use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
 use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
 use crate::journal::deferred_starts::{write_ledger, write_note};
 use crate::node::files::NodeFiles;
 use crate::node::mail::mail_root;
-use crate::node::many_guests::{LookOptions, look_at_guests};
+use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::{GuestReport, assess};
 use crate::read::deferred_starts::read_units;
 use crate::read::pve::node::all_guests;
@@ -64,7 +64,7 @@ impl World for RealWorld {
         // A failed check must not keep a guest down. The start itself will show what is wrong.
         let mut disks: BTreeMap<_, _> = vmids.iter().map(|it| (*it, DiskState::Ready)).collect();
         if !vmids.is_empty() {
-            match until_ok(PVE_FILES, || check_guests(&self.files.root, vmids)) {
+            match until_ok(PMXCFS_WAIT, || check_guests(&self.files.root, vmids)) {
                 Ok(reports) => {
                     disks.extend(reports.iter().map(|it| (it.survey.guest.vmid, disk_state(it))))
                 }
@@ -154,7 +154,7 @@ fn check_guests(root: &Root, vmids: &[u32]) -> Result<Vec<GuestReport>> {
         survey.node.ha_error = false;
         assess(survey, policy)
     };
-    let options = LookOptions { quiet: true, patient: true, ..LookOptions::default() };
+    let options = BulkSurveyOptions { quiet: true, patient: true, ..BulkSurveyOptions::default() };
     Ok(look_at_guests(root, &files, options, &judge)?.reports)
 }
 

@@ -2,7 +2,7 @@
 
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::start_verdict::{Outlook, Verdict};
+use crate::diagnose::start_verdict::{StartVerdict, Verdict};
 use crate::facts::survey::Survey;
 use crate::plan::order::plan;
 use crate::rbd::action::{ActionReport, ActionResult};
@@ -19,8 +19,8 @@ pub struct GuestReport {
 }
 
 impl GuestReport {
-    pub fn outlook(&self) -> Outlook<'_> {
-        Outlook::of(&self.findings)
+    pub fn outlook(&self) -> StartVerdict<'_> {
+        StartVerdict::of(&self.findings)
     }
 
     /// Returns the report with its reasons to refuse the start replaced by `reasons`.

@@ -1,7 +1,7 @@
 //! The justification for a change, evaluated during planning and again on a fresh survey just
 //! before the change is made. No I/O.
 
-use crate::diagnose::start_verdict::Outlook;
+use crate::diagnose::start_verdict::StartVerdict;
 use crate::diagnose::{device, diagnose, lock_takeover};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
@@ -55,7 +55,7 @@ impl ChangeSource for RepairFindings<'_> {
         let mut of_image = findings
             .iter()
             .filter(|finding| finding.image.as_ref().is_none_or(|own| *own == image));
-        let refusal = Outlook::of(&findings).refusal(&self.0.occasion);
+        let refusal = StartVerdict::of(&findings).refusal(&self.0.occasion);
         let refused =
             || (!refusal.is_empty()).then(|| "the start is going to be refused".to_owned());
         of_image.find_map(|finding| finding.remedy.unrepaired.clone()).or_else(refused)

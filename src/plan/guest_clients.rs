@@ -6,10 +6,10 @@
 //! killed or the node lost power.
 
 use crate::base::reading::Reading;
-use crate::diagnose::object_map::writes_past_map;
+use crate::diagnose::object_map::bypasses_object_map;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::GuestClient;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
@@ -26,8 +26,8 @@ pub fn missing_notes<'a>(survey: &'a Survey, boot: &ThisBoot) -> Vec<(&'a DiskFa
     let note = |disk: &'a DiskFacts| {
         let facts = disk.facts()?;
         let client = match disk.disk.access {
-            Access::Krbd => kernel_client(survey, disk, facts, boot),
-            Access::Librbd => qemu_client(survey, disk, facts, boot),
+            RbdDriver::Krbd => kernel_client(survey, disk, facts, boot),
+            RbdDriver::Librbd => qemu_client(survey, disk, facts, boot),
         }?;
         let is_noted = facts.marks()?.client.as_ref() == Some(&client);
         (!is_noted).then_some((disk, client))
@@ -110,5 +110,5 @@ pub fn before_unmap(survey: &Survey, device: u32, boot: &ThisBoot) -> Option<Gue
     let disk = survey.disks.iter().find(|disk| survey.is_mapping_of(disk, mapping))?;
     let noted = facts.marks().and_then(|marks| marks.client.as_ref());
     let note = kernel_client(survey, disk, facts, boot)?;
-    (writes_past_map(facts, mapping) && noted != Some(&note)).then_some(note)
+    (bypasses_object_map(facts, mapping) && noted != Some(&note)).then_some(note)
 }

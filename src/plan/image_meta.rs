@@ -3,7 +3,7 @@
 
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::object_map::is_last_repair;
-use crate::facts::ceph::image_meta::{FeaturesOff, MarkKey};
+use crate::facts::ceph::image_meta::{FeaturesOff, ImageMetaKey};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, Change};
@@ -33,18 +33,19 @@ pub fn features_off(
 /// Returns the mark that a change makes obsolete: the list of disabled features once they are
 /// re-enabled, or the record of an earlier client once no active object map misses its writes.
 /// `survey` is from before the change.
-pub fn settled_by(survey: &Survey, policy: &Policy, action: &Action) -> Option<MarkKey> {
+pub fn settled_by(survey: &Survey, policy: &Policy, action: &Action) -> Option<ImageMetaKey> {
     let disk = disk_of(survey, action)?;
     let marks = disk.facts()?.marks()?;
     if matches!(action.change, Change::EnableFeatures { .. }) {
-        return marks.features.is_some().then_some(MarkKey::Features);
+        return marks.features.is_some().then_some(ImageMetaKey::Features);
     }
     marks.client.as_ref()?;
-    is_last_repair(&ImageCase::of(survey, policy, disk)?, &action.change).then_some(MarkKey::Client)
+    is_last_repair(&ImageCase::of(survey, policy, disk)?, &action.change)
+        .then_some(ImageMetaKey::Client)
 }
 
 /// The marks that mean nothing any more, on images that may be changed.
-pub fn outdated<'a>(survey: &'a Survey, policy: &Policy) -> Vec<(&'a DiskFacts, MarkKey)> {
+pub fn outdated<'a>(survey: &'a Survey, policy: &Policy) -> Vec<(&'a DiskFacts, ImageMetaKey)> {
     let of_disk = |disk: &'a DiskFacts| {
         let facts = disk.facts()?;
         let keys = facts.marks()?.outdated(&facts.id, facts.features, facts.watchers.known()?);

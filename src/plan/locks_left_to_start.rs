@@ -5,8 +5,8 @@
 //! turn.
 
 use crate::diagnose::finding::Finding;
-use crate::facts::lock_owner::{Life, life, lost_owner};
-use crate::facts::pve::guest::Access;
+use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness, lost_owner};
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::Change;
 use crate::rbd::findings::{Advice, Code, RemedyKind};
@@ -31,12 +31,12 @@ fn is_of_this_node(survey: &Survey, disk: &DiskFacts, finding: &Finding) -> bool
     let [action] = &finding.remedy.actions[..] else { return false };
     let Change::BreakLock { owner } = &action.change else { return false };
     // While Ceph still has the dead owner's watch, QEMU would wait for it to hand the lock over.
-    let can_qemu_tell = match life(survey, disk) {
-        Some(Life::NotYet(_)) => true,
-        Some(Life::Dead) => lost_owner(disk).is_some_and(|lost| !lost.watches),
+    let can_qemu_tell = match lock_owner_liveness(survey, disk) {
+        Some(LockOwnerLiveness::NotYet(_)) => true,
+        Some(LockOwnerLiveness::Dead) => lost_owner(disk).is_some_and(|lost| !lost.watches),
         _ => false,
     };
-    disk.disk.access == Access::Librbd
+    disk.disk.access == RbdDriver::Librbd
         && can_qemu_tell
         && survey.cluster_facts(disk).is_some_and(|cluster| cluster.is_of_this_node(&owner.address))
 }

@@ -1,7 +1,7 @@
 //! Which changes to make, and in which order. No I/O.
 
 use crate::diagnose::finding::Finding;
-use crate::diagnose::start_verdict::Outlook;
+use crate::diagnose::start_verdict::StartVerdict;
 use crate::rbd::action::{Action, Change, is_same_image};
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, RemedyKind};
@@ -15,7 +15,7 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     if policy.occasion.forbids().is_some() {
         return Vec::new();
     }
-    let reasons = Outlook::of(findings).refusal(&policy.occasion);
+    let reasons = StartVerdict::of(findings).refusal(&policy.occasion);
     let refused = !reasons.is_empty();
     let may_pass = reasons.iter().all(|reason| reason.remedy.kind == RemedyKind::Wait);
     // Leftover devices are still unmapped if all reasons are transient, since the start may be
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
     use crate::rbd::action::Target;
     use crate::rbd::spec::Spec;
-    use crate::settings::trigger::Occasion;
+    use crate::settings::trigger::Trigger;
 
     fn finding(image: &str, changes: Vec<Change>) -> Finding {
         let target = Target {
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn a_read_only_policy_plans_nothing() {
         let findings = [finding("a", vec![Change::RebuildObjectMap { snapshot: None }])];
-        let policy = Policy::default().on(Occasion::LookOnly("it runs elsewhere".into()));
+        let policy = Policy::default().on(Trigger::LookOnly("it runs elsewhere".into()));
         assert!(plan(&findings, &policy).is_empty());
     }
 }

@@ -9,7 +9,7 @@
 //! has the output of the hookscript and QEMU. Its stderr has only the task's final error. The exit
 //! code adds nothing: 255 for most refusals, 2 for some.
 
-use crate::facts::krbd::messages::{About, parse};
+use crate::facts::krbd::messages::{LogSubject, parse};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::spec::Spec;
 use regex::Regex;
@@ -204,11 +204,11 @@ fn is_failed_map(line: &str, survey: &Survey) -> bool {
         return false;
     };
     let own = |disk: &DiskFacts| match &line.about {
-        About::Image(image) => disk.disk.image.as_ref() == Some(image),
-        About::Disk(number) => {
+        LogSubject::Image(image) => disk.disk.image.as_ref() == Some(image),
+        LogSubject::Disk(number) => {
             survey.mapped(disk).known().is_some_and(|mapped| mapped.iter().any(|m| m.id == *number))
         }
-        About::ImageId(_) | About::Driver | About::Client => false,
+        LogSubject::ImageId(_) | LogSubject::Driver | LogSubject::Client => false,
     };
     survey.disks.iter().any(own)
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Rung {
+pub enum RetryStage {
     /// Repair what is wrong, then start.
     Repair,
     /// The same after a pause.
@@ -23,11 +23,11 @@ pub enum Rung {
 
 /// What a try does, counted from 1. `by_a_disk`: the start before it could not open or map an
 /// image.
-pub fn rung(number: u32, tries: u32, by_a_disk: bool) -> Rung {
+pub fn retry_stage(number: u32, tries: u32, by_a_disk: bool) -> RetryStage {
     match number {
-        1 => Rung::Repair,
-        _ if number >= tries && by_a_disk => Rung::FeatureReset,
-        _ => Rung::RepairAgain,
+        1 => RetryStage::Repair,
+        _ if number >= tries && by_a_disk => RetryStage::FeatureReset,
+        _ => RetryStage::RepairAgain,
     }
 }
 
@@ -73,8 +73,13 @@ pub fn begin(survey: &Survey) -> Begin {
     match survey.guest.locked() {
         Some(lock) if !config_lock::lets_start(survey.guest.kind, lock) => Begin::No(format!(
             "guest {vmid} is locked ({lock}): {}",
-            config_lock::way_out(survey.guest.kind, *vmid, lock, survey.node.lock_task.as_ref())
-                .text()
+            config_lock::lock_advice(
+                survey.guest.kind,
+                *vmid,
+                lock,
+                survey.node.lock_task.as_ref()
+            )
+            .text()
         )),
         _ => Begin::Go,
     }
@@ -86,11 +91,19 @@ mod tests {
 
     #[test]
     fn only_the_last_of_several_tries_resets_features() {
-        let rungs: Vec<Rung> = (1..=4).map(|number| rung(number, 4, true)).collect();
-        assert_eq!(rungs, [Rung::Repair, Rung::RepairAgain, Rung::RepairAgain, Rung::FeatureReset]);
-        assert_eq!(rung(1, 1, true), Rung::Repair);
-        assert_eq!(rung(2, 2, true), Rung::FeatureReset);
-        assert_eq!(rung(2, 2, false), Rung::RepairAgain);
+        let rungs: Vec<RetryStage> = (1..=4).map(|number| retry_stage(number, 4, true)).collect();
+        assert_eq!(
+            rungs,
+            [
+                RetryStage::Repair,
+                RetryStage::RepairAgain,
+                RetryStage::RepairAgain,
+                RetryStage::FeatureReset
+            ]
+        );
+        assert_eq!(retry_stage(1, 1, true), RetryStage::Repair);
+        assert_eq!(retry_stage(2, 2, true), RetryStage::FeatureReset);
+        assert_eq!(retry_stage(2, 2, false), RetryStage::RepairAgain);
     }
 
     #[test]

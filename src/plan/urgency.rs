@@ -2,7 +2,7 @@
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::rebuild_budget;
-use crate::diagnose::start_verdict::Outlook;
+use crate::diagnose::start_verdict::StartVerdict;
 use crate::facts::survey::Survey;
 use crate::rbd::action::{Action, ActionReport, Change, is_same_image};
 use crate::rbd::features::Features;
@@ -10,7 +10,7 @@ use crate::rbd::identity::Same;
 use std::time::Duration;
 
 /// The minimum time to disable and re-enable features: two commands with a survey in between.
-const OFF_AND_ON: Duration = Duration::from_secs(20);
+const MIN_FEATURE_RESET_TIME: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
@@ -34,13 +34,13 @@ pub fn urgency(
         return Urgency::Owed;
     }
     if put_back(planned, action).is_some() {
-        return Urgency::Required(OFF_AND_ON);
+        return Urgency::Required(MIN_FEATURE_RESET_TIME);
     }
     if is_owed(survey, action) {
         return Urgency::Required(Duration::ZERO);
     }
     let is_required =
-        |other: &Action| Outlook::of(findings).requires(|wanted| is_part(wanted, other));
+        |other: &Action| StartVerdict::of(findings).requires(|wanted| is_part(wanted, other));
     // What comes before a required change of the same image is required too.
     let mut rest = planned.iter().skip_while(|other| *other != action);
     match rest.any(|other| is_same_image(other, action) && is_required(other)) {
@@ -61,9 +61,10 @@ pub fn is_owed(survey: &Survey, action: &Action) -> bool {
 /// Returns `None` for any other change.
 pub fn put_back(planned: &[Action], action: &Action) -> Option<Features> {
     let disables_lock =
-        matches!(action.change, Change::DisableFeatures { .. }) && is_of_the_lock(action);
-    let same =
-        |other: &&Action| disables_lock && is_of_the_lock(other) && is_same_image(other, action);
+        matches!(action.change, Change::DisableFeatures { .. }) && toggles_exclusive_lock(action);
+    let same = |other: &&Action| {
+        disables_lock && toggles_exclusive_lock(other) && is_same_image(other, action)
+    };
     planned.iter().filter(same).find_map(|other| match other.change {
         Change::EnableFeatures { features } => Some(features),
         _ => None,
@@ -73,15 +74,17 @@ pub fn put_back(planned: &[Action], action: &Action) -> Option<Features> {
 /// Whether a change re-enables features that this run disabled.
 fn puts_back(history: &[ActionReport], action: &Action) -> bool {
     let of_image = |report: &&ActionReport| {
-        report.done() && is_of_the_lock(&report.action) && is_same_image(&report.action, action)
+        report.done()
+            && toggles_exclusive_lock(&report.action)
+            && is_same_image(&report.action, action)
     };
     let last = history.iter().rev().find(of_image);
     let off = last.is_some_and(|last| matches!(last.action.change, Change::DisableFeatures { .. }));
-    off && is_of_the_lock(action) && matches!(action.change, Change::EnableFeatures { .. })
+    off && toggles_exclusive_lock(action) && matches!(action.change, Change::EnableFeatures { .. })
 }
 
 /// Whether a change enables or disables exclusive-lock.
-fn is_of_the_lock(action: &Action) -> bool {
+fn toggles_exclusive_lock(action: &Action) -> bool {
     match action.change {
         Change::DisableFeatures { features } | Change::EnableFeatures { features } => {
             features.contains(Features::EXCLUSIVE_LOCK)
@@ -105,7 +108,7 @@ pub(super) fn is_part(wanted: &Action, planned: &Action) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::survey::TakenOff;
+    use crate::facts::survey::DisabledFeatures;
     use crate::rbd::action::ActionResult;
     use crate::rbd::findings::Code;
     use crate::samples::{action, of_example, owner, sample_survey};
@@ -139,7 +142,7 @@ mod tests {
         assert_eq!(urgency(&[&off, &on]), Urgency::Optional(Duration::ZERO), "it is back");
         assert_eq!(urgency(&[]), Urgency::Optional(Duration::ZERO));
         let plan = [off.clone(), on.clone()];
-        assert_eq!(of(&plan, &off, &[], &[]), Urgency::Required(OFF_AND_ON));
+        assert_eq!(of(&plan, &off, &[], &[]), Urgency::Required(MIN_FEATURE_RESET_TIME));
         let others = of(&[], &action("b", on.change.clone()), &[], &[off]);
         assert_eq!(others, Urgency::Optional(Duration::ZERO), "another image's");
     }
@@ -170,7 +173,8 @@ mod tests {
         let on = of_example(Change::EnableFeatures { features: LOCK });
         let plan = std::slice::from_ref(&on);
         assert_eq!(urgency(&survey, &[], plan, &on, &[]), Urgency::Optional(Duration::ZERO));
-        survey.disks[0].taken_off = Some(TakenOff { run: "r".into(), features: LOCK, node: None });
+        survey.disks[0].taken_off =
+            Some(DisabledFeatures { run: "r".into(), features: LOCK, node: None });
         assert_eq!(urgency(&survey, &[], plan, &on, &[]), Urgency::Required(Duration::ZERO));
     }
 }

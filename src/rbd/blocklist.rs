@@ -19,7 +19,7 @@ pub struct BlocklistEntry {
 /// Returns the entry that covers a client address such as `10.0.0.1:0/492268007`.
 pub fn entry_of<'a>(address: &str, blocklist: &'a [BlocklistEntry]) -> Option<&'a BlocklistEntry> {
     let is_named = |entry: &BlocklistEntry| !entry.range && entry.address == address;
-    blocklist.iter().find(|entry| is_named(entry) || holds_host(entry, address))
+    blocklist.iter().find(|entry| is_named(entry) || covers_host(entry, address))
 }
 
 /// Returns the entry that covers all clients on the host of an address.
@@ -27,12 +27,12 @@ pub fn entry_of_host<'a>(
     address: &str,
     blocklist: &'a [BlocklistEntry],
 ) -> Option<&'a BlocklistEntry> {
-    blocklist.iter().find(|entry| holds_host(entry, address))
+    blocklist.iter().find(|entry| covers_host(entry, address))
 }
 
 /// Whether an entry covers the whole host of an address. Apart from a range, only port 0 with nonce
 /// 0 does that (`OSDMap::is_blocklisted`): `10.0.0.1:6800/0` is a single daemon's address.
-fn holds_host(entry: &BlocklistEntry, address: &str) -> bool {
+fn covers_host(entry: &BlocklistEntry, address: &str) -> bool {
     if entry.range {
         return in_range(address, &entry.address);
     }

@@ -6,13 +6,13 @@ use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::GuestClient;
 use crate::facts::client_evidence::{ClientEvidence, FailedStart, QemuProcess};
 use crate::facts::process::ProcessIdentity;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::boots::own_boots;
 use crate::journal::last_start::read_start_note;
 use crate::read::ceph::watches::read_watch_timeout;
 use crate::read::krbd::programs::names_image;
-use crate::read::node_addresses::Whereabouts;
+use crate::read::node_addresses::NodeAddresses;
 use crate::read::pve::node::qemu_pid;
 use crate::read::pve::task_log::Tasks;
 use crate::sys::procfs::{self, read_process_stat};
@@ -25,7 +25,7 @@ use std::time::Duration;
 /// Adds the evidence to each survey. No cluster is asked for longer than `limit`.
 pub fn add_client_evidence(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let (boots, places) =
-        (LazyCell::new(|| own_boots(root)), LazyCell::new(|| Whereabouts::read(root)));
+        (LazyCell::new(|| own_boots(root)), LazyCell::new(|| NodeAddresses::read(root)));
     let node = LazyCell::new(|| ClientEvidence {
         machine: boot::machine(root),
         boot: boot::id(root),
@@ -63,7 +63,7 @@ fn may_have_client(facts: &&ImageFacts) -> bool {
 }
 
 fn by_librbd(survey: &Survey) -> impl Iterator<Item = &DiskFacts> {
-    survey.disks.iter().filter(|disk| disk.disk.access == Access::Librbd)
+    survey.disks.iter().filter(|disk| disk.disk.access == RbdDriver::Librbd)
 }
 
 /// Identifies the guest's QEMU process. Returns `None` if any detail cannot be read.
@@ -116,9 +116,7 @@ fn unowned(root: &Root, cookies: &[u64]) -> Result<BTreeSet<u64>, Failure> {
 mod tests {
     use super::*;
     use crate::diagnose::diagnose;
-    use crate::facts::ceph::image::ImageFacts;
-    use crate::facts::previous_boot_clients::add_lost_clients;
-    use crate::facts::survey::Survey;
+    use crate::facts::previous_boot_clients::add_dead_clients;
     use crate::journal::boots::add_this_boot;
     use crate::plan::guest_clients::{ThisBoot, missing_notes};
     use crate::plan::order::plan;
@@ -126,12 +124,9 @@ mod tests {
     use crate::samples::sample_survey;
     use crate::settings::Settings;
     use crate::settings::policy::Policy;
-    use crate::sys::boot;
     use crate::sys::procfs::stat_text;
-    use crate::sys::root::Root;
     use crate::testing::{put, tree};
     use serde_json::{Value, json};
-    use std::time::Duration;
 
     const HERE: &str = "10.0.0.11:0/7";
     /// Another client with this node's host: a program here, or a machine behind the same NAT.
@@ -175,7 +170,7 @@ mod tests {
         let mut surveys = [serde_json::from_value(survey.clone()).unwrap()];
         add_client_evidence(root, &mut surveys, Duration::ZERO);
         let [mut survey] = surveys;
-        add_lost_clients(&mut survey);
+        add_dead_clients(&mut survey);
         survey
     }
 

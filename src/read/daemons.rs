@@ -3,7 +3,7 @@
 
 use crate::base::reading::Reading;
 use crate::facts::ceph::manager::Manager;
-use crate::facts::lock_owner::is_to_be_open;
+use crate::facts::lock_owner::is_expected_open;
 use crate::facts::pve::connection::Connection;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::features::Features;
@@ -20,7 +20,7 @@ type Place = (Connection, String, Option<String>);
 /// namespace, which may take `limit` each.
 pub fn look_for_mirrors(surveys: &mut [Survey], limit: Duration) {
     let mut known: HashMap<Place, Reading<Vec<Watcher>>> = HashMap::new();
-    for survey in surveys.iter_mut().filter(|survey| !is_to_be_open(survey)) {
+    for survey in surveys.iter_mut().filter(|survey| !is_expected_open(survey)) {
         for disk in 0..survey.disks.len() {
             let Some(place) = place(survey, &survey.disks[disk]) else { continue };
             let (connection, pool, namespace) = &place;
@@ -42,7 +42,7 @@ fn place(survey: &Survey, disk: &DiskFacts) -> Option<Place> {
 }
 
 /// The time limit for reading a pool's manager tasks with `rados`.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TASK_READ_LIMIT: Duration = Duration::from_secs(5);
 
 /// Checks whether the manager may be working on a watched image. Queries the monitors once per
 /// storage and the pool once per image. The total time may slightly exceed `limit`.
@@ -50,7 +50,7 @@ pub fn look_for_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
     let left = || until.saturating_duration_since(Instant::now());
     let mut known: BTreeMap<String, Reading<Vec<String>>> = BTreeMap::new();
-    for survey in surveys.iter_mut().filter(|survey| !is_to_be_open(survey)) {
+    for survey in surveys.iter_mut().filter(|survey| !is_expected_open(survey)) {
         for index in 0..survey.disks.len() {
             let disk = &survey.disks[index];
             let Some(id) = concerned(survey, disk) else { continue };
@@ -62,7 +62,8 @@ pub fn look_for_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
             let place = (disk.disk.pool.as_str(), disk.disk.namespace.as_deref());
             // If the manager's clients are known, they can be identified without a task.
             let read = if clients.known().is_some() { read_task } else { read_running_task };
-            let task = read(connection, place, id, left().clamp(Duration::from_secs(1), PATIENCE));
+            let task =
+                read(connection, place, id, left().clamp(Duration::from_secs(1), TASK_READ_LIMIT));
             survey.disks[index].manager = Some(Manager { clients, task });
         }
     }

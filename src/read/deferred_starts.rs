@@ -81,7 +81,7 @@ pub fn read_guests(
             may_be_deferred: true,
             ha: managed.contains_key(&vmid).then(|| match is_ha_armed {
                 false => HaState::Frozen,
-                true if ha::gave_up(root, file.kind, vmid) => HaState::GaveUp,
+                true if ha::is_in_error_state(root, file.kind, vmid) => HaState::GaveUp,
                 true => HaState::Active,
             }),
             lock: guest.locked().filter(|lock| *lock != "suspended").map(|lock| match lock {

@@ -3,7 +3,7 @@
 //! journal is the fallback for images without the exclusive-lock feature.
 
 use crate::base::reading::error_text;
-use crate::facts::survey::{DiskFacts, Survey, TakenOff};
+use crate::facts::survey::{DisabledFeatures, DiskFacts, Survey};
 use crate::journal::Journal;
 use crate::journal::runs::taken_off;
 use crate::rbd::features::Features;
@@ -11,7 +11,7 @@ use crate::sys::root::Root;
 use std::cell::LazyCell;
 
 /// Looks in the image metadata, then in the journal. An unreadable journal counts as empty.
-pub fn add_taken_off_features(root: &Root, surveys: &mut [Survey]) {
+pub fn add_disabled_features(root: &Root, surveys: &mut [Survey]) {
     let records = LazyCell::new(|| match Journal::open(root).read_all() {
         Ok((records, _)) => records,
         Err(error) => {
@@ -25,7 +25,7 @@ pub fn add_taken_off_features(root: &Root, surveys: &mut [Survey]) {
             let Some(features) = without_lock(disk) else { continue };
             let by_journal = || {
                 let (run, features) = taken_off(&records, survey.identity(disk)?, features)?;
-                Some(TakenOff { run: run.0, features, node: None })
+                Some(DisabledFeatures { run: run.0, features, node: None })
             };
             survey.disks[number].taken_off = by_mark(disk).or_else(by_journal);
         }
@@ -33,10 +33,14 @@ pub fn add_taken_off_features(root: &Root, surveys: &mut [Survey]) {
 }
 
 /// Returns the disabled features recorded in the image metadata.
-pub fn by_mark(disk: &DiskFacts) -> Option<TakenOff> {
+pub fn by_mark(disk: &DiskFacts) -> Option<DisabledFeatures> {
     let facts = disk.facts()?;
     let off = facts.marks()?.owed(&facts.id, without_lock(disk)?)?;
-    Some(TakenOff { run: off.run.clone(), features: off.features, node: Some(off.node.clone()) })
+    Some(DisabledFeatures {
+        run: off.run.clone(),
+        features: off.features,
+        node: Some(off.node.clone()),
+    })
 }
 
 /// Returns the features of an image that supports exclusive-lock but has it disabled.

@@ -7,7 +7,7 @@ use crate::sys::root::Root;
 use std::collections::BTreeSet;
 
 /// Adds in-kernel exclusive holders to the users of this node's devices.
-pub fn add_claims(root: &Root, surveys: &mut [Survey]) {
+pub fn probe_exclusive_opens(root: &Root, surveys: &mut [Survey]) {
     let users = surveys.iter().flat_map(|survey| &survey.node.mapping_users);
     let ids: BTreeSet<u32> =
         users.filter(|(_, users)| is_to_be_asked(users)).map(|(id, _)| *id).collect();

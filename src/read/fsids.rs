@@ -68,7 +68,7 @@ fn place(connection: &Connection) -> Connection {
 fn named(connection: &Connection) -> Option<String> {
     let text = std::fs::read_to_string(connection.conf.as_ref()?).ok()?;
     let named = conf::settings(&text, "fsid");
-    Some(conf::strongest(&named, &connection.user)?.value.to_lowercase())
+    Some(conf::effective_setting(&named, &connection.user)?.value.to_lowercase())
 }
 
 #[cfg(test)]

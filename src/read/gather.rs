@@ -11,22 +11,22 @@ use crate::facts::ceph::pools::{ListedPool, ListedPools, PoolName};
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::client_evidence::ClientEvidence;
 use crate::facts::krbd::{KernelFacts, Mapping};
-use crate::facts::lock_owner::unwatching;
+use crate::facts::lock_owner::owner_without_watch;
 use crate::facts::previous_boot_clients;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::connection::Connection;
-use crate::facts::pve::guest::{Access, Disk, Guest};
+use crate::facts::pve::guest::{Disk, Guest, RbdDriver};
 use crate::facts::pve::members::OwnerAway;
 use crate::facts::pve::own_snippet::ours;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{
     BeyondDisks, DiskFacts, MappingUsers, NodeFacts, SCHEMA, StorageFacts, Survey,
 };
-use crate::facts::watcher_location::{ClientPlace, ITS_KERNEL};
+use crate::facts::watcher_location::{ITS_KERNEL, WatcherLocation};
 use crate::journal::run_lock;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::caps::{find_caps, find_caps_as_admin};
-use crate::read::ceph::cluster::{Wish, read_all};
+use crate::read::ceph::cluster::{ClusterQuery, read_all};
 use crate::read::ceph::default_client::is_reached_by_default;
 use crate::read::ceph::sharing::share;
 use crate::read::ceph::{mon_reachability, qemu_keyring, session};
@@ -35,7 +35,7 @@ use crate::read::keyring::keyring_facts;
 use crate::read::krbd::holders::holders_of;
 use crate::read::krbd::programs::{self, Programs};
 use crate::read::krbd::{self, device, module};
-use crate::read::node_addresses::Whereabouts;
+use crate::read::node_addresses::NodeAddresses;
 use crate::read::pve::connection::connection;
 use crate::read::pve::keyring::{self, KeyringPattern};
 use crate::read::pve::load::{Index, load_for};
@@ -61,8 +61,8 @@ use std::time::Duration;
 
 /// Surveys a guest with all its images, or `only` one, skipping disks on storages that are `off`.
 /// Anything Ceph has not answered within `limit` is unknown. `search_limit` bounds the search of
-/// all pools for lock owners. For `changes`, see [`Fleet`].
-pub fn gather_some(
+/// all pools for lock owners. For `changes`, see [`SurveyOptions`].
+pub fn survey_guest(
     root: &Root,
     (vmid, start): (u32, WhichStart),
     only: Option<&Spec>,
@@ -72,7 +72,7 @@ pub fn gather_some(
 ) -> Result<Survey> {
     let (guest, config) = load_for(root, vmid, start)?;
     let index = if only.is_none() { Index::read(root, &config)? } else { Index::default() };
-    let fleet = Fleet {
+    let fleet = SurveyOptions {
         config: &config,
         index: &index,
         list: false,
@@ -88,7 +88,7 @@ pub fn gather_some(
 
 /// Refreshes an earlier survey from Proxmox VE's files and the kernel, without querying Ceph.
 /// Returns `None` if the guest's config has changed.
-pub fn gather_node(root: &Root, previous: &Survey, start: WhichStart) -> Result<Option<Survey>> {
+pub fn resurvey_node(root: &Root, previous: &Survey, start: WhichStart) -> Result<Option<Survey>> {
     let (guest, config) = load_for(root, previous.guest.vmid, start)?;
     if guest != previous.guest {
         return Ok(None);
@@ -117,7 +117,7 @@ pub fn gather_node(root: &Root, previous: &Survey, start: WhichStart) -> Result<
 }
 
 /// Options for surveying several guests.
-pub struct Fleet<'a> {
+pub struct SurveyOptions<'a> {
     pub config: &'a StorageConfig,
     /// The images referenced by the configs of all guests in the cluster.
     pub index: &'a Index,
@@ -152,20 +152,20 @@ impl<'a> ImageUsers<'a> {
 
 /// Surveys several guests, with one connection per cluster and one read per shared image. Returns
 /// the surveys in the order of the guests, the pool listings, and the storages' fsids.
-pub fn gather_fleet(
+pub fn survey_guests(
     root: &Root,
     guests: Vec<Guest>,
-    fleet: &Fleet<'_>,
+    fleet: &SurveyOptions<'_>,
 ) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
     let (mut surveys, names, fsids) =
         Gathering { root, fleet, only: None, search_limit: fleet.limit }.at(guests)?;
-    exclusive_open::add_claims(root, &mut surveys);
+    exclusive_open::probe_exclusive_opens(root, &mut surveys);
     Ok((surveys, names, fsids))
 }
 
 struct Gathering<'a> {
     root: &'a Root,
-    fleet: &'a Fleet<'a>,
+    fleet: &'a SurveyOptions<'a>,
     /// The only image to read.
     only: Option<&'a Spec>,
     /// The time limit for searching all images of the pools for a lock's owner.
@@ -175,7 +175,7 @@ struct Gathering<'a> {
 impl Gathering<'_> {
     fn at(&self, guests: Vec<Guest>) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
         let _shared = session::SharedSessions::begin();
-        let (root, &Fleet { config, index, limit, .. }) = (self.root, self.fleet);
+        let (root, &SurveyOptions { config, index, limit, .. }) = (self.root, self.fleet);
         let own: Vec<Vec<DiskFacts>> = guests.iter().map(|guest| self.disks(guest)).collect();
         let counts: Vec<usize> = own.iter().map(Vec::len).collect();
         let mut disks: Vec<DiskFacts> = own.into_iter().flatten().collect();
@@ -186,7 +186,7 @@ impl Gathering<'_> {
         let mut surveys = Vec::with_capacity(guests.len());
         for (guest, count) in guests.into_iter().zip(counts) {
             let disks: Vec<DiskFacts> = disks.by_ref().take(count).collect();
-            let (storages, clusters) = under(&disks, &storages, &clusters);
+            let (storages, clusters) = storages_and_clusters_of(&disks, &storages, &clusters);
             surveys.push(Survey {
                 schema: SCHEMA,
                 taken_at: time::now().as_secs(),
@@ -200,7 +200,7 @@ impl Gathering<'_> {
             });
         }
         client_evidence::add_client_evidence(root, &mut surveys, limit);
-        surveys.iter_mut().for_each(previous_boot_clients::add_lost_clients);
+        surveys.iter_mut().for_each(previous_boot_clients::add_dead_clients);
         let fsids = Fsids::read(root, config, &storages, &clusters);
         let image_users = ImageUsers { index, fsids: &fsids };
         look_at_mappings(root, &image_users, &mut surveys);
@@ -208,19 +208,19 @@ impl Gathering<'_> {
         daemons::look_for_mirrors(&mut surveys, limit);
         cloudinit_recreate::add_lost_data_pools(&mut surveys, limit);
         if self.only.is_none() {
-            renamed_images::add_namesakes(root, &mut surveys, limit);
+            renamed_images::add_renamed_images(root, &mut surveys, limit);
             let (storages, off) = ((config, &fsids), self.fleet.off);
             other_pools::add_images_elsewhere(root, storages, off, &mut surveys, limit);
         }
         daemons::look_for_managers(root, &mut surveys, limit);
         let search = (self.search_limit, self.fleet.changes);
         owner_search::add_lock_owners(root, config, &fsids, &mut surveys, search);
-        disabled_features::add_taken_off_features(root, &mut surveys);
-        let places = LazyCell::new(|| Whereabouts::read(root));
+        disabled_features::add_disabled_features(root, &mut surveys);
+        let places = LazyCell::new(|| NodeAddresses::read(root));
         let programs = LazyCell::new(|| programs::of_ceph(root));
         for survey in &mut surveys {
-            share_out(&image_users, survey);
-            survey.node.whereabouts = whereabouts(&places, &programs, &image_users, survey);
+            add_sharing_guests(&image_users, survey);
+            survey.node.whereabouts = watcher_locations(&places, &programs, &image_users, survey);
         }
         lost_watch::add_lost_watches(root, &mut surveys);
         look_for_module(root, &mut surveys);
@@ -264,7 +264,7 @@ impl Gathering<'_> {
 
     /// Reads the images of all disks, querying the clusters in parallel over one connection each.
     fn ask_ceph(&self, node: &str, disks: &mut [DiskFacts]) -> (StoragesAndClusters, ListedPools) {
-        let &Fleet { config, list, limit, on_image, .. } = self.fleet;
+        let &SurveyOptions { config, list, limit, on_image, .. } = self.fleet;
         let ids: BTreeSet<&str> = disks.iter().map(|disk| disk.disk.storage.as_str()).collect();
         let listed = config.rbd.iter().filter(|storage| list && storage.is_on(node));
         let listed: BTreeSet<&str> = listed.map(|storage| storage.id.as_str()).collect();
@@ -303,7 +303,7 @@ impl Gathering<'_> {
         let queries: Vec<(Vec<Spec>, Vec<PoolName>)> = queries.collect();
         let asked = shared.connections.iter().zip(&queries);
         let readings = for_each(asked, usize::MAX, |(connection, (specs, pools))| {
-            let wish = Wish { specs, pools };
+            let wish = ClusterQuery { specs, pools };
             let read = || read_all(connection, &wish, limit, on_image);
             mon_reachability::beside(connection, limit, read, |(read, _)| unanswered(read))
         });
@@ -334,7 +334,7 @@ impl Gathering<'_> {
 
 /// Records which other guests use each disk's image. The same name in two clusters means two
 /// different images (Proxmox VE bug 3969).
-fn share_out(image_users: &ImageUsers, survey: &mut Survey) {
+fn add_sharing_guests(image_users: &ImageUsers, survey: &mut Survey) {
     let own = survey.guest.vmid;
     for disk in &mut survey.disks {
         let Some(spec) = disk.spec() else { continue };
@@ -366,7 +366,7 @@ fn node_facts(
     let owner_away =
         if here { None } else { owner_away(root, guest, quorate == Reading::Known(true)) };
     NodeFacts {
-        ha_error: ha::gave_up(root, guest.kind, guest.vmid),
+        ha_error: ha::is_in_error_state(root, guest.kind, guest.vmid),
         lock_task: None,
         left_behind: match owner_away {
             Some(_) => left_behind(root, config, guest, name),
@@ -399,7 +399,7 @@ fn owner_away(root: &Root, guest: &Guest, is_quorate: bool) -> Option<OwnerAway>
 }
 
 /// Returns only the storages and clusters that these disks use, with the clusters renumbered.
-fn under(
+fn storages_and_clusters_of(
     disks: &[DiskFacts],
     storages: &BTreeMap<String, StorageFacts>,
     clusters: &[Reading<ClusterFacts>],
@@ -418,7 +418,7 @@ fn under(
 /// Checks whether the kernel's rbd module can be loaded, if a disk needs it. Loads nothing.
 fn look_for_module(root: &Root, surveys: &mut [Survey]) {
     let needed =
-        |survey: &&mut Survey| survey.disks.iter().any(|disk| disk.disk.access == Access::Krbd);
+        |survey: &&mut Survey| survey.disks.iter().any(|disk| disk.disk.access == RbdDriver::Krbd);
     let mut needing = surveys.iter_mut().filter(needed).peekable();
     let Some(first) = needing.peek() else { return };
     let failure = module::loadable(root, &first.node.kernel).and_then(Result::err);
@@ -433,7 +433,7 @@ fn look_for_own_runs(root: &Root, surveys: &mut [Survey]) {
             let watchers = survey.disks[index].facts().and_then(|facts| facts.watchers.known());
             let watched = watchers.is_some_and(|watchers| !watchers.is_empty());
             let run = survey.identity(&survey.disks[index]).filter(|_| watched);
-            survey.disks[index].own_run = run.and_then(|image| run_lock::at(root, image));
+            survey.disks[index].own_run = run.and_then(|image| run_lock::changing_run(root, image));
         }
     }
 }
@@ -446,7 +446,9 @@ fn look_for_qemus_keys(root: &Root, surveys: &mut [Survey], limit: Duration) {
     for survey in surveys {
         let Survey { guest, storages, disks, clusters, .. } = survey;
         let opened = |id: &str| {
-            disks.iter().any(|disk| disk.disk.storage == id && disk.disk.access == Access::Librbd)
+            disks
+                .iter()
+                .any(|disk| disk.disk.storage == id && disk.disk.access == RbdDriver::Librbd)
         };
         let by_blockdev = || qemu::by_blockdev(guest, &installed);
         for (_, storage) in storages.iter_mut().filter(|(id, _)| opened(id)) {
@@ -504,7 +506,7 @@ fn look_for_caps(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let mut known: BTreeMap<(String, bool), Option<Reading<Caps>>> = BTreeMap::new();
     for survey in surveys {
         let needed = |disk: &&DiskFacts| {
-            disk.failure().is_some_and(Failure::is_refusal) || unwatching(disk).is_some()
+            disk.failure().is_some_and(Failure::is_refusal) || owner_without_watch(disk).is_some()
         };
         let needed: BTreeSet<String> =
             survey.disks.iter().filter(needed).map(|disk| disk.disk.storage.clone()).collect();
@@ -523,22 +525,22 @@ fn look_for_caps(root: &Root, surveys: &mut [Survey], limit: Duration) {
 }
 
 /// Locates the clients that have the guest's images open, keyed by client address.
-fn whereabouts(
-    places: &impl Deref<Target = Whereabouts>,
+fn watcher_locations(
+    places: &impl Deref<Target = NodeAddresses>,
     programs: &impl Deref<Target = Programs>,
     named: &ImageUsers,
     survey: &Survey,
-) -> BTreeMap<String, ClientPlace> {
+) -> BTreeMap<String, WatcherLocation> {
     let watchers = owner_search::watchers(std::slice::from_ref(survey));
     let found = watchers.filter_map(|(fsid, spec, address)| {
         if is_here(survey, places, fsid, address) {
             let place = match survey.is_kernels(address) {
-                true => ClientPlace::ThisNode(Some(ITS_KERNEL.to_owned())),
+                true => WatcherLocation::ThisNode(Some(ITS_KERNEL.to_owned())),
                 false => {
                     let guests: Vec<u32> = named.by(fsid, &spec).map(|guest| guest.vmid).collect();
                     match programs.place_of(&spec, &guests) {
-                        named @ ClientPlace::ThisNode(Some(_)) => named,
-                        _ if places.is_foreign(address) => ClientPlace::BehindNat,
+                        named @ WatcherLocation::ThisNode(Some(_)) => named,
+                        _ if places.is_foreign(address) => WatcherLocation::BehindNat,
                         place => place,
                     }
                 }
@@ -550,14 +552,14 @@ fn whereabouts(
         let guests: Vec<String> =
             named.by(fsid, &spec).filter(there).map(|guest| guest.vmid.to_string()).collect();
         let (name, guests) = (node.to_owned(), guests.join(", "));
-        Some((address.to_owned(), ClientPlace::Node { name, guests }))
+        Some((address.to_owned(), WatcherLocation::Node { name, guests }))
     });
     found.collect()
 }
 
 /// Whether a client is on this node: it has one of the node's addresses, or that of the tool's own
 /// client.
-fn is_here(survey: &Survey, places: &Whereabouts, fsid: &str, address: &str) -> bool {
+fn is_here(survey: &Survey, places: &NodeAddresses, fsid: &str, address: &str) -> bool {
     let clusters = survey.clusters.iter().filter_map(Reading::known);
     let mut own = clusters.filter(|cluster| cluster.fsid == fsid);
     places.is_own(address) || own.any(|cluster| cluster.is_of_this_node(address))

@@ -2,7 +2,7 @@
 //! might share a blocklisted kernel client, or if the monitors speak only one msgr protocol.
 
 use crate::facts::pve::connection::Connection;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::map_options::{read_map_options, read_release};
@@ -49,7 +49,7 @@ fn concerned(survey: &Survey) -> Vec<usize> {
         survey.dead_mappings().map(|(mapping, _)| mapping.fsid.as_str()).collect();
     let concerned = |disk: &DiskFacts| {
         let cluster = survey.cluster_facts(disk);
-        disk.disk.access == Access::Krbd
+        disk.disk.access == RbdDriver::Krbd
             && cluster.is_some_and(|facts| {
                 dead.contains(facts.fsid.as_str()) || facts.only_protocol.found().is_some()
             })

@@ -5,13 +5,13 @@
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading;
 use crate::facts::krbd::Mapping;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
 use crate::read::unwatched_since::{Sightings, silent_for};
 
 /// A device younger than this many seconds may have been mapped after the watchers were read.
-const YOUNG: u64 = 5;
+const NEW_DEVICE_SECS: u64 = 5;
 
 /// Checks the watch of every disk that is mapped read-write here or open in a guest running here.
 pub fn add_lost_watches(sightings: &impl Sightings, surveys: &mut [Survey]) {
@@ -39,12 +39,12 @@ fn of_disk(sightings: &impl Sightings, survey: &Survey, disk: &DiskFacts) -> Loo
     let Reading::Known(watchers) = &facts.watchers else { return Lookup::Unknown };
     let runs = survey.node.running == Reading::Known(true) && survey.guest.locked().is_none();
     let watched = match disk.disk.access {
-        Access::Librbd if runs && disk.disk.is_written() => {
+        RbdDriver::Librbd if runs && disk.disk.is_written() => {
             watchers.iter().any(|watcher| survey.node.has_client(&watcher.address))
         }
         _ => {
             let Reading::Known(mapped) = survey.mapped(disk) else { return Lookup::Unknown };
-            let old = |made: u64| survey.taken_at.saturating_sub(made) > YOUNG;
+            let old = |made: u64| survey.taken_at.saturating_sub(made) > NEW_DEVICE_SECS;
             let counts = |m: &&Mapping| m.read_only != Some(true) && m.made_at.is_none_or(old);
             let mut clients = mapped.iter().filter(counts).map(|m| &m.client_address).peekable();
             if clients.peek().is_none() {

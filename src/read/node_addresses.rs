@@ -14,14 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 #[derive(Debug, Clone)]
-pub struct Whereabouts {
+pub struct NodeAddresses {
     this_node: Option<String>,
     /// This node's own addresses without those of the loopback, which every host has.
     own: Reading<BTreeSet<IpAddr>>,
     nodes: BTreeMap<IpAddr, String>,
 }
 
-impl Whereabouts {
+impl NodeAddresses {
     /// Reads all available sources.
     pub fn read(root: &Root) -> Self {
         let text = |file: &str| {
@@ -253,7 +253,7 @@ mod tests {
             ("/etc/hosts", HOSTS),
         ]);
         std::os::unix::fs::symlink("nodes/pve1", root.path("/etc/pve/local")).unwrap();
-        let places = Whereabouts::read(&root);
+        let places = NodeAddresses::read(&root);
         for (address, node, why) in [
             ("10.0.0.1:0/7", Some("pve1"), "its own address, whatever the files say"),
             ("[fd00::1]:0/7", Some("pve1"), "its own address"),
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn without_any_file_nothing_is_known() {
         let (_directory, root) = tree::<&str>(&[]);
-        let places = Whereabouts::read(&root);
+        let places = NodeAddresses::read(&root);
         assert_eq!(places.node_of("10.0.0.1:0/1"), None);
         assert_eq!(places.own.failure().unwrap().errno, Some(2));
     }

@@ -5,7 +5,7 @@ use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, OrFailure, Reading};
 use crate::facts::ceph::caps::{ALL, READ, WRITE};
 use crate::facts::ceph::image::DataPool;
-use crate::facts::ceph::open_failure_cause::Obstacle;
+use crate::facts::ceph::open_failure_cause::OpenFailureCause;
 use crate::facts::ceph::osd_caps::{PoolAndNamespace, may};
 use crate::facts::pve::guest::Role;
 use crate::facts::survey::{DiskFacts, Survey};
@@ -17,7 +17,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Adds each disk's [`Obstacle`], and the cache tiers of clusters where permissions seem to be
+/// Adds each disk's [`OpenFailureCause`], and the cache tiers of clusters where permissions seem to be
 /// missing. The total time may slightly exceed `limit`.
 pub fn add_obstacles(surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
@@ -41,10 +41,15 @@ pub fn add_obstacles(surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-type ObstacleSearch = Box<dyn FnOnce(&Arc<Cluster>) -> Result<Option<Obstacle>, Failure> + Send>;
+type ObstacleSearch =
+    Box<dyn FnOnce(&Arc<Cluster>) -> Result<Option<OpenFailureCause>, Failure> + Send>;
 
 /// `limit` is `None` once there is no time left.
-fn find_obstacle(survey: &Survey, disk: &DiskFacts, limit: Option<Duration>) -> Lookup<Obstacle> {
+fn find_obstacle(
+    survey: &Survey,
+    disk: &DiskFacts,
+    limit: Option<Duration>,
+) -> Lookup<OpenFailureCause> {
     const WHAT: &str = "find out why an image does not open";
     let (Some(storage), Some(spec)) = (survey.storage_of(disk), disk.spec()) else {
         return Lookup::Absent;
@@ -61,7 +66,7 @@ fn find_obstacle(survey: &Survey, disk: &DiskFacts, limit: Option<Duration>) -> 
         }
         (Some(_), _) => return Lookup::Unknown,
         (None, Some(pool)) if is_to_be_created => Box::new(move |cluster| {
-            Ok(lacks_overwrites(cluster, &pool)?.then_some(Obstacle::NoOverwrites(pool)))
+            Ok(lacks_overwrites(cluster, &pool)?.then_some(OpenFailureCause::NoOverwrites(pool)))
         }),
         (None, _) => return Lookup::Absent,
     };

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The longest that the search delays a report or a refusal: another cluster may be down.
-const PATIENCE: Duration = Duration::from_secs(4);
+const SEARCH_LIMIT: Duration = Duration::from_secs(4);
 const WHAT: &str = "look for the image in other pools";
 
 /// A pool to look in, and the storage that leads to it.
@@ -42,7 +42,7 @@ pub fn add_images_elsewhere(
     surveys: &mut [Survey],
     limit: Duration,
 ) {
-    let until = LazyCell::new(|| Instant::now() + limit.min(PATIENCE));
+    let until = LazyCell::new(|| Instant::now() + limit.min(SEARCH_LIMIT));
     let named = LazyCell::new(|| volumes_in_configs(root));
     for survey in surveys {
         for index in 0..survey.disks.len() {

@@ -3,7 +3,7 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::pools::PoolName;
-use crate::facts::lock_owner::{to_be_looked_for, unwatching};
+use crate::facts::lock_owner::{disks_needing_owner_search, owner_without_watch};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{OwnerLook, Survey};
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The time spent, before a change, on images that the owner has not locked.
-const OTHERS: Duration = Duration::from_secs(1);
+const UNLOCKED_SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
 /// Searches for lock owners whose liveness is otherwise unknown, for at most `limit`. `changes`
 /// says whether an image may be changed afterwards.
@@ -31,7 +31,7 @@ pub fn add_lock_owners(
     surveys: &mut [Survey],
     (limit, changes): (Duration, bool),
 ) {
-    let others = if changes { OTHERS } else { Duration::ZERO };
+    let others = if changes { UNLOCKED_SEARCH_LIMIT } else { Duration::ZERO };
     add_owner_looks(root, surveys, |surveys, fsid, clients| {
         ClusterWatches::of(root, config, fsids, surveys, (fsid, clients, others), limit)
     });
@@ -47,7 +47,7 @@ pub fn add_owner_looks(
     sightings.forget(living);
     let mut wanted: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for survey in surveys.iter() {
-        let disks = to_be_looked_for(survey).into_iter();
+        let disks = disks_needing_owner_search(survey).into_iter();
         for owner in disks.filter_map(|disk| SilentOwner::of(survey, disk)) {
             wanted.entry(owner.fsid).or_default().push(owner.client);
         }
@@ -60,7 +60,7 @@ pub fn add_owner_looks(
     let by_fsid: BTreeMap<String, ClusterWatches> =
         wanted.into_iter().map(search_cluster).collect();
     for survey in surveys {
-        for disk in to_be_looked_for(survey) {
+        for disk in disks_needing_owner_search(survey) {
             let Some(SilentOwner { fsid, client, address }) = SilentOwner::of(survey, disk) else {
                 continue;
             };
@@ -96,7 +96,7 @@ struct SilentOwner {
 impl SilentOwner {
     fn of(survey: &Survey, disk: usize) -> Option<Self> {
         let disk = &survey.disks[disk];
-        let owner = unwatching(disk)?;
+        let owner = owner_without_watch(disk)?;
         let client = owner.client.strip_prefix("client.")?.parse().ok()?;
         let fsid = survey.cluster_facts(disk)?.fsid.clone();
         Some(Self { fsid, client, address: owner.address.clone() })
@@ -139,7 +139,7 @@ pub struct ClusterWatches {
 }
 
 /// The pools not yet searched, each with its failure, or `None` if it has not been tried.
-type Closed = BTreeMap<PoolName, Option<Failure>>;
+type UnsearchedPools = BTreeMap<PoolName, Option<Failure>>;
 
 impl ClusterWatches {
     /// Searches all images of a cluster over the connection of one of the guests' storages. Pools
@@ -167,7 +167,7 @@ impl ClusterWatches {
         storages.sort_by_key(|storage| (!own(&storage.id), !storage.is_on(node)));
         let here = storages.iter().filter(|storage| storage.is_on(node));
         let needed: BTreeSet<PoolName> = here.map(|storage| pool_of(storage)).collect();
-        let mut closed: Closed = needed.iter().map(|pool| (pool.clone(), None)).collect();
+        let mut closed: UnsearchedPools = needed.iter().map(|pool| (pool.clone(), None)).collect();
         let (mut everywhere, mut users) = (true, BTreeSet::new());
         for storage in storages {
             let may_know_more =
@@ -206,7 +206,7 @@ impl ClusterWatches {
         (storage, fsid): (&RbdStorage, &str),
         search: &Search,
         limit: Duration,
-        closed: &mut Closed,
+        closed: &mut UnsearchedPools,
     ) -> bool {
         let read = |connection: Connection| read_watches(&connection, search, limit);
         let failure = match connection(root, storage).map_or_else(Reading::Unknown, read) {

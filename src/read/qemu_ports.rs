@@ -5,7 +5,7 @@
 
 use crate::facts::ceph::conf::settings;
 use crate::facts::ceph::mon_reachability::{PORT_V1, PORT_V2};
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::perl::split_list;
 use crate::facts::pve::qemu::QemuPorts;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
@@ -21,7 +21,7 @@ pub fn add_qemu_ports(root: &Root, surveys: &mut [Survey]) {
         for (id, storage) in storages {
             let is_opened = |disk: &DiskFacts| {
                 disk.disk.storage == *id
-                    && disk.disk.access == Access::Librbd
+                    && disk.disk.access == RbdDriver::Librbd
                     && disk.disk.is_needed_at_start()
                     && !disk.is_dropped()
             };

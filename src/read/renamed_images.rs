@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const MAX_NAMESAKES: usize = 8;
 
 /// Lists each pool once. The whole search may slightly exceed `limit`.
-pub fn add_namesakes(root: &Root, surveys: &mut [Survey], limit: Duration) {
+pub fn add_renamed_images(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
     let left = || until.saturating_duration_since(Instant::now()).max(Duration::from_secs(1));
     let named = LazyCell::new(|| named_anywhere(root));

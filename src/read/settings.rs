@@ -122,7 +122,7 @@ pub fn warn_of(problems: &[Problem]) {
 mod tests {
     use super::*;
     use crate::rbd::findings::Code;
-    use crate::settings::{GuestSettings, Mode, NODE_FILE, OnError, Settings};
+    use crate::settings::{GuestSettings, Mode, OnError};
     use crate::testing::tree;
 
     const NODE: &str = "node.yaml";

@@ -5,7 +5,7 @@ use crate::base::reading::Failure;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::own_snippet::ours;
-use crate::facts::pve::start_requirements::Lack;
+use crate::facts::pve::start_requirements::MissingResource;
 use crate::facts::survey::BeyondDisks;
 use crate::rbd::findings::Severity;
 use crate::read::pve::failed_start::failed_start;
@@ -35,7 +35,9 @@ impl<'a> NodeResources<'a> {
     /// Returns the resources that a guest from any node would be missing here. `file` is its
     /// config.
     pub fn for_rehearsal(&self, guest: &Guest, file: &GuestFile) -> BeyondDisks {
-        let unread = |failure: Failure| Lack::new("config", Severity::Unknown, failure.to_string());
+        let unread = |failure: Failure| {
+            MissingResource::new("config", Severity::Unknown, failure.to_string())
+        };
         let lacks = self.lacks(guest, file).unwrap_or_else(|failure| vec![unread(failure)]);
         let offline_files = self.servers.offline_files(&self.storages, guest);
         BeyondDisks { lacks, offline_files, ..BeyondDisks::default() }
@@ -47,7 +49,7 @@ impl<'a> NodeResources<'a> {
         let mut facts = self.for_rehearsal(guest, file);
         facts.lacks.retain(|lack| lack.severity != Severity::Unknown);
         if has_foreign_hookscript(guest) {
-            facts.lacks.iter_mut().for_each(Lack::allow_for_hookscript);
+            facts.lacks.iter_mut().for_each(MissingResource::allow_for_hookscript);
         }
         facts.failed_start = failed_start(self.root, tasks, file);
         if guest.kind == Kind::Qemu {
@@ -56,7 +58,7 @@ impl<'a> NodeResources<'a> {
         facts
     }
 
-    fn lacks(&self, guest: &Guest, file: &GuestFile) -> Result<Vec<Lack>, Failure> {
+    fn lacks(&self, guest: &Guest, file: &GuestFile) -> Result<Vec<MissingResource>, Failure> {
         let mut needs = local_resources::needs(file.kind, &file.read(self.root)?, &self.storages);
         // A storage that is disabled, or not on this node, has a finding of its own.
         needs.retain(|need| !guest.refusals.iter().any(|refusal| refusal.key == need.key));

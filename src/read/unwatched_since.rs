@@ -14,17 +14,17 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 /// How long a first sighting stays valid.
-const KEPT: Duration = Duration::from_secs(15 * 60);
+const SIGHTING_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// The read limit for a record, in bytes. A client may own several thousand locks.
-const LONGEST: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// A client of a cluster: the cluster's fsid, and the client's address.
 pub type ClientAddress<'a> = (&'a str, &'a str);
 
 /// When a client was first seen without a watch, and the locks that it had then.
 #[derive(Debug, Clone)]
-pub struct Sighting {
+pub struct UnwatchedSince {
     pub at: Duration,
     pub locks: String,
 }
@@ -33,8 +33,8 @@ pub struct Sighting {
 pub trait Sightings {
     /// The time since the boot.
     fn since_boot(&self) -> Duration;
-    fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<Sighting>>;
-    fn keep(&self, client: ClientAddress<'_>, look: Sighting) -> Result<()>;
+    fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<UnwatchedSince>>;
+    fn keep(&self, client: ClientAddress<'_>, look: UnwatchedSince) -> Result<()>;
     /// Drops the records of these clients, which are known to be alive.
     fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>);
 }
@@ -50,8 +50,9 @@ pub fn silent_for(
     let Ok(first) = sightings.first_look(client) else { return Duration::ZERO };
     // Ignore a record that has expired or is dated in the future.
     let age = first.filter(|first| first.locks == locks).and_then(|it| now.checked_sub(it.at));
-    age.filter(|age| *age <= KEPT).unwrap_or_else(|| {
-        let sighting = Sighting { at: sightings.since_boot().max(now), locks: locks.to_owned() };
+    age.filter(|age| *age <= SIGHTING_LIFETIME).unwrap_or_else(|| {
+        let sighting =
+            UnwatchedSince { at: sightings.since_boot().max(now), locks: locks.to_owned() };
         sightings.keep(client, sighting).unwrap_or_else(|error| log::debug!("{error:#}"));
         Duration::ZERO
     })
@@ -62,19 +63,19 @@ impl Sightings for Root {
         time::since_boot()
     }
 
-    fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<Sighting>> {
+    fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<UnwatchedSince>> {
         let (directory, mut text) = (PrivateDir::create(&self.path(RUN))?, String::new());
         if let Some(file) = directory.try_file(&file_of(client), OFlag::O_RDONLY)? {
-            file.take(LONGEST).read_to_string(&mut text)?;
+            file.take(MAX_FILE_BYTES).read_to_string(&mut text)?;
         }
         // A truncated file counts as no record.
         Ok(text.split_once('\n').and_then(|(at, locks)| {
             let at = Duration::from_millis(at.parse().ok()?);
-            Some(Sighting { at, locks: locks.strip_suffix('\n')?.to_owned() })
+            Some(UnwatchedSince { at, locks: locks.strip_suffix('\n')?.to_owned() })
         }))
     }
 
-    fn keep(&self, client: ClientAddress<'_>, sighting: Sighting) -> Result<()> {
+    fn keep(&self, client: ClientAddress<'_>, sighting: UnwatchedSince) -> Result<()> {
         let flags = OFlag::O_CREAT | OFlag::O_WRONLY | OFlag::O_TRUNC;
         let mut file = PrivateDir::create(&self.path(RUN))?.file(&file_of(client), flags)?;
         Ok(file
@@ -121,7 +122,7 @@ mod tests {
         assert!((98..=100).contains(&seconds(CLIENT, "a 2", 200)));
         root.forget([("f", "v1:10.0.0.1:0/1")]);
         assert_eq!(seconds(CLIENT, "a 2", 200), 0, "it was seen alive");
-        let too_late = 201 + KEPT.as_secs();
+        let too_late = 201 + SIGHTING_LIFETIME.as_secs();
         assert_eq!(seconds(CLIENT, "a 2", too_late), 0, "it may have been back meanwhile");
     }
 

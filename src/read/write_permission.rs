@@ -4,7 +4,7 @@
 
 use crate::base::reading::Reading;
 use crate::facts::ceph::image::{DataPool, ImageReading};
-use crate::facts::lock_owner::is_to_be_open;
+use crate::facts::lock_owner::is_expected_open;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::read::ceph::pool_images::{ConnectedPool, may_write};
 use std::collections::HashMap;
@@ -18,7 +18,7 @@ pub fn add_write_rights(surveys: &mut [Survey], limit: Duration) {
         answer.or_insert_with(|| may_write(&place, id, data_of, limit)).clone()
     };
     // A running guest's own client already shows what it is allowed to do.
-    for survey in surveys.iter_mut().filter(|survey| !is_to_be_open(survey)) {
+    for survey in surveys.iter_mut().filter(|survey| !is_expected_open(survey)) {
         for index in 0..survey.disks.len() {
             let disk = &survey.disks[index];
             let Some(((connection, pool, namespace), id)) = to_be_asked(survey, disk) else {

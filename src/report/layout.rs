@@ -101,7 +101,10 @@ pub fn first_clause(text: &str) -> &str {
 }
 
 /// Groups the items for which `same` holds, in order of first appearance.
-pub fn alike<T>(items: impl IntoIterator<Item = T>, same: impl Fn(&T, &T) -> bool) -> Vec<Vec<T>> {
+pub fn group_similar<T>(
+    items: impl IntoIterator<Item = T>,
+    same: impl Fn(&T, &T) -> bool,
+) -> Vec<Vec<T>> {
     let mut groups: Vec<Vec<T>> = Vec::new();
     for item in items {
         match groups.iter_mut().find(|group| same(&group[0], &item)) {

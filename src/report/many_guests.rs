@@ -9,7 +9,7 @@ use crate::rbd::findings::Code;
 use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::load::UnreadGuest;
 use crate::read::pve::node::GuestFile;
-use crate::report::layout::{alike, columns, first_clause, hanging, listed};
+use crate::report::layout::{columns, first_clause, group_similar, hanging, listed};
 use crate::report::text::{count, gravest_problem, name, not_checked};
 use crate::report::{NOT_CHECKED, coloured, json};
 use crate::sys::boot::Boot;
@@ -70,8 +70,9 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
         let guest = &report.survey.guest;
         guest.name.clone().unwrap_or_else(|| guest.vmid.to_string())
     };
-    let cannot =
-        alike(of(&[Verdict::Refused, Verdict::Blocked]), |one, other| why(one) == why(other));
+    let cannot = group_similar(of(&[Verdict::Refused, Verdict::Blocked]), |one, other| {
+        why(one) == why(other)
+    });
     let guests = count(reports.len() + unread.len(), "guest");
     let mut out = format!("Disks ready or repairable: {startable} of {guests}.");
     let named = cannot.iter().take(REASONS);
@@ -154,7 +155,7 @@ fn state(report: &GuestReport) -> String {
 }
 
 /// The facts that a node reports about itself to another node. `None` means unknown.
-pub struct Speaker {
+pub struct ReportingNode {
     pub node: String,
     /// The memory available for more guests, in bytes.
     pub memory: Option<u64>,
@@ -163,7 +164,7 @@ pub struct Speaker {
 }
 
 /// The output of `check --here --json`: the guests' reports, plus the node's facts and version.
-pub fn here(results: &GuestReports, speaker: &Speaker) -> Value {
+pub fn here(results: &GuestReports, speaker: &ReportingNode) -> Value {
     let mut value = json(results);
     value["node"] = json!(speaker.node);
     value["version"] = json!(env!("CARGO_PKG_VERSION"));

@@ -18,7 +18,7 @@ use crate::rbd::findings::inspection::shows;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Trait};
 use crate::report::coloured;
 use crate::report::json::word;
-use crate::report::layout::{alike, columns, comments, hanging, listed, steps};
+use crate::report::layout::{columns, comments, group_similar, hanging, listed, steps};
 use crate::settings::ignore_once::joined;
 use crate::settings::{CLUSTER_FILE, OnError};
 use std::fmt::Write as _;
@@ -43,7 +43,7 @@ pub fn guest(report: &GuestReport, detail: Detail, width: Option<usize>) -> Stri
             Some(ImageReading::Found(image)) => Some((&facts.disk.key, image.features)),
             _ => None,
         });
-        for group in alike(images, |one, other| one.1 == other.1) {
+        for group in group_similar(images, |one, other| one.1 == other.1) {
             let keys = listed(group.iter().map(|(key, _)| plain(key)));
             let head = format!("  features of {keys}: ");
             let _ = writeln!(out, "{}", hanging(&head, &group[0].1.to_string(), width));
@@ -157,7 +157,7 @@ fn problems(
 
 /// Groups findings that differ only in their disk and commands.
 fn same_problems<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<Vec<&'a Finding>> {
-    alike(findings, |one, other| {
+    group_similar(findings, |one, other| {
         let (a, b) = (&one.remedy, &other.remedy);
         (one.code, one.severity, one.ignored) == (other.code, other.severity, other.ignored)
             && (&one.summary, &one.detail) == (&other.summary, &other.detail)
@@ -221,7 +221,11 @@ pub fn first_reason(report: &GuestReport) -> String {
 
 /// Returns advice on overriding a refusal, if that can help and risks no data. `start --ignore`
 /// does not affect a start by HA, so an HA guest needs the settings instead.
-pub fn way_past(report: &GuestReport, on_error: OnError, is_managed: bool) -> Option<String> {
+pub fn override_advice(
+    report: &GuestReport,
+    on_error: OnError,
+    is_managed: bool,
+) -> Option<String> {
     let codes = report.outlook().codes_to_ignore(on_error)?;
     let vmid = report.survey.guest.vmid.to_string();
     let advice = match is_managed {
@@ -295,7 +299,7 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
 
 /// Formats the commands of the remedy, then the read-only ones under a line saying what they show.
 fn command_lines(commands: &[&String], width: Option<usize>) -> String {
-    let mut groups = alike(commands, |one, other| shows(one) == shows(other));
+    let mut groups = group_similar(commands, |one, other| shows(one) == shows(other));
     groups.sort_by_key(|group| shows(group[0]).is_some());
     let mut out = String::new();
     for group in groups {

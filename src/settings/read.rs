@@ -170,7 +170,7 @@ impl<'d> Reader<'d> {
             format!("this release does not know the setting `{text}`")
         };
         let is_section = matches!(value.value, Value::Map(_));
-        let forbids = match meant_setting(key, known) {
+        let forbids = match intended_setting(key, known) {
             // Each key below `change:` allows or forbids something.
             _ if known == CHANGES => yes_or_no(&value.word()) != Some(true) || says_hands_off(key),
             Some("storages" | "guests") if is_section => entry_says_hands_off(key, value),
@@ -254,7 +254,9 @@ impl<'d> Reader<'d> {
         let name = id.text();
         let is_id = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         let is_setting = match self.cluster {
-            Some(cluster) => !cluster.has_storage(name) && meant_setting(id, &OF_STORAGE).is_some(),
+            Some(cluster) => {
+                !cluster.has_storage(name) && intended_setting(id, &OF_STORAGE).is_some()
+            }
             None => OF_STORAGE.contains(&name),
         };
         !name.is_empty() && name.chars().all(is_id) && !is_setting
@@ -440,7 +442,7 @@ fn setting_name(key: &Node) -> String {
 
 /// The setting that a key was probably meant for: one that belongs in another section, or the most
 /// similar of the `known` ones.
-fn meant_setting<'n>(key: &Node, known: &[&'n str]) -> Option<&'n str> {
+fn intended_setting<'n>(key: &Node, known: &[&'n str]) -> Option<&'n str> {
     let name = setting_name(key);
     let elsewhere = KEYS.into_iter().find(|setting| *setting == name);
     elsewhere.or_else(|| nearest(key.text(), known.iter().copied()))

@@ -8,7 +8,7 @@ const REBUILDS_AFTER_STOP: Duration = Duration::from_secs(2);
 
 /// Why the tool runs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Occasion {
+pub enum Trigger {
     /// An administrator calls `check`, `repair` or `undo`.
     #[default]
     ByHand,
@@ -31,7 +31,7 @@ pub enum Occasion {
     LookOnly(String),
 }
 
-impl Occasion {
+impl Trigger {
     /// Why nothing may be changed; `None` if changes are allowed.
     pub fn forbids(&self) -> Option<&str> {
         match self {

@@ -53,7 +53,7 @@ impl PrivateDir {
     /// to another user.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let directory = if_there(open(path, flags, Mode::empty()))
+        let directory = none_if_missing(open(path, flags, Mode::empty()))
             .with_context(|| format!("cannot open the directory {}", path.display()))?;
         let Some(directory) = directory.map(File::from) else { return Ok(None) };
         let meta = directory.metadata()?;
@@ -80,8 +80,9 @@ impl PrivateDir {
         let path = self.path.join(name);
         // Without O_NONBLOCK, a planted FIFO would block open().
         let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
-        let file = if_there(openat(&self.directory, name, flags, Mode::S_IRUSR | Mode::S_IWUSR))
-            .with_context(|| format!("cannot open {}", path.display()))?;
+        let file =
+            none_if_missing(openat(&self.directory, name, flags, Mode::S_IRUSR | Mode::S_IWUSR))
+                .with_context(|| format!("cannot open {}", path.display()))?;
         let Some(file) = file.map(File::from) else { return Ok(None) };
         if !file.metadata()?.is_file() {
             bail!("{} is not a file", path.display());
@@ -91,14 +92,14 @@ impl PrivateDir {
 
     /// Renames a file, replacing `to`. A missing source file is not an error.
     pub(crate) fn rename(&self, from: &str, to: &str) -> Result<()> {
-        if_there(renameat(&self.directory, from, &self.directory, to))
+        none_if_missing(renameat(&self.directory, from, &self.directory, to))
             .with_context(|| format!("cannot rename {}", self.path.join(from).display()))?;
         Ok(())
     }
 
     /// Removes a file. A missing file is not an error.
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
-        if_there(unlinkat(&self.directory, name, UnlinkatFlags::NoRemoveDir))
+        none_if_missing(unlinkat(&self.directory, name, UnlinkatFlags::NoRemoveDir))
             .with_context(|| format!("cannot remove {}", self.path.join(name).display()))?;
         Ok(())
     }
@@ -121,7 +122,7 @@ impl PrivateDir {
 }
 
 /// Turns ENOENT into `None`.
-fn if_there<T>(result: nix::Result<T>) -> nix::Result<Option<T>> {
+fn none_if_missing<T>(result: nix::Result<T>) -> nix::Result<Option<T>> {
     match result {
         Err(Errno::ENOENT) => Ok(None),
         result => result.map(Some),

@@ -50,7 +50,7 @@ pub fn names(path: &Path) -> IoResult<Vec<String>> {
 const PMXCFS_FILES: &str = "/var/lib/pve-cluster";
 
 /// The message for an unmounted /etc/pve.
-pub const PMXCFS_IS_AWAY: &str =
+pub const PMXCFS_NOT_MOUNTED: &str =
     "/etc/pve is not mounted; is pmxcfs (pve-cluster.service) running?";
 
 /// Explains why pmxcfs (`lookup_node_ip`) finds no non-loopback address for this node in
@@ -102,10 +102,10 @@ impl Root {
         self.0.join(absolute.strip_prefix("/").unwrap_or(absolute))
     }
 
-    /// Returns [`PMXCFS_IS_AWAY`], followed by the cause if it is known.
+    /// Returns [`PMXCFS_NOT_MOUNTED`], followed by the cause if it is known.
     pub fn pmxcfs_is_away(&self) -> String {
         let why = self.why_no_pmxcfs().map(|why| format!(" {why}")).unwrap_or_default();
-        format!("{PMXCFS_IS_AWAY}{why}")
+        format!("{PMXCFS_NOT_MOUNTED}{why}")
     }
 
     /// Whether Proxmox VE's cluster file system is mounted on /etc/pve.
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(root.exists(file), Ok(false), "not Proxmox VE");
         std::fs::create_dir_all(root.path(PMXCFS_FILES)).unwrap();
         let what = |failure: Failure| (failure.what, failure.message);
-        let away = |verb: &str| (format!("{verb} {file}"), PMXCFS_IS_AWAY.to_owned());
+        let away = |verb: &str| (format!("{verb} {file}"), PMXCFS_NOT_MOUNTED.to_owned());
         assert_eq!(root.exists(file).map_err(what), Err(away("look for")));
         assert_eq!(root.read(file).map_err(what), Err(away("read")));
         assert_eq!(root.names(file).map_err(what), Err(away("list")));

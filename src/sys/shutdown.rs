@@ -26,14 +26,14 @@ pub fn has_begun() -> bool {
 
 /// A guard that marks a change as in progress, so that a shutdown waits for it.
 #[must_use = "the change may be cut off as soon as this is dropped"]
-pub struct AtWork(());
+pub struct ShutdownGuard(());
 
-pub fn at_work() -> AtWork {
+pub fn delay_shutdown() -> ShutdownGuard {
     AT_WORK.fetch_add(1, Ordering::SeqCst);
-    AtWork(())
+    ShutdownGuard(())
 }
 
-impl Drop for AtWork {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         AT_WORK.fetch_sub(1, Ordering::SeqCst);
     }
@@ -65,14 +65,14 @@ pub fn is_claimed() -> bool {
 pub fn on_signal(clean_up: fn()) {
     static HEARD: OnceLock<()> = OnceLock::new();
     HEARD.get_or_init(|| {
-        let wait = match syscalls::hear_signals() {
+        let wait = match syscalls::install_signal_handlers() {
             Ok(wait) => wait,
             Err(error) => return log::warn!("signals end this process at once: {error}"),
         };
         let end = move || {
             let Some(signal) = wait() else { return };
             begin();
-            process::pass_on(signal);
+            process::forward_signal(signal);
             claim();
             clean_up();
             syscalls::die_of(signal)

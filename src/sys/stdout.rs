@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::sync::OnceLock;
 
 /// The original stdout, and its width in columns if it is a terminal.
-static OURS: OnceLock<(File, Option<usize>)> = OnceLock::new();
+static SAVED_STDOUT: OnceLock<(File, Option<usize>)> = OnceLock::new();
 
 /// Saves stdout and redirects descriptor 1 to stderr. Call this before loading any Ceph library. If
 /// it is not called or fails, stdout works as usual.
@@ -22,7 +22,7 @@ pub fn keep() {
     let width = width();
     // The copy is close-on-exec, so child processes do not inherit it.
     let Ok(copy) = io::stdout().as_fd().try_clone_to_owned() else { return };
-    if OURS.set((File::from(copy), width)).is_ok() {
+    if SAVED_STDOUT.set((File::from(copy), width)).is_ok() {
         let _ = dup2_stdout(io::stderr());
     }
 }
@@ -30,7 +30,7 @@ pub fn keep() {
 /// An alternative to [`keep`] that sends our output to a file, without line wrapping.
 pub fn divert(file: File) {
     console::set_colors_enabled(false);
-    if OURS.set((file, None)).is_ok() {
+    if SAVED_STDOUT.set((file, None)).is_ok() {
         let _ = dup2_stdout(io::stderr());
     }
 }
@@ -38,7 +38,7 @@ pub fn divert(file: File) {
 /// Returns our stdout, regardless of the redirection of descriptor 1. It is flushed at each newline
 /// and on drop.
 pub fn stdout() -> Box<dyn Write> {
-    match OURS.get() {
+    match SAVED_STDOUT.get() {
         Some((out, _)) => Box::new(LineWriter::new(out)),
         None => Box::new(io::stdout()),
     }
@@ -46,7 +46,7 @@ pub fn stdout() -> Box<dyn Write> {
 
 /// Returns the width of stdout in columns, or `None` if it is not a terminal.
 pub fn width() -> Option<usize> {
-    match OURS.get() {
+    match SAVED_STDOUT.get() {
         Some((_, width)) => *width,
         None => io::stdout().is_terminal().then(|| usize::from(console::Term::stdout().size().1)),
     }
@@ -54,6 +54,6 @@ pub fn width() -> Option<usize> {
 
 /// Returns the original stdout for a chained hookscript to inherit.
 pub fn inherit() -> Stdio {
-    let copy = OURS.get().and_then(|(out, _)| out.try_clone().ok());
+    let copy = SAVED_STDOUT.get().and_then(|(out, _)| out.try_clone().ok());
     copy.map_or_else(Stdio::inherit, Stdio::from)
 }

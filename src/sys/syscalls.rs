@@ -50,7 +50,7 @@ pub fn offer_kernel_key(description: &CStr, payload: &[u8]) -> Result<(), Errno>
 }
 
 /// The termination signals that we handle.
-const ENDING: [c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
+const TERMINATION_SIGNALS: [c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
 
 /// The write end of the pipe that [`heard`] reports signals to.
 static HEARD: AtomicI32 = AtomicI32::new(-1);
@@ -74,10 +74,10 @@ extern "C" fn heard(signal: c_int) {
 ///
 /// # Errors
 /// The pipe cannot be created.
-pub fn hear_signals() -> io::Result<impl FnOnce() -> Option<c_int> + Send> {
+pub fn install_signal_handlers() -> io::Result<impl FnOnce() -> Option<c_int> + Send> {
     let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
     HEARD.store(write.into_raw_fd(), Ordering::Relaxed);
-    for signal in ENDING {
+    for signal in TERMINATION_SIGNALS {
         // SAFETY: `action` is a local and fully initialized, since zero is valid for each field.
         // The handler is a plain function.
         unsafe {

@@ -5,7 +5,7 @@ use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, codes, new_vmid};
 use crate::common::wait_until;
 use rbd_preflight::facts::survey::Survey;
-use rbd_preflight::read::gather::{gather_node, gather_some};
+use rbd_preflight::read::gather::{resurvey_node, survey_guest};
 use rbd_preflight::read::pve::start_config;
 use rbd_preflight::sys::root::Root;
 use std::process::Command;
@@ -136,7 +136,7 @@ fn a_look_at_the_node_alone() {
     node.vm(vmid, &config);
     let root = Root::new(node.path("/"));
     let limit = Duration::from_secs(10);
-    let seen = gather_some(
+    let seen = survey_guest(
         &root,
         (vmid, start_config::WhichStart::Next),
         None,
@@ -146,11 +146,11 @@ fn a_look_at_the_node_alone() {
     )
     .unwrap();
     let before = answered(&node.lab);
-    let again = gather_node(&root, &seen, start_config::WhichStart::Next).unwrap().unwrap();
+    let again = resurvey_node(&root, &seen, start_config::WhichStart::Next).unwrap().unwrap();
     assert_eq!(answered(&node.lab), before);
     assert_eq!(Survey { taken_at: seen.taken_at, ..again }, seen);
     node.vm(vmid, &format!("{config}scsi1: ceph-librbd:vm-{vmid}-disk-1,size=8M\n"));
-    assert!(gather_node(&root, &seen, start_config::WhichStart::Next).unwrap().is_none());
+    assert!(resurvey_node(&root, &seen, start_config::WhichStart::Next).unwrap().is_none());
 }
 
 /// How often one check of a guest connects to a daemon of Ceph's, its own programs included.

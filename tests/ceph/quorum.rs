@@ -4,7 +4,7 @@
 use crate::common::node::{Node, Ran, new_vmid};
 use crate::common::wait_until;
 use rbd_preflight::facts::run_id::LockHolder;
-use rbd_preflight::journal::run_lock::{Name, RunLock};
+use rbd_preflight::journal::run_lock::{LockName, RunLock};
 use rbd_preflight::rbd::identity::ImageIdentity;
 use rbd_preflight::sys::root::Root;
 use serde_json::Value;
@@ -68,7 +68,7 @@ fn image_lock(node: &Node, spec: &str) -> RunLock {
     let (id, name) = (info["id"].as_str(), info["name"].as_str().unwrap());
     let image = ImageIdentity { fsid: &fsid, pool: "rbd", namespace: None, name, id };
     let holder = LockHolder { pid: std::process::id(), vmid: None };
-    RunLock::acquire(&Root::new(node.path("/")), &Name::image(image)[0], holder, Duration::ZERO)
+    RunLock::acquire(&Root::new(node.path("/")), &LockName::image(image)[0], holder, Duration::ZERO)
         .unwrap()
 }
 

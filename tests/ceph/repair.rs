@@ -4,7 +4,7 @@ use super::advice::{paste, with_user};
 use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
 use crate::common::{executable, wait_until};
 use rbd_preflight::facts::run_id::LockHolder;
-use rbd_preflight::journal::run_lock::{Name, RunLock};
+use rbd_preflight::journal::run_lock::{LockName, RunLock};
 use rbd_preflight::rbd::identity::ImageIdentity;
 use rbd_preflight::sys::root::Root;
 use serde_json::Value;
@@ -453,7 +453,7 @@ fn a_repair_waits_for_another_run_and_says_who_it_is() {
         name: "renamed-since",
         id: Some(&id),
     };
-    let name = Name::image(image).pop().unwrap();
+    let name = LockName::image(image).pop().unwrap();
     let holder = LockHolder { pid: std::process::id(), vmid: Some(4711) };
     let lock = RunLock::acquire(&Root::new(node.path("/")), &name, holder, Duration::ZERO).unwrap();
     let before = state(&node, &spec);

@@ -1,7 +1,7 @@
 //! Permits for tests that change Ceph or QEMU by the product's own functions.
 
 use rbd_preflight::facts::run_id::RunId;
-use rbd_preflight::journal::permit::{KeepsOthersOut, Permit, Request};
+use rbd_preflight::journal::permit::{ChangeGuard, Permit, Request};
 use rbd_preflight::journal::{Intent, Journal, new_run_id};
 use rbd_preflight::rbd::action::ActionResult;
 use rbd_preflight::read::ceph::ffi::ByMonitors;
@@ -29,7 +29,7 @@ impl ByQemu for ForQemu<'_> {
 /// A test changes only what it has made itself, so nobody has to be kept away.
 struct OwnLab;
 
-impl<C> KeepsOthersOut<C> for OwnLab {
+impl<C> ChangeGuard<C> for OwnLab {
     fn covers(&self, _: &C) -> bool {
         true
     }

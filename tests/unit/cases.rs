@@ -3,7 +3,7 @@
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Occasion;
+use rbd_preflight::settings::trigger::Trigger;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -68,14 +68,14 @@ impl Case {
         let policy = Policy::new(settings.for_guest(survey.guest.vmid, survey.storages.keys()));
         let rebuilds = policy.settings.rebuild_deadline;
         policy.on(match self.when {
-            When::Check => Occasion::ByHand,
-            When::Hook => Occasion::BeforeStart,
-            When::AfterStop => Occasion::AfterStop,
+            When::Check => Trigger::ByHand,
+            When::Hook => Trigger::BeforeStart,
+            When::AfterStop => Trigger::AfterStop,
             When::MigrationTarget => {
-                Occasion::LookOnly("the guest is being migrated here from node pve2".to_owned())
+                Trigger::LookOnly("the guest is being migrated here from node pve2".to_owned())
             }
-            When::Boot => Occasion::AtBoot { rebuilds },
-            When::LastTry => Occasion::Start { reset: true },
+            When::Boot => Trigger::AtBoot { rebuilds },
+            When::LastTry => Trigger::Start { reset: true },
         })
     }
 

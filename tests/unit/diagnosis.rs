@@ -4,7 +4,7 @@
 use rbd_preflight::diagnose::diagnose;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::lock_takeover::allow_now;
-use rbd_preflight::diagnose::start_verdict::{Outlook, Verdict};
+use rbd_preflight::diagnose::start_verdict::{StartVerdict, Verdict};
 use rbd_preflight::facts::failover_survey::as_if_stopped_here;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::change_source::{ChangeSource, RepairFindings};
@@ -13,7 +13,7 @@ use rbd_preflight::rbd::action::{Action, Change};
 use rbd_preflight::rbd::findings::{RemedyKind, Severity};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Occasion;
+use rbd_preflight::settings::trigger::Trigger;
 use regex::Regex;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -109,7 +109,7 @@ fn lock() -> Value {
 }
 
 /// `start` starts the guest next.
-const STARTS: Occasion = Occasion::Start { reset: false };
+const STARTS: Trigger = Trigger::Start { reset: false };
 
 struct Seen {
     findings: Vec<Finding>,
@@ -124,7 +124,7 @@ impl Seen {
         self.findings.iter().find(|f| f.code.name() == code).map(|f| f.remedy.kind)
     }
     fn verdict(&self) -> Verdict {
-        Outlook::of(&self.findings).verdict()
+        StartVerdict::of(&self.findings).verdict()
     }
     fn changes(&self) -> Vec<&Change> {
         self.actions.iter().map(|action| &action.change).collect()
@@ -161,14 +161,14 @@ fn a_healthy_guest_is_ready() {
     let seen = see(&healthy());
     assert!(seen.findings.is_empty(), "{:?}", seen.findings);
     assert_eq!(seen.verdict(), Verdict::Ready);
-    assert_eq!(Outlook::of(&seen.findings).exit() as u8, 0);
+    assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0);
 }
 
 #[test]
 fn what_can_be_fixed_is_fixed_in_a_valid_order() {
     let seen = see(&mendable());
     assert_eq!(seen.verdict(), Verdict::Repairable);
-    assert_eq!(Outlook::of(&seen.findings).exit() as u8, 3, "journaling stops the map");
+    assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 3, "journaling stops the map");
     let names: Vec<String> = seen.changes().iter().map(|c| format!("{c:?}")).collect();
     let kinds: Vec<&str> = names.iter().map(|n| n.split([' ', '{']).next().unwrap()).collect();
     assert_eq!(kinds, ["BreakLock", "DisableFeatures", "EnableFeatures", "RebuildObjectMap"]);
@@ -249,8 +249,8 @@ fn an_ordinary_lock_on_the_config_does_not_forbid() {
 /// What `check` calls ready Proxmox VE starts.
 #[test]
 fn a_lock_on_the_config_blocks_by_hand_and_nowhere_else() {
-    let in_hook = policy("").on(Occasion::BeforeStart);
-    let looking = policy("").on(Occasion::LookOnly("alive on pve2".into()));
+    let in_hook = policy("").on(Trigger::BeforeStart);
+    let looking = policy("").on(Trigger::LookOnly("alive on pve2".into()));
     for lock in [
         "backup",
         "clone",
@@ -265,7 +265,7 @@ fn a_lock_on_the_config_blocks_by_hand_and_nowhere_else() {
         survey["guest"]["lock"] = json!(lock);
         let seen = see(&survey);
         assert_eq!(
-            (seen.verdict(), Outlook::of(&seen.findings).exit() as u8),
+            (seen.verdict(), StartVerdict::of(&seen.findings).exit() as u8),
             (Verdict::Blocked, 3),
             "{lock}"
         );
@@ -278,7 +278,7 @@ fn a_lock_on_the_config_blocks_by_hand_and_nowhere_else() {
         for policy in [&in_hook, &looking] {
             let seen = see_with(&survey, policy);
             assert_eq!(seen.severity("guest-locked"), Some(Severity::Note), "{lock}");
-            assert!(Outlook::of(&seen.findings).exit() as u8 == 0, "{lock}");
+            assert!(StartVerdict::of(&seen.findings).exit() as u8 == 0, "{lock}");
         }
         for running in [json!({ "known": true }), unknown()] {
             let mut survey = survey.clone();
@@ -296,7 +296,7 @@ fn a_lock_on_the_config_blocks_by_hand_and_nowhere_else() {
 
 #[test]
 fn what_proxmox_ve_refuses_blocks_by_hand_and_nowhere_else() {
-    let in_hook = policy("").on(Occasion::BeforeStart);
+    let in_hook = policy("").on(Trigger::BeforeStart);
     let snippet = |option: &str, refused: Value| {
         json!([{ "option": option,
         "volid": "local:snippets/x", "refused": refused }])
@@ -324,10 +324,10 @@ fn what_proxmox_ve_refuses_blocks_by_hand_and_nowhere_else() {
             (Some(Severity::Blocker), Verdict::Blocked),
             "{code}"
         );
-        assert_eq!(Outlook::of(&seen.findings).exit() as u8, 3, "{code}");
+        assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 3, "{code}");
         let seen = see_with(&survey, &in_hook);
         assert_eq!(seen.severity(code), Some(hook), "{code}");
-        assert_eq!(Outlook::of(&seen.findings).exit() as u8, 0, "{code}");
+        assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0, "{code}");
         survey["node"]["running"] = json!({ "known": true });
         assert!(see(&survey).severity(code) < Some(Severity::Blocker), "{code}");
     }
@@ -369,8 +369,8 @@ fn a_full_pool_stops_what_is_opened_for_writing_in_it() {
     assert_eq!(seen.kind("cluster-full"), Some(RemedyKind::Wait));
     assert!(seen.actions.is_empty(), "a change would hang: {:?}", seen.actions);
     assert_eq!(seen.severity("cluster-health"), None, "it is told once");
-    let in_hook = policy("").on(Occasion::BeforeStart);
-    assert_eq!(Outlook::of(&see_with(&full("rbd"), &in_hook).findings).exit() as u8, 3);
+    let in_hook = policy("").on(Trigger::BeforeStart);
+    assert_eq!(StartVerdict::of(&see_with(&full("rbd"), &in_hook).findings).exit() as u8, 3);
 
     let severity = |survey: &Value| see(survey).severity("cluster-full");
     assert_eq!(severity(&full("another")), None);
@@ -437,7 +437,7 @@ fn monitors_without_an_address_that_a_map_asks_for_are_told_before_it() {
         assert_eq!(told(&healthy), None, "{healthy:#}");
     }
     // Where the map is about to be tried, that tells.
-    for policy in [STARTS, Occasion::BeforeStart].map(|occasion| policy("").on(occasion)) {
+    for policy in [STARTS, Trigger::BeforeStart].map(|occasion| policy("").on(occasion)) {
         let seen = see_with(&mismatch, &policy);
         assert_eq!(seen.severity("ms-mode-mismatch"), Some(Severity::Warning));
         assert!(
@@ -467,20 +467,20 @@ fn inactive_placement_groups_stop_only_a_guest_whose_image_does_not_answer() {
     silent["disks"][0]["reading"] = json!({ "unknown": { "what": "open the image", "errno": 110,
         "message": "Connection timed out" } });
     let occasions = [
-        Occasion::ByHand,
-        Occasion::BeforeStart,
-        Occasion::Start { reset: false },
-        Occasion::AtBoot { rebuilds: Duration::ZERO },
+        Trigger::ByHand,
+        Trigger::BeforeStart,
+        Trigger::Start { reset: false },
+        Trigger::AtBoot { rebuilds: Duration::ZERO },
     ];
     for occasion in occasions {
         let policy = policy("").on(occasion);
         let seen = see_with(&inactive("rbd"), &policy);
         assert_eq!(seen.severity("placement-groups-inactive"), Some(Severity::Warning));
         assert_eq!(seen.severity("cluster-health"), None, "it is told once");
-        assert!(!Outlook::of(&seen.findings).stops(), "{:?}", seen.findings);
+        assert!(!StartVerdict::of(&seen.findings).stops(), "{:?}", seen.findings);
         let seen = see_with(&silent, &policy);
         assert_eq!(seen.severity("placement-groups-inactive"), Some(Severity::Blocker));
-        assert!(Outlook::of(&seen.findings).awaits_cluster(), "{:?}", seen.findings);
+        assert!(StartVerdict::of(&seen.findings).awaits_cluster(), "{:?}", seen.findings);
     }
     let seen = see(&inactive("rbd"));
     let found =
@@ -525,7 +525,7 @@ fn a_live_writer_is_unsafe_locked_or_not() {
         let seen = see(&survey);
         assert_eq!(seen.verdict(), Verdict::Refused);
         assert_eq!(seen.severity("lock-stale"), None);
-        assert_eq!(Outlook::of(&seen.findings).exit() as u8, 4);
+        assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 4);
     }
 }
 
@@ -699,7 +699,7 @@ fn a_lock_is_not_broken_before_a_second_look_for_its_owner() {
         survey["disks"][0]["lock_owner"] = no_look;
         let seen = see(&survey);
         assert_eq!(
-            (seen.changes(), Outlook::of(&seen.findings).exit() as u8),
+            (seen.changes(), StartVerdict::of(&seen.findings).exit() as u8),
             (vec![], 0),
             "{:?}",
             seen.findings
@@ -712,7 +712,7 @@ fn a_lock_is_not_broken_before_a_second_look_for_its_owner() {
 /// then.
 #[test]
 fn at_boot_nobody_waits_for_a_second_look_that_a_hook_can_take() {
-    let boot = policy("").on(Occasion::AtBoot { rebuilds: Duration::MAX });
+    let boot = policy("").on(Trigger::AtBoot { rebuilds: Duration::MAX });
     let changes = |survey: &Value, policy: &Policy| -> Vec<Change> {
         see_with(survey, policy).changes().into_iter().cloned().collect()
     };
@@ -859,7 +859,7 @@ fn a_flagged_object_map_is_rebuilt_head_and_named_snapshots() {
             &Change::RebuildObjectMap { snapshot: Some("before-upgrade".into()) }
         ]
     );
-    assert_eq!(Outlook::of(&seen.findings).exit() as u8, 0, "it does not stop a start");
+    assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0, "it does not stop a start");
 }
 
 #[test]
@@ -901,7 +901,7 @@ fn an_ignored_finding_stops_nothing_and_changes_nothing() {
         &policy("guests: { 516: { ignore: [in-use-elsewhere, journaling-on-krbd] } }"),
     );
     assert_eq!(seen.severity("in-use-elsewhere"), Some(Severity::Warning));
-    assert_eq!(Outlook::of(&seen.findings).exit() as u8, 0);
+    assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0);
     assert!(seen.actions.is_empty());
 }
 
@@ -911,7 +911,7 @@ fn a_line_that_pve_drops_can_only_warn() {
     survey["disks"][0]["pve_drops"] = json!({ "why": "cache=bogus", "unknown_option": false });
     let seen = see(&survey);
     assert!(seen.actions.is_empty());
-    assert_eq!(Outlook::of(&seen.findings).exit() as u8, 0);
+    assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0);
     survey["disks"][0]["pve_drops"] = json!({ "why": "newer=1", "unknown_option": true });
     assert_eq!(see(&survey).actions.len(), 4, "a newer PVE may know the option");
 }
@@ -926,7 +926,7 @@ fn a_disk_that_no_process_opens_counts_only_where_it_is_mapped() {
         (efi["role"], efi["unopened"]) = (json!("efi"), json!(true));
         survey["disks"].as_array_mut().unwrap().push(efi);
         change(&mut survey);
-        Outlook::of(&see(&survey).findings).verdict()
+        StartVerdict::of(&see(&survey).findings).verdict()
     };
     let runs = |survey: &mut Value| {
         survey["node"]["running"] = json!({ "known": true });
@@ -982,7 +982,7 @@ fn a_survey_survives_being_saved() {
 /// only once.
 #[test]
 fn a_feature_reset_takes_off_and_puts_back_once() {
-    let policy = policy("map: false").on(Occasion::Start { reset: true });
+    let policy = policy("map: false").on(Trigger::Start { reset: true });
     for access in ["krbd", "librbd"] {
         let mut survey = healthy();
         survey["disks"] = json!([disk("scsi0", access)]);
@@ -1017,7 +1017,7 @@ fn a_feature_reset_takes_off_and_puts_back_once() {
 /// has taken off.
 #[test]
 fn what_a_reset_has_taken_off_is_put_back_though_the_start_will_be_refused() {
-    let policy = policy("map: false").on(Occasion::Start { reset: true });
+    let policy = policy("map: false").on(Trigger::Start { reset: true });
     for access in ["krbd", "librbd"] {
         let mut survey = healthy();
         survey["disks"] = json!([disk("scsi0", access)]);
@@ -1043,7 +1043,7 @@ fn what_a_reset_has_taken_off_is_put_back_though_the_start_will_be_refused() {
 /// then keeps nothing from being repaired: PVE opens some disks before it calls their guest's hook.
 #[test]
 fn at_boot_nothing_is_changed_for_a_guest_that_is_certain_not_to_start() {
-    let boot = policy("").on(Occasion::AtBoot { rebuilds: Duration::MAX });
+    let boot = policy("").on(Trigger::AtBoot { rebuilds: Duration::MAX });
     let mut survey = mendable();
     let fixed = see_with(&survey, &boot).changes().len();
     let all = |other: Value| json!([mendable()["disks"][0], other]);
@@ -1063,13 +1063,13 @@ fn at_boot_nothing_is_changed_for_a_guest_that_is_certain_not_to_start() {
     survey = mendable();
     survey["node"]["kernel"]["load_failure"] = json!("modprobe: FATAL: Module rbd not found");
     let seen = see_with(&survey, &boot);
-    assert_eq!((seen.changes().len(), Outlook::of(&seen.findings).exit() as u8), (0, 3));
+    assert_eq!((seen.changes().len(), StartVerdict::of(&seen.findings).exit() as u8), (0, 3));
 }
 
 /// What the kernel cannot map does not come back.
 #[test]
 fn a_feature_reset_puts_back_only_what_the_kernel_maps() {
-    let policy = policy("map: false").on(Occasion::Start { reset: true });
+    let policy = policy("map: false").on(Trigger::Start { reset: true });
     let mut survey = healthy();
     survey["node"]["kernel"]["supported"] =
         json!({ "known": ["layering", "exclusive-lock", "deep-flatten"] });
@@ -1246,7 +1246,7 @@ fn a_dead_kernel_client_is_unmapped_or_stepped_round() {
         let by_hand = see(&survey);
         assert_eq!(by_hand.kind("not-mapped"), Some(RemedyKind::Automatic));
         assert_eq!(
-            (by_hand.verdict(), Outlook::of(&by_hand.findings).exit() as u8),
+            (by_hand.verdict(), StartVerdict::of(&by_hand.findings).exit() as u8),
             (Verdict::Repairable, 3)
         );
         assert_eq!(by_hand.changes(), [&Change::Map { noshare: true, rxbounce: false }]);
@@ -1515,7 +1515,7 @@ fn maps_are_tried_again_while_that_may_help() {
             survey["history"] = json!(vec![failure; failed]);
             let seen = see_with(&survey, &policy);
             assert_eq!(seen.actions.len(), usize::from(failed < tries), "{errno} {failed}");
-            assert_eq!(Outlook::of(&seen.findings).exit() as u8, 3, "{errno} {failed}");
+            assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 3, "{errno} {failed}");
         }
     }
     // The shared client is dead, though nothing else says so: the next try has a client of its own.
@@ -1630,7 +1630,7 @@ fn a_map_that_was_withheld_or_busy_stops_nothing() {
             json!({ "result": result, "why": "cannot write the journal: Read-only file system" }),
         );
         assert_eq!(seen.severity("map-failed"), None, "{:?}", seen.findings);
-        assert_eq!(Outlook::of(&seen.findings).exit() as u8, 0, "{:?}", seen.findings);
+        assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0, "{:?}", seen.findings);
         assert!(seen.actions.is_empty(), "it is not tried for ever");
     }
     let failed =
@@ -1641,7 +1641,7 @@ fn a_map_that_was_withheld_or_busy_stops_nothing() {
             '--x'" }),
     );
     assert_eq!(ours.severity("command-unknown"), Some(Severity::Unknown));
-    assert_eq!(Outlook::of(&ours.findings).exit() as u8, 1);
+    assert_eq!(StartVerdict::of(&ours.findings).exit() as u8, 1);
 }
 
 /// The rebuilds of a guest's disks share one budget, less what was spent.
@@ -1657,7 +1657,7 @@ fn rebuilds_share_one_budget() {
         facts["objects"] = json!(10_000);
     }
     let rebuilt = |survey: &Value, seconds| {
-        let policy = policy(&format!("rebuild_deadline: {seconds}")).on(Occasion::BeforeStart);
+        let policy = policy(&format!("rebuild_deadline: {seconds}")).on(Trigger::BeforeStart);
         see_with(survey, &policy)
             .actions
             .iter()
@@ -1693,7 +1693,7 @@ fn a_look_that_had_no_time_finds_nothing_out() {
     assert_eq!(see(&survey).severity("cluster-unreachable"), Some(Severity::Blocker));
     let survey: Survey = serde_json::from_value(survey).unwrap();
     let findings = diagnose(&survey.timeouts_are_ours(), &policy(""));
-    assert_eq!(Outlook::of(&findings).verdict(), Verdict::Unknown, "{findings:?}");
+    assert_eq!(StartVerdict::of(&findings).verdict(), Verdict::Unknown, "{findings:?}");
 }
 
 /// On a slow node our own clock is the first to give up: Ceph has not said that nobody answers.
@@ -1792,7 +1792,7 @@ fn a_device_that_is_another_image_is_unsafe_and_unmapped_where_nothing_holds_it(
         finding.remedy.commands.iter().any(|c| c.ends_with("info --image-id 12ab")),
         "{finding:#?}"
     );
-    assert!(Outlook::of(&see(&survey).findings).exit() as u8 == 3, "by hand it can be fixed");
+    assert!(StartVerdict::of(&see(&survey).findings).exit() as u8 == 3, "by hand it can be fixed");
 
     hold(&mut survey, json!([process(json!(517))]));
     let seen = see_with(&survey, &starts);
@@ -1801,7 +1801,7 @@ fn a_device_that_is_another_image_is_unsafe_and_unmapped_where_nothing_holds_it(
         (Some(Severity::Unsafe), Some(RemedyKind::Manual))
     );
     assert_eq!(
-        (seen.changes().len(), Outlook::of(&seen.findings).exit() as u8),
+        (seen.changes().len(), StartVerdict::of(&seen.findings).exit() as u8),
         (0, 4),
         "{:?}",
         seen.findings
@@ -1886,7 +1886,7 @@ fn what_was_mapped_a_moment_ago_is_left_alone_by_hand() {
         survey["node"]["kernel"]["mappings"]["known"][0]["made_at"] = json!(taken_at - age);
         let seen = see(&survey);
         assert_eq!(seen.changes().is_empty(), left_alone, "{age}: {:?}", seen.findings);
-        let after_stop = policy("").on(Occasion::AfterStop);
+        let after_stop = policy("").on(Trigger::AfterStop);
         assert_eq!(
             see_with(&survey, &after_stop).changes().len(),
             1,
@@ -1914,7 +1914,7 @@ fn a_mapping_that_can_only_be_read_is_of_no_use_to_a_start() {
     hold(&mut busy, json!([{ "block": { "device": "dm-3", "name": "vg-lv" } }]));
     let seen = see_with(&busy, &starts);
     assert_eq!(
-        (seen.kind("mapping-read-only"), Outlook::of(&seen.findings).exit() as u8),
+        (seen.kind("mapping-read-only"), StartVerdict::of(&seen.findings).exit() as u8),
         (Some(RemedyKind::Manual), 3)
     );
     for (key, value, severity) in [
@@ -1952,7 +1952,7 @@ fn a_volume_that_another_container_of_the_node_has_mounted_is_shared() {
     hold(&mut survey, json!([mount(json!(101))]));
     let seen = see_with(&survey, &starts);
     assert_eq!(
-        (seen.severity("mapping-busy"), Outlook::of(&seen.findings).exit() as u8),
+        (seen.severity("mapping-busy"), StartVerdict::of(&seen.findings).exit() as u8),
         (None, 0),
         "{:?}",
         seen.findings
@@ -2045,9 +2045,9 @@ fn key_finding(survey: &Value) -> Option<(String, Severity, u8)> {
     let about = |finding: &&Finding| finding.code.name().starts_with("key");
     let found: Vec<&Finding> = seen.findings.iter().filter(about).collect();
     assert!(found.len() < 2, "{found:?}");
-    found
-        .first()
-        .map(|f| (f.code.name().to_owned(), f.severity, Outlook::of(&seen.findings).exit() as u8))
+    found.first().map(|f| {
+        (f.code.name().to_owned(), f.severity, StartVerdict::of(&seen.findings).exit() as u8)
+    })
 }
 
 #[test]
@@ -2132,7 +2132,7 @@ fn a_finding_about_a_key_is_ignored_for_its_storage() {
     let mut survey = with_newer_key();
     survey["node"]["kernel"]["takes_aes256k"] = json!({ "known": false });
     let seen = see_with(&survey, &policy("storages: { ceph: { ignore: [key-type-unsupported] } }"));
-    assert_eq!(Outlook::of(&seen.findings).exit() as u8, 0, "{:?}", seen.findings);
+    assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0, "{:?}", seen.findings);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use rbd_preflight::rbd::features::Features;
 use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Occasion;
+use rbd_preflight::settings::trigger::Trigger;
 use serde_json::{Value, json};
 
 const PLAIN: [&str; 1] = ["layering"];
@@ -55,23 +55,23 @@ fn survey(value: &Value) -> Survey {
     serde_json::from_value(value.clone()).unwrap()
 }
 
-fn policy(occasion: Occasion) -> Policy {
+fn policy(occasion: Trigger) -> Policy {
     let settings = Settings::default().for_guest(516, ["ceph-vm", "ceph-krbd"]);
     Policy::new(settings).on(occasion)
 }
 
-fn incomplete(value: &Value, occasion: Occasion) -> Option<Finding> {
+fn incomplete(value: &Value, occasion: Trigger) -> Option<Finding> {
     let findings = diagnose(&survey(value), &policy(occasion));
     findings.into_iter().find(|finding| finding.code == Code::ObjectMapIncomplete)
 }
 
-fn changes(survey: &Survey, occasion: Occasion) -> Vec<Action> {
+fn changes(survey: &Survey, occasion: Trigger) -> Vec<Action> {
     let policy = policy(occasion);
     plan(&diagnose(survey, &policy), &policy)
 }
 
 fn planned(value: &Value) -> Vec<Change> {
-    let planned = changes(&survey(value), Occasion::BeforeStart).into_iter();
+    let planned = changes(&survey(value), Trigger::BeforeStart).into_iter();
     planned
         .map(|action| action.change)
         .filter(|change| !matches!(change, Change::Map { .. }))
@@ -84,14 +84,14 @@ fn a_map_is_rebuilt_before_the_start_of_a_guest_that_wrote_past_it() {
     assert_eq!(planned(&value), []);
     note(&mut value, &PLAIN);
     assert_eq!(planned(&value), [REBUILD]);
-    let found = incomplete(&value, Occasion::BeforeStart).unwrap();
+    let found = incomplete(&value, Trigger::BeforeStart).unwrap();
     assert_eq!((found.severity, found.remedy.kind), (Severity::Unsafe, RemedyKind::Automatic));
 
     note(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
     assert_eq!(planned(&value), [], "that client kept the map");
     note(&mut value, &PLAIN);
     image(&mut value)["flags"]["known"]["object_map_invalid"] = json!(true);
-    assert!(incomplete(&value, Occasion::BeforeStart).is_none(), "nothing trusts the map");
+    assert!(incomplete(&value, Trigger::BeforeStart).is_none(), "nothing trusts the map");
     let mut clone = healthy();
     note(&mut clone, &PLAIN);
     image(&mut clone)["id"] = json!("another");
@@ -106,10 +106,10 @@ fn a_map_that_cannot_be_rebuilt_in_time_is_switched_off() {
     assert_eq!(planned(&value), [SWITCH_OFF]);
     image(&mut value)["objects"] = json!(8);
     let mut tried = survey(&value);
-    let action = changes(&tried, Occasion::BeforeStart).remove(0);
+    let action = changes(&tried, Trigger::BeforeStart).remove(0);
     let failed = ActionResult::Failed { errno: Some(5), message: "Input/output error".into() };
     tried.history = vec![ActionReport::new(action, failed)];
-    let next = changes(&tried, Occasion::BeforeStart);
+    let next = changes(&tried, Trigger::BeforeStart);
     assert_eq!(next[0].change, SWITCH_OFF, "{next:?}");
 }
 
@@ -119,7 +119,7 @@ fn under_a_running_guest_only_the_command_is_printed() {
     map(&mut value, &PLAIN);
     value["node"]["running"] = json!({ "known": true });
     assert_eq!(planned(&value), []);
-    let found = incomplete(&value, Occasion::ByHand).unwrap();
+    let found = incomplete(&value, Trigger::ByHand).unwrap();
     assert_eq!(found.remedy.kind, RemedyKind::Manual);
     let [command] = found.remedy.commands.as_slice() else { panic!("{found:?}") };
     assert!(command.contains("feature disable vm-516-disk-1 fast-diff,object-map"), "{command}");
@@ -132,7 +132,7 @@ fn a_map_that_the_guest_uses_again_stays() {
     map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
     value["node"]["running"] = json!({ "known": true });
     note(&mut value, &PLAIN);
-    let found = incomplete(&value, Occasion::ByHand).unwrap();
+    let found = incomplete(&value, Trigger::ByHand).unwrap();
     assert_eq!(found.remedy.commands, [""; 0]);
     assert!(found.remedy.text.contains("Shut the guest down"), "{found:?}");
 }

@@ -10,7 +10,7 @@ use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::tools::rescue::plan::{
     Instead, NewClient, RescueRefusal, RescueStep, Scene, steps, unlocked,
 };
-use rbd_preflight::tools::rescue::qemu_block_graph::{BlockJob, Machine};
+use rbd_preflight::tools::rescue::qemu_block_graph::{BlockJob, QemuBlockGraph};
 use serde_json::{Value, json};
 
 const DEAD: &str = "10.0.0.11:0/492268007";
@@ -26,7 +26,7 @@ const OTHER: u64 = 0x7f99_0000_1000;
 /// scsi0 itself.
 struct Case {
     survey: Value,
-    machine: Machine,
+    machine: QemuBlockGraph,
     earlier: Vec<NewClient>,
 }
 
@@ -106,12 +106,12 @@ impl Case {
             }),
             ..drive.clone()
         };
-        let machine = Machine {
+        let machine = QemuBlockGraph {
             version: (10, 0),
             status: "io-error".to_owned(),
             drives: vec![drive, own],
             memory: std::iter::once(OWN - 16..OWN + 16).collect(),
-            ..Machine::default()
+            ..QemuBlockGraph::default()
         };
         Self { survey, machine, earlier: Vec::new() }
     }

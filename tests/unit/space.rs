@@ -18,9 +18,9 @@ use crate::state::{
 use rbd_preflight::base::reading::{Failure, Reading};
 use rbd_preflight::diagnose::diagnose;
 use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::start_verdict::{Outlook, Verdict};
+use rbd_preflight::diagnose::start_verdict::{StartVerdict, Verdict};
 use rbd_preflight::facts::ceph::image::ImageReading;
-use rbd_preflight::facts::pve::guest::Access;
+use rbd_preflight::facts::pve::guest::RbdDriver;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::earlier_reasons::EarlierReasons;
 use rbd_preflight::plan::order::plan;
@@ -304,7 +304,7 @@ fn settle(start: State, policy: &Policy) -> (State, Verdict, usize) {
         let mut actions = plan(&findings, policy);
         assert_no_image_changed_for_a_refused_start(policy, &findings, &actions);
         if actions.is_empty() {
-            return (state, Outlook::of(&findings).verdict(), round);
+            return (state, StartVerdict::of(&findings).verdict(), round);
         }
         // As `act` does: unmaps come first, maps last.
         actions.sort_by_key(|action| (action.is_map(), !action.is_kernels()));
@@ -402,7 +402,7 @@ fn with_twin(survey: &Survey, fsid: &str, id: &str, planned: &[Action]) -> Surve
         survey.storages.insert("other".into(), storage);
         let mut disk = survey.disks[0].clone();
         (disk.disk.key, disk.disk.storage, disk.disk.access) =
-            ("scsi1".into(), "other".into(), Access::Librbd);
+            ("scsi1".into(), "other".into(), RbdDriver::Librbd);
         let healthy = images().remove(0).survey(&[]).disks.remove(0);
         (disk.reading, disk.linked_device) = (healthy.reading, None);
         survey.disks.push(disk);
@@ -461,7 +461,7 @@ fn with_a_disk_that_stops_the_start(survey: &Survey, how: &str) -> Survey {
         }
         "module" => {
             survey.node.kernel.load_failure = Some("modprobe rbd: not found".into());
-            disk.disk.access = Access::Krbd;
+            disk.disk.access = RbdDriver::Krbd;
             disk.reading = images().remove(0).survey(&[]).disks.remove(0).reading;
         }
         kind => {
@@ -491,7 +491,7 @@ fn a_start_that_is_certain_to_be_refused_changes_nothing() {
         for how in ["missing", "dying", "module", "storage-disabled", "storage-unknown"] {
             let survey = with_a_disk_that_stops_the_start(&alone, how);
             let findings = diagnose(&survey, policy);
-            assert!(Outlook::of(&findings).stops(), "{how}: {state:?}");
+            assert!(StartVerdict::of(&findings).stops(), "{how}: {state:?}");
             let left = plan(&findings, policy);
             if state.context.starts() {
                 assert_no_image_changed_for_a_refused_start(policy, &findings, &left);

@@ -3,7 +3,7 @@
 
 use rbd_preflight::base::exit::Exit;
 use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::start_verdict::{Outlook, WaitReason};
+use rbd_preflight::diagnose::start_verdict::{StartVerdict, WaitReason};
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::deadlines::longest_wait;
 use rbd_preflight::flow::deferred_starts::ledger::Starter;
@@ -24,7 +24,7 @@ fn wait_reason(guest: &Value, findings: &[Finding], readings: u32) -> Option<Wai
     let survey: Survey = serde_json::from_value(guest.clone()).unwrap();
     let waits =
         |it: &WaitReason| !longest_wait(*it, readings, &Policy::default().settings).is_zero();
-    Outlook::of(findings).wait_reason(&survey).filter(waits)
+    StartVerdict::of(findings).wait_reason(&survey).filter(waits)
 }
 
 fn finding(code: Code, fixed_by: RemedyKind) -> Finding {
@@ -208,7 +208,7 @@ fn the_hook_refuses_for_reasons_and_not_for_failed_readings() {
         (vec![unread(), waits(Code::InUseElsewhere)], Exit::Refused, Exit::Refused),
     ] {
         for starter in [Starter::Person, Starter::Program] {
-            let exit = |on_error| Outlook::of(&findings).exit_of_hook(on_error, starter);
+            let exit = |on_error| StartVerdict::of(&findings).exit_of_hook(on_error, starter);
             assert_eq!([OnError::Allow, OnError::Block].map(exit), [allow, block], "{findings:?}");
         }
     }
@@ -227,7 +227,7 @@ fn a_cluster_that_is_not_ready_stops_a_persons_start_alone() {
         (vec![silent(), repaired(Code::JournalingOnKrbd)], Exit::Stopped),
         (vec![silent(), waits(Code::InUseElsewhere)], Exit::Refused),
     ] {
-        let exit = |on_error, starter| Outlook::of(&findings).exit_of_hook(on_error, starter);
+        let exit = |on_error, starter| StartVerdict::of(&findings).exit_of_hook(on_error, starter);
         assert_eq!(exit(OnError::Allow, Starter::Program), by_program, "{findings:?}");
         assert_ne!(exit(OnError::Allow, Starter::Person), Exit::Ready, "{findings:?}");
         assert_ne!(exit(OnError::Block, Starter::Program), Exit::Ready, "{findings:?}");
@@ -268,7 +268,8 @@ fn only_warnings_that_explain_a_failure_are_its_causes() {
         Finding::new(Code::ClusterFull, ""),
         Finding::new(Code::KeyTypeUnsupported, "").severity(Severity::Unknown),
     ]);
-    let causes: Vec<Code> = Outlook::of(&findings).causes().map(|finding| finding.code).collect();
+    let causes: Vec<Code> =
+        StartVerdict::of(&findings).causes().map(|finding| finding.code).collect();
     let expected: Vec<Code> = explaining.into_iter().chain([Code::ImageMissing]).collect();
     assert_eq!(causes, expected);
 }

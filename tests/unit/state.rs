@@ -7,18 +7,18 @@ use rbd_preflight::base::lookup::Lookup;
 use rbd_preflight::base::reading::{Failure, Reading};
 use rbd_preflight::facts::ceph::caps::Caps as Granted;
 use rbd_preflight::facts::ceph::image::{Flags, ImageFacts, ImageReading, Mirroring};
-use rbd_preflight::facts::ceph::image_meta::{Marks, Rebuild};
+use rbd_preflight::facts::ceph::image_meta::{ImageMeta, Rebuild};
 use rbd_preflight::facts::ceph::manager::Manager;
 use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::krbd::holders::{Holder, Process};
-use rbd_preflight::facts::pve::guest::Access;
+use rbd_preflight::facts::pve::guest::RbdDriver;
 use rbd_preflight::facts::survey::{MappingUsers, OwnerLook, Survey};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::rbd::lock::{Lock, Locker as LockOwner, Watcher};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Occasion;
+use rbd_preflight::settings::trigger::Trigger;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -310,13 +310,13 @@ impl Context {
     /// `commands::start`).
     pub fn policy(self) -> Policy {
         Policy::new(Settings::default().for_guest(516, ["ceph"])).on(match self {
-            Self::ByHand => Occasion::ByHand,
-            Self::Hook => Occasion::BeforeStart,
-            Self::MigrationTarget => Occasion::LookOnly("alive on pve2".into()),
-            Self::AfterStop => Occasion::AfterStop,
-            Self::Start => Occasion::Start { reset: false },
-            Self::LastTry => Occasion::Start { reset: true },
-            Self::AtBoot => Occasion::AtBoot { rebuilds: std::time::Duration::from_secs(60) },
+            Self::ByHand => Trigger::ByHand,
+            Self::Hook => Trigger::BeforeStart,
+            Self::MigrationTarget => Trigger::LookOnly("alive on pve2".into()),
+            Self::AfterStop => Trigger::AfterStop,
+            Self::Start => Trigger::Start { reset: false },
+            Self::LastTry => Trigger::Start { reset: true },
+            Self::AtBoot => Trigger::AtBoot { rebuilds: std::time::Duration::from_secs(60) },
         })
     }
 }
@@ -329,7 +329,7 @@ impl State {
         self.paint_guest(&mut survey);
         self.paint_kernel(&mut survey);
         survey.storages.get_mut("ceph").unwrap().caps = self.caps_read();
-        survey.disks[0].disk.access = if self.krbd { Access::Krbd } else { Access::Librbd };
+        survey.disks[0].disk.access = if self.krbd { RbdDriver::Krbd } else { RbdDriver::Librbd };
         survey.disks[0].disk.before_hook = self.before_hook;
         survey.disks[0].lock_owner = self.owner_look();
         survey.disks[0].mirror_daemons = match self.watchers {
@@ -580,7 +580,7 @@ impl State {
             let ((address, client), image, node) = (REBUILD, "1".to_owned(), "pve2".to_owned());
             let rebuild = Rebuild { image, node, client, address: address.to_owned() };
             facts.marks =
-                Some(Reading::Known(Marks { rebuild: Some(rebuild), ..Marks::default() }));
+                Some(Reading::Known(ImageMeta { rebuild: Some(rebuild), ..ImageMeta::default() }));
         }
         let live = match self.watchers {
             Watchers::Own | Watchers::OwnAndOther => own,

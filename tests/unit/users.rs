@@ -4,7 +4,7 @@
 
 use anyhow::{Context, Result};
 use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::start_verdict::{Outlook, WaitReason};
+use rbd_preflight::diagnose::start_verdict::{StartVerdict, WaitReason};
 use rbd_preflight::diagnose::{device, diagnose, lock_takeover};
 use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::facts::survey::Survey;
@@ -18,7 +18,7 @@ use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Occasion;
+use rbd_preflight::settings::trigger::Trigger;
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -31,7 +31,7 @@ fn healthy() -> Value {
 
 fn hook() -> Policy {
     let settings = Settings::default().for_guest(516, ["ceph-vm", "ceph-krbd"]);
-    Policy::new(settings).on(Occasion::BeforeStart)
+    Policy::new(settings).on(Trigger::BeforeStart)
 }
 
 fn by_hand() -> Policy {
@@ -709,5 +709,5 @@ fn a_repair_that_a_run_of_our_own_holds_up_is_waited_for() {
     busy["disks"][1]["own_run"] = json!({ "pid": 4711, "vmid": 600 });
     let (findings, actions) = judge(&busy, &hook());
     assert_eq!(actions, []);
-    assert_eq!(Outlook::of(&findings).wait_reason(&survey(&busy)), Some(WaitReason::Repair));
+    assert_eq!(StartVerdict::of(&findings).wait_reason(&survey(&busy)), Some(WaitReason::Repair));
 }

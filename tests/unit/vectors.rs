@@ -4,7 +4,7 @@
 use nix::time::{ClockId, clock_gettime};
 use proptest::prelude::*;
 use rbd_preflight::facts::pve::config_types::Kind;
-use rbd_preflight::facts::pve::guest::{Access, Disk, Guest, RefusalKind, Role};
+use rbd_preflight::facts::pve::guest::{Disk, Guest, RbdDriver, RefusalKind, Role};
 use rbd_preflight::facts::pve::storage::RbdStorage;
 use rbd_preflight::facts::pve::volume::is_cloudinit;
 use rbd_preflight::read::pve::connection::mon_host;
@@ -164,7 +164,7 @@ fn a_disk_is_opened_by_who_opens_it() {
         for disk in guest(&expected).disks {
             let mapped =
                 disk.krbd_storage || kind(&expected) == Kind::Lxc || disk.role == Role::Tpm;
-            assert_eq!(disk.access == Access::Krbd, mapped, "{} {}", expected["file"], disk.key);
+            assert_eq!(disk.access == RbdDriver::Krbd, mapped, "{} {}", expected["file"], disk.key);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use rbd_preflight::base::reading::{Failure, Origin, Reading};
 use rbd_preflight::facts::krbd::{Mapping, messages};
-use rbd_preflight::facts::pve::guest::Access;
+use rbd_preflight::facts::pve::guest::RbdDriver;
 use rbd_preflight::facts::pve::qemu::QemuFacts;
 use rbd_preflight::rbd::blocklist::BlocklistEntry;
 use rbd_preflight::rbd::findings::Code;
@@ -34,7 +34,7 @@ fn image(name: &str) -> Spec {
     Spec { pool: "rbd".into(), namespace: None, image: name.into() }
 }
 
-fn disk(vmid: u32, access: Access) -> RunningDisk {
+fn disk(vmid: u32, access: RbdDriver) -> RunningDisk {
     RunningDisk {
         vmid,
         key: "scsi0".into(),
@@ -149,7 +149,8 @@ impl Play {
     fn krbd() -> Self {
         let mut play = Self::default();
         assert!(
-            play.node(0, node(&[disk(516, Access::Krbd)], &[mapping(0, 516, KERNEL)])).is_empty()
+            play.node(0, node(&[disk(516, RbdDriver::Krbd)], &[mapping(0, 516, KERNEL)]))
+                .is_empty()
         );
         assert!(play.clusters(0, answer(&[], &[(516, &[KERNEL])])).is_empty());
         play
@@ -158,7 +159,7 @@ impl Play {
     /// One guest whose disk QEMU has open, and all is well.
     fn librbd() -> Self {
         let mut play = Self::default();
-        assert!(play.node(0, node(&[disk(516, Access::Librbd)], &[])).is_empty());
+        assert!(play.node(0, node(&[disk(516, RbdDriver::Librbd)], &[])).is_empty());
         assert!(play.clusters(0, answer(&[], &[(516, &[QEMU, ELSEWHERE])])).is_empty());
         play
     }
@@ -177,7 +178,7 @@ const DEAD: [&str; 3] = [
 #[test]
 fn a_dead_kernel_client_is_told_with_every_guest_on_it_and_once() {
     let mut play = Play::default();
-    let disks = [disk(516, Access::Krbd), disk(517, Access::Krbd)];
+    let disks = [disk(516, RbdDriver::Krbd), disk(517, RbdDriver::Krbd)];
     let mappings =
         [mapping(0, 516, KERNEL), mapping(1, 517, KERNEL), mapping(2, 900, "10.0.0.1:0/78")];
     assert!(play.node(0, node(&disks, &mappings)).is_empty());
@@ -205,7 +206,7 @@ fn a_client_that_nothing_uses_any_more_is_forgotten() {
     assert_eq!(play.clusters(30, answer(&[KERNEL], &[])), ["disk-dead 516", "client-dead 516"]);
     assert_eq!(play.node(40, node(&[], &[])).len(), 2);
     assert!(
-        play.node(4000, node(&[disk(516, Access::Krbd)], &[mapping(0, 516, KERNEL)])).is_empty()
+        play.node(4000, node(&[disk(516, RbdDriver::Krbd)], &[mapping(0, 516, KERNEL)])).is_empty()
     );
 }
 
@@ -223,7 +224,7 @@ fn a_client_that_watches_and_is_not_on_the_list_lives() {
 #[test]
 fn the_kernels_own_word_is_enough_and_holds_for_every_disk_of_the_client() {
     let mut play = Play::default();
-    let disks = [disk(516, Access::Krbd), disk(517, Access::Krbd)];
+    let disks = [disk(516, RbdDriver::Krbd), disk(517, RbdDriver::Krbd)];
     assert!(
         play.node(0, node(&disks, &[mapping(0, 516, KERNEL), mapping(1, 517, KERNEL)])).is_empty()
     );
@@ -301,7 +302,7 @@ fn a_device_of_the_same_number_is_another_one_with_another_client() {
     let mut play = Play::krbd();
     assert_eq!(play.lines(10, &["rbd: rbd0: write result -5"]), ["io-errors 516"]);
     assert_eq!(
-        play.node(20, node(&[disk(516, Access::Krbd)], &[mapping(0, 516, "10.0.0.1:0/79")])),
+        play.node(20, node(&[disk(516, RbdDriver::Krbd)], &[mapping(0, 516, "10.0.0.1:0/79")])),
         ["over io-errors 516"]
     );
 }
@@ -352,7 +353,7 @@ fn a_guest_that_writes_again_when_its_client_is_off_the_blocklist_is_told() {
     );
     // It is started anew.
     let ended =
-        play.node(4020, node(&[disk(516, Access::Krbd)], &[mapping(1, 516, "10.0.0.1:0/79")]));
+        play.node(4020, node(&[disk(516, RbdDriver::Krbd)], &[mapping(1, 516, "10.0.0.1:0/79")]));
     assert!(ended.contains(&"over unlocked-writes 516".to_owned()), "{ended:?}");
 }
 
@@ -363,11 +364,11 @@ fn a_disk_that_is_mapped_anew_has_a_client_that_nobody_has_looked_for() {
     assert_eq!(play.clusters(30, answer(&[KERNEL], &[(516, &[])])).len(), 2);
     assert!(play.clusters(55, answer(&[KERNEL], &[(516, &[])])).is_empty());
     let anew = "10.0.0.1:0/79";
-    let events = play.node(60, node(&[disk(516, Access::Krbd)], &[mapping(1, 516, anew)]));
+    let events = play.node(60, node(&[disk(516, RbdDriver::Krbd)], &[mapping(1, 516, anew)]));
     assert!(events.iter().all(|event| event.starts_with("over ")), "{events:?}");
     assert_eq!(play.clusters(60, answer(&[KERNEL], &[(516, &[anew])])), ["blocklist-entry"]);
     // And without an answer in between.
-    play.node(70, node(&[disk(516, Access::Krbd)], &[mapping(2, 516, "10.0.0.1:0/80")]));
+    play.node(70, node(&[disk(516, RbdDriver::Krbd)], &[mapping(2, 516, "10.0.0.1:0/80")]));
     assert!(play.clusters(70, answer(&[KERNEL], &[(516, &[])])).is_empty());
 }
 
@@ -375,7 +376,7 @@ fn a_disk_that_is_mapped_anew_has_a_client_that_nobody_has_looked_for() {
 #[test]
 fn a_watch_that_qemu_was_never_seen_to_have_is_not_lost() {
     let mut play = Play::default();
-    assert!(play.node(0, node(&[disk(516, Access::Librbd)], &[])).is_empty());
+    assert!(play.node(0, node(&[disk(516, RbdDriver::Librbd)], &[])).is_empty());
     for now in [0, 30, 60, 90] {
         assert!(play.clusters(now, answer(&[], &[(516, &[ELSEWHERE])])).is_empty());
     }
@@ -474,7 +475,7 @@ fn what_cannot_be_read_is_as_it_was() {
     assert_eq!(play.node(20, gone.clone()), ["pve-unreadable", "cannot-look"]);
     assert!(play.node(50, gone).is_empty(), "it is told once");
     assert!(play.clusters(51, no_answer()).is_empty());
-    let back = node(&[disk(516, Access::Krbd)], &[mapping(0, 516, KERNEL)]);
+    let back = node(&[disk(516, RbdDriver::Krbd)], &[mapping(0, 516, KERNEL)]);
     assert_eq!(play.node(60, back), ["over pve-unreadable", "over cannot-look"]);
     // Nobody knows whether it runs: it is taken to run as before.
     let unsure = RunningGuests { unsure: [516].into(), ..RunningGuests::default() };
@@ -527,7 +528,7 @@ fn a_kernel_log_that_cannot_be_read_is_told_once() {
 #[test]
 fn few_images_are_asked_for_at_a_time_and_all_get_their_turn() {
     let mut play = Play::default();
-    let disks: Vec<RunningDisk> = (1000..1100).map(|vmid| disk(vmid, Access::Librbd)).collect();
+    let disks: Vec<RunningDisk> = (1000..1100).map(|vmid| disk(vmid, RbdDriver::Librbd)).collect();
     play.node(0, node(&disks, &[]));
     let (mut seen, mut most) = (BTreeSet::new(), 0);
     for look in 0..120 {
@@ -559,7 +560,7 @@ fn few_images_are_asked_for_at_a_time_and_all_get_their_turn() {
 #[test]
 fn an_image_that_cannot_be_read_is_not_asked_for_without_a_pause() {
     let mut play = Play::default();
-    play.node(0, node(&[disk(516, Access::Librbd)], &[]));
+    play.node(0, node(&[disk(516, RbdDriver::Librbd)], &[]));
     let ClusterLook { cluster, answer: Reading::Known(said) } = answer(&[], &[]) else {
         unreachable!()
     };
@@ -604,7 +605,7 @@ impl Play {
 #[test]
 fn troubles_that_begin_together_are_one_mail_and_their_end_is_another() {
     let mut play = Play::default();
-    let disks = [disk(516, Access::Krbd), disk(517, Access::Krbd)];
+    let disks = [disk(516, RbdDriver::Krbd), disk(517, RbdDriver::Krbd)];
     play.node(0, node(&disks, &[mapping(0, 516, KERNEL), mapping(1, 517, KERNEL)]));
     play.clusters(0, answer(&["10.0.0.1:0/11"], &[]));
     assert_eq!(play.mail(20), None, "a notice asks for nothing");
@@ -713,7 +714,8 @@ fn a_cluster_that_comes_and_goes_is_mailed_once_and_its_end_too() {
 #[test]
 fn what_is_fenced_while_a_mail_is_written_is_in_the_next_one_a_minute_later() {
     let mut play = Play::default();
-    let disks = [disk(516, Access::Krbd), disk(517, Access::Krbd), disk(518, Access::Krbd)];
+    let disks =
+        [disk(516, RbdDriver::Krbd), disk(517, RbdDriver::Krbd), disk(518, RbdDriver::Krbd)];
     let clients = [KERNEL, "10.0.0.1:0/78", "10.0.0.1:0/79"];
     let mappings =
         [mapping(0, 516, clients[0]), mapping(1, 517, clients[1]), mapping(2, 518, clients[2])];
@@ -769,7 +771,7 @@ fn a_mail_knows_a_cause_that_is_seen_after_the_pause_or_has_ended_since() {
             play.watch.note_for_mail(1_000_000 + now);
         }
         play.restart();
-        play.node(100, node(&[disk(516, Access::Krbd)], &[mapping(0, 516, KERNEL)]));
+        play.node(100, node(&[disk(516, RbdDriver::Krbd)], &[mapping(0, 516, KERNEL)]));
         play.clusters(100, standing(false));
         play.qemu(100, Some("io-error"));
         let mail = mailed_text(&mut play, 150);
@@ -808,7 +810,7 @@ fn a_storage_that_is_reached_in_another_way_is_as_it_was() {
     const OTHER: &str = "Ceph as client.vms";
     let list = ["10.0.0.1:0/11", QEMU];
     let disks = |place: &str| {
-        node(&[RunningDisk { cluster: place.into(), ..disk(516, Access::Librbd) }], &[])
+        node(&[RunningDisk { cluster: place.into(), ..disk(516, RbdDriver::Librbd) }], &[])
     };
     let unreadable = || {
         let failure = Failure::errno("look for a keyring", 40).on(Origin::Own);
@@ -869,7 +871,7 @@ fn a_watcher_that_is_started_again_mails_nothing_again_and_takes_nothing_unknown
     assert_eq!((play.mail(30), play.mail(90)), (None, Some(vec!["disk-dead 516".to_owned()])));
     play.restart();
     // The entry has ended meanwhile, and the cluster is silent at first.
-    let running = || node(&[disk(516, Access::Librbd)], &[]);
+    let running = || node(&[disk(516, RbdDriver::Librbd)], &[]);
     play.node(4000, running());
     for now in [4000, 4700, 5400] {
         play.clusters(now, no_answer());
@@ -905,7 +907,7 @@ fn a_paused_guest_is_paused_for_the_next_run_until_its_qemu_says_otherwise() {
         (None, vec!["guest-paused 516".to_owned()])
     );
     play.restart();
-    play.node(100, node(&[disk(516, Access::Krbd)], &[mapping(0, 516, KERNEL)]));
+    play.node(100, node(&[disk(516, RbdDriver::Krbd)], &[mapping(0, 516, KERNEL)]));
     play.clusters(100, standing(false));
     assert_eq!(told(play.qemu(100, None)), ["guest-paused 516"]);
     assert_eq!((play.mail(100), play.mail(1000)), (None, None));
@@ -942,7 +944,7 @@ fn a_mail_that_could_not_be_handed_over_is_tried_again_and_told_once() {
 #[test]
 fn a_mail_says_what_happened_to_which_guests_and_what_to_do() {
     let mut play = Play::default();
-    let disks = [disk(516, Access::Krbd), disk(517, Access::Krbd)];
+    let disks = [disk(516, RbdDriver::Krbd), disk(517, RbdDriver::Krbd)];
     play.node(0, node(&disks, &[mapping(0, 516, KERNEL), mapping(1, 517, KERNEL)]));
     play.clusters(30, answer(&[KERNEL], &[]));
     play.watch.note_for_mail(1_795_410_000);
@@ -993,7 +995,7 @@ fn what_an_earlier_watcher_has_kept_is_understood() {
     let recalled = || serde_json::from_str(kept).unwrap();
     let mut play = Play::default();
     play.watch.recall(recalled(), "boot");
-    let disks = [disk(516, Access::Krbd), disk(517, Access::Librbd)];
+    let disks = [disk(516, RbdDriver::Krbd), disk(517, RbdDriver::Librbd)];
     assert_eq!(
         play.node(0, node(&disks, &[mapping(0, 516, KERNEL)])),
         ["disk-dead 516", "client-dead 516"]

@@ -21,12 +21,12 @@ use crate::change::hook::verdict_fd;
 use crate::change::own_maps;
 use crate::change::session::hookscript_refusal;
 use crate::facts::pve::own_snippet::innermost;
-use crate::legacy::hookscript_chain::{self, Noted, ScriptOwner};
+use crate::legacy::hookscript_chain::{self, LegacyChainedScript, ScriptOwner};
 use crate::rbd::findings::Advice;
 use crate::read::pve::own_snippet::is_ours;
 use crate::read::pve::{snippet, storage};
 use crate::sys::exit::exit_process;
-use crate::sys::process::{become_program, end_as, pass_through};
+use crate::sys::process::{end_as, exec_program, pass_through};
 use crate::sys::root::Root;
 use crate::sys::shutdown;
 use anyhow::{Context, Result, ensure};
@@ -71,7 +71,7 @@ impl EarlierScript {
     pub fn refuse_if_broken(&self) -> Option<Exit> {
         let volid = self.earlier.as_deref()?;
         // A recursive call does not run the script again.
-        deeper(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)?;
+        extend_call_chain(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)?;
         let storages = storage::load(&self.root).ok()?;
         let why = hookscript_refusal(&self.root, &storages, volid)?;
         Some(self.cannot(&anyhow::Error::msg(why)))
@@ -132,7 +132,7 @@ impl EarlierScript {
                 Err(error) => error,
             }
         } else {
-            become_program(&script.path, &arguments, calls)
+            exec_program(&script.path, &arguments, calls)
         };
         self.cannot(&anyhow::Error::new(error).context(format!("cannot run {}", script.volid)))
     }
@@ -149,10 +149,14 @@ impl EarlierScript {
     /// Returns the script that the first release recorded, if it belongs to this guest.
     fn noted(&self) -> Option<String> {
         let (vmid, file) = (self.vmid, hookscript_chain::file(self.vmid));
-        let subject = match hookscript_chain::noted(&self.root, vmid) {
-            Ok(None | Some(Noted { owner: ScriptOwner::EarlierGuest, .. })) => return None,
-            Ok(Some(Noted { owner: ScriptOwner::ThisGuest, script, .. })) => return Some(script),
-            Ok(Some(Noted { owner: ScriptOwner::Unknown, script, .. })) => {
+        let subject = match hookscript_chain::read_chained_script(&self.root, vmid) {
+            Ok(None | Some(LegacyChainedScript { owner: ScriptOwner::EarlierGuest, .. })) => {
+                return None;
+            }
+            Ok(Some(LegacyChainedScript { owner: ScriptOwner::ThisGuest, script, .. })) => {
+                return Some(script);
+            }
+            Ok(Some(LegacyChainedScript { owner: ScriptOwner::Unknown, script, .. })) => {
                 format!("the hookscript {script}")
             }
             // The record is in pmxcfs too.
@@ -183,7 +187,8 @@ impl EarlierScript {
     /// Returns the chained hookscript, unless there is none or this call is recursive.
     fn script(&self) -> Result<Option<Script>> {
         let Some(volid) = self.earlier.clone().or_else(|| self.noted()) else { return Ok(None) };
-        let Some(calls) = deeper(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)
+        let Some(calls) =
+            extend_call_chain(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)
         else {
             say(&format!("{volid} called this hook itself, so it is not run again"));
             return Ok(None);
@@ -201,7 +206,7 @@ impl EarlierScript {
 }
 
 /// Appends this call to the list of enclosing calls. Returns `None` if it is already listed.
-fn deeper(calls: &str, vmid: u32, phase: &HookPhase) -> Option<String> {
+fn extend_call_chain(calls: &str, vmid: u32, phase: &HookPhase) -> Option<String> {
     let this_call = format!("{vmid}/{}", phase.name());
     let mut calls: Vec<&str> = calls.split(' ').filter(|call| !call.is_empty()).collect();
     if calls.contains(&this_call.as_str()) {
@@ -228,13 +233,13 @@ mod tests {
 
     #[test]
     fn a_call_is_never_part_of_itself() {
-        let calls = deeper("", 516, &HookPhase::PreStart).unwrap();
+        let calls = extend_call_chain("", 516, &HookPhase::PreStart).unwrap();
         assert_eq!(calls, "516/pre-start");
-        assert_eq!(deeper(&calls, 516, &HookPhase::PreStart), None);
-        let other = deeper(&calls, 517, &HookPhase::PreStart).unwrap();
+        assert_eq!(extend_call_chain(&calls, 516, &HookPhase::PreStart), None);
+        let other = extend_call_chain(&calls, 517, &HookPhase::PreStart).unwrap();
         assert_eq!(other, "516/pre-start 517/pre-start");
-        assert_eq!(deeper(&other, 516, &HookPhase::PreStart), None);
+        assert_eq!(extend_call_chain(&other, 516, &HookPhase::PreStart), None);
         // A script that starts its guest again after a stop is no loop.
-        assert!(deeper("516/post-stop", 516, &HookPhase::PreStart).is_some());
+        assert!(extend_call_chain("516/post-stop", 516, &HookPhase::PreStart).is_some());
     }
 }

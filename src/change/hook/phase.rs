@@ -3,7 +3,7 @@
 //! Facts: `PVE::QemuServer::vm_start_nolock`, `PVE::QemuMigrate`, `PVE::VZDump::QemuServer`,
 //! `PVE::LXC::vm_start`.
 
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 
 /// When Proxmox VE calls a hookscript (`PVE::GuestHelpers::exec_hookscript`).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,23 +44,23 @@ impl HookPhase {
     }
 
     /// The occasion, by `PVE_MIGRATED_FROM` and the guest's `lock:`; `None` if nothing is to do.
-    pub fn occasion(&self, migrated_from: Option<&str>, lock: Option<&str>) -> Option<Occasion> {
+    pub fn occasion(&self, migrated_from: Option<&str>, lock: Option<&str>) -> Option<Trigger> {
         match (self, migrated_from, lock) {
             (Self::PostStart | Self::PreStop | Self::Other(_), ..) => None,
-            (Self::PostStop, ..) => Some(Occasion::AfterStop),
+            (Self::PostStop, ..) => Some(Trigger::AfterStop),
             // PVE 7.3 and later export an empty variable on every ordinary start.
             (Self::PreStart, Some(node), _) if !node.is_empty() => {
                 let why = format!(
                     "the guest is being migrated here from {node}, where it is still running"
                 );
-                Some(Occasion::LookOnly(why))
+                Some(Trigger::LookOnly(why))
             }
             // `migrate` without it is a migration from another cluster, `create` a live restore.
-            (Self::PreStart, _, Some(lock @ ("migrate" | "create"))) => Some(Occasion::LookOnly(
+            (Self::PreStart, _, Some(lock @ ("migrate" | "create"))) => Some(Trigger::LookOnly(
                 format!("the guest's config is locked ({lock}); its disks are being filled"),
             )),
             // By hand, at boot, by HA, from hibernation, after a rollback, paused for a backup.
-            (Self::PreStart, ..) => Some(Occasion::BeforeStart),
+            (Self::PreStart, ..) => Some(Trigger::BeforeStart),
         }
     }
 }
@@ -74,18 +74,18 @@ mod tests {
     #[test]
     fn the_occasion_is_told_by_phase_variable_and_lock() {
         for (phase, migrated_from, lock, expected) in [
-            (PreStart, None, None, Ok(Some(Occasion::BeforeStart))),
-            (PreStart, Some(""), None, Ok(Some(Occasion::BeforeStart))),
-            (PreStart, Some(""), Some("suspended"), Ok(Some(Occasion::BeforeStart))),
-            (PreStart, Some(""), Some("backup"), Ok(Some(Occasion::BeforeStart))),
+            (PreStart, None, None, Ok(Some(Trigger::BeforeStart))),
+            (PreStart, Some(""), None, Ok(Some(Trigger::BeforeStart))),
+            (PreStart, Some(""), Some("suspended"), Ok(Some(Trigger::BeforeStart))),
+            (PreStart, Some(""), Some("backup"), Ok(Some(Trigger::BeforeStart))),
             (PreStart, Some("pve2"), Some("migrate"), Err("still running")),
             (PreStart, Some("pve2"), None, Err("still running")),
             (PreStart, Some(""), Some("migrate"), Err("filled")),
             (PreStart, None, Some("create"), Err("filled")),
             (PostStart, None, None, Ok(None)),
             (PreStop, None, None, Ok(None)),
-            (PostStop, None, None, Ok(Some(Occasion::AfterStop))),
-            (PostStop, Some("pve2"), Some("migrate"), Ok(Some(Occasion::AfterStop))),
+            (PostStop, None, None, Ok(Some(Trigger::AfterStop))),
+            (PostStop, Some("pve2"), Some("migrate"), Ok(Some(Trigger::AfterStop))),
         ] {
             let occasion = phase.occasion(migrated_from, lock);
             match expected {
@@ -94,7 +94,7 @@ mod tests {
                 }
                 // Where the guest may be alive elsewhere nothing is changed.
                 Err(word) => {
-                    let why = occasion.as_ref().and_then(Occasion::forbids).unwrap_or_default();
+                    let why = occasion.as_ref().and_then(Trigger::forbids).unwrap_or_default();
                     assert!(why.contains(word), "{phase:?} {lock:?}: {occasion:?}");
                 }
             }

@@ -7,7 +7,7 @@ use crate::change::steps::key_step::KeyStep;
 use crate::change::steps::new_default::NewDefault;
 use crate::facts::pve::config_types::Kind;
 use crate::journal::deferred_starts::UNIT;
-use crate::journal::permit::{KeepsOthersOut, LockedByCommand, Permit};
+use crate::journal::permit::{ChangeGuard, LockedByCommand, Permit};
 use crate::journal::unrecorded::DelegatedTask;
 use crate::rbd::action::Action;
 use crate::read::pve::own_snippet::{RELEASED, SNIPPET};
@@ -99,7 +99,7 @@ impl ByCommand for GuestSetting {
 }
 
 /// `qm set` and `pct set` take the lock of the guest's config.
-impl KeepsOthersOut<GuestSetting> for LockedByCommand {
+impl ChangeGuard<GuestSetting> for LockedByCommand {
     fn covers(&self, _: &GuestSetting) -> bool {
         true
     }
@@ -126,7 +126,7 @@ impl ByCommand for HaRequest {
 }
 
 /// The HA manager takes the lock of its own files.
-impl KeepsOthersOut<HaRequest> for LockedByCommand {
+impl ChangeGuard<HaRequest> for LockedByCommand {
     fn covers(&self, _: &HaRequest) -> bool {
         true
     }
@@ -148,7 +148,7 @@ impl ByCommand for NewDefault {
 }
 
 /// `qm start` and `pct start` take the lock of the guest's config.
-impl KeepsOthersOut<DelegatedTask> for LockedByCommand {
+impl ChangeGuard<DelegatedTask> for LockedByCommand {
     fn covers(&self, task: &DelegatedTask) -> bool {
         matches!(task, DelegatedTask::StartVm { .. } | DelegatedTask::StartContainer { .. })
     }

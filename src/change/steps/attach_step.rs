@@ -3,7 +3,7 @@
 use crate::base::command::Command;
 use crate::facts::pve::config_types::Kind;
 use crate::legacy::hookscript_chain;
-use crate::read::pve::werror::Pausing;
+use crate::read::pve::werror::WerrorSetting;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AttachStep {
     /// Make all disks pause the guest on an I/O error. Comes first, as it uses the config's digest.
-    Pause(Pausing),
+    Pause(WerrorSetting),
     /// Remove the first release's record of the chained hookscript.
     Forget,
     /// Retire that record because the guest's config now names the script. A rollback to an old

@@ -10,7 +10,7 @@ use crate::change::hook::verdict_fd;
 use crate::commands::hook::exit_if_interrupted;
 use crate::commands::hook::messages::say;
 use crate::settings::OnError;
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use crate::sys::shutdown;
 use crate::sys::watchdog::Watchdog;
 use anyhow::anyhow;
@@ -30,10 +30,10 @@ pub enum OnFault {
 }
 
 impl OnFault {
-    pub fn on(occasion: &Occasion, on_error: OnError) -> Self {
+    pub fn on(occasion: &Trigger, on_error: OnError) -> Self {
         match occasion {
-            Occasion::AfterStop => Self::Stopped,
-            Occasion::LookOnly(_) => Self::Migration,
+            Trigger::AfterStop => Self::Stopped,
+            Trigger::LookOnly(_) => Self::Migration,
             _ => Self::Start(on_error),
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::base::exit::Exit;
 use crate::diagnose::finding::Finding;
-use crate::diagnose::start_verdict::Outlook;
+use crate::diagnose::start_verdict::StartVerdict;
 use crate::flow::deferred_starts::ledger::Starter;
 use crate::settings::OnError;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -13,7 +13,7 @@ static EXIT: AtomicU8 = AtomicU8::new(Exit::Ready as u8);
 
 /// Records the current blockers, so that an early exit still refuses the start.
 pub fn refuse_from_now_on(reasons: &[Finding], on_error: OnError, starter: Starter) {
-    let exit = Outlook::of(reasons).exit_of_hook(on_error, starter);
+    let exit = StartVerdict::of(reasons).exit_of_hook(on_error, starter);
     EXIT.store(exit as u8, Ordering::Release);
 }
 

@@ -53,7 +53,7 @@ pub fn tell_settings_problems(problems: &[Problem]) {
 
 /// Returns a callback that prints the events of a repair run. Ordinary maps are part of every
 /// start, so they are only counted in the summary line.
-pub fn teller() -> impl FnMut(RunEvent<'_>) {
+pub fn event_printer() -> impl FnMut(RunEvent<'_>) {
     let is_ordinary = |report: &ActionReport| {
         report.done() && matches!(report.action.change, Change::Map { noshare: false, .. })
     };
@@ -108,7 +108,9 @@ fn tell_refusal(session: &GuestSession, report: &GuestReport) {
     let vmid = report.survey.guest.vmid;
     say(&Advice::CheckForMore { vmid: vmid.to_string() }.text());
     let is_managed = ha::managed(&session.root).is_ok_and(|managed| managed.contains_key(&vmid));
-    if let Some(workaround) = text::way_past(report, session.policy.settings.on_error, is_managed) {
+    if let Some(workaround) =
+        text::override_advice(report, session.policy.settings.on_error, is_managed)
+    {
         say(&workaround);
     }
 }

@@ -20,7 +20,7 @@ use crate::commands::cli::Hook;
 use crate::commands::hook::abnormal_exit::{
     OnFault, end_after, report_fault, with_faults_reported,
 };
-use crate::flow::deadlines::{Deadlines, PVE_FILES, UNTIL_SETTINGS};
+use crate::flow::deadlines::{Deadlines, PMXCFS_WAIT, UNTIL_SETTINGS};
 use crate::rbd::findings::Code;
 use crate::read::pve::load::load_for;
 use crate::read::pve::node::find_guest;
@@ -28,7 +28,7 @@ use crate::read::pve::start_config::WhichStart;
 use crate::read::pve::start_trigger::{above, starter};
 use crate::read::settings::load_readable_settings;
 use crate::settings::ignore_once::{self, IgnoreOnce};
-use crate::settings::trigger::Occasion;
+use crate::settings::trigger::Trigger;
 use crate::settings::{Mode, OnError, Settings};
 use crate::sys::retry::until_ok;
 use crate::sys::root::Root;
@@ -91,8 +91,8 @@ fn check_guest(
     on_fault.set(OnFault::on(&occasion_by_phase, OnError::Allow));
     let first_watchdog = end_after(earlier, UNTIL_SETTINGS, Exit::Ready);
 
-    let is_before_start = occasion_by_phase == Occasion::BeforeStart;
-    let patience = if is_before_start { PVE_FILES } else { Duration::ZERO };
+    let is_before_start = occasion_by_phase == Trigger::BeforeStart;
+    let patience = if is_before_start { PMXCFS_WAIT } else { Duration::ZERO };
     let start = match options.phase {
         HookPhase::PreStart => {
             WhichStart::of_hook(root, nix::unistd::getpgrp().as_raw().unsigned_abs())
@@ -125,7 +125,7 @@ fn check_guest(
     if let Some(error) = settings_error.filter(|_| !is_off) {
         return report_fault(&error, on_fault.get());
     }
-    if occasion != Occasion::AfterStop {
+    if occasion != Trigger::AfterStop {
         messages::tell_settings_problems(&session.settings_problems);
     }
     if is_off {
@@ -139,7 +139,7 @@ fn check_guest(
         exit_at_deadline = Exit::Deadline;
     }
     let starter = starter(root, options.vmid, std::os::unix::process::parent_id());
-    if occasion == Occasion::BeforeStart {
+    if occasion == Trigger::BeforeStart {
         session.policy.ignore_once = ignored_once(options.vmid);
     }
     let session = session.for_occasion(occasion.clone());
@@ -148,8 +148,8 @@ fn check_guest(
     first_watchdog.call_off();
 
     let result = match occasion {
-        Occasion::AfterStop => Ok(other_phases::repair_after_stop(&session, deadlines)),
-        Occasion::LookOnly(_) => other_phases::warn_of_living_guest(&session, deadlines),
+        Trigger::AfterStop => Ok(other_phases::repair_after_stop(&session, deadlines)),
+        Trigger::LookOnly(_) => other_phases::warn_of_living_guest(&session, deadlines),
         _ => pre_start::decide_on_start(&session, (begun, deadlines), starter),
     };
     result.unwrap_or_else(|error| report_fault(&error, on_fault.get()))

@@ -11,7 +11,7 @@ use crate::change::session::{self, GuestSession};
 use crate::commands::cli::Hook;
 use crate::commands::hook::abnormal_exit::end_after;
 use crate::commands::hook::load_settings_beside_guest;
-use crate::commands::hook::messages::{described, say, tell, teller};
+use crate::commands::hook::messages::{described, event_printer, say, tell};
 use crate::diagnose::finding::Finding;
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::Guest;
@@ -45,7 +45,7 @@ pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
     let last_watchdog =
         end_after(earlier, Deadlines::within(Duration::ZERO, limit).watchdog, Exit::Ready);
     match session.observe(limit) {
-        Ok(survey) => image_meta::note_guest_clients(&session, &survey),
+        Ok(survey) => image_meta::record_guest_clients(&session, &survey),
         Err(error) => log::warn!("the guest's clients were not recorded: {}", error_text(&error)),
     }
     last_watchdog.call_off();
@@ -96,7 +96,7 @@ pub fn warn_of_living_guest(session: &GuestSession, deadlines: Deadlines) -> Res
 /// of this node are changed, because a failed migration calls this on the target while the guest
 /// still runs on the source. Never fails the stop, and prints nothing if there is nothing to do.
 pub fn repair_after_stop(session: &GuestSession, deadlines: Deadlines) -> Exit {
-    let world = RealGuest::new(session, teller());
+    let world = RealGuest::new(session, event_printer());
     if let Err(error) = RepairRun::new(&world, &session.policy, deadlines).repair(Patience::Brief) {
         say(&format!("could not check the guest after its stop: {}", error_text(&error)));
     }

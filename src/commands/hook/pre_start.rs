@@ -8,7 +8,7 @@ use crate::change::image_meta;
 use crate::change::last_start::note_start;
 use crate::change::session::GuestSession;
 use crate::commands::hook::exit_if_interrupted::refuse_from_now_on;
-use crate::commands::hook::messages::{describe_stoppers, say, tell, tell_decision, teller};
+use crate::commands::hook::messages::{describe_stoppers, event_printer, say, tell, tell_decision};
 use crate::flow::deadlines::Deadlines;
 use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
 use crate::flow::deferred_starts::ledger::{DiskState, Starter};
@@ -36,7 +36,7 @@ pub fn decide_on_start(
     );
 
     // The blockers that were printed last.
-    let (printed, mut print) = (RefCell::new(String::new()), teller());
+    let (printed, mut print) = (RefCell::new(String::new()), event_printer());
     let guest = RealGuest::new(session, |event| match event {
         RunEvent::Reasons(reasons) => refuse_from_now_on(reasons, settings.on_error, starter),
         RunEvent::Waits(report, longest) => {
@@ -65,7 +65,7 @@ pub fn decide_on_start(
             tell_decision(session, &report, exit, &printed.borrow(), world.now() - begun);
             if exit == Exit::Ready {
                 if settings.mode == Mode::Repair {
-                    image_meta::note_guest_clients(session, &report.survey);
+                    image_meta::record_guest_clients(session, &report.survey);
                 }
                 note_start(&session.root, &report.survey);
             }

@@ -2,7 +2,7 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::{Errno, Reading};
-use crate::facts::ceph::mon_probe::Knock;
+use crate::facts::ceph::mon_probe::MonProbe;
 use crate::rbd::address::host_of;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of_host};
 use crate::rbd::features::Features;
@@ -164,7 +164,7 @@ pub struct SilentOsd {
     /// `osd.0 on pve1`.
     pub osd: String,
     /// The result of probing its address.
-    pub knock: Knock,
+    pub knock: MonProbe,
 }
 
 /// The placement (`osd map`) of an image that does not open although the monitors answer.

@@ -33,7 +33,7 @@ pub fn settings(text: &str, option: &str) -> Vec<Setting> {
 }
 
 /// Returns the setting in effect for `client.USER`: the last one in the most specific section.
-pub fn strongest<'a>(settings: &'a [Setting], user: &str) -> Option<&'a Setting> {
+pub fn effective_setting<'a>(settings: &'a [Setting], user: &str) -> Option<&'a Setting> {
     let last_in =
         |section: String| settings.iter().rev().find(move |setting| setting.section == section);
     [format!("client.{user}"), "client".to_owned(), "global".to_owned()]
@@ -373,9 +373,9 @@ mod tests {
     fn the_nearest_section_holds() {
         let text = "[client.admin]\no = 1\n[client]\no = 2\n[global]\no = '3'\n[client]\no = 4\n";
         let all = settings(text, "o");
-        let holds = |user| strongest(&all, user).map(|s| (s.value.as_str(), s.line));
+        let holds = |user| effective_setting(&all, user).map(|s| (s.value.as_str(), s.line));
         assert_eq!((holds("admin"), holds("vms")), (Some(("1", 2)), Some(("4", 8))));
-        assert_eq!(strongest(&settings("[osd]\no = 1\n", "o"), "admin"), None);
+        assert_eq!(effective_setting(&settings("[osd]\no = 1\n", "o"), "admin"), None);
     }
 
     /// As 16.2.15, 18.2.7 and 20.2.4 take them: the first four are junk to all, the others end
@@ -429,7 +429,7 @@ mod tests {
             ("[Global]\nmon_host = a\n", "line 2 is in `[Global]`"),
         ] {
             assert!(nearly_set(text, "mon_host").unwrap().starts_with(why), "{text}");
-            assert_eq!(strongest(&settings(text, "mon_host"), "admin"), None, "{text}");
+            assert_eq!(effective_setting(&settings(text, "mon_host"), "admin"), None, "{text}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Types for the state of one RBD image: features, snapshots, lock, watchers, parents.
 
 use crate::base::reading::Reading;
-use crate::facts::ceph::image_meta::Marks;
+use crate::facts::ceph::image_meta::ImageMeta;
 use crate::rbd::features::Features;
 use crate::rbd::lock::{Lock, Locker, Watcher};
 use crate::rbd::spec::Spec;
@@ -116,7 +116,7 @@ pub struct ImageFacts {
     /// This tool's marks in the image metadata. `None` for a format 1 image, which has no metadata,
     /// or in a survey from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub marks: Option<Reading<Marks>>,
+    pub marks: Option<Reading<ImageMeta>>,
     /// The client that a guest on this node used for the image, if it is proven dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_client: Option<LostClient>,
@@ -178,7 +178,7 @@ impl ImageFacts {
     }
 
     /// The marks on the image; `None` if they were not read.
-    pub fn marks(&self) -> Option<&Marks> {
+    pub fn marks(&self) -> Option<&ImageMeta> {
         self.marks.as_ref()?.known()
     }
 }

@@ -12,13 +12,13 @@ pub const PREFIX: &str = "rbd-preflight";
 
 /// The metadata key of a mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MarkKey {
+pub enum ImageMetaKey {
     Features,
     Rebuild,
     Client,
 }
 
-impl MarkKey {
+impl ImageMetaKey {
     pub fn name(self) -> &'static str {
         match self {
             Self::Features => "rbd-preflight.features",
@@ -30,8 +30,8 @@ impl MarkKey {
 
 /// The marks on an image. Marks that this version cannot parse are omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Marks {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Marks"))]
+pub struct ImageMeta {
     /// Features that a run has temporarily disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub features: Option<FeaturesOff>,
@@ -114,12 +114,12 @@ impl GuestClient {
     }
 }
 
-impl Marks {
+impl ImageMeta {
     pub fn of(metadata: &[(String, String)]) -> Self {
         Self {
-            features: parse(metadata, MarkKey::Features),
-            rebuild: parse(metadata, MarkKey::Rebuild),
-            client: parse(metadata, MarkKey::Client),
+            features: parse(metadata, ImageMetaKey::Features),
+            rebuild: parse(metadata, ImageMetaKey::Rebuild),
+            client: parse(metadata, ImageMetaKey::Client),
         }
     }
 
@@ -142,7 +142,7 @@ impl Marks {
     }
 
     /// The stale marks: their work is done, their client is gone, or they belong to another image.
-    pub fn outdated(&self, image: &str, now: Features, watchers: &[Watcher]) -> Vec<MarkKey> {
+    pub fn outdated(&self, image: &str, now: Features, watchers: &[Watcher]) -> Vec<ImageMetaKey> {
         let features = self.features.is_some() && self.owed(image, now).is_none();
         let is_rebuilt = watchers.iter().any(|watcher| self.rebuild_by(image, watcher).is_some());
         let rebuild = self.rebuild.is_some() && !is_rebuilt;
@@ -152,14 +152,17 @@ impl Marks {
             let has_no_map = !now.contains(Features::OBJECT_MAP);
             mark.image != image || !is_open && mark.keeps_no_object_map() && has_no_map
         });
-        let all =
-            [(MarkKey::Features, features), (MarkKey::Rebuild, rebuild), (MarkKey::Client, client)];
+        let all = [
+            (ImageMetaKey::Features, features),
+            (ImageMetaKey::Rebuild, rebuild),
+            (ImageMetaKey::Client, client),
+        ];
         all.into_iter().filter(|(_, outdated)| *outdated).map(|(key, _)| key).collect()
     }
 }
 
 /// The mark with this key; `None` if there is none, or none that this version understands.
-fn parse<T: DeserializeOwned>(metadata: &[(String, String)], key: MarkKey) -> Option<T> {
+fn parse<T: DeserializeOwned>(metadata: &[(String, String)], key: ImageMetaKey) -> Option<T> {
     let (_, text) = metadata.iter().find(|(name, _)| name == key.name())?;
     serde_json::from_str(text).ok()
 }
@@ -171,10 +174,11 @@ mod tests {
     const OFF: &str = r#"{"image":"12ab","node":"pve1","run":"r","features":["exclusive-lock"],"left":["layering"]}"#;
     const REBUILD: &str = r#"{"image":"12ab","node":"pve1","client":7,"address":"10.0.0.1:0/7"}"#;
 
-    fn marks(features: &str, rebuild: &str) -> Marks {
+    fn marks(features: &str, rebuild: &str) -> ImageMeta {
         let entry = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        let [of_features, of_rebuild] = [MarkKey::Features, MarkKey::Rebuild].map(MarkKey::name);
-        Marks::of(&[entry(of_features, features), entry(of_rebuild, rebuild), entry("z", "1")])
+        let [of_features, of_rebuild] =
+            [ImageMetaKey::Features, ImageMetaKey::Rebuild].map(ImageMetaKey::name);
+        ImageMeta::of(&[entry(of_features, features), entry(of_rebuild, rebuild), entry("z", "1")])
     }
 
     #[test]
@@ -200,16 +204,16 @@ mod tests {
         assert!(others.iter().all(|other| marks.rebuild_by("12ab", other).is_none()));
         let outdated = |watchers: &[Watcher]| marks.outdated("12ab", Features::LAYERING, watchers);
         assert!(outdated(&[watcher]).is_empty());
-        assert_eq!(outdated(&others), [MarkKey::Rebuild]);
+        assert_eq!(outdated(&others), [ImageMetaKey::Rebuild]);
     }
 
     #[test]
     fn only_a_mark_that_is_understood_can_be_outdated() {
         let now = Features::LAYERING | Features::EXCLUSIVE_LOCK;
-        let both = [MarkKey::Features, MarkKey::Rebuild];
+        let both = [ImageMetaKey::Features, ImageMetaKey::Rebuild];
         assert_eq!(marks(OFF, REBUILD).outdated("12ab", now, &[]), both);
         assert_eq!(marks(OFF, REBUILD).outdated("34cd", Features::LAYERING, &[]), both);
-        assert_eq!(marks("[]", "{\"node\":2}"), Marks::default());
+        assert_eq!(marks("[]", "{\"node\":2}"), ImageMeta::default());
     }
 
     #[test]
@@ -218,12 +222,12 @@ mod tests {
             let text = format!(
                 r#"{{"image":"{image}","node":"pve1","boot":"b","client":7,"address":"10.0.0.1:0/7"{features}}}"#
             );
-            Marks::of(&[(MarkKey::Client.name().to_owned(), text)])
+            ImageMeta::of(&[(ImageMetaKey::Client.name().to_owned(), text)])
         };
         let plain = r#","features":["layering"]"#;
         let with_map = Features::LAYERING | Features::EXCLUSIVE_LOCK | Features::OBJECT_MAP;
         let open = [Watcher { address: "10.0.0.1:0/7".into(), client: 7, cookie: 1 }];
-        let outdated = |marks: Marks, now, watchers: &[Watcher]| {
+        let outdated = |marks: ImageMeta, now, watchers: &[Watcher]| {
             !marks.outdated("12ab", now, watchers).is_empty()
         };
         assert!(!outdated(mark("12ab", plain), Features::LAYERING, &open), "the guest runs");

@@ -21,8 +21,8 @@ pub enum Protocol {
 
 /// The result of a TCP probe of a daemon's address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Knock {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Knock"))]
+pub struct MonProbe {
     /// `10.0.0.1:3300`.
     pub address: SocketAddr,
     /// The protocol expected at this address.
@@ -53,7 +53,7 @@ pub enum ProbeAnswer {
     Failed(Failure),
 }
 
-impl Knock {
+impl MonProbe {
     /// Whether a Ceph daemon answered in the expected protocol.
     pub fn is_right(&self) -> bool {
         matches!(self.answer,
@@ -90,7 +90,7 @@ impl fmt::Display for Protocol {
     }
 }
 
-impl fmt::Display for Knock {
+impl fmt::Display for MonProbe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { address, asked, answer, goes_by, seen_as } = self;
         if let (ProbeAnswer::Ceph(_), Some(own)) = (answer, goes_by) {

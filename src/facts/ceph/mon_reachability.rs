@@ -1,14 +1,14 @@
 //! How far this node gets on its way to a storage's monitors, and how their addresses are written.
 
 use crate::base::reading::Reading;
-use crate::facts::ceph::mon_probe::{Knock, ProbeAnswer, Protocol};
+use crate::facts::ceph::mon_probe::{MonProbe, ProbeAnswer, Protocol};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 
 /// How far this node gets when it tries to reach the monitors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct MonitorPath {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "MonitorPath"))]
+pub struct MonReachability {
     /// The ceph.conf that Proxmox VE passes to `rbd` and QEMU, or Ceph's default file.
     pub conf: Reading<ConfFile>,
     /// Where the monitors are named; `None`: nowhere.
@@ -18,7 +18,7 @@ pub struct MonitorPath {
     pub hosts: Vec<Host>,
     /// The probe results for their addresses. Only probed if a connection got no answer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub knocks: Vec<Knock>,
+    pub knocks: Vec<MonProbe>,
     /// This node's MTU, if packets of that size do not reach the first monitor but small ones do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<u32>,
@@ -88,12 +88,12 @@ pub enum ResolvedHost {
 }
 
 /// The maximum number of monitors to try.
-pub const MOST: usize = 16;
+pub const MAX_MONITORS: usize = 16;
 /// Ports of a monitor (`CEPH_MON_PORT_LEGACY`, `CEPH_MON_PORT_IANA`).
 pub const PORT_V1: u16 = 6789;
 pub const PORT_V2: u16 = 3300;
 
-impl MonitorPath {
+impl MonReachability {
     /// Whether ceph.conf was read or certainly does not exist.
     pub fn is_read(&self) -> bool {
         self.conf.failure().is_none_or(|failure| failure.errno == Some(libc::ENOENT))
@@ -154,7 +154,7 @@ pub fn unbracketed(text: &str) -> &str {
 /// brackets only around IPv6. `None` if the list has anything but addresses.
 pub fn as_pve_takes(text: &str) -> Option<String> {
     let mut hosts: Vec<String> = Vec::new();
-    for Host { name: host, port, .. } in addresses(text)?.into_iter().take(MOST) {
+    for Host { name: host, port, .. } in addresses(text)?.into_iter().take(MAX_MONITORS) {
         let host = match port.filter(|port| ![PORT_V1, PORT_V2].contains(port)) {
             Some(port) if host.contains(':') => format!("[{host}]:{port}"),
             Some(port) => format!("{host}:{port}"),
@@ -188,8 +188,8 @@ impl Host {
 }
 
 /// Whether a monitor's port for msgr2 takes no connection, although its host answers in msgr1.
-pub fn is_closed_beside_msgr1(knock: &Knock, all: &[Knock]) -> bool {
-    let speaks_msgr1 = |other: &Knock| {
+pub fn is_closed_beside_msgr1(knock: &MonProbe, all: &[MonProbe]) -> bool {
+    let speaks_msgr1 = |other: &MonProbe| {
         other.address.ip() == knock.address.ip() && other.asked == Protocol::V1 && other.is_right()
     };
     knock.asked == Protocol::V2

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// Why an image cannot be opened or created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Obstacle"))]
 #[serde(rename_all = "snake_case")]
-pub enum Obstacle {
+pub enum OpenFailureCause {
     /// librbd is told to load a plugin that this node does not have.
     PluginMissing(MissingPlugin),
     /// The OSDs do not let the user read an ancestor of the clone.

@@ -78,12 +78,12 @@ pub enum Sharing {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientIdentity {
     /// By option, and `cluster`, `name` and `key`: the value, or why it is not known.
-    values: BTreeMap<&'static str, FileText>,
+    values: BTreeMap<&'static str, OptionValue>,
     /// Describes an unrecognized option, which may distinguish the client in unknown ways.
     odd: Option<String>,
 }
 
-type FileText = Result<String, String>;
+type OptionValue = Result<String, String>;
 
 #[derive(Debug, Clone, Copy)]
 pub struct PlainMap<'a> {
@@ -201,7 +201,7 @@ impl ClientIdentity {
         self.values.get(option)?.as_ref().ok().map(String::as_str)
     }
 
-    fn set(&mut self, option: &'static str, value: FileText) {
+    fn set(&mut self, option: &'static str, value: OptionValue) {
         self.values.insert(option, value);
     }
 
@@ -229,7 +229,7 @@ impl ClientIdentity {
     }
 
     /// Parses a compared option the way the kernel does.
-    fn understood(&self, name: &str, value: Option<&str>) -> Option<(&'static str, FileText)> {
+    fn understood(&self, name: &str, value: Option<&str>) -> Option<(&'static str, OptionValue)> {
         let (option, cleared) = match name.strip_prefix("no") {
             Some(flag) if BOTH_WAYS.contains(&flag) => (flag, true),
             _ => (name, false),
@@ -251,7 +251,7 @@ impl ClientIdentity {
 }
 
 /// Normalizes a value for comparison.
-fn normal(option: &str, value: &str) -> FileText {
+fn normal(option: &str, value: &str) -> OptionValue {
     match option {
         "mount_timeout" | "osd_idle_ttl" | "osdkeepalive" | "osd_request_timeout" => {
             let number = value.parse::<u32>().map(|number| number.to_string());
@@ -271,7 +271,7 @@ fn normal(option: &str, value: &str) -> FileText {
 }
 
 /// Returns the default `ms_mode` of `rbd map` in a release.
-fn mode_of_release(release: &Reading<String>) -> FileText {
+fn mode_of_release(release: &Reading<String>) -> OptionValue {
     let unknown = |failure| format!("the release of rbd is not known: {failure}");
     let release = release.get().map_err(unknown)?;
     let major = release.split('.').next().and_then(|major| major.parse::<u32>().ok());

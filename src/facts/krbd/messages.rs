@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 /// The subject of a line, from the prefix that `rbd_warn` adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum About {
+pub enum LogSubject {
     /// `rbd: rbd3: …`: a disk, also one whose map still waits for its lock.
     Disk(u32),
     /// `rbd: image vm-516-disk-0: …`, before it has a disk, or a parent.
@@ -25,7 +25,7 @@ pub enum About {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelLine {
-    pub about: About,
+    pub about: LogSubject,
     pub message: KernelMessage,
 }
 
@@ -75,7 +75,7 @@ macro_rules! messages {
             |caught| {
                 let _ = caught;
                 Some(KernelMessage::$name
-                    $({ $($field: Caught::of(caught.name(stringify!($field)))?),* })?)
+                    $({ $($field: FromCapture::of(caught.name(stringify!($field)))?),* })?)
             },
         )),*];
     };
@@ -223,42 +223,42 @@ messages! {
 }
 
 /// Parses a message field from the capture group of the same name.
-trait Caught: Sized {
+trait FromCapture: Sized {
     fn of(group: Option<regex::Match>) -> Option<Self>;
 }
 
-impl Caught for String {
+impl FromCapture for String {
     fn of(group: Option<regex::Match>) -> Option<Self> {
         Some(group?.as_str().to_owned())
     }
 }
 
-impl Caught for Option<String> {
+impl FromCapture for Option<String> {
     fn of(group: Option<regex::Match>) -> Option<Self> {
         Some(String::of(group))
     }
 }
 
 /// An errno: the kernel prints it negative.
-impl Caught for i32 {
+impl FromCapture for i32 {
     fn of(group: Option<regex::Match>) -> Option<Self> {
         Some(group?.as_str().parse::<Self>().ok()?.saturating_abs())
     }
 }
 
-impl Caught for u64 {
+impl FromCapture for u64 {
     fn of(group: Option<regex::Match>) -> Option<Self> {
         group?.as_str().parse().ok()
     }
 }
 
-impl Caught for Features {
+impl FromCapture for Features {
     fn of(group: Option<regex::Match>) -> Option<Self> {
         u64::from_str_radix(group?.as_str(), 16).ok().map(Self)
     }
 }
 
-impl Caught for ProtocolFeatures {
+impl FromCapture for ProtocolFeatures {
     fn of(group: Option<regex::Match>) -> Option<Self> {
         u64::from_str_radix(group.map_or("0", |group| group.as_str()), 16).ok().map(Self)
     }
@@ -280,7 +280,7 @@ pub fn parse(line: &str) -> Option<KernelLine> {
     let line = line.trim_end();
     if let Some(text) = line.strip_prefix("libceph: ") {
         return Some(KernelLine {
-            about: About::Client,
+            about: LogSubject::Client,
             message: message(LogPrefix::Libceph, text)?,
         });
     }
@@ -297,20 +297,20 @@ fn message(source: LogPrefix, text: &str) -> Option<KernelMessage> {
 
 /// Yields every way to split a line into subject and message. An image name may contain a colon,
 /// and `image p/i does not exist` has no subject.
-fn subjects(text: &str) -> impl Iterator<Item = (About, &str)> {
+fn subjects(text: &str) -> impl Iterator<Item = (LogSubject, &str)> {
     let ends = text.match_indices(": ").map(|(at, _)| at);
     let named = ends.filter_map(move |at| Some((subject(&text[..at])?, &text[at + 2..])));
-    named.chain([(About::Driver, text)])
+    named.chain([(LogSubject::Driver, text)])
 }
 
-fn subject(text: &str) -> Option<About> {
+fn subject(text: &str) -> Option<LogSubject> {
     if let Some(image) = text.strip_prefix("image ") {
-        return Some(About::Image(image.to_owned()));
+        return Some(LogSubject::Image(image.to_owned()));
     }
     if let Some(id) = text.strip_prefix("id ") {
-        return Some(About::ImageId(id.to_owned()));
+        return Some(LogSubject::ImageId(id.to_owned()));
     }
-    text.strip_prefix("rbd")?.parse().ok().map(About::Disk)
+    text.strip_prefix("rbd")?.parse().ok().map(LogSubject::Disk)
 }
 
 #[cfg(test)]
@@ -330,15 +330,15 @@ mod tests {
 
     #[test]
     fn what_a_line_is_about_is_told() {
-        let by_id = About::ImageId("101e4c".into());
+        let by_id = LogSubject::ImageId("101e4c".into());
         for (line, about) in [
-            ("rbd: rbd12: peer will not release lock", About::Disk(12)),
-            ("rbd: image vm-1: no lock owners detected", About::Image("vm-1".into())),
-            ("rbd: image odd: rbd1: object map is invalid", About::Image("odd: rbd1".into())),
+            ("rbd: rbd12: peer will not release lock", LogSubject::Disk(12)),
+            ("rbd: image vm-1: no lock owners detected", LogSubject::Image("vm-1".into())),
+            ("rbd: image odd: rbd1: object map is invalid", LogSubject::Image("odd: rbd1".into())),
             ("rbd: id 101e4c: image uses unsupported features: 0x1", by_id),
-            ("rbd: pool p does not exist", About::Driver),
-            ("rbd: image p/n/i does not exist", About::Driver),
-            ("libceph: mon0 (1)10.0.0.1:6789 session lost", About::Client),
+            ("rbd: pool p does not exist", LogSubject::Driver),
+            ("rbd: image p/n/i does not exist", LogSubject::Driver),
+            ("libceph: mon0 (1)10.0.0.1:6789 session lost", LogSubject::Client),
         ] {
             assert_eq!(parse(line).unwrap().about, about, "{line}");
         }

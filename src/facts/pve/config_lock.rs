@@ -15,69 +15,71 @@ pub fn lets_start(kind: Kind, lock: &str) -> bool {
 }
 
 /// Returns what sets a lock, and what is needed besides `qm unlock` (`pct unlock`) if it is stale.
-fn meaning(lock: &str) -> (&'static str, Besides) {
+fn meaning(lock: &str) -> (&'static str, UnlockCaveat) {
     match lock {
         "backup" => (
             "A backup (vzdump) sets this lock, and leaves it behind if it was killed or its node \
                 went down",
-            Besides::Nothing,
+            UnlockCaveat::Nothing,
         ),
         "snapshot" => (
             "A snapshot is being taken, or was interrupted",
-            Besides::Then(
+            UnlockCaveat::Then(
                 "Then delete incomplete snapshots (`listsnapshot`) with `delsnapshot … --force`",
             ),
         ),
         "snapshot-delete" => (
             "A snapshot is being deleted, or that was interrupted",
-            Besides::Then("Then delete the snapshot again with `delsnapshot … --force`"),
+            UnlockCaveat::Then("Then delete the snapshot again with `delsnapshot … --force`"),
         ),
         "rollback" => (
             "A rollback to a snapshot is in progress, or was interrupted: some disks may be rolled \
                 back and others not",
-            Besides::Then("Then roll back once more before you start the guest"),
+            UnlockCaveat::Then("Then roll back once more before you start the guest"),
         ),
         "migrate" => (
             "The guest is being moved to another node, or that was interrupted",
-            Besides::If("the guest runs on neither node (`qm status` or `pct status`)"),
+            UnlockCaveat::If("the guest runs on neither node (`qm status` or `pct status`)"),
         ),
         "create" => (
             "The guest is being created or restored: its disks are incomplete until that has \
                 finished",
-            Besides::Then("Then restore the backup over the guest once more before you start it"),
+            UnlockCaveat::Then(
+                "Then restore the backup over the guest once more before you start it",
+            ),
         ),
         "clone" => (
             "The guest is being cloned: its disks are incomplete until that has finished",
-            Besides::Then("Then destroy the clone, and clone again"),
+            UnlockCaveat::Then("Then destroy the clone, and clone again"),
         ),
         "suspending" => (
             "The guest is being suspended to disk, or that was interrupted: its memory may be \
                 saved only in part",
-            Besides::Then("The guest then starts as after a power cut"),
+            UnlockCaveat::Then("The guest then starts as after a power cut"),
         ),
         "suspended" => {
-            ("The guest is suspended to disk; a start of a VM resumes it", Besides::Nothing)
+            ("The guest is suspended to disk; a start of a VM resumes it", UnlockCaveat::Nothing)
         }
         "disk" => (
             "A volume of the container is being moved or resized, or that was interrupted",
-            Besides::Nothing,
+            UnlockCaveat::Nothing,
         ),
-        "fstrim" => ("`pct fstrim` is running, or was interrupted", Besides::Nothing),
+        "fstrim" => ("`pct fstrim` is running, or was interrupted", UnlockCaveat::Nothing),
         "destroyed" => (
             "The container is being destroyed, or that was interrupted: some of its volumes may be \
                 gone",
-            Besides::Then("Then destroy the container once more"),
+            UnlockCaveat::Then("Then destroy the container once more"),
         ),
         _ => (
             "This is not a lock that rbd-preflight knows",
-            Besides::If("whatever set it has ended"),
+            UnlockCaveat::If("whatever set it has ended"),
         ),
     }
 }
 
 /// An extra condition or follow-up step for the unlock command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Besides {
+enum UnlockCaveat {
     Nothing,
     /// One more condition.
     If(&'static str),
@@ -96,7 +98,7 @@ pub fn is_of_task(lock: &str) -> bool {
 /// Returns advice on a lock, including the unlock command, for an administrator to decide on.
 /// `task` is the running task that may have set it (`read::pve::cluster_tasks`), or `None` if
 /// the task list was not queried.
-pub fn way_out(
+pub fn lock_advice(
     kind: Kind,
     vmid: u32,
     lock: &str,
@@ -108,9 +110,9 @@ pub fn way_out(
     let (what, besides) = meaning(lock);
     let what = what.to_owned();
     let (condition, after) = match besides {
-        Besides::Nothing => (String::new(), String::new()),
-        Besides::If(text) => (format!(", and {text}"), String::new()),
-        Besides::Then(text) => (String::new(), format!(". {text}")),
+        UnlockCaveat::Nothing => (String::new(), String::new()),
+        UnlockCaveat::If(text) => (format!(", and {text}"), String::new()),
+        UnlockCaveat::Then(text) => (String::new(), format!(". {text}")),
     };
     let unlock = format!("{} unlock {vmid}", kind.tool());
     let unknown = match task {
@@ -159,14 +161,14 @@ mod tests {
 
     #[test]
     fn the_way_out_names_the_command_and_when_it_is_safe() {
-        let text = way_out(Kind::Qemu, 516, "backup", None).text();
+        let text = lock_advice(Kind::Qemu, 516, "backup", None).text();
         assert!(text.contains("`qm unlock 516`") && text.contains("no such task"), "{text}");
-        assert!(way_out(Kind::Lxc, 101, "mounted", None).text().contains("pct unmount"));
+        assert!(lock_advice(Kind::Lxc, 101, "mounted", None).text().contains("pct unmount"));
     }
 
     #[test]
     fn a_lock_that_was_left_behind_is_not_waited_for() {
-        let of = |task| way_out(Kind::Qemu, 516, "migrate", Some(&task)).text();
+        let of = |task| lock_advice(Kind::Qemu, 516, "migrate", Some(&task)).text();
         let left = of(Reading::Known(None));
         assert!(left.contains("runs on neither node") && !left.contains("Wait"), "{left}");
         let runs = of(Reading::Known(Some("`qmigrate` on pve2".to_owned())));

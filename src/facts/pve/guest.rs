@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The RBD driver that opens a disk when the guest starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Access"))]
 #[serde(rename_all = "lowercase")]
-pub enum Access {
+pub enum RbdDriver {
     /// The kernel client, through `rbd map`.
     Krbd,
     /// QEMU, through librbd. Nothing is mapped.
@@ -63,7 +63,7 @@ pub struct Disk {
     /// The storage has `krbd 1`.
     pub krbd_storage: bool,
     /// The RBD driver that opens it.
-    pub access: Access,
+    pub access: RbdDriver,
     /// What it is for.
     pub role: Role,
     /// It is in a CD drive (`media=cdrom`).
@@ -105,7 +105,7 @@ impl Disk {
             || self.read_only
             || self.unopened
             || matches!(self.role, Role::Cdrom | Role::Cloudinit | Role::Vmstate);
-        !only_read || self.access == Access::Krbd
+        !only_read || self.access == RbdDriver::Krbd
     }
 
     /// Whether the guest keeps it open while running. A hibernation state is only read once.

@@ -29,8 +29,9 @@ pub fn rewrite_command(source: &str, storage: &RbdStorage, user: &str, keep: boo
     let entity = quoted(format!("client.{user}"));
     let path = path(storage);
     let own = quoted(&path);
-    let copy =
-        keep.then(|| Command::new("cp").args(["--backup=numbered", &path, KEPT_IN]).display());
+    let copy = keep.then(|| {
+        Command::new("cp").args(["--backup=numbered", &path, KEYRING_BACKUP_DIR]).display()
+    });
     let write = |file: &str| {
         let format = quoted("[%s]\n\tkey = %s\n");
         // If the cluster does not respond, the keyring stays unchanged.
@@ -56,7 +57,7 @@ pub fn repair_command(storage: &str) -> String {
 /// Returns the command that moves a storage's keyring to the backup directory, so that Proxmox VE
 /// connects without a key.
 pub fn move_away(storage: &RbdStorage) -> String {
-    Command::new("mv").args(["--backup=numbered", &path(storage), KEPT_IN]).display()
+    Command::new("mv").args(["--backup=numbered", &path(storage), KEYRING_BACKUP_DIR]).display()
 }
 
 fn path(storage: &RbdStorage) -> String {
@@ -64,4 +65,4 @@ fn path(storage: &RbdStorage) -> String {
 }
 
 /// The backup directory for replaced keyrings. Only root can read it.
-const KEPT_IN: &str = "/root/";
+const KEYRING_BACKUP_DIR: &str = "/root/";

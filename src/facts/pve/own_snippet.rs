@@ -9,17 +9,17 @@ pub const NAME: &str = "rbd-preflight";
 pub const MARK: char = '+';
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ours {
+pub struct OwnSnippetName {
     pub storage: String,
     /// The chained hookscript, which our snippet also calls.
     pub earlier: Option<String>,
 }
 
 /// Parses a volume ID as a name of our snippet.
-pub fn ours(volid: &str) -> Option<Ours> {
+pub fn ours(volid: &str) -> Option<OwnSnippetName> {
     let (storage, earlier) = parts(volid)?;
     let earlier = earlier.and_then(|earlier| innermost(&earlier));
-    Some(Ours { storage: storage.to_owned(), earlier })
+    Some(OwnSnippetName { storage: storage.to_owned(), earlier })
 }
 
 /// Strips our snippet from a hookscript's volume ID and returns the chained hookscript, or `None`

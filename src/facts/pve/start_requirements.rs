@@ -32,8 +32,8 @@ pub struct StuckProcess {
 
 /// Something that a guest needs and a node does not have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Lack {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Lack"))]
+pub struct MissingResource {
     /// The config key that requires it: `net0`, `cores`.
     pub key: String,
     /// A description of what is missing.
@@ -41,14 +41,14 @@ pub struct Lack {
     /// How it affects a start.
     pub severity: Severity,
     /// The kind of resource.
-    pub kind: LackKind,
+    pub kind: MissingResourceKind,
 }
 
 /// The kind of resource that a node lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LackKind"))]
 #[serde(rename_all = "kebab-case")]
-pub enum LackKind {
+pub enum MissingResourceKind {
     /// Processors.
     Processors,
     /// Hardware virtualization.
@@ -63,15 +63,15 @@ pub enum LackKind {
     Other,
 }
 
-impl Lack {
+impl MissingResource {
     pub fn new(key: &str, severity: Severity, text: String) -> Self {
-        Self { key: key.to_owned(), text, severity, kind: LackKind::Other }
+        Self { key: key.to_owned(), text, severity, kind: MissingResourceKind::Other }
     }
 
     /// Downgrades a blocker to a warning if a hookscript could provide the resource before the
     /// start, for example by mounting a directory or setting up a bridge.
     pub fn allow_for_hookscript(&mut self) {
-        if let (LackKind::Other, Severity::Blocker) = (self.kind, self.severity) {
+        if let (MissingResourceKind::Other, Severity::Blocker) = (self.kind, self.severity) {
             self.severity = Severity::Warning;
             self.text += "; the start fails unless the guest's hookscript provides it";
         }

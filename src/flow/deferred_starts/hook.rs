@@ -1,6 +1,6 @@
 //! The hook's pre-start decision: whether a start proceeds, is deferred, or is cancelled.
 
-use crate::flow::deadlines::{PVE_FILES, SERVICE_RESTART};
+use crate::flow::deadlines::{PMXCFS_WAIT, SERVICE_RESTART};
 use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote, Starter};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::flow::repair::Patience;
@@ -35,7 +35,7 @@ pub fn decide_start(
     };
     answer.unwrap_or_else(|| {
         if let (DiskState::Away(reason), Starter::Program) = (check(Patience::Deadline), starter) {
-            look_after_ha_guest(world, vmid, reason);
+            open_ha_episode(world, vmid, reason);
         }
         HookAnswer::ByDisks
     })
@@ -52,7 +52,7 @@ fn start_at_boot(
     let has_notes = world.node().notes().is_ok_and(|notes| !notes.is_empty());
     let node = has_notes.then(|| read_node(world).ok()).flatten();
     if let Some(first) = node.and_then(|node| guest_to_follow(&node, vmid)) {
-        service_is_there(world).then_some(())?;
+        wait_for_service(world).then_some(())?;
         let reason = format!("guest {first} comes first, and had to wait for Ceph");
         return defer(world, vmid, reason);
     }
@@ -60,7 +60,7 @@ fn start_at_boot(
     let (DiskState::Away(reason) | DiskState::InUse(reason)) = &disks else {
         return Some(HookAnswer::ByDisks);
     };
-    service_is_there(world).then_some(())?;
+    wait_for_service(world).then_some(())?;
     let node = read_node(world).ok().filter(|node| !node.ledger.is_past_boot)?;
     match node.objection(vmid) {
         None => defer(world, vmid, reason.clone()),
@@ -105,7 +105,7 @@ fn deferred_start(
     // Refuse even if the note cannot be written. That only costs one attempt.
     let defer_again =
         |why: String| defer(world, vmid, why.clone()).or(Some(HookAnswer::Deferred(why)));
-    let refusal = || match service_is_there(world).then(|| read_node(world)) {
+    let refusal = || match wait_for_service(world).then(|| read_node(world)) {
         None => defer_again(String::new()).and(Some(HookAnswer::ServiceStopped)),
         Some(Ok(node)) => node.objection(vmid).map(HookAnswer::CalledOff),
         Some(Err(error)) => defer_again(format!("cannot tell whether it is still wanted: {error}")),
@@ -118,7 +118,7 @@ fn deferred_start(
 
 /// Opens a ledger episode for an HA guest whose disks are unavailable. Its start proceeds anyway
 /// and may leave it in HA's `error` state, from which the service then hands it back to HA.
-fn look_after_ha_guest(world: &impl World, vmid: u32, reason: String) {
+fn open_ha_episode(world: &impl World, vmid: u32, reason: String) {
     let Ok(node) = read_node(world) else { return };
     let is_ha_managed =
         node.guests.get(&vmid).is_some_and(|it| it.ha.is_some() && it.may_be_deferred);
@@ -143,7 +143,7 @@ fn defer(world: &impl World, vmid: u32, reason: String) -> Option<HookAnswer> {
 }
 
 /// Whether the service is running. Waits briefly in case systemd is restarting it.
-fn service_is_there(world: &impl World) -> bool {
+fn wait_for_service(world: &impl World) -> bool {
     let end = world.now() + SERVICE_RESTART;
     while !world.node().service_runs() {
         if world.now() >= end || !world.node().ledger().is_ok_and(|ledger| ledger.is_open) {
@@ -155,7 +155,7 @@ fn service_is_there(world: &impl World) -> bool {
 }
 
 fn read_node(world: &impl World) -> Result<NodeReading> {
-    let end = world.now() + PVE_FILES;
+    let end = world.now() + PMXCFS_WAIT;
     loop {
         match NodeReading::read(world.node()) {
             Err(_) if world.now() < end => world.sleep(POLL),

@@ -17,7 +17,7 @@ const TRIES: u32 = 3;
 const ALIVE_AFTER: u32 = 5;
 /// How long a ready guest waits for one earlier in the startup order. The limit keeps one dead pool
 /// from blocking the guests on other pools.
-const FOR_EARLIER: Duration = Duration::from_secs(20);
+const STARTUP_ORDER_WAIT: Duration = Duration::from_secs(20);
 
 /// The inputs of a decision, in the order in which they are read.
 pub struct Round {
@@ -228,7 +228,7 @@ impl Round {
             late.all(|(_, _, waiting, _)| {
                 let may_be_dead = matches!(waiting.disks, DiskState::InUse(_))
                     && self.checked < waiting.since + self.service.watcher_grace;
-                !may_be_dead && self.checked >= since + FOR_EARLIER
+                !may_be_dead && self.checked >= since + STARTUP_ORDER_WAIT
             })
         };
         let ready = queue.iter().filter_map(|(vmid, order, _, at)| Some((*vmid, *order, (*at)?)));

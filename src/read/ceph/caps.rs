@@ -4,7 +4,7 @@ use crate::base::reading::{Failure, OrFailure, Reading};
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::pve::connection::Connection;
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::session::open;
@@ -48,7 +48,8 @@ pub fn find_caps(
     user: &str,
     deadline: Duration,
 ) -> Reading<Caps> {
-    let what = format!("read the caps of client.{user} through {}", place(connection));
+    let what =
+        format!("read the caps of client.{user} through {}", describe_connection(connection));
     let (own, admin, user) = (connection.clone(), admin(root), user.to_owned());
     let work = move |_: &StillWanted| {
         let session = open(&own, deadline);

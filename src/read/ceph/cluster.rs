@@ -7,7 +7,7 @@ use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::pools::PoolName;
 use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::{Cluster, Image, libraries};
 use crate::read::ceph::header_placement::read_header_placements;
@@ -38,12 +38,12 @@ pub fn read_cluster(
     specs: &[Spec],
     deadline: Duration,
 ) -> Reading<(ClusterFacts, Vec<ImageReading>)> {
-    read_all(connection, &Wish { specs, ..Wish::default() }, deadline, &|| ()).0
+    read_all(connection, &ClusterQuery { specs, ..ClusterQuery::default() }, deadline, &|| ()).0
 }
 
 /// What to read of a cluster.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Wish<'a> {
+pub struct ClusterQuery<'a> {
     pub specs: &'a [Spec],
     /// Pools, and namespaces in them, whose images are to be listed.
     pub pools: &'a [PoolName],
@@ -55,19 +55,19 @@ pub type ClusterReading = Reading<(ClusterFacts, Vec<ImageReading>)>;
 /// order of the pools. `on_image` is called after each image that was read.
 pub fn read_all(
     connection: &Connection,
-    query: &Wish<'_>,
+    query: &ClusterQuery<'_>,
     deadline: Duration,
     on_image: &dyn Fn(),
 ) -> (ClusterReading, Vec<Reading<Vec<String>>>) {
-    let Wish { specs, pools } = *query;
-    let mut collected = HeardFacts::nothing(query);
+    let ClusterQuery { specs, pools } = *query;
+    let mut collected = PartialClusterFacts::nothing(query);
     let hear = |news| {
         match news {
-            ClusterNews::Image(index, reading) => {
+            ClusterReadUpdate::Image(index, reading) => {
                 collected.images[index] = Some(reading);
                 on_image();
             }
-            ClusterNews::Fact(put) => put(&mut collected),
+            ClusterReadUpdate::Fact(put) => put(&mut collected),
         }
         // While reads are paused no OSD answers, so there is no point in waiting.
         match collected.cluster.health.known().and_then(Health::paused) {
@@ -76,8 +76,14 @@ pub fn read_all(
         }
     };
     let (own, images, lists) = (connection.clone(), specs.to_vec(), pools.to_vec());
-    let work = move |sender: &Sender<ClusterNews>, wanted: &StillWanted| {
-        read_and_tell(&own, &Wish { specs: &images, pools: &lists }, deadline, sender, wanted)
+    let work = move |sender: &Sender<ClusterReadUpdate>, wanted: &StillWanted| {
+        read_and_send(
+            &own,
+            &ClusterQuery { specs: &images, pools: &lists },
+            deadline,
+            sender,
+            wanted,
+        )
     };
     let ended = deadline::run_until(deadline, work, hear);
     let listed = std::mem::take(&mut collected.listed);
@@ -89,22 +95,22 @@ pub fn read_all(
 }
 
 /// A partial result, which the worker sends as soon as it has it.
-enum ClusterNews {
+enum ClusterReadUpdate {
     Image(usize, ImageReading),
     /// Stores any other result in its field.
-    Fact(Box<dyn FnOnce(&mut HeardFacts) + Send>),
+    Fact(Box<dyn FnOnce(&mut PartialClusterFacts) + Send>),
 }
 
 /// The results received so far. The others are preset to a timeout.
-struct HeardFacts {
+struct PartialClusterFacts {
     fsid: Option<Result<String, Failure>>,
     cluster: ClusterFacts,
     images: Vec<Option<ImageReading>>,
     listed: Vec<Reading<Vec<String>>>,
 }
 
-impl HeardFacts {
-    fn nothing(Wish { specs, pools, .. }: &Wish<'_>) -> Self {
+impl PartialClusterFacts {
+    fn nothing(ClusterQuery { specs, pools, .. }: &ClusterQuery<'_>) -> Self {
         let cluster = ClusterFacts {
             fsid: String::new(),
             own_addresses: Vec::new(),
@@ -130,7 +136,12 @@ impl HeardFacts {
         let fsid = match self.fsid {
             Some(Ok(fsid)) => fsid,
             Some(Err(failure)) => return Reading::Unknown(failure),
-            None => return Reading::Unknown(missing(format!("connect to {}", place(connection)))),
+            None => {
+                return Reading::Unknown(missing(format!(
+                    "connect to {}",
+                    describe_connection(connection)
+                )));
+            }
         };
         let unread = |spec: &Spec| ImageReading::Unknown(missing(format!("open and read {spec}")));
         let images = self.images.into_iter().zip(specs);
@@ -154,21 +165,22 @@ fn given_up(what: String) -> Failure {
 
 /// Sends a cluster fact along with the field to store it in. A closed channel is not an error: the
 /// caller has stopped waiting.
-fn tell_fact<T: Send + 'static>(
-    sender: &Sender<ClusterNews>,
+fn send_fact<T: Send + 'static>(
+    sender: &Sender<ClusterReadUpdate>,
     fact: T,
     place: fn(&mut ClusterFacts) -> &mut T,
 ) {
-    let _ = sender
-        .send(ClusterNews::Fact(Box::new(move |collected| *place(&mut collected.cluster) = fact)));
+    let _ = sender.send(ClusterReadUpdate::Fact(Box::new(move |collected| {
+        *place(&mut collected.cluster) = fact
+    })));
 }
 
 /// Reads everything requested and sends the results. Returns the handles that are still open.
-fn read_and_tell(
+fn read_and_send(
     connection: &Connection,
-    Wish { specs, pools }: &Wish<'_>,
+    ClusterQuery { specs, pools }: &ClusterQuery<'_>,
     deadline: Duration,
-    sender: &Sender<ClusterNews>,
+    sender: &Sender<ClusterReadUpdate>,
     wanted: &StillWanted,
 ) -> Option<(Vec<Image>, Arc<Cluster>)> {
     if !specs.is_empty() {
@@ -177,9 +189,9 @@ fn read_and_tell(
     }
     let cluster = open(connection, deadline);
     let fsid = cluster.as_ref().map_err(Failure::clone).and_then(|cluster| cluster.fsid());
-    let _ = sender.send(ClusterNews::Fact(Box::new(|collected| collected.fsid = Some(fsid))));
+    let _ = sender.send(ClusterReadUpdate::Fact(Box::new(|collected| collected.fsid = Some(fsid))));
     let cluster = cluster.ok()?;
-    tell_fact(sender, monitors::read_own_addresses(&cluster), |facts| &mut facts.own_addresses);
+    send_fact(sender, monitors::read_own_addresses(&cluster), |facts| &mut facts.own_addresses);
     let unread = Mutex::new(specs.iter().collect::<BTreeSet<_>>());
     let open = thread::scope(|scope| {
         scope.spawn(|| ask_monitors(&cluster, sender));
@@ -195,9 +207,9 @@ fn read_and_tell(
             scope.spawn(move || {
                 let images = lock(unread).iter().map(|spec| (*spec).clone()).collect();
                 let placements = read_header_placements(asked, images);
-                tell_fact(sender, placements, |facts| &mut facts.header_placements);
+                send_fact(sender, placements, |facts| &mut facts.header_placements);
             });
-            tell_fact(sender, Some(osds::probe_osds(asked)), |facts| &mut facts.osds);
+            send_fact(sender, Some(osds::probe_osds(asked)), |facts| &mut facts.osds);
         };
         scope.spawn(look_at_osds);
         let on_read = |spec: &Spec| {
@@ -214,27 +226,27 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn ask_monitors(cluster: &Cluster, sender: &Sender<ClusterNews>) {
+fn ask_monitors(cluster: &Cluster, sender: &Sender<ClusterReadUpdate>) {
     let features = monitors::read_default_features(cluster).into();
-    tell_fact(sender, features, |facts| &mut facts.default_features);
+    send_fact(sender, features, |facts| &mut facts.default_features);
     let expiry = monitors::read_blocklist_expiry(cluster);
-    tell_fact(sender, expiry, |facts| &mut facts.blocklist_expire_seconds);
-    tell_fact(sender, monitors::read_blocklist(cluster), |facts| &mut facts.blocklist);
-    tell_fact(sender, monitors::read_only_protocol(cluster), |facts| &mut facts.only_protocol);
+    send_fact(sender, expiry, |facts| &mut facts.blocklist_expire_seconds);
+    send_fact(sender, monitors::read_blocklist(cluster), |facts| &mut facts.blocklist);
+    send_fact(sender, monitors::read_only_protocol(cluster), |facts| &mut facts.only_protocol);
     let health = monitors::read_health(cluster);
-    tell_fact(sender, health.clone(), |facts| &mut facts.health);
+    send_fact(sender, health.clone(), |facts| &mut facts.health);
     let per_osd = monitors::read_groups_per_osd(cluster, &health);
-    tell_fact(sender, per_osd, |facts| &mut facts.groups_per_osd);
+    send_fact(sender, per_osd, |facts| &mut facts.groups_per_osd);
     let full = monitors::read_full_pools(cluster, &health);
-    tell_fact(sender, Some(full), |facts| &mut facts.full_pools);
+    send_fact(sender, Some(full), |facts| &mut facts.full_pools);
     let inactive = monitors::read_inactive_pools(cluster, &health);
-    tell_fact(sender, Some(inactive), |facts| &mut facts.inactive_pools);
+    send_fact(sender, Some(inactive), |facts| &mut facts.inactive_pools);
 }
 
 fn list_pools(
     cluster: &Arc<Cluster>,
     pools: &[PoolName],
-    sender: &Sender<ClusterNews>,
+    sender: &Sender<ClusterReadUpdate>,
     wanted: &StillWanted,
 ) {
     for (index, (pool, namespace)) in pools.iter().enumerate() {
@@ -245,7 +257,7 @@ fn list_pools(
             cluster.pool(pool, namespace.as_deref()).and_then(|pool| image_names::images(&pool));
         let names = images.map(|images| images.into_iter().map(|(name, _)| name).collect());
         let names = names.or_failure(format_args!("list the images of {pool}"));
-        let _ = sender.send(ClusterNews::Fact(Box::new(move |collected| {
+        let _ = sender.send(ClusterReadUpdate::Fact(Box::new(move |collected| {
             collected.listed[index] = names.into()
         })));
     }
@@ -256,7 +268,7 @@ fn list_pools(
 fn read_images(
     cluster: &Arc<Cluster>,
     specs: &[Spec],
-    sender: &Sender<ClusterNews>,
+    sender: &Sender<ClusterReadUpdate>,
     wanted: &StillWanted,
     on_read: impl Fn(&Spec) + Sync,
 ) -> Vec<Image> {
@@ -283,7 +295,7 @@ fn read_images(
                 Err(errno) => (enoent_cause::of_pool(spec, *errno), None),
             };
             on_read(spec);
-            let _ = sender.send(ClusterNews::Image(index, reading));
+            let _ = sender.send(ClusterReadUpdate::Image(index, reading));
             image
         });
         last.into_iter().flatten().collect()
@@ -350,7 +362,10 @@ mod tests {
     #[test]
     fn what_was_read_in_time_is_kept_and_the_rest_is_late() {
         let specs = [spec("a"), spec("b")];
-        let mut heard = HeardFacts::nothing(&Wish { specs: &specs, ..Wish::default() });
+        let mut heard = PartialClusterFacts::nothing(&ClusterQuery {
+            specs: &specs,
+            ..ClusterQuery::default()
+        });
         heard.fsid = Some(Ok("f".to_owned()));
         heard.cluster.blocklist_expire_seconds = Reading::Known(0);
         heard.images[1] = Some(ImageReading::ImageMissing);
@@ -364,7 +379,11 @@ mod tests {
 
     #[test]
     fn no_word_at_all_is_not_known_to_be_the_clusters_fault() {
-        let reading = HeardFacts::nothing(&Wish::default()).finish(&connection(), &[], false);
+        let reading = PartialClusterFacts::nothing(&ClusterQuery::default()).finish(
+            &connection(),
+            &[],
+            false,
+        );
         let failure = reading.failure().unwrap();
         assert_eq!(failure.what, "connect to Ceph as client.admin, conf /nonexistent/ceph.conf");
         assert_eq!((failure.origin, failure.is_no_answer()), (Origin::Late, false));

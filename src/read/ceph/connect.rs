@@ -52,7 +52,7 @@ pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluste
     }
     let cluster = Cluster::create(&connection.user)?;
     configure(&cluster, connection, deadline)?;
-    cluster.connect().or_failure(format_args!("connect to {}", place(connection)))?;
+    cluster.connect().or_failure(format_args!("connect to {}", describe_connection(connection)))?;
     Ok(Arc::new(cluster))
 }
 
@@ -60,7 +60,7 @@ pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluste
 pub(super) const DEFAULT_CONF: &str = "/etc/ceph/ceph.conf";
 
 /// The timeout for `ceph-conf`.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CEPH_CONF_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Rejects a ceph.conf that would crash this process. `None` means Ceph's default file.
 pub fn refuse_fatal_conf(path: Option<&str>) -> Result<(), Failure> {
@@ -80,7 +80,9 @@ fn refuse_fatal_text(path: &str, origin: Origin) -> Result<(), Failure> {
         let message = format!("line {line}: {why}{rest}");
         Err(Failure::new(format!("read {path}"), message).on(origin))
     };
-    let read = Command::new("ceph-conf").args(["-c", path, "--lookup", "fsid"]).deadline(PATIENCE);
+    let read = Command::new("ceph-conf")
+        .args(["-c", path, "--lookup", "fsid"])
+        .deadline(CEPH_CONF_TIMEOUT);
     match process::ask(&read) {
         Ok(outcome) if matches!(outcome.status, Status::Signal(_)) => {
             refused("; Ceph's programs on this node abort there", origin)
@@ -93,7 +95,7 @@ fn refuse_fatal_text(path: &str, origin: Origin) -> Result<(), Failure> {
 }
 
 /// Describes a connection for messages: user, ceph.conf, monitors and keyring.
-pub fn place(connection: &Connection) -> String {
+pub fn describe_connection(connection: &Connection) -> String {
     let Connection { conf, mon_host, user, keyring } = connection;
     let mut words = format!("Ceph as client.{user}");
     for (label, value) in [("conf", conf), ("monitors", mon_host), ("keyring", keyring)] {
@@ -112,7 +114,7 @@ fn configure(
     deadline: Duration,
 ) -> Result<(), Failure> {
     read_conf(cluster, connection)?;
-    let place = place(connection);
+    let place = describe_connection(connection);
     let set = |option: &str, value: &str| {
         cluster.set(option, value).or_failure(format_args!("set {option} = {value} for {place}"))
     };
@@ -139,7 +141,7 @@ fn configure(
         None => require(AUTHENTICATION, "none")?,
     }
     for option in TIMEOUTS {
-        try_set(option, &of_ceph(deadline).as_secs().to_string());
+        try_set(option, &ceph_call_timeout(deadline).as_secs().to_string());
     }
     Ok(())
 }
@@ -147,7 +149,7 @@ fn configure(
 /// The timeout for one Ceph call, in whole seconds. It is shorter than the overall deadline so that
 /// Ceph itself reports an unresponsive cluster, which our clock cannot distinguish from a slow
 /// node. Never 0, which would disable the timeout.
-fn of_ceph(deadline: Duration) -> Duration {
+fn ceph_call_timeout(deadline: Duration) -> Duration {
     Duration::from_secs((deadline * 3 / 4).as_secs().max(1))
 }
 
@@ -179,6 +181,6 @@ mod tests {
         };
         let expected =
             "Ceph as client.admin, conf /etc/pve/ceph.conf, keyring /etc/pve/priv/ceph/vms.keyring";
-        assert_eq!(place(&connection), expected);
+        assert_eq!(describe_connection(&connection), expected);
     }
 }

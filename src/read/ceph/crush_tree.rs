@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 /// `osd tree`.
 #[derive(Deserialize)]
-pub struct Tree {
-    pub nodes: Vec<Bucket>,
+pub struct CrushTree {
+    pub nodes: Vec<CrushBucket>,
 }
 
 /// A node of the tree: a bucket, or an OSD.
 #[derive(Deserialize)]
-pub struct Bucket {
+pub struct CrushBucket {
     /// Negative, or an OSD's number.
     pub id: i64,
     pub name: String,
@@ -34,7 +34,7 @@ pub struct Bucket {
     status: String,
 }
 
-impl Bucket {
+impl CrushBucket {
     /// Whether CRUSH may place data on this OSD. A down OSD counts even if it is out, because it
     /// may have been marked out automatically and is then marked in again when it starts.
     fn takes_data(&self) -> bool {
@@ -42,7 +42,7 @@ impl Bucket {
     }
 }
 
-impl Tree {
+impl CrushTree {
     /// The OSDs below a bucket.
     pub fn osds(&self, id: i64) -> BTreeSet<u32> {
         self.subtree(id).into_iter().filter_map(|id| u32::try_from(id).ok()).collect()
@@ -78,13 +78,13 @@ impl Tree {
     ) -> Option<usize> {
         let root = self.nodes.iter().find(|bucket| bucket.name == root)?;
         let below = self.subtree(root.id);
-        let fits = |osd: &&Bucket| {
+        let fits = |osd: &&CrushBucket| {
             let is_of_class =
                 device_class.is_none_or(|class| osd.device_class.as_deref() == Some(class));
             osd.type_name == "osd" && osd.takes_data() && is_of_class
         };
         let fitting: BTreeSet<i64> = self.nodes.iter().filter(fits).map(|osd| osd.id).collect();
-        let is_choice = |bucket: &&Bucket| {
+        let is_choice = |bucket: &&CrushBucket| {
             bucket.type_name == type_name
                 && below.contains(&bucket.id)
                 && !self.subtree(bucket.id).is_disjoint(&fitting)

@@ -5,11 +5,11 @@
 use crate::base::reading::{Errno, Failure, Origin};
 use crate::facts::ceph::cluster::{HeaderPlacement, PoolSpread};
 use crate::rbd::spec::Spec;
-use crate::read::ceph::crush_tree::Tree;
+use crate::read::ceph::crush_tree::CrushTree;
 use crate::read::ceph::deadline;
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::{Cluster, Pool};
-use crate::read::ceph::mon_reachability::PATIENCE;
+use crate::read::ceph::mon_reachability::PROBE_TIMEOUT;
 use crate::read::ceph::monitors::{self, ask, from_slice, request};
 use crate::read::ceph::objects::header;
 use crate::read::ceph::osds::OsdHosts;
@@ -65,7 +65,7 @@ struct ClusterLayout {
     hosts: OsdHosts,
     pools: Vec<PoolSize>,
     rules: Vec<CrushRule>,
-    tree: Tree,
+    tree: CrushTree,
 }
 
 impl ClusterLayout {
@@ -175,7 +175,7 @@ fn answer_in_time<T: Send + 'static>(
 ) -> Option<Result<T, Errno>> {
     let pool = Arc::clone(pool);
     let answer =
-        deadline::answer(PATIENCE, Failure::late("ask an OSD"), move |_| Ok(question(&pool)));
+        deadline::answer(PROBE_TIMEOUT, Failure::late("ask an OSD"), move |_| Ok(question(&pool)));
     match answer {
         Ok(answer) => Some(answer),
         Err(failure) if failure.origin == Origin::Late => None,

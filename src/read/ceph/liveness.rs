@@ -66,7 +66,7 @@ fn probe_pools(connection: &Connection, images: &[Spec]) -> Option<BTreeMap<Stri
     let mut answer = receiver.recv_timeout(RETRY);
     if matches!(answer, Err(RecvTimeoutError::Timeout)) {
         let monitors = group_monitors(monitor_hosts(connection)).unwrap_or_default();
-        let greetings = knock_until(monitors.values().flatten().flatten().copied(), until)?;
+        let greetings = probe_until(monitors.values().flatten().flatten().copied(), until)?;
         answer = receiver.recv_timeout(until.saturating_duration_since(Instant::now()));
         let is_late = matches!(answer, Err(RecvTimeoutError::Timeout));
         if is_late && lacks_majority(&monitors, &greetings.try_iter().collect()) {
@@ -77,7 +77,7 @@ fn probe_pools(connection: &Connection, images: &[Spec]) -> Option<BTreeMap<Stri
     let needs = answer.ok()??;
     let until = until.max(Instant::now() + LEAST_FOR_OSDS);
     let osds = || needs.values().flatten().flat_map(BTreeMap::values);
-    let greetings = knock_until(osds().flatten().copied(), until)?;
+    let greetings = probe_until(osds().flatten().copied(), until)?;
     let mut greeted = BTreeSet::new();
     while !osds().all(|osd| has_greeted(osd, &greeted)) {
         match greetings.recv_timeout(until.saturating_duration_since(Instant::now())) {
@@ -95,7 +95,7 @@ fn in_background(work: impl FnOnce() + Send + 'static) -> Option<()> {
 }
 
 /// Probes all addresses in parallel, and reports each one that sends a Ceph banner.
-fn knock_until(
+fn probe_until(
     addresses: impl Iterator<Item = SocketAddr>,
     until: Instant,
 ) -> Option<Receiver<SocketAddr>> {

@@ -9,7 +9,7 @@ use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, Reading, error_text};
 use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::objects::{header, own_value};
 use crate::read::ceph::session::read_each;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 const OPTION: &str = "rbd_default_map_options";
 /// The timeout for `rbd --version`, which does not contact the cluster.
-const PATIENCE: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the option for each image, in their order; each comes with its id, empty for format 1.
 /// Opens a connection of its own and returns by `deadline` and at most a second: meant for when a
@@ -30,7 +30,7 @@ pub fn read_map_options(
     images: &[(Spec, String)],
     deadline: Duration,
 ) -> Vec<Reading<String>> {
-    let what = format!("read {OPTION} through {}", place(connection));
+    let what = format!("read {OPTION} through {}", describe_connection(connection));
     let mut pools = Pools::new();
     read_each(connection, images, what, deadline, move |session, (spec, id)| {
         of_image(session, &mut pools, spec, id)
@@ -68,7 +68,7 @@ fn of_image(
 /// The release of the `rbd` that maps on this node, `16.2.15`.
 pub fn read_release() -> Reading<String> {
     let failure = |message: String| Failure::new("ask rbd for its release", message);
-    let asked = process::ask(&Command::new("rbd").arg("--version").deadline(PATIENCE))
+    let asked = process::ask(&Command::new("rbd").arg("--version").deadline(READ_TIMEOUT))
         .and_then(Outcome::check);
     let version = asked.map_err(|error| failure(error_text(&error))).and_then(|outcome| {
         let text = String::from_utf8_lossy(&outcome.stdout).into_owned();

@@ -5,7 +5,7 @@
 //! a proxy or NAT, which Ceph clients cannot get through. Layouts: `src/include/msgr.h`,
 //! `src/msg/msg_types.h`, `ProtocolV2::_send_peer_banner`, `HelloFrame` of Ceph 16 to 20.
 
-use crate::facts::ceph::mon_probe::{Knock, ProbeAnswer, Protocol, failure, spoken};
+use crate::facts::ceph::mon_probe::{MonProbe, ProbeAnswer, Protocol, failure, spoken};
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
@@ -24,12 +24,12 @@ const PREAMBLE: usize = 32;
 const BEFORE_ADDRESS_V2: usize = 20;
 const TAG_HELLO: u8 = 1;
 /// No greeting is longer, in bytes.
-const LONGEST: usize = 256;
+const MAX_GREETING_BYTES: usize = 256;
 
 /// Connects and reads the greeting. Waits up to `patience` each for the connection and for the
 /// banner, and a third of that for the rest.
-pub fn probe_monitor(address: SocketAddr, asked: Protocol, patience: Duration) -> Knock {
-    let knock = |answer| Knock { address, asked, answer, goes_by: None, seen_as: None };
+pub fn probe_monitor(address: SocketAddr, asked: Protocol, patience: Duration) -> MonProbe {
+    let knock = |answer| MonProbe { address, asked, answer, goes_by: None, seen_as: None };
     let mut stream = match TcpStream::connect_timeout(&address, patience) {
         Ok(stream) => stream,
         Err(error) => return knock(ProbeAnswer::Failed(failure(address, &error))),
@@ -45,7 +45,7 @@ pub fn probe_monitor(address: SocketAddr, asked: Protocol, patience: Duration) -
         ProbeAnswer::Other | ProbeAnswer::Silence | ProbeAnswer::Failed(_) => (None, None),
     };
     let own = stream.local_addr().ok();
-    Knock {
+    MonProbe {
         goes_by: goes_by.filter(|goes_by| *goes_by != address),
         seen_as: seen_as.filter(|_| own.is_some() && seen_as != own),
         ..knock(answer)
@@ -77,7 +77,7 @@ fn address_in_greeting(stream: &mut (impl Read + Write)) -> Option<SocketAddr> {
 }
 
 fn read_exactly(stream: &mut impl Read, length: usize) -> Option<Vec<u8>> {
-    let bytes = read_up_to(stream, Some(length).filter(|length| *length <= LONGEST)?);
+    let bytes = read_up_to(stream, Some(length).filter(|length| *length <= MAX_GREETING_BYTES)?);
     (bytes.len() == length).then_some(bytes)
 }
 

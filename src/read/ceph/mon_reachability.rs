@@ -9,19 +9,19 @@
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::facts::ceph::cluster::{NO_ANSWER, REFUSED};
 use crate::facts::ceph::conf::{
-    first_junk, first_refused, first_without_section, nearly_set, settings, strongest,
+    effective_setting, first_junk, first_refused, first_without_section, nearly_set, settings,
 };
-use crate::facts::ceph::mon_probe::{Knock, Protocol};
+use crate::facts::ceph::mon_probe::{MonProbe, Protocol};
 use crate::facts::ceph::mon_reachability::{
-    ConfFile, Host, MOST, MonitorNames, MonitorPath, PORT_V1, PORT_V2, ResolvedHost, addresses,
-    is_closed_beside_msgr1, unbracketed,
+    ConfFile, Host, MAX_MONITORS, MonReachability, MonitorNames, PORT_V1, PORT_V2, ResolvedHost,
+    addresses, is_closed_beside_msgr1, unbracketed,
 };
 use crate::facts::pve::connection::Connection;
 use crate::rbd::address::in_range;
 use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::ffi;
 use crate::read::ceph::mon_probe::probe_monitor;
-use crate::read::ceph::path_mtu::lost_on_the_way;
+use crate::read::ceph::path_mtu::find_dropped_packet_size;
 use crate::read::ceph::session::open_own;
 use crate::read::node_addresses::own_addresses;
 use crate::sys::parallel;
@@ -33,25 +33,25 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// The longest name that a resolver takes (RFC 1035).
-const LONGEST: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 /// The timeout for each step: name resolution, connecting, and the first bytes of the banner.
-pub(super) const PATIENCE: Duration = Duration::from_millis(700);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// The time for all three steps, plus the rest of the handshake.
-const LOOKING: Duration = PATIENCE.saturating_mul(4);
+const PROBE_BUDGET: Duration = PROBE_TIMEOUT.saturating_mul(4);
 
 /// Runs `read`, which takes up to `limit`, and checks the monitors' reachability if it `failed`. If
 /// `limit` is long enough, an unresponsive cluster is probed before it expires. Otherwise the probe
-/// runs afterwards and adds [`LOOKING`].
+/// runs afterwards and adds [`PROBE_BUDGET`].
 pub fn beside<T>(
     connection: &Connection,
     limit: Duration,
     read: impl FnOnce() -> T,
     failed: impl FnOnce(&T) -> Option<&Failure>,
-) -> (T, Option<MonitorPath>) {
+) -> (T, Option<MonReachability>) {
     let (done, late) = channel::<()>();
-    let wait = limit.saturating_sub(LOOKING);
+    let wait = limit.saturating_sub(PROBE_BUDGET);
     let knock = move || match late.recv_timeout(wait) {
-        Err(RecvTimeoutError::Timeout) if wait >= LOOKING => Some(find_path(connection, true)),
+        Err(RecvTimeoutError::Timeout) if wait >= PROBE_BUDGET => Some(find_path(connection, true)),
         Ok(()) | Err(_) => None,
     };
     let read = || {
@@ -66,7 +66,7 @@ pub fn beside<T>(
             let silent = failure.is_one_of(&NO_ANSWER);
             let reachability = knocked.unwrap_or_else(|| find_path(connection, silent));
             let refused = failure.is_one_of(&REFUSED);
-            Some(MonitorPath {
+            Some(MonReachability {
                 without_key: if refused { without_key(connection) } else { None },
                 ..reachability
             })
@@ -79,8 +79,8 @@ pub fn beside<T>(
 }
 
 /// Checks the monitors' reachability; with `knock` it also probes their addresses. Takes up to
-/// [`LOOKING`], or longer if `ip` or `ping` hang: see [`lost_on_the_way`].
-fn find_path(connection: &Connection, knock: bool) -> MonitorPath {
+/// [`PROBE_BUDGET`], or longer if `ip` or `ping` hang: see [`find_dropped_packet_size`].
+fn find_path(connection: &Connection, knock: bool) -> MonReachability {
     let path = connection.conf.clone().unwrap_or_else(|| DEFAULT_CONF.to_owned());
     let text = std::fs::read(&path);
     let words = String::from_utf8_lossy(text.as_deref().unwrap_or_default()).into_owned();
@@ -99,10 +99,10 @@ fn find_path(connection: &Connection, knock: bool) -> MonitorPath {
     let hosts = named.as_ref().map(|named| resolve(monitors(&named.text))).unwrap_or_default();
     let (knocks, lost) = if knock { knock_at(&hosts) } else { (Vec::new(), None) };
     let network_without_us = knock.then(|| network_without_us(&words, &hosts)).flatten();
-    MonitorPath { conf, named, hosts, knocks, lost, network_without_us, without_key: None }
+    MonReachability { conf, named, hosts, knocks, lost, network_without_us, without_key: None }
 }
 
-/// Returns the hosts of a storage's monitors. Resolving their names takes [`PATIENCE`] at most.
+/// Returns the hosts of a storage's monitors. Resolving their names takes [`PROBE_TIMEOUT`] at most.
 pub(super) fn monitor_hosts(connection: &Connection) -> Vec<Host> {
     find_path(connection, false).hosts
 }
@@ -135,7 +135,7 @@ fn is_without_us(networks: &str, monitors: &[IpAddr], own: &BTreeSet<IpAddr>) ->
 fn without_key(connection: &Connection) -> Option<bool> {
     connection.keyring.as_ref()?;
     let keyless = Connection { keyring: None, ..connection.clone() };
-    match open_own(&keyless, LOOKING) {
+    match open_own(&keyless, PROBE_BUDGET) {
         Ok(_) => Some(true),
         Err(failure) => failure.is_one_of(&REFUSED).then_some(false),
     }
@@ -147,7 +147,7 @@ fn named(connection: &Connection, path: &str, text: &str) -> Option<MonitorNames
         return Some(MonitorNames { by: "monhost in storage.cfg".to_owned(), text: text.clone() });
     }
     let all = settings(text, "mon_host");
-    let setting = strongest(&all, &connection.user)?;
+    let setting = effective_setting(&all, &connection.user)?;
     let by = format!("{path}, line {}", setting.line);
     (!setting.value.trim().is_empty()).then(|| MonitorNames { by, text: setting.value.clone() })
 }
@@ -157,7 +157,7 @@ fn monitors(text: &str) -> Vec<Host> {
     let names =
         || text.split([',', ';', ' ', '\t']).filter(|token| !token.is_empty()).map(name_entry);
     let mut all = addresses(text).unwrap_or_else(|| names().collect());
-    all.truncate(MOST);
+    all.truncate(MAX_MONITORS);
     all
 }
 
@@ -172,7 +172,7 @@ fn name_entry(token: &str) -> Host {
         },
     };
     let port = port.and_then(|port| port.parse().ok());
-    Host::new(host.chars().take(LONGEST).collect(), port, Protocol::Any)
+    Host::new(host.chars().take(MAX_NAME_BYTES).collect(), port, Protocol::Any)
 }
 
 /// Asks the resolver for all names at once.
@@ -180,7 +180,7 @@ fn resolve(mut hosts: Vec<Host>) -> Vec<Host> {
     let ask =
         |host: &Host| matches!(host.found, ResolvedHost::NotNow(_)).then(|| ask_for(&host.name));
     let asked: Vec<_> = hosts.iter().map(ask).collect();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + PROBE_TIMEOUT;
     for (host, answer) in hosts.iter_mut().zip(asked) {
         let left = until.saturating_duration_since(Instant::now());
         if let Some(Ok(found)) = answer.map(|answer| answer.recv_timeout(left)) {
@@ -210,7 +210,7 @@ fn lookup(name: &str) -> ResolvedHost {
 }
 
 /// Probes all addresses in parallel, while testing whether MTU-sized packets reach the first.
-fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
+fn knock_at(hosts: &[Host]) -> (Vec<MonProbe>, Option<u32>) {
     let endpoints = hosts.iter().flat_map(|host| {
         let at = match &host.found {
             ResolvedHost::At(addresses) => addresses.as_slice(),
@@ -222,20 +222,20 @@ fn knock_at(hosts: &[Host]) -> (Vec<Knock>, Option<u32>) {
     });
     let mut endpoints: Vec<(SocketAddr, Protocol)> = endpoints.collect();
     endpoints.dedup();
-    endpoints.truncate(2 * MOST);
+    endpoints.truncate(2 * MAX_MONITORS);
     // A client that has reached a monitor by msgr1 changes to msgr2 if the monitor offers that.
     let of_v1 = endpoints.iter().filter(|(address, _)| address.port() == PORT_V1);
     let unnamed = of_v1.map(|(address, _)| (SocketAddr::new(address.ip(), PORT_V2), Protocol::V2));
     let unnamed: Vec<_> = unnamed.filter(|endpoint| !endpoints.contains(endpoint)).collect();
     endpoints.extend(&unnamed);
     let first = endpoints.first().map(|(address, _)| address.ip());
-    let knock = |(address, asked)| probe_monitor(address, asked, PATIENCE);
-    let large = move || lost_on_the_way(first?);
+    let knock = |(address, asked)| probe_monitor(address, asked, PROBE_TIMEOUT);
+    let large = move || find_dropped_packet_size(first?);
     let (lost, knocks) =
         parallel::beside(large, || parallel::for_each(endpoints, usize::MAX, knock));
-    let is_named = |knock: &Knock| !unnamed.contains(&(knock.address, knock.asked));
+    let is_named = |knock: &MonProbe| !unnamed.contains(&(knock.address, knock.asked));
     let (mut knocks, unnamed): (Vec<_>, Vec<_>) = knocks.into_iter().flatten().partition(is_named);
-    let closed: Vec<Knock> =
+    let closed: Vec<MonProbe> =
         unnamed.into_iter().filter(|knock| is_closed_beside_msgr1(knock, &knocks)).collect();
     knocks.extend(closed);
     (knocks, lost.ok().flatten())
@@ -296,8 +296,8 @@ mod tests {
         assert_eq!(shown("mon-a.example:3300"), ["mon-a.example 3300 Any"]);
         let expected = ["[v2:mon-a:3300 Any", "v1:mon-a:6789] Any"];
         assert_eq!(shown("[v2:mon-a:3300,v1:mon-a:6789]"), expected);
-        assert_eq!(shown(&"a".repeat(1 << 20))[0].len(), LONGEST + " Any".len());
-        assert_eq!(shown(&"a,".repeat(1000)).len(), MOST);
+        assert_eq!(shown(&"a".repeat(1 << 20))[0].len(), MAX_NAME_BYTES + " Any".len());
+        assert_eq!(shown(&"a,".repeat(1000)).len(), MAX_MONITORS);
     }
 
     #[test]

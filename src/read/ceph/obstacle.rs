@@ -2,7 +2,7 @@
 //! be read with OSD class methods, which do not need librbd.
 
 use crate::base::reading::Errno;
-use crate::facts::ceph::open_failure_cause::{MissingPlugin, Obstacle, OptionLevel};
+use crate::facts::ceph::open_failure_cause::{MissingPlugin, OpenFailureCause, OptionLevel};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::ffi::{Cluster, Pool};
@@ -17,7 +17,10 @@ const PLUGINS: &str = "rbd_plugins";
 
 /// Finds the missing plugin that makes librbd return ENOSYS (38). A plugin whose file exists is not
 /// reported, because it may fail to load only in this process.
-pub fn find_missing_plugin(cluster: &Arc<Cluster>, spec: &Spec) -> Result<Option<Obstacle>, Errno> {
+pub fn find_missing_plugin(
+    cluster: &Arc<Cluster>,
+    spec: &Spec,
+) -> Result<Option<OpenFailureCause>, Errno> {
     let header = header_of(&cluster.pool(&spec.pool, spec.namespace.as_deref())?, spec)?;
     let of_image = own_value(header.pool(), header.object(), PLUGINS)?;
     let of_pool = own_value(&*cluster.pool(&spec.pool, None)?, "rbd_info", PLUGINS)?;
@@ -31,7 +34,7 @@ pub fn find_missing_plugin(cluster: &Arc<Cluster>, spec: &Spec) -> Result<Option
     };
     let has_cache = header.features(HEAD)?.contains(Features::DIRTY_CACHE);
     let unwritten = has_cache.then(|| read_write_cache(&header)).flatten();
-    Ok(Some(Obstacle::PluginMissing(MissingPlugin { name, path, set_for, unwritten })))
+    Ok(Some(OpenFailureCause::PluginMissing(MissingPlugin { name, path, set_for, unwritten })))
 }
 
 /// The name and file of the first plugin that is in neither of the places where Ceph looks.
@@ -49,7 +52,7 @@ fn first_missing(names: &str, directory: &str) -> Option<(String, String)> {
 pub fn find_refused_ancestor(
     cluster: &Arc<Cluster>,
     spec: &Spec,
-) -> Result<Option<Obstacle>, Errno> {
+) -> Result<Option<OpenFailureCause>, Errno> {
     let mut header = match header_of(&cluster.pool(&spec.pool, spec.namespace.as_deref())?, spec) {
         Err(EPERM) => return Ok(None),
         header => header?,
@@ -61,7 +64,7 @@ pub fn find_refused_ancestor(
         if exists(&pool, header.object()) == Err(EPERM) {
             let namespace = Some(link.namespace).filter(|name| !name.is_empty());
             let pool = cluster.pool_name(link.pool)?;
-            return Ok(Some(Obstacle::AncestorRefused { pool, namespace }));
+            return Ok(Some(OpenFailureCause::AncestorRefused { pool, namespace }));
         }
     }
     Ok(None)

@@ -5,7 +5,7 @@ use crate::facts::ceph::cluster::{Osds, SilentOsd};
 use crate::facts::ceph::mon_probe::Protocol;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::mon_probe::probe_monitor;
-use crate::read::ceph::mon_reachability::PATIENCE;
+use crate::read::ceph::mon_reachability::PROBE_TIMEOUT;
 use crate::read::ceph::monitors::{ask, count_activating_groups};
 use crate::sys::parallel;
 use serde::Deserialize;
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// The maximum number of OSDs to probe, one per host.
-const MOST: usize = 32;
+const MAX_PROBED_OSDS: usize = 32;
 
 /// `osd dump`.
 #[derive(Deserialize)]
@@ -93,10 +93,10 @@ pub fn probe_osds(cluster: &Cluster) -> Reading<Osds> {
     let modes: Vec<&str> = modes.split([' ', ',']).filter(|mode| !mode.is_empty()).collect();
     let only_mode = if let [one] = modes[..] { Some(one.to_owned()) } else { None };
     let activating = count_activating_groups(cluster).ok();
-    map.map(|map| Osds { only_mode, activating, ..told(map, &hosts, knock_at) }).into()
+    map.map(|map| Osds { only_mode, activating, ..summarize_osds(map, &hosts, knock_at) }).into()
 }
 
-fn told(
+fn summarize_osds(
     map: OsdMap,
     hosts: &OsdHosts,
     knock_at: impl FnOnce(Vec<(String, SocketAddr)>) -> Vec<SilentOsd>,
@@ -108,15 +108,17 @@ fn told(
         let address = *osd.addresses().first()?;
         seen.insert(address.ip()).then(|| (name(osd), address))
     });
-    let silent = knock_at(endpoints.take(MOST).collect());
+    let silent = knock_at(endpoints.take(MAX_PROBED_OSDS).collect());
     let noup = map.flags.split(',').any(|flag| flag == "noup");
     let down = down.into_iter().map(name).collect();
     Osds { all: map.osds.len(), down, silent, noup, only_mode: None, activating: None }
 }
 
 fn knock_at(endpoints: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {
-    let knock =
-        |(osd, address)| SilentOsd { osd, knock: probe_monitor(address, Protocol::Any, PATIENCE) };
+    let knock = |(osd, address)| SilentOsd {
+        osd,
+        knock: probe_monitor(address, Protocol::Any, PROBE_TIMEOUT),
+    };
     let all = parallel::for_each(endpoints, usize::MAX, knock).into_iter().flatten();
     all.filter(|osd| !osd.knock.is_right()).collect()
 }
@@ -143,7 +145,7 @@ mod tests {
             doors = all.into_iter().map(|(osd, address)| format!("{osd}, {address}")).collect();
             Vec::new()
         };
-        let Osds { all, down, noup, .. } = told(
+        let Osds { all, down, noup, .. } = summarize_osds(
             from_value(map).unwrap(),
             &OsdHosts::of(Ok(from_value(places).unwrap())),
             knock_at,

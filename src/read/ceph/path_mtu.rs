@@ -18,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(2);
 
 /// Returns this node's MTU if packets of that size do not reach `host` but small ones do. `None` if
 /// they arrive or the result is unknown.
-pub fn lost_on_the_way(host: IpAddr) -> Option<u32> {
+pub fn find_dropped_packet_size(host: IpAddr) -> Option<u32> {
     let route = process::ask(
         &Command::new("ip").args(["-j", "route", "get", &host.to_string()]).deadline(LIMIT),
     );
@@ -35,7 +35,7 @@ pub fn lost_on_the_way(host: IpAddr) -> Option<u32> {
 /// an unknown result, and is empty if the OSDs cannot be listed.
 pub fn lost_to_osds(connection: &Connection, limit: Duration) -> Vec<(IpAddr, u32)> {
     let hosts = open(connection, limit).and_then(|cluster| osd_hosts(&cluster)).unwrap_or_default();
-    let lost = for_each(hosts, AT_ONCE, |host| Some((host, lost_on_the_way(host)?)));
+    let lost = for_each(hosts, AT_ONCE, |host| Some((host, find_dropped_packet_size(host)?)));
     lost.into_iter().filter_map(|lost| lost.ok().flatten()).collect()
 }
 

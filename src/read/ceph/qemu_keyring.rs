@@ -4,7 +4,7 @@
 //! `rbd` gets `-n`, `-c` and `--keyring`. QEMU with `-blockdev` gets only a user and a ceph.conf.
 
 use crate::base::reading::{Failure, Reading};
-use crate::facts::ceph::conf::{settings, strongest};
+use crate::facts::ceph::conf::{effective_setting, settings};
 use crate::facts::ceph::keyring::{ADMIN, KeyType, has_same_key, read_key};
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::pve::connection::Connection;
@@ -37,7 +37,7 @@ pub fn source(connection: &Connection) -> Option<KeySetting> {
     };
     let value = |option: &str| {
         let all = settings(&text, option);
-        strongest(&all, user).map(|setting| setting.value.clone())
+        effective_setting(&all, user).map(|setting| setting.value.clone())
     };
     let keyless =
         ["auth_client_required", "auth_supported"].iter().filter_map(|option| value(option));

@@ -17,7 +17,7 @@ use crate::rbd::address::bare_address;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::side_by_side;
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::{Cluster, Pool};
@@ -32,7 +32,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 /// How long `rados` may take for one object at most.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RADOS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of searching some pools for watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,19 +81,21 @@ pub fn read_watches(
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let job = WatchSearch { connection: connection.clone(), search: search.clone(), deadline };
     let hear = |news| match news {
-        SearchNews::Connected(result) => cluster = Some(result),
-        SearchNews::Image(spec, watchers) => images.push((spec, watchers)),
-        SearchNews::Unread(failure) => unread.push(failure),
-        SearchNews::Closed(pool, failure) => closed.push((pool, failure)),
-        SearchNews::Lock(client, trace) => locks.push((client, trace)),
-        SearchNews::Over => over = true,
+        WatchSearchUpdate::Connected(result) => cluster = Some(result),
+        WatchSearchUpdate::Image(spec, watchers) => images.push((spec, watchers)),
+        WatchSearchUpdate::Unread(failure) => unread.push(failure),
+        WatchSearchUpdate::Closed(pool, failure) => closed.push((pool, failure)),
+        WatchSearchUpdate::Lock(client, trace) => locks.push((client, trace)),
+        WatchSearchUpdate::Over => over = true,
     };
     if let Err(failure) =
         deadline::run_with_deadline(deadline, move |sender, wanted| job.run(sender, wanted), hear)
     {
         return Reading::Unknown(failure);
     }
-    let late = |what: &str| Failure::errno(format!("{what} {}", place(connection)), ETIMEDOUT);
+    let late = |what: &str| {
+        Failure::errno(format!("{what} {}", describe_connection(connection)), ETIMEDOUT)
+    };
     match cluster {
         Some(Ok((fsid, watch_timeout))) => {
             if !over {
@@ -111,7 +113,7 @@ pub const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads how long an OSD keeps a dead client's watch. Returns within `limit` plus at most a second.
 pub fn read_watch_timeout(connection: &Connection, limit: Duration) -> Result<Duration, Failure> {
-    let late = Failure::errno(format!("connect to {}", place(connection)), ETIMEDOUT);
+    let late = Failure::errno(format!("connect to {}", describe_connection(connection)), ETIMEDOUT);
     let own = connection.clone();
     ask(connection, limit, late, move |session| {
         Ok(watch_timeout(&own, session).unwrap_or(WATCH_TIMEOUT))
@@ -124,7 +126,7 @@ fn watch_timeout(connection: &Connection, session: &Cluster) -> Option<Duration>
     value.trim().parse().ok().map(Duration::from_secs)
 }
 
-enum SearchNews {
+enum WatchSearchUpdate {
     Connected(Result<(String, Option<Duration>), Failure>),
     Image(Spec, Vec<Watcher>),
     Unread(Failure),
@@ -148,19 +150,19 @@ struct ListedImage {
 
 impl WatchSearch {
     /// Send errors are ignored: a closed channel means that the caller has stopped waiting.
-    fn run(&self, sender: &Sender<SearchNews>, wanted: &StillWanted) {
+    fn run(&self, sender: &Sender<WatchSearchUpdate>, wanted: &StillWanted) {
         let session = match open(&self.connection, self.deadline) {
             Ok(session) => session,
-            Err(failure) => return drop(sender.send(SearchNews::Connected(Err(failure)))),
+            Err(failure) => return drop(sender.send(WatchSearchUpdate::Connected(Err(failure)))),
         };
         let timeout = watch_timeout(&self.connection, &session);
         let connected = session.fsid().map(|fsid| (fsid, timeout));
-        let _ = sender.send(SearchNews::Connected(connected));
+        let _ = sender.send(WatchSearchUpdate::Connected(connected));
         let images = self.images(&session, sender, wanted);
         let (found, locks) = channel();
         side_by_side(&images, wanted, |_, image| match self.lock_of(image, sender) {
             Ok(lock) => drop(found.send((image, lock))),
-            Err(failure) => drop(sender.send(SearchNews::Unread(failure))),
+            Err(failure) => drop(sender.send(WatchSearchUpdate::Unread(failure))),
         });
         drop(found);
         let is_asked = |(image, lock): &(&ListedImage, LockOwner)| {
@@ -170,12 +172,12 @@ impl WatchSearch {
             locks.iter().filter(is_asked).partition(|(_, lock)| *lock == LockOwner::Theirs);
         side_by_side(&theirs, wanted, |_, (image, _)| {
             let _ = sender.send(match watchers(&self.connection, image) {
-                Ok(watchers) => SearchNews::Image(image.spec.clone(), watchers),
-                Err(failure) => SearchNews::Unread(failure),
+                Ok(watchers) => WatchSearchUpdate::Image(image.spec.clone(), watchers),
+                Err(failure) => WatchSearchUpdate::Unread(failure),
             });
         });
         if wanted.still() {
-            let _ = sender.send(SearchNews::Over);
+            let _ = sender.send(WatchSearchUpdate::Over);
         }
         // Check unlocked images first: a locked image is usually open only by the lock owner.
         others.sort_by_key(|(_, lock)| *lock == LockOwner::Others);
@@ -183,7 +185,7 @@ impl WatchSearch {
         side_by_side(&others, wanted, |_, (image, _)| {
             let watchers = (Instant::now() < until).then(|| watchers(&self.connection, image));
             if let Some(Ok(watchers)) = watchers {
-                let _ = sender.send(SearchNews::Image(image.spec.clone(), watchers));
+                let _ = sender.send(WatchSearchUpdate::Image(image.spec.clone(), watchers));
             }
         });
     }
@@ -193,14 +195,14 @@ impl WatchSearch {
     fn images(
         &self,
         session: &Arc<Cluster>,
-        sender: &Sender<SearchNews>,
+        sender: &Sender<WatchSearchUpdate>,
         wanted: &StillWanted,
     ) -> Vec<ListedImage> {
         let mut pools: BTreeMap<String, BTreeSet<Option<String>>> = BTreeMap::new();
         if self.search.everywhere {
             match session.pools().or_failure("list the cluster's pools") {
                 Ok(all) => pools.extend(all.into_iter().map(|pool| (pool, BTreeSet::from([None])))),
-                Err(failure) => drop(sender.send(SearchNews::Unread(failure))),
+                Err(failure) => drop(sender.send(WatchSearchUpdate::Unread(failure))),
             }
         }
         for (pool, namespace) in &self.search.pools {
@@ -211,7 +213,7 @@ impl WatchSearch {
         side_by_side(&pools, wanted, |_, (pool, namespaces)| {
             let mut namespaces = namespaces.clone();
             let closed = |namespace: Option<String>, failure| {
-                drop(sender.send(SearchNews::Closed((pool.clone(), namespace), failure)));
+                drop(sender.send(WatchSearchUpdate::Closed((pool.clone(), namespace), failure)));
             };
             if namespaces.contains(&None) {
                 match namespaces_of(session, pool) {
@@ -234,7 +236,7 @@ impl WatchSearch {
     fn lock_of(
         &self,
         image: &ListedImage,
-        sender: &Sender<SearchNews>,
+        sender: &Sender<WatchSearchUpdate>,
     ) -> Result<LockOwner, Failure> {
         let (header, what) = (header(&image.id), format!("read the lock of {}", image.spec));
         let owners = match image.pool.class_method(c"lock", &header, "get_info", &LOCK_NAME) {
@@ -254,8 +256,10 @@ impl WatchSearch {
         }
         let modified = image.pool.modified(&header).or_failure(what)?;
         for (client, cookie) in theirs {
-            let _ = sender
-                .send(SearchNews::Lock(*client, format!("{} {cookie:?} {modified}", image.spec)));
+            let _ = sender.send(WatchSearchUpdate::Lock(
+                *client,
+                format!("{} {cookie:?} {modified}", image.spec),
+            ));
         }
         Ok(LockOwner::Theirs)
     }
@@ -328,7 +332,7 @@ fn listed(
 
 fn watchers(connection: &Connection, image: &ListedImage) -> Result<Vec<Watcher>, Failure> {
     let place = (image.spec.pool.as_str(), image.spec.namespace.as_deref());
-    listed_by_rados(connection, place, &header(&image.id), PATIENCE)
+    listed_by_rados(connection, place, &header(&image.id), RADOS_TIMEOUT)
 }
 
 /// Lists an object's watchers with `rados`, because the librados C API has no call for it. Empty if
@@ -341,8 +345,8 @@ pub(super) fn listed_by_rados(
 ) -> Result<Vec<Watcher>, Failure> {
     let failed =
         |message| Failure::new(format!("list the watchers of {object} in {}", place.0), message);
-    let listed = ask_rados(connection, place, "listwatchers", object, PATIENCE.min(limit));
-    let one = |line| a_watcher(line).ok_or_else(|| failed(format!("not understood: {line}")));
+    let listed = ask_rados(connection, place, "listwatchers", object, RADOS_TIMEOUT.min(limit));
+    let one = |line| parse_watcher(line).ok_or_else(|| failed(format!("not understood: {line}")));
     listed.map_err(failed)?.lines().map(one).collect()
 }
 
@@ -368,7 +372,7 @@ pub(super) fn ask_rados(
 }
 
 /// `watcher=127.0.0.1:0/3016423158 client.4127 cookie=1`.
-fn a_watcher(line: &str) -> Option<Watcher> {
+fn parse_watcher(line: &str) -> Option<Watcher> {
     let mut words = line.split_whitespace();
     let address = bare_address(words.next()?.strip_prefix("watcher=")?).to_owned();
     let client = words.next()?.strip_prefix("client.")?.parse().ok()?;
@@ -399,7 +403,10 @@ mod tests {
     fn what_rados_lists_is_a_watcher() {
         let watcher =
             Watcher { address: "127.0.0.1:0/3016423158".to_owned(), client: 4127, cookie: 1 };
-        assert_eq!(a_watcher("watcher=127.0.0.1:0/3016423158 client.4127 cookie=1"), Some(watcher));
-        assert_eq!(a_watcher("watcher= client.4127 cookie="), None);
+        assert_eq!(
+            parse_watcher("watcher=127.0.0.1:0/3016423158 client.4127 cookie=1"),
+            Some(watcher)
+        );
+        assert_eq!(parse_watcher("watcher= client.4127 cookie="), None);
     }
 }

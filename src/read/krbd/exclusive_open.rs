@@ -19,11 +19,11 @@ use std::time::Duration;
 
 /// How many probes in a row must find a claim. A concurrent probe by another run of this tool looks
 /// like a claim too.
-const LOOKS: u32 = 4;
+const PROBE_COUNT: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Returns whether a device, given by its name in `/dev`, is claimed.
-type ClaimQuestion<'a> = &'a dyn Fn(&str) -> Result<bool, Failure>;
+type ClaimProbe<'a> = &'a dyn Fn(&str) -> Result<bool, Failure>;
 
 /// Returns the holders of those `/dev/rbdN` in `ids` that are claimed although they had no visible
 /// user. Unclaimed devices are omitted.
@@ -33,12 +33,12 @@ pub fn unseen(root: &Root, ids: &[u32]) -> BTreeMap<u32, Reading<Vec<Holder>>> {
     find(root, ids, &|device| is_claimed(&root.path(format!("/dev/{device}"))))
 }
 
-fn find(root: &Root, ids: &[u32], ask: ClaimQuestion) -> BTreeMap<u32, Reading<Vec<Holder>>> {
+fn find(root: &Root, ids: &[u32], ask: ClaimProbe) -> BTreeMap<u32, Reading<Vec<Holder>>> {
     let look = |ids: &mut dyn Iterator<Item = u32>| -> BTreeMap<u32, Result<String, Failure>> {
         ids.filter_map(|id| Some((id, unexplained(root, id, ask).transpose()?))).collect()
     };
     let mut claims = look(&mut ids.iter().copied());
-    for _ in 1..LOOKS {
+    for _ in 1..PROBE_COUNT {
         if claims.is_empty() {
             return BTreeMap::new();
         }
@@ -66,7 +66,7 @@ fn find(root: &Root, ids: &[u32], ask: ClaimQuestion) -> BTreeMap<u32, Reading<V
 }
 
 /// Returns the partition, or the whole disk, that is claimed without a device stacked on it.
-fn unexplained(root: &Root, id: u32, ask: ClaimQuestion) -> Result<Option<String>, Failure> {
+fn unexplained(root: &Root, id: u32, ask: ClaimProbe) -> Result<Option<String>, Failure> {
     let disk = format!("rbd{id}");
     let directory = root.path(format!("/sys/block/{disk}"));
     if !ask(&disk)? || has_link(&directory) {

@@ -100,7 +100,9 @@ impl Scan<'_> {
     /// Adds a disk, its partitions, and the devices stacked on them. A missing disk adds nothing.
     fn add_disk(&mut self, id: u32, disk: &str, stacked: bool) -> Result<(), Failure> {
         let directory = self.root.path(format!("/sys/block/{disk}"));
-        let Some(entries) = if_there(names(&directory), "list", &directory)? else { return Ok(()) };
+        let Some(entries) = unless_gone(names(&directory), "list", &directory)? else {
+            return Ok(());
+        };
         self.add_device(id, disk, &directory, stacked)?;
         let mut partitions = entries.iter().filter(|name| is_partition(name, disk));
         partitions.try_for_each(|name| self.add_device(id, name, &directory.join(name), stacked))
@@ -128,7 +130,7 @@ impl Scan<'_> {
             return Ok(());
         }
         let holders = directory.join("holders");
-        let on_it = if_there(names(&holders), "list", &holders)?.unwrap_or_default();
+        let on_it = unless_gone(names(&holders), "list", &holders)?.unwrap_or_default();
         let loops = self.loops.get(device).cloned().unwrap_or_default();
         on_it.iter().chain(&loops).try_for_each(|above| self.add_disk(id, above, true))
     }
@@ -155,7 +157,7 @@ impl Scan<'_> {
     /// has no such file.
     fn swaps(&mut self) -> Result<(), Failure> {
         let file = self.root.path("/proc/swaps");
-        let text = if_there(fs::read(&file), "read", &file)?.unwrap_or_default();
+        let text = unless_gone(fs::read(&file), "read", &file)?.unwrap_or_default();
         for line in text.split(|&byte| byte == b'\n').skip(1) {
             let path = unescaped(line.split(u8::is_ascii_whitespace).next().unwrap_or_default());
             let device = self.of_node(&path, &self.root.path(OsStr::from_bytes(&path))).cloned();
@@ -168,11 +170,11 @@ impl Scan<'_> {
     /// where it is not loaded.
     fn exports(&mut self) -> Result<(), Failure> {
         let subsystems = self.root.path("/sys/kernel/config/nvmet/subsystems");
-        for subsystem in if_there(names(&subsystems), "list", &subsystems)?.unwrap_or_default() {
+        for subsystem in unless_gone(names(&subsystems), "list", &subsystems)?.unwrap_or_default() {
             let exports = subsystems.join(subsystem).join("namespaces");
-            for export in if_there(names(&exports), "list", &exports)?.unwrap_or_default() {
+            for export in unless_gone(names(&exports), "list", &exports)?.unwrap_or_default() {
                 let directory = exports.join(&export);
-                let read = |file| if_there(fs::read(directory.join(file)), "read", &exports);
+                let read = |file| unless_gone(fs::read(directory.join(file)), "read", &exports);
                 let is_on = read("enable")?.is_some_and(|on| on.starts_with(b"1"));
                 let path = read("device_path")?.filter(|_| is_on).unwrap_or_default();
                 let path = Path::new(OsStr::from_bytes(path.trim_ascii_end()));
@@ -336,7 +338,7 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// What was read; `None` if the device or process is gone.
-fn if_there<T>(result: io::Result<T>, verb: &str, place: &Path) -> Result<Option<T>, Failure> {
+fn unless_gone<T>(result: io::Result<T>, verb: &str, place: &Path) -> Result<Option<T>, Failure> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(e) if matches!(e.raw_os_error(), Some(ENOENT | ESRCH | ENODEV)) => Ok(None),
@@ -350,7 +352,7 @@ fn of_process<T>(result: io::Result<T>, directory: &Path) -> Result<Option<T>, F
         // The links of a process that has just exited return EACCES (Linux `fs/proc/base.c`,
         // `proc_pid_readlink`).
         Err(e) if e.raw_os_error() == Some(EACCES) && has_ended(directory) => Ok(None),
-        result => if_there(result, "look at", directory),
+        result => unless_gone(result, "look at", directory),
     }
 }
 
@@ -365,7 +367,7 @@ fn has_ended(directory: &Path) -> bool {
 }
 
 pub(super) fn partitions(directory: &Path, disk: &str) -> Result<Vec<String>, Failure> {
-    let mut entries = if_there(names(directory), "list", directory)?.unwrap_or_default();
+    let mut entries = unless_gone(names(directory), "list", directory)?.unwrap_or_default();
     entries.retain(|name| is_partition(name, disk));
     Ok(entries)
 }

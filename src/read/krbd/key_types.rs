@@ -18,7 +18,7 @@
 
 use crate::base::errno::ENOTSUPP;
 use crate::base::reading::{Errno, Failure, Reading};
-use crate::facts::krbd::key_types::WHAT;
+use crate::facts::krbd::key_types::AES256K_PROBE;
 use crate::sys::root::Root;
 use crate::sys::syscalls::offer_kernel_key;
 use libc::{EINVAL, ENODEV};
@@ -27,7 +27,10 @@ use libc::{EINVAL, ENODEV};
 /// is not loaded, or if keys cannot be added.
 pub fn takes_aes256k(root: &Root) -> Reading<bool> {
     if !root.is_system() {
-        return Reading::Unknown(Failure::new(WHAT, "this root is not the running kernel's"));
+        return Reading::Unknown(Failure::new(
+            AES256K_PROBE,
+            "this root is not the running kernel's",
+        ));
     }
     // The key is private to this process, and to each thread.
     ask(|secret| offer_kernel_key(c"rbd-preflight:aes256k", &payload(secret)))
@@ -43,8 +46,8 @@ fn ask(offer: impl Fn(u16) -> Result<(), Errno>) -> Reading<bool> {
     match answer {
         Ok(()) => Reading::Known(true),
         Err(EINVAL | ENOTSUPP) => Reading::Known(false),
-        Err(ENODEV) => Reading::Unknown(Failure::new(WHAT, "libceph is not loaded")),
-        Err(errno) => Reading::Unknown(Failure::errno(WHAT, errno)),
+        Err(ENODEV) => Reading::Unknown(Failure::new(AES256K_PROBE, "libceph is not loaded")),
+        Err(errno) => Reading::Unknown(Failure::errno(AES256K_PROBE, errno)),
     }
 }
 

@@ -5,7 +5,7 @@
 
 use crate::facts::krbd::holders::Process;
 use crate::facts::pve::own_snippet::NAME;
-use crate::facts::watcher_location::ClientPlace;
+use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::spec::Spec;
 use crate::read::krbd::holders::{process, processes};
 use crate::sys::root::Root;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 /// The maximum number of processes to list.
-const NAMED: usize = 4;
+const MAX_LISTED: usize = 4;
 /// How long after boot a client without a process is attributed to the previous boot. Ceph drops a
 /// dead client within 30 s of its own start, but may be slow to start after a power failure.
 const AFTER_BOOT: Duration = Duration::from_secs(600);
@@ -82,11 +82,11 @@ impl Programs {
     /// Locates a client of this node that has an image open. A process is named only if its command
     /// line contains the image, because administrators may kill it. `guests` are the guests whose
     /// configs reference the image.
-    pub fn place_of(&self, image: &Spec, guests: &[u32]) -> ClientPlace {
+    pub fn place_of(&self, image: &Spec, guests: &[u32]) -> WatcherLocation {
         let naming = |program: &&Program| !program.is_own && program.names(image);
         let naming: Vec<&Program> = self.found.iter().filter(naming).collect();
         if !naming.is_empty() {
-            return ClientPlace::ThisNode(Some(list(&naming)));
+            return WatcherLocation::ThisNode(Some(list(&naming)));
         }
         let may_have_it = |program: &Program| match program.process.guest {
             _ if program.is_own => program.names(image),
@@ -95,16 +95,16 @@ impl Programs {
             None => true,
         };
         if !self.complete || self.found.iter().any(may_have_it) {
-            return ClientPlace::ThisNode(None);
+            return WatcherLocation::ThisNode(None);
         }
-        ClientPlace::Lost { by_reboot: since_boot() < AFTER_BOOT }
+        WatcherLocation::Lost { by_reboot: since_boot() < AFTER_BOOT }
     }
 }
 
 fn list(programs: &[&Program]) -> String {
-    let named = programs.iter().take(NAMED).map(|program| program.process.to_string());
+    let named = programs.iter().take(MAX_LISTED).map(|program| program.process.to_string());
     let named = named.collect::<Vec<_>>().join(", ");
-    match programs.len().saturating_sub(NAMED) {
+    match programs.len().saturating_sub(MAX_LISTED) {
         0 => named,
         more => format!("{named} and {more} more"),
     }
@@ -167,13 +167,13 @@ mod tests {
         Spec { pool: "rbd".into(), namespace: None, image: "vm-100-disk-0".into() }
     }
 
-    fn seen(processes: &[(u32, &str, &str, bool)]) -> ClientPlace {
+    fn seen(processes: &[(u32, &str, &str, bool)]) -> WatcherLocation {
         let (_directory, root) = node(processes);
         of_ceph(&root).place_of(&image(), &[100])
     }
 
-    fn is_lost(place: &ClientPlace) -> bool {
-        matches!(place, ClientPlace::Lost { .. })
+    fn is_lost(place: &WatcherLocation) -> bool {
+        matches!(place, WatcherLocation::Lost { .. })
     }
 
     #[test]
@@ -184,7 +184,7 @@ mod tests {
         let krbd = (8, "kvm", line, true);
         let other = (9, "rbd", "rbd export rbd/vm-100-disk-01 -", true);
         let tail = (10, "tail", "tail -f rbd/vm-100-disk-0", false);
-        let named = |words: &str| ClientPlace::ThisNode(Some(words.to_owned()));
+        let named = |words: &str| WatcherLocation::ThisNode(Some(words.to_owned()));
         assert_eq!(seen(&[kvm, krbd, other, tail]), named("process 7 (kvm, guest 105)"));
         let nbd = (11, "rbd-nbd", "rbd-nbd map rbd/vm-100-disk-0@s --keyring=/k", true);
         assert_eq!(seen(&[nbd]), named("process 11 (rbd-nbd)"), "and no more of its command line");
@@ -194,9 +194,9 @@ mod tests {
     #[test]
     fn no_process_is_named_that_may_have_another_image_open() {
         let backup = (5, "python3", "python3 backup.py", true);
-        assert_eq!(seen(&[backup]), ClientPlace::ThisNode(None));
+        assert_eq!(seen(&[backup]), WatcherLocation::ThisNode(None));
         let hot_plugged = (6, "kvm", "/usr/bin/kvm -id 100", true);
-        assert_eq!(seen(&[hot_plugged]), ClientPlace::ThisNode(None));
+        assert_eq!(seen(&[hot_plugged]), WatcherLocation::ThisNode(None));
         let line = r#"/usr/bin/kvm -id 105 -blockdev {"driver":"rbd","pool":"old","image":"vm-100-disk-0"}"#;
         let other_pool = (7, "kvm", line, true);
         assert!(is_lost(&seen(&[other_pool])));
@@ -218,6 +218,6 @@ mod tests {
         let rebuild = (184, "rbd", "rbd object-map rebuild rbd/vm-100-disk-0", true);
         let (_directory, root) = node(&[service, rebuild]);
         fs::write(root.path("/proc/184/status"), "Name:\trbd\nPPid:\t183\n").unwrap();
-        assert_eq!(of_ceph(&root).place_of(&image(), &[100]), ClientPlace::ThisNode(None));
+        assert_eq!(of_ceph(&root).place_of(&image(), &[100]), WatcherLocation::ThisNode(None));
     }
 }

@@ -35,7 +35,7 @@ impl ListedTask {
 
 /// Describes the running task that may have set a guest's lock, or returns `None` if there is none
 /// on any node.
-pub fn behind_lock(root: &Root, vmid: u32, lock: &str) -> Reading<Option<String>> {
+pub fn find_lock_task(root: &Root, vmid: u32, lock: &str) -> Reading<Option<String>> {
     let what = "list the cluster's tasks";
     let ask = Command::new("pvesh")
         .args(["get", "/cluster/tasks", "--output-format", "json"])

@@ -148,7 +148,7 @@ pub fn parse_config(kind: Kind, file: &str, bytes: &[u8]) -> GuestConfig {
     for (number, line) in (1..).zip(bytes.split(|&byte| byte == b'\n')) {
         reader.line(number, line);
     }
-    note_doubled(file, &mut reader.config);
+    note_duplicate_sections(file, &mut reader.config);
     // A disk that also has a valid line is not missing.
     let GuestConfig { main, notes, .. } = &mut reader.config;
     for note in notes {
@@ -184,7 +184,7 @@ struct ConfigReader<'f> {
 
 impl ConfigReader<'_> {
     fn line(&mut self, number: usize, line: &[u8]) {
-        match understand(self.kind, line) {
+        match classify_line(self.kind, line) {
             ConfigLine::Header(kind) => self.header(number, kind),
             _ if matches!(self.section().kind, SectionKind::Unknown(_)) => {}
             ConfigLine::Nothing => {}
@@ -275,7 +275,7 @@ impl ConfigReader<'_> {
 }
 
 /// Adds a note for each duplicate section. The last section with a name replaces earlier ones.
-fn note_doubled(file: &str, config: &mut GuestConfig) {
+fn note_duplicate_sections(file: &str, config: &mut GuestConfig) {
     let mut seen = std::collections::HashSet::new();
     for section in &config.others {
         let name = match &section.kind {
@@ -291,7 +291,7 @@ fn note_doubled(file: &str, config: &mut GuestConfig) {
 }
 
 /// Classifies a line, testing the cases in the same order as Proxmox VE.
-fn understand(kind: Kind, line: &[u8]) -> ConfigLine<'_> {
+fn classify_line(kind: Kind, line: &[u8]) -> ConfigLine<'_> {
     if all_blank(line) {
         return ConfigLine::Nothing;
     }

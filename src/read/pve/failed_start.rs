@@ -10,7 +10,7 @@ use crate::sys::root::Root;
 
 /// Task types that make earlier starts irrelevant, because the VMID now belongs to another guest or
 /// the guest has been on another node. Each is prefixed with `qm` or `vz`, except `qmigrate`.
-const NEW_BEGINNINGS: [&str; 4] = ["create", "restore", "destroy", "migrate"];
+const HISTORY_RESET_TASKS: [&str; 4] = ["create", "restore", "destroy", "migrate"];
 
 /// Returns the last start of a stopped guest on this node if it failed, or `None` if its log is
 /// unreadable.
@@ -40,8 +40,8 @@ pub fn failed_start(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<Last
 
 fn is_new_beginning(task: &Task) -> bool {
     let action = task.kind.strip_prefix("qm").or_else(|| task.kind.strip_prefix("vz"));
-    let is_listed =
-        task.kind == "qmigrate" || action.is_some_and(|action| NEW_BEGINNINGS.contains(&action));
+    let is_listed = task.kind == "qmigrate"
+        || action.is_some_and(|action| HISTORY_RESET_TASKS.contains(&action));
     is_listed && task.log().is_some_and(|log| log.is_done())
 }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// The timeout for connecting to a server, and for resolving its name. It allows for one
 /// retransmission of a lost packet.
-const PATIENCE: Duration = Duration::from_millis(2500);
+const SERVER_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The servers probed so far, each with its error if it is offline.
 #[derive(Default)]
@@ -60,7 +60,7 @@ fn why_offline(server: &FileServer) -> Option<Failure> {
 /// about the server.
 fn refusal(address: SocketAddr) -> Option<Failure> {
     use ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
-    let error = TcpStream::connect_timeout(&address, PATIENCE).err()?;
+    let error = TcpStream::connect_timeout(&address, SERVER_TIMEOUT).err()?;
     let what = format!("connect to {address}");
     match error.kind() {
         TimedOut => Some(Failure::errno(what, libc::ETIMEDOUT)),
@@ -76,5 +76,5 @@ fn resolve(host: &str) -> Option<Vec<SocketAddr>> {
     let host = host.to_owned();
     let look_up = move || drop(sender.send((host.as_str(), 0).to_socket_addrs()));
     std::thread::Builder::new().spawn(look_up).ok()?;
-    Some(receiver.recv_timeout(PATIENCE).ok()?.ok()?.collect())
+    Some(receiver.recv_timeout(SERVER_TIMEOUT).ok()?.ok()?.collect())
 }

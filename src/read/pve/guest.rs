@@ -3,7 +3,7 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::guest_identity::{GuestIdentity, uid};
 use crate::facts::pve::config_types::{Dropped, Kind, Note};
-use crate::facts::pve::guest::{Access, Disk, Guest, Refusal, RefusalKind, Role};
+use crate::facts::pve::guest::{Disk, Guest, RbdDriver, Refusal, RefusalKind, Role};
 use crate::facts::pve::perl::{boolean, excerpt, is_true, lossy};
 use crate::facts::pve::volume::{content_type, is_cloudinit, rbd_name, split_volid};
 use crate::read::pve::config::{self, GuestConfig, GuestSection, KeyValue};
@@ -267,7 +267,7 @@ impl VolumeLine<'_> {
             image: parsed.map(|name| lossy(name.image)),
             base: parsed.and_then(|name| name.base).map(lossy),
             krbd_storage: section.krbd,
-            access: if mapped { Access::Krbd } else { Access::Librbd },
+            access: if mapped { RbdDriver::Krbd } else { RbdDriver::Librbd },
             role,
             cdrom: self.drive.cdrom,
             read_only: self.drive.read_only,
@@ -567,15 +567,15 @@ mod tests {
         let disks = vm(config).disks;
         let seen = disks.iter().map(|disk| (&*disk.key, disk.role, disk.access, disk.before_hook));
         let expected = [
-            ("ide0", Role::Cdrom, Access::Librbd, false),
-            ("ide2", Role::Cloudinit, Access::Librbd, true),
-            ("scsi9", Role::Disk, Access::Librbd, false),
-            ("scsi10", Role::Disk, Access::Librbd, false),
-            ("virtio1", Role::Disk, Access::Librbd, false),
-            ("sata0", Role::Disk, Access::Librbd, false),
-            ("efidisk0", Role::Efi, Access::Librbd, false),
-            ("tpmstate0", Role::Tpm, Access::Krbd, false),
-            ("vmstate", Role::Vmstate, Access::Librbd, false),
+            ("ide0", Role::Cdrom, RbdDriver::Librbd, false),
+            ("ide2", Role::Cloudinit, RbdDriver::Librbd, true),
+            ("scsi9", Role::Disk, RbdDriver::Librbd, false),
+            ("scsi10", Role::Disk, RbdDriver::Librbd, false),
+            ("virtio1", Role::Disk, RbdDriver::Librbd, false),
+            ("sata0", Role::Disk, RbdDriver::Librbd, false),
+            ("efidisk0", Role::Efi, RbdDriver::Librbd, false),
+            ("tpmstate0", Role::Tpm, RbdDriver::Krbd, false),
+            ("vmstate", Role::Vmstate, RbdDriver::Librbd, false),
         ];
         assert_eq!(seen.collect::<Vec<_>>(), expected);
     }
@@ -611,9 +611,9 @@ mod tests {
 
     #[test]
     fn krbd_storages_and_containers_are_mapped() {
-        assert_eq!(vm("scsi0: kernel:vm-100-d").disks[0].access, Access::Krbd);
+        assert_eq!(vm("scsi0: kernel:vm-100-d").disks[0].access, RbdDriver::Krbd);
         let guest = ct("rootfs: ceph:vm-100-r\nmp0: kernel:vm-100-m,mp=/m\n");
-        assert!(guest.disks.iter().all(|disk| disk.access == Access::Krbd));
+        assert!(guest.disks.iter().all(|disk| disk.access == RbdDriver::Krbd));
         let before_hook = guest.disks.iter().map(|disk| disk.before_hook);
         assert_eq!(before_hook.collect::<Vec<_>>(), [false, true]);
         assert_eq!(guest.disks[0].role, Role::Rootfs);

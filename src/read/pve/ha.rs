@@ -64,7 +64,7 @@ pub fn disarm(root: &Root) -> Reading<Option<Disarm>> {
 
 /// Whether the guest is in HA's `error` state, in which the manager does not start it until the
 /// error is cleared. An unreadable status counts as `false`.
-pub fn gave_up(root: &Root, kind: Kind, vmid: u32) -> bool {
+pub fn is_in_error_state(root: &Root, kind: Kind, vmid: u32) -> bool {
     let Ok(bytes) = std::fs::read(root.path(STATUS)) else { return false };
     let status: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
     status["service_status"][kind.service(vmid)]["state"] == "error"

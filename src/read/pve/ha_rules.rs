@@ -35,7 +35,7 @@ struct Placement {
 }
 
 /// A rule of the type `node-affinity`.
-struct ByNode {
+struct NodeAffinityRule {
     id: String,
     resources: ResourceNames,
     nodes: ResourceNames,
@@ -45,7 +45,7 @@ struct ByNode {
 }
 
 /// A rule of the type `resource-affinity`.
-struct ByResource {
+struct ResourceAffinityRule {
     id: String,
     resources: ResourceNames,
     together: bool,
@@ -111,8 +111,9 @@ impl Rules {
 fn binding(rules: &[Section], cluster: &[String]) -> (Vec<Placement>, Vec<Placement>) {
     // `disable 0` disables a rule as well.
     let active = || rules.iter().filter(|rule| rule.boolean("disable").is_none());
-    let mut by_node: Vec<ByNode> = active().filter_map(|rule| by_nodes(rule, cluster)).collect();
-    let mut by_resource: Vec<ByResource> = active().filter_map(by_resources).collect();
+    let mut by_node: Vec<NodeAffinityRule> =
+        active().filter_map(|rule| by_nodes(rule, cluster)).collect();
+    let mut by_resource: Vec<ResourceAffinityRule> = active().filter_map(by_resources).collect();
     let dropped = contradictions(&by_node, &by_resource, cluster.len());
     by_node.retain(|rule| !dropped.contains(&rule.id));
     by_resource.retain(|rule| !dropped.contains(&rule.id));
@@ -151,7 +152,11 @@ fn binding(rules: &[Section], cluster: &[String]) -> (Vec<Placement>, Vec<Placem
 
 /// Returns the IDs of the rules that the manager drops. Each rule is compared with all others as
 /// written in the file.
-fn contradictions(by_node: &[ByNode], by_resource: &[ByResource], cluster: usize) -> ResourceNames {
+fn contradictions(
+    by_node: &[NodeAffinityRule],
+    by_resource: &[ResourceAffinityRule],
+    cluster: usize,
+) -> ResourceNames {
     let mut dropped = ResourceNames::new();
     for rule in by_node {
         let others = by_node.iter().filter(|other| other.id != rule.id);
@@ -163,8 +168,9 @@ fn contradictions(by_node: &[ByNode], by_resource: &[ByResource], cluster: usize
         let rules = by_node.iter().filter(|rule| !rule.resources.is_disjoint(resources));
         rules.collect::<Vec<_>>()
     };
-    let ids =
-        |rules: &[&ByNode]| rules.iter().map(|rule| rule.id.clone()).collect::<ResourceNames>();
+    let ids = |rules: &[&NodeAffinityRule]| {
+        rules.iter().map(|rule| rule.id.clone()).collect::<ResourceNames>()
+    };
     for group in groups(by_resource) {
         let placing = placing(&group.resources);
         if placing.len() > 1 {
@@ -193,7 +199,7 @@ fn contradictions(by_node: &[ByNode], by_resource: &[ByResource], cluster: usize
 }
 
 /// Groups the resources with positive affinity. Rules that share a resource are merged.
-fn groups(rules: &[ByResource]) -> Vec<ResourceGroup> {
+fn groups(rules: &[ResourceAffinityRule]) -> Vec<ResourceGroup> {
     let mut groups: Vec<ResourceGroup> = Vec::new();
     for rule in rules.iter().filter(|rule| rule.together) {
         let mut group =
@@ -213,7 +219,7 @@ fn groups(rules: &[ByResource]) -> Vec<ResourceGroup> {
 
 /// Parses a node affinity rule. A negative rule allows the cluster's remaining nodes, and is
 /// dropped if it has priorities or lists every node.
-fn by_nodes(rule: &Section, cluster: &[String]) -> Option<ByNode> {
+fn by_nodes(rule: &Section, cluster: &[String]) -> Option<NodeAffinityRule> {
     let (resources, named) = (resources(rule)?, node_list(rule));
     if rule.kind != "node-affinity" || named.is_empty() {
         return None;
@@ -227,17 +233,17 @@ fn by_nodes(rule: &Section, cluster: &[String]) -> Option<ByNode> {
     let is_kept = !negative || !nodes.is_empty() && ranks.iter().all(|rank| *rank == "0");
     let strict = rule.boolean("strict") == Some(true);
     let (id, ranked) = (rule.id.clone(), !negative && ranks.len() > 1);
-    is_kept.then_some(ByNode { id, resources, nodes, ranked, strict })
+    is_kept.then_some(NodeAffinityRule { id, resources, nodes, ranked, strict })
 }
 
-fn by_resources(rule: &Section) -> Option<ByResource> {
+fn by_resources(rule: &Section) -> Option<ResourceAffinityRule> {
     let together = match rule.get("affinity")? {
         "positive" => true,
         "negative" => false,
         _ => return None,
     };
     let (id, resources) = (rule.id.clone(), resources(rule)?);
-    (rule.kind == "resource-affinity").then_some(ByResource { id, resources, together })
+    (rule.kind == "resource-affinity").then_some(ResourceAffinityRule { id, resources, together })
 }
 
 /// Returns a rule's resources, or `None` if the list is empty or has an invalid entry.

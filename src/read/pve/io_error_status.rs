@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The timeout for QEMU's reply. A QEMU that is blocked on a disk does not reply at all.
-const ANSWER: Duration = Duration::from_secs(1);
+const QMP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks a VM's QEMU.
 pub fn read_io_status(root: &Root, vmid: u32) -> Result<QemuFacts, Failure> {
     let pausing = pausing_drives(&qemu_command(root, vmid)?).collect();
-    let mut qmp = Qmp::connect(root, vmid, ANSWER)?;
+    let mut qmp = Qmp::connect(root, vmid, QMP_TIMEOUT)?;
     let status =
         qmp.ask("query-status", json!({}))?["status"].as_str().unwrap_or_default().to_owned();
     if status != "io-error" {

@@ -10,7 +10,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::{boolean, lossy};
-use crate::facts::pve::start_requirements::{Lack, LackKind};
+use crate::facts::pve::start_requirements::{MissingResource, MissingResourceKind};
 use crate::facts::pve::volume::{is_cloudinit, own_file, split_volid};
 use crate::rbd::findings::Severity;
 use crate::read::pve::config::{self, GuestSection};
@@ -32,11 +32,11 @@ const REPLICATED: &str = "zfspool";
 pub struct Need {
     /// The config's key: `net0`, `hostpci1`, `cores`.
     pub key: String,
-    pub what: What,
+    pub what: LocalResource,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum What {
+pub enum LocalResource {
     /// A minimum number of CPUs. Proxmox VE does not start a VM with more than the node has.
     Processors(u64),
     /// Hardware virtualization.
@@ -95,7 +95,7 @@ impl MappedResource {
 pub fn needs(kind: Kind, config: &[u8], storages: &StorageConfig) -> Vec<Need> {
     let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
     let mut needs = Vec::new();
-    let mut add = |key: &str, what: What| needs.push(Need { key: key.to_owned(), what });
+    let mut add = |key: &str, what: LocalResource| needs.push(Need { key: key.to_owned(), what });
     if kind == Kind::Qemu {
         of_qemu(&main).for_each(|(key, what)| add(key, what));
     }
@@ -113,35 +113,37 @@ pub fn needs(kind: Kind, config: &[u8], storages: &StorageConfig) -> Vec<Need> {
 }
 
 /// What QEMU itself needs for a VM. A container's cores and memory are only limits.
-fn of_qemu(main: &GuestSection) -> impl Iterator<Item = (&'static str, What)> + use<> {
+fn of_qemu(main: &GuestSection) -> impl Iterator<Item = (&'static str, LocalResource)> + use<> {
     let setting = |key| main.setting(Kind::Qemu, key);
     let arch = setting("arch").map_or_else(|| ARCH.to_owned(), lossy);
     let uses_kvm = setting("kvm").and_then(boolean).unwrap_or(arch == ARCH);
     let machine = setting("machine").and_then(machine).and_then(|name| {
         let version = pinned(&name)?;
-        Some(What::Machine { arch, name, version })
+        Some(LocalResource::Machine { arch, name, version })
     });
     let needs = [
-        ("cores", processors(main).map(What::Processors)),
-        ("kvm", uses_kvm.then_some(What::Kvm)),
-        ("memory", named_memory(main).map(What::Memory)),
+        ("cores", processors(main).map(LocalResource::Processors)),
+        ("kvm", uses_kvm.then_some(LocalResource::Kvm)),
+        ("memory", named_memory(main).map(LocalResource::Memory)),
         ("machine", machine),
     ];
     needs.into_iter().filter_map(|(key, what)| Some((key, what?)))
 }
 
 /// Returns the resource that a network, device or shared directory line requires.
-fn device(kind: Kind, key: &str, value: &str) -> Option<What> {
+fn device(kind: Kind, key: &str, value: &str) -> Option<LocalResource> {
     let host = || option(value, "host").or_else(|| first(value)).map(str::to_ascii_lowercase);
-    let mapped = |mapping, key| Some(What::Mapped(mapping, option(value, key)?.to_owned()));
+    let mapped =
+        |mapping, key| Some(LocalResource::Mapped(mapping, option(value, key)?.to_owned()));
     match (kind, key.trim_end_matches(|c: char| c.is_ascii_digit())) {
-        (_, "net") => Some(What::Bridge(option(value, "bridge")?.to_owned())),
+        (_, "net") => Some(LocalResource::Bridge(option(value, "bridge")?.to_owned())),
         (Kind::Qemu, "hostpci") => mapped(MappedResource::Pci, "mapping")
-            .or_else(|| Some(What::Pci(host()?.split(';').map(str::to_owned).collect()))),
+            .or_else(|| Some(LocalResource::Pci(host()?.split(';').map(str::to_owned).collect()))),
         (Kind::Qemu, "usb") => mapped(MappedResource::Usb, "mapping")
-            .or_else(|| host().filter(|host| host != "spice").map(What::Usb)),
-        (Kind::Qemu, "virtiofs") => mapped(MappedResource::Directory, "dirid")
-            .or_else(|| Some(What::Mapped(MappedResource::Directory, first(value)?.to_owned()))),
+            .or_else(|| host().filter(|host| host != "spice").map(LocalResource::Usb)),
+        (Kind::Qemu, "virtiofs") => mapped(MappedResource::Directory, "dirid").or_else(|| {
+            Some(LocalResource::Mapped(MappedResource::Directory, first(value)?.to_owned()))
+        }),
         _ => None,
     }
 }
@@ -187,9 +189,9 @@ fn first(value: &str) -> Option<&str> {
 }
 
 /// Returns the resource that a drive requires, unless every node can access its storage equally.
-fn drive(file: &str, storages: &StorageConfig) -> Option<What> {
+fn drive(file: &str, storages: &StorageConfig) -> Option<LocalResource> {
     if file.starts_with('/') {
-        return Some(What::File { path: file.to_owned(), volid: None, own: false });
+        return Some(LocalResource::File { path: file.to_owned(), volid: None, own: false });
     }
     let (storage, name) = split_volid(file.as_bytes())?;
     let other = storages.others.get(storage)?;
@@ -201,7 +203,7 @@ fn drive(file: &str, storages: &StorageConfig) -> Option<What> {
     }
     let Some(path) = &other.path else {
         let (storage, storage_type) = (storage.to_owned(), other.storage_type.clone());
-        return (!other.shared).then_some(What::Local { volid, storage, storage_type });
+        return (!other.shared).then_some(LocalResource::Local { volid, storage, storage_type });
     };
     if name.split('/').any(|part| part == "..") {
         return None;
@@ -218,7 +220,7 @@ fn drive(file: &str, storages: &StorageConfig) -> Option<What> {
     if let Some(subvolume) = path.strip_suffix(".raw").filter(|_| other.storage_type == "btrfs") {
         path = format!("{subvolume}/disk.raw");
     }
-    Some(What::File { path, volid: Some(volid), own: !other.shared })
+    Some(LocalResource::File { path, volid: Some(volid), own: !other.shared })
 }
 
 #[derive(Debug, Clone)]
@@ -370,16 +372,19 @@ pub fn lacks(
     (vmid, home): (u32, &str),
     place: &NodeEquipment,
     there: &dyn Fn(&str) -> Reading<bool>,
-) -> Vec<Lack> {
-    let judge = Judge { vmid, home, place, there };
+) -> Vec<MissingResource> {
+    let judge = ResourceChecker { vmid, home, place, there };
     let lack = |need: &Need| {
         let (severity, text) = judge.find(&need.what).err()?;
-        Some(Lack { kind: judge.kind_of(&need.what), ..Lack::new(&need.key, severity, text) })
+        Some(MissingResource {
+            kind: judge.kind_of(&need.what),
+            ..MissingResource::new(&need.key, severity, text)
+        })
     };
     needs.iter().filter_map(lack).collect()
 }
 
-struct Judge<'a> {
+struct ResourceChecker<'a> {
     vmid: u32,
     home: &'a str,
     place: &'a NodeEquipment,
@@ -397,27 +402,27 @@ fn ensure(is_fine: bool, severity: Severity, text: String) -> Result<(), Missing
     if is_fine { Ok(()) } else { Err((severity, text)) }
 }
 
-impl Judge<'_> {
-    fn kind_of(&self, what: &What) -> LackKind {
+impl ResourceChecker<'_> {
+    fn kind_of(&self, what: &LocalResource) -> MissingResourceKind {
         match what {
-            What::Processors(_) => LackKind::Processors,
-            What::Kvm => LackKind::Kvm,
-            What::Memory(_) => LackKind::Memory,
-            What::Machine { arch, version, .. } => {
+            LocalResource::Processors(_) => MissingResourceKind::Processors,
+            LocalResource::Kvm => MissingResourceKind::Kvm,
+            LocalResource::Memory(_) => MissingResourceKind::Memory,
+            LocalResource::Machine { arch, version, .. } => {
                 match self.place.machines.get(arch).and_then(BTreeSet::last) > Some(version) {
-                    true => LackKind::OlderQemu,
-                    false => LackKind::NewerQemu,
+                    true => MissingResourceKind::OlderQemu,
+                    false => MissingResourceKind::NewerQemu,
                 }
             }
-            _ => LackKind::Other,
+            _ => MissingResourceKind::Other,
         }
     }
 
-    fn find(&self, what: &What) -> Result<(), Missing> {
+    fn find(&self, what: &LocalResource) -> Result<(), Missing> {
         let NodeEquipment { node, processors, networks, pci, usb, .. } = self.place;
         let is_home = self.home == node;
         match what {
-            What::Processors(number) => {
+            LocalResource::Processors(number) => {
                 let available = known(processors)?;
                 let text = format!(
                     "the guest needs {number} processors, but this node has \
@@ -425,11 +430,11 @@ impl Judge<'_> {
                 );
                 ensure(number <= available, Severity::Blocker, text)
             }
-            What::Kvm => {
+            LocalResource::Kvm => {
                 let text = "there is no /dev/kvm".to_owned();
                 ensure(self.place.has_kvm != Some(false), Severity::Blocker, text)
             }
-            What::Memory(bytes) => {
+            LocalResource::Memory(bytes) => {
                 let Some(available) = self.place.memory else { return Ok(()) };
                 let text = format!(
                     "the guest needs {}, but this node has {:.1} GiB of memory and swap",
@@ -439,7 +444,7 @@ impl Judge<'_> {
                 // The kernel may be set to overcommit.
                 ensure(*bytes <= available, Severity::Warning, text)
             }
-            What::Machine { arch, name, version } => {
+            LocalResource::Machine { arch, name, version } => {
                 let Some(all) = self.place.machines.get(arch) else { return Ok(()) };
                 let [oldest, newest] = [all.first(), all.last()].map(|it| {
                     it.map(|(major, minor)| format!("{major}.{minor}")).unwrap_or_default()
@@ -450,11 +455,11 @@ impl Judge<'_> {
                 );
                 ensure(all.contains(version), Severity::Blocker, text)
             }
-            What::Bridge(name) => {
+            LocalResource::Bridge(name) => {
                 let text = format!("bridge '{name}' does not exist");
                 ensure(known(networks)?.contains(name), Severity::Blocker, text)
             }
-            What::Pci(addresses) => {
+            LocalResource::Pci(addresses) => {
                 let devices = known(pci)?;
                 for address in addresses {
                     let text = format!("no PCI device found for '{address}'");
@@ -468,17 +473,19 @@ impl Judge<'_> {
                 );
                 ensure(is_home, Severity::Unknown, text)
             }
-            What::Usb(device) => {
+            LocalResource::Usb(device) => {
                 let is_match = |(port, id): (&String, &String)| {
                     port == device || *id == device.replace("0x", "")
                 };
                 let text = format!("there is no USB device {device}; the guest starts without it");
                 ensure(known(usb)?.iter().any(is_match), Severity::Warning, text)
             }
-            What::Mapped(kind, id) => self.mapped(*kind, id),
-            What::File { path, volid, own } => self.file(path, volid.as_deref(), *own && !is_home),
-            What::Local { .. } if is_home => Ok(()),
-            What::Local { volid, storage, storage_type } => {
+            LocalResource::Mapped(kind, id) => self.mapped(*kind, id),
+            LocalResource::File { path, volid, own } => {
+                self.file(path, volid.as_deref(), *own && !is_home)
+            }
+            LocalResource::Local { .. } if is_home => Ok(()),
+            LocalResource::Local { volid, storage, storage_type } => {
                 self.local(volid, storage, storage_type)
             }
         }
@@ -655,7 +662,7 @@ mod tests {
         let paths = |config: &str| -> Vec<String> {
             let needs = needs(Kind::Qemu, config.as_bytes(), &storages).into_iter();
             let path = |need: Need| match need.what {
-                What::File { path, .. } => Some(path),
+                LocalResource::File { path, .. } => Some(path),
                 _ => None,
             };
             needs.filter_map(path).collect()

@@ -232,7 +232,7 @@ fn container_running(root: &Root, vmid: u32) -> Result<bool, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::root::PMXCFS_IS_AWAY;
+    use crate::sys::root::PMXCFS_NOT_MOUNTED;
     use crate::testing::{put, tree};
     use std::os::unix::fs::{PermissionsExt, symlink};
 
@@ -278,8 +278,8 @@ mod tests {
         let (_tree, root) = tree(&[("/etc/pve/nodes", "")]);
         assert!(find_guest(&root, 516).is_err());
         let (_tree, root) = tree(&[("/var/lib/pve-cluster/config.db", "")]);
-        assert_eq!(find_guest(&root, 516).unwrap_err().message, PMXCFS_IS_AWAY);
-        assert_eq!(guests_of_node(&root, "a").unwrap_err().message, PMXCFS_IS_AWAY);
+        assert_eq!(find_guest(&root, 516).unwrap_err().message, PMXCFS_NOT_MOUNTED);
+        assert_eq!(guests_of_node(&root, "a").unwrap_err().message, PMXCFS_NOT_MOUNTED);
     }
 
     #[test]

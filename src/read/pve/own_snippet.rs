@@ -118,14 +118,14 @@ impl OtherNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::pve::own_snippet::{Ours, ours};
+    use crate::facts::pve::own_snippet::{OwnSnippetName, ours};
 
     #[test]
     fn the_snippets_name_says_what_it_calls_too() {
         for earlier in [None, Some("local:snippets/old.sh"), Some("nas-1.x:snippets/a b+c.sh")] {
             let volid = snippet_for("local", earlier).unwrap();
             let expected =
-                Ours { storage: "local".to_owned(), earlier: earlier.map(str::to_owned) };
+                OwnSnippetName { storage: "local".to_owned(), earlier: earlier.map(str::to_owned) };
             assert_eq!(ours(&volid), Some(expected), "{volid}");
         }
         let volid = snippet_for("nas", Some("local:snippets/old.sh")).unwrap();

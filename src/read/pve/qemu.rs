@@ -42,10 +42,10 @@ pub(super) fn pinned(machine: &str) -> Option<(u32, u32)> {
 /// VM when its client is blocklisted. All package revisions of these versions are affected.
 const CRASHING: [&str; 2] = ["10.0.2", "10.1.2"];
 /// The first package version without that crash.
-pub const SAFE: &str = "10.2.1-1";
+pub const FIRST_FIXED_QEMU: &str = "10.2.1-1";
 
 /// The timeout for QEMU's reply to `query-version`.
-const ANSWER: Duration = Duration::from_secs(1);
+const QMP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a version (`10.0.2`) or package version (`10.0.2-4`) can crash on blocklisting.
 pub fn may_crash(release: &str) -> bool {
@@ -61,7 +61,7 @@ pub fn has_librbd_and_iothread(command: &[u8]) -> bool {
 
 /// Returns the version of a VM's running QEMU, which may differ from the installed one.
 pub fn running_version(root: &Root, vmid: u32) -> Result<String, Failure> {
-    let answer = Qmp::connect(root, vmid, ANSWER)?.ask("query-version", json!({}))?;
+    let answer = Qmp::connect(root, vmid, QMP_TIMEOUT)?.ask("query-version", json!({}))?;
     let number = |part: &str| answer["qemu"][part].as_u64();
     match (number("major"), number("minor"), number("micro")) {
         (Some(major), Some(minor), Some(micro)) => Ok(format!("{major}.{minor}.{micro}")),
@@ -107,7 +107,7 @@ mod tests {
         for release in ["10.0.2", "10.0.2-1", "10.0.2-4", "10.1.2-7"] {
             assert!(may_crash(release), "{release}");
         }
-        for release in [SAFE, "9.2.0-7", "10.0.20-1", "11.1.3", "10.1.3"] {
+        for release in [FIRST_FIXED_QEMU, "9.2.0-7", "10.0.20-1", "11.1.3", "10.1.3"] {
             assert!(!may_crash(release), "{release}");
         }
         let new = br#"-object\0iothread,id=iothread-virtio0\0-blockdev\0{"driver":"throttle","file":{"driver":"rbd","pool":"p"}}"#;

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The maximum size of a reply, in bytes. A VM with 30 disks replies with 100 KB.
-const LONGEST: usize = 16 << 20;
+const MAX_REPLY_BYTES: usize = 16 << 20;
 /// The interval between connection attempts.
 const POLL: Duration = Duration::from_millis(20);
 
@@ -126,7 +126,7 @@ impl Qmp {
                 return serde_json::from_slice(&line)
                     .map_err(|error| Failure::new(what, error.to_string()));
             }
-            if self.rest.len() > LONGEST {
+            if self.rest.len() > MAX_REPLY_BYTES {
                 return Err(Failure::new(what, "the answer has no end"));
             }
             let left = self.left(what)?;

@@ -25,7 +25,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 /// The timeout for checking a file, which may be on an unreachable file server.
-const PATIENCE: Duration = Duration::from_secs(2);
+const STAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the files that make a guest's start fail, and those that cannot be checked. `earlier` is
 /// the chained hookscript.
@@ -215,7 +215,7 @@ pub fn exists(root: &Root, path: &str) -> Reading<bool> {
 /// process that is blocked on such a server may be unable to exit.
 fn ask_server(root: &Root, path: &str) -> Result<(), Failure> {
     let real = root.path(path);
-    let ls = Command::new("ls").args(["-d", "--"]).args([real.as_os_str()]).deadline(PATIENCE);
+    let ls = Command::new("ls").args(["-d", "--"]).args([real.as_os_str()]).deadline(STAT_TIMEOUT);
     let silent = || Failure::new(format!("look at {path}"), "its file server does not answer");
     match process::ask(&ls) {
         Ok(outcome) if outcome.status == Status::TimedOut => Err(silent()),
@@ -224,7 +224,7 @@ fn ask_server(root: &Root, path: &str) -> Result<(), Failure> {
     }
 }
 
-/// Stats a path, with [`PATIENCE`] as the timeout. Returns `None` if it does not exist.
+/// Stats a path, with [`STAT_TIMEOUT`] as the timeout. Returns `None` if it does not exist.
 fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
     if Mounts::read(root).is_some_and(|mounts| mounts.is_remote(path)) {
         ask_server(root, path)?;
@@ -240,7 +240,7 @@ fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
     };
     let what = || format!("look at {path}");
     std::thread::Builder::new().spawn(look).map_err(|error| Failure::io(what(), &error))?;
-    match receiver.recv_timeout(PATIENCE) {
+    match receiver.recv_timeout(STAT_TIMEOUT) {
         Ok(Ok(found)) => Ok(Some(found)),
         Ok(Err(error)) => match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(None),

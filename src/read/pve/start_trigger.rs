@@ -17,7 +17,7 @@ pub const BULK_START: &str = "rbd-preflight-bulk-start.service";
 pub const DEFERRED: &str = "RBD_PREFLIGHT_DEFERRED_START";
 
 /// The maximum number of ancestor processes to examine. A hookscript never has more.
-const MOST: usize = 16;
+const MAX_ANCESTORS: usize = 16;
 
 /// Returns what is starting the guest, as seen from a process that Proxmox VE called for that
 /// start. Unreadable processes count as a manual start, because they look the same.
@@ -41,7 +41,7 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
 pub fn above(root: &Root, pid: u32) -> impl Iterator<Item = u32> {
     let parent = |pid: &u32| Some(read_process_stat(root, *pid).ok()??.parent);
     let above = std::iter::successors(Some(pid), parent);
-    above.take_while(|pid| *pid > 1).take(MOST)
+    above.take_while(|pid| *pid > 1).take(MAX_ANCESTORS)
 }
 
 /// Returns what triggered a bulk start, based on the cgroup of its task.

@@ -153,7 +153,7 @@ pub fn volume_types() -> impl Iterator<Item = &'static str> {
     TYPED.iter().map(|(kind, _)| *kind)
 }
 
-fn older_word(kind: &str) -> Option<&'static str> {
+fn legacy_content_type(kind: &str) -> Option<&'static str> {
     TYPED.iter().find(|(typed, _)| *typed == kind).map(|(_, older)| *older)
 }
 
@@ -163,8 +163,8 @@ fn older_word(kind: &str) -> Option<&'static str> {
 pub fn allows(content: &[String], kind: &str) -> bool {
     let covers = |allowed: &String| {
         allowed == kind
-            || older_word(kind) == Some(allowed.as_str())
-            || older_word(allowed) == Some(kind)
+            || legacy_content_type(kind) == Some(allowed.as_str())
+            || legacy_content_type(allowed) == Some(kind)
     };
     content.iter().any(covers)
 }
@@ -375,7 +375,7 @@ impl StorageReader<'_> {
 
     /// Whether this `content` names types that PVE does not know yet.
     fn ignores_types(&self, content: Option<&[u8]>) -> bool {
-        let is_typed = |kind: &&[u8]| older_word(&lossy(kind)).is_some();
+        let is_typed = |kind: &&[u8]| legacy_content_type(&lossy(kind)).is_some();
         self.knows_types == Some(false)
             && split_list(content.unwrap_or_default()).iter().any(is_typed)
     }
@@ -649,9 +649,9 @@ fn content(
 ) -> Result<Vec<String>, String> {
     let usual = || kind.default_content.iter().map(|&name| name.to_owned());
     let Some(named) = named else { return Ok(sorted(usual())) };
-    let can_hold = |name: &str| kind.content.contains(&older_word(name).unwrap_or(name));
+    let can_hold = |name: &str| kind.content.contains(&legacy_content_type(name).unwrap_or(name));
     let named: Vec<String> = named.into_iter().map(lossy).collect();
-    let is_typed = named.iter().any(|name| older_word(name).is_some());
+    let is_typed = named.iter().any(|name| legacy_content_type(name).is_some());
     let supported = named.into_iter().filter(|name| can_hold(name));
     if is_typed && knows_types.is_none() {
         return Ok(sorted(supported.chain(usual())));

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Where systemd has its control groups, in cgroup v2 and v1.
 const GROUPS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd"];
 /// The delay before checking again, because any process is briefly in state D during disk I/O.
-const MOMENT: Duration = Duration::from_millis(200);
+const RECHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the stuck processes of a VM that is not running. What cannot be read is left out.
 pub fn stuck_processes(root: &Root, vmid: u32) -> Vec<StuckProcess> {
@@ -21,7 +21,7 @@ pub fn stuck_processes(root: &Root, vmid: u32) -> Vec<StuckProcess> {
     let pids = pids.lines().filter_map(|pid| pid.parse().ok());
     let first: Vec<StuckProcess> = pids.filter_map(|pid| stuck(root, pid)).collect();
     if !first.is_empty() {
-        std::thread::sleep(MOMENT);
+        std::thread::sleep(RECHECK_DELAY);
     }
     first.iter().filter_map(|process| stuck(root, process.pid)).collect()
 }

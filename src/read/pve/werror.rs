@@ -16,7 +16,7 @@ const CACHES: [&str; 3] = ["cache=writeback", "cache=writethrough", "cache=unsaf
 
 /// The error policy of a VM's RBD disks, as configured for the next start.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Pausing {
+pub struct WerrorSetting {
     /// The keys of the disks that pause the VM on an I/O error.
     pub set: Vec<String>,
     /// The other disks, each with its key and the full config value that would enable pausing.
@@ -30,7 +30,7 @@ pub struct Pausing {
     pub digest: String,
 }
 
-impl Pausing {
+impl WerrorSetting {
     /// Reads the error policies from the guest's config. `guest` must come from the same config.
     pub fn read(guest: &Guest, config: &[u8]) -> Self {
         let digest = Sha1::digest(config).iter().fold(String::new(), |mut text, byte| {
@@ -98,18 +98,18 @@ mod tests {
         virtio3: ceph:vm-516-disk-3,size=1G\n\n\
         [PENDING]\nvirtio3: ceph:vm-516-disk-3,iothread=1,size=1G\n";
 
-    fn pausing(kind: Kind, config: &[u8]) -> Pausing {
+    fn pausing(kind: Kind, config: &[u8]) -> WerrorSetting {
         let storages = storage::parse("storage.cfg", b"rbd: ceph\n\tpool vms\n");
         let guest = read_guest(
             &ConfigSource { vmid: 516, kind, node: "pve1", file: "516.conf", config },
             &storages,
         );
-        Pausing::read(&guest, config)
+        WerrorSetting::read(&guest, config)
     }
 
     #[test]
     fn the_line_of_each_disk_that_can_pause_keeps_what_it_has() {
-        let Pausing { set, missing, cached, digest, .. } = pausing(Kind::Qemu, CONFIG);
+        let WerrorSetting { set, missing, cached, digest, .. } = pausing(Kind::Qemu, CONFIG);
         assert_eq!((set, cached), (vec!["scsi2".to_owned()], vec!["scsi2".to_owned()]));
         // Pending changes are preserved.
         let lines = [

@@ -15,7 +15,7 @@ use std::process::{Command, ExitStatus};
 use std::sync::atomic::{AtomicI32, Ordering};
 
 /// The PID of the chained hookscript while it runs, otherwise 0.
-static IN_OUR_PLACE: AtomicI32 = AtomicI32::new(0);
+static CHAINED_PID: AtomicI32 = AtomicI32::new(0);
 
 /// Runs a program to completion without capturing its input or output.
 pub fn pass_through(
@@ -24,9 +24,9 @@ pub fn pass_through(
     env: (&str, &str),
 ) -> io::Result<ExitStatus> {
     let mut child = as_perl_runs(program, args, env, Command::spawn)?;
-    IN_OUR_PLACE.store(i32::try_from(child.id()).unwrap_or_default(), Ordering::SeqCst);
+    CHAINED_PID.store(i32::try_from(child.id()).unwrap_or_default(), Ordering::SeqCst);
     let status = child.wait();
-    IN_OUR_PLACE.store(0, Ordering::SeqCst);
+    CHAINED_PID.store(0, Ordering::SeqCst);
     status
 }
 
@@ -40,8 +40,8 @@ pub fn end_as(status: ExitStatus) -> ! {
 }
 
 /// Forwards a signal to the chained hookscript, if one is running.
-pub fn pass_on(signal: i32) {
-    let program = IN_OUR_PLACE.load(Ordering::SeqCst);
+pub fn forward_signal(signal: i32) {
+    let program = CHAINED_PID.load(Ordering::SeqCst);
     if let (Ok(signal), 1..) = (Signal::try_from(signal), program) {
         // This fails only if the program has just exited, which is the goal anyway.
         let _ = kill(Pid::from_raw(program), signal);
@@ -49,7 +49,7 @@ pub fn pass_on(signal: i32) {
 }
 
 /// Replaces this process with a program (exec). Returns only on failure.
-pub fn become_program(program: &Path, args: &[OsString], env: (&str, &str)) -> io::Error {
+pub fn exec_program(program: &Path, args: &[OsString], env: (&str, &str)) -> io::Error {
     let Err(error) =
         as_perl_runs(program, args, env, |command| Err::<Infallible, _>(command.exec()));
     error

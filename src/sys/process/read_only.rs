@@ -6,7 +6,7 @@ use crate::sys::process::{Outcome, Runner};
 use anyhow::{Result, bail};
 
 /// The leading words of each read-only command, not counting connection options.
-const READING_COMMANDS: [&str; 17] = [
+const READ_ONLY_COMMANDS: [&str; 17] = [
     "ceph-conf --lookup",
     "corosync-quorumtool -s",
     "ip -j route get",
@@ -53,7 +53,7 @@ fn is_reading(command: &Command) -> bool {
         },
         _ => &arguments,
     };
-    READING_COMMANDS.iter().any(|reading| {
+    READ_ONLY_COMMANDS.iter().any(|reading| {
         let reading: Vec<&str> = reading.split(' ').collect();
         reading[0] == program && words.starts_with(&reading[1..])
     })

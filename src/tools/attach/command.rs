@@ -1,6 +1,6 @@
 //! `attach` and `detach`: set our snippet as a guest's hookscript, or restore the previous one.
 
-use crate::base::exit::{Coded, Exit, exit_of};
+use crate::base::exit::{Exit, ExitCodeError, exit_of};
 use crate::base::plain::plain;
 use crate::base::quote::quoted;
 use crate::base::reading::{Reading, error_text};
@@ -9,7 +9,7 @@ use crate::change::snippet::install_snippet;
 use crate::change::steps::attach_step::AttachStep;
 use crate::commands::cli::{Attach, ChangeOptions, Detach, GuestArguments};
 use crate::commands::confirm::confirm;
-use crate::commands::other_nodes::{self, Errand};
+use crate::commands::other_nodes::{self, SnippetRequest};
 use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show, stderr_width};
 use crate::facts::pve::guest::{Guest, RefusalKind};
@@ -23,7 +23,7 @@ use crate::read::pve::node::{all_guests, find_guest, node_name, quorate};
 use crate::read::pve::own_snippet::{ON_LOCAL, is_ours};
 use crate::read::pve::snippet;
 use crate::read::pve::storage::{self, StorageConfig};
-use crate::read::pve::werror::Pausing;
+use crate::read::pve::werror::WerrorSetting;
 use crate::read::settings::load_settings;
 use crate::report::layout::{hanging, listed};
 use crate::report::text;
@@ -33,7 +33,7 @@ use crate::sys::process::Failed;
 use crate::sys::root::Root;
 use crate::tools::attach::change::set_hookscript;
 use crate::tools::attach::plan::{
-    self, AttachDecision, AttachFacts, Extent, Hookscript, with_earlier, with_pause,
+    self, AttachDecision, AttachFacts, AttachScope, Hookscript, with_earlier, with_pause,
 };
 use crate::tools::attach::record::{AttachRecord, RecordedGuest};
 use crate::tools::attach::report::{AttachOutcome, AttachReport, AttachRow};
@@ -53,7 +53,7 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     if options.snippet_only {
         return place_snippet(root, options);
     }
-    let here = Here::read(root, &options.guests)?;
+    let here = AttachContext::read(root, &options.guests)?;
     let storage_warning = SnippetPlace::on(&here.storages, &options.storage)?.1;
     let mut plan = AttachPlan::plan(&here, |facts| {
         let decide = if options.new { plan::attach_if_new } else { plan::attach };
@@ -152,7 +152,7 @@ fn update(root: &Root, options: &Attach) -> Result<Exit> {
 }
 
 fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
-    let here = Here::read(root, &GuestArguments { named: Vec::new(), all: true })?;
+    let here = AttachContext::read(root, &GuestArguments { named: Vec::new(), all: true })?;
     let mut plan = AttachPlan::plan(&here, |facts| {
         match facts.hookscript.as_ref().and_then(|had| ours(&had.volid)) {
             // A guest without RBD disks that is attached was attached on purpose.
@@ -182,7 +182,7 @@ fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
 
 /// Restores the previous hookscript of the selected guests, or unsets it if they had none.
 pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
-    let here = Here::read(root, &options.guests)?;
+    let here = AttachContext::read(root, &options.guests)?;
     let mut plan = AttachPlan::plan(&here, |facts| plan::detach(facts, &here.extent))?;
     let own = plan.guests.iter().filter(|(facts, _)| facts.node == here.extent.node);
     let own: Vec<AttachFacts> = own.map(|(facts, _)| facts.clone()).collect();
@@ -208,28 +208,28 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
 }
 
 /// The node's state and the selected guests, read once before planning.
-struct Here<'a> {
+struct AttachContext<'a> {
     root: &'a Root,
     vmids: BTreeSet<u32>,
     others: usize,
     storages: StorageConfig,
     settings: Settings,
-    extent: Extent,
+    extent: AttachScope,
 }
 
-impl<'a> Here<'a> {
+impl<'a> AttachContext<'a> {
     fn read(root: &'a Root, guests: &GuestArguments) -> Result<Self> {
         let node = node_name(root)?;
         if quorate(root) == Reading::Known(false) {
             let why =
                 "the cluster has no quorum: /etc/pve cannot be written, so nothing was changed";
-            return Err(Coded::error(Exit::Refused, why));
+            return Err(ExitCodeError::error(Exit::Refused, why));
         }
         let vmids: BTreeSet<u32> = guests::vmids(root, guests)?.into_iter().collect();
         let others =
             if guests.all { all_guests(root)?.len().saturating_sub(vmids.len()) } else { 0 };
         let (storages, settings) = (storage::load(root)?, load_settings(root)?);
-        let extent = Extent { node, all: guests.all };
+        let extent = AttachScope { node, all: guests.all };
         Ok(Self { root, vmids, others, storages, settings, extent })
     }
 
@@ -261,7 +261,8 @@ impl<'a> Here<'a> {
             recorded: is_recorded(self.root, vmid, &identity),
             identity,
             hookscript: self.hookscript(&guest),
-            noted: hookscript_chain::noted(self.root, vmid).map_err(|error| error_text(&error)),
+            noted: hookscript_chain::read_chained_script(self.root, vmid)
+                .map_err(|error| error_text(&error)),
             node: guest.node,
             name: guest.name,
         })
@@ -307,7 +308,10 @@ struct AttachPlan {
 }
 
 impl AttachPlan {
-    fn plan(here: &Here<'_>, decide: impl Fn(&AttachFacts) -> AttachDecision) -> Result<Self> {
+    fn plan(
+        here: &AttachContext<'_>,
+        decide: impl Fn(&AttachFacts) -> AttachDecision,
+    ) -> Result<Self> {
         let decided = |vmid: &u32| here.facts(*vmid).map(|facts| (facts.clone(), decide(&facts)));
         let guests: Vec<_> = here.vmids.iter().map(decided).collect::<Result<_>>()?;
         let all = guests.iter().map(|(facts, _)| facts);
@@ -358,7 +362,7 @@ impl AttachPlan {
         self.names().into_iter().map(|volid| SnippetPlace::of(storages, volid)).collect()
     }
 
-    fn elsewhere(&mut self, here: &Here<'_>, command: &str) {
+    fn elsewhere(&mut self, here: &AttachContext<'_>, command: &str) {
         if here.others > 0 {
             let guests = text::count(here.others, "guest");
             let there = Advice::SameOnOtherNodes { guests, command: command.to_owned() };
@@ -368,9 +372,10 @@ impl AttachPlan {
 
     /// Installs the snippet on every node, then attaches the guests. The order matters: Proxmox VE
     /// can neither start a guest on nor migrate it to a node that lacks its hookscript.
-    fn attach(mut self, here: &Here<'_>, options: &Attach) -> Result<Exit> {
+    fn attach(mut self, here: &AttachContext<'_>, options: &Attach) -> Result<Exit> {
         let (root, manner) = (here.root, &options.manner);
-        self.report.nodes = other_nodes::ask(root, &self.places(&here.storages)?, Errand::Ask);
+        self.report.nodes =
+            other_nodes::ask(root, &self.places(&here.storages)?, SnippetRequest::Ask);
         if self.only_new {
             self.wait_for_offline_nodes();
         }
@@ -420,7 +425,7 @@ impl AttachPlan {
         }
         self.report.snippets = placed("was written to");
         if on_others {
-            self.report.nodes = other_nodes::ask(root, &places, Errand::Write);
+            self.report.nodes = other_nodes::ask(root, &places, SnippetRequest::Write);
             if !options.even_if_missing {
                 self.refuse_if_unprepared(None);
                 self.describe_plan("attached");
@@ -503,7 +508,7 @@ impl AttachPlan {
                 // Assume failure until the real result is known, in case of a panic.
                 row.outcome = AttachOutcome::Failed;
                 row.text = "rbd-preflight itself failed; see stderr".to_owned();
-                take_all(root, facts, steps, done, row);
+                apply_steps(root, facts, steps, done, row);
             }
         });
     }
@@ -526,9 +531,9 @@ fn command_for(options: &Attach, vmid: u32) -> String {
     format!("{command}{pause}{insist}")
 }
 
-fn pausing(root: &Root, guest: &Guest) -> Result<Pausing> {
+fn pausing(root: &Root, guest: &Guest) -> Result<WerrorSetting> {
     let config = find_guest(root, guest.vmid)?.map(|file| file.read(root)).transpose()?;
-    Ok(config.map(|config| Pausing::read(guest, &config)).unwrap_or_default())
+    Ok(config.map(|config| WerrorSetting::read(guest, &config)).unwrap_or_default())
 }
 
 fn planned(facts: &AttachFacts, decision: &AttachDecision, done: &str) -> AttachRow {
@@ -551,7 +556,7 @@ fn planned(facts: &AttachFacts, decision: &AttachDecision, done: &str) -> Attach
     AttachRow { guest: facts.clone(), outcome, text, commands }
 }
 
-fn take_all(
+fn apply_steps(
     root: &Root,
     facts: &AttachFacts,
     steps: &[AttachStep],
@@ -614,7 +619,7 @@ fn describe(done: &str, steps: &[AttachStep], earlier: Option<&str>) -> String {
 }
 
 /// Returns a hint if a disk's cache mode would keep `rescue` from working on this guest.
-fn cache_hint(pausing: &Pausing) -> String {
+fn cache_hint(pausing: &WerrorSetting) -> String {
     match pausing.cached.as_slice() {
         [] => String::new(),
         cached => {

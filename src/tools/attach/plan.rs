@@ -3,10 +3,10 @@
 use crate::change::steps::attach_step::AttachStep;
 use crate::facts::pve::config_lock;
 use crate::facts::pve::config_types::Kind;
-use crate::legacy::hookscript_chain::{self, Noted, ScriptOwner};
+use crate::legacy::hookscript_chain::{self, LegacyChainedScript, ScriptOwner};
 use crate::rbd::findings::Advice;
 use crate::rbd::identity::Same;
-use crate::read::pve::werror::Pausing;
+use crate::read::pve::werror::WerrorSetting;
 use crate::tools::attach::record::{AttachRecord, RecordedGuest};
 use serde::Serialize;
 
@@ -41,10 +41,10 @@ pub struct AttachFacts {
     pub hookscript: Option<Hookscript>,
     /// The chained hookscript that the first release recorded for this VMID, or why it is unknown.
     #[serde(skip)]
-    pub noted: Result<Option<Noted>, String>,
+    pub noted: Result<Option<LegacyChainedScript>, String>,
     /// Its disks that can pause it at an I/O error.
     #[serde(skip)]
-    pub pausing: Pausing,
+    pub pausing: WerrorSetting,
 }
 
 impl AttachFacts {
@@ -67,7 +67,7 @@ pub struct Hookscript {
 
 /// The scope of an `attach` or `detach` command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Extent {
+pub struct AttachScope {
     pub node: String,
     /// Whether all guests were selected, rather than this one by its VMID.
     pub all: bool,
@@ -85,7 +85,7 @@ pub enum AttachDecision {
 }
 
 /// Plans how to make our snippet on `storage` the guest's hookscript.
-pub fn attach(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDecision {
+pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> AttachDecision {
     if facts.node != extent.node {
         return elsewhere(facts, "attach");
     }
@@ -129,7 +129,7 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDeci
 
 /// Like `attach`, but for automatic runs, which must not undo what an administrator or a tool such
 /// as Terraform has done.
-pub fn attach_if_new(facts: &AttachFacts, storage: &str, extent: &Extent) -> AttachDecision {
+pub fn attach_if_new(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> AttachDecision {
     let vmid = facts.vmid;
     AttachDecision::Skip(match (&facts.recorded, &facts.lock) {
         _ if facts.is_attached() => return AttachDecision::Nothing("already attached".to_owned()),
@@ -153,16 +153,16 @@ pub fn attach_if_new(facts: &AttachFacts, storage: &str, extent: &Extent) -> Att
 fn kept(
     facts: &AttachFacts,
     script: &Hookscript,
-    extent: &Extent,
+    extent: &AttachScope,
 ) -> Result<(Option<String>, Option<AttachStep>), AttachDecision> {
     if script.earlier.is_some() {
         return Ok((script.earlier.clone(), forget(facts)));
     }
     match &facts.noted {
-        Ok(Some(Noted { owner: ScriptOwner::Unknown, script, .. })) if extent.all => {
+        Ok(Some(LegacyChainedScript { owner: ScriptOwner::Unknown, script, .. })) if extent.all => {
             Err(left_to_root(facts, script))
         }
-        Ok(Some(Noted {
+        Ok(Some(LegacyChainedScript {
             owner: ScriptOwner::ThisGuest | ScriptOwner::Unknown,
             script,
             from_snapshot,
@@ -195,7 +195,7 @@ pub fn with_pause(decision: AttachDecision, facts: &AttachFacts) -> AttachDecisi
 }
 
 /// Plans how to restore the guest's original hookscript, or remove ours if it had none.
-pub fn detach(facts: &AttachFacts, extent: &Extent) -> AttachDecision {
+pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
     if facts.node != extent.node {
         return elsewhere(facts, "detach");
     }
@@ -206,7 +206,7 @@ pub fn detach(facts: &AttachFacts, extent: &Extent) -> AttachDecision {
         },
         _ => {
             return match &facts.noted {
-                Ok(Some(Noted { from_snapshot: false, .. })) => {
+                Ok(Some(LegacyChainedScript { from_snapshot: false, .. })) => {
                     AttachDecision::Change(vec![AttachStep::Forget])
                 }
                 _ => AttachDecision::Nothing("not attached".to_owned()),
@@ -249,7 +249,7 @@ fn unknown(facts: &AttachFacts, why: &str) -> AttachDecision {
 fn change(facts: &AttachFacts, steps: Vec<AttachStep>) -> AttachDecision {
     match &facts.lock {
         Some(lock) => {
-            let way_out = config_lock::way_out(facts.kind, facts.vmid, lock, None).text();
+            let way_out = config_lock::lock_advice(facts.kind, facts.vmid, lock, None).text();
             AttachDecision::Refuse(format!("Proxmox VE has locked its config ({lock}): {way_out}"))
         }
         None => AttachDecision::Change(steps),
@@ -284,7 +284,7 @@ mod tests {
             Hookscript { volid: volid.to_owned(), ours: is_ours, earlier, trouble: None }
         };
         AttachFacts {
-            pausing: Pausing::default(),
+            pausing: WerrorSetting::default(),
             vmid: 516,
             kind: Kind::Qemu,
             node: "pve1".to_owned(),
@@ -304,13 +304,13 @@ mod tests {
 
     /// The same, with a hookscript that the first release noted down for its number.
     fn noted(hookscript: Option<&str>, script: &str, owner: ScriptOwner) -> AttachFacts {
-        let noted = Noted { script: script.to_owned(), owner, from_snapshot: false };
+        let noted = LegacyChainedScript { script: script.to_owned(), owner, from_snapshot: false };
         AttachFacts { noted: Ok(Some(noted)), ..facts(hookscript) }
     }
 
     /// What `attach` and `detach` do to the guest, by its number and as one of all.
     fn decisions(facts: &AttachFacts) -> [AttachDecision; 4] {
-        let [one, all] = [false, true].map(|all| Extent { node: "pve1".to_owned(), all });
+        let [one, all] = [false, true].map(|all| AttachScope { node: "pve1".to_owned(), all });
         let attach = |extent| attach(facts, "local", extent);
         [attach(&one), detach(facts, &one), attach(&all), detach(facts, &all)]
     }
@@ -323,7 +323,8 @@ mod tests {
     fn attaching_keeps_what_was_there_and_detaching_brings_it_back() {
         let own = ScriptOwner::ThisGuest;
         let back = |hookscript| {
-            let noted = Noted { script: OLD.to_owned(), owner: own, from_snapshot: true };
+            let noted =
+                LegacyChainedScript { script: OLD.to_owned(), owner: own, from_snapshot: true };
             AttachFacts { noted: Ok(Some(noted)), ..facts(hookscript) }
         };
         for (facts, attached, detached) in [
@@ -406,7 +407,7 @@ mod tests {
 
     #[test]
     fn unasked_only_a_guest_that_is_known_to_be_new_is_attached() {
-        let all = Extent { node: "pve1".to_owned(), all: true };
+        let all = AttachScope { node: "pve1".to_owned(), all: true };
         let decide = |facts: &AttachFacts| attach_if_new(facts, "local", &all);
         assert_eq!(decide(&facts(None)), Change(vec![set(OURS)]));
         assert_eq!(decide(&facts(Some(OLD))), Change(vec![set(WITH_OLD)]));

@@ -6,7 +6,7 @@ use crate::commands::snippet::Placed;
 use crate::rbd::findings::guard::rechecked_script;
 use crate::read::pve::own_snippet::{OtherNode, Presence};
 use crate::report::json::{self, SCHEMA};
-use crate::report::layout::{alike, comments, hanging, listed};
+use crate::report::layout::{comments, group_similar, hanging, listed};
 use crate::report::text::{name, table};
 use crate::tools::attach::plan::AttachFacts;
 use serde::Serialize;
@@ -70,7 +70,8 @@ impl AttachReport {
             [] => "No guests to change.\n".to_owned(),
             [_] => String::new(),
             all => {
-                let outcomes = alike(all, |one, other| one.outcome == other.outcome).into_iter();
+                let outcomes =
+                    group_similar(all, |one, other| one.outcome == other.outcome).into_iter();
                 let count = |rows: Vec<&AttachRow>| {
                     format!("{} {}", rows.len(), json::word(&rows[0].outcome))
                 };
@@ -94,7 +95,10 @@ impl AttachReport {
                 let names = listed(nodes.iter().map(|node| &node.node));
                 vec![names, nodes[0].volid.clone(), describe(nodes[0])]
             };
-            out.push_str(&table(alike(&self.nodes, same).into_iter().map(row).collect(), width));
+            out.push_str(&table(
+                group_similar(&self.nodes, same).into_iter().map(row).collect(),
+                width,
+            ));
         }
         out.extend(self.notes.iter().map(|note| paragraph(note)));
         out

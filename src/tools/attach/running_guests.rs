@@ -11,7 +11,7 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::pve::own_snippet::ours;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::boots::add_this_boot;
-use crate::node::many_guests::{LookOptions, look_at_guests};
+use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::GuestReport;
 use crate::plan::guest_clients::missing_notes;
 use crate::rbd::findings::Advice;
@@ -63,7 +63,7 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
     let listed = add_this_boot(root);
     // Survey all guests together first. An unresponsive cluster then costs only one timeout, and
     // guests that already have their records are not locked.
-    let survey_options = LookOptions { quiet: true, ..LookOptions::default() };
+    let survey_options = BulkSurveyOptions { quiet: true, ..BulkSurveyOptions::default() };
     let unjudged =
         |survey, _: &Policy| GuestReport { survey, findings: Vec::new(), actions: Vec::new() };
     let reports = look_at_guests(root, &files, survey_options, &unjudged)?.reports;
@@ -97,7 +97,7 @@ fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> 
     if survey.guest.node != survey.node.name || survey.node.running != Reading::Known(true) {
         return Ok(());
     }
-    image_meta::try_note_guest_clients(&session, &survey, settings.connect_timeout)?;
+    image_meta::try_record_guest_clients(&session, &survey, settings.connect_timeout)?;
     all_read(&survey)
 }
 

@@ -5,13 +5,13 @@ use crate::change::permitted::{back_up_config, run_command, write_config};
 use crate::change::quorum::has_quorum;
 use crate::change::steps::new_default::NewDefault;
 use crate::facts::run_id::RunId;
-use crate::journal::permit::{KeepsOthersOut, Permit, Request};
+use crate::journal::permit::{ChangeGuard, Permit, Request};
 use crate::journal::run_lock::RunLock;
 use crate::journal::{Intent, Journal};
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 
-impl KeepsOthersOut<NewDefault> for RunLock {
+impl ChangeGuard<NewDefault> for RunLock {
     fn covers(&self, _: &NewDefault) -> bool {
         self.is_of_keys()
     }

@@ -1,7 +1,7 @@
 //! `defaults`: shows the default features of new images. `--set` changes them in ceph.conf or in
 //! the monitors' config database.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
 use crate::base::reading::{Failure, Reading};
 use crate::change::ceph_conf::CONF;
@@ -10,7 +10,7 @@ use crate::change::steps::new_default::{MonitorDefault, NewDefault};
 use crate::commands::cli::Defaults;
 use crate::commands::confirm::confirm;
 use crate::commands::show;
-use crate::facts::ceph::conf::{difference, settings, strongest, with_global};
+use crate::facts::ceph::conf::{difference, effective_setting, settings, with_global};
 use crate::facts::krbd::KernelFacts;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
@@ -46,7 +46,7 @@ pub fn show_or_set_defaults(root: &Root, options: &Defaults) -> Result<Exit> {
         return set(&node, wanted, options);
     }
     if options.manner.dry_run || options.manner.yes {
-        return Err(Coded::error(Exit::Usage, "--dry-run and --yes only work with --set"));
+        return Err(ExitCodeError::error(Exit::Usage, "--dry-run and --yes only work with --set"));
     }
     let defaults = node.look()?;
     let text = |width| report(&defaults, &node.kernel, width);
@@ -130,7 +130,7 @@ impl ClusterAccess {
 
 /// Sets the default features of new images. Asks for confirmation unless `--yes` is given.
 fn set(node: &ThisNode<'_>, wanted: Features, options: &Defaults) -> Result<Exit> {
-    may(node, wanted)?;
+    ensure_can_set(node, wanted)?;
     let change = if options.mon { by_monitors(node, wanted)? } else { in_conf(node, wanted)? };
     let manner = &options.manner;
     let (text, made) = if let Some(change) = change {
@@ -158,7 +158,7 @@ fn set(node: &ThisNode<'_>, wanted: Features, options: &Defaults) -> Result<Exit
 }
 
 /// Fails unless this node's kernel supports the features and /etc/pve is writable.
-fn may(node: &ThisNode<'_>, wanted: Features) -> Result<()> {
+fn ensure_can_set(node: &ThisNode<'_>, wanted: Features) -> Result<()> {
     match &node.kernel.supported {
         Reading::Known(supported) if supported.contains(wanted) => has_quorum(node.root),
         Reading::Known(supported) => {
@@ -192,22 +192,22 @@ fn in_conf(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefault>> 
         }
     }
     let path = file.to_string_lossy();
-    let is_set =
-        strongest(&lines, "admin").is_some_and(|line| parse_features(&line.value) == Some(wanted));
-    if is_set && hold(&path, wanted, &users).is_ok() {
+    let is_set = effective_setting(&lines, "admin")
+        .is_some_and(|line| parse_features(&line.value) == Some(wanted));
+    if is_set && verify_conf(&path, wanted, &users).is_ok() {
         return Ok(None);
     }
     let new = with_global(&old, DEFAULT_FEATURES_OPTION, &value(wanted));
     let mut trial =
         tempfile::NamedTempFile::new().context("cannot make a file to try the new text with")?;
     trial.write_all(new.as_bytes())?;
-    hold(&trial.path().to_string_lossy(), wanted, &users)
+    verify_conf(&trial.path().to_string_lossy(), wanted, &users)
         .with_context(|| format!("nothing was changed: {CONF} would not work with the new line"))?;
     Ok(Some(NewDefault::File { file, old, new }))
 }
 
 /// Checks with librbd that this config file gives each user the wanted default features.
-fn hold(conf: &str, wanted: Features, users: &[String]) -> Result<()> {
+fn verify_conf(conf: &str, wanted: Features, users: &[String]) -> Result<()> {
     for user in users {
         let effective = in_file(Some(Some(conf)), user)?;
         ensure!(effective == wanted, "as client.{user}, Ceph would read it as {effective}");
@@ -223,7 +223,7 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
     let text = std::fs::read_to_string(&conf).with_context(|| format!("cannot read {CONF}"))?;
     let lines = settings(&text, DEFAULT_FEATURES_OPTION);
     for user in node.own_users() {
-        if let Some(strong) = strongest(&lines, &user) {
+        if let Some(strong) = effective_setting(&lines, &user) {
             let why = format!("line {} of {CONF} sets it, and overrides", strong.line);
             return refuse(why + " the monitors: leave --mon out");
         }
@@ -309,10 +309,11 @@ impl NewDefault {
                     ),
                 }
             }
-            Self::File { file, .. } => hold(&file.to_string_lossy(), wanted, &node.own_users())
-                .with_context(|| {
+            Self::File { file, .. } => {
+                verify_conf(&file.to_string_lossy(), wanted, &node.own_users()).with_context(|| {
                     format!("{CONF} was written; the previous file is kept as {backup}")
-                }),
+                })
+            }
         }
     }
 }

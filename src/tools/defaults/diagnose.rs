@@ -2,7 +2,7 @@
 //! setting takes effect. Pure.
 
 use crate::base::reading::{Failure, Reading};
-use crate::facts::ceph::conf::{Setting, strongest};
+use crate::facts::ceph::conf::{Setting, effective_setting};
 use crate::facts::pve::connection::Connection;
 use crate::rbd::default_features::DEFAULT_FEATURES_OPTION;
 use crate::rbd::features::Features;
@@ -36,7 +36,7 @@ pub enum DefaultSource {
 /// (`common/config.h`, `CONF_FILE` over `CONF_MON`). `lines` are the lines of ceph.conf that set
 /// it.
 pub fn source(lines: &[Setting], user: &str, observed: &DefaultFeatures) -> DefaultSource {
-    if let Some(line) = strongest(lines, user) {
+    if let Some(line) = effective_setting(lines, user) {
         return DefaultSource::File(line.clone());
     }
     if observed.by_file.known() != observed.built_in.known() {
@@ -64,7 +64,7 @@ pub fn misread(line: &Setting, observed: &DefaultFeatures) -> bool {
 
 /// The line of ceph.conf that `client.USER` follows instead of one in `[global]`.
 pub fn overruled<'a>(lines: &'a [Setting], user: &str) -> Option<&'a Setting> {
-    strongest(lines, user).filter(|line| line.section != "global")
+    effective_setting(lines, user).filter(|line| line.section != "global")
 }
 
 pub fn value(features: Features) -> String {

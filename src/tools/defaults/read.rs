@@ -4,7 +4,7 @@ use crate::base::reading::{Failure, OrFailure, Reading};
 use crate::facts::pve::connection::Connection;
 use crate::rbd::default_features::DEFAULT_FEATURES_OPTION;
 use crate::rbd::features::Features;
-use crate::read::ceph::connect::{place, refuse_fatal_conf};
+use crate::read::ceph::connect::{describe_connection, refuse_fatal_conf};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{self, HeldOption};
 use crate::read::ceph::objects::own_value;
@@ -47,7 +47,7 @@ pub fn read_defaults(
     let by_file = in_file(Some(connection.conf.as_deref()), &connection.user);
     let pools = pools.to_vec();
     let late = Failure::errno(
-        format!("ask {} for {DEFAULT_FEATURES_OPTION}", place(connection)),
+        format!("ask {} for {DEFAULT_FEATURES_OPTION}", describe_connection(connection)),
         ETIMEDOUT,
     );
     let cluster = session::ask(connection, deadline, late, move |cluster| ask(cluster, &pools));

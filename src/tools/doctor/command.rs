@@ -3,7 +3,7 @@
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
 use crate::commands::cli::{Doctor, GuestName};
-use crate::commands::other_nodes::{self, Errand};
+use crate::commands::other_nodes::{self, SnippetRequest};
 use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show};
 use crate::legacy::time_units::unknown_to_0_1_0;
@@ -28,7 +28,7 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
     // Asks the other nodes whether they have the program and these snippet volumes.
     let elsewhere = |storages: &StorageConfig, names: &[String]| {
         let places = names.iter().filter_map(|volid| SnippetPlace::of(storages, volid).ok());
-        other_nodes::ask(root, &places.collect::<Vec<_>>(), Errand::Ask)
+        other_nodes::ask(root, &places.collect::<Vec<_>>(), SnippetRequest::Ask)
     };
     let not_found = not_found(root).map(|(why, command)| format!("{why}: {command}"));
     let settings = load_settings(root);

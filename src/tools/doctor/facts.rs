@@ -4,15 +4,15 @@ use crate::base::reading::Reading;
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::ImageReading;
-use crate::facts::ceph::mon_reachability::MonitorPath;
+use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::krbd::KernelFacts;
 use crate::facts::pve::config_types::Note;
 use crate::facts::pve::connection::Connection;
-use crate::facts::pve::guest::{Access, Guest};
+use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::keyring::KeyringFacts;
 use crate::facts::pve::storage::RbdStorage;
-use crate::legacy::hookscript_chain::Noted;
+use crate::legacy::hookscript_chain::LegacyChainedScript;
 use crate::rbd::findings::Severity;
 use crate::read::ceph::pool_images::Unlisted;
 use crate::read::pve::own_snippet::OtherNode;
@@ -32,7 +32,7 @@ pub const PROGRAMS: [(&str, &str, Option<Severity>, &str); 3] = [
 ];
 
 /// The result of a check, with the error as text.
-pub type Works = Result<(), String>;
+pub type CheckResult = Result<(), String>;
 
 #[derive(Debug, Clone)]
 pub struct DoctorFacts {
@@ -47,19 +47,19 @@ pub struct DoctorFacts {
     /// Where programs are; `None` where there is none.
     pub programs: BTreeMap<&'static str, Option<String>>,
     /// librados and librbd can be loaded.
-    pub libraries: Works,
+    pub libraries: CheckResult,
     /// The release of Ceph that they are of; `None` if they do not say.
     pub release: Option<String>,
     /// What the kernel can do and has mapped.
     pub kernel: KernelFacts,
     /// The rbd module could be loaded; `None` where it is loaded, or where that cannot be asked.
-    pub loadable: Option<Works>,
+    pub loadable: Option<CheckResult>,
     /// The files that are missing for PVE's links to mapped images.
     pub udev_missing: Vec<&'static str>,
-    pub kernel_log: Works,
+    pub kernel_log: CheckResult,
     /// Whether the clock is synchronized with a time server; `None` if unknown.
     pub clock: Option<bool>,
-    pub journal: Works,
+    pub journal: CheckResult,
     /// Entries in storage.cfg and the HA config that Proxmox VE ignores or misreads.
     pub dropped: Vec<Note>,
     pub storages: Reading<Vec<StorageCheck>>,
@@ -68,7 +68,7 @@ pub struct DoctorFacts {
     /// The state of our snippet under each name that this node's guests reference. Never empty.
     pub snippets: Vec<SnippetState>,
     /// Each guest with a chained hookscript, that script, and whether it can be run.
-    pub earlier: Vec<(u32, String, Works)>,
+    pub earlier: Vec<(u32, String, CheckResult)>,
     /// The chained hookscripts in the first release's legacy records, by VMID.
     pub noted: Result<Vec<NotedFacts>, String>,
     /// Why the snippet does not find the program on this node, and what helps.
@@ -105,7 +105,7 @@ pub struct StorageCheck {
     /// A copy of the user's key that QEMU reads in place of the storage's keyring.
     pub second_key: Option<SecondKey>,
     /// The network path to the monitors. Only checked if they could not be queried.
-    pub way: Option<MonitorPath>,
+    pub way: Option<MonReachability>,
     /// The OSD hosts that do not receive packets of the given size.
     pub lost: Vec<(IpAddr, u32)>,
     /// Why Proxmox VE cannot list the storage's images.
@@ -127,7 +127,7 @@ pub struct NotedFacts {
     pub vmid: u32,
     /// The hookscript and whose it is, or why that is not known; `None`: the file names our own
     /// snippet.
-    pub noted: Result<Option<Noted>, String>,
+    pub noted: Result<Option<LegacyChainedScript>, String>,
     /// The node that has a guest of that number; `None` where there is no such guest.
     pub node: Option<String>,
 }
@@ -155,7 +155,7 @@ impl DoctorFacts {
         let storages = self.storages.known().into_iter().flatten();
         let mut disks = self.guests().flat_map(|guest| &guest.disks);
         storages.into_iter().any(|storage| storage.section.krbd)
-            || disks.any(|disk| disk.access == Access::Krbd)
+            || disks.any(|disk| disk.access == RbdDriver::Krbd)
     }
 }
 

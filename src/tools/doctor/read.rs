@@ -5,7 +5,7 @@ use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, error_text};
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::qemu_keyring::SecondKey;
-use crate::facts::pve::guest::{Access, Guest};
+use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::storage::RbdStorage;
 use crate::journal::{Journal, deferred_starts};
 use crate::legacy::hookscript_chain;
@@ -22,14 +22,14 @@ use crate::read::pve::keyring::{self, KeyringPattern};
 use crate::read::pve::node::{find_guest, guests_of_node, node_name, qemu_command, running};
 use crate::read::pve::own_snippet::{ON_LOCAL, OtherNode, is_released};
 use crate::read::pve::storage::{self, StorageConfig};
-use crate::read::pve::werror::{Pausing, started_drives};
+use crate::read::pve::werror::{WerrorSetting, started_drives};
 use crate::read::pve::{guest, ha_rules, qemu, snippet};
 use crate::sys::parallel::{beside, for_each};
 use crate::sys::process::{self, Outcome, find};
 use crate::sys::root::Root;
 use crate::tools::doctor::facts::{
-    DoctorFacts, NotedFacts, PROGRAMS, PausingFacts, QemuState, Snippet, SnippetState,
-    StorageCheck, Works,
+    CheckResult, DoctorFacts, NotedFacts, PROGRAMS, PausingFacts, QemuState, Snippet, SnippetState,
+    StorageCheck,
 };
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ use std::time::Duration;
 /// A nonexistent image name, looked up to test access to a pool.
 const NO_IMAGE: &str = "rbd-preflight-doctor";
 /// The time limit for system commands.
-const PATIENCE: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The udev files that create Proxmox VE's device links, each with its possible locations.
 const UDEV: [(&str, &[&str]); 2] = [
     (
@@ -125,7 +125,7 @@ pub fn gather(
     })
 }
 
-fn works<T>(result: Result<T>) -> Works {
+fn works<T>(result: Result<T>) -> CheckResult {
     result.map(drop).map_err(|error| error_text(&error))
 }
 
@@ -145,7 +145,7 @@ fn clock(root: &Root) -> Option<bool> {
     }
     let command = Command::new("timedatectl")
         .args(["show", "-p", "NTPSynchronized", "--value"])
-        .deadline(PATIENCE);
+        .deadline(COMMAND_TIMEOUT);
     let outcome = process::ask(&command).and_then(Outcome::check).ok()?;
     match String::from_utf8_lossy(&outcome.stdout).trim() {
         "yes" => Some(true),
@@ -241,7 +241,7 @@ fn look_for_qemus_keys(
         let Some(connection) = &storage.connection else { continue };
         let opened = |guest: &&Guest| {
             let mut disks = guest.disks.iter();
-            disks.any(|disk| disk.storage == storage.section.id && disk.access == Access::Librbd)
+            disks.any(|disk| disk.storage == storage.section.id && disk.access == RbdDriver::Librbd)
         };
         let read = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
         // A single guest that is started without a keyring option is enough.
@@ -362,8 +362,8 @@ fn earlier(
     root: &Root,
     config: &Result<StorageConfig, Failure>,
     guests: &LoadedGuests,
-) -> Vec<(u32, String, Works)> {
-    let runs = |volid: &str| -> Works {
+) -> Vec<(u32, String, CheckResult)> {
+    let runs = |volid: &str| -> CheckResult {
         let config = config.as_ref().map_err(Failure::to_string)?;
         snippet::path(config, volid).and_then(|path| snippet::check(root, &path, volid))
     };
@@ -375,7 +375,8 @@ fn earlier(
 
 fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {
     let found = |vmid| -> Result<NotedFacts> {
-        let noted = hookscript_chain::noted(root, vmid).map_err(|error| error_text(&error));
+        let noted =
+            hookscript_chain::read_chained_script(root, vmid).map_err(|error| error_text(&error));
         Ok(NotedFacts { vmid, noted, node: find_guest(root, vmid)?.map(|guest| guest.node) })
     };
     hookscript_chain::all(root)?.into_iter().map(found).collect()
@@ -425,7 +426,7 @@ fn qemus(root: &Root, guests: &Reading<Vec<Result<Guest, (u32, String)>>>) -> Qe
 /// Reads which disks pause a VM on an I/O error. Returns `None` if no disk can.
 fn pausing(root: &Root, guest: &Guest) -> Option<PausingFacts> {
     let config = find_guest(root, guest.vmid).ok()??.read(root).ok()?;
-    let Pausing { set, missing, .. } = Pausing::read(guest, &config);
+    let WerrorSetting { set, missing, .. } = WerrorSetting::read(guest, &config);
     let started_drives =
         qemu_command(root, guest.vmid).map(|command| started_drives(&command)).unwrap_or_default();
     (!guest.template && set.len() + missing.len() > 0).then(|| PausingFacts {

@@ -3,7 +3,7 @@
 use crate::base::plain::plain;
 use crate::rbd::findings::Severity;
 use crate::report::json::SCHEMA;
-use crate::report::layout::{alike, hanging, listed};
+use crate::report::layout::{group_similar, hanging, listed};
 use crate::report::text::count;
 use crate::tools::doctor::diagnose::{DoctorCheck, fails, rank, state};
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ pub fn doctor_text(checks: &[DoctorCheck], verbose: bool, width: Option<usize>) 
     let same = |one: &&DoctorCheck, other: &&DoctorCheck| {
         (one.gravity, &one.detail, &one.remedy) == (other.gravity, &other.detail, &other.remedy)
     };
-    for group in alike(shown, same) {
+    for group in group_similar(shown, same) {
         let names = listed(group.iter().map(|check| &check.name));
         let DoctorCheck { gravity, detail, remedy, .. } = group[0];
         let word = state(*gravity).replace("fail", "FAIL");

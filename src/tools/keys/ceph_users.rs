@@ -12,7 +12,7 @@ use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
 use crate::rbd::address::same_client;
 use crate::read::ceph::caps::{self, admin};
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::image_names::images;
@@ -94,7 +94,9 @@ pub fn read_users(
     limit: Duration,
 ) -> Vec<Reading<ClusterUsers>> {
     let (all, admin) = (connections.to_vec(), admin(root));
-    let late = |connection| Reading::Unknown(Failure::late(format!("ask {}", place(connection))));
+    let late = |connection| {
+        Reading::Unknown(Failure::late(format!("ask {}", describe_connection(connection))))
+    };
     let ask = move |_: &StillWanted| Ok(ask_all(&all, admin.as_ref(), limit));
     deadline::answer(limit * CALLS, Failure::late("ask the monitors"), ask)
         .unwrap_or_else(|_| connections.iter().map(late).collect())
@@ -287,7 +289,7 @@ pub fn read_fingerprints(
         let session = open(&connection, limit)?;
         users.into_iter().map(|user| of(&session, user)).collect()
     };
-    let late = Failure::late(format!("ask {}", place(administrator)));
+    let late = Failure::late(format!("ask {}", describe_connection(administrator)));
     deadline::answer(limit * CALLS, late, work).into()
 }
 
@@ -309,7 +311,7 @@ fn ask_for_key(
     command: Value,
     limit: Duration,
 ) -> Result<Secret, Failure> {
-    let late = Failure::late(format!("ask {}", place(administrator)));
+    let late = Failure::late(format!("ask {}", describe_connection(administrator)));
     let connection = administrator.clone();
     deadline::answer(limit * CALLS, late, move |_| {
         let [WithKeys { key, .. }] = request(&*open_own(&connection, limit)?, command)?;

@@ -10,7 +10,7 @@ use crate::facts::ceph::keyring::{ADMIN, AES256K, KeyType};
 use crate::rbd::address::host_of;
 use crate::rbd::findings::guard::rechecked;
 use crate::tools::keys::ceph_users::ConnectedClient;
-use crate::tools::keys::facts::nodes::{KeysSilence, Mapped};
+use crate::tools::keys::facts::nodes::{Mapped, UnreachableNode};
 use crate::tools::keys::facts::pending::{HeldKey, KeyChange, held_key};
 use crate::tools::keys::facts::silent::{KeyDoubt, doubts};
 use crate::tools::keys::facts::{KeyFacts, OpenDisk, StorageKeyFacts};
@@ -240,7 +240,9 @@ impl KeyFacts {
                         KeyDoubt { guests: Vec::new(), why, until: until.to_owned() }
                     }));
                 }
-                Err(KeysSilence { why, until }) if !disks.clone().any(|disk| disk.is_on(node)) => {
+                Err(UnreachableNode { why, until })
+                    if !disks.clone().any(|disk| disk.is_on(node)) =>
+                {
                     let why = format!("{node}, {why}, may have images mapped");
                     all.push(KeyDoubt { guests: Vec::new(), why, until: until.clone() });
                 }
@@ -325,7 +327,7 @@ mod tests {
     use super::*;
     use crate::base::reading::Failure;
     use crate::facts::pve::config_types::Kind;
-    use crate::facts::pve::guest::Access;
+    use crate::facts::pve::guest::RbdDriver;
     use crate::facts::pve::storage::RbdStorage;
     use crate::read::pve::storage;
     use crate::tools::keys::ceph_users::{ClusterUsers, Fingerprints};
@@ -340,7 +342,7 @@ mod tests {
 
     fn disk(guest: u32, storage: &str, clients: &[u64]) -> OpenDisk {
         let [node, disk, storage] = ["pve1", "scsi0", storage].map(str::to_owned);
-        let (kind, access, clients) = (Kind::Qemu, Access::Librbd, clients.to_vec());
+        let (kind, access, clients) = (Kind::Qemu, RbdDriver::Librbd, clients.to_vec());
         OpenDisk { guest, kind, node, disk, storage, access, clients, key: None }
     }
 
@@ -463,7 +465,7 @@ mod tests {
                 ([fsid, "rbd/a"].map(str::to_owned), user.map(str::to_owned));
             Ok(NodeUse { mapped: vec![Mapped { fsid, client, user, image }], ..NodeUse::default() })
         };
-        let offline = KeysSilence { why: "which is offline".to_owned(), until: String::new() };
+        let offline = UnreachableNode { why: "which is offline".to_owned(), until: String::new() };
         let unknown = |why: &str| UserState::Unknown { why: why.to_owned() };
         assert_eq!(state(Err(offline)), unknown("pve3, which is offline, may have images mapped"));
         let silent = unknown("pve3 has rbd/a mapped, but Ceph does not hear from it");

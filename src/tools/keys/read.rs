@@ -7,7 +7,7 @@ use crate::facts::krbd::key_types;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
 use crate::read::ceph::ffi;
-use crate::read::gather::{Fleet, gather_fleet};
+use crate::read::gather::{SurveyOptions, survey_guests};
 use crate::read::krbd;
 use crate::read::pve::connection::connection;
 use crate::read::pve::guest;
@@ -114,7 +114,7 @@ fn read_disks(
     let images = guests.iter().map(|guest| guest.disks.len()).sum::<usize>();
     let limit = limit + PER_IMAGE * u32::try_from(images).unwrap_or(u32::MAX);
     let index = Index::read(root, config)?;
-    let fleet = Fleet {
+    let fleet = SurveyOptions {
         config,
         index: &index,
         list: false,
@@ -123,7 +123,7 @@ fn read_disks(
         on_image: &|| (),
         off: &|_, _| false,
     };
-    let (surveys, ..) = gather_fleet(root, guests, &fleet)?;
+    let (surveys, ..) = survey_guests(root, guests, &fleet)?;
     if let Some(nodes) = nodes {
         let new = Err(unasked("it is new"));
         let node = |survey: &Survey| nodes.get(&survey.guest.node).unwrap_or(&new);
@@ -194,7 +194,7 @@ fn file_systems(config: &str) -> Vec<(String, String)> {
 /// A node's answer to `keys --here`: which components support aes256k keys, and what may be holding
 /// a key. `None` means unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fitness {
+pub struct KeyTypeSupport {
     pub node: String,
     /// Ceph's libraries. Those without support reject the entire keyring if it contains such a key.
     pub libraries: Option<bool>,
@@ -207,7 +207,7 @@ pub struct Fitness {
     pub in_use: Option<Reading<NodeUse>>,
 }
 
-impl Fitness {
+impl KeyTypeSupport {
     /// Reads the facts of this node.
     pub fn read(root: &Root) -> Result<Self> {
         const SAMPLE: &[u8] = b"[client.a]\n\tkey = Ag=\n";
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_kernel_that_maps_nothing_need_not_take_the_key() {
-        let fit = Fitness {
+        let fit = KeyTypeSupport {
             node: "a".into(),
             libraries: Some(true),
             kernel: Some(false),
@@ -287,7 +287,7 @@ mod tests {
         };
         assert_eq!(fit.why_not(false, true), None);
         assert_eq!(fit.why_not(true, false).as_deref(), Some("the kernel on a cannot use it"));
-        let unknown = Fitness { check: None, ..fit };
+        let unknown = KeyTypeSupport { check: None, ..fit };
         assert_eq!(unknown.why_not(false, false), None);
         let expected = Some("Proxmox VE's check of keyrings on a may not be able to use it");
         assert_eq!(unknown.why_not(false, true).as_deref(), expected);

@@ -2,10 +2,10 @@
 
 use crate::base::plain::plain;
 use crate::change::steps::key_step::KeyStep;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::rbd::findings::Advice;
 use crate::report::json::SCHEMA;
-use crate::report::layout::{alike, hanging, listed};
+use crate::report::layout::{group_similar, hanging, listed};
 use crate::report::text::count;
 use crate::tools::keys::diagnose::{StorageKeys, UserKeys, UserState};
 use crate::tools::keys::facts::OpenDisk;
@@ -20,7 +20,7 @@ pub fn keys_text(storages: &[StorageKeys], width: Option<usize>) -> String {
     if storages.is_empty() {
         return "storage.cfg has no rbd storage\n".to_owned();
     }
-    let groups = alike(storages, |one, other| is_said_alike(one, other));
+    let groups = group_similar(storages, |one, other| is_said_alike(one, other));
     groups.iter().map(|group| block(group, width)).collect::<Vec<_>>().join("\n")
 }
 
@@ -203,8 +203,8 @@ impl Page {
         for disks in guests.values() {
             let [OpenDisk { guest, kind, node, .. }, ..] = disks.as_slice() else { continue };
             let keys = disks.iter().map(|disk| match disk.access {
-                Access::Krbd => format!("{} (krbd)", disk.disk),
-                Access::Librbd => disk.disk.clone(),
+                RbdDriver::Krbd => format!("{} (krbd)", disk.disk),
+                RbdDriver::Librbd => disk.disk.clone(),
             });
             let keys = listed(keys);
             self.line(depth, &format!("{} {guest} on {node}: {keys}", kind.label()));
@@ -289,7 +289,7 @@ mod tests {
             node: format!("pve{}", 1 + guest % 3),
             disk: "scsi0".into(),
             storage: "vms".into(),
-            access: if guest % 20 == 0 { Access::Krbd } else { Access::Librbd },
+            access: if guest % 20 == 0 { RbdDriver::Krbd } else { RbdDriver::Librbd },
             clients: Vec::new(),
             key,
         }

@@ -7,13 +7,13 @@ use crate::journal::permit::Permit;
 use crate::journal::unrecorded::{OwnFile, REBOOT_RESERVATIONS};
 use crate::read::pve::node::quorate;
 use crate::sys::root::Root;
-use crate::tools::leave::reboot_reservation::{self, Promise, Promises};
+use crate::tools::leave::reboot_reservation::{self, RebootReservation, RebootReservations};
 
 const LOCK: &str = "rbd-preflight-leaving";
 
 /// The result of requesting a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PromiseResult {
+pub enum ReservationResult {
     Yes,
     /// Another node got a reservation after `seen` was read, so the checks must be repeated.
     Overtaken,
@@ -24,17 +24,17 @@ pub enum PromiseResult {
 ///
 /// # Errors
 /// The other nodes cannot be told: there is no quorum, or /etc/pve cannot be written.
-pub fn promise_departure(
+pub fn reserve_reboot(
     root: &Root,
     node: &str,
-    promise: &Promise,
-    seen: &Promises,
+    promise: &RebootReservation,
+    seen: &RebootReservations,
     spent: &[String],
-) -> Result<PromiseResult, Failure> {
+) -> Result<ReservationResult, Failure> {
     let _lock = lock(root)?;
-    let now = reboot_reservation::read_promises(root)?;
+    let now = reboot_reservation::read_reservations(root)?;
     if now.iter().any(|(other, promise)| other != node && seen.get(other) != Some(promise)) {
-        return Ok(PromiseResult::Overtaken);
+        return Ok(ReservationResult::Overtaken);
     }
     let file = root.path(REBOOT_RESERVATIONS).join(node);
     let failure = |error| Failure::path("write", &file, &error);
@@ -44,11 +44,11 @@ pub fn promise_departure(
         // If the removal fails, the reservation still counts as spent.
         let _ = remove_own_file(root, &permit(other));
     }
-    Ok(PromiseResult::Yes)
+    Ok(ReservationResult::Yes)
 }
 
 /// Withdraws a node's reservation, and returns whether it had one.
-pub fn withdraw_promise(root: &Root, node: &str) -> Result<bool, Failure> {
+pub fn release_reservation(root: &Root, node: &str) -> Result<bool, Failure> {
     let file = root.path(format!("{REBOOT_RESERVATIONS}/{node}"));
     if !file.exists() {
         return Ok(false);
@@ -80,50 +80,56 @@ fn lock(root: &Root) -> Result<ClusterLock, Failure> {
 mod tests {
     use super::*;
     use crate::testing::{put, quorate_node};
-    use crate::tools::leave::reboot_reservation::promise;
+    use crate::tools::leave::reboot_reservation::reservation;
 
     #[test]
     fn a_node_that_asks_at_the_same_time_sees_the_first_ones_promise() {
         let (_tree, root) = quorate_node();
-        let seen = reboot_reservation::read_promises(&root).unwrap();
+        let seen = reboot_reservation::read_reservations(&root).unwrap();
         assert_eq!(
-            promise_departure(&root, "pve1", &promise(1), &seen, &[]),
-            Ok(PromiseResult::Yes)
+            reserve_reboot(&root, "pve1", &reservation(1), &seen, &[]),
+            Ok(ReservationResult::Yes)
         );
         assert_eq!(
-            promise_departure(&root, "pve2", &promise(1), &seen, &[]),
-            Ok(PromiseResult::Overtaken)
+            reserve_reboot(&root, "pve2", &reservation(1), &seen, &[]),
+            Ok(ReservationResult::Overtaken)
         );
-        let renewed = promise_departure(&root, "pve1", &promise(2), &seen, &[]);
-        assert_eq!(renewed, Ok(PromiseResult::Yes), "its own is no news");
+        let renewed = reserve_reboot(&root, "pve1", &reservation(2), &seen, &[]);
+        assert_eq!(renewed, Ok(ReservationResult::Yes), "its own is no news");
         assert_eq!(
-            reboot_reservation::read_promises(&root).unwrap(),
-            [("pve1".to_owned(), Some(promise(2)))].into()
+            reboot_reservation::read_reservations(&root).unwrap(),
+            [("pve1".to_owned(), Some(reservation(2)))].into()
         );
-        let seen = reboot_reservation::read_promises(&root).unwrap();
+        let seen = reboot_reservation::read_reservations(&root).unwrap();
         assert_eq!(
-            promise_departure(&root, "pve2", &promise(1), &seen, &["pve1".to_owned()]),
-            Ok(PromiseResult::Yes)
+            reserve_reboot(&root, "pve2", &reservation(1), &seen, &["pve1".to_owned()]),
+            Ok(ReservationResult::Yes)
         );
         assert_eq!(
-            reboot_reservation::read_promises(&root).unwrap().into_keys().collect::<Vec<_>>(),
+            reboot_reservation::read_reservations(&root).unwrap().into_keys().collect::<Vec<_>>(),
             ["pve2"]
         );
         assert_eq!(
-            (withdraw_promise(&root, "pve2"), withdraw_promise(&root, "pve2")),
+            (release_reservation(&root, "pve2"), release_reservation(&root, "pve2")),
             (Ok(true), Ok(false))
         );
-        assert_eq!(reboot_reservation::read_promises(&root), Ok(Promises::new()));
+        assert_eq!(reboot_reservation::read_reservations(&root), Ok(RebootReservations::new()));
     }
 
     #[test]
     fn nobody_is_promised_anything_that_the_others_cannot_see() {
         let (_tree, root) = quorate_node();
         put(&root, "/etc/pve/.members", r#"{"nodename":"pve1","cluster":{"quorate":0}}"#);
-        assert!(promise_departure(&root, "pve1", &promise(1), &Promises::new(), &[]).is_err());
-        assert_eq!(reboot_reservation::read_promises(&root), Ok(Promises::new()));
+        assert!(
+            reserve_reboot(&root, "pve1", &reservation(1), &RebootReservations::new(), &[])
+                .is_err()
+        );
+        assert_eq!(reboot_reservation::read_reservations(&root), Ok(RebootReservations::new()));
         put(&root, "/etc/pve/.members", r#"{"nodename":"pve1","cluster":{"quorate":1}}"#);
         put(&root, "/etc/pve/rbd-preflight/leaving", "a file is in the way");
-        assert!(promise_departure(&root, "pve1", &promise(1), &Promises::new(), &[]).is_err());
+        assert!(
+            reserve_reboot(&root, "pve1", &reservation(1), &RebootReservations::new(), &[])
+                .is_err()
+        );
     }
 }

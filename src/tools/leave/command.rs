@@ -2,7 +2,7 @@
 //! does. With `--wait` the caller acts on the answer, so a reservation is written to /etc/pve for
 //! the other nodes to see.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
 use crate::base::reading::{Failure, Reading, error_text};
 use crate::commands::cli::Leave;
@@ -24,13 +24,13 @@ use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time::now;
-use crate::tools::leave::change::{PromiseResult, promise_departure, withdraw_promise};
+use crate::tools::leave::change::{ReservationResult, release_reservation, reserve_reboot};
 use crate::tools::leave::diagnose::{
     Asked, Away, LeaveDecision, LeaveReason, LeaveSurvey, QuorumVotes, StalledDisk, Why, away,
     decide,
 };
-use crate::tools::leave::ok_to_stop::{self, Outage};
-use crate::tools::leave::reboot_reservation::{self, Promise, Promises};
+use crate::tools::leave::ok_to_stop::{self, OkToStop};
+use crate::tools::leave::reboot_reservation::{self, RebootReservation, RebootReservations};
 use crate::tools::leave::{quorum_votes, report};
 use crate::tools::rehearse::command;
 use crate::tools::rehearse::diagnose::{NodeReport, RehearsalRow};
@@ -117,8 +117,8 @@ fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<Leav
     let can_reserve = !survey.answer_of(node).is_some_and(NodeReport::is_of_an_older_release);
     if reserve && decision.exit() == Exit::Ready && can_reserve {
         match promise(root, &survey, &reservations) {
-            Ok(PromiseResult::Yes) => decision.promised = true,
-            Ok(PromiseResult::Overtaken) => return None,
+            Ok(ReservationResult::Yes) => decision.promised = true,
+            Ok(ReservationResult::Overtaken) => return None,
             Err(failure) => {
                 let why = format!("the other nodes cannot be told: {failure}");
                 decision.reasons.push(unknown(why));
@@ -132,17 +132,18 @@ fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<Leav
 fn promise(
     root: &Root,
     survey: &LeaveSurvey,
-    reservations: &Promises,
-) -> Result<PromiseResult, Failure> {
+    reservations: &RebootReservations,
+) -> Result<ReservationResult, Failure> {
     let boot = survey.answer_of(&survey.node).and_then(|answer| answer.boot.as_ref());
     let boot = boot.ok_or_else(|| {
         let why = "it did not say; is its rbd-preflight older than this one?";
         Failure::new(format!("ask {} when it has booted", survey.node), why)
     })?;
-    let promise = Promise { boot: boot.id.clone(), uptime: boot.uptime, at: now().as_secs() };
+    let promise =
+        RebootReservation { boot: boot.id.clone(), uptime: boot.uptime, at: now().as_secs() };
     let is_away = |node: &str| survey.away.iter().any(|away| away.node == node);
     let expired: Vec<String> = reservations.keys().filter(|node| !is_away(node)).cloned().collect();
-    promise_departure(root, &survey.node, &promise, reservations, &expired)
+    reserve_reboot(root, &survey.node, &promise, reservations, &expired)
 }
 
 /// Cancels this node's reservation.
@@ -153,9 +154,9 @@ fn cancel(root: &Root) -> Result<Exit> {
             "{node} is shutting down, or has a shutdown scheduled (`shutdown -c` cancels \
                 that)"
         );
-        return Err(Coded::error(Exit::Refused, why));
+        return Err(ExitCodeError::error(Exit::Refused, why));
     }
-    let was_promised = withdraw_promise(root, &node)?;
+    let was_promised = release_reservation(root, &node)?;
     let state = match was_promised {
         true => "stays up: it no longer counts as down",
         false => "had no turn to go down",
@@ -165,10 +166,14 @@ fn cancel(root: &Root) -> Result<Exit> {
 }
 
 /// Returns a fresh survey, and the reservations that existed before it.
-fn survey_node(root: &Root, node: &str, limit: Duration) -> Result<(LeaveSurvey, Promises)> {
+fn survey_node(
+    root: &Root,
+    node: &str,
+    limit: Duration,
+) -> Result<(LeaveSurvey, RebootReservations)> {
     // Read these first, so that a reservation made during the survey is noticed before we write
     // ours.
-    let promises = reboot_reservation::read_promises(root)?;
+    let promises = reboot_reservation::read_reservations(root)?;
     let nodes = command::asked(root, &[])?;
     let (rows, columns) = command::rehearse_starts(root, &nodes, limit, PARALLEL)?;
     let members = Members::read(root)?.unwrap_or_default().nodes;
@@ -182,7 +187,7 @@ fn survey_node(root: &Root, node: &str, limit: Duration) -> Result<(LeaveSurvey,
     let storages = storage::load(root)?;
     let clusters = clusters(root, node, &away, &storages);
     let parts = clusters.iter().filter_map(|asked| asked.part.known()?.outage.known());
-    let outages: Vec<Outage> = parts.filter(|outage| !outage.pools.is_empty()).cloned().collect();
+    let outages: Vec<OkToStop> = parts.filter(|outage| !outage.pools.is_empty()).cloned().collect();
     let disks = match outages.is_empty() {
         true => Vec::new(),
         false => disks(root, &outages, &rows, &files, &storages),
@@ -274,7 +279,7 @@ fn clusters(root: &Root, node: &str, away: &[Away], storages: &StorageConfig) ->
 /// Returns the disks of all guests that may be running, and whether I/O on each would stall.
 fn disks(
     root: &Root,
-    outages: &[Outage],
+    outages: &[OkToStop],
     rows: &[RehearsalRow],
     files: &BTreeMap<u32, GuestFile>,
     storages: &StorageConfig,

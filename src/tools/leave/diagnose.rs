@@ -10,7 +10,7 @@ use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::members::Member;
 use crate::tools::leave::ok_to_stop::Part;
 use crate::tools::leave::quorum_votes::Votes;
-use crate::tools::leave::reboot_reservation::Promises;
+use crate::tools::leave::reboot_reservation::RebootReservations;
 use crate::tools::rehearse::diagnose::{
     Cell, Column, ListedGuest, NodeReport, NodeSilence, RehearsalRow,
 };
@@ -106,7 +106,7 @@ impl QuorumVotes {
 pub fn away(
     node: &str,
     members: &BTreeMap<String, Member>,
-    promises: &Promises,
+    promises: &RebootReservations,
     columns: &[Column],
 ) -> Vec<Away> {
     let gone = |other: &String, member: &Member| {
@@ -402,8 +402,8 @@ mod tests {
     use crate::base::reading::Failure;
     use crate::facts::pve::config_types::Kind;
     use crate::sys::boot::Boot;
-    use crate::tools::leave::ok_to_stop::{Outage, Stopped};
-    use crate::tools::leave::reboot_reservation::Promise;
+    use crate::tools::leave::ok_to_stop::{OkToStop, Stopped};
+    use crate::tools::leave::reboot_reservation::RebootReservation;
     use crate::tools::rehearse::diagnose::ReportedFinding;
     use Verdict::{Blocked, Ready, Unknown};
     use serde_json::{from_value, json};
@@ -455,7 +455,7 @@ mod tests {
     }
 
     /// A cluster that has an OSD on the node.
-    fn cluster(own: bool, fsid: &str, outage: Reading<Outage>) -> Asked {
+    fn cluster(own: bool, fsid: &str, outage: Reading<OkToStop>) -> Asked {
         let daemons = Daemons { osd: 1, ..Daemons::default() };
         Asked { own, part: Reading::Known(Part { fsid: fsid.to_owned(), daemons, outage }) }
     }
@@ -533,7 +533,7 @@ mod tests {
     fn a_disk_counts_while_its_guest_runs_or_may() {
         let stalls = |stalls| vec![StalledDisk { vmid: 100, key: "scsi0".to_owned(), stalls }];
         let pool = Stopped { name: "cephfs".to_owned(), ..Stopped::default() };
-        let outage = Outage { pools: [(1, pool)].into(), ..Outage::default() };
+        let outage = OkToStop { pools: [(1, pool)].into(), ..OkToStop::default() };
         let why = |running, disks| {
             let look = LeaveSurvey {
                 clusters: vec![cluster(true, "f", Reading::Known(outage.clone()))],
@@ -580,7 +580,7 @@ mod tests {
 
     #[test]
     fn daemons_that_no_cluster_accounts_for_are_no_yes() {
-        let known = || Reading::Known(Outage::default());
+        let known = || Reading::Known(OkToStop::default());
         let refused = || Reading::Unknown(Failure::errno("ask Ceph for `osd ok-to-stop`", 13));
         for (clusters, osds, answer) in [
             (vec![], 0, Some(true)),
@@ -639,7 +639,7 @@ mod tests {
 
     #[test]
     fn a_node_counts_as_down_that_is_or_that_is_about_to_be() {
-        let promise = Promise { boot: "a".to_owned(), uptime: 100, at: 7 };
+        let promise = RebootReservation { boot: "a".to_owned(), uptime: 100, at: 7 };
         let promised = Some(Some(promise.clone()));
         let boot = |id: &str, ending| Some(Boot { id: id.to_owned(), uptime: 200, ending });
         let silent = || Err((NodeSilence::NoAnswer, "no route".to_owned()));
@@ -669,7 +669,7 @@ mod tests {
     /// A node that does not answer may be up after all.
     #[test]
     fn a_no_that_rests_on_silence_is_not_known() {
-        let outage = Outage { majority_lost: Some("words".to_owned()), ..Outage::default() };
+        let outage = OkToStop { majority_lost: Some("words".to_owned()), ..OkToStop::default() };
         let mut look = look(Vec::new());
         look.clusters = vec![cluster(true, "f", Reading::Known(outage))];
         assert_eq!(decide(&look).may_go_down(), Some(false));

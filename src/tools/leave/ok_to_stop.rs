@@ -14,7 +14,7 @@ use crate::read::ceph::objects::{HEAD, HeaderObject};
 use crate::read::ceph::{deadline, monitors, session};
 use crate::read::krbd::daemons::Daemons;
 use crate::tools::leave::placement::{RJENKINS, group_of};
-use crate::tools::leave::stretch::{Demand, Sites, StretchMode};
+use crate::tools::leave::stretch::{Sites, StretchMode, StretchRequirement};
 use libc::{EAGAIN, EBUSY, EIO, ENOENT, ETIMEDOUT};
 use serde::Deserialize;
 use serde_json::json;
@@ -28,11 +28,11 @@ pub struct Part {
     pub fsid: String,
     /// Omits metadata servers if the user may not list them.
     pub daemons: Daemons,
-    pub outage: Reading<Outage>,
+    pub outage: Reading<OkToStop>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Outage {
+pub struct OkToStop {
     pub fsid: String,
     /// The monitors' message if they would lose quorum.
     pub majority_lost: Option<String>,
@@ -86,7 +86,7 @@ struct RawPool {
     min_size: usize,
     object_hash: u8,
     #[serde(flatten)]
-    sites: Demand,
+    sites: StretchRequirement,
 }
 
 #[derive(Deserialize)]
@@ -134,7 +134,7 @@ pub fn read_outage(
 /// For each image, whether a guest that has it open would block on one of its objects. False if the
 /// connection leads to a cluster that is not in `outages`.
 pub fn stalls(
-    outages: &[Outage],
+    outages: &[OkToStop],
     connection: &Connection,
     images: &[Spec],
     limit: Duration,
@@ -187,7 +187,7 @@ fn judge(
     monitors: Split,
     (osds, osds_away): &Split,
     servers: Split,
-) -> Result<Outage, Failure> {
+) -> Result<OkToStop, Failure> {
     let monitors_down = monitors.0.iter().chain(&monitors.1).filter_map(|one| one.name.clone());
     let monitors_down: Vec<String> = monitors_down.collect();
     // Daemons on away hosts matter only if this host stops one of the same kind.
@@ -201,7 +201,7 @@ fn judge(
     };
     let (majority_lost, servers_lost) = (words("mon", monitors)?, words("mds", servers)?);
     let mut outage =
-        Outage { fsid: fsid.to_owned(), majority_lost, servers_lost, ..Outage::default() };
+        OkToStop { fsid: fsid.to_owned(), majority_lost, servers_lost, ..OkToStop::default() };
     let numbers =
         |daemons: &[Daemon]| daemons.iter().filter_map(|one| one.id).collect::<BTreeSet<u32>>();
     let (osds, osds_away) = (numbers(osds), numbers(osds_away));
@@ -305,7 +305,7 @@ fn pools(groups: &BTreeSet<String>, known: Vec<RawPool>) -> BTreeMap<i64, Stoppe
     pools
 }
 
-impl Outage {
+impl OkToStop {
     /// Whether any object that a running guest uses is in a group that would be inactive. A clone's
     /// parent counts even where the clone has overwritten its data.
     fn stalls(&self, cluster: &Arc<Cluster>, spec: &Spec) -> Result<bool, Errno> {

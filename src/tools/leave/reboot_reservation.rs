@@ -5,22 +5,22 @@
 use crate::base::reading::Failure;
 use crate::journal::unrecorded::REBOOT_RESERVATIONS;
 use crate::sys::boot::Boot;
-use crate::sys::root::{PMXCFS_IS_AWAY, Root};
+use crate::sys::root::{PMXCFS_NOT_MOUNTED, Root};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Returns a reboot reservation made `uptime` seconds after boot.
 #[cfg(test)]
-pub fn promise(uptime: u64) -> Promise {
-    Promise { boot: "a".to_owned(), uptime, at: 1_800_000_000 }
+pub fn reservation(uptime: u64) -> RebootReservation {
+    RebootReservation { boot: "a".to_owned(), uptime, at: 1_800_000_000 }
 }
 
 /// How many seconds a node has to begin its shutdown.
-pub const PATIENCE: u64 = 15 * 60;
+pub const RESERVATION_SECS: u64 = 15 * 60;
 
 /// A node's reboot reservation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Promise {
+pub struct RebootReservation {
     /// The boot ID of the node when the reservation was made.
     pub boot: String,
     /// The node's uptime when the reservation was made, in seconds.
@@ -30,14 +30,14 @@ pub struct Promise {
 }
 
 /// The reservations by node. `None` is a file that could not be parsed.
-pub type Promises = BTreeMap<String, Option<Promise>>;
+pub type RebootReservations = BTreeMap<String, Option<RebootReservation>>;
 
-impl Promise {
+impl RebootReservation {
     /// Whether the reservation is still in force, given the node's current boot state. If that is
     /// unknown, the node may be going down, so it is.
     pub fn holds(&self, now: Option<&Boot>) -> bool {
         now.is_none_or(|now| {
-            let is_overdue = now.uptime.saturating_sub(self.uptime) >= PATIENCE;
+            let is_overdue = now.uptime.saturating_sub(self.uptime) >= RESERVATION_SECS;
             now.id == self.boot && !(is_overdue && now.ending == Some(false))
         })
     }
@@ -47,8 +47,8 @@ impl Promise {
 ///
 /// # Errors
 /// Fails if they cannot be read or /etc/pve is not mounted.
-pub fn read_promises(root: &Root) -> Result<Promises, Failure> {
-    let mut promises = Promises::new();
+pub fn read_reservations(root: &Root) -> Result<RebootReservations, Failure> {
+    let mut promises = RebootReservations::new();
     for node in root.names(REBOOT_RESERVATIONS)? {
         // A name with a leading dot is a file that another node is still writing.
         if node.starts_with('.') {
@@ -61,7 +61,7 @@ pub fn read_promises(root: &Root) -> Result<Promises, Failure> {
     // Without pmxcfs, /etc/pve is empty, which does not mean that there are no reservations.
     match root.has_pmxcfs() {
         true => Ok(promises),
-        false => Err(Failure::new(format!("read {REBOOT_RESERVATIONS}"), PMXCFS_IS_AWAY)),
+        false => Err(Failure::new(format!("read {REBOOT_RESERVATIONS}"), PMXCFS_NOT_MOUNTED)),
     }
 }
 
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_promise_holds_until_the_node_has_booted_or_stays() {
-        let holds = |now: Option<Boot>| promise(100).holds(now.as_ref());
+        let holds = |now: Option<Boot>| reservation(100).holds(now.as_ref());
         assert!(holds(None), "a node that says nothing may be going down");
         assert!(holds(Some(boot("a", 999, Some(false)))), "it has 15 minutes");
         assert!(!holds(Some(boot("a", 1000, Some(false)))));
@@ -87,10 +87,10 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_is_no_empty_list() {
-        assert!(read_promises(&tree::<&str>(&[]).1).is_err(), "pmxcfs is not mounted");
+        assert!(read_reservations(&tree::<&str>(&[]).1).is_err(), "pmxcfs is not mounted");
         let (_tree, root) = quorate_node();
         put(&root, "/etc/pve/rbd-preflight/leaving/pve2", "{");
         put(&root, "/etc/pve/rbd-preflight/leaving/.pve3.x", "");
-        assert_eq!(read_promises(&root).unwrap(), [("pve2".to_owned(), None)].into());
+        assert_eq!(read_reservations(&root).unwrap(), [("pve2".to_owned(), None)].into());
     }
 }

@@ -3,7 +3,7 @@
 //! (`pg_pool_t::stretch_set_can_peer`). Once a whole site is down, including its monitors, Ceph
 //! continues in degraded stretch mode (`Monitor::maybe_go_degraded_stretch_mode`).
 
-use crate::read::ceph::crush_tree::{Bucket, Tree};
+use crate::read::ceph::crush_tree::{CrushBucket, CrushTree};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ const NO_SITE: i64 = 0x7fff_ffff;
 /// A pool's site requirements, from `osd dump`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default)]
-pub struct Demand {
+pub struct StretchRequirement {
     /// How many sites a group's OSDs have to span; 0 where the pool is not stretched.
     peering_crush_bucket_count: usize,
     /// What counts as a site: the number of a CRUSH type, such as a data centre's.
@@ -37,13 +37,13 @@ pub struct StretchMode {
 /// The cluster's topology, and which monitors are down.
 pub struct Sites<'a> {
     pub mode: &'a StretchMode,
-    pub tree: Tree,
+    pub tree: CrushTree,
     pub monitors: StretchMonitors,
     /// The monitors that are down, by name.
     pub monitors_down: Vec<String>,
 }
 
-impl Default for Demand {
+impl Default for StretchRequirement {
     fn default() -> Self {
         Self {
             peering_crush_bucket_count: 0,
@@ -74,7 +74,7 @@ impl StretchMonitor {
     }
 }
 
-impl Demand {
+impl StretchRequirement {
     pub fn is_stretched(&self) -> bool {
         self.peering_crush_bucket_count > 0
     }
@@ -86,7 +86,7 @@ impl Demand {
         all: &Sites<'_>,
         is_down: impl Fn(&u32) -> bool,
     ) -> bool {
-        let is_site = |bucket: &&Bucket| bucket.type_id == self.peering_crush_bucket_barrier;
+        let is_site = |bucket: &&CrushBucket| bucket.type_id == self.peering_crush_bucket_barrier;
         let sites =
             all.tree.nodes.iter().filter(is_site).map(|site| (site, all.tree.osds(site.id)));
         let (spanned, others): (Vec<_>, Vec<_>) =
@@ -95,7 +95,7 @@ impl Demand {
         if mandatory != NO_SITE && !spanned.iter().any(|(site, _)| site.id == mandatory) {
             return false;
         }
-        let is_lost = |(site, osds): &(&Bucket, BTreeSet<u32>)| {
+        let is_lost = |(site, osds): &(&CrushBucket, BTreeSet<u32>)| {
             let mut own = all.monitors.mons.iter().filter(|monitor| monitor.is_in(&site.name));
             osds.iter().all(&is_down) && own.all(|one| all.monitors_down.contains(&one.name))
         };
@@ -138,17 +138,18 @@ mod tests {
 
     #[test]
     fn a_group_needs_an_osd_in_each_site_unless_a_site_is_down_as_a_whole() {
-        let demand = |count: usize, mandatory_member: i64| Demand {
+        let demand = |count: usize, mandatory_member: i64| StretchRequirement {
             peering_crush_bucket_count: count,
             peering_crush_bucket_barrier: 8,
             mandatory_member,
         };
         let on = StretchMode { stretch_mode_enabled: true };
         let both = demand(2, NO_SITE);
-        let goes_on = |demand: &Demand, mode: &StretchMode, down: &[u32], monitors: &[&str]| {
-            let left = (0..4).filter(|osd| !down.contains(osd)).collect();
-            demand.is_met(&left, &sites(mode, monitors), |osd| down.contains(osd))
-        };
+        let goes_on =
+            |demand: &StretchRequirement, mode: &StretchMode, down: &[u32], monitors: &[&str]| {
+                let left = (0..4).filter(|osd| !down.contains(osd)).collect();
+                demand.is_met(&left, &sites(mode, monitors), |osd| down.contains(osd))
+            };
         assert!(goes_on(&both, &on, &[0], &["a"]));
         assert!(!goes_on(&both, &on, &[0, 1], &[]), "its monitor still speaks for the site");
         assert!(goes_on(&both, &on, &[0, 1], &["a"]), "the whole site is down");

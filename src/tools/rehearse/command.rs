@@ -1,10 +1,10 @@
 //! `rehearse`: asks every node which guests it could start right now. Read-only.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Failure;
 use crate::commands::cli::Rehearse;
 use crate::commands::{check_here, guests};
-use crate::node::many_guests::LookOptions;
+use crate::node::many_guests::BulkSurveyOptions;
 use crate::read::pve::members::Members;
 use crate::read::pve::node::{GuestFile, all_guests, node_name, nodes};
 use crate::read::pve::{ha, peer_ssh};
@@ -22,7 +22,7 @@ use anyhow::Result;
 use std::time::{Duration, Instant};
 
 /// The part of a node's timeout that is reserved for connecting and returning the answer.
-const ON_THE_WAY: Duration = Duration::from_secs(15);
+const SSH_MARGIN: Duration = Duration::from_secs(15);
 
 pub fn rehearse(root: &Root, options: &Rehearse) -> Result<Exit> {
     let (began, at) = (Instant::now(), time::now().as_secs());
@@ -85,7 +85,7 @@ pub fn asked(root: &Root, named: &[String]) -> Result<Vec<String>> {
     let all = nodes(root)?;
     if let Some(other) = named.iter().find(|name| !all.contains(name)) {
         let message = format!("there is no node {other}; the cluster has {}", all.join(", "));
-        return Err(Coded::error(Exit::Usage, message));
+        return Err(ExitCodeError::error(Exit::Usage, message));
     }
     Ok(all.into_iter().filter(|node| named.is_empty() || named.contains(node)).collect())
 }
@@ -117,8 +117,11 @@ type Answered = Result<NodeReport, (NodeSilence, String)>;
 
 /// Checks this node in process, without SSH.
 fn ask_here(root: &Root, limit: Duration) -> Answered {
-    let options =
-        LookOptions { at_most: Some(own_time(limit)), quiet: true, ..LookOptions::default() };
+    let options = BulkSurveyOptions {
+        at_most: Some(own_time(limit)),
+        quiet: true,
+        ..BulkSurveyOptions::default()
+    };
     let node_report = || -> Result<NodeReport> {
         let results = check_here::look_at_this_node(root, options)?;
         let value = many_guests::here(&results, &check_here::speaker(root)?);
@@ -129,7 +132,7 @@ fn ask_here(root: &Root, limit: Duration) -> Answered {
 
 /// Returns how much of the overall `limit` a node may spend on its survey.
 fn own_time(limit: Duration) -> Duration {
-    limit.saturating_sub(ON_THE_WAY).max(limit / 2)
+    limit.saturating_sub(SSH_MARGIN).max(limit / 2)
 }
 
 fn ask_there(root: &Root, node: &str, members: &Members, limit: Duration) -> Answered {
@@ -149,12 +152,12 @@ fn ask_there(root: &Root, node: &str, members: &Members, limit: Duration) -> Ans
     let command = peer_ssh::command(root, node, address, &arguments, limit);
     let outcome =
         process::ask(&command).map_err(|error| (NodeSilence::NoAnswer, format!("{error:#}")))?;
-    understood(node, &outcome)
+    parse_answer(node, &outcome)
 }
 
 /// Parses a node's answer. Exit code 255 means that ssh failed, 126 or 127 that the shell could not
 /// run the program, and 2 that clap does not know an option.
-fn understood(node: &str, outcome: &Outcome) -> Answered {
+fn parse_answer(node: &str, outcome: &Outcome) -> Answered {
     let last = outcome.stderr_tail.trim().lines().map(str::trim).rfind(|line| !line.is_empty());
     let last = last.unwrap_or("it printed nothing").to_owned();
     let (silence, why) = match outcome.status {

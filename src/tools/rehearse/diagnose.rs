@@ -26,7 +26,7 @@ pub struct NodeReport {
     #[serde(default)]
     pub ceph_daemons: Option<Daemons>,
     #[serde(default)]
-    pub guests: Vec<Told>,
+    pub guests: Vec<ReportedGuestCheck>,
     #[serde(default)]
     pub unread: Vec<UnreadConfig>,
 }
@@ -46,14 +46,14 @@ pub struct UnreadConfig {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Told {
-    pub guest: ToldGuest,
-    pub disks: Vec<ToldDisk>,
+pub struct ReportedGuestCheck {
+    pub guest: ReportedGuestInfo,
+    pub disks: Vec<ReportedDiskInfo>,
     pub findings: Vec<ReportedFinding>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct ToldGuest {
+pub struct ReportedGuestInfo {
     pub vmid: u32,
     pub name: Option<String>,
     /// Whether it runs on the node; `None` if that is not known.
@@ -63,17 +63,17 @@ pub struct ToldGuest {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct ToldDisk {
+pub struct ReportedDiskInfo {
     /// `scsi0`
     pub key: String,
     pub storage: String,
     /// `unknown` where the image could not be read.
     pub state: String,
-    pub facts: Option<ToldImage>,
+    pub facts: Option<ReportedImageInfo>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct ToldImage {
+pub struct ReportedImageInfo {
     /// `None` if they could not be read.
     pub watchers: Option<serde_json::Value>,
 }
@@ -218,7 +218,7 @@ fn row(guest: &ListedGuest, columns: &[Column]) -> Option<RehearsalRow> {
         let answer = column.answer.as_ref().ok()?;
         answer.guests.iter().find(|reported| reported.guest.vmid == guest.vmid).cloned()
     };
-    let all: Vec<Option<Told>> = columns.iter().map(reported).collect();
+    let all: Vec<Option<ReportedGuestCheck>> = columns.iter().map(reported).collect();
     if all.iter().flatten().any(|reported| reported.guest.template) {
         return None;
     }
@@ -249,8 +249,8 @@ fn row(guest: &ListedGuest, columns: &[Column]) -> Option<RehearsalRow> {
 fn cell(
     guest: &ListedGuest,
     column: &Column,
-    reported: Option<&Told>,
-    home: Option<&Told>,
+    reported: Option<&ReportedGuestCheck>,
+    home: Option<&ReportedGuestCheck>,
 ) -> Cell {
     let answer = match &column.answer {
         Ok(answer) => answer,
@@ -293,7 +293,7 @@ fn cell(
     Cell { verdict, reasons, silent: None, remarks }
 }
 
-impl Told {
+impl ReportedGuestCheck {
     /// Whether the node has read who watches a disk's image, or that there is no image.
     fn knows_users_of(&self, key: Option<&str>) -> bool {
         let disk = self.disks.iter().find(|disk| Some(disk.key.as_str()) == key);
@@ -349,17 +349,17 @@ mod tests {
         }
     }
 
-    fn told(vmid: u32, findings: &[ReportedFinding]) -> Told {
+    fn told(vmid: u32, findings: &[ReportedFinding]) -> ReportedGuestCheck {
         let told = json!({
             "guest": { "vmid": vmid, "name": "web", "running": false },
             "disks": [{ "key": "scsi0", "storage": "ceph", "state": "found",
                         "facts": { "watchers": [] } }],
             "findings": [],
         });
-        Told { findings: findings.to_vec(), ..serde_json::from_value(told).unwrap() }
+        ReportedGuestCheck { findings: findings.to_vec(), ..serde_json::from_value(told).unwrap() }
     }
 
-    fn says(node: &str, guests: Vec<Told>) -> Column {
+    fn says(node: &str, guests: Vec<ReportedGuestCheck>) -> Column {
         let answer = NodeReport { node: node.to_owned(), guests, ..NodeReport::default() };
         Column { node: node.to_owned(), answer: Ok(answer) }
     }

@@ -2,7 +2,7 @@
 
 use crate::base::plain::plain;
 use crate::diagnose::start_verdict::Verdict;
-use crate::report::layout::{self, alike, hanging, listed};
+use crate::report::layout::{self, group_similar, hanging, listed};
 use crate::report::prometheus::{escaped, family, gauge, labels_of};
 use crate::report::text::{count, name, sentence};
 use crate::report::{NOT_CHECKED, coloured, json};
@@ -30,14 +30,15 @@ pub fn rehearsal_text(
     let reasons = shown.iter().flat_map(|row| {
         let guest = name(row.guest.kind, row.guest.vmid, None);
         // Merge findings that apply to the same nodes and differ only in the disk.
-        let by_nodes = alike(reasons(row, columns), |one, other| one.1 == other.1).into_iter();
+        let by_nodes =
+            group_similar(reasons(row, columns), |one, other| one.1 == other.1).into_iter();
         let by_nodes =
             by_nodes.map(|group| (listed(group.iter().map(|(node, _)| plain(node))), group[0].1));
         let same = |one: &(String, &ReportedFinding), other: &(String, &ReportedFinding)| {
             one.0 == other.0
                 && *one.1 == ReportedFinding { disk: one.1.disk.clone(), ..other.1.clone() }
         };
-        alike(by_nodes, same).into_iter().map(move |group| {
+        group_similar(by_nodes, same).into_iter().map(move |group| {
             let (nodes, finding) = &group[0];
             let disks = listed(group.iter().filter_map(|(_, finding)| finding.disk.as_deref()));
             let disks = Some(disks).filter(|disks| !disks.is_empty());

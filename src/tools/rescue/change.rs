@@ -5,7 +5,7 @@
 //! client. QEMU then retries the failed requests, so the guest never sees an error. The progress of
 //! a killed run is visible in QEMU and the kernel, and the next run continues from there.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Failure;
 use crate::change::guest_lock::{GuestLock, WorkLength};
 use crate::change::permitted::{RbdRunner, ResumeGuest};
@@ -17,8 +17,8 @@ use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::deadlines::TimeLimit;
-use crate::journal::permit::{KeepsOthersOut, Permit, Request};
-use crate::journal::run_lock::{Name, RunLock, has_image, or_busy};
+use crate::journal::permit::{ChangeGuard, Permit, Request};
+use crate::journal::run_lock::{LockName, RunLock, has_image, or_busy};
 use crate::journal::{Intent, Journal, JournalRecord, new_run_id};
 use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::read::krbd::{device, sysfs};
@@ -27,7 +27,7 @@ use crate::read::pve::node::find_guest;
 use crate::read::pve::qmp::{ByQemu, Qmp};
 use crate::sys::retry::until;
 use crate::tools::rescue::plan::{Instead, NewClient, RescueRefusal, RescueStep, Scene, steps};
-use crate::tools::rescue::qemu_block_graph::{JOB, Machine, Unused};
+use crate::tools::rescue::qemu_block_graph::{JOB, QemuBlockGraph, Unused};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -51,12 +51,12 @@ const TRIES: usize = 3;
 /// The field of a record in the journal that has the dead client's address.
 const DEAD: &str = "dead_client";
 /// The journal's name for the step that resumes the guest.
-const GO_ON: &str = "resume";
+const RESUME_CHANGE: &str = "resume";
 
 /// The state from which a rescue is planned.
 pub struct RescueScene {
     pub survey: Survey,
-    pub machine: Machine,
+    pub machine: QemuBlockGraph,
     earlier: Vec<NewClient>,
 }
 
@@ -81,8 +81,8 @@ impl RescueScene {
     fn of(session: &GuestSession, survey: Survey) -> Result<Self> {
         let runs = survey.node.running.known() == Some(&true);
         let machine = match runs {
-            true => Machine::read(&session.root, session.guest.vmid, ANSWER)?,
-            false => Machine::default(),
+            true => QemuBlockGraph::read(&session.root, session.guest.vmid, ANSWER)?,
+            false => QemuBlockGraph::default(),
         };
         let earlier = earlier(&Journal::open(&session.root), session.guest.vmid)?;
         Ok(Self { survey, machine, earlier })
@@ -105,7 +105,7 @@ fn earlier(journal: &Journal, vmid: u32) -> Result<Vec<NewClient>> {
     let mut clients: Vec<NewClient> = Vec::new();
     for JournalRecord { change, result, .. } in of_guest {
         let is_done = || matches!(serde_json::from_value(result), Ok(ActionResult::Done { .. }));
-        if change.action["change"] == GO_ON && is_done() {
+        if change.action["change"] == RESUME_CHANGE && is_done() {
             clients.iter_mut().for_each(|client| client.resumed = true);
         }
         let target = serde_json::from_value(change.action["target"].clone());
@@ -137,13 +137,13 @@ pub fn rescue(
     tell: &dyn Fn(&str),
 ) -> Result<RescueOutcome> {
     let (root, vmid) = (&session.root, session.guest.vmid);
-    let names = seen.disks.iter().filter_map(|disk| seen.identity(disk)).flat_map(Name::image);
+    let names = seen.disks.iter().filter_map(|disk| seen.identity(disk)).flat_map(LockName::image);
     let holder = LockHolder { pid: std::process::id(), vmid: Some(vmid) };
     let images = RunLock::acquire_all(root, names, holder, LOCK_PATIENCE).map_err(or_busy)?;
     let guest = GuestLock::take(root, vmid, WorkLength::Rescue).map_err(|result| {
         let exit =
             if matches!(result, ActionResult::Busy { .. }) { Exit::Busy } else { Exit::Error };
-        Coded::error(exit, result.of("rescue the guest"))
+        ExitCodeError::error(exit, result.of("rescue the guest"))
     })?;
     let work = RescueRun { session, id: new_run_id(), images, _guest: guest, tell };
     let mut scene = RescueScene::take(session)?;
@@ -206,7 +206,7 @@ impl Turn<'_> {
     }
 }
 
-impl KeepsOthersOut<Action> for Turn<'_> {
+impl ChangeGuard<Action> for Turn<'_> {
     fn covers(&self, action: &Action) -> bool {
         // A device keeps the name that its pool had when it was mapped.
         let has_device = |disk: &DiskFacts| {
@@ -218,20 +218,20 @@ impl KeepsOthersOut<Action> for Turn<'_> {
     }
 }
 
-impl KeepsOthersOut<Reopen> for Turn<'_> {
+impl ChangeGuard<Reopen> for Turn<'_> {
     fn covers(&self, reopen: &Reopen) -> bool {
         has_image(self.images, reopen.target.identity())
     }
 }
 
-impl KeepsOthersOut<Swap> for Turn<'_> {
+impl ChangeGuard<Swap> for Turn<'_> {
     fn covers(&self, swap: &Swap) -> bool {
         self.has_disk(|disk| disk.disk.key == swap.key)
     }
 }
 
 /// A resume changes no image, and every rescue holds the guest's lock.
-impl KeepsOthersOut<ResumeGuest> for Turn<'_> {
+impl ChangeGuard<ResumeGuest> for Turn<'_> {
     fn covers(&self, _: &ResumeGuest) -> bool {
         true
     }
@@ -257,18 +257,25 @@ impl RescueRun<'_> {
                     json!({ "change": "swap-device", "disk": swap.key, "device": swap.device });
                 let before = json!({ "file": swap.drive.file });
                 let intent = self.intent(step, look, action, None, before);
-                self.change(turn, intent, swap, |permit| told(self.swap(&permit, &look.machine)))
+                self.change(turn, intent, swap, |permit| {
+                    to_action_result(self.swap(&permit, &look.machine))
+                })
             }
             RescueStep::Reopen(reopen) => {
                 let Reopen { key, target, dead, .. } = reopen;
                 let action = json!({ "change": "reopen", "disk": key, "target": target });
                 let intent = self.intent(step, look, action, Some(target), json!({ DEAD: dead }));
-                self.change(turn, intent, reopen, |permit| told(self.reopen(&permit, look)))
+                self.change(turn, intent, reopen, |permit| {
+                    to_action_result(self.reopen(&permit, look))
+                })
             }
             RescueStep::Resume => {
                 let before = json!({ "status": look.machine.status });
-                let intent = self.intent(step, look, json!({ "change": GO_ON }), None, before);
-                self.change(turn, intent, &ResumeGuest, |permit| told(self.resume(&permit)))
+                let intent =
+                    self.intent(step, look, json!({ "change": RESUME_CHANGE }), None, before);
+                self.change(turn, intent, &ResumeGuest, |permit| {
+                    to_action_result(self.resume(&permit))
+                })
             }
         };
         let line = result.of(&step.describe());
@@ -300,7 +307,7 @@ impl RescueRun<'_> {
         make: impl FnOnce(Permit<C>) -> ActionResult,
     ) -> ActionResult
     where
-        Turn<'a>: KeepsOthersOut<C>,
+        Turn<'a>: ChangeGuard<C>,
     {
         let request = Request {
             journal: &Journal::open(&self.session.root),
@@ -325,7 +332,7 @@ impl RescueRun<'_> {
     }
 
     /// Unmaps a dead device once udev has closed it, and waits until its link leads to the new one.
-    fn unmap(&self, permit: &Permit<Action>, machine: &Machine) -> ActionResult {
+    fn unmap(&self, permit: &Permit<Action>, machine: &QemuBlockGraph) -> ActionResult {
         let action = permit.change();
         let Change::Unmap { device } = action.change else {
             return ActionResult::withheld("it is no unmap");
@@ -360,7 +367,7 @@ impl RescueRun<'_> {
     }
 
     /// Puts a new device under a disk of the paused guest.
-    fn swap(&self, permit: &Permit<Swap>, machine: &Machine) -> Result<(), Failure> {
+    fn swap(&self, permit: &Permit<Swap>, machine: &QemuBlockGraph) -> Result<(), Failure> {
         let swap = permit.change();
         let Some(device) = swap.device else {
             return Err(Failure::new("swap the device", "it is not mapped"));
@@ -391,7 +398,7 @@ impl RescueRun<'_> {
         permit: &Permit<impl ByQemu>,
         key: &str,
         drive: &QemuDrive,
-        machine: &Machine,
+        machine: &QemuBlockGraph,
         new: impl FnOnce() -> Result<Value, Failure>,
     ) -> Result<(), Failure> {
         let job = format!("{JOB}{key}");
@@ -535,7 +542,7 @@ fn complete(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, job: &str) -> Result<()
     }
 }
 
-fn told(result: Result<(), Failure>) -> ActionResult {
+fn to_action_result(result: Result<(), Failure>) -> ActionResult {
     result.map_or_else(|failure| failed(&failure), |()| ActionResult::done())
 }
 
@@ -553,7 +560,8 @@ mod tests {
         let survey = sample_survey();
         let session = GuestSession::with(&root, survey.guest.clone(), &Settings::default());
         let locked = action(locked, Change::Unmap { device: 0 }).target;
-        let (names, holder) = (Name::image(locked.identity()), LockHolder { pid: 1, vmid: None });
+        let (names, holder) =
+            (LockName::image(locked.identity()), LockHolder { pid: 1, vmid: None });
         let run = RescueRun {
             session: &session,
             id: new_run_id(),
@@ -561,7 +569,7 @@ mod tests {
             _guest: GuestLock::take(&root, 516, WorkLength::Rescue).unwrap(),
             tell: &|_| (),
         };
-        let look = RescueScene { survey, machine: Machine::default(), earlier: Vec::new() };
+        let look = RescueScene { survey, machine: QemuBlockGraph::default(), earlier: Vec::new() };
         let refusal = run.make(step, &look).unwrap_err().to_string();
         assert_eq!(Journal::open(&root).read_all().unwrap().0.len(), 0, "{refusal}");
         refusal
@@ -585,7 +593,7 @@ mod tests {
         let mut survey: Survey = serde_json::from_value(survey).unwrap();
         let image = survey.identity(&survey.disks[1]).unwrap();
         let holder = LockHolder { pid: 1, vmid: None };
-        let images = RunLock::acquire_all(&root, Name::image(image), holder, Duration::ZERO);
+        let images = RunLock::acquire_all(&root, LockName::image(image), holder, Duration::ZERO);
         let device = serde_json::from_value(json!({
             "id": 0, "pool": "earlier", "pool_id": 3, "namespace": null, "image": image.name,
             "image_id": image.id, "snapshot": null, "fsid": image.fsid, "options": null,
@@ -594,7 +602,7 @@ mod tests {
         .unwrap();
         let unmap = crate::diagnose::unmapping::unmap(&device);
         survey.node.kernel.mappings = Reading::Known(vec![device].into());
-        let look = RescueScene { survey, machine: Machine::default(), earlier: Vec::new() };
+        let look = RescueScene { survey, machine: QemuBlockGraph::default(), earlier: Vec::new() };
         let turn = Turn { images: &images.unwrap(), step: &RescueStep::Resume, look: &look };
         assert!(turn.covers(&unmap));
         let is_locked = |key: &str| turn.has_disk(|disk| disk.disk.key == key);

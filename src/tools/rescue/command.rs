@@ -1,6 +1,6 @@
 //! `rescue`: replaces the dead Ceph clients of a running guest's disks.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
 use crate::base::reading::error_text;
 use crate::change::session::GuestSession;
@@ -73,7 +73,7 @@ fn refused(vmid: u32, refusal: &RescueRefusal) -> anyhow::Error {
         Instead::Again => Advice::RescueAgain,
     };
     let instead = advice.text();
-    Coded::error(Exit::Refused, format!("{disk}{why}. {instead}"))
+    ExitCodeError::error(Exit::Refused, format!("{disk}{why}. {instead}"))
 }
 
 /// For `watch --resume`: resumes a guest that was paused by an I/O error, if `rescue` considers

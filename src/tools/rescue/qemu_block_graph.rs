@@ -18,7 +18,7 @@ pub const JOB: &str = "rescue-";
 
 /// A running VM as reported by QEMU.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Machine {
+pub struct QemuBlockGraph {
     /// QEMU's version, major and minor.
     pub version: (u64, u64),
     /// QEMU's run state: `running`, `paused`, `io-error`.
@@ -51,7 +51,7 @@ pub struct BlockJob {
     pub error: Option<String>,
 }
 
-impl Machine {
+impl QemuBlockGraph {
     /// Queries a running VM's QEMU, within `limit`.
     pub fn read(root: &Root, vmid: u32, limit: Duration) -> Result<Self, Failure> {
         let qmp = &mut Qmp::connect(root, vmid, limit)?;
@@ -131,7 +131,7 @@ impl QemuAnswers {
         })
     }
 
-    fn understood(&self) -> Option<Machine> {
+    fn understood(&self) -> Option<QemuBlockGraph> {
         let version = &self.version["qemu"];
         let jobs = self.jobs.as_array()?.iter().map(|job| {
             let (id, status) = (json_text(&job["id"])?, json_text(&job["status"])?);
@@ -139,7 +139,7 @@ impl QemuAnswers {
         });
         let nodes =
             self.graph["nodes"].as_array()?.iter().filter(|node| node["type"] == "block-driver");
-        Some(Machine {
+        Some(QemuBlockGraph {
             version: (version["major"].as_u64()?, version["minor"].as_u64()?),
             status: json_text(&self.status["status"])?,
             drives: self.block.as_array()?.iter().filter_map(|entry| self.drive(entry)).collect(),
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     /// What real ones have said, less what is not looked at.
-    fn machine(answers: &str, command: &[u8]) -> Machine {
+    fn machine(answers: &str, command: &[u8]) -> QemuBlockGraph {
         let answers: Value = serde_json::from_str(answers).unwrap();
         let mut said = QemuAnswers::ask(|command| Ok(answers[command].clone())).unwrap();
         said.pausing = pausing_drives(command).collect();

@@ -1,6 +1,6 @@
 //! `undo`: restores the image features that a journaled run changed.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;
 use crate::base::quote::quoted;
 use crate::change::session::GuestSession;
@@ -20,7 +20,7 @@ use crate::plan::order::plan;
 use crate::rbd::action::{ActionReport, ActionResult, Target};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked_script;
-use crate::report::layout::{alike, comments, hanging, lines, listed};
+use crate::report::layout::{comments, group_similar, hanging, lines, listed};
 use crate::report::text;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
@@ -52,10 +52,10 @@ pub fn undo_run(root: &Root, options: &cli::UndoOptions) -> Result<Exit> {
         return Ok(Exit::Ready);
     }
     if images.iter().all(|image| planned(image).is_empty()) {
-        out!("{}", told(&title, &images, width()));
+        out!("{}", status_text(&title, &images, width()));
         return Ok(exit_code(&images, &[]));
     }
-    confirm(options.yes, || told(&title, &images, stderr_width()))?;
+    confirm(options.yes, || status_text(&title, &images, stderr_width()))?;
     let world = RealGuest::new(&session, commands::print_event);
     let deadlines = Deadlines::within(world.now(), Duration::MAX);
     let mut repair_run = RepairRun::new(&world, &session.policy, deadlines);
@@ -65,10 +65,10 @@ pub fn undo_run(root: &Root, options: &cli::UndoOptions) -> Result<Exit> {
     // Anything refused earlier is reported with the verdict it had then.
     let left = undo.judge(&after);
     outln!();
-    out!("{}", told(&title, &left, width()));
+    out!("{}", status_text(&title, &left, width()));
     if changed {
         let undo_advice = Advice::UndoThis { run: run_id.to_string() }.text();
-        let again = comes_again(&session, &after);
+        let again = redo_warning(&session, &after);
         outln!("\n{}", hanging("", &(undo_advice + &again), width()));
     }
     Ok(exit_code(&left, &done))
@@ -98,7 +98,7 @@ fn find<'a>(runs: &'a [runs::JournaledRun], name: &str) -> Result<&'a runs::Jour
     })?;
     if run.changes.iter().any(|change| change.state == ChangeState::UnderWay) {
         let why = format!("run {name} is still running; nothing was changed");
-        return Err(Coded::error(Exit::Busy, why));
+        return Err(ExitCodeError::error(Exit::Busy, why));
     }
     Ok(run)
 }
@@ -139,7 +139,7 @@ fn plan_lines(title: &str, run: &str, images: &[ImageUndo]) -> String {
 }
 
 /// Formats the state of each image: its pending changes, then any remarks.
-fn told(title: &str, images: &[ImageUndo], width: Option<usize>) -> String {
+fn status_text(title: &str, images: &[ImageUndo], width: Option<usize>) -> String {
     let to_do =
         images.iter().flat_map(planned).map(|action| format!("to do: {}", action.describe()));
     let all = to_do.chain(words(images)).map(|words| format!("  {}\n", plain(&words)));
@@ -161,11 +161,11 @@ fn words(images: &[ImageUndo]) -> Vec<String> {
         let each = if group.len() > 1 { "each of " } else { "" };
         format!("{each}{}: {}", listed(group.iter().map(|(image, _)| image)), group[0].1)
     };
-    alike(words, |one, other| one.1 == other.1).into_iter().map(format_group).collect()
+    group_similar(words, |one, other| one.1 == other.1).into_iter().map(format_group).collect()
 }
 
 /// Returns a warning if the next repair would redo the change, with the setting that prevents it.
-fn comes_again(session: &GuestSession, survey: &Survey) -> String {
+fn redo_warning(session: &GuestSession, survey: &Survey) -> String {
     let policy = &session.policy;
     let again = plan(&crate::diagnose::diagnose(survey, policy), policy);
     let Some(first) = again.first() else { return String::new() };

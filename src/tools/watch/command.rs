@@ -20,10 +20,10 @@ use crate::tools::rescue::command;
 use crate::tools::watch::diagnose::Watch;
 use crate::tools::watch::diagnose::trouble::TroubleEvent;
 use crate::tools::watch::facts::ClusterLook;
-use crate::tools::watch::follow_kmsg::{Follower, HeardLines};
-use crate::tools::watch::mailer::{MailClock, Post};
+use crate::tools::watch::follow_kmsg::{Follower, KernelLogEvent};
+use crate::tools::watch::mailer::{MailClock, Mailer};
 use crate::tools::watch::metrics_file::MetricsFile;
-use crate::tools::watch::persistent_connection::KeptConnection;
+use crate::tools::watch::persistent_connection::PersistentConnection;
 use crate::tools::watch::read::{self, Running};
 use crate::tools::watch::report;
 use anyhow::{Context, Result};
@@ -34,22 +34,22 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// The capacity of the queue of kernel log lines. Further lines stay in the kernel's buffer.
-const WAITING: usize = 1000;
+const QUEUE_CAPACITY: usize = 1000;
 /// How long to batch kernel log lines. A dying client logs dozens at once.
 const GATHER: Duration = Duration::from_millis(250);
 
 /// A cluster's connection parameters and persistent connection, or the reason there are none.
-type KeptAccess = Result<(Connection, KeptConnection), Failure>;
+type KeptAccess = Result<(Connection, PersistentConnection), Failure>;
 
 /// An input to the main loop.
 enum Input {
-    Kernel(HeardLines),
+    Kernel(KernelLogEvent),
     Stop,
 }
 
 /// Runs until SIGTERM, SIGINT or SIGHUP.
 pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
-    let (sender, inputs) = sync_channel(WAITING);
+    let (sender, inputs) = sync_channel(QUEUE_CAPACITY);
     let stop = sender.clone();
     // This must come before any other thread is spawned, so that all inherit the signal mask.
     wait_for_the_end(move || drop(stop.send(Input::Stop)))?;
@@ -58,7 +58,7 @@ pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
     let every = Duration::from_secs(options.every);
     let mut watch = Watch::default();
     let to = Some(options.mail.as_str()).filter(|to| !["", "off"].contains(to));
-    let post = to.map(|to| Post::open(root, to, MailClock::new(options.mail_speed), &mut watch));
+    let post = to.map(|to| Mailer::open(root, to, MailClock::new(options.mail_speed), &mut watch));
     let mut service = WatchService {
         root: root.clone(),
         json: options.json,
@@ -115,7 +115,7 @@ struct WatchService {
     /// The last settings that loaded successfully.
     settings: Option<Settings>,
     metrics: Option<MetricsFile>,
-    post: Option<Post>,
+    post: Option<Mailer>,
 }
 
 impl WatchService {
@@ -148,14 +148,14 @@ impl WatchService {
 
     /// Handles kernel log lines. Rereads the mappings first, since a device may be newer than the
     /// last poll.
-    fn hear(&mut self, heard: &[HeardLines]) {
+    fn hear(&mut self, heard: &[KernelLogEvent]) {
         self.look_at_node();
         let now = time::since_boot();
         for entry in heard {
             let events = match entry {
-                HeardLines::Line(line) => self.watch.lines(now, std::slice::from_ref(line)),
-                HeardLines::Readable => self.watch.kernel_log(now, None),
-                HeardLines::Unreadable(failure) => {
+                KernelLogEvent::Line(line) => self.watch.lines(now, std::slice::from_ref(line)),
+                KernelLogEvent::Readable => self.watch.kernel_log(now, None),
+                KernelLogEvent::Unreadable(failure) => {
                     self.watch.kernel_log(now, Some(failure.clone()))
                 }
             };
@@ -228,7 +228,7 @@ impl WatchService {
                 Err(failure) => Err(failure),
                 Ok(connection) => Ok(match before.remove(&place) {
                     Some(Ok((old, kept))) if old == connection => (old, kept),
-                    _ => (connection.clone(), KeptConnection::new(connection)),
+                    _ => (connection.clone(), PersistentConnection::new(connection)),
                 }),
             };
             self.kept.insert(place, kept);
@@ -275,10 +275,10 @@ impl WatchService {
 }
 
 /// Batches the kernel log lines that follow `first`. Returns `None` if the service is stopping.
-fn gathered(first: HeardLines, inputs: &Receiver<Input>) -> Option<Vec<HeardLines>> {
+fn gathered(first: KernelLogEvent, inputs: &Receiver<Input>) -> Option<Vec<KernelLogEvent>> {
     let until = Instant::now() + GATHER;
     let mut heard = vec![first];
-    while heard.len() < WAITING {
+    while heard.len() < QUEUE_CAPACITY {
         match inputs.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(Input::Kernel(more)) => heard.push(more),
             Ok(Input::Stop) | Err(RecvTimeoutError::Disconnected) => return None,

@@ -2,7 +2,7 @@
 
 use crate::base::reading::Reading;
 use crate::facts::krbd::Mapping;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::rbd::spec::Spec;
 use crate::tools::watch::persistent_connection::WatchersAnswer;
 use std::collections::BTreeSet;
@@ -38,7 +38,7 @@ pub struct RunningDisk {
     /// A description of the cluster connection, the same for all storages that share it.
     pub cluster: String,
     pub image: Spec,
-    pub access: Access,
+    pub access: RbdDriver,
     /// It is open for writing, so its client watches it.
     pub writes: bool,
 }

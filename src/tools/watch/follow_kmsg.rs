@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// An event from following the kernel log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HeardLines {
+pub enum KernelLogEvent {
     Line(KernelLine),
     Readable,
     Unreadable(Failure),
@@ -35,7 +35,7 @@ impl Follower {
     }
 
     /// Follows the log until `hear` returns false. Retries if the log cannot be read.
-    pub fn follow(mut self, mut hear: impl FnMut(HeardLines) -> bool) {
+    pub fn follow(mut self, mut hear: impl FnMut(KernelLogEvent) -> bool) {
         while self.news().into_iter().all(&mut hear) {
             thread::sleep(PAUSE);
             if self.mark.is_err() {
@@ -45,7 +45,7 @@ impl Follower {
     }
 
     /// What was written since the last call.
-    fn news(&mut self) -> Vec<HeardLines> {
+    fn news(&mut self) -> Vec<KernelLogEvent> {
         let read = match &mut self.mark {
             Ok(mark) => mark.since().map_err(failure),
             Err(failure) => Err(failure.clone()),
@@ -56,9 +56,9 @@ impl Follower {
                 let lines = lines
                     .iter()
                     .filter_map(|line| messages::parse(&line.text))
-                    .map(HeardLines::Line);
+                    .map(KernelLogEvent::Line);
                 (was_readable != Some(true))
-                    .then_some(HeardLines::Readable)
+                    .then_some(KernelLogEvent::Readable)
                     .into_iter()
                     .chain(lines)
                     .collect()
@@ -68,7 +68,7 @@ impl Follower {
                 if was_readable == Some(false) {
                     Vec::new()
                 } else {
-                    vec![HeardLines::Unreadable(failure)]
+                    vec![KernelLogEvent::Unreadable(failure)]
                 }
             }
         }
@@ -109,7 +109,7 @@ mod tests {
         write(&root, "rbd: something else");
         let news = follower.news();
         assert_eq!(news.len(), 2, "{news:?}");
-        assert_eq!(news.first(), Some(&HeardLines::Readable));
+        assert_eq!(news.first(), Some(&KernelLogEvent::Readable));
         assert_eq!(follower.news(), []);
     }
 
@@ -118,12 +118,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
         let mut follower = Follower::new(&root);
-        let unreadable = HeardLines::Unreadable(Failure::errno("follow /dev/kmsg", 2));
+        let unreadable = KernelLogEvent::Unreadable(Failure::errno("follow /dev/kmsg", 2));
         assert_eq!(follower.news(), [unreadable]);
         assert_eq!(follower.news(), []);
         std::fs::create_dir(root.path("/dev")).unwrap();
         write(&root, "rbd: rbd0: write result -5");
         follower.mark = kmsg::mark(&root).map_err(failure);
-        assert_eq!(follower.news(), [HeardLines::Readable]);
+        assert_eq!(follower.news(), [KernelLogEvent::Readable]);
     }
 }

@@ -9,7 +9,7 @@ use crate::tools::watch::report::{about, guests, remedy};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of guests named for one problem in a subject.
-const NAMED: usize = 5;
+const MAX_GUESTS_IN_SUBJECT: usize = 5;
 
 /// Formats a mail about new and resolved problems, with headers for `sendmail -t`. `boot` is the
 /// status line of the guests that have been waiting for Ceph since boot.
@@ -30,8 +30,8 @@ pub fn mail_text(node: &str, to: &str, records: &[MailRecord], boot: Option<&str
 /// `disk is dead (guests 516, 517)`.
 fn headline(over: bool, code: Code, part: &[&MailRecord]) -> String {
     let all = guests_of(part);
-    let named = guests(&all.iter().copied().take(NAMED).collect()).map(|named| {
-        let more = all.len().saturating_sub(NAMED);
+    let named = guests(&all.iter().copied().take(MAX_GUESTS_IN_SUBJECT).collect()).map(|named| {
+        let more = all.len().saturating_sub(MAX_GUESTS_IN_SUBJECT);
         if more > 0 { format!(" ({named} and {more} more)") } else { format!(" ({named})") }
     });
     let over = if over { "over: " } else { "" };

@@ -16,7 +16,7 @@ use anyhow::Result;
 use std::time::Duration;
 
 /// The directory and name of the file that keeps the state of `watch` across restarts.
-const KEPT: (&str, &str) = ("/var/lib/rbd-preflight", "watch.json");
+const STATE_FILE: (&str, &str) = ("/var/lib/rbd-preflight", "watch.json");
 
 /// The clock for scheduling mail.
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +38,7 @@ impl MailClock {
     }
 }
 
-pub struct Post {
+pub struct Mailer {
     root: Root,
     to: String,
     clock: MailClock,
@@ -47,11 +47,11 @@ pub struct Post {
     kept: String,
 }
 
-impl Post {
+impl Mailer {
     /// Restores the state that an earlier run saved into `watch`.
     pub fn open(root: &Root, to: &str, clock: MailClock, watch: &mut Watch) -> Self {
         let read = |file: &str| root.read_text(file).ok().flatten().unwrap_or_default();
-        let (boot, kept) = (read(boot::ID), read(&format!("{}/{}", KEPT.0, KEPT.1)));
+        let (boot, kept) = (read(boot::ID), read(&format!("{}/{}", STATE_FILE.0, STATE_FILE.1)));
         // A missing or corrupt file only causes a duplicate mail.
         watch.recall(serde_json::from_str(&kept).unwrap_or_default(), &boot);
         Self { root: root.clone(), to: to.to_owned(), clock, boot, kept }
@@ -104,9 +104,9 @@ impl Post {
     fn keep(&mut self, watch: &Watch) -> Result<()> {
         let kept = serde_json::to_string(&watch.keep(&self.boot))?;
         if kept != self.kept {
-            let directory = self.root.path(KEPT.0);
+            let directory = self.root.path(STATE_FILE.0);
             PrivateDir::create(&directory)?;
-            whole(&directory.join(KEPT.1), ".watch.", kept.as_bytes(), |_| Ok(()))?;
+            whole(&directory.join(STATE_FILE.1), ".watch.", kept.as_bytes(), |_| Ok(()))?;
             self.kept = kept;
         }
         Ok(())

@@ -5,7 +5,7 @@ use crate::facts::pve::connection::Connection;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{read_blocklist, read_own_addresses};
@@ -37,7 +37,7 @@ pub struct WatchersAnswer {
 const GIVEN_UP: Duration = Duration::from_secs(600);
 
 /// A cluster connection that is opened on first use and reopened after a failure.
-pub struct KeptConnection {
+pub struct PersistentConnection {
     connection: Connection,
     session: Arc<Mutex<KeptSession>>,
 }
@@ -50,18 +50,18 @@ enum KeptSession {
     Lent(Instant),
 }
 
-enum WatchersNews {
+enum WatchersUpdate {
     Connected(Result<WatchersAnswer, Failure>),
     Watchers(Spec, Reading<Vec<Watcher>>),
 }
 
-impl KeptConnection {
+impl PersistentConnection {
     pub fn new(connection: Connection) -> Self {
         Self { connection, session: Arc::new(Mutex::new(KeptSession::None)) }
     }
 
     pub fn place(&self) -> String {
-        place(&self.connection)
+        describe_connection(&self.connection)
     }
 
     /// Reads the blocklist and the watchers of some images. Registers no watch and changes nothing.
@@ -76,13 +76,13 @@ impl KeptConnection {
         let Some(session) = self.lend(now) else { return answer.into() };
         let (shared, connection) = (Arc::clone(&self.session), self.connection.clone());
         let questions = questions.to_vec();
-        let work = move |sender: &Sender<WatchersNews>, wanted: &StillWanted| {
+        let work = move |sender: &Sender<WatchersUpdate>, wanted: &StillWanted| {
             let after = work(session, &connection, questions, deadline, sender, wanted);
             put_back(&shared, now, after);
         };
         let hear = |news| match news {
-            WatchersNews::Connected(first) => answer = first,
-            WatchersNews::Watchers(image, watchers) => {
+            WatchersUpdate::Connected(first) => answer = first,
+            WatchersUpdate::Watchers(image, watchers) => {
                 if let Ok(answer) = &mut answer {
                     answer.watchers.push((image, watchers));
                 }
@@ -122,24 +122,24 @@ fn work(
     connection: &Connection,
     questions: Vec<WatchersQuestion>,
     deadline: Duration,
-    sender: &Sender<WatchersNews>,
+    sender: &Sender<WatchersUpdate>,
     wanted: &StillWanted,
 ) -> Option<Arc<Cluster>> {
     let (cluster, answer) = match begin(session, connection, deadline) {
         Ok(begun) => begun,
         Err(failure) => {
-            let _ = sender.send(WatchersNews::Connected(Err(failure)));
+            let _ = sender.send(WatchersUpdate::Connected(Err(failure)));
             return None;
         }
     };
-    let _ = sender.send(WatchersNews::Connected(Ok(answer)));
+    let _ = sender.send(WatchersUpdate::Connected(Ok(answer)));
     for ask in questions {
         if !wanted.still() {
             return None;
         }
         let watchers = watchers(&cluster, &ask);
         let errno = watchers.as_ref().err().and_then(|failure| failure.errno);
-        let _ = sender.send(WatchersNews::Watchers(ask.image, watchers.into()));
+        let _ = sender.send(WatchersUpdate::Watchers(ask.image, watchers.into()));
         if [Some(ETIMEDOUT), Some(ESHUTDOWN)].contains(&errno) {
             // Either the OSDs do not answer, and the next image would time out too, or this client
             // is blocklisted and this connection is useless.
@@ -185,8 +185,12 @@ mod tests {
     #[test]
     fn a_worker_that_never_returns_does_not_keep_the_cluster_silent_for_ever() {
         let user = "admin".to_owned();
-        let kept =
-            KeptConnection::new(Connection { conf: None, mon_host: None, user, keyring: None });
+        let kept = PersistentConnection::new(Connection {
+            conf: None,
+            mon_host: None,
+            user,
+            keyring: None,
+        });
         let is_lent = |now| kept.lend(now).is_some();
         let first = Instant::now();
         let second = first + GIVEN_UP;

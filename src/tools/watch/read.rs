@@ -4,7 +4,7 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest, RefusalKind};
-use crate::read::ceph::connect::place;
+use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::sharing::share;
 use crate::read::krbd::sysfs;
 use crate::read::pve::connection::connection;
@@ -101,7 +101,7 @@ fn reached(
     let shared = share(&connections);
     for (id, index) in ids.into_iter().zip(shared.of) {
         if let Some(connection) = shared.connections.get(index) {
-            let label = place(connection);
+            let label = describe_connection(connection);
             clusters.insert(label.clone(), Ok(connection.clone()));
             places.insert(id.to_owned(), label);
         }

@@ -6,7 +6,7 @@ use super::scenario::{HostId, ImageId};
 use crate::chance::{NEVER, seconds};
 use crate::model::{self, EBUSY, Locker, OK, Step};
 use crate::scheduler::Pid;
-use rbd_preflight::facts::ceph::image_meta::Marks;
+use rbd_preflight::facts::ceph::image_meta::ImageMeta;
 use rbd_preflight::rbd::features::Features;
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub struct Image {
     /// Its `locker` only holds during a step.
     pub model: model::Image,
     pub owner: Option<Handle>,
-    pub marks: Marks,
+    pub marks: ImageMeta,
     /// Counts the writes to its header; each new watch is one.
     pub modified: u32,
 }

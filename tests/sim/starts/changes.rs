@@ -11,9 +11,9 @@ use crate::model::Step;
 use libc::{EIO, ETIMEDOUT};
 use rbd_preflight::base::reading::errno_text;
 use rbd_preflight::change::break_stale_lock::verdict;
-use rbd_preflight::change::carry_out::made_all_the_same;
+use rbd_preflight::change::carry_out::took_effect_despite_error;
 use rbd_preflight::change::own_maps::MapRecord;
-use rbd_preflight::facts::ceph::image_meta::{MarkKey, Marks, Rebuild};
+use rbd_preflight::facts::ceph::image_meta::{ImageMeta, ImageMetaKey, Rebuild};
 use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::world::ChangeBatch;
@@ -132,7 +132,7 @@ impl Tool<'_> {
             Change::RebuildObjectMap { .. } => rbd(Step::Rebuild(None)),
         };
         let recheck = || self.read_all(batch.only_image(), batch.recheck);
-        if made.as_ref().is_err_and(|result| !made_all_the_same(action, result, recheck)) {
+        if made.as_ref().is_err_and(|result| !took_effect_despite_error(action, result, recheck)) {
             return made;
         }
         if let Some(key) = settled_by(survey, &self.policy, action) {
@@ -186,7 +186,7 @@ impl Tool<'_> {
         p.machine().ceph.apply(image, step).map_err(failed)?;
         trace!(p, "has changed disk-{image}: {}", p.machine().ceph.images[image].model.features);
         if step == Step::Rebuild(None) {
-            self.remove_mark(image, MarkKey::Rebuild);
+            self.remove_mark(image, ImageMetaKey::Rebuild);
             return Ok(());
         }
         // `rbd` tells the watchers last, and waits in vain for one that is silent.
@@ -301,7 +301,7 @@ impl Tool<'_> {
         Ok(cluster.devices(self.node).map(|device| cluster.mapping(device)).collect())
     }
 
-    pub fn mark(&self, image: ImageId, write: impl FnOnce(&mut Marks)) -> Result<(), Refusal> {
+    pub fn mark(&self, image: ImageId, write: impl FnOnce(&mut ImageMeta)) -> Result<(), Refusal> {
         if self.p.request(self.node, self.p.time() + seconds(5)).is_err() {
             self.p.machine().note_failure(self.p.pid);
             return Err(ActionResult::withheld("cannot mark the image"));
@@ -313,12 +313,12 @@ impl Tool<'_> {
     }
 
     /// If that fails, a later run does it.
-    pub fn remove_mark(&self, image: ImageId, key: MarkKey) {
+    pub fn remove_mark(&self, image: ImageId, key: ImageMetaKey) {
         trace!(self.p, "removes the mark {} of disk-{image}", key.name());
         let _ = self.mark(image, |marks| match key {
-            MarkKey::Features => marks.features = None,
-            MarkKey::Rebuild => marks.rebuild = None,
-            MarkKey::Client => marks.client = None,
+            ImageMetaKey::Features => marks.features = None,
+            ImageMetaKey::Rebuild => marks.rebuild = None,
+            ImageMetaKey::Client => marks.client = None,
         });
     }
 

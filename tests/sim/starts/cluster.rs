@@ -8,10 +8,10 @@ use crate::model;
 use crate::scheduler::{Name, Pid};
 use fastrand::Rng;
 use rbd_preflight::change::own_maps::MapRecord;
-use rbd_preflight::facts::ceph::image_meta::Marks;
+use rbd_preflight::facts::ceph::image_meta::ImageMeta;
 use rbd_preflight::facts::last_start::StartNote;
 use rbd_preflight::rbd::features::Features;
-use rbd_preflight::read::unwatched_since::Sighting;
+use rbd_preflight::read::unwatched_since::UnwatchedSince;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::{Rc, Weak};
@@ -62,7 +62,7 @@ pub struct Host {
     pub last_starts: BTreeMap<u32, (StartNote, Option<Duration>)>,
     pub run_locks: BTreeMap<ImageId, RunLock>,
     pub map_records: BTreeMap<ImageId, (Flock, MapRecord)>,
-    pub sightings: BTreeMap<String, Sighting>,
+    pub sightings: BTreeMap<String, UnwatchedSince>,
 }
 
 /// A lock on a file. It is held until its [`Held`] is dropped, as it is when a process is killed.
@@ -123,7 +123,7 @@ impl Cluster {
     pub fn new(scenario: Scenario, seed: u64) -> Self {
         let image = |plan: &ImagePlan| {
             let model = model::Image::new(plan.features);
-            Image { model, owner: None, marks: Marks::default(), modified: 0 }
+            Image { model, owner: None, marks: ImageMeta::default(), modified: 0 }
         };
         let guest = |GuestPlan { node, disks }: &GuestPlan| Guest {
             node: *node,

@@ -18,13 +18,13 @@ use rbd_preflight::facts::previous_boot_clients;
 use rbd_preflight::facts::pve::guest::{Disk, Guest};
 use rbd_preflight::facts::run_id::LockHolder;
 use rbd_preflight::facts::survey::{DiskFacts, MappingUsers, Survey};
-use rbd_preflight::facts::watcher_location::{ClientPlace, ITS_KERNEL};
+use rbd_preflight::facts::watcher_location::{ITS_KERNEL, WatcherLocation};
 use rbd_preflight::flow::world::{Clock, SurveyLimits};
 use rbd_preflight::rbd::blocklist::BlocklistEntry;
 use rbd_preflight::rbd::lock::{Lock, Locker, Watcher};
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::read::owner_search::{ClusterWatches, add_owner_looks};
-use rbd_preflight::read::unwatched_since::{ClientAddress, Sighting, Sightings};
+use rbd_preflight::read::unwatched_since::{ClientAddress, Sightings, UnwatchedSince};
 use rbd_preflight::read::{disabled_features, lost_watch};
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -106,16 +106,18 @@ impl Cluster {
     }
 
     /// Where a node finds a client. It takes any client with its own address for one of its own.
-    fn place(&self, node: HostId, handle: Handle) -> Option<ClientPlace> {
+    fn place(&self, node: HostId, handle: Handle) -> Option<WatcherLocation> {
         let (client, addresses) = (&self.ceph.clients[handle.client], self.scenario.addresses);
         if addresses[client.host] != addresses[node] {
             let name = HOSTS[..2].get(client.host)?.to_string();
-            return Some(ClientPlace::Node { name, guests: String::new() });
+            return Some(WatcherLocation::Node { name, guests: String::new() });
         }
         Some(match client.program {
-            _ if !client.is_alive || client.host != node => ClientPlace::Lost { by_reboot: false },
-            Program::Kernel => ClientPlace::ThisNode(Some(ITS_KERNEL.to_owned())),
-            _ => ClientPlace::ThisNode(None),
+            _ if !client.is_alive || client.host != node => {
+                WatcherLocation::Lost { by_reboot: false }
+            }
+            Program::Kernel => WatcherLocation::ThisNode(Some(ITS_KERNEL.to_owned())),
+            _ => WatcherLocation::ThisNode(None),
         })
     }
 }
@@ -167,7 +169,7 @@ impl Tool<'_> {
         p.pause_between(1, 20);
         self.read_node(&mut survey);
         survey.node.client_evidence = self.read_evidence(&survey);
-        previous_boot_clients::add_lost_clients(&mut survey);
+        previous_boot_clients::add_dead_clients(&mut survey);
         let search = |_: &[Survey], _: &str, clients: &[u64]| self.search(clients, limit);
         add_owner_looks(self, std::slice::from_mut(&mut survey), search);
         lost_watch::add_lost_watches(self, std::slice::from_mut(&mut survey));
@@ -354,11 +356,11 @@ impl Sightings for Tool<'_> {
         self.now()
     }
 
-    fn first_look(&self, (_, client): ClientAddress<'_>) -> Result<Option<Sighting>> {
+    fn first_look(&self, (_, client): ClientAddress<'_>) -> Result<Option<UnwatchedSince>> {
         Ok(self.p.machine().hosts[self.node].sightings.get(client).cloned())
     }
 
-    fn keep(&self, (_, client): ClientAddress<'_>, look: Sighting) -> Result<()> {
+    fn keep(&self, (_, client): ClientAddress<'_>, look: UnwatchedSince) -> Result<()> {
         self.p.machine().hosts[self.node].sightings.insert(client.to_owned(), look);
         Ok(())
     }

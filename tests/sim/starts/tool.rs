@@ -12,7 +12,7 @@ use anyhow::Result;
 use rbd_preflight::base::exit::Exit;
 use rbd_preflight::diagnose::failed_start::start_note;
 use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::start_verdict::Outlook;
+use rbd_preflight::diagnose::start_verdict::StartVerdict;
 use rbd_preflight::facts::pve::config_types::Kind;
 use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
@@ -31,7 +31,7 @@ use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult};
 use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Occasion;
+use rbd_preflight::settings::trigger::Trigger;
 use rbd_preflight::settings::{OnError, Settings};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +60,7 @@ pub struct Tool<'a> {
 
 /// The hook before a start, as Proxmox VE's `task` calls it. Returns whether the start goes on.
 pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> bool {
-    let policy = POLICY.clone().on(Occasion::BeforeStart);
+    let policy = POLICY.clone().on(Trigger::BeforeStart);
     let (begun, booted_at) = (task.time(), task.machine().hosts[node].booted_at);
     let deadlines = Deadlines::of_hook(begun - booted_at, &policy, starter);
     let (own_maps, reasons, answer) = (Rc::default(), Rc::default(), Rc::new(Cell::new(None)));
@@ -69,8 +69,7 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
         let (own_maps, reasons, answer) =
             (Rc::clone(&own_maps), Rc::clone(&reasons), answer.clone());
         let hook = move |p: &Process| {
-            let tool =
-                Tool { own_maps, reasons, ..Tool::new(p, node, vmid, Occasion::BeforeStart) };
+            let tool = Tool { own_maps, reasons, ..Tool::new(p, node, vmid, Trigger::BeforeStart) };
             match cut_off {
                 Some(hook) => p.machine().note_watchdog(hook, p.pid),
                 None => p.machine().note_hook(p.pid, starter),
@@ -80,7 +79,7 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
             let report = cut_off.is_none().then(|| run.repair(Patience::Deadline).ok()).flatten();
             let findings =
                 report.as_ref().map_or_else(|| tool.reasons.take(), |it| it.findings.clone());
-            let outlook = Outlook::of(&findings);
+            let outlook = StartVerdict::of(&findings);
             let goes_on = outlook.exit_of_hook(OnError::Allow, starter) == Exit::Ready;
             let reasons = outlook.reasons_in_short();
             trace!(p, "{} [{reasons}]", if goes_on { "lets the start go on" } else { "refuses" });
@@ -123,7 +122,7 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
 
 pub fn post_start(task: &Process, node: HostId, vmid: u32) {
     task.run_on(node, ("post-start", vmid), move |p| {
-        let tool = Tool::new(p, node, vmid, Occasion::ByHand);
+        let tool = Tool::new(p, node, vmid, Trigger::ByHand);
         p.machine().hosts[node].last_starts.remove(&vmid);
         if let Ok(survey) = tool.observe(seconds(5)) {
             tool.note_clients(&survey);
@@ -133,7 +132,7 @@ pub fn post_start(task: &Process, node: HostId, vmid: u32) {
 
 pub fn post_stop(task: &Process, node: HostId, vmid: u32) {
     task.run_on(node, ("post-stop", vmid), move |p| {
-        let tool = Tool::new(p, node, vmid, Occasion::AfterStop);
+        let tool = Tool::new(p, node, vmid, Trigger::AfterStop);
         let deadlines = Deadlines::of_hook(tool.now(), &tool.policy, Starter::Person);
         let _ = RepairRun::new(&tool, &tool.policy, deadlines).repair(Patience::Brief);
     });
@@ -142,8 +141,8 @@ pub fn post_stop(task: &Process, node: HostId, vmid: u32) {
 /// `repair --yes`, or `repair --onboot` for one guest.
 pub fn repair(caller: &Process, node: HostId, vmid: u32, is_at_boot: bool) {
     let (occasion, limit) = match is_at_boot {
-        true => (Occasion::AtBoot { rebuilds: seconds(60) }, POLICY.settings.deadline),
-        false => (Occasion::ByHand, NEVER),
+        true => (Trigger::AtBoot { rebuilds: seconds(60) }, POLICY.settings.deadline),
+        false => (Trigger::ByHand, NEVER),
     };
     caller.run_on(node, ("repair", vmid), move |p| {
         let tool = Tool::new(p, node, vmid, occasion);
@@ -157,7 +156,7 @@ pub fn repair(caller: &Process, node: HostId, vmid: u32, is_at_boot: bool) {
 /// `start --yes`.
 pub fn start(caller: &Process, node: HostId, vmid: u32, tries: u32) {
     caller.run_on(node, ("start", vmid), move |p| {
-        let tool = Tool::new(p, node, vmid, Occasion::Start { reset: false });
+        let tool = Tool::new(p, node, vmid, Trigger::Start { reset: false });
         let first = tool.observe(tool.policy.settings.check_deadline);
         if first.is_ok_and(|survey| begin(&survey) == Begin::Go) {
             let options = TryOptions { tries, limit: seconds(600), leaves_locks: false };
@@ -172,7 +171,7 @@ pub fn start(caller: &Process, node: HostId, vmid: u32, tries: u32) {
 }
 
 impl<'a> Tool<'a> {
-    fn new(p: &'a Process<'a>, node: HostId, vmid: u32, occasion: Occasion) -> Self {
+    fn new(p: &'a Process<'a>, node: HostId, vmid: u32, occasion: Trigger) -> Self {
         trace!(p, "begins on {}", HOSTS[node]);
         let cluster = &mut *p.machine();
         if cluster.happens(cluster.scenario.kills_one_in) {

@@ -9,10 +9,10 @@ use crate::legacy::hookscript_chain::{self, ScriptOwner};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
 use crate::read::pve::own_snippet::{NOT_RELEASED, ON_LOCAL, OtherNode, Presence};
-use crate::read::pve::qemu::{SAFE, may_crash};
+use crate::read::pve::qemu::{FIRST_FIXED_QEMU, may_crash};
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if};
 use crate::tools::doctor::facts::{
-    DoctorFacts, NotedFacts, PausingFacts, QemuState, Snippet, SnippetState, Works,
+    CheckResult, DoctorFacts, NotedFacts, PausingFacts, QemuState, Snippet, SnippetState,
 };
 
 pub(super) fn checks(facts: &DoctorFacts) -> Vec<DoctorCheck> {
@@ -103,7 +103,7 @@ fn snippet(facts: &DoctorFacts, snippet: &SnippetState) -> DoctorCheck {
 }
 
 /// A chained hookscript that cannot run blocks the start, as it would without the snippet.
-fn earlier((vmid, volid, runs): &(u32, String, Works)) -> Option<DoctorCheck> {
+fn earlier((vmid, volid, runs): &(u32, String, CheckResult)) -> Option<DoctorCheck> {
     let why = runs.as_ref().err()?;
     let detail = format!(
         "guest {vmid} does not start: its snippet also calls {volid}, and Proxmox VE says: \
@@ -301,7 +301,7 @@ fn qemu(facts: &QemuState) -> Option<DoctorCheck> {
     // A guest keeps the QEMU that it was started with.
     let remedy = match &facts.installed {
         Reading::Known(installed) if !may_crash(installed) => Advice::RenewQemu,
-        _ => Advice::UpgradeQemu { release: SAFE.to_string() },
+        _ => Advice::UpgradeQemu { release: FIRST_FIXED_QEMU.to_string() },
     };
     Some(DoctorCheck::warn(name, detail).remedy(&remedy))
 }

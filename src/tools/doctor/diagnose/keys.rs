@@ -4,7 +4,7 @@ use crate::base::reading::Reading;
 use crate::diagnose::keys::code_of;
 use crate::facts::ceph::keyring::{KeyType, Keyring};
 use crate::facts::krbd::key_types;
-use crate::facts::pve::guest::{Access, Disk};
+use crate::facts::pve::guest::{Disk, RbdDriver};
 use crate::facts::pve::keyring::{repair_command, rewrite_command};
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if, in_one_line, rank};
@@ -119,7 +119,7 @@ fn libraries(facts: &DoctorFacts, storage: &StorageCheck, content: &Keyring) -> 
 fn kernel(facts: &DoctorFacts, storage: &StorageCheck) -> DoctorCheck {
     let kernel = &facts.kernel;
     let linux = format!("Linux {}", kernel.release);
-    let on_it = |disk: &Disk| disk.storage == storage.section.id && disk.access == Access::Krbd;
+    let on_it = |disk: &Disk| disk.storage == storage.section.id && disk.access == RbdDriver::Krbd;
     let used = storage.section.krbd || facts.guests().flat_map(|guest| &guest.disks).any(on_it);
     let (state, detail) = match &kernel.takes_aes256k {
         Reading::Known(true) => return DoctorCheck::ok("", format!("{linux} accepts it")),

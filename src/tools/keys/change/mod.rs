@@ -12,7 +12,7 @@ use crate::facts::ceph::conf::with_setting;
 use crate::facts::ceph::keyring::{ADMIN, has_same_key};
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::RunId;
-use crate::journal::permit::{KeepsOthersOut, Permit, Request};
+use crate::journal::permit::{ChangeGuard, Permit, Request};
 use crate::journal::run_lock::RunLock;
 use crate::journal::{Intent, Journal};
 use crate::read::ceph::qemu_keyring::{self, is_accepted};
@@ -24,7 +24,7 @@ use anyhow::{Context, Result, bail, ensure};
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
-impl KeepsOthersOut<KeyStep> for RunLock {
+impl ChangeGuard<KeyStep> for RunLock {
     fn covers(&self, _: &KeyStep) -> bool {
         self.is_of_keys()
     }

@@ -1,6 +1,6 @@
 //! A storage whose key or user is to be changed: how it is reached, and who can open its disks.
 
-use crate::base::exit::{Coded, Exit};
+use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Reading;
 use crate::change::quorum::{has_quorum, refuse};
 use crate::change::steps::key_step::KeyStep;
@@ -37,7 +37,7 @@ impl<'a> KeyStorage<'a> {
     pub fn read(root: &'a Root, id: &str, limit: Duration) -> Result<Self> {
         has_quorum(root)?;
         let Some(section) = storage::load(root)?.rbd(id).cloned() else {
-            return Err(Coded::error(Exit::Usage, format!("{id} is not an rbd storage")));
+            return Err(ExitCodeError::error(Exit::Usage, format!("{id} is not an rbd storage")));
         };
         let own = connection(root, &section)?;
         let Some(keyring) = own.keyring.clone() else {

@@ -16,7 +16,7 @@ use crate::sys::root::Root;
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::diagnose::StorageKeys;
 use crate::tools::keys::pve_key_migration::{PROGRAM, is_under_way};
-use crate::tools::keys::read::{Fitness, gather};
+use crate::tools::keys::read::{KeyTypeSupport, gather};
 use crate::tools::keys::report::{json, keys_text};
 use anyhow::Result;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub fn show_or_change_keys(root: &Root, options: &KeysOptions) -> Result<Exit> {
         None => {}
     }
     if options.here {
-        outln!("{}", serde_json::to_string(&Fitness::read(root)?)?);
+        outln!("{}", serde_json::to_string(&KeyTypeSupport::read(root)?)?);
         return Ok(Exit::Ready);
     }
     let storages = gather(root, limit(root)?)?.judge();

@@ -10,7 +10,7 @@ use crate::commands::cli::{self, ChangeOptions};
 use crate::commands::history;
 use crate::facts::ceph::keyring::{ADMIN, AES, AES256K, KeyType, read_key, type_of};
 use crate::facts::pve::connection::Connection;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::run_id::RunId;
 use crate::journal::runs::{JournaledChange, JournaledRun};
@@ -28,7 +28,7 @@ use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::command::steps::PlannedKeySteps;
 use crate::tools::keys::command::{not_during_migration, read_storage};
 use crate::tools::keys::plan::{names, own_name};
-use crate::tools::keys::read::Fitness;
+use crate::tools::keys::read::KeyTypeSupport;
 use anyhow::{Context, Result};
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         meaning: meaning(&storage) + ".",
     };
     if let Some(run) = plan.carry_out(&options.manner)? {
-        say_who_is_left(&storage, &run);
+        print_follow_up(&storage, &run);
     }
     Ok(Exit::Ready)
 }
@@ -95,7 +95,7 @@ fn meaning(storage: &KeyStorage<'_>) -> String {
 }
 
 /// Prints the follow-up advice after the storage's user has changed.
-fn say_who_is_left(storage: &KeyStorage<'_>, run: &RunId) {
+fn print_follow_up(storage: &KeyStorage<'_>, run: &RunId) {
     outln!("{}", Advice::LeaveKeyAsItIs { why: meaning(storage) }.text());
     outln!("{}", Advice::UndoRenewal { run: run.to_string() }.text());
 }
@@ -162,7 +162,7 @@ fn choose_type(storage: &KeyStorage<'_>, users: &ClusterUsers) -> Result<Option<
     let section = &storage.section;
     let by_kernel = section.krbd
         || allows(&section.content, "rootdir")
-        || storage.disks()?.iter().any(|disk| disk.access == Access::Krbd);
+        || storage.disks()?.iter().any(|disk| disk.access == RbdDriver::Krbd);
     let unfit = unfit(storage.root, section, (by_kernel, count_unknown))?;
     if unfit.is_empty() {
         return Ok(Some(AES256K.to_owned()));
@@ -171,7 +171,7 @@ fn choose_type(storage: &KeyStorage<'_>, users: &ClusterUsers) -> Result<Option<
     Ok(Some(AES.to_owned()))
 }
 
-/// Returns why the storage's nodes cannot use the newer key type ([`Fitness::why_not`]).
+/// Returns why the storage's nodes cannot use the newer key type ([`KeyTypeSupport::why_not`]).
 fn unfit(
     root: &Root,
     section: &RbdStorage,
@@ -180,9 +180,9 @@ fn unfit(
     let (this_node, members) = (node_name(root)?, Members::read(root)?.unwrap_or_default());
     let is_on = |node: &String| section.nodes.as_ref().is_none_or(|nodes| nodes.contains(node));
     let nodes: Vec<String> = nodes(root)?.into_iter().filter(is_on).collect();
-    let ask = |node: &String| -> Result<Fitness> {
+    let ask = |node: &String| -> Result<KeyTypeSupport> {
         if *node == this_node {
-            return Fitness::read(root);
+            return KeyTypeSupport::read(root);
         }
         let member = members.nodes.get(node).filter(|member| member.online == 1);
         let address = member.and_then(|member| member.address()).context("it is offline")?;
@@ -246,7 +246,7 @@ pub fn undo(root: &Root, run: &JournaledRun, options: &cli::UndoOptions) -> Resu
     };
     let manner = ChangeOptions { dry_run: options.dry_run, yes: options.yes, json: false };
     if let Some(run) = plan.carry_out(&manner)? {
-        say_who_is_left(&storage, &run);
+        print_follow_up(&storage, &run);
     }
     Ok(Some(Exit::Ready))
 }

@@ -7,7 +7,7 @@ pub mod silent;
 use crate::base::reading::Reading;
 use crate::facts::ceph::keyring::KeyType;
 use crate::facts::pve::config_types::Kind;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::storage::RbdStorage;
 use crate::tools::keys::ceph_users::{ClusterUsers, Fingerprints};
 use crate::tools::keys::facts::nodes::Answers;
@@ -57,7 +57,7 @@ pub struct OpenDisk {
     pub disk: String,
     pub storage: String,
     /// `krbd`: a kernel has it mapped.
-    pub access: Access,
+    pub access: RbdDriver,
     /// The numbers of the clients that watch its image.
     #[serde(skip)]
     pub clients: Vec<u64>,

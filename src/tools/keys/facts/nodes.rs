@@ -40,7 +40,7 @@ pub struct Mapped {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeysSilence {
+pub struct UnreachableNode {
     /// A clause to follow the node's name: `which is offline`.
     pub why: String,
     /// The condition that resolves it.
@@ -48,7 +48,7 @@ pub struct KeysSilence {
 }
 
 /// The answer of each node, by its name.
-pub type Answers = BTreeMap<String, Result<NodeUse, KeysSilence>>;
+pub type Answers = BTreeMap<String, Result<NodeUse, UnreachableNode>>;
 
 impl NodeUse {
     /// Reads the guests and mappings of this node.
@@ -82,12 +82,12 @@ pub fn ask_nodes(root: &Root) -> Result<Answers> {
 }
 
 /// Describes a node that is not offline but could not be asked.
-pub fn unasked(why: &str) -> KeysSilence {
+pub fn unasked(why: &str) -> UnreachableNode {
     let until = "it answers over ssh and has this release of rbd-preflight".to_owned();
-    KeysSilence { why: format!("which could not be asked ({why})"), until }
+    UnreachableNode { why: format!("which could not be asked ({why})"), until }
 }
 
-fn ask(root: &Root, this: &str, members: &Members, node: &str) -> Result<NodeUse, KeysSilence> {
+fn ask(root: &Root, this: &str, members: &Members, node: &str) -> Result<NodeUse, UnreachableNode> {
     /// The part of `keys --here` that matters; earlier releases do not have it.
     #[derive(Deserialize)]
     struct KeysAnswer {
@@ -98,7 +98,7 @@ fn ask(root: &Root, this: &str, members: &Members, node: &str) -> Result<NodeUse
         return NodeUse::read(root, &krbd::gather(root)).map_err(failed);
     }
     let Some(member) = members.nodes.get(node).filter(|member| member.online == 1) else {
-        return Err(KeysSilence {
+        return Err(UnreachableNode {
             why: "which is offline".to_owned(),
             until: "it is back".to_owned(),
         });

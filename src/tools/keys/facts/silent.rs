@@ -6,9 +6,9 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::image::{ImageFacts, ImageReading};
-use crate::facts::lock_owner::{Life, life, unwatching};
+use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness, owner_without_watch};
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::tools::keys::facts::nodes::{KeysSilence, NodeUse};
+use crate::tools::keys::facts::nodes::{NodeUse, UnreachableNode};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub enum SilentCause {
     },
     Node {
         node: String,
-        silence: KeysSilence,
+        silence: UnreachableNode,
     },
 }
 
@@ -55,7 +55,7 @@ pub struct KeyDoubt {
 }
 
 /// The guest's disks that may be open unseen. `node`: what the guest's node says.
-pub fn silent_disks(survey: &Survey, node: &Result<NodeUse, KeysSilence>) -> Vec<SilentDisk> {
+pub fn silent_disks(survey: &Survey, node: &Result<NodeUse, UnreachableNode>) -> Vec<SilentDisk> {
     let silent = |disk: &DiskFacts| {
         let (client, cause) = match disk.reading.as_ref()? {
             ImageReading::ImageMissing
@@ -81,7 +81,7 @@ fn by_image(
     survey: &Survey,
     disk: &DiskFacts,
     image: &ImageFacts,
-    node: &Result<NodeUse, KeysSilence>,
+    node: &Result<NodeUse, UnreachableNode>,
 ) -> Option<(Option<u64>, SilentCause)> {
     let (vmid, name, key) = (survey.guest.vmid, &survey.guest.node, &disk.disk.key);
     let failure = image.lock.failure().or_else(|| image.watchers.failure());
@@ -89,7 +89,9 @@ fn by_image(
         return Some((None, unread(survey, disk, failure)));
     }
     let silent = |why: String| SilentCause::Disk { why, until: HEARD.to_owned() };
-    if let Some(owner) = unwatching(disk).filter(|_| life(survey, disk) != Some(Life::Fenced)) {
+    if let Some(owner) = owner_without_watch(disk)
+        .filter(|_| lock_owner_liveness(survey, disk) != Some(LockOwnerLiveness::Fenced))
+    {
         let number = owner.client.strip_prefix("client.").and_then(|number| number.parse().ok());
         let who = format!("{} at {}", owner.client, owner.address);
         let why = format!(
@@ -138,7 +140,7 @@ fn unread(survey: &Survey, disk: &DiskFacts, failure: Option<&Failure>) -> Silen
 
 /// Converts silent disks to doubts. All guests of an unresponsive node share one doubt.
 pub fn doubts<'a>(disks: impl Iterator<Item = &'a SilentDisk>) -> Vec<KeyDoubt> {
-    let (mut all, mut nodes) = (Vec::new(), BTreeMap::<&str, (&KeysSilence, Vec<u32>)>::new());
+    let (mut all, mut nodes) = (Vec::new(), BTreeMap::<&str, (&UnreachableNode, Vec<u32>)>::new());
     for SilentDisk { guest, cause, .. } in disks {
         match cause {
             SilentCause::Disk { why, until } => {
@@ -152,7 +154,7 @@ pub fn doubts<'a>(disks: impl Iterator<Item = &'a SilentDisk>) -> Vec<KeyDoubt> 
             }
         }
     }
-    all.extend(nodes.into_iter().map(|(node, (KeysSilence { why, until }, guests))| {
+    all.extend(nodes.into_iter().map(|(node, (UnreachableNode { why, until }, guests))| {
         let numbers = guests.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let noun = if guests.len() == 1 { "guest" } else { "guests" };
         let why = format!("{noun} {numbers} may run on {node}, {why}");
@@ -172,19 +174,19 @@ mod tests {
     }
 
     /// What the guest's node says: whether the guest runs.
-    fn node(runs: bool) -> Result<NodeUse, KeysSilence> {
+    fn node(runs: bool) -> Result<NodeUse, UnreachableNode> {
         Ok(NodeUse { guests: [(516, Reading::Known(runs))].into(), mapped: Vec::new() })
     }
 
-    fn offline() -> Result<NodeUse, KeysSilence> {
-        Err(KeysSilence { why: "which is offline".into(), until: "it is back".into() })
+    fn offline() -> Result<NodeUse, UnreachableNode> {
+        Err(UnreachableNode { why: "which is offline".into(), until: "it is back".into() })
     }
 
-    fn silent(value: &Value, node: &Result<NodeUse, KeysSilence>) -> Vec<SilentDisk> {
+    fn silent(value: &Value, node: &Result<NodeUse, UnreachableNode>) -> Vec<SilentDisk> {
         silent_disks(&serde_json::from_value(value.clone()).unwrap(), node)
     }
 
-    fn why(value: &Value, node: &Result<NodeUse, KeysSilence>) -> Vec<String> {
+    fn why(value: &Value, node: &Result<NodeUse, UnreachableNode>) -> Vec<String> {
         doubts(silent(value, node).iter()).into_iter().map(|doubt| doubt.why).collect()
     }
 

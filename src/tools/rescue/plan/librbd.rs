@@ -11,7 +11,7 @@ use crate::diagnose::image::ImageCase;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::lock_owner::blocklist_of;
-use crate::facts::pve::guest::{Access, Role};
+use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::DiskFacts;
 use crate::rbd::action::Target;
 use crate::rbd::address::same_client;
@@ -39,7 +39,7 @@ pub(super) struct Fenced<'a> {
 /// # Errors
 /// It is not known of a disk, or others may have written to its image.
 pub(super) fn fenced_disks<'a>(scene: &Scene<'a>) -> Result<Vec<Fenced<'a>>, RescueRefusal> {
-    let is_disk = |disk: &&DiskFacts| disk.disk.access == Access::Librbd && !disk.disk.cdrom;
+    let is_disk = |disk: &&DiskFacts| disk.disk.access == RbdDriver::Librbd && !disk.disk.cdrom;
     let disks = scene.survey.disks.iter().filter(is_disk);
     disks.filter_map(|disk| fenced(scene, disk).transpose()).collect()
 }

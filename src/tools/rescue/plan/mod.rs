@@ -22,7 +22,7 @@ use crate::facts::krbd::Mapping;
 use crate::facts::krbd::holders::Holder;
 use crate::facts::lock_owner::blocklist_of;
 use crate::facts::pve::config_types::Kind;
-use crate::facts::pve::guest::{Access, Role};
+use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, Change, Target};
 use crate::rbd::address::same_client;
@@ -31,7 +31,7 @@ use crate::rbd::identity::Same;
 use crate::rbd::lock::{LOST_AFTER, Locker, Watcher};
 use crate::settings::policy::Policy;
 use crate::tools::rescue::plan::librbd::{Fenced, fenced_disks};
-use crate::tools::rescue::qemu_block_graph::{JOB, Machine};
+use crate::tools::rescue::qemu_block_graph::{JOB, QemuBlockGraph};
 
 /// The oldest QEMU with which a device swap has been tested.
 const OLDEST: (u64, u64) = (7, 2);
@@ -46,7 +46,7 @@ const LOST: &str = "its client has lost its watch on the image, and writes witho
 /// The inputs of the rescue plan.
 pub struct Scene<'a> {
     pub survey: &'a Survey,
-    pub machine: &'a Machine,
+    pub machine: &'a QemuBlockGraph,
     pub policy: &'a Policy,
     /// What earlier steps and runs have made or begun, as the journal has it.
     pub earlier: &'a [NewClient],
@@ -256,7 +256,7 @@ fn is_running_vm(survey: &Survey) -> Result<(), RescueRefusal> {
     Err(again(why))
 }
 
-fn of_machine(machine: &Machine) -> Result<(), RescueRefusal> {
+fn of_machine(machine: &QemuBlockGraph) -> Result<(), RescueRefusal> {
     let status = machine.status.as_str();
     if !matches!(status, "io-error" | "paused") {
         return Err(again(format!(
@@ -276,14 +276,14 @@ fn of_machine(machine: &Machine) -> Result<(), RescueRefusal> {
 /// The guest runs although a disk is dead.
 fn runs_on(disk: &DiskFacts, drive: Option<&QemuDrive>) -> RescueRefusal {
     let why = "its Ceph client is dead, but the guest is running: the next request will fail";
-    match drive.and_then(told_of) {
+    match drive.and_then(errors_seen_by_guest) {
         Some(told) => RescueRefusal::of(disk, told, Instead::Restart),
         None => RescueRefusal::of(disk, why, Instead::Suspend),
     }
 }
 
 /// What the guest was told of failed requests; `None` if it was told nothing.
-fn told_of(drive: &QemuDrive) -> Option<String> {
+fn errors_seen_by_guest(drive: &QemuDrive) -> Option<String> {
     (drive.errors > 0 && !drive.pauses).then(|| {
         format!(
             "{} of its requests have failed, and the guest has seen the errors: it may have lost \
@@ -303,7 +303,7 @@ fn dead_disks<'a>(scene: &Scene<'a>) -> Result<Vec<DeadDisk<'a>>, RescueRefusal>
     }
     let mut found = Vec::new();
     // A CD drive is left as it is: nothing is lost there.
-    let is_disk = |disk: &&DiskFacts| disk.disk.access == Access::Krbd && !disk.disk.cdrom;
+    let is_disk = |disk: &&DiskFacts| disk.disk.access == RbdDriver::Krbd && !disk.disk.cdrom;
     for disk in survey.disks.iter().filter(is_disk) {
         let mapped = survey.mapped(disk).known().cloned().unwrap_or_default();
         if !mapped.is_empty() && blocklist_of(survey, disk).is_none() {
@@ -405,19 +405,21 @@ fn is_unchanged(scene: &Scene<'_>, disk: &DiskFacts) -> Result<(), RescueRefusal
     };
     let mapped = scene.survey.mapped(disk).known().cloned().unwrap_or_default();
     let is_own = |watcher: &&Watcher| match disk.disk.access {
-        Access::Krbd => {
+        RbdDriver::Krbd => {
             mapped.iter().any(|mapping| same_client(&mapping.client_address, &watcher.address))
         }
-        Access::Librbd => scene.machine.has_client(watcher.cookie),
+        RbdDriver::Librbd => scene.machine.has_client(watcher.cookie),
     };
     let Some(own) = watchers.iter().find(is_own) else {
         return no(LOST, Instead::Restart);
     };
     let had_lock = match disk.disk.access {
-        Access::Krbd => Some(true),
+        RbdDriver::Krbd => Some(true),
         // A rescue replaces only clients that own the lock.
-        Access::Librbd if replaced(scene, disk).next().is_some() => Some(true),
-        Access::Librbd => scene.machine.drive(&disk.disk.key).and_then(|drive| drive.has_written),
+        RbdDriver::Librbd if replaced(scene, disk).next().is_some() => Some(true),
+        RbdDriver::Librbd => {
+            scene.machine.drive(&disk.disk.key).and_then(|drive| drive.has_written)
+        }
     };
     let is_own = |owner: &Locker| {
         let mut clients = replaced(scene, disk).map(|client| &client.dead).chain([&own.address]);
@@ -530,7 +532,8 @@ fn usable<'a>(
             Instead::Restart,
         ),
         (_, Some(drive)) => {
-            let told = told_of(drive).map(|told| RescueRefusal::of(disk, told, Instead::Restart));
+            let told = errors_seen_by_guest(drive)
+                .map(|told| RescueRefusal::of(disk, told, Instead::Restart));
             return told.map_or(Ok(drive), Err);
         }
     };

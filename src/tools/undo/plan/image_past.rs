@@ -7,7 +7,7 @@ use libc::ETIMEDOUT;
 use serde_json::Value;
 
 #[derive(Debug, Clone, Default)]
-pub struct Past {
+pub struct ImageHistory {
     /// The image as the journal names it.
     pub image: String,
     /// Which image it was; `None` where another version recorded what this one does not understand.
@@ -26,14 +26,14 @@ pub struct Past {
 }
 
 /// Each image that the run changed, in the order of its first change.
-pub fn image_pasts(run: &JournaledRun) -> Vec<Past> {
-    let mut all: Vec<Past> = Vec::new();
+pub fn image_pasts(run: &JournaledRun) -> Vec<ImageHistory> {
+    let mut all: Vec<ImageHistory> = Vec::new();
     for change in &run.changes {
         let image = change.image.clone().unwrap_or_default();
         let action = change.action();
         let place =
             all.iter().position(|past| past.is_of(&image, action.as_ref())).unwrap_or_else(|| {
-                all.push(Past { image, ..Past::default() });
+                all.push(ImageHistory { image, ..ImageHistory::default() });
                 all.len() - 1
             });
         all[place].add(change, action);
@@ -51,7 +51,7 @@ fn was_made(change: &JournaledChange) -> Option<bool> {
     }
 }
 
-impl Past {
+impl ImageHistory {
     /// A change of an image of this name is one of this image. A name alone is none: a run may
     /// change two images of one name, in two clusters. What is not understood is counted where it
     /// may belong.

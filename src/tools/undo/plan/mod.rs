@@ -15,7 +15,7 @@ use crate::facts::ceph::image::ImageReading;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::runs::{JournaledChange, JournaledRun};
-use crate::legacy::rbd_id_mtime::NameGiven;
+use crate::legacy::rbd_id_mtime::RbdIdMtime;
 use crate::plan::change_source::ChangeSource;
 use crate::rbd::action::{Action, Change, Target};
 use crate::rbd::features::{Changeable, Features};
@@ -23,7 +23,7 @@ use crate::rbd::findings::Advice;
 use crate::rbd::identity::Same;
 use crate::rbd::spec::Spec;
 use crate::settings::policy::Policy;
-use crate::tools::undo::plan::image_past::Past;
+use crate::tools::undo::plan::image_past::ImageHistory;
 
 #[derive(Debug, Clone, Copy)]
 pub struct UndoPlan<'a> {
@@ -39,7 +39,7 @@ pub struct ImageName {
     pub fsid: String,
     pub spec: Spec,
     /// Which image has the name now, and since when.
-    pub given: Reading<NameGiven>,
+    pub given: Reading<RbdIdMtime>,
 }
 
 /// What undoing a run means for one of its images.
@@ -105,7 +105,7 @@ impl UndoPlan<'_> {
             .collect()
     }
 
-    fn of_image(&self, survey: &Survey, mut past: Past) -> ImageUndo {
+    fn of_image(&self, survey: &Survey, mut past: ImageHistory) -> ImageUndo {
         let mut remarks = std::mem::take(&mut past.remarks);
         let (Ok(verdict) | Err(verdict)) = self.verdict(survey, &past, &mut remarks);
         ImageUndo { image: past.image, target: past.target, verdict, remarks }
@@ -114,7 +114,7 @@ impl UndoPlan<'_> {
     fn verdict(
         &self,
         survey: &Survey,
-        past: &Past,
+        past: &ImageHistory,
         remarks: &mut Vec<String>,
     ) -> Result<UndoVerdict, UndoVerdict> {
         if past.touched.is_empty() && past.unknown.is_none() {
@@ -163,7 +163,11 @@ impl UndoPlan<'_> {
 
     /// The very image that the run changed, if it still is a disk of the guest that PVE sees. It
     /// may have another name by now, and its name may be another image's.
-    fn find<'a>(&'a self, survey: &'a Survey, past: &Past) -> Result<ImageCase<'a>, UndoVerdict> {
+    fn find<'a>(
+        &'a self,
+        survey: &'a Survey,
+        past: &ImageHistory,
+    ) -> Result<ImageCase<'a>, UndoVerdict> {
         let refuse = |why: String| Err(UndoVerdict::Refused(why));
         let gone = || {
             UndoVerdict::Refused(format!("it is no longer a disk of guest {}", survey.guest.vmid))
@@ -209,7 +213,7 @@ impl UndoPlan<'_> {
         }
     }
 
-    fn changed_since(&self, past: &Past, on: Features, off: Features) -> String {
+    fn changed_since(&self, past: &ImageHistory, on: Features, off: Features) -> String {
         let mut turned = vec![(on, "on"), (off, "off")];
         turned.retain(|(features, _)| !features.is_empty());
         let turned = turned.iter().map(|(features, how)| format!("{features} turned {how}"));
@@ -228,7 +232,7 @@ impl UndoPlan<'_> {
 
 /// Whether the image of this id had its name before a time in seconds since 1970; if not, why not.
 /// A name that was given in the same second may be another image's.
-fn had_its_name(given: Option<&Reading<NameGiven>>, id: &str, time: u64) -> Result<(), String> {
+fn had_its_name(given: Option<&Reading<RbdIdMtime>>, id: &str, time: u64) -> Result<(), String> {
     match given {
         Some(Reading::Known(given)) if given.id == id && given.at < time => Ok(()),
         Some(Reading::Known(_)) => Err("the image got its name after that run".to_owned()),
@@ -257,7 +261,7 @@ fn unread(survey: &Survey, disk: &DiskFacts) -> String {
 
 /// Returns the changes that turn the image's features into `target`. Features are disabled before
 /// any are enabled, which satisfies Ceph's dependencies between them.
-fn changes(image: &ImageCase, past: &Past, target: Features) -> Vec<Change> {
+fn changes(image: &ImageCase, past: &ImageHistory, target: Features) -> Vec<Change> {
     let present = image.facts.features;
     let (to_disable, to_enable) =
         ((present - target) & past.touched, (target - present) & past.touched);

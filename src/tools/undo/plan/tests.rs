@@ -4,17 +4,17 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::run_id::RunId;
 use crate::journal::runs::runs;
 use crate::journal::{Intent, JournalRecord, RecordPhase, SCHEMA};
-use crate::legacy::rbd_id_mtime::NameGiven;
+use crate::legacy::rbd_id_mtime::RbdIdMtime;
 use crate::rbd::features::Features;
 use crate::tools::undo::plan::had_its_name;
-use crate::tools::undo::plan::image_past::{self, Past};
+use crate::tools::undo::plan::image_past::{self, ImageHistory};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 /// One step: enable or disable these features, on an image that has those, with this result.
 type Step = (bool, u64, u64, Value);
 
-fn past(steps: &[Step]) -> Past {
+fn past(steps: &[Step]) -> ImageHistory {
     image_past::image_pasts(&runs(&records_on("f", "12ab", steps), &|_| false)[0]).remove(0)
 }
 
@@ -63,7 +63,7 @@ fn one_name_may_be_two_images_in_one_run() {
 /// Release 0.1.0 wrote no ids into its journal.
 #[test]
 fn an_image_without_an_id_in_the_journal_is_the_one_that_had_the_name_before_the_run() {
-    let given = |id: &str, at| Some(Reading::Known(NameGiven { id: id.to_owned(), at }));
+    let given = |id: &str, at| Some(Reading::Known(RbdIdMtime { id: id.to_owned(), at }));
     for (given, same) in [
         (given("12ab", 99), true),
         (given("12ab", 100), false),

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a problem must last before it is mailed, in seconds. Many clear up sooner.
-const LASTING: u64 = 60;
+const MAIL_DELAY_SECS: u64 = 60;
 /// A problem that has lasted this many seconds is added to a mail that goes out anyway, because one
 /// cause rarely hits all guests at the same moment.
-const JOINING: u64 = 30;
+const BATCH_AFTER_SECS: u64 = 30;
 /// Seconds between two mails.
-const APART: u64 = 60;
+const MAIL_INTERVAL_SECS: u64 = 60;
 /// Seconds until a mail that could not be handed over is tried again.
 const RETRY: u64 = 5 * 60;
 /// How long an intermittent problem must be absent to count as resolved, in seconds.
-const CALM: u64 = 10 * 60;
+const FLAP_QUIET_SECS: u64 = 10 * 60;
 
 /// Sent and pending notifications. Every `now` is a Unix time, because this state survives a
 /// reboot.
@@ -61,7 +61,7 @@ impl MailRecord {
     /// Returns when the next mail about it is due, or `None` if the last one is still accurate.
     fn due(&self) -> Option<u64> {
         match self.over {
-            None => (!self.mailed).then_some(self.since + LASTING),
+            None => (!self.mailed).then_some(self.since + MAIL_DELAY_SECS),
             Some(over) => self.is_owed_its_end().then_some(over + calm(self.trouble.code)),
         }
     }
@@ -78,10 +78,10 @@ impl MailRecord {
             let ended = now.saturating_sub(over);
             if self.is_owed_its_end() {
                 // It was fixed by hand, so the recurrence needs attention again.
-                if !comes_and_goes(trouble.code) {
+                if !is_intermittent(trouble.code) {
                     (self.since, self.mailed, self.anew) = (now, false, true);
                 }
-            } else if ended >= LASTING {
+            } else if ended >= MAIL_DELAY_SECS {
                 self.since = now;
             }
         }
@@ -94,7 +94,7 @@ impl MailRecord {
 
 /// Whether a problem can clear and recur by itself, and so counts as one incident. Any other ends
 /// only because an administrator has dealt with it.
-fn comes_and_goes(code: Code) -> bool {
+fn is_intermittent(code: Code) -> bool {
     matches!(
         code,
         Code::IoErrors
@@ -107,7 +107,7 @@ fn comes_and_goes(code: Code) -> bool {
 
 /// How long a trouble must be gone until that is mailed, in seconds.
 fn calm(code: Code) -> u64 {
-    if comes_and_goes(code) { CALM } else { LASTING }
+    if is_intermittent(code) { FLAP_QUIET_SECS } else { MAIL_DELAY_SECS }
 }
 
 impl Mails {
@@ -165,7 +165,7 @@ impl Mails {
         // One that ended before it was mailed may come back at once.
         self.troubles.retain(|_, record| {
             record.due().is_some()
-                || record.over.is_none_or(|over| now.saturating_sub(over) < LASTING)
+                || record.over.is_none_or(|over| now.saturating_sub(over) < MAIL_DELAY_SECS)
         });
     }
 
@@ -180,7 +180,7 @@ impl Mails {
         if self.waiting.is_none() && self.troubles.values().any(|record| due(record, now)) {
             let (news, rest): (BTreeMap<_, _>, _) = std::mem::take(&mut self.troubles)
                 .into_iter()
-                .partition(|(_, record)| due(record, now + LASTING - JOINING));
+                .partition(|(_, record)| due(record, now + MAIL_DELAY_SECS - BATCH_AFTER_SECS));
             self.troubles = rest;
             self.waiting = Some(write(&news.values().cloned().collect::<Vec<_>>()));
             let begun = news.into_iter().filter(|(_, record)| record.over.is_none());
@@ -209,7 +209,7 @@ impl Mails {
 
     /// Seconds from one mail to the next.
     fn pause(&self) -> u64 {
-        if self.waiting.is_some() { RETRY } else { APART }
+        if self.waiting.is_some() { RETRY } else { MAIL_INTERVAL_SECS }
     }
 
     pub fn sent(&mut self) {

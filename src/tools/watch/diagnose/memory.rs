@@ -3,8 +3,8 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::krbd::Mapping;
-use crate::facts::krbd::messages::{About, KernelLine, KernelMessage as M};
-use crate::facts::pve::guest::Access;
+use crate::facts::krbd::messages::{KernelLine, KernelMessage as M, LogSubject};
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::address::host_of;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
@@ -318,7 +318,7 @@ impl Memory {
     }
 
     pub fn take_line(&mut self, now: Duration, line: &KernelLine) {
-        let About::Disk(number) = line.about else { return };
+        let LogSubject::Disk(number) = line.about else { return };
         let mapping = self.mappings.iter().find(|mapping| mapping.id == number);
         // A device that is not mapped is being mapped or unmapped: no guest has it.
         let Some(address) = mapping.map(|mapping| mapping.client_address.clone()) else { return };
@@ -431,7 +431,7 @@ impl Memory {
     fn is_of(&self, mapping: &Mapping, disk: &RunningDisk) -> bool {
         let fsid = self.clusters.get(&disk.cluster).and_then(|cluster| cluster.fsid.as_deref());
         let theirs = ImageIdentity { id: None, ..mapping.identity() };
-        disk.access == Access::Krbd
+        disk.access == RbdDriver::Krbd
             && mapping.snapshot.is_none()
             && theirs.may_be(ImageIdentity::new(fsid.unwrap_or(&mapping.fsid), &disk.image, None))
     }

@@ -12,7 +12,7 @@ mod troubles;
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::krbd::messages::KernelLine;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::findings::Code;
 use crate::tools::watch::diagnose::mail::Mails;
@@ -25,13 +25,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The most suspect images queried per poll, such as after a guest start or a lost watch.
-const AT_ONCE: usize = 32;
+const MAX_SUSPECTS_PER_POLL: usize = 32;
 /// The number of other images queried per poll, round robin.
-const IN_TURN: usize = 1;
+const ROUND_ROBIN_PER_POLL: usize = 1;
 /// The poll interval while something is undecided.
-const SOON: Duration = Duration::from_secs(2);
+const RECHECK_DELAY: Duration = Duration::from_secs(2);
 /// The poll interval for a missing watch. krbd retries every ten seconds (`RBD_RETRY_DELAY`).
-const AGAIN: Duration = Duration::from_secs(11);
+const LOST_WATCH_POLL_INTERVAL: Duration = Duration::from_secs(11);
 
 /// The known state and the problems already reported. Every `now` is a monotonic time
 /// ([`crate::sys::time::since_boot`]).
@@ -166,8 +166,9 @@ impl Watch {
         }
         let mut images: Vec<_> = images.into_iter().collect();
         images.sort_by_key(|(_, (calm, tried, _))| (*calm, *tried));
-        let suspects = images.iter().filter(|(_, (calm, ..))| !calm).count().min(AT_ONCE);
-        let wanted = images.into_iter().take(suspects + IN_TURN);
+        let suspects =
+            images.iter().filter(|(_, (calm, ..))| !calm).count().min(MAX_SUSPECTS_PER_POLL);
+        let wanted = images.into_iter().take(suspects + ROUND_ROBIN_PER_POLL);
         wanted.map(|(image, (_, _, id))| WatchersQuestion { image: image.clone(), id }).collect()
     }
 
@@ -193,8 +194,8 @@ impl Watch {
         let errors = self.memory.devices.values().filter_map(|device| device.error.as_ref());
         let failed = errors.into_iter().any(|error| Some(error.first) > self.memory.qemus_asked);
         match (silent || unasked || failed, missing) {
-            (true, _) => Some(SOON),
-            (false, true) => Some(AGAIN),
+            (true, _) => Some(RECHECK_DELAY),
+            (false, true) => Some(LOST_WATCH_POLL_INTERVAL),
             (false, false) => None,
         }
     }
@@ -214,7 +215,7 @@ impl Watch {
         let lost = self.memory.device_of(disk).and_then(|device| device.watch_lost);
         let cluster = self.memory.clusters.get(&disk.cluster);
         let listed = cluster.and_then(|cluster| cluster.listed_anew);
-        let listed = listed.filter(|_| disk.access == Access::Librbd);
+        let listed = listed.filter(|_| disk.access == RbdDriver::Librbd);
         lost.is_some_and(|at| at >= then) || listed.is_some_and(|at| at > then)
     }
 

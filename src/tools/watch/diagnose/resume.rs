@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// How long to wait for a second try; each later one waits twice as long.
 const FIRST: Duration = Duration::from_secs(60);
-const LONGEST: Duration = Duration::from_secs(60 * 60);
+const MAX_RESUME_DELAY: Duration = Duration::from_secs(60 * 60);
 
 /// The last try of each guest, and how long the next one waits.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ impl Tries {
         let pause = match self.0.get(&vmid) {
             Some((last, pause)) if now < *last + *pause => return false,
             // It ran for a while, so this is another fault.
-            Some((last, pause)) if now < *last + *pause * 2 => (*pause * 2).min(LONGEST),
+            Some((last, pause)) if now < *last + *pause * 2 => (*pause * 2).min(MAX_RESUME_DELAY),
             _ => FIRST,
         };
         self.0.insert(vmid, (now, pause));

@@ -3,7 +3,7 @@
 use crate::base::reading::{Failure, errno_text};
 use crate::facts::ceph::cluster::NO_ANSWER;
 use crate::facts::krbd::Mapping;
-use crate::facts::pve::guest::Access;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::address::host_of;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// How long an image may go without a watcher from this node before that is reported. An alert
 /// wakes someone up, so the client gets two more attempts, ten seconds apart, to re-register its
 /// watch. After an OSD restart, every client needs one.
-const RETAKEN: Duration = Duration::from_secs(2 * LOST_AFTER);
+const REWATCH_GRACE: Duration = Duration::from_secs(2 * LOST_AFTER);
 /// The number of consecutive timeouts before a cluster is reported. A monitor election takes
 /// seconds.
 const UNANSWERED: u32 = 2;
@@ -265,7 +265,7 @@ fn writes_again<'a>(memory: &'a Memory, disk: &RunningDisk, mapping: &Mapping) -
 /// The client that QEMU was seen to watch a disk's image with, if it is on the blocklist and QEMU
 /// has no other since.
 fn dead_process<'a>(memory: &'a Memory, disk: &RunningDisk) -> Option<(&'a str, &'a str)> {
-    let image = memory.image(disk).filter(|_| disk.access == Access::Librbd)?;
+    let image = memory.image(disk).filter(|_| disk.access == RbdDriver::Librbd)?;
     let address = image.watched_by.as_deref()?;
     let until = memory.fenced.get(address)?;
     image.missing_since.is_some().then_some((address, until))
@@ -279,7 +279,7 @@ pub fn may_be_lost(memory: &Memory, disk: &RunningDisk) -> bool {
     let mapping = memory.mapping_of(disk);
     let mapped = mapping.is_some_and(|mapping| mapping.read_only == Some(false));
     let known_dead = mapping.is_some_and(|mapping| dead(memory, mapping).is_some());
-    (mapped || watched) && (mapping.is_some() || disk.access == Access::Librbd) && !known_dead
+    (mapped || watched) && (mapping.is_some() || disk.access == RbdDriver::Librbd) && !known_dead
 }
 
 fn lost_watch(memory: &Memory, disk: &RunningDisk, wrong: &mut Wrong) {
@@ -289,14 +289,14 @@ fn lost_watch(memory: &Memory, disk: &RunningDisk, wrong: &mut Wrong) {
     let since = image.and_then(|image| Some((image.missing_since?, image.asked?)));
     let Some((since, asked)) = since.filter(|_| may_be_lost(memory, disk)) else { return };
     let known = wrong.contains_key(&TroubleKey::disk(Code::DiskDead, disk));
-    if known || asked.saturating_sub(since) < RETAKEN {
+    if known || asked.saturating_sub(since) < REWATCH_GRACE {
         return;
     }
     let fsid = memory.clusters.get(&disk.cluster).and_then(|cluster| cluster.fsid.clone());
     let seen = format!(
         "no client of this node has watched {} for {} s or more",
         disk.image,
-        RETAKEN.as_secs()
+        REWATCH_GRACE.as_secs()
     );
     let trouble = match memory.mapping_of(disk) {
         Some(mapping) => of_mapping(memory, mapping, Code::WatchLost, seen).of_disk(disk),
