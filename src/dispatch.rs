@@ -7,15 +7,7 @@ use crate::commands::{
 };
 use crate::rbd::findings::Advice;
 use crate::sys::root::Root;
-use crate::tools::attach::command::detach;
-use crate::tools::defaults::command::show_or_set_defaults;
-use crate::tools::doctor::command::run_doctor;
-use crate::tools::keys::command::show_or_change_keys;
-use crate::tools::leave::command::ask_to_leave;
-use crate::tools::rehearse::command;
-use crate::tools::rescue::command::rescue_guest;
-use crate::tools::undo::command::undo_run;
-use crate::tools::watch::command::watch_disks;
+use crate::tools;
 
 /// Runs the parsed command, and prints any error on stderr.
 pub fn run_command_line(cli: Cli) -> Exit {
@@ -42,20 +34,22 @@ pub fn run_command_line(cli: Cli) -> Exit {
 fn run_subcommand(root: &Root, command: &CliCommand) -> anyhow::Result<Exit> {
     match command {
         CliCommand::Check(options) => check::check_guests(root, options),
-        CliCommand::Rehearse(options) => command::rehearse(root, options),
-        CliCommand::Leave(options) => ask_to_leave(root, options),
+        CliCommand::Rehearse(options) => tools::rehearse::command::rehearse(root, options),
+        CliCommand::Leave(options) => tools::leave::command::ask_to_leave(root, options),
         CliCommand::Repair(options) => repair::repair_guests(root, options),
         CliCommand::Start(options) => start::start_by_hand(root, options),
-        CliCommand::Rescue(options) => rescue_guest(root, options),
+        CliCommand::Rescue(options) => tools::rescue::command::rescue_guest(root, options),
         CliCommand::Disks(options) => disks::show_disks(root, options),
-        CliCommand::Attach(options) => crate::tools::attach::command::attach(root, options),
-        CliCommand::Detach(options) => detach(root, options),
+        CliCommand::Attach(options) => tools::attach::command::attach(root, options),
+        CliCommand::Detach(options) => tools::attach::command::detach(root, options),
         CliCommand::History(options) => history::show_history(root, options),
-        CliCommand::Undo(options) => undo_run(root, options),
-        CliCommand::Defaults(options) => show_or_set_defaults(root, options),
-        CliCommand::Keys(options) => show_or_change_keys(root, options),
-        CliCommand::Doctor(options) => run_doctor(root, options),
-        CliCommand::Watch(options) => watch_disks(root, options),
+        CliCommand::Undo(options) => tools::undo::command::undo_run(root, options),
+        CliCommand::Defaults(options) => {
+            tools::defaults::command::show_or_set_defaults(root, options)
+        }
+        CliCommand::Keys(options) => tools::keys::command::show_or_change_keys(root, options),
+        CliCommand::Doctor(options) => tools::doctor::command::run_doctor(root, options),
+        CliCommand::Watch(options) => tools::watch::command::watch_disks(root, options),
         CliCommand::Hook(options) => Ok(hook::run_hook(root, options)),
     }
 }

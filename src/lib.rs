@@ -5,25 +5,23 @@
 //! the interface, and stay compatible from release to release. The library is for the program and
 //! its tests, and changes without notice.
 //!
-//! Everything that reads the outside makes one plain value, the [`crate::facts::survey::Survey`];
-//! `diagnose` and `plan` turn it into findings and changes without touching anything; only `act`
-//! changes something, and then all is observed again.
+//! The decisions are in [`rbd_preflight_core`], which cannot do I/O; begin there. This crate
+//! connects them to a real node. Each module may use the core and the modules below it, which
+//! `tests/unit/architecture.rs` checks:
 //!
-//! The map, from the ground up, the flow in its order; `tests/house.rs` holds who may name whom:
-//!
-//! | room | what is there |
+//! | module | what it contains |
 //! |---|---|
-//! | [`sys`] | this machine: files, clock, programs, threads; a fact, or why it is not known |
-//! | [`rbd`] | words and rules of RBD, and the table of findings |
-//! | [`journal`] | what was changed, when and why; which run works on an image |
-//! | [`read`] | 1. all that is seen, as plain values; in it are `pve`, `kernel` and `ceph` |
-//! | [`settings`] | what the administrator wants, for one guest |
-//! | [`diagnose`] | 2. what is wrong with guest, node or cluster, and what must not be touched |
-//! | [`plan`] | 3. which changes, in which order, in how many tries; what takes them back |
-//! | [`flow`] | time and order: the loop over 1 to 4, its deadlines, deferred starts; no I/O |
-//! | [`change`] | 4. makes the changes, each with a permit |
+//! | [`dispatch`] | runs the subcommand; the only file that names a tool |
+//! | [`tools`] | the operators' tools, a folder each; none takes part in a start |
+//! | [`commands`] | the command line, and the main job: `hook`, `check`, `repair`, `start` |
+//! | [`node`] | the real node, as [`flow::world`] asks for it |
 //! | [`report`] | what people see: text, JSON, metrics, mail |
-//! | [`commands`] | the command line; one file a subcommand: gathers, calls the core, shows |
+//! | [`change`] | every change of a disk, a device or a guest, each with a permit |
+//! | [`read`] | fills the survey from Proxmox VE, Ceph and krbd |
+//! | [`journal`] | what was changed, when and why; permits; locks between runs |
+//! | [`sys`] | files, clocks, programs and threads |
+//!
+//! [`legacy`] stands beside them: it has all that exists only for release 0.1.0.
 
 #![cfg_attr(docsrs, doc(hidden))]
 
@@ -49,24 +47,21 @@ macro_rules! outln {
     }};
 }
 
-pub mod base;
 pub mod change;
 pub mod commands;
-pub mod diagnose;
 pub mod dispatch;
-pub mod facts;
-pub mod flow;
 pub mod journal;
 pub mod legacy;
 pub mod node;
-pub mod plan;
-pub mod rbd;
 pub mod read;
 pub mod report;
 #[cfg(test)]
+#[allow(dead_code)] // the core's tests use the rest
+#[path = "core/samples.rs"]
 mod samples;
-pub mod settings;
 pub mod sys;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod tools;
+
+pub use rbd_preflight_core::{base, diagnose, facts, flow, plan, rbd, settings};

@@ -1,8 +1,8 @@
 //! What is fuzzed: each function takes bytes as they may come from outside and asserts what holds
 //! of all of them.
 //!
-//! `fuzz_targets/` calls them for cargo-fuzz, `tests/unit/fuzz_seeds.rs` for `tests/run`. Nothing here
-//! touches a file.
+//! `fuzz_targets/` calls them for cargo-fuzz, `tests/unit/fuzz_seeds.rs` for `tests/run`. Nothing
+//! here touches a file.
 
 use rbd_preflight::base::plain::is_hidden;
 use rbd_preflight::base::reading::{Failure, Reading};

@@ -1,5 +1,5 @@
-//! Maintains the image metadata ("marks", [`crate::facts::ceph::image_meta`]) that tells other nodes
-//! what a run on this node is doing.
+//! Maintains the image metadata ("marks", [`crate::facts::ceph::image_meta`]) that tells other
+//! nodes what a run on this node is doing.
 
 use crate::base::reading::{Failure, error_text};
 use crate::change::image_meta_writer::{ImageMetaWriter, OpenImageMetaWriter};

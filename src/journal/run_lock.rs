@@ -2,8 +2,8 @@
 //! `/run/rbd-preflight/`, which the kernel frees when its process ends, however it ends. The files
 //! stay; an unlocked one means nothing.
 //!
-//! Release 0.1.0 has its locks in [`crate::legacy::lock_files::LEGACY_LOCKS`]. Both programs can run on one node during an upgrade,
-//! so an image is locked there too.
+//! Release 0.1.0 has its locks in [`crate::legacy::lock_files::LEGACY_LOCKS`]. Both programs can
+//! run on one node during an upgrade, so an image is locked there too.
 
 pub use crate::sys::private_dir::RUN;
 

@@ -1,5 +1,5 @@
-//! Migrates the first release's record of a chained hookscript ([`crate::legacy::hookscript_chain`]) into the
-//! guest's config, or removes it.
+//! Migrates the first release's record of a chained hookscript
+//! ([`crate::legacy::hookscript_chain`]) into the guest's config, or removes it.
 
 use crate::change::permitted::{remove_own_file, write_own_file};
 use crate::facts::pve::own_snippet;

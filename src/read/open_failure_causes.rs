@@ -17,8 +17,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Adds each disk's [`OpenFailureCause`], and the cache tiers of clusters where permissions seem to be
-/// missing. The total time may slightly exceed `limit`.
+/// Adds each disk's [`OpenFailureCause`], and the cache tiers of clusters where permissions seem to
+/// be missing. The total time may slightly exceed `limit`.
 pub fn add_obstacles(surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
     let left = || Some(until.saturating_duration_since(Instant::now())).filter(|it| !it.is_zero());

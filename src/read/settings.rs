@@ -5,6 +5,7 @@ use crate::journal::valid_settings;
 use crate::rbd::findings::Advice;
 use crate::read::pve::node::all_guests;
 use crate::read::pve::storage;
+use crate::settings::LARGEST_FILE;
 use crate::settings::matching::KnownNames;
 use crate::settings::{CLUSTER_FILE, Concerns, NODE_FILE, Problem, Settings};
 use crate::sys::decode::decode;
@@ -50,9 +51,6 @@ pub fn read_known_names(root: &Root) -> Option<KnownNames> {
     })
 }
 
-/// The size limit for a settings file, in bytes (the same as that of pmxcfs).
-pub const LARGEST_FILE: usize = 1 << 20;
-
 /// Like `load`, but falls back to the last valid version of an unreadable file, and returns the
 /// error alongside the settings.
 pub fn load_readable_settings(root: &Root) -> (Settings, Option<anyhow::Error>) {
@@ -84,8 +82,8 @@ pub fn load_readable_settings(root: &Root) -> (Settings, Option<anyhow::Error>) 
 
 /// Reads both files; a missing one counts as empty. While a file is not valid YAML, no changes
 /// are made, and its last valid version applies, plus any `mode: off` and `ignore` in the
-/// broken one. An invalid setting in a valid file has no effect. [`crate::settings::Settings::problems`] lists
-/// all such mistakes.
+/// broken one. An invalid setting in a valid file has no effect.
+/// [`crate::settings::Settings::problems`] lists all such mistakes.
 ///
 /// # Errors
 /// A file exists but cannot be read.

@@ -7,7 +7,7 @@ pub(crate) mod deferred_drop;
 pub mod exit;
 pub mod memory;
 pub mod parallel;
-pub(crate) mod private_dir;
+pub mod private_dir;
 pub mod process;
 pub mod procfs;
 pub mod progress;

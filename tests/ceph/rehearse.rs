@@ -94,40 +94,6 @@ impl Pair {
     }
 }
 
-/// Nothing that a rehearsal is made of names what carries out changes, or what notes them. It may
-/// read who does.
-#[test]
-fn no_part_of_a_rehearsal_reaches_what_changes_anything() {
-    let parts = [
-        "tools/rehearse/command.rs",
-        "commands/check_here.rs",
-        "node/many_guests.rs",
-        "tools/rehearse/diagnose.rs",
-        "tools/rehearse/report.rs",
-        "tools/leave/command.rs",
-        "tools/leave/ok_to_stop.rs",
-    ];
-    let more = [
-        "read/pve/peer_ssh.rs",
-        "read/pve/local_resources.rs",
-        "read/pve/ha_rules.rs",
-        "facts/failover_survey.rs",
-        "read/gather.rs",
-    ];
-    for part in parts.into_iter().chain(more) {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(part);
-        let text = std::fs::read_to_string(&file).unwrap();
-        let text = text.replace("use crate::journal::run_lock;", "");
-        // `leave` tells the other nodes that this one goes down.
-        let is_note = |line: &&str| !line.starts_with("use crate::act::promises::");
-        let text = text.lines().filter(is_note).collect::<Vec<_>>().join("\n");
-        let never = ["crate::act:", "crate::act;", "crate::journal", "Step::Set"];
-        for word in never.into_iter().chain(["RunLock", "acquire"]) {
-            assert!(!text.contains(word), "{part} names {word}");
-        }
-    }
-}
-
 fn row(report: &Value, vmid: u32) -> &Value {
     let guests = report["guests"].as_array().unwrap();
     guests

@@ -1,5 +1,5 @@
-//! Where what stands, and who may name whom: the rules that keep `src/` a house that can be read
-//! from the ground up.
+//! Which module may name which, and what is done in one place only. That the core does no I/O is
+//! left to the compiler and to `src/core/clippy.toml`.
 
 use regex::Regex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,41 +9,71 @@ use std::sync::LazyLock;
 /// The files of `src/` by their module's path (`diagnose::lock`), without tests and comments.
 type House = BTreeMap<String, String>;
 
-/// The rooms, from the ground up: each names only those before it.
-const ROOMS: [&str; 11] = [
-    "sys", "rbd", "journal", "observe", "settings", "diagnose", "plan", "flow", "act", "report",
-    "commands",
+/// The layers, from the ground up: each names only those before it.
+const ROOMS: [&str; 16] = [
+    "base", "rbd", "facts", "settings", "diagnose", "plan", "flow", "sys", "journal", "read",
+    "change", "report", "node", "commands", "tools", "dispatch",
 ];
 
-/// Rooms, what their code never names, and why.
-const NEVER: [(&[&str], &str, &str); 3] = [
+/// The files of the main job that have to call `legacy`, which itself stands beside `change`.
+const CALLS_LEGACY: [&str; 4] = [
+    "journal::run_lock",
+    "change::hook::chained_hookscript",
+    "change::permitted::files",
+    "change::steps::attach_step",
+];
+
+/// The tools that need another one. Their first comment says so.
+const TOOL_NEEDS: [(&str, &str); 3] =
+    [("leave", "rehearse"), ("undo", "keys"), ("watch", "rescue")];
+
+/// Modules, what their code never names, and why. A folder stands for all of its files, and `*` for
+/// every tool.
+const NEVER: [(&[&str], &str, &str); 6] = [
+    (&["read::pve", "read::krbd"], r"\bcrate::read::ceph\b", "Ceph is asked in read/ceph/ alone"),
     (
-        &["observe::pve", "observe::kernel"],
-        r"\bcrate::observe::ceph\b",
-        "Ceph is asked in observe/ceph/ alone",
-    ),
-    (
-        &["diagnose", "flow", "plan", "rbd"],
+        &["tools::*::diagnose", "tools::*::plan"],
         r"\bstd::(fs|process|env|thread)\b|\bsys::(time|process|root|private_dir)\b|\bInstant\b|\bSystemTime\b",
         "what decides takes and returns values: no file, no program, no clock",
     ),
     (
-        &["observe", "diagnose", "plan", "act", "report", "commands"],
+        &["read", "diagnose", "plan", "change", "report", "node", "commands", "tools"],
         r"\.(summary|detail|remedy\.text)\s*\.(contains|starts_with|ends_with|strip_prefix|find|split)",
         "what is said of a finding decides nothing",
     ),
+    (
+        &["tools::watch", "node::mail", "change::mail"],
+        concat!(
+            r"\bcrate::change::(carry_out|session|run_rbd|own_maps|image_meta|start_guest|steps)",
+            r"|\bsys::process\b|\bbase::command\b|\bjournal::Journal\b|\bRequest\b|\bfor_mark\b",
+            r"|\bDelegatedTask::([^S]|S[^e])|\bOwnFile::[^M]|\btools::rescue::change\b",
+        ),
+        "`watch` only sends mails and writes its metrics, and resumes by the command `rescue`",
+    ),
+    (
+        &[
+            "tools::rehearse",
+            "tools::leave::command",
+            "tools::leave::ok_to_stop",
+            "commands::check_here",
+            "node::many_guests",
+        ],
+        r"\bcrate::(change|journal)\b",
+        "a rehearsal changes nothing",
+    ),
+    (&["read"], r"\b(RunLock|Journal|Permit)\b", "a survey locks nothing and changes nothing"),
 ];
 
 /// What is done in one place alone: the files, what it looks like, and why.
 const ONCE: [(&[&str], &str, &str); 3] = [
     (
-        &["sys::side_by_side", "observe::ceph::read_cluster"],
+        &["sys::parallel", "read::ceph::cluster"],
         r"\bthread::scope\b",
         "work side by side begins in sys/parallel.rs",
     ),
     (
-        &["observe::ceph::session"],
-        r"crate::observe::ceph::connect::connect\b",
+        &["read::ceph::session"],
+        r"crate::read::ceph::connect::connect\b",
         "connections to Ceph are made in ceph/session.rs",
     ),
     (
@@ -58,22 +88,29 @@ const ONCE: [(&[&str], &str, &str); 3] = [
 const CHANGES: [(&str, &[&str], &str); 6] = [
     (
         r"\bjournal::permit::(Request|LockedByCommand|\*)|\bfor_(task|own_file|mark)\b|\bRequest \{",
-        &["act", "journal::permit"],
-        "only act/ asks for permits",
+        &[
+            "change",
+            "journal::permit",
+            "legacy::hookscript_migration",
+            "tools::*::change",
+            "tools::attach::write_record",
+            "tools::watch::metrics_file",
+        ],
+        "only the files that make changes ask for permits",
     ),
     (
         r"\b(System|Runner)\b|\bstd::process::Command\b",
-        &["act::permitted::programs", "sys"],
+        &["change::permitted::programs", "sys"],
         "a program is run with a permit, or by `process::ask` if it only reads",
     ),
     (
-        r"\b(become_program|pass_through)\b",
-        &["act::hook::earlier", "sys"],
-        "only a guest's earlier hookscript is run without a permit",
+        r"\b(exec_program|pass_through)\b",
+        &["change::hook::chained_hookscript", "sys"],
+        "only a guest's chained hookscript is run without a permit",
     ),
     (
         r"\b(ByMonitors|ByQemu) for\b|\b(ByMonitors|ByQemu) as\b",
-        &["act::permitted::requests"],
+        &["change::permitted::requests"],
         "one file lists what QEMU and the monitors are asked to change",
     ),
     (
@@ -83,15 +120,15 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
             r"|\.(write|append|truncate)\(true\)|\.persist\(|\bunlink\b|\bmkdir\b",
         ),
         &[
-            "act::permitted::files",
+            "change::permitted::files",
             "sys",
             // Proxmox VE's locks, which are directories.
-            "act::cluster_lock",
+            "change::cluster_lock",
             // The pipe to the snippet.
-            "act::hook::verdict_fd",
+            "change::hook::verdict_fd",
             // Its own directories.
             "journal",
-            "commands::post",
+            "tools::watch::mailer",
             // The file that the user has named (`check --save-survey`).
             "commands::check",
         ],
@@ -99,25 +136,27 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
     ),
     (
         r"\bPrivateDir\b",
-        &["act", "sys", "journal", "observe::sightings", "commands::post"],
+        &["change", "sys", "journal", "read::unwatched_since", "tools::watch::mailer"],
         "few write into the tool's own directories",
     ),
 ];
 
 /// The only file that decides whether findings stop a start.
-const JUDGE: &str = "diagnose::outlook";
+const JUDGE: &str = "diagnose::start_verdict";
 
 /// The files that may hold `unsafe`.
-const UNSAFE: [&str; 2] = ["observe::ceph::ffi", "sys::syscalls"];
+const UNSAFE: [&str; 2] = ["read::ceph::ffi", "sys::syscalls"];
 
 fn read(directory: &Path, room: &str, house: &mut House) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap().to_owned();
         let module = if room.is_empty() { name.clone() } else { format!("{room}::{name}") };
+        let is_product = !["tests", "testing", "samples", "survey_schema"].contains(&name.as_str());
         if path.is_dir() {
-            read(&path, &module, house);
-        } else if path.extension().is_some_and(|extension| extension == "rs") && name != "tests" {
+            // The program names the core's modules as its own.
+            read(&path, if module == "core" { "" } else { &module }, house);
+        } else if path.extension().is_some_and(|extension| extension == "rs") && is_product {
             let module = if name == "mod" { room.to_owned() } else { module };
             house.insert(module, code(&std::fs::read_to_string(&path).unwrap()));
         }
@@ -207,15 +246,39 @@ fn room(module: &str) -> &str {
     module.split("::").next().unwrap_or_default()
 }
 
+fn tool(module: &str) -> Option<&str> {
+    module.strip_prefix("tools::").map(room)
+}
+
+fn is_in(module: &str, places: &[&str]) -> bool {
+    let place = |place: &&str| place.replace('*', tool(module).unwrap_or_default()) + "::";
+    places.iter().map(place).any(|place| format!("{module}::").starts_with(&place))
+}
+
+/// Why a file may not name another one.
+fn objection(module: &str, named: &str) -> Option<&'static str> {
+    let floor = |module: &str| {
+        let room = if room(module) == "legacy" { "change" } else { room(module) };
+        ROOMS.iter().position(|name| *name == room)
+    };
+    match (tool(module), tool(named)) {
+        (Some(one), Some(other)) if one != other && !TOOL_NEEDS.contains(&(one, other)) => {
+            Some("which belongs to another tool")
+        }
+        _ if room(named) == "legacy" => {
+            let may = is_in(module, &CALLS_LEGACY) || is_in(module, &["legacy", "tools"]);
+            (!may).then_some("which only serves release 0.1.0")
+        }
+        _ => (floor(named) > floor(module)).then_some("which stands above it"),
+    }
+}
+
 /// All that breaks a rule.
 fn breaches(house: &House) -> Vec<String> {
     let mut all = Vec::new();
     for (rooms, pattern, why) in NEVER {
         let pattern = Regex::new(pattern).unwrap();
-        let is_in = |module: &str| {
-            rooms.iter().any(|room| format!("{module}::").starts_with(&format!("{room}::")))
-        };
-        for (module, text) in house.iter().filter(|(module, _)| is_in(module)) {
+        for (module, text) in house.iter().filter(|(module, _)| is_in(module, rooms)) {
             let named = paths(module, text).join("\n") + "\n" + text;
             all.extend(
                 pattern
@@ -240,10 +303,7 @@ fn breaches(house: &House) -> Vec<String> {
     }
     for (pattern, places, why) in CHANGES {
         let pattern = Regex::new(pattern).unwrap();
-        let may = |module: &str| {
-            places.iter().any(|place| format!("{module}::").starts_with(&format!("{place}::")))
-        };
-        for (module, text) in house.iter().filter(|(module, _)| !may(module)) {
+        for (module, text) in house.iter().filter(|(module, _)| !is_in(module, places)) {
             let named = paths(module, text).join("\n") + "\n" + text;
             let found = pattern.find(&named);
             all.extend(found.map(|found| format!("{module} names {}: {why}", found.as_str())));
@@ -258,13 +318,15 @@ fn breaches(house: &House) -> Vec<String> {
     let files: BTreeMap<String, BTreeSet<String>> =
         modules.map(|module| (module.clone(), names(house, module))).collect();
     all.extend(circle(&files).map(|way| format!("a circle of files: {way}")));
-    let floor = |module: &str| ROOMS.iter().position(|name| *name == room(module));
     for (module, named) in &files {
-        if floor(module).is_none() {
+        if !ROOMS.contains(&room(module)) && room(module) != "legacy" {
             all.push(format!("{module} stands in no room"));
         }
-        let above = named.iter().filter(|named| floor(named) > floor(module));
-        all.extend(above.map(|named| format!("{module} names {named}, which stands above it")));
+        for named in named {
+            all.extend(
+                objection(module, named).map(|why| format!("{module} names {named}, {why}")),
+            );
+        }
     }
     all
 }
@@ -272,6 +334,25 @@ fn breaches(house: &House) -> Vec<String> {
 #[test]
 fn the_house_stands_as_it_is_meant_to() {
     assert_eq!(breaches(&house()), Vec::<String>::new());
+}
+
+/// A rule for a file that has been renamed would hold for nothing.
+#[test]
+fn the_rules_name_only_modules_that_exist() {
+    let house = house();
+    let ruled = NEVER.iter().chain(&ONCE).flat_map(|rule| rule.0);
+    for place in ruled.chain(CHANGES.iter().flat_map(|rule| rule.1)).chain(&CALLS_LEGACY) {
+        assert!(house.keys().any(|module| is_in(module, &[place])), "{place}");
+    }
+}
+
+#[test]
+fn a_tool_that_needs_another_says_so() {
+    for (tool, needed) in TOOL_NEEDS {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/tools/{tool}/mod.rs"));
+        let comment = std::fs::read_to_string(file).unwrap();
+        assert!(comment.contains(&format!("It needs [`super::{needed}`]")), "{tool}");
+    }
 }
 
 /// SECURITY.md names every file that decides on a change of a disk or makes one, and README and
@@ -283,7 +364,7 @@ fn the_part_to_audit_is_complete() {
     let named: BTreeSet<&str> = security
         .lines()
         .filter_map(|line| line.strip_prefix("| `src/")?.split_once(".rs` |"))
-        .map(|(file, _)| file)
+        .map(|(file, _)| file.trim_start_matches("core/"))
         .collect();
     let decides_or_changes = Regex::new(
         r"Permit<Action>|\brun_rbd\(|\bpub fn (allow_image|allow_now|allow_unmap)\(|\bplan\(findings: |\benum Change\b",
@@ -293,10 +374,10 @@ fn the_part_to_audit_is_complete() {
     let found: BTreeMap<String, usize> = house
         .iter()
         .filter(|(module, text)| {
-            let is_named = ["journal::permit", "observe::lock_owner", "observe::lost_clients"]
+            let is_named = ["journal::permit", "facts::lock_owner", "facts::previous_boot_clients"]
                 .contains(&module.as_str());
             // The binding to Ceph's libraries decides nothing.
-            let is_binding = module.as_str() == "observe::ceph::ffi";
+            let is_binding = module.as_str() == "read::ceph::ffi";
             is_named || decides_or_changes.is_match(text) && !is_binding
         })
         .map(|(module, text)| {
@@ -391,12 +472,13 @@ fn the_map_and_the_guide_name_every_room() {
     let read = |file: &str| {
         std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
     };
-    let (map, guide) = (read("src/lib.rs"), read("docs/how-it-works.md"));
+    let (map, guide) =
+        (read("src/lib.rs") + &read("src/core/lib.rs"), read("docs/how-it-works.md"));
     for room in
         house().keys().map(|module| room(module)).filter(|room| !["lib", "main"].contains(room))
     {
         assert!(
-            map.contains(&format!("//! | [`{room}`] | ")),
+            map.contains(&format!(" [`{room}`] ")),
             "src/lib.rs does not say what is in {room}"
         );
         let there =
@@ -409,38 +491,51 @@ fn the_map_and_the_guide_name_every_room() {
 fn every_rule_is_broken_by_what_it_is_for() {
     for (module, line, expected) in [
         (
-            "observe::pve::guest",
-            "use crate::observe::ceph::conf;",
-            "observe::pve::guest names crate::observe::ceph",
+            "read::pve::guest",
+            "use crate::read::ceph::conf;",
+            "read::pve::guest names crate::read::ceph",
         ),
         (
-            "observe::kernel::sysfs",
-            "fn f() { crate::observe::ceph::conf::lines() }",
-            "observe::kernel::sysfs names crate::observe::ceph",
+            "read::krbd::sysfs",
+            "fn f() { crate::read::ceph::conf::lines() }",
+            "read::krbd::sysfs names crate::read::ceph",
         ),
-        ("diagnose::lock", "use std::fs;", "diagnose::lock names std::fs"),
-        ("plan::order", "use std::process::Command;", "plan::order names std::process"),
-        ("rbd::lock", "fn f() { Instant::now(); }", "rbd::lock names Instant"),
-        ("diagnose::image", "use crate::sys::{dates, time};", "diagnose::image names sys::time"),
-        ("diagnose::image", "use crate::sys::time;", "diagnose::image names sys::time"),
-        ("act", "use crate::report::text;", "act names report::text, which stands above it"),
+        ("tools::undo::plan", "use std::fs;", "tools::undo::plan names std::fs"),
+        ("tools::undo::plan", "fn f() { Instant::now(); }", "tools::undo::plan names Instant"),
+        ("tools::undo::plan", "use crate::sys::{boot, time};", "tools::undo::plan names sys::time"),
+        ("tools::watch", "use crate::change::carry_out;", "tools::watch names crate::change"),
+        ("change::mail", "fn f() { DelegatedTask::StartVm }", "change::mail names DelegatedTask"),
+        ("tools::rehearse", "use crate::change::snippet;", "tools::rehearse names crate::change"),
+        ("read::gather", "fn f() { RunLock::acquire() }", "read::gather names RunLock"),
+        (
+            "commands",
+            "use crate::tools::undo::plan;",
+            "commands names tools::undo::plan, which stands above it",
+        ),
+        (
+            "tools::keys",
+            "use crate::tools::undo::plan;",
+            "tools::keys names tools::undo::plan, which belongs to another tool",
+        ),
+        ("commands", "use crate::legacy;", "commands names legacy, which only serves release"),
+        ("change", "use crate::report::text;", "change names report::text, which stands above it"),
         (
             "plan::order",
-            "use crate::act::carry_out;",
-            "plan::order names act::carry_out, which stands above it",
+            "use crate::change::carry_out;",
+            "plan::order names change::carry_out, which stands above it",
         ),
         ("lost", "", "lost stands in no room"),
-        ("act::carry_out", "fn f() { unsafe { g() } }", "act::carry_out holds unsafe code"),
+        ("change::carry_out", "fn f() { unsafe { g() } }", "change::carry_out holds unsafe code"),
         (
-            "act",
+            "change",
             "fn f() { finding.severity >= Severity::Blocker }",
-            "act decides whether a start is stopped",
+            "change decides whether a start is stopped",
         ),
-        ("act", "fn f() { finding.detail.contains(\"dead\") }", "act names .detail.contains"),
+        ("change", "fn f() { finding.detail.contains(\"dead\") }", "change names .detail.contains"),
         (
-            "sys::reading",
-            "use crate::sys::{plain, root::Root};",
-            "a circle of files: sys::reading -> sys::root -> sys::reading",
+            "sys::boot",
+            "use crate::sys::{time, root::Root};",
+            "a circle of files: sys::boot -> sys::root -> sys::boot",
         ),
         (
             "rbd::spec",
@@ -448,65 +543,79 @@ fn every_rule_is_broken_by_what_it_is_for() {
             "a circle of files: rbd::lock -> rbd::spec -> rbd::lock",
         ),
         (
-            "sys::plain",
+            "base::plain",
             "use crate::rbd::address;",
-            "sys::plain names rbd::address, which stands above",
+            "base::plain names rbd::address, which stands above",
         ),
-        ("act", "fn f() { std::thread::scope(|_| ()) }", "act: work side by side begins"),
-        ("act", "use crate::observe::ceph::connect::connect;", "act: connections to Ceph are made"),
+        ("change", "fn f() { std::thread::scope(|_| ()) }", "change: work side by side begins"),
+        (
+            "change",
+            "use crate::read::ceph::connect::connect;",
+            "change: connections to Ceph are made",
+        ),
         (
             "rbd::lock",
             "fn f() { Permit::for_task(task); }",
-            "rbd::lock names for_task: only act/ asks for permits",
+            "rbd::lock names for_task: only the files that make changes ask",
         ),
         (
-            "observe::kernel::sysfs",
+            "read::krbd::sysfs",
             "use crate::sys::process::{Runner, System};",
-            "observe::kernel::sysfs names Runner: a program is run with a permit",
+            "read::krbd::sysfs names Runner: a program is run with a permit",
         ),
         (
-            "act::outbox",
+            "change::snippet",
             "fn f() { System.run(&Command::new(\"rbd\").arg(\"rm\")); }",
-            "act::outbox names System: a program is run with a permit",
+            "change::snippet names System: a program is run with a permit",
         ),
         (
-            "act::outbox",
+            "change::snippet",
             "fn f() { pass_through(program); }",
-            "act::outbox names pass_through: only a guest's earlier hookscript",
-        ),
-        ("act::outbox", "impl ByQemu for Mail {}", "act::outbox names ByQemu for: one file lists"),
-        (
-            "act::outbox",
-            "fn f() { std::fs::remove_file(FILE); }",
-            "act::outbox names fs::remove_: a file outside",
+            "change::snippet names pass_through: only a guest's chained hookscript",
         ),
         (
-            "observe::pve::guest",
-            "fn f() { std::fs::remove_file(FILE); }",
-            "observe::pve::guest names fs::remove_: a file outside",
+            "change::snippet",
+            "impl ByQemu for Mail {}",
+            "change::snippet names ByQemu for: one file lists",
         ),
-        ("act", "pub enum State {\n    Ok,\n    Warning,\n}", "act: there is one scale of gravity"),
+        (
+            "change::snippet",
+            "fn f() { std::fs::remove_file(FILE); }",
+            "change::snippet names fs::remove_: a file outside",
+        ),
+        (
+            "read::pve::guest",
+            "fn f() { std::fs::remove_file(FILE); }",
+            "read::pve::guest names fs::remove_: a file outside",
+        ),
+        (
+            "change",
+            "pub enum State {\n    Ok,\n    Warning,\n}",
+            "change: there is one scale of gravity",
+        ),
     ] {
         let mut house: House = [
-            ("act", ""),
-            ("act::carry_out", ""),
+            ("change", ""),
+            ("change::carry_out", ""),
             ("diagnose::image", ""),
             ("diagnose::lock", ""),
-            ("observe::ceph::conf", ""),
-            ("observe::ceph::connect", ""),
-            ("observe::kernel::sysfs", ""),
+            ("read::ceph::conf", ""),
+            ("read::ceph::connect", ""),
+            ("read::krbd::sysfs", ""),
             ("plan::order", ""),
-            ("observe::pve::guest", ""),
+            ("read::pve::guest", ""),
             ("rbd", ""),
             ("rbd::address", ""),
             ("rbd::lock", "use crate::rbd::spec::Spec;"),
             ("rbd::spec", ""),
-            ("sys::reading", ""),
+            ("sys::boot", ""),
+            ("legacy", ""),
+            ("tools::undo::plan", ""),
             ("report::text", ""),
-            ("rbd::action", "use crate::sys::quote;"),
-            ("sys::plain", ""),
-            ("sys::quote", ""),
-            ("sys::root", "use crate::sys::reading::Failure;"),
+            ("rbd::action", "use crate::base::quote;"),
+            ("base::plain", ""),
+            ("base::quote", ""),
+            ("sys::root", "use crate::sys::boot::Boot;"),
         ]
         .map(|(module, text)| (module.to_owned(), text.to_owned()))
         .into();

@@ -1,5 +1,5 @@
-//! The documents say what the code says. `tests/scripts/docs-generate` writes anew those that are made from
-//! it.
+//! The documents say what the code says. `tests/scripts/docs-generate` writes anew those that are
+//! made from it.
 
 use clap::Parser;
 use clap::error::ErrorKind;
@@ -47,8 +47,8 @@ fn documents() -> Vec<(String, String)> {
         .collect()
 }
 
-/// Compares a document with what the code gives, or writes it where `tests/scripts/docs-generate` asks for
-/// that.
+/// Compares a document with what the code gives, or writes it where `tests/scripts/docs-generate`
+/// asks for that.
 fn assert_generated(name: &str, text: &str) {
     if std::env::var_os("RBD_PREFLIGHT_WRITE_DOCS").is_some() {
         std::fs::write(path(name), text).unwrap();

@@ -249,7 +249,7 @@ fn a_command_that_only_shows_something_says_what() {
     let only_shows = regex::RegexSet::new(&ALWAYS_SAFE[..2]).unwrap();
     for line in all_findings().iter().flat_map(|finding| &finding.remedy.commands) {
         let is_explained = !only_shows.is_match(line) || inspection::shows(line).is_some();
-        assert!(is_explained, "add a row for `{line}` to src/rbd/findings/inspection.rs");
+        assert!(is_explained, "add a row for `{line}` to src/core/rbd/findings/inspection.rs");
     }
 }
 

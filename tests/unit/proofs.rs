@@ -14,7 +14,7 @@ use Proof::{Nowhere, Test};
 /// Of advice without a command, or with one that changes nothing.
 const ONLY_SHOWS: &str = "it changes nothing";
 
-/// The rows of `src/rbd/findings` by name: a code, a variant or a piece of advice.
+/// The rows of `src/core/rbd/findings` by name: a code, a variant or a piece of advice.
 pub const PROOFS: &[(&str, Proof)] = &[
     ("image-missing", Test("ceph/advice", "a_guest_whose_saved_memory_is_gone_boots")),
     ("image-in-trash", Test("ceph/advice", "an_image_comes_back_from_the_trash")),

@@ -12,7 +12,10 @@ fn read(path: impl AsRef<Path>) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     if path.is_dir() {
         let paths = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
-        return paths.filter(|path| !path.ends_with("tests.rs")).map(read).collect();
+        return paths
+            .filter(|path| !path.ends_with("tests.rs") && !path.ends_with("testing.rs"))
+            .map(read)
+            .collect();
     }
     let text = std::fs::read_to_string(&path).unwrap();
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
@@ -63,11 +66,11 @@ fn the_page_names_every_program_request_and_key() {
         (read("src/sys/process/read_only.rs"), read("src/change/permitted/requests.rs"));
     let to_qemu = found(r#"(?m)(?:REPLACING: .* = |command == )(.*)$"#, &requests);
     let all = [
-        found(r#"Command::new\("([^"]+)"\)"#, &read("src/act/permitted")),
+        found(r#"Command::new\("([^"]+)"\)"#, &read("src/change/permitted")),
         found(r#"(?m)^    "([a-z][^"]+)",$"#, &reading),
         found(r#""([^"]+)""#, &to_qemu.into_iter().collect::<String>()),
         found(r#""prefix": "([^"]+)""#, &requests),
-        found(r#"=> "(rbd-preflight\.[^"]+)""#, &read("src/facts/ceph/image_meta.rs")),
+        found(r#"=> "(rbd-preflight\.[^"]+)""#, &read("src/core/facts/ceph/image_meta.rs")),
     ];
     let is_named =
         |name: &String| ["`", " "].iter().any(|end| page.contains(&format!("`{name}{end}")));

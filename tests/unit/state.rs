@@ -1,6 +1,6 @@
 //! One state of the world as `diagnose` and `plan` see it: how it is read, which changes the
-//! design's rules forbid in it, and what a change makes of it. `tests/unit/space.rs` goes through all of
-//! them.
+//! design's rules forbid in it, and what a change makes of it. `tests/unit/space.rs` goes through
+//! all of them.
 
 use crate::model::{Image, Locker, OK};
 use rbd_preflight::base::lookup::Lookup;

@@ -16,7 +16,6 @@ use rbd_preflight::tools::watch::mail_text::mail_text;
 use rbd_preflight::tools::watch::persistent_connection::WatchersAnswer;
 use rbd_preflight::tools::watch::report;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -1069,35 +1068,4 @@ fn each_code_has_a_name_and_a_message_id_of_its_own() {
     let ids: BTreeSet<&str> = Code::alarms().map(|code| code.alarm().message_id).collect();
     assert_eq!((names.len(), ids.len()), (11, 11));
     assert!(ids.iter().all(|id| id.len() == 32 && id.chars().all(|c| c.is_ascii_hexdigit())));
-}
-
-/// By construction: of what changes something, the watcher only names the outbox, and that runs
-/// nothing but sendmail.
-#[test]
-fn the_watcher_names_nothing_that_changes_anything() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let outbox = std::fs::read_to_string(source.join("change/mail.rs")).unwrap();
-    let tasks = (
-        outbox.matches("DelegatedTask::").count(),
-        outbox.matches("DelegatedTask::SendMail").count(),
-    );
-    assert_eq!(tasks, (1, 1));
-
-    let mut files = vec![
-        source.join("tools/watch/command.rs"),
-        source.join("node/mail.rs"),
-        source.join("tools/watch/report.rs"),
-        source.join("tools/watch/read.rs"),
-        source.join("tools/watch/persistent_connection.rs"),
-        source.join("tools/watch/follow_kmsg.rs"),
-    ];
-    let rules = std::fs::read_dir(source.join("diagnose/watch")).unwrap();
-    files.extend(rules.map(|file| file.unwrap().path()));
-    assert!(files.len() > 9);
-    for file in files {
-        let text = std::fs::read_to_string(&file).unwrap().replace("crate::act::outbox::", "");
-        for word in ["act::", "permit::", "sys::process", "sys::command", "journal::Journal"] {
-            assert!(!text.contains(word), "{} names {word}", file.display());
-        }
-    }
 }

@@ -1,6 +1,6 @@
 //! The pre-start phase: checks and repairs the guest's disks, then allows, refuses or defers the
-//! start. [`crate::flow::repair`] has the repair loop, and [`crate::flow::deferred_starts::hook`] decides how long
-//! to wait.
+//! start. [`crate::flow::repair`] has the repair loop, and [`crate::flow::deferred_starts::hook`]
+//! decides how long to wait.
 
 use crate::base::exit::Exit;
 use crate::change::hook::verdict_fd;

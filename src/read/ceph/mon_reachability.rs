@@ -102,7 +102,8 @@ fn find_path(connection: &Connection, knock: bool) -> MonReachability {
     MonReachability { conf, named, hosts, knocks, lost, network_without_us, without_key: None }
 }
 
-/// Returns the hosts of a storage's monitors. Resolving their names takes [`PROBE_TIMEOUT`] at most.
+/// Returns the hosts of a storage's monitors. Resolving their names takes [`PROBE_TIMEOUT`] at
+/// most.
 pub(super) fn monitor_hosts(connection: &Connection) -> Vec<Host> {
     find_path(connection, false).hosts
 }

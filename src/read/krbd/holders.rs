@@ -3,9 +3,9 @@
 //! The kernel exposes no open count for an rbd device, so each kind of user is looked up
 //! separately: in `/sys/block/*/holders`, `/sys/block/loop*/loop/backing_file`,
 //! `/proc/*/mountinfo`, `/proc/swaps` and `/proc/*/fd`. In-kernel users appear in none of these.
-//! [`super::exclusive_open`] finds those that claim the device (ZFS, an iSCSI target). The NVMe target
-//! claims nothing, but lists its exports in configfs. Any other user shows up only when unmapping
-//! fails with EBUSY.
+//! [`super::exclusive_open`] finds those that claim the device (ZFS, an iSCSI target). The NVMe
+//! target claims nothing, but lists its exports in configfs. Any other user shows up only when
+//! unmapping fails with EBUSY.
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::krbd::holders::{DeviceMaker, Holder, Process};

@@ -2,8 +2,8 @@
 //! recognize it.
 //!
 //! The name also encodes the chained hookscript, the one the guest had before:
-//! `rbd-preflight+STORAGE+NAME` for `STORAGE:snippets/NAME` ([`crate::change::hook::chained_hookscript`] explains
-//! why).
+//! `rbd-preflight+STORAGE+NAME` for `STORAGE:snippets/NAME`
+//! ([`crate::change::hook::chained_hookscript`] explains why).
 
 use crate::facts::pve::own_snippet::{MARK, NAME, innermost};
 use crate::facts::pve::snippet;

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The contents of storage.cfg after Proxmox VE's validation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StorageConfig {
     /// The rbd sections, sorted by id.
     pub rbd: Vec<RbdStorage>,
@@ -34,7 +33,6 @@ pub struct StorageConfig {
 
 /// A non-RBD storage, with only the settings that affect whether a guest can start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OtherStorage {
     /// Its type: `dir`, `lvmthin`, …
     #[serde(rename = "type")]
@@ -71,7 +69,6 @@ pub struct OtherStorage {
 
 /// The server of an NFS or CIFS share.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FileServer {
     /// Its name or address.
     pub host: String,

@@ -1,9 +1,10 @@
 //! Executes `rescue`: replaces the dead Ceph clients of a running guest's disks, one step at a
 //! time, rereading the state before each.
 //!
-//! [`crate::tools::rescue::plan`] plans the steps. The guest stays paused until every disk has its new
-//! client. QEMU then retries the failed requests, so the guest never sees an error. The progress of
-//! a killed run is visible in QEMU and the kernel, and the next run continues from there.
+//! [`crate::tools::rescue::plan`] plans the steps. The guest stays paused until every disk has its
+//! new client. QEMU then retries the failed requests, so the guest never sees an error. The
+//! progress of a killed run is visible in QEMU and the kernel, and the next run continues from
+//! there.
 
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Failure;

@@ -1,5 +1,6 @@
 //! `watch`: monitors the disks of running guests by polling Ceph and following the kernel log. It
-//! changes nothing, except that with `--resume` [`crate::tools::rescue::command`] resumes paused guests.
+//! changes nothing, except that with `--resume` [`crate::tools::rescue::command`] resumes paused
+//! guests.
 
 use crate::base::exit::Exit;
 use crate::base::reading::{Failure, Origin, Reading};

@@ -18,8 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug)]
 pub struct Running {
     pub look: NodeLook,
-    /// The connections to the disks' clusters, keyed by [`crate::tools::watch::facts::RunningDisk::cluster`]. `None` if
-    /// the guests could not be read, in which case the previous connections stay in use.
+    /// The connections to the disks' clusters, keyed by
+    /// [`crate::tools::watch::facts::RunningDisk::cluster`]. `None` if the guests could not be
+    /// read, in which case the previous connections stay in use.
     pub clusters: Option<ClusterConnections>,
 }
 

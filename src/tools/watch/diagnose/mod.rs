@@ -1,8 +1,8 @@
 //! The state machine of `watch`: what to report while guests run, and when. Pure, so that any
 //! sequence of events can be replayed in a test.
 //!
-//! `tools/watch/command.rs` polls and listens. [`Watch`] turns its observations into events to report.
-//! This module changes nothing, and must not refer to code that does.
+//! `tools/watch/command.rs` polls and listens. [`Watch`] turns its observations into events to
+//! report. This module changes nothing, and must not refer to code that does.
 
 pub mod mail;
 mod memory;

@@ -15,7 +15,7 @@ pub mod read;
 pub mod trigger;
 pub mod yaml;
 
-pub(crate) use read::seconds as seconds_in;
+pub use read::seconds as seconds_in;
 
 pub use read::keys;
 
@@ -35,6 +35,8 @@ use std::time::Duration;
 pub const CLUSTER_FILE: &str = "/etc/pve/rbd-preflight.yaml";
 /// This node's settings, which override the cluster's.
 pub const NODE_FILE: &str = "/etc/rbd-preflight/config.yaml";
+/// The size limit for a settings file, in bytes (the same as that of pmxcfs).
+pub const LARGEST_FILE: usize = 1 << 20;
 
 /// What the tool may do for a guest or a storage's disks, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -522,7 +524,7 @@ mod tests {
     use super::*;
 
     const NODE: &str = "node.yaml";
-    const SHIPPED: &str = include_str!("../../packaging/config.yaml");
+    const SHIPPED: &str = include_str!("../../../packaging/config.yaml");
     const NO_STORAGE: [&str; 0] = [];
 
     fn node(text: &str) -> Settings {

@@ -1,7 +1,7 @@
 //! Parses a settings file into a tree of YAML values whose line numbers can be looked up.
 
 use crate::base::plain::is_hidden;
-use crate::read::settings::LARGEST_FILE;
+use crate::settings::LARGEST_FILE;
 use serde::Deserializer;
 use serde::de::{DeserializeSeed, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
 use std::cell::Cell;

@@ -1,4 +1,5 @@
-//! What a start needs besides the guest's RBD disks and does not find, and how the last start failed.
+//! What a start needs besides the guest's RBD disks and does not find, and how the last start
+//! failed.
 
 use crate::base::reading::Failure;
 use crate::rbd::findings::Severity;

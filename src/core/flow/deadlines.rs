@@ -17,8 +17,8 @@
 //! | another process to close the disk's device | 10 s |
 //! | a failed reading to succeed | three checks |
 //!
-//! It checks again after each of the [`RECHECK_DELAYS`], so it answers at most 5 s and one check after the
-//! cause has gone. A new cause gets its own time. Within a check it also waits
+//! It checks again after each of the [`RECHECK_DELAYS`], so it answers at most 5 s and one check
+//! after the cause has gone. A new cause gets its own time. Within a check it also waits
 //!
 //! - for each cluster: `connect_timeout`, twice as long each time that one did not answer, and for
 //!   the whole survey at most `check_deadline`;
@@ -29,7 +29,8 @@
 //! - 20 s for another run at the same image, and 15 s for /etc/pve while `pve-cluster` restarts.
 //!
 //! At boot it waits neither for Ceph nor for another client, if the service for deferred starts can
-//! make the start later ([`crate::flow::deferred_starts::hook`]). Otherwise it waits as in any start.
+//! make the start later ([`crate::flow::deferred_starts::hook`]). Otherwise it waits as in any
+//! start.
 //!
 //! # For how long in all
 //!

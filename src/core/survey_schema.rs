@@ -1,7 +1,7 @@
-//! Prints the JSON schema of a survey: docs/survey.schema.json, which `tests/scripts/survey-schema` holds
-//! to the code.
+//! Prints the JSON schema of a survey: docs/survey.schema.json, which `tests/scripts/survey-schema`
+//! holds to the code.
 
-use rbd_preflight::facts::survey::Survey;
+use rbd_preflight_core::facts::survey::Survey;
 use schemars::generate::SchemaSettings;
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ use crate::rbd::spec::Spec;
 /// The healthy guest of the golden texts: its disk scsi0 is opened by QEMU, its disk scsi1 by
 /// the kernel.
 pub fn sample_survey() -> Survey {
-    serde_json::from_str(include_str!("../tests/golden/base.json")).unwrap()
+    serde_json::from_str(include_str!("../../tests/golden/base.json")).unwrap()
 }
 
 /// A change of an image that has its name as its id.

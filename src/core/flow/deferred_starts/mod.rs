@@ -1,0 +1,19 @@
+//! Starts that are deferred at boot until Ceph is up.
+//!
+//! Proxmox VE tries each guest once at boot, and Ceph may need minutes to come back. So the
+//! [`hook`] defers a start whose disks are not ready, and the [`service`] has Proxmox VE make it
+//! later. Four rules keep them from racing each other:
+//!
+//! 1. **Each file has one writer, and nothing is deleted.** The hook writes notes. The service
+//!    keeps the [`ledger`], in which a guest only moves forward. The reboot cleans up.
+//! 2. **Ask Ceph, then read the node, then decide without I/O** ([`round`]).
+//! 3. **One function says whether a guest may start without a person:**
+//!    [`node_reading::NodeReading::objection`].
+//! 4. **The hook does not wait for Ceph in a deferred start.** If it refuses, the service asks
+//!    again.
+
+pub mod hook;
+pub mod ledger;
+pub mod node_reading;
+pub mod round;
+pub mod service;
