@@ -7,6 +7,7 @@ use crate::change::session::GuestSession;
 use crate::facts::ceph::image_meta::{ImageMetaKey, Rebuild};
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
+use crate::flow::world::SurveyLimits;
 use crate::journal::boots::add_this_boot;
 use crate::journal::run_lock::{LockName, RunLock, has_image};
 use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
@@ -17,6 +18,7 @@ use crate::settings::Mode;
 use crate::settings::policy::Policy;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
+use crate::sys::time::since_boot;
 use crate::sys::{boot, children};
 use serde::Serialize;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -62,9 +64,9 @@ pub fn remove_settled_mark(session: &GuestSession, survey: &Survey, action: &Act
 
 /// Removes obsolete marks from images that may be changed. As for a change, the images are locked
 /// and surveyed again first.
-pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey) {
+pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey, limits: SurveyLimits) {
     let policy = &session.policy;
-    if policy.settings.mode != Mode::Repair || policy.occasion.forbids().is_some() {
+    if !policy.may_clean_up() {
         return;
     }
     // A run marks an image before its change, and until then that mark looks outdated.
@@ -75,12 +77,16 @@ pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey) {
     }
     let holder = LockHolder { pid: std::process::id(), vmid: Some(session.guest.vmid) };
     let Ok(locks) = RunLock::acquire_all(&session.root, names, holder, LOCKING) else { return };
-    let Ok(survey) = &session.observe(policy.settings.connect_timeout) else { return };
+    let Ok(survey) = &session.observe_until(None, limits) else { return };
     let is_locked = |disk| survey.identity(disk).is_some_and(|image| has_image(&locks, image));
     for (disk, key) in outdated(survey, policy).into_iter().filter(|(disk, _)| is_locked(*disk)) {
         let Some(marked) = writer_for_disk(survey, disk) else { continue };
         let (image, name) = (&marked.spec, key.name());
-        match marked.write(key, None, LIMIT) {
+        let time_left = limits.end.saturating_sub(since_boot());
+        if time_left.is_zero() {
+            return;
+        }
+        match marked.write(key, None, LIMIT.min(time_left)) {
             Ok(()) => log::info!("{image}: the mark {name} of an ended run was removed"),
             Err(failure) => log::warn!("{failure}"),
         }

@@ -12,6 +12,7 @@ use crate::diagnose::rebuild_budget;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
 use crate::flow::world::RunEvent;
+use crate::flow::world::SurveyLimits;
 use crate::node::guest::RealGuest;
 use crate::node::many_guests;
 use crate::plan::assessment::{GuestReport, assess};
@@ -256,7 +257,10 @@ fn of_guest(
     }
     if before.actions.is_empty() {
         if options.manner.yes {
-            image_meta::remove_outdated_marks(&session, &before.survey);
+            let connect_timeout = session.policy.settings.connect_timeout;
+            let end = since_boot() + limit.map_or(connect_timeout, |it| it.min(connect_timeout));
+            let limits = SurveyLimits { end, connect_timeout };
+            image_meta::remove_outdated_marks(&session, &before.survey, limits);
         }
         show(&before, options);
         tell_refusal(&before, &session.policy);

@@ -252,9 +252,11 @@ fn read_text(file: &File) -> Option<LockFileText> {
     serde_json::from_slice(&bytes[..length]).ok()
 }
 
+/// Overwrites before it truncates, so that another run never finds a held lock's file empty.
 fn write(file: &File, text: &impl Serialize) -> Result<()> {
-    file.set_len(0)?;
-    file.write_all_at(serde_json::to_string(text)?.as_bytes(), 0)?;
+    let text = serde_json::to_string(text)?;
+    file.write_all_at(text.as_bytes(), 0)?;
+    file.set_len(text.len() as u64)?;
     Ok(())
 }
 

@@ -31,7 +31,6 @@ use crate::plan::urgency::{Urgency, put_back, urgency};
 use crate::rbd::action::{Action, ActionReport, ActionResult, is_same_image};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::rbd::spec::Spec;
-use crate::settings::Mode;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use anyhow::{Error, Result};
@@ -150,9 +149,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 let findings = self.diagnose(&survey);
                 let planned = plan(&findings, policy);
                 if planned.is_empty() || check.plans == MAX_PLANS || !self.may_change() {
-                    if self.may_clean_up() {
-                        world.remove_outdated_marks(&survey);
-                    }
+                    self.remove_outdated_marks(&survey);
                     break GuestReport { survey, findings, actions: check.changes };
                 }
                 self.announce(&findings, &mut check);
@@ -187,12 +184,22 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         Ok((self.survey(None)?, check.changes))
     }
 
+    /// Removes image metadata that ended runs have left. No start needs that, so it gets only the
+    /// time that is left for changes.
+    fn remove_outdated_marks(&self, survey: &Survey) {
+        if self.policy.may_clean_up() && self.may_change() {
+            let (now, connect_timeout) = (self.world.now(), self.policy.settings.connect_timeout);
+            let end = now + connect_timeout.min(self.deadlines.left_for_changes(now));
+            self.world.remove_outdated_marks(survey, SurveyLimits { end, connect_timeout });
+        }
+    }
+
     /// Loads the rbd kernel module before a start, and unmaps devices left over from earlier runs.
     fn prepare_node(&self) {
         if self.policy.occasion.comes_before_a_start() {
             self.world.load_module();
         }
-        if self.may_clean_up() {
+        if self.policy.may_clean_up() {
             self.world.unmap_leftovers();
         }
     }
@@ -429,11 +436,6 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     fn may_change(&self) -> bool {
         self.deadlines.has_time(self.world.now()) && !self.world.is_ending()
     }
-
-    /// Whether the run may remove what earlier runs have left behind.
-    fn may_clean_up(&self) -> bool {
-        self.policy.settings.mode == Mode::Repair && self.policy.occasion.forbids().is_none()
-    }
 }
 
 /// Splits a plan into batches. The changes within a batch run in parallel.
@@ -479,4 +481,87 @@ fn log_end(report: &GuestReport, reason: &str, elapsed: Duration) {
     let codes = Some(codes(report)).filter(|codes| !codes.is_empty());
     let codes = codes.map_or(String::new(), |codes| format!(" [{codes}]"));
     log::info!("guest {vmid}: the check ends as {verdict} after {seconds:.1} s: {reason}{codes}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::flow::world::Clock;
+    use crate::samples::sample_survey;
+    use std::cell::Cell;
+
+    /// A healthy guest whose survey takes a while, and whose Ceph stops answering after it.
+    struct SlowCeph {
+        now: Cell<Duration>,
+        survey_takes: Duration,
+        cleanups: Cell<u32>,
+    }
+
+    impl Clock for SlowCeph {
+        fn now(&self) -> Duration {
+            self.now.get()
+        }
+
+        fn sleep(&self, time: Duration) {
+            self.now.set(self.now() + time);
+        }
+    }
+
+    impl GuestWorld for SlowCeph {
+        type Locks = ();
+
+        fn survey(&self, _: Option<&Spec>, _: SurveyLimits) -> Result<Survey> {
+            self.sleep(self.survey_takes);
+            Ok(sample_survey())
+        }
+
+        fn remove_outdated_marks(&self, _: &Survey, limits: SurveyLimits) {
+            self.cleanups.set(self.cleanups.get() + 1);
+            self.now.set(limits.end);
+        }
+
+        fn survey_node(&self, _: &Survey) -> Result<Option<Survey>> {
+            unreachable!("nothing is changed")
+        }
+
+        fn lock(&self, _: &[Action], _: Duration) -> Result<(), ActionResult> {
+            unreachable!("nothing is changed")
+        }
+
+        fn change(&self, (): (), _: &ChangeBatch<'_>, _: &Survey) -> Vec<ActionReport> {
+            unreachable!("nothing is changed")
+        }
+
+        fn is_ending(&self) -> bool {
+            false
+        }
+
+        fn new_run_id(&self) -> RunId {
+            RunId("run".to_owned())
+        }
+
+        fn jitter(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn load_module(&self) {}
+        fn unmap_leftovers(&self) {}
+        fn hold_signals(&self) -> impl Sized {}
+        fn report(&self, _: RunEvent<'_>) {}
+    }
+
+    #[test]
+    fn removing_outdated_marks_never_takes_a_run_past_its_deadline() {
+        let (seconds, mut policy) =
+            (Duration::from_secs, Policy::default().on(Trigger::BeforeStart));
+        policy.settings.map = false;
+        for (survey_takes, cleanups) in [(1, 1), (12, 1), (19, 0)] {
+            let (now, survey_takes) = (Cell::default(), seconds(survey_takes));
+            let world = SlowCeph { now, survey_takes, cleanups: Cell::default() };
+            let deadlines = Deadlines::within(Duration::ZERO, seconds(20));
+            RepairRun::new(&world, &policy, deadlines).repair(Patience::Deadline).unwrap();
+            assert!(world.now() <= deadlines.answer, "{survey_takes:?}: {:?}", world.now());
+            assert_eq!(world.cleanups.get(), cleanups, "{survey_takes:?}");
+        }
+    }
 }

@@ -23,6 +23,11 @@ impl Policy {
         Self { settings, occasion: Trigger::ByHand, ignore_once: Vec::new() }
     }
 
+    /// Whether a run may remove what earlier runs have left behind.
+    pub fn may_clean_up(&self) -> bool {
+        self.settings.mode == Mode::Repair && self.occasion.forbids().is_none()
+    }
+
     /// Returns the policy for a guest, and the problems in the settings that affect it.
     pub fn of(settings: &Settings, guest: &Guest) -> (Self, Vec<Problem>) {
         let storages: Vec<&str> = guest.disks.iter().map(|disk| disk.storage.as_str()).collect();

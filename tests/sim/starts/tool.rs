@@ -195,7 +195,7 @@ impl<'a> Tool<'a> {
         self.read_all(None, SurveyLimits { end: self.now() + limit, connect_timeout })
     }
 
-    /// `marks::note_guest_clients`.
+    /// `image_meta::record_guest_clients`.
     fn note_clients(&self, survey: &Survey) {
         let boot = self.p.machine().this_boot(self.node);
         for (disk, client) in missing_notes(survey, &boot) {
@@ -253,7 +253,7 @@ impl GuestWorld for Tool<'_> {
         reports
     }
 
-    fn remove_outdated_marks(&self, survey: &Survey) {
+    fn remove_outdated_marks(&self, survey: &Survey, limits: SurveyLimits) {
         let image = |disk: &DiskFacts| image_of(&disk.spec().expect("its name is valid"));
         let images: BTreeSet<ImageId> =
             outdated(survey, &self.policy).into_iter().map(|(disk, _)| image(disk)).collect();
@@ -262,7 +262,7 @@ impl GuestWorld for Tool<'_> {
         let Some(_locks) = locks.filter(|locks| !locks.is_empty()) else { return };
         // The run's answer does not rest on this survey.
         self.p.machine().note_aside(self.p.pid, true);
-        let survey = self.observe(self.policy.settings.connect_timeout);
+        let survey = self.read_all(None, limits);
         self.p.machine().note_aside(self.p.pid, false);
         for (disk, key) in survey.iter().flat_map(|survey| outdated(survey, &self.policy)) {
             if images.contains(&image(disk)) {
