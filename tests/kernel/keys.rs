@@ -1,7 +1,7 @@
 //! Keys of type aes256k, which Ceph 20 makes by default and kernels before 7.0 do not take.
 
 use crate::assert_said;
-use crate::common::kernel::{KRBD, Storage, disk, on_the_kernel, say};
+use crate::common::kernel::{KRBD, KernelNode, Storage, disk, on_the_kernel, say};
 use crate::common::node::{DEFAULT, codes, finding};
 use crate::common::wait_until;
 use std::time::Duration;
@@ -12,6 +12,14 @@ const RENEWED: &Storage = &Storage { id: "krbd-keys", place: "rbd", user: "pve-k
 const VICTIM: &Storage = &Storage { id: "krbd-victim", place: "rbd", user: "victim" };
 /// krbd, by a user of its own.
 const KEYS: &Storage = &Storage { id: "krbd-keys", place: "rbd", user: "keys" };
+
+/// Adds a storage to storage.cfg, in place of one that an earlier scenario has left and changed.
+fn add_storage(node: KernelNode<'_>, Storage { id, user, .. }: &Storage) {
+    node.must(&format!(
+        "sed -i '/^rbd: {id}$/,/username/d' /etc/pve/storage.cfg; printf '\nrbd: {id}\n\tcontent \
+            images\n\tkrbd 1\n\tpool rbd\n\tusername {user}\n' >>/etc/pve/storage.cfg"
+    ));
+}
 
 /// What this kernel cannot use is said before anything is mapped, and stops the start; with a key
 /// of type aes it starts. Where the kernel takes the key, and where Ceph makes no such keys, there
@@ -28,10 +36,7 @@ fn a_key_that_the_kernel_does_not_take() {
             node.put("/etc/pve/priv/ceph/krbd-keys.keyring", &text);
         };
         keyring(&key);
-        node.must(
-            "grep -q krbd-keys /etc/pve/storage.cfg || printf '\nrbd: krbd-keys\n\tcontent \
-                images\n\tkrbd 1\n\tpool rbd\n\tusername keys\n' >>/etc/pve/storage.cfg",
-        );
+        add_storage(node, KEYS);
         let vmid = kernel.new_vmid();
         let disk = disk(KEYS, format!("vm-{vmid}-disk-0"));
         kernel.image(&disk, DEFAULT);
@@ -97,13 +102,7 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
                 "profile rbd",
             ]);
             node.put(&format!("/etc/pve/priv/ceph/{id}.keyring"), &keyring);
-            let section = format!(
-                "\nrbd: {id}\n\tcontent images\n\tkrbd 1\n\tpool rbd\n\tusername {}\n",
-                storage.user
-            );
-            node.must(&format!(
-                "grep -q {id} /etc/pve/storage.cfg || printf '{section}' >>/etc/pve/storage.cfg"
-            ));
+            add_storage(node, storage);
             let (vmid, disks) = node.guest_with(&[(storage, DEFAULT)]);
             assert_eq!(node.pve_start(&disks), [0]);
             guests.push((vmid, disks[0].clone(), node.run_guest(vmid, &disks[0])));
@@ -152,6 +151,10 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
         // Until then the other guest's disk could not be read, and whether it has this key was not
         // known.
         let told = node.preflight("keys").stdout;
+        assert!(!told.contains("ceph auth rm"), "the other node has not answered: {told}");
+        node.put("/run/keys-of-pve2", &kernel.node(2).preflight("keys --here").stdout);
+        node.stand_in("ssh", "cat /run/keys-of-pve2");
+        let told = node.run("PATH=/run/lab-path:$PATH rbd-preflight keys").stdout;
         assert!(told.contains(" && ceph auth rm client.keys`"), "{told}");
         say(&told);
         for option in ["auth_service_ticket_ttl", "auth_mon_ticket_ttl"] {
