@@ -226,7 +226,7 @@ impl Executor<'_> {
             own_maps::record_end(&action, &result);
         }
         let is_done = matches!(result, ActionResult::Done { .. });
-        let recheck = || self.session.observe_until(self.batch.only_image(), self.batch.recheck);
+        let recheck = || self.session.survey_until(self.batch.only_image(), self.batch.recheck);
         if !is_done && !took_effect_despite_error(&action, &result, recheck) {
             return result;
         }

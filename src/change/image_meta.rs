@@ -77,7 +77,7 @@ pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey, limits: Su
     }
     let holder = LockHolder { pid: std::process::id(), vmid: Some(session.guest.vmid) };
     let Ok(locks) = RunLock::acquire_all(&session.root, names, holder, LOCKING) else { return };
-    let Ok(survey) = &session.observe_until(None, limits) else { return };
+    let Ok(survey) = &session.survey_until(None, limits) else { return };
     let is_locked = |disk| survey.identity(disk).is_some_and(|image| has_image(&locks, image));
     for (disk, key) in outdated(survey, policy).into_iter().filter(|(disk, _)| is_locked(*disk)) {
         let Some(marked) = writer_for_disk(survey, disk) else { continue };

@@ -93,24 +93,24 @@ impl GuestSession {
     }
 
     /// Reads the guest and all its images, in at most `limit`.
-    pub fn observe(&self, limit: Duration) -> Result<Survey> {
-        self.observe_some(None, limit, self.policy.settings.connect_timeout)
+    pub fn survey_within(&self, limit: Duration) -> Result<Survey> {
+        self.take_survey(None, limit, self.policy.settings.connect_timeout)
     }
 
     /// Reads the guest again, but not its images; `None` if its config has changed.
-    pub fn observe_node(&self, seen: &Survey) -> Result<Option<Survey>> {
+    pub fn resurvey_node(&self, seen: &Survey) -> Result<Option<Survey>> {
         Ok(resurvey_node(&self.root, seen, self.start)?.map(|survey| self.in_situation(survey)))
     }
 
     /// Reads the guest and all its images, or `only` one.
-    pub fn observe_until(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey> {
+    pub fn survey_until(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey> {
         let limit =
             self.policy.settings.check_deadline.min(limits.end.saturating_sub(since_boot()));
-        self.observe_some(only, limit, limits.connect_timeout)
+        self.take_survey(only, limit, limits.connect_timeout)
     }
 
     /// Each cluster has `patience` to answer, which is `connect_timeout` or more.
-    fn observe_some(
+    fn take_survey(
         &self,
         only: Option<&Spec>,
         limit: Duration,

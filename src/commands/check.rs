@@ -199,19 +199,19 @@ fn of_guest(
     let deadline =
         options.deadline.map_or(session.policy.settings.check_deadline, Duration::from_secs);
     let end = time::since_boot() + deadline;
-    let mut report = assess(session.observe(deadline)?, &session.policy);
+    let mut report = assess(session.survey_within(deadline)?, &session.policy);
     let end = end.min(time::since_boot() + DEVICE_CLOSE_WAIT);
     while report.findings.iter().any(Finding::is_a_moment) && time::since_boot() + PAUSE < end {
         std::thread::sleep(PAUSE);
         // If the config has changed in the meantime, keep the report on the old config.
-        let Some(survey) = session.observe_node(&report.survey)? else { break };
+        let Some(survey) = session.resurvey_node(&report.survey)? else { break };
         report = assess(survey, &session.policy);
     }
     let recheck_in = report.survey.disks.iter().filter_map(device::second_look_in).max();
     let recheck_in = recheck_in.map(|seconds| Duration::from_secs(seconds) + ROUNDING_MARGIN);
     if let Some(wait) = recheck_in.filter(|wait| *wait < deadline) {
         std::thread::sleep(wait);
-        report = assess(session.observe(deadline)?, &session.policy);
+        report = assess(session.survey_within(deadline)?, &session.policy);
     }
     let report = checker.judge(report.survey, &policy);
     if let Some(file) = &options.save_survey {

@@ -244,8 +244,8 @@ fn of_guest(
         }
         Some(report) => report,
         None => {
-            let survey =
-                session.observe(limit.map_or(check_deadline, |limit| limit.min(check_deadline)))?;
+            let survey = session
+                .survey_within(limit.map_or(check_deadline, |limit| limit.min(check_deadline)))?;
             assess(survey, &session.policy)
         }
     };

@@ -60,7 +60,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         return Err(not_started(&session, Exit::Refused, &why));
     }
     session.policy.ignore_once.clone_from(&options.ignore);
-    let first = session.observe(session.policy.settings.check_deadline)?;
+    let first = session.survey_within(session.policy.settings.check_deadline)?;
     let findings = diagnose(&first, &session.policy);
     let is_owner_away = findings.iter().any(|it| it.code == Code::GuestOnOtherNode && it.stops());
     match begin(&first) {

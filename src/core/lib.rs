@@ -15,8 +15,10 @@
 //! | [`base`] | a fact or why it is unknown, errnos, dates, shell words |
 
 #![forbid(unsafe_code)]
-#![forbid(clippy::disallowed_methods, clippy::disallowed_types)]
-#![forbid(clippy::print_stdout, clippy::print_stderr)]
+#![cfg_attr(not(test), forbid(clippy::disallowed_methods, clippy::disallowed_types))]
+#![cfg_attr(not(test), forbid(clippy::print_stdout, clippy::print_stderr))]
+// Tests ask a real shell what it makes of the commands that we print.
+#![cfg_attr(test, allow(clippy::disallowed_types))]
 
 pub mod base;
 pub mod diagnose;

@@ -40,11 +40,11 @@ impl<P: FnMut(RunEvent<'_>)> GuestWorld for RealGuest<'_, P> {
     type Locks = BatchLocks;
 
     fn survey(&self, only: Option<&Spec>, limits: SurveyLimits) -> Result<Survey> {
-        self.session.observe_until(only, limits)
+        self.session.survey_until(only, limits)
     }
 
     fn survey_node(&self, last: &Survey) -> Result<Option<Survey>> {
-        self.session.observe_node(last)
+        self.session.resurvey_node(last)
     }
 
     fn load_module(&self) {

@@ -35,7 +35,7 @@ impl<C> ChangeGuard<C> for OwnLab {
     }
 }
 
-/// Makes a change with a permit, as `act` does, and with a journal of its own.
+/// Makes a change with a permit, as `change` does, and with a journal of its own.
 pub fn with_permit<C, T>(change: C, make: impl FnOnce(Permit<C>) -> T) -> T {
     let directory = tempfile::tempdir().unwrap();
     let request = Request {

@@ -306,7 +306,7 @@ fn settle(start: State, policy: &Policy) -> (State, Verdict, usize) {
         if actions.is_empty() {
             return (state, StartVerdict::of(&findings).verdict(), round);
         }
-        // As `act` does: unmaps come first, maps last.
+        // As `change` does: unmaps come first, maps last.
         actions.sort_by_key(|action| (action.is_map(), !action.is_kernels()));
         for action in &actions {
             let broken = state.breaks_a_rule(&action.change);

@@ -44,7 +44,7 @@ pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
     };
     let last_watchdog =
         end_after(earlier, Deadlines::within(Duration::ZERO, limit).watchdog, Exit::Ready);
-    match session.observe(limit) {
+    match session.survey_within(limit) {
         Ok(survey) => image_meta::record_guest_clients(&session, &survey),
         Err(error) => log::warn!("the guest's clients were not recorded: {}", error_text(&error)),
     }
@@ -85,7 +85,7 @@ pub fn warn_of_living_guest(session: &GuestSession, deadlines: Deadlines) -> Res
     let node = node_name(&session.root).unwrap_or_else(|_| session.guest.node.clone());
     say(&format!("{}: checking only: {why}", text::title_on(&session.guest, &node)));
     let left = deadlines.answer.saturating_sub(since_boot());
-    let report = assess(session.observe(left / 2)?, &session.policy);
+    let report = assess(session.survey_within(left / 2)?, &session.policy);
     // The clients that have the disks open belong to the migration source, so they are expected.
     let is_relevant = |f: &&Finding| f.severity > Severity::Note && f.code != Code::InUseElsewhere;
     tell(&described(report.findings.iter().filter(is_relevant)));

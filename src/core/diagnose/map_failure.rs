@@ -116,7 +116,7 @@ fn last_failure<'a>(image: &ImageCase<'a>) -> Option<&'a ActionReport> {
 
 /// Whether a kernel message can belong to this map, judging by the errno that it implies.
 fn fits(message: &KernelMessage, errno: Option<Errno>) -> bool {
-    message.map_errno().is_none_or(|expected| errno.is_none_or(|errno| errno as i32 == expected))
+    message.map_errno().is_none_or(|expected| errno.is_none_or(|errno| errno == expected))
 }
 
 /// Determines the cause from the kernel log, else from the output of `rbd`, else from the errno

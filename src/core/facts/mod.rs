@@ -1,5 +1,5 @@
 //! What is known about a guest, its node and its clusters, as plain values.
-//! [`crate::facts::survey::Survey`] holds all of it. `read` in the program's crate fills it.
+//! [`survey::Survey`] holds all of it. `read` in the program's crate fills it.
 
 pub mod boot;
 pub mod ceph;

@@ -1,5 +1,5 @@
 //! Changes to an RBD image and their results. `diagnose` proposes them, `plan` orders them, and
-//! `act` carries them out.
+//! `change` carries them out.
 
 use crate::base::command::Command;
 use crate::rbd::features::Features;

@@ -1,4 +1,4 @@
-//! Loads and merges the settings. The node's `/etc/rbd-preflight/config.yaml` overrides the
+//! Parses and merges the settings. The node's `/etc/rbd-preflight/config.yaml` overrides the
 //! cluster's `/etc/pve/rbd-preflight.yaml`.
 //!
 //! Each file becomes a layer of optional keys. Applying the layers to the defaults for one guest

@@ -27,7 +27,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// A change that the monitors make. Only `act::permitted` may implement this.
+/// A change that the monitors make. Only `change::permitted` may implement this.
 pub trait ByMonitors {
     /// The command, in JSON; `None` if this change is made in another way.
     fn monitor_command(&self) -> Option<String>;

@@ -1,8 +1,8 @@
 //! Reads the state of Ceph: the librados/librbd binding, clusters, images, locks, caps, ceph.conf
 //! and keyrings.
 //!
-//! [`crate::read::ceph::cluster::read_cluster`] reads everything over one connection;
-//! [`crate::read::ceph::sharing::share`] finds the storages that can share a connection.
+//! [`cluster::read_cluster`] reads everything over one connection;
+//! [`sharing::share`] finds the storages that can share a connection.
 //! [`read_only_commands`] lists the requests that need no permit.
 
 pub mod caps;

@@ -21,7 +21,7 @@ const MAX_REPLY_BYTES: usize = 16 << 20;
 /// The interval between connection attempts.
 const POLL: Duration = Duration::from_millis(20);
 
-/// A change that QEMU makes. Only `act::permitted` may implement this.
+/// A change that QEMU makes. Only `change::permitted` may implement this.
 pub trait ByQemu {
     /// Whether this QMP command is part of the change.
     fn needs(&self, command: &str) -> bool;

@@ -29,7 +29,7 @@ const READ_ONLY_COMMANDS: [&str; 17] = [
 const CEPH_OPTIONS: [&str; 7] =
     ["-p", "--namespace", "-c", "-m", "--auth_client_required", "-n", "--keyring"];
 
-/// Runs a read-only command. Any other command needs a permit and is run by `act`.
+/// Runs a read-only command. Any other command needs a permit and is run by `change`.
 ///
 /// # Errors
 /// The command is not on the allowlist, or cannot be run.

@@ -93,7 +93,7 @@ fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> 
     }
     // No start waits for this, so a slow cluster gets more time than it does in the hook.
     let settings = &session.policy.settings;
-    let survey = session.observe(settings.check_deadline)?;
+    let survey = session.survey_within(settings.check_deadline)?;
     if survey.guest.node != survey.node.name || survey.node.running != Reading::Known(true) {
         return Ok(());
     }

@@ -67,14 +67,14 @@ impl RescueScene {
     /// # Errors
     /// The guest's config or the journal cannot be read, or QEMU does not answer.
     pub fn take(session: &GuestSession) -> Result<Self> {
-        let survey = session.observe(session.policy.settings.check_deadline)?;
+        let survey = session.survey_within(session.policy.settings.check_deadline)?;
         Self::of(session, survey)
     }
 
     /// Rereads the node and QEMU, but keeps the earlier results from Ceph.
     fn again(self, session: &GuestSession) -> Result<Self> {
         let survey = session
-            .observe_node(&self.survey)?
+            .resurvey_node(&self.survey)?
             .context("the guest's config has changed in the meantime")?;
         Self::of(session, survey)
     }

@@ -42,7 +42,7 @@ pub fn undo_run(root: &Root, options: &cli::UndoOptions) -> Result<Exit> {
     }
     let vmid = run.guest.context("that run was not for a guest: there is nothing to undo")?;
     let session = GuestSession::open(root, vmid)?;
-    let survey = session.observe(session.policy.settings.check_deadline)?;
+    let survey = session.survey_within(session.policy.settings.check_deadline)?;
     let names = names(&session, &survey, run);
     let undo = UndoPlan { run, runs: &runs, policy: &session.policy, names: &names };
     let images = undo.judge(&survey);

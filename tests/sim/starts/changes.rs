@@ -1,4 +1,4 @@
-//! How a run of the tool locks, changes and marks the simulated images, as `src/act` does the real
+//! How a run of the tool locks, changes and marks the simulated images, as `src/change` does the real
 //! ones.
 
 use super::ceph::{Handle, Program, TIMED_OUT};

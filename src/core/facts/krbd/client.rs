@@ -348,7 +348,7 @@ mod tests {
         matches!(sharing, Sharing::Unknown(why) if why.contains(what))
     }
 
-    /// As the kernel answers it: tests/kernel_lab/clients.rs asks a real one.
+    /// As the kernel answers it: tests/kernel/clients.rs asks a real one.
     #[test]
     fn each_option_is_compared_as_the_kernel_does() {
         let same = " share noshare,share crc nocrc,crc cephx_sign_messages \
