@@ -16,12 +16,12 @@
 //! | [`commands`] | the command line, and the main job: `hook`, `check`, `repair`, `start` |
 //! | [`node`] | the real node, as [`flow::world`] asks for it |
 //! | [`report`] | what people see: text, JSON, metrics, mail |
-//! | [`change`] | every change of a disk, a device or a guest, each with a permit |
+//! | [`change`] | the changes of the main job, and the wall of permits that all changes pass |
 //! | [`read`] | fills the survey from Proxmox VE, Ceph and krbd |
 //! | [`journal`] | what was changed, when and why; permits; locks between runs |
 //! | [`sys`] | files, clocks, programs and threads |
 //!
-//! [`legacy`] stands beside them: it has all that exists only for release 0.1.0.
+//! [`legacy`] stands beside them: it reads what release 0.1.0 has left on nodes.
 
 #![cfg_attr(docsrs, doc(hidden))]
 

@@ -46,9 +46,9 @@ pub enum NotBroken {
     BlocklistExpiry(Failure),
     /// Anything else that failed, with what was tried and the errno.
     Failed(Failure),
-    /// Out of time, and librbd is still at it: the lock may have been broken, or may be yet. Nobody
-    /// else may come to the image as long as this process lives.
-    StillAtIt(Failure),
+    /// librbd has not returned in time: the lock may have been broken, or may still be. No other
+    /// run may touch the image while this process lives.
+    TimedOut(Failure),
 }
 
 impl std::fmt::Display for NotBroken {
@@ -68,7 +68,7 @@ impl std::fmt::Display for NotBroken {
             | Self::MayNotBlocklist(failure)
             | Self::BlocklistExpiry(failure)
             | Self::Failed(failure)
-            | Self::StillAtIt(failure) => failure.fmt(f),
+            | Self::TimedOut(failure) => failure.fmt(f),
         }
     }
 }
@@ -106,7 +106,7 @@ pub fn break_stale_lock(
     let work = move |sender: &Sender<_>, wanted: &StillWanted| drop(sender.send(job.run(wanted)));
     deadline::run_with_deadline(deadline, work, |result| outcome = Some(result))
         .map_err(NotBroken::Failed)?;
-    outcome.unwrap_or(Err(NotBroken::StillAtIt(late)))
+    outcome.unwrap_or(Err(NotBroken::TimedOut(late)))
 }
 
 fn late(connection: &Connection, spec: &Spec) -> Failure {
@@ -140,6 +140,7 @@ impl LockBreaker {
         if !wanted.still() || Instant::now() > self.begins_until {
             return Err(NotBroken::Failed(late(&self.connection, spec)));
         }
+        // Ceph still lists the watch of an owner that is proven dead, so librbd would wait for it.
         if is_watched {
             return image.break_lock(permit).map_err(|errno| self.refused(errno));
         }

@@ -245,7 +245,7 @@ impl Executor<'_> {
         let lost = facts.and_then(|facts| facts.lost_client.clone());
         let broken = break_stale_lock(permit, &storage.connection, lost, self.batch.time.limit);
         let Err(not_broken) = broken else { return ActionResult::done() };
-        if matches!(not_broken, NotBroken::StillAtIt(_)) {
+        if matches!(not_broken, NotBroken::TimedOut(_)) {
             state.is_librbd_still_at_work.store(true, Ordering::Relaxed);
         }
         match not_broken {
@@ -253,7 +253,7 @@ impl Executor<'_> {
             | NotBroken::HeldExternally(failure)
             | NotBroken::BlocklistExpiry(failure)
             | NotBroken::Failed(failure)
-            | NotBroken::StillAtIt(failure) => failed(&failure),
+            | NotBroken::TimedOut(failure) => failed(&failure),
             // The tool itself refused, and nothing was tried.
             refusal => ActionResult::withheld(refusal.to_string()),
         }

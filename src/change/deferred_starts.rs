@@ -28,5 +28,5 @@ pub fn start_service(root: &Root) -> Result<()> {
     if link.symlink_metadata().is_err() {
         return Ok(());
     }
-    run_command(root, &Permit::for_task(DelegatedTask::StartLateStartService))
+    run_command(root, &Permit::for_task(DelegatedTask::StartDeferredStartService))
 }

@@ -1,5 +1,6 @@
 //! Maintains the image metadata ("marks", [`crate::facts::ceph::image_meta`]) that tells other
-//! nodes what a run on this node is doing.
+//! nodes what a run on this node is doing. This file decides when; [`super::image_meta_writer`]
+//! does what `rbd image-meta set` does.
 
 use crate::base::reading::{Failure, error_text};
 use crate::change::image_meta_writer::{ImageMetaWriter, OpenImageMetaWriter};
@@ -48,16 +49,16 @@ pub fn mark_features_off(
     back: Features,
 ) -> Result<(), Failure> {
     let failure = || Failure::new("mark the image", "it was not read");
-    let marked = writer_for_action(survey, action).ok_or_else(failure)?;
+    let writer = writer_for_action(survey, action).ok_or_else(failure)?;
     let off = features_off(survey, run, action, back).ok_or_else(failure)?;
-    marked.write(ImageMetaKey::Features, Some(mark_text(&off)), LIMIT)
+    writer.write(ImageMetaKey::Features, Some(mark_text(&off)), LIMIT)
 }
 
 /// Removes the mark that a change has made needless, if there is one.
 pub fn remove_settled_mark(session: &GuestSession, survey: &Survey, action: &Action) {
     let key = settled_by(survey, &session.policy, action);
-    let Some((key, marked)) = key.zip(writer_for_action(survey, action)) else { return };
-    if let Err(failure) = marked.write(key, None, LIMIT) {
+    let Some((key, writer)) = key.zip(writer_for_action(survey, action)) else { return };
+    if let Err(failure) = writer.write(key, None, LIMIT) {
         log::warn!("the mark {} stays until a later run: {failure}", key.name());
     }
 }
@@ -80,13 +81,13 @@ pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey, limits: Su
     let Ok(survey) = &session.survey_until(None, limits) else { return };
     let is_locked = |disk| survey.identity(disk).is_some_and(|image| has_image(&locks, image));
     for (disk, key) in outdated(survey, policy).into_iter().filter(|(disk, _)| is_locked(*disk)) {
-        let Some(marked) = writer_for_disk(survey, disk) else { continue };
-        let (image, name) = (&marked.spec, key.name());
+        let Some(writer) = writer_for_disk(survey, disk) else { continue };
+        let (image, name) = (&writer.spec, key.name());
         let time_left = limits.end.saturating_sub(since_boot());
         if time_left.is_zero() {
             return;
         }
-        match marked.write(key, None, LIMIT.min(time_left)) {
+        match writer.write(key, None, LIMIT.min(time_left)) {
             Ok(()) => log::info!("{image}: the mark {name} of an ended run was removed"),
             Err(failure) => log::warn!("{failure}"),
         }
@@ -112,8 +113,8 @@ pub fn try_record_guest_clients(
         return Ok(());
     }
     let results = for_each(&notes, usize::MAX, |(disk, client)| {
-        let Some(marked) = writer_for_disk(survey, disk) else { return Ok(()) };
-        marked.write(ImageMetaKey::Client, Some(mark_text(client)), limit)
+        let Some(writer) = writer_for_disk(survey, disk) else { return Ok(()) };
+        writer.write(ImageMetaKey::Client, Some(mark_text(client)), limit)
     });
     // This comes second because it waits for the disk, and the notes matter more.
     let listed = add_this_boot(&session.root);
@@ -126,9 +127,9 @@ pub fn try_record_guest_clients(
 pub fn record_before_unmap(root: &Root, survey: &Survey, action: &Action) -> Result<(), Failure> {
     let Change::Unmap { device } = action.change else { return Ok(()) };
     let Some(client) = before_unmap(survey, device, &this_boot(root)) else { return Ok(()) };
-    let marked = disk_of(survey, action).and_then(|disk| writer_for_disk(survey, disk));
-    let marked = marked.ok_or_else(|| Failure::new("mark the image", "it was not read"))?;
-    marked.write(ImageMetaKey::Client, Some(mark_text(&client)), LIMIT)
+    let writer = disk_of(survey, action).and_then(|disk| writer_for_disk(survey, disk));
+    let writer = writer.ok_or_else(|| Failure::new("mark the image", "it was not read"))?;
+    writer.write(ImageMetaKey::Client, Some(mark_text(&client)), LIMIT)
 }
 
 /// Identifies this machine and boot. Without a machine ID, a record cannot prove a client dead.
@@ -146,11 +147,11 @@ pub struct RebuildMark {
 impl RebuildMark {
     /// Returns `None` if the image cannot be marked. Other nodes then see an ordinary client.
     pub fn begin(survey: &Survey, action: &Action) -> Option<Self> {
-        let marked = writer_for_action(survey, action)?;
+        let writer = writer_for_action(survey, action)?;
         let node = survey.node.name.clone();
         let ((over, ended), (done, removed)) = (channel(), channel::<()>());
         let work = move || {
-            if let Err(failure) = hold_rebuild_mark(marked, &node, &ended) {
+            if let Err(failure) = hold_rebuild_mark(writer, &node, &ended) {
                 log::info!("the rebuild is not marked: {failure}");
             }
             drop(done);
@@ -169,17 +170,17 @@ impl Drop for RebuildMark {
 
 /// Looks for the client, writes the mark, and removes it when the rebuild has ended.
 fn hold_rebuild_mark(
-    marked: ImageMetaWriter,
+    writer: ImageMetaWriter,
     node: &str,
     ended: &Receiver<()>,
 ) -> Result<(), Failure> {
     let is_over = |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
-    let (mut pause, id) = (PAUSES.0, marked.id.clone());
+    let (mut pause, id) = (PAUSES.0, writer.id.clone());
     // Most rebuilds are over by now.
     if is_over(pause) {
         return Ok(());
     }
-    let image = marked.open(LIMIT)?;
+    let image = writer.open(LIMIT)?;
     let rebuild = loop {
         if let Some(rebuild) = client(&image, &id, node)? {
             break rebuild;
@@ -217,7 +218,7 @@ fn writer_for_disk(survey: &Survey, disk: &DiskFacts) -> Option<ImageMetaWriter>
     Some(ImageMetaWriter { connection, spec: disk.spec()?, id })
 }
 
-/// Returns the image that an action changes, or `None` if it cannot have metadata (format 1).
+/// Returns a writer for the image of an action, or `None` if it cannot have metadata (format 1).
 fn writer_for_action(survey: &Survey, action: &Action) -> Option<ImageMetaWriter> {
     let storage = survey.storages.get(&action.target.storage)?;
     let id = action.target.id.clone().filter(|id| !id.is_empty())?;

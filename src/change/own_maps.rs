@@ -156,20 +156,20 @@ pub fn any() -> bool {
 }
 
 /// Leaves the mapped devices to Proxmox VE, because the start proceeds.
-pub fn hand_over() {
+pub fn keep_mapped() {
     own().clear();
 }
 
 /// Unmaps the unused devices that this process mapped, because no start follows.
-pub fn let_go() {
+pub fn unmap_all() {
     let maps = std::mem::take(&mut *own());
-    for_each(&maps, usize::MAX, OwnMap::let_go);
+    for_each(&maps, usize::MAX, OwnMap::unmap_if_unused);
 }
 
 /// Cleans up on a fatal signal: unmaps, and waits for changes that must not be interrupted.
 pub fn end() {
     shutdown::await_work(FINISH.0);
-    let_go();
+    unmap_all();
     shutdown::await_work(FINISH.1);
 }
 
@@ -208,7 +208,7 @@ fn try_clear_left(root: &Root, starting: Option<u32>, called_by_pve: bool) -> Re
         if taken_over {
             own().push(map);
         } else if !map.is_kept_active() {
-            map.let_go();
+            map.unmap_if_unused();
         }
     }
     Ok(())
@@ -224,7 +224,7 @@ impl OwnMap {
     }
 
     /// Unmaps the device if no guest runs on it and nobody has it open.
-    fn let_go(&self) {
+    fn unmap_if_unused(&self) {
         let Self { root, record, .. } = self;
         let lock = if self.called_by_pve {
             Ok(TasksKeptAway::ByPve)

@@ -238,11 +238,11 @@ impl StartWorld for RealStart<'_> {
     }
 
     fn hand_over_maps(&self) {
-        own_maps::hand_over();
+        own_maps::keep_mapped();
     }
 
     fn unmap_own_maps(&self) {
-        own_maps::let_go();
+        own_maps::unmap_all();
     }
 
     fn report(&self, event: StartEvent<'_>) {
@@ -303,7 +303,7 @@ fn start(
     };
     if managed {
         // The manager may start it on another node.
-        own_maps::let_go();
+        own_maps::unmap_all();
     }
     let tasks = managed.then(|| Tasks::from_now(root));
     let outcome = start_guest(session, managed, left())?;

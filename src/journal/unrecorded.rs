@@ -20,7 +20,7 @@ pub enum DelegatedTask {
     /// Stops that unit. The guests that it has started are in units of their own.
     EndBulkStart,
     /// Starts the service that makes deferred starts.
-    StartLateStartService,
+    StartDeferredStartService,
     /// Loads the kernel's rbd module.
     LoadModule,
     /// Hands a mail with its headers to this node's mail transfer agent.
@@ -40,7 +40,7 @@ pub enum DelegatedTask {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnFile {
     /// A node's reboot reservation.
-    Promise { node: String },
+    RebootReservation { node: String },
     /// The hookscript that a guest had before release 0.1.0 attached it.
     NotedHookscript { vmid: u32 },
     /// The snapshots of a guest to which that hookscript belongs.

@@ -61,8 +61,7 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
     node.storage("mine", &format!("krbd 0; pool {pool}"));
     let image = |number: u32| format!("{pool}/vm-{vmid}-disk-{number}");
     node.lab.rbd(&["create", "--size", "8M", &image(0)]);
-    // Its many objects take longer than the removal lives.
-    node.lab.rbd(&["create", "--size", "96G", "--image-feature", "layering", &image(1)]);
+    node.lab.rbd(&["create", "--size", "4G", "--image-feature", "layering", &image(1)]);
     let told = || {
         let checks = doctor(&node).1;
         let found = checks.iter().any(|check| check["name"] == "listing:mine");
@@ -71,6 +70,9 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
     assert_eq!(told(), None);
     let mut remove = Command::new("rbd");
     remove.arg("-c").arg(node.lab.conf()).args(["rm", "--no-progress", &image(1)]);
+    // One object after the other, each with a delay: it is killed long before it is done.
+    remove.args(["--rbd-concurrent-management-ops=1", "--ms-inject-delay-type=osd"]);
+    remove.args(["--ms-inject-delay-probability=1", "--ms-inject-delay-max=0.1"]);
     let mut remove = remove.spawn().unwrap();
     wait_until("the removal has begun", Duration::from_secs(30), || {
         let mut listed = Command::new("rados");

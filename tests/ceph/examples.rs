@@ -93,7 +93,7 @@ pub fn assert_shown(names: &[&str], shown: &str) {
         }
         assert!(
             normal(example) == normal(shown),
-            "{name} does not show what comes out; tests/scripts/docs-generate writes it anew:\n{shown}"
+            "{name} is outdated; tests/scripts/docs-generate writes it anew:\n{shown}"
         );
     }
 }

@@ -1,6 +1,5 @@
 //! Permits for tests that change Ceph or QEMU by the product's own functions.
 
-use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::journal::permit::{ChangeGuard, Permit, Request};
 use rbd_preflight::journal::{Intent, Journal, new_run_id};
 use rbd_preflight::rbd::action::ActionResult;

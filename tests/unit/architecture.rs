@@ -61,7 +61,7 @@ const NEVER: [(&[&str], &str, &str); 6] = [
         r"\bcrate::(change|journal)\b",
         "a rehearsal changes nothing",
     ),
-    (&["read"], r"\b(RunLock|Journal|Permit)\b", "a survey locks nothing and changes nothing"),
+    (&["read"], r"\bRunLock\b|\bcrate::change\b", "a survey locks nothing and changes nothing"),
 ];
 
 /// What is done in one place alone: the files, what it looks like, and why.

@@ -133,8 +133,8 @@ fn what_is_said_of_every_finding_is_what_was_read_and_approved() {
         texts.iter().for_each(|(name, text)| std::fs::write(file(name), text).unwrap());
         return;
     }
-    let hint = "tests/scripts/docs-generate writes tests/golden anew: read the difference as one who is \
-        woken at three in the morning";
+    let hint = "tests/scripts/docs-generate updates tests/golden: read the difference as an \
+        administrator would";
     for (name, text) in &texts {
         let golden = std::fs::read_to_string(file(name)).unwrap_or_default();
         assert!(golden == *text, "{name}.txt is\n{golden}\nand the code says\n{text}\n{hint}");

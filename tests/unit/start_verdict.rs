@@ -4,9 +4,9 @@
 use rbd_preflight::base::exit::Exit;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::start_verdict::{StartVerdict, WaitReason};
+use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::deadlines::longest_wait;
-use rbd_preflight::flow::deferred_starts::ledger::Starter;
 use rbd_preflight::plan::tries::{Begin, begin};
 use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
 use rbd_preflight::settings::OnError;

@@ -44,7 +44,7 @@ const WORK: Duration = Duration::from_secs(8);
 
 /// The chained hookscript, if any, for one invocation of the hook.
 #[derive(Debug, Clone)]
-pub struct EarlierScript {
+pub struct ChainedHookscript {
     root: Root,
     vmid: u32,
     phase: HookPhase,
@@ -58,7 +58,7 @@ struct Script {
     calls: String,
 }
 
-impl EarlierScript {
+impl ChainedHookscript {
     /// `earlier` is the volume ID of the chained hookscript, from the snippet's name.
     pub fn new(root: &Root, vmid: u32, phase: HookPhase, earlier: Option<String>) -> Self {
         // A snippet name from an older release may chain our snippet to itself.
@@ -81,26 +81,27 @@ impl EarlierScript {
     /// its turn.
     pub fn end(&self, exit: Exit) -> ! {
         shutdown::begin();
-        let exit = if self.phase == HookPhase::PreStart { self.run_last(exit) } else { exit };
+        let exit =
+            if self.phase == HookPhase::PreStart { self.run_after_check(exit) } else { exit };
         exit_process(exit)
     }
 
     /// Runs the chained hookscript unless our own check refused the start. If either one refuses,
     /// the devices that this process mapped are unmapped.
-    pub fn run_last(&self, ours: Exit) -> Exit {
+    pub fn run_after_check(&self, ours: Exit) -> Exit {
         shutdown::claim();
-        let exit = if ours == Exit::Ready { self.become_earlier() } else { ours };
+        let exit = if ours == Exit::Ready { self.exec_chained_script() } else { ours };
         if exit == Exit::Ready {
-            own_maps::hand_over();
+            own_maps::keep_mapped();
         } else {
             shutdown::await_work(WORK);
-            own_maps::let_go();
+            own_maps::unmap_all();
         }
         exit
     }
 
     /// Runs the chained hookscript before our own work.
-    pub fn run_first(&self) -> Exit {
+    pub fn run_before_check(&self) -> Exit {
         let run = || match self.script()? {
             Some(script) => self.wait_for(&script),
             None => Ok(()),
@@ -113,7 +114,7 @@ impl EarlierScript {
     ///
     /// If this process has mapped disks, the script runs as a child instead, so that they can be
     /// unmapped if it fails. Its exit status is passed on.
-    fn become_earlier(&self) -> Exit {
+    fn exec_chained_script(&self) -> Exit {
         let script = match self.script() {
             Ok(Some(script)) => script,
             Ok(None) => return Exit::Ready,
@@ -126,7 +127,7 @@ impl EarlierScript {
             match pass_through(&script.path, &arguments, calls) {
                 Ok(ended) if ended.success() => return Exit::Ready,
                 Ok(ended) => {
-                    own_maps::let_go();
+                    own_maps::unmap_all();
                     end_as(ended)
                 }
                 Err(error) => error,
@@ -147,7 +148,7 @@ impl EarlierScript {
     }
 
     /// Returns the script that the first release recorded, if it belongs to this guest.
-    fn noted(&self) -> Option<String> {
+    fn legacy_script(&self) -> Option<String> {
         let (vmid, file) = (self.vmid, hookscript_chain::file(self.vmid));
         let subject = match hookscript_chain::read_chained_script(&self.root, vmid) {
             Ok(None | Some(LegacyChainedScript { owner: ScriptOwner::EarlierGuest, .. })) => {
@@ -186,7 +187,9 @@ impl EarlierScript {
 
     /// Returns the chained hookscript, unless there is none or this call is recursive.
     fn script(&self) -> Result<Option<Script>> {
-        let Some(volid) = self.earlier.clone().or_else(|| self.noted()) else { return Ok(None) };
+        let Some(volid) = self.earlier.clone().or_else(|| self.legacy_script()) else {
+            return Ok(None);
+        };
         let Some(calls) =
             extend_call_chain(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)
         else {

@@ -32,7 +32,7 @@ pub fn write_own_file(root: &Root, permit: &Permit<OwnFile>, text: &[u8]) -> Res
             }
             whole(&file, UNFINISHED, text, mode(0o755))
         }
-        OwnFile::Promise { .. }
+        OwnFile::RebootReservation { .. }
         | OwnFile::AttachRecord { .. }
         | OwnFile::NotedHookscript { .. }
         | OwnFile::NotedSnapshots { .. } => {
@@ -49,10 +49,10 @@ pub fn remove_own_file(root: &Root, permit: &Permit<OwnFile>) -> Result<()> {
 
 fn own_path(root: &Root, file: &OwnFile) -> Result<PathBuf> {
     Ok(match file {
-        OwnFile::Promise { node } if node.contains('/') => {
+        OwnFile::RebootReservation { node } if node.contains('/') => {
             return Err(Error::other("no node has such a name"));
         }
-        OwnFile::Promise { node } => {
+        OwnFile::RebootReservation { node } => {
             root.path(format!("{}/{node}", unrecorded::REBOOT_RESERVATIONS))
         }
         OwnFile::NotedHookscript { vmid } => root.path(hookscript_chain::file(*vmid)),
@@ -156,7 +156,8 @@ mod tests {
     fn the_name_of_a_node_leads_to_no_other_file() {
         let config = "/etc/pve/storage.cfg";
         let (_tree, root) = tree(&[(config, "kept"), ("/etc/pve/rbd-preflight/leaving/pve1", "")]);
-        let permit = Permit::for_own_file(OwnFile::Promise { node: "../../storage.cfg".into() });
+        let permit =
+            Permit::for_own_file(OwnFile::RebootReservation { node: "../../storage.cfg".into() });
         assert!(write_own_file(&root, &permit, b"{}").is_err());
         assert!(remove_own_file(&root, &permit).is_err());
         assert_eq!(std::fs::read(root.path(config)).unwrap(), b"kept");

@@ -174,7 +174,7 @@ impl ByCommand for DelegatedTask {
             Self::EndBulkStart => {
                 Command::new("systemctl").args(["stop", "--quiet", BULK_START]).deadline(HAND_OVER)
             }
-            Self::StartLateStartService => Command::new("systemctl")
+            Self::StartDeferredStartService => Command::new("systemctl")
                 .args(["start", "--no-block", UNIT])
                 .deadline(HAND_OVER_IN_HOOK),
             Self::LoadModule => Command::new("modprobe").arg("rbd").deadline(HAND_OVER),

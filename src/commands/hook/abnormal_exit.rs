@@ -5,7 +5,7 @@
 
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
-use crate::change::hook::chained_hookscript::EarlierScript;
+use crate::change::hook::chained_hookscript::ChainedHookscript;
 use crate::change::hook::verdict_fd;
 use crate::commands::hook::exit_if_interrupted;
 use crate::commands::hook::messages::say;
@@ -73,7 +73,7 @@ pub fn report_fault(error: &anyhow::Error, on_fault: OnFault) -> Exit {
 }
 
 /// Starts a watchdog that ends the process and its children after `limit`.
-pub fn end_after(chained: &EarlierScript, limit: Duration, exit: Exit) -> Watchdog {
+pub fn end_after(chained: &ChainedHookscript, limit: Duration, exit: Exit) -> Watchdog {
     let chained = chained.clone();
     Watchdog::start(limit, move || {
         // Our own work may be finished, with the chained hookscript running now.

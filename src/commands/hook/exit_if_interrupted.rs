@@ -3,7 +3,7 @@
 use crate::base::exit::Exit;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
-use crate::flow::deferred_starts::ledger::Starter;
+use crate::facts::boot::Starter;
 use crate::settings::OnError;
 use std::sync::atomic::{AtomicU8, Ordering};
 

@@ -12,7 +12,7 @@ mod other_phases;
 mod pre_start;
 
 use crate::base::exit::Exit;
-use crate::change::hook::chained_hookscript::EarlierScript;
+use crate::change::hook::chained_hookscript::ChainedHookscript;
 use crate::change::hook::phase::HookPhase;
 use crate::change::hook::verdict_fd;
 use crate::change::session::GuestSession;
@@ -39,11 +39,11 @@ use std::time::Duration;
 /// Runs our own work and the chained hookscript, in the order that the phase requires. If we refuse
 /// a start, the chained script is not run, because Proxmox VE would not call it for a later phase
 /// in which it could clean up. If either refuses the start, the images that we mapped for it are
-/// unmapped ([`EarlierScript::run_last`]).
+/// unmapped ([`ChainedHookscript::run_after_check`]).
 pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     verdict_fd::open();
     let (vmid, phase) = (options.vmid, &options.phase);
-    let chained = EarlierScript::new(root, vmid, phase.clone(), options.earlier.clone());
+    let chained = ChainedHookscript::new(root, vmid, phase.clone(), options.earlier.clone());
     let note_clients = || {
         other_phases::note_clients(root, options, &chained);
         Exit::Ready
@@ -56,24 +56,24 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
             }
             let exit =
                 with_faults_reported(|on_fault| check_guest(root, options, &chained, on_fault));
-            chained.run_last(exit)
+            chained.run_after_check(exit)
         }
         HookPhase::PostStart => {
             let exit = with_faults_reported(|_| note_clients());
-            chained.run_last(exit)
+            chained.run_after_check(exit)
         }
         HookPhase::PreStop => {
-            let exit = chained.run_first();
+            let exit = chained.run_before_check();
             with_faults_reported(|_| note_clients());
             exit
         }
         HookPhase::PostStop => {
-            let exit = chained.run_first();
+            let exit = chained.run_before_check();
             let ours =
                 with_faults_reported(|on_fault| check_guest(root, options, &chained, on_fault));
             if ours == Exit::Ready { exit } else { ours }
         }
-        HookPhase::Other(_) => chained.run_last(Exit::Ready),
+        HookPhase::Other(_) => chained.run_after_check(Exit::Ready),
     }
 }
 
@@ -81,7 +81,7 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
 fn check_guest(
     root: &Root,
     options: &Hook,
-    earlier: &EarlierScript,
+    earlier: &ChainedHookscript,
     on_fault: &Cell<OnFault>,
 ) -> Exit {
     let begun = since_boot();

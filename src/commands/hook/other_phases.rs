@@ -3,7 +3,7 @@
 
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
-use crate::change::hook::chained_hookscript::EarlierScript;
+use crate::change::hook::chained_hookscript::ChainedHookscript;
 use crate::change::hook::phase::HookPhase;
 use crate::change::image_meta::{self, may_record};
 use crate::change::last_start::forget_start;
@@ -31,7 +31,7 @@ use std::time::Duration;
 
 /// Records in the image metadata which Ceph clients the running guest uses. Proxmox VE waits for
 /// this, and a failure must not affect the guest.
-pub fn note_clients(root: &Root, options: &Hook, earlier: &EarlierScript) {
+pub fn note_clients(root: &Root, options: &Hook, earlier: &ChainedHookscript) {
     let first_watchdog = end_after(earlier, UNTIL_SETTINGS, Exit::Ready);
     forget_start(root, options.vmid);
     let session = session_to_note(root, options);

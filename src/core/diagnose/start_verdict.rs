@@ -6,8 +6,8 @@
 use crate::base::exit::Exit;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::mapping::has_old_process;
+use crate::facts::boot::Starter;
 use crate::facts::survey::Survey;
-use crate::flow::deferred_starts::ledger::Starter;
 use crate::rbd::action::{Action, Change};
 use crate::rbd::findings::{Code, RemedyKind, Severity, Trait};
 use crate::settings::OnError;

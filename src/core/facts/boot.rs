@@ -1,7 +1,7 @@
 //! The inputs for deciding deferred starts: systemd units, tasks and guests. All times are measured
 //! from boot.
 
-use crate::flow::deferred_starts::ledger::Starter;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The state of systemd's units and of the cluster's quorum.
@@ -90,4 +90,28 @@ pub struct DiskSharer {
     /// When its config was last written, zero if before the boot. `None` if it is an old copy: the
     /// guest that it shares the disk with has started since.
     pub written: Option<Duration>,
+}
+
+/// The person or program that has Proxmox VE start a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Starter {
+    /// An administrator, by the command line or the web interface.
+    Person,
+    /// The start of all guests at boot, which holds the later ones up until this one has ended.
+    Boot,
+    /// Proxmox VE, asked by our service for a start that was deferred at boot.
+    Deferred,
+    /// The HA manager, a backup, or a guest's own reboot. No user is present to retry.
+    Program,
+}
+
+impl std::fmt::Display for Starter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Person => "a person",
+            Self::Boot => "the bulk start at boot",
+            Self::Deferred => "the service for deferred starts",
+            Self::Program => "a program (HA, a backup or a reboot)",
+        })
+    }
 }

@@ -54,7 +54,7 @@
 
 use crate::diagnose::rebuild_budget;
 use crate::diagnose::start_verdict::WaitReason;
-use crate::flow::deferred_starts::ledger::Starter;
+use crate::facts::boot::Starter;
 use crate::plan::urgency::Urgency;
 use crate::rbd::action::{Action, ActionReport};
 use crate::settings::GuestSettings;

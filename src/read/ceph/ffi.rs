@@ -4,7 +4,8 @@
 //! error that names the package. Signatures and layouts follow `rados/librados.h` and
 //! `rbd/librbd.h`, and are the same from Ceph 16.2 to 20.2. An [`Errno`] is Ceph's return value,
 //! negated. Calling C needs `unsafe`, which only this file and the system call wrappers may use.
-// Calling C needs it; beside `sys/syscalls.rs` this is the only file of the product that may.
+//!
+//! The few calls that write, to break a lock or to set image metadata, take a permit.
 #![allow(unsafe_code)]
 
 use crate::base::reading::{Errno, Failure, OrFailure, Origin};

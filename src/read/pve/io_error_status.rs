@@ -1,5 +1,4 @@
 //! Queries QEMU for whether a VM is paused on an I/O error, and by which disks.
-//! [`crate::tools::rescue::qemu_block_graph`] reads more detail.
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::qemu::QemuFacts;

@@ -5,7 +5,7 @@
 //! `PVE::HA::Resources::PVEVM`, `PVE::VZDump::QemuServer`, `PVE::CLI::qm` (`cleanup`, which
 //! `qmeventd` runs after a guest's own reboot).
 
-use crate::flow::deferred_starts::ledger::Starter;
+use crate::facts::boot::Starter;
 use crate::read::pve::guest_flock::title;
 use crate::read::pve::ha;
 use crate::sys::procfs::read_process_stat;

@@ -414,7 +414,7 @@ impl Task {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::flow::deferred_starts::ledger::Starter;
+    use crate::facts::boot::Starter;
     use crate::testing::{put, tree};
 
     /// Writes the log of a task, given its start in seconds after boot and the boot time.

@@ -227,7 +227,8 @@ impl Page {
     }
 
     fn doubts(&mut self, user_keys: &UserKeys) {
-        let is_shown = matches!(&user_keys.state, UserState::Unknown { why } if is_first(&user_keys.doubts, why));
+        let is_shown = matches!(&user_keys.state,
+            UserState::Unknown { why } if is_first(&user_keys.doubts, why));
         match user_keys.doubts.as_slice() {
             [] => {}
             // The reason is already in the user's line.

@@ -59,7 +59,7 @@ pub fn release_reservation(root: &Root, node: &str) -> Result<bool, Failure> {
 }
 
 fn permit(node: &str) -> Permit<OwnFile> {
-    Permit::for_own_file(OwnFile::Promise { node: node.to_owned() })
+    Permit::for_own_file(OwnFile::RebootReservation { node: node.to_owned() })
 }
 
 fn lock(root: &Root) -> Result<ClusterLock, Failure> {

@@ -7,10 +7,8 @@ use super::pve::{begin_task, end_task, lock_config, run_by_ha, spawn_start, star
 use super::scenario::Event;
 use super::systemd::{await_quorum, kill_service, run_service, start_service};
 use crate::chance::seconds;
-use rbd_preflight::facts::boot::{TaskKind, TaskStatus};
-use rbd_preflight::flow::deferred_starts::ledger::{
-    Closure, EntryState, Ledger, LedgerEntry, Starter,
-};
+use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
+use rbd_preflight::flow::deferred_starts::ledger::{Closure, EntryState, Ledger, LedgerEntry};
 use rbd_preflight::flow::deferred_starts::node_reading::NodeReading;
 
 pub fn act(p: &Process, event: Event) {

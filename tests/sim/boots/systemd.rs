@@ -4,7 +4,7 @@ use super::Process;
 use super::machine::{LATE_START, WATCHER_GRACE};
 use super::{administrator, pve};
 use crate::chance::seconds;
-use rbd_preflight::flow::deferred_starts::ledger::Starter;
+use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::flow::deferred_starts::service::Service;
 use std::time::Duration;
 

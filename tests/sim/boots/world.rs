@@ -6,9 +6,9 @@ use super::scenario::{FIRST, OtherConfig};
 use super::{pve, systemd};
 use anyhow::{Result, bail};
 use rbd_preflight::facts::boot::{
-    ConfigLock, DiskSharer, GuestFacts, HaState, TaskFacts, TaskKind, TaskStatus, Units,
+    ConfigLock, DiskSharer, GuestFacts, HaState, Starter, TaskFacts, TaskKind, TaskStatus, Units,
 };
-use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger, Starter};
+use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
 use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! How a run of the tool locks, changes and marks the simulated images, as `src/change` does the real
-//! ones.
+//! How a run of the tool locks, changes and marks the simulated images, as `src/change` does the
+//! real ones.
 
 use super::ceph::{Handle, Program, TIMED_OUT};
 use super::cluster::{Flock, Held};
@@ -341,7 +341,7 @@ impl Tool<'_> {
         }
     }
 
-    /// `own_maps::let_go`.
+    /// `own_maps::unmap_all`.
     pub fn let_go(&self) {
         for (image, _held) in self.own_maps.take() {
             self.let_go_of(image, self.is_called_by_pve());

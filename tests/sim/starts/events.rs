@@ -5,7 +5,7 @@ use super::scenario::{Event, HostId, ImageId};
 use super::{Process, pve, tool};
 use crate::chance::{NEVER, seconds};
 use crate::scheduler::Pid;
-use rbd_preflight::flow::deferred_starts::ledger::Starter;
+use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::rbd::features::Features;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -41,7 +41,7 @@ use super::tool::Tool;
 use crate::chance::{NEVER, seconds};
 use crate::scheduler::Pid;
 use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::flow::deferred_starts::ledger::Starter;
+use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::flow::world::RunEvent;
 use rbd_preflight::rbd::action::Change;
 use rbd_preflight::rbd::features::Features;

@@ -8,7 +8,7 @@ use super::scenario::{HOSTS, HostId, ImageId};
 use super::tool;
 use crate::chance::{NEVER, seconds};
 use crate::model::Step;
-use rbd_preflight::flow::deferred_starts::ledger::Starter;
+use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::rbd::features::Features;
 
 /// The error that a task ends with.

@@ -13,11 +13,11 @@ use rbd_preflight::base::exit::Exit;
 use rbd_preflight::diagnose::failed_start::start_note;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::start_verdict::StartVerdict;
+use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::facts::pve::config_types::Kind;
 use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
 use rbd_preflight::flow::deadlines::Deadlines;
-use rbd_preflight::flow::deferred_starts::ledger::Starter;
 use rbd_preflight::flow::repair::{Patience, RepairRun};
 use rbd_preflight::flow::start::{TryOptions, start_with_tries};
 use rbd_preflight::flow::world::{

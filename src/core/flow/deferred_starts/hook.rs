@@ -1,7 +1,8 @@
 //! The hook's pre-start decision: whether a start proceeds, is deferred, or is cancelled.
 
+use crate::facts::boot::Starter;
 use crate::flow::deadlines::{PMXCFS_WAIT, SERVICE_RESTART};
-use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote, Starter};
+use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::flow::repair::Patience;
 use crate::flow::world::{FlowEvent, NodeReader, World};

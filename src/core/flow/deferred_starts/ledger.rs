@@ -1,6 +1,7 @@
 //! The state of deferred starts: the hook's notes and the service's ledger. All times are since
 //! boot.
 
+use crate::facts::boot::Starter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -132,29 +133,5 @@ impl Closure {
     pub fn needs_attention(&self) -> bool {
         use Closure::{Gone, GuestStopped, HasRun, StartStopped, Unwanted};
         !matches!(self, HasRun | Gone | Unwanted | GuestStopped | StartStopped)
-    }
-}
-
-/// The person or program that has Proxmox VE start a guest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Starter {
-    /// An administrator, by the command line or the web interface.
-    Person,
-    /// The start of all guests at boot, which holds the later ones up until this one has ended.
-    Boot,
-    /// Proxmox VE, asked by our service for a start that was deferred at boot.
-    Deferred,
-    /// The HA manager, a backup, or a guest's own reboot. No user is present to retry.
-    Program,
-}
-
-impl std::fmt::Display for Starter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Person => "a person",
-            Self::Boot => "the bulk start at boot",
-            Self::Deferred => "the service for deferred starts",
-            Self::Program => "a program (HA, a backup or a reboot)",
-        })
     }
 }

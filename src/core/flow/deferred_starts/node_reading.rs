@@ -1,8 +1,10 @@
 //! A snapshot of the node's tasks, guests and deferred starts. Querying it does no I/O.
 
-use crate::facts::boot::{ConfigLock, GuestFacts, HaState, TaskFacts, TaskKind, TaskStatus};
+use crate::facts::boot::{
+    ConfigLock, GuestFacts, HaState, Starter, TaskFacts, TaskKind, TaskStatus,
+};
 use crate::flow::deferred_starts::ledger::{
-    Closure, EntryState, HookNote, Ledger, LedgerEntry, Starter, WaitingGuest,
+    Closure, EntryState, HookNote, Ledger, LedgerEntry, WaitingGuest,
 };
 use crate::flow::world::{BootStatus, NodeReader};
 use anyhow::Result;

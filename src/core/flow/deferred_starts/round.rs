@@ -1,9 +1,9 @@
 //! One round of the deferred start service: updates each guest's ledger entry and picks the guests
 //! to start now. No I/O.
 
-use crate::facts::boot::{HaState, TaskFacts, TaskStatus, Units};
+use crate::facts::boot::{HaState, Starter, TaskFacts, TaskStatus, Units};
 use crate::flow::deferred_starts::ledger::{
-    Closure, DiskState, EntryState, LedgerEntry, Starter, WaitingGuest,
+    Closure, DiskState, EntryState, LedgerEntry, WaitingGuest,
 };
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use std::collections::BTreeMap;
