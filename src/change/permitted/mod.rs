@@ -5,7 +5,7 @@
 //! A permit for a mail sends that mail:
 //!
 //! ```
-//! use rbd_preflight::change::permitted::programs::run_command;
+//! use rbd_preflight::change::permitted::run_command;
 //! use rbd_preflight::journal::permit::Permit;
 //! use rbd_preflight::journal::unrecorded::DelegatedTask;
 //! use rbd_preflight::sys::root::Root;
@@ -19,7 +19,7 @@
 //! It cannot run `rbd rm`:
 //!
 //! ```compile_fail,E0061
-//! use rbd_preflight::change::permitted::programs::run_command;
+//! use rbd_preflight::change::permitted::run_command;
 //! use rbd_preflight::journal::permit::Permit;
 //! use rbd_preflight::journal::unrecorded::DelegatedTask;
 //! use rbd_preflight::base::command::Command;
@@ -34,7 +34,7 @@
 //! A command is not a change that a permit could name, not even after the journal has recorded it:
 //!
 //! ```compile_fail,E0277
-//! use rbd_preflight::change::permitted::programs::run_command;
+//! use rbd_preflight::change::permitted::run_command;
 //! use rbd_preflight::journal::permit::Permit;
 //! use rbd_preflight::base::command::Command;
 //! use rbd_preflight::sys::root::Root;
