@@ -41,7 +41,7 @@ pub enum Started {
 #[derive(Debug, Clone, Default)]
 pub struct Story {
     pub guests: Vec<Guest>,
-    pub promises: Vec<RebootReservation>,
+    pub promises: Vec<Promise>,
     /// When something happened that the tool could not foresee: the beginning of each event that
     /// takes something away.
     pub disturbed: Vec<Duration>,
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn a_promise_answers_for_what_was_known_when_it_was_given() {
         let times: Vec<u64> = (0..10).chain(50..60).collect();
-        let promise = |from, to| RebootReservation {
+        let promise = |from, to| Promise {
             host: 1,
             from: Duration::from_secs(from),
             to: Duration::from_secs(to),

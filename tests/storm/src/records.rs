@@ -3,7 +3,7 @@
 /// One life of a guest, from its log: which number its records have, and what it knows of each
 /// disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LockOwnerLiveness {
+pub struct Life {
     pub nonce: u32,
     pub disks: Vec<Disk>,
 }
@@ -18,7 +18,7 @@ pub struct Disk {
     pub wrong: Option<String>,
 }
 
-impl LockOwnerLiveness {
+impl Life {
     /// The last life in a log: a reset begins another.
     pub fn last(log: &str) -> Option<Self> {
         let at = log.rfind("boot ")?;
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_log_tells_of_its_last_life_up_to_the_first_error() {
-        let life = LockOwnerLiveness::last(
+        let life = Life::last(
             "boot 7\ndisk 0 4\nboot 8\ndisk 0 4\ndisk 1 4\ndisk 0 8\nerror 1 write 5\ndisk 1 \
                 8\ndisk 0 1",
         )
@@ -155,8 +155,8 @@ mod tests {
         assert_eq!((life.nonce, life.disks[0].flushed, life.disks[1].flushed), (8, 8, 4));
         assert_eq!(life.disks[1].error.as_deref(), Some("error 1 write 5"));
         assert_eq!(life.progress(), 4);
-        assert_eq!(LockOwnerLiveness::last("boo"), None);
-        let life = LockOwnerLiveness::last("boot 7\nerror 0 record 3\n").unwrap();
+        assert_eq!(Life::last("boo"), None);
+        let life = Life::last("boot 7\nerror 0 record 3\n").unwrap();
         assert_eq!(life.disks[0].wrong.as_deref(), Some("error 0 record 3"));
     }
 }

@@ -56,12 +56,12 @@ impl Watch {
             let logs = logs(*vmid);
             // What is older than the last three boots writes no more, or the one after it would
             // have been seen.
-            let newest: Vec<(String, Option<LockOwnerLiveness>)> = logs
+            let newest: Vec<(String, Option<Life>)> = logs
                 .iter()
                 .rev()
                 .take(3)
                 .rev()
-                .map(|log| (log.clone(), LockOwnerLiveness::last(&read(*vmid, log))))
+                .map(|log| (log.clone(), Life::last(&read(*vmid, log))))
                 .collect();
             all.entry(*vmid).or_default().add(now(), &newest);
         }
@@ -82,7 +82,7 @@ impl Watch {
 }
 
 impl Writes {
-    fn add(&mut self, at: Duration, lives: &[(String, Option<LockOwnerLiveness>)]) {
+    fn add(&mut self, at: Duration, lives: &[(String, Option<Life>)]) {
         for (name, life) in lives {
             let Some(life) = life else { continue };
             let seen = (life.nonce, life.progress());
@@ -150,8 +150,8 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn life(nonce: u32, flushed: u32) -> Option<LockOwnerLiveness> {
-        LockOwnerLiveness::last(&format!("boot {nonce}\ndisk 0 {flushed}\n"))
+    fn life(nonce: u32, flushed: u32) -> Option<Life> {
+        Life::last(&format!("boot {nonce}\ndisk 0 {flushed}\n"))
     }
 
     #[test]
