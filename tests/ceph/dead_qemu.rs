@@ -231,5 +231,8 @@ fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
     let target = node.lab.writer(&vm.images[0]);
     vm.kill();
     vm.assert_refused("other machines write to the disks");
-    assert!(masqueraded.alive() && target.alive());
+    assert!(masqueraded.alive());
+    // The target may be waiting for a lock that QEMU had when it was killed, so it need not write.
+    assert_eq!(blocklist(&node), own);
+    drop(target);
 }
