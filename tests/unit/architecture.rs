@@ -29,7 +29,7 @@ const TOOL_NEEDS: [(&str, &str); 3] =
 
 /// Modules, what their code never names, and why. A folder stands for all of its files, and `*` for
 /// every tool.
-const NEVER: [(&[&str], &str, &str); 6] = [
+const NEVER: [(&[&str], &str, &str); 9] = [
     (&["read::pve", "read::krbd"], r"\bcrate::read::ceph\b", "Ceph is asked in read/ceph/ alone"),
     (
         &["tools::*::diagnose", "tools::*::plan"],
@@ -57,9 +57,30 @@ const NEVER: [(&[&str], &str, &str); 6] = [
             "tools::leave::ok_to_stop",
             "commands::check_here",
             "node::many_guests",
+            "read::pve::peer_ssh",
+            "read::pve::local_resources",
+            "read::pve::ha_rules",
         ],
         r"\bcrate::(change|journal)\b",
         "a rehearsal changes nothing",
+    ),
+    (
+        &[
+            "tools::watch::command",
+            "tools::watch::diagnose",
+            "tools::watch::follow_kmsg",
+            "tools::watch::persistent_connection",
+            "tools::watch::read",
+            "tools::watch::report",
+        ],
+        r"\bcrate::change\b|\bpermit::",
+        "`watch` makes no change outside its mailer and its file of metrics",
+    ),
+    (&["tools::watch::mailer", "node::mail"], r"\bpermit::", "change/mail.rs has a mail's permit"),
+    (
+        &["read::gather"],
+        r"\bcrate::journal::([^r]|runs)|\bacquire",
+        "a survey only asks the journal which run holds a lock",
     ),
     (&["read"], r"\bRunLock\b|\bcrate::change\b", "a survey locks nothing and changes nothing"),
 ];
@@ -504,6 +525,9 @@ fn every_rule_is_broken_by_what_it_is_for() {
         ("tools::undo::plan", "fn f() { Instant::now(); }", "tools::undo::plan names Instant"),
         ("tools::undo::plan", "use crate::sys::{boot, time};", "tools::undo::plan names sys::time"),
         ("tools::watch", "use crate::change::carry_out;", "tools::watch names crate::change"),
+        ("tools::watch::read", "use crate::change::snippet;", "tools::watch::read names crate::ch"),
+        ("node::mail", "use crate::journal::permit::Permit;", "node::mail names permit::"),
+        ("read::gather", "use crate::journal::boots;", "read::gather names crate::journal"),
         ("change::mail", "fn f() { DelegatedTask::StartVm }", "change::mail names DelegatedTask"),
         ("tools::rehearse", "use crate::change::snippet;", "tools::rehearse names crate::change"),
         ("read::gather", "fn f() { RunLock::acquire() }", "read::gather names RunLock"),
