@@ -80,7 +80,7 @@ pub fn look_at_guests(
         let is_off = |policy: &Policy| policy.disk(storage).mode == Mode::Off;
         !options.despite_mode && policies.get(&vmid).is_some_and(is_off)
     };
-    let fleet = SurveyOptions {
+    let survey_options = SurveyOptions {
         config: &config,
         index: &index,
         list: options.orphans,
@@ -89,7 +89,7 @@ pub fn look_at_guests(
         on_image: &on_image,
         off: &off,
     };
-    let (surveys, names, fsids) = survey_guests(root, guests, &fleet)?;
+    let (surveys, names, fsids) = survey_guests(root, guests, &survey_options)?;
     bar.finish_and_clear();
     // A timeout shorter than `connect_timeout` does not prove that the cluster is down.
     let fair = |survey: Survey| if limit < usual { survey.timeouts_are_ours() } else { survey };

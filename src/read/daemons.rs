@@ -16,9 +16,15 @@ use std::time::{Duration, Instant};
 
 type Place = (Connection, String, Option<String>);
 
+/// rbd-mirror comes first, because the manager is only looked for among the other watchers.
+pub fn add_daemons(root: &Root, surveys: &mut [Survey], limit: Duration) {
+    add_mirrors(surveys, limit);
+    add_managers(root, surveys, limit);
+}
+
 /// Reads which watchers of mirrored images are rbd-mirror's daemons: once for each pool and
 /// namespace, which may take `limit` each.
-pub fn look_for_mirrors(surveys: &mut [Survey], limit: Duration) {
+fn add_mirrors(surveys: &mut [Survey], limit: Duration) {
     let mut known: HashMap<Place, Reading<Vec<Watcher>>> = HashMap::new();
     for survey in surveys.iter_mut().filter(|survey| !is_expected_open(survey)) {
         for disk in 0..survey.disks.len() {
@@ -46,7 +52,7 @@ const TASK_READ_LIMIT: Duration = Duration::from_secs(5);
 
 /// Checks whether the manager may be working on a watched image. Queries the monitors once per
 /// storage and the pool once per image. The total time may slightly exceed `limit`.
-pub fn look_for_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
+fn add_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
     let left = || until.saturating_duration_since(Instant::now());
     let mut known: BTreeMap<String, Reading<Vec<String>>> = BTreeMap::new();

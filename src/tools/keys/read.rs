@@ -114,7 +114,7 @@ fn read_disks(
     let images = guests.iter().map(|guest| guest.disks.len()).sum::<usize>();
     let limit = limit + PER_IMAGE * u32::try_from(images).unwrap_or(u32::MAX);
     let index = Index::read(root, config)?;
-    let fleet = SurveyOptions {
+    let survey_options = SurveyOptions {
         config,
         index: &index,
         list: false,
@@ -123,7 +123,7 @@ fn read_disks(
         on_image: &|| (),
         off: &|_, _| false,
     };
-    let (surveys, ..) = survey_guests(root, guests, &fleet)?;
+    let (surveys, ..) = survey_guests(root, guests, &survey_options)?;
     if let Some(nodes) = nodes {
         let new = Err(unasked("it is new"));
         let node = |survey: &Survey| nodes.get(&survey.guest.node).unwrap_or(&new);

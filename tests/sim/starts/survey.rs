@@ -1,5 +1,5 @@
 //! What a run of the tool sees of the simulated cluster. It is read in the order of
-//! `src/read/gather.rs`, and the product's own functions draw the conclusions.
+//! `src/read/gather`, and the product's own functions draw the conclusions.
 
 use super::ceph::{Handle, Program};
 use super::cluster::{Cluster, Device};

@@ -1,0 +1,144 @@
+//! Builds a survey from Proxmox VE's config files, this node's kernel, and the Ceph clusters that
+//! hold the guest's disks. [`images`] creates it, and [`gather`] lists what is added to it.
+
+mod image_users;
+mod images;
+mod mappings;
+mod node;
+mod qemu;
+mod rights;
+mod watchers;
+
+use crate::facts::ceph::pools::ListedPools;
+use crate::facts::pve::guest::Guest;
+use crate::facts::survey::{NodeFacts, Survey};
+use crate::rbd::spec::Spec;
+use crate::read::ceph::session;
+use crate::read::fsids::Fsids;
+use crate::read::gather::image_users::ImageUsers;
+use crate::read::krbd;
+use crate::read::pve::load::{Index, load_for};
+use crate::read::pve::node::quorate;
+use crate::read::pve::start_config::WhichStart;
+use crate::read::pve::storage::StorageConfig;
+use crate::read::{
+    cloudinit_recreate, daemons, disabled_features, exclusive_open, lost_watch, other_pools,
+    owner_search, renamed_images,
+};
+use crate::sys::root::Root;
+use crate::sys::time;
+use anyhow::{Context, Result};
+use std::time::Duration;
+
+/// Options for surveying several guests.
+pub struct SurveyOptions<'a> {
+    pub config: &'a StorageConfig,
+    /// The images referenced by the configs of all guests in the cluster.
+    pub index: &'a Index,
+    /// Whether to list the images in the pools of this node's storages too.
+    pub list: bool,
+    /// Whether an image is about to be changed. If so, more images are searched for a lock's owner.
+    pub changes: bool,
+    /// How long Ceph has to answer.
+    pub limit: Duration,
+    /// Called for each image that was read.
+    pub on_image: &'a (dyn Fn() + Sync),
+    /// Whether to leave out a guest's disks on a storage.
+    pub off: &'a (dyn Fn(u32, &str) -> bool + Sync),
+}
+
+/// Surveys a guest with all its images, or `only` one, skipping disks on storages that are `off`.
+/// Anything Ceph has not answered within `limit` is unknown. `search_limit` bounds the search of
+/// all pools for lock owners. For `changes`, see [`SurveyOptions`].
+pub fn survey_guest(
+    root: &Root,
+    (vmid, start): (u32, WhichStart),
+    only: Option<&Spec>,
+    (limit, search_limit): (Duration, Duration),
+    changes: bool,
+    off: &(dyn Fn(&str) -> bool + Sync),
+) -> Result<Survey> {
+    let (guest, config) = load_for(root, vmid, start)?;
+    let index = if only.is_none() { Index::read(root, &config)? } else { Index::default() };
+    let options = SurveyOptions {
+        config: &config,
+        index: &index,
+        list: false,
+        changes,
+        limit,
+        on_image: &|| (),
+        off: &|_, storage| off(storage),
+    };
+    let (mut surveys, ..) = gather(root, vec![guest], (only, search_limit), &options)?;
+    surveys.pop().context("no guest was checked; this is a bug in rbd-preflight")
+}
+
+/// Surveys several guests, with one connection per cluster and one read per shared image. Returns
+/// the surveys in the order of the guests, the pool listings, and the storages' fsids.
+pub fn survey_guests(
+    root: &Root,
+    guests: Vec<Guest>,
+    options: &SurveyOptions<'_>,
+) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
+    let (mut surveys, names, fsids) = gather(root, guests, (None, options.limit), options)?;
+    exclusive_open::probe_exclusive_opens(root, &mut surveys);
+    Ok((surveys, names, fsids))
+}
+
+/// Reads only the image `only`, if given. `search_limit` bounds the search for lock owners.
+fn gather(
+    root: &Root,
+    guests: Vec<Guest>,
+    (only, search_limit): (Option<&Spec>, Duration),
+    options: &SurveyOptions<'_>,
+) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
+    let _shared = session::SharedSessions::begin();
+    let &SurveyOptions { config, index, limit, changes, off, .. } = options;
+    let (mut surveys, pools, fsids) = images::read_images(root, guests, only, options)?;
+    let image_users = ImageUsers { index, fsids: &fsids };
+
+    // Each of these needs the first reading, and nothing that another one adds.
+    mappings::add_mapping_facts(root, &image_users, &mut surveys, limit);
+    daemons::add_daemons(root, &mut surveys, limit);
+    cloudinit_recreate::add_lost_data_pools(&mut surveys, limit);
+    if only.is_none() {
+        renamed_images::add_renamed_images(root, &mut surveys, limit);
+        other_pools::add_images_elsewhere(root, (config, &fsids), off, &mut surveys, limit);
+    }
+    owner_search::add_lock_owners(root, config, &fsids, &mut surveys, (search_limit, changes));
+    disabled_features::add_disabled_features(root, &mut surveys);
+    watchers::add_watcher_facts(root, &image_users, &mut surveys);
+    rights::add_rights(root, &mut surveys, limit);
+    qemu::add_qemu_facts(root, &mut surveys, limit);
+    Ok((surveys, pools, fsids))
+}
+
+/// Refreshes an earlier survey from Proxmox VE's files and the kernel, without querying Ceph.
+/// Returns `None` if the guest's config has changed.
+pub fn resurvey_node(root: &Root, previous: &Survey, start: WhichStart) -> Result<Option<Survey>> {
+    let (guest, config) = load_for(root, previous.guest.vmid, start)?;
+    if guest != previous.guest {
+        return Ok(None);
+    }
+    let index = Index::read(root, &config)?;
+    let node = NodeFacts {
+        whereabouts: previous.node.whereabouts.clone(),
+        rbd_release: previous.node.rbd_release.clone(),
+        qemu: previous.node.qemu.clone(),
+        client_evidence: previous.node.client_evidence.clone(),
+        ..node::node_facts(
+            root,
+            &config,
+            &guest,
+            &previous.node.name,
+            (quorate(root), krbd::gather(root)),
+        )
+    };
+    let mut survey =
+        Survey { node, taken_at: time::now().as_secs(), history: Vec::new(), ..previous.clone() };
+    let fsids = Fsids::read(root, &config, &previous.storages, &previous.clusters);
+    let image_users = ImageUsers { index: &index, fsids: &fsids };
+    mappings::add_mapping_users(root, &image_users, std::slice::from_mut(&mut survey));
+    lost_watch::exempt_new_devices(&mut survey, previous);
+    Ok(Some(survey))
+}

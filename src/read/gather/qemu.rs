@@ -1,0 +1,60 @@
+//! Adds how QEMU would connect to Ceph, and the status of the VMs that run.
+
+use crate::base::reading::Reading;
+use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
+use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::RbdDriver;
+use crate::facts::survey::Survey;
+use crate::read::ceph::qemu_keyring;
+use crate::read::pve::{io_error_status, qemu};
+use crate::read::qemu_ports;
+use crate::sys::root::Root;
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub fn add_qemu_facts(root: &Root, surveys: &mut [Survey], limit: Duration) {
+    qemu_ports::add_qemu_ports(root, surveys);
+    add_keyrings(root, surveys, limit);
+    add_statuses(root, surveys);
+}
+
+/// Checks that QEMU finds the right keys for the disks it opens through librbd. QEMU is not given
+/// the keyring that `rbd` gets.
+fn add_keyrings(root: &Root, surveys: &mut [Survey], limit: Duration) {
+    let installed = LazyCell::new(|| qemu::installed(root));
+    let mut tried: BTreeMap<String, Reading<bool>> = BTreeMap::new();
+    for survey in surveys {
+        let Survey { guest, storages, disks, clusters, .. } = survey;
+        let opened = |id: &str| {
+            disks
+                .iter()
+                .any(|disk| disk.disk.storage == id && disk.disk.access == RbdDriver::Librbd)
+        };
+        let by_blockdev = || qemu::by_blockdev(guest, &installed);
+        for (_, storage) in storages.iter_mut().filter(|(id, _)| opened(id)) {
+            let connection = &storage.connection;
+            storage.qemu_keyring = qemu_keyring::lacking(connection)
+                .map(|lacking| NoKeyForQemu { by_blockdev: by_blockdev(), ..lacking });
+            let Some(second) = qemu_keyring::second_key(connection) else { continue };
+            let by_blockdev = by_blockdev();
+            // Testing the second key proves nothing if the storage's own key cannot connect either.
+            let reached = clusters.get(storage.cluster).and_then(Reading::known).is_some();
+            let accepted = (!second.same && reached && by_blockdev != Some(false)).then(|| {
+                let accepted = || qemu_keyring::is_accepted(connection, &second.path, limit);
+                tried.entry(storage.section.id.clone()).or_insert_with(accepted).clone()
+            });
+            storage.second_key = Some(SecondKey { accepted, by_blockdev, ..second });
+        }
+    }
+}
+
+/// Queries QEMU for the status of each VM running on this node.
+fn add_statuses(root: &Root, surveys: &mut [Survey]) {
+    let runs = |survey: &&Survey| {
+        survey.guest.kind == Kind::Qemu && survey.node.running == Reading::Known(true)
+    };
+    let vmids: Vec<u32> = surveys.iter().filter(runs).map(|survey| survey.guest.vmid).collect();
+    let mut answers = io_error_status::read_all(root, &vmids);
+    surveys.iter_mut().for_each(|survey| survey.node.qemu = answers.remove(&survey.guest.vmid));
+}
