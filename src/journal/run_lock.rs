@@ -10,7 +10,7 @@ pub use crate::sys::private_dir::RUN;
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::error_text;
 use crate::facts::run_id::LockHolder;
-use crate::legacy::lock_files::LEGACY_LOCKS;
+use crate::legacy::lock_files::{self, LEGACY_LOCKS};
 use crate::rbd::identity::ImageIdentity;
 use crate::sys::private_dir::{PrivateDir, file_name, lock_within};
 use crate::sys::root::Root;
@@ -117,7 +117,7 @@ impl RunLock {
         let started = Instant::now();
         let directory = PrivateDir::create(&root.path(RUN))?;
         let own = directory.file(&name.file(), OFlag::O_CREAT | OFlag::O_RDWR)?;
-        let former = if name.is_former() { former_file(root, name) } else { None };
+        let former = if name.is_former() { lock_files::open(root, &name.file()) } else { None };
         let mut files = Vec::new();
         for file in [own].into_iter().chain(former) {
             let left = timeout.saturating_sub(started.elapsed());
@@ -233,17 +233,6 @@ impl Drop for RunLock {
             let _ = file.set_len(0);
         }
     }
-}
-
-/// Release 0.1.0's lock file of an image; `None` where that release could not lock it either, and
-/// so changes nothing: it opens the same directory in the same way, and refuses one that is a link
-/// or another user's.
-fn former_file(root: &Root, name: &LockName) -> Option<File> {
-    let directory = PrivateDir::create(&root.path(LEGACY_LOCKS));
-    let file = directory
-        .and_then(|directory| directory.file(&name.file(), OFlag::O_CREAT | OFlag::O_RDWR));
-    file.inspect_err(|error| log::debug!("{name} is not locked against release 0.1.0: {error:#}"))
-        .ok()
 }
 
 fn read_text(file: &File) -> Option<LockFileText> {

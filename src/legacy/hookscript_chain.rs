@@ -11,9 +11,11 @@
 
 use crate::base::command::Command;
 use crate::base::dates::When;
+use crate::base::reading::error_text;
 use crate::facts::pve::connection::rbd_arguments;
 use crate::facts::pve::guest::Disk;
 use crate::facts::pve::own_snippet;
+use crate::rbd::findings::Advice;
 use crate::read::pve::connection::connection;
 use crate::read::pve::node::{GuestFile, all_guests, find_guest};
 use crate::read::pve::{guest, storage};
@@ -76,6 +78,29 @@ pub fn read_chained_script(root: &Root, vmid: u32) -> Result<Option<LegacyChaine
         None => ScriptOwner::EarlierGuest,
     };
     Ok(Some(LegacyChainedScript { script, owner, from_snapshot: false }))
+}
+
+/// Returns the recorded script if it belongs to the guest that has the VMID now.
+///
+/// # Errors
+/// It may belong to an earlier guest. The text tells the administrator what to do.
+pub fn script_to_run(root: &Root, vmid: u32) -> Result<Option<String>, String> {
+    let subject = match read_chained_script(root, vmid) {
+        Ok(None) => return Ok(None),
+        Ok(Some(LegacyChainedScript { owner, script, .. })) => match owner {
+            ScriptOwner::ThisGuest => return Ok(Some(script)),
+            ScriptOwner::EarlierGuest => return Ok(None),
+            ScriptOwner::Unknown => format!("the hookscript {script}"),
+        },
+        // The record is in pmxcfs too.
+        Err(_) if !root.has_pmxcfs() => return Ok(None),
+        Err(error) => format!("{}: an earlier hookscript", error_text(&error)),
+    };
+    let advice = Advice::KeepOrForgetHookscript { vmid: vmid.to_string(), file: file(vmid) }.text();
+    Err(format!(
+        "{subject} was recorded for VMID {vmid}, but may belong to an earlier guest, so it is not \
+            run: {advice}"
+    ))
 }
 
 /// Returns the volume ID in the record and the file's mtime, in seconds since 1970.

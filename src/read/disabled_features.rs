@@ -5,7 +5,7 @@
 use crate::base::reading::error_text;
 use crate::facts::survey::{DisabledFeatures, DiskFacts, Survey};
 use crate::journal::Journal;
-use crate::journal::runs::taken_off;
+use crate::legacy::disabled_features::left_disabled;
 use crate::rbd::features::Features;
 use crate::sys::root::Root;
 use std::cell::LazyCell;
@@ -24,7 +24,7 @@ pub fn add_disabled_features(root: &Root, surveys: &mut [Survey]) {
             let disk = &survey.disks[number];
             let Some(features) = without_lock(disk) else { continue };
             let by_journal = || {
-                let (run, features) = taken_off(&records, survey.identity(disk)?, features)?;
+                let (run, features) = left_disabled(&records, survey.identity(disk)?, features)?;
                 Some(DisabledFeatures { run: run.0, features, node: None })
             };
             survey.disks[number].taken_off = by_mark(disk).or_else(by_journal);

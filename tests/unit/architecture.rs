@@ -16,8 +16,9 @@ const ROOMS: [&str; 16] = [
 ];
 
 /// The files of the main job that have to call `legacy`, which itself stands beside `change`.
-const CALLS_LEGACY: [&str; 4] = [
+const CALLS_LEGACY: [&str; 5] = [
     "journal::run_lock",
+    "read::disabled_features",
     "change::hook::chained_hookscript",
     "change::permitted::files",
     "change::steps::attach_step",
@@ -157,7 +158,14 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
     ),
     (
         r"\bPrivateDir\b",
-        &["change", "sys", "journal", "read::unwatched_since", "tools::watch::mailer"],
+        &[
+            "change",
+            "sys",
+            "journal",
+            "legacy::lock_files",
+            "read::unwatched_since",
+            "tools::watch::mailer",
+        ],
         "few write into the tool's own directories",
     ),
 ];

@@ -21,8 +21,7 @@ use crate::change::hook::verdict_fd;
 use crate::change::own_maps;
 use crate::change::session::hookscript_refusal;
 use crate::facts::pve::own_snippet::innermost;
-use crate::legacy::hookscript_chain::{self, LegacyChainedScript, ScriptOwner};
-use crate::rbd::findings::Advice;
+use crate::legacy::hookscript_chain;
 use crate::read::pve::own_snippet::is_ours;
 use crate::read::pve::{snippet, storage};
 use crate::sys::exit::exit_process;
@@ -147,32 +146,14 @@ impl ChainedHookscript {
         Ok(())
     }
 
-    /// Returns the script that the first release recorded, if it belongs to this guest.
+    /// Returns the script that release 0.1.0 recorded, if it belongs to this guest.
     fn legacy_script(&self) -> Option<String> {
-        let (vmid, file) = (self.vmid, hookscript_chain::file(self.vmid));
-        let subject = match hookscript_chain::read_chained_script(&self.root, vmid) {
-            Ok(None | Some(LegacyChainedScript { owner: ScriptOwner::EarlierGuest, .. })) => {
-                return None;
+        hookscript_chain::script_to_run(&self.root, self.vmid).unwrap_or_else(|doubt| {
+            if self.phase == HookPhase::PreStart {
+                say(&doubt);
             }
-            Ok(Some(LegacyChainedScript { owner: ScriptOwner::ThisGuest, script, .. })) => {
-                return Some(script);
-            }
-            Ok(Some(LegacyChainedScript { owner: ScriptOwner::Unknown, script, .. })) => {
-                format!("the hookscript {script}")
-            }
-            // The record is in pmxcfs too.
-            Err(_) if !self.root.has_pmxcfs() => return None,
-            Err(error) => format!("{}: an earlier hookscript", error_text(&error)),
-        };
-        if self.phase == HookPhase::PreStart {
-            let (number, file) = (vmid.to_string(), file.to_string());
-            let advice = Advice::KeepOrForgetHookscript { vmid: number, file }.text();
-            say(&format!(
-                "{subject} was recorded for VMID {vmid}, but may belong to an earlier guest, so \
-                    it is not run: {advice}"
-            ));
-        }
-        None
+            None
+        })
     }
 
     fn cannot(&self, error: &anyhow::Error) -> Exit {
