@@ -89,11 +89,10 @@ pub fn failed(failure: &Failure) -> ActionResult {
 }
 
 fn not_done(outcome: &Outcome) -> ActionResult {
-    let said = outcome.said();
-    let message = match outcome.status {
-        Status::Exit(code) => format!("{}: {said}", exit_in_words(code, &said)),
-        status => format!("{status} after {} s: {said}", outcome.duration.as_secs()),
-    };
+    let message = outcome.with_stderr(match outcome.status {
+        Status::Exit(code) => exit_in_words(code, &outcome.said()),
+        status => format!("{status} after {} s", outcome.duration.as_secs()),
+    });
     ActionResult::Failed { errno: outcome.errno(), message }
 }
 

@@ -24,7 +24,7 @@ use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::image_names;
 use crate::read::ceph::objects::header;
 use crate::read::ceph::session::{ask, open};
-use crate::sys::process::{self, Status};
+use crate::sys::process::{self, Outcome, Status};
 use libc::{ENOENT, ERANGE, ETIMEDOUT};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -367,7 +367,18 @@ pub(super) fn ask_rados(
         // Match the object's name, because a missing pool, keyring or ceph.conf gives the same
         // errno.
         _ if outcome.said().contains(&format!("{pool}/{object}: (2)")) => Ok(String::new()),
-        _ => Err(outcome.said()),
+        _ => Err(failure_cause(&outcome)),
+    }
+}
+
+/// Why `rados` failed. It prints nothing while it waits for an OSD, or if it is killed.
+fn failure_cause(outcome: &Outcome) -> String {
+    match (outcome.status, outcome.said()) {
+        (Status::Exit(_), said) if !said.is_empty() => said,
+        (Status::TimedOut, _) => {
+            outcome.with_stderr(format!("no answer within {} s", outcome.duration.as_secs()))
+        }
+        (status, _) => outcome.with_stderr(status),
     }
 }
 
@@ -397,6 +408,28 @@ mod tests {
         assert_eq!(owners(&answer), Some(vec![(4127, "auto 7".to_owned())]));
         assert_eq!(owners(&structure(&[0; 9])), Some(Vec::new()));
         assert!((0..answer.len()).all(|length| owners(&answer[..length]).is_none()), "cut short");
+    }
+
+    #[test]
+    fn a_rados_that_fails_without_a_word_still_has_a_cause() {
+        for (status, stderr, expected) in [
+            (Status::TimedOut, "", "no answer within 5 s"),
+            (Status::Signal(9), "", "killed by signal 9"),
+            (Status::Exit(1), "\n", "exit 1"),
+            (Status::Signal(6), "terminate called\n", "killed by signal 6: terminate called"),
+            (Status::Exit(1), "error opening pool x\n", "error opening pool x"),
+        ] {
+            let outcome = Outcome {
+                command: "rados listwatchers x".to_owned(),
+                status,
+                stdout: Vec::new(),
+                stdout_truncated: false,
+                stderr_tail: stderr.to_owned(),
+                duration: Duration::from_secs(5),
+                survived_kill: false,
+            };
+            assert_eq!(failure_cause(&outcome), expected);
+        }
     }
 
     #[test]

@@ -105,6 +105,14 @@ impl Outcome {
         messages.collect::<Vec<_>>().join(" | ")
     }
 
+    /// Returns `summary`, followed by [`Self::said`] if the program printed anything.
+    pub fn with_stderr(&self, summary: impl fmt::Display) -> String {
+        match self.said() {
+            said if said.is_empty() => summary.to_string(),
+            said => format!("{summary}: {said}"),
+        }
+    }
+
     /// The same outcome if it ended with exit 0, otherwise [`Failed`].
     pub fn check(self) -> Result<Self> {
         if self.success() {

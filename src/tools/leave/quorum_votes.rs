@@ -87,7 +87,7 @@ pub fn device_votes() -> Reading<bool> {
     let answer = process::ask(&ask).map_err(|error| Failure::new(what, format!("{error:#}")));
     // The exit code only indicates quorum, so parse the output.
     let understood = |answer: Outcome| {
-        let odd = || Failure::new(what, format!("{}: {}", answer.status, answer.said()));
+        let odd = || Failure::new(what, answer.with_stderr(answer.status));
         has_device(&String::from_utf8_lossy(&answer.stdout)).ok_or_else(odd)
     };
     answer.and_then(understood).into()
