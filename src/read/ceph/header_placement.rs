@@ -5,7 +5,7 @@
 use crate::base::reading::{Errno, Failure, Origin};
 use crate::facts::ceph::cluster::{HeaderPlacement, PoolSpread};
 use crate::rbd::spec::Spec;
-use crate::read::ceph::crush_tree::CrushTree;
+use crate::read::ceph::crush_tree::{CrushTree, NO_OSD};
 use crate::read::ceph::deadline;
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::{Cluster, Pool};
@@ -22,8 +22,14 @@ use std::sync::Arc;
 #[derive(Deserialize)]
 pub(super) struct ObjectMapping {
     pgid: String,
-    /// The acting set. Gaps in an erasure-coded group are not real OSDs.
-    pub acting: Vec<u32>,
+    acting: Vec<u32>,
+}
+
+impl ObjectMapping {
+    /// The acting set, without the gaps that an erasure-coded group has for missing shards.
+    pub fn osds(&self) -> impl Iterator<Item = u32> {
+        self.acting.iter().copied().filter(|osd| *osd != NO_OSD)
+    }
 }
 
 /// `osd dump`.
@@ -126,14 +132,14 @@ pub fn read_header_placements(cluster: &Arc<Cluster>, images: Vec<Spec>) -> Vec<
     let Ok(layout) = ClusterLayout::read(cluster) else { return Vec::new() };
     let unfound = monitors::read_groups_with_unfound_objects(cluster).unwrap_or_default();
     let place = |(image, object): (Spec, String)| {
-        let ObjectMapping { pgid, acting } = map_object(cluster, &image, &object).ok()?;
+        let mapping = map_object(cluster, &image, &object).ok()?;
         Some(HeaderPlacement {
-            osds: acting.into_iter().map(|osd| layout.hosts.name(osd)).collect(),
+            osds: mapping.osds().map(|osd| layout.hosts.name(osd)).collect(),
             spread: layout.spread_of(&image.pool),
-            unfound: unfound.contains(&pgid),
+            unfound: unfound.contains(&mapping.pgid),
             image,
             object,
-            group: pgid,
+            group: mapping.pgid,
         })
     };
     silent.into_iter().filter_map(place).collect()
@@ -220,6 +226,13 @@ mod tests {
     fn steps(root: &str, type_name: &str) -> Value {
         json!([{ "op": "set_chooseleaf_tries", "num": 5 }, { "op": "take", "item_name": root },
             { "op": "chooseleaf_firstn", "num": 0, "type": type_name }, { "op": "emit" }])
+    }
+
+    #[test]
+    fn a_gap_in_the_acting_set_is_no_osd() {
+        let answer = json!({ "pgid": "2.1f", "acting": [NO_OSD, 2, NO_OSD, 0] });
+        let mapping: ObjectMapping = from_value(answer).unwrap();
+        assert_eq!(Vec::from_iter(mapping.osds()), [2, 0]);
     }
 
     #[test]

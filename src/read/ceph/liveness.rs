@@ -8,7 +8,6 @@ use crate::facts::ceph::mon_probe::{ProbeAnswer, Protocol};
 use crate::facts::ceph::mon_reachability::{Host, ResolvedHost};
 use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::crush_tree::NO_OSD;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::header_placement::{PoolSize, map_object};
 use crate::read::ceph::mon_probe::probe_monitor;
@@ -169,7 +168,7 @@ fn sample(images: &[Spec]) -> Vec<Spec> {
 fn read_needs(cluster: &Cluster, images: Vec<Spec>) -> Option<BTreeMap<String, PoolNeed>> {
     let place = |image: Spec| {
         let mapping = map_object(cluster, &image, &format!("rbd_id.{}", image.image)).ok()?;
-        Some((image.pool, mapping.acting))
+        Some((image.pool, Vec::from_iter(mapping.osds())))
     };
     let (map, placed) =
         beside(|| ask::<ServiceMap>(cluster, "osd dump"), || for_each(images, AT_ONCE, place));
@@ -190,8 +189,7 @@ impl ServiceMap {
         }
         let pool = self.pools.iter().find(|one| one.pool_name == pool);
         let min_size = pool.map_or(0, |pool| pool.min_size);
-        let count = |acting: &Vec<u32>| acting.iter().filter(|osd| **osd != NO_OSD).count();
-        if groups.iter().any(|acting| count(acting) < min_size) {
+        if groups.iter().any(|acting| acting.len() < min_size) {
             return Err(Absence::OsdsDown);
         }
         let needed = self.osds.iter().filter(|osd| groups.iter().flatten().any(|n| *n == osd.osd));
@@ -285,7 +283,7 @@ mod tests {
         for (flags, groups, expected) in [
             ("noout", vec![vec![1, 2, 3], vec![2, 1]], None),
             ("", vec![vec![1, 2, 3], vec![1]], Some(Absence::OsdsDown)),
-            ("", vec![vec![NO_OSD, 2, NO_OSD]], Some(Absence::OsdsDown)),
+            ("", vec![vec![2]], Some(Absence::OsdsDown)),
             ("", vec![vec![1, 2, 4]], Some(Absence::OsdsSilent([4].into()))),
             ("pauserd,pausewr", vec![vec![1, 2, 3]], Some(Absence::Paused)),
         ] {
