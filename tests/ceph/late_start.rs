@@ -587,9 +587,12 @@ fn a_stopped_service_stays_stopped() {
 fn a_dead_client_is_waited_for_before_the_start() {
     let mut boot = Boot::new();
     let vmid = boot.guest("order=1,up=0");
-    boot.node.lab.writer(&format!("rbd/vm-{vmid}-disk-0")).kill();
+    // It lives until the hook has seen it: on a busy machine its watch would expire before that.
+    let writer = boot.node.lab.writer(&format!("rbd/vm-{vmid}-disk-0"));
     boot.begin_service();
     boot.begin_starts();
+    boot.wait_for("the guest to be deferred", |boot| boot.is_deferred(vmid));
+    writer.kill();
     boot.recover(&[vmid]);
     let last = boot.logs("qmstart").pop().unwrap().1;
     assert!(!last.contains("checking again for"), "{last}");

@@ -166,7 +166,7 @@ fn eight_disks_take_no_longer_than_without_us() {
                     VE's steps after it: {with:.1} s in all; ratio {:.2}",
                 with / without
             ));
-            let spared = (theirs - ours) / own;
+            let spared = theirs.saturating_sub(ours) / own;
             // Seven; six where the maps took so long that what was seen before them no longer
             // holds.
             assert!(

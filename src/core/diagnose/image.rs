@@ -302,8 +302,7 @@ fn allow_image(
 /// (EINVAL) or 110 (ETIMEDOUT) transiently (Ceph PR 66581; a dying watcher), and a map may get an
 /// answer the next time.
 fn tries(action: &Action, errno: Option<i32>) -> usize {
-    let known = errno;
-    match (&action.change, known) {
+    match (&action.change, errno) {
         (Change::Map { .. }, None | Some(libc::ETIMEDOUT | libc::EIO)) => 3,
         // udev and others open a disk for a moment.
         (Change::Unmap { .. }, Some(libc::EBUSY)) => 3,
