@@ -10,36 +10,36 @@ use std::{fmt, io};
 /// A positive errno.
 pub type Errno = i32;
 
-/// What came of reading one fact.
+/// The result of reading one fact.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Reading_of_{T}"))]
 #[serde(rename_all = "snake_case")]
 pub enum Reading<T> {
-    /// The outside answered, and this is the answer.
+    /// The read succeeded.
     Known(T),
-    /// It did not; nothing may be concluded or changed on this.
+    /// The read failed. No conclusion and no change may rest on it.
     Unknown(Failure),
 }
 
-/// On whose side something failed.
+/// Where something failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// On the side that was asked: the cluster, the kernel, a file of PVE's.
+    /// In what was queried: the cluster, the kernel, or one of PVE's files.
     #[default]
     Outside,
-    /// On our own: a limit, an option, a client that could not be set up. It says nothing of the
-    /// outside.
+    /// In this tool: a limit, an option, a client that could not be set up. It says nothing about
+    /// the cluster or the guest.
     Own,
-    /// A library of Ceph's is missing here, or too old.
+    /// A Ceph library is missing here, or too old.
     Library,
     /// The ceph.conf that PVE too would use is missing or may not be read.
     Conf,
     /// Ceph's libraries on this node do not read the keyring that PVE too would use.
     Keyring,
-    /// It is not known on whose: our own time was over, and no time limit of Ceph's had passed.
-    /// This node may be slow.
+    /// Unknown: this tool's deadline passed before any of Ceph's timeouts did. This node may be
+    /// slow.
     Late,
 }
 
@@ -53,15 +53,15 @@ impl Origin {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Failure {
-    /// On whose side it failed.
+    /// Where it failed.
     #[serde(default, skip_serializing_if = "Origin::is_outside")]
     pub origin: Origin,
     /// What was tried, and on what: `open vm-516-disk-0`. It follows "cannot".
     pub what: String,
-    /// The positive errno that came back, if one did.
+    /// The positive errno, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub errno: Option<i32>,
-    /// What came back, in words.
+    /// The error message.
     pub message: String,
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ClientEvidence {
-    /// The machine that this node is.
+    /// This node's machine identity.
     pub machine: Option<String>,
     /// The ID of its current boot.
     pub boot: Option<String>,
@@ -40,16 +40,16 @@ pub struct QemuProcess {
     pub identity: ProcessIdentity,
     /// The keys of the disks whose images its command line tells it to open with librbd.
     pub disks: BTreeSet<String>,
-    /// The cookies of watches that lie in its memory. librbd's cookie is the address of what it
-    /// keeps of the watch (`get_cookie` in Ceph's `src/osdc/Objecter.h`).
+    /// The watch cookies that point into its memory. librbd's cookie is the address of the watch's
+    /// object (`get_cookie` in Ceph's `src/osdc/Objecter.h`).
     pub cookies: BTreeSet<u64>,
 }
 
-/// A start that was let through, after which the guest did not run.
+/// A start that the hook allowed, after which the guest did not run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FailedStart {
-    /// What was there before it.
+    /// The watches that existed before it.
     pub note: StartNote,
     /// When it failed, since the boot. Without a task log, the earliest time that is possible.
     pub failed_at: Duration,
@@ -57,7 +57,7 @@ pub struct FailedStart {
     pub now: Duration,
     /// How long an OSD keeps the watch of a dead client.
     pub watch_timeout: Reading<Duration>,
-    /// The cookies of watches that lie in no living process of this node.
+    /// The watch cookies that point into the memory of no process on this node.
     pub unowned_cookies: Reading<BTreeSet<u64>>,
 }
 

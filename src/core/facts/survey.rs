@@ -43,19 +43,19 @@ pub const SCHEMA: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Survey {
-    /// The version of the survey's form, [`SCHEMA`].
+    /// The version of the survey's format, [`SCHEMA`].
     pub schema: u32,
     /// When it was taken, seconds since 1970.
     pub taken_at: u64,
-    /// The node that was looked from.
+    /// The node on which the survey was taken.
     pub node: NodeFacts,
     /// The guest, as its config has it.
     pub guest: Guest,
-    /// The rbd storages that the guest's disks lie on, by id.
+    /// The rbd storages that hold the guest's disks, by id.
     pub storages: BTreeMap<String, StorageFacts>,
     /// The clusters, one per connection.
     pub clusters: Vec<Reading<ClusterFacts>>,
-    /// The guest's disks and what Ceph says of each.
+    /// The guest's disks and the state of their images.
     pub disks: Vec<DiskFacts>,
     /// What this run has done so far, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -97,7 +97,7 @@ impl BeyondDisks {
     }
 }
 
-/// What was seen of the node that was looked from.
+/// The state of the node on which the survey was taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeFacts {
@@ -112,38 +112,37 @@ pub struct NodeFacts {
     /// The users of this node's mappings, by the mapping's number.
     #[serde(default)]
     pub mapping_users: BTreeMap<u32, MappingUsers>,
-    /// Where clients are that have an image of the guest open, by their addresses.
+    /// The location of each client that has one of the guest's images open, by its address.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, String>"))]
     pub whereabouts: BTreeMap<String, WatcherLocation>,
-    /// Why nobody can start the guest on the node that has its config; only looked for where that
-    /// is another one and HA does not look after the guest.
+    /// Why nobody can start the guest on the node that has its config. Only read if that is another
+    /// one and HA does not manage the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner_away: Option<OwnerAway>,
-    /// The guest's disks that its node has and this one does not, by their keys; only looked for
-    /// where that node is away.
+    /// The guest's disks that its node has and this one does not, by their keys. Only read if that
+    /// node is away.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_behind: Vec<String>,
-    /// Snippets that the guest's config names and that a start here fails at, or that could not be
-    /// looked at; only looked for where the guest is this node's.
+    /// Snippets in the guest's config that would make a start here fail, or that could not be
+    /// checked. Only read if the guest is this node's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snippets: Vec<SnippetFacts>,
-    /// The HA manager has given the guest up, and refuses its start until somebody clears that.
+    /// The guest is in HA's `error` state, in which the HA manager refuses to start it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ha_error: bool,
     /// The running task that may have set the lock in the guest's config, on any node; only asked
     /// for one guest that does not start with its lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_task: Option<Reading<Option<String>>>,
-    /// The release of this node's `rbd`, `20.2.4`; only looked for where one of its kernel clients
-    /// is dead.
+    /// The release of this node's `rbd`, `20.2.4`. Only read if one of its kernel clients is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rbd_release: Option<Reading<String>>,
-    /// What QEMU says of the guest; only asked where it is a VM that runs here.
+    /// The guest's status according to QEMU. Only queried if it is a VM that runs here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub qemu: Option<Reading<QemuFacts>>,
-    /// What shows whether clients of this node are alive; only looked for where an image of the
-    /// guest is watched or locked.
+    /// What shows whether clients of this node are alive. Only read if an image of the guest is
+    /// watched or locked.
     #[serde(default, skip_serializing_if = "ClientEvidence::is_empty")]
     pub client_evidence: ClientEvidence,
     /// Only read by `check`, for a stopped guest of this node, and by `rehearse`.
@@ -159,12 +158,12 @@ pub struct MappingUsers {
     pub holders: Reading<Vec<holders::Holder>>,
     /// Guests of this node whose configs name the image, and whether each runs.
     pub guests: BTreeMap<u32, Reading<bool>>,
-    /// Of these, those that do not run: whether somebody is at the guest, so that it may be just
-    /// about to open the device (`read::pve::guest_flock`). Less the guest whose hook this is:
-    /// PVE, which called it, is at that one.
+    /// For each of these guests that is stopped: whether a task holds its lock, and so may be about
+    /// to open the device (`read::pve::guest_flock`). The guest whose hook this is does not count,
+    /// because the task that called the hook holds its lock.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub locked: BTreeMap<u32, Reading<bool>>,
-    /// udev is looking at the device: it cannot be unmapped for a moment.
+    /// udev is probing the device: it cannot be unmapped for a moment.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub udev: bool,
 }
@@ -179,27 +178,26 @@ pub struct StorageFacts {
     pub connection: Connection,
     /// Index into [`Survey::clusters`].
     pub cluster: usize,
-    /// What its user may do; only looked for where a lock is to be broken.
+    /// What its user may do. Only read if a lock is to be broken.
     #[serde(default)]
     pub caps: Option<Reading<Caps>>,
-    /// Its user may write to its pool, as an OSD says; only asked where its caps could not be read
-    /// and the guest writes to a disk there.
+    /// Its user may write to its pool, according to an OSD. Only queried if its caps could not be
+    /// read and the guest writes to a disk there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub may_write: Option<Reading<bool>>,
-    /// What is known of its keyring, of whose content nothing but the key's type is kept; `None`
-    /// without one.
+    /// Facts about its keyring, which include the key's type but never the key; `None` without one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyring: Option<KeyringFacts>,
-    /// QEMU does not find the user's key, which `rbd` is given; only looked for where QEMU opens a
-    /// disk of the guest's.
+    /// QEMU does not find the user's key, which `rbd` is given. Only read if QEMU opens one of the
+    /// guest's disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub qemu_keyring: Option<NoKeyForQemu>,
-    /// A copy of the user's key that QEMU reads in place of the storage's keyring; only looked for
-    /// where QEMU opens a disk of the guest's.
+    /// A copy of the user's key that QEMU reads in place of the storage's keyring. Only read if
+    /// QEMU opens one of the guest's disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_key: Option<SecondKey>,
-    /// QEMU may be sent to port 3300 of every monitor; only looked for where the monitors have no
-    /// address for msgr2.
+    /// QEMU may be sent to port 3300 of every monitor. Only read if the monitors have no address
+    /// for msgr2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub qemu_ports: Option<QemuPorts>,
     /// The cluster's id as `[global]` of /etc/pve/ceph.conf has it, by which Proxmox VE looks for
@@ -208,12 +206,11 @@ pub struct StorageFacts {
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub device_fsid: Lookup<String>,
-    /// How far this node gets on the way to its monitors; only looked for where they could not be
-    /// asked.
+    /// Whether this node can reach its monitors. Only read if they could not be asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub way: Option<MonReachability>,
-    /// When its keyring was last written, seconds since 1970; only looked for where a kernel client
-    /// of the cluster is dead.
+    /// When its keyring was last written, seconds since 1970. Only read if a kernel client of the
+    /// cluster is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyring_written: Option<u64>,
     /// On this node, `rbd` reaches its cluster with its key even without Proxmox VE's options.
@@ -235,21 +232,21 @@ impl StorageFacts {
     }
 }
 
-/// A disk and what Ceph says of its image.
+/// A disk and the state of its image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DiskFacts {
     /// The disk in the guest's config.
     #[serde(flatten)]
     pub disk: Disk,
-    /// What Ceph says; `None` where there is no image to look for.
+    /// The image's state; `None` where there is no image to look for.
     pub reading: Option<ImageReading>,
-    /// Images of the same pool that may be this one under another name; only looked for where the
-    /// image is missing.
+    /// Images of the same pool that may be this one under another name. Only read if the image is
+    /// missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub namesakes: Vec<Namesake>,
-    /// Images of its name in other pools; only looked for where the image, its pool or its
-    /// namespace is missing.
+    /// Images of its name in other pools. Only read if the image, its pool or its namespace is
+    /// missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elsewhere: Vec<ImageElsewhere>,
     /// Why the image cannot be opened or created, where the error does not say it. `null` if that
@@ -257,17 +254,16 @@ pub struct DiskFacts {
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<OpenFailureCause>"))]
     pub obstacle: Lookup<OpenFailureCause>,
-    /// The data pool in which Proxmox VE would make the image anew, where the cluster has no such
-    /// pool; only looked for where the image of cloud-init is missing. `null` if that is not
-    /// known.
+    /// The data pool in which Proxmox VE would recreate the image, if the cluster has no such pool.
+    /// Only read if the cloud-init image is missing. `null` if that is not known.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub lost_data_pool: Lookup<String>,
     /// The device that PVE's link to the image leads to: `rbd0`.
     #[serde(default)]
     pub linked_device: Option<String>,
-    /// What `rbd map` takes by default for the image (`rbd_default_map_options`); only looked for
-    /// where the kernel opens it and a kernel client of its cluster is dead.
+    /// The default options of `rbd map` for the image (`rbd_default_map_options`). Only read if the
+    /// kernel opens it and a kernel client of its cluster is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_options: Option<Reading<String>>,
     /// The size of a regular file that lies where Proxmox VE looks for the device, in bytes. `null`
@@ -281,30 +277,28 @@ pub struct DiskFacts {
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
     pub unwatched_for: Lookup<u64>,
-    /// Another run of this tool on this node that is at work on the image.
+    /// Another run of this tool on this node that is working on the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_run: Option<LockHolder>,
     /// Other guests whose configs name the same image.
     pub shared_with: Vec<u32>,
-    /// Features that a run of this tool has taken off and was to put back; only looked for where
-    /// the image has no exclusive lock.
+    /// Features that an interrupted run of this tool left disabled. Only read if the image has no
+    /// exclusive lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_off: Option<DisabledFeatures>,
-    /// rbd-mirror's daemons at the image's pool; only looked for where a mirrored primary image is
-    /// watched.
+    /// rbd-mirror's daemons at the image's pool. Only read if a mirrored primary image is watched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror_daemons: Option<Reading<Vec<Watcher>>>,
-    /// What the cluster's manager may be doing with the image; only looked for where somebody
-    /// watches it.
+    /// What the cluster's manager may be doing with the image. Only read if somebody watches it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager: Option<Manager>,
-    /// What speaks for the life of the owner of the image's lock; only looked for where it does not
-    /// watch the image and nothing else tells ([`crate::diagnose::lock_takeover`]).
+    /// The search for the lock's owner on other images. Only made if the owner does not watch this
+    /// image and nothing else shows whether it is alive ([`crate::diagnose::lock_takeover`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_owner: Option<OwnerLook>,
 }
 
-/// Features that a run has taken off an image and not put back.
+/// Features that a run has disabled on an image and not re-enabled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TakenOff"))]
 pub struct DisabledFeatures {
@@ -312,24 +306,24 @@ pub struct DisabledFeatures {
     pub run: String,
     /// The features.
     pub features: Features,
-    /// The node whose journal has the run; `None` is the one that was looked from.
+    /// The node whose journal has the run; `None` is the surveyed node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-/// A look for a client at all images of the pools that guests of this node use.
+/// The result of searching the cluster's images for a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OwnerLook {
     /// The images that it watches.
     pub open: Vec<String>,
-    /// How many images were looked at.
+    /// How many images were checked.
     pub looked_at: usize,
-    /// What could not be looked at, and why.
+    /// What could not be checked, and why.
     pub unread: Vec<String>,
-    /// How long ago this node first saw it without any watch, in seconds; 0 by the first look.
+    /// How long ago this node first saw it without any watch, in seconds; 0 in the first search.
     pub unwatched_for: u64,
-    /// How long an OSD keeps the watch of a client that it does not hear of, in seconds
+    /// How long an OSD keeps the watch of a client that has stopped pinging, in seconds
     /// (`osd_client_watch_timeout`).
     pub watch_timeout: u64,
 }

@@ -49,17 +49,17 @@ pub enum Change {
         /// The owner that is gone.
         owner: Locker,
     },
-    /// Takes features away (`rbd feature disable`).
+    /// Disables features (`rbd feature disable`).
     DisableFeatures {
         /// All in one command; Ceph orders them.
         features: Features,
     },
-    /// Gives features (`rbd feature enable`).
+    /// Enables features (`rbd feature enable`).
     EnableFeatures {
         /// All in one command; Ceph orders them.
         features: Features,
     },
-    /// Makes an object map anew (`rbd object-map rebuild`), which may take many minutes.
+    /// Rebuilds an object map (`rbd object-map rebuild`), which may take many minutes.
     RebuildObjectMap {
         /// A snapshot's map; `None` is the head's.
         snapshot: Option<String>,
@@ -182,19 +182,19 @@ pub enum ActionResult {
     },
     /// It was tried and failed.
     Failed {
-        /// The errno that came back, if one did.
+        /// The errno, if there was one.
         errno: Option<i32>,
-        /// What came back, in one line.
+        /// The error message, in one line.
         message: String,
     },
-    /// It was not made, since a fresh look said that it must not be.
+    /// It was not made, because the fresh survey did not allow it.
     Withheld {
-        /// Why it must not be, in one sentence.
+        /// The reason, in one sentence.
         why: String,
     },
-    /// It was not made, since another run is at the same image.
+    /// It was not made, because another run is working on the same image.
     Busy {
-        /// Which run is at it, and how long it was waited for.
+        /// Which run that is, and how long this one waited for it.
         why: String,
     },
 }
@@ -222,7 +222,7 @@ impl ActionResult {
     }
 }
 
-/// A change and what came of it.
+/// A change and its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ActionReport {
@@ -231,7 +231,7 @@ pub struct ActionReport {
     /// What came of it.
     #[serde(flatten)]
     pub result: ActionResult,
-    /// What the kernel's rbd driver and Ceph client said meanwhile; only of what the kernel does.
+    /// What the kernel's rbd driver and Ceph client logged meanwhile. Only for maps and unmaps.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kernel_log: Vec<String>,
 }

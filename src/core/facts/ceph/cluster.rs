@@ -238,8 +238,8 @@ pub struct ClusterFacts {
     /// many.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups_per_osd: Option<GroupsPerOsd>,
-    /// The cache tiers that serve all requests for other pools, by the names of those pools; only
-    /// read where a user seems to lack rights.
+    /// The cache tiers that serve all requests for other pools, by the names of those pools. Only
+    /// read if a user seems to lack rights.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cache_tiers: BTreeMap<String, String>,
     /// Why the OSDs do not answer. Only probed if an image was slow to open.
@@ -256,7 +256,7 @@ pub struct ClusterFacts {
     pub only_protocol: Lookup<String>,
     /// The OSD blocklist (`osd blocklist ls`).
     pub blocklist: Reading<Vec<BlocklistEntry>>,
-    /// What the monitors say of the cluster's health (`health`).
+    /// The cluster's health (`health`).
     pub health: Reading<Health>,
     /// The default features of new images.
     pub default_features: Reading<Features>,

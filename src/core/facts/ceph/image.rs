@@ -147,7 +147,7 @@ impl LostClient {
     }
 }
 
-/// A persistent write-back cache of librbd's (`rbd_persistent_cache_mode`), a file on one host.
+/// librbd's persistent write-back cache (`rbd_persistent_cache_mode`), a file on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WriteCache {
@@ -165,8 +165,8 @@ pub struct DataPool {
     pub name: String,
     /// The storage's user may read there: an OSD was asked for an object.
     pub readable: Reading<bool>,
-    /// The storage's user may write there, as an OSD says; only asked where its caps could not be
-    /// read and the guest writes to the disk.
+    /// The storage's user may write there, according to an OSD. Only queried if its caps could not
+    /// be read and the guest writes to the disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writable: Option<Reading<bool>>,
 }

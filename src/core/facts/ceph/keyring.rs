@@ -49,7 +49,7 @@ pub enum KeyType {
     NoFile,
 }
 
-/// What a keyring's text says.
+/// The result of parsing a keyring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Keyring {

@@ -22,11 +22,11 @@ pub struct MonReachability {
     /// This node's MTU, if packets of that size do not reach the first monitor but small ones do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<u32>,
-    /// Ceph's `public_network`, where all monitors are in it and this node has no address there;
-    /// only looked for where a connection got no answer.
+    /// Ceph's `public_network`, where all monitors are in it and this node has no address there.
+    /// Only read if a connection got no answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_without_us: Option<String>,
-    /// Whether the cluster lets the user in without a key; only asked where it has refused the user
+    /// Whether the cluster lets the user in without a key. Only queried if it has refused the user
     /// with one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_key: Option<bool>,
@@ -68,13 +68,13 @@ pub struct Host {
     /// Its port, where one is named.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The protocol that is asked of it.
+    /// The protocol that is configured for it.
     pub protocol: Protocol,
-    /// What the resolver says of it.
+    /// The result of resolving it.
     pub found: ResolvedHost,
 }
 
-/// What the resolver says of a host.
+/// The result of resolving a host's name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]

@@ -18,7 +18,7 @@ pub enum OpenFailureCause {
         /// Its namespace in that pool.
         namespace: Option<String>,
     },
-    /// The image of cloud-init is still to be created, and this data pool is erasure coded without
+    /// The cloud-init image is still to be created, and this data pool is erasure coded without
     /// `allow_ec_overwrites`.
     NoOverwrites(String),
 }
@@ -38,7 +38,7 @@ pub struct MissingPlugin {
     pub unwritten: Option<Reading<WriteCache>>,
 }
 
-/// Where an option of librbd's is set. The first one overrides the others.
+/// Where a librbd option is set. The first one overrides the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]

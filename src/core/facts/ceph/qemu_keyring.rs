@@ -25,7 +25,7 @@ pub struct SecondKey {
     pub path: String,
     /// It is the same key as the one in the storage's own keyring.
     pub same: bool,
-    /// Whether Ceph accepts it; only tried where it is another key.
+    /// Whether Ceph accepts it. Only tried if it is another key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted: Option<Reading<bool>>,
     /// Whether the disk is attached with `-blockdev`, which passes no keyring; `None` if unknown.

@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A program that builds devices on others.
+/// A program that stacks block devices on others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceMaker {
-    /// multipathd, which takes every disk that it is not told to leave alone.
+    /// multipathd, which claims every disk that is not on its blacklist.
     Multipath,
     /// `cryptsetup open`.
     Luks,

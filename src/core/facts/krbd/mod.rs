@@ -46,7 +46,7 @@ pub struct Mapping {
     /// Its size in bytes.
     #[serde(default)]
     pub size: Option<u64>,
-    /// The features that it had when it was mapped; krbd never looks again.
+    /// The features that it had when it was mapped; krbd never reads them again.
     #[serde(default)]
     pub features: Option<Features>,
     /// It is mapped for reading only.
@@ -95,7 +95,7 @@ pub struct KernelFacts {
     /// Why the module could not be loaded, if that was tried.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load_failure: Option<String>,
-    /// The kernel itself, asked, takes keys of type aes256k.
+    /// The kernel was probed, and accepts keys of type aes256k.
     #[serde(default = "key_types::not_asked")]
     pub takes_aes256k: Reading<bool>,
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct KeyringFacts {
-    /// What a client of Ceph reads in it.
+    /// What a Ceph client finds in it.
     pub content: Reading<Keyring>,
     /// Proxmox VE's own check accepts it.
     pub accepted: Reading<bool>,
