@@ -74,10 +74,12 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
     remove.args(["--rbd-concurrent-management-ops=1", "--ms-inject-delay-type=osd"]);
     remove.args(["--ms-inject-delay-probability=1", "--ms-inject-delay-max=0.1"]);
     let mut remove = remove.spawn().unwrap();
-    wait_until("the removal has begun", Duration::from_secs(30), || {
+    // The last step of its move to the trash, which comes first.
+    wait_until("the image has left the directory", Duration::from_secs(30), || {
         let mut listed = Command::new("rados");
-        listed.arg("-c").arg(node.lab.conf()).args(["-p", &pool, "listomapkeys", "rbd_trash"]);
-        !listed.output().unwrap().stdout.is_empty()
+        listed.arg("-c").arg(node.lab.conf()).args(["-p", &pool, "listomapkeys", "rbd_directory"]);
+        let keys = String::from_utf8(listed.output().unwrap().stdout).unwrap();
+        keys.contains("-disk-0") && !keys.contains("-disk-1")
     });
     remove.kill().unwrap();
     remove.wait().unwrap();
@@ -85,7 +87,8 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
     assert_eq!(state, "warn");
     assert!(detail.contains("(rbd: listing images failed: (2) No such file or directory)"));
     assert!(
-        detail.ends_with(&format!("): vm-{vmid}-disk-1: its removal was begun, but not finished"))
+        detail.ends_with(&format!("): vm-{vmid}-disk-1: its removal was begun, but not finished")),
+        "{detail}"
     );
     let (_, end) = remedy.rsplit_once(": ").unwrap();
     wait_until("Ceph has forgotten the killed client", Duration::from_secs(180), || {

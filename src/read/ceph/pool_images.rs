@@ -13,6 +13,7 @@ use crate::read::ceph::session::ask;
 use crate::read::ceph::watches::listed_by_rados;
 use crate::sys::process::{self, Status};
 use libc::ENOENT;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A storage's connection, pool and namespace.
@@ -111,11 +112,12 @@ pub fn find_unlisted(place: &ConnectedPool, limit: Duration) -> Option<Unlisted>
     if !matches!(outcome.status, Status::Exit(code) if code != 0) {
         return None;
     }
-    // librbd lists an image whose removal has begun among the others.
+    // librbd lists an image whose removal has begun among the others. One that was killed at its
+    // very beginning is in both lists.
     let names = ask_pool(place, limit, format!("list the images of {pool}"), |pool| {
         let removed = image_names::being_removed(pool)?.into_iter().map(|(name, _)| name);
         let listed = image_names::images(pool)?.into_iter().map(|(name, _)| name);
-        Ok(listed.chain(removed).collect::<Vec<String>>())
+        Ok(listed.chain(removed).collect::<BTreeSet<String>>())
     });
     let spec = |image| Spec { pool: pool.clone(), namespace: namespace.clone(), image };
     let specs: Vec<Spec> = names.ok()?.into_iter().map(spec).collect();
