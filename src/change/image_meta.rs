@@ -152,7 +152,7 @@ impl RebuildMark {
         let ((over, ended), (done, removed)) = (channel(), channel::<()>());
         let work = move || {
             if let Err(failure) = hold_rebuild_mark(writer, &node, &ended) {
-                log::info!("the rebuild is not marked: {failure}");
+                log::info!("the mark of the rebuild stays until a later run: {failure}");
             }
             drop(done);
         };
@@ -175,24 +175,33 @@ fn hold_rebuild_mark(
     ended: &Receiver<()>,
 ) -> Result<(), Failure> {
     let is_over = |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
-    let (mut pause, id) = (PAUSES.0, writer.id.clone());
-    // Most rebuilds are over by now.
-    if is_over(pause) {
-        return Ok(());
-    }
-    let image = writer.open(LIMIT)?;
-    let rebuild = loop {
-        if let Some(rebuild) = client(&image, &id, node)? {
-            break rebuild;
-        }
-        if is_over(pause) {
-            return Ok(());
-        }
-        pause = (pause * 2).min(PAUSES.1);
+    let mark = || {
+        let image = writer.clone().open(LIMIT)?;
+        let Some(rebuild) = client(&image, &writer.id, node)? else { return Ok(None) };
+        image.write(ImageMetaKey::Rebuild, Some(&mark_text(&rebuild)))?;
+        Ok(Some(image))
     };
-    image.write(ImageMetaKey::Rebuild, Some(&mark_text(&rebuild)))?;
+    let Some(image) = mark_until_over(mark, is_over) else { return Ok(()) };
     let _ = ended.recv();
     image.write(ImageMetaKey::Rebuild, None)
+}
+
+/// Tries to `mark` until that succeeds or the rebuild is over, as most are after the first pause. A
+/// failure is tried again: a rebuild may take an hour, and it is what makes the cluster slow.
+fn mark_until_over<T>(
+    mut mark: impl FnMut() -> Result<Option<T>, Failure>,
+    is_over: impl Fn(Duration) -> bool,
+) -> Option<T> {
+    let mut pause = PAUSES.0;
+    while !is_over(pause) {
+        match mark() {
+            Ok(None) => {}
+            Ok(marked) => return marked,
+            Err(failure) => log::info!("the rebuild is not marked yet: {failure}"),
+        }
+        pause = (pause * 2).min(PAUSES.1);
+    }
+    None
 }
 
 /// Finds the watcher that belongs to a child process. A watch cookie is the memory address of the
@@ -227,4 +236,28 @@ fn writer_for_action(survey: &Survey, action: &Action) -> Option<ImageMetaWriter
         spec: action.target.spec.clone(),
         id,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[test]
+    fn a_rebuild_is_marked_although_ceph_did_not_answer_at_first() {
+        let mut answers =
+            [Err(Failure::late("read the watchers")), Ok(None), Ok(Some(7))].into_iter();
+        assert_eq!(mark_until_over(|| answers.next().unwrap(), |_| false), Some(7));
+    }
+
+    #[test]
+    fn the_tries_end_with_the_rebuild() {
+        let tries = Cell::new(0);
+        let mark = || {
+            tries.set(tries.get() + 1);
+            Err::<Option<()>, _>(Failure::late("read the watchers"))
+        };
+        assert_eq!(mark_until_over(mark, |_| tries.get() == 3), None);
+        assert_eq!(tries.get(), 3);
+    }
 }

@@ -4,7 +4,7 @@ use crate::common::fault::{Fault, Spoiled};
 use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
 use crate::common::{executable, succeed, tool, wait_until};
 use crate::unfinished::{all_there, endless_rebuilds, start, start_by, with_invalid_map};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 /// The node pve2, to which a guest of pve1 was moved.
@@ -133,10 +133,9 @@ fn a_copied_mark_counts_for_nothing_and_goes() {
 fn a_rebuild_on_another_node_keeps_no_guest_from_starting() {
     let (node, vmid, spec) = with_invalid_map();
     let mut repair = node.command(["repair", &vmid.to_string(), "--yes"]);
-    repair.env("PATH", endless_rebuilds(&node)).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut repair = repair.spawn().unwrap();
+    let mut repair = repair.env("PATH", endless_rebuilds(&node)).spawn().unwrap();
     let watchers = || node.lab.rbd_json(&["status", &spec])["watchers"].as_array().unwrap().len();
-    wait_until("the rebuild is marked", Duration::from_secs(30), || marks(&node, &spec).len() == 1);
+    wait_until("the rebuild is marked", Duration::from_secs(90), || marks(&node, &spec).len() == 1);
     let other = moved(&node, vmid);
     let ran = hook(&other, vmid);
     let still = repair.try_wait().unwrap().is_none();
