@@ -39,7 +39,8 @@ pub fn with_invalid_map() -> (Node, u32, String) {
 #[test]
 fn a_rebuild_that_is_cut_off_does_not_keep_the_guest_from_starting() {
     let (node, vmid, spec) = with_invalid_map();
-    node.write("/etc/rbd-preflight/config.yaml", "deadline: 54\nwatcher_grace: 14\n");
+    // The last check may come 5 s before the grace ends, and the lab keeps a watch for 10 s.
+    node.write("/etc/rbd-preflight/config.yaml", "deadline: 66\nwatcher_grace: 20\n");
     node.lab.writer(&spec).kill();
     let mut hook = node.command(["hook", &vmid.to_string(), "pre-start"]);
     hook.env("PATH", endless_rebuilds(&node));
