@@ -3,7 +3,7 @@
 //! does what `rbd image-meta set` does.
 
 use crate::base::reading::{Failure, error_text};
-use crate::change::image_meta_writer::{ImageMetaWriter, OpenImageMetaWriter};
+use crate::change::image_meta_writer::{ImageMetaWriter, OpenImageMetaWriter, write_all};
 use crate::change::session::GuestSession;
 use crate::facts::ceph::image_meta::{ImageMetaKey, Rebuild};
 use crate::facts::run_id::{LockHolder, RunId};
@@ -17,7 +17,6 @@ use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
 use crate::settings::Mode;
 use crate::settings::policy::Policy;
-use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use crate::sys::{boot, children};
@@ -112,13 +111,13 @@ pub fn try_record_guest_clients(
     if notes.is_empty() {
         return Ok(());
     }
-    let results = for_each(&notes, usize::MAX, |(disk, client)| {
-        let Some(writer) = writer_for_disk(survey, disk) else { return Ok(()) };
-        writer.write(ImageMetaKey::Client, Some(mark_text(client)), limit)
+    let values = notes.iter().filter_map(|(disk, client)| {
+        Some((writer_for_disk(survey, disk)?, Some(mark_text(client))))
     });
+    let written = write_all(ImageMetaKey::Client, values.collect(), limit);
     // This comes second because it waits for the disk, and the notes matter more.
     let listed = add_this_boot(&session.root);
-    results.into_iter().try_for_each(|result| result?)?;
+    written?;
     listed
 }
 

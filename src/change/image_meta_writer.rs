@@ -10,10 +10,12 @@ use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline;
-use crate::read::ceph::ffi::Pool;
+use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::objects::header;
 use crate::read::ceph::session::open_own;
+use crate::sys::parallel::for_each;
 use libc::ETIMEDOUT;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,22 +36,47 @@ impl ImageMetaWriter {
         value: Option<String>,
         limit: Duration,
     ) -> Result<(), Failure> {
-        let operation =
-            format!("mark {} through {}", self.spec, describe_connection(&self.connection));
-        let marked = self.clone();
-        deadline::answer(limit, Failure::errno(operation, ETIMEDOUT), move |_| {
-            marked.open(limit)?.write(key, value.as_deref())
-        })
+        write_all(key, vec![(self.clone(), value)], limit)
     }
 
     /// Connects to the image's pool, with each call of Ceph's bounded by `limit`.
     pub fn open(self, limit: Duration) -> Result<OpenImageMetaWriter, Failure> {
         let cluster = open_own(&self.connection, limit)?;
+        self.open_in(&cluster)
+    }
+
+    fn open_in(self, cluster: &Arc<Cluster>) -> Result<OpenImageMetaWriter, Failure> {
         let Spec { pool, namespace, .. } = &self.spec;
         let pool = cluster.pool(pool, namespace.as_deref());
         let pool = pool.or_failure(format_args!("reach the pool of {}", self.spec))?;
         Ok(OpenImageMetaWriter { marked: self, pool })
     }
+}
+
+/// Sets or removes a key on several images at once, with one connection for those that are reached
+/// in the same way. Returns the first failure once all were tried, at most a second after `limit`.
+pub fn write_all(
+    key: ImageMetaKey,
+    values: Vec<(ImageMetaWriter, Option<String>)>,
+    limit: Duration,
+) -> Result<(), Failure> {
+    let mut groups: HashMap<Connection, Vec<_>> = HashMap::new();
+    for (writer, value) in values {
+        groups.entry(writer.connection.clone()).or_default().push((writer, value));
+    }
+    let results = for_each(Vec::from_iter(groups), usize::MAX, |(connection, values)| {
+        let images = Vec::from_iter(values.iter().map(|(writer, _)| writer.spec.to_string()));
+        let operation =
+            format!("mark {} through {}", images.join(", "), describe_connection(&connection));
+        deadline::answer(limit, Failure::errno(operation, ETIMEDOUT), move |_| {
+            let cluster = open_own(&connection, limit)?;
+            let results = for_each(values, usize::MAX, |(writer, value)| {
+                writer.open_in(&cluster)?.write(key, value.as_deref())
+            });
+            results.into_iter().try_for_each(|result| result?)
+        })
+    });
+    results.into_iter().try_for_each(|result| result?)
 }
 
 /// An image whose pool is connected.

@@ -167,11 +167,11 @@ fn eight_disks_take_no_longer_than_without_us() {
                 with / without
             ));
             let spared = theirs.saturating_sub(ours) / own;
-            // Seven; six where the maps took so long that what was seen before them no longer
-            // holds.
+            // Six, since the hook connects for its survey and to record the disks' clients. Five
+            // if the maps took so long that it surveys again.
             assert!(
-                spared >= 6,
-                "eight `rbd info` against one look: {theirs}, {ours}, {own} for one client"
+                spared >= 5,
+                "eight `rbd info` against the hook: {theirs}, {ours}, {own} for one client"
             );
             with < without
         });
