@@ -64,7 +64,7 @@ pub fn write_all(
     for (writer, value) in values {
         groups.entry(writer.connection.clone()).or_default().push((writer, value));
     }
-    let results = for_each(Vec::from_iter(groups), usize::MAX, |(connection, values)| {
+    let results = for_each(groups, usize::MAX, |(connection, values)| {
         let images = Vec::from_iter(values.iter().map(|(writer, _)| writer.spec.to_string()));
         let operation =
             format!("mark {} through {}", images.join(", "), describe_connection(&connection));

@@ -66,9 +66,8 @@ pub fn read_images(
             checked_despite: Vec::new(),
         });
     }
-    // This takes the watches of clients known to be dead off the lists of watchers, so no
-    // other reader may see the lists before it.
     client_evidence::add_client_evidence(root, &mut surveys, limit);
+    // This removes the watches of clients known to be dead, so it comes before every topic.
     surveys.iter_mut().for_each(previous_boot_clients::add_dead_clients);
     let fsids = Fsids::read(root, config, &storages, &clusters);
     Ok((surveys, names, fsids))
