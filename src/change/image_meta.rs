@@ -174,28 +174,31 @@ fn hold_rebuild_mark(
     ended: &Receiver<()>,
 ) -> Result<(), Failure> {
     let is_over = |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
-    let mark = || {
-        let image = writer.clone().open(LIMIT)?;
-        let Some(rebuild) = client(&image, &writer.id, node)? else { return Ok(None) };
+    let mark = |image: &OpenImageMetaWriter| {
+        let Some(rebuild) = client(image, &writer.id, node)? else { return Ok(false) };
         image.write(ImageMetaKey::Rebuild, Some(&mark_text(&rebuild)))?;
-        Ok(Some(image))
+        Ok(true)
     };
-    let Some(image) = mark_until_over(mark, is_over) else { return Ok(()) };
+    let open = || writer.clone().open(LIMIT);
+    let Some(image) = mark_until_over(open, mark, is_over) else { return Ok(()) };
     let _ = ended.recv();
     image.write(ImageMetaKey::Rebuild, None)
 }
 
 /// Tries to `mark` until that succeeds or the rebuild is over, as most are after the first pause. A
-/// failure is tried again: a rebuild may take an hour, and it is what makes the cluster slow.
+/// failure is tried again, on a new connection: a rebuild may take an hour, and it is what makes
+/// the cluster slow. Returns the connection through which the mark was written.
 fn mark_until_over<T>(
-    mut mark: impl FnMut() -> Result<Option<T>, Failure>,
+    mut open: impl FnMut() -> Result<T, Failure>,
+    mut mark: impl FnMut(&T) -> Result<bool, Failure>,
     is_over: impl Fn(Duration) -> bool,
 ) -> Option<T> {
-    let mut pause = PAUSES.0;
+    let (mut pause, mut kept) = (PAUSES.0, None);
     while !is_over(pause) {
-        match mark() {
-            Ok(None) => {}
-            Ok(marked) => return marked,
+        let image = kept.take().map_or_else(&mut open, Ok);
+        match image.and_then(|image| Ok((mark(&image)?, image))) {
+            Ok((true, image)) => return Some(image),
+            Ok((false, image)) => kept = Some(image),
             Err(failure) => log::info!("the rebuild is not marked yet: {failure}"),
         }
         pause = (pause * 2).min(PAUSES.1);
@@ -242,21 +245,31 @@ mod tests {
     use super::*;
     use std::cell::Cell;
 
+    /// Returns the number of the connection that marks, given what each try answers.
+    fn marking_connection(answers: Vec<Result<bool, Failure>>) -> Option<u32> {
+        let (mut connections, mut answers) = (1.., answers.into_iter());
+        mark_until_over(|| Ok(connections.next().unwrap()), |_| answers.next().unwrap(), |_| false)
+    }
+
     #[test]
     fn a_rebuild_is_marked_although_ceph_did_not_answer_at_first() {
-        let mut answers =
-            [Err(Failure::late("read the watchers")), Ok(None), Ok(Some(7))].into_iter();
-        assert_eq!(mark_until_over(|| answers.next().unwrap(), |_| false), Some(7));
+        let late = Err(Failure::late("read the watchers"));
+        assert_eq!(marking_connection(vec![late, Ok(true)]), Some(2));
+    }
+
+    #[test]
+    fn one_connection_is_enough_to_wait_for_the_rebuilds_client() {
+        assert_eq!(marking_connection(vec![Ok(false), Ok(false), Ok(true)]), Some(1));
     }
 
     #[test]
     fn the_tries_end_with_the_rebuild() {
         let tries = Cell::new(0);
-        let mark = || {
+        let open = || {
             tries.set(tries.get() + 1);
-            Err::<Option<()>, _>(Failure::late("read the watchers"))
+            Err::<(), _>(Failure::late("connect"))
         };
-        assert_eq!(mark_until_over(mark, |_| tries.get() == 3), None);
+        assert_eq!(mark_until_over(open, |()| Ok(true), |_| tries.get() == 3), None);
         assert_eq!(tries.get(), 3);
     }
 }
