@@ -11,14 +11,14 @@ use crate::tools;
 
 /// Runs the parsed command, and prints any error on stderr.
 pub fn run_command_line(cli: Cli) -> Exit {
-    let root = Root::new(cli.root);
-    logging::begin(cli.log);
+    let root = Root::new(cli.global.root);
+    logging::begin(cli.global.log);
     if let Some(why) = why_it_cannot_run(&root, &cli.command) {
         errln!("rbd-preflight: {why}");
         return Exit::Error;
     }
     let run = || run_subcommand(&root, &cli.command);
-    let result = match &cli.still_advised {
+    let result = match &cli.global.still_advised {
         Some(id) => still_advised::test_advice(id, &cli.command, run),
         None => {
             crate::sys::stdout::keep();

@@ -31,6 +31,16 @@ use std::path::PathBuf;
         refused for safety, 75 busy, 124 deadline passed."
 )]
 pub struct Cli {
+    #[command(flatten)]
+    pub global: GlobalOptions,
+    /// What to do
+    #[command(subcommand)]
+    pub command: CliCommand,
+}
+
+/// The options that every command takes.
+#[derive(Debug, Args)]
+pub struct GlobalOptions {
     /// Use this directory instead of / (for tests)
     #[arg(long, global = true, hide = true, env = "RBD_PREFLIGHT_ROOT", default_value = "/")]
     pub root: PathBuf,
@@ -50,9 +60,6 @@ pub struct Cli {
         default_value = "off"
     )]
     pub log: log::LevelFilter,
-    /// What to do
-    #[command(subcommand)]
-    pub command: CliCommand,
 }
 
 // `--help` lists them in this order: the everyday ones first, then by subject.
@@ -526,6 +533,9 @@ pub fn parse(
     version: &'static str,
 ) -> Result<Cli, clap::Error> {
     let mut words: Vec<OsString> = words.into_iter().collect();
+    if let Some(cli) = parse_hook(&words) {
+        return Ok(cli);
+    }
     let mut error = match parse_once(&words, version) {
         Err(error) if error.kind() == ErrorKind::InvalidSubcommand => error,
         parsed => return parsed,
@@ -550,6 +560,14 @@ pub fn parse(
     };
     error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![meant.to_owned()]));
     Err(error)
+}
+
+/// Parses a valid call of the hook, and nothing else. For a guest without RBD disks, building the
+/// arguments of all other commands would be a good part of the hook's run time.
+fn parse_hook(words: &[OsString]) -> Option<Cli> {
+    let program = GlobalOptions::augment_args(clap::Command::new("rbd-preflight"));
+    let program = program.subcommand(Hook::augment_args(clap::Command::new("hook")));
+    Cli::from_arg_matches(&program.try_get_matches_from(words).ok()?).ok()
 }
 
 /// Like `Cli::try_parse_from`, but with a version string that includes the commit.
@@ -633,6 +651,24 @@ mod tests {
 
     fn parsed(line: &str) -> Result<Cli, clap::Error> {
         parse(line.split(' ').map(OsString::from), "")
+    }
+
+    #[test]
+    fn the_hooks_own_parser_agrees_with_the_full_one() {
+        for (line, is_hook) in [
+            ("hook 516 pre-start", true),
+            ("--root /node hook --earlier local:snippets/own 516 post-stop --log info", true),
+            ("hook 516 a-later-phase -v", true),
+            ("hook 5 pre-start", false),
+            ("hook 516", false),
+            ("hook --help", false),
+            ("check 516", false),
+            ("--log info", false),
+        ] {
+            let words = Vec::from_iter(format!("program {line}").split(' ').map(OsString::from));
+            let full = is_hook.then(|| parse_once(&words, "").unwrap());
+            assert_eq!(format!("{:?}", parse_hook(&words)), format!("{full:?}"), "{line}");
+        }
     }
 
     #[test]
