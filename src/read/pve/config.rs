@@ -398,14 +398,16 @@ fn setting<'a>(line: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
 /// The key of a raw LXC line: `lxc.key: value` or `lxc.key = value`.
 fn raw_setting(line: &[u8]) -> Option<&[u8]> {
     static RAW: PerlPattern = PerlPattern::new(r"^(lxc\.[a-z0-9_.-]+)(:|\s*=)");
+    line.starts_with(b"lxc.").then_some(())?;
     Some(RAW.captures(line)?.get(1)?.as_bytes())
 }
 
 /// Whether the line ends in `snapstate: prepare` or `snapstate: delete`, regardless of what
 /// precedes it.
 fn is_snapstate(line: &[u8]) -> bool {
-    static STATE: PerlPattern = PerlPattern::new(r"snapstate:\s*(prepare|delete)\s*$");
-    STATE.is_match(line)
+    let line = trim_end(line);
+    let before = line.strip_suffix(b"prepare").or_else(|| line.strip_suffix(b"delete"));
+    before.is_some_and(|before| trim_end(before).ends_with(b"snapstate:"))
 }
 
 /// Parses `key: value`. A key is a lowercase letter, then lowercase letters or `punctuation`, then
@@ -436,6 +438,16 @@ mod tests {
 
     fn keys(kind: Kind, text: &str) -> Vec<String> {
         main_of(kind, text).into_iter().map(|(key, _)| key).collect()
+    }
+
+    #[test]
+    fn a_snapstate_counts_at_the_end_of_any_line() {
+        for line in ["snapstate: prepare", "snapstate:delete", "name: snapstate:\t delete \r"] {
+            assert!(is_snapstate(line.as_bytes()), "{line}");
+        }
+        for line in ["snapstate: prepared", "snapstate : delete", "snapstate: x delete", "delete"] {
+            assert!(!is_snapstate(line.as_bytes()), "{line}");
+        }
     }
 
     #[test]

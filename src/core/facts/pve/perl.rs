@@ -5,7 +5,8 @@ use regex::bytes::{Captures, Regex, RegexBuilder};
 use std::sync::OnceLock;
 
 /// A constant regex over bytes, with Perl's meaning of `\s` and `\d`. An invalid pattern matches
-/// nothing.
+/// nothing. It is compiled at its first use, which takes about 0.1 ms, so what every hook tests
+/// does without one.
 pub struct PerlPattern(&'static str, OnceLock<Option<Regex>>);
 
 impl PerlPattern {

@@ -15,8 +15,7 @@ pub fn split_volid(volid: &[u8]) -> Option<(&str, &[u8])> {
 
 /// A storage id (`PVE::JSONSchema::parse_storage_id`).
 pub fn is_storage_id(id: &[u8]) -> bool {
-    static ID: PerlPattern = PerlPattern::new(r"^[a-zA-Z][\w.-]*[a-zA-Z0-9]$");
-    ID.is_match(id)
+    is_lvm_name(id) && id.first().is_some_and(u8::is_ascii_alphabetic)
 }
 
 /// A parsed RBD volume name.
@@ -84,8 +83,10 @@ pub fn content_type(storage_type: &str, name: &[u8]) -> Result<&'static str, Str
 
 /// A volume group's or logical volume's name (`PVE::Storage::Plugin::parse_lvm_name`).
 pub fn is_lvm_name(name: &[u8]) -> bool {
-    static NAME: PerlPattern = PerlPattern::new(r"^[a-zA-Z0-9][\w.-]*[a-zA-Z0-9]$");
-    NAME.is_match(name)
+    let [first, middle @ .., last] = name else { return false };
+    first.is_ascii_alphanumeric()
+        && last.is_ascii_alphanumeric()
+        && middle.iter().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(byte))
 }
 
 static LVM: PerlPattern = PerlPattern::new(r"^vm-\d+-\S+$");
@@ -142,6 +143,21 @@ pub fn is_cloudinit(volid: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_are_those_that_proxmox_ves_patterns_take() {
+        static ID: PerlPattern = PerlPattern::new(r"^[a-zA-Z][\w.-]*[a-zA-Z0-9]$");
+        static LVM_NAME: PerlPattern = PerlPattern::new(r"^[a-zA-Z0-9][\w.-]*[a-zA-Z0-9]$");
+        let mut names = vec![Vec::new()];
+        for _ in 0..5 {
+            for name in &names {
+                assert_eq!(is_storage_id(name), ID.is_match(name), "{name:?}");
+                assert_eq!(is_lvm_name(name), LVM_NAME.is_match(name), "{name:?}");
+            }
+            let longer = |name: &Vec<u8>| b"aZ7_.-:\n\xe4".map(|byte| [name, &[byte][..]].concat());
+            names = names.iter().flat_map(longer).collect();
+        }
+    }
 
     fn name(text: &str) -> Option<(&str, Option<&str>)> {
         let utf8 = |bytes| std::str::from_utf8(bytes).unwrap();
