@@ -1,4 +1,4 @@
-//! Everything that needs no Ceph, in one program: a module for each subject.
+//! All tests that need no Ceph cluster, in one binary with one module per subject.
 #![allow(clippy::unwrap_used)] // a helper that fails must fail the test
 
 mod architecture;

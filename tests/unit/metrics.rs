@@ -1,5 +1,5 @@
-//! docs/monitoring.md has every metric that is printed, with its labels, and no other;
-//! docs/monitoring.md has every code.
+//! Checks that docs/monitoring.md lists exactly the metrics that are printed, with their labels,
+//! and every code that `watch` reports.
 
 use rbd_preflight::diagnose::diagnose;
 use rbd_preflight::facts::survey::Survey;
@@ -22,7 +22,7 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(format!("{}/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
-/// Every metric of a text, with the labels of its samples.
+/// Returns every metric in a Prometheus text, with the label names of its samples.
 fn printed(text: &str) -> Metrics {
     let sample = Regex::new(r#"(?m)^(rbd_preflight_\w+)(?:\{(.*)\})? [0-9.]+$"#).unwrap();
     let label = Regex::new(r#"(\w+)="(?:[^"\\]|\\.)*""#).unwrap();
@@ -40,7 +40,7 @@ fn printed(text: &str) -> Metrics {
     metrics
 }
 
-/// The rows of the document's sections whose titles have this in them.
+/// Returns the metrics listed in the section of docs/monitoring.md about the command `section`.
 fn documented(section: &str) -> Metrics {
     let document = read("docs/monitoring.md");
     let row = Regex::new(r"(?m)^\| `(rbd_preflight_\w+)` \| ([^|]*)\|").unwrap();
@@ -85,7 +85,6 @@ fn the_metrics_of_the_watcher_are_those_that_are_documented() {
     }
 }
 
-/// Alert rules and dashboard ask only for what there is.
 #[test]
 fn rules_and_dashboard_name_only_metrics_and_codes_that_there_are() {
     let known: Metrics = ["check", "watch", "rehearse"].into_iter().flat_map(documented).collect();

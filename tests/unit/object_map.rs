@@ -1,5 +1,5 @@
-//! What a guest has written through krbd past the image's object map: found while the guest runs,
-//! and repaired before it starts again.
+//! Writes through krbd that bypass the image's object map are detected while the guest runs, and
+//! the map is repaired before the guest starts again.
 
 use rbd_preflight::diagnose::diagnose;
 use rbd_preflight::diagnose::finding::Finding;
@@ -18,7 +18,7 @@ const PLAIN: [&str; 1] = ["layering"];
 const REBUILD: Change = Change::RebuildObjectMap { snapshot: None };
 const SWITCH_OFF: Change = Change::DisableFeatures { features: Features::MAPS };
 
-/// A stopped VM; its disk scsi1 is opened by the kernel.
+/// A stopped VM whose disk scsi1 uses krbd.
 fn healthy() -> Value {
     serde_json::from_str(include_str!("../golden/base.json")).unwrap()
 }
@@ -27,7 +27,7 @@ fn image(survey: &mut Value) -> &mut Value {
     &mut survey["disks"][1]["reading"]["found"]
 }
 
-/// The note that the hook left after a start on pve2.
+/// Adds the client record that the hook leaves in the image's metadata after a start on pve2.
 fn note(survey: &mut Value, features: &[&str]) {
     let id = image(survey)["id"].clone();
     image(survey)["marks"] = json!({ "known": { "client": { "image": id, "node": "pve2",
@@ -125,7 +125,7 @@ fn under_a_running_guest_only_the_command_is_printed() {
     assert!(command.contains("feature disable vm-516-disk-1 fast-diff,object-map"), "{command}");
 }
 
-/// After a live migration the guest's device keeps the map, so it must not be switched off.
+/// After a live migration the guest's device updates the object map, so it must not be disabled.
 #[test]
 fn a_map_that_the_guest_uses_again_stays() {
     let mut value = healthy();

@@ -1,5 +1,4 @@
-//! What becomes of output that cannot be written, and where the program says what it does
-//! meanwhile.
+//! Tests of output that cannot be written, and of the program's log messages.
 
 use nix::errno::Errno;
 use rbd_preflight::base::reading::error_text;
@@ -7,7 +6,7 @@ use std::fs::File;
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output, Stdio};
 
-/// A run of `disks 100` on a node with one guest, with this as its stdout.
+/// Runs `disks 100` on a node with one guest, with the given stdout.
 fn disks(stdout: Stdio, change: impl FnOnce(&mut Command)) -> Output {
     let root = tempfile::tempdir().unwrap();
     let guests = root.path().join("etc/pve/nodes/pve1/qemu-server");
@@ -76,7 +75,7 @@ fn the_version_is_the_release_and_the_commit() {
         String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
     };
     let release = format!("rbd-preflight {}", env!("CARGO_PKG_VERSION"));
-    // Nothing where the source is an unpacked archive.
+    // Empty if the source tree is an unpacked archive.
     let commit = print(Command::new("git").args(["rev-parse", "--short=12", "HEAD"]));
     let wanted = if commit.is_empty() { release } else { format!("{release} ({commit})") };
     assert_eq!(print(Command::new(env!("CARGO_BIN_EXE_rbd-preflight")).arg("--version")), wanted);

@@ -1,4 +1,5 @@
-//! What Proxmox VE's files, tasks and guests say of a guest: the real binary, without a Ceph.
+//! What Proxmox VE's files, tasks and QEMU processes reveal about a guest. These tests run the real
+//! binary, without Ceph.
 
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -32,7 +33,7 @@ impl Node {
         self.write("/etc/pve/nodes/pve1/qemu-server/516.conf", &config);
     }
 
-    /// A stand-in of a program; the binary finds it before any other of its name.
+    /// Installs a fake program, which comes first in the binary's `PATH`.
     fn program(&self, name: &str, script: &str) {
         let file = format!("/bin/{name}");
         self.write(&file, &format!("#!/bin/sh\n{script}\n"));
@@ -48,7 +49,7 @@ impl Node {
         String::from_utf8(command.env_remove("RBD_PREFLIGHT_LOG").output().unwrap().stdout).unwrap()
     }
 
-    /// What `check` of the guest finds under a code.
+    /// Runs `check` on the guest and returns the finding with this code.
     fn finding(&self, code: &str) -> Option<Value> {
         let report: Value = serde_json::from_str(&self.run("check 516 --json")).unwrap();
         report["findings"]
@@ -86,7 +87,7 @@ fn a_guest_that_ha_has_given_up_is_not_ready_on_any_node() {
     std::fs::create_dir_all(&pve2).unwrap();
     std::fs::rename(node.0.path().join("etc/pve/nodes/pve1/qemu-server"), pve2.join("qemu-server"))
         .unwrap();
-    // Without Ceph it is not known whether it runs.
+    // Without Ceph, it is unknown whether the guest is running on pve2.
     assert_eq!(node.finding("ha-error").unwrap()["severity"], "warning");
 }
 

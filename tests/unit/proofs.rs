@@ -1,17 +1,18 @@
-//! What shows that a command does what its text says, in the situation that it is printed for, and
-//! costs no guest what it wrote: a test for each row of the tables that prints one.
+//! Maps each row of the findings tables that prints a command to a test. The test shows that the
+//! command does what its text says in the situation it is printed for, and that no guest loses
+//! data.
 
-/// What shows that a row's commands help and do no harm.
+/// The evidence that a row's commands help and do no harm.
 pub enum Proof {
-    /// `tests/FILE.rs` and its function, which makes the fault, runs the commands and looks again.
+    /// `tests/FILE.rs` and its test, which causes the fault, runs the commands and checks again.
     Test(&'static str, &'static str),
-    /// Nothing can run them here, for this reason.
+    /// No test can run the commands, for the given reason.
     Nowhere(&'static str),
 }
 
 use Proof::{Nowhere, Test};
 
-/// Of advice without a command, or with one that changes nothing.
+/// The reason given for advice that has no command, or only a read-only one.
 const ONLY_SHOWS: &str = "it changes nothing";
 
 /// The rows of `src/core/rbd/findings` by name: a code, a variant or a piece of advice.

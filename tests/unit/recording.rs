@@ -1,10 +1,10 @@
-//! The pictures in the documents can be read in every viewer: they bring their own background.
+//! The images in the docs have their own background, so they are readable in every viewer.
 
 use regex::Regex;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Whether a rectangle as large as the picture lies below all text.
+/// Whether a rectangle as large as the image is drawn behind all text.
 fn has_background(svg: &str) -> bool {
     let size = Regex::new(r#"viewBox="0 0 (\d+) (\d+)""#).unwrap().captures(svg).unwrap();
     let (width, height) = (&size[1], &size[2]);
@@ -23,7 +23,7 @@ fn pictures_have_their_own_background() {
     }
 }
 
-/// What `tests/scripts/recording` makes of a text, or `None` where it refuses it.
+/// Returns the output of `tests/scripts/recording` for a text, or `None` if the script rejects it.
 fn recorded(text: &str, options: &[&str]) -> Option<String> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts/recording");
     let mut python = Command::new(script);

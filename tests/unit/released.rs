@@ -1,5 +1,5 @@
-//! What each release has left on nodes and has printed, opened by today's program.
-//! `tests/release-data` made it.
+//! Checks the current program against the files that each release left on nodes and the output that
+//! it printed. `tests/release-data` generates this data.
 
 use rbd_preflight::journal::Journal;
 use rbd_preflight::journal::runs::runs;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// Keys whose values are words for people, which may change, or times.
+/// Keys whose values are not compared: human-readable text, which may change, and times.
 const WORDS: [&str; 12] = [
     "advice",
     "at",
@@ -29,8 +29,8 @@ const WORDS: [&str; 12] = [
     "text",
 ];
 
-/// A value of a build of 0.1.0 that the release before it does not know, and what stands there now,
-/// which both know.
+/// A value that one build of 0.1.0 prints and the release before it does not know, and the value
+/// that the current program prints instead, which both know.
 const BACK: (&str, &str) = ("image-in-trash", "image-missing");
 
 /// A release's data, and a node that has its files.
@@ -68,7 +68,7 @@ impl Release {
         serde_json::from_str(&self.text(file)).unwrap()
     }
 
-    /// Today's program on the node.
+    /// Runs the current program on the node.
     fn run(&self, arguments: &[&str]) -> Output {
         let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
         let mut command = Command::new(env!("CARGO_BIN_EXE_rbd-preflight"));
@@ -82,7 +82,7 @@ impl Release {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// What today's program prints as JSON has all that the release printed.
+    /// Asserts that the current program's JSON output contains everything that the release printed.
     fn assert_holds(&self, file: &str, arguments: &[&str]) {
         let mut lost = Vec::new();
         compare(
@@ -100,8 +100,8 @@ impl Release {
     }
 }
 
-/// Notes each value of `then` that `now` lacks or has another one for. Lists of findings and
-/// changes keep their order.
+/// Adds to `lost` each value of `then` that is missing or different in `now`. Lists of findings and
+/// changes must keep their order.
 fn compare(place: &str, then: &Value, now: &Value, lost: &mut Vec<String>) {
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => {
@@ -202,7 +202,7 @@ fn every_command_has_its_options() {
     }
 }
 
-/// The names of metrics, each with its labels' names.
+/// Returns the name of each metric, followed by the names of its labels.
 fn metrics(text: &str) -> BTreeSet<String> {
     let one = |line: &str| {
         let (name, labels) = line.split_once('{').unwrap_or((line.split(' ').next()?, ""));
@@ -213,7 +213,7 @@ fn metrics(text: &str) -> BTreeSet<String> {
     text.lines().filter(|line| !line.starts_with('#')).filter_map(one).collect()
 }
 
-/// Without a Ceph, which changes the values alone.
+/// Runs without Ceph, which affects only the values.
 #[test]
 fn every_metric_has_its_name_and_labels() {
     for release in Release::all() {
@@ -228,7 +228,7 @@ fn every_metric_has_its_name_and_labels() {
     }
 }
 
-/// `rehearse` asks nodes that may still have an older release.
+/// `rehearse` queries nodes that may still run an older release.
 #[test]
 fn every_answer_of_another_node_is_understood() {
     let answers =
@@ -239,7 +239,7 @@ fn every_answer_of_another_node_is_understood() {
     assert!(!answers.is_empty() && answers.iter().all(|answer| answer.guests.len() == 3));
 }
 
-/// The package runs this at each upgrade.
+/// The package runs `attach --update` on every upgrade.
 #[test]
 fn every_earlier_hookscript_is_called_after_an_update() {
     for release in Release::all() {

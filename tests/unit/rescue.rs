@@ -1,5 +1,5 @@
-//! Which steps a rescue takes, and what it refuses: from a survey and what QEMU says, without
-//! either.
+//! Which steps a rescue takes and when it refuses, given a survey and QEMU's block graph. These
+//! tests need neither Ceph nor QEMU.
 
 use rbd_preflight::change::steps::disk_swap::{QemuDrive, Reopen};
 use rbd_preflight::facts::survey::Survey;
@@ -15,15 +15,15 @@ use serde_json::{Value, json};
 
 const DEAD: &str = "10.0.0.11:0/492268007";
 const FRESH: &str = "10.0.0.11:0/77";
-/// A living client of this QEMU's, and one on another node.
+/// A live client of this QEMU process, and a client on another node.
 const LIVING: &str = "10.0.0.11:0/5";
 const ELSEWHERE: &str = "10.0.0.12:0/5";
-/// The cookie of a client of librbd's in this QEMU, and that of another program.
+/// The cookie of a librbd client in this QEMU process, and that of another program.
 const OWN: u64 = 0x7f21_0000_1000;
 const OTHER: u64 = 0x7f99_0000_1000;
 
-/// A guest on pve1 whose scsi1 is on /dev/rbd0, and that client is on the blocklist. QEMU opens
-/// scsi0 itself.
+/// A guest on pve1 whose scsi1 is mapped as /dev/rbd0 by a blocklisted kernel client. QEMU opens
+/// scsi0 through librbd.
 struct Case {
     survey: Value,
     machine: QemuBlockGraph,
@@ -39,7 +39,7 @@ fn mapping(device: u32, client: &str) -> Value {
     })
 }
 
-/// Who has a device open: guest 516, or nobody.
+/// The users of a device: guest 516 if `open`, otherwise none.
 fn users(open: bool) -> Value {
     let kvm = json!({ "process": { "device": "rbd0", "process": { "pid": 7, "command": "kvm",
         "guest": 516 } } });
@@ -116,7 +116,7 @@ impl Case {
         Self { survey, machine, earlier: Vec::new() }
     }
 
-    /// The client of scsi0 is on the blocklist, and the kernel's is not.
+    /// The librbd client of scsi0 is blocklisted, and the kernel client is not.
     fn of_librbd() -> Self {
         let mut case = Self::new();
         case.survey["node"]["kernel"]["mappings"] = json!({ "known": [mapping(0, FRESH)] });
@@ -135,7 +135,7 @@ impl Case {
         &mut self.survey["disks"][1]["reading"]["found"]
     }
 
-    /// The image is mapped anew, by a rescue; the guest has the old device, the new one, or both
+    /// A rescue has mapped the image again. The guest has the old device, the new one, or both
     /// open.
     fn mapped(mut self, old: bool, new: bool) -> Self {
         let RescueStep::Map { action, dead } = self.steps().unwrap().remove(0) else {
@@ -191,14 +191,14 @@ fn the_steps_follow_from_what_is_seen_wherever_the_last_run_ended() {
     assert_eq!(mapped.words(), ["switch scsi1 to /dev/rbd4", RESUME, UNMAP]);
     let mut swapped = Case::new().mapped(false, true);
     assert_eq!(swapped.words(), [RESUME, UNMAP]);
-    // QEMU keeps the old device open until it is told.
+    // QEMU keeps the old device open until it is told to close it.
     let mut both = Case::new().mapped(true, true);
     assert_eq!(both.words(), [RESUME, UNMAP]);
     both.machine.status = "running".to_owned();
     assert_eq!(both.words(), [UNMAP]);
     swapped.machine.status = "running".to_owned();
     assert_eq!(swapped.words(), [UNMAP]);
-    // A killed run has mapped it once more.
+    // A run that was killed has left an extra mapping of the image.
     swapped.survey["node"]["kernel"]["mappings"] =
         json!({ "known": [mapping(0, DEAD), mapping(4, FRESH), mapping(5, "10.0.0.11:0/78")] });
     swapped.survey["node"]["mapping_users"]["5"] = users(false);
@@ -215,13 +215,13 @@ fn a_guest_that_was_paused_before_the_fence_needs_no_options() {
     case.assert_refused("has seen the errors", Instead::Restart);
     case.machine.drives[0].errors = 0;
     assert_eq!(case.words().len(), 4);
-    // What the user may do is not asked for any more once the new client owns the lock.
+    // The user's caps no longer matter once the new client owns the lock.
     let mut mapped = case.mapped(true, false);
     mapped.survey["storages"]["ceph-krbd"]["caps"] = json!(null);
     assert_eq!(mapped.words().len(), 3);
 }
 
-/// What a rescue has mapped vouches for its own image and its own fence alone.
+/// An earlier rescue accounts for a mapping only if both the image and the fenced client match.
 #[test]
 fn a_device_of_another_rescue_may_have_been_mapped_by_others() {
     type Change = fn(&mut NewClient);
@@ -237,13 +237,13 @@ fn a_device_of_another_rescue_may_have_been_mapped_by_others() {
     }
 }
 
-/// The lock was given to another client, which has written and gone.
+/// The lock passed to another client, which wrote to the image and then closed it.
 #[test]
 fn a_guest_whose_disk_others_may_have_changed_is_not_resumed() {
     let refused = |case: &Case| case.assert_refused("others may have written", Instead::Restart);
     let unlocked = json!({ "known": { "tag": "", "exclusive": false, "lockers": [] } });
 
-    // All its clients live.
+    // All of the guest's clients are alive.
     let mut case = Case::new();
     case.survey["clusters"][0]["known"]["blocklist"] = json!({ "known": [] });
     case.disk()["watchers"] = watchers(&[(DEAD, 1)]);
@@ -257,12 +257,12 @@ fn a_guest_whose_disk_others_may_have_changed_is_not_resumed() {
     case.machine.drives[1].has_written = None;
     refused(&case);
     case.own_disk()["lock"] = locked;
-    // krbd takes it when it maps the image.
+    // krbd takes the lock when it maps the image.
     case.machine.drives[0].has_written = Some(false);
     case.disk()["lock"] = unlocked.clone();
     refused(&case);
 
-    // A disk has a dead client, and it is another one that has changed.
+    // One disk has a dead client, and the other disk has lost its lock.
     let mut case = Case::new();
     case.own_disk()["lock"] = unlocked.clone();
     refused(&case);
@@ -270,7 +270,7 @@ fn a_guest_whose_disk_others_may_have_changed_is_not_resumed() {
     case.disk()["lock"] = unlocked.clone();
     refused(&case);
 
-    // After a rescue that did not end.
+    // After an interrupted rescue.
     let mut case = Case::new().mapped(true, false);
     case.disk()["lock"] = unlocked.clone();
     refused(&case);
@@ -351,7 +351,7 @@ fn what_is_not_safe_is_refused() {
         ("no exclusive lock", Instead::Restart, |case| {
             case.disk()["features"] = json!(["layering"])
         }),
-        // The entry has ended. Such a client can write again, and does so without a lock.
+        // The blocklist entry has expired. The client can write again, and does so without a lock.
         ("has lost its watch", Instead::Restart, |case| {
             case.survey["clusters"][0]["known"]["blocklist"] = json!({ "known": [] });
         }),
@@ -377,7 +377,7 @@ fn what_is_not_safe_is_refused() {
     }
 }
 
-/// A cluster was silent for longer than the disks' time limit.
+/// The cluster was unresponsive for longer than the disks' request timeout.
 #[test]
 fn a_guest_whose_clients_live_only_goes_on() {
     let mut case = Case::new();
@@ -395,7 +395,7 @@ fn a_guest_whose_clients_live_only_goes_on() {
     case.assert_refused("could not be read", Instead::Again);
 }
 
-/// A backup has resumed it after the entry had ended, and it writes without a lock.
+/// A backup resumed the guest after the blocklist entry expired, so it writes without a lock.
 #[test]
 fn a_running_guest_whose_client_has_lost_the_image_needs_a_restart() {
     let mut case = Case::new();
@@ -424,25 +424,25 @@ fn a_disk_that_qemu_opens_itself_is_opened_anew() {
     case.machine.jobs =
         vec![BlockJob { id: "rescue-scsi0".to_owned(), status: "ready".to_owned(), error: None }];
     assert_eq!(case.words(), [OPEN, RESUME]);
-    // What the dead client had in memory is gone with it.
+    // The dead client's cookie no longer points into QEMU's memory, so QEMU has closed that client.
     case.machine.jobs.clear();
     case.own_disk()["lock"] = lock_of(DEAD, OTHER);
     assert_eq!(case.words(), [RESUME]);
     case.machine.status = "running".to_owned();
     assert!(case.words().is_empty());
-    // An administrator has paused it since.
+    // An administrator has paused the guest since the rescue.
     case.earlier[0].resumed = true;
     case.machine.status = "paused".to_owned();
     assert!(case.words().is_empty());
-    // It is fenced once more before it has written to this disk, and the first client is off the
-    // blocklist.
+    // The guest is fenced again before it has written to this disk, and the first client is no
+    // longer on the blocklist.
     case.machine.status = "io-error".to_owned();
     case.own_disk()["watchers"] = watchers(&[]);
     case.survey["clusters"][0]["known"]["blocklist"] = json!({ "known": [] });
     assert_eq!(case.words(), [OPEN, RESUME]);
 }
 
-/// A new start would lose as much of its variables, and has no use for a cache mode.
+/// A restart would lose the same EFI variables, and the cache mode does not matter for this disk.
 #[test]
 fn the_firmwares_disk_gets_a_new_client_too() {
     let mut case = Case::of_librbd();
@@ -483,7 +483,7 @@ fn a_disk_that_qemu_opens_itself_is_left_alone_where_that_is_not_safe() {
                 json!({ "known": { "mon": "profile rbd" } });
         }),
         ("cache mode", Instead::Restart, |case| case.machine.drives[1].uncached = Some(false)),
-        // Not by a live migration: it would fail.
+        // The advice is a restart, because a live migration would fail.
         ("too old", Instead::Restart, |case| case.machine.version = (9, 2)),
         ("a different image open", Instead::Restart, |case| case.machine.drives[1].image = None),
         ("could not be read", Instead::Again, |case| {

@@ -4,10 +4,10 @@ use regex::Regex;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Permits that leave it to another type to say what is changed.
+/// Permit types that wrap another type, whose variants name the actual changes.
 const WRAPPERS: [(&str, &str); 2] = [("Action", "Change"), ("GuestSetting", "AttachStep")];
 
-/// The text of a file, or the code in a folder, without tests and comments.
+/// Returns the text of a file, or of all files in a directory, without tests and comments.
 fn read(path: impl AsRef<Path>) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     if path.is_dir() {
@@ -23,7 +23,8 @@ fn read(path: impl AsRef<Path>) -> String {
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// The first group of each match. A pattern that matches nothing would let every test pass.
+/// Returns the first group of each match. Panics if there is none, because a pattern that matches
+/// nothing would let every test pass.
 fn found(pattern: &str, text: &str) -> BTreeSet<String> {
     let regex = Regex::new(pattern).unwrap();
     let all: BTreeSet<String> = regex.captures_iter(text).map(|it| it[1].to_owned()).collect();
@@ -31,7 +32,8 @@ fn found(pattern: &str, text: &str) -> BTreeSet<String> {
     all
 }
 
-/// Every change that a permit can name: `Change::Map`, or `Swap` for a type that is no enum.
+/// Returns every change that a permit can name: an enum variant such as `Change::Map`, or the name
+/// of any other type, such as `Swap`.
 fn permits(code: &str) -> BTreeSet<String> {
     let named = r"(?:\bPermit<|\bimpl (?:ByCommand|ByQemu|ByMonitors|InConfig) for )([A-Z]\w+)";
     let variants = |name: String| {
@@ -52,7 +54,7 @@ fn the_page_names_every_permit_and_no_other() {
     let changes = page.split("\n## ").find(|part| part.starts_with("What it changes")).unwrap();
     let first_cells = found(r"(?m)^\| (`[^|]+) \|", changes).into_iter().collect::<String>();
     let mut named = found(r"`([A-Z][\w:]+)`", &first_cells);
-    // Its table has a row for each key instead.
+    // The table for `MarkChange` has one row per metadata key, not one per variant.
     named.extend(found("`(MarkChange)`", changes));
     let permits = permits(&read("src"));
     let differ: Vec<_> = permits.symmetric_difference(&named).collect();

@@ -1,4 +1,5 @@
-//! A written "off" holds, however it is written; what has nothing to do with it holds nobody back.
+//! An "off" in the settings takes effect however it is written, and unrelated mistakes do not block
+//! repairs.
 
 use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::read::settings::{load_readable_settings, load_settings};
@@ -8,10 +9,10 @@ use rbd_preflight::sys::root::Root;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// Forms that may mean that nothing is to be changed for any guest, or for some that cannot be told
-/// apart.
+/// Files that may be meant to forbid changes for all guests, or for guests that cannot be
+/// identified.
 const FOR_ALL: &[&str] = &[
-    // One sign is another than YAML wants.
+    // One character differs from what YAML expects.
     "mode = off",
     "mode=off",
     "mode:off",
@@ -52,7 +53,7 @@ const FOR_ALL: &[&str] = &[
     "--mode=off",
     "export MODE=off",
     "set mode off",
-    // Another word.
+    // A different word is used.
     "mode: Off",
     "mode: OFF",
     "mode: 'no'",
@@ -94,7 +95,7 @@ const FOR_ALL: &[&str] = &[
     "deadline: 5\n  mode=off",
     "on_error: allow, mode=off",
     "ignore: in-use-elsewhere\n  mode=off",
-    // What may be changed.
+    // The `change` setting.
     "change: none",
     "change: nothing",
     "change: never",
@@ -112,7 +113,7 @@ const FOR_ALL: &[&str] = &[
     "change: {fast-diff: false}",
     "changes: no",
     "change: false\nchange: true",
-    // It is not clear for whom.
+    // It is unclear which guests or storages are meant.
     "guests:\n  100:\n  mode: off",
     "guests:\n100:\n  mode: off",
     "guests\n  100\n  mode: off",
@@ -183,13 +184,13 @@ const FOR_ALL: &[&str] = &[
     "deadline: 'x\nmode: off",
     "deadline: \"5\nmode: off",
     "mode: \u{fffd}",
-    // Whatever is said of a guest or a storage: it may have been meant for just these.
+    // This overrides any setting for a guest or storage, since the "off" may be meant for that one.
     "mode: repair\nvm100: {mode: off}",
     "storages: {ceph: {mode: repair}}\nvm100: {mode: off}",
     "guests: {100: {mode: repair}, 100-110: {mode: off}}",
 ];
 
-/// Files that are not valid: whatever they say, they may be meant to forbid something.
+/// Invalid files. Whatever they contain, they may be meant to forbid something.
 const BROKEN: &[&str] = &[
     "guests:\n  100: 'off",
     "guests:\n  100:\n    deadline: 5\n    mode=off",
@@ -206,7 +207,7 @@ const BROKEN: &[&str] = &[
     "@",
 ];
 
-/// Forms of which it is clear that they are about guest 100.
+/// Files that clearly forbid changes for guest 100 only.
 const FOR_ONE: &[&str] = &[
     "guests:\n  100:\n    mode: off",
     "guests:\n  100: off",
@@ -295,7 +296,7 @@ fn may_change(settings: &Settings, vmid: u32) -> bool {
         && (change.features || change.journaling || change.object_map || change.locks)
 }
 
-/// Other settings around the one that is looked at.
+/// Returns the text alone and surrounded by other settings.
 fn among_others(text: &str) -> [String; 4] {
     [
         text.to_owned(),
@@ -318,7 +319,7 @@ fn a_no_holds_however_it_is_written() {
             let settings = Settings::parse([(NODE_FILE, text.as_str())]);
             let found = [100, 200].map(|vmid| !may_change(&settings, vmid));
             let problems = settings.problems_of(100, &["ceph"]);
-            // What is not simply taken as it is meant is named, before anything else.
+            // A line that cannot be applied as intended must be reported as the first problem.
             let is_named =
                 problems.first().is_some_and(|first| first.forbids && first.line.is_some());
             let is_taken = settings.for_guest(100, ["ceph"]).mode != Mode::Check;
@@ -359,7 +360,7 @@ fn no_other_line_or_file_takes_a_no_back() {
     assert!(!may_change(&Settings::parse(over), 100));
     let over = [(CLUSTER_FILE, "mode: off"), (NODE_FILE, "mode: repare")];
     assert_eq!(Settings::parse(over).general().mode, Mode::Off);
-    // Among more mistakes than get a line.
+    // The "off" follows more mistakes than are reported individually.
     let many = "x: 1\n".repeat(100) + "vm100: off\n";
     let settings = Settings::parse([(NODE_FILE, many.as_str())]);
     assert!(!may_change(&settings, 100));
@@ -416,7 +417,7 @@ fn settings_that_cannot_be_seen_for_a_moment_are_not_forgotten() {
 /// The guests of `tests/scripts/settings-data`, with their storages.
 const GUESTS: [(u32, &str); 3] = [(100, "ceph"), (200, "other"), (551, "ceph")];
 
-/// A node as `tests/scripts/settings-data` makes it, without a Ceph.
+/// A node like the one that `tests/scripts/settings-data` creates, without Ceph.
 struct SettingsNode {
     directory: tempfile::TempDir,
 }
@@ -443,7 +444,8 @@ impl SettingsNode {
     }
 }
 
-/// What the settings do for each of the guests, in the words of `tests/scripts/settings-data`.
+/// Returns the effect of the settings on each guest, in the format of
+/// `tests/scripts/settings-data`.
 fn effects(settings: &Settings) -> [String; 3] {
     GUESTS.map(|(vmid, storage)| {
         let policy = Policy::new(settings.for_guest(vmid, [storage]));

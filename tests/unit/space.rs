@@ -1,15 +1,15 @@
-//! The whole decision space: `diagnose` and `plan` over every state of a small model of an image
-//! and its world.
+//! Runs `diagnose` and `plan` on the whole decision space: every state of a small model of an image
+//! and its environment.
 //!
 //! In every state no safety rule of the design is broken, every plan leads to a state that needs no
-//! plan, every state that can be made ready becomes ready, and every blocker says what it is and
-//! what fixes it. What a state is, and what a change does to it, is in `tests/unit/state.rs`; for
-//! features, flags and locks that is `tests/common/model.rs`, which `tests/ceph/sequences.rs`
-//! compares with a real Ceph.
+//! plan, every state that can be made ready becomes ready, and every blocker has a description and
+//! a remedy. `tests/unit/state.rs` defines the states and the effect of each change. For features,
+//! flags and locks it uses `tests/common/model.rs`, which `tests/ceph/sequences.rs` compares with a
+//! real Ceph cluster.
 //!
-//! `RBD_PREFLIGHT_SPACE=N` goes through every combination for each N-th image, 13 million for all
-//! of them; without it those are left out that [`states_of`] says why. With
-//! `RBD_PREFLIGHT_SPACE_SAMPLE=N`, as CI has it, the two largest tests take each N-th state only.
+//! `RBD_PREFLIGHT_SPACE=N` tests every combination for every N-th image; all images together have
+//! 13 million. Without it, some combinations are skipped, as [`states_of`] explains. With
+//! `RBD_PREFLIGHT_SPACE_SAMPLE=N`, which CI sets, the two largest tests take only every N-th state.
 
 use crate::model::Locker;
 use crate::state::{
@@ -42,7 +42,7 @@ const CONTEXTS: [Context; 7] = [
     Context::AtBoot,
 ];
 
-/// What `rbd_default_features` 61 gives an image.
+/// The features of an image created with `rbd_default_features` 61.
 const DEFAULT: Features = Features(0x3d);
 
 const MAPPED: [Mapped; 6] = [
@@ -54,8 +54,8 @@ const MAPPED: [Mapped; 6] = [
     Mapped::Unknown,
 ];
 
-/// What is mapped there that is not the image as it should be, or is about to be opened. Looked at
-/// where nobody else's watch decides.
+/// Unusual mappings: not a proper mapping of the image, or about to be opened. They are only tested
+/// where no other client's watch decides the outcome.
 const ODDLY_MAPPED: [Mapped; 9] = [
     Mapped::NoId,
     Mapped::ReadOnly,
@@ -68,10 +68,10 @@ const ODDLY_MAPPED: [Mapped; 9] = [
     Mapped::Unseen,
 ];
 
-/// What else than `Gone` is known of the owner of a lock that does not watch the image.
+/// The states other than `Gone` of a lock owner that does not watch the image.
 const LIVES: [Owner; 4] = [Owner::FirstLook, Owner::Elsewhere, Owner::Unknown, Owner::NotLooked];
 
-/// Each state once with each value.
+/// Returns every combination of a state and a value.
 fn vary<T: Copy>(states: &[State], values: &[T], set: impl Fn(&mut State, T)) -> Vec<State> {
     let one = |state: &State, value: T| {
         let mut state = *state;
@@ -85,8 +85,8 @@ fn vary<T: Copy>(states: &[State], values: &[T], set: impl Fn(&mut State, T)) ->
         .collect()
 }
 
-/// The feature sets that Ceph lets one create, as far as they differ for the rules, and what is
-/// said of their maps.
+/// Returns the feature sets that Ceph allows and the rules distinguish, each with the state of its
+/// object map.
 fn feature_sets() -> Vec<(Features, Map)> {
     let base = Features::LAYERING;
     let object_map = Features::OBJECT_MAP | Features::FAST_DIFF;
@@ -101,7 +101,7 @@ fn feature_sets() -> Vec<(Features, Map)> {
             ]);
         }
     }
-    // Flags that are not known are looked at by themselves alone.
+    // Unknown flags are tested with one feature set only.
     sets.push((DEFAULT, Map::Unknown));
     sets
 }
@@ -110,7 +110,8 @@ fn sample() -> usize {
     std::env::var("RBD_PREFLIGHT_SPACE_SAMPLE").map_or(1, |n| n.parse().unwrap())
 }
 
-/// Every image and who is at it, of a guest that may be changed, by hand, without a kernel.
+/// Returns every combination of image, lock and watchers, for a manual run on a guest that may be
+/// changed and does not use krbd.
 fn images() -> Vec<State> {
     use Watchers::{
         Blocklisted, Daemon, DaemonAndOther, Manager, ManagerAndOther, Nobody, Other, Own,
@@ -127,7 +128,7 @@ fn images() -> Vec<State> {
         DaemonAndOther,
         PerhapsDaemon,
     ];
-    // Where the lock alone decides it does not matter who is beside a daemon.
+    // Where the lock alone decides, the last two cases with a mirror daemon make no difference.
     let fewer = &any[..7];
     let plain = State {
         features: Features::NONE,
@@ -153,13 +154,13 @@ fn images() -> Vec<State> {
         })
     };
     let dead = watched(Locker::Dead, &any);
-    // The right to blocklist counts where a lock may have to be broken, once the kernel's own watch
-    // is gone.
+    // Permission to blocklist matters only where a lock may have to be broken, once the kernel's
+    // own watch is gone.
     let may_break: Vec<State> =
         dead.iter().copied().filter(|state| matches!(state.watchers, Nobody | Own)).collect();
     [
         watched(Locker::Nobody, &any),
-        // A live owner is one that is seen to watch.
+        // A lock owner counts as live only if it watches the image.
         watched(Locker::Live, &[Own, OwnAndOther, Other, Blocklisted, Manager, Rebuild]),
         watched(
             Locker::Nobody,
@@ -176,8 +177,8 @@ fn images() -> Vec<State> {
     .concat()
 }
 
-/// An image in every place that it can be opened from, in every context. Only a disk
-/// that the kernel opens is mapped for a start, so that `start` is `by hand` for any other.
+/// Returns the image with every driver, mapping state and context. Only krbd disks are mapped for a
+/// start, so for a librbd disk `Context::Start` is the same as `Context::ByHand` and is skipped.
 fn everywhere(image: State) -> Vec<State> {
     let told =
         matches!(image.watchers, Watchers::Nobody | Watchers::Own) && image.caps == Caps::May;
@@ -197,8 +198,8 @@ fn everywhere(image: State) -> Vec<State> {
     .concat()
 }
 
-/// An image of which nothing may be changed, in the places and contexts that are told apart for
-/// such a one: what is left is to unmap it.
+/// Returns an image that must not be changed, in only the mapping states and contexts that make a
+/// difference then. The only action left is to unmap it.
 fn where_it_matters(image: State) -> Vec<State> {
     let krbd = State { krbd: true, ..image };
     let contexts = [Context::ByHand, Context::Hook, Context::AfterStop, Context::MigrationTarget];
@@ -208,8 +209,8 @@ fn where_it_matters(image: State) -> Vec<State> {
     [vec![image, State { context: Context::AfterStop, ..image }], krbd].concat()
 }
 
-/// The reasons for which nothing may be changed, the first value of each being none; mirroring by
-/// snapshots is none either.
+/// The conditions that forbid changes. The first value in each list forbids nothing, and neither
+/// does snapshot-based mirroring.
 const GUESTS: [Guest; 9] = [
     Guest::Stopped,
     Guest::Backup,
@@ -232,13 +233,14 @@ const MIRRORS: [Mirror; 6] = [
 const MIGRATIONS: [Migration; 4] =
     [Migration::No, Migration::UnderWay, Migration::Feature, Migration::Unknown];
 
-/// All states of an image. Guest, mirroring and migration are looked at in all combinations, but
-/// unless `whole`
+/// Returns the states of an image, combining guest, mirroring and migration in every way. Unless
+/// `whole` is set, their number is reduced:
 ///
-/// - everywhere only without a reason against changes, where plans are made;
-/// - with a reason where it matters: each gives its own answer, before anything else is asked
-///   (`diagnose::gate`), and what else there is, is only told;
-/// - with more than one on the image that needs most: the first alone decides.
+/// - With no reason against changes, plans are made, so every mapping state and context is tested.
+/// - With one reason, only `where_it_matters` is tested: each reason decides the outcome before
+///   anything else is checked (`diagnose::safety`), and other problems are only reported.
+/// - With several reasons, only the image that needs the most repairs is tested, because the first
+///   reason alone decides.
 fn states_of(image: State, whole: bool) -> Vec<State> {
     let guests = vary(&[image], &GUESTS, |s, guest| s.guest = guest);
     let mirrors = vary(&guests, &MIRRORS, |s, mirror| s.mirror = mirror);
@@ -262,12 +264,14 @@ fn states_of(image: State, whole: bool) -> Vec<State> {
     all.iter().flat_map(places).collect()
 }
 
-/// Every finding of a survey says what it is, and what stops a start says what fixes it.
+/// Asserts that every finding has a summary, and that every finding that stops a start has a
+/// remedy.
 fn assert_told(state: &State, findings: &[Finding]) {
     for finding in findings {
         assert!(!finding.summary.is_empty(), "{state:?}: {finding:?}");
         let stops = finding.severity >= Severity::Blocker;
-        // What would stop a start rests on what was read; nothing had to be held back for that.
+        // Findings that stop a start are based on successful reads, so none is downgraded to
+        // `Unknown`.
         let held_back =
             finding.severity == Severity::Unknown && finding.code.severity() > Severity::Unknown;
         assert!(!held_back, "{state:?}: {finding:?}");
@@ -278,8 +282,9 @@ fn assert_told(state: &State, findings: &[Finding]) {
     }
 }
 
-/// A start that will be refused as things stand changes no image. What is left over may be
-/// unmapped: it may be what the refusal is for, or what it waits for.
+/// Asserts that no image is changed for a start that will be refused anyway. A leftover mapping may
+/// still be unmapped, because it may be the reason for the refusal, or what the start is waiting
+/// for.
 fn assert_no_image_changed_for_a_refused_start(
     policy: &Policy,
     findings: &[Finding],
@@ -293,8 +298,8 @@ fn assert_no_image_changed_for_a_refused_start(
     }
 }
 
-/// Plans and makes changes until nothing is planned: where that ends, as what, and how many plans
-/// it took.
+/// Plans and applies changes until nothing more is planned. Returns the final state, its verdict
+/// and the number of plans.
 fn settle(start: State, policy: &Policy) -> (State, Verdict, usize) {
     let (mut state, mut history) = (start, Vec::new());
     for round in 0..6 {
@@ -306,7 +311,7 @@ fn settle(start: State, policy: &Policy) -> (State, Verdict, usize) {
         if actions.is_empty() {
             return (state, StartVerdict::of(&findings).verdict(), round);
         }
-        // As `change` does: unmaps come first, maps last.
+        // Same order as in `change`: unmaps first, maps last.
         actions.sort_by_key(|action| (action.is_map(), !action.is_kernels()));
         for action in &actions {
             let broken = state.breaks_a_rule(&action.change);
@@ -327,7 +332,7 @@ fn settle(start: State, policy: &Policy) -> (State, Verdict, usize) {
     panic!("{start:?} never settles: {state:?} {history:?}");
 }
 
-/// Settles a state, which must end ready if it can; how many plans that took.
+/// Settles a state and asserts that it ends up ready if it can. Returns the number of plans.
 fn see(start: State, policies: &[Policy]) -> usize {
     let policy = |context: Context| &policies[context as usize];
     let (end, verdict, plans) = settle(start, policy(start.context));
@@ -341,8 +346,8 @@ fn see(start: State, policies: &[Policy]) -> usize {
     if !start.can_be_made_ready() {
         return plans;
     }
-    // After a stop and at boot the rest is left to the hook before the next start, except for what
-    // that would come too late for.
+    // After a stop and at boot, the remaining repairs are left to the next pre-start hook, unless
+    // the hook would come too late for them.
     let is_left =
         matches!(start.context, Context::AfterStop | Context::AtBoot) && !start.before_hook;
     let (end, verdict, more) = if is_left {
@@ -377,9 +382,9 @@ fn no_state_breaks_a_rule_and_every_state_settles() {
     assert!(seen > 400_000 / sample() || each.is_some(), "{seen}");
 }
 
-/// The survey with another image of the disk's name: in a second cluster, where it is a disk of the
-/// guest too, and another guest runs on it; or one that had the name before. This run has done all
-/// that is planned on that one, and has failed.
+/// Returns the survey with another image that has the disk's name. That image is either in a second
+/// cluster, where it is also a disk of this guest and another guest runs on it, or it is an earlier
+/// image of that name. The run's history has every planned action on it, both failed and done.
 fn with_twin(survey: &Survey, fsid: &str, id: &str, planned: &[Action]) -> Survey {
     let mut survey = survey.clone();
     for action in planned {
@@ -417,8 +422,8 @@ fn with_twin(survey: &Survey, fsid: &str, id: &str, planned: &[Action]) -> Surve
     survey
 }
 
-/// PVE bug 3969, and an image that was removed and made anew: whatever stands, and whatever a run
-/// has done to the one, the same is planned for the other.
+/// Covers Proxmox VE bug 3969, and an image that was removed and recreated. In any state, the plan
+/// for one image does not depend on what the run has done to the other.
 #[test]
 fn another_image_of_the_same_name_changes_nothing() {
     let policies = CONTEXTS.map(Context::policy);
@@ -427,7 +432,7 @@ fn another_image_of_the_same_name_changes_nothing() {
         let policy = &policies[state.context as usize];
         let survey = state.survey(&[]);
         let planned = plan(&diagnose(&survey, policy), policy);
-        // The time for rebuilds is one for all images.
+        // All images share one time budget for rebuilds.
         let is_counted =
             |action: &&Action| policy.rebuild_budget().is_none() || !action.may_take_long();
         let done: Vec<Action> = planned.iter().filter(is_counted).cloned().collect();
@@ -440,7 +445,7 @@ fn another_image_of_the_same_name_changes_nothing() {
     assert!(plans > 1000, "{plans}");
 }
 
-/// What stops a guest's start, beside the disk that there is something to do to.
+/// Adds a second disk that stops the guest's start, next to the disk that needs a repair.
 fn with_a_disk_that_stops_the_start(survey: &Survey, how: &str) -> Survey {
     let mut survey = survey.clone();
     let refusal = |kind: &str| {
@@ -476,8 +481,8 @@ fn with_a_disk_that_stops_the_start(survey: &Survey, how: &str) -> Survey {
     survey
 }
 
-/// Whatever there is to do to a disk: where another one is sure to stop the start, nothing is
-/// changed for it. By hand it is, since somebody has asked for that.
+/// If another disk is certain to stop the start, a disk that needs a repair is left unchanged. A
+/// manual run still repairs it, because the user asked for that.
 #[test]
 fn a_start_that_is_certain_to_be_refused_changes_nothing() {
     let policies = CONTEXTS.map(Context::policy);
@@ -509,8 +514,8 @@ fn a_start_that_is_certain_to_be_refused_changes_nothing() {
     assert!(held > 1000 && by_hand > 1000, "{held} {by_hand}");
 }
 
-/// What a run could not do for reasons of its own (its journal, another run, its time), and
-/// rebuilds that there is no time for, are no reason against a start.
+/// A start is not refused because the run could not make a change for reasons of its own (its
+/// journal, another run, its deadline), or because there is no time for a rebuild.
 #[test]
 fn what_was_withheld_busy_or_out_of_time_stops_nothing() {
     let policies = CONTEXTS.map(Context::policy);
@@ -555,7 +560,7 @@ fn what_was_withheld_busy_or_out_of_time_stops_nothing() {
     assert!(withheld > 1000 && left > 20, "{withheld} {left}");
 }
 
-/// What a look may come to that says nothing of who uses the disk.
+/// Ways in which a survey can fail to show who uses the disk.
 const FAILED_LOOKS: [fn(&mut Survey); 5] = [
     |survey| survey.disks[0].reading = Some(ImageReading::Unknown(Failure::late("open it"))),
     |survey| {
@@ -572,8 +577,8 @@ const FAILED_LOOKS: [fn(&mut Survey); 5] = [
     |survey| survey.disks.clear(),
 ];
 
-/// A second user that was seen and not seen gone: no start beside it, and nothing is changed on its
-/// image, whatever comes of later looks. Once a look has seen it gone, it stops nothing any more.
+/// Once a second user has been seen, the guest does not start and the image is not changed, even if
+/// later surveys fail. The start is allowed again once a survey shows that the user is gone.
 #[test]
 fn no_start_beside_a_second_user_that_was_not_seen_gone() {
     let policy = Context::Hook.policy();
@@ -603,7 +608,8 @@ fn no_start_beside_a_second_user_that_was_not_seen_gone() {
     assert!(seen > 5_000, "{seen}");
 }
 
-/// Another guest's image on a dead kernel client, seen from every place and by every guest.
+/// Tests another guest's image on a dead kernel client with every mapping state, context and guest
+/// state.
 #[test]
 fn a_neighbour_on_a_dead_client_breaks_no_rule() {
     use Neighbour::{None, Other, OtherLeftover, Perhaps, PerhapsLeftover, Taken, TakenLeftover};

@@ -1,5 +1,5 @@
-//! Whether a start is tried, what it waits for, and what the hook decides after that: on values,
-//! without Ceph.
+//! Whether a start is tried, what it waits for, and what the hook decides afterwards. These tests
+//! work on plain values, without Ceph.
 
 use rbd_preflight::base::exit::Exit;
 use rbd_preflight::diagnose::finding::Finding;
@@ -14,12 +14,12 @@ use rbd_preflight::settings::policy::Policy;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// VM 516 on pve1, which does not run.
+/// VM 516 on pve1, stopped.
 fn healthy() -> Value {
     serde_json::from_str(include_str!("../golden/base.json")).unwrap()
 }
 
-/// What a start waits for after so many readings of a guest.
+/// Returns what a start waits for after the guest has been checked `readings` times.
 fn wait_reason(guest: &Value, findings: &[Finding], readings: u32) -> Option<WaitReason> {
     let survey: Survey = serde_json::from_value(guest.clone()).unwrap();
     let waits =
@@ -31,7 +31,7 @@ fn finding(code: Code, fixed_by: RemedyKind) -> Finding {
     Finding::new(code, "").fixed_by(fixed_by)
 }
 
-/// A reason that passes by itself.
+/// A finding for a problem that clears up by itself.
 fn waits(code: Code) -> Finding {
     finding(code, RemedyKind::Wait)
 }
@@ -49,7 +49,7 @@ fn repaired(code: Code) -> Finding {
     finding(code, RemedyKind::Automatic)
 }
 
-/// Of several reasons the one counts that takes longest.
+/// If there are several reasons to wait, the one with the longest wait is used.
 #[test]
 fn a_start_waits_for_what_passes_by_itself() {
     use Code::{
@@ -80,15 +80,15 @@ fn a_start_waits_for_what_passes_by_itself() {
             vec![on("scsi0", waits(InUseElsewhere)), on("scsi1", unread())],
             Some(WaitReason::Watcher),
         ),
-        // What the storage's user may never read says nothing of that.
+        // Facts that the storage's user is never allowed to read do not make that uncertain.
         (
             vec![on("scsi0", waits(InUseElsewhere)), on("scsi0", manual(Code::FactsIncomplete))],
             Some(WaitReason::Watcher),
         ),
-        // An administrator is needed all the same.
+        // Waiting is pointless, because an administrator has to act anyway.
         (vec![waits(InUseElsewhere), manual(ImageMissing)], None),
         (vec![manual(MappingBusy)], None),
-        // The start is not stopped.
+        // Nothing here makes the start wait.
         (vec![waits(MappingBusy).severity(Severity::Warning)], None),
         (vec![repaired(JournalingOnKrbd)], None),
         (vec![manual(LockStale)], None),
@@ -105,7 +105,7 @@ fn a_start_waits_for_what_passes_by_itself() {
     }
 }
 
-/// A large VM frees its memory for longer than a program looks at a disk.
+/// A large VM takes longer to free its memory than other programs take to probe a disk.
 #[test]
 fn a_start_waits_longer_for_the_guests_own_earlier_process() {
     let held_by = |guest: Value, running: bool| {
@@ -154,7 +154,7 @@ fn a_reading_that_failed_is_repeated_twice_where_that_may_help() {
     for of_this_node in [&library, &not_asked, &key] {
         let findings = [of_this_node.clone()];
         assert_eq!(wait_reason(&healthy(), &findings, 1), None, "{:?}", of_this_node.code);
-        // Only more time shows whether a cluster answers.
+        // Only waiting longer can show whether the cluster responds.
         let mut late = healthy();
         late["clusters"][0] =
             json!({ "unknown": { "what": "connect", "message": "late", "origin": "late" } });
@@ -189,7 +189,7 @@ fn a_start_waits_as_long_as_it_takes_to_pass() {
     );
 }
 
-/// A failed reading alone stops no start, unless the settings say so; a reason beside it does.
+/// A failed read alone does not stop a start unless `on_error` says so. A blocker next to it does.
 #[test]
 fn the_hook_refuses_for_reasons_and_not_for_failed_readings() {
     let unread = || Finding::new(Code::InUseUnknown, "");
@@ -214,7 +214,7 @@ fn the_hook_refuses_for_reasons_and_not_for_failed_readings() {
     }
 }
 
-/// Nobody repeats a start that was refused at boot, and Proxmox VE waits for the cluster by itself.
+/// A start that is refused at boot is not retried, and Proxmox VE waits for the cluster by itself.
 #[test]
 fn a_cluster_that_is_not_ready_stops_a_persons_start_alone() {
     let silent = || waits(Code::ClusterUnreachable);
@@ -234,7 +234,7 @@ fn a_cluster_that_is_not_ready_stops_a_persons_start_alone() {
     }
 }
 
-/// The node may have quorum again in a moment, and then the repair is made.
+/// The node may regain quorum shortly, and the repair can then go ahead.
 #[test]
 fn a_repair_that_is_withheld_for_now_is_waited_for() {
     let mut journaling = repaired(Code::JournalingOnKrbd);
@@ -244,7 +244,7 @@ fn a_repair_that_is_withheld_for_now_is_waited_for() {
     assert_eq!(wait_reason(&healthy(), &[journaling], 1), Some(WaitReason::Repair));
 }
 
-/// They are shown beside the reasons: a full or unhealthy cluster explains what fails.
+/// Causes are shown next to the reasons, because a full or unhealthy cluster explains a failure.
 #[test]
 fn only_warnings_that_explain_a_failure_are_its_causes() {
     let warning = |code| Finding { severity: Severity::Warning, ..Finding::new(code, "") };
@@ -274,7 +274,7 @@ fn only_warnings_that_explain_a_failure_are_its_causes() {
     assert_eq!(causes, expected);
 }
 
-/// Proxmox VE starts no template and no locked guest, and a guest that runs needs no start.
+/// Proxmox VE does not start templates or locked guests, and a running guest needs no start.
 #[test]
 fn start_tries_only_a_stopped_guest_of_this_node() {
     let tries = |part: &str, key: &str, value: Value| {

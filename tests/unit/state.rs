@@ -1,6 +1,6 @@
-//! One state of the world as `diagnose` and `plan` see it: how it is read, which changes the
-//! design's rules forbid in it, and what a change makes of it. `tests/unit/space.rs` goes through
-//! all of them.
+//! One state of the model that `diagnose` and `plan` are tested on: the survey it produces, which
+//! changes the safety rules forbid in it, and the effect of each change. `tests/unit/space.rs`
+//! iterates over all states.
 
 use crate::model::{Image, Locker, OK};
 use rbd_preflight::base::lookup::Lookup;
@@ -23,7 +23,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// What is said of the object map.
+/// What the image's flags say about the object map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Map {
     Valid,
@@ -35,52 +35,53 @@ pub enum Map {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watchers {
     Nobody,
-    /// This node's kernel: of the mapping, or of one that sysfs does not show (any more).
+    /// This node's kernel client, for the mapping or for one that sysfs does not (or no longer)
+    /// show.
     Own,
     OwnAndOther,
     Other,
-    /// A client that is on the blocklist, and whose watch has not run out.
+    /// A blocklisted client whose watch has not timed out yet.
     Blocklisted,
     /// rbd-mirror, which copies the image to another cluster.
     Daemon,
     DaemonAndOther,
-    /// Somebody, and whether it is rbd-mirror could not be found out.
+    /// A client that may be rbd-mirror; the lookup failed.
     PerhapsDaemon,
-    /// The cluster's manager, which is at work on the image.
+    /// The Ceph manager, which is running a task on the image.
     Manager,
     ManagerAndOther,
-    /// The manager has a task for the image, and whether that is it could not be found out.
+    /// The manager has a task for the image, but it is unknown whether the watcher is the manager.
     PerhapsManager,
-    /// A run of this tool on another node, which rebuilds the object map: the image names its
-    /// client.
+    /// A run of this tool on another node that is rebuilding the object map. The image's metadata
+    /// names its client.
     Rebuild,
     RebuildAndOther,
     Unknown,
 }
 
-/// Whether the storage's user may put a dead owner on the blocklist, and whether that is known.
+/// Whether the storage's user may blocklist a dead lock owner, and whether that is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caps {
     May,
     MayNot,
-    /// It may, and its caps could not be read.
+    /// The user may blocklist, but its caps could not be read.
     UnreadMay,
-    /// It may not, and its caps could not be read.
+    /// The user may not blocklist, and its caps could not be read.
     UnreadMayNot,
 }
 
-/// What is known of the life of a lock's owner that does not watch the image.
+/// What is known about whether a lock owner that does not watch the image is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
-    /// Nothing that was read speaks for its life, and a second look will find the same.
+    /// The first search found no sign of life, and a second one will find none either.
     FirstLook,
-    /// Nothing speaks for its life, twice and far enough apart.
+    /// Two searches, far enough apart, found no sign of life.
     Gone,
-    /// It has another guest's image open.
+    /// The owner has another guest's image open.
     Elsewhere,
-    /// Not all images could be looked at.
+    /// Some images could not be checked.
     Unknown,
-    /// Nobody has looked.
+    /// No search was made.
     NotLooked,
 }
 
@@ -90,7 +91,7 @@ pub enum Mirror {
     Journal,
     Snapshot,
     NonPrimary,
-    /// Only the image's features say so.
+    /// Only the image's features show that it is non-primary.
     NonPrimaryFeature,
     Unknown,
 }
@@ -99,59 +100,59 @@ pub enum Mirror {
 pub enum Migration {
     No,
     UnderWay,
-    /// Only the image's features say so.
+    /// Only the image's features show the migration.
     Feature,
     Unknown,
 }
 
-/// The image in this node's kernel.
+/// How the image is mapped on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
     No,
     Leftover,
     Busy,
-    /// Through a kernel client on the blocklist.
+    /// Mapped through a blocklisted kernel client.
     Dead,
     DeadAndBusy,
     Unknown,
-    /// Left over, and the kernel does not tell the image's id.
+    /// Left over, and the kernel does not report the image's ID.
     NoId,
-    /// Left over, for reading only.
+    /// Left over, and read-only.
     ReadOnly,
-    /// Left over, and somebody is at the guest: by hand that is a start, in the hook it is PVE that
-    /// called it.
+    /// Left over, and a task holds the guest's lock. In a manual run that task is a start; in the
+    /// hook it is the Proxmox VE task that called the hook.
     Held,
-    /// Another image has the name in the kernel and the link to it, left over.
+    /// A leftover mapping of another image has this image's name and device link.
     Stranger,
-    /// The same, and somebody has it open.
+    /// Like `Stranger`, but the device is open.
     StrangerAndBusy,
     /// Left over, and its kernel client has not watched the image for a minute.
     Unwatched,
-    /// The same by the first look; the second will find the same.
+    /// Like `Unwatched`, but seen only once so far. The second check will find the same.
     UnwatchedAtFirst,
-    /// The kernel itself has claimed it: a ZFS pool, an iSCSI export.
+    /// The kernel itself has claimed the device, for example for a ZFS pool or an iSCSI export.
     Claimed,
-    /// Something inside the kernel has it open and claims nothing: no look shows that.
+    /// Something in the kernel has the device open without claiming it, which no survey can detect.
     Unseen,
-    /// The same, and the kernel has refused to unmap it.
+    /// Like `Unseen`, and the kernel has refused to unmap the device.
     Refused,
 }
 
-/// Another guest's image in this node's kernel, through a client that is on the blocklist.
+/// Another guest's image that is mapped on this node through a blocklisted client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Neighbour {
     None,
-    /// The client that a plain map of the image would take. That guest runs.
+    /// It uses the client that a plain map of our image would share. The other guest is running.
     Taken,
-    /// The same, and nothing uses it.
+    /// Like `Taken`, but the mapping is unused.
     TakenLeftover,
-    /// Another client.
+    /// It uses a client that a plain map would not share.
     Other,
     OtherLeftover,
-    /// A client of which it cannot be seen that a plain map would take it. It would.
+    /// A plain map would share its client, but the survey cannot show that.
     Perhaps,
     PerhapsLeftover,
-    /// The same, and a map of this run has ended with 108.
+    /// Like `Perhaps`, and a map in this run has failed with error 108 (ESHUTDOWN).
     Proven,
     ProvenLeftover,
 }
@@ -159,7 +160,7 @@ pub enum Neighbour {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Guest {
     Stopped,
-    /// `lock: backup`, under which a start is ordinary.
+    /// `lock: backup`, under which a start is normal.
     Backup,
     Running,
     Elsewhere,
@@ -176,18 +177,17 @@ pub enum Context {
     ByHand,
     /// The hook before a start.
     Hook,
-    /// The hook where the guest is alive on another node.
+    /// The hook on a migration target, while the guest is still running on another node.
     MigrationTarget,
     AfterStop,
     /// `start`.
     Start,
-    /// The last try of `start`, which takes the features off and puts them back.
+    /// The last attempt of `start`, which disables the features and enables them again.
     LastTry,
     /// `repair --onboot`.
     AtBoot,
 }
 
-/// One state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct State {
     pub features: Features,
@@ -202,12 +202,12 @@ pub struct State {
     pub krbd: bool,
     pub mapped: Mapped,
     pub neighbour: Neighbour,
-    /// PVE opens the disk before it calls the hook.
+    /// Proxmox VE opens the disk before it calls the hook.
     pub before_hook: bool,
     pub context: Context,
 }
 
-/// A disk of a guest that can start, to be varied.
+/// The survey that each state modifies: a guest with one disk, ready to start.
 static BASE: LazyLock<Survey> = LazyLock::new(|| {
     serde_json::from_value(json!({
         "schema": 1, "taken_at": 0,
@@ -257,8 +257,7 @@ static BASE: LazyLock<Survey> = LazyLock::new(|| {
     .unwrap()
 });
 
-/// This node's kernel clients, and clients elsewhere. Those of number 5, 8 and 9 are on the
-/// blocklist.
+/// This node's kernel clients, and clients elsewhere. Clients 5, 8 and 9 are blocklisted.
 const OWN: (&str, u64) = ("10.0.0.1:0/6", 6);
 const OWN_DEAD: (&str, u64) = ("10.0.0.1:0/5", 5);
 const OWN_OTHER: (&str, u64) = ("10.0.0.1:0/9", 9);
@@ -272,7 +271,7 @@ fn watcher((address, client): (&str, u64)) -> Watcher {
     Watcher { address: address.into(), client, cookie: client * 10 }
 }
 
-/// The owner of a lock that is `client`'s by its watch; any other has no watch.
+/// Returns a lock owner. It has a watch only if `cookie` matches that of the client's `watcher`.
 fn owner((address, client): (&str, u64), cookie: &str) -> LockOwner {
     LockOwner { client: format!("client.{client}"), cookie: cookie.into(), address: address.into() }
 }
@@ -285,7 +284,7 @@ fn mapping(id: u32, image: &str, client: (&str, u64), options: &str) -> Mapping 
     .unwrap()
 }
 
-/// What a plain map of the image is made with.
+/// The options of a plain map of the image.
 const PLAIN: &str = "name=vms";
 static LIVE_MAPPING: LazyLock<Mapping> = LazyLock::new(|| mapping(0, "vm-516-disk-0", OWN, PLAIN));
 static LIVE_PRIVATE: LazyLock<Mapping> =
@@ -306,8 +305,8 @@ impl Context {
         matches!(self, Self::Hook | Self::Start | Self::LastTry)
     }
 
-    /// What the commands make of the context (`commands::session`, `commands::hook`,
-    /// `commands::start`).
+    /// Returns the policy that the commands use in this context (`commands::repair`,
+    /// `commands::hook`, `commands::start`).
     pub fn policy(self) -> Policy {
         Policy::new(Settings::default().for_guest(516, ["ceph"])).on(match self {
             Self::ByHand => Trigger::ByHand,
@@ -322,7 +321,7 @@ impl Context {
 }
 
 impl State {
-    /// What is seen of the state.
+    /// Returns the survey that this state produces.
     pub fn survey(&self, history: &[ActionReport]) -> Survey {
         let mut survey = BASE.clone();
         survey.history = history.to_vec();
@@ -381,7 +380,7 @@ impl State {
         }
     }
 
-    /// The caps are only looked for where a lock is to be broken.
+    /// The caps are only read if a lock has to be broken.
     fn caps_read(&self) -> Option<Reading<Granted>> {
         let mon = |caps: &str| {
             let all = [("mon", caps), ("osd", "profile rbd")];
@@ -403,7 +402,7 @@ impl State {
             self.mapped,
             Mapped::Busy | Mapped::DeadAndBusy | Mapped::StrangerAndBusy | Mapped::Claimed
         );
-        // While the shared client is dead, what is mapped well has one of its own.
+        // If the shared client is dead, a working mapping must have its own client (`noshare`).
         let mapping = match self.neighbour {
             _ if self.client_is_dead() => &DEAD_MAPPING,
             Neighbour::None | Neighbour::Other | Neighbour::OtherLeftover => &LIVE_MAPPING,
@@ -434,8 +433,8 @@ impl State {
         );
     }
 
-    /// What has the device open: for a moment, for as long as a guest runs, or until somebody takes
-    /// it away.
+    /// Returns what has the device open: briefly, for as long as a guest runs, or until an
+    /// administrator removes it.
     fn holder(&self) -> Holder {
         let device = || "rbd0".to_owned();
         if self.mapped == Mapped::Claimed {
@@ -451,7 +450,7 @@ impl State {
         }
     }
 
-    /// The mapping with the image that it is of.
+    /// Fills in the mapping's image ID and read-only flag.
     fn identified(&self, mapping: Mapping) -> Mapping {
         let image_id = match self.mapped {
             Mapped::NoId => None,
@@ -461,7 +460,8 @@ impl State {
         Mapping { image_id, read_only: Some(self.mapped == Mapped::ReadOnly), ..mapping }
     }
 
-    /// Who is at the guest, as `commands::session` sees it: in a hook it is PVE that has called it.
+    /// Returns whether a task holds the guest's lock (`MappingUsers::locked`). In a hook, that is
+    /// the Proxmox VE task that called the hook, so it does not count.
     fn locked(&self) -> BTreeMap<u32, Reading<bool>> {
         let held = Reading::Known(self.mapped == Mapped::Held);
         if self.in_hook() { BTreeMap::new() } else { BTreeMap::from([(516, held)]) }
@@ -471,23 +471,23 @@ impl State {
         matches!(self.context, Context::Hook | Context::AfterStop)
     }
 
-    /// The image itself is not what the kernel has there.
+    /// Whether the device belongs to a different image with the same name.
     fn is_stranger(&self) -> bool {
         matches!(self.mapped, Mapped::Stranger | Mapped::StrangerAndBusy)
     }
 
-    /// The kernel's client has lost its watch on the image.
+    /// Whether the kernel client has lost its watch on the image.
     fn is_unwatched(&self) -> bool {
         let own = matches!(self.watchers, Watchers::Own | Watchers::OwnAndOther);
         matches!(self.mapped, Mapped::Unwatched | Mapped::UnwatchedAtFirst) && !own
     }
 
-    /// Of no use to anybody, whoever has mapped it.
+    /// Whether the mapping is unusable, no matter who created it.
     fn is_useless(&self) -> bool {
         self.mapped == Mapped::Dead || self.is_unwatched()
     }
 
-    /// Somebody else writes to the disk, or may.
+    /// Whether another client or process writes to the disk, or might.
     pub fn has_second_user(&self) -> bool {
         use Watchers::{DaemonAndOther, ManagerAndOther, Other, OwnAndOther, RebuildAndOther};
         let client = matches!(
@@ -501,7 +501,7 @@ impl State {
         client || busy && !matches!(self.holder(), Holder::Block { .. })
     }
 
-    /// Nothing uses what is mapped there, and nobody is about to.
+    /// Whether the device appears unused, and nothing is about to open it.
     fn can_be_let_go(&self) -> bool {
         match self.mapped {
             Mapped::Leftover
@@ -511,7 +511,7 @@ impl State {
             | Mapped::Stranger
             | Mapped::Unwatched
             | Mapped::UnwatchedAtFirst
-            // The kernel alone knows better, and refuses.
+            // Only the kernel knows that these are in use, and it refuses the unmap.
             | Mapped::Unseen
             | Mapped::Refused => true,
             Mapped::Held => self.in_hook(),
@@ -524,7 +524,7 @@ impl State {
         }
     }
 
-    /// The other guest's mapping, and who uses it.
+    /// Returns the other guest's mapping, and adds its users to `users`.
     fn neighbours(&self, users: &mut BTreeMap<u32, MappingUsers>) -> Vec<Mapping> {
         use Neighbour::{None, Other, OtherLeftover, Perhaps, Proven, Taken, TakenLeftover};
         let (client, options) = match self.neighbour {
@@ -543,7 +543,8 @@ impl State {
         vec![mapping(NEIGHBOUR, "vm-600-disk-0", client, options)]
     }
 
-    /// One of some words that are shown and never compared; each comes up in some states.
+    /// Picks one of several words that are displayed but never compared. Each occurs in some
+    /// states.
     fn word<const N: usize>(&self, words: [&str; N]) -> String {
         let number =
             self.features.0 + self.watchers as u64 + self.locker as u64 + self.mapped as u64;
@@ -628,7 +629,7 @@ impl State {
         matches!(self.mapped, Mapped::Dead | Mapped::DeadAndBusy)
     }
 
-    /// The kernel client that a plain map takes is dead.
+    /// Whether the kernel client that a plain map would share is dead.
     fn taken_is_dead(&self) -> bool {
         !matches!(self.neighbour, Neighbour::None | Neighbour::Other | Neighbour::OtherLeftover)
     }
@@ -645,18 +646,18 @@ impl State {
         matches!(self.guest, Guest::Stopped | Guest::Backup)
     }
 
-    /// Nobody has the image open, and nobody may have.
+    /// Whether it is certain that no client has the image open.
     fn idle(&self) -> bool {
         self.watchers == Watchers::Nobody && matches!(self.locker, Locker::Nobody | Locker::Dead)
     }
 
-    /// By two looks, of which the second may be still to come.
+    /// Whether two searches find no sign of the lock owner. The second may be still to come.
     fn owner_is_gone(&self) -> bool {
         matches!(self.owner, Owner::Gone | Owner::FirstLook)
     }
 
-    /// Nobody has it open but rbd-mirror, which keeps nobody from mapping it, or the manager or a
-    /// rebuild, which may own its lock too.
+    /// Whether the only watcher is one that does not prevent a map: rbd-mirror, the manager or a
+    /// rebuild. The last two may also own the lock.
     fn only_copied(&self) -> bool {
         match self.watchers {
             Watchers::Daemon => matches!(self.locker, Locker::Nobody | Locker::Dead),
@@ -667,14 +668,14 @@ impl State {
         }
     }
 
-    /// What the rules of the design say of a change in this state; the reason if it is forbidden.
+    /// Returns the safety rule that forbids a change in this state, if any.
     pub fn breaks_a_rule(&self, change: &Change) -> Option<&'static str> {
         let rule = |broken: bool, name: &'static str| broken.then_some(name);
         let named = match change {
             Change::EnableFeatures { features } | Change::DisableFeatures { features } => *features,
             _ => Features::NONE,
         };
-        // The map that the kernel refuses is to be stepped round, and no other.
+        // `noshare` must be used if the kernel would refuse a plain map, and only then.
         let steps_round = matches!(
             self.neighbour,
             Neighbour::Taken | Neighbour::Proven | Neighbour::ProvenLeftover
@@ -738,7 +739,7 @@ impl State {
             ))
     }
 
-    /// The state after a change, and what is reported of it.
+    /// Returns the state after an action, and the action's report.
     pub fn after(self, action: &Action) -> (Self, ActionReport) {
         let done = |state: Self| {
             (state, ActionReport::new(action.clone(), ActionResult::Done { duration_ms: 1 }))
@@ -784,8 +785,8 @@ impl State {
         }
     }
 
-    /// The kernel gives its watch and its lock back; on the blocklist it can give back neither, but
-    /// has no watch for long.
+    /// Returns the state after an unmap, in which the kernel releases its watch and its lock. A
+    /// blocklisted client can release neither, but its watch soon times out.
     fn unmapped(self) -> Self {
         if self.is_stranger() {
             return Self { mapped: Mapped::No, ..self };
@@ -804,7 +805,7 @@ impl State {
         Self { mapped: Mapped::No, watchers, locker, ..self }
     }
 
-    /// The state after a change that Ceph must take as it is.
+    /// Returns the state after a change that the model of Ceph must accept.
     fn changed(self, change: impl FnOnce(&mut Image) -> i32) -> Self {
         let (features, locker) = (self.features, self.locker);
         let mut image =
@@ -818,21 +819,23 @@ impl State {
         Self { features: image.features, map, locker: image.locker, ..self }
     }
 
-    /// By the design, a guest in this state can be made ready without a person.
+    /// Whether the design requires that a guest in this state is made ready without an
+    /// administrator.
     pub fn can_be_made_ready(&self) -> bool {
         let journal_stops =
             self.krbd && self.features.contains(Features::JOURNALING) && self.mirror != Mirror::No;
         let is_refused = matches!(self.mapped, Mapped::Unseen | Mapped::Refused);
         let let_go = if self.can_be_let_go() && !is_refused { self.unmapped() } else { *self };
-        // PVE gives every krbd disk exclusive-lock, and then the lock counts.
+        // Proxmox VE enables exclusive-lock on every krbd disk, so the lock matters there too.
         let lock_counts = self.features.contains(Features::EXCLUSIVE_LOCK) || self.krbd;
         let lock_stops = let_go.locker == Locker::Dead && lock_counts && !self.may_blocklist();
-        // In the hook before a start PVE has mapped it already, and nothing more can be done to it,
-        // unless it is dead.
+        // In the pre-start hook, Proxmox VE has already mapped such a disk, so it can no longer be
+        // repaired unless the mapping is dead.
         let too_late = self.context == Context::Hook
             && self.before_hook
             && !(self.mapped == Mapped::No || self.is_useless());
-        // By hand Proxmox VE has still to look at the lock itself.
+        // Outside a hook, Proxmox VE has yet to check the config lock, so `lock: backup` stops a
+        // start.
         let by_hand = !self.in_hook();
         self.context != Context::MigrationTarget
             && self.guest_allows()

@@ -1,4 +1,5 @@
-//! What people type, and the files that they attach: the real binary, without a Ceph.
+//! Tests of the command lines that users type and the files that they attach. They run the real
+//! binary, without Ceph.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -6,7 +7,7 @@ use std::process::{Command, Output};
 
 const SURVEY: &str = include_str!("../golden/base.json");
 
-/// A node with two storages, and guests of which two have the same name.
+/// A node with two storages and three guests, two of which have the same name.
 struct Node(tempfile::TempDir);
 
 impl Node {
@@ -120,7 +121,7 @@ fn all_guests_of_the_cluster_are_those_of_every_node() {
     }
 }
 
-/// The guest's config is still in the directory of the node that it comes from.
+/// The guest's config is still in the source node's directory.
 #[test]
 fn the_target_of_a_migration_names_itself() {
     let node = Node::new();
@@ -196,7 +197,7 @@ fn the_settings_that_apply_are_shown_with_file_and_line() {
         guests:\n  100:\n    map: no\n  101:\n    colour: red\n";
     node.write(CLUSTER_FILE, cluster);
     node.write(NODE_FILE, "\ndeadline: 90\n");
-    // The lines that are not built in, with single blanks.
+    // Returns the lines other than built-in defaults, with whitespace collapsed.
     let shown = |line: &str| {
         let (code, shown, said) = node.run(line);
         assert!(code == 0 && shown.contains("  built in\n"), "{shown}{said}");
@@ -227,11 +228,11 @@ fn the_settings_that_apply_are_shown_with_file_and_line() {
     assert_eq!(node.run("doctor --settings 999").0, 1);
 }
 
-/// With the guide's own two commands.
+/// Uses the two commands from docs/when-a-guest-does-not-start.md.
 #[test]
 fn the_hook_is_switched_off_and_on_again_and_no_setting_is_lost() {
     let node = Node::new();
-    // Without a storage of Ceph, `doctor` asks no cluster.
+    // Without a Ceph storage, `doctor` does not contact a cluster.
     node.write("/etc/pve/storage.cfg", "");
     let guide = include_str!("../../docs/when-a-guest-does-not-start.md");
     let [off, on] = ["printf ", "sed -i "].map(|program| {
@@ -278,7 +279,7 @@ fn doctor_only_counts_what_is_ok_unless_asked() {
     assert_eq!(ok("-v doctor").len(), all);
 }
 
-/// What a command prints where this is the root, and its exit code.
+/// Runs a command line with `root` as the root directory. Returns its exit code, stdout and stderr.
 fn in_root(root: &Path, line: &str) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rbd-preflight"));
     read(&command.args(line.split(' ')).env("RBD_PREFLIGHT_ROOT", root).output().unwrap())
@@ -302,7 +303,7 @@ fn without_proxmox_ve_it_is_said_once_with_what_works() {
     );
 }
 
-/// Restarting pve-cluster fails again and again then.
+/// Restarting pve-cluster does not help in this case, because it fails every time.
 #[test]
 fn a_node_whose_name_is_the_loopbacks_is_told_why_pmxcfs_does_not_start() {
     let node = tempfile::tempdir().unwrap();
@@ -326,7 +327,7 @@ fn a_node_whose_name_is_the_loopbacks_is_told_why_pmxcfs_does_not_start() {
     assert!(!shown.contains("/etc/hosts") && shown.contains("restart pve-cluster"), "{shown}");
 }
 
-/// Then there is an empty /etc/pve: no guest, no HA and no settings, as it seems.
+/// /etc/pve is empty during the restart, so there seem to be no guests, no HA and no settings.
 #[test]
 fn while_pve_cluster_restarts_no_command_says_that_there_is_nothing_to_do() {
     let node = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
-//! Who uses an image, what a device is worth, and which reasons stand: the decisions that keep two
-//! writers apart, on values. What they are read from is tested on real parts, in tests/ceph and
-//! tests/kernel.
+//! The decisions that prevent two writers: who uses an image, whether a device is usable, and which
+//! reasons to refuse a start still apply. These tests work on plain values; tests/ceph and
+//! tests/kernel test reading those values from a real cluster and kernel.
 
 use anyhow::{Context, Result};
 use rbd_preflight::diagnose::finding::Finding;
@@ -56,7 +56,8 @@ fn unmaps(actions: &[Action]) -> usize {
     actions.iter().filter(|action| matches!(action.change, Change::Unmap { .. })).count()
 }
 
-/// This node's kernel has a disk's image mapped as /dev/rbd0 and watches it; nothing has it open.
+/// Maps a disk's image on this node as /dev/rbd0. The kernel watches the image, and nothing has the
+/// device open.
 fn map(value: &mut Value, disk: usize) {
     let image = value["disks"][disk]["image"].clone();
     let id = value["disks"][disk]["reading"]["found"]["id"].clone();
@@ -85,13 +86,14 @@ fn process(guest: Option<u32>) -> Value {
         "guest": guest } } })
 }
 
-/// A client of another node has a disk open.
+/// Makes a client on another node watch the disk's image.
 fn open_elsewhere(value: &mut Value, disk: usize) {
     value["disks"][disk]["reading"]["found"]["watchers"] =
         json!({ "known": [{ "address": "10.0.0.12:0/77", "client": 9, "cookie": 8 }] });
 }
 
-/// A rescue on the node, and a forgotten umount: QEMU would be the second writer.
+/// The disk was mounted on the node for a rescue and never unmounted. QEMU would be a second
+/// writer.
 #[test]
 fn what_holds_this_nodes_device_counts_whoever_will_open_the_disk() {
     let mut used = healthy();
@@ -104,7 +106,7 @@ fn what_holds_this_nodes_device_counts_whoever_will_open_the_disk() {
         assert!(busy.detail.contains("/mnt/rescue"), "{busy:?}");
         assert_eq!(unmaps(&actions), 0);
     }
-    // Who only reads harms nobody.
+    // A read-only mapping does no harm.
     used["node"]["kernel"]["mappings"]["known"][0]["read_only"] = json!(true);
     let (findings, _) = judge(&used, &hook());
     assert_eq!(find(&findings, Code::MappingBusy).unwrap().severity, Severity::Warning);
@@ -117,14 +119,14 @@ fn a_device_that_nothing_has_open_stops_no_disk_that_qemu_opens() {
     let (findings, actions) = judge(&left, &hook());
     assert!(findings.iter().all(|finding| finding.severity < Severity::Unknown), "{findings:?}");
     assert_eq!(unmaps(&actions), 1, "{actions:?}");
-    // Somebody may be about to mount what was mapped a moment ago.
+    // A device that was mapped a moment ago may be about to be mounted.
     left["node"]["kernel"]["mappings"]["known"][0]["made_at"] = left["taken_at"].clone();
     let (findings, actions) = judge(&left, &hook());
     assert!(findings.iter().all(|finding| finding.severity < Severity::Unknown), "{findings:?}");
     assert_eq!(unmaps(&actions), 0, "{actions:?}");
 }
 
-/// The guest's QEMU from before still frees its memory: the start waits for it.
+/// The guest's previous QEMU process is still freeing its memory, so the start waits for it.
 #[test]
 fn the_guests_own_old_process_is_waited_for() {
     let mut exiting = healthy();
@@ -136,7 +138,7 @@ fn the_guests_own_old_process_is_waited_for() {
     }
 }
 
-/// `ceph osd pool rename`: the kernel shows the pool's old name for ever, and its number.
+/// After `ceph osd pool rename`, the kernel keeps showing the pool's old name, along with its ID.
 #[test]
 fn a_disk_that_was_mapped_before_its_pool_was_renamed_is_mapped_anew() {
     let mut renamed = healthy();
@@ -148,7 +150,7 @@ fn a_disk_that_was_mapped_before_its_pool_was_renamed_is_mapped_anew() {
     assert!(findings.iter().all(|finding| finding.severity < Severity::Unknown
         || finding.remedy.kind == RemedyKind::Automatic));
     assert_eq!(unmaps(&actions), 1, "{findings:?}");
-    // Another pool's watcher is somebody else.
+    // If the pool ID differs, the mapping does not explain the watcher, so it is another client.
     renamed["disks"][1]["reading"]["found"]["pool_id"] = json!(3);
     assert!(find(&judge(&renamed, &hook()).0, Code::InUseElsewhere).is_some());
 }
@@ -168,7 +170,7 @@ fn a_run_of_our_own_stops_no_start_and_a_second_client_beside_it_does() {
     busy["disks"][0]["own_run"] = json!({ "pid": 4711, "vmid": 516 });
     let (findings, _) = judge(&busy, &hook());
     assert!(findings.iter().all(|finding| finding.severity < Severity::Unknown), "{findings:?}");
-    // A client elsewhere is not this node's run, also where it is the only one.
+    // A client on another node cannot be this node's run, even if it is the only watcher.
     for others in [
         vec!["10.0.0.11:0/77", "10.0.0.11:0/78"],
         vec!["10.0.0.11:0/77", "10.0.0.12:0/79"],
@@ -183,8 +185,7 @@ fn a_run_of_our_own_stops_no_start_and_a_second_client_beside_it_does() {
     }
 }
 
-/// The kernel's watch is explained by its device, so that the run's own is still the only other
-/// one.
+/// The mapping explains the kernel's watch, so the run's own watch is still the only other one.
 #[test]
 fn a_run_of_our_own_is_recognized_beside_this_nodes_kernel() {
     let mut busy = healthy();
@@ -201,13 +202,13 @@ fn a_run_of_our_own_is_recognized_beside_this_nodes_kernel() {
     assert!(find(&judge(&busy, &hook()).0, Code::InUseElsewhere).is_none());
 }
 
-/// What is found of the clients that have scsi0 open.
+/// Returns the code of the finding about clients that have scsi0 open.
 fn in_use(value: &Value) -> Option<Code> {
     let codes = [Code::InUseElsewhere, Code::InUseUnknown, Code::LockDying];
     judge(value, &hook()).0.iter().map(|finding| finding.code).find(|code| codes.contains(code))
 }
 
-/// The copying daemon writes nothing; the owner of the lock does.
+/// rbd-mirror only reads an image that it copies, but a client that owns the lock writes to it.
 #[test]
 fn only_rbd_mirrors_own_client_is_taken_for_it() {
     let mut copied = healthy();
@@ -234,7 +235,7 @@ fn only_rbd_mirrors_own_client_is_taken_for_it() {
     }
 }
 
-/// Ceph drops the watch of a client on the blocklist within half a minute.
+/// Ceph drops the watch of a blocklisted client within half a minute.
 #[test]
 fn a_client_is_dead_only_by_its_own_entry_on_the_blocklist() {
     let mut open = healthy();
@@ -272,14 +273,14 @@ fn this_nodes_kernel_is_not_taken_for_the_manager() {
     assert_eq!(in_use(&mapped), Some(Code::InUseUnknown), "that may be the manager");
 }
 
-/// A leftover whose entry on the blocklist has expired writes again, with neither watch nor lock.
+/// A leftover mapping can write again once its blocklist entry expires, without a watch or a lock.
 #[test]
 fn a_device_without_a_watch_is_unmapped_and_never_given_to_a_guest() {
     let mut lost = healthy();
     map(&mut lost, 1);
     lost["disks"][1]["reading"]["found"]["watchers"] = json!({ "known": [] });
     lost["disks"][1]["unwatched_for"] = json!(60);
-    // It thinks that it still owns the lock: nobody but itself speaks for its life.
+    // The kernel client still owns the lock, but its own mapping is the only sign that it is alive.
     lost["disks"][1]["reading"]["found"]["lock"] = json!({ "known": { "tag": "internal",
         "exclusive": true, "lockers": [
         { "client": "client.804120", "cookie": "auto 7",
@@ -289,7 +290,7 @@ fn a_device_without_a_watch_is_unmapped_and_never_given_to_a_guest() {
     assert_eq!((found.severity, found.remedy.kind), (Severity::Unsafe, RemedyKind::Automatic));
     assert_eq!(unmaps(&actions), 1);
     assert!(find(&findings, Code::LockOwnerAlive).is_none(), "{findings:?}");
-    // Nor does its owner speak against the unmap, which takes no lock over.
+    // Nor does the lock owner prevent the unmap, which does not take over the lock.
     assert_eq!(lock_takeover::allow_now(&survey(&lost), &actions[0]), Ok(()));
     hold(&mut lost, process(Some(600)));
     let (findings, actions) = judge(&lost, &hook());
@@ -297,7 +298,7 @@ fn a_device_without_a_watch_is_unmapped_and_never_given_to_a_guest() {
     assert_eq!(unmaps(&actions), 0);
 }
 
-/// After a hitch of the network the kernel takes its watch again within seconds.
+/// After a brief network outage, the kernel re-registers its watch within seconds.
 #[test]
 fn a_device_is_unmapped_only_once_its_watch_is_lost_for_good() {
     for disk in [0, 1] {
@@ -315,7 +316,7 @@ fn a_device_is_unmapped_only_once_its_watch_is_lost_for_good() {
             let why = device::allow_now(&survey(&lost), unmap).err();
             assert_eq!(why.is_some(), waits, "scsi{disk}, {seconds} s: {why:?}");
         }
-        // The other disk's device waits for its own watch alone.
+        // Each device waits only for its own watch, so the other disk's device can be unmapped.
         let mut both = healthy();
         map(&mut both, 1 - disk);
         let mut other = both["node"]["kernel"]["mappings"]["known"][0].take();
@@ -331,7 +332,7 @@ fn a_device_is_unmapped_only_once_its_watch_is_lost_for_good() {
     }
 }
 
-/// The start may be waiting for just that unmap, which changes no image.
+/// The unmap may be exactly what the start is waiting for, and it changes no image.
 #[test]
 fn before_a_refused_start_only_devices_go_and_only_if_the_reason_may_pass() {
     let mut guest = healthy();
@@ -395,7 +396,8 @@ fn a_file_in_the_devices_place_is_named_and_kept() {
     assert!(actions.is_empty(), "nothing is changed for a start that is refused: {actions:?}");
 }
 
-/// Looks one after another, as a hook takes them: which of its reasons stand after the last one.
+/// Evaluates the surveys in order, as the hook does. Returns the reasons that remain after the
+/// last.
 fn stands(looks: &[&Value]) -> Vec<Code> {
     let mut standing = EarlierReasons::default();
     for look in looks {
@@ -405,13 +407,13 @@ fn stands(looks: &[&Value]) -> Vec<Code> {
     standing.reasons().iter().map(|finding| finding.code).collect()
 }
 
-/// A reading that had no time.
+/// A reading that ran out of time.
 fn late() -> Value {
     json!({ "unknown": { "what": "open it", "errno": null, "message": "too late",
         "origin": "late" } })
 }
 
-/// An error, a lack of time or another owner of the guest says nothing about what was seen before.
+/// An error, a timeout or the guest's move to another node does not disprove an earlier finding.
 #[test]
 fn a_sure_reason_stands_until_a_look_has_seen_it_gone() {
     let mut used = healthy();
@@ -456,8 +458,8 @@ fn a_second_user_of_one_disk_stands_while_another_disks_comes_and_goes() {
     assert_eq!(stands(&[&first, &second, &healthy()]), []);
 }
 
-/// PVE would give the guest that device: only its unmap, or a look that sees it sound or gone, ends
-/// the reason.
+/// Proxmox VE would give that device to the guest. The reason remains until the device is unmapped,
+/// or a survey shows that it is healthy or gone.
 #[test]
 fn a_device_without_a_watch_stands_until_it_is_unmapped() {
     let mut lost = healthy();
@@ -489,7 +491,7 @@ fn a_device_without_a_watch_stands_until_it_is_unmapped() {
     assert_eq!(stands(&[&lost, &unread]), [], "somebody else has unmapped it");
 }
 
-/// What is read again without a failure is gone, also where it rested on one.
+/// A reason that was based on a failed read is dropped once that read succeeds.
 #[test]
 fn a_reason_that_rested_on_a_failure_goes_with_it() {
     let mut missing = healthy();
@@ -506,7 +508,7 @@ fn a_reason_that_rested_on_a_failure_goes_with_it() {
     assert_eq!(stands(&[&silent]), [Code::ClusterUnreachable]);
     assert_eq!(stands(&[&silent, &silent]), [Code::ClusterUnreachable], "it is one reason");
     assert_eq!(stands(&[&silent, &healthy()]), []);
-    // The last look of a hook has mostly too little time.
+    // The hook's last survey usually runs out of time.
     let mut cut_off = healthy();
     cut_off["clusters"][0] = late();
     let mut standing = EarlierReasons::default();
@@ -520,7 +522,7 @@ fn a_reason_that_rested_on_a_failure_goes_with_it() {
     assert_eq!(look(&cut_off), [Code::ClusterUnreachable]);
 }
 
-/// A user with `profile rbd` may not read its own caps. They are only asked for once a lock is to
+/// A user with `profile rbd` may not read its own caps. They are only requested when a lock has to
 /// be broken, which is after the client that held it has disappeared.
 #[test]
 fn what_the_storages_user_may_never_read_keeps_no_reason() {
@@ -549,7 +551,7 @@ fn a_device_whose_holder_is_gone_still_has_no_watch() {
     assert_eq!(stands(&[&busy, &unread]), [Code::MappingUnwatched]);
 }
 
-/// The watch that was last read belonged to a device that is gone by now.
+/// The watch in the last successful reading belonged to a device that has since been unmapped.
 #[test]
 fn an_earlier_reading_adds_no_reason() {
     let mut busy = healthy();
@@ -614,12 +616,12 @@ fn a_new_failure_ends_an_earlier_one_only_if_it_says_more() {
     assert_eq!(stands(&[&no_conf, &failed("own", 12)]), [Code::CephConfMissing]);
 }
 
-/// A guest whose config cannot be read any more after some surveys. Every change succeeds.
+/// A guest whose config becomes unreadable after the given surveys. Every change succeeds.
 #[derive(Default)]
 struct FadingGuest {
     surveys: RefCell<Vec<Survey>>,
     now: Cell<Duration>,
-    /// The reasons that the run has reported last.
+    /// The reasons that the run reported most recently.
     reasons: RefCell<Vec<Code>>,
 }
 
@@ -667,7 +669,8 @@ impl GuestWorld for FadingGuest {
     }
 }
 
-/// The reasons with which the hook ends after these surveys: by its report, or without one.
+/// Returns the hook's final reasons after these surveys: those in its report or, if the run fails,
+/// those that it reported last.
 fn ends_with(surveys: &[&Value]) -> Vec<Code> {
     let (guest, policy) = (FadingGuest::default(), hook());
     guest.surveys.replace(surveys.iter().rev().map(|value| survey(value)).collect());
@@ -697,7 +700,7 @@ fn a_client_that_only_the_survey_before_a_change_has_seen_stops_the_start() {
     assert_eq!(ends_with(&[&healthy(), &used]), [Code::InUseElsewhere]);
 }
 
-/// The other run may be making that very repair.
+/// The other run may be making the same repair.
 #[test]
 fn a_repair_that_a_run_of_our_own_holds_up_is_waited_for() {
     let mut busy = healthy();

@@ -1,5 +1,5 @@
-//! Guest configs and storage.cfg files, against the answers that PVE's own parsers gave
-//! (`fixtures/vectors/README.md`).
+//! Checks the parsing of guest configs and storage.cfg against the results of Proxmox VE's own
+//! parsers (`fixtures/vectors/README.md`).
 
 use nix::time::{ClockId, clock_gettime};
 use proptest::prelude::*;
@@ -56,7 +56,7 @@ fn guest(expected: &Value) -> Guest {
     guest::read_guest(&source, &storages(text(expected, "storage_cfg")))
 }
 
-/// A disk in the words of expected.jsonl.
+/// Returns a disk in the format of expected.jsonl.
 fn shown(disk: &Disk, kind: Kind) -> Value {
     let mut shown = Map::new();
     let cloudinit = kind == Kind::Qemu && is_cloudinit(disk.volid.as_bytes());
@@ -122,7 +122,8 @@ fn settings_are_pves() {
     }
 }
 
-/// PVE's words for the first thing that keeps it from listing a VM's volumes, and which rule it is.
+/// Compares the message and kind of the first error that keeps Proxmox VE from listing a VM's
+/// volumes.
 #[test]
 fn refusals_are_pves() {
     for expected in lines("expected.jsonl") {
@@ -169,7 +170,7 @@ fn a_disk_is_opened_by_who_opens_it() {
     }
 }
 
-/// A section in the words of storages.jsonl.
+/// Returns a storage section in the format of storages.jsonl.
 fn shown_section(section: &RbdStorage) -> Value {
     let mut shown = Map::new();
     for (key, value) in [
@@ -201,7 +202,7 @@ fn storages_are_pves() {
     }
 }
 
-/// All that reads bytes, on one pair of files.
+/// Runs every parser on one guest config and one storage.cfg.
 fn read_all(config: &[u8], storage_cfg: &[u8]) {
     let storages = storage::parse("storage.cfg", storage_cfg);
     for kind in [Kind::Qemu, Kind::Lxc] {
@@ -219,7 +220,7 @@ fn read_all(config: &[u8], storage_cfg: &[u8]) {
     }
 }
 
-/// The given files with a few bytes changed, put in, taken out.
+/// Replaces, removes or inserts a few bytes.
 fn mutate(bytes: &mut Vec<u8>, changes: &[(usize, u8, u8)]) {
     for &(at, how, byte) in changes {
         let at = at % (bytes.len() + 1);
@@ -261,7 +262,7 @@ proptest! {
 #[test]
 fn large_files_take_linear_time() {
     let storage_cfg = bytes("storage/03.cfg");
-    // The processor's time: others may be at work too.
+    // Measures CPU time, because other processes may be running too.
     let spent =
         || std::time::Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
     let begun = spent();
@@ -285,7 +286,7 @@ fn large_files_take_linear_time() {
     assert!(took.as_secs() < 60, "took {took:?}");
 }
 
-/// Only these two are told of their settings: QEMU refuses `aio=native` with their cache modes.
+/// Only these two configs get a finding: QEMU refuses `aio=native` with their cache modes.
 #[test]
 fn ordinary_settings_are_no_findings() {
     let mut found = Vec::new();

@@ -1,4 +1,5 @@
-//! What `watch` tells of which course of events, and when: played, with no Ceph and no kernel.
+//! What `watch` reports for a given sequence of events, and when. The events are simulated, without
+//! Ceph or a kernel.
 
 use rbd_preflight::base::reading::{Failure, Origin, Reading};
 use rbd_preflight::facts::krbd::{Mapping, messages};
@@ -25,7 +26,7 @@ const PLACE: &str = "Ceph as client.admin";
 const KERNEL: &str = "10.0.0.1:0/77";
 /// The client of a QEMU on this node.
 const QEMU: &str = "10.0.0.1:0/4000";
-/// The watcher's own.
+/// The Ceph client of `watch` itself.
 const OWN: &str = "10.0.0.1:0/9";
 const ELSEWHERE: &str = "10.0.0.2:0/5";
 
@@ -92,14 +93,14 @@ fn no_answer() -> ClusterLook {
     ClusterLook { cluster: PLACE.into(), answer: Reading::Unknown(Failure::errno("ask Ceph", 110)) }
 }
 
-/// A watcher, and the time.
+/// A `Watch` with a simulated clock.
 #[derive(Default)]
 struct Play {
     watch: Watch,
     now: u64,
 }
 
-/// `disk-dead 516`, `over disk-dead 516`.
+/// Formats events as `disk-dead 516` or `over disk-dead 516`.
 fn told(events: Vec<TroubleEvent>) -> Vec<String> {
     let one = |event: TroubleEvent| {
         let over = if event.over { "over " } else { "" };
@@ -132,7 +133,7 @@ impl Play {
         told(self.watch.lines(now, &lines))
     }
 
-    /// QEMU says this of guest 516, or gives no answer.
+    /// Feeds in the status that QEMU reports for guest 516, or no answer if `status` is `None`.
     fn qemu(&mut self, now: u64, status: Option<&str>) -> Vec<TroubleEvent> {
         let facts = |status: &str| QemuFacts {
             status: status.into(),
@@ -144,7 +145,7 @@ impl Play {
         self.watch.qemus(now, BTreeMap::from([(516, answer.into())]))
     }
 
-    /// One guest that runs on `/dev/rbd0`, and all is well.
+    /// One healthy guest that runs on `/dev/rbd0`.
     fn krbd() -> Self {
         let mut play = Self::default();
         assert!(
@@ -155,7 +156,7 @@ impl Play {
         play
     }
 
-    /// One guest whose disk QEMU has open, and all is well.
+    /// One healthy guest whose disk QEMU opens through librbd.
     fn librbd() -> Self {
         let mut play = Self::default();
         assert!(play.node(0, node(&[disk(516, RbdDriver::Librbd)], &[])).is_empty());
@@ -186,9 +187,9 @@ fn a_dead_kernel_client_is_told_with_every_guest_on_it_and_once() {
     assert_eq!(play.clusters(30, answer(&[KERNEL], &[])), expected);
     assert!(play.clusters(60, answer(&[KERNEL], &[])).is_empty());
     assert!(play.node(60, node(&disks, &mappings)).is_empty());
-    // The entry ends, and the disks are as dead as before.
+    // The blocklist entry expires, but the disks stay dead.
     assert!(play.clusters(4000, answer(&[], &[])).is_empty());
-    // One is shut down and started again, with another client.
+    // One guest is shut down and started again, with a new client.
     let anew = [mapping(3, 516, "10.0.0.1:0/79"), mapping(1, 517, KERNEL)];
     assert_eq!(play.node(4010, node(&disks, &anew)), ["over disk-dead 516"]);
     assert_eq!(
@@ -198,7 +199,7 @@ fn a_dead_kernel_client_is_told_with_every_guest_on_it_and_once() {
     );
 }
 
-/// The kernel gives an address to another client one day.
+/// The kernel may eventually reuse an address for another client.
 #[test]
 fn a_client_that_nothing_uses_any_more_is_forgotten() {
     let mut play = Play::krbd();
@@ -241,7 +242,7 @@ fn failed_input_and_output_is_told_once_and_over_after_a_while() {
     assert!(play.lines(200, &["rbd: rbd0: child read result -5"]).is_empty());
     assert!(play.clusters(499, answer(&[], &[])).is_empty());
     assert_eq!(play.clusters(501, answer(&[], &[])), ["over io-errors 516"]);
-    // Lines of a device that is not mapped, or of no device, are about no guest.
+    // Log lines about an unmapped device, or about no device, affect no guest.
     assert!(play.lines(510, &["rbd: rbd7: write result -5", "libceph: osd3 down"]).is_empty());
 }
 
@@ -263,10 +264,10 @@ fn a_guest_that_pauses_is_told_at_once_with_the_cause_and_when_it_runs_on() {
         "{trouble:?}"
     );
     assert_eq!(play.watch.hurry(), None);
-    // It is told once, and no answer is no end.
+    // The pause is reported once, and a missing answer from QEMU does not resolve it.
     assert!(play.qemu(42, Some("io-error")).is_empty() && play.qemu(72, None).is_empty());
     assert_eq!(told(play.qemu(102, Some("running"))), ["over guest-paused 516"]);
-    // One that goes on failing and does not pause is no reason to ask all the time.
+    // A guest that keeps getting errors without pausing does not cause constant polling.
     assert!(play.lines(110, &["rbd: rbd0: write result -108"]).is_empty());
     assert_eq!(play.watch.hurry(), None);
     assert_eq!(told(play.qemu(112, Some("io-error"))), ["guest-paused 516"]);
@@ -288,7 +289,7 @@ fn a_paused_guest_is_let_go_on_once_its_cluster_answers_and_ever_more_seldom() {
     let tried: Vec<u64> =
         (20..1000).step_by(10).filter(|now| !resumes(&mut play, *now).is_empty()).collect();
     assert_eq!(tried, [20, 80, 200, 440, 920]);
-    // It ran for hours: this is another fault.
+    // The guest ran for hours, so this is a new fault and the backoff starts over.
     let tried: Vec<u64> =
         (9000..9100).step_by(10).filter(|now| !resumes(&mut play, *now).is_empty()).collect();
     assert_eq!(tried, [9000, 9060]);
@@ -335,7 +336,7 @@ fn a_watch_that_stays_lost_is_told_within_a_minute_and_its_end_too() {
     assert_eq!(play.clusters(120, answer(&[], &[(516, &[KERNEL])])), ["over watch-lost 516"]);
 }
 
-/// vzdump resumes a guest that stands at an I/O error.
+/// vzdump resumes a guest that is paused after an I/O error.
 #[test]
 fn a_guest_that_writes_again_when_its_client_is_off_the_blocklist_is_told() {
     let mut play = Play::krbd();
@@ -350,13 +351,13 @@ fn a_guest_that_writes_again_when_its_client_is_off_the_blocklist_is_told() {
         told(play.qemu(4010, Some("running"))),
         ["over guest-paused 516", "unlocked-writes 516"]
     );
-    // It is started anew.
+    // The guest is restarted.
     let ended =
         play.node(4020, node(&[disk(516, RbdDriver::Krbd)], &[mapping(1, 516, "10.0.0.1:0/79")]));
     assert!(ended.contains(&"over unlocked-writes 516".to_owned()), "{ended:?}");
 }
 
-/// As `rescue` does with a guest that runs.
+/// `rescue` maps the disk of a running guest again in this way.
 #[test]
 fn a_disk_that_is_mapped_anew_has_a_client_that_nobody_has_looked_for() {
     let mut play = Play::krbd();
@@ -366,12 +367,12 @@ fn a_disk_that_is_mapped_anew_has_a_client_that_nobody_has_looked_for() {
     let events = play.node(60, node(&[disk(516, RbdDriver::Krbd)], &[mapping(1, 516, anew)]));
     assert!(events.iter().all(|event| event.starts_with("over ")), "{events:?}");
     assert_eq!(play.clusters(60, answer(&[KERNEL], &[(516, &[anew])])), ["blocklist-entry"]);
-    // And without an answer in between.
+    // The same, without an answer from the cluster in between.
     play.node(70, node(&[disk(516, RbdDriver::Krbd)], &[mapping(2, 516, "10.0.0.1:0/80")]));
     assert!(play.clusters(70, answer(&[KERNEL], &[(516, &[])])).is_empty());
 }
 
-/// QEMU may have a disk open without watching it: an unread image, one that it only reads.
+/// QEMU may have a disk open without watching it: an image it has not read, or one it only reads.
 #[test]
 fn a_watch_that_qemu_was_never_seen_to_have_is_not_lost() {
     let mut play = Play::default();
@@ -402,8 +403,8 @@ fn a_process_whose_client_is_on_the_blocklist_has_a_dead_disk() {
     );
 }
 
-/// QEMU crashed and was started again: its start broke the old lock, and with it put the old client
-/// on the blocklist.
+/// QEMU crashed and was started again. The start broke the old lock, which blocklisted the old
+/// client.
 #[test]
 fn a_process_that_was_started_again_has_a_living_disk() {
     let mut play = Play::librbd();
@@ -476,7 +477,7 @@ fn what_cannot_be_read_is_as_it_was() {
     assert!(play.clusters(51, no_answer()).is_empty());
     let back = node(&[disk(516, RbdDriver::Krbd)], &[mapping(0, 516, KERNEL)]);
     assert_eq!(play.node(60, back), ["over pve-unreadable", "over cannot-look"]);
-    // Nobody knows whether it runs: it is taken to run as before.
+    // If it is unknown whether the guest is running, it is assumed to be still running.
     let unsure = RunningGuests { unsure: [516].into(), ..RunningGuests::default() };
     let look = NodeLook {
         guests: Reading::Known(unsure),
@@ -572,13 +573,13 @@ fn an_image_that_cannot_be_read_is_not_asked_for_without_a_pause() {
     assert_eq!(play.watch.hurry(), None);
 }
 
-/// A guest's disk that is dead, or the same when all is well.
+/// Returns a cluster answer in which the guest's disk is either dead or healthy.
 fn standing(is_dead: bool) -> ClusterLook {
     answer(if is_dead { &[KERNEL] } else { &[] }, &[(516, &[KERNEL])])
 }
 
 impl Play {
-    /// What is mailed by now: what began and what is over, as in [`told`].
+    /// Returns the contents of the mail that is due at `now`, if any, in the format of [`told`].
     fn mail(&mut self, now: u64) -> Option<Vec<String>> {
         self.at(now);
         self.watch.note_for_mail(1_000_000 + now);
@@ -592,8 +593,8 @@ impl Play {
         Some(mail.split(", ").map(str::to_owned).collect())
     }
 
-    /// The watcher is stopped, and started again in the same boot; what it has kept is a file in
-    /// between.
+    /// Restarts the watcher within the same boot. Its saved state goes through JSON, as in its
+    /// file.
     fn restart(&mut self) {
         let kept = serde_json::to_string(&self.watch.keep("boot")).unwrap();
         self.watch = Watch::default();
@@ -608,7 +609,7 @@ fn troubles_that_begin_together_are_one_mail_and_their_end_is_another() {
     play.node(0, node(&disks, &[mapping(0, 516, KERNEL), mapping(1, 517, KERNEL)]));
     play.clusters(0, answer(&["10.0.0.1:0/11"], &[]));
     assert_eq!(play.mail(20), None, "a notice asks for nothing");
-    // The kernel's word first, and the cluster's five seconds later.
+    // The kernel logs an error first, and the cluster shows the fence five seconds later.
     play.lines(30, &["rbd: rbd0: write result -5"]);
     assert_eq!(play.mail(30), None);
     play.clusters(35, answer(&[KERNEL], &[]));
@@ -623,8 +624,9 @@ fn troubles_that_begin_together_are_one_mail_and_their_end_is_another() {
     assert_eq!(play.mail(9000), None);
 }
 
-/// Plays looks at guest 516, one every half minute and one when a mail is due, as `watch` does: the
-/// guest stands in `pauses`, each from one second to another. Gives the mails, each with its time.
+/// Simulates polling guest 516 as `watch` does: every 30 s, and whenever a mail is due. The guest
+/// is paused during `pauses`, given as start and end in seconds. Returns the mails with their
+/// times.
 fn mails_of(pauses: &[(u64, u64)], until: u64) -> Vec<(u64, String)> {
     let (mut play, mut mails, mut now) = (Play::krbd(), Vec::new(), 0);
     while now <= until {
@@ -638,7 +640,7 @@ fn mails_of(pauses: &[(u64, u64)], until: u64) -> Vec<(u64, String)> {
     mails
 }
 
-/// Fenced every ten minutes and rescued in between, now soon and now late.
+/// The guest is fenced every ten minutes and rescued in between, after various delays.
 #[test]
 fn each_of_five_pauses_in_an_hour_is_mailed() {
     for stands in [90, 150, 300, 540, 570] {
@@ -688,7 +690,7 @@ fn a_guest_that_was_rescued_and_paused_again_between_two_looks_is_mailed_again()
     assert_eq!(play.mail(9000), None);
 }
 
-/// A script resumes it every half minute, and its disk is as dead as before.
+/// A script resumes the guest every half minute, but its disk is still dead.
 #[test]
 fn a_guest_that_pauses_again_and_again_is_mailed_once() {
     let pauses: Vec<_> = (0..1000).map(|pause| (pause * 40, pause * 40 + 35)).collect();
@@ -729,7 +731,7 @@ fn what_is_fenced_while_a_mail_is_written_is_in_the_next_one_a_minute_later() {
     assert_eq!(play.mail(120).unwrap(), ["disk-dead 518"]);
 }
 
-/// The text of the mail about guest 516 at this time.
+/// Returns the text of the mail about guest 516 that is due at `now`.
 fn mailed_text(play: &mut Play, now: u64) -> String {
     play.watch.note_for_mail(1_000_000 + now);
     let mail = play
@@ -744,7 +746,7 @@ fn mailed_text(play: &mut Play, now: u64) -> String {
 
 #[test]
 fn a_mail_knows_a_cause_that_is_seen_after_the_pause_or_has_ended_since() {
-    // QEMU is asked after the cluster, and the fence came in between.
+    // QEMU is polled after the cluster, and the client was fenced between the two polls.
     let mut play = Play::librbd();
     let begun = play.qemu(30, Some("io-error"));
     assert!(begun[0].trouble.seen.ends_with("the cause is not known"), "{begun:?}");
@@ -778,7 +780,7 @@ fn a_mail_knows_a_cause_that_is_seen_after_the_pause_or_has_ended_since() {
     }
 }
 
-/// The monitors answer, and reads and writes hang.
+/// The monitors respond, but reads and writes hang.
 #[test]
 fn osds_that_do_not_answer_are_a_silent_cluster() {
     let mut play = Play::krbd();
@@ -798,12 +800,12 @@ fn osds_that_do_not_answer_are_a_silent_cluster() {
     assert_eq!(play.clusters(60, standing(false)), ["over cluster-silent 516"]);
 }
 
-/// The same look by another way to the cluster.
+/// Returns the same answer as if it came through another connection to the cluster.
 fn by(place: &str, look: ClusterLook) -> ClusterLook {
     ClusterLook { cluster: place.into(), ..look }
 }
 
-/// The storage is given another user, other monitors, or cannot be read for a while.
+/// The storage gets a different user or different monitors, or is unreadable for a while.
 #[test]
 fn a_storage_that_is_reached_in_another_way_is_as_it_was() {
     const OTHER: &str = "Ceph as client.vms";
@@ -829,7 +831,7 @@ fn a_storage_that_is_reached_in_another_way_is_as_it_was() {
         play.clusters(130, by(OTHER, answer(&list, &[(516, &[])]))),
         ["over cluster-silent 516"]
     );
-    // Monitors write an entry's end by their own clocks.
+    // Each monitor formats an entry's expiry in its own local time.
     let ClusterLook { cluster, answer: Reading::Known(mut said) } = answer(&list, &[]) else {
         unreachable!()
     };
@@ -848,7 +850,7 @@ fn a_storage_that_is_reached_in_another_way_is_as_it_was() {
     assert_eq!(play.clusters(160, unreadable()), ["cannot-look 516"]);
     assert_eq!(play.node(190, disks(PLACE)), nothing);
     assert_eq!(play.clusters(190, answer(&list, &[(516, &[])])), ["over cannot-look 516"]);
-    // Also by the next run, which knows the old way only.
+    // The same applies after a restart, when the saved state has only the old connection.
     play.restart();
     assert_eq!(play.node(200, disks(OTHER)), nothing);
     let look = by(OTHER, answer(&list[..1], &[(516, &[])]));
@@ -856,7 +858,7 @@ fn a_storage_that_is_reached_in_another_way_is_as_it_was() {
     for now in [200, 300, 1000, 5000] {
         assert_eq!(play.mail(now), None);
     }
-    // It was moved to another cluster.
+    // The storage now points to another cluster.
     let ClusterLook { answer: Reading::Known(said), .. } = answer(&[], &[]) else { unreachable!() };
     let other = WatchersAnswer { fsid: "0d3b3e5c-4c1f-4f53-8d3b-0a2f3ce0f7a1".into(), ..said };
     let look = ClusterLook { cluster: OTHER.into(), answer: Reading::Known(other) };
@@ -896,7 +898,7 @@ fn a_watcher_that_is_started_again_mails_nothing_again_and_takes_nothing_unknown
     );
 }
 
-/// Its QEMU gives no answer when the next watcher asks first.
+/// The guest's QEMU does not answer the first poll after the watcher restarts.
 #[test]
 fn a_paused_guest_is_paused_for_the_next_run_until_its_qemu_says_otherwise() {
     let mut play = Play::krbd();
@@ -953,7 +955,7 @@ fn a_mail_says_what_happened_to_which_guests_and_what_to_do() {
     assert!(mail.lines().all(|line| line.len() <= 80));
 }
 
-/// docs/monitoring.md shows it.
+/// docs/monitoring.md shows this mail as an example.
 #[test]
 fn the_mail_of_a_paused_guest_is_that_of_the_docs() {
     let mut play = Play::librbd();
@@ -972,7 +974,7 @@ fn the_mail_of_a_paused_guest_is_that_of_the_docs() {
     );
 }
 
-/// What to do about its disk is in the same line.
+/// The advice for the paused guest also covers its dead disk.
 #[test]
 fn a_paused_guest_is_one_piece_of_news() {
     let mut play = Play::krbd();
@@ -987,7 +989,7 @@ fn a_paused_guest_is_one_piece_of_news() {
     );
 }
 
-/// What an earlier release has written, every later one opens.
+/// Every release must be able to read the state saved by earlier ones.
 #[test]
 fn what_an_earlier_watcher_has_kept_is_understood() {
     let kept = include_str!("../fixtures/watch.json");
@@ -1004,7 +1006,7 @@ fn what_an_earlier_watcher_has_kept_is_understood() {
     play.node(700, node(&[], &[]));
     let over = ["over disk-dead 516", "over disk-dead 517"].map(str::to_owned).to_vec();
     assert_eq!((play.mail(700), play.mail(760)), (None, Some(over)));
-    // Its end was mailed, and was remembered for a day.
+    // A saved record of a problem whose resolution was already mailed, and that was kept for a day.
     let (stands, was_over) = (
         r#""over":null,"mailed":true,"again":false"#,
         r#""over":999950,"mailed":false,"again":true"#,
@@ -1014,7 +1016,7 @@ fn what_an_earlier_watcher_has_kept_is_understood() {
     later.watch.recall(serde_json::from_str(&kept.replace(stands, was_over)).unwrap(), "boot");
     later.node(0, node(&[], &[]));
     assert_eq!((later.mail(0), later.mail(700)), (None, None));
-    // A disk that was dead lives in the next boot.
+    // After a reboot, a disk that was dead is no longer considered dead.
     let mut next = Play::default();
     next.watch.recall(recalled(), "another boot");
     assert!(next.node(0, node(&disks, &[mapping(0, 516, KERNEL)])).is_empty());
