@@ -1,5 +1,5 @@
-//! What is printed helps and does no harm: each command that a finding shows is pasted, as it
-//! stands, on a node that has the fault, and the finding is gone.
+//! The printed advice works and does no harm. Each command that a finding shows is pasted unchanged
+//! on a node that has the fault, and the finding must then be gone.
 
 use super::caps::new_user;
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid, program};
@@ -11,8 +11,8 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Each makes a fault, runs the commands that are shown for it, and looks again. Which row of the
-/// tables each is for stands in `tests/unit/proofs.rs`.
+/// Each case creates a fault, runs the commands shown for it, and checks again.
+/// `tests/unit/proofs.rs` lists which case covers which finding.
 const RUNS: &[(&str, fn())] = &[
     ("a_guest_whose_saved_memory_is_gone_boots", a_guest_whose_saved_memory_is_gone_boots),
     ("an_image_comes_back_from_the_trash", an_image_comes_back_from_the_trash),
@@ -62,7 +62,8 @@ const RUNS: &[(&str, fn())] = &[
     ("a_detached_disk_is_attached", a_detached_disk_is_attached),
 ];
 
-/// A command in a sentence that names a guest or a file, and so is one to be pasted.
+/// Matches a command in running text that is meant to be pasted, such as one that names a guest or
+/// a file.
 const WHOLE_COMMAND: &str =
     r"`((?:ceph|rbd|rados|qm|pct|pvesm|if) [^`]*(?:/|\d{3})[^`]*|[^`]* --still-advised [^`]*)`";
 
@@ -112,20 +113,21 @@ pub fn paste(node: &Node, line: &str) -> Ran {
     Ran::of(command)
 }
 
-/// The steps of a line that asks rbd-preflight first whether they are still advised.
+/// Returns the steps that follow the `--still-advised` guard at the start of a line.
 pub fn steps_of(line: &str) -> &str {
     let (test, steps) = line.split_once(" && ").unwrap_or_default();
     assert!(test.starts_with("rbd-preflight ") && test.contains(" --still-advised "), "{line}");
     steps
 }
 
-/// Pastes a line whose condition no longer holds: it fails, and says that it did nothing.
+/// Pastes a line whose condition no longer holds, and asserts that it fails and says it did
+/// nothing.
 pub fn paste_too_late(node: &Node, line: &str) {
     let ran = paste(node, line);
     assert!(ran.code != 0 && ran.stderr.contains("nothing was done: "), "{line}: {ran:?}");
 }
 
-/// The commands that a finding shows, and those in its text that name a guest or a file.
+/// Returns a finding's commands, including those in its text that name a guest or a file.
 fn commands(found: &Value) -> Vec<String> {
     let shown = found["remedy"]["commands"]
         .as_array()
@@ -137,7 +139,7 @@ fn commands(found: &Value) -> Vec<String> {
     shown.chain(in_text.captures_iter(text).map(|found| found[1].to_owned())).collect()
 }
 
-/// Runs all commands of a finding; what they wrote.
+/// Runs all commands of a finding and returns their standard output.
 pub fn run_all(node: &Node, found: &Value) -> String {
     let commands = commands(found);
     assert!(!commands.is_empty(), "no command: {found:#}");
@@ -149,8 +151,8 @@ pub fn run_all(node: &Node, found: &Value) -> String {
     commands.iter().map(run).collect()
 }
 
-/// The guest has the finding; its commands are run, and it has it no more. Those that ask whether
-/// they are still advised then do nothing.
+/// Runs the commands of the guest's finding `code` and asserts that the finding is gone. Commands
+/// guarded by `--still-advised` must do nothing when they are pasted again.
 pub fn cure(node: &Node, vmid: u32, code: Code) -> Value {
     let found = finding(&node.check(vmid), code.name()).clone();
     run_all(node, &found);
@@ -161,7 +163,7 @@ pub fn cure(node: &Node, vmid: u32, code: Code) -> Value {
     found
 }
 
-/// A node of the shared lab with a healthy guest whose disk QEMU opens.
+/// Returns a node on the shared lab cluster, with a healthy guest whose disk QEMU opens itself.
 fn healthy() -> (Node, u32, String) {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
     node.keyring_check(false);
@@ -178,7 +180,7 @@ fn config(vmid: u32) -> String {
     format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf")
 }
 
-/// The snapshot's own memory stays in the config.
+/// The snapshot's own `vmstate` must stay in the config.
 fn a_guest_whose_saved_memory_is_gone_boots() {
     let (node, vmid, _) = healthy();
     let more = format!(
@@ -205,7 +207,8 @@ fn a_command_leaves_out_the_nodes_defaults() {
     let id = node.lab.rbd_json(&["info", &spec])["id"].as_str().unwrap().to_owned();
     node.lab.rbd(&["trash", "mv", &spec]);
     let advised = |environment: &str| {
-        // The link leads to the very path that the tool reads under its root, as on a real node.
+        // As on a real node, the link points to the exact path that rbd-preflight reads (here below
+        // its root).
         let link = r#"ln -sfn "$RBD_PREFLIGHT_ROOT/etc/pve/ceph.conf" /etc/ceph/ceph.conf"#;
         let ran = paste(&node, &format!("{link} && {environment} rbd-preflight check {vmid}"));
         let line = ran.stdout.lines().find(|line| line.contains(" trash restore "));
@@ -218,7 +221,7 @@ fn a_command_leaves_out_the_nodes_defaults() {
     node.assert_healthy(vmid);
 }
 
-/// The guest's disk is the older one; what was made later under its name is empty.
+/// The guest's disk is the older image. The one created later under the same name is empty.
 fn one_of_two_in_the_trash_comes_back() {
     let (node, vmid, spec) = healthy();
     let id = node.lab.rbd_json(&["info", &spec])["id"].as_str().unwrap().to_owned();
@@ -233,7 +236,8 @@ fn one_of_two_in_the_trash_comes_back() {
     assert_eq!(node.lab.rbd_json(&["info", &spec])["id"], id);
 }
 
-/// `qm template` renames an image and only then writes the config; both ways round.
+/// `qm template` renames the image before it writes the config. Both directions of the rename are
+/// tested.
 #[test]
 fn an_image_that_was_renamed_by_half_gets_its_name_back() {
     for storage in ["ceph-librbd", "ceph-ns"] {
@@ -256,7 +260,7 @@ fn an_image_that_was_renamed_by_half_gets_its_name_back() {
     }
 }
 
-/// What another guest's config names, or a client has open, is no lost disk.
+/// An image that another guest's config references, or that a client has open, is not a lost disk.
 #[test]
 fn a_missing_images_namesakes_are_told_and_none_is_taken_from_another_guest() {
     let (node, vmid, spec) = healthy();
@@ -281,12 +285,12 @@ fn a_missing_images_namesakes_are_told_and_none_is_taken_from_another_guest() {
     assert!(!found["detail"].as_str().unwrap().contains("base"), "{found:#}");
 }
 
-/// `rbd ls` still has such an image, and `rbd ls -l` fails at it.
+/// `rbd ls` still lists a partly removed image, and `rbd ls -l` fails on it.
 #[test]
 fn a_removal_that_broke_off_is_told_and_its_end_is_not_advised_alone() {
     let (node, vmid, _) = healthy();
     let spec = format!("rbd/vm-{vmid}-disk-1");
-    // Its many objects take longer than the removal is given.
+    // The image has so many objects that `rbd rm` is killed before it can finish.
     node.lab.rbd(&["create", "--size", "1T", "--image-feature", "layering", &spec]);
     node.append(&config(vmid), &format!("scsi1: ceph-librbd:vm-{vmid}-disk-1\n"));
     node.assert_healthy(vmid);
@@ -324,7 +328,8 @@ fn a_wrong_key_is_replaced_and_kept() {
         .unwrap()
         .replace("client.vms", "client.admin");
     node.write(KEYRING, &wrong);
-    // An hour later the cluster may not answer: the keyring stays as it is.
+    // The cluster may not answer when the line is pasted later. The keyring must then stay
+    // unchanged.
     let found = finding(&node.check(vmid), "cluster-auth-failed").clone();
     let write = commands(&found).pop().unwrap().replace("ceph auth get-key", "false");
     assert_eq!((paste(&node, &write).code, read(&node, KEYRING)), (1, wrong.clone()), "{write}");
@@ -333,7 +338,8 @@ fn a_wrong_key_is_replaced_and_kept() {
     assert_eq!(read(&node, "/root/ceph-librbd.keyring"), wrong, "what was there is lost");
 }
 
-/// A byte order mark: no release reads it, and 16.2.15 ends each process over it.
+/// No Ceph release accepts a byte order mark in a keyring, and 16.2.15 aborts any process that
+/// reads one.
 fn a_keyring_that_ceph_does_not_read_is_written_anew() {
     let (node, vmid, _) = healthy();
     let good = read(&node, KEYRING);
@@ -350,8 +356,8 @@ fn a_keyring_that_proxmox_refuses_is_written_anew() {
     node.assert_healthy(vmid);
 }
 
-/// The old user and its key stay as they are, for whoever runs with them. Older releases make no
-/// such keys.
+/// The old user and its key stay unchanged, because running clients may use them. Older Ceph
+/// releases cannot create keys of this type.
 fn a_storage_gets_a_user_with_a_key_of_another_type() {
     if !Lab::shared().ceph(&["auth", "get-key", "client.vms"]).starts_with("Ag") {
         return;
@@ -365,7 +371,7 @@ fn a_storage_gets_a_user_with_a_key_of_another_type() {
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
     node.write("/proc/sys/kernel/osrelease", "6.14.8-2-pve\n");
     let old = node.lab.ceph(&["auth", "get", "client.admin"]);
-    // The user cannot be made: the storage keeps the one that it has a key for.
+    // If the new user cannot be created, the storage keeps the user that it has a key for.
     let storages = read(&node, "/etc/pve/storage.cfg");
     for line in commands(finding(&node.check(vmid), "key-type-unsupported")) {
         paste(&node, &line.replace("ceph auth", "false"));
@@ -403,8 +409,7 @@ fn monhost_is_written_as_proxmox_takes_it() {
     assert!(written.contains(&format!("\tmonhost {address}\n")), "{written}");
 }
 
-/// Authentication is switched off, and Proxmox VE offers a key as long as the storage has a
-/// keyring.
+/// Authentication is disabled, but Proxmox VE offers a key as long as the storage has a keyring.
 fn without_cephx_the_keyring_is_moved_away() {
     const SWITCH_OFF: &str = r#"
         "$0" osd-down "$1"
@@ -462,7 +467,7 @@ fn qemu_is_told_of_the_keyring() {
     node.vm(vmid, &format!("scsi0: ceph-poor:vm-{vmid}-disk-0\n"));
     let found = finding(&node.check(vmid), "qemu-key-missing").clone();
     run_all(&node, &found);
-    // As QEMU asks: with a user, monitors and a ceph.conf.
+    // Connect the way QEMU does: with a user, monitors and a ceph.conf.
     let config = read(&node, "/etc/pve/storage.cfg");
     let monitors = Regex::new(r"monhost (\S+)").unwrap().captures(&config).unwrap()[1].to_owned();
     let conf = "/etc/pve/priv/ceph/ceph-poor.conf";
@@ -470,7 +475,7 @@ fn qemu_is_told_of_the_keyring() {
     assert_eq!(ran.code, 0, "{ran:?}");
 }
 
-/// On a Ceph of its own: all of it is about the whole cluster.
+/// Uses its own Ceph cluster, because all of these faults affect the whole cluster.
 fn what_concerns_the_whole_cluster() {
     let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
@@ -488,13 +493,14 @@ fn what_concerns_the_whole_cluster() {
     node.lab.ceph(&["osd", "unset", "pause"]);
     std::fs::remove_file(node.path(settings)).unwrap();
     node.assert_healthy(vmid);
-    // They only look, at what tests/ceph/ready.rs and tests/ceph/manager.rs make. `ceph osd df` is
-    // answered by a manager.
+    // These commands are read-only. The faults that they inspect are created in tests/ceph/ready.rs
+    // and tests/ceph/manager.rs. `ceph osd df` needs a manager.
     for line in ["ceph df", "ceph osd tree"] {
         assert_eq!(paste(&node, line).code, 0, "{line}");
     }
 
-    // One daemon's address is nobody else's; the whole host is port 0 and nonce 0.
+    // Blocklisting one daemon's address affects no other client. Port 0 with nonce 0 blocks the
+    // whole host.
     node.lab.ceph(&["osd", "blocklist", "add", "127.0.0.1:6800/0", "600"]);
     node.lab.rbd(&["ls", "rbd"]);
     node.assert_healthy(vmid);
@@ -503,7 +509,8 @@ fn what_concerns_the_whole_cluster() {
     assert!(run_all(&node, &found).contains("127.0.0.1:0/0"));
     node.lab.ceph(&["osd", "blocklist", "rm", "127.0.0.1:0/0"]);
 
-    // Caps that no daemon parses make the cluster HEALTH_ERR, which is no other guest's business.
+    // Caps that no daemon can parse put the cluster in HEALTH_ERR, which must not affect other
+    // guests.
     let other = new_vmid();
     node.vm(other, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
     let broken = ("osd", "profile rbd pool=rbd, osd blacklist");
@@ -522,7 +529,8 @@ fn what_concerns_the_whole_cluster() {
     assert!(found["remedy"]["text"].as_str().unwrap().contains("mgr 'osd blacklist'"), "{found:#}");
 }
 
-/// `repair` does these itself; where the settings forbid it, an administrator has the lines.
+/// `repair` makes these changes itself. If the settings forbid that, the administrator gets the
+/// commands.
 fn features_and_object_maps_are_changed_by_hand() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,deep-flatten,journaling");
     node.write(
@@ -540,7 +548,7 @@ fn features_and_object_maps_are_changed_by_hand() {
     cure(&node, vmid, Code::FeaturesUnsupported);
 }
 
-/// Features that are enabled under a client of the kernel cost its guest what it writes.
+/// Enabling features while a kernel client has the image open loses the guest's writes.
 #[test]
 fn lines_that_change_features_do_nothing_once_the_image_is_in_use_or_replaced() {
     let (node, vmid, spec) = Node::with_vm("layering");
@@ -557,8 +565,8 @@ fn lines_that_change_features_do_nothing_once_the_image_is_in_use_or_replaced() 
     writer.kill();
 }
 
-/// An hour later /dev/rbd0 is another guest's, with the same features, and this guest's new device
-/// uses the object map.
+/// By the time the line is pasted, /dev/rbd0 may belong to another guest and have the same
+/// features, while this guest's new device uses the object map.
 #[test]
 fn an_object_map_is_turned_off_only_under_the_device_that_was_seen() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -577,7 +585,7 @@ fn an_object_map_is_turned_off_only_under_the_device_that_was_seen() {
     assert_eq!(node.qm("stop", vmid).code, 0);
 }
 
-/// An image that is mapped twice has to be unmapped by device, and numbers are given out again.
+/// An image that is mapped twice has to be unmapped by device, and device numbers are reused.
 #[test]
 fn a_device_is_unmapped_by_its_number_only_while_it_has_that_image() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -619,8 +627,8 @@ fn a_migration_is_finished() {
     node.assert_healthy(vmid);
 }
 
-/// The state as librbd leaves it (`src/librbd/cache/pwl`): Debian builds no plugin that could make
-/// one, so the command is seen to be one, and not to write anything back.
+/// Fakes the state that librbd leaves (`src/librbd/cache/pwl`), because Debian does not build the
+/// plugin. The test therefore shows that the command is valid, but not that it flushes a cache.
 fn a_persistent_cache_elsewhere_is_named() {
     const SET_FEATURE: &str = "import rados, struct, sys\n\
         cluster = rados.Rados(conffile=sys.argv[1], rados_id='admin')\ncluster.connect()\n\
@@ -684,8 +692,8 @@ fn a_clone_is_flattened() {
     cure(&node, vmid, Code::ParentUnsupported);
 }
 
-/// The guest's disk is on a storage of its own, whose user has these caps. `ceph auth import` takes
-/// what `ceph auth caps` refuses.
+/// Puts the guest's disk on a separate storage whose user has these caps. `ceph auth import`
+/// accepts caps that `ceph auth caps` rejects.
 pub fn with_user(node: &Node, vmid: u32, caps: &[(&str, &str)]) {
     let user = new_user(&node.lab, &[("mon", "profile rbd"), ("osd", "profile rbd")]);
     let keyring = std::fs::read_to_string(node.lab.keyring(&user)).unwrap();
@@ -709,16 +717,17 @@ fn who_has_an_image_open_is_shown_and_can_be_shut_out() {
     let found = finding(&node.check(vmid), "in-use-elsewhere").clone();
     assert!(run_all(&node, &found).contains("watcher=127.0.0.1:0/"), "{found:#}");
     assert!(writer.alive(), "what was pasted has harmed it");
-    // A setting that lets this start through would let every later one through too.
+    // The hook suggests no override, because a setting that allows this start would allow all later
+    // ones too.
     let hook = node.run(["hook", &vmid.to_string(), "pre-start"]);
     assert_eq!((hook.code, hook.stderr.contains("If you are sure")), (4, false), "{hook:?}");
-    // What is shown where the client is on another host, which this lab does not have.
+    // This command is shown when the client is on another host, but this lab has only one host.
     let detail = found["detail"].as_str().unwrap();
     let address = Regex::new(r" at (\S+:0/\d+)").unwrap().captures(detail).unwrap()[1].to_owned();
     assert_eq!(paste(&node, &format!("ceph osd blocklist add {address}")).code, 0);
     let report = node.check(vmid);
     assert!(!codes(&report).contains(&"in-use-elsewhere".to_owned()), "{report:#}");
-    // An OSD may keep its watch for a while.
+    // The OSD may keep the client's watch for a while.
     if codes(&report).contains(&"lock-dying".to_owned()) {
         run_all(&node, finding(&report, "lock-dying"));
     }
@@ -732,8 +741,8 @@ fn a_lock_that_was_set_by_hand_is_removed() {
     node.assert_healthy(vmid);
 }
 
-/// As seen on 20.2.4: `rbd map` fails with 2 where the monitors have msgr1 only. A monitor takes
-/// its address of msgr2 only at Ceph's own port.
+/// On 20.2.4, `rbd map` fails with error 2 if the monitors only have msgr1. A monitor only gets an
+/// msgr2 address if it uses Ceph's default port.
 #[test]
 fn monitors_get_an_address_of_msgr2() {
     let network = format!("advice{}", std::process::id());
@@ -750,8 +759,8 @@ fn monitors_get_an_address_of_msgr2() {
     let vmid = new_vmid();
     inside(&format!("rbd create rbd/vm-{vmid}-disk-0 --size 8M"));
     inside("rbd config pool set rbd rbd_default_map_options ms_mode=prefer-crc");
-    // Clients that are sent to an address of msgr2 hang from then on, this one too if the answer
-    // comes late.
+    // From now on, clients that are sent to an msgr2 address hang. That includes this command if
+    // the reply comes late.
     inside("timeout 10 ceph mon set-addrs a '[v1:10.77.0.1:6789]' || [ $? = 124 ]");
     let conf = std::fs::read_to_string(lab.conf()).unwrap();
     let conf = Regex::new("mon_host = .*")
@@ -792,7 +801,7 @@ fn monitors_get_an_address_of_msgr2() {
     });
 }
 
-/// Of an external cluster in `network` whose monitor has no msgr2.
+/// Tests an external cluster in `network` whose monitor has no msgr2.
 fn qemu_is_given_the_port_of_msgr1(
     node: &Node,
     vmid: u32,
@@ -805,7 +814,7 @@ fn qemu_is_given_the_port_of_msgr1(
         command.args(["netns", "exec", network, program]).env("RBD_PREFLIGHT_ROOT", node.path("/"));
         command
     };
-    // As Proxmox VE starts it, but with less patience where it is expected to fail.
+    // Starts QEMU as Proxmox VE does. The timeout is shorter where it is expected to fail.
     let qemu_opens = |port: &str, seconds: &str| {
         let disk = json!({ "driver": "rbd", "node-name": "disk", "pool": "rbd", "user": "poor",
             "image": format!("vm-{vmid}-disk-0"), "read-only": true,
@@ -845,7 +854,8 @@ fn a_lock_of_the_config_is_taken_off() {
     assert!(commands(&found).contains(&unlock), "{found:#}");
     assert_eq!(paste(&node, &unlock).code, 0);
     node.assert_healthy(vmid);
-    // Where all nodes tell their tasks, the line looks again for one that has set the lock.
+    // When the tasks of all nodes are known, the line first checks again for a task that set the
+    // lock.
     node.write("/etc/pve/.members", r#"{"nodename": "pve1", "version": 1}"#);
     node.append(&config(vmid), "lock: backup\n");
     let report = paste(&node, &format!("rbd-preflight check {vmid} --json")).stdout;
@@ -871,7 +881,7 @@ fn a_mounted_container_is_unmounted() {
     assert!(!codes(&node.check(vmid)).contains(&"guest-locked".to_owned()));
 }
 
-/// `disabled` is the one state that the HA manager takes for a guest in error.
+/// `disabled` is the only state that the HA manager accepts for a guest in the error state.
 fn a_guest_that_ha_gave_up_is_started() {
     let (node, vmid, _) = healthy();
     let service = format!("vm:{vmid}");
@@ -882,7 +892,7 @@ fn a_guest_that_ha_gave_up_is_started() {
     wait_until("the HA manager has started the guest", Duration::from_secs(60), || {
         codes(&node.check(vmid)).contains(&"guest-running".to_owned())
     });
-    // `disabled` would now shut down a guest that runs.
+    // `disabled` would now shut down a running guest.
     paste_too_late(&node, &commands(&found)[0]);
     assert!(read(&node, "/etc/pve/ha/resources.cfg").contains("state started"));
     paste(&node, &format!("qm stop {vmid}"));
@@ -922,8 +932,8 @@ fn a_drive_is_left_empty() {
     assert_eq!(node.qm("start", vmid).code, 0);
 }
 
-/// What only root may read is not known to anybody else: not missing, and nothing to be written
-/// over.
+/// For other users, a file that only root can read is unknown. It must not be reported as missing,
+/// and no command may overwrite it.
 #[test]
 fn what_another_user_may_not_read_is_not_called_missing() {
     use std::os::unix::fs::PermissionsExt;
@@ -932,7 +942,7 @@ fn what_another_user_may_not_read_is_not_called_missing() {
         std::fs::set_permissions(node.path(path), std::fs::Permissions::from_mode(mode)).unwrap();
     };
     mode("/", 0o755);
-    // The folder for temporary files may be a test run's own.
+    // The temporary directory may be private to this test run.
     let above = std::fs::metadata(std::env::temp_dir()).unwrap().permissions().mode();
     std::fs::set_permissions(std::env::temp_dir(), std::fs::Permissions::from_mode(above | 0o011))
         .unwrap();
@@ -957,7 +967,8 @@ fn what_another_user_may_not_read_is_not_called_missing() {
     }
 }
 
-/// 16.2.15 ends each process that reads such a file; what a release takes is no fault.
+/// Ceph 16.2.15 aborts any process that reads such a file. If the installed release accepts the
+/// file, there is no finding.
 #[test]
 fn a_character_that_ends_cephs_programs_is_named_and_ends_nobody() {
     let (node, vmid, _) = healthy();
@@ -988,7 +999,7 @@ fn a_character_that_ends_cephs_programs_is_named_and_ends_nobody() {
         } else {
             node.assert_healthy(other);
         }
-        // One storage's file is nothing to the guests on others.
+        // One storage's broken file does not affect guests on other storages.
         let all = node.run(["check", "--all"]);
         assert!(all.code >= 0 && all.stdout.contains(&vmid.to_string()), "{all:?}");
         node.assert_healthy(vmid);

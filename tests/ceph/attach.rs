@@ -1,5 +1,5 @@
-//! `attach`, `detach` and the hookscripts that ours calls besides: the real binary, with stand-ins
-//! for PVE's programs (`tests/fakes`).
+//! Tests `attach`, `detach` and chained hookscripts with the real binary and fakes of Proxmox VE's
+//! programs (`tests/fakes`).
 
 use super::rescue::Guest;
 use crate::common::executable;
@@ -16,22 +16,22 @@ use std::time::Duration;
 
 const FAKES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
 const OURS: &str = "local:snippets/rbd-preflight";
-/// Ours for a guest that had `old.sh`.
+/// Our snippet's volume ID for a guest whose previous hookscript was `old.sh`.
 const WITH_OLD: &str = "local:snippets/rbd-preflight+local+old.sh";
 /// The snippet of the first release.
 pub const FIRST_SNIPPET: &str =
     include_str!("../fixtures/released/0.1.0-d63060a/node/var/lib/vz/snippets/rbd-preflight");
 const SHIPPED: &str = include_str!("../../hooks/rbd-preflight");
-/// An administrator's own script, which has our name in it.
+/// An administrator's own script that calls rbd-preflight.
 pub const WRAPPER: &str = "#!/bin/sh\nlogger start\nexec rbd-preflight hook \"$@\"\n";
-/// Where earlier versions remembered the hookscript of a guest of the number 517.
+/// The legacy record of the previous hookscript of guest 517.
 const LEFT_BEHIND: &str = "/etc/pve/rbd-preflight/chain/517";
 const WITHOUT: &str = "#a note\ncores: 2\nname: web\nscsi0: \
     local:516/vm-516-disk-0.raw,size=1G\n\n[before]\ncores: 1\n";
 const WITH: &str = "cores: 2\nhookscript: local:snippets/old.sh\nname: db\n";
 
-/// A command as on a node: the stand-ins first on the path, the real binary where the snippet looks
-/// for it.
+/// Builds a command that runs as on a node: the fakes come first in `PATH`, and the snippet finds
+/// the real binary.
 fn on_node(root: &Path, program: &str, arguments: &[&str]) -> Command {
     let ours = crate::common::node::program();
     let mut command = Command::new(if program == "rbd-preflight" { &ours } else { program });
@@ -51,8 +51,7 @@ fn write(path: &Path, text: &str) {
     std::fs::write(path, text).unwrap();
 }
 
-/// A script that notes its call down in ROOT/calls, with what stands in `code-PHASE` for its exit
-/// code.
+/// Returns a script that logs each call to ROOT/calls and exits with the code in `code-PHASE`.
 fn noting(root: &Path) -> String {
     let root = root.display();
     format!(
@@ -62,8 +61,8 @@ fn noting(root: &Path) -> String {
     )
 }
 
-/// Gives a node's tree, pve1's, the node pve2 beside it, `ROOT/pve2`: with the program, the same
-/// /etc/pve, and an ssh.
+/// Adds the node pve2 to pve1's file tree, at `ROOT/pve2`. It has rbd-preflight installed, shares
+/// /etc/pve, and is reachable through the fake ssh.
 pub fn with_second_node(root: &Path) {
     let two = root.join("pve2");
     for (node, name) in [(root, "pve1"), (&two, "pve2")] {
@@ -82,7 +81,7 @@ pub fn with_second_node(root: &Path) {
     executable(&root.join("peers/pve2"), &answers);
 }
 
-/// A node without Ceph: pve1 of a cluster of three, whose pve3 is offline.
+/// A node without Ceph: pve1 in a three-node cluster where pve3 is offline.
 struct Tree(tempfile::TempDir);
 
 impl Tree {
@@ -109,7 +108,7 @@ impl Tree {
         tree
     }
 
-    /// The cluster as pmxcfs tells it.
+    /// Writes the member list as pmxcfs does. `third` is pve3's `online` flag.
     fn members(&self, third: u8) {
         let node = |number: u8, online: u8| {
             format!(
@@ -123,7 +122,7 @@ impl Tree {
         write(&self.path("/etc/pve/.members"), &members);
     }
 
-    /// The same command on the node pve2.
+    /// Like `run`, but on the node pve2.
     fn on_second(&self, program: &str, arguments: &[&str]) -> Ran {
         Ran::of(on_node(&self.path("/pve2"), program, arguments))
     }
@@ -156,7 +155,7 @@ impl Tree {
         Ran::of(on_node(self.0.path(), program, arguments))
     }
 
-    /// Runs what must succeed.
+    /// Runs a command and asserts that it succeeds.
     fn good(&self, program: &str, arguments: &[&str]) -> Ran {
         let ran = self.run(program, arguments);
         assert_eq!(ran.code, 0, "{program} {arguments:?}: {ran:?}");
@@ -168,7 +167,7 @@ impl Tree {
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
     }
 
-    /// The calls of the chained script since the last look.
+    /// Returns the calls of the chained script, and clears their log.
     fn calls(&self) -> Vec<String> {
         let calls = self
             .read("/calls")
@@ -248,7 +247,7 @@ fn the_snippet_is_what_pve_takes() {
     assert_eq!(tree.config(517), WITH);
 }
 
-/// What the package's installation calls.
+/// The package runs this command when it is installed.
 #[test]
 fn the_installation_places_the_snippet_over_nothing_but_a_released_one() {
     let tree = Tree::new();
@@ -281,7 +280,8 @@ fn the_installation_places_the_snippet_over_nothing_but_a_released_one() {
     assert!(tree.path(file).is_symlink());
 }
 
-/// A VM with an RBD disk, which its uuid tells from others of its number.
+/// Returns the config of a VM with an RBD disk. The UUID distinguishes it from other VMs with the
+/// same VMID.
 fn vm_with_uuid(digit: char) -> String {
     format!(
         "{DISK}smbios1: uuid={}\n",
@@ -312,7 +312,7 @@ fn the_timer_attaches_each_guest_at_most_once() {
     vm(536, &format!("hookscript: {OURS}\n{config}"));
     assert_eq!(after_timer(), [530, 536]);
 
-    // Terraform takes the hookscript away.
+    // Terraform removes the hookscript.
     [530, 536].into_iter().for_each(|vmid| vm(vmid, &config));
     std::fs::remove_file(tree.path("/peers/log")).unwrap();
     assert_eq!(after_timer(), [0; 0]);
@@ -321,18 +321,20 @@ fn the_timer_attaches_each_guest_at_most_once() {
     assert_eq!(tree.on_second("rbd-preflight", &command).stdout, "No new guests to attach.\n");
     tree.move_vm(530, "pve2", "pve1");
 
-    // Another guest gets the number, and the clone is finished. It has all the checks of `attach`.
+    // Another guest reuses the VMID, and the clone finishes. The timer runs all the checks of
+    // `attach`.
     vm(530, &vm_with_uuid('2'));
     vm(532, &config);
     std::fs::rename(tree.path("/peers/pve2"), tree.path("/peers/away")).unwrap();
     assert_eq!(tree.run("rbd-preflight", &command).code, 4);
     std::fs::rename(tree.path("/peers/away"), tree.path("/peers/pve2")).unwrap();
     assert_eq!(after_timer(), [530, 532]);
-    // The earlier guest comes back from a backup.
+    // The earlier guest is restored from a backup.
     vm(530, &config);
     assert_eq!(after_timer(), [532]);
 
-    // This one could not start on pve3, which is offline and cannot be given its snippet.
+    // Once attached, this guest could not start on pve3, which is offline and cannot receive the
+    // snippet.
     vm(530, &format!("hookscript: local:snippets/old.sh\n{}", vm_with_uuid('3')));
     assert_eq!(after_timer(), [532]);
     let members = tree.read("/etc/pve/.members");
@@ -427,7 +429,7 @@ fn nothing_is_changed_without_a_yes() {
     assert_eq!(lines[1..], [format!("qm set 517 --hookscript {WITH_OLD}")]);
     let test: Vec<&str> = lines[0].strip_suffix(" &&").unwrap().split(' ').skip(1).collect();
     tree.good("rbd-preflight", &test);
-    // Pasted after somebody has set another hookscript, the line would replace that one.
+    // If the hookscript has changed since the dry run, pasting the line would replace the new one.
     tree.guest("pve1/qemu-server/517", &WITH.replace("old.sh", "new.sh"));
     assert_eq!(tree.run("rbd-preflight", &test).code, 4);
     tree.guest("pve1/qemu-server/517", WITH);
@@ -445,7 +447,7 @@ fn disks_are_told_to_pause_the_guest_and_keep_their_other_options() {
     let config = format!("cores: 2\nscsi1: local:518/disk.raw,size=1G\n{disk}\n");
     tree.guest("pve1/qemu-server/518", &config);
     let attach = ["attach", "518", "--pause-on-error", "--yes"];
-    // Another has changed it since: nothing is overwritten.
+    // If the config has changed since the dry run, the printed command must not overwrite it.
     let dry =
         tree.good("rbd-preflight", &["attach", "518", "--pause-on-error", "--dry-run"]).stdout;
     let line = dry.lines().find(|line| line.contains("--scsi0")).unwrap();
@@ -472,7 +474,7 @@ fn disks_are_told_to_pause_the_guest_and_keep_their_other_options() {
     let ran = tree.good("rbd-preflight", &attach[..3]);
     assert!(ran.stdout.contains("already attached"), "{ran:?}");
     assert_eq!(tree.config(518), changed);
-    // A guest that is attached already, and a container, which cannot pause.
+    // Also try a guest that is already attached, and a container, which cannot pause.
     tree.guest("pve1/qemu-server/518", &changed.replace(",werror=stop,rerror=stop", ""));
     tree.good("rbd-preflight", &attach);
     assert_eq!(tree.config(518), changed);
@@ -511,7 +513,8 @@ fn guests_of_other_nodes_and_without_rbd_disks_are_skipped_with_a_word() {
     assert_eq!(tree.config(518), "scsi0: ceph:vm-518-disk-0\n");
 }
 
-/// They may come here, and PVE starts no guest whose hookscript is missing.
+/// Those guests may move to this node, and Proxmox VE does not start a guest whose hookscript is
+/// missing.
 #[test]
 fn attaching_all_guests_puts_the_snippet_where_guests_of_other_nodes_ask_for_it_too() {
     let tree = Tree::new();
@@ -530,8 +533,8 @@ fn attaching_all_guests_puts_the_snippet_where_guests_of_other_nodes_ask_for_it_
     assert_eq!(names(), ["old.sh", "rbd-preflight", "rbd-preflight+local+old.sh"]);
 }
 
-/// Proxmox VE neither starts a guest on a node nor moves it there where the guest's hookscript is
-/// missing.
+/// Proxmox VE does not start a guest on, or migrate it to, a node that lacks the guest's
+/// hookscript.
 #[test]
 fn an_attached_guest_starts_on_every_node() {
     let tree = Tree::new();
@@ -573,7 +576,7 @@ fn no_guest_is_attached_while_an_online_node_lacks_something() {
         "no program",
         "scp -o HostKeyAlias=pve2 /usr/sbin/rbd-preflight root@10.77.0.3:/usr/sbin/rbd-preflight",
     );
-    // Attached all the same, the guest still starts there: unchecked.
+    // If the guest is attached anyway, it still starts on that node, but without a check.
     tree.good("rbd-preflight", &["attach", "516", "--yes", "--even-if-missing"]);
     tree.move_vm(516, "pve1", "pve2");
     let mut command = on_node(&tree.path("/pve2"), "qm", &["start", "516"]);
@@ -606,14 +609,14 @@ fn no_guest_is_attached_while_an_online_node_lacks_something() {
     refused("no answer", "No route to host");
 }
 
-/// `cargo install` puts it where Proxmox VE does not look.
+/// `cargo install` puts the binary in a directory that Proxmox VE does not search.
 #[test]
 fn no_guest_is_attached_where_the_hook_does_not_find_the_program() {
     let tree = Tree::new();
     let program = tree.path("/usr/sbin/rbd-preflight");
     std::fs::remove_file(&program).unwrap();
     let ran = tree.run("rbd-preflight", &["attach", "516", "--yes"]);
-    // In quotes, where the path has a blank.
+    // The path is quoted if it contains a space.
     let (line, ours) = (ran.stdout.lines().next().unwrap(), env!("CARGO_BIN_EXE_rbd-preflight"));
     let install = line.contains("`install ")
         && line.contains(ours)
@@ -626,8 +629,8 @@ fn no_guest_is_attached_where_the_hook_does_not_find_the_program() {
     tree.good("rbd-preflight", &["attach", "516", "--yes"]);
 }
 
-/// It has the snippet from this node; where it is not mounted, nothing is written below its mount
-/// point.
+/// The other node sees the snippet that this node writes. If the storage is not mounted there,
+/// nothing is written below its mount point.
 #[test]
 fn a_shared_storage_is_written_once() {
     let tree = Tree::new();
@@ -671,7 +674,7 @@ fn the_chained_scripts_failure_means_what_it_means_to_pve() {
         assert!(ran.stdout.contains(&format!("hookscript error for 517 on {phase}")), "{ran:?}");
     }
     assert!(ran.stdout.contains("local:snippets/old.sh failed: exit code 7"), "{ran:?}");
-    // One that has gone stops a start, as it would without us.
+    // A missing chained script fails the start, as it would without rbd-preflight.
     std::fs::remove_file(tree.path("/var/lib/vz/snippets/old.sh")).unwrap();
     let ran = tree.run("qm", &["start", "517"]);
     assert!(
@@ -692,12 +695,12 @@ fn a_script_that_calls_our_hook_is_called_once() {
     assert!(ran.stdout.contains("it is not run again"), "{ran:?}");
     tree.good("qm", &["stop", "517"]);
     assert_eq!(tree.calls().len(), 4);
-    // A file that is our snippet under another name is no script of somebody else's.
+    // A copy of our snippet under another name is not chained as a foreign script.
     tree.guest("pve1/qemu-server/518", "hookscript: local:snippets/copy\n");
     std::fs::copy(&again, tree.path("/var/lib/vz/snippets/copy")).unwrap();
     tree.good("rbd-preflight", &["attach", "518", "--yes"]);
     assert!(tree.config(518).contains(&format!("hookscript: {OURS}\n")));
-    // Not even if it is made so by hand.
+    // The hook does not run the copy even if it was chained by hand.
     std::fs::copy(&again, tree.path("/var/lib/vz/snippets/rbd-preflight+local+copy")).unwrap();
     tree.guest("pve1/qemu-server/518", "hookscript: local:snippets/rbd-preflight+local+copy\n");
     let ran = tree.good("qm", &["start", "518"]);
@@ -753,8 +756,8 @@ fn without_quorum_nothing_is_begun() {
     assert!(!tree.path("/var/lib/vz/snippets/rbd-preflight").exists());
 }
 
-/// PVE waits until nobody holds the hook's output any more. A script's own child may run on if it
-/// does not hold it.
+/// Proxmox VE waits until every process has closed the hook's output. A child of the chained script
+/// may keep running if it does not hold that output open.
 #[test]
 fn nothing_of_ours_keeps_pve_waiting() {
     let tree = Tree::new();
@@ -774,11 +777,11 @@ fn nothing_of_ours_keeps_pve_waiting() {
     Command::new("kill").args(children.lines()).status().unwrap();
 }
 
-/// A disk for which `attach --all` means a guest. No Ceph is here, so it is gone when the guest
-/// starts.
+/// A disk that makes `attach --all` select the guest. These tests have no Ceph, so the disk is
+/// removed before the guest starts.
 const DISK: &str = "scsi0: ceph:vm-1-disk-0\n";
 
-/// The calls of a whole life: a start and a stop.
+/// Starts and stops a guest. Returns the chained script's calls and the output.
 fn life(tree: &Tree, tool: &str, vmid: u32) -> (Vec<String>, String) {
     let number = vmid.to_string();
     if tool == "qm" {
@@ -794,11 +797,11 @@ fn all_phases(vmid: u32) -> Vec<String> {
     phases.map(|phase| format!("old.sh {vmid} {phase} stdin=0 from=")).into()
 }
 
-/// When the first release was there, and before and after it.
+/// The modification time of the legacy records. Guests are created before or after it.
 const THEN: u64 = 1_750_000_000;
 
-/// As the first release left it: our snippet's plain name in the config, what was there before by
-/// the number.
+/// Writes a legacy record: the first release stores the previous hookscript by VMID, and puts only
+/// our snippet's plain name in the config.
 fn noted(tree: &Tree, vmid: u32, script: &str) {
     let file = tree.path(&format!("/etc/pve/rbd-preflight/chain/{vmid}"));
     write(&file, &format!("{script}\n"));
@@ -806,7 +809,7 @@ fn noted(tree: &Tree, vmid: u32, script: &str) {
     std::fs::File::options().write(true).open(file).unwrap().set_modified(then).unwrap();
 }
 
-/// A VM that was created so long after the first release's file.
+/// Returns the `meta` line of a VM created `seconds` after the legacy record was written.
 fn created(seconds: i64) -> String {
     format!("meta: creation-qemu=9.0.2,ctime={}\n", THEN.checked_add_signed(seconds).unwrap())
 }
@@ -819,7 +822,7 @@ fn a_later_guest_of_the_same_number_never_runs_the_script_of_the_one_before() {
     for (tool, vmid, place) in [("qm", 517, "qemu-server"), ("pct", 520, "lxc")] {
         let number = vmid.to_string();
         tree.good(tool, &["destroy", &number]);
-        // By a clone of an attached guest, and by hand.
+        // The VMID is reused first by a clone of an attached guest, then by a handwritten config.
         if tool == "qm" {
             tree.good(tool, &["clone", "516", &number]);
             assert!(tree.config(vmid).contains(&format!("hookscript: {OURS}\n")));
@@ -852,8 +855,8 @@ fn a_clone_and_a_restored_guest_run_what_their_origin_ran_and_detach_gives_it_ba
                 .contains("hookscript: local:snippets/old.sh\n")
         );
     }
-    // A backup has the config as it is, and is restored under another number, or after the guest
-    // was destroyed.
+    // A backup contains the unchanged config. It is restored under another VMID, or under the same
+    // one after the guest was destroyed.
     let backup = tree.config(517);
     tree.good("qm", &["destroy", "517"]);
     for vmid in [532, 517] {
@@ -879,7 +882,7 @@ fn a_rollback_brings_back_what_the_guest_ran_then() {
     tree.good("qm", &["rollback", "517", "before"]);
     assert!(tree.config(517).starts_with("cores: 2\nhookscript: local:snippets/old.sh\n"));
     runs("from before the attach", &all_phases(517));
-    // Ours was there alone then.
+    // A snapshot from a time when the guest had our snippet and no chained script.
     tree.good("qm", &["set", "517", "--delete", "hookscript"]);
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     tree.good("qm", &["snapshot", "517", "alone"]);
@@ -888,7 +891,7 @@ fn a_rollback_brings_back_what_the_guest_ran_then() {
     runs("alone", &[]);
 }
 
-/// The target calls the hook while the config is still the source's.
+/// The target node runs the hook while the config still belongs to the source node.
 #[test]
 fn a_migrated_guest_runs_on_the_target_what_it_ran_on_the_source() {
     let tree = Tree::new();
@@ -910,8 +913,8 @@ fn a_migrated_guest_runs_on_the_target_what_it_ran_on_the_source() {
     assert_eq!(life(&tree, "qm", 517).0, all_phases(517));
 }
 
-/// A storage that is renamed takes the script away from PVE, and so from us: the start ends as it
-/// would without us.
+/// After its storage is renamed, neither Proxmox VE nor our hook can find the script. The start
+/// fails as it would without rbd-preflight.
 #[test]
 fn a_script_on_a_storage_that_was_renamed_stops_the_start_and_is_told() {
     let tree = Tree::new();
@@ -934,7 +937,8 @@ fn a_script_on_a_storage_that_was_renamed_stops_the_start_and_is_told() {
     assert_eq!(tree.calls(), [""; 0]);
 }
 
-/// An upgrade from the first release, whose file is younger than the guest: no other can be meant.
+/// After an upgrade from the first release, the legacy record is newer than the guest, so it cannot
+/// belong to another guest.
 #[test]
 fn a_hookscript_that_the_first_release_noted_down_goes_on() {
     let old = |tree: &Tree| {
@@ -961,7 +965,7 @@ fn a_hookscript_that_the_first_release_noted_down_goes_on() {
     }
 }
 
-/// A clone has its origin's time of creation, and may have the number of a guest that is gone.
+/// A clone inherits the creation time of its source, and may reuse the VMID of a destroyed guest.
 #[test]
 fn a_hookscript_that_may_be_another_guests_waits_for_roots_word() {
     let tree = Tree::new();
@@ -986,7 +990,7 @@ fn a_hookscript_that_may_be_another_guests_waits_for_roots_word() {
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     assert!(tree.config(517).contains(&format!("hookscript: {WITH_OLD}\n")));
 
-    // A guest that is younger than the file never had it.
+    // The record cannot belong to a guest that was created after it.
     tree.guest("pve1/qemu-server/517", &format!("hookscript: {OURS}\n{}", created(9)));
     noted(&tree, 517, "local:snippets/old.sh");
     assert_eq!(life(&tree, "qm", 517).0, [""; 0]);
@@ -996,7 +1000,8 @@ fn a_hookscript_that_may_be_another_guests_waits_for_roots_word() {
             && !tree.path(LEFT_BEHIND).exists()
     );
 
-    // One that cannot be read stops neither a start nor, unknown as it is, does it become anything.
+    // An invalid record does not block a start. The script is unknown, so it is neither run nor
+    // chained by `attach`.
     write(&tree.path(LEFT_BEHIND), "/bin/sh\n");
     let ran = tree.good("qm", &["start", "517"]);
     assert!(
@@ -1010,7 +1015,7 @@ fn a_hookscript_that_may_be_another_guests_waits_for_roots_word() {
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
 }
 
-/// A snapshot of the first release's time names our snippet alone.
+/// A snapshot taken under the first release references only our plain snippet.
 #[test]
 fn a_rollback_to_the_first_releases_time_brings_back_the_hookscript_of_then() {
     let tree = Tree::new();
@@ -1033,21 +1038,21 @@ fn a_rollback_to_the_first_releases_time_brings_back_the_hookscript_of_then() {
         ran.stdout.contains("already attached; it also calls local:snippets/old.sh"),
         "{ran:?}"
     );
-    // A detach and a new attach leave what the next rollback needs.
+    // Detaching and attaching again keeps the record that the next rollback needs.
     tree.good("qm", &["rollback", "517", "then"]);
     tree.good("rbd-preflight", &["detach", "517", "--yes"]);
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     tree.good("qm", &["rollback", "517", "then"]);
     assert_eq!(life(&tree, "qm", 517).0, all_phases(517), "by the hook");
-    // Whoever takes the script away and attaches the guest anew does not get it back.
+    // If you delete the hookscript and attach the guest again, the old script does not come back.
     tree.good("qm", &["rollback", "517", "then"]);
     tree.good("qm", &["set", "517", "--delete", "hookscript"]);
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     assert_eq!(life(&tree, "qm", 517).0, [""; 0]);
 }
 
-/// Attached by this release, then by the first, then by this one again: our snippet stands within
-/// our snippet.
+/// The guest is attached by this release, then by the first release, then by this one again. In
+/// between, our snippet is chained to itself.
 #[test]
 fn a_downgrade_and_an_upgrade_keep_the_earlier_hookscript() {
     let tree = Tree::new();
@@ -1058,7 +1063,7 @@ fn a_downgrade_and_an_upgrade_keep_the_earlier_hookscript() {
     assert_eq!(life(&tree, "qm", 517).0, all_phases(517), "by the hook");
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     assert!(tree.config(517).contains(&format!("hookscript: {WITH_OLD}\n")));
-    // As the second release has left it.
+    // The second release leaves this nested name in the config.
     let nested = "local:snippets/rbd-preflight+local+rbd-preflight+local+old.sh";
     tree.guest("pve1/qemu-server/517", &format!("hookscript: {nested}\n{meta}"));
     let file = nested.replace("local:", "/var/lib/vz/");
@@ -1068,7 +1073,7 @@ fn a_downgrade_and_an_upgrade_keep_the_earlier_hookscript() {
     assert!(tree.config(517).contains(&format!("hookscript: {WITH_OLD}\n")));
 }
 
-/// What the package's upgrade calls.
+/// The package runs this command when it is upgraded.
 #[test]
 fn an_upgrade_brings_the_snippet_up_to_date_and_attaches_nobody() {
     let tree = Tree::new();
@@ -1086,7 +1091,7 @@ fn an_upgrade_brings_the_snippet_up_to_date_and_attaches_nobody() {
     for file in &files {
         assert_eq!(std::fs::read_to_string(file).unwrap(), shipped);
     }
-    // A file that somebody has edited stays, and does not keep the others as they are.
+    // An edited snippet is left alone, and the other snippets are still updated.
     std::fs::write(&files[0], WRAPPER).unwrap();
     std::fs::write(&files[1], FIRST_SNIPPET).unwrap();
     let ran = tree.good("rbd-preflight", &update);
@@ -1113,7 +1118,7 @@ fn chained_on_ceph(features: &str) -> (Node, u32, String) {
     (node, vmid, spec)
 }
 
-/// What the hookscripts ran of PVE's programs, by the stand-ins' own log.
+/// Returns the Proxmox VE commands that ran inside hookscripts, according to the log of the fakes.
 fn in_hooks(log: &str) -> Vec<&str> {
     let mut inside = false;
     let mut ran = Vec::new();
@@ -1157,8 +1162,8 @@ fn where_our_part_stops_the_start_the_chained_script_is_not_run() {
     assert!(!node.path("/calls").exists());
 }
 
-/// Where our part is stuck and its deadline passes, the start goes on with the chained script, if
-/// nothing seen so far stops it.
+/// If our hook is stuck past its deadline, the start continues with the chained script, unless a
+/// finding made so far blocks it.
 #[test]
 fn the_chained_script_has_its_turn_when_our_part_is_given_up() {
     let (node, vmid, _) = chained_on_ceph("layering,exclusive-lock");
@@ -1185,7 +1190,7 @@ fn the_chained_script_has_its_turn_when_our_part_is_given_up() {
     assert!(std::fs::read_to_string(node.path("/calls")).unwrap().contains("pre-start"), "{ran:?}");
 }
 
-/// After a hook that ran `rbd` no process of it is left.
+/// A hook that has run `rbd` leaves no process behind.
 #[test]
 fn the_hook_leaves_no_child_behind() {
     let (node, vmid, _) = Node::with_vm("layering,exclusive-lock,journaling");
@@ -1202,8 +1207,9 @@ fn the_hook_leaves_no_child_behind() {
     assert_eq!(left.count(), 0);
 }
 
-/// The first release as the snippet meets it: it knows no `--earlier` and confirms nothing.
-/// RBD_PREFLIGHT_FIRST_RELEASE names the real one, built from the project's history.
+/// Returns a program that looks like the first release to the snippet: it rejects `--earlier` and
+/// does not confirm its verdict. Set RBD_PREFLIGHT_FIRST_RELEASE to use the real one, built from
+/// the Git history.
 fn first_release(node: &Node) -> String {
     std::env::var("RBD_PREFLIGHT_FIRST_RELEASE").unwrap_or_else(|_| {
         let program = node.path("/first-release");
@@ -1219,7 +1225,7 @@ fn first_release(node: &Node) -> String {
     })
 }
 
-/// Both nodes run the one snippet that `attach` has written on the node that is upgraded.
+/// Both nodes run the same snippet, which `attach` wrote on the upgraded node.
 #[test]
 fn while_one_of_two_nodes_is_upgraded_neither_starts_a_guest_that_is_in_use_elsewhere() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -1277,8 +1283,8 @@ fn while_one_of_two_nodes_is_upgraded_neither_starts_a_guest_that_is_in_use_else
     assert_eq!(calls.lines().filter(|call| call.contains("pre-start")).count(), 1, "{calls}");
 }
 
-/// A container has no time of creation, and a clone its origin's; a disk was made for the number
-/// that its name has.
+/// A container has no creation time, and a clone inherits that of its source. A disk, however, was
+/// created for the VMID in its name.
 #[test]
 fn a_disk_says_whether_its_guest_had_the_number_then() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -1305,13 +1311,13 @@ fn a_disk_says_whether_its_guest_had_the_number_then() {
     }
 }
 
-/// Perl's start takes seconds on a busy node.
+/// Perl takes seconds to start on a busy node.
 #[test]
 fn perl_is_started_once_for_each_change_and_side_by_side() {
     let tree = Tree::new();
     let calls = tree.path("/calls");
     for program in ["pvesh", "pvesm", "pvecm", "pvenode", "qm", "pct"] {
-        // Those that change a guest go on once all three have begun.
+        // Each command that changes a guest waits until all three have started.
         let script = format!(
             "#!/bin/sh\necho {program} >>{0}\nfor i in $(seq 20); do [ $(wc -l <{0}) -ge 3 ] && \
                 exec {FAKES}/{program} \"$@\"; sleep 1; done\n\
@@ -1369,7 +1375,7 @@ fn guests_that_already_run_are_recorded() {
     let boots = node.path("/var/lib/rbd-preflight/boots");
     assert_eq!(std::fs::read_to_string(&boots).unwrap(), "first\n");
 
-    // An upgrade finds a guest that an earlier release has attached, and not recorded.
+    // An upgrade finds a guest that an earlier release attached without recording its client.
     node.lab.rbd(&["image-meta", "remove", &spec, "rbd-preflight.client"]);
     assert_eq!(attach(&["--update", "--dry-run"]).0, None);
     node.write("/etc/rbd-preflight/config.yaml", "mode: check\n");
@@ -1390,7 +1396,7 @@ fn guests_that_already_run_are_recorded() {
     assert!(codes(&node.check(vmid)).contains(&"object-map-incomplete".to_owned()));
 }
 
-/// The other machine has this one's name and IDs, and its guest's client is alive.
+/// The other machine has the same name and IDs as this one, and its guest's client is alive.
 #[test]
 fn a_twin_does_not_fence_the_client_of_a_running_guest() {
     let guest = Guest::start(1, USUAL);

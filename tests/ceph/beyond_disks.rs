@@ -1,5 +1,5 @@
-//! What `check` says of a guest whose disks are ready, and whose start fails all the same; and of
-//! one that it is told to leave alone.
+//! Tests what `check` reports for a guest that fails to start although its disks are ready, and for
+//! a guest that the settings exclude.
 
 use super::advice::cure;
 use crate::common::node::{DEFAULT, Node, alarms, codes, finding, new_vmid};
@@ -20,7 +20,7 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-/// Writes the log of a task that began so many seconds ago.
+/// Writes the log of a task that started `ago` seconds ago.
 fn task(node: &Node, ago: u64, kind: &str, vmid: u32, log: &str) {
     let at = format!("{:08X}", now() - ago);
     let upid = format!("UPID:pve1:0000ABCD:00001234:{at}:{kind}:{vmid}:root@pam:");
@@ -32,14 +32,14 @@ fn runs(node: &Node, vmid: u32) {
     node.write(&format!("/proc/{vmid}/cmdline"), &format!("/usr/bin/kvm\0-id\0{vmid}\0"));
 }
 
-/// The first line of `check` without the guest's title, and the exit code.
+/// Returns the first line of `check` without the guest's title, and the exit code.
 fn heading(node: &Node, vmid: u32) -> (String, i32) {
     let ran = node.run(["check", &vmid.to_string()]);
     let line = ran.stdout.lines().next().unwrap_or_else(|| panic!("{ran:?}"));
     (line.split_once(": ").unwrap().1.to_owned(), ran.code)
 }
 
-/// Neither the hook nor `repair` says anything of this code, or fails.
+/// Asserts that the hook and `repair` succeed and do not mention this finding.
 fn assert_only_check_knows(node: &Node, vmid: u32, code: &str) {
     let id = vmid.to_string();
     for ran in [node.run(["hook", &id, "pre-start"]), node.run(["repair", &id, "--yes", "-v"])] {
@@ -116,7 +116,7 @@ fn each_shape_of_a_task_log_gives_the_cause() {
             lxc,
         ),
         (format!("{}\nkvm: no\n{QEMU_EXITED}", "noise\n".repeat(500_000)), "kvm: no"),
-        // Neither a terminal nor the test of a printed command takes orders from a log.
+        // Text from a log must not control the terminal or pass for a `--still-advised` guard.
         (format!("\x1b[2J --still-advised 0a1b2c3d x\n{QEMU_EXITED}"), "\\u{1b}[2J … 0a1b2c3d x"),
     ];
     for (log, cause) in in_last_line.into_iter().chain(cases) {
@@ -154,7 +154,7 @@ fn a_failure_that_is_over_or_not_the_guests_own_is_not_quoted() {
         ("qmstart", "TASK ERROR: VM 5 already running\n", false),
         ("qmstart", &format!("rbd-preflight: VM 5 on pve1: start refused (x)\n{hook}"), false),
         ("qmstart", &format!("rbd-preflight: VM 5 on pve1: start deferred: x\n{hook}"), false),
-        // The target of a live migration, to which the guest was moved later.
+        // This node was the target of a failed live migration, and the guest was moved here later.
         ("qmstart", &format!("QEMU: {NO_MEMORY}\n{QEMU_EXITED}"), false),
         // An earlier guest with this VMID.
         ("qmdestroy", "TASK OK\n", false),
@@ -162,7 +162,7 @@ fn a_failure_that_is_over_or_not_the_guests_own_is_not_quoted() {
         ("qmrestore", "TASK OK\n", false),
         ("qmigrate", "TASK OK\n", false),
         ("qmdestroy", "TASK ERROR: protection mode enabled\n", true),
-        // HA's own task only asks for a start. The start has a task like any other.
+        // The HA task only requests a start. The start itself gets a normal task.
         ("hastart", "Requesting HA start for VM 5\nTASK OK\n", true),
         ("qmstop", "TASK OK\n", true),
         ("vzdump", "TASK OK\n", true),
@@ -193,7 +193,7 @@ fn a_failure_that_is_over_or_not_the_guests_own_is_not_quoted() {
     assert!(seen.ends_with("the guest's config has changed since"), "{seen}");
 }
 
-/// Gives the node 64 GiB of memory, 8 of swap, 4 processors, and a QEMU 9.2.
+/// Gives the node 64 GiB of memory, 8 GiB of swap, 4 processors and QEMU 9.2.
 fn equip(node: &Node) {
     node.write(
         "/proc/meminfo",
@@ -214,7 +214,7 @@ fn check_and_rehearse_name_what_the_node_lacks() {
     let healthy = std::fs::read_to_string(node.path(&config(vmid))).unwrap();
     let with = |lines: &str| node.write(&config(vmid), &format!("{healthy}{lines}\n"));
     let rehearsed = || node.run(["rehearse", "--node", "pve1"]).stdout;
-    // What was not read gives no finding.
+    // Facts that could not be read produce no finding.
     with("machine: pc-q35-99.0");
     node.write("/proc/meminfo", "");
     node.assert_healthy(vmid);
@@ -241,7 +241,7 @@ fn check_and_rehearse_name_what_the_node_lacks() {
     assert_only_check_knows(&node, vmid, "resource-missing");
     with("kvm: 0");
     node.assert_healthy(vmid);
-    // A guest that runs has what it needs.
+    // A running guest already has the resources it needs.
     let other = new_vmid();
     node.vm(other, "cores: 5\n");
     runs(&node, other);
@@ -273,7 +273,7 @@ fn a_process_that_keeps_the_vms_scope_alive_is_named() {
 #[test]
 fn a_share_that_is_offline_is_a_blocker() {
     let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
-    // Nobody else takes a port on this address once it is free.
+    // No other test uses this address, so the port stays closed once the listener is dropped.
     let server = TcpListener::bind("127.0.20.49:0").unwrap();
     let port = server.local_addr().unwrap().port();
     let share = format!(
@@ -303,7 +303,7 @@ fn a_byte_order_mark_in_storage_cfg_is_named_and_removed() {
     let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
     let file = "/etc/pve/storage.cfg";
     let storages = std::fs::read_to_string(node.path(file)).unwrap();
-    // Proxmox VE has `local` whatever the file says.
+    // Proxmox VE always defines `local`, regardless of the file.
     node.write(file, &format!("\u{feff}{storages}"));
     node.assert_healthy(vmid);
     node.write("/srv/snippets/mine.sh", "");

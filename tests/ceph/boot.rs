@@ -1,5 +1,5 @@
-//! The boot unit's command: it waits for quorum as Proxmox VE does, and repairs the guests that are
-//! this node's then.
+//! Tests the boot unit's command. It waits for quorum as Proxmox VE does, then repairs the guests
+//! that belong to this node at that point.
 
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 const UNIT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/rbd-preflight-boot.service");
 
-/// What a healthy run takes at most, on a machine that is slow and busy.
+/// The longest that a healthy run may take on a slow, busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
-/// The command of the unit that the package brings.
+/// Returns the arguments from the packaged unit's `ExecStart`.
 fn unit_command() -> Vec<String> {
     let unit = std::fs::read_to_string(UNIT).unwrap();
     let line = unit
@@ -28,8 +28,9 @@ fn unit_command() -> Vec<String> {
     line.split(' ').map(str::to_owned).collect()
 }
 
-/// A node that boots. Its /etc/pve/local is a directory, whose mode can be changed, unlike a
-/// link's, so that its name is the host's, in a namespace of its own.
+/// Makes the node look as if it is booting. /etc/pve/local becomes a directory, because the mode of
+/// a symlink cannot be changed. The node's name therefore comes from the hostname, which is set in
+/// a separate UTS namespace.
 fn boots(node: &Node) {
     let local = node.path("/etc/pve/local");
     std::fs::remove_file(&local).unwrap();
@@ -44,7 +45,7 @@ fn mode(node: &Node, mode: u32) {
         .unwrap();
 }
 
-/// Corosync is up and the node has met its cluster.
+/// Simulates that Corosync is up and the node has joined its cluster.
 fn has_quorum(node: &Node) {
     node.write(
         "/etc/pve/.members",
@@ -61,7 +62,7 @@ fn boot_command(node: &Node) -> Command {
     command
 }
 
-/// A run of it, which is ended with the test.
+/// A run of the boot unit's command, killed when the test ends.
 struct Boot(Option<Child>);
 
 impl Drop for Boot {
@@ -87,7 +88,7 @@ impl Boot {
         self.child().try_wait().unwrap().is_none()
     }
 
-    /// What it said; it has to end by itself.
+    /// Waits for the command to exit on its own, and returns its output.
     fn said(mut self) -> String {
         wait_until("the end of the boot unit's command", SOON, || !self.runs());
         let output = self.0.take().unwrap().wait_with_output().unwrap();
@@ -97,7 +98,7 @@ impl Boot {
     }
 }
 
-/// A guest that starts at boot, with an image that is to be repaired.
+/// Creates a guest that starts at boot and whose image needs a repair.
 fn guest(node: &Node) -> (u32, String) {
     let vmid = new_vmid();
     let spec = format!("rbd/vm-{vmid}-disk-0");
@@ -106,7 +107,7 @@ fn guest(node: &Node) -> (u32, String) {
     (vmid, spec)
 }
 
-/// The node takes over what the others have changed: the guest was moved while it was down.
+/// Simulates that the node syncs a change from the others: the guest was moved while it was down.
 fn moved(node: &Node, vmid: u32) {
     let at = |n| node.path(&format!("/etc/pve/nodes/{n}/qemu-server/{vmid}.conf"));
     std::fs::rename(at("pve1"), at("pve2")).unwrap();
@@ -136,10 +137,10 @@ fn the_boot_unit_waits_for_quorum_and_repairs_the_guests_that_are_this_nodes_the
     moved(&node, before);
     let begun = Instant::now();
     has_quorum(&node);
-    // pmxcfs has quorum a moment before it has what the other nodes have changed.
+    // pmxcfs has quorum a moment before it has synced the other nodes' changes.
     std::thread::sleep(Duration::from_millis(1500));
     moved(&node, after);
-    // It waits 3 s for that; on a machine that is busy this test itself may be later.
+    // The command waits 3 s for that sync. On a busy machine, this test may miss that window.
     let in_time = begun.elapsed() < Duration::from_millis(2500);
     let said = boot.said();
     assert!(said.contains("waiting for quorum") && said.contains("for quorum\n"), "{said}");
@@ -165,8 +166,8 @@ fn stopping_the_unit_ends_its_wait() {
     assert!(journaled(&node, &spec));
 }
 
-/// Proxmox VE starts guests as soon as it has quorum, whatever else pmxcfs says; nothing is changed
-/// on what is not known.
+/// Proxmox VE starts guests as soon as it has quorum, whatever else pmxcfs reports. The command
+/// changes nothing while the cluster's state is unknown.
 #[test]
 fn nobody_waits_for_longer_than_proxmox_ve_would_and_what_is_not_known_changes_nothing() {
     let node = Node::new();
@@ -188,7 +189,7 @@ fn without_a_guest_that_starts_at_boot_and_has_rbd_disks_nobody_waits() {
     assert_eq!(Boot::begin(&node).said(), "", "there is no quorum, and nothing to wait for");
 }
 
-/// A rebuild keeps every guest of the node from starting.
+/// A rebuild at boot delays the start of every guest on the node.
 #[test]
 fn object_maps_that_take_too_long_are_left_to_the_hook() {
     let node = Node::new();
@@ -209,7 +210,7 @@ fn object_maps_that_take_too_long_are_left_to_the_hook() {
             spec
         })
         .collect();
-    // 1536 objects each, 3 s as they are reckoned.
+    // Each image has 1536 objects, for an estimated rebuild time of 3 s.
     node.write("/etc/rbd-preflight/config.yaml", "rebuild_deadline: 2\n");
     has_quorum_already(&node);
     let ran = Ran::of(boot_command(&node));
@@ -223,8 +224,8 @@ fn object_maps_that_take_too_long_are_left_to_the_hook() {
     assert!(specs.iter().all(|spec| node.flags(spec).is_empty()), "what fits is rebuilt: {ran:?}");
 }
 
-/// All guests would wait until the owner of one guest's lock can be told to be dead; its own hook
-/// waits for that too.
+/// Waiting to confirm that one lock's owner is dead would delay all guests. That guest's own hook
+/// waits for the confirmation anyway.
 #[test]
 fn a_lock_of_which_it_is_not_known_yet_whether_its_owner_is_dead_is_left_to_the_hook() {
     let node = Node::new();
@@ -246,7 +247,7 @@ fn a_lock_of_which_it_is_not_known_yet_whether_its_owner_is_dead_is_left_to_the_
         "{ran:?}"
     );
     assert_eq!(locks(), lock, "{ran:?}");
-    // What it has seen counts for the hook, and for a later repair.
+    // The boot unit's observation counts for the hook and for a later repair.
     let gone = || Ran::of(boot_command(&node)).code == 0 && locks() == serde_json::json!([]);
     wait_until("the lock is broken by a later look", 2 * SOON, gone);
 }
@@ -256,7 +257,7 @@ fn has_quorum_already(node: &Node) {
     has_quorum(node);
 }
 
-/// A cluster that is away and is checked all the same takes 45 s with this setting.
+/// With these settings, checking an unreachable cluster instead of skipping it takes 45 s.
 const PATIENT: &str = "connect_timeout: 60\ncheck_deadline: 60\n";
 
 /// Asserts that the unit's command skips the guests for this reason, and ends before /etc/pve has
@@ -273,7 +274,7 @@ fn assert_ends_early(node: &Node, reason: &str) {
     assert!(ends_early, "{reason}: {runs:#?}");
 }
 
-/// After a power cut of the whole site Ceph comes up later than the node.
+/// After a site-wide power failure, Ceph comes up later than the node.
 #[test]
 fn a_ceph_that_is_away_holds_guests_up_for_less_than_three_seconds() {
     let node = Node::on(Lab::own(&[]));
@@ -292,7 +293,7 @@ fn a_ceph_that_is_away_holds_guests_up_for_less_than_three_seconds() {
 #[test]
 fn one_monitor_of_three_is_a_ceph_that_is_away() {
     let node = Node::new();
-    // It greets, like a monitor without a quorum, and lets no client in.
+    // Like a monitor without quorum, this listener sends a banner but accepts no client.
     let lonely = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = lonely.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -304,7 +305,7 @@ fn one_monitor_of_three_is_a_ceph_that_is_away() {
     node.storage("away", &format!("monhost {address} 127.0.0.2:1 127.0.0.3:1; pool rbd"));
     let vmid = new_vmid();
     node.vm(vmid, &format!("onboot: 1\nscsi0: away:vm-{vmid}-disk-0\n"));
-    // The settings leave this one alone, so it is no reason to wait either.
+    // This guest has `mode: off`, so it is no reason to wait either.
     let (off, _) = guest(&node);
     node.write("/etc/rbd-preflight/config.yaml", &format!("guests: {{{off}: {{mode: off}}}}\n"));
     has_quorum_already(&node);
@@ -333,7 +334,8 @@ fn a_ceph_that_is_away_holds_nobody_up_for_long_and_the_others_are_repaired() {
     assert!(!journaled(&node, &spec), "{ran:?}");
 }
 
-/// Over this link the login alone takes longer than a cluster has to show signs of life.
+/// Over this link, authentication alone takes longer than the time that a cluster is given to
+/// respond.
 #[test]
 fn a_ceph_that_answers_slowly_gets_the_repair() {
     let node = Node::on(Link::lab());
@@ -357,8 +359,8 @@ fn a_ceph_that_answers_slowly_gets_the_repair() {
     assert!(ran.code == 0 && !rbd(&["info", &spec]).contains("invalid"), "{ran:?}");
 }
 
-/// What systemd makes of the unit: before everything that starts guests, after what brings quorum,
-/// and no limit of its own.
+/// systemd must run the unit after the services that provide quorum and before those that start
+/// guests, without a timeout of its own.
 #[test]
 fn the_unit_is_ordered_between_the_cluster_and_the_guests() {
     let unit = std::fs::read_to_string(UNIT).unwrap();

@@ -1,4 +1,4 @@
-//! What a user may do on a real Ceph is what we say of its caps; run with `tests/run`.
+//! Compares our interpretation of a user's caps with what a real Ceph allows. Run with `tests/run`.
 
 use crate::common::node::Node;
 use crate::common::permit::{ForMonitors, with_permit};
@@ -15,7 +15,8 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// A new user with these caps; its name without `client.`. Its keyring lies beside the lab's own.
+/// Creates a user with these caps and returns its name without `client.`. Its keyring is stored
+/// next to the lab's other keyrings.
 pub fn new_user(lab: &Lab, caps: &[(&str, &str)]) -> String {
     let name = unique("user");
     let caps: Vec<&str> = caps.iter().flat_map(|(service, caps)| [*service, *caps]).collect();
@@ -33,7 +34,7 @@ pub fn new_user(lab: &Lab, caps: &[(&str, &str)]) -> String {
     name
 }
 
-/// Connects without a program's start, which takes longer than all else.
+/// Connects in this process, because starting a program would take longer than everything else.
 fn connected(lab: &Lab, user: &str) -> Result<Cluster, i32> {
     let cluster = Cluster::create(user).unwrap();
     cluster.read_conf(Some(&lab.conf())).unwrap();
@@ -54,10 +55,10 @@ pub fn as_user(lab: &Lab, program: &str, user: &str, arguments: &[&str]) -> bool
     command.args(arguments).output().unwrap().status.success()
 }
 
-/// The monitor lets the user do what krbd and librbd do before they break a lock: an address of the
-/// documentation's, for a second.
+/// Whether the monitor lets the user add a blocklist entry, as krbd and librbd do before they break
+/// a lock. The entry is for an address reserved for documentation, and expires after a second.
 fn blocklists(lab: &Lab, user: &str) -> bool {
-    // EACCES: not even the map of the monitors may be read.
+    // EACCES: the user may not even read the monitor map.
     let cluster = match connected(lab, user) {
         Ok(cluster) => cluster,
         Err(errno) => {
@@ -87,7 +88,7 @@ fn find(root: &Root, connection: &Connection, user: &str) -> Reading<Caps> {
     find_caps(root, connection, user, LIMIT)
 }
 
-/// A root without any keyring of client.admin's.
+/// Returns a root that has no keyring for client.admin.
 fn nowhere() -> Root {
     Root::new("/nonexistent")
 }
@@ -211,7 +212,8 @@ fn caps_are_read_as_admin_where_the_user_itself_may_not() {
     }
     assert_eq!(find(&root, &lab.connection("poor"), "nobody").failure().unwrap().errno, Some(13));
     assert_eq!(find(&root, &lab.connection("admin"), "nobody").failure().unwrap().errno, Some(2));
-    // A key that is lost is no reason not to tell, if the storage is of the node's own cluster.
+    // The caps can be read even without the user's key, if the storage is on the node's own
+    // cluster.
     let lost = Connection {
         conf: Some(node.path("/etc/pve/ceph.conf").to_str().unwrap().to_owned()),
         keyring: Some("/nonexistent".to_owned()),

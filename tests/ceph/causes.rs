@@ -1,5 +1,5 @@
-//! Causes that administrators really had: each made on a real Ceph, named at once, and gone after
-//! what is advised.
+//! Problems that administrators have really had. Each is reproduced on a real Ceph, and must be
+//! reported promptly and be gone after the advised fix.
 
 use crate::advice::{paste, run_all};
 use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
@@ -10,8 +10,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Before a planned power-off, and forgotten afterwards: nobody waits for an answer that cannot
-/// come.
+/// The cluster was paused for a planned power-off and never unpaused. The hook must not wait for a
+/// reply that cannot come.
 #[test]
 fn a_cluster_that_was_paused_is_named_at_once() {
     let node = Node::on(Lab::own(&[]));
@@ -49,7 +49,7 @@ fn an_image_whose_data_pool_is_gone_is_not_ready() {
     assert_eq!(finding(&report, "data-pool-missing")["severity"], "blocker", "{report:#}");
 }
 
-/// Whatever storage.cfg says by now: an image keeps the data pool that it was made with.
+/// An image keeps the data pool that it was created with, whatever storage.cfg says now.
 #[test]
 fn a_full_data_pool_is_named_though_only_the_image_names_it() {
     let (node, vmid) = (Node::on(Lab::own(&["--manager"])), new_vmid());
@@ -59,7 +59,7 @@ fn a_full_data_pool_is_named_though_only_the_image_names_it() {
     node.lab.rbd(&["create", &spec, "--size", "8M", "--data-pool", "data"]);
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
     node.assert_healthy(vmid);
-    // The objects come first: a write to a pool that is over its quota waits for ever.
+    // Create the objects first, because a write to a pool that is over its quota blocks forever.
     for object in ["a", "b"] {
         node.lab.rados(&["-p", "data", "create", object]);
     }
@@ -73,7 +73,7 @@ fn a_full_data_pool_is_named_though_only_the_image_names_it() {
     assert!(found["detail"].as_str().unwrap().starts_with("full: data ("), "{found:#}");
 }
 
-/// Proxmox VE makes the missing image of cloud-init anew, in the storage's data pool.
+/// Proxmox VE recreates a missing cloud-init image in the storage's data pool.
 #[test]
 fn a_data_pool_in_which_no_image_of_cloud_init_can_be_made_is_named() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -89,7 +89,8 @@ fn a_data_pool_in_which_no_image_of_cloud_init_can_be_made_is_named() {
     node.assert_healthy(vmid);
 }
 
-/// What the guide has for those who search for it.
+/// Verifies the error message that `docs/when-a-guest-does-not-start.md` quotes for people who
+/// search for it.
 #[test]
 fn an_image_that_is_open_is_not_removed_and_says_so() {
     let (node, _, spec) = Node::with_vm(DEFAULT);
@@ -101,7 +102,7 @@ fn an_image_that_is_open_is_not_removed_and_says_so() {
     writer.stop();
 }
 
-/// Ceph itself does without the id in its file. Proxmox VE names the device by it.
+/// Ceph does not need the fsid in ceph.conf, but Proxmox VE uses it in the device's path.
 #[test]
 fn a_cluster_id_that_proxmox_ve_would_look_in_vain_for_is_named() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -123,7 +124,7 @@ fn a_cluster_id_that_proxmox_ve_would_look_in_vain_for_is_named() {
     }
 }
 
-/// With 511 the kernel maps no image any more, and Proxmox VE's own message does not say why.
+/// The kernel cannot map an image with 511 snapshots, and Proxmox VE's error does not say why.
 #[test]
 fn an_image_with_more_snapshots_than_the_kernel_takes_is_not_ready() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -158,7 +159,7 @@ fn an_image_with_more_snapshots_than_the_kernel_takes_is_not_ready() {
         paste(&node, &list).stdout.lines().filter(|line| line.contains("daily")).count(),
         511
     );
-    // The kernel reads them of each ancestor too.
+    // The kernel also reads the snapshots of each ancestor.
     let clone = new_vmid();
     let copy = format!("rbd/vm-{clone}-disk-0");
     node.lab.rbd(&["clone", "--rbd-default-clone-format", "2", &format!("{spec}@daily7"), &copy]);
@@ -173,7 +174,8 @@ fn an_image_with_more_snapshots_than_the_kernel_takes_is_not_ready() {
     assert!(!codes(&node.check(clone)).contains(&"snapshots-too-many".to_owned()));
 }
 
-/// A USB disk or a share that the administrator mounts; Proxmox VE refuses every start without it.
+/// The storage is a USB disk or a share that the administrator mounts. Proxmox VE refuses every
+/// start while it is not mounted.
 #[test]
 fn a_disk_on_a_storage_that_is_not_mounted_is_named_and_a_silent_server_keeps_nobody_waiting() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -209,12 +211,12 @@ fn a_disk_on_a_storage_that_is_not_mounted_is_named_and_a_silent_server_keeps_no
     std::fs::write(&disk, "").unwrap();
     node.assert_healthy(vmid);
 
-    // Proxmox VE mounts a share by itself; whether it can is not known.
+    // Proxmox VE mounts a share itself, and we cannot know whether that will succeed.
     node.write(&config, &line("nas"));
     node.assert_healthy(vmid);
     mounted("30 22 0:40 / /mnt/pve/nas rw - nfs4 127.0.0.1:/e rw\n");
     assert!(codes(&node.check(vmid)).contains(&"volume-missing".to_owned()));
-    // A look at it does not end.
+    // Listing the share hangs.
     crate::common::executable(&node.path("/bin/ls"), "#!/bin/sh\nexec sleep 60\n");
     let begun = std::time::Instant::now();
     node.assert_healthy(vmid);
@@ -307,7 +309,7 @@ fn a_plugin_that_this_node_lacks_is_named_with_the_writes_in_its_cache() {
     node.lab.rados(&["-p", &pool, "rmomapkey", &header, "metadata_conf_rbd_plugins"]);
     node.assert_healthy(vmid);
 
-    // What librbd leaves on the image while a cache on pve2 has writes of its own.
+    // librbd leaves this state on the image while a cache on pve2 holds unflushed writes.
     let state = r#"{"present":true,"clean":false,"host":"pve2","path":"/mnt/c"}"#;
     node.lab.rbd(&["image-meta", "set", &spec, ".rbd_persistent_cache_state", state]);
     node.lab.rbd(&["config", "pool", "set", &pool, "rbd_plugins", "other_cache"]);
@@ -337,7 +339,7 @@ fn an_image_of_the_missing_ones_name_in_another_pool_is_named_as_a_question() {
     assert!(text.contains(&seen) && text.contains("may also be an old copy"), "{text}");
     // Each storage numbers a guest's disks from 0.
     assert!(!missing(&format!("{line}{old}"), "image-missing").contains("found "));
-    // Unlike a check by hand, the hook leaves a storage alone that is off.
+    // Unlike a manual check, the hook does not search a storage that has `mode: off`.
     node.vm(vmid, &old);
     node.write("/etc/rbd-preflight/config.yaml", &format!("storages: {{{pool}: {{mode: off}}}}\n"));
     let hook = node.run(["hook", &vmid.to_string(), "pre-start"]);
@@ -376,7 +378,7 @@ fn a_backup_that_has_a_snapshot_open_is_refused_but_not_called_a_writer() {
     node.assert_healthy(vmid);
 }
 
-/// A real client stands in for the kernel's, and files for its device.
+/// A real librbd client stands in for the kernel client, and plain files stand in for its device.
 #[test]
 fn a_node_names_its_own_mapping_of_another_nodes_guest() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -393,7 +395,7 @@ fn a_node_names_its_own_mapping_of_another_nodes_guest() {
     assert_eq!(report["verdict"], "refused");
     assert!(text_of(found).contains("refuses to start the guest on pve2"), "{found:#}");
     assert_eq!(found["remedy"]["commands"][0], format!("rbd unmap {spec}"));
-    // The guest is on its way here.
+    // The guest is migrating to this node.
     node.append(&config("pve2"), "lock: migrate\n");
     node.assert_healthy(vmid);
     writer.stop();

@@ -1,4 +1,5 @@
-//! What the tool reads of a real Ceph is what Ceph's own commands say; run with `tests/run`.
+//! Compares the facts that we read from a real Ceph with the output of Ceph's own commands. Run
+//! with `tests/run`.
 
 use crate::common::permit::with_permit;
 use crate::common::{Lab, spec, unique, until_closed, wait_until};
@@ -71,7 +72,7 @@ fn known<T: Clone + std::fmt::Debug>(reading: &Reading<T>) -> T {
     reading.known().unwrap_or_else(|| panic!("{reading:?}")).clone()
 }
 
-/// The facts in the words of `rbd info --format json`.
+/// Returns the facts in the format of `rbd info --format json`.
 fn in_words_of_rbd(facts: &ImageFacts) -> Value {
     let flag_words = |flags: Flags| {
         let words = [
@@ -111,8 +112,8 @@ fn in_words_of_rbd(facts: &ImageFacts) -> Value {
     words
 }
 
-/// Every word of ours stands in `rbd info` with the same value, and a parent or mirroring that it
-/// names is known to us.
+/// Asserts that each of our fields has the same value in `rbd info`, and that we have found any
+/// parent or mirroring that it shows.
 fn assert_as_rbd_says(lab: &Lab, spec: &Spec, facts: &ImageFacts) {
     let info = lab.rbd_json(&["info", &spec.to_string()]);
     let ours = in_words_of_rbd(facts);
@@ -122,7 +123,7 @@ fn assert_as_rbd_says(lab: &Lab, spec: &Spec, facts: &ImageFacts) {
     for key in ["parent", "features", "flags"] {
         assert_eq!(info.get(key).is_some(), ours.get(key).is_some(), "{spec}: {key} of {info}");
     }
-    // rbd shows this section of every image with a journal, mirrored or not.
+    // rbd shows this section for every image with a journal, mirrored or not.
     let mirrored = info.get("mirroring").is_some_and(|mirroring| mirroring["state"] != "disabled");
     assert_eq!(mirrored, ours.get("mirroring").is_some(), "{spec}: mirroring of {info}");
 }
@@ -134,7 +135,7 @@ fn assert_contains(theirs: &Value, ours: &Value, what: &str) {
                 assert_eq!(&theirs[key], value, "{what}: {key}");
             }
         }
-        // rbd leaves an id of format 1 out.
+        // rbd omits the ID of a format 1 image.
         Value::String(text) if text.is_empty() => {
             assert!(theirs.is_null() || theirs == "", "{what}")
         }
@@ -142,7 +143,7 @@ fn assert_contains(theirs: &Value, ours: &Value, what: &str) {
     }
 }
 
-/// Every set of features that can be asked for at creation.
+/// Returns every feature set that an image can be created with.
 fn creatable_features() -> Vec<String> {
     let locks = [
         "",
@@ -282,7 +283,8 @@ fn clone_of(lab: &Lab, parent: &Spec, snapshot: &str, child: &str) -> Spec {
     }
 }
 
-/// Closed at once after it was opened, it may abort the process: librbd still works on its parent.
+/// Closing a clone right after opening it may abort the process, because librbd is still working on
+/// its parent.
 #[test]
 fn a_clone_stays_open_for_a_second() {
     let lab = Lab::shared();
@@ -293,7 +295,7 @@ fn a_clone_stays_open_for_a_second() {
     cluster.set("keyring", &lab.keyring("admin")).unwrap();
     cluster.connect().unwrap();
     let pool = Arc::new(cluster).pool("rbd", None).unwrap();
-    // Each open image needs its pool.
+    // Each open image holds a reference to its pool.
     let open_after = |image: &Spec| {
         drop(pool.open(&image.image).unwrap());
         Arc::strong_count(&pool) - 1
@@ -302,7 +304,8 @@ fn a_clone_stays_open_for_a_second() {
     assert_eq!((open_after(&base), open_after(&clone)), (0, 1));
     wait_until("the clone is closed", Duration::from_secs(60), || Arc::strong_count(&pool) == 1);
     assert!(begun.elapsed() >= Duration::from_secs(1));
-    // The tool's next look would take its watch for another client's.
+    // A clone that is opened for writing is closed at once, because the next survey would mistake
+    // its watch for another client's.
     let nobody = Locker { client: String::new(), cookie: String::new(), address: String::new() };
     with_permit(lock_break(&clone, &nobody), |permit| {
         drop(pool.open_for_writing(&permit).unwrap());
@@ -318,7 +321,7 @@ fn the_whole_chain_of_parents_is_read_across_pools_and_trash() {
     let base = lab.image("base", &["--image-feature", "layering"]);
     let middle = clone_of(&lab, &base, "s1", &format!("pool2/tenant/{}", unique("middle")));
     let top = clone_of(&lab, &middle, "s2", &format!("rbd/{}", unique("top")));
-    // Each goes to a trash, for the clone still needs it.
+    // The snapshot and the image both end up in the trash, because the clone still needs them.
     lab.rbd(&["snap", "rm", "--no-progress", &format!("{base}@s1")]);
     lab.rbd(&["trash", "mv", &base.to_string()]);
     let middle_facts = facts(&lab, &middle);
@@ -330,7 +333,8 @@ fn the_whole_chain_of_parents_is_read_across_pools_and_trash() {
         .map(|p| (p.spec.to_string(), p.trashed, known(&p.features)))
         .collect();
     let base_features = Features::LAYERING | Features::OPERATIONS;
-    // librbd's words of the nearest parent, ours of one further away.
+    // We read distant ancestors ourselves. The result must match what librbd reports for a direct
+    // parent.
     assert_eq!(known(&read.parents).get(1..), Some(&known(&middle_facts.parents)[..]));
     let expected = [
         (middle.to_string(), false, middle_facts.features),
@@ -446,8 +450,8 @@ fn an_image_that_the_user_may_not_read_is_unknown() {
     }
 }
 
-/// That nobody watches is only said by the pool itself: what leads there and is missing ends with
-/// the same errno.
+/// Only an answer from the pool itself proves that there are no watchers. A missing pool, keyring
+/// or ceph.conf fails with the same errno as a missing object.
 #[test]
 fn an_object_without_watchers_is_told_from_one_that_could_not_be_asked() {
     let lab = Lab::shared();
@@ -543,7 +547,7 @@ fn the_blocklist_health_and_options_are_the_clusters() {
     assert_eq!(entries, expected.map(|(address, range)| (address.to_owned(), range)));
     assert_eq!(known(&cluster.default_features), Features::LAYERING | Features::EXCLUSIVE_LOCK);
     assert_eq!(known(&cluster.blocklist_expire_seconds), 30);
-    // The monitor looks at the pools from time to time.
+    // The monitor only checks the pools periodically.
     wait_until("one copy of each object is noticed", LIMIT, || {
         let health = known(&read_all(&lab, &[]).0.health);
         health.status == "HEALTH_WARN"
@@ -551,8 +555,8 @@ fn the_blocklist_health_and_options_are_the_clusters() {
     });
 }
 
-/// What `rbd map` writes to the kernel: to a file in its place, in a mount namespace of its own.
-/// The key is left out.
+/// Returns what `rbd map` writes to the kernel, without the key. A plain file in a separate mount
+/// namespace replaces the sysfs file.
 fn written_by_map(lab: &Lab, spec: &Spec, options: &[&str]) -> String {
     const SCRIPT: &str = r#"
         mount --make-private /sys && mount -t tmpfs none /sys/bus && mkdir -p /sys/bus/rbd/devices && add=/sys/bus/rbd/add_single_major && : >$add || exit
@@ -573,7 +577,8 @@ fn written_by_map(lab: &Lab, spec: &Spec, options: &[&str]) -> String {
     text
 }
 
-/// What a map asks the kernel for is known before: on every release, wherever the options are set.
+/// We predict the options that `rbd map` passes to the kernel, on every Ceph release and wherever
+/// the options are set.
 #[test]
 fn a_map_asks_for_what_was_said() {
     let lab = Lab::own(&[]);
@@ -680,7 +685,7 @@ fn wrong_keys_and_missing_files_keep_their_errno() {
     }
 }
 
-/// A keyring that says admin and holds the key of another user.
+/// Writes a keyring for client.admin that holds another user's key.
 fn swapped_key(lab: &Lab) -> String {
     let text = std::fs::read_to_string(lab.keyring("vms")).unwrap();
     let path = lab.directory().join(unique("wrong-keyring"));
@@ -693,7 +698,7 @@ fn lock_and_watchers(lab: &Lab, spec: &Spec) -> (Lock, Vec<Watcher>) {
     (known(&facts.lock), known(&facts.watchers))
 }
 
-/// What `rbd lock ls` and `rbd status` say.
+/// Asserts that the lock's owner and the watcher match `rbd lock ls` and `rbd status`.
 fn assert_owner_as_rbd_says(lab: &Lab, spec: &Spec, lock: &Lock, watchers: &[Watcher]) {
     let locker = lock.lockers.first().unwrap();
     let expected =
@@ -774,7 +779,8 @@ fn readers_register_no_watch() {
     }
 }
 
-/// How a process of its own ends: its exit, its time, its standard error and its JSON.
+/// Runs the `facts` example as a separate process, which must succeed with nothing on standard
+/// error. Returns its run time and its JSON output.
 fn facts_process(lab: &Lab, seconds: &str, images: &[&str]) -> (Duration, Value) {
     let begun = Instant::now();
     let output = Command::new(example("facts"))
@@ -819,7 +825,7 @@ fn a_cluster_that_stands_still_is_unknown_within_the_deadline() {
     let broken = break_lock(&admin, &image, &owner, deadline);
     assert!(begun.elapsed() < deadline + Duration::from_secs(1), "{:?}", begun.elapsed());
     assert!(matches!(&broken, Err(NotBroken::Failed(f)) if f.errno == Some(110)), "{broken:?}");
-    // Ends while librbd still waits.
+    // The process exits while librbd is still waiting.
     let (took, _) = facts_process(&lab, "0", &[&image.to_string()]);
     assert!(took < Duration::from_secs(2), "{took:?}");
 
@@ -830,13 +836,14 @@ fn a_cluster_that_stands_still_is_unknown_within_the_deadline() {
     let failure = reading.failure().unwrap();
     assert_eq!(failure.errno, Some(110));
     assert!(failure.what.starts_with("connect to Ceph as client.admin"), "{failure}");
-    // Ends while librados still connects, and by itself.
-    // Of two seconds Ceph gets one, so that it has its say on a busy machine too.
+    // The process exits while librados is still connecting (0 s), or after librados has timed out
+    // (2 s). Ceph gets one of the two seconds, so that it reports its timeout even on a busy
+    // machine.
     for seconds in ["0", "2"] {
         let (took, json) = facts_process(&lab, seconds, &[&image.to_string()]);
         assert!(took < Duration::from_millis(3200), "{took:?}");
         let unknown = &json["reading"]["unknown"];
-        // Nobody finds out within no time that a cluster does not answer.
+        // A deadline of zero cannot show that the cluster does not answer.
         let told =
             if seconds == "0" { unknown["origin"] == "late" } else { unknown["errno"] == 110 };
         assert!(told, "{json}");
@@ -853,11 +860,11 @@ fn an_image_that_does_not_answer_keeps_no_other_waiting() {
     let lab = Lab::own(&[]);
     let stuck = unique("stuck");
     lab.ceph(&["osd", "pool", "create", &stuck, "1"]);
-    // Two copies wanted and one OSD: the pool's placement group takes no request.
+    // With two copies required and only one OSD, the pool's placement group accepts no requests.
     lab.ceph(&["osd", "pool", "set", &stuck, "size", "2"]);
     lab.ceph(&["osd", "pool", "set", &stuck, "min_size", "2"]);
     let silent = |image: String| Spec { pool: stuck.clone(), namespace: None, image };
-    // More than there are threads to read with.
+    // More images than there are reader threads.
     let mut specs: Vec<Spec> = (0..20).map(|number| silent(format!("i{number}"))).collect();
     specs.push(lab.image("quick", &[]));
     let deadline = Duration::from_secs(3);
@@ -873,7 +880,7 @@ fn an_image_that_does_not_answer_keeps_no_other_waiting() {
     assert!(matches!(last, ImageReading::Found(_)), "{last:?}");
     for image in silent {
         let ImageReading::Unknown(failure) = image else { panic!("{image:?}") };
-        // Those that waited for their turn were not even asked for.
+        // Images that were still queued were never requested.
         assert!(failure.errno == Some(110) || failure.origin == Origin::Late, "{failure:?}");
     }
 }

@@ -1,6 +1,6 @@
-//! Storages whose cluster cannot be asked: the step that failed is named, `rbd` with the arguments
-//! of Proxmox VE's fails too, and nothing but our own words is on standard output. Real files,
-//! names, ports and monitors.
+//! Tests storages whose cluster cannot be queried, using real files, names, ports and monitors. The
+//! report must name the step that failed, `rbd` must also fail with Proxmox VE's arguments, and
+//! standard output must contain only our own output.
 
 use super::advice::run_all;
 use super::advice::steps_of;
@@ -28,14 +28,14 @@ fn node() -> (Node, u32) {
     node_on(Lab::shared(), "ceph-librbd")
 }
 
-/// The monitors' line of a lab's ceph.conf.
+/// Returns the value of `mon_host` in a lab's ceph.conf.
 fn mon_host(lab: &Lab) -> String {
     let conf = std::fs::read_to_string(lab.conf()).unwrap();
     let line = conf.lines().find_map(|line| line.trim().strip_prefix("mon_host = "));
     line.unwrap().to_owned()
 }
 
-/// The monitor's ports: msgr2's, msgr1's.
+/// Returns the monitor's msgr2 and msgr1 ports, in that order.
 fn ports(lab: &Lab) -> (u16, u16) {
     let list = mon_host(lab);
     let port = |protocol: &str| {
@@ -45,7 +45,7 @@ fn ports(lab: &Lab) -> (u16, u16) {
     (port("v2"), port("v1"))
 }
 
-/// Puts another list of monitors, or nothing, in place of the line in the node's own ceph.conf.
+/// Replaces `mon_host` in the node's ceph.conf, or removes it if `list` is `None`.
 fn monitors(node: &Node, list: Option<&str>) {
     let line = format!("mon_host = {}", mon_host(&node.lab));
     let conf = std::fs::read_to_string(node.path(CONF)).unwrap();
@@ -56,7 +56,7 @@ fn monitors(node: &Node, list: Option<&str>) {
     );
 }
 
-/// Nobody is waited for as long as in earnest.
+/// Shortens the timeouts.
 fn in_haste(node: &Node) {
     node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 6\ndeadline: 10\n");
 }
@@ -77,7 +77,8 @@ fn rbd_of_pve(node: &Node, keyring: Option<&str>) -> std::process::Output {
     command.arg("ls").env_remove("CEPH_CONF").env_remove("CEPH_ARGS").output().unwrap()
 }
 
-/// The hook stops the start for this and does not wait for what no time fixes.
+/// Asserts that the hook refuses the start with this finding right away, since waiting cannot fix
+/// it.
 fn stops_at_once(node: &Node, vmid: u32, code: &str) -> Ran {
     let ran = node.run(["hook", &vmid.to_string(), "pre-start"]);
     assert_eq!(ran.code, 3, "{ran:?}");
@@ -87,7 +88,7 @@ fn stops_at_once(node: &Node, vmid: u32, code: &str) -> Ran {
     ran
 }
 
-/// The detail of the one finding that stops the guest.
+/// Returns the detail of the only finding that blocks the guest.
 fn stopper(report: &Value, code: &str) -> String {
     let grave =
         |f: &&Value| ["unknown", "blocker", "unsafe"].contains(&f["severity"].as_str().unwrap());
@@ -136,7 +137,7 @@ fn one_name_that_does_not_resolve_is_named_and_json_stays_json() {
     monitors(&node, Some(&format!("127.0.0.1:{good},mon-x.invalid:{good}")));
     let rbd = rbd_of_pve(&node, Some(KEYRING));
     assert_eq!(rbd.status.code(), Some(22), "{rbd:?}");
-    // check() takes standard output for JSON, the whole of it.
+    // check() parses all of standard output as JSON.
     let report = node.check(vmid);
     let detail = stopper(&report, "monitor-name-unresolved");
     assert!(
@@ -148,7 +149,7 @@ fn one_name_that_does_not_resolve_is_named_and_json_stays_json() {
         "getent ahosts mon-x.invalid"
     );
     stops_at_once(&node, vmid, "monitor-name-unresolved");
-    // What a library prints is not lost: it goes to standard error.
+    // Output from a library is not lost. It goes to standard error.
     let ran = node.run(["check", &vmid.to_string()]);
     assert!(!ran.stdout.contains("server name not found"), "{ran:?}");
     assert_eq!(
@@ -158,7 +159,7 @@ fn one_name_that_does_not_resolve_is_named_and_json_stays_json() {
     );
 }
 
-/// A script that is called too has the standard output that we were given.
+/// A chained hookscript inherits our original standard output.
 #[test]
 fn an_earlier_hookscript_writes_to_the_output_that_was_ours() {
     let (node, vmid) = node();
@@ -186,7 +187,7 @@ fn a_monhost_line_that_pve_ignores_is_told_with_the_form_that_it_takes() {
     );
     let command = format!("pvesm set far --monhost 127.0.0.1:{v2},127.0.0.1:{v1}");
     assert_eq!(steps_of(dropped["remedy"]["commands"][0].as_str().unwrap()), command);
-    // And on a node that has no cluster of its own.
+    // The same storage on a node that has no Ceph cluster of its own.
     std::fs::remove_file(node.path(CONF)).unwrap();
     let report = node.check(vmid);
     stopper(&report, "ceph-conf-missing");
@@ -242,8 +243,8 @@ fn only_a_key_that_the_monitors_refused_is_told_as_refused() {
     stops_at_once(&node, vmid, "cluster-auth-failed");
 }
 
-/// Looks until an answer has come from the address: a busy machine may take longer than we wait for
-/// one.
+/// Repeats the check until the finding contains `what`, because on a busy machine the address may
+/// answer only after our timeout.
 fn seen(node: &Node, vmid: u32, code: &str, what: &str) -> Value {
     let mut report = Value::Null;
     crate::common::wait_until(what, Duration::from_secs(120), || {
@@ -268,7 +269,7 @@ fn monitors_without_a_majority_are_named() {
     };
     monitor("host-down", "pve2");
     monitor("host-down", "pve3");
-    // The last one notices some seconds later that it is alone.
+    // The last monitor takes a few seconds to notice that it has lost quorum.
     seen(&node, vmid, "monitors-too-few", "1 of 3 monitors answer, but 127.0.0.1:");
     monitor("host-up", "pve2");
     crate::common::wait_until("a majority is there", Duration::from_secs(60), || {
@@ -284,7 +285,7 @@ fn a_port_where_nobody_listens_does_not_answer_and_says_why() {
     let report =
         seen(&node, vmid, "cluster-unreachable", "127.0.0.1:1: error 111 (Connection refused)");
     assert_eq!(finding(&report, "cluster-unreachable")["remedy"]["kind"], "wait");
-    // An external storage that names no other.
+    // An external storage that lists only this monitor.
     node.storage("far", "krbd 0; monhost 127.0.0.1:1");
     node.vm(vmid, &format!("scsi0: far:vm-{vmid}-disk-0,size=8M\n"));
     let report = seen(&node, vmid, "cluster-unreachable", "(monhost in storage.cfg)");
@@ -299,7 +300,7 @@ fn a_port_of_something_else_is_told_from_a_monitor() {
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = other.local_addr().unwrap().port();
     std::thread::spawn(move || {
-        // Left behind: it ends with the process.
+        // This thread is never joined. It ends with the process.
         for stream in other.incoming() {
             let _ = stream.map(|mut stream| stream.write_all(b"SSH-2.0-OpenSSH_9.2\r\n"));
         }
@@ -310,12 +311,13 @@ fn a_port_of_something_else_is_told_from_a_monitor() {
     assert_eq!(finding(&report, "monitor-port-wrong")["severity"], "blocker");
 }
 
-/// A port that leads to one of this machine, as a port forward does, or the port of a container.
+/// Returns a port that relays to the local `port`, like a port forward or a container's published
+/// port.
 fn forward_to(port: u16) -> u16 {
     let forward = TcpListener::bind("127.0.0.1:0").unwrap();
     let near = forward.local_addr().unwrap().port();
     std::thread::spawn(move || {
-        // Left behind: it ends with the process.
+        // This thread is never joined. It ends with the process.
         for near in forward.incoming().flatten() {
             let Ok(far) = TcpStream::connect(("127.0.0.1", port)) else { continue };
             for (mut from, mut to) in
@@ -342,7 +344,7 @@ fn a_monitor_that_goes_by_another_address_is_named() {
         format!("127.0.0.1:{port} leads to a Ceph daemon whose own address is 127.0.0.1:{v1}");
     let report = seen(&node, vmid, "monitor-forwarded", &what);
     assert_eq!(finding(&report, "monitor-forwarded")["severity"], "blocker");
-    // In msgr2 a daemon does not say by which address it goes, only whom it sees.
+    // With msgr2, a daemon does not send its own address, only the client address that it sees.
     node.write(CONF, &std::fs::read_to_string(node.lab.conf()).unwrap());
     monitors(&node, Some(&format!("[v2:127.0.0.1:{}]", forward_to(v2))));
     let report =
@@ -351,7 +353,7 @@ fn a_monitor_that_goes_by_another_address_is_named() {
     assert!(text.contains("configure the monitors by their own addresses"), "{text}");
 }
 
-/// A guest on a node with an MTU of 9000, and a switch between it and its Ceph that carries less.
+/// A guest on a node with an MTU of 9000, connected to Ceph through a switch with a smaller MTU.
 struct Behind {
     node: Node,
     vmid: u32,
@@ -363,7 +365,7 @@ impl Behind {
         Self::a_link(&["0", largest])
     }
 
-    /// `words`: those of `tests/lab/slow-link`.
+    /// `words` are the arguments for `tests/lab/slow-link`.
     fn a_link(words: &[&str]) -> Self {
         let (node, vmid) = (Node::on(Link::lab()), new_vmid());
         link::image(&node.lab, &format!("rbd/vm-{vmid}-disk-0"));
@@ -419,7 +421,7 @@ fn a_closed_port_is_named_and_a_missing_route_is_not_blamed_on_the_monitor() {
     };
     let closed = "connections to 10.77.0.1:3300 (msgr2) do not get through";
     wait_for("summary", closed);
-    // The monitor sends a client that came by msgr1 on to msgr2.
+    // A client that connects with msgr1 is redirected to the monitor's msgr2 port.
     node.storage("far", "krbd 0; monhost 10.77.0.1:6789");
     node.vm(vmid, &format!("scsi0: far:vm-{vmid}-disk-0,size=8M\n"));
     wait_for("summary", closed);
@@ -428,7 +430,7 @@ fn a_closed_port_is_named_and_a_missing_route_is_not_blamed_on_the_monitor() {
     wait_for("remedy", "There is no route to 10.77.0.1:6789: check whether that host is on");
 }
 
-/// The client is no process of the node's file tree, as if it ran on the node next to it.
+/// The client does not appear in the node's /proc, as if it ran on a neighboring node.
 #[test]
 fn a_client_behind_the_same_nat_is_not_taken_for_one_that_has_exited() {
     let behind = Behind::a_link(&["0", "--nat"]);
@@ -456,7 +458,8 @@ fn a_client_behind_the_same_nat_is_not_taken_for_one_that_has_exited() {
     );
 }
 
-/// An upgrade has renamed the network card, so that /etc/network/interfaces configures none.
+/// An upgrade has renamed the network interface, so /etc/network/interfaces no longer configures
+/// it.
 #[test]
 fn a_node_that_has_lost_its_address_in_cephs_network_is_told_so() {
     let behind = Behind::a_switch_that_carries("9000");
@@ -472,8 +475,8 @@ fn a_node_that_has_lost_its_address_in_cephs_network_is_told_so() {
     assert!(summary.contains("no address in Ceph's network, 10.77.0.0/24"), "{summary}");
 }
 
-/// Every question of a start is smaller than what is lost here, so only a guest that runs would
-/// notice.
+/// All requests made before a start are small enough to get through, so only a running guest would
+/// notice the loss.
 #[test]
 fn doctor_names_the_hosts_of_osds_that_large_packets_do_not_reach() {
     let behind = Behind::a_switch_that_carries("8900");
@@ -539,7 +542,7 @@ fn either_protocol_alone_will_do() {
     }
 }
 
-/// An external storage goes by `monhost`, and by a conf of its own where there is one.
+/// An external storage uses `monhost`, and its own ceph.conf if it has one.
 #[test]
 fn an_external_storages_own_conf_is_read_and_its_monhost_goes_before_it() {
     let (node, vmid) = node_on(Lab::shared(), "ceph-poor");
@@ -558,7 +561,7 @@ fn an_external_storages_own_conf_is_read_and_its_monhost_goes_before_it() {
     assert!(detail.contains("monitors: mon-x.invalid (monhost in storage.cfg)"), "{detail}");
 }
 
-/// QEMU is given a user and a ceph.conf, and since machine version 10.0 no keyring.
+/// QEMU gets a user and a ceph.conf, but no keyring as of machine version 10.0.
 #[test]
 fn a_key_that_only_rbd_is_told_of_is_missed_by_qemu() {
     let (node, vmid) = node_on(Lab::shared(), "ceph-poor");
@@ -639,7 +642,7 @@ fn doctor_says_the_same_of_a_storage() {
     assert_eq!(check["remedy"], "getent ahosts mon-x.invalid");
 }
 
-/// The monitors have answered, so "the cluster does not answer" would send people to them.
+/// The monitors have answered, so "the cluster does not answer" would point to the wrong daemons.
 #[test]
 fn osds_that_are_down_or_say_nothing_are_named() {
     let (node, vmid) = node_on(Lab::own(&[]), "ceph-librbd");
@@ -669,14 +672,14 @@ fn osds_that_are_down_or_say_nothing_are_named() {
     assert!(detail.contains("1 of 1 OSDs are down: osd.0 on "), "{detail}");
     let hook = stops_after_waiting(&node, vmid);
     assert!(hook.stderr.contains("osds-silent"), "{hook:?}");
-    // The command that is printed mends it.
+    // The printed command fixes the problem.
     let words: Vec<&str> = command.split(' ').skip(1).collect();
     ceph(&words);
     let up = || node.check(vmid)["verdict"] == "ready";
     assert!((0..10).any(|_| up()), "{:#}", node.check(vmid));
 }
 
-/// The monitors have a mode of their own, so they answer.
+/// The monitors have a separate connection mode setting, so they still answer.
 #[test]
 fn osds_that_offer_another_mode_than_this_node_accepts_are_named() {
     let lab = Lab::own(&[]);

@@ -1,5 +1,5 @@
-//! What a start costs, in what does not depend on the machine: libraries loaded, requests sent.
-//! `tests/scripts/bench` has the times.
+//! Measures the cost of a start in machine-independent terms: libraries loaded and requests sent.
+//! `tests/scripts/bench` measures the times.
 
 use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, codes, new_vmid};
@@ -44,7 +44,7 @@ fn answered(lab: &Lab) -> u64 {
     serde_json::from_str::<serde_json::Value>(&counters).unwrap()["osd"]["op"].as_u64().unwrap()
 }
 
-/// The requests of one check of a guest with so many disks.
+/// Returns the number of requests for one check of a guest with `disks` disks.
 fn requests(node: &Node, disks: usize) -> u64 {
     let vmid = new_vmid();
     let volumes: Vec<String> = (0..disks).map(|disk| format!("vm-{vmid}-disk-{disk}")).collect();
@@ -63,8 +63,8 @@ fn requests(node: &Node, disks: usize) -> u64 {
     after - before
 }
 
-/// As measured with Ceph 16.2. Each is a round trip, and librbd asks most of an image one after
-/// another; images side by side.
+/// The number was measured with Ceph 16.2. Each request is a round trip. librbd sends most of an
+/// image's requests sequentially, but different images are read in parallel.
 #[test]
 fn an_image_costs_thirteen_requests() {
     let node = Node::on(Lab::own(&[]));
@@ -74,7 +74,7 @@ fn an_image_costs_thirteen_requests() {
     assert!(each <= 13.0 && one <= 13, "{one} for one image, {each:.1} for each further one");
 }
 
-/// The requests of one check of a clone with so many ancestors.
+/// Returns the number of requests for one check of a clone with `ancestors` ancestors.
 fn requests_of_a_clone(node: &Node, ancestors: usize) -> u64 {
     let vmid = new_vmid();
     let disk = format!("vm-{vmid}-disk-0");
@@ -94,8 +94,8 @@ fn requests_of_a_clone(node: &Node, ancestors: usize) -> u64 {
     answered(&node.lab) - before
 }
 
-/// librbd opens all ancestors with the clone; if each of them were opened again, so were all that
-/// are above it.
+/// librbd opens all ancestors along with the clone. Opening each of them again would also reopen
+/// the whole chain above it.
 #[test]
 fn each_further_ancestor_costs_the_same() {
     let node = Node::on(Lab::own(&[]));
@@ -105,7 +105,7 @@ fn each_further_ancestor_costs_the_same() {
     assert!(each <= 18.0, "{two} with two ancestors, {each:.1} for each further one");
 }
 
-/// Each would be a round trip, and some people have hundreds.
+/// Reading each snapshot would take a round trip, and some images have hundreds.
 #[test]
 fn further_snapshots_cost_next_to_nothing() {
     let node = Node::on(Lab::own(&[]));
@@ -125,8 +125,8 @@ fn further_snapshots_cost_next_to_nothing() {
     assert!(forty <= two + 2, "{two} with two snapshots, {forty} with forty");
 }
 
-/// Around a map Ceph is asked once (the kernel lab counts that); the node is looked at anew, with
-/// the same result where nothing has changed, and not at all where the guest has.
+/// Ceph is queried only once per map (the kernel lab counts that), and then only the node is read
+/// again. That gives the same survey if nothing has changed, and `None` if the guest's config has.
 #[test]
 fn a_look_at_the_node_alone() {
     let node = Node::on(Lab::own(&[]));
@@ -153,7 +153,8 @@ fn a_look_at_the_node_alone() {
     assert!(resurvey_node(&root, &seen, start_config::WhichStart::Next).unwrap().is_none());
 }
 
-/// How often one check of a guest connects to a daemon of Ceph's, its own programs included.
+/// Counts the connections to Ceph daemons during one check of a guest, including those of child
+/// processes.
 fn connections(node: &Node, vmid: u32) -> usize {
     let log = node.path("/connections");
     let check = node.command(["check", &vmid.to_string()]);
@@ -166,7 +167,7 @@ fn connections(node: &Node, vmid: u32) -> usize {
     std::fs::read_to_string(log).unwrap().matches("sin_port").count()
 }
 
-/// Logging in costs more than the answers do.
+/// Connecting and authenticating costs more than the requests do.
 #[test]
 fn a_dead_clients_lock_costs_no_further_connection() {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);

@@ -1,6 +1,6 @@
-//! Starts after a real QEMU has died: its clients hold up nothing, and no living client is taken
-//! for one of them. The tree's /proc shows only the processes that are linked into it; any other
-//! client is like that of a machine behind the same NAT.
+//! Tests starts after a real QEMU has died. Its clients must not delay the start, and a live client
+//! must never be mistaken for one of them. The test node's /proc shows only the processes that are
+//! linked into it, so any other client looks as if it ran on a machine behind the same NAT.
 
 use crate::common::guest::TOOLS;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
@@ -64,7 +64,7 @@ impl<'a> Vm<'a> {
         self.node.path(&format!("/run/qemu-server/{}.pid", self.vmid))
     }
 
-    /// Starts it as Proxmox VE does; returns what the hook said before.
+    /// Starts the VM as Proxmox VE does, and returns the output of the pre-start hook.
     fn start(&mut self) -> String {
         let before = self.hook("pre-start");
         assert!(before.code == 0 && self.run_qemu(""), "{before:?}");
@@ -81,7 +81,8 @@ impl<'a> Vm<'a> {
         assert!(before.code == 0 && !self.run_qemu("-device no-such-device"), "{before:?}");
     }
 
-    /// `start` gives up without a wait. The guest's own hookscript stands for a QEMU that exits.
+    /// `start` must give up without waiting. The guest's own hookscript simulates a QEMU that
+    /// exits.
     fn fail_twice_without_hook(&self) {
         let (vmid, conf) = (self.vmid, self.node.lab.conf());
         let script = format!(
@@ -112,7 +113,7 @@ impl<'a> Vm<'a> {
         kill(Pid::from_raw(self.qemu.unwrap().try_into().unwrap()), signal).unwrap();
     }
 
-    /// Returns the ID that its QEMU had.
+    /// Kills QEMU and returns its PID.
     fn kill(&mut self) -> u32 {
         self.signal(Signal::SIGKILL);
         let pid = self.qemu.take().unwrap();
@@ -127,7 +128,7 @@ impl<'a> Vm<'a> {
         watchers.map(|watcher| watcher["address"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// The hook does not let it start, and fences nothing.
+    /// Asserts that the hook refuses the start and fences no client.
     fn assert_refused(&self, why: &str) {
         let (before, settings) = (blocklist(self.node), "/etc/rbd-preflight/config.yaml");
         self.node.write(settings, "watcher_grace: 1\n");
@@ -150,7 +151,7 @@ impl Drop for Vm<'_> {
     }
 }
 
-/// Makes a real process appear in the node's /proc, under an ID.
+/// Makes a real process appear in the node's /proc under the PID `id`.
 fn show_process(node: &Node, real: u32, id: u32) {
     let link = node.path(&format!("/proc/{id}"));
     let _ = std::fs::remove_file(&link);
@@ -162,7 +163,8 @@ fn blocklist(node: &Node) -> Vec<String> {
     list.split_whitespace().filter(|word| word.contains('/')).map(str::to_owned).collect()
 }
 
-/// A script on the node that has an image open, and takes no lock, until its input ends.
+/// Starts a script on the node that keeps an image open, without locking it, until its standard
+/// input is closed.
 fn open_by_script(node: &Node, image: &str) -> Child {
     let script = "import rados, rbd, sys\n\
         with rados.Rados(conffile=sys.argv[1], rados_id='admin') as c, c.open_ioctx('rbd') as io:\n\
@@ -176,7 +178,7 @@ fn open_by_script(node: &Node, image: &str) -> Child {
     child
 }
 
-/// The script could still read the image.
+/// Ends the script, and asserts that it could still read the image.
 fn close(mut script: Child) {
     assert!(script.wait().unwrap().success());
 }
@@ -223,8 +225,8 @@ fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
     assert!(said.contains(&left) && !said.contains("checking again"), "{said}");
     assert_eq!(blocklist(&node), own);
 
-    // QEMU does not have the second disk, and its client is the only one there. A migration's
-    // target takes over the first one.
+    // QEMU has not opened the second disk, so another machine's client is the only one on it. A
+    // migration target takes over the first disk.
     vm.add_disk();
     let masqueraded = node.lab.writer(&vm.images[1]);
     assert_eq!(vm.hook("post-start").code, 0);
@@ -232,7 +234,8 @@ fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
     vm.kill();
     vm.assert_refused("other machines write to the disks");
     assert!(masqueraded.alive());
-    // The target may be waiting for a lock that QEMU had when it was killed, so it need not write.
+    // The target may be waiting for the lock that QEMU held when it was killed, so it is not
+    // required to write.
     assert_eq!(blocklist(&node), own);
     drop(target);
 }

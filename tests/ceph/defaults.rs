@@ -1,5 +1,5 @@
-//! `defaults` on a real Ceph: what it says, what it writes, and what images made afterwards really
-//! have.
+//! Tests `defaults` on a real Ceph: what it prints, what it writes, and which features new images
+//! get afterwards.
 
 use crate::common::Lab;
 use crate::common::node::{Node, Ran};
@@ -14,7 +14,7 @@ fn conf(node: &Node) -> String {
     std::fs::read_to_string(node.path(CONF)).unwrap()
 }
 
-/// What lies in /etc/pve besides what was there before.
+/// Returns the backups of ceph.conf in /etc/pve.
 fn backups(node: &Node) -> Vec<PathBuf> {
     let files =
         std::fs::read_dir(node.path("/etc/pve")).unwrap().map(|entry| entry.unwrap().path());
@@ -23,8 +23,8 @@ fn backups(node: &Node) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The features of an image that `rbd create` makes by the node's own ceph.conf, nothing said of
-/// features.
+/// Returns the features of an image that `rbd create` makes with the node's ceph.conf and no
+/// feature options.
 fn made(node: &Node, conf: &str) -> Vec<String> {
     let name = crate::common::unique("defaults");
     let mut create = Command::new("rbd");
@@ -36,7 +36,7 @@ fn made(node: &Node, conf: &str) -> Vec<String> {
     node.features(&format!("rbd/{name}"))
 }
 
-/// `defaults --json`: the node's own cluster.
+/// Returns the entry for the node's own cluster from `defaults --json`.
 fn own(node: &Node) -> Value {
     let ran = node.run(["defaults", "--json"]);
     let report: Value =
@@ -109,9 +109,9 @@ fn the_line_is_written_and_images_made_afterwards_have_those_features() {
     assert_eq!(backups(&node).len(), 1);
 }
 
-/// A command of PVE's was killed that held the lock. pmxcfs gives such a lock up when it is asked
-/// to, by both times of the directory set to 0; here somebody plays that. Where there is no
-/// directory for locks yet it is made, as PVE makes it.
+/// A Proxmox VE command was killed while it held the lock. pmxcfs releases such a lock on request,
+/// which is made by setting the directory's atime and mtime to 0. A thread simulates pmxcfs here.
+/// If the directory for locks is missing, `defaults` creates it, as Proxmox VE does.
 #[test]
 fn a_lock_whose_owner_was_killed_is_given_up_when_pmxcfs_is_asked() {
     use std::os::unix::fs::MetadataExt;

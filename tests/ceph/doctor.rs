@@ -1,4 +1,4 @@
-//! What `doctor` says of a node, on a real Ceph.
+//! Tests what `doctor` reports about a node, on a real Ceph.
 
 use super::advice::{paste, paste_too_late, steps_of};
 use crate::attach::{FIRST_SNIPPET, WRAPPER, with_second_node};
@@ -12,7 +12,7 @@ use std::time::Duration;
 const SNIPPET: &str = "/var/lib/vz/snippets/rbd-preflight";
 const NAMER: &str = "/usr/libexec/ceph-rbdnamer-pve";
 
-/// A node that has everything: only storages whose user may do all.
+/// Returns a fully set up node that has only storages whose user has all the required caps.
 fn healthy() -> Node {
     let node = Node::new();
     let storages = std::fs::read_to_string(node.path("/etc/pve/storage.cfg")).unwrap();
@@ -28,10 +28,10 @@ fn healthy() -> Node {
     node
 }
 
-/// Where systemd has the units that are enabled.
+/// The directory where systemd links enabled units.
 const WANTS: &str = "/etc/systemd/system/multi-user.target.wants";
 
-/// What the snippet is, as this version ships it.
+/// The snippet that this version ships.
 const OURS: &str = include_str!("../../hooks/rbd-preflight");
 
 /// `doctor --json`: the exit code and the checks.
@@ -51,7 +51,7 @@ fn check(checks: &[Value], name: &str) -> (String, String, String) {
     (text("state"), text("detail"), text("remedy"))
 }
 
-/// A removal that was broken off is enough.
+/// An interrupted `rbd rm` is enough to cause this.
 #[test]
 fn an_image_that_hides_all_others_of_its_storage_is_named() {
     let (node, vmid) = (healthy(), new_vmid());
@@ -70,11 +70,13 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
     assert_eq!(told(), None);
     let mut remove = Command::new("rbd");
     remove.arg("-c").arg(node.lab.conf()).args(["rm", "--no-progress", &image(1)]);
-    // One object after the other, each with a delay: it is killed long before it is done.
+    // Objects are removed one at a time and with a delay, so `rbd` is killed long before it
+    // finishes.
     remove.args(["--rbd-concurrent-management-ops=1", "--ms-inject-delay-type=osd"]);
     remove.args(["--ms-inject-delay-probability=1", "--ms-inject-delay-max=0.1"]);
     let mut remove = remove.spawn().unwrap();
-    // The last step of its move to the trash, which comes first.
+    // `rbd rm` first moves the image to the trash. Removing it from the directory is the last step
+    // of that move.
     wait_until("the image has left the directory", Duration::from_secs(30), || {
         let mut listed = Command::new("rados");
         listed.arg("-c").arg(node.lab.conf()).args(["-p", &pool, "listomapkeys", "rbd_directory"]);
@@ -95,7 +97,7 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
         paste(&node, end).code == 0
     });
     assert_eq!(told(), None);
-    // The name is a new disk's by now.
+    // A new disk has reused the name.
     node.lab.rbd(&["create", "--size", "8M", &image(1)]);
     paste_too_late(&node, end);
 }
@@ -116,7 +118,7 @@ fn a_node_whose_starts_at_boot_nobody_makes_up_for_is_told_so() {
     assert_eq!(told(), None, "it is switched off");
 }
 
-/// The cluster's settings are for nodes of both releases.
+/// The cluster-wide settings are read by nodes of both releases.
 #[test]
 fn settings_that_an_older_node_does_not_understand_are_named() {
     let node = healthy();
@@ -130,7 +132,7 @@ fn settings_that_an_older_node_does_not_understand_are_named() {
         let found = checks.iter().any(|check| check["name"] == "settings-elsewhere");
         (code, found.then(|| check(&checks, "settings-elsewhere")))
     };
-    // Other nodes are asked for what the guests of this one need there.
+    // `doctor` queries other nodes to check what this node's guests need there.
     let vmid = new_vmid();
     node.vm(vmid, "hookscript: local:snippets/rbd-preflight\n");
     older("0.1.0");
@@ -172,11 +174,11 @@ fn a_healthy_node_fails_nothing() {
     let node = healthy();
     let (code, checks) = doctor(&node);
     assert_eq!(code, 0, "{checks:#?}");
-    // The lab itself has no manager, which its health tells.
+    // The lab has no manager, and its health status reports that.
     let not_ok = checks
         .iter()
         .filter(|c| c["state"] != "ok" && !c["name"].as_str().unwrap().starts_with("health:"))
-        // Other tests leave images in the lab's pools that nobody can open.
+        // Other tests leave images that cannot be opened in the lab's pools.
         .filter(|c| !c["name"].as_str().unwrap().starts_with("listing:"));
     assert_eq!(not_ok.count(), 0, "{checks:#?}");
     for name in [
@@ -328,7 +330,7 @@ fn a_missing_snippet_is_grave_once_a_guest_names_it() {
     assert_eq!(check(&doctor(&node).1, "snippet").2, format!("chmod 755 {SNIPPET}"));
 }
 
-/// `cargo install --root` may put it anywhere.
+/// `cargo install --root` can put the binary anywhere.
 #[test]
 fn a_program_that_the_hook_does_not_find_is_grave_once_a_guest_is_attached() {
     let node = healthy();
@@ -360,7 +362,8 @@ fn a_snippet_of_another_version_is_told() {
     );
 }
 
-/// Each name that a guest asks for is looked at, and so is what the snippet calls by that name.
+/// `doctor` checks each snippet name that a guest references, and the chained script encoded in
+/// that name.
 #[test]
 fn a_chained_guest_needs_our_snippet_by_its_name_and_the_script_that_it_calls() {
     let (node, vmid) = (healthy(), new_vmid());
@@ -393,8 +396,8 @@ fn a_chained_guest_needs_our_snippet_by_its_name_and_the_script_that_it_calls() 
     assert!(!checks.iter().any(|check| check["name"] == format!("earlier-hookscript:{vmid}")));
 }
 
-/// What an earlier version remembered by a number, and what a snapshot remembers, is told to root,
-/// who knows whose it is.
+/// Legacy records by VMID and hookscripts in snapshots are reported to the administrator, who knows
+/// which guest they belong to.
 #[test]
 fn hookscripts_that_were_lost_or_left_behind_are_told() {
     let (node, plain, other, gone) = (healthy(), new_vmid(), new_vmid(), new_vmid());
@@ -455,7 +458,7 @@ fn guests_without_the_hook_and_disks_that_come_before_it_are_told() {
     assert_eq!(check(&doctor(&node).1, "disks-before-hook").0, "ok");
 }
 
-/// From the options in the config until QEMU has them.
+/// Covers each stage, from adding the options to the config until the running QEMU has them.
 #[test]
 fn guests_that_pause_at_an_error_are_named_and_so_is_what_keeps_them_from_it() {
     let (node, vmid) = (healthy(), new_vmid());
@@ -468,7 +471,7 @@ fn guests_that_pause_at_an_error_are_named_and_so_is_what_keeps_them_from_it() {
     assert_eq!(told().2, format!("rbd-preflight attach {vmid} --pause-on-error"));
     node.vm(vmid, &format!("{disk}{pausing}"));
     assert!(told().0 == "ok" && told().1.ends_with(&format!("save them: {vmid}")), "{:?}", told());
-    // It runs since before.
+    // The guest was started before the options were added.
     node.write(&format!("/var/run/qemu-server/{vmid}.pid"), "77\n");
     for (options, state) in [("", "warn"), (",werror=stop,rerror=stop", "ok")] {
         let command =
@@ -478,8 +481,8 @@ fn guests_that_pause_at_an_error_are_named_and_so_is_what_keeps_them_from_it() {
     }
 }
 
-/// A node that joined, or was off when guests were attached, has no snippet: no guest of this node
-/// could start there.
+/// A node that joined later, or was offline when guests were attached, lacks the snippet. This
+/// node's attached guests could not start there.
 #[test]
 fn another_node_without_the_snippet_is_told_with_the_way_out() {
     let (node, vmid) = (healthy(), new_vmid());

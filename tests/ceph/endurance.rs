@@ -1,6 +1,6 @@
-//! The watcher beside what disturbs it: fences and rescues of a guest, clones whose users die,
-//! daemons that are silent or restart, and its own client on the blocklist. It must neither end nor
-//! grow.
+//! Runs the watcher under disturbances: a guest is fenced and rescued, clients of clones die,
+//! daemons hang or restart, and the watcher's own client is blocklisted. The watcher must neither
+//! exit nor leak resources.
 
 use super::rescue::Guest;
 use super::watch::{Size, Watcher, runs};
@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 /// How long anything may take on a machine that is slow and busy.
 const SOON: Duration = Duration::from_secs(300);
-/// A size is taken this often, in a long run.
+/// How often a long run samples the watcher's resource usage.
 const EACH: Duration = Duration::from_secs(60);
-/// glibc overwrites freed memory at once, so that a use of it does not go well by luck.
+/// Makes glibc overwrite freed memory at once, so that a use after free cannot work by luck.
 const OVERWRITE: (&str, &str) =
     ("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0:glibc.malloc.perturb=90");
 /// As in the watcher's unit.
@@ -26,9 +26,9 @@ const ARENAS: (&str, &str) = ("MALLOC_ARENA_MAX", "2");
 enum Disturbance {
     /// All clients of a guest are fenced, and the guest is rescued.
     Rescue,
-    /// The user of a clone is fenced, dies, and another one comes.
+    /// A clone's client is fenced and killed, and a new client takes its place.
     Clone,
-    /// These daemons are silent for so many seconds.
+    /// These daemons are paused for this many seconds.
     Silent(&'static str, u64),
     MonitorRestarts,
     /// The watcher's own clients are fenced.
@@ -37,7 +37,7 @@ enum Disturbance {
 
 use Disturbance::{Clone as CloneDies, MonitorRestarts, Own, Rescue, Silent};
 
-/// A short run has the first few only.
+/// A short run only gets through the first few.
 const ALL: [Disturbance; 16] = [
     Rescue,
     Silent("mon", 2),
@@ -57,7 +57,7 @@ const ALL: [Disturbance; 16] = [
     Silent("all", 40),
 ];
 
-/// A guest that runs, and others whose disks are clones of one template.
+/// One running guest, and other guests whose disks are clones of one template.
 struct Cluster {
     guest: Guest,
     clones: Vec<(String, Option<Writer>)>,
@@ -66,7 +66,7 @@ struct Cluster {
 impl Cluster {
     fn start(clones: usize) -> Self {
         let node = Node::on(Lab::own(&["--watch-timeout", "10"]));
-        // What waits for a silent cluster gives up soon, and connects anew.
+        // Makes the watcher give up on a hung cluster quickly and reconnect.
         node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 4\n");
         let template = format!("rbd/base-{}-disk-0", new_vmid());
         node.image(&template, DEFAULT);
@@ -90,7 +90,7 @@ impl Cluster {
         &self.guest.node.lab
     }
 
-    /// The addresses of the clients that the monitor knows, the watcher's among them.
+    /// Returns the addresses of the monitor's clients, including the watcher's.
     fn clients(&self) -> BTreeSet<String> {
         let mut said = Vec::new();
         wait_until("the monitor to say who is connected", SOON, || {
@@ -126,7 +126,7 @@ impl Cluster {
                 self.lab().pause(daemons);
                 sleep(Duration::from_secs(seconds));
                 self.lab().resume(daemons);
-                // Answered once all daemons are back.
+                // This returns once all daemons are back.
                 self.lab().rbd(&["ls", "rbd"]);
             }
             MonitorRestarts => self.lab().restart_monitor(),
@@ -144,7 +144,7 @@ impl Cluster {
     }
 }
 
-/// Disturbs watchers for so long, and gives the sizes of each, by its name.
+/// Disturbs the watchers for `time`, and returns each one's name and resource usage samples.
 fn disturb_for(time: Duration, clones: usize) -> Vec<(&'static str, Vec<Size>)> {
     let mut cluster = Cluster::start(clones);
     let watch =
@@ -164,7 +164,8 @@ fn disturb_for(time: Duration, clones: usize) -> Vec<(&'static str, Vec<Size>)> 
         let now = Instant::now();
         cluster.disturb(*how, turn);
         println!("{} s: {how:?} took {:.1} s", elapsed.as_secs(), now.elapsed().as_secs_f32());
-        // What the watcher does about it meets the next disturbance now early, now late.
+        // Vary the delay, so that the next disturbance hits different stages of the watcher's
+        // reaction.
         sleep(Duration::from_millis(turn as u64 * 700 % 3000));
         for (name, watcher) in &watchers {
             assert!(
@@ -183,7 +184,7 @@ fn disturb_for(time: Duration, clones: usize) -> Vec<(&'static str, Vec<Size>)> 
         }
     }
     for ((_, watcher), (_, sizes)) in watchers.iter().zip(&mut sizes) {
-        // It looks on, too.
+        // The watcher must also still be running its checks.
         watcher.looks(2);
         sizes.push(watcher.size());
     }
@@ -196,13 +197,13 @@ fn the_watcher_lives_through_fences_rescues_and_silence() {
     disturb_for(Duration::from_secs(8), 2);
 }
 
-/// Two hours, or `RBD_PREFLIGHT_WATCH_SECONDS`. To be run with `--nocapture`.
+/// Runs for two hours, or for `RBD_PREFLIGHT_WATCH_SECONDS`. Use `--nocapture`.
 #[test]
 #[ignore = "by hand"]
 fn the_watcher_lives_through_hours_of_it_and_does_not_grow() {
     let seconds = std::env::var("RBD_PREFLIGHT_WATCH_SECONDS").map_or(7200, |n| n.parse().unwrap());
     for (name, sizes) in disturb_for(Duration::from_secs(seconds), 6) {
-        // The first tenth is that in which caches fill.
+        // Caches fill during the first tenth of the run.
         let tenth = sizes.len() / 10 + 1;
         let largest =
             |sizes: &[Size]| sizes.iter().fold(Size::default(), |one, other| one.max(other));

@@ -1,5 +1,5 @@
-//! The documents' examples are what comes out on a real Ceph; what is printed as JSON is as
-//! `docs/*.schema.json` say.
+//! Checks that the examples in the documentation match the output on a real Ceph, and that the JSON
+//! output conforms to `docs/*.schema.json`.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{Lab, executable, wait_until};
@@ -39,7 +39,7 @@ fn broken_vm() -> Node {
     executable(&node.path("/var/lib/vz/snippets/preflight"), "#!/bin/sh\n");
     let image = |name: &str| format!("{POOL}/vm-516-{name}");
     for name in ["disk-0", "disk-1", "disk-2", "cloudinit"] {
-        // Of an earlier run of this test on the same lab.
+        // An earlier run of this test on the same lab may have left the image behind.
         node.lab.try_rbd(&["rm", "--no-progress", &image(name)]);
         node.image(&image(name), DEFAULT);
     }
@@ -56,7 +56,7 @@ fn broken_vm() -> Node {
     node
 }
 
-/// Without what is another at each run: clients, addresses, times.
+/// Masks the parts that differ between runs: clients, addresses and times.
 fn normal(text: &str) -> String {
     let mut text = text.to_owned();
     for (pattern, word) in [
@@ -71,8 +71,8 @@ fn normal(text: &str) -> String {
     text
 }
 
-/// These documents show this, in the block that begins as it does; or it is written there, where
-/// `tests/scripts/docs-generate` asks for that.
+/// Asserts that each document contains `shown`, in the code block with the same first line. When
+/// run by `tests/scripts/docs-generate`, it updates the block instead.
 pub fn assert_shown(names: &[&str], shown: &str) {
     let first = shown.lines().next().unwrap();
     for name in names {
@@ -113,7 +113,7 @@ fn in_terminal(node: &Node, words: &str) -> String {
 
 #[test]
 fn the_first_example_is_what_comes_out() {
-    // Images of other tests would be named too.
+    // On the shared lab, the output would also list the images of other tests.
     let node = Node::on(Lab::own(&[]));
     let image = |vmid: u32| format!("rbd/vm-{vmid}-disk-0");
     for (vmid, name) in [(101, "web"), (102, "db"), (103, "mail")] {
@@ -146,13 +146,13 @@ fn the_examples_of_the_usage_are_what_comes_out() {
     assert_shown(&["docs/usage.md"], &shown);
 }
 
-/// The schema with every object closed: what it does not name is then an error. As published it is
-/// open, since names may be added within a version.
+/// Closes every object in the schema, so that unknown properties are errors. The published schema
+/// is open, because properties may be added within a version.
 fn closed(mut schema: Value) -> Value {
     if let Some(fields) = schema.as_object_mut() {
         let one_of_several = fields.contains_key("properties") && fields.contains_key("oneOf");
         if one_of_several {
-            // The names of whichever holds are as good as its own.
+            // Properties of the matching `oneOf` branch count as the object's own.
             fields.insert("unevaluatedProperties".to_owned(), json!(false));
         } else if fields.contains_key("properties") {
             fields.insert("additionalProperties".to_owned(), json!(false));
@@ -168,8 +168,8 @@ fn closed(mut schema: Value) -> Value {
     schema
 }
 
-/// What is wrong with an instance by a schema file's definition, or by the file itself: nothing, or
-/// a line each. What the schema does not name is wrong too.
+/// Validates an instance against a definition in a schema file, or against the whole file if
+/// `definition` is empty. Returns one line per error. Unknown properties are errors too.
 pub fn faults(file: &str, definition: &str, instance: &Value) -> String {
     faults_by(closed(serde_json::from_str(&read(file)).unwrap()), definition, instance)
 }
@@ -186,7 +186,7 @@ for error in jsonschema.Draft202012Validator(given['schema']).iter_errors(given[
         let of = format!("#/$defs/{definition}");
         schema = json!({ "$schema": schema["$schema"], "$defs": schema["$defs"], "$ref": of });
     }
-    // Debian's own, with Debian's jsonschema (tests/lab/install).
+    // Use Debian's Python, which has Debian's jsonschema (tests/lab/install).
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-I", "-c", VALIDATE]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut python = python.spawn().unwrap();
@@ -197,7 +197,7 @@ for error in jsonschema.Draft202012Validator(given['schema']).iter_errors(given[
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The JSON of a run, which must be as the schema says.
+/// Returns the JSON output of a run, and asserts that it conforms to the schema.
 fn valid(definition: &str, ran: &Ran) -> Value {
     let value: Value =
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"));
@@ -218,7 +218,8 @@ fn valid(definition: &str, ran: &Ran) -> Value {
     value
 }
 
-/// The schema takes a report for what it is, and none that is wrong in one place.
+/// Asserts that the schema rejects copies of a valid report that have one error each, and only for
+/// that error.
 fn assert_refused(report: &Value) {
     let mut bads = [report.clone(), report.clone(), report.clone()];
     bads[0]["verdict"] = json!("fine");
@@ -235,7 +236,7 @@ fn assert_refused(report: &Value) {
     assert_eq!(wrong.lines().count(), 3, "{wrong}");
 }
 
-/// A node with a guest that has something of everything: findings, changes, a snapshot, a clone, a
+/// Returns a node whose guest has a bit of everything: findings, changes, a snapshot, a clone and a
 /// missing image.
 fn eventful() -> (Node, u32) {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
@@ -306,7 +307,7 @@ fn what_start_prints_as_json_is_as_the_schema_says() {
     assert_eq!(told["tries"][0]["actions"][0]["result"], "done", "{told:#}");
 }
 
-/// A mapping that `sysfs` tells of, and what holds it open: only a survey has them.
+/// Only a survey contains the mappings from `sysfs` and their holders.
 #[test]
 fn a_survey_with_mappings_is_as_the_schema_says() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);

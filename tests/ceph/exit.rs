@@ -1,9 +1,9 @@
-//! A process that has given up on Ceph ends with its exit code, whatever the thread that it left
-//! behind still does there.
+//! A process that has given up on Ceph exits with its normal exit code, even if the thread it
+//! abandoned is still busy in Ceph's libraries.
 
 use crate::common::node::{Node, Ran, new_vmid};
 
-/// So many start at once that not all of them are connected within their second, nor much later.
+/// Enough concurrent processes that some miss their one-second connect timeout, but not by much.
 const AT_ONCE: usize = 120;
 
 #[test]
@@ -16,8 +16,8 @@ fn a_process_that_gives_up_on_ceph_ends_by_itself() {
             (0..AT_ONCE).map(|_| scope.spawn(|| node.run(["check", &vmid.to_string()]))).collect();
         runs.into_iter().map(|run| run.join().unwrap()).collect()
     });
-    // The image is missing; or, for those that gave up, the cluster does not answer, or they do not
-    // know whether it does.
+    // Either the image is reported missing, or the process gave up and reports the cluster as
+    // unreachable or unknown.
     let odd: Vec<_> = all.iter().filter(|ran| ![1, 3].contains(&ran.code)).collect();
     assert!(odd.is_empty(), "{} of {AT_ONCE}: {odd:#?}", odd.len());
     let late = all.iter().filter(|ran| !ran.stdout.contains("image-missing")).count();

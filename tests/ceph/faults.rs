@@ -1,5 +1,5 @@
-//! Safety rules 7 and 8: whatever goes wrong at whatever command of a plan, the next undisturbed
-//! run ends where an undisturbed run ends, and `history` shows what happened.
+//! Tests safety rules 7 and 8. After any fault at any command of a plan, the next run must reach
+//! the same state as a run without faults, and `history` must show what happened.
 //!
 //! `RBD_PREFLIGHT_FAULTS=N` tries N moments in the middle of each command instead of one.
 
@@ -12,10 +12,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Runs at one time: most of each is waiting, for a watch to be dropped or a deadline to pass.
+/// The number of concurrent runs. Each mostly waits for a watch to expire or a deadline to pass.
 const AT_ONCE: usize = 12;
 
-/// How many breaks of a lock are killed.
+/// The number of repairs that are killed while they break a lock.
 const BREAKS: u64 = 8;
 /// Seconds that are enough for any run, on the slowest machine.
 const SLOWEST: u64 = 100;
@@ -27,7 +27,7 @@ enum Plan {
     Enable,
     /// Journaling is disabled.
     Journaling,
-    /// A repair is undone: object-map and fast-diff go, journaling comes back.
+    /// A repair is undone: object-map and fast-diff are disabled, and journaling is enabled again.
     Undo,
 }
 
@@ -40,7 +40,7 @@ struct Case {
 }
 
 impl Plan {
-    /// How many commands it has.
+    /// Returns the number of `rbd` commands in the plan.
     fn commands(self) -> usize {
         match self {
             Self::Enable => 3,
@@ -79,7 +79,7 @@ impl Case {
         node.lab.rbd_json(&["status", &self.spec])["watchers"] != json!([])
     }
 
-    /// The run that is disturbed.
+    /// Runs the repair or undo into which the fault is injected.
     fn act(&self, node: &Node, rbd: &Spoiled, deadline: &str) -> Ran {
         let mut command = match &self.undoes {
             None => {
@@ -91,10 +91,10 @@ impl Case {
         Ran::of(command)
     }
 
-    /// The next run, undisturbed: the hook before the next start, which waits for what a dead `rbd`
-    /// left behind; or the undoing once more, after a repair if it says so. Where half a journal
-    /// was left, the `rbd` of Ceph 16 and 18 itself dies now and then of signal 11, seen twice in a
-    /// row; that is told each time, and a later run goes through.
+    /// Performs the next run, without faults. After a repair, that is the pre-start hook, which
+    /// waits for whatever a killed `rbd` left behind. An undo is repeated, after a repair if it
+    /// asks for one. On a partly created journal, `rbd` from Ceph 16 and 18 occasionally dies of
+    /// signal 11, and has done so twice in a row. Each crash is reported, and a later run succeeds.
     fn again(&self, node: &Node) -> Ran {
         let hook = || node.run(["hook", &self.vmid.to_string(), "pre-start"]);
         let Some(run) = &self.undoes else { return hook() };
@@ -116,8 +116,8 @@ impl Case {
         ran
     }
 
-    /// Where it ends: features, flags of the image and its snapshot, lockers. Without an object map
-    /// the flags say nothing, and a snapshot may keep old ones.
+    /// Returns the final state: features, flags of the image and its snapshot, and lockers. Without
+    /// an object map the flags are meaningless, and a snapshot may keep stale ones.
     fn end(&self, node: &Node) -> Value {
         let features = node.features(&self.spec);
         let has_map = features.contains(&"object-map".to_owned());
@@ -134,7 +134,7 @@ impl Case {
     }
 }
 
-/// The faults of one command.
+/// Returns the faults to inject into each command.
 fn faults() -> Vec<Fault> {
     let moments = std::env::var("RBD_PREFLIGHT_FAULTS").map_or(1, |n| n.parse::<u32>().unwrap());
     let mut faults = vec![
@@ -154,7 +154,7 @@ fn faults() -> Vec<Fault> {
     faults
 }
 
-/// `history` tells of the fault at the run's change number `at` (from 1).
+/// Asserts that `history` shows the fault at the run's change number `at`, counted from 1.
 fn assert_told(run: &Value, at: usize, fault: Fault, context: &str) {
     let changes = run["changes"].as_array().unwrap();
     let (spoiled, before) = (&changes[at - 1], &changes[..at - 1]);
@@ -169,8 +169,8 @@ fn assert_told(run: &Value, at: usize, fault: Fault, context: &str) {
     let says = match fault {
         Fault::Fails(5) => Some("error 5 (EIO, Input/output error): rbd: it was made to fail"),
         Fault::Fails(_) => Some("error 22 (EINVAL, Invalid argument): rbd: it was made to fail"),
-        // What was there already ends with 22 too, so another may have made it: not ours to tell as
-        // made, nor to undo.
+        // A change that was already made also fails with 22, so another client may have made this
+        // one. We must not report it as done or undo it.
         Fault::FailsAfter(22) => Some("error 22 (EINVAL"),
         Fault::FailsAfter(_) | Fault::HangsAfter if is_feature_change => None,
         Fault::FailsAfter(5) => Some("error 5 (EIO"),
@@ -183,31 +183,32 @@ fn assert_told(run: &Value, at: usize, fault: Fault, context: &str) {
             result["result"] == "failed" && result["message"].as_str().unwrap().contains(says),
             "{context}: {run:#}"
         ),
-        // What was made is told as made, whatever the command said of it.
+        // A change that took effect is reported as done, even if the command reported a failure.
         None => assert_eq!(result["result"], "done", "{context}: {run:#}"),
     }
 }
 
-/// One fault, and the run after it. `short` is the time, in seconds, in which what hangs is given
-/// up.
+/// Injects one fault and checks the following run. `short` is the deadline, in seconds, for runs
+/// that may hang.
 fn disturb(node: &Node, plan: Plan, at: usize, fault: Fault, (end, short): (&Value, u64)) {
     let case = plan.prepare(node);
     let rbd = Spoiled::new(Some((at, fault)));
-    // Ceph may say 22 once for no good reason: the same run tries again, or finds the change made.
+    // Ceph may return a spurious error 22 once. The same run then retries, or finds the change
+    // already made.
     let fixed_at_once =
         plan != Plan::Undo && matches!(fault, Fault::Fails(22) | Fault::FailsAfter(22));
     let deadline = if fixed_at_once { 60 } else { short };
     let ran = case.act(node, &rbd, &deadline.to_string());
     if let Fault::KillDuring { during: during @ 1.. } = fault {
-        // On a fast machine the command was over, and heard of, before the kill: once more, with an
-        // earlier one.
+        // On a fast machine, the command finished and was recorded before the kill. Retry with an
+        // earlier kill.
         if case.last_run(node)["changes"][at - 1]["result"]["result"] == "done" {
             return disturb(node, plan, at, Fault::KillDuring { during: during / 2 }, (end, short));
         }
     }
     if rbd.calls().len() < at && short < SLOWEST {
-        // The machine is slower than it was, so the time was over before that command: once more,
-        // with more of it.
+        // The machine has slowed down, so the deadline passed before that command ran. Retry with a
+        // longer deadline.
         return disturb(node, plan, at, fault, (end, short * 2));
     }
     let context = format!("{plan:?}, {fault:?} at command {at}: {:?}: {ran:?}", rbd.calls());
@@ -220,7 +221,7 @@ fn disturb(node: &Node, plan: Plan, at: usize, fault: Fault, (end, short): (&Val
     assert_eq!(&case.end(node), end, "{context}: {again:?}");
 }
 
-/// Does each job on one of a few threads; the first that fails is told.
+/// Runs the jobs on a few threads, and panics if any of them fails.
 fn all_at_once<T: Sync>(jobs: &[T], work: impl Fn(&T) + Sync) {
     let next = AtomicUsize::new(0);
     std::thread::scope(|scope| {
@@ -253,7 +254,7 @@ fn a_fault_at_any_command_is_told_and_fixed_by_the_next_run() {
             faults().into_iter().map(move |fault| (plan, at, fault, end.clone()))
         }));
     }
-    // As this machine is today, with so many at one time.
+    // Scale the deadline to this machine's current speed, allowing for the concurrent runs.
     let short = (longest.as_secs_f64() * 6.0) as u64 + 6;
     node.write("/etc/rbd-preflight/config.yaml", &format!("command_timeout: {}\n", short * 2 / 3));
     let done = Mutex::new(0);
@@ -270,7 +271,8 @@ fn a_fault_at_any_command_is_told_and_fixed_by_the_next_run() {
     );
 }
 
-/// Starts a repair and kills it so long after the journal says that it is about to break the lock.
+/// Starts a repair, waits until the journal records the intent to break the lock, and kills the
+/// repair `after` that.
 fn kill_while_it_breaks(node: &Node, case: &Case, after: Duration) {
     let mut command = node.command(["repair", &case.vmid.to_string(), "--yes"]);
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
@@ -286,7 +288,7 @@ fn kill_while_it_breaks(node: &Node, case: &Case, after: Duration) {
     child.wait().unwrap();
 }
 
-/// The lock's break is librbd's work, in our process: no `rbd` to spoil.
+/// librbd breaks the lock inside our process, so there is no `rbd` command to inject a fault into.
 #[test]
 fn killed_while_it_breaks_a_dead_writers_lock() {
     let (begun, node) = (Instant::now(), Node::new());
@@ -298,7 +300,7 @@ fn killed_while_it_breaks_a_dead_writers_lock() {
         !cases.iter().any(|case| case.watched(&node))
     });
 
-    // The first look for all the owners; the second is the one before each break.
+    // This is the first observation of each owner. The second one happens just before each break.
     node.run(["check", "--all"]);
 
     let (undisturbed, killed) = cases.split_first().unwrap();
@@ -321,7 +323,7 @@ fn killed_while_it_breaks_a_dead_writers_lock() {
             "{context}"
         );
         interrupted += u64::from(!done);
-        // On a busy machine a break may take longer than the one before it did, or less.
+        // On a busy machine, a break may be slower or faster than the previous one.
         took = change["duration_ms"].as_u64().unwrap_or(took);
     }
     assert!(interrupted > 0, "{interrupted} of {BREAKS} were killed in time");
