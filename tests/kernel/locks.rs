@@ -1,4 +1,4 @@
-//! Locks and watches of the dead, which go, and of the living, which stay.
+//! Locks and watches: those of dead clients are removed, and those of live clients are left alone.
 
 use crate::assert_said;
 use crate::common::kernel::{KRBD, LIBRBD, POOR, on_the_kernel};
@@ -6,7 +6,7 @@ use crate::common::node::{DEFAULT, finding};
 use crate::common::wait_until;
 use std::time::Duration;
 
-/// A node lost its power while its guest ran; the guest is started on the other one at once.
+/// A node loses power while its guest runs, and the guest is started on the other node at once.
 #[test]
 fn a_crashed_node_left_its_lock() {
     on_the_kernel(|kernel| {
@@ -30,8 +30,8 @@ fn a_crashed_node_left_its_lock() {
 
         let (ran, said) = node.hear(|| node.hook(vmid));
         assert_said(&ran, 0, &[]);
-        // That Ceph still took it for alive is told while it is waited for; on a slow machine it no
-        // longer did.
+        // While it waits, the hook reports that Ceph still considers the client alive. On a slow
+        // machine, the watch has already expired by then.
         let told = ["lock-dying", "in-use-elsewhere", "has no watch on the image"];
         assert!(told.iter().any(|words| ran.stderr.contains(words)), "{ran:#?}");
         assert!(ran.took < Duration::from_secs(110), "{ran:#?}\n{said}");
@@ -45,14 +45,14 @@ fn a_crashed_node_left_its_lock() {
     });
 }
 
-/// The whole site loses its power while guests run, and all of them start at once when it is back.
+/// The whole site loses power while guests run. When the power returns, they all start at once.
 #[test]
 #[ignore = "by hand"]
 fn a_power_cut_of_everything() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
-        // The second and the third get an object map later than their data: it is invalid until it
-        // is rebuilt.
+        // The second and third images get their object map after their data, so the map is invalid
+        // until it is rebuilt.
         let few = "layering,exclusive-lock";
         let guests =
             [(KRBD, DEFAULT), (KRBD, few), (LIBRBD, few)].map(|disk| node.guest_with(&[disk]));
@@ -90,8 +90,8 @@ fn a_power_cut_of_everything() {
     });
 }
 
-/// The lock of a client that is gone, and a user that may not fence it: said with the very command
-/// that helps.
+/// A dead client has left its lock, and the Ceph user is not allowed to blocklist it. The hook
+/// prints the exact command that grants the permission.
 #[test]
 #[ignore = "by hand"]
 fn a_user_that_may_not_blocklist() {
@@ -108,7 +108,7 @@ fn a_user_that_may_not_blocklist() {
         assert_said(&ran, 3, &["lock-break-not-permitted", "client.poor"]);
         assert_eq!(kernel.lock_owner(&disks[0]), owner);
 
-        // What helps; the tool says the very command.
+        // Apply the fix, which is the same command that the hook prints.
         kernel.ceph(&["auth", "caps", "client.poor", "mon", "profile rbd", "osd", "profile rbd"]);
         let permitted = node.hook(vmid);
         kernel.ceph(&["auth", "caps", "client.poor", "mon", "allow r", "osd", "profile rbd"]);
@@ -119,8 +119,8 @@ fn a_user_that_may_not_blocklist() {
     });
 }
 
-/// The guest runs already, on another node (krbd) and somewhere else (librbd). Without us it starts
-/// a second time.
+/// The guest is already running on another node (krbd) and on another host (librbd). Without the
+/// hook, it would start a second time.
 #[test]
 fn live_writers_are_not_disturbed() {
     on_the_kernel(|kernel| {
@@ -130,7 +130,7 @@ fn live_writers_are_not_disturbed() {
         let krbd = other.writer(&disks[0], "live");
         let librbd = kernel.live_writer(&disks[1]);
         let owners: Vec<_> = disks.iter().map(|disk| kernel.lock_owner(disk).unwrap()).collect();
-        // Longer than Ceph needs here to forget a client that is dead.
+        // Longer than this test cluster takes to drop the watch of a dead client.
         node.put("/etc/rbd-preflight/config.yaml", "watcher_grace: 12\n");
 
         let ran = node.hook(vmid);
@@ -141,13 +141,13 @@ fn live_writers_are_not_disturbed() {
         assert!(node.mapped().is_empty(), "{:?}", node.mapped());
         kernel.assert_nobody_harmed();
 
-        // Proxmox VE alone goes on: two writers, and no word of it.
+        // Without the hook, Proxmox VE proceeds: each disk gets a second writer, with no warning.
         assert_eq!(node.pve_start(&disks), [0, 0]);
     });
 }
 
-/// Twice a node is cut off until its watch has run out, and each time the disk is checked from the
-/// other node. Two such looks are no proof of a death: its guest writes on after both.
+/// A node is cut off twice until its watch expires, and each time the other node checks the disk.
+/// These two checks do not prove that the client is dead: its guest keeps writing after both.
 #[test]
 #[ignore = "by hand"]
 fn two_hitches_of_the_network_and_a_look_in_each() {
@@ -157,7 +157,7 @@ fn two_hitches_of_the_network_and_a_look_in_each() {
         assert_eq!(other.pve_start(&disks), [0]);
         let writer = other.writer(&disks[0], "live");
         let is_watched = || !kernel.watchers(&disks[0]).is_empty();
-        // A slow machine is to have read the image all the same.
+        // The long timeout lets even a slow machine read the image.
         node.put("/etc/rbd-preflight/config.yaml", "connect_timeout: 60\nwatcher_grace: 1\n");
         for hitch in 1..=2 {
             let report = other.without_ceph(|| {
@@ -175,9 +175,9 @@ fn two_hitches_of_the_network_and_a_look_in_each() {
     });
 }
 
-/// An image is unmapped while its OSD is away, so that the kernel can give back neither watch nor
-/// lock. The watch runs out, the lock stays: its owner is the node's kernel client, which lives on
-/// with another guest's disk.
+/// An image is unmapped while its OSD is down, so the kernel can release neither the watch nor the
+/// lock. The watch expires, but the lock remains. Its owner is the node's kernel client, which is
+/// still alive because it serves another guest's disk.
 #[test]
 #[ignore = "by hand"]
 fn a_lock_that_this_nodes_living_client_could_not_give_back() {
@@ -219,7 +219,7 @@ fn a_lock_that_this_nodes_living_client_could_not_give_back() {
     });
 }
 
-/// A lock set by hand says that somebody wants nobody to write.
+/// A manually set lock means that an administrator wants to prevent writes to the image.
 #[test]
 #[ignore = "by hand"]
 fn a_lock_set_by_hand() {

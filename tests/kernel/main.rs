@@ -1,7 +1,7 @@
-//! The hook against real kernels, a real Ceph and real crashes: every way in which a start can
-//! fail, seen to fail without us and to end well, or refused, with us. `tests/run` gives it its two
-//! nodes; see tests/common/kernel.rs. It leaves out what is marked `by hand`, which `tests/run
-//! kernel` runs too.
+//! Tests the hook against real kernels, a real Ceph cluster and real crashes. Each way in which a
+//! start can fail is shown to fail without the hook, and to be repaired or refused with it.
+//! `tests/run` provides the two nodes; see tests/common/kernel.rs. It skips the tests marked
+//! `by hand`; `tests/run kernel` includes them.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
@@ -29,7 +29,7 @@ mod watch;
 
 use common::node::Ran;
 
-/// Asserts how a hook ended and that it named all of this on stderr.
+/// Asserts the hook's exit code, and that its stderr contains all of `words`.
 fn assert_said(ran: &Ran, code: i32, words: &[&str]) {
     assert_eq!(ran.code, code, "{ran:#?}");
     for word in words {
@@ -38,8 +38,9 @@ fn assert_said(ran: &Ran, code: i32, words: &[&str]) {
     assert_eq!(ran.stdout, "", "the hook speaks on stderr only");
 }
 
-/// README, the incident or the usage shows this, but for what no two runs have in common; disks
-/// that are fixed at once come in any order. The example is the one that has this word in it.
+/// Asserts that `shown` matches the example that contains `word` in README.md, docs/incident.md or
+/// docs/usage.md. Ignores values that vary between runs, and the order of the lines, because disks
+/// are repaired in parallel.
 fn assert_documented(word: &str, shown: &str) {
     let documents = concat!(
         include_str!("../../README.md"),
@@ -51,7 +52,7 @@ fn assert_documented(word: &str, shown: &str) {
     assert_eq!(lines_of(shown), lines_of(example), "the example with {word}");
 }
 
-/// The lines in order of their text, without times, addresses, devices and sizes.
+/// Returns the sorted lines, with placeholders for times, addresses, devices and sizes.
 fn lines_of(text: &str) -> Vec<String> {
     let mut text = text.to_owned();
     for (pattern, word) in [
@@ -59,7 +60,7 @@ fn lines_of(text: &str) -> Vec<String> {
         (r"\d+-\d+-\d+T[\d:.+]+", "DATE"),
         (r"\(\d+\.\d s\)", "(TIME)"),
         (r"/dev/rbd\d+", "/dev/rbdN"),
-        // Which the `rbd` of Ceph 20 asks for by itself.
+        // The `rbd` of Ceph 20 requests this mode by default.
         (" with ms_mode=prefer-crc", ""),
         (r"\d+ MiB", "SIZE"),
         (" +", " "),

@@ -1,5 +1,5 @@
-//! A name is not an image, and a device is not its name: what `rbd rename` leaves behind, and what
-//! somebody is just about to open.
+//! Devices that are not what their name suggests, such as those left behind by `rbd rename`, and
+//! devices that look unused but are about to be opened.
 
 use crate::assert_said;
 use crate::common::kernel::{Disk, KRBD, Kernel, KernelNode, disk, on_the_kernel};
@@ -8,12 +8,12 @@ use crate::common::wait_until;
 use serde_json::Value;
 use std::time::Duration;
 
-/// What is in an image, in short.
+/// Returns a checksum of the image's content.
 fn content(kernel: &Kernel, disk: &Disk) -> String {
     kernel.host("sh", &["-c", &format!("rbd export --no-progress {} - | sha256sum", disk.spec())])
 }
 
-/// The id of the image that is mapped at a disk's link, by what the kernel says.
+/// Returns the ID of the image that the disk's link points to, according to the kernel.
 fn id_at(node: &KernelNode<'_>, disk: &Disk) -> String {
     let device = node.device(disk);
     node.must(&format!(
@@ -23,8 +23,8 @@ fn id_at(node: &KernelNode<'_>, disk: &Disk) -> String {
     .to_owned()
 }
 
-/// `rbd map A; rbd rename A B; rbd create A`, with B's data written through its device; A as it is
-/// in the guest, and B.
+/// Runs `rbd map A; rbd rename A B; rbd create A`, with B's data written through its device.
+/// Returns the VMID, A (the guest's disk), B and, if `holds` is set, the PID of B's writer.
 fn renamed(kernel: &Kernel, node: &KernelNode<'_>, holds: bool) -> (u32, Disk, Disk, Option<u32>) {
     let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
     let (new, old) = (disks[0].clone(), disk(KRBD, format!("vm-{vmid}-disk-9")));
@@ -40,7 +40,7 @@ fn renamed(kernel: &Kernel, node: &KernelNode<'_>, holds: bool) -> (u32, Disk, D
     (vmid, new, old, holder)
 }
 
-/// The guest gets its own image, and the other one is as it was.
+/// The guest gets its own image, and the other image is unchanged.
 #[test]
 #[ignore = "by hand"]
 fn a_device_of_the_disks_name_is_another_image() {
@@ -49,18 +49,18 @@ fn a_device_of_the_disks_name_is_another_image() {
         let (vmid, new, old, _) = renamed(kernel, &node, false);
         let (before, features) = (content(kernel, &old), kernel.features(&old));
         let (id, old_id) = (kernel.image_id(&new.spec()), kernel.image_id(&old.spec()));
-        // Without us: Proxmox VE finds a device, and starts the guest on it.
+        // Without the hook, Proxmox VE finds a device and starts the guest on it.
         assert_eq!(node.pve_start(std::slice::from_ref(&new)), [0]);
         assert_eq!(id_at(&node, &new), old_id, "the link leads to the other guest's data");
 
-        // Until nobody can be said to be about to open it.
+        // Wait until the mapping is too old to count as about to be opened.
         node.must("sleep 11");
         let report = node.check(vmid);
         let told = finding(&report, "mapping-other-image").to_string();
         assert!(told.contains(&id) && told.contains(&old_id), "{told}");
         let check = node.preflight(&format!("check {vmid}"));
         assert_eq!(check.code, 3, "{check:#?}");
-        // The command that tells its present name is one.
+        // The suggested command really prints the image's current name.
         let name = told.split('"').find(|text| text.contains("info --image-id")).unwrap();
         assert!(node.must(name).contains(&old.image), "{told}");
 
@@ -82,7 +82,7 @@ fn a_device_of_the_disks_name_is_another_image() {
     });
 }
 
-/// Somebody has it open: the start is refused, and he writes on.
+/// A process has the device open. The start is refused, and the process keeps writing.
 #[test]
 #[ignore = "by hand"]
 fn a_device_of_the_disks_name_that_is_another_image_and_open() {
@@ -106,8 +106,8 @@ fn a_device_of_the_disks_name_that_is_another_image_and_open() {
     });
 }
 
-/// Between Proxmox VE's map and QEMU's open nothing has the device open, but PVE's lock of the
-/// guest is held.
+/// After Proxmox VE maps a disk and before QEMU opens it, no process has the device open, but
+/// Proxmox VE holds the guest's lock.
 #[test]
 #[ignore = "by hand"]
 fn a_guest_that_is_just_being_started_keeps_its_disks() {
@@ -128,7 +128,7 @@ fn a_guest_that_is_just_being_started_keeps_its_disks() {
         let since = survey["node"]["kernel"]["mappings"]["known"][0]["made_at"].as_u64().unwrap();
         assert!((before..=after).contains(&since), "mapped from {before} to {after}, told {since}");
 
-        // Until nobody can be said to be about to open it.
+        // Wait until the mapping is too old to count as about to be opened.
         node.must("sleep 11");
         let pid = node.must(&format!(
             "setsid flock {lock} sleep 90 </dev/null >/dev/null 2>&1 & echo $! | tee -a \
@@ -149,7 +149,7 @@ fn a_guest_that_is_just_being_started_keeps_its_disks() {
     });
 }
 
-/// `rbd map -o ro`, left over: Proxmox VE would use it, and QEMU could not write.
+/// Proxmox VE would use a device left over from `rbd map -o ro`, and QEMU could not write to it.
 #[test]
 #[ignore = "by hand"]
 fn a_mapping_for_reading_only_is_mapped_anew() {
@@ -173,8 +173,8 @@ fn a_mapping_for_reading_only_is_mapped_anew() {
     });
 }
 
-/// The pool had another name when the disk was mapped: the device is the image's own, and Proxmox
-/// VE does not find it.
+/// The pool had a different name when the disk was mapped. The device belongs to the right image,
+/// but Proxmox VE does not find it.
 #[test]
 #[ignore = "by hand"]
 fn a_disk_that_was_mapped_before_its_pool_was_renamed() {
@@ -193,7 +193,7 @@ fn a_disk_that_was_mapped_before_its_pool_was_renamed() {
     });
 }
 
-/// A container of pve1 with one volume, and this line in its config; its number.
+/// Creates a container on pve1 with one volume and `line` in its config. Returns its ID and volume.
 fn container(kernel: &Kernel, line: &str) -> (u32, Disk) {
     let node = kernel.node(1);
     let ctid = kernel.new_vmid();
@@ -205,15 +205,15 @@ fn container(kernel: &Kernel, line: &str) -> (u32, Disk) {
     (ctid, volume)
 }
 
-/// A backup in stop mode maps a container's volumes once it has stopped. It holds no lock that the
-/// post-stop hook could meet: only the config says `lock: backup`.
+/// A backup in stop mode maps a container's volumes after the container has stopped. It holds no
+/// lock that the post-stop hook could detect; the only sign is `lock: backup` in the config.
 #[test]
 #[ignore = "by hand"]
 fn a_container_that_is_backed_up_keeps_its_volumes() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
         let (ctid, volume) = container(kernel, "lock: backup");
-        // The hook has four seconds, which on a busy machine are too few for an unmap.
+        // The hook has four seconds, which is not enough for an unmap on a busy machine.
         let ran = node.run(&format!(
             "for n in 1 2 3 4 5; do
                begun=$(date +%s); {map} >/dev/null || exit 1
@@ -228,8 +228,9 @@ fn a_container_that_is_backed_up_keeps_its_volumes() {
     });
 }
 
-/// LXC calls a container's post-stop hook when `pct stop` is over, and its next start may have
-/// begun. An emulated processor with Ceph 16 needs nearly all of the hook's four seconds to look.
+/// LXC calls a container's post-stop hook after `pct stop` has returned, so the next start may
+/// already have begun. On an emulated CPU with Ceph 16, the check alone takes nearly all of the
+/// hook's four seconds.
 #[test]
 #[ignore = "by hand"]
 fn a_container_that_starts_again_keeps_its_volumes() {
@@ -243,7 +244,7 @@ fn a_container_that_starts_again_keeps_its_volumes() {
              while flock -n {lock} true; do sleep 0.1; done"
         ));
         assert_eq!(node.pve_start(std::slice::from_ref(&volume)), [0]);
-        // Until nobody can be said to be about to open it.
+        // Wait until the mapping is too old to count as about to be opened.
         node.must("sleep 11");
         let post_stop = || node.preflight(&format!("hook {ctid} post-stop"));
         let ran = post_stop();
@@ -252,7 +253,7 @@ fn a_container_that_starts_again_keeps_its_volumes() {
             "kill -9 -{0} {0} 2>/dev/null; until flock -n {lock} true; do sleep 0.1; done",
             start.trim()
         ));
-        // The hook has five seconds, which on a busy machine may be too few for an unmap.
+        // The hook ends within five seconds, which may be too short for an unmap on a busy machine.
         wait_until("what is left over is unmapped", Duration::from_secs(60), || {
             assert_eq!(post_stop().code, 0);
             node.mapped().is_empty()

@@ -1,4 +1,5 @@
-//! What the hook has mapped where no start follows: another node can open the disks at once.
+//! If no start follows the hook, the disks that it mapped are unmapped, so that another node can
+//! open them at once.
 
 use crate::assert_said;
 use crate::common::kernel::{Disk, KRBD, Kernel, on_the_kernel};
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 const WITH_STAND_IN: &str = "PATH=/run/lab-path:$PATH";
 
-/// A guest of pve1 with two disks, of which the second cannot be mapped: `rbd` does this instead.
+/// Creates a guest on pve1 with two disks. Instead of mapping the second, `rbd` runs `instead`.
 fn second_disk_fails(kernel: &Kernel, instead: &str) -> (u32, Vec<Disk>) {
     let node = kernel.node(1);
     let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT), (KRBD, DEFAULT)]);
@@ -22,7 +23,7 @@ fn second_disk_fails(kernel: &Kernel, instead: &str) -> (u32, Vec<Disk>) {
     (vmid, disks)
 }
 
-/// The HA manager moves the guest, and it starts there.
+/// Moves the guest to the other node as the HA manager would, and asserts that it starts there.
 fn assert_starts_on_the_other_node(kernel: &Kernel, vmid: u32, disks: &[Disk]) {
     let (here, there) = (kernel.node(1), kernel.node(2));
     assert!(here.mapped().is_empty(), "{:?}", here.mapped());
@@ -64,7 +65,7 @@ fn after_a_deadline() {
     });
 }
 
-/// The earlier hookscript is run after our part; its words and its end are what Proxmox VE sees.
+/// The chained hookscript runs after our checks. Proxmox VE sees its output and its exit code.
 #[test]
 #[ignore = "by hand"]
 fn after_an_earlier_hookscript_that_fails() {
@@ -84,7 +85,7 @@ fn after_an_earlier_hookscript_that_fails() {
     });
 }
 
-/// Begins a hook that has mapped the first disk and hangs at the second, and sends it a signal.
+/// Starts a hook that maps the first disk and hangs on the second, then sends it a signal.
 fn ended_by(kernel: &Kernel, signal: &str) -> (u32, Vec<Disk>) {
     let node = kernel.node(1);
     let (vmid, disks) = second_disk_fails(kernel, "exec sleep 98765");
@@ -107,7 +108,8 @@ fn after_a_signal() {
     });
 }
 
-/// The next run on the node knows by the record, although the guest is another node's by then.
+/// The next run on the node finds the device through the killed run's record, even if the guest has
+/// moved to another node by then.
 #[test]
 #[ignore = "by hand"]
 fn after_a_kill_and_another_run() {
@@ -122,7 +124,7 @@ fn after_a_kill_and_another_run() {
             mapped.iter().all(|mapping| !disks.iter().any(|disk| disk.spec() == mapping.spec)),
             "{mapped:?}"
         );
-        // The other guest's start does not follow either.
+        // The other guest is not started after its hook either.
         let ran = node.preflight("repair --all --yes");
         assert!(ran.stderr.contains("done: unmap /dev/rbd"), "{ran:#?}");
         assert_starts_on_the_other_node(kernel, vmid, &disks);

@@ -1,11 +1,11 @@
-//! Features that somebody enables while a guest has its disk mapped. krbd does not notice, and what
-//! the guest writes from then on is missing from the object map.
+//! Features that are enabled while a guest has its disk mapped. krbd does not notice them, so the
+//! guest's later writes are missing from the object map.
 
 use crate::assert_said;
 use crate::common::kernel::{Disk, KRBD, Kernel, KernelNode, disk, on_the_kernel};
 use crate::common::node::Ran;
 
-/// Where the guest writes: an object that the image does not have before.
+/// The offset in MiB at which the guest writes. The image has no object there beforehand.
 const PLACE: u32 = 20;
 const PLAIN: &str = "layering";
 const SETTINGS: &str = "/etc/rbd-preflight/config.yaml";
@@ -22,8 +22,8 @@ struct Guest<'a> {
 }
 
 impl<'a> Guest<'a> {
-    /// `hooked`: the hook was there at the start, and may not enable features. Otherwise it was
-    /// attached later.
+    /// If `hooked` is set, the hook runs at the start but is not allowed to enable features.
+    /// Otherwise, the hook is attached after the start.
     fn start(kernel: &'a Kernel, hooked: bool) -> Self {
         let (node, vmid) = (kernel.node(1), kernel.new_vmid());
         let disk = disk(KRBD, format!("vm-{vmid}-disk-0"));
@@ -69,8 +69,8 @@ impl<'a> Guest<'a> {
         self.node.must(&format!("{read} | tr -d '\\0' | head -n 1")).trim().to_owned()
     }
 
-    /// As Proxmox VE stops a VM: it unmaps the disks before it calls the hook. A guest that shuts
-    /// itself down has no pre-stop.
+    /// Stops the VM as Proxmox VE does, which unmaps the disks before it calls the post-stop hook.
+    /// There is no pre-stop phase if the guest shuts itself down.
     fn stop(&self, by_proxmox_ve: bool) {
         if by_proxmox_ve {
             self.hook("pre-stop", 0, &[]);
@@ -80,7 +80,7 @@ impl<'a> Guest<'a> {
         self.node.unmap(std::slice::from_ref(&self.disk));
     }
 
-    /// Started through the hook, it reads what it wrote.
+    /// Starts the guest through the hook, and asserts that it reads back what it wrote.
     fn assert_reads_after_start(&self, text: &str) {
         self.hook("pre-start", 0, &["continuing with the start"]);
         assert_eq!(self.node.pve_start(std::slice::from_ref(&self.disk)), [0]);
@@ -92,7 +92,7 @@ impl<'a> Guest<'a> {
     }
 }
 
-/// What `check` and `repair` say, however text is wrapped.
+/// Asserts the exit code and the output of `check` or `repair`, regardless of line wrapping.
 fn assert_shown(ran: &Ran, code: i32, words: &[&str]) {
     assert_eq!(ran.code, code, "{ran:#?}");
     let said = format!("{}{}", ran.stdout, ran.stderr);
@@ -102,7 +102,7 @@ fn assert_shown(ran: &Ran, code: i32, words: &[&str]) {
     }
 }
 
-/// Whether the guest's hook was there at its start or was attached later, and however it stops.
+/// This holds whether the hook was attached before or after the start, and however the guest stops.
 #[test]
 fn a_guest_reads_what_it_wrote_past_its_object_map() {
     on_the_kernel(|kernel| {
@@ -119,7 +119,7 @@ fn a_guest_reads_what_it_wrote_past_its_object_map() {
     });
 }
 
-/// The guest shuts itself down, so no hook sees its device. Only `attach` has.
+/// The guest shuts itself down, so no hook sees its device. Only `attach` has seen it.
 #[test]
 fn a_guest_that_was_attached_while_it_ran_reads_what_it_wrote() {
     on_the_kernel(|kernel| {
@@ -127,7 +127,7 @@ fn a_guest_that_was_attached_while_it_ran_reads_what_it_wrote() {
         guest.enable_features();
         guest.rebuild();
         guest.write("written");
-        // The node has no `qm`: the config names the hook already, as it does at an upgrade.
+        // The node has no `qm`, so put the hook in the config first, as it would be in an upgrade.
         let config = format!("/etc/pve/qemu-server/{}.conf", guest.vmid);
         guest.node.must(&format!("echo 'hookscript: local:snippets/rbd-preflight' >>{config}"));
         guest.node.must("mkdir -p /var/lib/vz/snippets");
@@ -138,7 +138,7 @@ fn a_guest_that_was_attached_while_it_ran_reads_what_it_wrote() {
     });
 }
 
-/// What `check` says to run keeps the data of a guest that goes on writing.
+/// The command that `check` suggests preserves the data of a guest that keeps writing.
 #[test]
 #[ignore = "by hand"]
 fn the_command_that_check_prints_helps_while_the_guest_runs() {
@@ -162,7 +162,7 @@ fn the_command_that_check_prints_helps_while_the_guest_runs() {
     });
 }
 
-/// As Proxmox VE itself leaves it: the map is flagged invalid, and not used.
+/// This is the state that Proxmox VE itself leaves: the object map is flagged invalid and not used.
 #[test]
 #[ignore = "by hand"]
 fn features_that_were_enabled_without_a_rebuild_do_no_harm() {
@@ -189,7 +189,7 @@ fn a_container_does_not_start_on_an_object_map_without_its_data() {
         let mapped = std::slice::from_ref(&volume);
         assert_eq!(node.pve_start(mapped), [0]);
         let guest = Guest { kernel, node, vmid: ctid, disk: volume.clone(), process: 0 };
-        // It is not seen running here: the stop that follows is what matters.
+        // The container is never seen running in this test; only the stop that follows matters.
         guest.enable_features();
         guest.rebuild();
         guest.write("written");

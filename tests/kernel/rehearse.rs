@@ -1,16 +1,16 @@
-//! `rehearse` between two machines, over an sshd that is one: a fault of each kind on the other
-//! node, and the guest that runs goes on.
+//! Tests `rehearse` between two machines, over a real sshd. The other node has one fault of each
+//! kind, and the running guest is not disturbed.
 
 use crate::common::kernel::{KRBD, Kernel, KernelNode, NAMESPACE, Storage, disk, on_the_kernel};
 use crate::common::node::{DEFAULT, Ran};
 use serde_json::Value;
 
-/// krbd, on the first node only.
+/// A krbd storage that is available only on the first node.
 const NEAR: &Storage = &Storage { id: "krbd-near", place: "rbd", user: "admin" };
 const SNIPPET: &str = "/var/lib/vz/snippets/rbd-preflight";
 
-/// The first node may come to the second one as root, as Proxmox VE's nodes may, by a network that
-/// is not Ceph's.
+/// Lets the first node log in to the second as root, as Proxmox VE nodes can, over a network other
+/// than Ceph's.
 fn open_the_door(kernel: &Kernel) {
     let (one, two) = (kernel.node(1), kernel.node(2));
     let key = one.must(
@@ -31,7 +31,7 @@ fn close_the_door(kernel: &Kernel) {
     kernel.node(2).must("cd /run/lab-door; kill $(cat pid); while test -e pid; do sleep 0.1; done");
 }
 
-/// A guest of the first node, which the cluster file system shows to both.
+/// Creates a guest on the first node. Both nodes see its config, as in the cluster file system.
 fn guest(kernel: &Kernel, vmid: u32, storage: &'static Storage, more: &str) {
     let disk = disk(storage, format!("vm-{vmid}-disk-0"));
     kernel.image(&disk, DEFAULT);
@@ -40,7 +40,7 @@ fn guest(kernel: &Kernel, vmid: u32, storage: &'static Storage, more: &str) {
     kernel.node(2).put(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), &config);
 }
 
-/// How long a node waits for Ceph, in seconds.
+/// Sets how long a node waits for Ceph.
 fn patience(node: &KernelNode, seconds: u32) {
     let settings = format!("connect_timeout: {seconds}\ncheck_deadline: {seconds}\n");
     node.put("/etc/rbd-preflight/config.yaml", &settings);
@@ -51,7 +51,7 @@ fn rehearse(node: &KernelNode, arguments: &str) -> (Value, i32) {
     (serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}")), ran.code)
 }
 
-/// The verdict on a guest and the first reason, on the second node.
+/// Returns the guest's verdict on the second node, followed by the code of the first reason.
 fn on_two(report: &Value, vmid: u32) -> String {
     let guests = report["guests"].as_array().unwrap();
     let guest =
@@ -75,7 +75,7 @@ fn what_the_other_node_lacks_is_told_from_there_and_the_running_guest_goes_on() 
         guest(kernel, keyed, NAMESPACE, "");
         guest(kernel, hooked, KRBD, "hookscript: local:snippets/rbd-preflight\n");
         for node in [one, two] {
-            // However slow the machine is, what the node can reach is not to seem out of reach.
+            // A reachable cluster must not appear unreachable, however slow the machine is.
             patience(&node, 200);
             node.must(&format!(
                 "cp /etc/pve/storage.cfg /run/lab-storage.cfg

@@ -1,5 +1,5 @@
-//! A running guest is given new devices. The guest is tests/lab/guest: it writes numbered,
-//! checksummed records, flushes them, and logs every error that it is told.
+//! Tests `rescue`, which gives a running guest new devices. The guest is tests/lab/guest: it writes
+//! numbered, checksummed records, flushes them, and logs every I/O error that it gets.
 
 use crate::common::guest::{Started, TOOLS, USUAL};
 use crate::common::kernel::{
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// How long an emulated guest in an emulated node may take.
+/// The timeout for an emulated guest in an emulated node.
 const SOON: Duration = Duration::from_secs(240);
 
 pub struct Guest<'a> {
@@ -22,18 +22,18 @@ pub struct Guest<'a> {
     pub node: KernelNode<'a>,
     pub vmid: u32,
     pub disks: Vec<Disk>,
-    /// How QEMU has its disks: `blockdev` or `drive`.
+    /// How the disks are passed to QEMU: `blockdev` or `drive`.
     form: &'static str,
     moves: usize,
 }
 
 impl<'a> Guest<'a> {
-    /// A guest with so many disks of krbd that writes.
+    /// Starts a guest with this many krbd disks, and waits until it writes.
     pub fn start(kernel: &'a Kernel, disks: usize, how: Started) -> Self {
         Self::start_on(kernel, &vec![KRBD; disks], how)
     }
 
-    /// A guest with a disk on each of these storages.
+    /// Starts a guest with one disk on each of these storages.
     fn start_on(kernel: &'a Kernel, storages: &[&'static Storage], how: Started) -> Self {
         let node = kernel.node(1);
         let rom = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
@@ -66,7 +66,7 @@ impl<'a> Guest<'a> {
         self.node.must(&format!("cat /run/lab-guest.{}", self.vmid))
     }
 
-    /// The last record that is flushed on each disk.
+    /// Returns the number of the last flushed record on each disk.
     fn flushed(&self) -> Vec<u32> {
         let log = self.log();
         let last = |disk: usize| {
@@ -82,12 +82,12 @@ impl<'a> Guest<'a> {
         wait_until("the guest to write on", SOON, || self.has_written(&before, 40));
     }
 
-    /// Whether each disk has so many records more.
+    /// Whether each disk has gained at least `records` records since `before`.
     fn has_written(&self, before: &[u32], records: u32) -> bool {
         self.flushed().iter().zip(before).all(|(now, before)| *now >= before + records)
     }
 
-    /// Whether it writes to each disk within this time.
+    /// Whether the guest writes to each disk within `limit`.
     pub fn writes_within(&self, limit: Duration) -> bool {
         let (before, began) = (self.flushed(), Instant::now());
         loop {
@@ -109,13 +109,13 @@ impl<'a> Guest<'a> {
         self.tell("query-status", &json!({}))["status"].as_str().unwrap().to_owned()
     }
 
-    /// Puts its kernel clients on the blocklist, and waits until it is paused.
+    /// Blocklists the guest's Ceph clients, and waits until QEMU pauses the guest.
     fn fence(&self) {
         self.clients().iter().for_each(|client| self.kernel.blocklist(client));
         wait_until("the guest to be paused", SOON, || self.status() == "io-error");
     }
 
-    /// The clients of its disks. A rescued disk has one of its own.
+    /// Returns the Ceph clients of the guest's disks. A rescued disk has its own client.
     pub fn clients(&self) -> BTreeSet<String> {
         self.disks.iter().flat_map(|disk| self.kernel.watchers(disk)).collect()
     }
@@ -124,7 +124,8 @@ impl<'a> Guest<'a> {
         self.node.preflight(&format!("rescue {} --yes", self.vmid))
     }
 
-    /// It runs, each disk has one device, and that one is Proxmox VE's.
+    /// Asserts that the guest runs and that each krbd disk has exactly one device, which
+    /// Proxmox VE's link points to.
     fn assert_saved(&self) {
         assert_eq!(self.status(), "running");
         self.writes_on();
@@ -137,14 +138,14 @@ impl<'a> Guest<'a> {
         }
     }
 
-    /// What QEMU returns for a command that has to succeed.
+    /// Sends QEMU a command that must succeed, and returns the result.
     fn tell(&self, command: &str, arguments: &Value) -> Value {
         let ran = self.ask(&format!("{command} '{arguments}'"));
         assert_eq!(ran.code, 0, "{command}: {ran:#?}");
         serde_json::from_str(&ran.stdout).unwrap()
     }
 
-    /// The node below the filter of a disk's.
+    /// Returns the name of the block node below a disk's filter node.
     fn below(&self, top: &str) -> String {
         let graph = self.tell("x-debug-query-block-graph", &json!({}));
         let find = |list: &str, field: &str, value: &Value| {
@@ -156,7 +157,7 @@ impl<'a> Guest<'a> {
         find("nodes", "id", &edge["child"])["name"].as_str().unwrap().to_owned()
     }
 
-    /// As Proxmox VE does it: the disk is mirrored to a new image, and the old one removed.
+    /// Moves a disk as Proxmox VE does: mirrors it to a new image, then removes the old image.
     pub fn move_disk(&mut self, number: usize) {
         let (old, kernel) = (self.disks[number].clone(), self.kernel);
         self.moves += 1;
@@ -187,7 +188,7 @@ impl<'a> Guest<'a> {
         self.tell("block-job-complete", &json!({ "device": "move" }));
         wait_until("the mirror to end", SOON, || jobs() == json!([]));
         if let Some(below) = below {
-            // It is gone already where it came as part of another.
+            // The old node is already gone if it was created as part of another node.
             self.ask(&format!("blockdev-del '{}'", json!({ "node-name": below })));
         }
         self.node.unmap(std::slice::from_ref(&old));
@@ -197,7 +198,7 @@ impl<'a> Guest<'a> {
         self.disks[number] = new;
     }
 
-    /// Ends it, and gives its devices back.
+    /// Kills the guest and unmaps its devices.
     fn end(&self) {
         let pid = self.node.must(&format!("cat /var/run/qemu-server/{}.pid", self.vmid));
         self.node.kill(pid.trim().parse().unwrap());
@@ -206,8 +207,8 @@ impl<'a> Guest<'a> {
         }
     }
 
-    /// Ends it, and reads what it has written: no gap, no torn record, no error in its log, one
-    /// boot.
+    /// Kills the guest and verifies what it wrote: no gap, no torn record, no error in its log, and
+    /// only one boot.
     pub fn assert_whole(self) {
         self.end();
         let log = self.log();
@@ -228,13 +229,13 @@ impl<'a> Guest<'a> {
     }
 }
 
-/// Whether the kernel maps it; QEMU opens the others itself.
+/// Whether the kernel maps the disk. QEMU opens the other disks itself.
 fn is_mapped(disk: &Disk) -> bool {
     disk.storage.id != LIBRBD.id
 }
 
-/// How the nodes' QEMU can have its disks. Older ones hang with the new form
-/// ([`rbd_preflight::tools::rescue::plan`]), and no Proxmox VE gives it to them.
+/// Returns the disk option forms that the nodes' QEMU supports. Older versions hang with `blockdev`
+/// ([`rbd_preflight::tools::rescue::plan`]), and Proxmox VE never uses it with them.
 pub fn forms(kernel: &Kernel) -> &'static [&'static str] {
     let version = kernel.node(1).must("qemu-system-x86_64 --version");
     let major = version.split(' ').nth(3).and_then(|version| version.split('.').next());
@@ -242,7 +243,7 @@ pub fn forms(kernel: &Kernel) -> &'static [&'static str] {
     if is_new { &["drive", "blockdev"] } else { &["drive"] }
 }
 
-/// Its disks get their new clients in different ways, and it goes on once both have one.
+/// The two disks get their new clients in different ways, and the guest resumes once both have one.
 #[test]
 #[ignore = "by hand"]
 fn a_guest_with_disks_of_krbd_and_of_librbd_goes_on() {
@@ -259,7 +260,7 @@ fn a_guest_with_disks_of_krbd_and_of_librbd_goes_on() {
     });
 }
 
-/// Two disks, and both forms in which Proxmox VE gives them to QEMU.
+/// Covers two disks, and both forms in which Proxmox VE passes them to QEMU.
 #[test]
 #[ignore = "by hand"]
 fn a_fenced_guest_goes_on_without_an_error() {
@@ -271,7 +272,7 @@ fn a_fenced_guest_goes_on_without_an_error() {
             assert_eq!(ran.code, 0, "{ran:#?}");
             say(&format!("{form}: saved in {:.1} s\n{}", ran.took.as_secs_f32(), ran.stdout));
             guest.assert_saved();
-            // And once more, from the device that it was given.
+            // Rescue the guest again, this time from the devices that the first rescue gave it.
             guest.fence();
             assert_eq!(guest.rescue().code, 0);
             guest.assert_saved();
@@ -280,7 +281,7 @@ fn a_fenced_guest_goes_on_without_an_error() {
     });
 }
 
-/// Proxmox VE unmaps the old device then, which QEMU has to have closed.
+/// After a move, Proxmox VE unmaps the old device, so QEMU must have closed it.
 #[test]
 #[ignore = "by hand"]
 fn a_rescued_guests_disk_can_be_moved_and_rescued_again() {
@@ -300,7 +301,7 @@ fn a_rescued_guests_disk_can_be_moved_and_rescued_again() {
     });
 }
 
-/// As QEMU is started without any options for errors.
+/// QEMU is started without any options for handling I/O errors.
 #[test]
 #[ignore = "by hand"]
 fn a_guest_that_was_paused_before_the_fence_goes_on() {
@@ -315,8 +316,8 @@ fn a_guest_that_was_paused_before_the_fence_goes_on() {
     });
 }
 
-/// Killed at each of the ten records that it writes to the journal until the guest runs, and each
-/// time followed by a second run.
+/// `rescue` is killed at each of the ten journal records that it writes before the guest resumes,
+/// and is run again each time.
 #[test]
 #[ignore = "by hand"]
 fn a_killed_rescue_leaves_the_guest_whole_for_the_next() {
@@ -348,8 +349,9 @@ fn a_killed_rescue_leaves_the_guest_whole_for_the_next() {
     });
 }
 
-/// A task of Proxmox VE's that comes during the rescue gives up. Then a rescue is killed when it
-/// has mapped the new device, and another client asks for the lock, writes and closes the image.
+/// A Proxmox VE task that starts during the rescue times out on the guest's lock. Then a rescue is
+/// killed after it has mapped the new device, and another client requests the exclusive lock,
+/// writes and closes the image.
 #[test]
 #[ignore = "by hand"]
 fn nobody_else_gets_the_guest_or_its_disk_unnoticed() {
@@ -392,7 +394,7 @@ fn nobody_else_gets_the_guest_or_its_disk_unnoticed() {
     });
 }
 
-/// The watcher resumes it from within its unit, with the lines of docs/monitoring.md.
+/// The watcher resumes the guest from within its unit, configured as docs/monitoring.md shows.
 #[test]
 #[ignore = "by hand"]
 fn a_guest_whose_cluster_was_silent_is_resumed_by_the_unit() {
@@ -414,7 +416,7 @@ fn a_guest_whose_cluster_was_silent_is_resumed_by_the_unit() {
     });
 }
 
-/// What cannot be done safely is refused before anything is touched.
+/// An unsafe rescue is refused before anything is changed.
 #[test]
 #[ignore = "by hand"]
 fn what_is_not_safe_is_refused() {

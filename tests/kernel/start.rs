@@ -1,11 +1,11 @@
-//! Starts that go well, and what they cost.
+//! Successful starts, and how long they take.
 
 use crate::common::kernel::{KRBD, Kernel, LIBRBD, NAMESPACE, disk, on_the_kernel, say};
 use crate::common::node::DEFAULT;
 use crate::{assert_documented, assert_said};
 use std::time::Instant;
 
-/// Each kind of disk, as Proxmox VE would map it, and none that it would not.
+/// The hook maps each kind of disk as Proxmox VE would, and no disk that Proxmox VE would not map.
 #[test]
 fn healthy() {
     on_the_kernel(|kernel| {
@@ -40,7 +40,7 @@ fn healthy() {
         assert_eq!(again.stderr.lines().count(), 1, "{again:#?}");
         node.assert_ready(&disks);
 
-        // Proxmox VE unmaps what it finds; so nothing is left of the hook after the guest's end.
+        // Proxmox VE unmaps the devices that it finds, so none of the hook's remain after a stop.
         node.unmap(&disks);
         assert!(node.mapped().is_empty(), "{:?}", node.mapped());
         let options = |vmid: u32| {
@@ -57,11 +57,11 @@ fn healthy() {
     });
 }
 
-/// The first start of a disk that udev has never seen: its workers have the disk open while its
-/// partitions are looked at, which is no reason to stop.
+/// At the first start of a disk that udev has never seen, udev's workers hold the device open while
+/// they scan its partitions. That must not stop the start.
 ///
-/// `RBD_PREFLIGHT_STARTS` says how many; each is a map of disks that were not mapped, with all that
-/// udev makes of it.
+/// `RBD_PREFLIGHT_STARTS` sets the number of starts. Each one maps the disks from scratch, with all
+/// of udev's processing.
 #[test]
 #[ignore = "by hand"]
 fn first_starts_in_a_row() {
@@ -87,7 +87,7 @@ fn first_starts_in_a_row() {
     });
 }
 
-/// The module is loaded when it is needed; where there is none, that is said.
+/// The hook loads the rbd module when it is needed, and reports it if it is missing.
 #[test]
 #[ignore = "by hand"]
 fn the_kernels_module() {
@@ -109,7 +109,7 @@ fn the_kernels_module() {
     });
 }
 
-/// Without Proxmox VE's udev rule the image is mapped, and PVE does not see it.
+/// Without Proxmox VE's udev rule, the image is mapped but Proxmox VE does not find the device.
 #[test]
 #[ignore = "by hand"]
 fn the_link_that_proxmox_looks_for() {
@@ -120,20 +120,20 @@ fn the_link_that_proxmox_looks_for() {
         let ran = node.hook(vmid);
         let times = node.mapped().iter().filter(|mapping| mapping.spec == disks[0].spec()).count();
         node.must("mv /run/60-rbd-pve.rules /run/udev/rules.d/ && udevadm control --reload");
-        // QEMU would open a file that is not there.
+        // QEMU would try to open a path that does not exist.
         assert_said(&ran, 3, &["udev-link-missing"]);
         assert!(times <= 1, "it was mapped {times} times");
     });
 }
 
-/// Eight disks: Proxmox VE maps one after the other, the hook all at once, and it asks Ceph once.
+/// Proxmox VE maps eight disks one by one. The hook maps them in parallel, and queries Ceph once.
 #[test]
 #[ignore = "by hand"]
 fn eight_disks_take_no_longer_than_without_us() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT); 8]);
-        // What Proxmox VE runs for each: `rbd info` for the features, then the map.
+        // For each disk, Proxmox VE runs `rbd info` to read the features, then `rbd map`.
         let proxmox = || {
             let one = |disk| {
                 let (device, info, map) =
@@ -145,8 +145,7 @@ fn eight_disks_take_no_longer_than_without_us() {
             node.must(&script);
             begun.elapsed().as_secs_f64()
         };
-        // On a machine that others use too one of two moments may be theirs: measured up to three
-        // times.
+        // On a shared machine, other load can distort either timing, so measure up to three times.
         let faster = (1..=3).any(|_| {
             let ((), own) = counting(kernel, || ());
             let (without, theirs) = counting(kernel, proxmox);
@@ -167,8 +166,9 @@ fn eight_disks_take_no_longer_than_without_us() {
                 with / without
             ));
             let spared = theirs.saturating_sub(ours) / own;
-            // Six, since the hook connects for its survey and to record the disks' clients. Five
-            // if the maps took so long that it surveys again.
+            // The hook saves six of eight connections, since it connects for its survey and to
+            // record the disks' clients. It saves five if the maps took so long that it surveys
+            // again.
             assert!(
                 spared >= 5,
                 "eight `rbd info` against the hook: {theirs}, {ours}, {own} for one client"
@@ -179,8 +179,8 @@ fn eight_disks_take_no_longer_than_without_us() {
     });
 }
 
-/// What is returned, and by how much the numbers have risen meanwhile that the monitors give to
-/// clients.
+/// Returns the result of `act`, and how far the client IDs that the monitors assign have advanced
+/// while it ran.
 fn counting<T>(kernel: &Kernel, act: impl FnOnce() -> T) -> (T, u64) {
     const OWN_NUMBER: &str = "import rados
 with rados.Rados(conffile='', rados_id='admin') as cluster: print(cluster.get_instance_id())";

@@ -1,9 +1,9 @@
-//! What tests/storm does with disks of librbd, for disks that the kernel maps: seeded events on two
-//! nodes, and after each step the same questions. A VM is a process that writes to its device
+//! The randomized test for krbd disks, as tests/storm is for librbd disks: seeded events on two
+//! nodes, with the same checks after each step. A VM is a process that writes to its device
 //! (`holder.py`), and a container has its volume mounted (tests/lab/container).
 //!
-//! `tests/run kernel storm::`; STORM_SEED chooses the events, and STORM_MINUTES how long they go
-//! on.
+//! Run it with `tests/run kernel storm::`. STORM_SEED selects the events, and STORM_MINUTES sets
+//! the duration.
 
 use crate::Ran;
 use crate::common::kernel::{
@@ -14,7 +14,7 @@ use dice::Dice;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How often HA tries a start before it gives up.
+/// How many times HA tries a start before it gives up.
 const TRIES: usize = 4;
 
 #[path = "../storm/src/advice.rs"]
@@ -27,16 +27,16 @@ mod running;
 #[derive(Debug, Clone, Copy)]
 enum Event {
     PowerCut,
-    /// The node's kernel client is fenced under its guests.
+    /// The node's kernel client is blocklisted while its guests run.
     Fence,
     NetworkAway(u32),
     OsdAway(u32),
     MonitorRestarts,
-    /// The guest's process dies, and its device stays.
+    /// The guest's process dies, and its device stays mapped.
     GuestDies,
-    /// `hook` or `repair`, killed after so many tenths of a second.
+    /// `hook` or `repair` is killed after this many tenths of a second.
     Killed(&'static str, u32),
-    /// In the mode `stop`, of a container.
+    /// A backup of a container in `stop` mode.
     Backup,
 }
 
@@ -55,7 +55,7 @@ fn event(dice: &mut Dice, at: &Guest) -> Event {
     }
 }
 
-/// What happens to a node's /etc/pve beside an event, for so many seconds.
+/// A fault of a node's /etc/pve that accompanies an event, with its duration in seconds.
 #[derive(Debug, Clone, Copy)]
 enum Pve {
     Gone(u32),
@@ -63,7 +63,7 @@ enum Pve {
 }
 
 impl Pve {
-    /// Begins after so many tenths of a second; the thread ends with it.
+    /// Injects the fault after `tenths` tenths of a second. The thread ends when the fault does.
     fn play(self, node: KernelNode<'_>, tenths: u32) -> JoinHandle<Ran> {
         let work = match self {
             Self::Gone(seconds) => {
@@ -90,9 +90,9 @@ struct Guest<'a> {
 
 #[derive(Debug, Clone, Copy)]
 enum RunsAs {
-    /// Its process, while it runs.
+    /// The VM's PID while it runs.
     Vm(Option<u32>),
-    /// How many records of it were flushed when it was last seen.
+    /// The number of records that the container had flushed when it was last checked.
     Container(u32),
 }
 
@@ -105,7 +105,7 @@ impl<'a> Guest<'a> {
         Self { node, vmid, disks, config, runs_as: RunsAs::Vm(None) }
     }
 
-    /// The kernel opens its volume whatever the storage says.
+    /// A container's volume is always mapped by the kernel, whatever the storage's `krbd` setting.
     fn container(kernel: &Kernel, node: KernelNode<'a>, storage: &'static Storage) -> Self {
         let vmid = kernel.new_vmid();
         let volume = disk(storage, format!("vm-{vmid}-disk-0"));
@@ -116,7 +116,7 @@ impl<'a> Guest<'a> {
         Self { node, vmid, disks: vec![volume], config, runs_as: RunsAs::Container(0) }
     }
 
-    /// Writes its config anew, which went with its node's power.
+    /// Rewrites the guest's config, which is lost when its node loses power.
     fn configure(&self) {
         match self.runs_as {
             RunsAs::Vm(_) => self.node.guest(self.vmid, &self.config),
@@ -124,11 +124,12 @@ impl<'a> Guest<'a> {
         }
     }
 
-    /// As HA starts it: the hook, the disks, the process; and again, where one of them fails.
+    /// Starts the guest as HA does: runs the hook, maps the disks and starts the process. Retries
+    /// if a step fails.
     fn start(&mut self) {
         let mut tries = Vec::new();
         for _ in 0..TRIES {
-            // Without these, Proxmox VE does not begin.
+            // Proxmox VE does not begin a start without quorum and the guest's config.
             self.node.must(&format!(
                 "until grep -q 'quorate\": 1' /etc/pve/.members && \
                     test -e /etc/pve/local/*/{}.conf; do sleep 0.1; done",
@@ -167,7 +168,7 @@ impl<'a> Guest<'a> {
         Ok(())
     }
 
-    /// What tests/lab/container does with it.
+    /// Runs a command of tests/lab/container on this container.
     fn in_container(&self, what: &str) -> Ran {
         let volume = &self.disks[0];
         let krbd = u8::from(std::ptr::eq(volume.storage, KRBD));
@@ -183,7 +184,7 @@ impl<'a> Guest<'a> {
         match &mut self.runs_as {
             RunsAs::Vm(pid) => pid.is_some_and(|pid| self.node.writes(pid)),
             RunsAs::Container(flushed) => {
-                // Two looks, one second apart.
+                // Read the state twice, one second apart.
                 let looks = self.node.run(&format!(
                     "cd /run; cat lab-container.{0} && echo && sleep 1 && cat lab-container.{0}",
                     self.vmid
@@ -246,7 +247,7 @@ fn play(kernel: &Kernel, event: Event, guests: &mut [Guest], victim: usize) {
                 "hook" => format!("hook {vmid} pre-start"),
                 command => format!("{command} --all --yes"),
             };
-            // The hook comes before a guest that does not run.
+            // The pre-start hook is only called for a stopped guest.
             if command == "hook" {
                 guests[victim].end();
             }
@@ -263,7 +264,7 @@ fn play(kernel: &Kernel, event: Event, guests: &mut [Guest], victim: usize) {
     }
 }
 
-/// The seed, and for how many minutes.
+/// Returns the seed and the duration in minutes.
 fn wanted() -> (u64, u64) {
     let number =
         |name: &str, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
@@ -285,7 +286,7 @@ fn containers() {
     });
 }
 
-/// No living client is fenced: `on_the_kernel` sees to that at the end, with a writer of its own.
+/// At the end, `on_the_kernel` uses its own writer to verify that no live client was blocklisted.
 fn go_on(guests: impl FnOnce(&Kernel) -> [Guest<'_>; 3]) {
     let (seed, minutes) = wanted();
     on_the_kernel(|kernel| {
@@ -308,7 +309,8 @@ fn go_on(guests: impl FnOnce(&Kernel) -> [Guest<'_>; 3]) {
                 _ => None,
             };
             let delay = dice.between(0, 80);
-            // A VM is started here without Proxmox VE's lock of it, which keeps `repair` away.
+            // This test starts a VM without Proxmox VE's guest lock, which would keep `repair`
+            // away.
             let is_locked = matches!(guests[victim].runs_as, RunsAs::Container(_));
             let repair = (is_locked && dice.once_in(3)).then(|| {
                 say("         and somebody repairs all guests there");
@@ -330,7 +332,7 @@ fn go_on(guests: impl FnOnce(&Kernel) -> [Guest<'_>; 3]) {
             }
             if let Some(repair) = repair {
                 let ran = repair.join().unwrap();
-                // 1: /etc/pve was away; 125: its node lost its power.
+                // 1: /etc/pve was unavailable; 125: the node lost power.
                 assert!([0, 1, 3, 4, 75, 124, 125].contains(&ran.code), "{ran:#?}");
             }
             for guest in &guests {

@@ -1,4 +1,4 @@
-//! The package's units under a real systemd, with their whole sandbox.
+//! Tests the package's units under a real systemd, with their full sandbox.
 
 use crate::common::kernel::{KRBD, KernelNode, LIBRBD, on_the_kernel};
 use crate::common::node::DEFAULT;
@@ -9,8 +9,8 @@ const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 const WATCH: &str = "rbd-preflight-watch.service";
 const SOON: Duration = Duration::from_secs(240);
 
-/// Makes systemd the node's first process and gives it the units where the package has them. The
-/// node has to crash at the end of the test.
+/// Makes systemd the node's PID 1 and installs the units where the package puts them. The test must
+/// crash the node at the end.
 pub fn install(node: &KernelNode<'_>) {
     node.with_systemd();
     node.must(&format!(
@@ -20,7 +20,7 @@ pub fn install(node: &KernelNode<'_>) {
     ));
 }
 
-/// Starts the watcher, changed by the lines that docs/monitoring.md shows with this word in them.
+/// Starts the watcher with the override from docs/monitoring.md that contains `word`.
 pub fn start_watcher(node: &KernelNode<'_>, word: &str) {
     let lines = include_str!("../../docs/monitoring.md").split("```ini").skip(1);
     let lines =
@@ -31,15 +31,15 @@ pub fn start_watcher(node: &KernelNode<'_>, word: &str) {
     node.must(&format!("systemctl daemon-reload && systemctl start {WATCH}"));
 }
 
-/// The watcher still is the process that was started: neither a limit nor its sandbox has ended it.
+/// Asserts that the watcher has never restarted: neither a limit nor its sandbox has killed it.
 pub fn assert_watches(node: &KernelNode<'_>) {
     let state =
         node.must(&format!("systemctl is-active {WATCH}; systemctl show -P NRestarts {WATCH}"));
     assert_eq!(state, "active\n0\n", "{}", node.must(&format!("journalctl --no-pager -u {WATCH}")));
 }
 
-/// The hook has deferred a guest's start: the service has Proxmox VE start it, and stays until
-/// Proxmox VE is through with all guests. The guest outlives both units.
+/// The hook has deferred a guest's start. The service asks Proxmox VE to start the guest, and stays
+/// active until Proxmox VE has finished starting all guests. The guest outlives both units.
 fn start_what_waited_for_ceph(node: &KernelNode<'_>) {
     let (vmid, _) = node.guest_with(&[(LIBRBD, DEFAULT)]);
     let config = node.must(&format!("cat /etc/pve/qemu-server/{vmid}.conf"));
@@ -50,7 +50,7 @@ fn start_what_waited_for_ceph(node: &KernelNode<'_>) {
         let text = format!("#!/bin/sh\nRBD_PREFLIGHT_ROOT=/./ exec {fake} \"$@\"\n");
         node.put(&format!("/usr/sbin/{program}"), &text);
     }
-    // As early in a boot: the start of all guests has a job, and waits for another unit.
+    // As early in a boot, the job for pve-guests.service is queued and waits for another unit.
     let oneshot = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -c";
     let gate = format!("{oneshot} 'until test -e /run/gate; do sleep 1; done'\n");
     node.put("/etc/systemd/system/gate.service", &gate);
@@ -80,7 +80,7 @@ fn units_do_under_systemd_what_they_are_for() {
         let node = kernel.node(1);
         install(&node);
 
-        // At boot: krbd does not take an image with journaling.
+        // The repair at boot: krbd cannot map an image with journaling.
         let (vmid, disks) = node.guest_with(&[(KRBD, &format!("{DEFAULT},journaling"))]);
         let config = node.must(&format!("cat /etc/pve/qemu-server/{vmid}.conf"));
         node.guest(vmid, &format!("{config}onboot: 1\n"));
@@ -97,7 +97,7 @@ fn units_do_under_systemd_what_they_are_for() {
             format!("grep 'vmid=\"{vmid}\".*verdict=\"ready\"}} 1' {collector}/rbd-preflight.prom");
         node.must(&ready);
 
-        // Postfix, as Proxmox VE has it: its sendmail takes another group, and writes below /var.
+        // Postfix, as on Proxmox VE: its sendmail switches to another group and writes below /var.
         succeed(tool("mail").arg("install"));
         node.must(&format!(
             "cp -a {REPOSITORY}/target/mail-$(. /etc/os-release; echo $VERSION_CODENAME)/files/. / \

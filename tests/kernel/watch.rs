@@ -1,5 +1,5 @@
-//! The watcher on a real kernel: what it says when a client dies under a running guest, and that it
-//! says nothing of an OSD that restarts.
+//! Tests the watcher on a real kernel: it reports a client that dies under a running guest, and
+//! raises no alarm when an OSD restarts.
 
 use crate::common::kernel::{KRBD, KernelNode, on_the_kernel, say};
 use crate::common::node::DEFAULT;
@@ -7,13 +7,15 @@ use crate::common::wait_until;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// Where it tells. The end of the test ends it with the processes that have devices open.
+/// The watcher's output file. At the end of the test, the watcher is killed along with the
+/// processes that have devices open.
 const TOLD: &str = "/run/lab-holder.watch";
 
-/// How long an emulated kernel on a busy machine may take for what is told within a minute.
+/// The timeout for events that are normally reported within a minute. An emulated kernel on a busy
+/// machine takes longer.
 const SOON: Duration = Duration::from_secs(240);
 
-/// Starts the watcher as its unit does, and waits for its first look.
+/// Starts the watcher as its unit does, and waits for its first check.
 fn watch(node: &KernelNode) {
     node.must(&format!(
         "MALLOC_ARENA_MAX=2 setsid rbd-preflight watch --json --metrics {TOLD}.prom </dev/null \
@@ -60,18 +62,18 @@ fn a_client_that_dies_under_a_running_guest_is_told() {
         wait_until("the guest's failed writes are told", SOON, || !code("io-errors").is_empty());
         assert_eq!(code("io-errors")[0]["guests"], json!([vmid]));
         assert_eq!(code("watch-lost"), [] as [Value; 0], "the dead client says it all");
-        // It has looked, and changed nothing: what a dead client has mapped is still mapped.
+        // The watcher has changed nothing: the dead client's devices are still mapped.
         assert_eq!(node.mapped().len(), 2);
     });
 }
 
-/// What was told that is more than a notice, such as entries that earlier tests have left on the
-/// blocklist.
+/// Returns the reported events that are more severe than a notice. Notices include the entries that
+/// earlier tests have left on the blocklist.
 fn alarms(node: &KernelNode) -> Vec<Value> {
     told(node).into_iter().filter(|event| event["gravity"] != "notice").collect()
 }
 
-/// Waits for this many looks more.
+/// Waits until the watcher has made `count` more checks.
 fn looks(node: &KernelNode, count: usize) {
     let looked = || node.must(&format!("grep watch_timestamp {TOLD}.prom"));
     for _ in 0..count {
@@ -80,8 +82,8 @@ fn looks(node: &KernelNode, count: usize) {
     }
 }
 
-/// An OSD that restarts, and then one that hears nothing for longer than it keeps a watch: krbd
-/// takes its own again.
+/// The OSD first restarts, and then is unresponsive for longer than its watch timeout. krbd
+/// re-establishes its watch.
 #[test]
 #[ignore = "by hand"]
 fn watches_that_krbd_takes_again_are_no_alarm() {

@@ -1,21 +1,21 @@
-//! Which module may name which, and what is done in one place only. That the core does no I/O is
-//! left to the compiler and to `src/core/clippy.toml`.
+//! Checks which modules may refer to which, and that certain things are done in only one place. The
+//! compiler and `src/core/clippy.toml` enforce that the core does no I/O.
 
 use regex::Regex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// The files of `src/` by their module's path (`diagnose::lock`), without tests and comments.
+/// The code of each file in `src/` by module path (`diagnose::lock`), without tests and comments.
 type House = BTreeMap<String, String>;
 
-/// The layers, from the ground up: each names only those before it.
+/// The layers, from the bottom up. A layer may refer only to those before it.
 const ROOMS: [&str; 16] = [
     "base", "rbd", "facts", "settings", "diagnose", "plan", "flow", "sys", "journal", "read",
     "change", "report", "node", "commands", "tools", "dispatch",
 ];
 
-/// The files of the main job that have to call `legacy`, which itself stands beside `change`.
+/// The files outside the tools that have to call `legacy`, which is in the same layer as `change`.
 const CALLS_LEGACY: [&str; 5] = [
     "journal::run_lock",
     "read::disabled_features",
@@ -24,12 +24,12 @@ const CALLS_LEGACY: [&str; 5] = [
     "change::steps::attach_step",
 ];
 
-/// The tools that need another one. Their first comment says so.
+/// The tools that depend on another tool. Their module comment must say so.
 const TOOL_NEEDS: [(&str, &str); 3] =
     [("leave", "rehearse"), ("undo", "keys"), ("watch", "rescue")];
 
-/// Modules, what their code never names, and why. A folder stands for all of its files, and `*` for
-/// every tool.
+/// Each rule lists modules, a pattern that their code must not contain, and the reason. A directory
+/// stands for all of its files, and `*` for every tool.
 const NEVER: [(&[&str], &str, &str); 9] = [
     (&["read::pve", "read::krbd"], r"\bcrate::read::ceph\b", "Ceph is asked in read/ceph/ alone"),
     (
@@ -86,7 +86,7 @@ const NEVER: [(&[&str], &str, &str); 9] = [
     (&["read"], r"\bRunLock\b|\bcrate::change\b", "a survey locks nothing and changes nothing"),
 ];
 
-/// What is done in one place alone: the files, what it looks like, and why.
+/// Things that are done in only one place: the files, the pattern to look for, and the reason.
 const ONCE: [(&[&str], &str, &str); 3] = [
     (
         &["sys::parallel", "read::ceph::cluster"],
@@ -105,8 +105,8 @@ const ONCE: [(&[&str], &str, &str); 3] = [
     ),
 ];
 
-/// What changes something outside this tool's own directories, or may, the only files that name it,
-/// and why. A folder stands for all of its files.
+/// Patterns of code that can change something outside this tool's own directories, the only files
+/// that may contain them, and the reason. A directory stands for all of its files.
 const CHANGES: [(&str, &[&str], &str); 6] = [
     (
         r"\bjournal::permit::(Request|LockedByCommand|\*)|\bfor_(task|own_file|mark)\b|\bRequest \{",
@@ -148,7 +148,7 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
             "change::cluster_lock",
             // The pipe to the snippet.
             "change::hook::verdict_fd",
-            // Its own directories.
+            // These write to the tool's own directories.
             "journal",
             "tools::watch::mailer",
             // The file that the user has named (`check --save-survey`).
@@ -173,7 +173,7 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
 /// The only file that decides whether findings stop a start.
 const JUDGE: &str = "diagnose::start_verdict";
 
-/// The files that may hold `unsafe`.
+/// The files that may contain `unsafe` code.
 const UNSAFE: [&str; 2] = ["read::ceph::ffi", "sys::syscalls"];
 
 fn read(directory: &Path, room: &str, house: &mut House) {
@@ -183,7 +183,7 @@ fn read(directory: &Path, room: &str, house: &mut House) {
         let module = if room.is_empty() { name.clone() } else { format!("{room}::{name}") };
         let is_product = !["tests", "testing", "samples", "survey_schema"].contains(&name.as_str());
         if path.is_dir() {
-            // The program names the core's modules as its own.
+            // The main crate refers to the core's modules as if they were its own.
             read(&path, if module == "core" { "" } else { &module }, house);
         } else if path.extension().is_some_and(|extension| extension == "rs") && is_product {
             let module = if name == "mod" { room.to_owned() } else { module };
@@ -192,7 +192,7 @@ fn read(directory: &Path, room: &str, house: &mut House) {
     }
 }
 
-/// A file's code: what stands before its tests, without comments.
+/// Returns a file's code up to its test module, without comments.
 fn code(text: &str) -> String {
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     code.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n")
@@ -204,7 +204,7 @@ fn house() -> House {
     house
 }
 
-/// Every path of a tree of imports: `a::{b, c::{d, e}}`.
+/// Expands an import tree such as `a::{b, c::{d, e}}` into full paths.
 fn leaves(tree: &str, before: &str, into: &mut Vec<String>) {
     let (mut depth, mut part) = (0_usize, String::new());
     for c in tree.chars().chain([',']) {
@@ -223,7 +223,7 @@ fn leaves(tree: &str, before: &str, into: &mut Vec<String>) {
     }
 }
 
-/// Every path of this crate and of the standard library that a file's code names, whole.
+/// Returns every full path into this crate or the standard library that a file's code refers to.
 fn paths(module: &str, text: &str) -> Vec<String> {
     static PATH: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"\b(?:crate|std)::(?:(?:\w+::)*\{[^;]*\}|[\w:]+)").unwrap());
@@ -236,7 +236,7 @@ fn paths(module: &str, text: &str) -> Vec<String> {
     paths
 }
 
-/// The files that a file names, itself left out, and the face of a room that it stands in.
+/// Returns the files that a file refers to, except itself and its parent modules.
 fn names(house: &House, module: &str) -> BTreeSet<String> {
     let file = |path: String| {
         let mut path = path.strip_prefix("crate::")?;
@@ -249,10 +249,10 @@ fn names(house: &House, module: &str) -> BTreeSet<String> {
     paths(module, &house[module]).into_iter().filter_map(file).filter(|file| !face(file)).collect()
 }
 
-/// A way from something back to itself.
+/// Returns a cycle in the graph, if there is one.
 fn circle(arrows: &BTreeMap<String, BTreeSet<String>>) -> Option<String> {
     let mut left = arrows.clone();
-    // What names nothing that is left is on no circle.
+    // A node with no edge to a remaining node cannot be part of a cycle.
     while let Some(done) = left
         .iter()
         .find(|(_, to)| to.iter().all(|to| !left.contains_key(to)))
@@ -284,7 +284,7 @@ fn is_in(module: &str, places: &[&str]) -> bool {
     places.iter().map(place).any(|place| format!("{module}::").starts_with(&place))
 }
 
-/// Why a file may not name another one.
+/// Returns why `module` may not refer to `named`, or `None` if it may.
 fn objection(module: &str, named: &str) -> Option<&'static str> {
     let floor = |module: &str| {
         let room = if room(module) == "legacy" { "change" } else { room(module) };
@@ -302,7 +302,7 @@ fn objection(module: &str, named: &str) -> Option<&'static str> {
     }
 }
 
-/// All that breaks a rule.
+/// Returns all violations of the rules.
 fn breaches(house: &House) -> Vec<String> {
     let mut all = Vec::new();
     for (rooms, pattern, why) in NEVER {
@@ -365,7 +365,7 @@ fn the_house_stands_as_it_is_meant_to() {
     assert_eq!(breaches(&house()), Vec::<String>::new());
 }
 
-/// A rule for a file that has been renamed would hold for nothing.
+/// A rule that names a renamed file would silently stop applying.
 #[test]
 fn the_rules_name_only_modules_that_exist() {
     let house = house();
@@ -384,8 +384,8 @@ fn a_tool_that_needs_another_says_so() {
     }
 }
 
-/// SECURITY.md names every file that decides on a change of a disk or makes one, and README and
-/// SECURITY.md say how many lines of code these have.
+/// SECURITY.md lists every file that decides on or makes a change to a disk, and both README.md and
+/// SECURITY.md state how many lines of code these files have.
 #[test]
 fn the_part_to_audit_is_complete() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -443,7 +443,7 @@ fn each_name_has_one_meaning() {
     assert_eq!((places, vaguely_named), (BTreeMap::new(), Vec::new()));
 }
 
-/// All Rust that is kept here.
+/// Collects all Rust files below `directory`, except build output.
 fn sources(directory: &Path, into: &mut Vec<std::path::PathBuf>) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -455,7 +455,7 @@ fn sources(directory: &Path, into: &mut Vec<std::path::PathBuf>) {
     }
 }
 
-/// Lines above 100 columns, without those of raw strings.
+/// Returns the lines that are longer than 100 columns, except those of raw strings.
 fn long_lines(text: &str) -> impl Iterator<Item = &str> {
     static RAW: LazyLock<Regex> = LazyLock::new(|| Regex::new("\\bb?r(#*)\"").unwrap());
     let mut inside = None;
@@ -474,7 +474,8 @@ fn long_lines(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Lines end at 100 columns, but for what a raw string says. Sentences have a noun for a subject.
+/// Lines are at most 100 columns long, except in raw strings. Sentences in `src/` have a noun as
+/// their subject.
 #[test]
 fn code_and_comments_are_written_as_agreed() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -1,4 +1,4 @@
-//! The cases of `tests/golden/cases.yaml`: for every finding at least one survey that has it.
+//! Loads the cases of `tests/golden/cases.yaml`, which has at least one survey for every finding.
 
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::settings::Settings;
@@ -8,11 +8,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Where the tool runs.
+/// What triggered the run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum When {
-    /// `check`, by hand.
+    /// `check`, run manually.
     #[default]
     Check,
     /// The hook before a start.
@@ -27,7 +27,7 @@ pub enum When {
     LastTry,
 }
 
-/// What a healthy guest `finds`.
+/// The value of `finds` for a healthy guest.
 pub const NOTHING: &str = "nothing";
 
 #[derive(Deserialize)]
@@ -42,16 +42,16 @@ struct Cases {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Case {
-    /// The name of its file, and of the code that it is about if nothing else is said.
+    /// The name of the case's golden file, and the default for `finds`.
     pub name: String,
-    /// The code that it is about; [`NOTHING`] for a guest that looks odd and is healthy.
+    /// The code of the expected finding; [`NOTHING`] for a guest that looks odd but is healthy.
     pub finds: Option<String>,
     #[serde(default)]
     pub when: When,
     #[serde(default)]
     pub settings: BTreeMap<String, serde_yaml::Value>,
-    /// A JSON merge patch (RFC 7396) on the base survey. A list is patched too: by an object whose
-    /// keys are the `key`s of its elements (`scsi1`), or their places ("0").
+    /// A JSON merge patch (RFC 7396) for the base survey. A list can be patched too, with an object
+    /// whose keys are the elements' `key` fields (`scsi1`) or their indices ("0").
     #[serde(default)]
     pub survey: Value,
 }
@@ -79,7 +79,7 @@ impl Case {
         })
     }
 
-    /// The base survey with what is otherwise in this case.
+    /// Returns the base survey with this case's patch applied.
     pub fn survey(&self, base: &Value) -> Survey {
         let mut survey = base.clone();
         patch(&mut survey, &self.survey);
@@ -87,7 +87,7 @@ impl Case {
     }
 }
 
-/// A JSON merge patch, that goes into lists too.
+/// Applies a JSON merge patch, extended to reach into lists.
 fn patch(target: &mut Value, change: &Value) {
     match (target, change) {
         (_, Value::Null) => {}
@@ -117,7 +117,7 @@ fn patch(target: &mut Value, change: &Value) {
     }
 }
 
-/// The survey of a guest with which nothing is wrong.
+/// Returns the survey of a healthy guest.
 pub fn base() -> Value {
     serde_json::from_str(include_str!("../golden/base.json")).unwrap()
 }

@@ -1,5 +1,5 @@
-//! What deny.toml says of the dependencies, as far as it can be checked without a network, and
-//! their minimum Rust.
+//! Checks the dependencies against the rules of deny.toml, as far as that is possible offline, and
+//! checks their minimum Rust version.
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ fn text<'v>(value: &'v Value, key: &str) -> &'v str {
     value[key].as_str().unwrap_or_default()
 }
 
-/// The ids of all that the product is built from: tests' dependencies are left out.
+/// Returns the IDs of all packages that the product is built from, without dev-dependencies.
 fn of_product(metadata: &Value) -> BTreeSet<&str> {
     let nodes = metadata["resolve"]["nodes"].as_array().unwrap();
     let nodes: BTreeMap<&str, &Value> = nodes.iter().map(|node| (text(node, "id"), node)).collect();
@@ -49,7 +49,7 @@ fn of_product(metadata: &Value) -> BTreeSet<&str> {
     found
 }
 
-/// The licences of deny.toml: the words in quotes of its `allow` list.
+/// Returns the licences in the `allow` list of deny.toml.
 fn allowed() -> BTreeSet<String> {
     let file =
         std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("deny.toml")).unwrap();
@@ -57,8 +57,8 @@ fn allowed() -> BTreeSet<String> {
     list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// An SPDX expression of names, AND, OR, WITH and brackets is met by these licences. AND binds
-/// closer than OR.
+/// Whether the allowed licences satisfy an SPDX expression of names, AND, OR, WITH and parentheses.
+/// AND binds more tightly than OR.
 fn is_met(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
     let words: Vec<&str> = spaced.split_whitespace().collect();
@@ -120,7 +120,7 @@ fn expressions_are_read_as_spdx_means_them() {
     }
 }
 
-/// Every package that is built here at all, tests' and build scripts' included.
+/// Covers every package that is built, including the dependencies of tests and build scripts.
 #[test]
 fn licences_are_allowed_and_sources_known() {
     let (metadata, allowed) = (metadata(), allowed());
@@ -140,7 +140,7 @@ fn licences_are_allowed_and_sources_known() {
     println!("{} packages", packages.len());
 }
 
-/// `rust-version` of Cargo.toml is what the whole product can be built with.
+/// No dependency of the product needs a newer Rust than the `rust-version` in Cargo.toml.
 #[test]
 fn the_product_builds_with_its_rust_version() {
     let metadata = metadata();

@@ -1,4 +1,4 @@
-//! The pure core: from a survey to findings, actions and a verdict, without Ceph and without
+//! Tests the pure core, which turns a survey into findings, actions and a verdict, without Ceph or
 //! Proxmox VE.
 
 use rbd_preflight::diagnose::diagnose;
@@ -78,7 +78,7 @@ fn disk(key: &str, access: &str) -> Value {
             "watchers": { "known": [] }, "parents": { "known": [] },
             "mirroring": { "known": null }, "migration": { "known": null },
         } },
-        // Twice looked for; it means something only where a lock has an owner without a watch.
+        // The lock owner was searched for twice. This only matters if a lock's owner has no watch.
         "lock_owner": { "open": [], "looked_at": 9, "unread": [], "unwatched_for": 30,
             "watch_timeout": 30 },
     })
@@ -108,7 +108,7 @@ fn lock() -> Value {
             "address": "10.0.0.2:0/77" } ] })
 }
 
-/// `start` starts the guest next.
+/// The trigger for a run of `start`, which goes on to start the guest.
 const STARTS: Trigger = Trigger::Start { reset: false };
 
 struct Seen {
@@ -148,7 +148,7 @@ fn see_with(survey: &Value, policy: &Policy) -> Seen {
     Seen { findings, actions }
 }
 
-/// A survey with everything wrong that repair can fix.
+/// Returns a survey with several problems, all of which `repair` can fix.
 fn mendable() -> Value {
     let mut survey = healthy();
     facts(&mut survey)["features"] = json!(["layering", "exclusive-lock", "journaling"]);
@@ -174,7 +174,7 @@ fn what_can_be_fixed_is_fixed_in_a_valid_order() {
     assert_eq!(kinds, ["BreakLock", "DisableFeatures", "EnableFeatures", "RebuildObjectMap"]);
 }
 
-/// Safety rules 1, 2, 4, 5 and 6: none of these states may be changed, whatever else is wrong.
+/// Safety rules 1, 2, 4, 5 and 6: in these states nothing may be changed, whatever else is wrong.
 #[test]
 fn no_safety_rule_lets_a_change_through() {
     type Spoil = fn(&mut Value);
@@ -246,7 +246,7 @@ fn an_ordinary_lock_on_the_config_does_not_forbid() {
     }
 }
 
-/// What `check` calls ready Proxmox VE starts.
+/// If `check` reports a guest as ready, Proxmox VE must be willing to start it.
 #[test]
 fn a_lock_on_the_config_blocks_by_hand_and_nowhere_else() {
     let in_hook = policy("").on(Trigger::BeforeStart);
@@ -331,7 +331,7 @@ fn what_proxmox_ve_refuses_blocks_by_hand_and_nowhere_else() {
         survey["node"]["running"] = json!({ "known": true });
         assert!(see(&survey).severity(code) < Some(Severity::Blocker), "{code}");
     }
-    // What is not known stops nothing.
+    // A fact that could not be read does not stop the start.
     for (place, value) in [("quorate", unknown()), ("snippets", snippet("hookscript", unknown()))] {
         let mut survey = healthy();
         survey["node"][place] = value;
@@ -354,7 +354,7 @@ fn a_hookscript_of_our_own_is_brought_back_by_attach() {
     }
 }
 
-/// The flag `full` of the pool, as `osd pool ls detail` has it.
+/// Uses the pool's `full` flag, as `osd pool ls detail` reports it.
 #[test]
 fn a_full_pool_stops_what_is_opened_for_writing_in_it() {
     let full = |pool: &str| {
@@ -398,7 +398,7 @@ fn a_full_pool_stops_what_is_opened_for_writing_in_it() {
     assert_eq!(severity(&unread), None);
 }
 
-/// `rbd map` goes by the monitors' own map, the options that maps take by default, and its release.
+/// The outcome of `rbd map` depends on the monmap, the default map options and the `rbd` release.
 #[test]
 fn monitors_without_an_address_that_a_map_asks_for_are_told_before_it() {
     let only = |protocol: Value, release: Value, options: Value| {
@@ -420,7 +420,7 @@ fn monitors_without_an_address_that_a_map_asks_for_are_told_before_it() {
         told(&only(json!("v1"), old.clone(), options("ms_mode=secure"))),
         Some(Severity::Blocker)
     );
-    // By itself Ceph 20 asks for msgr2, and fails.
+    // Ceph 20 requests msgr2 by default, so the map fails.
     assert_eq!(told(&only(json!("v1"), new.clone(), options(""))), Some(Severity::Blocker));
     for healthy in [
         only(json!("v2"), old.clone(), options("ms_mode=prefer-crc")),
@@ -428,7 +428,7 @@ fn monitors_without_an_address_that_a_map_asks_for_are_told_before_it() {
         only(json!("v1"), old.clone(), options("")),
         only(json!("v1"), new, options("ms_mode=legacy")),
         only(Value::Null, old.clone(), options("")),
-        // What is not known is not claimed.
+        // No mismatch is reported if the release or the options are unknown.
         only(json!("v2"), unknown(), options("")),
         only(json!("v2"), Value::Null, options("")),
         only(json!("v2"), old.clone(), unknown()),
@@ -436,7 +436,7 @@ fn monitors_without_an_address_that_a_map_asks_for_are_told_before_it() {
     ] {
         assert_eq!(told(&healthy), None, "{healthy:#}");
     }
-    // Where the map is about to be tried, that tells.
+    // If the map is about to be tried anyway, its result decides.
     for policy in [STARTS, Trigger::BeforeStart].map(|occasion| policy("").on(occasion)) {
         let seen = see_with(&mismatch, &policy);
         assert_eq!(seen.severity("ms-mode-mismatch"), Some(Severity::Warning));
@@ -491,7 +491,7 @@ fn inactive_placement_groups_stop_only_a_guest_whose_image_does_not_answer() {
     assert_eq!(seen.severity("cluster-health"), Some(Severity::Warning));
 }
 
-/// The second connection to a cluster may read the blocklist where the first may not.
+/// The user of a second connection may be allowed to read the blocklist when the first is not.
 #[test]
 fn a_blocklist_that_one_user_may_not_read_is_read_by_another() {
     let mut survey = healthy();
@@ -529,8 +529,8 @@ fn a_live_writer_is_unsafe_locked_or_not() {
     }
 }
 
-/// The watch of a host that is gone for good stays for ever where its client was only cut off; what
-/// ends it is an administrator's to do, and never offered against a client of this node.
+/// If a client was only cut off and its host never returns, its watch remains forever. Blocklisting
+/// the client is left to the administrator, and is never suggested for a client on this node.
 #[test]
 fn how_a_client_of_a_dead_host_is_shut_out_is_told_and_never_among_the_commands() {
     let mut survey = healthy();
@@ -557,7 +557,7 @@ fn how_a_client_of_a_dead_host_is_shut_out_is_told_and_never_among_the_commands(
     );
 }
 
-/// In a failover this site's own rbd-mirror has the copy open: what to do is to promote it.
+/// In a failover, this site's own rbd-mirror has the copy open. The remedy is to promote the copy.
 #[test]
 fn a_copy_that_rbd_mirror_has_open_is_to_be_promoted_and_not_freed_of_a_writer() {
     let mut survey = healthy();
@@ -611,7 +611,7 @@ fn a_lock_is_stale_only_without_a_matching_watch() {
     assert_eq!(seen.verdict(), Verdict::Refused);
 }
 
-/// Breaking a lock puts its owner on the blocklist, and with it all that it has open elsewhere.
+/// Breaking a lock blocklists its owner, which cuts it off from every other image that it has open.
 #[test]
 fn a_lock_is_not_broken_while_anything_speaks_for_its_owners_life() {
     let mut with_another = healthy();
@@ -660,7 +660,8 @@ fn a_lock_is_not_broken_while_anything_speaks_for_its_owners_life() {
     }
 }
 
-/// Nor by one look, or by one that was not whole; the start is not stopped by that.
+/// A single or incomplete search for the owner does not justify breaking the lock. That does not
+/// stop the start.
 #[test]
 fn a_lock_is_not_broken_before_a_second_look_for_its_owner() {
     let mut survey = healthy();
@@ -708,8 +709,8 @@ fn a_lock_is_not_broken_before_a_second_look_for_its_owner() {
     }
 }
 
-/// All guests of the node would wait for it. A hook keeps only its own guest waiting, and does it
-/// then.
+/// At boot, all guests of the node would wait for the second check. A hook delays only its own
+/// guest, so the check is left to the hook.
 #[test]
 fn at_boot_nobody_waits_for_a_second_look_that_a_hook_can_take() {
     let boot = policy("").on(Trigger::AtBoot { rebuilds: Duration::MAX });
@@ -727,16 +728,16 @@ fn at_boot_nobody_waits_for_a_second_look_that_a_hook_can_take() {
     survey["disks"][0]["lock_owner"] = look;
     assert_eq!(changes(&survey, &policy("")), dead);
     assert_eq!(changes(&survey, &boot), []);
-    // What PVE opens before it calls the hook cannot wait for it; but whoever opens it breaks its
-    // lock.
+    // A disk that Proxmox VE opens before it calls the hook cannot be left to the hook. Only the
+    // lock break is skipped, because the client that opens the image breaks the lock itself.
     survey["disks"][0]["before_hook"] = json!(true);
     let early: Vec<Change> =
         dead.iter().filter(|change| !matches!(change, Change::BreakLock { .. })).cloned().collect();
     assert_eq!(changes(&survey, &boot), early);
 }
 
-/// The monitors refuse librbd's entry where its time is set; krbd sends none, and breaks the lock
-/// as it maps.
+/// The monitors reject librbd's blocklist entry if an expiry time is set. krbd sends no expiry
+/// time, so it can break the lock when it maps the image.
 #[test]
 fn a_time_for_blocklist_entries_stops_only_what_librbd_opens() {
     for (access, stops) in [("krbd", false), ("librbd", true)] {
@@ -773,7 +774,7 @@ fn a_lock_break_that_was_forbidden_is_told_with_its_cause() {
     );
 }
 
-/// QEMU takes the lock only of an image with the feature; Proxmox VE gives it to every krbd disk.
+/// QEMU locks an image only if it has `exclusive-lock`. Proxmox VE enables that on every krbd disk.
 #[test]
 fn a_lock_counts_where_the_start_needs_it() {
     let without = json!(["layering"]);
@@ -789,7 +790,7 @@ fn a_lock_counts_where_the_start_needs_it() {
         facts(&mut survey)["features"] = features.clone();
         facts(&mut survey)["lock"] = json!({ "known": lock() });
         assert_eq!(see(&survey).severity("lock-stale").is_some(), stale, "{access} {features}");
-        // Its owner is on the blocklist: it is broken all the same.
+        // The lock is broken even if its owner is already blocklisted.
         let dead = json!({ "address": "10.0.0.2:0/77", "until": "later", "range": false });
         survey["clusters"][0]["known"]["blocklist"] = json!({ "known": [dead] });
         let seen = see(&survey);
@@ -876,7 +877,8 @@ fn the_settings_hold_changes_back() {
     }
 }
 
-/// A change that a fresh reading no longer asks for is not explained by another disk's reason.
+/// If a fresh reading no longer calls for a change, another disk's reason is not given as the
+/// cause.
 #[test]
 fn only_the_reasons_of_an_image_say_why_it_is_not_changed() {
     let mut survey = healthy();
@@ -916,7 +918,7 @@ fn a_line_that_pve_drops_can_only_warn() {
     assert_eq!(see(&survey).actions.len(), 4, "a newer PVE may know the option");
 }
 
-/// QEMU opens an EFI disk with `bios: ovmf` alone, and Proxmox VE maps it at a start where the
+/// QEMU opens an EFI disk only with `bios: ovmf`, but Proxmox VE still maps it at a start if the
 /// storage has `krbd 1`.
 #[test]
 fn a_disk_that_no_process_opens_counts_only_where_it_is_mapped() {
@@ -949,7 +951,7 @@ fn a_disk_that_no_process_opens_counts_only_where_it_is_mapped() {
     assert_ne!(of("krbd", &unreachable), Verdict::Ready);
 }
 
-/// What /etc/pve says holds for every node's guests, if they do not run.
+/// Blockers recorded in /etc/pve apply to the guests of every node, unless they are running.
 #[test]
 fn a_guest_of_another_node_that_proxmox_ve_does_not_start_is_not_ready() {
     let of = |watchers: Value, change: &dyn Fn(&mut Value)| {
@@ -978,8 +980,8 @@ fn a_survey_survives_being_saved() {
     assert_eq!(serde_json::from_str::<Survey>(&text).unwrap(), survey);
 }
 
-/// The last rung of `start`: off, on, rebuilt, in that order, on images that nobody watches, and
-/// only once.
+/// The last resort of `start`: disable the features, enable them and rebuild the object map, in
+/// that order. This is done only once, and only on images without watchers.
 #[test]
 fn a_feature_reset_takes_off_and_puts_back_once() {
     let policy = policy("map: false").on(Trigger::Start { reset: true });
@@ -993,7 +995,7 @@ fn a_feature_reset_takes_off_and_puts_back_once() {
             if a == b && a.to_string() == "exclusive-lock, object-map, fast-diff"));
         assert_eq!(rebuild, &Change::RebuildObjectMap { snapshot: None });
 
-        // Interrupted after the first step: what was taken off is put back.
+        // Interrupted after the first step: the disabled features are enabled again.
         let done =
             |action: &Action| json!({ "action": action, "result": "done", "duration_ms": 1 });
         survey["history"] = json!([done(&seen.actions[0])]);
@@ -1013,8 +1015,7 @@ fn a_feature_reset_takes_off_and_puts_back_once() {
     }
 }
 
-/// Whatever has come up meanwhile that stops the start: an image is not left without what this run
-/// has taken off.
+/// A run restores the features that it has disabled, even if a new problem will stop the start.
 #[test]
 fn what_a_reset_has_taken_off_is_put_back_though_the_start_will_be_refused() {
     let policy = policy("map: false").on(Trigger::Start { reset: true });
@@ -1039,8 +1040,9 @@ fn what_a_reset_has_taken_off_is_put_back_though_the_start_will_be_refused() {
     }
 }
 
-/// At boot a start that is certain to be refused is worth no change either. What may have passed by
-/// then keeps nothing from being repaired: PVE opens some disks before it calls their guest's hook.
+/// At boot, too, nothing is changed if the start is certain to be refused. A problem that may clear
+/// before the start does not prevent repairs, because Proxmox VE opens some disks before it calls
+/// the guest's hook.
 #[test]
 fn at_boot_nothing_is_changed_for_a_guest_that_is_certain_not_to_start() {
     let boot = policy("").on(Trigger::AtBoot { rebuilds: Duration::MAX });
@@ -1066,7 +1068,7 @@ fn at_boot_nothing_is_changed_for_a_guest_that_is_certain_not_to_start() {
     assert_eq!((seen.changes().len(), StartVerdict::of(&seen.findings).exit() as u8), (0, 3));
 }
 
-/// What the kernel cannot map does not come back.
+/// Features that the kernel does not support are not enabled again.
 #[test]
 fn a_feature_reset_puts_back_only_what_the_kernel_maps() {
     let policy = policy("map: false").on(Trigger::Start { reset: true });
@@ -1108,8 +1110,8 @@ fn disks_are_mapped_last_and_only_if_the_guest_will_start() {
     );
 }
 
-/// The other site's rbd-mirror has the image open: it is mapped all the same, nothing else is
-/// changed, and whoever owns the image's lock is a writer whatever else it is.
+/// The other site's rbd-mirror has the image open. The image is still mapped, but nothing else is
+/// changed. A client that owns the image's lock counts as a writer, even if it is rbd-mirror.
 #[test]
 fn rbd_mirrors_daemon_keeps_nobody_from_mapping() {
     let policy = policy("").on(STARTS);
@@ -1136,8 +1138,8 @@ fn rbd_mirrors_daemon_keeps_nobody_from_mapping() {
     );
 }
 
-/// The manager flattens the image and owns its lock meanwhile: it is mapped all the same, and
-/// nothing else is changed. By its address alone it is told from a writer.
+/// The Ceph manager owns the image's lock while it flattens the image. The image is still mapped,
+/// but nothing else is changed. Only its address distinguishes the manager from a writer.
 #[test]
 fn the_managers_tasks_keep_nobody_from_mapping() {
     let policy = policy("").on(STARTS);
@@ -1173,8 +1175,8 @@ fn the_managers_tasks_keep_nobody_from_mapping() {
     }
 }
 
-/// What is looked for where a kernel client is dead: what maps take by default, and which `rbd` it
-/// is.
+/// Sets the facts that are read if a kernel client is dead: the default map options and the `rbd`
+/// release.
 fn set_defaults(survey: &mut Value, options: &str, release: &str) {
     survey["node"]["rbd_release"] = json!({ "known": release });
     for disk in survey["disks"].as_array_mut().unwrap() {
@@ -1182,7 +1184,7 @@ fn set_defaults(survey: &mut Value, options: &str, release: &str) {
     }
 }
 
-/// An image of another guest, mapped here through client.admin's kernel client of this number.
+/// Returns a mapping of another guest's image through client.admin's kernel client with this ID.
 fn mapping(device: u32, client: u64, options: &str) -> Value {
     let comma = if options.is_empty() { "" } else { "," };
     json!({
@@ -1194,7 +1196,7 @@ fn mapping(device: u32, client: u64, options: &str) -> Value {
     })
 }
 
-/// These kernel clients are on the blocklist.
+/// Returns a blocklist that contains these kernel clients.
 fn blocklist(clients: &[u64]) -> Value {
     let entry = |client| {
         json!({ "address": format!("10.0.0.1:0/{client}"),
@@ -1203,13 +1205,13 @@ fn blocklist(clients: &[u64]) -> Value {
     json!({ "known": clients.iter().map(entry).collect::<Vec<_>>() })
 }
 
-/// The guest of a mapping runs, or does not and nothing has the device open.
+/// Returns the users of a mapping: whether its guest is running. No process has the device open.
 fn users(running: bool) -> Value {
     json!({ "holders": { "known": [] }, "guests": { "600": { "known": running } } })
 }
 
-/// A dead kernel client that something still uses is stepped round; one that nothing uses is let
-/// go.
+/// A dead kernel client that is still in use is bypassed with `noshare`. If it is unused, its
+/// devices are unmapped.
 #[test]
 fn a_dead_kernel_client_is_unmapped_or_stepped_round() {
     let policy = policy("").on(STARTS);
@@ -1242,7 +1244,7 @@ fn a_dead_kernel_client_is_unmapped_or_stepped_round() {
         let seen = see_with(&survey, &policy);
         assert_eq!(seen.changes(), [&Change::Map { noshare: true, rxbounce: false }]);
         assert_eq!(seen.severity("node-client-blocklisted"), Some(Severity::Warning));
-        // By hand too: a plain map by PVE would end with 108.
+        // This also applies to a manual run: a plain map by Proxmox VE would fail with error 108.
         let by_hand = see(&survey);
         assert_eq!(by_hand.kind("not-mapped"), Some(RemedyKind::Automatic));
         assert_eq!(
@@ -1258,18 +1260,18 @@ fn a_dead_kernel_client_is_unmapped_or_stepped_round() {
     assert_eq!((seen.verdict(), seen.changes()), (Verdict::Ready, vec![]));
 }
 
-/// What a guest is to be told of this node's kernel clients.
+/// What should be reported to a guest about this node's kernel clients.
 enum Told {
-    /// The client that its map would take is dead; its options.
+    /// The client that the guest's map would share is dead. Holds that client's options.
     Dead(&'static str),
-    /// It lives, or will be made.
+    /// The client is alive, or the map will create a new one.
     Fit,
-    /// It is not known which one its map would take.
+    /// It is unknown which client the map would use.
     Unknown,
 }
 
-/// One client lives and two are dead, all three with a guest that runs on it: each guest to be
-/// started is told what is true of the client that its own map would take.
+/// One client is alive and two are dead, and each serves a running guest. The findings for a guest
+/// that is about to start depend on the client that its own map would use.
 #[test]
 fn of_several_kernel_clients_only_the_shared_one_counts() {
     let mut survey = healthy();
@@ -1382,7 +1384,7 @@ fn of_several_kernel_clients_only_the_shared_one_counts() {
                     (Verdict::Ready, 0),
                     "{case}"
                 );
-                // The map itself shows it.
+                // Trying the map shows whether its client is dead.
                 let failed = json!({ "action": seen.actions[0], "result": "failed", "errno": 108,
                     "message": "shutdown" });
                 let mut survey = survey.clone();
@@ -1397,7 +1399,7 @@ fn of_several_kernel_clients_only_the_shared_one_counts() {
     }
 }
 
-/// Leftovers of a dead client go for the sake of a map that would take it, and for nothing else.
+/// A dead client's leftover devices are unmapped only if a map would otherwise share that client.
 #[test]
 fn leftovers_go_only_where_a_map_would_share_their_client() {
     let mut survey = healthy();
@@ -1433,8 +1435,8 @@ fn leftovers_go_only_where_a_map_would_share_their_client() {
     assert_eq!(see(&survey).changes(), [] as [&Change; 0]);
 }
 
-/// A disk that is mapped through a dead client is unmapped, whatever its next map takes; the
-/// leftovers of others are left where that next map takes another client.
+/// A disk that is mapped through a dead client is always unmapped. The leftover devices of other
+/// guests stay if the disk's next map will use a different client.
 #[test]
 fn a_disk_on_a_dead_client_is_mapped_anew() {
     let mut survey = healthy();
@@ -1458,7 +1460,7 @@ fn a_disk_on_a_dead_client_is_mapped_anew() {
     assert_eq!(seen.severity("node-client-blocklisted"), Some(Severity::Warning));
 }
 
-/// The kernel compares keys, and shows none.
+/// The kernel compares keys to decide whether to share a client, but does not expose them.
 #[test]
 fn a_key_that_may_be_another_makes_it_unknown() {
     let mut survey = healthy();
@@ -1476,7 +1478,7 @@ fn a_key_that_may_be_another_makes_it_unknown() {
         (vec![dead.clone()], Some(100), true),
         (vec![at(100)], Some(100), true),
         (vec![at(100)], Some(101), false),
-        // Whatever was mapped through it since had the key of the client.
+        // A later map through this client must have used the client's key.
         (
             vec![at(100), {
                 let mut later = at(200);
@@ -1486,7 +1488,7 @@ fn a_key_that_may_be_another_makes_it_unknown() {
             Some(101),
             true,
         ),
-        // Another that looks the same: there are two keys.
+        // A second client that looks identical must have a different key.
         (vec![dead.clone(), mapping(1, 4, "")], None, false),
         (vec![dead.clone(), mapping(1, 4, "noshare")], None, true),
         (vec![dead.clone(), mapping(1, 4, "rxbounce")], None, true),
@@ -1500,7 +1502,7 @@ fn a_key_that_may_be_another_makes_it_unknown() {
     }
 }
 
-/// A map that got no answer is tried again, three times in all; what cannot get better is not.
+/// A map that times out is tried three times in all. Permanent errors are not retried.
 #[test]
 fn maps_are_tried_again_while_that_may_help() {
     let policy = policy("").on(STARTS);
@@ -1518,15 +1520,14 @@ fn maps_are_tried_again_while_that_may_help() {
             assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 3, "{errno} {failed}");
         }
     }
-    // The shared client is dead, though nothing else says so: the next try has a client of its own.
+    // Only the error shows that the shared client is dead. The retry gets its own client.
     survey["history"] =
         json!([{ "action": action, "result": "failed", "errno": 108, "message": "shutdown" }]);
     let seen = see_with(&survey, &policy);
     assert_eq!(seen.changes(), [&Change::Map { noshare: true, rxbounce: false }]);
 }
 
-/// A map that was not tried is no failed map: PVE makes its own.
-/// What a map that failed for good is told to have failed of, and what to do.
+/// Checks the cause and the remedy that are reported once a map has failed for good.
 #[test]
 fn the_words_of_rbd_and_the_kernel_name_the_cause_of_a_failed_map() {
     let policy = policy("").on(STARTS);
@@ -1596,7 +1597,7 @@ fn the_words_of_rbd_and_the_kernel_name_the_cause_of_a_failed_map() {
         assert_eq!(found, code, "{message}");
         assert!(detail.contains(seen), "{detail}");
     }
-    // A line about another errno is another disk's, and gives no meaning to this one.
+    // A kernel message about a different errno belongs to another disk, and is not used here.
     let (found, detail, _) =
         told(5, "exit 5: rbd: map failed: (5) Input/output error", &[mismatch]);
     assert!(found == "map-failed" && !detail.contains("CRUSH_TUNABLES5 (bit"), "{detail}");
@@ -1613,6 +1614,7 @@ fn the_words_of_rbd_and_the_kernel_name_the_cause_of_a_failed_map() {
     }
 }
 
+/// A map that was never attempted does not count as failed: Proxmox VE maps the disk itself.
 #[test]
 fn a_map_that_was_withheld_or_busy_stops_nothing() {
     let mapping = policy("").on(STARTS);
@@ -1644,7 +1646,7 @@ fn a_map_that_was_withheld_or_busy_stops_nothing() {
     assert_eq!(StartVerdict::of(&ours.findings).exit() as u8, 1);
 }
 
-/// The rebuilds of a guest's disks share one budget, less what was spent.
+/// The rebuilds of a guest's disks share one time budget, minus the time already spent.
 #[test]
 fn rebuilds_share_one_budget() {
     let mut survey = healthy();
@@ -1674,7 +1676,7 @@ fn rebuilds_share_one_budget() {
         json!([{ "action": first, "result": "failed", "errno": null, "message": "killed" }]);
     assert_eq!(rebuilt(&survey, 60).len(), 0, "one was cut off; no other is begun");
 
-    // Each rebuild takes as long as its own image is large.
+    // Each rebuild is estimated from the size of its own image.
     survey["history"] = json!([]);
     for index in 0..3 {
         let objects = [10_000, 1_000_000, 5_000][index];
@@ -1696,7 +1698,7 @@ fn a_look_that_had_no_time_finds_nothing_out() {
     assert_eq!(StartVerdict::of(&findings).verdict(), Verdict::Unknown, "{findings:?}");
 }
 
-/// On a slow node our own clock is the first to give up: Ceph has not said that nobody answers.
+/// On a slow node, our own deadline expires first. That does not mean that Ceph is unreachable.
 #[test]
 fn a_read_that_was_not_done_in_time_is_unknown_and_stops_nothing() {
     let late = json!({ "unknown": { "origin": "late", "what": "connect", "message": "not done in \
@@ -1711,7 +1713,8 @@ fn a_read_that_was_not_done_in_time_is_unknown_and_stops_nothing() {
     assert_eq!(seen.severity("cluster-unreachable"), None);
 }
 
-/// A process that looks at a disk for a moment is waited for; what stays is a reason.
+/// A process that may have the device open only briefly is waited for. A lasting holder, such as a
+/// guest or a mount, needs manual action.
 #[test]
 fn who_has_a_device_open_for_a_moment_is_waited_for() {
     let mut survey = healthy();
@@ -1743,8 +1746,7 @@ fn who_has_a_device_open_for_a_moment_is_waited_for() {
     }
 }
 
-/// A mapping of scsi0's name, of an image of this id, at the end of PVE's link, which nobody has
-/// open.
+/// Adds an unused mapping with scsi0's name and this image ID. Proxmox VE's link points to it.
 fn mapped(survey: &mut Value, image_id: Value) {
     survey["node"]["kernel"]["mappings"] = json!({ "known": [{
         "id": 0, "pool": "rbd", "namespace": null, "image": "vm-516-disk-scsi0", "snapshot": null,
@@ -1768,7 +1770,7 @@ fn hold(survey: &mut Value, holders: Value) {
 
 const OTHER_IMAGE: &str = "mapping-other-image";
 
-/// `rbd map A; rbd rename A B; rbd create A`: PVE's link leads to B's data.
+/// After `rbd map A; rbd rename A B; rbd create A`, Proxmox VE's link for A points to B's data.
 #[test]
 fn a_device_that_is_another_image_is_unsafe_and_unmapped_where_nothing_holds_it() {
     let starts = policy("").on(STARTS);
@@ -1852,8 +1854,8 @@ fn another_image_is_told_wherever_it_stands_in_the_disks_place() {
     }
 }
 
-/// From the map to the moment when QEMU opens the disk nothing has it open; PVE's lock tells that
-/// somebody is about to.
+/// After the map and before QEMU opens the disk, no process has the device open. Proxmox VE's guest
+/// lock shows that it is about to be opened.
 #[test]
 fn nothing_is_unmapped_while_somebody_is_at_the_guest() {
     let mut survey = healthy();
@@ -1871,7 +1873,7 @@ fn nothing_is_unmapped_while_somebody_is_at_the_guest() {
             );
         }
     }
-    // Another guest of the same image, as another disk may have it.
+    // The lock of another guest that uses the same image counts too.
     survey["node"]["mapping_users"]["0"]["guests"]["517"] = json!({ "known": false });
     survey["node"]["mapping_users"]["0"]["locked"]["517"] = json!({ "known": true });
     assert_eq!(see(&survey).changes().len(), 0);
@@ -1893,7 +1895,7 @@ fn what_was_mapped_a_moment_ago_is_left_alone_by_hand() {
             "PVE vouches for its own: {age}"
         );
     }
-    // The clock was set back: what seems to be made in the future is fresh.
+    // The clock was set back: a mapping that seems to be from the future counts as recent.
     survey["node"]["kernel"]["mappings"]["known"][0]["made_at"] = json!(taken_at + 60);
     assert_eq!(see(&survey).changes().len(), 0);
 }
@@ -1934,7 +1936,7 @@ fn a_mapping_that_can_only_be_read_is_of_no_use_to_a_start() {
     }
 }
 
-/// The kernel has one file system for both, and PVE starts them.
+/// The kernel shares one file system between both containers, and Proxmox VE starts them.
 #[test]
 fn a_volume_that_another_container_of_the_node_has_mounted_is_shared() {
     let starts = policy("").on(STARTS);
@@ -2023,7 +2025,7 @@ fn one_name_in_two_clusters_is_no_shared_image_and_has_no_shared_history() {
     assert!(left.iter().all(|action| action.target.fsid == "g") && !left.is_empty(), "{left:#?}");
 }
 
-/// The healthy guest, whose storage's user has a key of type aes256k.
+/// Returns the healthy survey, with a key of type aes256k for the storage's user.
 fn with_newer_key() -> Value {
     let mut survey = healthy();
     survey["storages"]["ceph"]["keyring"] = json!({
@@ -2039,7 +2041,7 @@ fn mapped_here() -> Value {
             "client_address": "10.0.0.1:0/5", "client": 5, "image_id": "1" })
 }
 
-/// The one finding about a key, its severity and what `check` exits with.
+/// Returns the code and severity of the only finding about a key, and the exit code of `check`.
 fn key_finding(survey: &Value) -> Option<(String, Severity, u8)> {
     let seen = see(survey);
     let about = |finding: &&Finding| finding.code.name().starts_with("key");
@@ -2092,7 +2094,7 @@ fn a_kernel_that_no_disk_of_the_storage_needs_may_refuse_the_key() {
     assert_eq!(key_finding(&survey), None, "PVE does not see the disk");
 }
 
-/// The setting helps QEMU's disks only, and nothing is mapped in vain.
+/// `krbd 0` helps only with disks that QEMU opens. No map is attempted, since it would fail.
 #[test]
 fn the_ways_out_are_those_that_there_are_and_nothing_is_mapped() {
     let told = |change: &dyn Fn(&mut Value)| {
@@ -2126,7 +2128,7 @@ fn a_keyring_that_pve_refuses_stops_every_start_on_its_storage() {
     assert_eq!(key_finding(&survey), None, "not known is no reason");
 }
 
-/// A storage may be left to the administrator, as with every finding about a cluster.
+/// Like every finding about a cluster, this one can be ignored for a single storage.
 #[test]
 fn a_finding_about_a_key_is_ignored_for_its_storage() {
     let mut survey = with_newer_key();
@@ -2164,7 +2166,7 @@ fn a_keyring_that_the_libraries_cannot_read_is_why_the_cluster_was_not_asked() {
     }
 }
 
-/// Every cluster has such checks until its keys are migrated; nothing stands still for them.
+/// Every cluster has these health checks until its keys are migrated. They do not block I/O.
 #[test]
 fn what_is_about_keys_alone_makes_no_warning_of_a_clusters_health() {
     let health = |status: &str, checks: &[&str], errors: Value| {
@@ -2198,13 +2200,13 @@ fn what_is_about_keys_alone_makes_no_warning_of_a_clusters_health() {
     );
 }
 
-/// What a rehearsal on pve1 makes of a survey there, the guest's own node being `home`.
+/// Diagnoses a survey of pve1 as a rehearsal does, for a guest that belongs to the node `home`.
 fn rehearsed(survey: &Value, home: &str) -> Seen {
     let survey: Survey = serde_json::from_value(survey.clone()).unwrap();
     see(&serde_json::to_value(as_if_stopped_here(survey, home)).unwrap())
 }
 
-/// A guest that somebody has open: its own node, if that is where the client is.
+/// Returns a survey in which a client watches and locks the image. `place` is where that client is.
 fn watched(place: Option<&str>) -> Value {
     let mut survey = healthy();
     facts(&mut survey)["watchers"] = json!({ "known": [watcher()] });
@@ -2267,13 +2269,13 @@ const GUIDE: &str = include_str!("../../docs/when-a-guest-does-not-start.md");
 struct Explained {
     text: String,
     source: Source,
-    /// Of the kernel: the lines up to this one.
+    /// For a kernel message: the log up to and including this line.
     log: Vec<String>,
-    /// The codes that its section names.
+    /// The finding codes that the text's section mentions.
     codes: BTreeSet<String>,
 }
 
-/// Where a text is seen.
+/// Where a text appears.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     /// Proxmox VE's task log.
@@ -2283,9 +2285,9 @@ enum Source {
     Kernel,
 }
 
-/// Every text that the guide explains, section by section: the lines of the kernel, the errors of
-/// `rbd map` by their number, what is quoted in headings, and what the task log says, which is the
-/// first column of a table.
+/// Returns every text that the guide explains, section by section: kernel messages, `rbd map`
+/// errors by number, texts quoted in headings, and the task log messages in the first column of a
+/// table.
 fn explained() -> Vec<Explained> {
     let quoted = Regex::new("`([^`\n]+)`").unwrap();
     let error = Regex::new(r"(?i)(?:error|or) (\d+) \(E[A-Z]+, ([^)]+)\)").unwrap();
@@ -2331,7 +2333,7 @@ fn explained() -> Vec<Explained> {
     all
 }
 
-/// All that the tests, and what they play Proxmox VE with, say, line by line.
+/// Collects the lines of all text files below `directory`, including the Proxmox VE stand-ins.
 fn sources(directory: &std::path::Path, lines: &mut Vec<String>) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -2343,7 +2345,7 @@ fn sources(directory: &std::path::Path, lines: &mut Vec<String>) {
     }
 }
 
-/// What Proxmox VE says of a wrong `fsid`. The stand-ins do not look for devices by it.
+/// Proxmox VE's messages for a wrong `fsid`. The stand-ins do not look up devices by `fsid`.
 const OF_FSID: [&str; 2] = ["cluster fsid has invalid format", "can't open '/dev/rbd-pve/…'"];
 
 #[test]
@@ -2370,7 +2372,7 @@ fn every_text_of_the_guide_is_produced_by_a_test() {
             Source::Kernel => {
                 assert!(rbd_preflight::facts::krbd::messages::parse(&text).is_some(), "{text}")
             }
-            // The other test looks at the errno and its words.
+            // The next test checks the errno and its description.
             Source::Rbd if text.starts_with("map failed: (") => {}
             Source::Task if OF_FSID.contains(&text.as_str()) => {}
             Source::Task | Source::Rbd => {
@@ -2380,7 +2382,7 @@ fn every_text_of_the_guide_is_produced_by_a_test() {
     }
 }
 
-/// The section that explains a text names what is found where a map fails with it.
+/// The section that explains a text names the finding that results when a map fails with that text.
 #[test]
 fn the_guides_texts_name_what_is_found_where_a_map_fails_with_them() {
     let policy = policy("").on(STARTS);
@@ -2406,7 +2408,7 @@ fn the_guides_texts_name_what_is_found_where_a_map_fails_with_them() {
                 let log: Vec<&str> = log.iter().map(String::as_str).collect();
                 found(errno, "exit: rbd: sysfs write failed", &log)
             }
-            // Lines of a mapping that has died, and no map's.
+            // These messages come from a mapping that has died, not from a failed map.
             (Source::Kernel, None) => continue,
             (Source::Rbd, _) if text.starts_with("map failed: (") => {
                 let (errno, words) = text["map failed: (".len()..].split_once(") ").unwrap();
@@ -2416,8 +2418,8 @@ fn the_guides_texts_name_what_is_found_where_a_map_fails_with_them() {
                     words,
                     "the errno's own words"
                 );
-                // Of these the kernel's line tells which it is, or the dead client is told by
-                // itself.
+                // For these errors, the kernel's message determines the finding, or the dead client
+                // is reported separately.
                 if [108, 13, 2, 22].contains(&errno) {
                     continue;
                 }

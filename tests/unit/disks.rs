@@ -1,4 +1,5 @@
-//! `disks --json` of the real binary against Proxmox VE's own answers, and hostile configs.
+//! Compares the real binary's `disks --json` with Proxmox VE's own answers, and feeds it hostile
+//! configs.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -10,7 +11,7 @@ fn vectors() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/vectors")
 }
 
-/// A node's tree with one guest. A VM runs, so that what is pending does not count yet.
+/// Creates a node's file tree with one guest. A VM is running, so pending changes do not apply yet.
 fn tree(kind: &str, vmid: u64, config: &[u8], storages: &[u8]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     let folder = root.path().join("etc/pve/nodes/pve1").join(if kind == "lxc" {
@@ -44,7 +45,7 @@ fn disks(root: &Path, vmid: u64) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// What both sides say of a disk that PVE holds.
+/// Returns the fields that both we and Proxmox VE report for a disk that Proxmox VE accepts.
 fn row(disk: &Value, krbd: bool) -> Value {
     json!([
         disk["key"],
@@ -93,7 +94,7 @@ fn a_config_of_two_thousand_lines_and_a_value_of_a_mebibyte_are_read_in_no_time(
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
 }
 
-/// Ten times what is usual: 300 storages, and a guest with all its disks in each of 200 snapshots.
+/// Ten times the usual size: 300 storages, and a guest with all its disks in each of 200 snapshots.
 #[test]
 fn ten_times_the_usual_is_read_in_no_time_and_what_no_pmxcfs_holds_is_refused() {
     let lines: String =

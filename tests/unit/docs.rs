@@ -1,5 +1,5 @@
-//! The documents say what the code says. `tests/scripts/docs-generate` writes anew those that are
-//! made from it.
+//! Checks that the documentation matches the code. `tests/scripts/docs-generate` regenerates the
+//! documents that are derived from the code.
 
 use clap::Parser;
 use clap::error::ErrorKind;
@@ -25,12 +25,12 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// As the package is built with it.
+/// The generator that the package build uses.
 #[allow(dead_code)] // its `main`
 #[path = "../../examples/docgen.rs"]
 mod docgen;
 
-/// Every document that people read: those at the top and those in docs/.
+/// Returns the name and text of each document for readers, at the top level and in docs/.
 fn documents() -> Vec<(String, String)> {
     let mut names: Vec<String> =
         ["README.md", "README.zh-CN.md", "CONTRIBUTING.md"].map(str::to_owned).into();
@@ -47,8 +47,8 @@ fn documents() -> Vec<(String, String)> {
         .collect()
 }
 
-/// Compares a document with what the code gives, or writes it where `tests/scripts/docs-generate`
-/// asks for that.
+/// Compares a document with the generated text. Under `tests/scripts/docs-generate`, writes the
+/// document first.
 fn assert_generated(name: &str, text: &str) {
     if std::env::var_os("RBD_PREFLIGHT_WRITE_DOCS").is_some() {
         std::fs::write(path(name), text).unwrap();
@@ -140,8 +140,8 @@ fn the_findings_are_the_codes() {
     assert_generated("docs/findings.md", &text);
 }
 
-/// A variant's text with its places in capitals; `None` if one of them stands for more than a name
-/// or a number, and so cannot be understood without what `check` puts there.
+/// Returns a variant's text with its placeholders in capitals. Returns `None` if a placeholder
+/// stands for more than a name or a number, since the text then makes no sense without its value.
 fn with_places_in_capitals(text: &str) -> Option<String> {
     const PLAIN: [&str; 12] = [
         "file", "host", "keyring", "network", "node", "number", "osd", "owner", "pool", "seconds",
@@ -154,7 +154,7 @@ fn with_places_in_capitals(text: &str) -> Option<String> {
     is_plain.then(|| text.replace("{{", "{").replace("}}", "}"))
 }
 
-/// Text for a cell of a table.
+/// Escapes text for a Markdown table cell.
 fn cell(text: &str) -> String {
     text.replace('|', "\\|")
 }
@@ -191,7 +191,7 @@ fn the_settings_are_those_that_are_shipped() {
     assert_generated("docs/settings.md", &text);
 }
 
-/// A line of prose, where `#key: value` and what is indented below it are settings.
+/// Whether a line is prose. `#key: value` and the indented lines below it are settings.
 fn is_prose(line: &&str) -> bool {
     line.starts_with("# ") && !line.starts_with("#  ")
 }
@@ -287,7 +287,7 @@ fn the_man_page_has_examples_that_work() {
     }
 }
 
-/// Calls the function that the script registers, as bash does at a Tab.
+/// Calls the function that the completion script registers, as bash does when you press Tab.
 #[test]
 fn bash_completes_commands_options_and_values() {
     const TAB: &str = r#"
@@ -345,14 +345,14 @@ fn the_guides_lines_of_the_kernel_are_understood() {
     }
 }
 
-/// What a translation keeps as it is.
+/// The parts of a document that a translation must keep unchanged.
 #[derive(Debug, PartialEq)]
 struct Kept {
     /// Codes of findings.
     codes: BTreeSet<String>,
     /// The headings' levels.
     headings: Vec<usize>,
-    /// What stands in blocks, comments aside.
+    /// The lines of the fenced blocks, without comments.
     blocks: Vec<String>,
 }
 
@@ -396,7 +396,7 @@ fn what_readme_shows_in_chinese_it_shows_in_english() {
     }
 }
 
-/// The commands that README begins with, before any heading: comments aside.
+/// Returns the commands that a README shows before its first section, without comments.
 fn first_commands(name: &str) -> Vec<String> {
     let text = read(name);
     let first = text.split("\n## ").next().unwrap();
@@ -435,8 +435,8 @@ fn readme_begins_with_commands_and_is_short() {
     assert_eq!(worth("README.zh-CN.md"), worth("README.md"), "rows of the table of faults");
 }
 
-/// Programs that the code runs, and the long options that it gives them, stand in
-/// docs/interfaces.md with the releases that know them.
+/// docs/interfaces.md lists every program that the code runs and every long option that it passes,
+/// with the releases that support them.
 #[test]
 fn every_program_and_long_option_is_in_the_list_of_interfaces() {
     let text = read("docs/interfaces.md");

@@ -1,5 +1,5 @@
-//! A reason against a start is over once a later look no longer finds it, and not before. Each code
-//! that can stop a start is produced by its cases in `tests/golden/cases.yaml`.
+//! A reason to refuse a start is cleared only when a later check finds that its cause is gone. Each
+//! code that can stop a start is produced by its cases in `tests/golden/cases.yaml`.
 
 use crate::cases::{Case, base, cases};
 use rbd_preflight::base::reading::Reading;
@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::iter::repeat;
 
-/// Codes that stop a start because of what Proxmox VE's files say. If one of those cannot be read,
-/// there is no survey at all.
+/// Codes that stop a start based on Proxmox VE's files. If one of those files cannot be read, there
+/// is no survey at all.
 const BY_FILES: &[Code] = &[
     Code::StorageUnknown,
     Code::StorageDisabled,
@@ -27,17 +27,17 @@ const BY_FILES: &[Code] = &[
     Code::QemuKeyMissing,
     Code::DiskOptionsRefused,
     Code::DiskDropped,
-    // A survey has these only where they were read.
+    // A survey contains these two only if they could be read.
     Code::ResourceMissing,
     Code::ShareOffline,
-    // By the list of the cluster's members; without it, the finding does not stop a start.
+    // Based on the list of cluster members. Without that list, the finding does not stop a start.
     Code::GuestOnOtherNode,
 ];
 
-/// Only a rehearsal finds these, and it looks once.
+/// Only a rehearsal finds these, and it checks only once.
 const OF_A_REHEARSAL: &[Code] = &[Code::HaRuleForbids];
 
-/// The reasons against the start after these surveys, taken one after another.
+/// Returns the reasons to refuse the start that remain after these surveys, taken in order.
 fn reasons_after(surveys: &[&Value], policy: &Policy) -> BTreeSet<Code> {
     let mut standing = EarlierReasons::default();
     for survey in surveys {
@@ -65,7 +65,7 @@ fn refusals() -> Vec<Refusal> {
         for (disk, before) in healthy.disks.iter_mut().zip(&survey.disks) {
             disk.disk.key.clone_from(&before.disk.key);
         }
-        // Where the caps are not known, `gather` asks an OSD.
+        // If the caps are unknown, `gather` asks an OSD.
         for storage in healthy.storages.values_mut() {
             storage.may_write = Some(Reading::Known(true));
         }
@@ -91,14 +91,14 @@ fn facts(value: &Value, pointer: &str) -> Vec<String> {
     is_fact.then(|| pointer.to_owned()).into_iter().chain(inner).collect()
 }
 
-/// Whether a fact is `null` when it was not read, and has no place for the failure.
+/// Whether a fact is simply `null` if it could not be read, with no field for the failure.
 fn is_lookup(pointer: &str) -> bool {
     let names = ["file_at_link", "lost_data_pool", "device_fsid", "only_protocol"];
     names.iter().any(|name| pointer.ends_with(name))
 }
 
-/// What changes in a survey if a fact cannot be read: the fact itself, and all that `gather` only
-/// looks for once it knows that fact.
+/// Returns the changes to a survey if a fact cannot be read: the fact itself, and everything that
+/// `gather` reads only once it knows that fact.
 fn effects(survey: &Value, fact: &str, failure: &Value) -> Vec<(String, Value)> {
     let own = if is_lookup(fact) { Value::Null } else { json!({ "unknown": failure }) };
     let mut effects = vec![(fact.to_owned(), own)];
@@ -182,7 +182,7 @@ fn every_reason_goes_with_its_cause() {
     assert_eq!(missing, [], "no case of these stops a start");
 }
 
-/// A fact is unrelated if the case has it as a healthy guest does, or does not have it at all.
+/// A fact is unrelated if it has the same value as for a healthy guest, or the case lacks it.
 #[test]
 fn an_unrelated_fact_that_cannot_be_read_keeps_no_reason() {
     let (mut pairs, mut stuck) = (0, Vec::new());
@@ -192,7 +192,7 @@ fn an_unrelated_fact_that_cannot_be_read_keeps_no_reason() {
             let is_unrelated = |(pointer, _): &(String, Value)| {
                 survey.pointer(pointer).is_none_or(|then| Some(then) == healthy.pointer(pointer))
             };
-            // Only another try shows whether a change still fails, and that needs the image.
+            // Only a retry shows whether a change still fails, and a retry needs a readable image.
             let prevents_try = survey.get("history").is_some()
                 && effects.iter().any(|(pointer, _)| pointer.ends_with("/reading"));
             if prevents_try || !effects.iter().all(is_unrelated) {
@@ -210,7 +210,7 @@ fn an_unrelated_fact_that_cannot_be_read_keeps_no_reason() {
     assert!(pairs > 3000, "{pairs}");
 }
 
-/// Each fact in turn, and so also the one that a reason rests on; then all of them at once.
+/// Makes each fact unreadable in turn, including the one behind the reason, and then all at once.
 #[test]
 fn a_reason_stands_while_its_cause_cannot_be_read() {
     let (mut pairs, mut by_earlier_reading, mut forgotten) = (0, 0, Vec::new());
@@ -278,10 +278,10 @@ fn an_earlier_reading_justifies_no_change() {
     assert!(repairable > 5, "{repairable}");
 }
 
-/// Replaces all readings by one that failed on our own side.
+/// Replaces every reading with one that failed on our side.
 fn fail_all(value: &mut Value) {
     match value {
-        // A host's name that does not resolve is `unknown` too, and no reading.
+        // A host name that does not resolve is also `unknown`, but it is not a reading.
         Value::Object(fields) if fields.get("unknown").is_some_and(Value::is_string) => {}
         Value::Object(fields) if fields.contains_key("known") || fields.contains_key("unknown") => {
             *value = json!({ "unknown": { "origin": "own", "what": "read it", "errno": 12,
@@ -300,7 +300,7 @@ fn fail_all(value: &mut Value) {
     }
 }
 
-/// A fault on our side is neither a refusal nor the silence of the cluster.
+/// A fault on our side must not count as a reason to refuse, or as an unresponsive cluster.
 #[test]
 fn what_could_not_be_read_stops_no_start() {
     let mut stopped: Vec<(String, Code)> = Vec::new();

@@ -1,15 +1,15 @@
-//! The fuzz targets of `fuzz/`, run over their seeds and over mutations of them: the same ones in
-//! every run.
+//! Runs the fuzz targets of `fuzz/` on their seeds and on mutations of them. The mutations are the
+//! same in every run.
 //!
-//! `RBD_PREFLIGHT_FUZZ_ROUNDS` makes it longer (1000 rounds a target if it is not set, surveys a
-//! tenth of it). `cargo fuzz` searches further: `fuzz/README.md`.
+//! `RBD_PREFLIGHT_FUZZ_ROUNDS` sets the number of rounds per target (1000 by default; surveys get a
+//! tenth of that). For a deeper search with `cargo fuzz`, see `fuzz/README.md`.
 
 #[path = "../../fuzz/src/lib.rs"]
 mod targets;
 
 use std::path::Path;
 
-/// SplitMix64: small, and the same numbers everywhere.
+/// SplitMix64, which is small and gives the same numbers on every platform.
 struct Random(u64);
 
 impl Random {
@@ -26,7 +26,7 @@ impl Random {
     }
 }
 
-/// What inputs are made of, and what has upset parsers before.
+/// Tokens of the input formats, and byte sequences that are known to upset parsers.
 const PIECES: [&[u8]; 24] = [
     b"\n",
     b"\0",
@@ -54,7 +54,7 @@ const PIECES: [&[u8]; 24] = [
     b"\xe2\x80\xae",
 ];
 
-/// The seeds of a target: files, of `fuzz/seeds` or of the vectors.
+/// Reads a target's seed files, from `fuzz/seeds` or from the test vectors.
 fn seeds(directory: &str) -> Vec<Vec<u8>> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
     let mut files: Vec<_> = std::fs::read_dir(&directory)
@@ -65,8 +65,8 @@ fn seeds(directory: &str) -> Vec<Vec<u8>> {
     files.iter().map(|file| std::fs::read(file).expect("a seed")).collect()
 }
 
-/// One seed with a few changes: a byte, a piece put in, a stretch taken out, doubled, or brought
-/// from another seed.
+/// Returns a seed with a few mutations: a bit is flipped, one of `PIECES` is inserted, or a range
+/// is removed, duplicated or copied from another seed.
 fn mutated(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut bytes = seeds[random.below(seeds.len())].clone();
     for _ in 0..=random.below(6) {
@@ -91,7 +91,7 @@ fn mutated(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     bytes
 }
 
-/// How many rounds are run of a target that is as fast as most are.
+/// Returns the number of rounds for a target of ordinary speed.
 fn rounds() -> usize {
     std::env::var("RBD_PREFLIGHT_FUZZ_ROUNDS")
         .ok()
@@ -161,8 +161,8 @@ fn survey() {
     run(&["fuzz/seeds/survey"], rounds() / 10, targets::survey);
 }
 
-/// A mutation that is no longer JSON says little: here values of a real survey are exchanged
-/// instead.
+/// A mutation that is no longer valid JSON tests little, so this test replaces values in a real
+/// survey instead.
 #[test]
 fn surveys_with_other_values() {
     let seeds = seeds("fuzz/seeds/survey");
@@ -186,8 +186,8 @@ fn surveys_with_other_values() {
     assert!(whole > rounds / 3, "only {whole} of {rounds} were surveys at all");
 }
 
-/// Walks down at random and puts there what the other survey has at the same place, or an odd
-/// value.
+/// Descends to a random value and replaces it with the donor's value at the same path, or with an
+/// unusual value.
 fn exchange(value: &mut serde_json::Value, donor: &serde_json::Value, random: &mut Random) {
     use serde_json::{Value, json};
     match value {

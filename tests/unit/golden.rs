@@ -1,6 +1,7 @@
-//! The text of every finding, as an administrator reads it: each case of `tests/golden/cases.yaml`
-//! is made of a healthy guest's survey (`base.json`), and what `check --verbose` prints of it
-//! stands beside it. `tests/scripts/docs-generate` writes it anew.
+//! Checks the text of every finding, as an administrator sees it. Each case in
+//! `tests/golden/cases.yaml` patches a healthy guest's survey (`base.json`), and its
+//! `check --verbose` output is stored in the same directory. `tests/scripts/docs-generate`
+//! regenerates these files.
 
 use crate::cases::{Case, NOTHING, When, base, cases};
 use crate::proofs::{PROOFS, Proof};
@@ -20,7 +21,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// Findings that `diagnose` does not make, why, and what makes them.
+/// A finding that does not come from a case: its code, the reason, and a function that produces it.
 type Otherwise = (Code, &'static str, fn() -> Vec<Finding>);
 const OTHERWISE: &[Otherwise] = &[
     (
@@ -76,7 +77,7 @@ fn report(case: &Case, base: &Value) -> (GuestReport, Policy) {
     (GuestReport { survey, findings, actions: Vec::new() }, policy)
 }
 
-/// What an administrator sees of a case, and the findings.
+/// Returns the text that an administrator sees for a case, and its findings.
 fn seen(case: &Case, base: &Value) -> (String, Vec<Finding>) {
     let (report, policy) = report(case, base);
     let changes = plan(&report.findings, &policy);
@@ -95,7 +96,7 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
-/// Every text by its name, as the code gives it now.
+/// Returns every golden text by name, as the code currently produces it.
 fn texts() -> BTreeMap<String, String> {
     console::set_colors_enabled(false);
     let (base, mut texts) = (base(), BTreeMap::new());
@@ -185,7 +186,7 @@ fn every_finding_has_a_case() {
     );
 }
 
-/// Every finding of the cases, and of those that `diagnose` does not make.
+/// Returns the findings of all cases and of `OTHERWISE`.
 fn all_findings() -> Vec<Finding> {
     let base = base();
     let of_cases = cases().into_iter().flat_map(|case| seen(&case, &base).1);
@@ -193,7 +194,7 @@ fn all_findings() -> Vec<Finding> {
     of_cases.chain(others).collect()
 }
 
-/// A text that no case shows was read by nobody.
+/// A text that appears in no case has never been reviewed.
 #[test]
 fn every_variant_has_a_case() {
     let told: BTreeSet<&str> = all_findings().iter().map(|finding| finding.remedy.row).collect();
@@ -202,26 +203,26 @@ fn every_variant_has_a_case() {
     assert_eq!(lacking, [""; 0], "add a case for each to tests/golden/cases.yaml");
 }
 
-/// A command in a sentence that names a guest or a file, and so is one to be pasted.
+/// Matches a command within a sentence that names a guest or a file, and so is meant to be pasted.
 const WHOLE_COMMAND: &str =
     r"`((?:ceph|rbd|rados|qm|pct|pvesm|if) [^`]*(?:/|\d{3})[^`]*|[^`]* --still-advised [^`]*)`";
 
-/// Commands that need no test before them, because they do no harm later or after a failure.
+/// Commands that need no guard, because they do no harm if run later or after a failure.
 const ALWAYS_SAFE: [&str; 7] = [
-    // They only show something.
+    // These are read-only.
     r"^(ceph (health|df|osd (df|tree|ok-to-stop|blocklist ls))|pvecm status|qm config|ping|getent)",
     r"^rbd [^&;|]* (status|lock ls|snap ls|info) [^&;|]*$",
-    // They look again themselves.
+    // These repeat the check themselves.
     r"^rbd-preflight (repair|rescue|keys repair) [^&;|]*$",
-    // Where the problem is gone, they change nothing, or are refused.
+    // If the problem is gone, these change nothing or are refused.
     r"^(ceph (osd unpause|osd unset noup|mon enable-msgr2|config rm)|pvesm set \S+ --disable 0)",
     r"^(rbd (unmap [^/]|[^&;|]* (trash restore|mirror image promote|lock rm) )|pct unmount)",
     r"^(apt install|\(set -o noclobber; |key=.* >FILE\)$)",
-    // An entry for one instance of a client.
+    // This blocklists only one instance of a client.
     r"^ceph osd blocklist add \S+/[1-9]",
 ];
 
-/// Rows whose command rests on something that only a person can know, which the text begins with.
+/// Rows whose command has a condition that only a person can check. Their text begins with it.
 const LEFT_TO_A_PERSON: [&str; 3] = ["CapsUnread", "LockCapsUnread", "UnlockIfLeftBehind"];
 
 #[test]
@@ -265,14 +266,14 @@ fn a_test_runs_the_commands_of_every_row_that_prints_one() {
     let in_text = Regex::new(WHOLE_COMMAND).unwrap();
     let findings = all_findings();
     let prints = |finding: &&Finding| {
-        // What librbd does stands there as a comment.
+        // Changes that are made through librbd appear as comments.
         let is_run = |line: &String| !line.starts_with('#');
         finding.remedy.commands.iter().any(is_run) || in_text.is_match(&finding.remedy.text)
     };
     let printing: BTreeSet<&str> =
         findings.iter().filter(prints).map(|finding| finding.remedy.row).collect();
     let proven: BTreeSet<&str> = PROOFS.iter().map(|(row, _)| *row).collect();
-    // What `doctor` and the commands say is in no case, so each of these rows has to be listed.
+    // No case covers the advice of `doctor` and the commands, so each of these rows must be listed.
     let printing: BTreeSet<&str> =
         printing.into_iter().chain(Advice::ROWS.iter().map(|row| row.name)).collect();
     let without: Vec<&&str> = printing.difference(&proven).collect();

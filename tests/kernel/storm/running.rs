@@ -1,6 +1,6 @@
-//! The storm for guests that run: a real QEMU on disks of krbd, started as Proxmox VE starts it.
-//! Something happens to Ceph or to its clients while people work with the guest, and then somebody
-//! does what `check` says.
+//! The randomized test for running guests: a real QEMU on krbd disks, started as Proxmox VE starts
+//! it. A fault hits Ceph or its clients while administrators work with the guest, and then the test
+//! follows the advice of `check`.
 
 use super::dice::Dice;
 use super::{advice, wanted};
@@ -12,25 +12,25 @@ use serde_json::json;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A guest that writes nothing for so long needs help.
+/// A guest that writes nothing for this long counts as frozen.
 const FROZEN: Duration = Duration::from_secs(20);
-/// How often somebody does what `check` says, before the guest counts as lost.
+/// How many times the advice of `check` is followed before the guest counts as lost.
 const TRIES: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    /// The kernel clients of its disks are fenced, for so many seconds.
+    /// The kernel clients of the guest's disks are blocklisted for this many seconds.
     Fence(u32),
     NetworkAway(u32),
     OsdAway(u32),
     MonitorRestarts,
     /// `qm disk move`, while the guest runs.
     MoveDisk(usize),
-    /// `rescue`, killed after so many tenths of a second.
+    /// `rescue` is killed after this many tenths of a second.
     KilledRescue(u32),
 }
 
-/// An entry of the blocklist that ends before a rescue would.
+/// The lifetime in seconds of a blocklist entry that expires before a rescue would finish.
 const SHORT: u32 = 20;
 
 fn event(dice: &mut Dice, disks: usize) -> Event {
@@ -44,11 +44,11 @@ fn event(dice: &mut Dice, disks: usize) -> Event {
     }
 }
 
-/// What somebody does with the guest at that time: `qm resume`, `qm suspend`, or a backup.
+/// What an administrator does to the guest meanwhile: `qm resume`, `qm suspend`, or a backup.
 const PEOPLE: [&str; 3] = ["cont", "stop", "backup"];
 
-/// Begins after so many tenths of a second. Proxmox VE's tasks wait ten seconds for the guest's
-/// lock, and a backup does not hold it.
+/// Runs one of `PEOPLE` after `tenths` tenths of a second. Proxmox VE's tasks wait ten seconds for
+/// the guest's lock; a backup does not hold it.
 fn people(guest: &Guest, what: &str, tenths: u32) -> JoinHandle<Ran> {
     let vmid = guest.vmid;
     let ask = format!("{TOOLS}/ask {vmid}");
@@ -63,7 +63,7 @@ fn people(guest: &Guest, what: &str, tenths: u32) -> JoinHandle<Ran> {
                     format!("{ask} drive-backup '{job}'\n")
                 })
                 .collect();
-            // A guest that stands at an error does not count as paused.
+            // A guest that is stopped by an I/O error does not count as paused.
             format!(
                 "status=$({ask} query-status)\n{copies}
                  case $status in *'\"paused\"'*) ;; *) {ask} cont ;; esac
@@ -101,7 +101,7 @@ fn play(guest: &mut Guest, event: Event) {
     }
 }
 
-/// Whether the guest writes, and each of its disks has one device and no more.
+/// Checks that the guest writes, and that no disk has more than one device.
 fn is_well(guest: &Guest) -> Result<(), String> {
     if !guest.writes_within(FROZEN) {
         return Err(format!("the guest writes nothing; QEMU says {}", guest.status()));
@@ -113,8 +113,8 @@ fn is_well(guest: &Guest) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether all is well, perhaps after somebody has done what `check` says; `false` if the guest
-/// has to begin anew.
+/// Returns `true` if the guest is healthy, if necessary after following the advice of `check`, and
+/// `false` if the guest has to be restarted.
 fn goes_on(guest: &Guest) -> Result<bool, String> {
     let (node, vmid) = (guest.node, guest.vmid);
     let mut said = Vec::new();
@@ -145,7 +145,7 @@ fn goes_on(guest: &Guest) -> Result<bool, String> {
     Err(format!("{wrong}; what `check` says does not help: {said:#?}"))
 }
 
-/// Guests come one after the other: the next begins when one has to begin anew.
+/// Runs one guest at a time. When a guest would have to be restarted, a new one replaces it.
 #[test]
 #[ignore = "by hand"]
 fn guests_go_on() {
@@ -172,7 +172,8 @@ fn guests_go_on() {
                 });
                 let went_on = goes_on(&guest);
                 drop(people.map(JoinHandle::join));
-                // Others may have written where the entry has ended, or the guest ran meanwhile.
+                // `check` may give up on the guest if the blocklist entry has expired, so that
+                // other clients may have written, or if the guest ran in the meantime.
                 let is_lost = matches!(event, Event::Fence(SHORT)) || together && what != "stop";
                 let refused = || Err("the guest could be saved, and `check` says no".to_owned());
                 match if went_on == Ok(false) && !is_lost { refused() } else { went_on } {
