@@ -1,4 +1,4 @@
-//! Each finding by its real cause on a real Ceph, seen by the real binary.
+//! Provokes each finding with its real cause on a real Ceph, and checks that the binary reports it.
 
 use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
 use crate::common::{Lab, wait_until};
@@ -29,7 +29,7 @@ fn image_missing() {
     let (node, vmid) = (Node::new(), new_vmid());
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
     assert_found(&node, vmid, "image-missing", "blocker", 3);
-    // What QEMU and Proxmox VE get.
+    // This is the error that QEMU and Proxmox VE would get.
     let image = format!("vm-{vmid}-disk-0");
     let said = String::from_utf8_lossy(&node.lab.try_rbd(&["info", &image]).stderr).into_owned();
     assert!(
@@ -139,7 +139,7 @@ fn image_migrating() {
 #[test]
 fn parents_gone_unsupported_or_too_many() {
     let (node, vmid) = (Node::new(), new_vmid());
-    // 17 ancestors: each generation a clone of the one before.
+    // 17 ancestors: each generation is a clone of the previous one.
     let generation = |n: usize| format!("rbd/base-{vmid}-disk-{n}");
     node.image(&generation(0), DEFAULT);
     for n in 1..=17 {
@@ -192,7 +192,7 @@ fn live_writer_then_dead_writer() {
         |report: &Value| finding(report, "in-use-elsewhere")["detail"].as_str().unwrap().to_owned();
     let told = detail(&report);
     assert!(told.contains(" (this node") && told.contains("holding the exclusive lock"), "{told}");
-    // The writer is a process of this machine, and so of the node whose /proc is this machine's.
+    // The writer runs on this machine, so the node finds its process once it has the real /proc.
     std::fs::create_dir(node.path("/away")).unwrap();
     std::fs::rename(node.path("/proc"), node.path("/away/proc")).unwrap();
     std::os::unix::fs::symlink("/proc", node.path("/proc")).unwrap();
@@ -209,7 +209,7 @@ fn live_writer_then_dead_writer() {
     assert_found(&node, vmid, "lock-stale", "warning", 0);
 }
 
-/// A process that looks at a disk for a moment is waited for by hand too, as the hook does.
+/// Like the hook, a manual `check` waits for a process that has the device open only briefly.
 #[test]
 fn who_has_a_device_open_for_a_moment_is_waited_for_by_hand_too() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -280,7 +280,7 @@ fn dropped_lines_are_told_with_file_and_line() {
     assert!(detail.contains(&format!("{vmid}.conf:3")), "{detail}");
 }
 
-/// A lab of its own: it is paused, and its health is spoilt.
+/// Needs its own lab, because it pauses the daemons and degrades the cluster's health.
 #[test]
 fn cluster_unreachable_and_unhealthy() {
     let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());

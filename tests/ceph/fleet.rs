@@ -1,4 +1,4 @@
-//! `check --all` on many guests of a real Ceph: what it tells, how fast, and in how much memory.
+//! `check --all` with many guests on a real Ceph: its output, speed and memory use.
 
 use crate::common::Lab;
 use crate::common::node::{Node, Ran};
@@ -7,15 +7,15 @@ use std::process::Command;
 use std::time::Instant;
 
 const GUESTS: usize = 200;
-/// With which is gone on after the measurements.
+/// The number of guests that are kept for the checks after the measurements.
 const FEWER: usize = 20;
 const DISKS: usize = 4;
 const FIRST: usize = 1000;
-/// How many times as fast as `rbd` by hand it has to be at least; 22 to 25 were measured in this
-/// build on a quiet machine.
+/// The minimum speedup over running `rbd` by hand. On an idle machine, this build is 22 to 25 times
+/// as fast.
 const FASTER: f64 = 15.0;
 
-/// Every guest of the node, with `DISKS` images each, on a Ceph of its own.
+/// Returns a node with its own Ceph and `GUESTS` guests, each with `DISKS` images.
 fn fleet() -> Node {
     let node = Node::on(Lab::own(&[]));
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/many_images.py");
@@ -34,7 +34,7 @@ fn fleet() -> Node {
     node
 }
 
-/// As many other images mapped on the node.
+/// Fakes krbd mappings of unrelated images on the node, as many as the guests have disks.
 fn map_others(node: &Node) {
     for id in 0..GUESTS * DISKS {
         let name = format!("vm-{}-disk-0", 50_000 + id);
@@ -59,7 +59,7 @@ fn map_others(node: &Node) {
     }
 }
 
-/// Seconds that `rbd info`, `status` and `lock ls` take for an image, by a sample.
+/// Returns the seconds per image for `rbd info`, `status` and `lock ls`, averaged over a sample.
 fn by_hand(node: &Node, sample: usize) -> f64 {
     let began = Instant::now();
     for at in 0..sample {
@@ -71,7 +71,7 @@ fn by_hand(node: &Node, sample: usize) -> f64 {
     began.elapsed().as_secs_f64() / sample as f64
 }
 
-/// The most memory that the command held, in MiB.
+/// Returns the peak resident memory of `check --all`, in MiB.
 fn peak_memory(node: &Node) -> u64 {
     let mut child =
         node.command(["check", "--all"]).stdout(std::process::Stdio::null()).spawn().unwrap();
@@ -91,9 +91,9 @@ fn json(ran: &Ran) -> serde_json::Value {
     serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
 }
 
-/// How many times as fast as `rbd` by hand a command is on all images, one right after the other.
-/// Other tests run beside this one and may slow down one of the two: where it is not [`FASTER`], it
-/// is measured again, three times in all.
+/// Returns the command's speedup over running `rbd` by hand on all images, measured back to back.
+/// Other tests run in parallel and may slow down either side, so a result below [`FASTER`] is
+/// measured again, up to three times in total.
 fn times_as_fast<const N: usize>(node: &Node, arguments: [&str; N]) -> f64 {
     let mut best = 0.0_f64;
     for _ in 0..3 {
@@ -122,8 +122,8 @@ fn two_hundred_guests_are_told_right_at_once() {
     assert!(ratio >= FASTER, "only {ratio:.1} times as fast as rbd by hand");
     assert!((1..=100).contains(&memory), "{memory} MiB");
 
-    // One gone image, one config that cannot be read, one image that two guests name, one of no
-    // guest.
+    // Add a missing image, an unreadable config, an image that two guests share, and an orphaned
+    // image.
     node.lab.rbd(&["rm", "--no-progress", "rbd/vm-1005-disk-1"]);
     node.lab.rbd(&["feature", "disable", "rbd/vm-1007-disk-0", "fast-diff", "object-map"]);
     node.vm(1010, "name: twin\nscsi0: ceph-librbd:vm-1011-disk-0,size=8M\n");
@@ -138,7 +138,7 @@ fn two_hundred_guests_are_told_right_at_once() {
     println!("repair --all --dry-run: {:?}; ratio {ratio:.0}", planned.took);
     assert!(ratio >= FASTER, "only {ratio:.1} times as fast as rbd by hand");
 
-    // What follows tells as much of fewer.
+    // The remaining checks work just as well with fewer guests.
     for vmid in FIRST + FEWER..FIRST + GUESTS {
         std::fs::remove_file(node.path(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf")))
             .unwrap();
@@ -175,7 +175,7 @@ fn two_hundred_guests_are_told_right_at_once() {
     );
     assert!(!blocked.stdout.contains('\u{1b}'), "no colours where there is no terminal");
 
-    // Another node's guest is seen with --cluster only.
+    // Another node's guest is only listed with --cluster.
     node.write("/etc/pve/nodes/pve2/qemu-server/8000.conf", "scsi0: ceph-krbd:vm-8000-disk-0\n");
     assert!(!node.run(["check", "--all"]).stdout.contains("VM 8000"));
     assert!(node.run(["check", "--cluster"]).stdout.contains("VM 8000"));
@@ -188,8 +188,8 @@ fn two_hundred_guests_are_told_right_at_once() {
     assert!(metrics.contains(blocked), "{metrics}");
 }
 
-/// Every sample has its help and type before it, no sample comes twice, and every value is a
-/// number.
+/// Asserts that every sample follows its HELP and TYPE lines, that no sample is duplicated, and
+/// that every value is a number.
 pub fn are_samples(text: &str) {
     let sample =
         regex::Regex::new(r#"^(rbd_preflight_[a-z_]+)(\{([a-z]+="[^"\\]*",?)+\})? (\S+)$"#)

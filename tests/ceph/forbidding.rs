@@ -1,4 +1,4 @@
-//! Settings that forbid changes, however they are written.
+//! Settings that forbid changes take effect even if they are malformed.
 
 use crate::common::node::{Node, new_vmid};
 
@@ -23,7 +23,7 @@ fn a_no_that_is_written_a_little_wrong_changes_nothing_and_its_line_is_named() {
         node.run(["repair", &vmid.to_string(), "--yes"]);
         assert_eq!(node.features(&spec).join(","), before, "{text:?}");
     }
-    // What the last valid version ignored is still ignored, so the start goes on.
+    // Findings that the last valid settings ignored are still ignored, so the start continues.
     let absent = new_vmid();
     node.vm(absent, &format!("scsi0: ceph-librbd:vm-{absent}-disk-0\n"));
     let start = || node.run(["hook", &absent.to_string(), "pre-start"]);

@@ -1,4 +1,4 @@
-//! Guests that start and do not boot, or that Proxmox VE and QEMU refuse whatever Ceph does.
+//! Guests that start but do not boot, or that Proxmox VE or QEMU refuses regardless of Ceph.
 
 use super::advice::{paste_too_late, steps_of};
 use crate::advice::{cure, paste};
@@ -12,7 +12,7 @@ fn config(vmid: u32) -> String {
     format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf")
 }
 
-/// A node with a VM whose config has these lines too, and the disk `key`.
+/// Returns a node with a VM whose config consists of `lines` and a disk named `key`.
 fn vm(storage: &str, key: &str, lines: &str) -> (Node, u32) {
     let (node, vmid) = (Node::new(), new_vmid());
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
@@ -29,14 +29,14 @@ fn a_boot_order_without_the_disk_is_named_and_mended() {
     assert_eq!(found["severity"], "warning", "Proxmox VE starts it");
     let now = std::fs::read_to_string(node.path(&config(vmid))).unwrap();
     assert!(now.contains("boot: order=virtio0\n"), "{now}");
-    // It may be meant to boot from the network.
+    // The guest may be meant to boot from the network.
     node.vm(vmid, &now.replace("order=virtio0", "order=net0"));
     node.assert_healthy(vmid);
     let found = finding(&node.check(vmid), Code::BootOrderSkipsDisks.name()).clone();
     assert_eq!(found["severity"], "note");
 }
 
-/// What SeaBIOS does: it boots from devices in the order alone, and from all if none is in it.
+/// SeaBIOS boots only from devices in the boot order, or from any device if the order lists none.
 #[test]
 fn qemu_boots_from_no_disk_that_the_order_leaves_out() {
     let directory = tempfile::tempdir().unwrap();
@@ -74,7 +74,7 @@ fn an_image_that_is_smaller_than_the_config_says_is_named() {
     let found = finding(&report, Code::ImageSmaller.name());
     assert_eq!(found["detail"], "the config says 32 GiB, the image has 8 MiB");
     assert_eq!((&found["severity"], &report["verdict"]), (&"warning".into(), &"ready".into()));
-    // Proxmox VE corrects a config that names less by itself.
+    // If the config understates the size, Proxmox VE corrects it automatically.
     node.vm(vmid, &text.replace("size=8M", "size=4M"));
     node.assert_healthy(vmid);
 }
@@ -116,7 +116,7 @@ fn disk_options_that_qemu_refuses_stop_the_start_on_krbd_alone() {
 fn a_firmware_file_that_is_missing_is_named_with_its_package() {
     let (node, vmid) = vm("ceph-librbd", "scsi0", "bios: ovmf\n");
     let folder = "/usr/share/pve-edk2-firmware";
-    // Without the folder this is no Proxmox VE, and nothing is known.
+    // Without this directory the machine is not a Proxmox VE node, so the firmware is not checked.
     assert_eq!(node.check(vmid)["verdict"], "ready");
     for file in ["OVMF_CODE_4M.fd", "OVMF_VARS_4M.fd", "OVMF_VARS.fd"] {
         node.write(&format!("{folder}/{file}"), "");
@@ -138,7 +138,7 @@ fn a_snapshot_that_was_left_half_deleted_is_named_and_removed() {
     let (node, vmid) = vm("ceph-librbd", "scsi0", "");
     let text = std::fs::read_to_string(node.path(&config(vmid))).unwrap();
     let snapshot = format!("\n[daily]\n{text}snapstate: delete\n");
-    // While the task runs there is nothing to say but that.
+    // While the deletion task is running, the snapshot is not reported.
     node.vm(vmid, &format!("lock: snapshot-delete\n{text}{snapshot}"));
     assert!(!codes(&node.check(vmid)).contains(&"config-line-dropped".to_owned()));
     node.vm(vmid, &format!("{text}{snapshot}"));
@@ -147,7 +147,7 @@ fn a_snapshot_that_was_left_half_deleted_is_named_and_removed() {
     assert_eq!(std::fs::read_to_string(node.path(&config(vmid))).unwrap().trim(), text.trim());
 }
 
-/// Its node is dead, and there is no HA that would move it.
+/// The guest's node is dead, and HA does not manage the guest, so nothing moves it automatically.
 #[test]
 fn the_guest_of_a_dead_node_is_moved_unless_somebody_has_its_disk_open() {
     let (node, vmid) = vm("ceph-librbd", "scsi0", "");
@@ -186,7 +186,7 @@ fn the_guest_of_a_dead_node_is_moved_unless_somebody_has_its_disk_open() {
     node.assert_healthy(vmid);
     assert!(node.path(&here).exists());
 
-    // HA moves it itself.
+    // HA moves the guests that it manages.
     std::fs::rename(node.path(&here), node.path(&there)).unwrap();
     node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n"));
     node.assert_healthy(vmid);
@@ -226,7 +226,7 @@ fn a_storage_whose_own_pool_is_erasure_coded_is_named() {
     node.lab.ceph(&profile);
     node.lab.ceph(&["osd", "pool", "create", "coded", "1", "1", "erasure", "coded"]);
     node.storage("coded", "krbd 0; pool coded");
-    // Proxmox VE makes a missing image of cloud-init itself, and cannot do that here.
+    // Proxmox VE creates a missing cloud-init image automatically, but cannot do so in this pool.
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     let disks = format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n");
     node.vm(vmid, &format!("{disks}ide2: coded:vm-{vmid}-cloudinit,media=cdrom\n"));
@@ -239,12 +239,12 @@ fn a_storage_whose_own_pool_is_erasure_coded_is_named() {
     let check = checks.iter().find(|check| check["name"] == "storage:coded").unwrap();
     assert_eq!(check["state"], "fail", "{check:#}");
 
-    // As a data pool it needs overwrites.
+    // To serve as a data pool, an erasure-coded pool must allow overwrites.
     node.storage("data", "krbd 0; data-pool coded");
     node.vm(vmid, &format!("{disks}ide2: data:vm-{vmid}-cloudinit,media=cdrom\n"));
     let create = ["create", "--size", "4M", "--data-pool", "coded", "trial"];
     assert!(!node.lab.try_rbd(&create).status.success());
-    // The lab's OSDs have no BlueStore.
+    // The lab's OSDs do not use BlueStore.
     let option = "mon_debug_no_require_bluestore_for_ec_overwrites";
     node.lab.ceph(&["config", "set", "mon", option, "true"]);
     assert_eq!(cure(&node, vmid, Code::PoolErasureCoded)["severity"], "blocker");
@@ -252,7 +252,7 @@ fn a_storage_whose_own_pool_is_erasure_coded_is_named() {
     node.lab.rbd(&create);
 }
 
-/// Then `rbd unmap` fails, whatever the guest does.
+/// While multipath holds the device, `rbd unmap` fails regardless of what the guest does.
 #[test]
 fn a_device_that_multipath_has_taken_is_named_with_what_gives_it_back() {
     let (node, vmid) = vm("ceph-krbd", "scsi0", "");

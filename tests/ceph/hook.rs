@@ -90,7 +90,7 @@ fn arguments_are_checked() {
     );
 }
 
-/// The libraries that a process has opened are seen from outside, by the kernel's own list.
+/// Uses `strace` to see from the outside which libraries the process opens.
 #[test]
 fn a_guest_without_rbd_disks_loads_no_ceph() {
     let (node, vmid) = (Node::new(), new_vmid());
@@ -120,7 +120,7 @@ fn a_guest_without_rbd_disks_loads_no_ceph() {
     assert!(opened.contains("librados") && opened.contains("librbd"), "the trace would show them");
 }
 
-/// Faults of the tool or of its surroundings never stop a healthy guest.
+/// Failures of rbd-preflight or of its environment never keep a healthy guest from starting.
 #[test]
 fn faults_of_the_tool_do_not_stop_a_start() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -145,7 +145,7 @@ fn faults_of_the_tool_do_not_stop_a_start() {
 #[test]
 fn without_rbd_a_healthy_guest_starts_and_a_broken_one_is_told_what_is_missing() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
-    // In a mount namespace of its own, where `rbd` is no program.
+    // Run the hook in a private mount namespace in which `rbd` is not executable.
     let without = |vmid: u32| {
         let inner = node.command(["hook", &vmid.to_string(), "pre-start"]);
         let mut command = Command::new("unshare");
@@ -169,7 +169,8 @@ fn without_rbd_a_healthy_guest_starts_and_a_broken_one_is_told_what_is_missing()
     assert!(ran.stderr.contains("rbd") && ran.stderr.contains("ceph-common"), "{ran:?}");
 }
 
-/// The guest is alive on the source: nothing is changed, stdout stays empty, the migration goes on.
+/// The guest is still running on the source node. The hook changes nothing, prints nothing on
+/// stdout, and lets the migration continue.
 #[test]
 fn a_migration_target_changes_nothing() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
@@ -202,7 +203,7 @@ fn the_disks_that_start_are_checked_and_not_the_pending_ones() {
         assert_eq!(ran.code, 0, "{ran:?}");
     }
     let writer = node.lab.writer(&spec);
-    // Without the lock, the change is one that Proxmox VE has failed to apply.
+    // If the guest is not locked, a pending change is one that Proxmox VE has failed to apply.
     for lock in ["lock: suspended", ""] {
         with_pending(lock, "delete: scsi0");
         let ran = hook(&node, vmid);
@@ -211,15 +212,15 @@ fn the_disks_that_start_are_checked_and_not_the_pending_ones() {
     writer.stop();
 }
 
-/// The shipped snippet, as PVE calls it on this node, with some program as the tool, under a
-/// shell's limits.
+/// Runs the shipped snippet as Proxmox VE would on this node. `tool` stands in for rbd-preflight,
+/// and `limits` are shell commands that run first, such as `ulimit`.
 fn snippet(node: &Node, vmid: u32, tool: &str, limits: &str) -> Ran {
     called(node, SNIPPET, vmid, tool, limits)
 }
 
 const SNIPPET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/hooks/rbd-preflight");
 
-/// The same under some name.
+/// Like `snippet`, but runs the snippet at the given path.
 fn called(node: &Node, snippet: &str, vmid: u32, tool: &str, limits: &str) -> Ran {
     let mut command = Command::new("sh");
     command.args([
@@ -237,7 +238,7 @@ fn called(node: &Node, snippet: &str, vmid: u32, tool: &str, limits: &str) -> Ra
     Ran::of(command)
 }
 
-/// A program, and what it is.
+/// Writes an executable with this text on the node, and returns its path.
 fn program(node: &Node, name: &str, text: &str) -> String {
     let path = node.path(name);
     executable(&path, text);
@@ -252,7 +253,7 @@ fn the_snippet_lets_a_guest_start_when_the_tool_is_gone() {
     let gone = snippet(&node, 516, "/nonexistent/rbd-preflight", "");
     assert_eq!((gone.code, gone.stderr.lines().count()), (0, 1), "{gone:?}");
     assert!(gone.stderr.contains("not installed") && gone.stderr.contains("516"), "{gone:?}");
-    // Only the program knows whose these are.
+    // Only rbd-preflight itself can tell which guest these files belong to.
     for file in ["chain", "snapshots"] {
         node.write(&format!("/etc/pve/rbd-preflight/{file}/516"), "local:snippets/old.sh\n");
         let gone = snippet(&node, 516, "/nonexistent/rbd-preflight", "");
@@ -260,8 +261,7 @@ fn the_snippet_lets_a_guest_start_when_the_tool_is_gone() {
     }
 }
 
-/// A crash, a signal, a library that is not there: none is a refusal, and the earlier hookscript
-/// has its turn.
+/// A crash, a signal or a missing library is not a refusal, and the chained hookscript still runs.
 #[test]
 fn whatever_becomes_of_the_tool_the_guest_starts_unless_a_refusal_was_meant() {
     let node = Node::new();
@@ -297,9 +297,9 @@ fn whatever_becomes_of_the_tool_the_guest_starts_unless_a_refusal_was_meant() {
     assert_eq!((ran.code, ran.stdout.as_str(), ran.stderr.as_str()), (4, "out\n", ""), "{ran:?}");
 }
 
-/// The nodes share the snippet's storage, and one still has the first release. That confirms
-/// nothing, knows no `--earlier`, and ends as the hookscript does that it has noted down for the
-/// guest's number.
+/// The nodes share the snippet's storage, and one of them still runs the first release. That
+/// release does not confirm its refusals and does not know `--earlier`. It exits with the code of
+/// the chained hookscript that it has recorded for the VMID.
 #[test]
 fn the_first_releases_refusal_stops_the_start_under_the_new_snippet() {
     let node = Node::new();
@@ -362,8 +362,8 @@ fn a_real_refusal_passes_the_snippet_and_a_real_crash_does_not() {
     assert_ne!(snippet(&node, vmid, TOOL, "ulimit -v 300000;").code, 0, "the settings ask for it");
 }
 
-/// A guest that migrates is alive on the source and waits for this node. After a stop, no start
-/// follows.
+/// A migrating guest is still running on the source node and is waiting for this one. The post-stop
+/// phase has no start to block.
 #[test]
 fn with_on_error_block_a_fault_stops_a_start_and_no_migration() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -381,7 +381,7 @@ fn with_on_error_block_a_fault_stops_a_start_and_no_migration() {
         assert_eq!(migrated.code, 0, "{memory}: {migrated:?}");
     }
 
-    // A guest's config that cannot be read is a fault too.
+    // An unreadable guest config counts as an error too.
     let config = node.path(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"));
     let aside = config.with_extension("aside");
     std::fs::rename(&config, &aside).unwrap();
@@ -391,7 +391,7 @@ fn with_on_error_block_a_fault_stops_a_start_and_no_migration() {
     std::fs::remove_dir(&config).unwrap();
     std::fs::rename(&aside, &config).unwrap();
 
-    // So are settings that cannot be read; those of the other file hold.
+    // So does an unreadable settings file. The settings in the other file still apply.
     std::fs::create_dir_all(node.path("/etc/rbd-preflight/config.yaml")).unwrap();
     let run = |phase: &str, from: &str| {
         let mut command = node.command(["hook", &vmid.to_string(), phase]);
@@ -430,8 +430,8 @@ fn one_wrong_line_is_named_in_the_task_log_and_the_others_hold() {
     );
 }
 
-/// A hook whose output nobody reads any more does its work and says what it has to say by its exit
-/// code.
+/// If the hook's stderr is a closed pipe, it still does its work and reports the result through its
+/// exit code.
 #[test]
 fn nobody_has_to_listen() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -442,7 +442,8 @@ fn nobody_has_to_listen() {
     assert_eq!(ran.code, 0, "{ran:?}");
 }
 
-/// What PVE opens before it calls the hook can only be fixed after the stop before.
+/// Proxmox VE opens the cloud-init image before it calls the hook, so that image can only be fixed
+/// after the preceding stop.
 #[test]
 fn after_a_stop_the_cloud_init_image_is_fixed_and_the_rest_is_left_to_the_next_start() {
     let (node, vmid, data) = Node::with_vm("layering,exclusive-lock,journaling");
@@ -470,24 +471,24 @@ fn after_a_stop_the_cloud_init_image_is_fixed_and_the_rest_is_left_to_the_next_s
     let ran = stop();
     assert_eq!((ran.code, ran.stdout.as_str()), (0, ""), "{ran:?}");
     assert!(!journaled(&cloudinit) && journaled(&data), "{ran:?}");
-    // What did not fit into the few seconds of one stop is done after another.
+    // Repairs that do not fit into the few seconds after one stop are made after the next.
     assert!(
         (0..5).map(|_| stop()).any(|again| (again.code, again.stderr.as_str()) == (0, "")),
         "nothing to do, nothing to say"
     );
 }
 
-/// The table of `context.rs`, row by row, by the real binary on real files.
+/// Runs the real binary on real config files, with each of these guest locks.
 #[test]
 fn every_situation_changes_what_it_may_and_no_more() {
-    // lock or property, may change, exit
+    // Columns: config lines, whether the hook may make changes, exit code.
     for (line, changes, code) in [
         ("", true, 0),
         ("lock: backup\n", true, 0),
         ("lock: suspended\n", true, 0),
         ("lock: migrate\n", false, 0),
         ("lock: create\n", false, 0),
-        // PVE itself refuses these before the hook; by hand nothing is changed either.
+        // Proxmox VE refuses these before it calls the hook. A manual call changes nothing either.
         ("lock: rollback\n", false, 3),
         ("lock: backup\ntemplate: 1\n", false, 3),
     ] {
@@ -503,7 +504,7 @@ fn every_situation_changes_what_it_may_and_no_more() {
     }
 }
 
-/// The memory of a hibernated guest is a disk too.
+/// The saved memory of a hibernated guest is checked like any other disk.
 #[test]
 fn a_hibernated_guests_memory_is_looked_at() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -519,7 +520,7 @@ fn a_hibernated_guests_memory_is_looked_at() {
     assert!(!node.features(&format!("rbd/{state}")).contains(&"journaling".to_owned()));
 }
 
-/// A container's volumes are always the kernel's, whatever the storage says.
+/// A container's volumes always use krbd, regardless of the storage's `krbd` option.
 #[test]
 fn a_containers_volumes_are_made_fit_for_the_kernel() {
     let (node, vmid) = (Node::new(), new_vmid());
@@ -540,7 +541,7 @@ fn a_containers_volumes_are_made_fit_for_the_kernel() {
     assert!(!node.features(&spec).contains(&"journaling".to_owned()), "{ran:?}");
 }
 
-/// The cluster answers, and it is the node that is slow.
+/// The cluster is responsive; only the node is slow.
 #[test]
 fn a_slow_node_is_given_more_time_and_takes_no_cluster_for_dead() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -555,7 +556,7 @@ fn a_slow_node_is_given_more_time_and_takes_no_cluster_for_dead() {
     assert!(ran.took > Duration::from_secs(2), "it was not slow: {ran:?}");
 }
 
-/// On a migration target the answer comes in time even if Ceph does not answer at all.
+/// On a migration target the hook returns in time even if Ceph does not answer at all.
 #[test]
 fn a_migration_does_not_wait_for_a_dead_cluster() {
     let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
@@ -570,11 +571,11 @@ fn a_migration_does_not_wait_for_a_dead_cluster() {
         ran.code == 0 && ran.stdout.is_empty() && ran.took < Duration::from_millis(5500),
         "{ran:?}"
     );
-    // In two seconds nobody finds out that a cluster does not answer.
+    // Two seconds are too short to conclude that the cluster is unreachable.
     assert!(ran.stderr.contains("cluster-not-asked"), "{ran:?}");
 }
 
-/// A guest with this many disks of this size, which QEMU opens and whose object maps are invalid.
+/// Returns a guest with `disks` librbd disks of the given size, all with invalid object maps.
 fn with_invalid_object_maps(disks: u32, size: &str) -> (Node, u32) {
     let (node, vmid) = (Node::new(), new_vmid());
     let mut config = String::new();
@@ -588,7 +589,7 @@ fn with_invalid_object_maps(disks: u32, size: &str) -> (Node, u32) {
             "--image-feature",
             "layering,exclusive-lock",
         ]);
-        // An object map that comes later than the image is invalid until it is rebuilt.
+        // An object map that is enabled on an existing image is invalid until it is rebuilt.
         node.lab.rbd(&["feature", "enable", &spec, "object-map"]);
         config += &format!("scsi{disk}: ceph-librbd:vm-{vmid}-disk-{disk}\n");
     }
@@ -596,7 +597,7 @@ fn with_invalid_object_maps(disks: u32, size: &str) -> (Node, u32) {
     (node, vmid)
 }
 
-/// PVE holds the guest's lock through post-stop, and a start waits ten seconds for it.
+/// Proxmox VE holds the guest's lock during post-stop, and a start waits ten seconds for that lock.
 #[test]
 fn after_a_stop_the_lock_is_not_held_for_a_rebuild() {
     let (node, vmid) = with_invalid_object_maps(6, "40G");
@@ -612,7 +613,8 @@ fn after_a_stop_the_lock_is_not_held_for_a_rebuild() {
     }
 }
 
-/// A storage that is `off` is not asked: a cluster that is away does not delay or stop the start.
+/// A storage with `mode: off` is not contacted, so its unreachable cluster neither delays nor
+/// blocks the start.
 #[test]
 fn a_storage_that_is_off_is_left_alone() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -636,22 +638,23 @@ fn a_storage_that_is_off_is_left_alone() {
     assert!(ran.stderr.contains("ignored by the settings"), "{ran:?}");
 }
 
-/// The rebuilds of all disks together have one budget, and the start does not fail for a rebuild
-/// that was cut off.
+/// The rebuilds of all disks share one time budget, and a rebuild that is cut short does not make
+/// the start fail.
 #[test]
 fn rebuilds_that_do_not_fit_are_left_and_the_guest_starts() {
     let (node, vmid) = with_invalid_object_maps(4, "6G");
-    // 1536 objects each, 3 s as they are reckoned.
+    // Each image has 1536 objects, so each rebuild is estimated at 3 s.
     node.write("/etc/rbd-preflight/config.yaml", "rebuild_deadline: 7\n");
     let ran = hook(&node, vmid);
     assert_eq!(ran.code, 0, "{ran:?}");
     let left =
         (0..4).filter(|disk| !node.flags(&format!("rbd/vm-{vmid}-disk-{disk}")).is_empty()).count();
-    // What was reckoned with and not needed is there for the next one; never all of them.
+    // Two rebuilds fit by the estimate. If they finish early, the time saved goes to the next one.
     assert!((0..=2).contains(&left), "{left} left: {ran:?}");
 }
 
-/// A killed `rbd` would keep the image in use for longer than the start can wait.
+/// The rebuild is skipped: if its `rbd` had to be killed, the image would stay in use for longer
+/// than the start can wait.
 #[test]
 fn the_log_says_what_there_was_no_time_for() {
     let (node, vmid) = with_invalid_object_maps(1, "8M");
@@ -663,13 +666,13 @@ fn the_log_says_what_there_was_no_time_for() {
     assert_eq!(ran.stderr.matches(line).count(), 1, "{ran:?}");
 }
 
-/// What a killed `rbd` leaves behind is a watch, and no lock where it had not come that far. Ceph
-/// forgets it soon; the change that is withheld meanwhile is no reason to refuse at once.
+/// A killed `rbd` leaves a watch behind, but no lock if it had not acquired one yet. The watch soon
+/// expires, so a change that is withheld until then is no reason to refuse the start right away.
 #[test]
 fn a_dead_watch_is_waited_for_although_a_change_is_withheld_for_it() {
     let (node, vmid, spec) =
         Node::with_vm_on("ceph-krbd", "rbd", "layering,exclusive-lock,journaling");
-    // It ends with its input.
+    // `rbd watch` exits when its stdin is closed, so keep a pipe open.
     let mut watch = Command::new("rbd");
     watch
         .args(["-c", &node.lab.conf(), "watch", &spec])
@@ -685,8 +688,8 @@ fn a_dead_watch_is_waited_for_although_a_change_is_withheld_for_it() {
     assert!(!node.features(&spec).contains(&"journaling".to_owned()), "{ran:?}");
 }
 
-/// The hook has seen a living writer and waits for it to go. Then it cannot look again: whatever
-/// the reason, the guest must not start.
+/// The hook has seen a live writer and is waiting for it to disconnect. If the hook then cannot
+/// check again, for whatever reason, the guest must not start.
 #[test]
 fn a_writer_that_was_seen_and_not_seen_gone_stops_the_start() {
     let settings = "watcher_grace: 9\ndeadline: 14\nconnect_timeout: 2\n";
@@ -734,7 +737,8 @@ fn a_writer_that_was_seen_and_not_seen_gone_stops_the_start() {
     });
 }
 
-/// `repair` rebuilds an object map, and its `rbd` has the image open: that is no other client.
+/// While `repair` rebuilds an object map, its `rbd` has the image open. That does not count as
+/// another client.
 #[test]
 fn our_own_rebuild_keeps_no_guest_from_starting() {
     let (node, vmid) = with_invalid_object_maps(1, "400G");

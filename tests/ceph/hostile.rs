@@ -1,5 +1,5 @@
-//! Guest configs, names in Ceph, and directories as somebody with fewer rights than root may leave
-//! them: the real binary on a real Ceph.
+//! Runs the real binary on a real Ceph, with guest configs, Ceph names and directories that a user
+//! other than root could have tampered with.
 
 use crate::common::node::{Node, Ran, new_vmid};
 use crate::common::{executable, unique};
@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// A directory with an `rbd` that notes each of its calls, a word a line and a blank one at the
-/// end, and then is the real one.
+/// A directory with an `rbd` wrapper that logs each call and then runs the real `rbd`. The log has
+/// one argument per line and a blank line after each call.
 struct Recorder(tempfile::TempDir);
 
 impl Recorder {
@@ -29,7 +29,7 @@ impl Recorder {
         recorder
     }
 
-    /// Every word of every call.
+    /// Returns the arguments of all calls.
     fn words(&self) -> Vec<String> {
         let text = std::fs::read_to_string(self.0.path().join("calls")).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
@@ -43,8 +43,8 @@ impl Recorder {
     }
 }
 
-/// Each command that reads or changes, on one guest; what was changed is nothing after the first
-/// round.
+/// Runs each command that reads or changes a guest. After the first repair, the later commands have
+/// nothing left to change.
 fn everything(node: &Node, vmid: u32, recorder: &Recorder) -> Vec<(String, Ran)> {
     let vmid = &vmid.to_string();
     let survey = node.path("/survey.json").display().to_string();
@@ -74,8 +74,8 @@ fn shows_nothing_hidden(runs: &[(String, Ran)]) {
     }
 }
 
-/// An image whose name is a shell's command, full of quotes and format strings, is one word to
-/// `rbd` and repaired.
+/// An image name that is full of shell commands, quotes and format strings reaches `rbd` as a
+/// single argument, and the image is repaired.
 #[test]
 fn a_name_is_one_word_and_no_shell_reads_it() {
     let (node, vmid, recorder) = (Node::new(), new_vmid(), Recorder::new());
@@ -92,7 +92,7 @@ fn a_name_is_one_word_and_no_shell_reads_it() {
     let canaries =
         [recorder.0.path().join("canary"), node.path("/canary"), PathBuf::from("canary")];
     assert!(canaries.iter().all(|canary| !canary.exists()), "a shell has read the name");
-    // What is shown is for a shell to read, and bash reads the same words from it.
+    // The command in the journal is quoted for a shell, so bash must parse the same name from it.
     let line = node
         .journal()
         .iter()
@@ -103,7 +103,7 @@ fn a_name_is_one_word_and_no_shell_reads_it() {
     assert!(String::from_utf8(read.stdout).unwrap().lines().any(|word| word == image), "{line}");
 }
 
-/// Names that `rbd` would take for an option, for a snapshot, or for an image in another pool.
+/// Names that `rbd` would mistake for an option, a snapshot, or an image in another pool.
 #[test]
 fn a_name_that_could_be_taken_for_something_else_is_never_given_to_rbd() {
     let (node, vmid, recorder) = (Node::new(), new_vmid(), Recorder::new());
@@ -127,7 +127,7 @@ fn a_name_that_could_be_taken_for_something_else_is_never_given_to_rbd() {
         format!("scsi3: ceph-krbd:vm-{vmid}-../../etc/passwd\nscsi4: ceph-krbd:vm-{vmid}-x@snap\n"),
         format!("scsi5: --keyring=x:vm-{vmid}-disk-0\nscsi6: ../../x:vm-{vmid}-disk-0\n"),
     ];
-    // A byte that is no text: read as U+FFFD, and there is an image of that name.
+    // An invalid UTF-8 byte is decoded as U+FFFD, and an image with that name exists.
     let torn = [format!("scsi7: ceph-krbd:vm-{vmid}-").as_bytes(), b"\xfd\n"].concat();
     std::fs::write(config, [lines.concat().into_bytes(), torn].concat()).unwrap();
     let runs = everything(&node, vmid, &recorder);
@@ -138,7 +138,8 @@ fn a_name_that_could_be_taken_for_something_else_is_never_given_to_rbd() {
     shows_nothing_hidden(&runs);
 }
 
-/// Escapes in a config, in storage.cfg, and in names that really are in Ceph.
+/// Puts escape sequences in a guest config, in storage.cfg, and in the names of a real image and
+/// snapshot.
 #[test]
 fn nothing_from_outside_acts_on_a_terminal() {
     let (node, vmid, recorder) = (Node::new(), new_vmid(), Recorder::new());
@@ -186,7 +187,7 @@ fn nothing_from_outside_acts_on_a_terminal() {
     assert!(shown, "the escape is to be seen as such: {runs:?}");
 }
 
-/// No key in anything that is shown, written, or given to a program.
+/// No key appears in the output, in written files, or in the arguments of `rbd`.
 #[test]
 fn a_key_is_never_shown() {
     let (node, vmid, recorder) = (Node::new(), new_vmid(), Recorder::new());
@@ -235,8 +236,8 @@ fn what_is_written_is_for_root_alone() {
     }
 }
 
-/// A link in the place of each thing that is written: nothing changes behind it, and without
-/// journal or lock no image.
+/// Replaces each path that rbd-preflight writes to with a symlink. The link's target must stay
+/// untouched, and no image may be changed without the journal or the lock.
 #[test]
 fn planted_links_are_not_followed() {
     for place in
@@ -263,7 +264,7 @@ fn planted_links_are_not_followed() {
         } else {
             assert_eq!(std::fs::read_to_string(&precious).unwrap(), "precious", "{place}");
         }
-        // A fault of the tool is no reason to stop a guest whose start may still succeed.
+        // A failure of rbd-preflight is no reason to block a start that may still succeed.
         let hook = node.run(["hook", &vmid.to_string(), "pre-start"]);
         assert!(hook.stderr.contains("journaling-on-krbd") || hook.code == 0, "{place}: {hook:?}");
     }
@@ -293,7 +294,8 @@ fn a_survey_replaces_nothing_but_a_file() {
     assert_eq!(left, 1, "no file of ours is left beside it");
 }
 
-/// As long a chain of parents as Ceph's own kernel driver would follow, and one more.
+/// The chain is longer than krbd would follow. `check` reads one parent beyond krbd's limit and
+/// stops there.
 #[test]
 fn a_long_chain_of_parents_has_an_end() {
     const CLONES: usize = 18;
@@ -308,7 +310,7 @@ fn a_long_chain_of_parents_has_an_end() {
         parent = child;
     }
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
-    // A slow machine needs its time.
+    // Allow extra time for a slow machine.
     node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 60\ncheck_deadline: 60\n");
     let report = node.check(vmid);
     let parents = report["disks"][0]["facts"]["parents"].as_array().map(Vec::len);

@@ -1,5 +1,5 @@
-//! `keys`: who still has which key. A user may be removed only when nobody can have its key, and a
-//! guest that Ceph does not hear from may.
+//! `keys`: which clients still hold which key. A Ceph user may only be removed when no client can
+//! have its key, and a guest that Ceph has not heard from may still have it.
 
 use crate::common::node::{DEFAULT, Node, Ran};
 use crate::common::{Lab, Writer, executable, succeed, tool, wait_until};
@@ -8,16 +8,16 @@ use std::io::BufRead as _;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// A storage that had the user `vms` and has `pve-shop`.
+/// A storage that was switched from the user `vms` to `pve-shop`.
 const STORAGES: &str = "rbd: shop\n\tcontent images\n\tpool rbd\n\tusername pve-shop\n";
 /// The node pve3 is known to the cluster and offline.
 const THREE: &str = "\"pve3\": { \"id\": 3, \"online\": 0, \"ip\": \"10.77.0.4\"},\n  \"pve1\": {";
 
-/// The nodes pve1, pve2 and pve3 of one cluster; pve3 is offline. The storage's keyring has the old
-/// key beside the new.
+/// A cluster of the nodes pve1, pve2 and pve3, with pve3 offline. The storage's keyring holds both
+/// the old and the new key.
 struct Nodes {
     one: Node,
-    /// The files of pve2.
+    /// The root directory of pve2.
     two: tempfile::TempDir,
 }
 
@@ -39,7 +39,7 @@ impl Nodes {
         nodes
     }
 
-    /// Whether pve2 can be asked over ssh.
+    /// Sets whether pve2 is reachable over ssh.
     fn pve2_answers(&self, answers: bool) {
         let (root, program) = (self.two.path().display(), env!("CARGO_BIN_EXE_rbd-preflight"));
         let answer = format!("shift; exec env RBD_PREFLIGHT_ROOT='{root}' '{program}' \"$@\"");
@@ -48,7 +48,7 @@ impl Nodes {
         executable(&self.one.path("/peers/pve2"), &format!("#!/bin/sh\n{script}\n"));
     }
 
-    /// The only guest of the cluster, with a disk on the storage.
+    /// Replaces all guests of the cluster with a single one on `node`, with a disk on the storage.
     fn only_guest(&self, vmid: u32, node: &str) {
         for other in ["pve1", "pve2", "pve3"] {
             for root in [self.one.path("/"), self.two.path().to_owned()] {
@@ -63,7 +63,7 @@ impl Nodes {
         }
     }
 
-    /// QEMU runs on a node, by the files there.
+    /// Writes the files that make the guest's QEMU appear to run on `node`.
     fn runs(&self, vmid: u32, node: &str) {
         let root = if node == "pve2" { self.two.path().to_owned() } else { self.one.path("/") };
         let write = |file: String, text: String| {
@@ -79,7 +79,7 @@ impl Nodes {
         self.one.run(["keys"])
     }
 
-    /// What `keys --json` says of client.vms.
+    /// Returns the entry for client.vms from `keys --json`.
     fn old_user(&self) -> Value {
         let ran = self.one.run(["keys", "--json"]);
         let told: Value =
@@ -88,7 +88,7 @@ impl Nodes {
         users.iter().find(|one| one["user"] == "vms").unwrap_or_else(|| panic!("{told:#}")).clone()
     }
 
-    /// The user is not on the list of what may be removed, and why.
+    /// Asserts that `keys` does not suggest removing client.vms, and that it gives this reason.
     fn assert_unknown(&self, why: &str) {
         let (old, ran) = (self.old_user(), self.keys());
         assert_eq!(old["state"]["state"], "unknown", "{why}: {old:#}");
@@ -97,7 +97,7 @@ impl Nodes {
     }
 }
 
-/// A client that has an image open as a guest has, and has never written: it holds no lock.
+/// A client that has an image open like a guest, but has never written to it and so holds no lock.
 struct Opened(Child);
 
 impl Opened {
@@ -157,12 +157,13 @@ fn assert_the_watcher_is_no_other_client(nodes: &Nodes) {
     std::fs::remove_dir_all(nodes.one.path("/run/qemu-server")).unwrap();
 }
 
-/// Three guests have the key of client.vms, and Ceph has forgotten them all.
+/// Three guests have the key of client.vms, and all their watches and monitor sessions have
+/// expired.
 #[test]
 fn a_silent_guest_keeps_its_user_off_the_list_of_what_may_be_removed() {
     let nodes = Nodes::new(Lab::own(&["--watch-timeout", "5"]));
     let lab = &nodes.one.lab;
-    // Five minutes by default; clients are heard every ten seconds.
+    // The default is five minutes. Clients contact the monitor every ten seconds.
     lab.ceph(&["config", "set", "mon", "mon_session_timeout", "15"]);
     let writer: Writer = lab.writer_as("vms", &format!("rbd/{}", image(lab, 101)));
     let idle = [102, 103].map(|vmid| Opened::new(lab, "vms", &image(lab, vmid)));
@@ -186,10 +187,10 @@ fn a_silent_guest_keeps_its_user_off_the_list_of_what_may_be_removed() {
         unwatched == [true; 3] && !lab.ceph(&["tell", "mon.*", "sessions"]).contains("client.vms")
     });
 
-    // It has written: its lock names it.
+    // Guest 101 has written to its disk, so its lock reveals the client.
     nodes.only_guest(101, "pve1");
     nodes.assert_unknown("scsi0 of guest 101 is locked by client.");
-    // It has never written, and only its node knows that it runs.
+    // Guest 102 has never written, so only its node knows that it is running.
     nodes.only_guest(102, "pve2");
     nodes.runs(102, "pve2");
     nodes.assert_unknown("guest 102 runs on pve2, and no client has scsi0 open");

@@ -1,6 +1,6 @@
-//! Keyrings that somebody on this node cannot use: Ceph's libraries, the kernel, Proxmox VE's own
-//! check. The real binary on a real Ceph; and of no key a byte in anything that it prints or
-//! writes.
+//! Keyrings that some component of the node rejects: Ceph's libraries, the kernel, or Proxmox VE's
+//! own check. The tests run the real binary on a real Ceph, and check that no part of a key appears
+//! in anything that it prints or writes.
 
 use super::advice::steps_of;
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 
 const KRBD: &str = "/etc/pve/priv/ceph/ceph-krbd.keyring";
 const LIBRBD: &str = "/etc/pve/priv/ceph/ceph-librbd.keyring";
-/// A key of type aes256k that opens nothing.
+/// A key of type aes256k that grants no access.
 pub const AES256K: &str = "AgDRB3ZpAAAAACAAq83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
 
 /// The key of client.admin on the lab.
@@ -20,7 +20,7 @@ fn aes(lab: &Lab) -> String {
     text.split("key = ").nth(1).unwrap().split_whitespace().next().unwrap().to_owned()
 }
 
-/// The libraries of this node know the type aes256k.
+/// Whether this node's Ceph libraries support keys of type aes256k.
 fn libraries_know_aes256k() -> bool {
     let release = ffi::release().unwrap();
     let mut numbers = release.split(['.', '-']).map(|part| part.parse::<u32>().unwrap_or_default());
@@ -29,7 +29,8 @@ fn libraries_know_aes256k() -> bool {
     (19, 2, 6) <= release && !((20, 0, 0)..(20, 2, 4)).contains(&release)
 }
 
-/// Every command that reads or changes, and what each file that it writes holds, as one text each.
+/// Runs each command that reads or changes a guest, and returns the command lines with their
+/// results.
 fn everything(node: &Node, vmid: u32, path: Option<&str>) -> Vec<(String, Ran)> {
     let vmid = &vmid.to_string();
     let survey = &node.path("/survey.json").display().to_string();
@@ -55,7 +56,7 @@ fn everything(node: &Node, vmid: u32, path: Option<&str>) -> Vec<(String, Ran)> 
     runs
 }
 
-/// None of the keys, nor the half of one, in what was printed or written.
+/// Asserts that no key, nor either half of one, appears in the output, the survey or the journal.
 fn assert_no_key(node: &Node, runs: &[(String, Ran)], keys: &[&str]) {
     let mut texts: Vec<(String, String)> = runs
         .iter()
@@ -75,7 +76,7 @@ fn assert_no_key(node: &Node, runs: &[(String, Ran)], keys: &[&str]) {
     }
 }
 
-/// A guest with a disk on the krbd storage and one under QEMU, both with this keyring.
+/// Returns a guest with one krbd disk and one librbd disk, whose storages both have this keyring.
 fn with_keyring(text: &str) -> (Node, u32) {
     let (node, vmid) = (Node::new(), new_vmid());
     for disk in 0..2 {
@@ -109,8 +110,8 @@ fn exit_of(runs: &[(String, Ran)], what: &str) -> i32 {
 fn a_key_that_the_libraries_do_not_know_is_why_no_monitor_was_asked() {
     let lab = Lab::shared();
     let (node, vmid) = with_keyring(&format!("[client.admin]\n\tkey = {AES256K}\n"));
-    // What an administrator may have switched on while looking for something, and what must not
-    // reach our own stderr.
+    // An administrator may have enabled debug logging while troubleshooting. That output must not
+    // reach our stderr.
     let loud = node.path("/client.log");
     let mut conf = std::fs::read_to_string(node.path("/etc/pve/ceph.conf")).unwrap();
     let _ = write!(
@@ -175,7 +176,8 @@ fn a_pending_key_is_named_and_the_advice_fixes_it() {
     );
     assert!(doctors(&runs, "storage:ceph-krbd").1.contains("cannot read the storage's keyring"));
 
-    // The step that writes the keyring, as shown, but for where the file and the cluster are.
+    // Run the suggested step that writes the keyring, adjusted only for the lab's paths and
+    // cluster.
     let steps = steps_of(found["remedy"]["commands"][0].as_str().unwrap());
     let (_, command) = steps.split_once(" /root/ && ").unwrap();
     let own = node.path(KRBD).display().to_string();
@@ -196,7 +198,7 @@ fn what_pve_itself_refuses_is_told_where_its_check_is_known() {
     let key = aes(&lab);
     let (node, vmid) =
         with_keyring(&format!("[client.admin]\n\tcaps mon = \"allow *\"\n\tkey = {key}\n"));
-    // Not known: said by doctor, no reason to stop.
+    // While Proxmox VE's check is unknown, `doctor` says so, but the start is not blocked.
     node.assert_healthy(vmid);
     assert_eq!(doctors(&everything(&node, vmid, None), "key:ceph-krbd").0, "unknown");
     for old in [true, false] {
@@ -214,7 +216,7 @@ fn what_pve_itself_refuses_is_told_where_its_check_is_known() {
     let runs = everything(&node, vmid, None);
     assert_eq!(exit_of(&runs, "check"), 0, "{runs:?}");
     assert_eq!(doctors(&runs, "key:ceph-krbd").0, "ok");
-    // The older check wants what a key of the newer type does not have.
+    // The older check requires a trailing `==`, which an aes256k key does not have.
     node.keyring_check(true);
     node.write(LIBRBD, &format!("[client.admin]\n\tkey = {AES256K}\n"));
     assert_eq!(
@@ -225,7 +227,7 @@ fn what_pve_itself_refuses_is_told_where_its_check_is_known() {
     assert!(!codes(&node.check(vmid)).contains(&"keyring-refused-by-pve".to_owned()));
 }
 
-/// 16.2.15 ends every process that reads such a keyring.
+/// Ceph 16.2.15 terminates any process that reads such a keyring.
 #[test]
 fn a_byte_order_mark_ends_nobody() {
     let lab = Lab::shared();
@@ -241,8 +243,8 @@ fn a_byte_order_mark_ends_nobody() {
     );
 }
 
-/// `rbd` itself prints the key of a keyring that it cannot read; here with every change that is
-/// asked of it.
+/// `rbd` prints the key when it cannot parse a keyring. The wrapper here makes it do so for every
+/// change.
 #[test]
 fn what_rbd_prints_of_a_key_goes_nowhere() {
     let lab = Lab::shared();

@@ -1,7 +1,7 @@
-//! Power cuts after which Ceph comes back late: on stand-ins for Proxmox VE's programs
-//! (`tests/fakes`), which start all guests at boot and again when they are asked to, and a real
-//! Ceph. These tests show that the real node is read and changed as `flow` assumes. Timings are
-//! played by `tests/sim`.
+//! Power cuts after which Ceph comes back late. The tests use a real Ceph and stand-ins for
+//! Proxmox VE's programs (`tests/fakes`), which start all guests at boot and again on request. They
+//! show that reading and changing a real node works as `flow` assumes. `tests/sim` covers the
+//! timing.
 
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
@@ -57,7 +57,7 @@ impl Boot {
         Self { node, children: Vec::new() }
     }
 
-    /// A VM that starts at boot, with a disk that QEMU opens.
+    /// Creates a VM with a librbd disk that starts at boot.
     fn guest(&self, startup: &str) -> u32 {
         let vmid = new_vmid();
         self.node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
@@ -82,7 +82,7 @@ impl Boot {
         self.node.path(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"))
     }
 
-    /// A program on this node, with the stand-ins on its path.
+    /// Returns a command that runs on this node, with the stand-ins in its `PATH`.
     fn command(&self, program: &str, words: &[&str]) -> Command {
         let mut command = Command::new(program);
         let path = format!("{FAKES}:{}", std::env::var("PATH").unwrap());
@@ -101,7 +101,7 @@ impl Boot {
         self.children.push(child);
     }
 
-    /// The service, as its unit calls it.
+    /// Returns the service's command, taken from its systemd unit.
     fn service(&self) -> Command {
         let unit = std::fs::read_to_string(UNIT).unwrap();
         let line =
@@ -117,13 +117,13 @@ impl Boot {
         self.begin(self.service(), "/service.log");
     }
 
-    /// Proxmox VE's start of all guests.
+    /// Launches Proxmox VE's bulk start of all guests.
     fn begin_starts(&mut self) {
         let all = self.command("pvesh", &["create", "/nodes/localhost/startall"]);
         self.begin(all, "/startall.log");
     }
 
-    /// Ceph is away when Proxmox VE starts the guests, and each start is deferred.
+    /// Boots with Ceph unreachable, and waits until the start of each of these guests is deferred.
     fn defer(&mut self, guests: &[u32]) {
         self.node.lab.pause("all");
         self.begin_service();
@@ -136,7 +136,7 @@ impl Boot {
         });
     }
 
-    /// The log of a task that begins now.
+    /// Writes the log of a task that starts now, and returns its path.
     fn task(&self, kind: &str, id: &str, text: &str) -> PathBuf {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let (pid, begun) = (std::process::id(), since_boot().as_millis() / 10);
@@ -162,7 +162,7 @@ impl Boot {
         std::fs::read_to_string(self.node.path("/service.log")).unwrap_or_default()
     }
 
-    /// The mails to root, as one line.
+    /// Returns the mails to root, joined into one line.
     fn mails(&self) -> String {
         let mails = std::fs::read_to_string(self.node.path("/mails")).unwrap_or_default();
         mails.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -172,7 +172,7 @@ impl Boot {
         self.run(&program(), &["check", "--all"]).stdout
     }
 
-    /// The service has ended, as the first of the test's processes.
+    /// Waits for the service to exit. It must be the first process that the test has launched.
     fn await_end(&mut self) {
         let mut service = self.children.remove(0);
         self.wait_for("the service to end", |_| service.try_wait().unwrap().is_some());
@@ -189,7 +189,7 @@ impl Boot {
         assert_eq!(stop.code, 0, "{stop:?}");
     }
 
-    /// What the tasks of this type have said, and for which guest.
+    /// Returns the logs of all tasks of this type, oldest first, each with its start time and VMID.
     fn logs(&self, kind: &str) -> Vec<(String, String)> {
         let directories = std::fs::read_dir(self.node.path("/var/log/pve/tasks"));
         let mut logs = Vec::new();
@@ -230,7 +230,7 @@ impl Boot {
         self.run("qm", &["status", &vmid.to_string()]).stdout.contains("running")
     }
 
-    /// Ceph is back, and these guests run; then nothing else starts.
+    /// Resumes Ceph, and asserts that exactly these guests are started, each of them once.
     fn recover(&self, guests: &[u32]) {
         self.node.lab.resume("all");
         for vmid in guests {
@@ -291,8 +291,7 @@ fn guests_start_in_order_once_the_osds_are_back() {
     assert_eq!(boot.started(), [db, web], "{}", boot.said());
 }
 
-/// A cluster that takes longer than `connect_timeout` to answer is as good as any other to a guest
-/// that has to start.
+/// The guest must start even if the cluster takes longer than `connect_timeout` to answer.
 #[test]
 fn a_guest_on_a_slow_cluster_starts_late_too() {
     let mut boot = Boot::on(Link::lab());
@@ -308,7 +307,7 @@ fn a_guest_on_a_slow_cluster_starts_late_too() {
     boot.wait_for("the guest to run", |boot| boot.runs(vmid));
 }
 
-/// A backup starts a stopped guest for a moment. The guest is not to run afterwards.
+/// A backup briefly starts a stopped guest. That guest is not meant to run afterwards.
 #[test]
 fn a_backup_that_fails_for_want_of_ceph_starts_no_guest_later() {
     let boot = Boot::new();
@@ -325,7 +324,7 @@ fn a_backup_that_fails_for_want_of_ceph_starts_no_guest_later() {
     boot.node.lab.resume("all");
 }
 
-/// Guests wait, and their administrator does something about each but the last.
+/// While the guests wait for Ceph, the administrator intervenes in each of them except the last.
 #[test]
 fn what_people_do_to_a_waiting_guest_keeps_it_down() {
     let mut boot = Boot::new();
@@ -339,12 +338,12 @@ fn what_people_do_to_a_waiting_guest_keeps_it_down() {
     boot.task("qmrestore", &restored.to_string(), "TASK OK\n");
     let other_node = boot.node.path(&format!("/etc/pve/nodes/pve2/qemu-server/{moved}.conf"));
     std::fs::rename(boot.config_file(moved), other_node).unwrap();
-    // A VM that rescues its data has the disk, and may itself be down for a moment.
+    // A rescue VM has the guest's disk attached, and may itself be stopped for a moment.
     let rescuer = new_vmid();
     boot.node.vm(rescuer, &format!("scsi1: ceph-krbd:vm-{shared}-disk-0,size=8M\n"));
-    // It was started by hand and shut down from inside. Its last task does not show that.
+    // This guest was started by hand and shut down from inside, which its last task does not show.
     let done = boot.task("qmstart", &has_run.to_string(), "TASK OK\n");
-    // A device that appears while a task is working on the guest is the task's.
+    // A device that appears while a task is working on the guest is attributed to that task.
     std::thread::sleep(Duration::from_secs(3));
     boot.task("qmstart", &has_run.to_string(), "TASK ERROR: VM already running\n");
     let image = format!("vm-{mapped}-disk-0");
@@ -381,8 +380,8 @@ fn what_people_do_to_a_waiting_guest_keeps_it_down() {
     }
 }
 
-/// Three stopped guests name the disks of three that start at boot. The first one's config is older
-/// than that guest's last start, and the second one starts at boot itself.
+/// Three stopped guests each share a disk with a guest that starts at boot. The first one's config
+/// is older than that guest's last start, and the second one starts at boot itself.
 #[test]
 fn only_a_config_that_may_be_new_holds_a_guest_back() {
     let mut boot = Boot::new();
@@ -412,13 +411,13 @@ fn only_a_config_that_may_be_new_holds_a_guest_back() {
     assert!(by_hand.code == 0 && boot.runs(doubtful), "{by_hand:?}");
 }
 
-/// Another client has the disk open, and closes it for a moment after the guest was given up.
+/// Another client has the disk open, and closes it after the service has given up on the guest.
 #[test]
 fn a_guest_whose_disk_was_in_use_is_not_started_when_that_client_closes_it() {
     let mut boot = Boot::new();
     boot.node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 3\nwatcher_grace: 2\n");
     let vmid = boot.guest("order=1,up=0");
-    // It keeps Proxmox VE's start of all guests going, and with it the service.
+    // This guest's delay keeps Proxmox VE's bulk start running, and with it the service.
     boot.local_guest("order=2,up=600");
     let writer = boot.node.lab.writer(&format!("rbd/vm-{vmid}-disk-0"));
     boot.begin_service();
@@ -429,21 +428,21 @@ fn a_guest_whose_disk_was_in_use_is_not_started_when_that_client_closes_it() {
     boot.wait_for("the client to be gone", |boot| {
         boot.node.lab.rbd_json(&status)["watchers"].as_array().is_some_and(Vec::is_empty)
     });
-    // Several rounds of the service.
+    // Long enough for several iterations of the service's loop.
     std::thread::sleep(Duration::from_secs(10));
     assert!(!boot.runs(vmid) && boot.logs("startall").len() == 1, "{}", boot.said());
     let line = format!("uest {vmid} stays down: another client keeps one of its disks open");
     assert!(boot.mails().contains(&line) && boot.check_all().contains(&line), "{}", boot.mails());
 }
 
-/// Each start leaves a watcher behind, as a QEMU does that exits after it has opened its disks.
+/// Each start leaves a stale watch behind, like a QEMU that exits after opening its disks.
 #[test]
 fn a_guest_whose_qemu_exits_is_given_up_with_its_error() {
     let mut boot = Boot::new();
     let vmid = boot.guest("order=1,up=0");
     let error = "kvm: cannot set up guest memory\n---\nstart failed: QEMU exited with code 1\n";
     boot.node.write(&format!("/fakes.fail/{vmid}"), &format!("99\n{error}"));
-    // The last step of the hookscript stands for QEMU.
+    // The last step of the hookscript stands in for QEMU.
     let image = format!("rbd.Image(cluster.open_ioctx('rbd'), 'vm-{vmid}-disk-0')");
     let conf = boot.node.lab.directory().join("ceph.conf");
     let qemu = format!(
@@ -488,8 +487,8 @@ fn stopping_the_start_of_all_guests_at_boot_ends_the_deferred_starts() {
     assert!(!boot.runs(vmid) && boot.check_all().contains(&line), "{}", boot.said());
 }
 
-/// A person stops Proxmox VE's task in the web interface while it waits between two guests. It goes
-/// on with the second guest, is killed, and stays a zombie.
+/// The administrator stops the bulk start in the web interface while it waits between two guests.
+/// The task moves on to the second guest, is killed, and remains a zombie.
 #[test]
 fn a_stopped_bulk_start_stays_stopped() {
     let mut boot = Boot::new();
@@ -530,7 +529,7 @@ fn no_guest_starts_while_the_node_goes_down() {
     assert!(!boot.runs(vmid));
 }
 
-/// An upgrade or a removal of the package replaces the program under the service.
+/// Upgrading or removing the package replaces or deletes the binary while the service is running.
 #[test]
 fn a_service_whose_program_is_gone_still_has_the_guests_started() {
     let mut boot = Boot::new();
@@ -546,8 +545,8 @@ fn a_service_whose_program_is_gone_still_has_the_guests_started() {
     boot.recover(&[vmid]);
 }
 
-/// What an earlier build has left: a note without details, and a container that failed before its
-/// hook was called and has none.
+/// The state files are in an earlier build's format. One guest has a deferral record without
+/// details. A container that failed before its hook was called has no record at all.
 #[test]
 fn an_upgrade_loses_no_guest_that_waits() {
     let mut boot = Boot::new();
@@ -581,13 +580,14 @@ fn a_stopped_service_stays_stopped() {
     assert!(!boot.runs(second));
 }
 
-/// The clients that died in the power cut are waited for before Proxmox VE begins: it counts each
-/// guest's delay from the beginning of its start.
+/// The service waits for the clients that died in the power cut before it asks Proxmox VE to start
+/// the guests, because Proxmox VE counts each guest's delay from the beginning of its start.
 #[test]
 fn a_dead_client_is_waited_for_before_the_start() {
     let mut boot = Boot::new();
     let vmid = boot.guest("order=1,up=0");
-    // It lives until the hook has seen it: on a busy machine its watch would expire before that.
+    // Keep the writer alive until the hook has seen it: on a busy machine its watch would expire
+    // first.
     let writer = boot.node.lab.writer(&format!("rbd/vm-{vmid}-disk-0"));
     boot.begin_service();
     boot.begin_starts();
@@ -602,7 +602,7 @@ fn a_dead_client_is_waited_for_before_the_start() {
 fn root_is_told_when_guests_wait_and_again_when_they_run() {
     let mut boot = Boot::new();
     let vmid = boot.guest("order=1,up=0");
-    // As if guests had been waiting since the machine's boot, some minutes ago.
+    // Pretend that guests have been waiting since the machine booted, some minutes ago.
     let ledger = Ledger { waiting_since: Some(Duration::ZERO), ..Ledger::default() };
     write_ledger(&Root::new(boot.node.path("/")), &ledger).unwrap();
     std::thread::sleep(Duration::from_secs(300).saturating_sub(since_boot()));
@@ -631,7 +631,7 @@ fn who_asks_for_a_guest_that_waits_is_told_that_it_starts_by_itself() {
     boot.recover(&[vmid]);
 }
 
-/// Nobody would make the start later.
+/// Without the service, a deferred start would never be carried out.
 #[test]
 fn without_the_service_no_start_is_deferred() {
     let mut boot = Boot::new();
@@ -661,7 +661,8 @@ fn the_settings_keep_guests_from_being_deferred() {
     boot.node.lab.resume("all");
 }
 
-/// Proxmox VE maps a container's volumes before it calls the hook, which fails.
+/// Creates a container whose first start fails at mapping its volume, which Proxmox VE does before
+/// it calls the hook.
 fn container(boot: &Boot) -> u32 {
     let vmid = new_vmid();
     boot.node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
@@ -685,7 +686,7 @@ fn a_container_starts_that_failed_before_its_hook_was_called() {
     boot.wait_for("the container to start", |boot| boot.log("vzstart").contains("TASK OK"));
 }
 
-/// A guest of HA, which HA has tried to start in vain, and given up.
+/// Lets HA try to start the guest while Ceph is down, until HA gives up and the service notices.
 fn given_up(boot: &mut Boot, kind: &str, vmid: u32) {
     let resource = format!("{kind}: {vmid}\n\tstate started\n\n");
     boot.node.write("/etc/pve/ha/resources.cfg", &resource);
@@ -709,7 +710,7 @@ fn a_container_of_ha_is_handed_back_once() {
     let mut boot = Boot::new();
     let vmid = container(&boot);
     given_up(&mut boot, "ct", vmid);
-    // The old name of `started`.
+    // `enabled` is the old name for `started`.
     boot.node.write("/etc/pve/ha/resources.cfg", &format!("ct: {vmid}\n\tstate enabled\n\n"));
     boot.node.lab.resume("all");
     boot.wait_for("the container to start", |boot| boot.log("vzstart").contains("TASK OK"));
@@ -720,7 +721,7 @@ fn a_container_of_ha_is_handed_back_once() {
     assert!(history.contains(&disabled), "{history}");
 }
 
-/// Long after the boot, a start by HA finds no disks.
+/// Long after the boot, HA starts a guest while Ceph is unreachable.
 #[test]
 fn a_start_by_ha_brings_back_a_service_that_has_ended_but_not_one_that_was_stopped() {
     let boot = Boot::new();
@@ -745,7 +746,7 @@ fn a_start_by_ha_brings_back_a_service_that_has_ended_but_not_one_that_was_stopp
     boot.node.lab.resume("all");
 }
 
-/// HA notices every ten seconds that a guest was disabled.
+/// HA can take up to ten seconds to notice that a guest was disabled.
 #[test]
 fn a_guest_stays_disabled_that_somebody_disables_while_it_is_handed_back() {
     let mut boot = Boot::new();
@@ -754,7 +755,7 @@ fn a_guest_stays_disabled_that_somebody_disables_while_it_is_handed_back() {
     given_up(&mut boot, "ct", vmid);
     boot.node.lab.resume("all");
     boot.wait_for("the guest to be disabled", |boot| resources(boot).contains("state disabled"));
-    // Another guest's change is not about this one.
+    // A change to another guest's entry does not affect this guest.
     let others = resources(&boot) + "vm: 1\n\tstate stopped\n\n";
     boot.node.write("/etc/pve/ha/resources.cfg", &others);
     std::thread::sleep(Duration::from_secs(1));
@@ -766,7 +767,7 @@ fn a_guest_stays_disabled_that_somebody_disables_while_it_is_handed_back() {
     assert!(!boot.log("vzstart").contains("TASK OK"));
 }
 
-/// While HA was told to ignore its guests, Proxmox VE starts them like any others.
+/// While HA is set to ignore its guests, Proxmox VE starts them like any others.
 #[test]
 fn a_guest_that_ha_ignores_is_an_ordinary_one() {
     let mut boot = Boot::new();
@@ -779,7 +780,8 @@ fn a_guest_that_ha_ignores_is_an_ordinary_one() {
     boot.recover(&[vmid]);
 }
 
-/// The power went while a guest was disabled for a moment. Later a person disables it.
+/// The power failed while rbd-preflight had briefly disabled the guest in HA. Later the
+/// administrator disables it on purpose.
 #[test]
 fn a_guest_that_a_killed_run_has_left_disabled_is_enabled_once() {
     let mut boot = Boot::new();
@@ -813,7 +815,7 @@ fn a_guest_that_a_killed_run_has_left_disabled_is_enabled_once() {
             boot.begin_service();
             let ended = boot.children.pop().unwrap().wait().unwrap();
             assert!(ended.success() && resources(&boot).contains(state), "{records}");
-            // From now on that is a person's wish.
+            // From now on, `disabled` is the administrator's choice.
             boot.node.write("/etc/pve/ha/resources.cfg", &disabled);
         }
     }
@@ -833,7 +835,7 @@ fn a_person_starts_all_that_should_run_and_is_asked_first() {
     assert!(ran.code == 0 && ran.stdout.starts_with("There are no guests to start"), "{ran:?}");
 }
 
-/// The hook has noted which client the guest had. That one died with the node's earlier boot, and
+/// The hook has recorded the guest's client. That client died with the node's previous boot, but
 /// Ceph would keep its watch for half a minute.
 #[test]
 fn a_start_does_not_wait_for_a_client_of_the_nodes_earlier_boot() {
@@ -872,8 +874,8 @@ fn a_start_does_not_wait_for_a_client_of_the_nodes_earlier_boot() {
     assert_eq!(locks.as_array().map(Vec::len), Some(0), "{locks}");
 }
 
-/// A host is down that has the only copy of some placement groups of the pool. None of what the
-/// guest's image needs lies in them.
+/// The host with the only copy of some of the pool's placement groups is down. None of the objects
+/// that the guest's image needs are in those groups.
 #[test]
 fn inactive_placement_groups_keep_no_guest_down_whose_image_answers() {
     let hosts = "pve1=mon,osd pve2=osd pve3=osd";
@@ -896,7 +898,7 @@ fn inactive_placement_groups_keep_no_guest_down_whose_image_answers() {
         ceph(&format!("osd pg-upmap {} 0", map["pgid"].as_str().unwrap()));
     }
     let directory = boot.node.lab.directory();
-    // Until the data has moved there.
+    // Wait for the data to move to osd.0.
     std::thread::sleep(Duration::from_secs(5));
     succeed(tool("ceph").arg("host-down").arg(directory).args(["pve3", "osd"]));
     boot.wait_for("placement groups to be reported", |boot| {
@@ -912,7 +914,7 @@ fn inactive_placement_groups_keep_no_guest_down_whose_image_answers() {
     }
 }
 
-/// After a power cut the only programs that use Ceph's library are healthy: this tool's own, and
+/// After a power cut, all processes that use Ceph's library are healthy: rbd-preflight itself and
 /// other guests.
 #[test]
 fn nobody_is_told_to_end_a_healthy_process_for_a_client_that_died() {
@@ -940,7 +942,7 @@ fn nobody_is_told_to_end_a_healthy_process_for_a_client_that_died() {
     boot.run("qm", &["stop", &id]);
 }
 
-/// `start` waits for a client that died, and Proxmox VE has no task yet that could be stopped.
+/// While `start` waits for a dead client, there is no Proxmox VE task yet that could be stopped.
 #[test]
 fn a_guest_that_is_stopped_while_a_start_by_hand_waits_stays_down() {
     let mut boot = Boot::on(Lab::own(&["--watch-timeout", "15"]));
@@ -958,8 +960,8 @@ fn a_guest_that_is_stopped_while_a_start_by_hand_waits_stays_down() {
     assert!(!boot.runs(vmid) && !ended.success(), "{ended}: {}", said(&boot));
 }
 
-/// The OSDs come back one after the other. Each time the placement groups are inactive for a
-/// moment, also while the first guest still waits for its client that died.
+/// The OSDs come back one after the other. Each time the placement groups are briefly inactive,
+/// even while the first guest is still waiting for its dead client's watch to expire.
 #[test]
 fn the_first_guest_comes_first_if_the_osds_are_late() {
     let mut boot = Boot::on(Lab::own(&["--watch-timeout", "15", "--manager"]));

@@ -1,6 +1,6 @@
-//! `leave` against reality: three hosts' worth of Ceph daemons, guests on all of them, and a host
-//! that really goes down. Exactly the guests freeze that were named. RBD_PREFLIGHT_LEAVE_LAYOUTS=N
-//! does that with N random layouts.
+//! Checks the predictions of `leave` against the Ceph daemons of three hosts, with guests on all of
+//! them. When a host really goes down, exactly the guests that `leave` named must freeze.
+//! RBD_PREFLIGHT_LEAVE_LAYOUTS=N repeats this with N random layouts.
 
 use crate::common::node::{DEFAULT, Node, Ran};
 use crate::common::{Lab, executable, succeed, wait_until};
@@ -17,14 +17,14 @@ const LAB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab");
 const BINARY: &str = env!("CARGO_BIN_EXE_rbd-preflight");
 const HOSTS: [&str; 3] = ["pve1", "pve2", "pve3"];
 const COROSYNC: &str = "/etc/pve/corosync.conf";
-/// Long enough for Ceph to find its groups anew on a busy machine.
+/// Long enough for the placement groups to peer again on a busy machine.
 const LONG: Duration = Duration::from_secs(120);
 
-/// How long a write may take on a busy machine while a node comes back: a new monitor holds up the
-/// placement groups that look for their OSDs.
+/// How long a write may take on a busy machine while a node comes back: a monitor that rejoins
+/// delays the placement groups that are peering.
 const ROOM: Duration = Duration::from_secs(5);
 
-/// Numbers that are the same in each run with one seed (xorshift).
+/// A xorshift random number generator: the same seed gives the same sequence.
 struct Dice(u64);
 
 impl Dice {
@@ -40,13 +40,12 @@ impl Dice {
     }
 }
 
-/// A pool: its name, the copies of its objects, how many of them it needs, and whether each is on
-/// another host.
+/// A pool's name, `size`, `min_size`, and whether each replica is on a different host.
 type Pool = (&'static str, u8, u8, bool);
 
-/// Pools that lose nothing with one host.
+/// Pools that tolerate the loss of one host.
 const SOUND: [Pool; 2] = [("three", 3, 2, true), ("two", 2, 1, true)];
-/// Pools as people have them too.
+/// Pools that do not, but that are also found in practice.
 const FRAGILE: [Pool; 4] =
     [("both", 2, 2, true), ("careless", 2, 1, false), ("single", 1, 1, false), ("all", 3, 3, true)];
 
@@ -54,7 +53,7 @@ fn names(pools: &[Pool]) -> Vec<&'static str> {
     pools.iter().map(|(name, ..)| *name).collect()
 }
 
-/// Three nodes of one cluster, each with a root of its own, whose Ceph daemons are as many hosts'.
+/// A cluster of three nodes, each with its own root directory and its own Ceph daemons.
 struct Cluster {
     one: Node,
     others: Vec<tempfile::TempDir>,
@@ -79,7 +78,7 @@ impl Cluster {
         one.write(COROSYNC, &format!("nodelist {{\n{}}}\n", HOSTS.map(node).concat()));
         one.write("/etc/pve/rbd-preflight/x", "");
         std::fs::create_dir_all(one.path("/etc/pve/priv/lock")).unwrap();
-        // A node that runs, and its clock.
+        // The boot ID, uptime and systemd state of a running node.
         one.write("/proc/sys/kernel/random/boot_id", "first\n");
         one.write("/proc/uptime", "5000.00 1.00\n");
         one.write("/state", "running\n");
@@ -92,13 +91,13 @@ impl Cluster {
                 "value": "1" }),
             json!({ "prefix": "osd crush rule \
                 create-replicated", "name": "anywhere", "root": "default", "type": "osd" }),
-            // An OSD that is stopped for a reboot stays in its groups.
+            // With `noout`, an OSD that is stopped for a reboot keeps its placement groups.
             json!({ "prefix": "osd set", "key": "noout" }),
         ]);
         cluster
     }
 
-    /// Makes pools, each with an image that clones can have for a parent.
+    /// Creates the pools, each with a base image that clones can use as their parent.
     fn pools(&mut self, pools: &[Pool]) {
         let commands = pools.iter().flat_map(|(pool, size, min_size, apart)| {
             let rule = if *apart { "replicated_rule" } else { "anywhere" };
@@ -134,7 +133,7 @@ impl Cluster {
         );
     }
 
-    /// Gives the monitors commands in JSON over one connection.
+    /// Sends JSON commands to the monitors over a single connection.
     fn monitors(&self, commands: &[Value]) {
         let mut python = Command::new("/usr/bin/python3");
         python
@@ -147,7 +146,7 @@ impl Cluster {
         assert!(python.wait().unwrap().success());
     }
 
-    /// Waits until every placement group of these pools knows where it stands.
+    /// Waits until every placement group of these pools is in a stable state.
     fn settle(&self, pools: &[&str]) {
         wait_until("the placement groups are settled", LONG, || {
             let stats = self.one.lab.ceph(&["pg", "dump", "pgs_brief", "--format", "json"]);
@@ -168,7 +167,8 @@ impl Cluster {
         });
     }
 
-    /// A running guest with a disk in one of these pools.
+    /// Creates a running guest with a random disk in one of these pools, and returns its VMID and
+    /// image.
     fn guest(&mut self, dice: &mut Dice, pools: &[&str]) -> (u32, String) {
         self.next += 1;
         let (vmid, pool, node) = (self.next, dice.one_of(pools), dice.one_of(&HOSTS));
@@ -203,7 +203,7 @@ impl Cluster {
         self.one.write(&format!("/proc/{vmid}/cmdline"), &format!("/usr/bin/kvm\0-id\0{vmid}\0"));
     }
 
-    /// What corosync sees of a node.
+    /// Sets whether corosync sees the node as online.
     fn online(&self, node: &str, online: bool) {
         let members = std::fs::read_to_string(self.one.path("/etc/pve/.members")).unwrap();
         let (before, after) = members.split_once(&format!("\"{node}\": {{")).unwrap();
@@ -211,14 +211,14 @@ impl Cluster {
             format!("\"online\": {}", u8::from(!online)),
             format!("\"online\": {}", u8::from(online)),
         );
-        // Another node may be reading it.
+        // Replace the file atomically, because another node may be reading it.
         let new = self.one.path("/etc/pve/.members.new");
         std::fs::write(&new, format!("{before}\"{node}\": {{{}", after.replacen(&from, &to, 1)))
             .unwrap();
         std::fs::rename(new, self.one.path("/etc/pve/.members")).unwrap();
     }
 
-    /// Where a node's file tree is.
+    /// Returns the node's root directory.
     fn root(&self, host: &str) -> PathBuf {
         match HOSTS[1..].iter().position(|other| *other == host) {
             Some(other) => self.others[other].path().to_owned(),
@@ -226,12 +226,12 @@ impl Cluster {
         }
     }
 
-    /// Writes a file of one node alone.
+    /// Writes a file on this node only.
     fn write_on(&self, host: &str, file: &str, text: &str) {
         std::fs::write(self.root(host).join(file), text).unwrap();
     }
 
-    /// The real binary, to be run on a node.
+    /// Returns a command that runs the real binary on this node.
     fn on<const N: usize>(&self, host: &str, arguments: [&str; N]) -> Command {
         let (mut command, root) = (self.one.command(arguments), self.root(host));
         let path = format!("{}:{}", root.join("bin").display(), std::env::var("PATH").unwrap());
@@ -255,8 +255,8 @@ impl Cluster {
         self.online(host, true);
     }
 
-    /// Gives the other nodes what pve1 has now, and lets them answer for themselves. All have one
-    /// /etc/pve.
+    /// Copies pve1's files to the other nodes, and makes each node answer over ssh. All nodes share
+    /// one /etc/pve.
     fn sync(&self) {
         let shared = self.one.path("/etc/pve");
         for name in HOSTS {
@@ -283,7 +283,7 @@ impl Cluster {
         }
     }
 
-    /// What `leave` says, and whom it names as freezing.
+    /// Runs `leave --json` for this host, and validates the report against the schema.
     fn leave(&self, host: &str) -> Said {
         let ran = Ran::of(self.one.command(["leave", host, "--json"]));
         let said: Value =
@@ -297,10 +297,10 @@ impl Cluster {
     }
 }
 
-/// What `leave` says, its exit code, and whom it names as freezing.
+/// The JSON report of `leave`, its exit code, and the guests that it expects to freeze.
 type Said = (Value, i32, BTreeSet<u32>);
 
-/// The codes of its reasons.
+/// Returns the codes of the reasons in the report.
 fn reasons((said, ..): &Said) -> Vec<&str> {
     said["reasons"]
         .as_array()
@@ -310,7 +310,7 @@ fn reasons((said, ..): &Said) -> Vec<&str> {
         .collect()
 }
 
-/// A program that writes to an image all the while.
+/// A process that writes to an image continuously.
 struct Writing {
     child: Child,
     ask: ChildStdin,
@@ -335,7 +335,7 @@ impl Writing {
         line
     }
 
-    /// The longest time that a write took since this was asked before.
+    /// Returns the duration of the slowest write since the previous call.
     fn longest(&mut self) -> Duration {
         writeln!(self.ask).unwrap();
         Duration::from_secs_f64(self.read().trim().parse().unwrap())
@@ -349,7 +349,7 @@ impl Drop for Writing {
     }
 }
 
-/// The guests' programs, which have their images open.
+/// A process that stands in for the guests and keeps their images open.
 struct Guests {
     child: Child,
     ask: ChildStdin,
@@ -379,7 +379,8 @@ impl Guests {
         line.split_whitespace().map(waits).collect()
     }
 
-    /// The guests that wait for a disk; with `write` they first write everywhere.
+    /// Returns the guests that are blocked on I/O. If `word` is `write`, they first write all over
+    /// their disks.
     fn waiting(&mut self, word: &str) -> BTreeSet<u32> {
         writeln!(self.ask, "{word}").unwrap();
         self.read()
@@ -393,22 +394,22 @@ impl Drop for Guests {
     }
 }
 
-/// Opens new guests' disks in some pools.
+/// Creates ten guests with disks in these pools, and opens the disks.
 fn guests(cluster: &mut Cluster, dice: &mut Dice, pools: &[&str]) -> Guests {
     let guests = (0..10).map(|_| cluster.guest(dice, pools)).collect();
     cluster.sync();
     Guests::open(&cluster.one.lab, guests)
 }
 
-/// Takes a host down, and compares who freezes with whom `leave` named before.
+/// Takes a host down, and asserts that exactly the guests that `leave` predicted freeze.
 fn assert_named_freeze(cluster: &Cluster, guests: &mut Guests, host: &str, context: &str) {
     let (said, code, named) = cluster.leave(host);
     let title = format!("{host} leaves, {context}");
     let context = format!("{title}: {said:#}\n{:?}", guests.all);
     let yes = said["reasons"] == json!([]);
     assert_eq!((code, &said["may_go_down"]), (if yes { 0 } else { 3 }, &json!(yes)), "{context}");
-    // An OSD takes its leave of the monitors, in a moment. Where they lose their majority, it comes
-    // too late for that.
+    // An OSD that shuts down notifies the monitors, which takes a moment. If they lose their
+    // quorum, that notification comes too late, so stop the monitors first in that case.
     let majority_lost = said["reasons"][0]["code"] == "monitors-without-majority";
     let order = if majority_lost { ["mon", "osd"] } else { ["osd", "mon"] };
     order.iter().for_each(|kind| cluster.lab(&["host-down", host, kind]));
@@ -420,7 +421,7 @@ fn assert_named_freeze(cluster: &Cluster, guests: &mut Guests, host: &str, conte
     eprintln!("{title}: {} of {} froze", named.len(), guests.all.len());
 }
 
-/// All daemons run again, and all guests have written what they waited for.
+/// Brings the hosts back up, waits for all blocked writes to complete, and removes the guests.
 fn recover(cluster: &Cluster, mut guests: Guests, hosts: &[&str]) {
     for host in hosts {
         cluster.lab(&["host-up", host]);
@@ -437,7 +438,8 @@ fn recover(cluster: &Cluster, mut guests: Guests, hosts: &[&str]) {
     cluster.settle(&cluster.pools);
 }
 
-/// The three steps of docs/reboot-a-node.md: yes, no while another node is away, and yes again.
+/// Follows the three steps of docs/reboot-a-node.md: `leave` says yes, then no while another node
+/// is down, then yes again.
 #[test]
 fn exactly_the_guests_freeze_that_are_named() {
     let mut cluster = Cluster::new("pve1=mon,osd pve2=mon,osd,osd pve3=mon,osd");
@@ -506,8 +508,7 @@ fn a_node_that_has_just_gone_down_keeps_the_next_one_up() {
     assert_eq!((code, named), (3, [101].into()), "{said:#}");
 }
 
-/// Three nodes, and a guest that runs on pve1 with a disk in a pool that can do without one of
-/// them.
+/// Returns three nodes, with a guest running on pve1 whose pool tolerates the loss of one node.
 fn three_nodes(hosts: &str) -> Cluster {
     let mut cluster = Cluster::new(hosts);
     cluster.pools(&SOUND[..1]);
@@ -517,7 +518,7 @@ fn three_nodes(hosts: &str) -> Cluster {
     cluster
 }
 
-/// The node that was told so is still up: it shuts its guests down.
+/// The node that was cleared to go down is still up, because it is shutting down its guests.
 #[test]
 fn a_yes_that_is_acted_on_holds_the_other_nodes_back() {
     let cluster = three_nodes("pve1=mon,osd pve2=mon,osd pve3=mon,osd");
@@ -539,7 +540,8 @@ fn a_yes_that_is_acted_on_holds_the_other_nodes_back() {
     let cancelled = Ran::of(cluster.on("pve2", ["leave", "--cancel"]));
     assert_eq!((cancelled.code, answer("pve3")), (0, 0), "{cancelled:?}");
 
-    // It has a quarter of an hour to begin, and as long as it takes to shut down.
+    // The reservation allows a quarter of an hour to begin the shutdown, and then lasts until it
+    // ends.
     promise();
     cluster.write_on("pve2", "proc/uptime", "5900.00 1.00\n");
     cluster.write_on("pve2", "state", "stopping\n");
@@ -547,7 +549,7 @@ fn a_yes_that_is_acted_on_holds_the_other_nodes_back() {
     assert_eq!(Ran::of(cluster.on("pve2", ["leave", "--cancel"])).code, 4, "it is going down");
     cluster.write_on("pve2", "state", "running\n");
     assert_eq!(answer("pve3"), 0);
-    // Nor does it need a promise to be on its way.
+    // A node that is shutting down counts as down even without a reservation.
     Ran::of(cluster.on("pve2", ["leave", "--cancel"]));
     cluster.write_on("pve2", "state", "stopping\n");
     assert_eq!(answer("pve3"), 3);
@@ -557,7 +559,7 @@ fn a_yes_that_is_acted_on_holds_the_other_nodes_back() {
     cluster.write_on("pve2", "proc/sys/kernel/random/boot_id", "second\n");
     assert_eq!(answer("pve3"), 0, "it has rebooted");
 
-    // What the others cannot be told is no yes.
+    // `leave` does not say yes if it cannot share the reservation with the other nodes.
     let members = std::fs::read_to_string(cluster.one.path("/etc/pve/.members")).unwrap();
     cluster.one.write("/etc/pve/.members", &members.replace("\"quorate\": 1", "\"quorate\": 0"));
     assert_eq!(answer("pve3"), 1, "without quorum this node may not know what was promised");
@@ -573,8 +575,8 @@ fn a_yes_that_is_acted_on_holds_the_other_nodes_back() {
     wait.wait().unwrap();
 }
 
-/// A rolling upgrade that one node drives: the node that goes down next has an older release, which
-/// says neither which boot this is nor which of Ceph's daemons run there.
+/// One node drives a rolling upgrade. The node that goes down next runs an older release, which
+/// reports neither its boot ID nor its Ceph daemons.
 #[test]
 fn a_node_with_an_older_release_may_go_down() {
     let cluster = three_nodes("pve1=mon,osd pve2=mon,osd pve3=mon,osd");
@@ -593,7 +595,7 @@ fn a_node_with_an_older_release_may_go_down() {
 #[test]
 fn a_node_is_needed_for_more_than_the_ceph_of_proxmox_ve() {
     let mut cluster = three_nodes("pve1=mon,osd,mds pve2=mon,osd,mds pve3=mon,osd");
-    // A fourth node without Ceph is away: two of four votes would be left.
+    // A fourth node without Ceph is offline, so only two of four votes would be left.
     let read = |file| std::fs::read_to_string(cluster.one.path(file)).unwrap();
     let (members, corosync) = (read("/etc/pve/.members"), read(COROSYNC));
     let fourth = "  node {\n    name: pve4\n    quorum_votes: 1\n  }\n}\n";
@@ -630,7 +632,7 @@ fn a_node_is_needed_for_more_than_the_ceph_of_proxmox_ve() {
     cluster.lab(&["host-up", "pve1", "mds"]);
     servers("up:active} 1 up:standby");
 
-    // The same daemons, set up by somebody else than Proxmox VE.
+    // The same daemons, but as an external cluster that Proxmox VE does not manage.
     cluster.pools(&FRAGILE[..1]);
     cluster.one.lab.rbd(&["create", "both/vm-102-disk-0", "--size", "8M", "--object-size", "64K"]);
     cluster.running(102, "pve1", "memory: 16\nscsi0: far:vm-102-disk-0,size=8M\n");
@@ -643,7 +645,7 @@ fn a_node_is_needed_for_more_than_the_ceph_of_proxmox_ve() {
     assert_eq!((said.1, &said.2), (3, &[102].into()), "{:#}", said.0);
 }
 
-/// Each node has a program that updates it and calls `leave --wait && reboot`.
+/// Each node runs an updater that calls `leave --wait && reboot`.
 #[test]
 fn nodes_that_would_reboot_at_once_go_one_after_another() {
     let cluster = three_nodes("pve1=mon,osd pve2=mon,osd pve3=mon,osd");
@@ -688,12 +690,13 @@ fn nodes_that_would_reboot_at_once_go_one_after_another() {
     assert!(together <= 2 * alone.max(ROOM), "{together:?}, and {alone:?} as one node rebooted");
 }
 
-/// Two data centres, whose pools need an OSD in each (`peering_crush_bucket_count`), and a third
-/// monitor elsewhere. Ceph itself counts copies alone: `osd ok-to-stop` says yes.
+/// A stretch cluster: two data centres, whose pools need an OSD in each
+/// (`peering_crush_bucket_count`), and a tiebreaker monitor elsewhere. Ceph only counts replicas,
+/// so `osd ok-to-stop` says yes.
 #[test]
 #[ignore = "by hand: a minute"]
 fn a_stretched_cluster_does_without_a_site_only_if_all_of_it_is_down() {
-    // The last monitor of pve3 is the eastern one that stays up.
+    // The last monitor of pve3 belongs to the eastern site, and stays up.
     let mut cluster = Cluster::new("pve1=mon,osd,osd pve2=mon,osd,osd pve3=mon,mon,mon");
     let sites = r#"set -e
         for site in east west; do
@@ -727,7 +730,7 @@ fn a_stretched_cluster_does_without_a_site_only_if_all_of_it_is_down() {
     recover(&cluster, running, &["pve1"]);
 }
 
-/// By hand: RBD_PREFLIGHT_LEAVE_LAYOUTS says how many clusters there are to be.
+/// Run by hand: RBD_PREFLIGHT_LEAVE_LAYOUTS sets the number of random clusters.
 #[test]
 fn exactly_the_guests_freeze_that_are_named_whatever_the_layout() {
     let layouts =
@@ -756,8 +759,8 @@ fn exactly_the_guests_freeze_that_are_named_whatever_the_layout() {
                 }
                 fault => {
                     let mut running = guests(&mut cluster, &mut dice, &names(&SOUND));
-                    // With its monitors the others may have no majority any more, and nobody
-                    // answers.
+                    // Stopping the host's monitors too could cost the quorum, and then Ceph would
+                    // not answer at all.
                     let whole = fault == 2
                         && hosts.matches("mon").count() == 3
                         && !hosts.contains("mon,mon");

@@ -1,5 +1,5 @@
-//! How the output looks: colours on a terminal only and by NO_COLOR's leave, the hook plain, little
-//! where little is asked.
+//! How the output looks: colours only on a terminal and without NO_COLOR, plain text from the hook,
+//! and little output with `--quiet`.
 
 use crate::common::node::{Node, Ran, new_vmid};
 use regex::Regex;

@@ -1,5 +1,5 @@
-//! What needs a real Ceph, and no kernel of its own: a module for each thing that is tried.
-//! `tests/run` gives it its lab (RBD_PREFLIGHT_LAB); `cargo test` alone leaves it out.
+//! Tests that need a real Ceph but no kernel of their own, with one module per topic. `tests/run`
+//! provides the lab (RBD_PREFLIGHT_LAB); a plain `cargo test` skips them.
 #![allow(clippy::unwrap_used)] // a helper that fails must fail the test
 
 #[path = "../common/mod.rs"]

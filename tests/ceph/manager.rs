@@ -1,5 +1,5 @@
-//! A real manager that flattens a guest's disk: it is no second writer, and a writer beside it
-//! still is one.
+//! A real Ceph manager flattens a guest's disk. The manager does not count as a second writer, but
+//! any other client that has the disk open still does.
 
 use crate::common::node::{Node, codes, finding, new_vmid};
 use crate::common::{Lab, wait_until};
@@ -7,10 +7,10 @@ use crate::examples::faults;
 use serde_json::Value;
 use std::time::Duration;
 
-/// The manager starts its tasks when it comes to it, and the machine may be busy.
+/// The manager does not start its tasks right away, and the machine may be busy.
 const LONG: Duration = Duration::from_secs(240);
 
-/// The addresses of those who have an image open.
+/// Returns the addresses of the image's watchers.
 fn watchers(node: &Node, spec: &str) -> Vec<String> {
     let status = node.lab.rbd_json(&["status", spec]);
     let all = status["watchers"].as_array().unwrap().iter();
@@ -23,8 +23,9 @@ fn flattens(node: &Node, spec: &str) -> bool {
     tasks.as_array().unwrap().iter().any(of_it)
 }
 
-/// While the manager flattens one image, the task for another one waits: who has that one open is a
-/// second writer, also for a user that may not know the manager's clients.
+/// While the manager flattens one image, its task for another image is queued. A client that has
+/// that other image open is a second writer, even if the Ceph user may not list the manager's
+/// clients.
 fn assert_a_waiting_task_explains_nobody(node: &Node, base: &str, flattened: &str) {
     let vmid = new_vmid();
     let spec = format!("rbd/vm-{vmid}-disk-0");
@@ -44,7 +45,7 @@ fn a_disk_that_the_manager_flattens_is_told_and_starts_and_a_writer_beside_it_is
     let node = Node::on(Lab::own(&["--watch-timeout", "10", "--manager"]));
     let vmid = new_vmid();
     let (base, spec) = (format!("rbd/base-{vmid}-disk-0"), format!("rbd/vm-{vmid}-disk-0"));
-    // Four million objects, and each is asked for: this is not over before the test is.
+    // The flatten visits each of four million objects, so it outlasts the test.
     let features = ["--image-feature", "layering,exclusive-lock"];
     node.lab.rbd(&[&["create", &base, "--size", "16T"], &features[..]].concat());
     node.lab.rbd(&["snap", "create", &format!("{base}@s"), "--no-progress"]);
@@ -85,8 +86,8 @@ fn a_disk_that_the_manager_flattens_is_told_and_starts_and_a_writer_beside_it_is
     let wrong = faults("docs/survey.schema.json", "", &survey);
     assert!(wrong.is_empty(), "not a survey:\n{wrong}");
 
-    // A user that may not ask the monitors knows by the pool that it may be the manager, and no
-    // more.
+    // A user that may not query the monitors can only tell from the pool that the watcher may be
+    // the manager.
     node.storage("vms", "pool rbd; username vms");
     std::fs::copy(node.lab.keyring("vms"), node.path("/etc/pve/priv/ceph/vms.keyring")).unwrap();
     let admin = node.path("/etc/pve/priv/ceph.client.admin.keyring");
@@ -104,7 +105,7 @@ fn a_disk_that_the_manager_flattens_is_told_and_starts_and_a_writer_beside_it_is
         "{report:#}"
     );
     assert_a_waiting_task_explains_nobody(&node, &base, &spec);
-    // With client.admin's keyring on the node it is known.
+    // With client.admin's keyring on the node, the watcher is identified as the manager.
     std::fs::copy(node.lab.keyring("admin"), &admin).unwrap();
     let report = node.check(vmid);
     assert!(

@@ -1,30 +1,31 @@
-//! Fifty hooks of fifty guests at once on a real Ceph. The same on a dead kernel client is
-//! `tests/kernel`.
+//! Runs the hooks of fifty guests at once on a real Ceph. `tests/kernel` does the same with a dead
+//! kernel client.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// As many guests, and as many hooks.
+/// The number of guests, and so of concurrent hooks.
 const GUESTS: usize = 50;
-/// One hook may take this much memory, in KiB: librados' threads and caches are most of it.
+/// The memory limit for one hook, in KiB. librados' threads and caches account for most of it.
 const MEMORY: i64 = 96 << 10;
 
-/// How a hook ended, and the most memory it had, in KiB.
+/// A hook's result, its peak memory in KiB, and when it exited.
 struct Ended {
     ran: Ran,
     memory: i64,
     at: Instant,
 }
 
-/// Waits for one child, with what only `wait4` tells.
+/// Waits for the child, and returns its exit status and its peak memory, which only `wait4`
+/// reports.
 #[allow(unsafe_code)] // `wait4` has no safe wrapper in std or nix
 fn wait(child: &Child) -> (ExitStatus, i64) {
     let (mut status, mut usage) = (0, std::mem::MaybeUninit::<libc::rusage>::zeroed());
     let pid = i32::try_from(child.id()).unwrap();
-    // SAFETY: both point to memory of the right size, the child is ours and waited for once; zeroes
-    // are a rusage.
+    // SAFETY: both pointers refer to memory of the right size, and the child is ours and is waited
+    // for only once. All zeroes are a valid `rusage`.
     let usage = unsafe {
         assert_eq!(libc::wait4(pid, &mut status, 0, usage.as_mut_ptr()), pid);
         usage.assume_init()
@@ -48,9 +49,9 @@ fn start(node: &Node, vmid: u32) -> std::thread::JoinHandle<Ended> {
     })
 }
 
-/// Linked clones of one base image; every fifth has journaling, and two guests name one image. All
-/// are ready at the end, each image was changed once, and no guest waited for another's longest
-/// repair.
+/// The disks are linked clones of one base image. Every fifth has journaling, and two guests share
+/// one image. In the end all guests are ready, each repair was made once, and no healthy guest has
+/// waited for the slowest repair.
 #[test]
 fn fifty_guests_start_at_once() {
     let node = Node::new();
@@ -60,7 +61,7 @@ fn fifty_guests_start_at_once() {
     let guests: Vec<u32> = (0..GUESTS).map(|_| new_vmid()).collect();
     let (shared, ill): (u32, Vec<u32>) = (guests[0], guests.iter().copied().step_by(5).collect());
     for &vmid in &guests {
-        // The second guest names the first one's disk.
+        // The second guest shares the first one's disk.
         let owner = if vmid == guests[1] { shared } else { vmid };
         if owner == vmid {
             let features =
@@ -104,7 +105,7 @@ fn fifty_guests_start_at_once() {
     }
     for vmid in &ill {
         let features = node.features(&format!("rbd/vm-{vmid}-disk-0"));
-        // A clone of format 2 has `operations` besides.
+        // A format 2 clone also has the `operations` feature.
         let wanted = ["layering", "exclusive-lock", "object-map", "fast-diff", "operations"];
         assert_eq!(features, wanted, "guest {vmid}");
         assert_eq!(
@@ -113,8 +114,7 @@ fn fifty_guests_start_at_once() {
             "guest {vmid}"
         );
     }
-    // Each change was made once, also where two guests name the image, and nothing is left half
-    // done.
+    // Each change was made once, even on the shared image, and none was left unfinished.
     let journal = node.journal();
     let disabled = |record: &&serde_json::Value| {
         record["phase"] == "outcome"

@@ -1,19 +1,19 @@
-//! Two sites with a Ceph each, and real rbd-mirror daemons between them: a guest starts where its
-//! images are primary, although the other site's daemon has them open, and nowhere else.
+//! Two sites, each with its own Ceph and a real rbd-mirror daemon. A guest starts only where its
+//! images are primary, even though the other site's daemon has them open.
 
 use crate::common::node::{DEFAULT, Node, Ran};
 use crate::common::{Lab, wait_until};
 use std::process::Command;
 use std::time::Duration;
 
-/// Mirroring takes its time, and the machine may be busy: 11 s for the whole test if it is not.
+/// Mirroring is slow, and the machine may be busy. On an idle machine the whole test takes 11 s.
 const LONG: Duration = Duration::from_secs(240);
-/// A guest whose image is mirrored by snapshots, and one by its journal. librbd opens both: no
-/// kernel maps a journal.
+/// One guest with snapshot-based mirroring and one with journal-based mirroring. Both use librbd,
+/// because krbd does not support journaling.
 const IMAGES: [(u32, &str, &str); 2] =
     [(100, "snapshot", DEFAULT), (200, "journal", "layering,exclusive-lock,journaling")];
 
-/// A site, and the name that it has for the other one.
+/// A site, with the name by which its peer knows it.
 struct Site {
     node: Node,
     name: &'static str,
@@ -30,8 +30,8 @@ impl Site {
         Self { node, name }
     }
 
-    /// Starts its rbd-mirror; the end of its lab is the daemon's too. It knows no `--conf` for the
-    /// cluster that it is in.
+    /// Starts the site's rbd-mirror, which is stopped together with the lab. The daemon does not
+    /// take `--conf` for its local cluster.
     fn start_daemon(&self) {
         let lab = &self.node.lab;
         let user = format!("client.rbd-mirror.{}", self.name);
@@ -69,14 +69,15 @@ impl Site {
         command.output().unwrap().status.success()
     }
 
-    /// The addresses of those who have a guest's image open.
+    /// Returns the addresses of the watchers of the guest's image.
     fn watchers(&self, vmid: u32) -> Vec<String> {
         let status = self.node.lab.rbd_json(&["status", &format!("rbd/vm-{vmid}-disk-0")]);
         let all = status["watchers"].as_array().unwrap().iter();
         all.map(|watcher| watcher["address"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// The guests start here, and the daemon at the image is told.
+    /// Asserts that the guests may start here, and that the mirror daemon is not reported as a
+    /// writer.
     fn assert_starts(&self) {
         for (vmid, mode, _) in IMAGES {
             let ran = self.hook(vmid);
@@ -88,7 +89,7 @@ impl Site {
         }
     }
 
-    /// They do not: the images are copies here.
+    /// Asserts that the guests may not start here, because their images are non-primary.
     fn assert_refuses(&self) {
         for (vmid, mode, _) in IMAGES {
             let ran = self.hook(vmid);
@@ -97,7 +98,7 @@ impl Site {
     }
 }
 
-/// The images are primary here and copies there from now on.
+/// Demotes the images at `from` and promotes them at `to`.
 fn turn(from: &Site, to: &Site) {
     for (vmid, mode, _) in IMAGES {
         wait_until(&format!("{mode}: demoted"), LONG, || from.mirror("demote", vmid));
@@ -139,7 +140,7 @@ fn a_mirrored_guest_starts_at_its_primary_site_and_only_there() {
         a.node.image(&format!("rbd/vm-{vmid}-disk-0"), features);
         a.node.lab.rbd(&["mirror", "image", "enable", &format!("rbd/vm-{vmid}-disk-0"), mode]);
     }
-    // `rbd mirror image status` would ask a manager, which the labs have none of.
+    // `rbd mirror image status` needs a manager, and these labs have none.
     let copied = |vmid: u32| {
         let info =
             b.node.lab.try_rbd(&["info", "--format", "json", &format!("rbd/vm-{vmid}-disk-0")]);
@@ -156,7 +157,7 @@ fn a_mirrored_guest_starts_at_its_primary_site_and_only_there() {
     assert!(told.contains(&format!("rbd-mirror at {} copies it", a.watchers(100)[0])), "{told}");
     b.assert_refuses();
 
-    // A real writer beside the daemon.
+    // A real writer in addition to the daemon.
     let daemons = a.watchers(100);
     let writer = a.node.lab.writer(&"rbd/vm-100-disk-0");
     let address = a.watchers(100).into_iter().find(|address| !daemons.contains(address)).unwrap();

@@ -1,12 +1,12 @@
-//! What is away for a moment before a start: quorum, Proxmox VE's files, the cluster. A start that
-//! Proxmox VE alone would make, or that the tool could save, is not refused for it.
+//! Brief outages before a start: of the quorum, of /etc/pve, or of Ceph. The hook must not refuse a
+//! start that would succeed without it, or that a repair could save.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{Lab, wait_until};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-/// On a machine that is slow and busy.
+/// Long enough for a slow, busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
 fn hook_begins(node: &Node, vmid: u32) -> Child {
@@ -15,7 +15,7 @@ fn hook_begins(node: &Node, vmid: u32) -> Child {
     command.spawn().unwrap()
 }
 
-/// The hook's parent, this process, is a task of Proxmox VE's.
+/// Makes this process, which is the hook's parent, look like a Proxmox VE task of this kind.
 fn is_started_by(node: &Node, kind: &str) {
     let parent = format!("/proc/{}", std::process::id());
     node.write(&format!("{parent}/stat"), "1 (worker) S 0 1 1 0");
@@ -60,7 +60,8 @@ fn an_empty_etc_pve_hides_no_second_writer() {
     std::fs::rename(&mounted, &away).unwrap();
     std::fs::create_dir(&mounted).unwrap();
     let mut hook = hook_begins(&node, vmid);
-    // As long as a restart takes at least. A hook that begins later than this finds all in order.
+    // A restart takes at least this long. A hook that is slower than this to begin finds /etc/pve
+    // back in place.
     std::thread::sleep(Duration::from_secs(2));
     assert!(hook.try_wait().unwrap().is_none(), "it did not wait: {}", said(&node));
     std::fs::remove_dir(&mounted).unwrap();
@@ -69,8 +70,8 @@ fn an_empty_etc_pve_hides_no_second_writer() {
     assert!(writer.alive());
 }
 
-/// A node lost its power and is back at once, so its own client of before has the disk open for
-/// some seconds more. When they are over, Ceph does not answer.
+/// A node lost power and came back at once, so its client from before the reboot still watches the
+/// disk for some seconds. By the time that watch should have expired, Ceph does not answer.
 #[test]
 fn a_dead_client_is_not_held_against_a_start_while_nobody_can_say_whether_it_is_gone() {
     let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
@@ -91,7 +92,8 @@ fn a_dead_client_is_not_held_against_a_start_while_nobody_can_say_whether_it_is_
     assert_eq!(hook.wait().unwrap().code(), Some(0), "{}", said(&node));
 }
 
-/// Nobody repeats a start that was refused at boot. A person can.
+/// Nothing retries a start that was refused at boot, whereas the administrator can retry a manual
+/// one.
 #[test]
 fn at_boot_a_silent_cluster_is_left_to_proxmox_ve_and_a_person_gets_an_answer() {
     let (node, vmid) = (Node::new(), new_vmid());
@@ -119,8 +121,8 @@ fn at_boot_a_silent_cluster_is_left_to_proxmox_ve_and_a_person_gets_an_answer() 
     assert!(ran.stderr.contains("cluster-unreachable"), "{ran:?}");
 }
 
-/// After a power cut each guest's own client is gone. QEMU takes its lock over, and no guest waits
-/// for a second look at that client.
+/// After a power cut, each guest's previous client is dead. QEMU breaks that client's lock, so no
+/// guest has to wait for a second check of the client.
 #[test]
 fn at_boot_the_start_itself_breaks_a_lock_that_this_node_has_left() {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);

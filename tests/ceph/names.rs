@@ -1,16 +1,15 @@
-//! An image is its cluster, its place and its id: what has its name elsewhere, or had it before, is
-//! another one. On a real Ceph.
+//! An image is identified by its cluster, pool, namespace and ID. An image that has the same name
+//! elsewhere, or had it earlier, is a different one. These tests use a real Ceph.
 
 use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use serde_json::{Value, json};
 
-/// Repairs a guest; what came of it.
 fn repair(node: &Node, vmid: u32) -> Ran {
     node.run(["repair", &vmid.to_string(), "--yes"])
 }
 
-/// The name of the last run.
+/// Returns the ID of the last run in the journal.
 fn last(node: &Node) -> String {
     node.journal().last().unwrap()["run"].as_str().unwrap().to_owned()
 }
@@ -19,13 +18,12 @@ fn undo(node: &Node, run: &str) -> Ran {
     node.run(["undo", run, "--yes"])
 }
 
-/// The id of an image.
 fn id(lab: &Lab, spec: &str) -> String {
     lab.rbd_json(&["info", spec])["id"].as_str().unwrap().to_owned()
 }
 
-/// Another cluster, as the storage `other` of a node: krbd, its pool `rbd`, by a user that may only
-/// read.
+/// Starts a second cluster and adds it to the node as the krbd storage `other`, with the pool `rbd`
+/// and a read-only user.
 fn second_cluster(node: &Node) -> Lab {
     let other = Lab::own(&[]);
     let env = std::fs::read_to_string(other.directory().join("env")).unwrap();
@@ -36,8 +34,8 @@ fn second_cluster(node: &Node) -> Lab {
     other
 }
 
-/// PVE bug 3969. The change of the second one fails, and the first one's features say nothing of
-/// it.
+/// Proxmox VE bug 3969. The change to the second image fails, and the first image's features must
+/// not be mistaken for its result.
 #[test]
 fn one_name_in_two_clusters_is_two_images() {
     let node = Node::new();
@@ -64,7 +62,7 @@ fn one_name_in_two_clusters_is_two_images() {
     assert_eq!(intent["action"]["target"]["id"], id(&other, &spec));
     assert_eq!(outcome["result"]["result"], "failed", "{records:#?}");
 
-    // Another guest that names it in one of the clusters shares that one.
+    // Another guest that uses the name in one of the clusters shares only that cluster's image.
     node.vm(neighbour, &format!("scsi0: other:{image}\n"));
     let report = node.check(vmid);
     let shared = finding(&report, "image-shared");
@@ -74,7 +72,7 @@ fn one_name_in_two_clusters_is_two_images() {
     assert_eq!(finding(&report, "image-shared")["detail"], format!("also used by guest {vmid}"));
 }
 
-/// `history` tells which image it was.
+/// Asserts that `history` identifies the run's image by its ID and its cluster's fsid.
 fn assert_told(node: &Node, run: &str, id: &str) {
     let told: Value = serde_json::from_str(&node.run(["history", "--json"]).stdout).unwrap();
     let runs = told["runs"].as_array().unwrap();
@@ -110,15 +108,15 @@ fn an_image_that_was_renamed_is_still_the_one() {
     let ran = undo(&node, &run);
     assert!(ran.code == 1 && ran.stdout.contains("there is no such image any more"), "{ran:?}");
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-7\n"));
-    // One that has its name now is left alone.
+    // A new image that has taken the old name is left alone.
     node.image(&spec, DEFAULT);
     let ran = undo(&node, &run);
     assert_eq!((ran.code, node.features(&renamed)), (0, vec!["layering".to_owned()]), "{ran:?}");
     assert_eq!(node.features(&spec), DEFAULT.split(',').collect::<Vec<_>>());
 }
 
-/// The number of a guest is not the guest: it may have been destroyed, and the disk given to a new
-/// one of its number.
+/// A VMID does not identify a guest: the guest may have been destroyed, and its disk given to a new
+/// guest with the same VMID.
 #[test]
 fn another_guest_of_the_number_is_not_the_one_that_a_run_was_for() {
     let (node, vmid, spec) = Node::with_vm("layering");
@@ -142,7 +140,7 @@ fn another_guest_of_the_number_is_not_the_one_that_a_run_was_for() {
     assert_eq!((ran.code, node.features(&spec)), (0, vec!["layering".to_owned()]), "{ran:?}");
 }
 
-/// Format 1 has no id, and no features that it could be given: nothing is tried.
+/// A format 1 image has no ID and supports no features, so no repair is attempted.
 #[test]
 fn an_image_of_format_1_is_left_as_it_is() {
     let (node, vmid) = (Node::new(), new_vmid());
@@ -156,13 +154,13 @@ fn an_image_of_format_1_is_left_as_it_is() {
     assert_eq!((ran.code, node.journal().len()), (0, 0), "{ran:?}");
 }
 
-/// The codes of what is told besides the state of the lab's cluster.
+/// Returns the codes of all findings except `cluster-health`, which is about the lab itself.
 fn stoppers(report: &Value) -> Vec<String> {
     codes(report).into_iter().filter(|code| code != "cluster-health").collect()
 }
 
-/// In the pool, and in a namespace: what was deleted last comes first, and the command that is told
-/// brings it back.
+/// Both in a pool and in a namespace, the most recently deleted image is listed first, and the
+/// suggested command restores it.
 #[test]
 fn an_image_in_the_trash_is_told_with_what_brings_it_back() {
     for (storage, place) in [("ceph-krbd", "rbd"), ("ceph-ns", "pool2/tenant")] {
@@ -197,7 +195,7 @@ fn an_image_in_the_trash_is_told_with_what_brings_it_back() {
     }
 }
 
-/// `ceph osd blocklist add HOST`, as fence agents do: every client of this node is shut out.
+/// Fence agents run `ceph osd blocklist add HOST`, which blocks every client of the node.
 #[test]
 fn a_node_that_is_on_the_blocklist_as_a_whole_is_told_so() {
     let node = Node::on(Lab::own(&[]));
@@ -218,7 +216,7 @@ fn a_node_that_is_on_the_blocklist_as_a_whole_is_told_so() {
             && !ran.stderr.contains("(108)"),
         "{ran:?}"
     );
-    // What QEMU and the kernel would get.
+    // This is the error that QEMU and the kernel would get.
     let rbd = node.lab.try_rbd(&["info", &format!("rbd/vm-{vmid}-disk-0")]);
     let said = String::from_utf8_lossy(&rbd.stderr).into_owned();
     let image = format!("vm-{vmid}-disk-0");

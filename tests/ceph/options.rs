@@ -1,15 +1,16 @@
-//! Options that a release does not know: a copy of the release's own library, in which one option
-//! has another name.
+//! Options that a Ceph release does not know. The tests simulate such a release with a copy of the
+//! installed library in which one option is renamed.
 
 use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, Ran, finding};
 use std::path::{Path, PathBuf};
 
-/// Options that the tool sets and can do without. Left out are those that Ceph itself cannot live
-/// without (the timeouts), and those whose names are no texts in the library.
+/// Options that rbd-preflight sets but can do without. The list omits options that Ceph itself
+/// depends on (the timeouts), and those whose names do not appear as strings in the library.
 const LIKED: [&str; 3] = ["auth_client_required", "err_to_syslog", "rbd_tracing"];
 
-/// The library that knows the options, beside librados or in its own directory.
+/// Returns the path of the library that defines the options, next to librados or in its own
+/// directory.
 fn libceph_common() -> PathBuf {
     let lib = Path::new("/usr/lib");
     let places = std::fs::read_dir(lib).unwrap().map(|entry| entry.unwrap().path());
@@ -20,8 +21,8 @@ fn libceph_common() -> PathBuf {
     found.next().expect("there is no libceph-common.so.2; tests/lab/install installs it")
 }
 
-/// A directory with a copy of the library that does not know the option; `None` if the name stands
-/// in no table there.
+/// Returns a directory with a copy of the library that does not know the option, or `None` if the
+/// library does not contain the option's name.
 fn without(option: &str) -> Option<tempfile::TempDir> {
     let mut bytes = std::fs::read(libceph_common()).unwrap();
     let name = format!("\0{option}\0").into_bytes();
@@ -32,7 +33,7 @@ fn without(option: &str) -> Option<tempfile::TempDir> {
     Some(directory)
 }
 
-/// The real binary, with the libraries of that directory.
+/// Runs the real binary with the libraries in this directory.
 fn run<const N: usize>(node: &Node, arguments: [&str; N], libraries: &Path) -> Ran {
     let mut command = node.command(arguments);
     command.env("LD_LIBRARY_PATH", libraries);
@@ -60,8 +61,8 @@ fn a_release_that_lacks_an_option_starts_its_guests() {
     );
 }
 
-/// Without a keyring the option is needed: the client would prove who it is, to a cluster that
-/// wants no proof.
+/// Without a keyring the option is required: otherwise the client would try to authenticate to a
+/// cluster that does not use authentication.
 #[test]
 fn a_client_that_cannot_be_set_up_is_no_fault_of_the_cluster() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
@@ -97,7 +98,7 @@ fn a_conf_that_is_not_there_is_named() {
     assert!(found["detail"].as_str().unwrap().contains("/etc/pve/ceph.conf"), "{found}");
 }
 
-/// What stands in the first column of the table under a heading of docs/interfaces.md.
+/// Returns the first column of the table under this heading in docs/interfaces.md.
 fn listed(heading: &str) -> Vec<String> {
     let text =
         std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/interfaces.md"))
@@ -120,7 +121,7 @@ fn this_release_knows_what_it_is_said_to_know() {
             ("-p", _) => vec!["-p", "rbd"],
             ("--namespace", _) => vec!["--namespace", ""],
             ("--auth_client_required", value) => vec!["--auth_client_required", value],
-            // The lab gives these itself, in their long forms.
+            // The lab already passes these, in their long forms.
             _ => continue,
         };
         lab.rbd(&[value, vec!["ls"]].concat());
@@ -144,7 +145,7 @@ fn this_release_knows_what_it_is_said_to_know() {
     }
 }
 
-/// What the code passes stands in the list.
+/// docs/interfaces.md lists every option that the code passes to `rbd`.
 #[test]
 fn every_argument_that_is_passed_is_listed() {
     let listed: Vec<String> = ["`rbd`, with the storage's own arguments", "Commands of `rbd`"]

@@ -1,4 +1,4 @@
-//! What a run on one node leaves or does that another node must know: two nodes on one Ceph.
+//! Two nodes on one Ceph: each must recognize what a run on the other is doing or has left behind.
 
 use crate::common::fault::{Fault, Spoiled};
 use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
@@ -7,7 +7,7 @@ use crate::unfinished::{all_there, endless_rebuilds, start, start_by, with_inval
 use std::process::Command;
 use std::time::Duration;
 
-/// The node pve2, to which a guest of pve1 was moved.
+/// Returns a node pve2 to which this guest of pve1 has been moved.
 fn moved(node: &Node, vmid: u32) -> Node {
     let other = Node::new();
     succeed(tool("pve-tree").arg(other.lab.directory()).arg(other.path("/")).arg("pve2"));
@@ -21,13 +21,14 @@ fn hook(node: &Node, vmid: u32) -> Ran {
     node.run(["hook", &vmid.to_string(), "pre-start"])
 }
 
-/// The marks on an image.
+/// Returns the entries that rbd-preflight has written to the image's metadata.
 fn marks(node: &Node, spec: &str) -> Vec<String> {
     let metadata = node.lab.rbd(&["image-meta", "ls", spec]);
     metadata.lines().filter(|line| line.contains("rbd-preflight")).map(str::to_owned).collect()
 }
 
-/// The last try of `start` runs three commands: features off, features on, object map.
+/// The last attempt of `start` runs three commands: it disables the features, enables them again,
+/// and rebuilds the object map.
 #[test]
 fn whatever_a_killed_start_has_left_is_put_right_on_another_node() {
     let cases = [
@@ -46,7 +47,7 @@ fn whatever_a_killed_start_has_left_is_put_right_on_another_node() {
     });
 }
 
-/// `start` on pve1 is killed at a command, and `next` is the next run on pve2.
+/// Kills `start` on pve1 at command number `at`, and then runs `next` on pve2.
 fn killed(at: usize, fault: Fault, next: &str) {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
     let ran = start(&node, vmid, "300", &Spoiled::new(Some((at, fault))));
@@ -62,7 +63,8 @@ fn killed(at: usize, fault: Fault, next: &str) {
     assert_eq!((marks(&other, &spec), other.flags(&spec)), (vec![], vec![]), "{case}");
 }
 
-/// An `rbd` that does `what` for commands that have these words; `$real` is the real one.
+/// Returns a `PATH` with an `rbd` wrapper that runs the shell code `what` for commands that contain
+/// `words`. In that code, `$real` is the real `rbd`.
 fn rbd_that(node: &Node, words: &str, what: &str) -> String {
     let real =
         String::from_utf8(Command::new("which").arg("rbd").output().unwrap().stdout).unwrap();
@@ -123,7 +125,7 @@ fn a_copied_mark_counts_for_nothing_and_goes() {
     let ran = hook(&node, clone);
     assert_eq!((ran.code, marks(&node, &copy)), (0, vec![]), "{ran:#?}");
     assert_eq!(node.features(&copy), ["layering", "deep-flatten", "operations"]);
-    // The image itself gets its features, although Ceph has noted the clone among them.
+    // The parent gets its features back, although cloning has added `operations` to its features.
     let ran = hook(&node, vmid);
     assert_eq!((ran.code, marks(&node, &spec)), (0, vec![]), "{ran:#?}");
     assert!(node.features(&spec).contains(&"exclusive-lock".to_owned()), "{ran:#?}");
@@ -147,7 +149,7 @@ fn a_rebuild_on_another_node_keeps_no_guest_from_starting() {
         "{ran:#?}"
     );
     assert!(!ran.stderr.contains("end its process"), "{ran:#?}");
-    // The mark of a dead run speaks for no other client.
+    // The metadata entry of a dead run does not excuse another client's watch.
     wait_until("Ceph has forgotten the rebuild", Duration::from_secs(60), || watchers() == 0);
     let writer = node.lab.writer(&spec);
     other.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 1\n");

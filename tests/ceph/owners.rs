@@ -1,4 +1,4 @@
-//! Whether the owner of a lock is alive, by all that a real Ceph shows of it.
+//! Whether a lock's owner is alive, judged by everything that a real Ceph shows about it.
 
 use crate::common::node::{DEFAULT, Node};
 use crate::common::{Writer, wait_until};
@@ -20,21 +20,21 @@ fn is_watched(node: &Node, spec: &str) -> bool {
     node.lab.rbd_json(&["status", spec])["watchers"] != json!([])
 }
 
-/// The client is not heard of until Ceph has dropped its watch.
+/// Suspends the client until Ceph has dropped its watch.
 fn lose(node: &Node, spec: &str, writer: &Writer) {
     writer.signal("STOP");
     wait_until("the writer's watch is dropped", LONG, || !is_watched(node, spec));
 }
 
-/// The client is heard of again.
+/// Resumes the client, and waits until it watches the image again.
 fn bring_back(node: &Node, spec: &str, writer: &Writer) {
     writer.signal("CONT");
     wait_until("the writer watches again", LONG, || is_watched(node, spec));
     assert!(writer.alive());
 }
 
-/// Two hitches of the network with a look in each are no proof of a death, although nobody looked
-/// in between.
+/// Two checks that each fall into a separate network outage do not prove that the client is dead,
+/// even if no check ran in between.
 #[test]
 fn a_client_that_came_back_between_two_looks_is_not_gone() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -54,12 +54,13 @@ fn a_client_that_came_back_between_two_looks_is_not_gone() {
     lose(&node, &spec, &writer);
     let second = owner(&node, vmid);
     assert_eq!(second["unwatched_for"], 0, "{second}");
-    // A sign of life makes the first look void at once.
+    // A sign of life immediately discards the earlier observation.
     bring_back(&node, &spec, &writer);
     assert_eq!((owner(&node, vmid), sightings()), (Value::Null, 0));
 }
 
-/// Breaking the lock would take an image from its owner that no storage of this node leads to.
+/// Breaking the lock would also cut the owner off from its other image, which no storage of this
+/// node gives access to.
 #[test]
 fn an_owner_is_alive_whose_other_image_is_on_no_storage_of_this_node() {
     for (options, place) in
@@ -76,8 +77,9 @@ fn an_owner_is_alive_whose_other_image_is_on_no_storage_of_this_node() {
     }
 }
 
-/// A user that may read one pool only: a storage of another node leads on. Where none does, nobody
-/// can look into the other pools, and that is no reason to doubt a death.
+/// The disk's Ceph user may read only one pool, so the other pools are read through storages that
+/// this node does not use. Pools that no storage can read are skipped, and are no reason to doubt
+/// that the owner is dead.
 #[test]
 fn pools_that_a_user_may_not_read_are_read_by_other_storages_or_passed_over() {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);

@@ -1,4 +1,5 @@
-//! Images that do not open although the monitors answer: the monitors are asked where they are.
+//! Images that cannot be opened although the monitors answer. rbd-preflight then asks the monitors
+//! where the images' objects are placed.
 
 use crate::advice::{paste, run_all};
 use crate::common::node::{DEFAULT, Node, alarms, codes, finding, new_vmid};
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 const HOSTS: &str = "pve1=mon,osd pve2=osd pve3=osd";
 
-/// A guest whose pool has a copy on each of three hosts.
+/// Returns a guest whose pool has a replica on each of three hosts.
 fn node_on_three_hosts() -> (Node, u32) {
     let (node, vmid) = (Node::on(Lab::own(&["--hosts", HOSTS])), new_vmid());
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
@@ -18,8 +19,8 @@ fn node_on_three_hosts() -> (Node, u32) {
     (node, vmid)
 }
 
-/// What stops the guest: its sentence and what was seen. Monitors that answer are never called a
-/// cluster that does not.
+/// Returns the summary and detail of the blocker with this code. Also asserts that the cluster is
+/// not reported as unreachable, since its monitors answer.
 fn why_stopped(report: &Value, code: &str) -> (String, String) {
     assert!(!codes(report).contains(&"cluster-unreachable".to_owned()), "{report:#}");
     let found = finding(report, code);
@@ -28,7 +29,7 @@ fn why_stopped(report: &Value, code: &str) -> (String, String) {
     (text("summary"), text("detail"))
 }
 
-/// What is said as soon as the OSDs have heard of a change that stops the guest.
+/// Returns the first report that is not `ready`. The OSDs take a moment to learn of a change.
 fn check_once_stopped(node: &Node, vmid: u32) -> Value {
     let mut report = Value::Null;
     wait_until("the OSDs have heard of it", Duration::from_secs(60), || {
@@ -38,13 +39,13 @@ fn check_once_stopped(node: &Node, vmid: u32) -> Value {
     report
 }
 
-/// The pool's data is all there, and no OSD has to be brought back.
+/// No data is lost, and no OSD has to be brought back.
 #[test]
 fn a_pool_whose_rule_finds_too_few_osds_is_named_with_what_it_lacks() {
     let (node, vmid) = node_on_three_hosts();
     let ceph = |line: &str| node.lab.ceph(&line.split(' ').collect::<Vec<_>>());
 
-    // Somebody gives all OSDs another device class than the pool's rule asks for.
+    // The administrator gives all OSDs a device class that the pool's CRUSH rule does not select.
     let set_class = |class: &str| {
         ceph("osd crush rm-device-class 0 1 2");
         ceph(&format!("osd crush set-device-class {class} 0 1 2"));
@@ -110,7 +111,8 @@ fn an_image_that_waits_for_one_osd_says_for_which() {
     assert_eq!(paste(&node, command).code, 0, "the others have the data too: {command}");
     node.assert_healthy(vmid);
 
-    // What was written while two hosts were off is on the third one alone, and that goes off.
+    // Data that was written while two hosts were down exists only on the third, which then goes
+    // down.
     ceph("osd pool set rbd min_size 1");
     for flag in ["norecover", "nobackfill", "noout"] {
         ceph(&format!("osd set {flag}"));
@@ -144,7 +146,7 @@ fn groups_that_the_osds_refuse_are_one_finding_and_a_higher_limit_helps() {
     let ceph = |line: &str| node.lab.ceph(&line.split(' ').collect::<Vec<_>>());
     ceph("osd pool set rbd size 2");
     ceph("osd pool set pool2 size 2");
-    // So many that some of them are in groups that have to move.
+    // Enough disks that some of them are in placement groups that have to move.
     let mut config = String::new();
     for disk in 0..8 {
         node.image(&format!("rbd/vm-{vmid}-disk-{disk}"), DEFAULT);
@@ -166,7 +168,7 @@ fn groups_that_the_osds_refuse_are_one_finding_and_a_higher_limit_helps() {
         assert!(detail.contains("takes at most 12"), "{detail}");
         finding(&report, "placement-groups-inactive").clone()
     };
-    // Before the health reports the groups, and after.
+    // Check both before and after `ceph health` reports the placement groups.
     wait_for("pg stat", "activating");
     assert_one_finding();
     wait_for("health detail", "PG_AVAILABILITY");

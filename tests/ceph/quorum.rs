@@ -1,5 +1,5 @@
-//! Safety rule 5: a change is made only under quorum that was read after the lock was taken. Here
-//! it is lost while a lock is waited for, in every way that leads to a change.
+//! Safety rule 5: a change is only made if the node is still quorate after the lock has been taken.
+//! These tests lose quorum while a run waits for a lock, on every path that leads to a change.
 
 use crate::common::node::{Node, Ran, new_vmid};
 use crate::common::wait_until;
@@ -13,10 +13,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 const FAKES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
-/// On a machine that is slow and busy. The lock is waited for for 20 s.
+/// Long enough for a slow, busy machine. A run waits up to 20 s for the lock.
 const SOON: Duration = Duration::from_secs(60);
 
-/// A node with a guest that starts at boot, and its image, which is to be repaired.
+/// Returns a node with a guest that starts at boot, and the guest's image, which needs a repair.
 fn node() -> (Node, u32, String) {
     let (node, vmid) = (Node::new(), new_vmid());
     let spec = format!("rbd/vm-{vmid}-disk-0");
@@ -34,14 +34,14 @@ fn set_quorum(node: &Node, quorate: u32) {
     std::fs::write(members, text).unwrap();
 }
 
-/// The process has the file open: it has come to this lock, and waits for it.
+/// Whether the process has the lock file open, which means that it is waiting for the lock.
 fn has_open(child: &Child, path: &Path) -> bool {
     let files =
         std::fs::read_dir(format!("/proc/{}/fd", child.id())).into_iter().flatten().flatten();
     files.filter_map(|file| std::fs::read_link(file.path()).ok()).any(|file| file == path)
 }
 
-/// The file of the lock that this process holds: its holder stands in it.
+/// Returns the lock file that this process holds, found by the holder's PID in it.
 fn lock_file(node: &Node) -> PathBuf {
     let own = format!("\"pid\":{}", std::process::id());
     let files = std::fs::read_dir(node.path("/run/rbd-preflight"))
@@ -76,7 +76,7 @@ fn image_lock(node: &Node, spec: &str) -> RunLock {
 fn quorum_that_is_lost_while_an_images_lock_is_waited_for_changes_nothing() {
     let (node, vmid, spec) = node();
     let id = vmid.to_string();
-    // Quorum stays away until the run has ended.
+    // Quorum does not return until the run has ended.
     node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 1\n");
     let state = || (node.features(&spec), node.journal().len());
     let lost_meanwhile = |arguments: &[&str]| {
@@ -115,7 +115,7 @@ fn quorum_that_is_lost_while_the_lock_of_ceph_conf_is_waited_for_changes_nothing
     let (before, lock) = (conf(), node.path("/etc/pve/priv/lock/file-ceph_conf"));
     std::fs::create_dir_all(&lock).unwrap();
     let child = spawned(&node, &["defaults", "--set", "--yes"]);
-    // Each try that fails asks pmxcfs to give up the lock.
+    // Each failed attempt asks pmxcfs to release the lock, by setting its mtime to 0.
     let asked = || {
         use std::os::unix::fs::MetadataExt;
         std::fs::metadata(&lock).is_ok_and(|lock| lock.mtime() == 0)

@@ -1,5 +1,5 @@
-//! What "ready" means: Proxmox VE starts this guest now, and its disks work. Each case is seen to
-//! be refused, or to hang, where it is not called ready.
+//! "Ready" means that Proxmox VE would start the guest now, and that its disks work. For each guest
+//! that is not reported as ready, the tests confirm that its start is refused or hangs.
 
 use super::advice::paste;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
@@ -9,15 +9,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, ChildStderr, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long something is given that must not be held back, on a machine that is slow and busy.
+/// The timeout for steps that must not hang, long enough for a slow, busy machine.
 const LONG: Duration = Duration::from_secs(120);
 
 fn config(vmid: u32) -> String {
     format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf")
 }
 
-/// `check` calls the guest blocked, with exit 3, and so do the metrics; `start` changes nothing and
-/// ends with `start`; and Proxmox VE's stand-in refuses the start with these words.
+/// Asserts that `check` (with exit code 3) and the metrics report the guest as blocked, that
+/// `rbd-preflight start` makes no attempt and exits with the code `start`, and that the stand-in
+/// for Proxmox VE refuses the start with the message `pve`.
 fn assert_blocked(node: &Node, vmid: u32, code: &str, pve: &str, start: i32) -> serde_json::Value {
     let number = vmid.to_string();
     let report = node.check(vmid);
@@ -114,7 +115,7 @@ fn a_hookscript_that_is_missing_or_cannot_be_run_is_a_blocker() {
 fn a_snippet_of_cloud_init_that_is_missing_is_a_blocker_where_it_is_read() {
     let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
     node.append(&config(vmid), "cicustom: user=local:snippets/user.yaml\n");
-    // Without a cloud-init image nobody reads it.
+    // Without a cloud-init image, Proxmox VE does not read the snippet.
     assert_starts(&node, vmid);
     node.image(&format!("rbd/vm-{vmid}-cloudinit"), "layering");
     node.append(&config(vmid), &format!("ide2: ceph-librbd:vm-{vmid}-cloudinit,media=cdrom\n"));
@@ -156,8 +157,8 @@ fn opens(lab: &Lab, image: &str) -> std::process::Child {
     python.spawn().unwrap()
 }
 
-/// A real full OSD: opening an image for writing hangs, until there is room, and so would the
-/// start.
+/// With a really full OSD, opening an image for writing hangs until space is freed, and so would
+/// the start.
 #[test]
 fn a_full_pool_is_what_hangs_the_start_and_is_said_so() {
     let node = Node::on(Lab::own(&[]));
@@ -198,7 +199,7 @@ fn a_full_pool_is_what_hangs_the_start_and_is_said_so() {
     );
     assert_eq!(node.run(["check", &number]).code, 3);
     let mut opening = opens(&node.lab, &image);
-    // The hook waits for room, then stops the start with the cause.
+    // The hook waits for free space, then refuses the start and names the cause.
     let ran = node.run(["hook", &number, "pre-start"]);
     assert!(ran.code == 3 && ran.stderr.contains("start refused (cluster-full)"), "{ran:?}");
     assert!(ran.stderr.contains("checking again for"), "{ran:?}");
@@ -206,8 +207,8 @@ fn a_full_pool_is_what_hangs_the_start_and_is_said_so() {
         opening.try_wait().unwrap().is_none(),
         "an image is opened for writing in a full pool all the same"
     );
-    // It is told beside any other cause, and does not keep a guest from starting where the settings
-    // say so.
+    // The full pool is reported along with any other cause, and does not block the start if the
+    // settings ignore it.
     node.append(&config(vmid), &format!("scsi1: ceph-librbd:vm-{vmid}-disk-9\n"));
     let ran = node.run(["hook", &number, "pre-start"]);
     assert!(
@@ -231,7 +232,7 @@ fn a_full_pool_is_what_hangs_the_start_and_is_said_so() {
     node.assert_healthy(vmid);
 }
 
-/// A hook before a start, which has said that it looks again until something has passed.
+/// A pre-start hook that has announced that it keeps checking until a problem clears.
 struct WaitingHook {
     hook: Child,
     says: BufReader<ChildStderr>,
@@ -249,7 +250,7 @@ impl WaitingHook {
         Self { hook, says }
     }
 
-    /// Nothing is wrong any more: within 10 s the start continues.
+    /// Asserts that the hook lets the start continue within 10 s. Call it once the problem is gone.
     fn assert_continues(mut self) {
         let begun = Instant::now();
         let code = self.hook.wait().unwrap().code();
@@ -260,7 +261,7 @@ impl WaitingHook {
     }
 }
 
-/// The pool asks for two copies, and there is one OSD: no placement group serves reads or writes.
+/// The pool requires two replicas but has only one OSD, so no placement group serves I/O.
 #[test]
 fn a_start_continues_once_the_placement_groups_are_active_again() {
     let node = Node::on(Lab::own(&["--manager"]));
@@ -271,7 +272,7 @@ fn a_start_continues_once_the_placement_groups_are_active_again() {
     node.assert_healthy(vmid);
     let pool_set = |option, value| node.lab.ceph(&["osd", "pool", "set", "rbd", option, value]);
     let inactive = || node.lab.ceph(&["health"]).contains("pgs inactive");
-    // After how long the manager reports a placement group as inactive, in seconds.
+    // The number of seconds after which the manager reports a placement group as inactive.
     node.lab.ceph(&["config", "set", "global", "mon_pg_stuck_threshold", "1"]);
     pool_set("size", "2");
     pool_set("min_size", "2");
@@ -282,8 +283,7 @@ fn a_start_continues_once_the_placement_groups_are_active_again() {
     waiting.assert_continues();
 }
 
-/// `rbd map` itself fails, before any kernel is asked, so that this is seen on a machine without
-/// one.
+/// `rbd map` fails before it reaches the kernel, so this test works on a machine without krbd.
 #[test]
 fn monitors_of_one_protocol_are_seen_before_a_map_fails_at_them() {
     let node = Node::on(Lab::own(&[]));
@@ -312,7 +312,7 @@ fn monitors_of_one_protocol_are_seen_before_a_map_fails_at_them() {
             &format!("ms_mode={mode}"),
         ]);
     };
-    // What releases before ask for by themselves.
+    // Releases before Ceph 20 use `legacy` by default.
     let asks_for_new = major >= 20;
     if asks_for_new {
         set("legacy");
@@ -336,7 +336,7 @@ fn monitors_of_one_protocol_are_seen_before_a_map_fails_at_them() {
         "{report:#}"
     );
     if asks_for_new {
-        // Where an option is set already it is for the administrator to change.
+        // If the option is already set, changing it is left to the administrator.
         set("prefer-crc");
     } else {
         let command = found["remedy"]["commands"][0].as_str().unwrap();

@@ -1,5 +1,5 @@
-//! `rehearse` on a cluster of two nodes, whose ssh to each other is played by `tests/fakes/ssh`:
-//! the real binary with another root, or whatever else may answer.
+//! `rehearse` on a cluster of two nodes. `tests/fakes/ssh` stands in for ssh between them, and runs
+//! either the real binary with another root directory or a script that fakes an answer.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{Lab, executable, wait_until};
@@ -13,14 +13,14 @@ use std::time::Duration;
 const FAKES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
 const BINARY: &str = env!("CARGO_BIN_EXE_rbd-preflight");
 
-/// Two nodes, pve1 and pve2, of one cluster: pve2 has a root of its own.
+/// A cluster of the nodes pve1 and pve2. pve2 has its own root directory.
 struct Pair {
     one: Node,
     two: tempfile::TempDir,
 }
 
 impl Pair {
-    /// Both have everything that the other one has.
+    /// Creates both nodes. pve2 runs the real binary, but has no files until `sync` is called.
     fn new() -> Self {
         let one = Node::on(Lab::shared());
         let pair = Self { one, two: tempfile::tempdir().unwrap() };
@@ -28,7 +28,7 @@ impl Pair {
             "exec env RBD_PREFLIGHT_ROOT='{}' '{BINARY}' \"$@\"",
             pair.two.path().display()
         ));
-        // `rbd-preflight` is the command's first word, as it is over ssh.
+        // Over ssh, the first argument is `rbd-preflight` itself, so drop it.
         let script = std::fs::read_to_string(pair.peers().join("pve2")).unwrap();
         executable(&pair.peers().join("pve2"), &script.replace("exec env", "shift; exec env"));
         pair
@@ -38,12 +38,12 @@ impl Pair {
         self.one.path("/peers")
     }
 
-    /// What pve2 does when it is asked over ssh.
+    /// Sets the script that pve2 runs when it is called over ssh.
     fn peer(&self, script: &str) {
         executable(&self.peers().join("pve2"), &format!("#!/bin/sh\n{script}\n"));
     }
 
-    /// A VM of pve1 with a disk of its own.
+    /// Creates a VM on pve1 with its own disk.
     fn vm(&self, config: &str) -> u32 {
         let vmid = new_vmid();
         self.one.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
@@ -52,7 +52,7 @@ impl Pair {
         vmid
     }
 
-    /// Gives pve2 what pve1 has now: pmxcfs shows all nodes the same /etc/pve.
+    /// Copies pve1's files to pve2, since pmxcfs shows all nodes the same /etc/pve.
     fn sync(&self) {
         let two = self.two.path();
         let copied = Command::new("cp")
@@ -63,7 +63,8 @@ impl Pair {
         assert!(copied.success());
         std::fs::remove_file(two.join("etc/pve/local")).unwrap();
         symlink("nodes/pve2", two.join("etc/pve/local")).unwrap();
-        // External storages have a ceph.conf that names the keyring in the root.
+        // An external storage's ceph.conf has the keyring's full path, including the node's root
+        // directory.
         let conf = two.join("etc/pve/priv/ceph/ceph-poor.conf");
         let text = std::fs::read_to_string(&conf).unwrap();
         std::fs::write(
@@ -84,7 +85,7 @@ impl Pair {
         Ran::of(command)
     }
 
-    /// `rehearse --json`, and how it ended.
+    /// Returns the report and the exit code of `rehearse --json`.
     fn rehearse(&self) -> (Value, i32) {
         let ran = self.run(["rehearse", "--json"]);
         (
@@ -102,7 +103,7 @@ fn row(report: &Value, vmid: u32) -> &Value {
         .unwrap_or_else(|| panic!("no {vmid} in {report:#}"))
 }
 
-/// `ready`, or the verdict and the codes of the reasons.
+/// Returns `ready`, or the verdict followed by the codes of its reasons.
 fn cell(report: &Value, vmid: u32, node: &str) -> String {
     let on = row(report, vmid)["on"].as_array().unwrap();
     let cell = on.iter().find(|cell| cell["node"] == node).unwrap();
@@ -112,7 +113,7 @@ fn cell(report: &Value, vmid: u32, node: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// All that is in a directory: each file with its text, its mode and when it was written.
+/// Lists each file under the directory with its mode, size, mtime and link target.
 fn tree(directory: &Path) -> Vec<String> {
     let mut command = Command::new("/usr/bin/find");
     command.arg(directory).args(["-not", "-path", "*/run/*", "-printf", "%p %m %s %T@ %l\\n"]);
@@ -154,7 +155,7 @@ fn a_guest_that_lacks_something_on_the_other_node_is_told_with_the_cause() {
     for file in ["/var/lib/vz/snippets/rbd-preflight", "/var/lib/vz/template/iso/x.iso"] {
         std::fs::remove_file(pair.there(file)).unwrap();
     }
-    // What another kernel can map.
+    // The features that pve2's kernel can map.
     let features = pair.there("/sys/bus/rbd/supported_features");
 
     let before = [tree(&pair.one.path("/etc")), tree(&pair.there("/etc"))];
@@ -213,15 +214,15 @@ fn a_guest_that_lacks_something_on_the_other_node_is_told_with_the_cause() {
     );
     assert_eq!(pair.run(["rehearse", "--node", "pve9"]).code, 2);
 
-    // Without the rule the guest of HA has a place.
+    // Without the rule, the HA guest has a node to fail over to.
     for root in [pair.one.path("/"), pair.two.path().to_owned()] {
         std::fs::remove_file(root.join("etc/pve/ha/rules.cfg")).unwrap();
     }
     let (report, code) = pair.rehearse();
     assert_eq!((cell(&report, apart, "pve2").as_str(), code), ("ready", 0), "{report:#}");
 
-    // A kernel that cannot map the images, and keys that are nonsense, not there, or of a type that
-    // is too new.
+    // Try a kernel that cannot map the images, and then keys that are malformed, too new or
+    // missing.
     std::fs::write(&features, "0x1\n").unwrap();
     assert_eq!(cell(&pair.rehearse().0, healthy, "pve2"), "blocked features-unsupported");
     std::fs::write(&features, "0x1bf\n").unwrap();
@@ -241,7 +242,7 @@ fn a_guest_that_lacks_something_on_the_other_node_is_told_with_the_cause() {
         }
         let (report, code) = pair.rehearse();
         let broken = cell(&report, healthy, "pve2");
-        // A librados that knows the new type of key is refused by the monitors besides.
+        // If librados supports the new key type, the monitors also reject the key.
         assert!(
             broken.starts_with("blocked ") && broken.contains(codes),
             "{content:?}: {broken}: {report:#}"
@@ -325,8 +326,8 @@ fn a_node_whose_answer_does_not_end_is_given_up() {
     assert_eq!(cell(&report, vmid, "pve2"), "unknown");
 }
 
-/// What a guest has open on its own node keeps it from starting nowhere; what somebody else has
-/// open does, everywhere.
+/// A guest that has its disk open on its own node can still start on any node. Another client that
+/// has the disk open blocks the start on all of them.
 #[test]
 fn who_is_at_a_guests_disk_is_judged_by_its_own_node() {
     let pair = Pair::new();
@@ -352,7 +353,7 @@ fn who_is_at_a_guests_disk_is_judged_by_its_own_node() {
         "unknown in-use-unknown",
         "pve2 alone cannot tell whether that is the guest"
     );
-    // The same with the guest running on pve1: then it is the guest.
+    // With the guest running on pve1, the same client is taken to be the guest.
     let pid = std::process::id();
     pair.one.write(&format!("/run/qemu-server/{vmid}.pid"), &format!("{pid}\n"));
     pair.one.write(&format!("/proc/{pid}/cmdline"), &format!("/usr/bin/kvm\0-id\0{vmid}\0"));
@@ -395,8 +396,8 @@ fn metrics_of_a_rehearsal_are_numbers_with_labels() {
     crate::fleet::are_samples(&ran.stdout);
 }
 
-/// The example of the usage: three nodes, of which one has a storage that the others lack, one no
-/// snippet, and one no tool.
+/// The example in docs/usage.md has three nodes: one has a storage that the others lack, one lacks
+/// the snippet, and one lacks rbd-preflight.
 #[test]
 fn the_documented_table_is_what_comes_out() {
     let pair = Pair::new();
@@ -413,7 +414,7 @@ fn the_documented_table_is_what_comes_out() {
         (104, "test", "ceph", ""),
     ] {
         let image = format!("{pool}/vm-{vmid}-disk-0");
-        // Of an earlier run of this test on the same lab.
+        // An earlier run of this test on the same lab may have left the image behind.
         pair.one.lab.try_rbd(&["rm", "--no-progress", &image]);
         pair.one.image(&image, DEFAULT);
         pair.one
@@ -439,7 +440,7 @@ fn the_documented_table_is_what_comes_out() {
     assert_shown(&["docs/usage.md"], &shown);
 }
 
-/// Proxmox VE reads bytes: a `ü` of Latin-1 in a comment is no reason to refuse.
+/// Proxmox VE reads its files as bytes, so a Latin-1 `ü` in a comment must not cause an error.
 #[test]
 fn a_letter_of_another_encoding_in_a_file_of_proxmox_ves_is_read_past() {
     let pair = Pair::new();
@@ -464,7 +465,7 @@ fn a_letter_of_another_encoding_in_a_file_of_proxmox_ves_is_read_past() {
         let ran = pair.run(arguments);
         let said = (ran.stdout.clone() + &ran.stderr).to_lowercase();
         assert!(!said.contains("utf-8"), "{arguments:?}: {ran:?}");
-        // Whether a node may go down needs a corosync.conf, which this cluster has not.
+        // `leave` needs a corosync.conf, which this cluster does not have.
         assert!(ran.code != 1 || arguments[0] == "leave", "{arguments:?}: {ran:?}");
     }
     let told: Value = serde_json::from_str(&pair.run(["rehearse", "--json"]).stdout).unwrap();

@@ -1,5 +1,5 @@
-//! `keys`: a key that is changed in place freezes whoever has it; a storage that gets a user of its
-//! own freezes nobody. The real binary, with a stand-in for `pvesm`.
+//! `keys`: changing a key in place freezes every client that uses it, while giving a storage its
+//! own user freezes none. The tests run the real binary with a stand-in for `pvesm`.
 
 use super::advice::steps_of;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
@@ -12,14 +12,15 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const PAGE: &str = "docs/change-the-keys.md";
-/// How long a ticket lasts here, in seconds; an hour by default, and three days for monitors.
+/// The ticket lifetime in these tests, in seconds. The default is an hour, and three days for
+/// monitor tickets.
 const TICKETS: u64 = 5;
-/// Two storages in one pool: one has client.admin, as Proxmox VE sets it up, the other has a user
-/// that somebody made.
+/// Two storages in one pool: one uses client.admin, as Proxmox VE sets it up, and the other uses a
+/// manually created user.
 const STORAGES: &str = "rbd: ceph-vm\n\tcontent images\n\tpool rbd\n\nrbd: shop\n\tcontent \
     images\n\tpool rbd\n\tusername vms\n";
 
-/// A node with these storages, and nothing but pve1 in its cluster.
+/// Returns a node with these storages. pve1 is the only node of its cluster.
 fn node(lab: Lab) -> Node {
     let node = Node::on(lab);
     let private = node.path("/etc/pve/priv").display().to_string();
@@ -33,7 +34,7 @@ fn node(lab: Lab) -> Node {
             node.write("/etc/pve/priv/ceph.client.admin.keyring", &key);
         }
     }
-    // Where QEMU looks, as Proxmox VE sets it up.
+    // Point ceph.conf at the keyrings that QEMU reads, as Proxmox VE sets it up.
     let conf = std::fs::read_to_string(node.path("/etc/pve/ceph.conf")).unwrap();
     let own = node.lab.keyring("$id");
     assert!(conf.contains(&own));
@@ -44,7 +45,7 @@ fn node(lab: Lab) -> Node {
     node
 }
 
-/// A guest with a disk on a storage; the disk's image.
+/// Creates a guest with a disk on this storage, and returns the disk's image spec.
 fn guest(node: &Node, vmid: u32, storage: &str) -> String {
     let spec = format!("rbd/vm-{vmid}-disk-0");
     node.image(&spec, DEFAULT);
@@ -52,7 +53,8 @@ fn guest(node: &Node, vmid: u32, storage: &str) -> String {
     spec
 }
 
-/// The real binary, which finds the stand-ins for Proxmox VE's programs.
+/// Returns a command for the real binary, with the stand-ins for Proxmox VE's programs in its
+/// `PATH`.
 fn with_pve(node: &Node, arguments: &[&str]) -> Command {
     let mut command = node.command([]);
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
@@ -62,7 +64,7 @@ fn with_pve(node: &Node, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs it. Neither what it says nor the journal has a key.
+/// Runs the real binary, and asserts that no key appears in its output or in the journal.
 fn run(node: &Node, arguments: &[&str]) -> Ran {
     let ran = Ran::of(with_pve(node, arguments));
     let journal = std::fs::read_to_string(node.path("/var/lib/rbd-preflight/journal.jsonl"))
@@ -78,7 +80,7 @@ fn run(node: &Node, arguments: &[&str]) -> Ran {
     ran
 }
 
-/// The JSON of a run, which is as the schema says.
+/// Returns the JSON output of a run, after validating it against the schema.
 fn json(node: &Node, definition: &str, arguments: &[&str]) -> Value {
     let ran = run(node, &[arguments, &["--json"]].concat());
     let value: Value =
@@ -94,8 +96,8 @@ fn user(node: &Node) -> Option<String> {
     section.lines().find_map(|line| line.trim().strip_prefix("username ")).map(str::to_owned)
 }
 
-/// A real QEMU opens the disk of a guest on `shop`, as Proxmox VE tells it from machine version
-/// 10.0 on.
+/// Whether a real QEMU can open the disk of a guest on `shop`, with the options that Proxmox VE
+/// passes from machine version 10.0 on.
 fn starts(node: &Node, vmid: u32) -> bool {
     let disk = json!({
         "driver": "rbd", "pool": "rbd", "image": format!("vm-{vmid}-disk-0"),
@@ -110,7 +112,7 @@ fn starts(node: &Node, vmid: u32) -> bool {
         .stdin(Stdio::piped())
         .stdout(Stdio::null());
     let mut qemu = qemu.spawn().unwrap();
-    // It has ended already where it could not open the disk.
+    // The write may fail, because QEMU has already exited if it could not open the disk.
     let _ = qemu
         .stdin
         .take()
@@ -119,8 +121,8 @@ fn starts(node: &Node, vmid: u32) -> bool {
     qemu.wait().unwrap().success()
 }
 
-/// Changes the key of the user of `shop` as Proxmox VE's migration does: in the end the old key is
-/// gone, and the storage's own keyring alone has the new one.
+/// Changes the key of the user of `shop` as Proxmox VE's key migration does: afterwards the old key
+/// is gone, and only the storage's own keyring has the new one.
 fn change_key(node: &Node) {
     let user = format!("client.{}", user(node).unwrap());
     let key = succeed(Command::new("ceph-authtool").arg("--gen-print-key"));
@@ -151,27 +153,27 @@ fn old_user(node: &Node) -> Value {
     users.iter().find(|one| one["user"] == "vms").unwrap_or_else(|| panic!("{told:#}")).clone()
 }
 
-/// What the page shows of runs, without what is another at each.
+/// Formats the runs as `PAGE` shows them, without the parts that differ from run to run.
 fn example(node: &Node, runs: &[(&str, &Ran)]) -> String {
     let shown: String = runs
         .iter()
         .map(|(words, ran)| format!("# rbd-preflight {words}\n{}", ran.stdout))
         .collect();
     let shown = shown.replace(node.path("/").to_str().unwrap(), "/");
-    // Older releases of Ceph know one type.
+    // Older Ceph releases support only one key type.
     let shown = shown.replace("with a new key (", "with a new key of type aes256k (");
     let shown = shown.replace("a key of type aes\n", "a key of type aes256k\n");
     Regex::new(r"undo \d\S+`").unwrap().replace_all(&shown, "undo RUN`").into_owned()
 }
 
-/// No write succeeds for some seconds.
+/// Whether no write succeeds for four seconds.
 fn is_frozen(writer: &Writer) -> bool {
     let before = writer.writes();
     std::thread::sleep(Duration::from_secs(4));
     writer.writes() == before
 }
 
-/// Tickets live for seconds here, as they do for hours elsewhere.
+/// Tickets expire after seconds here, instead of hours.
 #[test]
 fn a_key_changed_in_place_freezes_and_a_renewal_does_not() {
     let node = node(Lab::own(&["--watch-timeout", "10"]));
@@ -179,7 +181,7 @@ fn a_key_changed_in_place_freezes_and_a_renewal_does_not() {
     for option in ["auth_service_ticket_ttl", "auth_mon_ticket_ttl"] {
         lab.ceph(&["config", "set", "mon", option, &TICKETS.to_string()]);
     }
-    // The control: another user's key is changed in place, under a writer.
+    // As a control, change another user's key in place while a client is writing with it.
     let victim = lab.keyring("victim");
     let caps = ["mon", "profile rbd", "osd", "profile rbd"];
     lab.ceph(&[&["auth", "get-or-create", "client.victim"][..], &caps, &["-o", &victim]].concat());
@@ -198,14 +200,15 @@ fn a_key_changed_in_place_freezes_and_a_renewal_does_not() {
     assert_eq!(renewed.code, 0, "{renewed:?}");
     assert_eq!(run(&node, &["keys", "renew", "shop", "--yes"]).code, 0);
     assert_eq!(user(&node).as_deref(), Some("pve-shop"));
-    // Whose monitor stays gets new tickets for an old one.
+    // Restart the monitor, because a client that stays connected can renew its tickets with an old
+    // one.
     lab.restart_monitor();
     std::thread::sleep(Duration::from_secs(2 * TICKETS + 3));
     lab.restart_osd();
     assert!(admins.alive() && shop.alive(), "guests that have the old keys write on");
     assert!(is_frozen(&control), "a key that is changed in place does no harm any more");
 
-    // Until the monitors have been up for a while, nobody can tell who is gone.
+    // Until the monitors have been up for a while, `keys` cannot tell which clients are gone.
     wait_until("the clients are known", Duration::from_secs(60), || {
         old_user(&node)["state"]["state"] != "unknown"
     });
@@ -233,7 +236,7 @@ fn a_key_changed_in_place_freezes_and_a_renewal_does_not() {
     assert!(admins.alive() && shop.alive());
 }
 
-/// Ceph forgets a client that it does not hear from, and the client writes on when it is back.
+/// Ceph drops a client that it does not hear from, but the client resumes writing when it is back.
 #[test]
 fn no_user_is_to_be_removed_while_its_guest_may_only_be_silent() {
     let node = node(Lab::own(&["--watch-timeout", "5"]));
@@ -264,7 +267,7 @@ fn no_user_is_to_be_removed_while_its_guest_may_only_be_silent() {
 
 #[test]
 fn killed_at_any_point_the_storage_can_be_used_and_the_next_run_goes_on() {
-    // Other tests make a user of the same name, with other rights.
+    // Use a separate lab, because other tests create a user of the same name with different caps.
     let (node, vmid) = (node(Lab::own(&[])), new_vmid());
     guest(&node, vmid, "shop");
     let ran = run(&node, &["keys", "renew", "shop"]);
@@ -280,8 +283,8 @@ fn killed_at_any_point_the_storage_can_be_used_and_the_next_run_goes_on() {
         "{planned:#}"
     );
 
-    // After each record of the journal: before a step is made, and after it. What QEMU reads is set
-    // once.
+    // Kill the run after each journal record, that is, before and after each step. The step that
+    // points QEMU at the key is made only once, so later runs skip it.
     for record in [1, 2, 3, 4, 5, 6, 5, 6] {
         assert_eq!(user(&node).as_deref(), Some("vms"));
         let real = with_pve(&node, &["keys", "renew", "shop", "--yes"]);
@@ -320,9 +323,9 @@ fn killed_at_any_point_the_storage_can_be_used_and_the_next_run_goes_on() {
 
 #[test]
 fn a_clone_keeps_its_parent_in_another_pool_and_client_admin_comes_back_by_undo() {
-    // Other tests' images would need rights of their own.
+    // Use a separate lab, because other tests' images would need additional caps.
     let (node, vmid) = (node(Lab::own(&[])), new_vmid());
-    // An image whose data is lost needs none, and keeps nobody from changing the key.
+    // An image whose data pool is gone needs no caps, and does not prevent the key change.
     node.lab.ceph(&["osd", "pool", "create", "lost", "1"]);
     node.lab.ceph(&["osd", "pool", "application", "enable", "lost", "rbd"]);
     node.lab.rbd(&["create", "rbd/vm-1-disk-0", "--size", "8M", "--data-pool", "lost"]);
@@ -350,7 +353,7 @@ fn a_clone_keeps_its_parent_in_another_pool_and_client_admin_comes_back_by_undo(
     node.lab.ceph(&["auth", "rm", "client.pve-ceph-vm"]);
 }
 
-/// Where it must not, or may not, nothing is changed, and it says what helps.
+/// If a renewal is unsafe or not permitted, nothing is changed, and the message says what to do.
 #[test]
 fn what_stands_in_the_way_is_said_and_changes_nothing() {
     let node = node(Lab::shared());
@@ -367,7 +370,7 @@ fn what_stands_in_the_way_is_said_and_changes_nothing() {
     node.write("/etc/pve/.members", &members.replace("\"quorate\": 1", "\"quorate\": 0"));
     refused(&["the cluster has no quorum"]);
     node.write("/etc/pve/.members", &members);
-    // Proxmox VE itself changes keys, or may do so.
+    // Proxmox VE's own key migration is running, or may be.
     let record = "/etc/pve/priv/cephx-key-migration.json";
     let program = "/usr/share/pve-manager/migrations/pve-cephx-rotate-service-keys";
     node.write(record, r#"{"staged":{"client.admin":{"key":"SECRET","written":1}}}"#);
@@ -380,19 +383,19 @@ fn what_stands_in_the_way_is_said_and_changes_nothing() {
     assert!(lines.iter().rev().skip(1).all(|line| line.ends_with(" &&")), "{script}");
     let test: Vec<&str> = lines[0].trim_end_matches(" &&").split(' ').skip(1).collect();
     assert_eq!(run(&node, &test).code, 0, "{script}");
-    // Without client.admin's key there is nobody who may make users, as for an external cluster.
+    // Without client.admin's key no user can be created, just as with an external cluster.
     std::fs::remove_file(node.path("/etc/pve/priv/ceph.client.admin.keyring")).unwrap();
     refused(&[
         "Run there: `ceph auth get-or-create client.pve-shop mon 'profile rbd'",
-        // No storage gets a user without a key, or with one that QEMU does not find.
+        // The advice never leaves a storage without a key, or with one that QEMU cannot find.
         "shop.keyring && pvesm set shop --username pve-shop && rbd-preflight keys repair shop`",
     ]);
     let unknown = run(&node, &["keys", "renew", "shopp", "--yes"]);
     assert!(unknown.code == 2 && unknown.stderr.contains("did you mean `shop`"), "{unknown:?}");
 }
 
-/// Earlier versions put the key of the new user into a second file, which Proxmox VE's migration
-/// does not know.
+/// A storage that an earlier version has renewed has its key in a second file too, which
+/// Proxmox VE's key migration does not know about.
 #[test]
 fn a_key_that_proxmox_ve_changes_afterwards_is_found_by_qemu() {
     let (node, vmid) = (node(Lab::own(&[])), 102);
@@ -401,7 +404,7 @@ fn a_key_that_proxmox_ve_changes_afterwards_is_found_by_qemu() {
     node.write("/var/lib/dpkg/status", installed);
     std::fs::create_dir_all(node.path("/root")).unwrap();
     let read = |file: &str| std::fs::read_to_string(node.path(file)).unwrap();
-    // As the version of 60f4b25 left it.
+    // Set up the state that a renewal by commit 60f4b25 leaves behind.
     let caps = ["mon", "profile rbd", "osd", "profile rbd pool=rbd", "mgr", "profile rbd pool=rbd"];
     let new = node.lab.ceph(&[&["auth", "get-or-create", "client.pve-shop"][..], &caps].concat());
     let keyring = read("/etc/pve/priv/ceph/shop.keyring") + &new;
@@ -413,7 +416,7 @@ fn a_key_that_proxmox_ve_changes_afterwards_is_found_by_qemu() {
         node.write(copy, &new);
         node.write("/etc/pve/storage.cfg", &config);
     };
-    // The command that both `check` and `doctor` show.
+    // Runs the repair command that both `check` and `doctor` suggest.
     let repair = |code: &str, severity: &str, state: &str| {
         let (report, told) = (node.check(vmid), doctor(&node).unwrap());
         let found = finding(&report, code);
@@ -448,7 +451,7 @@ fn a_key_that_proxmox_ve_changes_afterwards_is_found_by_qemu() {
     repair("qemu-key-outdated", "blocker", "fail");
     assert_eq!(read("/root/ceph.client.pve-shop.keyring"), new, "no key is thrown away");
 
-    // A storage that this version renews has nothing to be repaired.
+    // A storage that this version has renewed needs no repair.
     assert_eq!(run(&node, &["keys", "renew", "shop", "--yes"]).code, 0);
     assert_eq!(user(&node).as_deref(), Some("pve-shop-2"));
     for _ in 0..2 {
@@ -485,7 +488,7 @@ fn a_key_that_qemu_finds_no_more_is_found_again() {
     assert!(starts(&node, vmid));
 }
 
-/// Such a cluster prefers the older type, and makes the newer one where it is asked for.
+/// Such a cluster creates keys of the older type by default, and of the newer type on request.
 #[test]
 fn a_renewal_closes_the_hole_on_a_cluster_that_prefers_the_older_type() {
     let node = node(Lab::own(&[]));
@@ -500,7 +503,7 @@ fn a_renewal_closes_the_hole_on_a_cluster_that_prefers_the_older_type() {
         lab.ceph(&["health", "detail"]).contains(&format!("entity client.{user} using"))
     };
     let why = || json(&node, "keys", &["keys"])["storages"][1]["renew"].clone();
-    // One node's check of keyrings is of an older release.
+    // One node has the keyring check of an older Proxmox VE release.
     node.keyring_check(true);
     let ran = run(&node, &["keys", "renew", "shop", "--yes"]);
     let told = "the new key will be of type aes, not aes256k: Proxmox VE's check of keyrings on \
@@ -537,7 +540,7 @@ fn a_dry_run_moves_no_key_away_from_qemu() {
     assert!(copy.exists());
 }
 
-/// QEMU finds the key of a user that several storages have also when one of them is gone.
+/// If several storages share a user, QEMU still finds its key after one of them is removed.
 #[test]
 fn a_repair_is_for_every_storage_of_the_user() {
     let (node, vmid) = (node(Lab::shared()), new_vmid());
@@ -557,7 +560,7 @@ fn a_repair_is_for_every_storage_of_the_user() {
     guest(&node, vmid, "fair");
     let repair = || run(&node, &["keys", "repair", "shop", "--yes"]);
 
-    // Another cluster's user of the same name, whose key QEMU would then not find.
+    // Another cluster has a user of the same name, whose key QEMU would not find after the repair.
     node.write(
         "/etc/pve/storage.cfg",
         &format!("{config}\nrbd: far\n\tmonhost 127.0.0.1\n\tusername vms\n"),
@@ -573,7 +576,7 @@ fn a_repair_is_for_every_storage_of_the_user() {
     );
     node.write("/etc/pve/storage.cfg", &config);
 
-    // While Proxmox VE changes keys, no keyring is touched.
+    // While Proxmox VE's key migration is running, no keyring is touched.
     node.write(record, r#"{"staged":{"client.vms":{"key":"f"}}}"#);
     let ran = repair();
     assert!(ran.code == 0 && read(copy) == key, "{ran:?}");
