@@ -16,7 +16,7 @@ fn repair(node: &Node, vmid: u32) -> Ran {
     node.run(["repair", &vmid.to_string(), "--yes"])
 }
 
-/// Everything that Ceph tells of an image and that a change would alter.
+/// Returns everything Ceph reports about an image that a change would alter.
 fn state(node: &Node, spec: &str) -> (Value, Value) {
     let mut info = node.lab.rbd_json(&["info", spec]);
     for moving in ["access_timestamp", "modify_timestamp"] {
@@ -102,13 +102,14 @@ fn a_live_writer_is_not_disturbed() {
     assert!(hook.stderr.contains("in-use-elsewhere") && hook.stdout.is_empty(), "{hook:?}");
     assert_eq!(state(&node, &spec), before);
     assert!(writer.alive());
-    // Others are put there meanwhile, by other tests.
+    // Other tests add entries at the same time, so look only for this address.
     let blocklist = node.lab.ceph(&["osd", "blocklist", "ls", "-f", "json"]);
     assert!(!blocklist.contains(&address), "{address}: {blocklist}");
     assert_eq!(node.journal(), Vec::<Value>::new());
 }
 
-/// Safety rules 2 and 3: a lock goes only with its owner's watch, and through librbd.
+/// Safety rules 2 and 3: a lock is broken only after its owner's watch is gone, and only through
+/// librbd.
 #[test]
 fn a_dead_writers_lock_is_broken_once_its_watch_is_gone() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -123,9 +124,9 @@ fn a_dead_writers_lock_is_broken_once_its_watch_is_gone() {
     assert_eq!(node.lab.rbd_json(&["lock", "ls", &spec]), serde_json::json!([]));
 }
 
-/// A client that owns an image's lock without a watch, and has another image open: CEPH_CONF
-/// IMAGE-ID [POOL/[NAMESPACE/]]IMAGE. It writes to the other one once for each line that it is
-/// given.
+/// A client that owns one image's lock without watching it, and has a second image open. Its
+/// arguments are `CEPH_CONF IMAGE-ID [POOL/[NAMESPACE/]]IMAGE`. It writes to the second image once
+/// at startup and once for each line on its stdin.
 const TWO_IMAGES: &str = r#"
 import struct, sys, rados, rbd
 conf, locked, written = sys.argv[1:]
@@ -145,8 +146,8 @@ with rados.Rados(conffile=conf, rados_id="admin") as cluster, cluster.open_ioctx
                 break
 "#;
 
-/// The hook and `repair` leave the lock of an image alone whose owner writes to another one, which
-/// it is told by.
+/// Asserts that the hook and `repair` leave the lock on `spec` alone while its owner writes to
+/// `other`. Having `other` open is what shows that the owner is alive.
 pub fn assert_owner_is_left_alone(node: &Node, vmid: u32, spec: &str, other: &str) {
     node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 3\n");
     let info = node.lab.rbd_json(&["info", spec]);
@@ -172,7 +173,7 @@ pub fn assert_owner_is_left_alone(node: &Node, vmid: u32, spec: &str, other: &st
     let ran = repair(node, vmid);
     assert_eq!(ran.code, 4, "{ran:?}");
     assert_eq!(node.lab.rbd_json(&["lock", "ls", spec]), lock);
-    // Neither was anything done that would take the lock over on the way.
+    // No feature was changed either, which would have taken over the lock as a side effect.
     assert_eq!(node.lab.rbd_json(&["info", spec])["features"], info["features"]);
     to.write_all(b"again\n").unwrap();
     assert_eq!(from.next().map(Result::unwrap).as_deref(), Some("written"), "it lives on");
@@ -180,8 +181,8 @@ pub fn assert_owner_is_left_alone(node: &Node, vmid: u32, spec: &str, other: &st
     assert!(owner.wait().unwrap().success());
 }
 
-/// Safety rules 2 and 3: breaking the lock would put its owner on the blocklist, and take its other
-/// image from it.
+/// Safety rules 2 and 3: breaking the lock would blocklist its owner and cut it off from its other
+/// image.
 #[test]
 fn a_lock_whose_owner_has_another_image_open_is_left_alone() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -194,8 +195,7 @@ fn a_lock_whose_owner_has_another_image_open_is_left_alone() {
     assert_owner_is_left_alone(&node, vmid, &spec, &other);
 }
 
-/// The same of an image that the guest has nothing to do with, where features are to be changed
-/// too.
+/// The same, but the other image does not belong to the guest, and features need changing too.
 #[test]
 fn a_lock_whose_owner_has_another_guests_image_open_is_left_alone() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock");
@@ -204,8 +204,8 @@ fn a_lock_whose_owner_has_another_guests_image_open_is_left_alone() {
     assert_owner_is_left_alone(&node, vmid, &spec, &other);
 }
 
-/// A client that is not heard of for a while loses its watch and not its life: it has the watch
-/// back by the second look.
+/// A client that stalls for a while loses its watch but is still alive. It has re-established the
+/// watch by the second check.
 #[test]
 fn a_lock_whose_owner_comes_back_is_left_alone() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
@@ -254,8 +254,8 @@ fn a_lock_that_may_not_be_broken_is_told_with_its_cause() {
     assert_ne!(node.lab.rbd_json(&["lock", "ls", &spec]), serde_json::json!([]));
 }
 
-/// The caps cannot be read, so only the refusal tells. After the line that is printed then, the
-/// lock is broken.
+/// The caps cannot be read, so only Ceph's refusal reveals the missing permission. Once the
+/// suggested command has been run, `repair` breaks the lock.
 #[test]
 fn a_lock_is_broken_once_the_line_for_unread_caps_was_run() {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
@@ -307,7 +307,8 @@ fn guests_that_run_or_are_locked_or_elsewhere_are_left_alone() {
     }
 }
 
-/// Safety rule 7: intent before, outcome after, with what stood before.
+/// Safety rule 7: the intent and the previous state are recorded before each change, and the
+/// outcome after it.
 #[test]
 fn every_change_is_in_the_journal() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
@@ -344,15 +345,15 @@ fn nothing_is_changed_without_a_yes() {
     let dry = node.run(["repair", &vmid.to_string(), "--dry-run"]);
     assert_eq!(dry.code, 0, "{dry:?}");
     assert_eq!(state(&node, &spec), before);
-    // What a dry run prints does what repair would have done.
+    // Running the commands that a dry run prints has the same effect as the repair.
     let ran = paste(&node, &dry.stdout);
     assert_eq!(ran.code, 0, "{dry:?}: {ran:?}");
     let ran = node.run(["check", &vmid.to_string()]);
     assert_eq!(ran.code, 0, "{ran:?}");
 }
 
-/// Several storages, krbd and librbd, a namespace, a linked clone, EFI, TPM and cloud-init: all
-/// found and made ready.
+/// Disks on several storages are all found and repaired: krbd and librbd, a namespace, a linked
+/// clone, EFI, TPM and cloud-init.
 #[test]
 fn a_guest_with_everything() {
     let (node, vmid) = (Node::new(), new_vmid());
@@ -424,7 +425,7 @@ fn a_guest_with_everything() {
     );
 }
 
-/// Safety rule 9: two repairs of one image, one waits; both end well.
+/// Safety rule 9: of two concurrent repairs of one image, one waits, and both succeed.
 #[test]
 fn two_repairs_at_once_do_the_work_once() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
@@ -438,14 +439,14 @@ fn two_repairs_at_once_do_the_work_once() {
     assert_eq!(node.flags(&spec), Vec::<String>::new());
 }
 
-/// Safety rule 9: whoever comes second waits, and says whom for.
+/// Safety rule 9: the second run waits, and says which run it is waiting for.
 #[test]
 fn a_repair_waits_for_another_run_and_says_who_it_is() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
     node.write("/etc/rbd-preflight/config.yaml", "command_timeout: 2\n");
     let fsid = node.lab.ceph(&["fsid"]).trim().to_owned();
     let id = node.lab.rbd_json(&["info", &spec])["id"].as_str().unwrap().to_owned();
-    // As another run would hold it for the same image while that had another name.
+    // Hold the lock like another run that knew the same image under a different name.
     let image = ImageIdentity {
         fsid: &fsid,
         pool: "rbd",
@@ -480,14 +481,15 @@ fn a_survey_can_be_saved_and_diagnosed_anywhere() {
     assert_eq!((again.code, &again.stdout), (ran.code, &ran.stdout), "{again:?}");
 }
 
-/// The last rung of `start` on a real Ceph: taken off, put back, made anew, under librbd too, where
-/// nothing but the run's own history says that it is to come back.
+/// The last retry stage of `start` on a real Ceph: it disables features, re-enables them and
+/// rebuilds the object map. This includes librbd disks, where only the run's own history shows that
+/// the features must be restored.
 #[test]
 fn a_feature_reset_leaves_every_feature_where_it_was() {
     for (storage, place) in [("ceph-krbd", "rbd"), ("ceph-librbd", "rbd")] {
         let (node, vmid, spec) = Node::with_vm_on(storage, place, DEFAULT);
         let tools = tempfile::tempdir().unwrap();
-        // A `qm` that never starts anything; QEMU's own words come on its stdout.
+        // A `qm` that always fails to start the guest. QEMU's own messages appear on its stdout.
         let qm = tools.path().join("qm");
         let words = "echo 'kvm: -drive file=rbd:rbd/a,id=drive-scsi0: error opening'\n\
                      echo 'start failed: QEMU exited with code 1' >&2\n";
@@ -525,8 +527,7 @@ fn a_feature_reset_leaves_every_feature_where_it_was() {
     }
 }
 
-/// `qm` and `ha-manager` that only note what they were called with, and a node whose HA stack is
-/// disarmed.
+/// The node's HA stack is disarmed. The fake `qm` and `ha-manager` only log their arguments.
 #[test]
 fn a_guest_of_a_disarmed_ha_stack_is_not_asked_of_it() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);

@@ -1,6 +1,5 @@
-//! A running guest whose disks QEMU opens itself is given new clients of Ceph. The guest is
-//! tests/lab/guest: it writes numbered, checksummed records, flushes them, and logs every error
-//! that it is told.
+//! `rescue` gives a running guest with librbd disks new Ceph clients. The guest is tests/lab/guest:
+//! it writes numbered, checksummed records, flushes them, and logs every I/O error it sees.
 
 use super::advice::{paste, paste_too_late, steps_of};
 use super::watch::Watcher;
@@ -23,14 +22,14 @@ const SOON: Duration = Duration::from_secs(60);
 pub struct Guest {
     pub node: Node,
     pub vmid: u32,
-    /// The images that it writes to.
+    /// The images that the guest writes to.
     pub images: Vec<String>,
-    /// The image of the firmware's variables.
+    /// The image that holds the EFI variables.
     pub efi: String,
 }
 
 impl Guest {
-    /// A guest with so many disks that writes.
+    /// Starts a guest that writes to `disks` disks.
     pub fn start(disks: usize, how: Started) -> Self {
         Self::start_on(Node::new(), "ceph-librbd", disks, how)
     }
@@ -39,7 +38,7 @@ impl Guest {
         Self::start_prepared(node, storage, disks, how, |_, _| ())
     }
 
-    /// The same, with something done to its images before it starts.
+    /// Like `start_on`, but calls `prepare` on each of `images` before the guest starts.
     pub fn start_prepared(
         node: Node,
         storage: &str,
@@ -63,7 +62,8 @@ impl Guest {
             config += &format!("scsi{disk}: {storage}:vm-{vmid}-disk-{disk},size=8M\n");
         }
         node.vm(vmid, &config);
-        // As Proxmox VE names an image to QEMU (`PVE::Storage::RBDPlugin::path`).
+        // Build the image path the way Proxmox VE passes it to QEMU
+        // (`PVE::Storage::RBDPlugin::path`).
         let file = |path: &str| node.path(path).display().to_string();
         let cluster = match storage {
             FAR => format!(
@@ -76,7 +76,7 @@ impl Guest {
         let user = if storage.starts_with(WEAK) { storage } else { "admin" };
         let url = |image: &String| format!("rbd:{image}:{cluster}:id={user}:keyring={keyring}");
         let Started { form, cache, errors } = how;
-        // The node's /run is QEMU's.
+        // QEMU sees the node's /run as its own.
         let mut qemu = Command::new("unshare");
         qemu.args(["--mount", "sh", "-euc", "mount --bind \"$0\" /run; exec \"$@\""])
             .arg(node.path("/run"));
@@ -89,14 +89,15 @@ impl Guest {
         let guest = Self { node, vmid, images, efi };
         let process = format!("/proc/{}", guest.pid().unwrap());
         std::os::unix::fs::symlink(&process, guest.node.path(&process)).unwrap();
-        // The guest does not use it. A real firmware writes at each boot.
+        // The test guest never uses the EFI disk, but real firmware writes to it at every boot.
         let write = json!({ "command-line": "qemu-io drive-efidisk0 \"write 0 4k\"" });
         assert_eq!(guest.ask("human-monitor-command", write), "");
         guest.writes_on();
         guest
     }
 
-    /// A guest whose cluster can be silent, and whose requests fail then.
+    /// Starts a guest on a private cluster that can be paused. The guest's requests time out while
+    /// it is.
     pub fn start_on_own_cluster() -> Self {
         let node = Node::on(Lab::own(&["--watch-timeout", "10"]));
         let conf = std::fs::read_to_string(node.path("/etc/pve/ceph.conf")).unwrap();
@@ -104,7 +105,7 @@ impl Guest {
         Self::start_on(node, "ceph-librbd", 1, USUAL)
     }
 
-    /// Its cluster is silent until it is paused, and for longer than an OSD keeps a watch.
+    /// Freezes the OSD until the guest is paused, and for longer than the OSD's watch timeout.
     fn pause_by_silence(&self) {
         self.node.lab.pause("osd");
         wait_until("the guest to be paused", SOON, || self.status() == "io-error");
@@ -112,7 +113,7 @@ impl Guest {
         self.node.lab.resume("osd");
     }
 
-    /// The number of its process; `None` once it has ended.
+    /// Returns QEMU's PID, or `None` once it has exited.
     fn pid(&self) -> Option<i32> {
         let file = self.node.path(&format!("/run/qemu-server/{}.pid", self.vmid));
         std::fs::read_to_string(file).ok()?.trim().parse().ok()
@@ -122,7 +123,7 @@ impl Guest {
         std::fs::read_to_string(self.node.path(&format!("/run/lab-guest.{}", self.vmid))).unwrap()
     }
 
-    /// The last record that is flushed on each disk.
+    /// Returns the number of the last flushed record on each disk.
     fn flushed(&self) -> Vec<u32> {
         let log = self.log();
         let whole = log.rsplit_once('\n').map_or("", |(whole, _)| whole);
@@ -160,7 +161,7 @@ impl Guest {
         self.ask("query-status", json!({}))["status"].as_str().unwrap().to_owned()
     }
 
-    /// Puts its clients on the blocklist.
+    /// Blocklists the guest's Ceph clients.
     fn fence(&self) {
         self.fence_images(&self.images.iter().chain([&self.efi]).collect::<Vec<_>>());
     }
@@ -204,7 +205,7 @@ impl Guest {
         self.writes_on();
     }
 
-    /// It is refused with these words, and nothing is done.
+    /// Asserts that `rescue` refuses with a message containing `words`, and changes nothing.
     fn assert_refused(&self, words: &str) -> String {
         let (status, records) = (self.status(), self.node.journal().len());
         let ran = self.rescue();
@@ -214,8 +215,8 @@ impl Guest {
         ran.stderr
     }
 
-    /// Ends it, and reads what it has written: no gap, no torn record, no error in its log, one
-    /// boot.
+    /// Shuts the guest down and verifies what it wrote: no gaps, no torn records, no errors in its
+    /// log, and exactly one boot.
     pub fn assert_whole(self) {
         self.shut_down();
         self.assert_records();
@@ -253,10 +254,11 @@ impl Drop for Guest {
     }
 }
 
-/// What the name of a storage begins with whose user has the same name.
+/// A storage whose name has this prefix uses a Ceph user of the same name.
 const WEAK: &str = "weak";
 
-/// A storage of a cluster that is not the nodes' own: Proxmox VE names its monitors, and no conf.
+/// A storage on an external cluster. Proxmox VE passes its monitor addresses instead of a conf
+/// file.
 const FAR: &str = "far";
 
 /// The address of the lab's monitor.
@@ -266,7 +268,7 @@ fn monitor(node: &Node) -> String {
     address.split(',').next().unwrap().to_owned()
 }
 
-/// The forms in which Proxmox VE gives disks to this QEMU.
+/// Returns the forms (`drive`, `blockdev`) in which Proxmox VE passes disks to this QEMU version.
 fn forms() -> &'static [&'static str] {
     let version = succeed(Command::new("qemu-system-x86_64").arg("--version"));
     let major: u32 = version.split(' ').nth(3).unwrap().split('.').next().unwrap().parse().unwrap();
@@ -283,14 +285,14 @@ fn a_fenced_guest_goes_on_without_an_error() {
         let guest = Guest::start_on(node, storage, 2, Started { form, ..USUAL });
         guest.fence_until_paused();
         guest.assert_rescued();
-        // And once more, from the clients that it was given.
+        // Repeat it, this time fencing the clients that the first rescue created.
         guest.fence_until_paused();
         guest.assert_rescued();
         guest.assert_whole();
     }
 }
 
-/// As QEMU is started without any options for errors.
+/// QEMU runs without `werror` and `rerror` options here.
 #[test]
 fn a_guest_that_was_paused_before_the_fence_goes_on() {
     let guest = Guest::start(1, Started { errors: "default", ..USUAL });
@@ -303,8 +305,8 @@ fn a_guest_that_was_paused_before_the_fence_goes_on() {
     guest.assert_whole();
 }
 
-/// The guest runs on, since it seldom writes to its firmware's variables. The commands that `check`
-/// shows save it.
+/// The guest keeps running, because it rarely writes to its EFI variables. The commands that
+/// `check` suggests rescue it.
 #[test]
 fn a_guest_whose_variables_alone_are_fenced_is_paused_and_saved() {
     let guest = Guest::start(1, USUAL);
@@ -320,7 +322,7 @@ fn a_guest_whose_variables_alone_are_fenced_is_paused_and_saved() {
     let line = found["remedy"]["commands"][0].as_str().unwrap();
     assert_eq!(steps_of(line), commands.join(" && "));
     assert_eq!(paste(&guest.node, line.split(" && ").next().unwrap()).code, 0);
-    // What `qm suspend` tells QEMU.
+    // This is the command that `qm suspend` sends to QEMU.
     guest.ask("stop", json!({}));
     guest.assert_rescued();
     assert_eq!(guest.node.check(guest.vmid)["verdict"], "ready");
@@ -328,8 +330,8 @@ fn a_guest_whose_variables_alone_are_fenced_is_paused_and_saved() {
     guest.assert_whole();
 }
 
-/// Killed at each of the eight records that it writes to the journal, and each time followed by a
-/// second run.
+/// `rescue` is killed at each of the eight journal records that it writes, and is run again each
+/// time.
 #[test]
 fn a_killed_rescue_leaves_the_guest_whole_for_the_next() {
     let guest = Guest::start(2, USUAL);
@@ -349,8 +351,8 @@ fn a_killed_rescue_leaves_the_guest_whole_for_the_next() {
     guest.assert_whole();
 }
 
-/// Its requests fail since the cluster is silent for longer than they may take. The watcher lets it
-/// go on only if it was told to.
+/// The guest's requests time out because the cluster does not respond. The watcher resumes the
+/// guest only with `--resume`.
 #[test]
 fn a_guest_whose_cluster_was_silent_goes_on_with_the_clients_that_it_has() {
     let guest = Guest::start_on_own_cluster();
@@ -388,7 +390,8 @@ fn a_guest_whose_cluster_was_silent_goes_on_with_the_clients_that_it_has() {
     guest.assert_whole();
 }
 
-/// The guest's client lives, and has handed the lock to another one, which has written and gone.
+/// The guest's client is alive, but has handed the lock to another client, which wrote to the image
+/// and then closed it.
 #[test]
 fn a_paused_guest_whose_disk_others_have_changed_is_not_resumed() {
     let guest = Guest::start_on_own_cluster();
@@ -409,7 +412,7 @@ fn a_paused_guest_whose_disk_others_have_changed_is_not_resumed() {
     let line = found["remedy"]["commands"][0].as_str().unwrap();
     assert_eq!(steps_of(line), restart.join(" && "));
     assert_eq!(paste(&guest.node, line.rsplit_once(" && ").unwrap().0).code, 0);
-    // It waits until the killed QEMU's client counts as dead.
+    // `start` waits until the killed QEMU's client counts as dead.
     let mut start = guest.node.command(["start", &guest.vmid.to_string(), "--yes"]);
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
     start.env("PATH", format!("{fakes}:{}", std::env::var("PATH").unwrap()));
@@ -419,8 +422,8 @@ fn a_paused_guest_whose_disk_others_have_changed_is_not_resumed() {
     assert!(!codes(&guest.node.check(guest.vmid)).contains(&"guest-paused".to_owned()));
 }
 
-/// `qm resume` in the middle would let the guest run on dead disks. Proxmox VE's tasks give up
-/// after ten seconds.
+/// A `qm resume` in the middle of a rescue would run the guest on dead disks. Proxmox VE's tasks
+/// give up on the guest's lock after ten seconds.
 #[test]
 fn no_task_gets_the_guest_before_a_long_rescue_is_over() {
     let guest = Guest::start(2, USUAL);
@@ -453,8 +456,8 @@ fn no_task_gets_the_guest_before_a_long_rescue_is_over() {
     guest.assert_whole();
 }
 
-/// As `qm disk move` leaves a disk of a running guest: on a node that QEMU was given by itself, and
-/// so does not drop by itself.
+/// After `qm disk move`, a running guest's disk is on a block node that was added explicitly, so
+/// QEMU does not delete that node automatically.
 #[test]
 fn a_disk_that_was_moved_while_the_guest_ran_gives_its_dead_client_up() {
     if !forms().contains(&"blockdev") {
@@ -500,8 +503,8 @@ fn a_disk_that_was_moved_while_the_guest_ran_gives_its_dead_client_up() {
     guest.assert_whole();
 }
 
-/// Its dead client comes off the blocklist too soon for a new one. Stopped as `check` says, it has
-/// all that it had flushed.
+/// The dead client's blocklist entry expires too soon to replace the client. When the guest is
+/// stopped as `check` advises, it keeps everything it had flushed.
 #[test]
 fn a_guest_that_is_too_late_to_rescue_is_stopped_and_keeps_its_records() {
     let guest = Guest::start(1, USUAL);
@@ -512,7 +515,7 @@ fn a_guest_that_is_too_late_to_rescue_is_stopped_and_keeps_its_records() {
     let start = format!("rbd-preflight start {}", guest.vmid);
     let line = found["remedy"]["commands"][0].as_str().unwrap();
     assert_eq!(steps_of(line), format!("{stop} && {start}"));
-    // `rescue` advises the same, and is asked again itself.
+    // `rescue` gives the same advice, with a guard that reruns `rescue` itself.
     let refused = guest.node.run(["rescue", &guest.vmid.to_string(), "--yes"]).stderr;
     let of_rescue = refused.split('`').find(|part| part.contains(&stop)).unwrap();
     assert_eq!(steps_of(of_rescue), steps_of(line));
@@ -524,7 +527,7 @@ fn a_guest_that_is_too_late_to_rescue_is_stopped_and_keeps_its_records() {
     guest.assert_records();
 }
 
-/// A rescue is possible while the dead client is on the blocklist for five minutes more.
+/// A rescue is possible as long as the dead client's blocklist entry has five minutes left.
 #[test]
 fn the_finding_says_until_when_a_rescue_is_possible() {
     let guest = Guest::start(1, USUAL);
@@ -537,7 +540,7 @@ fn the_finding_says_until_when_a_rescue_is_possible() {
     );
     for owner in guest.node.lab.rbd_json(&["lock", "ls", &guest.images[0]]).as_array().unwrap() {
         let address = owner["address"].as_str().unwrap();
-        // An entry can only be made longer.
+        // An existing entry can only be extended, so remove it first.
         guest.node.lab.ceph(&["osd", "blocklist", "rm", address]);
         guest.node.lab.ceph(&["osd", "blocklist", "add", address, "200"]);
     }
@@ -546,7 +549,7 @@ fn the_finding_says_until_when_a_rescue_is_possible() {
     guest.assert_refused("only until");
 }
 
-/// What cannot be done safely is refused before anything is touched.
+/// An unsafe rescue is refused before anything is changed.
 #[test]
 fn what_is_not_safe_is_refused() {
     let guest = Guest::start(1, Started { cache: "writeback", ..USUAL });
@@ -564,14 +567,15 @@ fn what_is_not_safe_is_refused() {
     guest.fence_until_paused();
     let other = guest.node.lab.writer(&guest.images[0]);
     guest.assert_refused("others may have written since");
-    // The last owner of the lock is dead and on the blocklist too, and is not the guest's client.
+    // The lock's last owner is now dead and blocklisted too, but it is not the guest's client.
     let owner = guest.node.lab.rbd_json(&["lock", "ls", &guest.images[0]])[0]["address"].clone();
     other.kill();
     guest.node.lab.ceph(&["osd", "blocklist", "add", owner.as_str().unwrap()]);
     guest.assert_refused("others may have written since");
 }
 
-/// Its new client could not take over the lock. The command in the message helps.
+/// The guest's new client would be unable to take over the lock. The command in the message fixes
+/// that.
 #[test]
 fn a_user_without_the_right_to_blocklist_is_given_it_first() {
     let (node, user) = (Node::new(), format!("{WEAK}{}", new_vmid()));

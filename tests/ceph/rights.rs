@@ -1,5 +1,5 @@
-//! What a user may do with an image: what is said is what the real OSDs let it do, nothing is said
-//! that was not read, and the line that is shown gives what is missing and takes nothing.
+//! A Ceph user's permissions on an image. The report matches what the real OSDs allow and claims
+//! nothing that was not read. The suggested command adds the missing caps without removing any.
 
 use super::advice::{paste, steps_of};
 use super::caps::{as_ceph_says, as_user, new_user};
@@ -11,8 +11,8 @@ use serde_json::Value;
 
 const MON: (&str, &str) = ("mon", "profile rbd");
 
-/// An OSD lets the user read, and do all that opening an image for writing takes, in the pool
-/// `pool2` or its namespace.
+/// Returns whether a real OSD lets the user read, and whether it allows everything needed to open
+/// an image for writing, in the pool `pool2` or its namespace.
 fn real(lab: &Lab, user: &str, namespace: Option<&str>) -> (bool, bool) {
     let rados = |arguments: &[&str]| {
         let place =
@@ -71,8 +71,8 @@ fn an_osd_lets_do_what_we_say() {
     assert_eq!(wrong, []);
 }
 
-/// A node with a guest whose disk lies on the storage `mine`, of PVE's own cluster, as a user with
-/// these caps.
+/// Creates a node with a guest whose disk is on the storage `mine`. That storage is on Proxmox VE's
+/// own cluster and uses a Ceph user with these caps.
 fn guest_of(osd: &str, mon: &str, create: &[&str]) -> (Node, u32, String) {
     let (node, vmid) = (Node::new(), new_vmid());
     let user = new_user(&node.lab, &[("mon", mon), ("osd", osd)]);
@@ -83,7 +83,7 @@ fn guest_of(osd: &str, mon: &str, create: &[&str]) -> (Node, u32, String) {
     (node, vmid, user)
 }
 
-/// Runs a line as it is shown, as client.admin of the lab.
+/// Runs a suggested command verbatim, as the lab's client.admin.
 fn run(node: &Node, line: &str) {
     let ran = paste(node, line);
     assert_eq!(ran.code, 0, "{line}: {ran:?}");
@@ -93,14 +93,14 @@ fn line_of(report: &Value, code: &str) -> String {
     finding(report, code)["remedy"]["commands"][0].as_str().unwrap().to_owned()
 }
 
-/// The user can do to an image what only one does who has opened it for writing.
+/// Whether the user can perform an operation that requires opening the image for writing.
 fn writes(node: &Node, user: &str, vmid: u32) -> bool {
     let image = format!("rbd/vm-{vmid}-disk-0");
     as_user(&node.lab, "rbd", user, &["image-meta", "set", &image, "a", "b"])
 }
 
-/// The user can write objects to a pool, as each write of a guest does. `rbd bench` would die of
-/// the first that fails, and leave its lock.
+/// Whether the user can write objects to a pool, as every guest write does. `rbd bench` is no use
+/// here: it would die at the first failed write and leave its lock behind.
 fn writes_to(node: &Node, user: &str, pool: &str) -> bool {
     as_user(&node.lab, "rados", user, &["-p", pool, "create", &format!("probe-{user}")])
 }
@@ -159,7 +159,7 @@ fn where_the_caps_cannot_be_read_an_osds_own_refusal_is_told_and_nothing_else() 
     std::fs::write(&admin, its_key).unwrap();
     run(&node, &line);
     node.assert_healthy(vmid);
-    // It may read there, and not write.
+    // This user may read the data pool but not write to it.
     let osd = "profile rbd pool=rbd, profile rbd-read-only pool=pool2";
     let (node, vmid, _) = guest_of(osd, "profile rbd", &["--data-pool", "pool2"]);
     std::fs::remove_file(node.path("/etc/pve/priv/ceph.client.admin.keyring")).unwrap();
@@ -212,7 +212,7 @@ fn an_ancestor_in_a_pool_that_the_user_may_not_read_is_named() {
     assert!(as_user(&node.lab, "rbd", &user, &["info", &child]));
 }
 
-/// The OSDs check the rights to the pool that gets the request.
+/// The OSDs check the caps against the pool that receives the request.
 #[test]
 fn a_cache_tier_that_is_not_in_the_caps_is_added_by_the_line() {
     let (node, vmid, pool) = super::causes::vm_in_own_pool("krbd 0");
@@ -237,7 +237,7 @@ fn a_cache_tier_that_is_not_in_the_caps_is_added_by_the_line() {
     node.assert_healthy(vmid);
     assert!(use_pool("tier", &hot));
     node.assert_healthy(vmid);
-    // A cache tier gives the whole lab warnings.
+    // Remove the cache tier, because it causes warnings for the whole lab.
     ceph(format!("osd tier cache-mode {hot} proxy"));
     node.lab.rados(&["-p", &hot, "cache-flush-evict-all"]);
     ceph(format!("osd tier remove-overlay {pool}"));
@@ -287,7 +287,7 @@ fn whoever_may_do_all_that_is_needed_hears_nothing() {
     }
 }
 
-/// Of an external cluster no node has an administrator's key.
+/// No node has an admin key for an external cluster.
 #[test]
 fn a_user_that_may_only_read_is_not_ready_although_nobody_can_read_its_caps() {
     let told = |osd: &str| {

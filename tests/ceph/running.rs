@@ -1,5 +1,6 @@
-//! What `check` prints about a running guest, pasted while it runs: the guest writes on, and reads
-//! what it wrote. What would cost it data is not printed before it is shut down.
+//! The commands that `check` suggests for a running guest are safe to paste while it runs: the
+//! guest keeps writing, and reads back what it wrote. Commands that would lose data are not shown
+//! until the guest is shut down.
 
 use super::advice::{cure, run_all};
 use super::rescue::Guest;
@@ -11,7 +12,7 @@ use serde_json::json;
 
 const KEYRING: &str = "/etc/pve/priv/ceph/ceph-librbd.keyring";
 
-/// On a Ceph of its own, since some of it is about the whole cluster.
+/// Uses a private cluster, because some of the advice affects the whole cluster.
 #[test]
 fn advice_for_a_running_guest_costs_it_no_record() {
     let node = Node::on(Lab::own(&["--watch-timeout", "10"]));
@@ -52,7 +53,8 @@ fn advice_for_a_running_guest_costs_it_no_record() {
     guest.assert_whole();
 }
 
-/// The config has the disk on a storage of krbd, whose features an administrator has to change.
+/// The guest's config puts the disk on a krbd storage, and an administrator has to change the
+/// image's features.
 #[test]
 fn what_would_cost_a_running_guest_data_waits_until_it_is_shut_down() {
     let node = Node::new();

@@ -1,9 +1,9 @@
-//! The model's rules for features, object maps, locks and mirroring against the real Ceph: the same
-//! random steps on both, and after each step the same exit code and the same image, as the product
-//! reads it.
+//! Checks the model's rules for features, object maps, locks and mirroring against a real Ceph.
+//! Both get the same random steps. After each step, the exit code and the image state, as the
+//! product reads it, must match.
 //!
-//! `RBD_PREFLIGHT_SEQUENCES=N` plays N sequences, `RBD_PREFLIGHT_SEED=N` begins at that seed; a
-//! failure names its own.
+//! `RBD_PREFLIGHT_SEQUENCES=N` runs N sequences, and `RBD_PREFLIGHT_SEED=N` sets the first seed. A
+//! failure prints its seed.
 
 use crate::common::model::{HANGS, Image, Locker, Mode, OK, Step};
 use crate::common::{Lab, Writer, until_closed, wait_until};
@@ -17,15 +17,14 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Steps of one sequence.
+/// The number of steps in a sequence.
 const STEPS: usize = 20;
-/// Sequences at one time; most of a step is waiting for Ceph.
+/// The number of sequences that run in parallel. A step spends most of its time waiting for Ceph.
 const AT_ONCE: usize = 6;
-/// Of so many sequences one has its writer killed, and waits until Ceph has dropped the dead one's
-/// watch.
+/// One in this many sequences kills its writer and waits for Ceph to drop the writer's watch.
 const KILLED_EVERY: u64 = 8;
 
-/// The same numbers for the same seed, on every machine (xorshift64*).
+/// A random number generator (xorshift64*) that gives the same numbers for a seed on every machine.
 struct Dice(u64);
 
 impl Dice {
@@ -40,7 +39,8 @@ impl Dice {
         usize::try_from(self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33).unwrap() % n
     }
 
-    /// Some of what can be named in `rbd feature`; often what can be done at once.
+    /// Picks random features for `rbd feature`, favoring those that can be both enabled and
+    /// disabled.
     fn features(&mut self) -> Features {
         let all = [
             Features::EXCLUSIVE_LOCK,
@@ -62,20 +62,20 @@ impl Dice {
         match self.below(15) {
             0..=2 => Step::Enable(self.features()),
             3..=4 => Step::Disable(self.features()),
-            // What is there or lacking, so that what goes through is tried as often as what is
-            // refused.
+            // Pick from the image's current features, so that steps that succeed are tried as often
+            // as steps that are refused.
             5 => Step::Disable(self.features() & image.features | Features::FAST_DIFF),
             6 => Step::SnapCreate(self.below(2)),
             7 => Step::SnapRemove(self.below(2)),
             8 => Step::Rebuild(None),
             9 => Step::Rebuild(Some(self.below(2))),
-            // Not under a writer that no lock of Ceph's keeps apart: enabled under both, it would
-            // wait for ever.
+            // Never add a manual lock while a writer runs without exclusive-lock. Enabling that
+            // feature with both present would cause a hang.
             10 if !image.writer || image.locker == Locker::Live => Step::LockAdd,
             10 => Step::Rebuild(None),
             11 => Step::LockRemove,
-            // What the lock of another program does to these is not the model's to know: the gate
-            // lets nothing through.
+            // The model does not cover how another program's lock affects the mirroring steps,
+            // because the safety gate allows no change under such a lock.
             _ if image.locker == Locker::ByHand => Step::LockRemove,
             12 => Step::MirrorEnable(Mode::Snapshot),
             13 => Step::MirrorEnable(Mode::Journal),
@@ -84,13 +84,13 @@ impl Dice {
     }
 }
 
-/// One image, played on both.
+/// One image, in both the model and the real Ceph.
 struct Play<'a> {
     lab: &'a Lab,
     spec: Spec,
     model: Image,
     writer: Option<Writer>,
-    /// What was done, for whoever has to understand a failure.
+    /// The steps so far, for failure messages.
     told: Vec<String>,
 }
 
@@ -99,7 +99,7 @@ impl Play<'_> {
         self.spec.to_string()
     }
 
-    /// `rbd` on the real image.
+    /// Runs the step with `rbd` on the real image and returns the exit code.
     fn real(&self, step: Step) -> i32 {
         let name = self.name();
         let snapshot = |n: usize| format!("{name}@s{n}");
@@ -142,7 +142,7 @@ impl Play<'_> {
         code
     }
 
-    /// The real image as the product reads it, in the model's words.
+    /// Reads the real image as the product does, and converts it to the model's representation.
     fn read(&self) -> Image {
         let reading = read_cluster(
             &self.lab.connection("admin"),
@@ -174,7 +174,8 @@ impl Play<'_> {
         }
     }
 
-    /// A step on both, and the comparison; `exits` are what the model and the real one ended with.
+    /// Compares the model with the real image after a step. `exits` holds the model's exit code and
+    /// the real one.
     fn compare(&mut self, what: &str, exits: (i32, i32)) {
         self.told.push(format!("{what}: {} -> {:?}", exits.1, self.model));
         assert_eq!(exits.0, exits.1, "exit of {what}, the model first: {:#?}", self.told);
@@ -196,7 +197,7 @@ impl Play<'_> {
         exits.1 == OK
     }
 
-    /// A writer comes, where nothing keeps it from writing.
+    /// Starts a writer, unless one is running or a manual lock would block it.
     fn write(&mut self) {
         if self.writer.is_none() && self.model.locker != Locker::ByHand {
             self.writer = Some(self.lab.writer(&self.spec));
@@ -242,7 +243,7 @@ fn locker(facts: &ImageFacts) -> Locker {
     }
 }
 
-/// Plays one sequence; how many of its steps went through.
+/// Runs one sequence and returns how many of its steps succeeded.
 fn play(lab: &Lab, seed: u64) -> usize {
     let mut dice = Dice::new(seed);
     let sets = [0x1, 0x5, 0x1d, 0x3d, 0x7d, 0x45];

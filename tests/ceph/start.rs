@@ -1,15 +1,15 @@
-//! `start` on stand-ins for Proxmox VE's programs (`tests/fakes`) and a real Ceph: what it makes of
-//! a start that fails.
+//! How `start` handles a failed guest start, with fake Proxmox VE programs (`tests/fakes`) and a
+//! real Ceph.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{executable, wait_until};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Each disk of the guest, and what it is given as: name, features.
+/// The features of an image that krbd cannot map until journaling is disabled.
 const JOURNALED: &str = "layering,exclusive-lock,journaling";
 
-/// `start VMID --yes --json`, with the stand-ins first on the path.
+/// Runs `start VMID --yes --json` with the fakes at the front of `PATH`.
 fn start(node: &Node, vmid: u32, tries: &str) -> (Ran, Value) {
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
     let mut command =
@@ -21,8 +21,8 @@ fn start(node: &Node, vmid: u32, tries: &str) -> (Ran, Value) {
     (ran, told)
 }
 
-/// The guest's start fails so often, after its hook. `printed` comes as QEMU's output does, `error`
-/// as the task's error.
+/// Makes the guest's start fail `often` times, after its hook has run. `printed` appears as QEMU's
+/// output, and `error` as the task's error.
 fn fails(node: &Node, vmid: u32, often: u32, printed: &str, error: &str) {
     node.write(&format!("/fakes.fail/{vmid}"), &format!("{often}\n{printed}---\n{error}\n"));
 }
@@ -68,7 +68,7 @@ fn a_reader_that_has_gone_aborts_no_work() {
     stop(&node, first);
 }
 
-/// Seen on a real node: three changes, and the same failure.
+/// Guards against a case seen on a real node: three changes, followed by the same failure.
 #[test]
 fn a_failure_that_has_nothing_to_do_with_disks_changes_none() {
     let serial = "kvm: -device scsi-hd,drive=drive-scsi0,id=scsi0,serial=0123456789012345678901234\
@@ -116,7 +116,7 @@ fn a_failure_that_a_disk_can_explain_resets_features_last() {
     stop(&node, vmid);
 }
 
-/// A start that is certain to be refused changes nothing, on no disk of the guest.
+/// If the start is certain to be refused, none of the guest's disks is changed.
 #[test]
 fn what_is_sure_to_stop_the_start_is_looked_at_before_anything_is_changed() {
     let (node, vmid) = (Node::new(), new_vmid());
@@ -139,12 +139,12 @@ fn what_is_sure_to_stop_the_start_is_looked_at_before_anything_is_changed() {
         assert_eq!(state(&node, &spec), before, "{ran:?}");
         assert!(node.journal().is_empty(), "{:?}", node.journal());
     }
-    // By hand somebody has asked for it.
+    // A manual `repair` is an explicit request, so it does make the change.
     let ran = node.run(["repair", &vmid.to_string(), "--yes"]);
     assert!(!node.features(&spec).contains(&"journaling".to_owned()), "{ran:?}");
 }
 
-/// What time fixes is waited for, and then the rest is repaired.
+/// The hook waits for a temporary problem to clear, and only then repairs the rest.
 #[test]
 fn the_hook_waits_for_one_disk_and_repairs_the_other_then() {
     let (node, vmid) = (Node::new(), new_vmid());
@@ -171,8 +171,8 @@ fn the_hook_waits_for_one_disk_and_repairs_the_other_then() {
     assert!(!node.features(&spec(0)).contains(&"journaling".to_owned()), "{ran:?}");
 }
 
-/// Both streams of a task come on `qm`'s stdout; its stderr says of our hook no more than how it
-/// ended.
+/// `qm` prints both of a task's output streams on its stdout. Its stderr only says how the hook
+/// exited.
 #[test]
 fn what_the_hook_said_is_told_with_the_failure_of_the_start() {
     let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
@@ -187,8 +187,8 @@ fn what_the_hook_said_is_told_with_the_failure_of_the_start() {
     assert!(failure.contains("on pre-start: command '"), "{failure}");
 }
 
-/// Nor where it is the hookscript that stops it: Proxmox VE's own check of it, or the one that ours
-/// calls besides.
+/// Nothing is changed either if a missing hookscript will stop the start, whether it fails
+/// Proxmox VE's own check or is the script that our hook chains to.
 #[test]
 fn a_guest_whose_hookscript_is_gone_is_not_changed_for_a_start() {
     let (node, vmid, spec) = Node::with_vm(JOURNALED);
@@ -221,8 +221,8 @@ fn a_guest_whose_hookscript_is_gone_is_not_changed_for_a_start() {
     }
 }
 
-/// Without quorum `qm start` ends with 2, as `qm set` on a read-only pmxcfs does; other refusals
-/// with 255. What counts is what it says, and no image is changed.
+/// Without quorum, `qm start` exits with 2, as `qm set` does on a read-only pmxcfs. Other refusals
+/// exit with 255. The message is what matters, and no image is changed.
 #[test]
 fn without_quorum_the_words_of_qm_are_told_whatever_it_ends_with() {
     let (node, vmid, spec) = Node::with_vm(JOURNALED);
@@ -232,8 +232,8 @@ fn without_quorum_the_words_of_qm_are_told_whatever_it_ends_with() {
     std::fs::create_dir(&local).unwrap();
     std::fs::set_permissions(&local, std::os::unix::fs::PermissionsExt::from_mode(0o555)).unwrap();
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
-    // The mode of a link cannot be changed; of a directory it can, and then the host's name is the
-    // node's.
+    // A symlink's mode cannot be changed, so /etc/pve/local is a directory here. The node name then
+    // comes from the hostname.
     let in_its_name = |program: &str, arguments: &[&str]| {
         let mut command = std::process::Command::new("unshare");
         command
@@ -247,7 +247,7 @@ fn without_quorum_the_words_of_qm_are_told_whatever_it_ends_with() {
     let ran = in_its_name("qm", &["set", &id, "--delete", "hookscript"]);
     assert!(ran.code == 2 && ran.stderr.contains("Permission denied"), "{ran:?}");
     let ours = env!("CARGO_BIN_EXE_rbd-preflight");
-    // What could not be repaired would keep it from asking Proxmox VE.
+    // Ignore the findings that cannot be repaired, or `start` would give up before calling `qm`.
     node.write("/etc/rbd-preflight/config.yaml", "ignore: [journaling-on-krbd, quorum-missing]\n");
     let ran = in_its_name(ours, &["start", &id, "--yes", "--tries", "1"]);
     assert_eq!(ran.code, 3, "{ran:?}");
@@ -255,8 +255,8 @@ fn without_quorum_the_words_of_qm_are_told_whatever_it_ends_with() {
     assert_eq!(state(&node, &spec), before);
 }
 
-/// `ha-manager` only takes the wish: what became of the start stands in the task's log, and in the
-/// manager's status that it has given up.
+/// `ha-manager` only queues the request. The result of the start is in the task log, and the
+/// manager's status shows when it has given up.
 #[test]
 fn of_a_guest_of_the_ha_manager_the_tasks_log_is_told() {
     let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
@@ -271,7 +271,7 @@ fn of_a_guest_of_the_ha_manager_the_tasks_log_is_told() {
     );
 }
 
-/// A guest with the hook whose start is refused, though the stand-in for `qm` could start it.
+/// Creates a guest whose hook refuses the start, although the fake `qm` could start it.
 fn refused_by_a_prediction() -> (Node, u32, String) {
     let (node, vmid, spec) = Node::with_vm_on("ceph-poor", "rbd", DEFAULT);
     let status = "Package: pve-qemu-kvm\nStatus: install ok installed\nVersion: 10.0.2-4\n\n";
@@ -284,7 +284,7 @@ fn refused_by_a_prediction() -> (Node, u32, String) {
     (node, vmid, spec)
 }
 
-/// Runs a line in a shell that has the stand-ins and the program on its path.
+/// Runs a command line in a shell that has the fakes and rbd-preflight in its `PATH`.
 fn in_shell(node: &Node, line: &str) -> Ran {
     let program = env!("CARGO_BIN_EXE_rbd-preflight");
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
@@ -296,7 +296,7 @@ fn in_shell(node: &Node, line: &str) -> Ran {
     Ran::of(command)
 }
 
-/// The text in backquotes that begins with these words.
+/// Returns the backquoted text in the output that begins with `words`.
 fn quoted(ran: &Ran, words: &str) -> String {
     let said = format!("{}{}", ran.stdout, ran.stderr);
     let found = said.split('`').find(|part| part.starts_with(words));
@@ -308,7 +308,7 @@ fn one_start_is_let_through_past_the_hook() {
     let (node, vmid, _) = refused_by_a_prediction();
     let offered = quoted(&node.qm("start", vmid), "rbd-preflight start");
     assert_eq!(offered, format!("rbd-preflight start {vmid} --ignore qemu-key-missing"));
-    // The answer comes first, and there is no question.
+    // The refusal comes first, without a confirmation prompt.
     let ran = in_shell(&node, &format!("rbd-preflight start {vmid}"));
     assert_eq!((ran.code, quoted(&ran, "rbd-preflight start")), (3, offered.clone()));
     assert!(ran.stderr.lines().next().unwrap().contains(" was not started: "), "{ran:?}");
@@ -321,7 +321,7 @@ fn one_start_is_let_through_past_the_hook() {
     assert_ne!(node.qm("start", vmid).code, 0, "the next start is refused again");
 }
 
-/// Proxmox VE's task outlives `start`, and so does whatever a hookscript has left running.
+/// Proxmox VE's task outlives `start`, and so does any process that a hookscript leaves running.
 #[test]
 fn what_start_has_ignored_ends_with_its_process() {
     let (node, vmid, _) = refused_by_a_prediction();

@@ -1,4 +1,4 @@
-//! What `history` tells and what `undo` puts back, on a real Ceph.
+//! What `history` reports and what `undo` restores, on a real Ceph.
 
 use super::advice::paste;
 use crate::common::node::{DEFAULT, Node, Ran};
@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const JOURNAL: &str = "/var/lib/rbd-preflight/journal.jsonl";
 
-/// `history --json` with further options.
+/// Returns the runs that `history --json` lists with these extra options.
 fn runs(node: &Node, options: &[&str]) -> Vec<Value> {
     let mut command = node.command(["history", "--json"]);
     command.args(options);
@@ -20,12 +20,12 @@ fn runs(node: &Node, options: &[&str]) -> Vec<Value> {
     told["runs"].as_array().unwrap().clone()
 }
 
-/// The name of the last run.
+/// Returns the ID of the last run.
 fn last(node: &Node) -> String {
     runs(node, &[]).last().unwrap()["run"].as_str().unwrap().to_owned()
 }
 
-/// Repairs a guest; the name of the run.
+/// Repairs a guest and returns the ID of the run.
 fn repaired(node: &Node, vmid: u32) -> String {
     let ran = node.run(["repair", &vmid.to_string(), "--yes"]);
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -36,7 +36,7 @@ fn undo(node: &Node, run: &str) -> Ran {
     node.run(["undo", run, "--yes"])
 }
 
-/// Nothing of the object map of the image or its snapshot is flagged.
+/// Whether the object maps of the image and its snapshot are both free of invalid flags.
 fn maps_are_valid(node: &Node, spec: &str) -> bool {
     [spec.to_owned(), format!("{spec}@a")].iter().all(|place| node.flags(place).is_empty())
 }
@@ -149,7 +149,7 @@ fn what_has_been_changed_since_is_left_alone() {
 fn a_later_run_is_to_be_undone_first() {
     let (node, vmid, spec) = Node::with_vm("layering");
     let first = repaired(&node, vmid);
-    // A kernel that maps no image with an object map.
+    // Simulate a kernel that does not support the object-map feature.
     node.write("/sys/bus/rbd/supported_features", "0x5\n");
     let second = repaired(&node, vmid);
     assert_eq!(node.features(&spec), ["layering", "exclusive-lock"]);
@@ -180,7 +180,7 @@ fn deep_flatten_is_said_to_be_gone_for_good() {
     );
 }
 
-/// The journal as it stands when the process was killed in the middle of its last change.
+/// Truncates the journal as if the process had been killed in the middle of its last change.
 fn cut_off(node: &Node) {
     let journal = std::fs::read_to_string(node.path(JOURNAL)).unwrap();
     let lines: Vec<&str> = journal.lines().collect();
@@ -238,8 +238,8 @@ fn wrong_words_are_usage_errors() {
     assert_eq!((none.code, none.stdout.as_str()), (0, "no changes have been recorded\n"));
 }
 
-/// Makes the node's journal the one that the program of release 0.1.0 wrote when it repaired such
-/// an image, as if it had been this one, `seconds` from now; the name of the run.
+/// Replaces the node's journal with the one that release 0.1.0 wrote when it repaired a similar
+/// image, adapted to this guest's image and dated `seconds` from now. Returns the ID of the run.
 fn repaired_by_0_1_0(node: &Node, vmid: u32, seconds: u64) -> String {
     let data = "tests/fixtures/released/0.1.0-d63060a/node/var/lib/rbd-preflight/journal.jsonl";
     let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(data)).unwrap();
@@ -267,7 +267,7 @@ fn repaired_by_0_1_0(node: &Node, vmid: u32, seconds: u64) -> String {
 fn a_run_of_release_0_1_0_is_undone_while_the_image_still_is_the_same() {
     for another in [false, true] {
         let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,object-map,fast-diff");
-        // As old as the first one, and with the same features.
+        // A second image with the same age and features as the first.
         let sibling = format!("rbd/vm-{vmid}-disk-1");
         node.image(&sibling, "layering,exclusive-lock,object-map,fast-diff");
         let run = repaired_by_0_1_0(&node, vmid, 1);
@@ -298,7 +298,7 @@ fn an_undoing_that_was_cut_off_is_finished() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
     let before = node.features(&spec);
     let run = repaired(&node, vmid);
-    // So far it came: what has to go is gone, and journaling is not back yet.
+    // Simulate an interrupted undo: the added features are off, but journaling is not back on yet.
     node.lab.rbd(&["feature", "disable", &spec, "object-map,fast-diff"]);
     let ran = undo(&node, &run);
     assert_eq!((ran.code, node.features(&spec)), (0, before), "{ran:?}");
@@ -308,7 +308,8 @@ fn an_undoing_that_was_cut_off_is_finished() {
     let run = repaired(&node, vmid);
     assert_eq!(undo(&node, &run).code, 0);
     let undoing = last(&node);
-    // So far its undoing came: the features are back, and the object map is not rebuilt yet.
+    // Simulate an interrupted undo of that undo: the features are back on, but the object map has
+    // not been rebuilt yet.
     node.lab.rbd(&["feature", "enable", &spec, "exclusive-lock,object-map,fast-diff"]);
     assert!(!maps_are_valid(&node, &spec));
     let ran = undo(&node, &undoing);

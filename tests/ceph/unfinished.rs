@@ -1,5 +1,5 @@
-//! Nothing is begun that cannot be finished or put back: changes that are cut off, and tasks of
-//! Proxmox VE that come meanwhile.
+//! The tool starts no change that it cannot finish or revert. These tests cover interrupted
+//! changes, and Proxmox VE tasks that arrive during a change.
 
 use crate::common::fault::{Fault, Spoiled};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding};
@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// An `rbd` whose rebuilds go on until they are killed, with the image open and its lock taken as
-/// by a real one.
+/// Installs an `rbd` wrapper whose rebuilds run until they are killed, and returns a `PATH` that
+/// finds it. Like a real rebuild, they keep the image open and hold its lock.
 pub fn endless_rebuilds(node: &Node) -> String {
     let real = Command::new("sh").args(["-c", "command -v rbd"]).output().unwrap().stdout;
     let real = String::from_utf8(real).unwrap();
@@ -26,20 +26,21 @@ exec {0} "$@"
     format!("{}:{}", node.path("/path").display(), std::env::var("PATH").unwrap())
 }
 
-/// A VM whose disk QEMU opens, with an object map that is flagged invalid.
+/// Creates a VM with a librbd disk whose object map is flagged invalid.
 pub fn with_invalid_map() -> (Node, u32, String) {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", "layering,exclusive-lock");
-    // An object map that comes later than the image is invalid until it is rebuilt.
+    // An object map that is enabled after the image was created is invalid until it is rebuilt.
     node.lab.rbd(&["feature", "enable", &spec, "object-map"]);
     (node, vmid, spec)
 }
 
-/// QEMU is killed, and the hook begins a rebuild that does not end. Its dead watch must be gone
-/// before the hook decides.
+/// QEMU is killed, and the hook starts a rebuild that never finishes. The watch that the aborted
+/// rebuild leaves behind must expire before the hook decides.
 #[test]
 fn a_rebuild_that_is_cut_off_does_not_keep_the_guest_from_starting() {
     let (node, vmid, spec) = with_invalid_map();
-    // The last check may come 5 s before the grace ends, and the lab keeps a watch for 10 s.
+    // The last check may come 5 s before the grace period ends, and the lab's watch timeout is
+    // 10 s.
     node.write("/etc/rbd-preflight/config.yaml", "deadline: 66\nwatcher_grace: 20\n");
     node.lab.writer(&spec).kill();
     let mut hook = node.command(["hook", &vmid.to_string(), "pre-start"]);
@@ -49,12 +50,13 @@ fn a_rebuild_that_is_cut_off_does_not_keep_the_guest_from_starting() {
     assert!(ran.stderr.contains("continuing with the start"), "{ran:#?}");
 }
 
-/// `start` with the stand-ins for Proxmox VE's programs, whose last try resets features.
+/// Runs `start` with the fake Proxmox VE programs, so that its last try resets features.
 pub fn start(node: &Node, vmid: u32, deadline: &str, spoiled: &Spoiled) -> Ran {
     start_by(node, vmid, deadline, 9, |command| spoiled.before(command))
 }
 
-/// The same where the start fails `often` times, with the `rbd` that `find_rbd` puts on the path.
+/// Like `start`, but the guest fails to start `often` times, and `find_rbd` puts the `rbd` to use
+/// in `PATH`.
 pub fn start_by(
     node: &Node,
     vmid: u32,
@@ -81,7 +83,8 @@ pub fn all_there(node: &Node, spec: &str) -> bool {
     node.features(spec) == DEFAULT.split(',').collect::<Vec<_>>()
 }
 
-/// The first command of the last try takes the features off. Whatever ends it then, they come back.
+/// The first command of the last try disables the features. They are re-enabled no matter what ends
+/// the try after that.
 #[test]
 fn features_that_are_taken_off_come_back_at_a_deadline() {
     let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
@@ -97,7 +100,8 @@ fn features_that_are_taken_off_come_back_before_a_signal_ends_the_run() {
     assert!(all_there(&node, &spec), "{:?}: {ran:#?}", node.features(&spec));
 }
 
-/// Killed between "off" and "on": the next run of any kind knows by the image's mark.
+/// The run is killed between disabling and re-enabling the features. The next run of any kind
+/// learns of that from the image metadata.
 #[test]
 fn features_that_a_killed_run_has_taken_off_are_put_back_by_the_next_one() {
     for next in ["hook", "repair", "nobody"] {
@@ -112,7 +116,7 @@ fn features_that_a_killed_run_has_taken_off_are_put_back_by_the_next_one() {
             "hook" => assert_eq!(node.run(["hook", &id, "pre-start"]).code, 0),
             "repair" => assert_eq!(node.run(["repair", &id, "--yes"]).code, 0),
             _ => {
-                // Somebody has decided otherwise since.
+                // An administrator has changed the features since then.
                 node.lab.rbd(&["feature", "disable", &spec, "deep-flatten"]);
                 assert!(!codes(&node.check(vmid)).contains(&"lock-features-missing".to_owned()));
                 assert_eq!(node.run(["repair", &id, "--yes"]).code, 0);
@@ -126,8 +130,8 @@ fn features_that_a_killed_run_has_taken_off_are_put_back_by_the_next_one() {
     }
 }
 
-/// A task of Proxmox VE that takes the guest's lock as PVE does, waiting `patience` seconds for it,
-/// and then says so.
+/// Spawns a fake Proxmox VE task that takes the guest's lock as a real one does, waiting up to
+/// `patience` seconds. Its exit status shows whether it got the lock.
 fn task(node: &Node, vmid: u32, kind: &str, patience: u32) -> Child {
     const LOCKS: &str = "import fcntl, signal, sys
 signal.alarm(int(sys.argv[2]))
@@ -139,8 +143,7 @@ fcntl.flock(open(sys.argv[1], 'a'), fcntl.LOCK_EX)";
     command.args(["-c", LOCKS]).arg(file).args([&patience.to_string(), &title]).spawn().unwrap()
 }
 
-/// `qm destroy` removes the config also where Ceph refuses to remove the image, which somebody has
-/// open.
+/// `qm destroy` removes the config even if Ceph refuses to remove the image because it is open.
 #[test]
 fn a_removal_waits_for_a_rebuild_and_a_start_does_not() {
     let (node, vmid, spec) = with_invalid_map();

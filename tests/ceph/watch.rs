@@ -1,5 +1,5 @@
-//! `watch` on a real Ceph: real entries of the blocklist, real watches that are lost, a cluster
-//! that is silent. The kernel's log is a file of the node's tree, and so is what it has mapped.
+//! `watch` on a real Ceph, with real blocklist entries, lost watches and an unresponsive cluster.
+//! The kernel log and the kernel's mappings are faked with files in the node's tree.
 
 use super::rescue::Guest;
 use crate::common::guest::USUAL;
@@ -15,10 +15,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long anything may take that is told within a minute, on a machine that is slow and busy.
+/// The timeout for anything that should be reported within a minute, allowing for a slow, busy
+/// machine.
 const SOON: Duration = Duration::from_secs(120);
 
-/// What a process takes of the machine.
+/// A process's resource usage.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Size {
     pub kibibytes: u64,
@@ -27,7 +28,7 @@ pub struct Size {
 }
 
 impl Size {
-    /// The larger of each.
+    /// Returns the maximum of each field.
     pub fn max(self, other: &Self) -> Self {
         Self {
             kibibytes: self.kibibytes.max(other.kibibytes),
@@ -37,7 +38,7 @@ impl Size {
     }
 }
 
-/// A watcher that runs, until the test ends.
+/// A running `watch` process, which is killed when the test ends.
 pub struct Watcher {
     child: Child,
     out: PathBuf,
@@ -55,7 +56,7 @@ impl Watcher {
     }
 
     pub fn with(node: &Node, seconds: &str, options: &[&str]) -> Self {
-        // As in its unit.
+        // The same setting as in the systemd unit.
         Self::in_env(node, seconds, options, &[("MALLOC_ARENA_MAX", "2")])
     }
 
@@ -82,8 +83,7 @@ impl Watcher {
         watcher
     }
 
-    /// Waits for this many looks more, each of which leaves its time in the metrics, in whole
-    /// seconds.
+    /// Waits for `count` more checks. Each check writes its time to the metrics, in whole seconds.
     pub fn looks(&self, count: usize) {
         for _ in 0..count {
             let last = self.metric("timestamp_seconds");
@@ -94,14 +94,14 @@ impl Watcher {
         }
     }
 
-    /// The lines of the metrics with this in their name.
+    /// Returns the metric lines that contain `name`.
     fn metric(&self, name: &str) -> Vec<String> {
         let text = std::fs::read_to_string(&self.metrics).unwrap_or_default();
         let lines = text.lines().filter(|line| !line.starts_with('#') && line.contains(name));
         lines.map(str::to_owned).collect()
     }
 
-    /// What it has told of this code.
+    /// Returns the events reported so far with this code.
     fn told(&self, code: &str) -> Vec<Value> {
         let text = std::fs::read_to_string(&self.out).unwrap();
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
@@ -109,7 +109,8 @@ impl Watcher {
         events.filter(|event| event["code"] == code).collect()
     }
 
-    /// Waits until it has told this code so many times, begins and ends counted.
+    /// Waits until the watcher has reported `times` events with this code, counting both the start
+    /// and the end of a problem.
     pub fn tells(&self, code: &str, times: usize) -> Vec<Value> {
         wait_until(&format!("{code}, {times} times"), SOON, || self.told(code).len() >= times);
         let told = self.told(code);
@@ -117,9 +118,9 @@ impl Watcher {
         told
     }
 
-    /// Whether its process has not ended.
+    /// Whether the process is still running.
     pub fn lives(&self) -> bool {
-        // That of a process that has ended, and was not waited for, has no memory.
+        // A zombie process still has a status file, but no memory.
         std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))
             .unwrap()
             .contains("VmRSS:")
@@ -139,12 +140,12 @@ impl Watcher {
         }
     }
 
-    /// What it has said of itself.
+    /// Returns what the watcher has written to stderr.
     pub fn complaints(&self) -> String {
         std::fs::read_to_string(self.out.with_file_name("err")).unwrap()
     }
 
-    /// Ends it as systemd does; nothing of its metrics may be left.
+    /// Stops the watcher as systemd does, and asserts that it removes its metrics file.
     pub fn end(mut self) {
         assert!(self.metrics.exists());
         kill(Pid::from_raw(self.child.id() as i32), Signal::SIGTERM).unwrap();
@@ -160,8 +161,8 @@ impl Drop for Watcher {
     }
 }
 
-/// With the few capabilities of the watcher's unit, and the one that docs/monitoring.md adds for
-/// `--resume`.
+/// Limits the command to the capabilities of the watcher's systemd unit, plus the one that
+/// docs/monitoring.md adds for `--resume`.
 fn with_rights_of_the_unit(watch: &Command) -> Command {
     let unit = include_str!("../../packaging/rbd-preflight-watch.service");
     let lines = unit.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
@@ -177,7 +178,7 @@ fn with_rights_of_the_unit(watch: &Command) -> Command {
     command
 }
 
-/// A guest that runs, as its pid file says.
+/// Makes the guest appear to be running by writing its PID file.
 pub fn runs(node: &Node, vmid: u32) {
     node.write(&format!("/run/qemu-server/{vmid}.pid"), &format!("{vmid}\n"));
     node.write(&format!("/proc/{vmid}/cmdline"), &format!("/usr/bin/kvm\0-id\0{vmid}\0"));
@@ -187,7 +188,8 @@ fn stops(node: &Node, vmid: u32) {
     std::fs::remove_file(node.path(&format!("/run/qemu-server/{vmid}.pid"))).unwrap();
 }
 
-/// A node with a running guest whose scsi0 is on this storage; its number, and its image.
+/// Creates a node with a running guest whose scsi0 is on this storage. Returns the node, the VMID
+/// and the image.
 fn guest(lab: Lab, storage: &str) -> (Node, u32, String) {
     let (node, vmid) = (Node::on(lab), new_vmid());
     let image = format!("rbd/vm-{vmid}-disk-0");
@@ -198,14 +200,14 @@ fn guest(lab: Lab, storage: &str) -> (Node, u32, String) {
     (node, vmid, image)
 }
 
-/// The addresses of those who watch an image.
+/// Returns the addresses of an image's watchers.
 pub fn watchers(node: &Node, image: &str) -> Vec<String> {
     let status = node.lab.rbd_json(&["status", image]);
     let all = status["watchers"].as_array().unwrap().iter();
     all.map(|watcher| watcher["address"].as_str().unwrap().to_owned()).collect()
 }
 
-/// The kernel has an image mapped as this device, through this client.
+/// Fakes a kernel mapping of the image as device `number`, through the client at `address`.
 fn maps(node: &Node, number: u32, image: &str, address: &str) {
     let info = node.lab.rbd_json(&["info", image]);
     let (pool, name) = image.split_once('/').unwrap();
@@ -225,7 +227,7 @@ fn maps(node: &Node, number: u32, image: &str, address: &str) {
     node.write(&format!("/sys/block/rbd{number}/ro"), "0\n");
 }
 
-/// The kernel writes a line to its log.
+/// Appends a line to the fake kernel log.
 fn says(node: &Node, line: &str) {
     let mut log = File::options().append(true).open(node.path("/dev/kmsg")).unwrap();
     writeln!(log, "4,1,1,-;{line}").unwrap();
@@ -257,7 +259,7 @@ fn a_guest_whose_client_comes_onto_the_blocklist_is_told_once_and_its_end_too() 
     watcher.end();
 }
 
-/// What was reported holds on while the storage's user changes, and the dead disk stays known.
+/// Reported problems persist when the storage's user changes, and the dead disk is not forgotten.
 #[test]
 fn a_storage_that_is_given_another_user_is_on_the_same_cluster() {
     let (node, vmid, image) = guest(Lab::shared(), "ceph-librbd");
@@ -292,12 +294,12 @@ fn a_storage_that_is_given_another_user_is_on_the_same_cluster() {
     }
 }
 
-/// Debian's Postfix, as Proxmox VE has it, for this test alone: it delivers to local mailboxes and
-/// nowhere else.
+/// A private instance of Debian's Postfix, which Proxmox VE also uses. It delivers only to local
+/// mailboxes.
 struct Postfix(tempfile::TempDir);
 
 impl Postfix {
-    /// The node's sendmail is that of it.
+    /// Starts Postfix and points the node's sendmail at it.
     fn of(node: &Node) -> Self {
         let postfix = Self(tempfile::tempdir().unwrap());
         postfix.tool("start", &[]);
@@ -313,7 +315,7 @@ impl Postfix {
         succeed(Command::new(TOOL).arg(what).arg(self.0.path()).args(words))
     }
 
-    /// The subjects of the mails that root has got.
+    /// Returns the subjects of the mails that root has received.
     fn subjects(&self) -> Vec<String> {
         let mailbox = self.tool("exec", &["sh", "-c", "cat /var/mail/root 2>&1 || true"]);
         mailbox
@@ -338,7 +340,7 @@ fn root_gets_one_mail_of_a_disk_that_dies_also_from_a_watcher_that_is_started_ag
     let _writer = node.lab.writer(&image);
     let address = watchers(&node, &image).remove(0);
     let postfix = Postfix::of(&node);
-    // Ten times as fast, so that it is sent after six seconds.
+    // The mail clock runs ten times as fast, so the mail is sent after six seconds.
     let start = || Watcher::with(&node, "1", &["--mail", "root", "--mail-speed", "10"]);
     let watcher = start();
     watcher.looks(1);
@@ -347,13 +349,13 @@ fn root_gets_one_mail_of_a_disk_that_dies_also_from_a_watcher_that_is_started_ag
     watcher.end();
     node.lab.ceph(&["osd", "blocklist", "rm", &address]);
     let again = start();
-    // The entry is gone and the disk as dead as before.
+    // The blocklist entry is gone, but the disk is still dead.
     again.tells("disk-dead", 1);
     again.looks(2);
     assert_eq!(postfix.subjects(), [format!("pve1: disk is dead (guest {vmid})")]);
 }
 
-/// A sendmail that keeps each mail.
+/// A fake sendmail that appends each mail to a file.
 struct Mailbox(PathBuf);
 
 impl Mailbox {
@@ -365,7 +367,7 @@ impl Mailbox {
         Self(file)
     }
 
-    /// The subjects of those that say that something has begun.
+    /// Returns the subjects of the mails that report a new problem.
     fn begun(&self) -> Vec<String> {
         let text = std::fs::read_to_string(&self.0).unwrap_or_default();
         let subjects = text.lines().filter_map(|line| line.strip_prefix("Subject: pve1: "));
@@ -373,8 +375,8 @@ impl Mailbox {
     }
 }
 
-/// Ten minutes from fence to fence are six seconds: the clock that says when to mail goes a hundred
-/// times as fast. Fences, QEMU and rescues take the time that they take.
+/// The mail clock runs a hundred times as fast, so the ten minutes between fences take six seconds.
+/// Fencing, QEMU and rescues run in real time.
 #[test]
 fn each_of_five_pauses_in_an_hour_is_mailed() {
     const SPEED: u32 = 100;
@@ -393,7 +395,7 @@ fn each_of_five_pauses_in_an_hour_is_mailed() {
     }
     let subject = format!("guest is paused after an I/O error (guest {})", guest.vmid);
     assert_eq!(mails.begun(), vec![subject.clone(); 5]);
-    // Rescued and fenced again between two looks.
+    // The guest is rescued and fenced again between two checks.
     guest.fence_until_paused();
     wait_until("mail 6", SOON, || mails.begun().len() >= 6);
     watcher.signal(Signal::SIGSTOP);
@@ -406,8 +408,8 @@ fn each_of_five_pauses_in_an_hour_is_mailed() {
     assert!(!text.contains("the cause is not known"), "{text}");
 }
 
-/// The cluster is silent for some seconds, and the watcher resumes the guest. A minute is 15
-/// seconds here.
+/// The cluster stops responding for a few seconds, and the watcher resumes the guest. A minute on
+/// the mail clock takes 15 seconds here.
 #[test]
 fn a_pause_that_ends_by_itself_within_a_minute_is_not_mailed() {
     const SPEED: u32 = 4;
@@ -472,7 +474,7 @@ fn what_the_kernel_says_of_a_guests_device_is_told_with_the_guest() {
         (&serde_json::json!([vmid]), &"/dev/rbd0".into())
     );
     assert_eq!(told["errno"], 5);
-    // A device that was mapped since the last look.
+    // A device that was mapped after the last check.
     let (other, second) = (new_vmid(), format!("rbd/vm-{}-disk-0", new_vmid()));
     node.image(&second, DEFAULT);
     node.vm(other, &format!("scsi3: ceph-krbd:{},size=8M\n", second.split_once('/').unwrap().1));
@@ -547,7 +549,7 @@ fn a_silent_cluster_an_entry_for_the_whole_node_and_files_that_are_gone_are_told
     node.lab.ceph(&["osd", "blocklist", "add", "127.0.0.1:0/0", "3600"]);
     let told = watcher.tells("node-fenced", 1).remove(0);
     assert_eq!(told["guests"], serde_json::json!([vmid]));
-    // It ends when it is told to, however silent the cluster is.
+    // The watcher exits on request even while the cluster does not respond.
     node.lab.pause("all");
     watcher.end();
     node.lab.resume("all");
@@ -564,7 +566,7 @@ fn a_storage_that_is_off_is_not_asked() {
     assert_eq!(watcher.metric("watch_disks").remove(0).split(' ').nth(1), Some("0"));
 }
 
-/// Every file of a tree and what is in it.
+/// Collects every file under `directory`, with its contents.
 fn tree(directory: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -585,8 +587,8 @@ fn tree(directory: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
 #[test]
 fn the_tree_and_the_image_are_the_same_before_and_after() {
     let (node, vmid, image) = guest(Lab::shared(), "ceph-krbd");
-    // Whatever repair would change: a flagged object map, a feature missing, a lock left by the
-    // dead, a leftover mapping.
+    // Set up everything that `repair` would change: an invalid object map, a missing feature, a
+    // dead client's lock and a leftover mapping.
     node.lab.rbd(&["feature", "disable", &image, "object-map"]);
     node.lab.rbd(&["feature", "enable", &image, "object-map"]);
     let writer = node.lab.writer(&image);
@@ -625,12 +627,12 @@ fn the_tree_and_the_image_are_the_same_before_and_after() {
     node.lab.ceph(&["osd", "blocklist", "rm", &address]);
 }
 
-/// One entry of systemd's journal, as the native protocol sends it, for each event.
+/// Each event becomes one systemd journal entry, sent with the native protocol.
 #[test]
 fn the_journal_gets_one_entry_with_its_fields() {
     let (node, vmid, image) = guest(Lab::shared(), "ceph-krbd");
     maps(&node, 0, &image, "127.0.0.1:0/4294967290");
-    // In a /run of its own, where the socket of the journal is the script's.
+    // Use a private /run, in which the script provides the journal socket.
     let mut command = Command::new("unshare");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/common/journal.py");
     command.args([
@@ -670,22 +672,22 @@ fn the_journal_gets_one_entry_with_its_fields() {
     });
 }
 
-/// A number of kibibytes in /proc/PID/status.
+/// Returns a field of /proc/PID/status, in KiB.
 fn kibibytes(pid: u32, name: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with(name)).unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// Ticks of processor time so far, of a hundredth of a second each.
+/// Returns the CPU time used so far, in ticks of 10 ms.
 fn ticks(pid: u32) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let fields: Vec<&str> = stat.rsplit_once(") ").unwrap().1.split(' ').collect();
     fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
 }
 
-/// What it costs is printed; what must not happen is that it grows with every look, or opens a
-/// connection for each.
+/// The watcher's resource usage is only printed. The test fails if the watcher grows with every
+/// check, or opens a new connection for each.
 #[test]
 fn it_does_not_grow_and_keeps_its_connection() {
     const LOOKS: usize = 60;

@@ -1,5 +1,5 @@
-//! What the tool is worth: README's table of faults begins with what `tests/scripts/worth` prints.
-//! The rows about QEMU that follow are measured by `tests/scripts/bench`.
+//! The README's table of faults shows what the tool is worth, and must begin with the output of
+//! `tests/scripts/worth`. The rows about QEMU that follow are measured by `tests/scripts/bench`.
 
 use std::process::Command;
 

@@ -1,41 +1,41 @@
-//! Faults at the commands that the real binary runs: an `rbd` that is found first counts its calls
-//! and spoils one.
+//! Fault injection for the commands that the real binary runs. An `rbd` wrapper at the front of
+//! `PATH` counts its calls and injects a fault into one of them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What goes wrong with one call of `rbd`. `during` is in milliseconds after the call has begun.
+/// The fault to inject into one `rbd` call. `during` is in milliseconds from the start of the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It does nothing and ends with this.
+    /// `rbd` does nothing and exits with this code.
     Fails(i32),
-    /// It does its work and still ends with this.
+    /// `rbd` does its work but still exits with this code.
     FailsAfter(i32),
-    /// It does nothing and never ends.
+    /// `rbd` does nothing and hangs.
     Hangs,
-    /// It does its work and never ends.
+    /// `rbd` does its work and then hangs.
     HangsAfter,
-    /// It is killed itself while it works.
+    /// `rbd` is killed while it works.
     IsKilled { during: u32 },
-    /// rbd-preflight is killed before the work.
+    /// rbd-preflight is killed before `rbd` does its work.
     KillBefore,
-    /// rbd-preflight is killed while the work is done.
+    /// rbd-preflight is killed while `rbd` works.
     KillDuring { during: u32 },
-    /// rbd-preflight is killed when the work is done and before it hears of it.
+    /// rbd-preflight is killed after `rbd` has finished, but before it sees the result.
     KillAfter,
-    /// rbd-preflight gets SIGTERM when the work is done.
+    /// rbd-preflight gets SIGTERM after `rbd` has finished.
     TerminateAfter,
 }
 
 impl Fault {
-    /// rbd-preflight itself is killed.
+    /// Whether this fault kills rbd-preflight itself.
     pub fn kills(self) -> bool {
         matches!(self, Self::KillBefore | Self::KillDuring { .. } | Self::KillAfter)
     }
 
-    /// What the `rbd` in front does instead of just being the real one. Its parent is
-    /// rbd-preflight, since `setpriv` becomes the program; what it becomes itself still dies with
-    /// that parent.
+    /// Returns the shell code that the wrapper runs instead of just executing the real `rbd`. The
+    /// wrapper's parent is rbd-preflight, because `setpriv` execs it. Any program that the wrapper
+    /// execs in turn still dies with that parent.
     fn script(self) -> String {
         let later = |ms: u32| format!("sleep {}.{:03}", ms / 1000, ms % 1000);
         match self {
@@ -62,13 +62,14 @@ impl Fault {
     }
 }
 
-/// An `rbd` for one run.
+/// An `rbd` wrapper for one run.
 pub struct Spoiled {
     directory: tempfile::TempDir,
 }
 
 impl Spoiled {
-    /// Counts its calls, and does `fault` at call `at` (from 1); with `None` it only counts.
+    /// Creates a wrapper that counts its calls and injects `fault` at call number `at`, counting
+    /// from 1. With `None` it only counts.
     pub fn new(fault: Option<(usize, Fault)>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let real = which("rbd");
@@ -84,13 +85,13 @@ impl Spoiled {
         Self { directory }
     }
 
-    /// Lets a command find it first.
+    /// Puts the wrapper at the front of the command's `PATH`.
     pub fn before(&self, command: &mut Command) {
         let path = std::env::var("PATH").unwrap();
         command.env("PATH", format!("{}:{path}", self.directory.path().display()));
     }
 
-    /// The calls so far, each as its arguments.
+    /// Returns the arguments of each call so far.
     pub fn calls(&self) -> Vec<String> {
         let text = std::fs::read_to_string(self.directory.path().join("calls")).unwrap_or_default();
         text.lines().map(ToOwned::to_owned).collect()

@@ -1,6 +1,6 @@
-//! How tests/lab/guest is started, a guest that writes numbered, checksummed records.
+//! Options for starting tests/lab/guest, a guest that writes numbered, checksummed records.
 
-/// Where its tools are.
+/// The directory with the guest's scripts.
 pub const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/guest");
 
 /// How the guest is started.
@@ -14,5 +14,5 @@ pub struct Started {
     pub errors: &'static str,
 }
 
-/// Each QEMU takes this form.
+/// The default options. Every QEMU version supports the `drive` form.
 pub const USUAL: Started = Started { form: "drive", cache: "none", errors: "stop" };

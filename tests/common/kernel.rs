@@ -1,8 +1,8 @@
-//! Two nodes with real kernels beside a real Ceph (tests/lab/node), and the real binary in them.
+//! Two nodes with real kernels (tests/lab/node) that run the real binary against a real Ceph.
 //!
-//! `tests/run` starts them once and says where they are in RBD_PREFLIGHT_KERNEL_LAB. All tests
-//! share them, one after the other; [`on_the_kernel`] lets one in, watches that no live client is
-//! harmed, and cleans up after it.
+//! `tests/run` starts them once and passes their location in RBD_PREFLIGHT_KERNEL_LAB. All tests
+//! share them. [`on_the_kernel`] runs one test at a time, checks that it harms no live client, and
+//! cleans up after it.
 
 use super::node::{Ran, alarms};
 use super::{succeed, tool, wait_until};
@@ -16,14 +16,14 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a command in a node may take if nothing else is said.
+/// The default timeout for a command on a node.
 const LIMIT: Duration = Duration::from_secs(300);
 /// The image of the writer that must outlive every test.
 const WITNESS: &str = "pool2/witness";
-/// The process that stands for a running guest, or for whoever has a device open.
+/// The script that stands in for a running guest, or for any process that has a device open.
 const HOLDER: &str = "/usr/local/lib/lab-holder.py";
 
-/// A storage of the nodes: those of tests/lab/pve-tree, and [`MORE_STORAGES`].
+/// A storage on the nodes, defined by tests/lab/pve-tree or in [`MORE_STORAGES`].
 #[derive(Debug)]
 pub struct Storage {
     /// Its name in storage.cfg.
@@ -40,9 +40,9 @@ pub const KRBD: &Storage = &Storage { id: "ceph-krbd", place: "rbd", user: "admi
 pub const LIBRBD: &Storage = &Storage { id: "ceph-librbd", place: "rbd", user: "admin" };
 /// krbd, a namespace.
 pub const NAMESPACE: &Storage = &Storage { id: "ceph-ns", place: "pool2/tenant", user: "admin" };
-/// krbd, by a user that may not blocklist.
+/// krbd, with a user that is not allowed to blocklist clients.
 pub const POOR: &Storage = &Storage { id: "krbd-poor", place: "rbd", user: "poor" };
-/// krbd, a pool whose images are mirrored by their journals.
+/// krbd, a pool with journal-based mirroring.
 pub const MIRROR: &Storage = &Storage { id: "krbd-mirror", place: "mirror", user: "admin" };
 
 /// krbd, a pool that does not exist.
@@ -51,7 +51,7 @@ pub const NO_POOL: &Storage = &Storage { id: "no-pool", place: "no-such-pool", u
 pub const NO_NAMESPACE: &Storage =
     &Storage { id: "no-namespace", place: "pool2/no-such", user: "admin" };
 
-/// What is added to the storage.cfg of pve-tree.
+/// The storages that are appended to pve-tree's storage.cfg.
 const MORE_STORAGES: &str = "
 rbd: krbd-poor
 	content images
@@ -76,12 +76,12 @@ rbd: no-namespace
 	namespace no-such
 ";
 
-/// What images hold, by tests/lab/content. udev looks at each in its own way, and has the disk open
-/// meanwhile.
+/// The kinds of image content that tests/lab/content creates. udev probes each kind differently,
+/// and holds the device open while it does.
 const CONTENTS: [&str; 4] = ["gpt", "lvm", "ext4", "mbr"];
 
-/// Lists processes that are the product, an `rbd`, or a stand-in that sleeps. Without a process of
-/// its own for each: there are many, and the node is slow.
+/// Lists the running rbd-preflight and `rbd` processes, and any sleeping stand-ins. It avoids
+/// forking for each process, because there are many and the node is slow.
 const LEFT_RUNNING: &str = r#"
     for p in /proc/[0-9]*; do
         { read -r name <$p/comm; } 2>/dev/null || continue
@@ -91,7 +91,7 @@ const LEFT_RUNNING: &str = r#"
         case $name$line in rbd | rbd-preflight | "sleepsleep "[!9]*) ;; *) echo "${p#/proc/} $line" ;; esac
     done 2>/dev/null"#;
 
-/// Takes away what tests leave; fails where that cannot be done.
+/// Removes whatever tests leave behind, and fails if it cannot.
 const CLEAN: &str = r#"
     exec 2>/dev/null
     for pid in $(cat /run/lab-holders); do kill -9 $pid; done
@@ -118,7 +118,6 @@ pub struct Disk {
     pub image: String,
 }
 
-/// A disk.
 pub fn disk(storage: &'static Storage, image: impl Into<String>) -> Disk {
     Disk { storage, image: image.into() }
 }
@@ -129,7 +128,8 @@ impl Disk {
         format!("{}/{}", self.storage.place, self.image)
     }
 
-    /// `rbd` with Proxmox VE's own arguments on this storage (RBDPlugin.pm, `$rbd_cmd`).
+    /// Returns an `rbd` command line with the arguments that Proxmox VE uses for this storage
+    /// (RBDPlugin.pm, `$rbd_cmd`).
     pub fn rbd(&self, operation: &str) -> String {
         let Storage { id, place, user } = self.storage;
         let (pool, namespace) = place.split_once('/').unwrap_or((place, ""));
@@ -143,8 +143,8 @@ impl Disk {
     }
 }
 
-/// Lets a test at the nodes when nobody else is. Afterwards: no live client was harmed, and all is
-/// clean again.
+/// Runs a test with exclusive use of the nodes. Afterwards, asserts that no live client was harmed
+/// and cleans up.
 pub fn on_the_kernel(test: impl FnOnce(&Kernel)) {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
@@ -167,7 +167,7 @@ pub fn on_the_kernel(test: impl FnOnce(&Kernel)) {
     }
 }
 
-/// A line for whoever runs the tests, also of tests that pass.
+/// Prints a line that is shown even if the test passes.
 pub fn say(line: &str) {
     let _ = writeln!(std::io::stderr(), "    {line}");
 }
@@ -175,7 +175,7 @@ pub fn say(line: &str) {
 /// The lab during one test.
 pub struct Kernel {
     directory: PathBuf,
-    /// The cluster's.
+    /// The cluster's FSID.
     pub fsid: String,
     vmid: Cell<u32>,
     images: Cell<usize>,
@@ -212,7 +212,7 @@ impl Kernel {
         kernel
     }
 
-    /// What all tests need and the first one makes; a node that died comes back.
+    /// Creates what all tests need, on first use, and boots any node that has died.
     fn prepare(&self) {
         if !self.ceph(&["osd", "pool", "ls"]).lines().any(|pool| pool == "mirror") {
             self.ceph(&["osd", "pool", "create", "mirror", "8"]);
@@ -243,7 +243,7 @@ impl Kernel {
         KernelNode { kernel: self, number }
     }
 
-    /// A program beside the Ceph, as client.admin, which must succeed.
+    /// Runs a program on the Ceph host as client.admin. It must succeed.
     pub fn host(&self, program: &str, arguments: &[&str]) -> String {
         succeed(tool("ceph").arg("exec").arg(&self.directory).arg(program).args(arguments))
     }
@@ -258,12 +258,12 @@ impl Kernel {
         self.host("rbd", arguments)
     }
 
-    /// What `rbd ARGUMENTS --format json` says.
+    /// Returns the parsed output of `rbd ARGUMENTS --format json`.
     pub fn rbd_json(&self, arguments: &[&str]) -> Value {
         serde_json::from_str(&self.rbd(&[arguments, &["--format", "json"]].concat())).unwrap()
     }
 
-    /// A number that no other guest has had in this lab.
+    /// Returns a VMID that has not been used in this lab.
     pub fn new_vmid(&self) -> u32 {
         let file = self.directory.join("run/last-vmid");
         let last = std::fs::read_to_string(&file).map_or(500, |text| text.parse().unwrap());
@@ -272,14 +272,14 @@ impl Kernel {
         last + 1
     }
 
-    /// An image of 8 MiB that holds what guests' disks hold: in turn, each of [`CONTENTS`].
+    /// Creates an 8 MiB image with realistic disk content, cycling through [`CONTENTS`].
     pub fn image(&self, disk: &Disk, features: &str) {
         let turn = self.images.get();
         self.images.set(turn + 1);
         self.image_with(disk, features, CONTENTS[turn % CONTENTS.len()]);
     }
 
-    /// An image of 8 MiB that holds this.
+    /// Creates an 8 MiB image with this kind of content.
     pub fn image_with(&self, disk: &Disk, features: &str, content: &str) {
         let file = self.directory.join(format!("content.{content}"));
         if !file.exists() {
@@ -299,25 +299,24 @@ impl Kernel {
         serde_json::from_value(self.rbd_json(&["info", spec])["flags"].clone()).unwrap()
     }
 
-    /// The id of an image.
     pub fn image_id(&self, spec: &str) -> String {
         self.rbd_json(&["info", spec])["id"].as_str().unwrap().to_owned()
     }
 
-    /// The addresses of those who have an image open.
+    /// Returns the addresses of the clients that have the image open.
     pub fn watchers(&self, disk: &Disk) -> Vec<String> {
         let status = self.rbd_json(&["status", &disk.spec()]);
         let addresses = status["watchers"].as_array().unwrap().iter();
         addresses.map(|watcher| watcher["address"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// The address of the owner of an image's lock.
+    /// Returns the address of the image's lock owner.
     pub fn lock_owner(&self, disk: &Disk) -> Option<String> {
         let lockers = self.rbd_json(&["lock", "ls", &disk.spec()]);
         lockers.get(0).map(|locker| locker["address"].as_str().unwrap().to_owned())
     }
 
-    /// Who is on the blocklist.
+    /// Returns the addresses on the blocklist.
     pub fn blocklisted(&self) -> BTreeSet<String> {
         let text = self.ceph(&["osd", "blocklist", "ls", "--format", "json"]);
         // Newer releases add a list of ranges, as a second document.
@@ -331,18 +330,19 @@ impl Kernel {
             .collect()
     }
 
-    /// This client is dead, by the test's own hand: it may be blocklisted.
+    /// Records that the test itself killed this client, so it may end up on the blocklist.
     pub fn is_dead(&self, address: &str) {
         self.dead.borrow_mut().insert(address.to_owned());
     }
 
-    /// Puts a client on the blocklist, as whoever breaks its lock does.
+    /// Blocklists a client, as breaking its lock would.
     pub fn blocklist(&self, address: &str) {
         self.is_dead(address);
         self.ceph(&["osd", "blocklist", "add", address]);
     }
 
-    /// The witness writes on, and nobody is on the blocklist but those that the test killed.
+    /// Asserts that the witness is still writing, and that the only newly blocklisted clients are
+    /// those that the test killed.
     pub fn assert_nobody_harmed(&self) {
         assert!(self.writer("alive", &self.witness()), "a live writer was harmed");
         let known = &self.blocklist | &*self.dead.borrow();
@@ -350,32 +350,31 @@ impl Kernel {
         assert!(new.is_empty(), "{new:?} was put on the blocklist");
     }
 
-    /// A live librbd client that owns the image's lock and writes all the time; the end of the lab
-    /// ends it.
+    /// Starts a librbd client that owns the image's lock and writes continuously. Stopping the lab
+    /// also stops it.
     pub fn live_writer(&self, disk: &Disk) -> LiveWriter<'_> {
         let pid_file = self.directory.join(format!("run/{}.pid", super::unique("writer")));
         succeed(tool("writer").arg("start").arg(&self.directory).arg(disk.spec()).arg(&pid_file));
         LiveWriter { kernel: self, pid_file }
     }
 
-    /// An image whose lock was left by a librbd client that crashed.
+    /// Leaves the lock of a crashed librbd client on the image.
     pub fn leave_lock(&self, disk: &Disk) {
         let writer = self.live_writer(disk);
         self.is_dead(&self.lock_owner(disk).unwrap());
         drop(writer);
     }
 
-    /// Stops the daemons' time: `mon`, `osd` or `all`.
+    /// Freezes Ceph daemons: `mon`, `osd` or `all`.
     pub fn pause(&self, daemons: &str) {
         succeed(tool("ceph").arg("pause").arg(&self.directory).arg(daemons));
     }
 
-    /// Restarts the monitor.
     pub fn restart_monitor(&self) {
         succeed(tool("ceph").arg("mon-restart").arg(&self.directory));
     }
 
-    /// Stops the monitor's time and the OSD while something is done. An OSD that is only paused for
+    /// Runs `work` with the monitor frozen and the OSD stopped. An OSD that is merely frozen for
     /// minutes may never answer some requests again.
     pub fn without_the_cluster<T>(&self, work: impl FnOnce() -> T) -> T {
         self.without_the_osd(|| {
@@ -386,8 +385,7 @@ impl Kernel {
         })
     }
 
-    /// Stops the OSD as a reboot of its node does, with the data that it has, while something is
-    /// done.
+    /// Runs `work` with the OSD stopped, as during a reboot of its node. The OSD keeps its data.
     pub fn without_the_osd<T>(&self, work: impl FnOnce() -> T) -> T {
         succeed(tool("ceph").arg("osd-down").arg(&self.directory));
         let result = work();
@@ -396,14 +394,15 @@ impl Kernel {
         result
     }
 
-    /// Ends a pause. What the pause did to the witness is the lab's doing, not the product's.
+    /// Unfreezes the daemons and revives the witness, because any harm that the pause did to it is
+    /// not the product's fault.
     pub fn resume(&self, daemons: &str) {
         succeed(tool("ceph").arg("resume").arg(&self.directory).arg(daemons));
         self.wake_witness();
     }
 
-    /// The witness writes; one that does not is replaced. In a pause longer than its watch lasts a
-    /// librbd client loses the watch, and does not always find back.
+    /// Replaces the witness if it has stopped writing. A librbd client loses its watch in a pause
+    /// longer than the watch timeout, and does not always recover.
     fn wake_witness(&self) {
         if self.writer("alive", &self.witness()) {
             return;
@@ -433,7 +432,7 @@ pub struct LiveWriter<'a> {
 }
 
 impl LiveWriter<'_> {
-    /// It lives and its writes still succeed.
+    /// Whether the client is running and its writes still succeed.
     pub fn alive(&self) -> bool {
         self.kernel.writer("alive", &self.pid_file)
     }
@@ -470,18 +469,18 @@ impl KernelNode<'_> {
         command
     }
 
-    /// Runs a shell's script there. Exit code 124: `limit` is up, and it was killed; 125: the node
-    /// is gone.
+    /// Runs a shell script on the node. Exit code 124 means that it was killed after `limit`, and
+    /// 125 that the node is down.
     pub fn within(&self, limit: Duration, script: &str) -> Ran {
         Ran::of(self.command(limit, script))
     }
 
-    /// Runs a shell's script there.
+    /// Runs a shell script on the node with the default timeout.
     pub fn run(&self, script: &str) -> Ran {
         self.within(LIMIT, script)
     }
 
-    /// The output of a script that must succeed.
+    /// Runs a script that must succeed, and returns its output.
     pub fn must(&self, script: &str) -> String {
         let ran = self.run(script);
         assert_eq!(ran.code, 0, "pve{}: {script}: {ran:?}", self.number);
@@ -498,34 +497,34 @@ impl KernelNode<'_> {
         self.preflight(&format!("hook {vmid} pre-start"))
     }
 
-    /// `check --json`, whatever it exits with.
+    /// Returns the report of `check --json`, regardless of the exit code.
     pub fn check(&self, vmid: u32) -> Value {
         let ran = self.preflight(&format!("check {vmid} --json"));
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
     }
 
-    /// The same as [`super::node::Node::assert_healthy`]; what was done to the cluster before may
-    /// have to pass.
+    /// Like [`super::node::Node::assert_healthy`], but waits for the effects of earlier disruptions
+    /// of the cluster to clear.
     pub fn assert_healthy(&self, vmid: u32) {
         wait_until("nothing is said of a healthy guest that is more than a note", LIMIT, || {
             alarms(&self.check(vmid)).is_empty()
         });
     }
 
-    /// Starts a script that goes on by itself.
+    /// Runs a script in the background.
     pub fn spawn(&self, script: &str) -> std::thread::JoinHandle<Ran> {
         let command = self.command(LIMIT, script);
         std::thread::spawn(|| Ran::of(command))
     }
 
-    /// Writes a file in the node.
+    /// Writes a file on the node.
     pub fn put(&self, path: &str, text: &str) {
         let file = tempfile::NamedTempFile::new_in(&self.kernel.directory).unwrap();
         std::fs::write(file.path(), text).unwrap();
         succeed(self.tool("put").arg(file.path()).arg(path));
     }
 
-    /// Gives this node a VM, and writes .vmlist as the cluster file system would.
+    /// Creates a VM on this node, and updates .vmlist as the cluster file system would.
     pub fn guest(&self, vmid: u32, config: &str) {
         self.guest_of("qemu-server", vmid, config);
     }
@@ -547,8 +546,8 @@ impl KernelNode<'_> {
         );
     }
 
-    /// A new guest here with these disks, scsi0 and so on, each image with these features; its
-    /// number.
+    /// Creates a guest on this node with one disk (scsi0, scsi1 and so on) for each pair of storage
+    /// and image features. Returns its VMID and its disks.
     pub fn guest_with(&self, disks: &[(&'static Storage, &str)]) -> (u32, Vec<Disk>) {
         let vmid = self.kernel.new_vmid();
         let mut config = format!("name: guest{vmid}\n");
@@ -563,7 +562,7 @@ impl KernelNode<'_> {
         (vmid, all)
     }
 
-    /// Takes disks' mappings away as Proxmox VE does at a guest's end.
+    /// Unmaps the disks as Proxmox VE does when a guest stops.
     pub fn unmap(&self, disks: &[Disk]) {
         let one = |disk: &Disk| {
             let pool = disk.storage.place.split('/').next().unwrap();
@@ -572,13 +571,14 @@ impl KernelNode<'_> {
         self.must(&disks.iter().map(one).collect::<String>());
     }
 
-    /// The link at which Proxmox VE looks for a disk.
+    /// Returns the path of the symlink where Proxmox VE expects the disk's device.
     pub fn device(&self, disk: &Disk) -> String {
         format!("/dev/rbd-pve/{}/{}", self.kernel.fsid, disk.spec())
     }
 
-    /// What Proxmox VE does without us: each disk in turn, one try, a device that is there is taken
-    /// as it is. The exit codes of `rbd map`, 0 for a device that was there; 124 after a minute.
+    /// Maps the disks as Proxmox VE does without rbd-preflight: in order, with one attempt each,
+    /// reusing any existing device unchecked. Returns the exit codes of `rbd map`, with 0 for an
+    /// existing device and 124 for a timeout after one minute.
     pub fn pve_start(&self, disks: &[Disk]) -> Vec<i32> {
         let one = |disk: &Disk| {
             format!(
@@ -591,8 +591,8 @@ impl KernelNode<'_> {
         self.must(&script).lines().map(|code| code.parse().unwrap()).collect()
     }
 
-    /// Asserts that a start can begin: each disk is mapped at its link, once, and can be written
-    /// through it.
+    /// Asserts that the guest could start: each disk is mapped exactly once and is writable through
+    /// its symlink.
     pub fn assert_ready(&self, disks: &[Disk]) {
         let write = |disk: &Disk| {
             let device = self.device(disk);
@@ -610,7 +610,7 @@ impl KernelNode<'_> {
         }
     }
 
-    /// What is mapped here, in order of the devices' numbers.
+    /// Returns this node's mappings, ordered by device number.
     pub fn mapped(&self) -> Vec<Mapped> {
         let text = self.must(
             "cd /sys/bus/rbd/devices; for d in $(ls | sort -n); do
@@ -633,15 +633,14 @@ impl KernelNode<'_> {
             .collect()
     }
 
-    /// The address of the kernel's client that has this disk mapped.
+    /// Returns the address of the kernel client that has this disk mapped.
     pub fn client_of(&self, disk: &Disk) -> String {
         let mapped = self.mapped();
         let mapping = mapped.iter().find(|mapping| mapping.spec == disk.spec());
         mapping.unwrap_or_else(|| panic!("{disk:?} is not in {mapped:?}")).client.clone()
     }
 
-    /// Puts the kernel's client on the blocklist that has this disk mapped, and waits until the
-    /// kernel knows.
+    /// Blocklists the kernel client that has this disk mapped, and waits until the kernel notices.
     pub fn blocklist_client_of(&self, disk: &Disk) -> String {
         let address = self.client_of(disk);
         self.kernel.blocklist(&address);
@@ -656,8 +655,8 @@ impl KernelNode<'_> {
         address
     }
 
-    /// A process that has a device open and writes to it, as QEMU would, with these arguments; its
-    /// number.
+    /// Starts a process with these arguments that holds the device open and writes to it, as QEMU
+    /// would. Returns its PID.
     pub fn writer(&self, disk: &Disk, arguments: &str) -> u32 {
         let device = self.device(disk);
         let pid = self.must(&format!(
@@ -669,7 +668,7 @@ impl KernelNode<'_> {
         pid.trim().parse().unwrap()
     }
 
-    /// The process has its device still open and its writes succeed.
+    /// Whether the process still has its device open and its writes succeed.
     pub fn writes(&self, pid: u32) -> bool {
         let count = format!("cat /run/lab-holder.{pid}");
         let script = format!(
@@ -681,7 +680,7 @@ impl KernelNode<'_> {
         self.run(&script).code == 0
     }
 
-    /// A process that stands for the guest's QEMU on this disk.
+    /// Starts a process that stands in for the guest's QEMU on this disk.
     pub fn run_guest(&self, vmid: u32, disk: &Disk) -> u32 {
         let pid_file = format!("/var/run/qemu-server/{vmid}.pid");
         let pid = self.writer(disk, &format!("-id {vmid} -pidfile {pid_file}"));
@@ -689,18 +688,18 @@ impl KernelNode<'_> {
         pid
     }
 
-    /// Ends a process that a test started.
+    /// Kills a process that a test started.
     pub fn kill(&self, pid: u32) {
         self.must(&format!("kill -9 {pid}; while kill -0 {pid} 2>/dev/null; do sleep 0.1; done"));
     }
 
-    /// What its kernel said of rbd last.
+    /// Returns the latest rbd and libceph lines of the kernel log.
     pub fn said(&self) -> String {
         self.must("dmesg | grep -E 'rbd:|libceph:' | tail -n 25")
     }
 
-    /// What a write that does not end waits for: the kernel's requests to the OSDs, the network,
-    /// who sleeps where.
+    /// Collects diagnostics for a hung write: the kernel's pending OSD requests, the network state
+    /// and the blocked tasks.
     fn waits_for(&self) -> String {
         self.must(
             "mount -t debugfs none /sys/kernel/debug 2>/dev/null; tail -n 30 \
@@ -710,29 +709,30 @@ impl KernelNode<'_> {
         )
     }
 
-    /// Runs what is given and returns what the kernel said meanwhile.
+    /// Runs `act`, and returns its result along with what the kernel logged in the meantime.
     pub fn hear<T>(&self, act: impl FnOnce() -> T) -> (T, String) {
-        // The log forgets its beginning, so lines cannot be counted.
+        // The kernel log is a ring buffer, so use a marker instead of counting lines.
         let mark = super::unique("lab-mark");
         self.must(&format!("echo {mark} >/dev/kmsg"));
         let result = act();
         (result, self.must(&format!("dmesg | sed '1,/{mark}$/d'")))
     }
 
-    /// A program that is found before the real one of that name by `PATH=/run/lab-path:$PATH`.
+    /// Installs a script that shadows the real program `name` under `PATH=/run/lab-path:$PATH`.
     pub fn stand_in(&self, name: &str, script: &str) {
         let path = format!("/run/lab-path/{name}");
         self.put(&path, &format!("#!/bin/sh\n{script}\n"));
         self.must(&format!("chmod 755 {path}"));
     }
 
-    /// Numbers and command lines of processes that are the product, an `rbd`, or a stand-in that
-    /// sleeps.
+    /// Returns the PIDs and command lines of rbd-preflight and `rbd` processes, and of any sleeping
+    /// stand-ins.
     pub fn left_running(&self) -> String {
         self.must(LEFT_RUNNING)
     }
 
-    /// Ends it as a power cut does: locks and watches stay. Its clients may be blocklisted.
+    /// Kills the node as a power cut would, leaving its locks and watches behind. Its clients may
+    /// then be blocklisted.
     pub fn crash(&self) {
         for mapping in self.mapped() {
             self.kernel.is_dead(&mapping.client);
@@ -740,7 +740,7 @@ impl KernelNode<'_> {
         succeed(&mut self.tool("crash"));
     }
 
-    /// Takes its Ceph network away while something is done; commands still reach it.
+    /// Runs `work` with the node cut off from the Ceph network. Commands still reach the node.
     pub fn without_ceph<T>(&self, work: impl FnOnce() -> T) -> T {
         succeed(&mut self.tool("cut"));
         let result = catch_unwind(AssertUnwindSafe(work));
@@ -748,12 +748,12 @@ impl KernelNode<'_> {
         result.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
-    /// Lets a node that crashed boot while other things are done.
+    /// Starts booting a crashed node, without waiting for it.
     pub fn boot(&self) {
         succeed(self.tool("start").arg("--no-wait"));
     }
 
-    /// Makes systemd its first process, until it crashes.
+    /// Makes systemd the node's PID 1 until the next crash.
     pub fn with_systemd(&self) {
         succeed(&mut self.tool("systemd"));
     }
@@ -768,12 +768,12 @@ impl KernelNode<'_> {
         self.number == other.number
     }
 
-    /// Boots it if it is dead, and waits until it has all that the tests need. Its guests' configs
-    /// went with its power.
+    /// Boots the node if it is down, and waits until it has everything that the tests need. Guest
+    /// configs do not survive a crash.
     pub fn come_up(&self) {
         self.boot_if_dead();
         succeed(&mut self.tool("wait"));
-        // An earlier release's program, where the storm plays with one.
+        // The randomized test can supply an earlier release's binary.
         let binary = std::env::var_os("RBD_PREFLIGHT_PROGRAM")
             .map_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_rbd-preflight")), PathBuf::from);
         let built = binary.metadata().unwrap().modified().unwrap();
@@ -781,7 +781,7 @@ impl KernelNode<'_> {
         if self.run("cat /run/lab-prepared").stdout == wanted {
             return;
         }
-        // Without its symbols it is carried over four times as fast.
+        // Without debug symbols, the binary copies four times as fast.
         let stripped = self.kernel.directory.join(format!("rbd-preflight.{}", self.number));
         succeed(Command::new("strip").arg("--strip-debug").arg("-o").arg(&stripped).arg(binary));
         succeed(self.tool("put").arg(&stripped).arg("/usr/local/bin/rbd-preflight"));
@@ -798,10 +798,10 @@ impl KernelNode<'_> {
         self.put("/run/lab-prepared", &wanted);
     }
 
-    /// Takes away what tests leave; a node on which that does not succeed is started anew.
+    /// Checks the result of the cleanup script, and reboots the node if it failed.
     fn clean(&self, ran: &Ran) {
         if ran.code == 125 {
-            // Dead, or on its way up again.
+            // The node is down or still booting.
             return self.boot_if_dead();
         }
         if ran.code != 0 || !ran.stdout.is_empty() {
@@ -812,7 +812,7 @@ impl KernelNode<'_> {
     }
 }
 
-/// A mapping.
+/// A krbd mapping on a node.
 #[derive(Debug, Clone)]
 pub struct Mapped {
     /// `/dev/rbd0`.
@@ -821,6 +821,6 @@ pub struct Mapped {
     pub spec: String,
     /// The client's address.
     pub client: String,
-    /// What was written to the kernel to map it.
+    /// The string that was written to the kernel to map the image.
     pub options: String,
 }

@@ -1,4 +1,4 @@
-//! A network of its own for a node, from which its Ceph is far away (tests/lab/slow-link).
+//! A network namespace for a node, with a high-latency link to its Ceph (tests/lab/slow-link).
 
 use super::node::DEFAULT;
 use super::{Lab, succeed, tool, unique};
@@ -11,13 +11,13 @@ pub struct Link {
 }
 
 impl Link {
-    /// A Ceph that is reached by such a link alone.
+    /// Starts a Ceph that is reachable only through such a link.
     pub fn lab() -> Lab {
         Lab::own(&["--netns", &unique("rbd-preflight-ceph")])
     }
 
-    /// The link to that Ceph: how many milliseconds it is away, there and back, and the largest
-    /// packet that comes through.
+    /// Creates a link to that Ceph. `words` gives the round-trip time in milliseconds and,
+    /// optionally, the size of the largest packet that gets through.
     pub fn to(lab: &Lab, words: &[&str]) -> Self {
         let network = unique("rbd-preflight-link");
         let mut link = tool("slow-link");
@@ -28,7 +28,7 @@ impl Link {
         Self { network, child }
     }
 
-    /// What `command` does, in that network.
+    /// Wraps `command` so that it runs in the link's network namespace.
     pub fn within(&self, command: &Command) -> Command {
         let mut inside = Command::new("ip");
         let network = &self.network;
@@ -50,7 +50,7 @@ impl Drop for Link {
     }
 }
 
-/// An image in a Ceph that this process does not reach.
+/// Creates an image in a Ceph that this process cannot reach directly.
 pub fn image(lab: &Lab, spec: &str) {
     let create =
         ["rbd", "--id", "admin", "create", "--size", "8M", "--image-feature", DEFAULT, spec];

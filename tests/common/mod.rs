@@ -1,5 +1,5 @@
-//! What the tests with a real Ceph share: the lab, its commands, unique names, a live writer.
-// Each test file uses a part; a helper that fails must fail the test.
+//! Shared helpers for the tests on a real Ceph: the lab, its commands, unique names, a live writer.
+// Each test file uses only some of the helpers, and a helper that fails must fail the test.
 #![allow(dead_code, clippy::unwrap_used)]
 
 pub mod fault;
@@ -29,7 +29,7 @@ pub fn spec(image: &str) -> Spec {
     Spec { pool: "rbd".to_owned(), namespace: None, image: image.to_owned() }
 }
 
-/// Asks until the answer is yes, at most for `limit`; what was waited for is told when it fails.
+/// Polls until `yes` returns true. After `limit`, it panics with a message that includes `what`.
 pub fn wait_until(what: &str, limit: Duration, mut yes: impl FnMut() -> bool) {
     let until = Instant::now() + limit;
     while !yes() {
@@ -38,10 +38,10 @@ pub fn wait_until(what: &str, limit: Duration, mut yes: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until this process has closed what it read of a cluster. The tool leaves that to a thread
-/// and to its own end (`_exit`); a test's process ends by destructors, under which Ceph's threads
-/// may not run any more. Beside other tests that read it goes on after two seconds: the last one is
-/// alone.
+/// Waits until this process has closed its cluster connections. The tool leaves that to a
+/// background thread and to `_exit`. A test process runs destructors when it exits, and Ceph's
+/// threads must be gone by then. The wait ends after two seconds, because other tests may have
+/// connections open; the last test to finish runs alone.
 pub fn until_closed() {
     let until = Instant::now() + Duration::from_secs(2);
     while threads().iter().any(|name| name == "ceph\n") && Instant::now() < until {
@@ -58,9 +58,9 @@ fn threads() -> Vec<String> {
         .collect()
 }
 
-/// Puts a script where it can be run at once. Another process writes it: a program that a test
-/// beside this one starts just then would have our own file open for a moment, and the script could
-/// not be run (error 26, ETXTBSY, Text file busy).
+/// Writes a script that can be executed immediately. A separate process does the writing. If this
+/// one did, a child forked by a concurrent test could briefly inherit the open file, and running
+/// the script would fail (error 26, ETXTBSY, Text file busy).
 pub fn executable(path: &Path, text: &str) {
     let mut install = Command::new("install");
     install.args(["-D", "-m", "755", "/dev/stdin"]).arg(path).stdin(Stdio::piped());
@@ -69,12 +69,12 @@ pub fn executable(path: &Path, text: &str) {
     assert!(child.wait().unwrap().success(), "{}", path.display());
 }
 
-/// A program of the lab, `tests/lab/NAME`.
+/// Returns a command for the lab script `tests/lab/NAME`.
 pub fn tool(name: &str) -> Command {
     Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab").join(name))
 }
 
-/// The output of a command that must succeed.
+/// Runs a command that must succeed, and returns its stdout.
 pub fn succeed(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -85,13 +85,13 @@ pub fn succeed(command: &mut Command) -> String {
 /// A running Ceph: one monitor, one OSD in memory.
 pub struct Lab {
     directory: PathBuf,
-    /// The directory of a lab of this test's own, which is stopped when the test ends.
+    /// The directory of a private lab. Such a lab is stopped when the test ends.
     own: Option<tempfile::TempDir>,
 }
 
 impl Lab {
-    /// The lab of this run, which all tests share: names in it must be [`unique`], and nobody may
-    /// pause it.
+    /// Returns the lab that all tests in this run share. Names in it must be [`unique`], and no
+    /// test may pause it.
     pub fn shared() -> Self {
         let directory = std::env::var_os("RBD_PREFLIGHT_LAB").expect(
             "RBD_PREFLIGHT_LAB is not set: these tests need a real Ceph; run them with tests/run",
@@ -99,8 +99,8 @@ impl Lab {
         Self { directory: directory.into(), own: None }
     }
 
-    /// A lab of one's own, to be paused or filled at will. `options`: those of `tests/lab/ceph
-    /// start`.
+    /// Starts a private lab, which the test is free to pause or fill. `options` are passed to
+    /// `tests/lab/ceph start`.
     pub fn own(options: &[&str]) -> Self {
         let own = tempfile::tempdir().unwrap();
         let directory = own.path().join("lab");
@@ -113,7 +113,7 @@ impl Lab {
         &self.directory
     }
 
-    /// The ceph.conf.
+    /// Returns the path of the lab's ceph.conf.
     pub fn conf(&self) -> String {
         self.directory.join("ceph.conf").to_str().unwrap().to_owned()
     }
@@ -123,7 +123,7 @@ impl Lab {
         self.directory.join(format!("keyring.{user}")).to_str().unwrap().to_owned()
     }
 
-    /// How a storage of Proxmox VE's would reach this lab as `user`.
+    /// Returns the connection that a Proxmox VE storage would use to reach this lab as `user`.
     pub fn connection(&self, user: &str) -> Connection {
         Connection {
             conf: Some(self.conf()),
@@ -133,7 +133,7 @@ impl Lab {
         }
     }
 
-    /// A Ceph program as client.admin.
+    /// Returns a command that runs a Ceph program as client.admin.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command
@@ -145,8 +145,8 @@ impl Lab {
         command
     }
 
-    /// The same, killed after five minutes. Ceph's programs wait for ever for a pool that is full
-    /// or paused, and the test would never end.
+    /// Like `command`, but the program is killed after five minutes. Ceph's programs wait forever
+    /// on a full or paused pool, which would hang the test.
     fn limited(&self, program: &str, arguments: &[&str]) -> Command {
         let unlimited = self.command(program);
         let mut command = Command::new("timeout");
@@ -176,7 +176,7 @@ impl Lab {
         succeed(&mut self.limited("rados", arguments))
     }
 
-    /// What `rbd ARGUMENTS --format json` says.
+    /// Returns the parsed output of `rbd ARGUMENTS --format json`.
     pub fn rbd_json(&self, arguments: &[&str]) -> serde_json::Value {
         serde_json::from_str(&self.rbd(&[arguments, &["--format", "json"]].concat())).unwrap()
     }
@@ -188,29 +188,29 @@ impl Lab {
         spec(&name)
     }
 
-    /// A new image of format 1, which librbd still opens but makes only when it is told to.
+    /// Creates a format 1 image. librbd still opens these, but creates them only when forced to.
     pub fn old_image(&self, name: &str) {
         let create = ["create", "--image-format", "1", "--size", "8M", name];
         succeed(self.command("rbd").env("RBD_FORCE_ALLOW_V1", "1").args(create));
     }
 
-    /// Stops the daemons' time: `mon`, `osd` or `all`. Only for a lab of one's own.
+    /// Freezes Ceph daemons: `mon`, `osd` or `all`. Only for a private lab.
     pub fn pause(&self, daemons: &str) {
         assert!(self.own.is_some(), "the shared lab is not to be paused");
         succeed(tool("ceph").arg("pause").arg(&self.directory).arg(daemons));
     }
 
-    /// Ends a pause.
+    /// Unfreezes the daemons.
     pub fn resume(&self, daemons: &str) {
         succeed(tool("ceph").arg("resume").arg(&self.directory).arg(daemons));
     }
 
-    /// Restarts the monitor. Only for a lab of one's own.
+    /// Restarts the monitor. Only for a private lab.
     pub fn restart_monitor(&self) {
         self.restart(&["mon-restart"]);
     }
 
-    /// Restarts the OSD with the data that it has. Only for a lab of one's own.
+    /// Restarts the OSD, keeping its data. Only for a private lab.
     pub fn restart_osd(&self) {
         self.restart(&["osd-down", "osd-up"]);
     }
@@ -222,12 +222,12 @@ impl Lab {
         }
     }
 
-    /// A live librbd client that owns the image's lock and writes all the time.
+    /// Starts a librbd client that owns the image's lock and writes continuously.
     pub fn writer(&self, spec: &impl std::fmt::Display) -> Writer {
         self.writer_as("admin", spec)
     }
 
-    /// The same as another user, whose keyring the lab has.
+    /// Like `writer`, but as another user. The lab must have that user's keyring.
     pub fn writer_as(&self, user: &str, spec: &impl std::fmt::Display) -> Writer {
         let pid_file = self.directory.join(format!("run/{}.pid", unique("writer")));
         let mut start = tool("writer");
@@ -260,7 +260,7 @@ impl Writer {
         tool("writer").arg(what).arg(&self.pid_file).status().unwrap().success()
     }
 
-    /// It lives and its writes still succeed.
+    /// Whether the client is running and its writes still succeed.
     pub fn alive(&self) -> bool {
         self.run("alive")
     }
@@ -274,13 +274,12 @@ impl Writer {
             .unwrap()
     }
 
-    /// Its process.
     pub fn pid(&self) -> String {
         let pid = std::fs::read_to_string(&self.pid_file).unwrap();
         pid.split_whitespace().next().unwrap().to_owned()
     }
 
-    /// Sends it a signal: `STOP`, and it is not heard of until `CONT`.
+    /// Sends the client a signal. After `STOP`, it is unresponsive until `CONT`.
     pub fn signal(&self, signal: &str) {
         succeed(Command::new("kill").args([&format!("-{signal}"), &self.pid()]));
     }
@@ -290,7 +289,7 @@ impl Writer {
         assert!(self.run("stop"), "the writer did not stop");
     }
 
-    /// Dies as in a crash: lock and watch stay behind.
+    /// Kills the client as in a crash, leaving its lock and watch behind.
     pub fn kill(self) {
         assert!(self.run("kill"), "the writer did not die");
     }

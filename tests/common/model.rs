@@ -1,18 +1,18 @@
-//! A small model of what Ceph does to an image: features, object map flags, the lock.
-//! `tests/unit/space.rs` thinks with it, `tests/ceph/sequences.rs` compares it with the real Ceph.
+//! A small model of how Ceph handles an image's features, object map flags and lock.
+//! `tests/unit/space.rs` builds on it, and `tests/ceph/sequences.rs` checks it against a real Ceph.
 
 use rbd_preflight::rbd::features::{Changeable, Features};
 
 /// Success.
 pub const OK: i32 = 0;
-/// `EEXIST`, `EBUSY`, `EINVAL`, `EROFS`, `ENOENT`: what `rbd` ends with.
+/// `EEXIST`, `EBUSY`, `EINVAL`, `EROFS` and `ENOENT` are exit codes of `rbd`.
 pub const EEXIST: i32 = 17;
 pub const EBUSY: i32 = 16;
 pub const EINVAL: i32 = 22;
 pub const EROFS: i32 = 30;
 pub const ENOENT: i32 = 2;
-/// Never comes back: as was seen when journaling is enabled under a lock of `rbd lock add`. The
-/// gate lets no change through where there is such a lock.
+/// The command never returns, as observed when journaling is enabled under a lock from
+/// `rbd lock add`. The safety gate allows no change while such a lock exists.
 pub const HANGS: i32 = 124;
 
 const MAP: Features = Features(Features::OBJECT_MAP.0 | Features::FAST_DIFF.0);
@@ -21,44 +21,45 @@ const MAP: Features = Features(Features::OBJECT_MAP.0 | Features::FAST_DIFF.0);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Locker {
     Nobody,
-    /// Its watch is there.
+    /// The owner still has its watch.
     Live,
-    /// Its watch is gone.
+    /// The owner's watch is gone.
     Dead,
-    /// `rbd lock add`.
+    /// The lock was taken with `rbd lock add`.
     ByHand,
     Unknown,
 }
 
-/// How an image is mirrored, this copy being the primary one.
+/// The mirroring mode of an image. This copy is the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     Journal,
     Snapshot,
 }
 
-/// An image, in a pool that mirrors single images.
+/// An image in a pool with per-image mirroring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Image {
     pub features: Features,
     /// The head's object map is flagged invalid.
     pub map_invalid: bool,
-    /// The snapshots `s0` and `s1`, where they are: whether their object maps are flagged invalid.
+    /// For the snapshots `s0` and `s1`, whether the object map is flagged invalid. `None` if the
+    /// snapshot does not exist.
     pub snapshots: [Option<bool>; 2],
     pub locker: Locker,
-    /// A client writes to it, whether the image has a lock to own or not.
+    /// Whether a client is writing to the image, with or without the exclusive-lock feature.
     pub writer: bool,
     pub mirror: Option<Mode>,
 }
 
-/// What somebody does with `rbd`.
+/// An `rbd` operation on the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     Enable(Features),
     Disable(Features),
     SnapCreate(usize),
     SnapRemove(usize),
-    /// The head's object map, or a snapshot's.
+    /// Rebuilds the object map of the head (`None`) or of a snapshot.
     Rebuild(Option<usize>),
     LockAdd,
     LockRemove,
@@ -67,7 +68,6 @@ pub enum Step {
 }
 
 impl Image {
-    /// A new image.
     pub fn new(features: Features) -> Self {
         let locker = Locker::Nobody;
         Self {
@@ -80,7 +80,7 @@ impl Image {
         }
     }
 
-    /// Does a step; what `rbd` ends with.
+    /// Applies a step and returns the exit code that `rbd` would give.
     pub fn step(&mut self, step: Step) -> i32 {
         match step {
             Step::Enable(features) => self.enable(features),
@@ -101,8 +101,8 @@ impl Image {
         }
     }
 
-    /// librbd takes the exclusive lock for a change, from a dead owner too; a live one makes the
-    /// change itself.
+    /// librbd takes the exclusive lock to make a change, breaking it if the owner is dead. A live
+    /// owner makes the change itself.
     fn may_change(&mut self) -> bool {
         if !self.features.contains(Features::EXCLUSIVE_LOCK) {
             return true;
@@ -113,7 +113,7 @@ impl Image {
         self.locker != Locker::ByHand
     }
 
-    /// librbd is asked for the lock alone, and gives it back.
+    /// Acquires the exclusive lock through librbd and releases it, without changing anything else.
     pub fn break_lock(&mut self) -> i32 {
         if !self.features.contains(Features::EXCLUSIVE_LOCK) {
             return EINVAL;
@@ -131,14 +131,14 @@ impl Image {
         };
     }
 
-    /// Somebody opens the image and writes, breaking a dead owner's lock on the way.
+    /// A client opens the image and writes to it, which breaks a dead owner's lock.
     pub fn writer_comes(&mut self) {
         self.may_change();
         self.writer = true;
         self.settle_lock();
     }
 
-    /// It closes the image and gives the lock back.
+    /// The writer closes the image and releases the lock.
     pub fn writer_leaves(&mut self) {
         self.writer = false;
         if self.locker == Locker::Live {
@@ -146,7 +146,7 @@ impl Image {
         }
     }
 
-    /// It dies, and Ceph has dropped its watch.
+    /// The writer dies, and Ceph drops its watch.
     pub fn writer_dies(&mut self) {
         self.writer = false;
         if self.locker == Locker::Live {
@@ -154,7 +154,8 @@ impl Image {
         }
     }
 
-    /// `rbd feature enable`: object-map and fast-diff come together, and both need exclusive-lock.
+    /// `rbd feature enable`: object-map and fast-diff are enabled together, and both need
+    /// exclusive-lock.
     pub fn enable(&mut self, asked: Features) -> i32 {
         let features = paired(asked);
         if !Features::with_change(Changeable::Both).contains(asked) || asked.is_empty() {
@@ -180,8 +181,8 @@ impl Image {
         OK
     }
 
-    /// `rbd feature disable`: object-map and fast-diff go together, exclusive-lock only with all
-    /// that needs it.
+    /// `rbd feature disable`: object-map and fast-diff are disabled together. exclusive-lock can
+    /// only be disabled along with every feature that depends on it.
     pub fn disable(&mut self, asked: Features) -> i32 {
         let features = paired(asked);
         let can_go = Features::with_change(Changeable::Both)
@@ -212,7 +213,7 @@ impl Image {
         OK
     }
 
-    /// `rbd snap create`: its object map's flags are the head's.
+    /// `rbd snap create`: the snapshot inherits the head's object map flags.
     fn snap_create(&mut self, n: usize) -> i32 {
         if self.snapshots[n].is_some() {
             return EEXIST;
@@ -240,7 +241,7 @@ impl Image {
         if place.is_some_and(|n| self.snapshots[n].is_none()) {
             return ENOENT;
         }
-        // A snapshot is opened by itself, and has no lock.
+        // A snapshot is opened separately and has no lock.
         if place.is_none() && !self.may_change() {
             return EROFS;
         }
@@ -254,8 +255,8 @@ impl Image {
         OK
     }
 
-    /// `rbd mirror image enable`. What a journal needs is enabled first, and stays even if the
-    /// mirroring is then refused.
+    /// `rbd mirror image enable`. Journal mode first enables the features it needs, and they stay
+    /// enabled even if mirroring is then refused.
     fn mirror_enable(&mut self, mode: Mode) -> i32 {
         let needed = (Features::EXCLUSIVE_LOCK | Features::JOURNALING) - self.features;
         if mode == Mode::Journal && needed.contains(Features::JOURNALING) {
@@ -275,7 +276,7 @@ impl Image {
         OK
     }
 
-    /// `rbd mirror image disable`: the journal goes with the mirroring that it fed.
+    /// `rbd mirror image disable`: disabling journal-based mirroring also disables journaling.
     fn mirror_disable(&mut self) -> i32 {
         let Some(mode) = self.mirror else { return OK };
         if !self.may_change() {

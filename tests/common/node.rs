@@ -1,4 +1,5 @@
-//! A Proxmox VE node's file tree on the lab's Ceph, and the real binary run on it.
+//! The file tree of a Proxmox VE node that uses the lab's Ceph, and helpers to run the real binary
+//! on it.
 
 use super::{Lab, succeed, tool};
 use serde_json::Value;
@@ -7,16 +8,16 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// What `rbd_default_features` 61 gives an image.
+/// The features that an image gets with `rbd_default_features` 61.
 pub const DEFAULT: &str = "layering,exclusive-lock,object-map,fast-diff,deep-flatten";
 
-/// The program to test; `RBD_PREFLIGHT_PROGRAM` names another release's.
+/// Returns the binary under test. `RBD_PREFLIGHT_PROGRAM` can select another release's binary.
 pub fn program() -> String {
     let own = env!("CARGO_BIN_EXE_rbd-preflight");
     std::env::var("RBD_PREFLIGHT_PROGRAM").unwrap_or_else(|_| own.to_owned())
 }
 
-/// A guest's number that no other test of this run has.
+/// Returns a VMID that no other test in this run uses.
 pub fn new_vmid() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     100_000 + std::process::id() % 100_000 * 1000 + NEXT.fetch_add(1, Ordering::Relaxed)
@@ -35,19 +36,21 @@ impl Node {
         Self::on(Lab::shared())
     }
 
-    /// A node on some lab.
+    /// A node on the given lab.
     pub fn on(lab: Lab) -> Self {
         let root = tempfile::tempdir().unwrap();
         succeed(tool("pve-tree").arg(lab.directory()).arg(root.path()));
         let node = Self { lab, root };
         node.link(env!("CARGO_BIN_EXE_rbd-preflight"), "/usr/sbin/rbd-preflight");
-        // No test may ask a real host; the program `/peers/NODE` answers for a node.
+        // Tests must never contact a real host. The program `/peers/NODE` answers in place of a
+        // node.
         node.link(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes/ssh"), "/bin/ssh");
         std::fs::create_dir(node.path("/peers")).unwrap();
         node
     }
 
-    /// A node with one VM whose scsi0 is on a krbd storage; its number, and its image.
+    /// Creates a node with one VM whose scsi0 is on a krbd storage. Returns the node, the VMID and
+    /// the image.
     pub fn with_vm(features: &str) -> (Self, u32, String) {
         Self::with_vm_on("ceph-krbd", "rbd", features)
     }
@@ -61,8 +64,8 @@ impl Node {
         (node, vmid, spec)
     }
 
-    /// A node with one VM whose krbd disk is mirrored by its journal, from here; its number, and
-    /// its image.
+    /// Creates a node with one VM whose krbd disk is the primary of a journal-based mirror. Returns
+    /// the node, the VMID and the image.
     pub fn with_mirrored_vm() -> (Self, u32, String) {
         let (node, vmid) = (Self::new(), new_vmid());
         let pool = format!("mirror{vmid}");
@@ -77,12 +80,12 @@ impl Node {
         (node, vmid, spec)
     }
 
-    /// A path in its file tree.
+    /// Resolves an absolute path within the node's file tree.
     pub fn path(&self, absolute: &str) -> PathBuf {
         self.root.path().join(absolute.trim_start_matches('/'))
     }
 
-    /// Writes a file of its tree.
+    /// Writes a file in the node's tree.
     pub fn write(&self, absolute: &str, text: &str) {
         let path = self.path(absolute);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -95,18 +98,18 @@ impl Node {
         std::os::unix::fs::symlink(target, path).unwrap();
     }
 
-    /// Adds text to a file of its tree.
+    /// Appends text to a file in the node's tree.
     pub fn append(&self, absolute: &str, text: &str) {
         let old = std::fs::read_to_string(self.path(absolute)).unwrap();
         self.write(absolute, &(old + text));
     }
 
-    /// Gives the node a VM.
+    /// Writes a VM's config on this node.
     pub fn vm(&self, vmid: u32, config: &str) {
         self.write(&format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"), config);
     }
 
-    /// Another rbd storage, with client.admin's key.
+    /// Adds an RBD storage that uses client.admin's key.
     pub fn storage(&self, id: &str, options: &str) {
         self.append(
             "/etc/pve/storage.cfg",
@@ -126,8 +129,8 @@ rbd: {id}
         std::fs::copy(key("ceph-krbd"), key(id)).unwrap();
     }
 
-    /// The check of keyrings that the node's Proxmox VE has: of libpve-storage-perl before 9.1.9,
-    /// or since.
+    /// Installs Proxmox VE's keyring check. With `old`, it is the one that libpve-storage-perl had
+    /// before 9.1.9, and otherwise the later one.
     pub fn keyring_check(&self, old: bool) {
         let value = if old { r"\S+==" } else { r"\S+" };
         let module = format!(
@@ -139,12 +142,13 @@ rbd: {id}
         self.write("/usr/share/perl5/PVE/CephConfig.pm", &module);
     }
 
-    /// An image of 8 MiB with these features.
+    /// Creates an 8 MiB image with these features.
     pub fn image(&self, spec: &str, features: &str) {
         self.lab.rbd(&["create", spec, "--size", "8M", "--image-feature", features]);
     }
 
-    /// The node's files are as if its kernel had an image of the pool `rbd` mapped as /dev/rbd0.
+    /// Fakes the files that the node would have if its kernel had mapped this image of the pool
+    /// `rbd` as /dev/rbd0.
     pub fn mapped(&self, spec: &str) {
         let fsid = self.lab.ceph(&["fsid"]);
         let id = self.lab.rbd_json(&["info", spec])["id"].as_str().unwrap().to_owned();
@@ -185,7 +189,7 @@ rbd: {id}
         serde_json::from_value(self.lab.rbd_json(&["info", spec])["flags"].clone()).unwrap()
     }
 
-    /// The real binary, to be run on this node.
+    /// Returns a command that runs the real binary on this node.
     pub fn command<const N: usize>(&self, arguments: [&str; N]) -> Command {
         let mut command = Command::new(program());
         command
@@ -202,21 +206,20 @@ rbd: {id}
         Ran::of(self.command(arguments))
     }
 
-    /// `check --json`, whatever it exits with.
+    /// Returns the report of `check --json`, regardless of the exit code.
     pub fn check(&self, vmid: u32) -> Value {
         let ran = self.run(["check", &vmid.to_string(), "--json"]);
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
     }
 
-    /// Asserts that nothing is said of a healthy guest that is more than a note: whatever is told
-    /// of one where nothing is wrong is a false alarm.
+    /// Asserts that the guest is ready and has no finding above a note. For a healthy guest, such a
+    /// finding would be a false alarm.
     pub fn assert_healthy(&self, vmid: u32) {
         let report = self.check(vmid);
         assert!(alarms(&report).is_empty() && report["verdict"] == "ready", "{report:#}");
     }
 
-    /// The stand-in for `qm` (`tests/fakes`), run on this node, which calls the real binary as its
-    /// hookscript.
+    /// Runs the fake `qm` (`tests/fakes`) on this node. It calls the real binary as its hookscript.
     pub fn qm(&self, command: &str, vmid: u32) -> Ran {
         let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
         let mut qm = Command::new(format!("{fakes}/qm"));
@@ -237,7 +240,7 @@ rbd: {id}
     }
 }
 
-/// What came of a run.
+/// The result of running a command.
 #[derive(Debug)]
 pub struct Ran {
     pub code: i32,
@@ -247,7 +250,7 @@ pub struct Ran {
 }
 
 impl Ran {
-    /// Runs a command to its end.
+    /// Runs a command to completion.
     pub fn of(mut command: Command) -> Self {
         let begun = Instant::now();
         let Output { status, stdout, stderr } = command.output().unwrap();
@@ -260,13 +263,13 @@ impl Ran {
     }
 }
 
-/// What a report says of the guest as it is now. A start that failed is quoted until one succeeds,
-/// also after its cause is gone.
+/// Returns the findings about the guest's current state. This excludes `last-start-failed`, which
+/// is reported until a start succeeds, even after its cause is gone.
 fn present_findings(report: &Value) -> impl Iterator<Item = &Value> {
     report["findings"].as_array().unwrap().iter().filter(|f| f["code"] != "last-start-failed")
 }
 
-/// The codes of the findings in a report, each once, in order of the alphabet.
+/// Returns the finding codes in a report, sorted and deduplicated.
 pub fn codes(report: &Value) -> Vec<String> {
     let mut codes: Vec<String> =
         present_findings(report).map(|f| f["code"].as_str().unwrap().to_owned()).collect();
@@ -281,7 +284,7 @@ pub fn finding<'a>(report: &'a Value, code: &str) -> &'a Value {
     findings.iter().find(|f| f["code"] == code).unwrap_or_else(|| panic!("no {code} in {report:#}"))
 }
 
-/// The codes of the findings that are more than a note.
+/// Returns the codes of the findings that are more severe than a note.
 pub fn alarms(report: &Value) -> Vec<&str> {
     let findings = present_findings(report);
     findings.filter(|f| f["severity"] != "note").map(|f| f["code"].as_str().unwrap()).collect()

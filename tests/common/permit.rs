@@ -1,4 +1,4 @@
-//! Permits for tests that change Ceph or QEMU by the product's own functions.
+//! Permits for tests that change Ceph or QEMU through the product's own functions.
 
 use rbd_preflight::journal::permit::{ChangeGuard, Permit, Request};
 use rbd_preflight::journal::{Intent, Journal, new_run_id};
@@ -25,7 +25,7 @@ impl ByQemu for ForQemu<'_> {
     }
 }
 
-/// A test changes only what it has made itself, so nobody has to be kept away.
+/// A test changes only what it has created itself, so it needs no locking.
 struct OwnLab;
 
 impl<C> ChangeGuard<C> for OwnLab {
@@ -34,7 +34,7 @@ impl<C> ChangeGuard<C> for OwnLab {
     }
 }
 
-/// Makes a change with a permit, as `change` does, and with a journal of its own.
+/// Makes a change under a permit, as `change` does, using a temporary journal.
 pub fn with_permit<C, T>(change: C, make: impl FnOnce(Permit<C>) -> T) -> T {
     let directory = tempfile::tempdir().unwrap();
     let request = Request {

@@ -1,11 +1,11 @@
-//! The commands that `check` prints for devices of this node, pasted.
+//! Runs the commands that `check` suggests for this node's devices, exactly as printed.
 
 use crate::common::kernel::{KRBD, on_the_kernel};
 use crate::common::node::{DEFAULT, finding};
 use serde_json::json;
 
-/// The device's number may be another image's an hour later, so the command names the image. The
-/// kernel refuses it while a guest has the device open, and the guest writes on.
+/// An hour later, the device number may belong to another image, so the command names the image.
+/// The kernel refuses to unmap a device that a guest has open, and the guest keeps writing.
 #[test]
 #[ignore = "by hand"]
 fn a_device_is_unmapped_by_its_images_name_and_never_under_a_guest() {

@@ -1,17 +1,17 @@
-//! A node boots after a power cut, and its Ceph comes back later than the hook's deadline. Proxmox
-//! VE alone waits in `rbd map`, so its guests have to come up with the hook too.
+//! A node boots after a power cut, and its Ceph comes back only after the hook's deadline. Without
+//! the hook, Proxmox VE waits in `rbd map` and the guests start, so they must also start with it.
 
 use crate::common::kernel::{KRBD, Kernel, on_the_kernel, say};
 use crate::common::node::{DEFAULT, Ran};
 use crate::common::wait_until;
 use std::time::{Duration, Instant};
 
-/// How a task looks that starts all guests of a node.
+/// The process title of the task that starts all of a node's guests.
 const AT_BOOT: &str = "task UPID:pve1:0000ABCD:00000001:67000000:startall::root@pam:";
-/// How a task looks that a person has begun.
+/// The process title of a task that a user started manually.
 const BY_HAND: &str = "task UPID:pve1:0000ABCD:00000001:67000000:qmstart:516:root@pam:";
 
-/// What is away while the node boots.
+/// What is unavailable while the node boots.
 #[derive(Debug, Clone, Copy)]
 enum Away {
     Cluster,
@@ -27,8 +27,9 @@ impl Away {
     }
 }
 
-/// Cuts the power of a node with a running guest, starts the guest as `starter` does, and lets Ceph
-/// come back after the hook has ended and `late` is over. Returns what the whole start said.
+/// Cuts the power to a node with a running guest, and restarts the guest from a task titled
+/// `starter`. Ceph comes back once the hook has exited and `late` has elapsed. Returns the result
+/// of the whole start.
 fn start_after_a_power_cut(
     kernel: &Kernel,
     away: Away,
@@ -103,7 +104,7 @@ fn a_guest_starts_at_boot_though_the_osds_come_after_the_deadline() {
     starts_at_boot(Away::Osds);
 }
 
-/// Who waits at a terminal gets an answer.
+/// A user who is waiting at a terminal gets an answer.
 #[test]
 #[ignore = "by hand"]
 fn a_start_by_hand_is_refused_at_the_deadline() {
@@ -114,7 +115,7 @@ fn a_start_by_hand_is_refused_at_the_deadline() {
     });
 }
 
-/// With the settings that people have.
+/// Uses the default settings.
 #[test]
 #[ignore = "by hand"]
 fn a_guest_starts_at_boot_though_ceph_comes_200_s_late() {

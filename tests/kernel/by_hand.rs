@@ -1,12 +1,12 @@
-//! `start`: by hand, with a stand-in for `qm` that maps as PVE does, one disk after another, one
-//! try each.
+//! Manual starts with `start`. A fake `qm` maps the disks as Proxmox VE does: in order, with one
+//! attempt each.
 
 use crate::common::kernel::{Disk, KRBD, KernelNode, on_the_kernel};
 use crate::common::node::DEFAULT;
 use serde_json::Value;
 
-/// A `qm start` on the real kernel: it fails with PVE's own message where a map fails, and `before`
-/// can spoil it.
+/// Installs a fake `qm start` that maps on the real kernel, and fails with Proxmox VE's own message
+/// if a map fails. The shell code in `before` runs first and can inject a failure.
 fn qm(node: &KernelNode<'_>, vmid: u32, disks: &[Disk], before: &str) {
     let map = |disk: &Disk| {
         format!(
@@ -32,7 +32,7 @@ fn qm(node: &KernelNode<'_>, vmid: u32, disks: &[Disk], before: &str) {
     );
 }
 
-/// Runs `start` and returns its exit code and what it tells.
+/// Runs `start` and returns its exit code and JSON report.
 fn start(node: &KernelNode<'_>, vmid: u32, arguments: &str) -> (i32, Value) {
     let ran = node.run(&format!(
         "PATH=/run/lab-path:$PATH {} start {vmid} --yes --json {arguments}",
@@ -48,7 +48,8 @@ fn failures(told: &Value) -> Vec<Option<String>> {
     tries.iter().map(|attempt| attempt["failure"].as_str().map(str::to_owned)).collect()
 }
 
-/// No hook is attached: `start` alone steps round the dead client that another guest keeps alive.
+/// No hook is attached. `start` by itself works around the dead client that another guest keeps in
+/// use.
 #[test]
 #[ignore = "by hand"]
 fn start_ends_the_incident() {
@@ -78,8 +79,7 @@ fn start_ends_the_incident() {
     });
 }
 
-/// What fails twice for reasons of its own is tried again, and nothing is changed that was not
-/// needed.
+/// A start that fails twice for unrelated reasons is retried, without any unnecessary changes.
 #[test]
 #[ignore = "by hand"]
 fn start_tries_again() {
@@ -102,7 +102,7 @@ fn start_tries_again() {
     });
 }
 
-/// What can never work ends with the reason at once, and leaves everything as it was.
+/// If the start can never succeed, `start` stops at once with the reason and changes nothing.
 #[test]
 #[ignore = "by hand"]
 fn start_knows_when_to_stop() {
@@ -126,8 +126,8 @@ fn start_knows_when_to_stop() {
     });
 }
 
-/// Another node lost its power with the guest on it: the lock is waited out and broken before `qm`
-/// is called.
+/// Another node lost power while it ran the guest. `start` waits until it can break the lock, and
+/// breaks it before calling `qm`.
 #[test]
 #[ignore = "by hand"]
 fn start_after_a_node_crash() {

@@ -1,5 +1,4 @@
-//! One kernel client or several: which maps share one is the kernel's to say, and the tool says the
-//! same.
+//! The kernel decides which mappings share a kernel client, and the tool's prediction must match.
 
 use crate::assert_said;
 use crate::common::kernel::{Disk, KRBD, Kernel, KernelNode, on_the_kernel};
@@ -8,11 +7,11 @@ use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::krbd::client::{ClientIdentity, Sharing};
 use serde_json::{Value, json};
 
-/// Options of a map, each with what the kernel is to make of it: whether it takes the client that a
-/// map without options has made. `nocephx_sign_messages` is left out: a cluster that wants
-/// signatures lets nobody in without, and the map waits a minute for that.
+/// Map options, each with whether the kernel should reuse the client of a map without options.
+/// `nocephx_sign_messages` is left out: a cluster that requires signatures rejects such a client,
+/// and the map takes a minute to fail.
 const OPTIONS: [(&str, bool); 20] = [
-    // What holds if nothing is said.
+    // The defaults.
     ("noshare,share,nocrc,crc,cephx_sign_messages,notcp_nodelay,tcp_nodelay,ms_mode=legacy", true),
     (
         "mount_timeout=60,osd_idle_ttl=60,osdkeepalive=5,\
@@ -21,7 +20,7 @@ const OPTIONS: [(&str, bool); 20] = [
     ),
     ("cephx_require_signatures", true),
     ("nocephx_require_signatures", true),
-    // The rbd driver's own.
+    // Options of the rbd driver itself.
     ("queue_depth=64,alloc_size=65536,lock_timeout=5,compression_hint=compressible,notrim", true),
     ("exclusive,lock_on_read,rw,read_write,read_only", true),
     ("noshare", false),
@@ -40,8 +39,8 @@ const OPTIONS: [(&str, bool); 20] = [
     ("ip=10.77.0.2", false),
 ];
 
-/// Every option that the kernel knows, written to the kernel as `rbd` does, for reading only, so
-/// that no lock is waited for.
+/// Writes every option that the kernel knows to sysfs, as `rbd` does. The maps are read-only, so
+/// they never wait for a lock.
 #[test]
 #[ignore = "by hand"]
 fn each_option_is_compared_as_the_kernel_does() {
@@ -84,7 +83,7 @@ fn each_option_is_compared_as_the_kernel_does() {
     });
 }
 
-/// A client that is mapped with these options.
+/// Returns the client identity of a mapping with these options.
 fn identity(options: &str) -> ClientIdentity {
     let comma = if options.is_empty() { "" } else { "," };
     let mapping: Mapping = serde_json::from_value(json!({
@@ -96,7 +95,8 @@ fn identity(options: &str) -> ClientIdentity {
     ClientIdentity::of_mapping(&mapping)
 }
 
-/// What a map as Proxmox VE makes it ends with; what it has mapped is unmapped again.
+/// Maps the disk as Proxmox VE does and returns the exit code. If the map succeeds, the disk is
+/// unmapped again.
 fn tried(node: &KernelNode<'_>, disk: &Disk, options: &str) -> i32 {
     let code = node.run(&format!("timeout 60 {} {options} >/dev/null 2>&1", disk.rbd("map"))).code;
     if code == 0 {
@@ -105,7 +105,7 @@ fn tried(node: &KernelNode<'_>, disk: &Disk, options: &str) -> i32 {
     code
 }
 
-/// A guest of this OS type with one disk, on an image with these options of its own for maps.
+/// Creates a guest of this OS type with one disk, whose image has these default map options.
 fn guest(kernel: &Kernel, node: &KernelNode<'_>, ostype: &str, options: &str) -> (u32, Disk) {
     let (vmid, mut disks) = node.guest_with(&[(KRBD, DEFAULT)]);
     let config = node.must(&format!("cat /etc/pve/qemu-server/{vmid}.conf"));
@@ -117,18 +117,18 @@ fn guest(kernel: &Kernel, node: &KernelNode<'_>, ostype: &str, options: &str) ->
     (vmid, disk)
 }
 
-/// The findings of a check about kernel clients.
+/// Returns the report's findings about kernel clients.
 fn clients(report: &Value) -> Vec<&Value> {
     let findings = report["findings"].as_array().unwrap().iter();
     findings.filter(|finding| finding["code"] == "node-client-blocklisted").collect()
 }
 
-/// What `rbd map` asked for before Ceph 20 where nobody says otherwise; it asks for prefer-crc
-/// since.
+/// The default mode of `rbd map` before Ceph 20. From Ceph 20 on, it is prefer-crc.
 const LEGACY: &str = "ms_mode=legacy";
 
-/// Three kernel clients on one node, each with a guest that runs on it; two of them are put on the
-/// blocklist. What is said to each guest to be started is held against what its real map ends with.
+/// A node has three kernel clients, each used by a running guest, and two of them are blocklisted.
+/// The prediction for each guest that is about to start is compared with the result of its real
+/// map.
 #[test]
 #[ignore = "by hand"]
 fn two_of_three_clients_are_dead() {
@@ -209,8 +209,8 @@ fn two_of_three_clients_are_dead() {
     });
 }
 
-/// Where it cannot be told which client a map would take, nothing is claimed, and the map itself
-/// shows it.
+/// If the tool cannot tell which client a map would use, it makes no claim, and the map itself
+/// reveals the answer.
 #[test]
 #[ignore = "by hand"]
 fn a_client_that_cannot_be_told_is_met_by_the_map() {

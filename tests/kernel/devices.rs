@@ -1,5 +1,5 @@
-//! Devices that a guest must not be given, or that somebody else uses: on real krbd, with real
-//! writes.
+//! Devices that a guest must not be given, or that are already in use, tested on real krbd with
+//! real writes.
 
 use crate::assert_said;
 use crate::common::kernel::{KRBD, LIBRBD, on_the_kernel};
@@ -7,7 +7,7 @@ use crate::common::node::{DEFAULT, finding};
 use crate::common::wait_until;
 use std::time::Duration;
 
-/// A disk that QEMU opens itself is mounted on this node, for a rescue that nobody ended.
+/// A librbd disk was mounted on this node for recovery work, and never unmounted.
 #[test]
 #[ignore = "by hand"]
 fn a_disk_of_librbd_that_this_node_has_mounted() {
@@ -27,16 +27,16 @@ fn a_disk_of_librbd_that_this_node_has_mounted() {
         assert_said(&node.hook(vmid), 4, &["mapping-busy", "mounted at /mnt/rescue"]);
         assert_eq!(node.check(vmid)["verdict"], "refused");
         node.must("echo still mine >/mnt/rescue/file && sync && umount /mnt/rescue");
-        // Nobody has it open any more, and QEMU does not use the device. What was mapped a moment
-        // ago is left for the next time.
+        // The device is no longer open, and QEMU does not use it. The hook leaves a very recent
+        // mapping for a later run.
         wait_until("the guest may start, and the device is gone", Duration::from_secs(60), || {
             node.hook(vmid).code == 0 && node.mapped().is_empty()
         });
     });
 }
 
-/// The node's kernel client was fenced, and the entry has expired: writes succeed again, without
-/// watch or lock.
+/// The node's kernel client was fenced, and the blocklist entry has expired. Its writes succeed
+/// again, without a watch or a lock.
 #[test]
 #[ignore = "by hand"]
 fn a_leftover_whose_fence_has_expired() {
@@ -49,7 +49,7 @@ fn a_leftover_whose_fence_has_expired() {
         let dead = node.client_of(&disks[0]);
         kernel.is_dead(&dead);
         kernel.ceph(&["osd", "blocklist", "add", &dead, "8"]);
-        // Another client has the second disk's lock for a while.
+        // Another client holds the second disk's lock for a while.
         let other = kernel.live_writer(&disks[1]);
         wait_until("the entry has expired", Duration::from_secs(60), || {
             !kernel.blocklisted().contains(&dead)
@@ -71,7 +71,7 @@ fn a_leftover_whose_fence_has_expired() {
             "the kernel lets it write: that is the danger"
         );
 
-        // A guest that runs on such a device is told so.
+        // `check` reports a guest that is running on such a device.
         let running = node.run_guest(vmid, &disks[0]);
         let report = node.check(vmid);
         assert_eq!(finding(&report, "disk-dead")["disk"], "scsi0", "{report:#}");
@@ -106,8 +106,8 @@ fn a_leftover_whose_fence_has_expired() {
     });
 }
 
-/// The old QEMU of a large VM needs a while to free its memory; a file lies where another disk's
-/// device belongs.
+/// A large VM's old QEMU process takes a while to free its memory. In addition, a regular file
+/// occupies another disk's device path.
 #[test]
 #[ignore = "by hand"]
 fn an_old_process_that_ends_and_a_file_in_the_devices_place() {
@@ -133,9 +133,9 @@ fn an_old_process_that_ends_and_a_file_in_the_devices_place() {
     });
 }
 
-/// Exports a device as the kernel's iSCSI and NVMe targets do. No process, no file system and no
-/// device that is built on it shows that. `export iscsi DEVICE`, `export nvme DEVICE`; `end`, for
-/// both.
+/// Exports a device through the kernel's iSCSI or NVMe target. No process, file system or stacked
+/// device reveals such a use. `export_it iscsi DEVICE` and `export_it nvme DEVICE` start an export,
+/// and `end_it` ends both.
 const EXPORT: &str = r#"
     config=/sys/kernel/config
     iscsi=$config/target/core/iblock_0/lab nvme=$config/nvmet/subsystems/lab

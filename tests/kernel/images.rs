@@ -1,4 +1,4 @@
-//! Images as the kernel does not take them: what can be fixed is, the rest is said.
+//! Images that the kernel refuses to map. The tool fixes what it can and reports the rest.
 
 use crate::assert_said;
 use crate::common::kernel::{
@@ -10,7 +10,7 @@ fn object_map(kernel: &Kernel, spec: &str) -> String {
     format!("rbd_object_map.{}", kernel.image_id(spec))
 }
 
-/// Everything that is fixed before a map, on one guest at once.
+/// One guest has every problem that the tool fixes before a map.
 #[test]
 #[ignore = "by hand"]
 fn features_and_object_maps_are_fixed() {
@@ -43,15 +43,15 @@ fn features_and_object_maps_are_fixed() {
         kernel.rbd(&["feature", "enable", &disks[5].spec(), "object-map", "fast-diff"]);
         assert_eq!(kernel.flags(&disks[5].spec()), ["object map invalid", "fast diff invalid"]);
 
-        // Without us. What can be mapped at all is mapped on the way; it is taken back for the rest
-        // of the test.
+        // First try without rbd-preflight. Some of the disks do get mapped, so unmap them again for
+        // the rest of the test.
         let (codes, said) = node.hear(|| node.pve_start(&disks));
         assert_eq!(codes, [6, 0, 2, 22, 22, 0, 6], "{said}");
         assert!(said.contains("image uses unsupported features: 0x40"), "{said}");
         assert!(said.contains("post-acquire action failed: -2"), "{said}");
         node.unmap(&[disks[1].clone(), disks[5].clone()]);
 
-        // All of it takes longer than two minutes on a slow machine.
+        // The repairs together take more than two minutes on a slow machine.
         node.put("/etc/rbd-preflight/config.yaml", "deadline: 280\nrebuild_deadline: 200\n");
         let ran = node.hook(vmid);
         assert_said(&ran, 0, &["done: disable journaling"]);
@@ -71,7 +71,7 @@ fn features_and_object_maps_are_fixed() {
     });
 }
 
-/// The journal is what mirrors the image: it stays.
+/// Mirroring depends on the journal, so journaling stays enabled.
 #[test]
 #[ignore = "by hand"]
 fn an_image_mirrored_by_its_journal_is_not_touched() {
@@ -86,7 +86,7 @@ fn an_image_mirrored_by_its_journal_is_not_touched() {
     });
 }
 
-/// What is not there, and a parent that this kernel cannot read.
+/// A missing image, pool and namespace, and a parent that this kernel cannot read.
 #[test]
 #[ignore = "by hand"]
 fn images_that_are_not_there_and_a_parent_that_cannot_be_read() {
@@ -117,7 +117,8 @@ fn images_that_are_not_there_and_a_parent_that_cannot_be_read() {
             (format!("{}@__base__", base.spec()), disk(KRBD, format!("vm-{vmid}-disk-9")));
         kernel.rbd(&["snap", "create", "--no-progress", &parent]);
         kernel.rbd(&["clone", "--rbd-default-clone-format", "2", &parent, &clone.spec()]);
-        // dirty-cache, 0x800: what a crashed client with a write-back cache on its own disk leaves.
+        // Set dirty-cache (0x800), which a client with a write-back cache on its local disk leaves
+        // behind when it crashes.
         let header = format!("rbd_header.{}", kernel.image_id(&base.spec()));
         let set =
             format!(r"printf '\075\010\0\0\0\0\0\0' | rados -p rbd setomapval {header} features");

@@ -1,11 +1,11 @@
-//! The incident: this node's kernel client is on the blocklist, and nothing can be mapped, whatever
-//! one does.
+//! The incident: this node's kernel client is on the blocklist, and every attempt to map an image
+//! fails.
 
 use crate::common::kernel::{KRBD, disk, on_the_kernel};
 use crate::common::node::{DEFAULT, codes, finding};
 use crate::{assert_documented, assert_said};
 
-/// The whole story, with another guest that keeps the dead client alive.
+/// The whole incident, with another guest that keeps the dead client in use.
 #[test]
 fn another_guest_sits_on_the_dead_client() {
     on_the_kernel(|kernel| {
@@ -19,7 +19,7 @@ fn another_guest_sits_on_the_dead_client() {
         let ((), said) = node.hear(|| node.unmap(&disks));
         assert!(said.contains("failed to unlock header: -108"), "{said}");
 
-        // What the operator saw: it does not start, also not without the features.
+        // What the operator saw: the guest does not start, even with the features disabled.
         assert_eq!(node.pve_start(&disks), [108, 108]);
         for disk in &disks {
             let all = ["fast-diff", "object-map", "exclusive-lock", "deep-flatten"];
@@ -57,13 +57,14 @@ fn another_guest_sits_on_the_dead_client() {
         assert_eq!(node.client_of(&others[0]), dead, "what a running guest uses is never unmapped");
         node.must(&format!("kill -0 {qemu}"));
 
-        // The same again, with nothing left to do.
+        // A second run has nothing left to do.
         assert_said(&node.hook(vmid), 0, &[&other.to_string()]);
         node.assert_ready(&disks);
     });
 }
 
-/// Nobody else uses the dead client: its leftovers go, and the client is born anew.
+/// No other guest uses the dead client, so its leftover mappings are removed and the kernel creates
+/// a new client.
 #[test]
 #[ignore = "by hand"]
 fn leftovers_of_the_dead_client_are_unmapped() {
@@ -73,7 +74,7 @@ fn leftovers_of_the_dead_client_are_unmapped() {
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT), (KRBD, DEFAULT)]);
         assert_eq!(node.pve_start(&[&others[..], &disks].concat()), [0, 0, 0]);
         let dead = node.blocklist_client_of(&disks[0]);
-        // The worst kind: the start succeeds, and the first write fails.
+        // The worst case: the start succeeds, but the first write fails.
         assert_eq!(node.pve_start(&disks), [0, 0]);
 
         let report = node.check(vmid);
@@ -95,12 +96,12 @@ fn leftovers_of_the_dead_client_are_unmapped() {
             options[0].client, options[1].client,
             "one client for all, as Proxmox VE has it"
         );
-        // Whoever reads the task's log tomorrow must learn what it was.
+        // The task log must name the cause for anyone who reads it later.
         assert_said(&ran, 0, &["node-client-blocklisted", &dead]);
     });
 }
 
-/// What somebody has open is never taken away: neither from a dead client nor from a live one.
+/// A device that is open is never unmapped, whether its client is dead or alive.
 #[test]
 #[ignore = "by hand"]
 fn busy_leftovers_are_named_and_left_alone() {
@@ -119,14 +120,15 @@ fn busy_leftovers_are_named_and_left_alone() {
         assert_eq!(node.client_of(&disks[0]), before);
         node.must(&format!("kill -0 {holder}"));
 
-        // When it is gone, all can be fixed.
+        // Once the process has exited, the hook can fix everything.
         node.kill(holder);
         assert_said(&node.hook(vmid), 0, &[]);
         node.assert_ready(&disks);
     });
 }
 
-/// Proxmox VE maps a cloud-init image on krbd before it calls the hook: repair by hand is in time.
+/// Proxmox VE maps a cloud-init image on krbd before it calls the hook, but a manual `repair` runs
+/// early enough.
 #[test]
 #[ignore = "by hand"]
 fn the_cloudinit_image_is_mapped_before_the_hook() {
@@ -151,7 +153,7 @@ fn the_cloudinit_image_is_mapped_before_the_hook() {
         assert!(check.code == 3 && check.stdout.contains("cloudinit-before-hook"), "{check:#?}");
         let ran = node.preflight(&format!("repair {vmid} --yes"));
         assert_eq!(ran.code, 0, "{ran:#?}");
-        // Proxmox VE, then the hook, then Proxmox VE.
+        // Proxmox VE maps the cloud-init image, then the hook runs, then Proxmox VE uses the disks.
         assert_eq!(node.pve_start(&disks[..1]), [0]);
         assert_said(&node.hook(vmid), 0, &[]);
         node.assert_ready(&disks);

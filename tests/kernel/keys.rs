@@ -1,4 +1,4 @@
-//! Keys of type aes256k, which Ceph 20 makes by default and kernels before 7.0 do not take.
+//! Keys of type aes256k, which Ceph 20 creates by default and kernels before 7.0 do not support.
 
 use crate::assert_said;
 use crate::common::kernel::{KRBD, KernelNode, Storage, disk, on_the_kernel, say};
@@ -6,14 +6,14 @@ use crate::common::node::{DEFAULT, codes, finding};
 use crate::common::wait_until;
 use std::time::Duration;
 
-/// The same storage once it has been given a user of its own.
+/// The storage `KEYS` after the renewal has given it a new user.
 const RENEWED: &Storage = &Storage { id: "krbd-keys", place: "rbd", user: "pve-krbd-keys" };
-/// krbd, by a user whose key is changed in place.
+/// krbd, with a user whose key is changed in place.
 const VICTIM: &Storage = &Storage { id: "krbd-victim", place: "rbd", user: "victim" };
-/// krbd, by a user of its own.
+/// krbd, with a dedicated user.
 const KEYS: &Storage = &Storage { id: "krbd-keys", place: "rbd", user: "keys" };
 
-/// Adds a storage to storage.cfg, in place of one that an earlier scenario has left and changed.
+/// Adds a storage to storage.cfg, replacing any modified copy that an earlier scenario left behind.
 fn add_storage(node: KernelNode<'_>, Storage { id, user, .. }: &Storage) {
     node.must(&format!(
         "sed -i '/^rbd: {id}$/,/username/d' /etc/pve/storage.cfg; printf '\nrbd: {id}\n\tcontent \
@@ -21,9 +21,9 @@ fn add_storage(node: KernelNode<'_>, Storage { id, user, .. }: &Storage) {
     ));
 }
 
-/// What this kernel cannot use is said before anything is mapped, and stops the start; with a key
-/// of type aes it starts. Where the kernel takes the key, and where Ceph makes no such keys, there
-/// is nothing to say.
+/// A key that this kernel cannot use is reported before anything is mapped, and blocks the start.
+/// With a key of type aes, the guest starts. Nothing is reported if the kernel supports the key, or
+/// if Ceph does not create such keys.
 #[test]
 #[ignore = "by hand"]
 fn a_key_that_the_kernel_does_not_take() {
@@ -61,7 +61,7 @@ fn a_key_that_the_kernel_does_not_take() {
                 !format!("{report} {ran:?}").contains(key.trim()),
                 "the key itself is shown to nobody"
             );
-            // The way out that the guide tells.
+            // Apply the workaround from the guide.
             kernel.ceph(&["mon", "set", "auth_allowed_ciphers", "aes,aes256k"]);
             kernel.ceph(&["config", "set", "mon", "mon_auth_allow_insecure_key", "true"]);
             let create = ["auth", "get-or-create", "--key_type", "aes", "client.krbd-keys-aes"];
@@ -77,8 +77,8 @@ fn a_key_that_the_kernel_does_not_take() {
     });
 }
 
-/// A kernel's client is as any other: a key that is changed in place ends it when the OSD restarts,
-/// and a renewal does not. Tickets live for seconds here.
+/// Like any other client, a kernel client whose key was changed in place fails when the OSD
+/// restarts. A renewal does it no harm. Tickets expire within seconds here.
 #[test]
 #[ignore = "by hand"]
 fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
@@ -137,7 +137,7 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
             || node.preflight("keys").stdout.contains(&format!("VM {vmid} on pve1: scsi0 (krbd)"));
         assert!(used());
 
-        // The next start has the new key.
+        // The next start uses the new key.
         node.kill(*renewed);
         node.unmap(std::slice::from_ref(disk));
         assert_said(&node.hook(*vmid), 0, &["continuing with the start"]);
@@ -145,11 +145,11 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
         let options =
             node.mapped().into_iter().find(|mapping| mapping.spec == disk.spec()).unwrap().options;
         assert!(options.contains("name=pve-krbd-keys,"), "{options}");
-        // What helps where it was done already.
+        // If a key was already changed in place, importing the old one recovers the guest.
         import("true");
         wait_until("the old key is back", Duration::from_secs(120), || node.writes(*victim));
-        // Until then the other guest's disk could not be read, and whether it has this key was not
-        // known.
+        // Until now, the other guest's disk was unreadable, so it was unknown whether that guest
+        // uses this key.
         let told = node.preflight("keys").stdout;
         assert!(!told.contains("ceph auth rm"), "the other node has not answered: {told}");
         node.put("/run/keys-of-pve2", &kernel.node(2).preflight("keys --here").stdout);
@@ -163,7 +163,7 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
     });
 }
 
-/// The kernel's keyring takes no further key of root's, and `rbd map` ends with 122.
+/// Root's quota in the kernel keyring is used up, so `rbd map` exits with 122.
 #[test]
 #[ignore = "by hand"]
 fn a_keyring_of_the_kernels_that_is_full() {
@@ -171,7 +171,7 @@ fn a_keyring_of_the_kernels_that_is_full() {
         let node = kernel.node(1);
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
         let quota = node.must("cat /proc/sys/kernel/keys/root_maxkeys");
-        // Root has one key or more already.
+        // Root already has at least one key.
         node.must("echo 1 >/proc/sys/kernel/keys/root_maxkeys");
         let (alone, ran) = (node.pve_start(&disks), node.hook(vmid));
         node.must(&format!("echo {} >/proc/sys/kernel/keys/root_maxkeys", quota.trim()));

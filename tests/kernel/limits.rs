@@ -1,4 +1,4 @@
-//! Whatever does not end is ended, and whatever is cut off can be taken up again.
+//! Anything that hangs is killed, and an interrupted run can be resumed.
 
 use crate::assert_said;
 use crate::common::kernel::{KRBD, on_the_kernel, say};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 const WITH_STAND_IN: &str = "PATH=/run/lab-path:$PATH";
 
-/// A map that never ends, as on older kernels whose user may not blocklist.
+/// A map that hangs, as it does on older kernels if the Ceph user is not allowed to blocklist.
 #[test]
 #[ignore = "by hand"]
 fn a_map_that_never_ends() {
@@ -16,7 +16,7 @@ fn a_map_that_never_ends() {
         let node = kernel.node(1);
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT), (KRBD, DEFAULT)]);
         node.assert_healthy(vmid);
-        // Always, for the second disk.
+        // Every map of the second disk hangs.
         node.stand_in(
             "rbd",
             &format!(
@@ -32,7 +32,7 @@ fn a_map_that_never_ends() {
         let tries = node.must("cat /run/lab-path/hung").lines().count();
         assert_eq!(node.left_running(), "");
 
-        // Only the first time; then there is time for another try, on a slow machine too.
+        // Now only the first map hangs, and there is time for a retry even on a slow machine.
         node.put("/etc/rbd-preflight/config.yaml", "deadline: 100\ncommand_timeout: 20\n");
         node.stand_in(
             "rbd",
@@ -52,8 +52,8 @@ fn a_map_that_never_ends() {
     });
 }
 
-/// The hook's time counts from its beginning: a `modprobe` that hangs is within it, and says
-/// nothing of the module.
+/// The deadline counts from the start of the hook, so it also covers a hanging `modprobe`. Such a
+/// hang is no evidence that the module is unavailable.
 #[test]
 #[ignore = "by hand"]
 fn a_modprobe_that_never_ends() {
@@ -74,7 +74,7 @@ fn a_modprobe_that_never_ends() {
     });
 }
 
-/// The cluster stands still in the middle of a map.
+/// The cluster freezes in the middle of a map.
 #[test]
 #[ignore = "by hand"]
 fn the_cluster_stops_in_the_middle_of_a_map() {
@@ -98,7 +98,7 @@ fn the_cluster_stops_in_the_middle_of_a_map() {
         let left = node.left_running();
         kernel.resume("all");
         assert!(ran.took < Duration::from_secs(24), "{ran:#?}");
-        // Where it is not known how it stands, the start goes on; where it is, it does not.
+        // The start continues if the state is unknown, and is refused if the problem is known.
         assert!(ran.code == 0 || ran.code == 3, "{ran:#?}");
         assert!(
             ran.stderr.contains("map") || ran.stderr.contains("cluster-unreachable"),
@@ -112,7 +112,7 @@ fn the_cluster_stops_in_the_middle_of_a_map() {
     });
 }
 
-/// SIGKILL at any moment: the next run ends ready.
+/// After a SIGKILL at any moment, the next run leaves the guest ready to start.
 #[test]
 #[ignore = "by hand"]
 fn killed_at_ten_moments_of_a_repair() {
@@ -153,8 +153,8 @@ fn killed_at_ten_moments_of_a_repair() {
     });
 }
 
-/// Eight guests of a node whose kernel client is dead, all started in one moment, while a ninth
-/// keeps that client alive.
+/// Eight guests start at the same time on a node whose kernel client is dead, while a ninth keeps
+/// that client in use.
 #[test]
 #[ignore = "by hand"]
 fn many_guests_at_once_on_a_dead_client() {
