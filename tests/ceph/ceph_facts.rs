@@ -161,7 +161,7 @@ fn creatable_features() -> Vec<String> {
             all.push(names.join(","));
         }
     }
-    all.retain(|features| !features.is_empty()); // rbd takes no features for the default ones
+    all.retain(|features| !features.is_empty()); // to rbd, none means the default features
     all
 }
 

@@ -21,9 +21,9 @@ fn features_and_object_maps_are_fixed() {
             (KRBD, &journaling),
             (KRBD, "layering"),
             (KRBD, DEFAULT),                   // its object map is gone
-            (KRBD, DEFAULT),                   // ... is another size's
-            (KRBD, DEFAULT),                   // ... is cut off
-            (KRBD, "layering,exclusive-lock"), // ... is flagged invalid, that of its snapshot too
+            (KRBD, DEFAULT),                   // its object map has the wrong size
+            (KRBD, DEFAULT),                   // its object map is truncated
+            (KRBD, "layering,exclusive-lock"), // its object map is invalid, and its snapshot's
         ]);
         // A TPM is always mapped, also from a storage with `krbd 0`.
         disks.push(disk(LIBRBD, format!("vm-{vmid}-disk-6")));

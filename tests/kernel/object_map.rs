@@ -193,7 +193,7 @@ fn a_container_does_not_start_on_an_object_map_without_its_data() {
         guest.enable_features();
         guest.rebuild();
         guest.write("written");
-        // The node's program is killed, so that no hook is called after the stop.
+        // No post-stop hook has run, so the next pre-start finds the incomplete object map.
         assert_said(&node.hook(ctid), 4, &["object-map-incomplete", "rbd-preflight repair"]);
         assert_shown(&node.preflight(&format!("repair {ctid} --yes")), 0, &["done: rebuild"]);
         assert_eq!(node.pve_start(mapped), [0]);

@@ -214,7 +214,8 @@ fn the_hook_refuses_for_reasons_and_not_for_failed_readings() {
     }
 }
 
-/// A start that is refused at boot is not retried, and Proxmox VE waits for the cluster by itself.
+/// A person can retry a refused start but a program may not, and Proxmox VE waits for the cluster
+/// by itself.
 #[test]
 fn a_cluster_that_is_not_ready_stops_a_persons_start_alone() {
     let silent = || waits(Code::ClusterUnreachable);
