@@ -43,3 +43,31 @@ fn a_test_program_that_hangs_is_ended_and_its_log_is_shown() {
     let said = String::from_utf8(output.stdout).unwrap();
     assert_eq!(said, "test stuck has been running\n   one: ENDED after 3 s\n");
 }
+
+/// Runs `tests/run` in a tree where all that it calls is a stub. A stub fails if its path and
+/// first argument contain `failing`.
+fn whole_suite_passes(failing: &str) -> bool {
+    const SCRIPT: &str = r#"
+        install -D "$1/tests/run" tests/run
+        printf '%s\n' '#!/bin/sh' 'echo "$1"' 'case "$0 $1" in *"$FAILING"*) exit 1 ;; esac' >stub
+        for name in bin/{cargo,shellcheck} packaging/{test,ansible/test} \
+            tests/lab/{ceph,guest/build,install,lint-python,mail,on-ceph,on-kernel,root} \
+            tests/lab/{side-by-side,test-programs} \
+            tests/scripts/{metrics/run,survey-schema,workflows}; do
+            install -D stub "$name"
+        done
+        PATH=$PWD/bin:$PATH tests/run"#;
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = Command::new("bash");
+    command.args(["-ec", SCRIPT, "bash", env!("CARGO_MANIFEST_DIR")]).env("FAILING", failing);
+    command.current_dir(folder.path()).output().unwrap().status.success()
+}
+
+#[test]
+fn the_whole_suite_fails_if_a_part_fails_in_the_background() {
+    assert!(whole_suite_passes("no such command"));
+    // `packaging/test` is given the lab's absolute path when it tests, and `--build` before that.
+    for part in ["tests/lab/side-by-side", "tests/lab/on-kernel", "packaging/test /"] {
+        assert!(!whole_suite_passes(part), "{part}");
+    }
+}
