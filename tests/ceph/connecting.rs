@@ -410,7 +410,8 @@ fn a_closed_port_is_named_and_a_missing_route_is_not_blamed_on_the_monitor() {
     let behind = Behind::a_link(&["0"]);
     let (node, vmid) = (&behind.node, behind.vmid);
     node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 4\n");
-    let rule = "ip rule add ipproto tcp sport 3300 blackhole".split(' ');
+    // 6 is TCP. `ip` knows the name only from /etc/protocols, which a minimal Debian lacks.
+    let rule = "ip rule add ipproto 6 sport 3300 blackhole".split(' ');
     succeed(tool("ceph").arg("exec").arg(node.lab.directory()).args(rule));
     let wait_for = |key: &str, words: &str| {
         crate::common::wait_until(words, Duration::from_secs(60), || {
