@@ -398,7 +398,10 @@ fn setting<'a>(line: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
 /// The key of a raw LXC line: `lxc.key: value` or `lxc.key = value`.
 fn raw_setting(line: &[u8]) -> Option<&[u8]> {
     static RAW: PerlPattern = PerlPattern::new(r"^(lxc\.[a-z0-9_.-]+)(:|\s*=)");
-    line.starts_with(b"lxc.").then_some(())?;
+    // Most configs have no such line, and then the pattern is never compiled.
+    if !line.starts_with(b"lxc.") {
+        return None;
+    }
     Some(RAW.captures(line)?.get(1)?.as_bytes())
 }
 

@@ -5,8 +5,8 @@ use regex::bytes::{Captures, Regex, RegexBuilder};
 use std::sync::OnceLock;
 
 /// A constant regex over bytes, with Perl's meaning of `\s` and `\d`. An invalid pattern matches
-/// nothing. It is compiled at its first use, which takes about 0.1 ms, so what every hook tests
-/// does without one.
+/// nothing. Compiling it at its first use takes about 0.1 ms, so avoid one in code that every run
+/// of the hook executes.
 pub struct PerlPattern(&'static str, OnceLock<Option<Regex>>);
 
 impl PerlPattern {
