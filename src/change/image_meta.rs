@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn a_rebuild_is_marked_although_ceph_did_not_answer_at_first() {
         let late = Err(Failure::late("read the watchers"));
-        assert_eq!(marking_connection(vec![late, Ok(true)]), Some(2));
+        assert_eq!(marking_connection(vec![late, Ok(false), Ok(true)]), Some(2));
     }
 
     #[test]
