@@ -6,23 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
-fn metadata() -> Value {
+/// Runs Cargo on this workspace without the network, and returns what it printed.
+fn cargo(arguments: &[&str]) -> String {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    // The platforms that deny.toml names; both need the same packages.
-    let arguments = [
-        "metadata",
-        "--format-version=1",
-        "--locked",
-        "--offline",
-        "--filter-platform=x86_64-unknown-linux-gnu",
-    ];
     let output = Command::new(cargo)
         .args(arguments)
+        .args(["--locked", "--offline"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).unwrap()
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn metadata() -> Value {
+    // The platforms that deny.toml names; both need the same packages.
+    let platform = "--filter-platform=x86_64-unknown-linux-gnu";
+    serde_json::from_str(&cargo(&["metadata", "--format-version=1", platform])).unwrap()
 }
 
 fn text<'v>(value: &'v Value, key: &str) -> &'v str {
@@ -167,4 +167,20 @@ fn the_product_builds_with_its_rust_version() {
     }
     println!("{looked_at} of {} packages are the product's", packages.len());
     assert!(looked_at > 20 && looked_at < packages.len(), "{looked_at}");
+}
+
+/// Cargo unites the features that dev-dependencies ask for with ours. If that added any, the tests
+/// and the package would not have the program of `cargo build`, and most of it would be compiled
+/// twice.
+#[test]
+fn tests_enable_no_feature_of_the_programs_dependencies() {
+    let with_features = |edges: &str| -> BTreeSet<String> {
+        let tree = cargo(&["tree", edges, "--prefix=none", "--no-dedupe", "--format={p} {f}"]);
+        tree.lines().map(str::to_owned).collect()
+    };
+    let program = with_features("--edges=normal,build");
+    let tests = with_features("--edges=normal,build,dev");
+    assert!(program.len() > 20 && tests.len() > program.len(), "{program:?}");
+    let changed: Vec<&String> = program.difference(&tests).collect();
+    assert!(changed.is_empty(), "tests have more features than these: {changed:?}");
 }

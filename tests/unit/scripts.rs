@@ -53,7 +53,7 @@ fn whole_suite_passes(failing: &str) -> bool {
         for name in bin/{cargo,shellcheck} packaging/{test,ansible/test} \
             tests/lab/{ceph,guest/build,install,lint-python,mail,on-ceph,on-kernel,root} \
             tests/lab/{side-by-side,test-programs} \
-            tests/scripts/{metrics/run,survey-schema,workflows}; do
+            tests/scripts/{metrics/run,workflows}; do
             install -D stub "$name"
         done
         PATH=$PWD/bin:$PATH tests/run"#;

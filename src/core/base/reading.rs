@@ -12,7 +12,7 @@ pub type Errno = i32;
 
 /// The result of reading one fact.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Reading_of_{T}"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Reading_of_{T}"))]
 #[serde(rename_all = "snake_case")]
 pub enum Reading<T> {
     /// The read succeeded.
@@ -23,7 +23,7 @@ pub enum Reading<T> {
 
 /// Where something failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
     /// In what was queried: the cluster, the kernel, or one of PVE's files.
@@ -51,7 +51,7 @@ impl Origin {
 
 /// Why a fact is not known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Failure {
     /// Where it failed.
     #[serde(default, skip_serializing_if = "Origin::is_outside")]

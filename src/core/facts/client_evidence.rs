@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// What this node can see of the clients that watch or have locked a guest's images.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ClientEvidence {
     /// This node's machine identity.
@@ -34,7 +34,7 @@ pub struct ClientEvidence {
 
 /// The process of a running VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct QemuProcess {
     /// Which process it is.
     pub identity: ProcessIdentity,
@@ -47,7 +47,7 @@ pub struct QemuProcess {
 
 /// A start that the hook allowed, after which the guest did not run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FailedStart {
     /// The watches that existed before it.
     pub note: StartNote,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// The watches that existed when the hook allowed a start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct StartNote {
     /// When that was, since the boot.
     pub at: Duration,
@@ -18,7 +18,7 @@ pub struct StartNote {
 
 /// A watch that an image had before a start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EarlierWatch {
     /// Its client and cookie.
     pub watcher: Watcher,

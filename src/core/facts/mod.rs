@@ -14,4 +14,6 @@ pub mod process;
 pub mod pve;
 pub mod run_id;
 pub mod survey;
+#[cfg(test)]
+mod survey_schema;
 pub mod watcher_location;

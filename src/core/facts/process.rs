@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Some fields of `/proc/PID/stat` (proc_pid_stat(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ProcessStat {
     /// The state of its first thread: `R`, `S`, `D`, `Z` and so on.
     pub state: char,
@@ -42,7 +42,7 @@ impl ProcessStat {
 
 /// One process in one boot. Its ID alone may be given out again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ProcessIdentity {
     /// Its ID.
     pub pid: u32,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The run that holds a lock; written into its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LockHolder {
     /// Its process id.
     pub pid: u32,

@@ -41,7 +41,7 @@ pub const SCHEMA: u32 = 1;
 
 /// Everything that was seen of a guest at one time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Survey {
     /// The version of the survey's format, [`SCHEMA`].
     pub schema: u32,
@@ -68,7 +68,7 @@ pub struct Survey {
 
 /// A `mode: off` in the settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ModeOff {
     /// The storage that it holds for; `None` if it holds for the whole guest.
     pub storage: Option<String>,
@@ -78,7 +78,7 @@ pub struct ModeOff {
 
 /// What a start needs besides the guest's RBD disks, and how the last one ended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct BeyondDisks {
     /// What the guest needs and the node does not have.
@@ -99,7 +99,7 @@ impl BeyondDisks {
 
 /// The state of the node on which the survey was taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeFacts {
     /// The node's name.
     pub name: String,
@@ -114,7 +114,7 @@ pub struct NodeFacts {
     pub mapping_users: BTreeMap<u32, MappingUsers>,
     /// The location of each client that has one of the guest's images open, by its address.
     #[serde(default)]
-    #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, String>"))]
+    #[cfg_attr(test, schemars(with = "BTreeMap<String, String>"))]
     pub whereabouts: BTreeMap<String, WatcherLocation>,
     /// Why nobody can start the guest on the node that has its config. Only read if that is another
     /// one and HA does not manage the guest.
@@ -152,7 +152,7 @@ pub struct NodeFacts {
 
 /// The users of a mapping of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MappingUsers {
     /// What holds the device open.
     pub holders: Reading<Vec<holders::Holder>>,
@@ -170,7 +170,7 @@ pub struct MappingUsers {
 
 /// A storage and how to reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct StorageFacts {
     /// The section of storage.cfg.
     pub section: RbdStorage,
@@ -204,7 +204,7 @@ pub struct StorageFacts {
     /// devices, where that is not the cluster's own; empty where the file has none.
     /// `null` if that is not known.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
     pub device_fsid: Lookup<String>,
     /// Whether this node can reach its monitors. Only read if they could not be asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -234,7 +234,7 @@ impl StorageFacts {
 
 /// A disk and the state of its image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DiskFacts {
     /// The disk in the guest's config.
     #[serde(flatten)]
@@ -252,12 +252,12 @@ pub struct DiskFacts {
     /// Why the image cannot be opened or created, where the error does not say it. `null` if that
     /// is not known.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<OpenFailureCause>"))]
+    #[cfg_attr(test, schemars(with = "Option<OpenFailureCause>"))]
     pub obstacle: Lookup<OpenFailureCause>,
     /// The data pool in which Proxmox VE would recreate the image, if the cluster has no such pool.
     /// Only read if the cloud-init image is missing. `null` if that is not known.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
     pub lost_data_pool: Lookup<String>,
     /// The device that PVE's link to the image leads to: `rbd0`.
     #[serde(default)]
@@ -269,13 +269,13 @@ pub struct DiskFacts {
     /// The size of a regular file that lies where Proxmox VE looks for the device, in bytes. `null`
     /// if that place could not be checked, neither for a file nor for a link.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
+    #[cfg_attr(test, schemars(with = "Option<u64>"))]
     pub file_at_link: Lookup<u64>,
     /// For how many seconds no client of this node has been seen to watch the image, although the
     /// kernel has it mapped for writing or the guest runs on it; absent where one does, or none
     /// should. `null` if that is not known.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<u64>"))]
+    #[cfg_attr(test, schemars(with = "Option<u64>"))]
     pub unwatched_for: Lookup<u64>,
     /// Another run of this tool on this node that is working on the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -300,7 +300,7 @@ pub struct DiskFacts {
 
 /// Features that a run has disabled on an image and not re-enabled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TakenOff"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "TakenOff"))]
 pub struct DisabledFeatures {
     /// The run, by its name in the journal.
     pub run: String,
@@ -313,7 +313,7 @@ pub struct DisabledFeatures {
 
 /// The result of searching the cluster's images for a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct OwnerLook {
     /// The images that it watches.
     pub open: Vec<String>,

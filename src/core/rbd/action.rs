@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The image to change and how to reach it. Which image it is, its [`Target::identity`] says: a
 /// command names it by `spec`, and is only run while that name still is this image's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Target {
     /// The storage's id; empty where none is needed (an unmap).
     pub storage: String,
@@ -36,7 +36,7 @@ impl Target {
 
 /// What is changed. The order is the order in which changes of one image are made.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "change", rename_all = "kebab-case")]
 pub enum Change {
     /// `rbd unmap`, never by force: the kernel refuses where the device is open.
@@ -75,7 +75,7 @@ pub enum Change {
 
 /// One change of one image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Action {
     /// The image that is changed.
     pub target: Target,
@@ -170,7 +170,7 @@ impl Action {
 
 /// What came of a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "result", rename_all = "kebab-case")]
 pub enum ActionResult {
     /// It is planned, not made.
@@ -224,7 +224,7 @@ impl ActionResult {
 
 /// A change and its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ActionReport {
     /// The change that was planned.
     pub action: Action,

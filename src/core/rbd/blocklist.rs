@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// An address on the OSD blocklist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BlocklistEntry {
     /// `10.0.0.1:0/492268007`, or a range `10.0.0.0:0/24`.
     pub address: String,

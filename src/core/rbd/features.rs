@@ -188,7 +188,7 @@ impl<'de> Deserialize<'de> for Features {
     }
 }
 
-#[cfg(feature = "schema")]
+#[cfg(test)]
 impl schemars::JsonSchema for Features {
     fn schema_name() -> std::borrow::Cow<'static, str> {
         "Features".into()

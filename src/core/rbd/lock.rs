@@ -14,7 +14,7 @@ pub const LOST_AFTER: u64 = 10;
 
 /// An owner of the image's lock object.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Lock {
     /// `internal` for librbd's and krbd's own exclusive lock, anything else for `rbd lock add`.
     pub tag: String,
@@ -40,7 +40,7 @@ impl Lock {
 
 /// One owner of a lock.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Locker {
     /// The client's name, `client.4140`.
     pub client: String,
@@ -59,7 +59,7 @@ impl Locker {
 
 /// One client that watches the image's header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Watcher {
     /// `10.0.0.1:0/492268007`, no `v1:` or `v2:` before it.
     pub address: String,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Which image: pool, namespace, name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Spec {
     /// The pool's name.
     pub pool: String,

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 /// A user's caps by service (`mon`, `osd`, `mgr`, `mds`), as the monitors store them. Never
 /// includes the key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Caps(pub BTreeMap<String, String>);
 
 /// The order in which Ceph's documentation writes them.

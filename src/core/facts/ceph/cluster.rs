@@ -35,7 +35,7 @@ pub enum Paused {
 
 /// What `ceph health` says, without its details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Health {
     /// `HEALTH_OK`, `HEALTH_WARN`, `HEALTH_ERR`.
     pub status: String,
@@ -108,7 +108,7 @@ impl Health {
 
 /// A pool some of whose placement groups are inactive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct InactivePool {
     /// The pool's name.
     pub pool: String,
@@ -122,7 +122,7 @@ pub struct InactivePool {
 
 /// The numbers behind the health check `TOO_MANY_PGS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct GroupsPerOsd {
     /// How many placement groups an OSD that is in has to hold, on average.
     pub average: u64,
@@ -134,7 +134,7 @@ pub struct GroupsPerOsd {
 
 /// What keeps a cluster's OSDs from answering.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Osds {
     /// How many the cluster has.
     pub all: usize,
@@ -159,7 +159,7 @@ pub struct Osds {
 
 /// An OSD that does not answer this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SilentOsd {
     /// `osd.0 on pve1`.
     pub osd: String,
@@ -169,7 +169,7 @@ pub struct SilentOsd {
 
 /// The placement (`osd map`) of an image that does not open although the monitors answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct HeaderPlacement {
     /// The image.
     pub image: Spec,
@@ -191,7 +191,7 @@ pub struct HeaderPlacement {
 
 /// A pool's replication settings, and the failure domains available to its CRUSH rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PoolSpread {
     /// How many copies the pool wants.
     pub size: usize,
@@ -218,7 +218,7 @@ pub struct PoolSpread {
 
 /// The state of a cluster, as its monitors report it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClusterFacts {
     /// The cluster's unique id.
     pub fsid: String,
@@ -252,7 +252,7 @@ pub struct ClusterFacts {
     /// addresses from the monmap, whatever ceph.conf says (verified on 16.2.15). Absent if it has
     /// both, `null` if it could not be read.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
     pub only_protocol: Lookup<String>,
     /// The OSD blocklist (`osd blocklist ls`).
     pub blocklist: Reading<Vec<BlocklistEntry>>,

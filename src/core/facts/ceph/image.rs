@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// `RBD_FLAG_*`: whether the object map or fast-diff of a head or snapshot is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Flags {
     /// `RBD_FLAG_OBJECT_MAP_INVALID`.
     pub object_map_invalid: bool,
@@ -26,7 +26,7 @@ impl Flags {
 
 /// A snapshot of an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Snapshot {
     /// Its number in the pool.
     pub id: u64,
@@ -42,7 +42,7 @@ pub struct Snapshot {
 
 /// One ancestor of a clone; the direct parent comes first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Parent {
     /// The parent image. Its name is its id where only that is known.
     pub spec: Spec,
@@ -61,7 +61,7 @@ pub struct Parent {
 
 /// How an image is mirrored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Mirroring {
     /// `journal` or `snapshot`.
     pub mode: String,
@@ -73,7 +73,7 @@ pub struct Mirroring {
 
 /// The state of one image. Read failures are recorded per field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ImageFacts {
     /// The image's id; empty for format 1, which has none.
     pub id: String,
@@ -124,7 +124,7 @@ pub struct ImageFacts {
 
 /// A guest's client that died with its QEMU, or when its node went down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LostClient {
     /// The client's number: 4140 of `client.4140`.
     pub client: u64,
@@ -149,7 +149,7 @@ impl LostClient {
 
 /// librbd's persistent write-back cache (`rbd_persistent_cache_mode`), a file on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct WriteCache {
     /// The host's name, without its domain.
     pub host: String,
@@ -159,7 +159,7 @@ pub struct WriteCache {
 
 /// A pool that holds an image's data, and nothing else of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DataPool {
     /// The pool's name.
     pub name: String,
@@ -188,7 +188,7 @@ pub const REMOVING: &str = "removing";
 
 /// An image that was moved to its pool's trash, and can be restored from there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Trashed {
     /// The image's id, by which it is restored.
     pub id: String,
@@ -210,7 +210,7 @@ impl Trashed {
 
 /// An image that no guest config references, and that may be a missing image after a rename.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Namesake {
     /// The image's name.
     pub image: String,
@@ -220,7 +220,7 @@ pub struct Namesake {
 
 /// An image in another pool that has the name of a missing one, and is no guest's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ImageElsewhere {
     /// The image.
     pub spec: Spec,
@@ -235,7 +235,7 @@ pub struct ImageElsewhere {
 
 /// The result of looking up an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ImageReading {
     /// It was opened and read.

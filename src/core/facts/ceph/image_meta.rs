@@ -30,7 +30,7 @@ impl ImageMetaKey {
 
 /// The marks on an image. Marks that this version cannot parse are omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Marks"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Marks"))]
 pub struct ImageMeta {
     /// Features that a run has temporarily disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -45,7 +45,7 @@ pub struct ImageMeta {
 
 /// Written before features are disabled, and removed once they are enabled again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FeaturesOff {
     /// The image's id.
     pub image: String,
@@ -61,7 +61,7 @@ pub struct FeaturesOff {
 
 /// Written while the object map is being rebuilt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Rebuild {
     /// The image's id.
     pub image: String,
@@ -75,7 +75,7 @@ pub struct Rebuild {
 
 /// Written after each start of a guest, for the next start, which may be on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct GuestClient {
     /// The image's id.
     pub image: String,

@@ -25,7 +25,7 @@ pub const ADMIN: &str = "admin";
 
 /// The type of a user's key, or why it is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum KeyType {
     /// `aes`, type 1: 40 characters that begin with `AQ`. Known to every release; what
@@ -51,7 +51,7 @@ pub enum KeyType {
 
 /// The result of parsing a keyring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Keyring {
     /// The user's key.
     pub key: KeyType,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// What is known of the manager and one image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Manager {
     /// The addresses of the manager's clients that may open images.
     pub clients: Reading<Vec<String>>,

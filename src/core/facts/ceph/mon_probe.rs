@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// A Ceph messenger protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
     /// Either protocol.
@@ -21,7 +21,7 @@ pub enum Protocol {
 
 /// The result of a TCP probe of a daemon's address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Knock"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Knock"))]
 pub struct MonProbe {
     /// `10.0.0.1:3300`.
     pub address: SocketAddr,
@@ -40,7 +40,7 @@ pub struct MonProbe {
 
 /// What answers at an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ProbeAnswer {
     /// A Ceph daemon that speaks this protocol.

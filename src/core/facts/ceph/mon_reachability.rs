@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// How far this node gets when it tries to reach the monitors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "MonitorPath"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "MonitorPath"))]
 pub struct MonReachability {
     /// The ceph.conf that Proxmox VE passes to `rbd` and QEMU, or Ceph's default file.
     pub conf: Reading<ConfFile>,
@@ -34,7 +34,7 @@ pub struct MonReachability {
 
 /// A ceph.conf that was read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ConfFile {
     /// The file's path, as Proxmox VE passes it.
     pub path: String,
@@ -51,7 +51,7 @@ pub struct ConfFile {
 
 /// Where the monitors are named.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MonitorNames {
     /// `monhost` of storage.cfg, or a line of a ceph.conf: `/etc/pve/ceph.conf, line 4`.
     pub by: String,
@@ -61,7 +61,7 @@ pub struct MonitorNames {
 
 /// A monitor's host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Host {
     /// Its address or name.
     pub name: String,
@@ -76,7 +76,7 @@ pub struct Host {
 
 /// The result of resolving a host's name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ResolvedHost {
     /// The addresses that the name resolves to here.

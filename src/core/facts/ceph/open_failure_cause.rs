@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Why an image cannot be opened or created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Obstacle"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Obstacle"))]
 #[serde(rename_all = "snake_case")]
 pub enum OpenFailureCause {
     /// librbd is told to load a plugin that this node does not have.
@@ -25,7 +25,7 @@ pub enum OpenFailureCause {
 
 /// A plugin in `rbd_plugins` whose file does not exist on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MissingPlugin {
     /// `pwl_cache`.
     pub name: String,
@@ -40,7 +40,7 @@ pub struct MissingPlugin {
 
 /// Where a librbd option is set. The first one overrides the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum OptionLevel {
     /// `rbd config image set`.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The paths that QEMU searches without finding the user's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NoKeyForQemu {
     /// The files, in the order in which they are looked for.
     pub paths: Vec<String>,
@@ -19,7 +19,7 @@ pub struct NoKeyForQemu {
 /// A second copy of the user's key that QEMU reads. Rotating the key in the storage's keyring does
 /// not update it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SecondKey {
     /// The file that QEMU reads.
     pub path: String,

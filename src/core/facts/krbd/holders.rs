@@ -5,7 +5,7 @@ use std::fmt;
 
 /// A program that stacks block devices on others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceMaker {
     /// multipathd, which claims every disk that is not on its blacklist.
@@ -19,7 +19,7 @@ pub enum DeviceMaker {
 /// One user of a mapped disk. `device` is what it uses: the disk itself (`rbd0`), a partition of it
 /// (`rbd0p1`), or a device that was built on either (`dm-3`).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Holder {
     /// A block device built on the disk: LVM, multipath, dm-crypt, MD, a loop device.
@@ -63,7 +63,7 @@ pub enum Holder {
 
 /// A process of this node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Process {
     /// The process id.
     pub pid: u32,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// An image that this node's kernel has mapped (`/sys/bus/rbd/devices/N`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Mapping {
     /// The device's number, `N` of `/dev/rbdN`.
     pub id: u32,
@@ -80,7 +80,7 @@ impl Mapping {
 
 /// What this node's kernel can do and has mapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct KernelFacts {
     /// The kernel's release, as `uname -r` prints it.
     pub release: String,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Virtual machine or container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     /// A virtual machine (`/etc/pve/qemu-server`).
@@ -41,7 +41,7 @@ impl Kind {
 
 /// Why PVE 9.2 drops a config line that names an RBD volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Dropped {
     /// A description of the problem.
     pub why: String,
@@ -58,7 +58,7 @@ impl Dropped {
 
 /// Something in a config file worth reporting, such as a dropped line or a duplicate section.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Note {
     /// The file, as PVE names it.
     pub file: String,

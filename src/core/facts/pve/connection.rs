@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The connection options of one rbd storage (`PVE::CephConfig::ceph_connect_option`).
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Connection {
     /// `/etc/pve/ceph.conf`, or the external storage's own conf if that file exists. The path
     /// includes the root prefix.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The RBD driver that opens a disk when the guest starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Access"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Access"))]
 #[serde(rename_all = "lowercase")]
 pub enum RbdDriver {
     /// The kernel client, through `rbd map`.
@@ -20,7 +20,7 @@ pub enum RbdDriver {
 
 /// What a disk is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// An ordinary disk.
@@ -43,7 +43,7 @@ pub enum Role {
 
 /// One RBD volume of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Disk {
     /// The config key: `scsi0`, `efidisk0`, `vmstate`, `rootfs`, `mp3`.
     pub key: String,
@@ -122,7 +122,7 @@ impl Disk {
 
 /// Why PVE refuses a start before it opens any volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RefusalKind {
     /// The storage is not in storage.cfg, or PVE removed it there.
@@ -139,7 +139,7 @@ pub enum RefusalKind {
 
 /// A reason why Proxmox VE will refuse the start because of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Refusal {
     /// The volume's key in the config: `scsi0`, `rootfs`.
     pub key: String,
@@ -159,7 +159,7 @@ pub struct Refusal {
 
 /// A guest as its config file describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Guest {
     /// The guest's number (VMID).
     pub vmid: u32,
@@ -264,7 +264,7 @@ impl Guest {
 
 /// A boot order that lists other devices of the VM but none of its disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BootOrder {
     /// The devices that it names: `scsi0`, `net0`.
     pub order: Vec<String>,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// What is known of a storage's keyring. Nothing of its content but the key's type.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct KeyringFacts {
     /// What a Ceph client finds in it.
     pub content: Reading<Keyring>,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A `monhost` line that points QEMU only at port 3300.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct QemuPorts {
     /// The same line with port 6789 for each monitor.
     pub with_msgr1: String,
@@ -15,7 +15,7 @@ pub struct QemuPorts {
 
 /// The state of a running VM as QEMU reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct QemuFacts {
     /// QEMU's run state: `running`, `paused`, `io-error`.
     pub status: String,

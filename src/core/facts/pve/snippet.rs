@@ -16,7 +16,7 @@ pub fn firmware_package(file: &str) -> &'static str {
 
 /// A file named in the guest's config that Proxmox VE will reject, or that could not be checked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SnippetFacts {
     /// The option that names it: `hookscript`, `cicustom user`, `ide2`; `bios` for a firmware file.
     pub option: String,

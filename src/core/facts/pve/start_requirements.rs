@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// A file that a guest's start needs, on a share whose server does not answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct OfflineFile {
     /// The option that names it: `ide2`, `hookscript`, `cicustom user`.
     pub option: String,
@@ -19,7 +19,7 @@ pub struct OfflineFile {
 
 /// A process in a stopped VM's scope that has a thread in state D.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct StuckProcess {
     /// Its process ID.
     pub pid: u32,
@@ -33,7 +33,7 @@ pub struct StuckProcess {
 
 /// Something that a guest needs and a node does not have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Lack"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Lack"))]
 pub struct MissingResource {
     /// The config key that requires it: `net0`, `cores`.
     pub key: String,
@@ -47,7 +47,7 @@ pub struct MissingResource {
 
 /// The kind of resource that a node lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LackKind"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "LackKind"))]
 #[serde(rename_all = "kebab-case")]
 pub enum MissingResourceKind {
     /// Processors.
@@ -81,7 +81,7 @@ impl MissingResource {
 
 /// A failed start, as recorded in its task log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LastStartFailure {
     /// How many seconds ago it began.
     pub age: u64,

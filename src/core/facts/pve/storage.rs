@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// An rbd section of storage.cfg, after Proxmox VE's validation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RbdStorage {
     /// The storage's id.
     pub id: String,
@@ -33,7 +33,7 @@ pub struct RbdStorage {
 
 /// A line of storage.cfg that PVE ignores.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DroppedLine {
     /// Its number, from 1.
     pub line: usize,
