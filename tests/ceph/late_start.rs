@@ -892,14 +892,22 @@ fn inactive_placement_groups_keep_no_guest_down_whose_image_answers() {
 
     let image = boot.node.lab.rados(&["--pool", "groups", "ls"]);
     let asked_for = ["rbd_children", "rbd_info", "rbd_mirroring", "rbd_trash"];
+    let json = |words: &str| -> serde_json::Value {
+        serde_json::from_str(&ceph(&format!("{words} --format json"))).unwrap()
+    };
+    let mut groups = Vec::new();
     for object in image.lines().chain(asked_for) {
-        let map = ceph(&format!("osd map groups {object} --format json"));
-        let map: serde_json::Value = serde_json::from_str(&map).unwrap();
-        ceph(&format!("osd pg-upmap {} 0", map["pgid"].as_str().unwrap()));
+        let group = json(&format!("osd map groups {object}"))["pgid"].as_str().unwrap().to_owned();
+        ceph(&format!("osd pg-upmap {group} 0"));
+        groups.push(group);
+    }
+    for group in groups {
+        boot.wait_for(&format!("{group} to move to osd.0"), |_| {
+            let query = json(&format!("pg {group} query"));
+            query["state"] == "active+clean" && query["acting"] == serde_json::json!([0])
+        });
     }
     let directory = boot.node.lab.directory();
-    // Wait for the data to move to osd.0.
-    std::thread::sleep(Duration::from_secs(5));
     succeed(tool("ceph").arg("host-down").arg(directory).args(["pve3", "osd"]));
     boot.wait_for("placement groups to be reported", |boot| {
         boot.node.lab.ceph(&["health"]).contains("Reduced data availability")
@@ -909,7 +917,7 @@ fn inactive_placement_groups_keep_no_guest_down_whose_image_answers() {
     for words in [&["--all", "--onboot"][..], &[&id]] {
         let words = [&["start", "--yes", "--deadline", "40"], words].concat();
         let start = boot.run(&program(), &words);
-        assert!(start.code == 0 && boot.runs(vmid), "{start:?}");
+        assert!(start.code == 0 && boot.runs(vmid), "{start:?}\n{}", boot.log("qmstart"));
         boot.run("qm", &["stop", &id]);
     }
 }

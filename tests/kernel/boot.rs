@@ -47,6 +47,8 @@ fn start_after_a_power_cut(
     let start = away.during(kernel, || {
         node.crash();
         node.come_up();
+        // An emulated node may need the whole deadline to read Ceph's libraries for the first time.
+        node.must("rbd --version");
         node.guest(vmid, &config);
         node.put("/etc/rbd-preflight/config.yaml", settings);
         let maps: String = disks
