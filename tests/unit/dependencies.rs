@@ -1,5 +1,5 @@
 //! Checks the dependencies against the rules of deny.toml, as far as that is possible offline, and
-//! checks their minimum Rust version.
+//! checks their minimum Rust version and their features.
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
