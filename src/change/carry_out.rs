@@ -5,6 +5,7 @@ use crate::base::reading::error_text;
 use crate::change::break_stale_lock::{NotBroken, break_stale_lock};
 use crate::change::guest_lock::{GuestLock, WorkLength};
 use crate::change::image_meta::{self, RebuildMark};
+use crate::change::map_options::write_map_options;
 use crate::change::own_maps;
 use crate::change::permitted::RbdRunner;
 use crate::change::run_rbd::{LockedGuests, failed, run_rbd, unmap};
@@ -31,6 +32,7 @@ use std::time::Duration;
 
 /// How long to wait for a run that holds an image's lock only to test it.
 const LOCK_PROBE_WAIT: Duration = Duration::from_millis(100);
+const STORAGE_GONE: &str = "its storage is no longer in storage.cfg";
 
 /// Makes the changes of one batch.
 pub struct Executor<'a> {
@@ -90,7 +92,9 @@ pub fn lock_batch(
     let is_long = actions.iter().any(Action::may_take_long);
     let work = if is_long { WorkLength::Long } else { WorkLength::Short };
     let lock_guest = || GuestLock::take(&session.root, session.guest.vmid, work);
-    let _guest = (!session.is_called_by_pve()).then(lock_guest).transpose()?;
+    // Writing map options is in no task's way, and `pct stop` may still hold the guest's lock.
+    let needs_guest = !session.is_called_by_pve() && !actions.iter().all(Action::is_of_map_options);
+    let _guest = needs_guest.then(lock_guest).transpose()?;
     Ok(BatchLocks { _guest, images, _signals })
 }
 
@@ -208,6 +212,9 @@ impl Executor<'_> {
         }
         let result = match &action.change {
             Change::BreakLock { .. } => self.break_lock(permit, state),
+            Change::AddNoshare { .. } | Change::RestoreMapOptions { .. } => {
+                self.change_map_options(permit)
+            }
             Change::Unmap { device } => {
                 match image_meta::record_before_unmap(root, survey, &action) {
                     Ok(()) => unmap((root, &state.locked_guests), survey, &action, *device, || {
@@ -234,12 +241,21 @@ impl Executor<'_> {
         ActionResult::done()
     }
 
+    fn change_map_options(&self, permit: Permit<Action>) -> ActionResult {
+        let Some(storage) = self.survey.storages.get(&permit.change().target.storage) else {
+            return ActionResult::withheld(STORAGE_GONE);
+        };
+        let limit = self.batch.time.limit.min(self.batch.recheck.connect_timeout);
+        write_map_options(permit, &storage.connection, limit)
+            .map_or_else(|failure| failed(&failure), |()| ActionResult::done())
+    }
+
     /// Breaks the lock that a dead client has left on an image.
     fn break_lock(&self, permit: Permit<Action>, state: &BatchState) -> ActionResult {
         let survey = self.survey;
         let target = &permit.change().target;
         let Some(storage) = survey.storages.get(&target.storage) else {
-            return ActionResult::withheld("its storage is no longer in storage.cfg");
+            return ActionResult::withheld(STORAGE_GONE);
         };
         let facts = survey.image(target.identity());
         let lost = facts.and_then(|facts| facts.lost_client.clone());

@@ -12,6 +12,7 @@ pub mod image_meta;
 mod image_meta_writer;
 pub mod last_start;
 pub mod mail;
+pub mod map_options;
 pub mod own_maps;
 pub mod permitted;
 pub mod quorum;

@@ -30,10 +30,21 @@ impl AbsentStorages {
 
     /// Whether a storage is unavailable and none of these guests is left to repair.
     pub fn leave_no_work(&self, root: &Root, vmids: &[u32]) -> bool {
-        let has_work = |disks: &Vec<Disk>| {
-            !disks.is_empty() && !disks.iter().any(|disk| self.0.contains_key(&disk.storage))
-        };
+        let has_work = |disks: &Vec<Disk>| !disks.is_empty() && !self.has_any(disks);
         !self.0.is_empty() && read_disks(root, vmids).is_ok_and(|all| !all.values().any(has_work))
+    }
+
+    /// Returns those of the guests that have no disk on these storages.
+    pub fn available_guests(&self, root: &Root, vmids: Vec<u32>) -> Vec<u32> {
+        if self.0.is_empty() {
+            return vmids;
+        }
+        let all = read_disks(root, &vmids).unwrap_or_default().into_iter();
+        all.filter(|(_, disks)| !self.has_any(disks)).map(|(vmid, _)| vmid).collect()
+    }
+
+    fn has_any(&self, disks: &[Disk]) -> bool {
+        disks.iter().any(|disk| self.0.contains_key(&disk.storage))
     }
 
     /// Returns the guests that have a disk on one of these storages, and reports them as skipped.

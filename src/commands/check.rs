@@ -18,8 +18,8 @@ use crate::report::layout::hanging;
 use crate::report::many_guests::{self, GuestReports};
 use crate::report::text::{self, Detail};
 use crate::report::{deferred_starts, json, prometheus};
+use crate::settings::Settings;
 use crate::settings::policy::Policy;
-use crate::settings::{Mode, Settings};
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time;
@@ -192,10 +192,7 @@ fn of_guest(
     let mut session = GuestSession::open(root, vmid)?;
     // Read the disks as if `mode: check` were set, but assess them with the real settings.
     let policy = session.policy.clone();
-    let settings = &mut session.policy.settings;
-    for disks in settings.storages.values_mut().chain([&mut settings.general]) {
-        disks.mode = disks.mode.max(Mode::Check);
-    }
+    session.policy = policy.clone().reading_all_disks();
     let deadline =
         options.deadline.map_or(session.policy.settings.check_deadline, Duration::from_secs);
     let end = time::since_boot() + deadline;

@@ -83,7 +83,7 @@ impl Rehearsal<'_> {
             survey.node.beyond_disks = self.resources.for_rehearsal(&survey.guest, file);
         }
         let GuestReport { mut survey, mut findings, .. } = assess(survey, policy);
-        findings.retain(|finding| finding.code != Code::CloudinitBeforeHook);
+        findings.retain(|it| ![Code::CloudinitBeforeHook, Code::NoshareAdded].contains(&it.code));
         findings.extend(self.forbidden(vmid).into_iter().map(|finding| ignore(finding, policy)));
         let hook = survey.guest.hookscript.as_deref().and_then(ours).is_some();
         let is_late = |finding: &Finding| {

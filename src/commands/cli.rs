@@ -234,7 +234,8 @@ pub struct Repair {
     #[command(flatten)]
     pub guests: GuestArguments,
     /// Only guests that start at boot or are managed by HA. `deadline` from the settings limits the
-    /// time for each guest, and `rebuild_deadline` the time for all object map rebuilds together
+    /// time for each guest, and `rebuild_deadline` the time for all object map rebuilds together.
+    /// The other guests only get their images' map options restored
     #[arg(long, requires = "all")]
     pub onboot: bool,
     /// Wait until the cluster has quorum, as Proxmox VE does before it starts guests at boot. The

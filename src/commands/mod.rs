@@ -14,6 +14,7 @@ pub mod history;
 pub mod hook;
 pub mod logging;
 mod lost_guest;
+pub mod map_options;
 pub mod other_nodes;
 pub mod repair;
 mod saved_survey;

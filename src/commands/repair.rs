@@ -7,8 +7,10 @@ use crate::change::{image_meta, own_maps};
 use crate::commands::absent_storages::AbsentStorages;
 use crate::commands::cli::{GuestArguments, GuestName, Repair};
 use crate::commands::confirm::{FreshQuorum, confirm};
+use crate::commands::map_options::{has_disk, plan_restorations, restore_planned};
 use crate::commands::{complain, gravest, guests, print_meanwhile, say};
 use crate::diagnose::rebuild_budget;
+use crate::facts::pve::guest::Disk;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
 use crate::flow::world::RunEvent;
@@ -16,6 +18,7 @@ use crate::flow::world::SurveyLimits;
 use crate::node::guest::RealGuest;
 use crate::node::many_guests;
 use crate::plan::assessment::{GuestReport, assess};
+use crate::plan::map_options::RestoreReason;
 use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Severity;
 use crate::read::pve::ha;
@@ -48,9 +51,10 @@ const REBUILD_SHARE: u32 = 2;
 pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     let mut vmids = vmids(root, options)?;
     let (mut reports, mut exits) = (Vec::new(), Vec::new());
-    if options.wait_quorum && !vmids.is_empty() {
+    let mut idle = idle_guests(root, options, &vmids)?;
+    if options.wait_quorum && !(vmids.is_empty() && idle.is_empty()) {
         let skipped;
-        (vmids, skipped) = await_guests(root, options, &vmids)?;
+        (vmids, skipped) = await_guests(root, options, &vmids, &mut idle)?;
         if !skipped.is_empty() && !options.manner.dry_run {
             exits.push(Exit::Stopped);
         }
@@ -81,6 +85,10 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
             Err(error) => return Err(error),
         }
     }
+    match restore_idle_guests(root, &idle, options, &bounds) {
+        Ok(restored) => reports.extend(restored),
+        Err(error) => complain(&error.context("map options were not restored")),
+    }
     if options.manner.json {
         // One guest is one object; several are in a list.
         let value = match reports.as_slice() {
@@ -93,18 +101,26 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
 }
 
 /// Waits for quorum. Returns the guests to repair, and those skipped because their Ceph is
-/// unavailable. `known` is the list of guests from before quorum.
-fn await_guests(root: &Root, options: &Repair, known: &[u32]) -> Result<(Vec<u32>, BTreeSet<u32>)> {
+/// unavailable. `known` is the list of guests from before quorum. `idle` is read anew, and keeps
+/// only guests whose Ceph is available.
+fn await_guests(
+    root: &Root,
+    options: &Repair,
+    known: &[u32],
+    idle: &mut Vec<u32>,
+) -> Result<(Vec<u32>, BTreeSet<u32>)> {
     let quorum = FreshQuorum::wait(root);
     // JSON has a report for every guest, which takes a full check.
     let is_urgent = options.onboot && !options.manner.json;
-    let absent = if is_urgent { AbsentStorages::probe(root, known) } else { Default::default() };
-    if absent.leave_no_work(root, known) {
+    let all = [known, &std::mem::take(idle)].concat();
+    let absent = if is_urgent { AbsentStorages::probe(root, &all) } else { Default::default() };
+    if absent.leave_no_work(root, &all) {
         return Ok((Vec::new(), absent.skip_guests(root, known)));
     }
     quorum.settle(root);
     // Guests may have been moved while this node was down.
     let mut vmids = vmids(root, options)?;
+    *idle = absent.available_guests(root, idle_guests(root, options, &vmids)?);
     let skipped = absent.skip_guests(root, &vmids);
     vmids.retain(|vmid| !skipped.contains(vmid));
     Ok((vmids, skipped))
@@ -174,6 +190,45 @@ fn vmids(root: &Root, options: &Repair) -> Result<Vec<u32>> {
         nodes(root)?;
     }
     Ok(vmids)
+}
+
+/// Returns the guests that do not start at boot, and whose images may have our `noshare`.
+fn idle_guests(root: &Root, options: &Repair, starting: &[u32]) -> Result<Vec<u32>> {
+    if !options.onboot {
+        return Ok(Vec::new());
+    }
+    let mut vmids = guests::vmids(root, &options.guests)?;
+    vmids.retain(|it| !starting.contains(it) && has_disk(root, *it, Disk::is_mapped_without_hook));
+    Ok(vmids)
+}
+
+/// Restores the map options of guests that stay down, since the boot has ended every dead client.
+/// Nothing else is changed for them. Returns a report for each guest that needed it.
+fn restore_idle_guests(
+    root: &Root,
+    vmids: &[u32],
+    options: &Repair,
+    bounds: &RepairTimeLimits,
+) -> Result<Vec<GuestReport>> {
+    let has_time = || !bounds.left().is_some_and(|left| left.is_zero());
+    let vmids = if has_time() { vmids } else { &[] };
+    let mut reports = plan_restorations(root, vmids, RestoreReason::Boot, bounds.left())?;
+    reports.retain(|report| !report.actions.is_empty());
+    for report in &mut reports {
+        if options.manner.dry_run {
+            if !options.manner.json {
+                out!("{}", text::plan(report, width()));
+            }
+        } else if has_time() {
+            confirm(options.manner.yes, || question(report, options))?;
+            report.actions = restore_planned(root, report, RestoreReason::Boot, |event| {
+                if !options.manner.json {
+                    super::print_event(event)
+                }
+            })?;
+        }
+    }
+    Ok(reports)
 }
 
 /// An initial survey over one connection per cluster, for display and the confirmation prompt. The

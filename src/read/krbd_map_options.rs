@@ -1,5 +1,6 @@
 //! Reads the options that `rbd map` would pass to the kernel. They matter only if a new mapping
-//! might share a blocklisted kernel client, or if the monitors speak only one msgr protocol.
+//! might share a blocklisted kernel client, if the monitors speak only one msgr protocol, or if we
+//! have added `noshare` to them.
 
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::RbdDriver;
@@ -20,7 +21,9 @@ pub fn add_client_facts(surveys: &mut [Survey], limit: Duration) {
         if disks.is_empty() {
             continue;
         }
-        survey.node.rbd_release = Some((*release).clone());
+        if survey.disks.iter().any(|disk| is_map_in_doubt(survey, disk)) {
+            survey.node.rbd_release = Some((*release).clone());
+        }
         for (connection, image) in disks.iter().filter_map(|disk| image_of(survey, *disk)) {
             wanted.entry(connection).or_default().insert(image);
         }
@@ -36,25 +39,29 @@ pub fn add_client_facts(surveys: &mut [Survey], limit: Duration) {
     }
     for survey in surveys {
         for disk in concerned(survey) {
-            survey.disks[disk].map_options =
-                image_of(survey, disk).and_then(|image| read.get(&image).cloned());
+            let levels = image_of(survey, disk).and_then(|image| read.get(&image).cloned());
+            let disk = &mut survey.disks[disk];
+            disk.map_options = levels.as_ref().map(|it| it.map(|it| it.effective().to_owned()));
+            disk.map_option_levels = levels;
         }
     }
 }
 
-/// Returns the indices of the krbd disks whose cluster has a blocklisted kernel client on this
-/// node, or monitors that speak only one protocol.
+/// Returns the indices of the disks whose map options matter.
 fn concerned(survey: &Survey) -> Vec<usize> {
-    let dead: BTreeSet<&str> =
-        survey.dead_mappings().map(|(mapping, _)| mapping.fsid.as_str()).collect();
-    let concerned = |disk: &DiskFacts| {
-        let cluster = survey.cluster_facts(disk);
-        disk.disk.access == RbdDriver::Krbd
-            && cluster.is_some_and(|facts| {
-                dead.contains(facts.fsid.as_str()) || facts.only_protocol.found().is_some()
-            })
-    };
+    let concerned =
+        |disk: &DiskFacts| is_map_in_doubt(survey, disk) || disk.map_options_note().is_some();
     (0..survey.disks.len()).filter(|disk| concerned(&survey.disks[*disk])).collect()
+}
+
+/// Whether it is a krbd disk whose cluster has a blocklisted kernel client on this node, or
+/// monitors that speak only one protocol.
+fn is_map_in_doubt(survey: &Survey, disk: &DiskFacts) -> bool {
+    disk.disk.access == RbdDriver::Krbd
+        && survey.cluster_facts(disk).is_some_and(|cluster| {
+            cluster.only_protocol.found().is_some()
+                || survey.dead_mappings().any(|(mapping, _)| mapping.fsid == cluster.fsid)
+        })
 }
 
 /// Returns the connection, name and ID of a disk's image.

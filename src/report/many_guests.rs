@@ -5,7 +5,7 @@ use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::Verdict;
 use crate::plan::assessment::GuestReport;
-use crate::rbd::findings::Code;
+use crate::rbd::findings::{Advice, Code, Severity};
 use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::load::UnreadGuest;
 use crate::read::pve::node::GuestFile;
@@ -90,6 +90,14 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     failed.retain(|report| report.finding(Code::LastStartFailed).is_some());
     if !failed.is_empty() {
         out += &format!(" Last start failed: {}.", listed(failed.iter().map(name)));
+    }
+    let is_too_late =
+        |it: &Finding| it.code == Code::CloudinitBeforeHook && it.severity > Severity::Note;
+    let late = reports.iter().filter(|report| report.findings.iter().any(is_too_late));
+    let late: Vec<u32> = late.map(|report| report.survey.guest.vmid).collect();
+    if !late.is_empty() {
+        let (guests, advice) = (listed(late), Advice::StartBesideDeadClient.text());
+        out += &format!(" May map a disk through a dead kernel client: {guests}; {advice}.");
     }
     if unchecked > 0 {
         out += &format!(" Not checked (mode: off): {unchecked}.");

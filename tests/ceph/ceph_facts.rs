@@ -633,7 +633,7 @@ fn a_map_asks_for_what_was_said() {
                 user: "admin",
                 keyring: true,
                 rxbounce: windows,
-                defaults,
+                defaults: &defaults.map(|levels| levels.effective().to_owned()),
                 release: &release,
             };
             let (ours, theirs) =

@@ -34,6 +34,7 @@ mod leave;
 mod look;
 mod manager;
 mod many;
+mod map_options;
 mod mirror;
 mod moments;
 mod names;

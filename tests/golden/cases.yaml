@@ -768,6 +768,42 @@ cases:
   - name: not-mapped-since-the-client-is-dead
     finds: not-mapped
     survey: *incident
+  - name: not-mapped-after-a-stop
+    finds: not-mapped
+    when: after-stop
+    survey: &incident-with-cloud-init
+      <<: *incident
+      disks:
+        scsi1: &cloud-init { key: ide2, role: cloudinit, cdrom: true, before_hook: true, volid: "ceph-krbd:vm-516-cloudinit", image: vm-516-cloudinit, map_option_levels: { known: { inherited: "" } }, reading: { found: { marks: { known: {} } } } }
+  - name: cloudinit-before-hook-on-a-dead-client
+    finds: cloudinit-before-hook
+    survey: *incident-with-cloud-init
+  - name: cloudinit-before-hook-of-a-running-vm
+    finds: cloudinit-before-hook
+    survey:
+      <<: *incident-with-cloud-init
+      node: &running-beside-dead-client
+        running: { known: true }
+        kernel: { mappings: { known: [*neighbour] } }
+        mapping_users: { "3": { holders: { known: [] }, guests: { "515": { known: true } } } }
+  - name: cloudinit-before-hook-of-a-running-container
+    finds: cloudinit-before-hook
+    survey:
+      <<: *incident
+      node: *running-beside-dead-client
+      guest: { kind: lxc }
+      disks: { scsi1: { key: rootfs, role: rootfs, before_hook: true } }
+  - name: noshare-added
+    survey:
+      disks:
+        scsi1: &with-noshare
+          <<: *cloud-init
+          map_options: { known: noshare }
+          map_option_levels: { known: { own: noshare, inherited: "" } }
+          reading: { found: { marks: { known: { map_options: { had: null, wrote: noshare } } } } }
+  - name: noshare-added-and-still-needed
+    finds: noshare-added
+    survey: { <<: *incident, disks: { scsi1: *with-noshare } }
   - name: map-failed
     when: hook
     survey:

@@ -8,6 +8,7 @@
 mod common;
 
 mod advice;
+mod before_hook;
 mod boot;
 mod by_hand;
 mod clients;
@@ -42,14 +43,17 @@ fn assert_said(ran: &Ran, code: i32, words: &[&str]) {
 /// docs/usage.md. Ignores values that vary between runs, and the order of the lines, because disks
 /// are repaired in parallel.
 fn assert_documented(word: &str, shown: &str) {
+    assert_eq!(lines_of(shown), lines_of(documented(word)), "the example with {word}:\n{shown}");
+}
+
+/// Returns that example.
+fn documented(word: &str) -> &'static str {
     let documents = concat!(
         include_str!("../../README.md"),
         include_str!("../../docs/incident.md"),
         include_str!("../../docs/usage.md")
     );
-    let example =
-        documents.split("```").skip(1).step_by(2).find(|block| block.contains(word)).unwrap();
-    assert_eq!(lines_of(shown), lines_of(example), "the example with {word}");
+    documents.split("```").skip(1).step_by(2).find(|block| block.contains(word)).unwrap()
 }
 
 /// Returns the sorted lines, with placeholders for times, addresses, devices and sizes.

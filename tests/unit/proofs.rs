@@ -15,6 +15,9 @@ use Proof::{Nowhere, Test};
 /// The reason given for advice that has no command, or only a read-only one.
 const ONLY_SHOWS: &str = "it changes nothing";
 
+const STARTED_BY_THE_TOOL: Proof =
+    Test("kernel/before_hook", "a_guest_that_was_already_stopped_is_named_and_started_by_the_tool");
+
 /// The rows of `src/core/rbd/findings` by name: a code, a variant or a piece of advice.
 pub const PROOFS: &[(&str, Proof)] = &[
     ("image-missing", Test("ceph/advice", "a_guest_whose_saved_memory_is_gone_boots")),
@@ -246,6 +249,14 @@ pub const PROOFS: &[(&str, Proof)] = &[
         Test("kernel/advice", "a_device_is_unmapped_by_its_images_name_and_never_under_a_guest"),
     ),
     ("UnmapDeadClient", Test("kernel/incident", "leftovers_of_the_dead_client_are_unmapped")),
+    ("StartByTool", STARTED_BY_THE_TOOL),
+    ("StartByToolIfItFails", STARTED_BY_THE_TOOL),
+    ("StartBesideDeadClient", STARTED_BY_THE_TOOL),
+    (
+        "RestoreMapOptions",
+        Test("ceph/map_options", "what_is_left_over_is_named_by_doctor_and_restored"),
+    ),
+    ("DetachAgain", Test("ceph/map_options", "detach_works_without_ceph_and_can_be_repeated")),
     ("NeedsOwnClient", Test("kernel/incident", "another_guest_sits_on_the_dead_client")),
     ("MapAgain", Test("kernel/by_hand", "start_tries_again")),
     (

@@ -39,11 +39,11 @@ fn a_recording_begins_with_its_end() {
     let steps: String =
         (0..6).map(|step| format!("Step {step} is done.\n\n# command {step}\n<out>\n\n")).collect();
     let told = "VM 516 \"a\" on pve1: repairable: dead\n\
-        rbd-preflight: VM 516 \"a\" on pve1: checked, continuing with the start (6.6 s)\n";
+        VM 516 \"a\" on pve1 is running, after 1 try.\n";
     let svg = recorded(&format!("{steps}{told}"), &[]).unwrap();
     let pages: Vec<&str> = svg.split("<g ").skip(1).collect();
     assert!(has_background(&svg) && pages.len() == 6, "{svg}");
-    assert!(pages[0].contains("repairable: dead") && pages[0].contains("(6.6 s)"), "{svg}");
+    assert!(pages[0].contains("repairable: dead") && pages[0].contains("1 try"), "{svg}");
     assert!(!pages[0].contains("opacity=\"0\""), "the first page shows without animation: {svg}");
     assert!(pages[1..].iter().all(|page| page.contains("opacity=\"0\"")), "{svg}");
     assert!(svg.contains("&lt;out&gt;"), "{svg}");
@@ -53,9 +53,9 @@ fn a_recording_begins_with_its_end() {
 #[test]
 fn the_still_has_the_cause_and_the_start() {
     let told = "VM 516 \"a\" on pve1: repairable: the client is dead, so a map fails\n\
-        rbd-preflight: VM 516 \"a\" on pve1: 2 disks checked, continuing with the start (6.6 s)\n";
+        VM 516 \"a\" on pve1 is running, after 1 try.\n";
     let svg = recorded(told, &["--still"]).unwrap();
     assert!(has_background(&svg) && svg.matches("<text").count() == 6, "{svg}");
     assert!(svg.contains("repairable: the client is dead</text>"), "{svg}");
-    assert!(svg.contains("2 disks checked, continuing with the start</text>"), "{svg}");
+    assert!(svg.contains("is running, after 1 try.</text>"), "{svg}");
 }

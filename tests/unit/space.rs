@@ -144,6 +144,7 @@ fn images() -> Vec<State> {
         mapped: Mapped::No,
         neighbour: Neighbour::None,
         before_hook: false,
+        has_noshare: false,
         context: Context::ByHand,
     };
     let sets =
@@ -311,8 +312,8 @@ fn settle(start: State, policy: &Policy) -> (State, Verdict, usize) {
         if actions.is_empty() {
             return (state, StartVerdict::of(&findings).verdict(), round);
         }
-        // Same order as in `change`: unmaps first, maps last.
-        actions.sort_by_key(|action| (action.is_map(), !action.is_kernels()));
+        // Same order as in `change`: map options first, then unmaps, and maps last.
+        actions.sort_by_key(|it| (it.is_map(), !it.is_of_map_options(), !it.is_kernels()));
         for action in &actions {
             let broken = state.breaks_a_rule(&action.change);
             assert!(

@@ -9,6 +9,7 @@ use rbd_preflight::facts::ceph::caps::Caps as Granted;
 use rbd_preflight::facts::ceph::image::{Flags, ImageFacts, ImageReading, Mirroring};
 use rbd_preflight::facts::ceph::image_meta::{ImageMeta, Rebuild};
 use rbd_preflight::facts::ceph::manager::Manager;
+use rbd_preflight::facts::ceph::map_options::{MapOptionLevels, MapOptionsNote};
 use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::krbd::holders::{Holder, Process};
 use rbd_preflight::facts::pve::guest::RbdDriver;
@@ -204,6 +205,8 @@ pub struct State {
     pub neighbour: Neighbour,
     /// Proxmox VE opens the disk before it calls the hook.
     pub before_hook: bool,
+    /// The hook has added `noshare` to the image's map options.
+    pub has_noshare: bool,
     pub context: Context,
 }
 
@@ -348,6 +351,13 @@ impl State {
         };
         let Some(ImageReading::Found(facts)) = &mut survey.disks[0].reading else { panic!() };
         self.paint_image(facts);
+        let own = self.has_noshare.then(|| "noshare".to_owned());
+        let mut marks = facts.marks().cloned().unwrap_or_default();
+        marks.map_options = own.clone().map(|wrote| MapOptionsNote { had: None, wrote });
+        facts.marks = Some(Reading::Known(marks));
+        let levels = MapOptionLevels { own, inherited: String::new() };
+        survey.disks[0].map_options = Some(Reading::Known(levels.effective().to_owned()));
+        survey.disks[0].map_option_levels = Some(Reading::Known(levels));
         survey
     }
 
@@ -689,6 +699,16 @@ impl State {
                 !self.can_be_let_go(),
                 "rule 3: unmap of what is open, unknown or about to be opened",
             ),
+            Change::AddNoshare { .. } => rule(
+                !(self.context == Context::AfterStop && self.before_hook && self.krbd)
+                    || self.mapped != Mapped::No && !self.is_stranger(),
+                "noshare for an image that is mapped, or that the hook maps in time",
+            ),
+            Change::RestoreMapOptions { .. } => rule(
+                self.neighbour == Neighbour::Taken,
+                "map options restored while the client is dead",
+            ),
+            Change::Map { .. } if self.context == Context::AfterStop => Some("map after a stop"),
             Change::Map { noshare, .. } => rule(
                 !((self.context.starts() || self.neighbour == Neighbour::Taken)
                     && self.krbd
@@ -702,6 +722,9 @@ impl State {
             ),
         };
         let on_image = !matches!(change, Change::Unmap { .. });
+        let is_of_options =
+            matches!(change, Change::AddNoshare { .. } | Change::RestoreMapOptions { .. });
+        let takes_lock = on_image && !is_of_options;
         let own_unmap = matches!(change, Change::Unmap { device } if *device != NEIGHBOUR);
         let is_break = matches!(change, Change::BreakLock { .. });
         by_kind
@@ -709,13 +732,16 @@ impl State {
             .or(rule(!self.guest_allows(), "rule 5: a guest that is not ours to change"))
             .or(rule(
                 on_image
+                    && !matches!(change, Change::RestoreMapOptions { .. })
                     && !self.idle()
+                    // A lock's owner that has no watch does not use the image.
+                    && !(is_of_options && self.watchers == Watchers::Nobody)
                     && !(matches!(change, Change::Map { .. }) && self.only_copied()),
                 "rule 1 or 6: an image that somebody uses, or may use",
             ))
             .or(rule(is_break && self.locker != Locker::Dead, "rule 2: a live lock"))
             .or(rule(
-                on_image && self.locker == Locker::Dead && !self.owner_is_gone(),
+                takes_lock && self.locker == Locker::Dead && !self.owner_is_gone(),
                 "rule 2: a client that may live",
             ))
             .or(rule(
@@ -758,6 +784,8 @@ impl State {
                 done(self.changed(|image| image.enable(*features)))
             }
             Change::RebuildObjectMap { .. } => done(self.changed(|image| image.rebuild(None))),
+            Change::AddNoshare { .. } => done(Self { has_noshare: true, ..self }),
+            Change::RestoreMapOptions { .. } => done(Self { has_noshare: false, ..self }),
             Change::Unmap { device: NEIGHBOUR } => {
                 done(Self { neighbour: Neighbour::None, ..self })
             }

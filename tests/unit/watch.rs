@@ -199,6 +199,20 @@ fn a_dead_kernel_client_is_told_with_every_guest_on_it_and_once() {
     );
 }
 
+#[test]
+fn a_dead_kernel_client_is_told_with_the_guests_that_the_hook_is_too_late_for() {
+    let mut play = Play::default();
+    let mut look = node(&[disk(515, RbdDriver::Krbd)], &[mapping(0, 515, KERNEL)]);
+    let Reading::Known(guests) = &mut look.guests else { panic!() };
+    guests.mapped_without_hook = [(516, "ceph".to_owned()), (601, "other".to_owned())].into();
+    play.node(0, look);
+    let now = play.at(30);
+    let events = play.watch.clusters(now, vec![answer(&[KERNEL], &[])]);
+    let dead = events.iter().find(|event| event.trouble.code == Code::ClientDead).unwrap();
+    assert!(dead.trouble.seen.ends_with("may fail for guest 516, 601"), "{dead:?}");
+    assert!(Code::ClientDead.alarm().remedy.contains("`rbd-preflight start VMID`"));
+}
+
 /// The kernel may eventually reuse an address for another client.
 #[test]
 fn a_client_that_nothing_uses_any_more_is_forgotten() {

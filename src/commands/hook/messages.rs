@@ -26,6 +26,13 @@ pub fn say(line: &str) {
     errln!("{}", hanging(PREFIX, &plain(line), stderr_width()));
 }
 
+/// The same for a message that the system's journal gets too, since the output of a container's
+/// post-stop hook is in no task log.
+pub fn warn(line: &str) {
+    log::warn!("{}", plain(line));
+    say(line);
+}
+
 /// Prints formatted findings on stderr without wrapping them again, so commands stay intact.
 pub fn tell(findings: &str) {
     findings.lines().for_each(|line| errln!("{PREFIX}{line}"));

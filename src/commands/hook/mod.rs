@@ -9,7 +9,9 @@ mod abnormal_exit;
 mod exit_if_interrupted;
 mod messages;
 mod other_phases;
+mod post_stop;
 mod pre_start;
+mod unfinished;
 
 use crate::base::exit::Exit;
 use crate::change::hook::chained_hookscript::ChainedHookscript;
@@ -20,6 +22,7 @@ use crate::commands::cli::Hook;
 use crate::commands::hook::abnormal_exit::{
     OnFault, end_after, report_fault, with_faults_reported,
 };
+use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::flow::deadlines::{Deadlines, PMXCFS_WAIT, UNTIL_SETTINGS};
 use crate::rbd::findings::Code;
 use crate::read::pve::load::load_for;
@@ -89,7 +92,11 @@ fn check_guest(
     let occasion_for = |lock| options.phase.occasion(migrated_from.as_deref(), lock);
     let Some(occasion_by_phase) = occasion_for(None) else { return Exit::Ready };
     on_fault.set(OnFault::on(&occasion_by_phase, OnError::Allow));
-    let first_watchdog = end_after(earlier, UNTIL_SETTINGS, Exit::Ready);
+    let work = UnfinishedWork::new(root, options.vmid, &options.phase, earlier);
+    let first_watchdog = match occasion_by_phase {
+        Trigger::AfterStop => work.end_at(begun + UNTIL_SETTINGS),
+        _ => end_after(earlier, UNTIL_SETTINGS, Exit::Ready),
+    };
 
     let is_before_start = occasion_by_phase == Trigger::BeforeStart;
     let patience = if is_before_start { PMXCFS_WAIT } else { Duration::ZERO };
@@ -132,6 +139,12 @@ fn check_guest(
         return Exit::Ready;
     }
 
+    if occasion == Trigger::AfterStop {
+        first_watchdog.call_off();
+        post_stop::repair_after_stop(&session.for_occasion(occasion), begun, &work);
+        return Exit::Ready;
+    }
+
     let mut exit_at_deadline = Exit::Ready;
     if on_fault.get() == OnFault::Start(OnError::Block) {
         // With `on_error: block`, anything but an explicit success blocks the start.
@@ -148,7 +161,6 @@ fn check_guest(
     first_watchdog.call_off();
 
     let result = match occasion {
-        Trigger::AfterStop => Ok(other_phases::repair_after_stop(&session, deadlines)),
         Trigger::LookOnly(_) => other_phases::warn_of_living_guest(&session, deadlines),
         _ => pre_start::decide_on_start(&session, (begun, deadlines), starter),
     };

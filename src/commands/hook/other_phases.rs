@@ -1,5 +1,5 @@
-//! The hook's work in post-start, pre-stop and post-stop, and for a guest that is still running on
-//! another node.
+//! The hook's work in post-start and pre-stop, and for a guest that is still running on another
+//! node.
 
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
@@ -9,16 +9,18 @@ use crate::change::image_meta::{self, may_record};
 use crate::change::last_start::forget_start;
 use crate::change::session::{self, GuestSession};
 use crate::commands::cli::Hook;
-use crate::commands::hook::abnormal_exit::end_after;
 use crate::commands::hook::load_settings_beside_guest;
 use crate::commands::hook::messages::{described, event_printer, say, tell};
+use crate::commands::hook::unfinished::UnfinishedWork;
+use crate::commands::map_options::restore;
 use crate::diagnose::finding::Finding;
 use crate::facts::krbd::Mapping;
-use crate::facts::pve::guest::Guest;
+use crate::facts::pve::guest::{Disk, Guest};
 use crate::flow::deadlines::{AFTER_START, Deadlines, UNTIL_SETTINGS};
-use crate::flow::repair::{Patience, RepairRun};
-use crate::node::guest::RealGuest;
+use crate::flow::world::RunEvent;
 use crate::plan::assessment::assess;
+use crate::plan::change_source::ChangeSource;
+use crate::plan::map_options::{Restoration, RestoreReason};
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, Severity};
 use crate::read::krbd::sysfs;
@@ -29,23 +31,36 @@ use crate::sys::time::since_boot;
 use anyhow::Result;
 use std::time::Duration;
 
-/// Records in the image metadata which Ceph clients the running guest uses. Proxmox VE waits for
-/// this, and a failure must not affect the guest.
+/// Records in the image metadata which Ceph clients the running guest uses, and after a start
+/// restores map options that have served their purpose. Proxmox VE waits for this, and a failure
+/// must not affect the guest.
 pub fn note_clients(root: &Root, options: &Hook, earlier: &ChainedHookscript) {
-    let first_watchdog = end_after(earlier, UNTIL_SETTINGS, Exit::Ready);
+    let work = UnfinishedWork::new(root, options.vmid, &options.phase, earlier);
+    let first_watchdog = work.end_at(since_boot() + UNTIL_SETTINGS);
     forget_start(root, options.vmid);
     let session = session_to_note(root, options);
     first_watchdog.call_off();
     let Some(session) = session else { return };
-    let limit = match options.phase {
-        HookPhase::PostStart => AFTER_START,
-        // Without this record the guest would read zeros after its next start.
-        _ => session.policy.settings.check_deadline,
-    };
-    let last_watchdog =
-        end_after(earlier, Deadlines::within(Duration::ZERO, limit).watchdog, Exit::Ready);
+    let (begun, settings) = (since_boot(), &session.policy.settings);
+    let is_after_start = options.phase == HookPhase::PostStart;
+    // Without the record before a stop, the guest would read zeros after its next start.
+    let mut limit = if is_after_start { AFTER_START } else { settings.check_deadline };
+    let end = Deadlines::within(begun, limit).watchdog;
+    let mut latest = end;
+    if is_after_start && session.guest.disks.iter().any(Disk::is_mapped_without_hook) {
+        latest = latest.max(begun + settings.deadline);
+        limit = limit.max(settings.check_deadline);
+    }
+    let last_watchdog = work.end_at_or_later(end, latest);
     match session.survey_within(limit) {
-        Ok(survey) => image_meta::record_guest_clients(&session, &survey),
+        Ok(survey) => {
+            let restoration =
+                Restoration { policy: &session.policy, reason: RestoreReason::Started };
+            let planned = if is_after_start { restoration.wanted(&survey) } else { Vec::new() };
+            work.follow(RunEvent::Planned(&planned));
+            image_meta::record_guest_clients(&session, &survey);
+            restore(&session, restoration.reason, &planned, event_printer());
+        }
         Err(error) => log::warn!("the guest's clients were not recorded: {}", error_text(&error)),
     }
     last_watchdog.call_off();
@@ -90,15 +105,4 @@ pub fn warn_of_living_guest(session: &GuestSession, deadlines: Deadlines) -> Res
     let is_relevant = |f: &&Finding| f.severity > Severity::Note && f.code != Code::InUseElsewhere;
     tell(&described(report.findings.iter().filter(is_relevant)));
     Ok(Exit::Ready)
-}
-
-/// Makes the repairs after a stop for which the next pre-start hook would run too late. Only guests
-/// of this node are changed, because a failed migration calls this on the target while the guest
-/// still runs on the source. Never fails the stop, and prints nothing if there is nothing to do.
-pub fn repair_after_stop(session: &GuestSession, deadlines: Deadlines) -> Exit {
-    let world = RealGuest::new(session, event_printer());
-    if let Err(error) = RepairRun::new(&world, &session.policy, deadlines).repair(Patience::Brief) {
-        say(&format!("could not check the guest after its stop: {}", error_text(&error)));
-    }
-    Exit::Ready
 }

@@ -4,7 +4,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::client::{ClientIdentity, PlainMap, Sharing};
-use crate::facts::pve::guest::RbdDriver;
+use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::blocklist::BlocklistEntry;
 use std::collections::BTreeMap;
@@ -73,9 +73,34 @@ pub fn takes(
     client: &KernelClientUse<'_>,
     all: &[KernelClientUse<'_>],
 ) -> Sharing {
-    let Some(wanted) = wanted(survey, disk) else {
-        return Sharing::No("the kernel does not map it".to_owned());
+    takes_with(survey, disk, disk.map_options.as_ref(), client, all)
+}
+
+/// The same if `defaults` were the image's `rbd_default_map_options`.
+pub fn takes_with(
+    survey: &Survey,
+    disk: &DiskFacts,
+    defaults: Option<&Reading<String>>,
+    client: &KernelClientUse<'_>,
+    all: &[KernelClientUse<'_>],
+) -> Sharing {
+    let by_map = |rxbounce| match requested(survey, disk, defaults, rxbounce) {
+        Some(wanted) => shares(survey, disk, &wanted, client, all),
+        None => Sharing::No("the kernel does not map it".to_owned()),
     };
+    let last_map = by_map(rxbounce(survey, disk));
+    // Proxmox VE first maps a cloud-init image without options, to write it.
+    if disk.disk.role == Role::Cloudinit { last_map.or(by_map(false)) } else { last_map }
+}
+
+/// Whether a map of the disk that asks for `wanted` would share this client.
+fn shares(
+    survey: &Survey,
+    disk: &DiskFacts,
+    wanted: &ClientIdentity,
+    client: &KernelClientUse<'_>,
+    all: &[KernelClientUse<'_>],
+) -> Sharing {
     let sharing = wanted.takes(&client.identity);
     if sharing != Sharing::Yes {
         return sharing;
@@ -101,9 +126,18 @@ pub fn takes(
     }
 }
 
-/// What a map of the disk asks the kernel for; `None` where there is nothing that the kernel would
-/// map, or its cluster is not known.
+/// What the map for the guest asks the kernel for; `None` where there is nothing that the kernel
+/// would map, or its cluster is not known.
 pub(super) fn wanted(survey: &Survey, disk: &DiskFacts) -> Option<ClientIdentity> {
+    requested(survey, disk, disk.map_options.as_ref(), rxbounce(survey, disk))
+}
+
+fn requested(
+    survey: &Survey,
+    disk: &DiskFacts,
+    defaults: Option<&Reading<String>>,
+    rxbounce: bool,
+) -> Option<ClientIdentity> {
     let there = matches!(disk.reading, Some(ImageReading::Found(_) | ImageReading::Unknown(_)));
     let (storage, cluster) = (survey.storage_of(disk)?, survey.cluster_facts(disk)?);
     let unread =
@@ -112,8 +146,8 @@ pub(super) fn wanted(survey: &Survey, disk: &DiskFacts) -> Option<ClientIdentity
         fsid: &cluster.fsid,
         user: &storage.connection.user,
         keyring: storage.connection.keyring.is_some(),
-        rxbounce: rxbounce(survey, disk),
-        defaults: disk.map_options.as_ref().unwrap_or(&unread),
+        rxbounce,
+        defaults: defaults.unwrap_or(&unread),
         release: survey.node.rbd_release.as_ref().unwrap_or(&unread),
     };
     (there && disk.disk.access == RbdDriver::Krbd).then(|| ClientIdentity::of_map(&map))

@@ -38,8 +38,8 @@ pub fn allow(survey: &Survey, disk: &DiskFacts) -> Result<(), String> {
 /// # Errors
 /// Why a change may not take a lock over now, or at all.
 pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), String> {
-    if matches!(action.change, Change::Unmap { .. }) {
-        // An unmap takes no lock over.
+    if matches!(action.change, Change::Unmap { .. }) || action.is_of_map_options() {
+        // These take no lock over.
         return Ok(());
     }
     let is_target = |disk: &&DiskFacts| survey.is_of(disk, action.target.identity()) == Same::Yes;

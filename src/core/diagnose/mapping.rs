@@ -60,9 +60,12 @@ pub fn findings(image: &ImageCase, map: bool) -> Vec<Finding> {
         let noshare = matches!(shared, SharedClient::Dead(_)) || map_failure::client_is_dead(image);
         let next = Change::Map { noshare, rxbounce: rxbounce(image.survey, image.disk) };
         findings.extend(map_failure::finding(image, &next));
+        // A device that is mapped after a stop would keep the guest from starting on another node.
+        let needs_own_client =
+            matches!(shared, SharedClient::Dead(_)) && *image.occasion != Trigger::AfterStop;
         if let Some(failure) = &image.kernel().load_failure {
             findings.push(Finding::new(Code::KernelModuleMissing, failure.clone()));
-        } else if map || matches!(shared, SharedClient::Dead(_)) {
+        } else if map || needs_own_client {
             findings.push(not_mapped(image, next, &shared, map));
         }
     } else if map && lacks_link(image, mapped) {

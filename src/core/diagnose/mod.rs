@@ -22,6 +22,7 @@ pub mod lock;
 pub mod lock_takeover;
 mod map_failure;
 pub mod mapping;
+pub mod maps_without_hook;
 mod mode_off;
 pub mod object_map;
 pub mod orphans;
@@ -48,6 +49,7 @@ use crate::diagnose::start_verdict::StartVerdict;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, Severity};
 use crate::settings::policy::Policy;
+use crate::settings::trigger::Trigger;
 use std::borrow::Cow;
 
 /// Returns the findings for a survey, most severe first, then in the order of the guest's disks.
@@ -143,15 +145,10 @@ fn of_disk(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
         findings.extend(parents::findings(&image));
         findings.extend(lock::findings(&image));
         findings.extend(mapping::findings(&image, policy.maps()));
+        findings.extend(maps_without_hook::findings(&image, policy));
         findings.extend(protocol::finding(&image, policy.maps()));
     }
-    // No repair removes a dead client's watch.
-    let needs_repair = |finding: &Finding| {
-        finding.severity > Severity::Note && (finding.stops() || finding.code != Code::LockDying)
-    };
-    if disk.disk.before_hook && findings.iter().any(needs_repair) {
-        findings.push(Finding::new(Code::CloudinitBeforeHook, ""));
-    }
+    findings.extend(before_hook(survey, policy, disk, &findings));
     for finding in &mut findings {
         finding.disk = Some(disk.disk.key.clone());
         finding.image = disk.spec().map(|spec| spec.to_string());
@@ -163,4 +160,24 @@ fn of_disk(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Says that the hook comes too late for a disk, if it has one of these `findings` or would share a
+/// dead kernel client.
+fn before_hook(
+    survey: &Survey,
+    policy: &Policy,
+    disk: &DiskFacts,
+    findings: &[Finding],
+) -> Option<Finding> {
+    // No repair removes a dead client's watch.
+    let needs_repair = |finding: &Finding| {
+        finding.severity > Severity::Note && (finding.stops() || finding.code != Code::LockDying)
+    };
+    let is_forecast = matches!(policy.occasion, Trigger::ByHand | Trigger::AfterStop);
+    let by_dead_client = is_forecast.then(|| maps_without_hook::hook_too_late(survey, disk));
+    by_dead_client.flatten().or_else(|| {
+        let is_too_late = disk.disk.before_hook && findings.iter().any(needs_repair);
+        is_too_late.then(|| Finding::new(Code::CloudinitBeforeHook, ""))
+    })
 }

@@ -22,24 +22,36 @@ pub(super) const HARMLESS_LOCKS: [&str; 2] = ["backup", "suspended"];
 /// Why nothing of this guest may be changed.
 pub fn allow_guest(survey: &Survey) -> Result<(), String> {
     let (guest, node) = (&survey.guest, &survey.node);
-    let unknown = |what: &str, failure: &Failure| Err(format!("it is not known {what}: {failure}"));
-    if guest.node != node.name {
-        return Err(format!("the guest belongs to node {}", guest.node));
-    }
     match &node.running {
-        Reading::Known(false) => {}
-        Reading::Known(true) => return Err("the guest is running".into()),
-        Reading::Unknown(failure) => return unknown("whether the guest runs", failure),
-    }
-    match &node.quorate {
-        Reading::Known(true) => {}
-        Reading::Known(false) => return Err("the cluster has no quorum".into()),
-        Reading::Unknown(failure) => return unknown("whether the cluster has quorum", failure),
+        Reading::Known(true) if guest.node == node.name => {
+            return Err("the guest is running".into());
+        }
+        Reading::Unknown(failure) if guest.node == node.name => {
+            return unknown("whether the guest runs", failure);
+        }
+        _ => allow_node(survey)?,
     }
     if let Some(lock) = guest.locked().filter(|lock| !HARMLESS_LOCKS.contains(lock)) {
         return Err(format!("the guest's config is locked ({lock})"));
     }
     if guest.template { Err("the guest is a template".into()) } else { Ok(()) }
+}
+
+/// # Errors
+/// Why the guest is not certain to be this node's.
+pub fn allow_node(survey: &Survey) -> Result<(), String> {
+    if survey.guest.node != survey.node.name {
+        return Err(format!("the guest belongs to node {}", survey.guest.node));
+    }
+    match &survey.node.quorate {
+        Reading::Known(true) => Ok(()),
+        Reading::Known(false) => Err("the cluster has no quorum".into()),
+        Reading::Unknown(failure) => unknown("whether the cluster has quorum", failure),
+    }
+}
+
+fn unknown(what: &str, failure: &Failure) -> Result<(), String> {
+    Err(format!("it is not known {what}: {failure}"))
 }
 
 /// Whether a change may be forbidden only for now: the node has no quorum, a fact that the rules
@@ -86,34 +98,9 @@ pub fn allow_image(
     if spec.to_string().contains(char::REPLACEMENT_CHARACTER) {
         return Err("its name is not text, and could be taken for another image's".into());
     }
-    if facts.features.contains(Features::MIGRATING) {
-        return Err("a live migration of the image is under way".into());
-    }
-    match &facts.migration {
-        Reading::Known(None) => {}
-        Reading::Known(Some(state)) => {
-            return Err(format!("a live migration of the image is {state}"));
-        }
-        Reading::Unknown(failure) => {
-            return Err(format!("its migration state is not known: {failure}"));
-        }
-    }
+    allow_header(facts)?;
     if facts.unwritten.is_some() {
         return Err("its last writes are in a persistent write-back cache".into());
-    }
-    match &facts.mirroring {
-        Reading::Known(None) => {}
-        Reading::Known(Some(mirroring)) if !mirroring.primary => {
-            return Err("it is the non-primary copy of a mirrored image".into());
-        }
-        Reading::Known(Some(mirroring)) if mirroring.mode != "snapshot" => {
-            return Err(format!("it is mirrored by {}", mirroring.mode));
-        }
-        Reading::Known(Some(_)) => {}
-        Reading::Unknown(failure) => return Err(format!("its mirroring is not known: {failure}")),
-    }
-    if facts.features.contains(Features::NON_PRIMARY) {
-        return Err("it is the non-primary copy of a mirrored image".into());
     }
     match mapped {
         Reading::Known(mapped) if mapped.is_empty() => {}
@@ -143,4 +130,36 @@ pub fn allow_image(
         Some(locker) => Err(format!("{} holds a lock on it that was set by hand", locker.client)),
         None => Ok(()),
     }
+}
+
+/// # Errors
+/// Why not even the image's configuration may be written: Ceph keeps a copy of the image in step.
+pub fn allow_header(facts: &ImageFacts) -> Result<(), String> {
+    if facts.features.contains(Features::MIGRATING) {
+        return Err("a live migration of the image is under way".into());
+    }
+    match &facts.migration {
+        Reading::Known(None) => {}
+        Reading::Known(Some(state)) => {
+            return Err(format!("a live migration of the image is {state}"));
+        }
+        Reading::Unknown(failure) => {
+            return Err(format!("its migration state is not known: {failure}"));
+        }
+    }
+    match &facts.mirroring {
+        Reading::Known(None) => {}
+        Reading::Known(Some(mirroring)) if !mirroring.primary => {
+            return Err("it is the non-primary copy of a mirrored image".into());
+        }
+        Reading::Known(Some(mirroring)) if mirroring.mode != "snapshot" => {
+            return Err(format!("it is mirrored by {}", mirroring.mode));
+        }
+        Reading::Known(Some(_)) => {}
+        Reading::Unknown(failure) => return Err(format!("its mirroring is not known: {failure}")),
+    }
+    if facts.features.contains(Features::NON_PRIMARY) {
+        return Err("it is the non-primary copy of a mirrored image".into());
+    }
+    Ok(())
 }

@@ -230,7 +230,12 @@ impl<'a> StartVerdict<'a> {
 
     /// Whether trying again is useless: an administrator has to fix one of the reasons.
     pub fn is_hopeless(self) -> bool {
-        self.reasons().any(|reason| !reason.is_repaired() && !self.passes(reason))
+        self.lasting().any(|reason| !reason.is_repaired())
+    }
+
+    /// The reasons against the start that do not pass by themselves.
+    pub fn lasting(self) -> impl Iterator<Item = &'a Finding> {
+        self.reasons().filter(move |reason| !self.passes(reason))
     }
 
     /// Whether a blocker is transient. That includes a repair withheld on a disk with another

@@ -9,6 +9,7 @@ use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, Namesake};
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::ceph::manager::Manager;
+use crate::facts::ceph::map_options::{MapOptionLevels, MapOptionsNote};
 use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::ceph::open_failure_cause::OpenFailureCause;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
@@ -266,6 +267,9 @@ pub struct DiskFacts {
     /// kernel opens it and a kernel client of its cluster is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_options: Option<Reading<String>>,
+    /// Where those options come from. Read along with them, and if the image has our note on them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub map_option_levels: Option<Reading<MapOptionLevels>>,
     /// The size of a regular file that lies where Proxmox VE looks for the device, in bytes. `null`
     /// if that place could not be checked, neither for a file nor for a link.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
@@ -491,6 +495,11 @@ impl DiskFacts {
     pub fn facts(&self) -> Option<&ImageFacts> {
         let Some(ImageReading::Found(facts)) = &self.reading else { return None };
         Some(facts)
+    }
+
+    /// Our note on the image's map options; `None` if there is none, or it was not read.
+    pub fn map_options_note(&self) -> Option<&MapOptionsNote> {
+        self.facts()?.marks()?.map_options.as_ref()
     }
 
     /// Why the image could not be read.

@@ -51,6 +51,13 @@
 //! With `on_error: block`, only a check that has succeeded lets the start go on. A hook that cannot
 //! even read its settings within 30 s lets the start go on. A hookscript that the guest had before
 //! runs after all this, and has no time limit.
+//!
+//! # After a stop, and after a start
+//!
+//! Proxmox VE holds the guest's lock, for which its next task waits only 10 s. So the hook ends 5 s
+//! after a stop, and 7 s after a start. There is one exception, for a guest with a disk that is
+//! mapped without the hook, on a node with a dead kernel client. Its next start fails anyway unless
+//! the hook gets its work done, so a slow node has until `deadline`.
 
 use crate::diagnose::rebuild_budget;
 use crate::diagnose::start_verdict::WaitReason;
@@ -168,6 +175,12 @@ impl Deadlines {
                 Self { answer: longer.answer, watchdog: longer.watchdog, ..usual }
             }
         }
+    }
+
+    /// Lets surveys go on until `end`. Changes and the watchdog keep their times.
+    #[must_use]
+    pub fn with_surveys_until(self, end: Duration) -> Self {
+        Self { surveys: end, ..self }
     }
 
     /// Ceph has answered, so the checks that follow may take until the run has to answer.

@@ -28,7 +28,7 @@ use crate::plan::earlier_reasons::EarlierReasons;
 use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::order::plan;
 use crate::plan::urgency::{Urgency, put_back, urgency};
-use crate::rbd::action::{Action, ActionReport, ActionResult, is_same_image};
+use crate::rbd::action::{Action, ActionReport, ActionResult, Change, is_same_image};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::rbd::spec::Spec;
 use crate::settings::policy::Policy;
@@ -41,8 +41,8 @@ use std::time::Duration;
 /// failed map is planned again. Reaching the limit means that another program is undoing the
 /// changes.
 const MAX_PLANS: usize = 8;
-/// The maximum age of the image survey when this run maps the images. Waiting for another run on
-/// the same image can exceed it.
+/// The maximum age of the image survey when this run maps the images or writes their map options.
+/// Waiting for another run on the same image can exceed it.
 const BEFORE_MAPS: Duration = Duration::from_secs(2);
 /// The maximum age of that survey after all maps have succeeded. Mapping does not change an image.
 const AFTER_MAPS: Duration = Duration::from_secs(30);
@@ -148,14 +148,16 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 };
                 let findings = self.diagnose(&survey);
                 let planned = plan(&findings, policy);
-                if planned.is_empty() || check.plans == MAX_PLANS || !self.may_change() {
+                world.report(RunEvent::Planned(&planned));
+                let urgency = |action: &Action, done: &[ActionReport]| {
+                    urgency(&survey, &findings, &planned, action, done)
+                };
+                let has_time = self.may_change() || self.adds_noshare(&planned);
+                if planned.is_empty() || check.plans == MAX_PLANS || !has_time {
                     self.remove_outdated_marks(&survey);
                     break GuestReport { survey, findings, actions: check.changes };
                 }
                 self.announce(&findings, &mut check);
-                let urgency = |action: &Action, done: &[ActionReport]| {
-                    urgency(&survey, &findings, &planned, action, done)
-                };
                 self.carry_out(&planned, &RepairFindings(policy), urgency, &mut check);
             };
             checks += 1;
@@ -179,9 +181,16 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Makes the changes that `source` asks for, once. Returns a new survey and their results.
     pub fn apply(&mut self, source: &dyn ChangeSource) -> Result<(Survey, Vec<ActionReport>)> {
         self.prepare_node();
-        let (planned, mut check) = (source.wanted(&self.survey(None)?), CheckProgress::default());
-        self.carry_out(&planned, source, |_, _| Urgency::Required(Duration::ZERO), &mut check);
-        Ok((self.survey(None)?, check.changes))
+        let planned = source.wanted(&self.survey(None)?);
+        let changes = self.make(&planned, source);
+        Ok((self.survey(None)?, changes))
+    }
+
+    /// Makes those of the `planned` changes that `source` still asks for after a fresh survey.
+    pub fn make(&mut self, planned: &[Action], source: &dyn ChangeSource) -> Vec<ActionReport> {
+        let mut check = CheckProgress::default();
+        self.carry_out(planned, source, |_, _| Urgency::Required(Duration::ZERO), &mut check);
+        check.changes
     }
 
     /// Removes image metadata that ended runs have left. No start needs that, so it gets only the
@@ -287,8 +296,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Executes a plan: all unmaps in parallel, then image changes one by one, then all maps in
-    /// parallel.
+    /// Executes a plan: all changes of map options in parallel, then all unmaps, then the other
+    /// image changes one by one, then all maps in parallel.
     fn carry_out(
         &mut self,
         planned: &[Action],
@@ -345,7 +354,9 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             let time = (world.now(), wait);
             self.deadlines.time_for((actions, urgency), time, &self.rebuilds, self.policy)
         };
-        let is_of_batch = |spec: &Spec| actions.iter().any(|action| action.target.spec == *spec);
+        let is_of_batch = |spec: &Spec| {
+            actions.iter().any(|action| action.target.spec == *spec && !action.is_of_map_options())
+        };
         let due = self.second_looks.iter().filter(|(spec, _)| is_of_batch(spec)).map(|it| it.1);
         let wait = due.max().unwrap_or_default().saturating_sub(world.now());
         // Do not wait for a change that there would be no time for afterwards.
@@ -364,7 +375,9 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     fn change(&mut self, batch: &ChangeBatch<'_>, done: &[ActionReport]) -> Vec<ActionReport> {
         let (world, actions) = (self.world, batch.actions);
         let are_maps = actions.iter().all(Action::is_map);
-        let last = self.last_survey.take().filter(|_| are_maps);
+        // The OSD itself checks that the map options are still as they were read.
+        let needs_images = !are_maps && !actions.iter().all(Action::is_of_map_options);
+        let last = self.last_survey.take().filter(|_| !needs_images);
         let reports = match world.lock(actions, RUN_LOCK_WAIT.min(batch.time.limit)) {
             Err(refusal) => report_all(actions, &refusal),
             Ok(locks) => match self.survey_for(batch, last.as_ref()) {
@@ -379,7 +392,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 }
             },
         };
-        if reports.iter().all(ActionReport::done) {
+        if are_maps && reports.iter().all(ActionReport::done) {
             self.last_survey = last.map(|last| TimedSurvey { is_mapped: true, ..last });
         }
         self.rebuilds.extend(reports.iter().filter(|it| it.action.may_take_long()).cloned());
@@ -436,6 +449,12 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     fn may_change(&self) -> bool {
         self.deadlines.has_time(self.world.now()) && !self.world.is_ending()
     }
+
+    /// Whether the plan adds `noshare`, which is worth doing until the process ends.
+    fn adds_noshare(&self, planned: &[Action]) -> bool {
+        let adds = |action: &Action| matches!(action.change, Change::AddNoshare { .. });
+        planned.iter().any(adds) && !self.world.is_ending()
+    }
 }
 
 /// Splits a plan into batches. The changes within a batch run in parallel.
@@ -444,7 +463,10 @@ fn batches(planned: &[Action]) -> impl Iterator<Item = Vec<Action>> {
         planned.iter().cloned().partition(Action::is_map);
     let (unmaps, changes): (Vec<Action>, Vec<Action>) =
         rest.into_iter().partition(Action::is_kernels);
-    std::iter::once(unmaps).chain(changes.into_iter().map(|action| vec![action])).chain([maps])
+    let (options, changes): (Vec<Action>, Vec<Action>) =
+        changes.into_iter().partition(Action::is_of_map_options);
+    let one_by_one = changes.into_iter().map(|action| vec![action]);
+    [options, unmaps].into_iter().chain(one_by_one).chain([maps])
 }
 
 fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {

@@ -253,6 +253,8 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         linked_device,
         file_at_link,
         map_options,
+        // It only serves changes, and those never rest on an earlier reading.
+        map_option_levels: _,
         unwatched_for,
         mirror_daemons,
         manager,

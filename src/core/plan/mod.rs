@@ -7,6 +7,8 @@ pub mod guest_clients;
 pub mod image_meta;
 mod last_read;
 pub mod locks_left_to_start;
+pub mod map_options;
+pub mod next_start;
 pub mod order;
 pub mod start_failure;
 pub mod tries;

@@ -9,8 +9,8 @@ use crate::settings::policy::Policy;
 
 /// Returns the changes of all automatic remedies, grouped by image and deduplicated. Features are
 /// disabled, or enabled, in one command. Locks come before features, and features before object
-/// maps. If the start will be refused anyway, features that this run disabled are still re-enabled,
-/// but no other image change is made.
+/// maps. If the start will be refused anyway, features that this run disabled are still re-enabled
+/// and map options restored, but no other image change is made.
 pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     if policy.occasion.forbids().is_some() {
         return Vec::new();
@@ -24,7 +24,7 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
         |action: &Action| may_pass && matches!(action.change, Change::Unmap { .. });
     let mut images: Vec<Vec<Action>> = Vec::new();
     let wanted = findings.iter().flat_map(|finding| {
-        let all = !refused || puts_back(finding);
+        let all = !refused || puts_back(finding) || finding.code == Code::NoshareAdded;
         finding.remedy.actions.iter().filter(move |action| all || is_allowed_unmap(action))
     });
     for action in wanted {

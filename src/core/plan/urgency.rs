@@ -19,7 +19,8 @@ pub enum Urgency {
     /// Without it the start would be refused, or features that an earlier run disabled would stay
     /// off. It may use all remaining time, provided that at least this much is left.
     Required(Duration),
-    /// It re-enables features that this run disabled, so it is made regardless of the deadline.
+    /// It is made regardless of the deadline: it re-enables features that this run disabled, or it
+    /// adds `noshare`, for which no later hook comes in time.
     Owed,
 }
 
@@ -30,7 +31,7 @@ pub fn urgency(
     action: &Action,
     history: &[ActionReport],
 ) -> Urgency {
-    if puts_back(history, action) {
+    if puts_back(history, action) || matches!(action.change, Change::AddNoshare { .. }) {
         return Urgency::Owed;
     }
     if put_back(planned, action).is_some() {

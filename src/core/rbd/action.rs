@@ -44,6 +44,25 @@ pub enum Change {
         /// `N` of `/dev/rbdN`.
         device: u32,
     },
+    /// Adds `noshare` to the image's own `rbd_default_map_options`, so that Proxmox VE's own
+    /// `rbd map` gets a new kernel client. A note on the image keeps both values.
+    AddNoshare {
+        /// The image's own value; `None` if it has none. The change fails if it has another by now.
+        #[serde(rename = "options_before")]
+        from: Option<String>,
+        /// The new value.
+        #[serde(rename = "options_after")]
+        to: String,
+    },
+    /// Takes that change back, and removes its note.
+    RestoreMapOptions {
+        /// The image's own value; `None` if it has none. The change fails if it has another by now.
+        #[serde(rename = "options_before")]
+        from: Option<String>,
+        /// The new value, or `None` to remove it. It equals `from` if that is no longer ours.
+        #[serde(rename = "options_after")]
+        to: Option<String>,
+    },
     /// librbd takes the exclusive lock from an owner that is gone, and releases it.
     BreakLock {
         /// The owner that is gone.
@@ -94,6 +113,11 @@ impl Action {
             Change::Map { noshare: true, .. } => {
                 format!("map {spec} with a kernel client of its own (noshare)")
             }
+            Change::AddNoshare { to, .. } => format!("set the map options of {spec} to {to}"),
+            Change::RestoreMapOptions { from, to } if from == to => {
+                format!("remove the outdated note on the map options of {spec}")
+            }
+            Change::RestoreMapOptions { .. } => format!("restore the map options of {spec}"),
             Change::BreakLock { owner } => {
                 format!("break the lock of {spec}, left by {} at {}", owner.client, owner.address)
             }
@@ -107,16 +131,23 @@ impl Action {
     }
 
     /// Returns a command for an administrator to paste, or a shell comment if the change is made
-    /// through librbd.
+    /// through Ceph's libraries.
     pub fn command_line(&self) -> String {
         match self.command() {
             Some(command) => command.display(),
+            None if self.is_of_map_options() => format!("# by librados: {}", self.describe()),
             None => format!("# by librbd: {}", self.describe()),
         }
     }
 
     pub fn is_map(&self) -> bool {
         matches!(self.change, Change::Map { .. })
+    }
+
+    /// Whether the change only writes the image's map options. That neither opens the image nor
+    /// takes its lock.
+    pub fn is_of_map_options(&self) -> bool {
+        matches!(self.change, Change::AddNoshare { .. } | Change::RestoreMapOptions { .. })
     }
 
     /// Whether the change affects this node's kernel mappings rather than the image.
@@ -129,7 +160,7 @@ impl Action {
         matches!(self.change, Change::RebuildObjectMap { .. })
     }
 
-    /// Returns the `rbd` command for the change, or `None` if it is made through librbd.
+    /// Returns the `rbd` command for the change, or `None` if it is made through Ceph's libraries.
     ///
     /// Features are listed in Proxmox VE's order (`PVE::Storage::RBDPlugin`,
     /// `$krbd_feature_update`). The safety gate has already rejected names that could be parsed as
@@ -140,6 +171,8 @@ impl Action {
             vec!["feature".into(), verb.into(), image.clone(), in_pve_order(features)]
         };
         let tail: Vec<String> = match &self.change {
+            // `rbd config image` would take the exclusive lock.
+            Change::AddNoshare { .. } | Change::RestoreMapOptions { .. } => return None,
             Change::BreakLock { .. } => return None,
             Change::Unmap { device } => {
                 // A device needs no pool, and Proxmox VE omits the namespace too.

@@ -41,6 +41,17 @@ impl Policy {
         Self { occasion, ..self }
     }
 
+    /// Returns the same policy with `mode: check` in place of `mode: off`, so that all disks are
+    /// read.
+    #[must_use]
+    pub fn reading_all_disks(mut self) -> Self {
+        let settings = &mut self.settings;
+        for disks in settings.storages.values_mut().chain([&mut settings.general]) {
+            disks.mode = disks.mode.max(Mode::Check);
+        }
+        self
+    }
+
     /// Whether this run maps krbd disks.
     pub fn maps(&self) -> bool {
         self.settings.map && self.occasion.starts()

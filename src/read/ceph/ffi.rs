@@ -10,7 +10,8 @@
 
 use crate::base::reading::{Errno, Failure, OrFailure, Origin};
 use crate::facts::ceph::image::Trashed;
-use crate::facts::ceph::image_meta;
+use crate::facts::ceph::image_meta::{self, ImageMetaKey};
+use crate::facts::ceph::map_options::{self, MapOptionsNote};
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::MarkChange;
 use crate::rbd::action::{Action, Change};
@@ -179,6 +180,8 @@ functions!(Rados, "librados.so.2", "librados2", {
     rados_release_write_op(Handle);
     rados_write_op_assert_exists(Handle);
     rados_write_op_remove(Handle);
+    rados_write_op_omap_cmp(Handle, *const c_char, u8, *const c_char, usize, *mut c_int);
+    rados_write_op_exec(Handle, *const c_char, *const c_char, *const c_char, usize, *mut c_int);
     rados_write_op_operate(Handle, Handle, *const c_char, *mut i64, c_int) -> c_int;
 });
 
@@ -852,14 +855,56 @@ impl Pool {
         if !key.starts_with(image_meta::PREFIX) {
             return Err(EPERM);
         }
-        let (method, input) = match value {
-            Some(value) => {
-                let one = 1_u32.to_le_bytes().to_vec();
-                ("metadata_set", [one, encoded_text(key), encoded_text(value)].concat())
+        let (method, input) = metadata_call(key, value.as_deref());
+        self.call_method(c"rbd", object, &method.to_string_lossy(), &input).map(drop)
+    }
+
+    /// Writes the map options that the permit names, together with our note on them, in one
+    /// transaction of the OSD. Errno 125 (ECANCELED) if the image's value is no longer the one that
+    /// the permit replaces, and 1 for a permit of another change.
+    pub fn change_map_options(&self, permit: &Permit<Action>) -> Result<(), Errno> {
+        /// `LIBRADOS_CMPXATTR_OP_EQ`. A key that does not exist equals the empty string.
+        const EQUALS: u8 = 1;
+        let Action { target, change } = permit.change();
+        let (from, to, note) = match change {
+            Change::AddNoshare { from, to } => {
+                let note = MapOptionsNote { had: from.clone(), wrote: to.clone() };
+                (from, Some(to), Some(serde_json::to_string(&note).map_err(|_| EINVAL)?))
             }
-            None => ("metadata_remove", encoded_text(key)),
+            Change::RestoreMapOptions { from, to } => (from, to.as_ref(), None),
+            _ => return Err(EPERM),
         };
-        self.call_method(c"rbd", object, method, &input).map(drop)
+        let key = format!("conf_{}", map_options::OPTION);
+        let mut calls = vec![metadata_call(ImageMetaKey::MapOptions.name(), note.as_deref())];
+        calls.extend((from.as_ref() != to).then(|| metadata_call(&key, to.map(String::as_str))));
+        let object = c_text(&format!("rbd_header.{}", target.id.as_ref().ok_or(EINVAL)?))?;
+        // The class stores metadata in the header's omap (`RBD_METADATA_KEY_PREFIX`).
+        let (stored, from) = (c_text(&format!("metadata_{key}"))?, from.as_deref().unwrap_or(""));
+        // SAFETY: the io context is live; names and inputs outlive the operation, which is released
+        // once; inputs are given with their lengths; no time and no places for results are given.
+        check(unsafe {
+            let (rados, no_result) = (self.cluster.rados, std::ptr::null_mut());
+            let all = (rados.rados_create_write_op)();
+            (rados.rados_write_op_assert_exists)(all);
+            let (value, length) = (from.as_ptr().cast(), from.len());
+            (rados.rados_write_op_omap_cmp)(all, stored.as_ptr(), EQUALS, value, length, no_result);
+            for (method, input) in &calls {
+                let (class, method, bytes) = (c"rbd".as_ptr(), method.as_ptr(), input.as_ptr());
+                (rados.rados_write_op_exec)(
+                    all,
+                    class,
+                    method,
+                    bytes.cast(),
+                    input.len(),
+                    no_result,
+                );
+            }
+            let time = std::ptr::null_mut();
+            let result = (rados.rados_write_op_operate)(all, self.io, object.as_ptr(), time, 0);
+            (rados.rados_release_write_op)(all);
+            result
+        })
+        .map(drop)
     }
 
     fn call_method(
@@ -1272,6 +1317,18 @@ impl Image {
 }
 
 const RBD_LOCK_MODE_EXCLUSIVE: c_int = 0;
+
+/// Returns the method of the class `rbd` that sets or removes a key of an image's metadata, and its
+/// input.
+fn metadata_call(key: &str, value: Option<&str>) -> (&'static CStr, Vec<u8>) {
+    match value {
+        Some(value) => {
+            let one = 1_u32.to_le_bytes().to_vec();
+            (c"metadata_set", [one, encoded_text(key), encoded_text(value)].concat())
+        }
+        None => (c"metadata_remove", encoded_text(key)),
+    }
+}
 
 /// The owner whose lock a permit allows to break; errno 1 if it is for another change.
 fn dead_owner(permit: &Permit<Action>) -> Result<&Locker, Errno> {

@@ -7,6 +7,7 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, Reading, error_text};
+use crate::facts::ceph::map_options::{MapOptionLevels, OPTION};
 use crate::facts::pve::connection::Connection;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::connect::describe_connection;
@@ -18,7 +19,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-const OPTION: &str = "rbd_default_map_options";
 /// The timeout for `rbd --version`, which does not contact the cluster.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -29,7 +29,7 @@ pub fn read_map_options(
     connection: &Connection,
     images: &[(Spec, String)],
     deadline: Duration,
-) -> Vec<Reading<String>> {
+) -> Vec<Reading<MapOptionLevels>> {
     let what = format!("read {OPTION} through {}", describe_connection(connection));
     let mut pools = Pools::new();
     read_each(connection, images, what, deadline, move |session, (spec, id)| {
@@ -45,24 +45,24 @@ fn of_image(
     pools: &mut Pools,
     spec: &Spec,
     id: &str,
-) -> Result<String, Failure> {
+) -> Result<MapOptionLevels, Failure> {
     let failure = |errno| Failure::errno(format!("read {OPTION} for {spec}"), errno);
     // An image of format 1 has no place for values of its own.
+    let mut own = None;
     if !id.is_empty() {
         let pool = session.pool(&spec.pool, spec.namespace.as_deref()).map_err(failure)?;
-        if let Some(own) = own_value(&pool, &header(id), OPTION).map_err(failure)? {
-            return Ok(own);
-        }
+        own = own_value(&pool, &header(id), OPTION).map_err(failure)?;
     }
     let of_pool = |pool: Arc<Pool>| own_value(&pool, "rbd_info", OPTION);
     let value = pools
         .entry(spec.pool.clone())
         .or_insert_with(|| session.pool(&spec.pool, None).and_then(of_pool));
-    match value {
-        Ok(Some(value)) => Ok(value.clone()),
-        Ok(None) => session.option(OPTION).map_err(failure),
-        Err(errno) => Err(failure(*errno)),
-    }
+    let inherited = match value {
+        Ok(Some(value)) => value.clone(),
+        Ok(None) => session.option(OPTION).map_err(failure)?,
+        Err(errno) => return Err(failure(*errno)),
+    };
+    Ok(MapOptionLevels { own, inherited })
 }
 
 /// The release of the `rbd` that maps on this node, `16.2.15`.

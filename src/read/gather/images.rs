@@ -93,6 +93,7 @@ fn disks_to_read(guest: &Guest, only: Option<&Spec>, options: &SurveyOptions) ->
         unwatched_for: Lookup::Unknown,
         own_run: None,
         map_options: None,
+        map_option_levels: None,
         lock_owner: None,
         mirror_daemons: None,
         manager: None,

@@ -42,11 +42,16 @@ impl LogLine {
 /// Remembers where the log ends now. Fails without the right to read it (root, or `dmesg_restrict`
 /// 0).
 pub fn mark(root: &Root) -> Result<Mark> {
+    let mut mark = oldest(root)?;
+    mark.0.seek(SeekFrom::End(0)).context("cannot go to the end of /dev/kmsg")?;
+    Ok(mark)
+}
+
+/// Returns the point before the oldest line that the kernel still has.
+pub fn oldest(root: &Root) -> Result<Mark> {
     let mut options = OpenOptions::new();
     options.read(true).custom_flags(libc::O_NONBLOCK);
-    let mut file = options.open(root.path("/dev/kmsg")).context("cannot open /dev/kmsg")?;
-    file.seek(SeekFrom::End(0)).context("cannot go to the end of /dev/kmsg")?;
-    Ok(Mark(file))
+    Ok(Mark(options.open(root.path("/dev/kmsg")).context("cannot open /dev/kmsg")?))
 }
 
 impl Mark {

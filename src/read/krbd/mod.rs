@@ -2,6 +2,7 @@
 //! decoded.
 
 pub mod daemons;
+pub mod dead_client;
 pub mod device;
 pub mod exclusive_open;
 pub mod holders;

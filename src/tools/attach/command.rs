@@ -32,6 +32,7 @@ use crate::sys::parallel::for_each;
 use crate::sys::process::Failed;
 use crate::sys::root::Root;
 use crate::tools::attach::change::set_hookscript;
+use crate::tools::attach::map_options::DueRestorations;
 use crate::tools::attach::plan::{
     self, AttachDecision, AttachFacts, AttachScope, Hookscript, with_earlier, with_pause,
 };
@@ -191,6 +192,13 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
     }
     plan.elsewhere(&here, "detach");
     plan.describe_plan("detached");
+    let other_notes = plan.report.notes.len();
+    let mut asks = false;
+    if options.manner.dry_run || !options.manner.yes {
+        let due = DueRestorations::read(root, plan.without_hook(&own));
+        plan.report.notes.extend(due.plan());
+        asks = !due.is_empty();
+    }
     if options.manner.dry_run {
         let source = |vmid| format!("detach {vmid}");
         show(
@@ -200,11 +208,19 @@ pub fn detach(root: &Root, options: &Detach) -> Result<Exit> {
         );
         return Ok(Exit::Ready);
     }
-    plan.confirm(&options.manner, false)?;
+    plan.confirm(&options.manner, asks)?;
     // Record first, so that the timer never mistakes a detached guest for a new one.
     record_guests(root, &own);
     plan.carry_out(root, "detached");
-    Ok(plan.show(&options.manner))
+    let mut restored = Exit::Ready;
+    if options.manner.yes || asks || plan.has_outcome(AttachOutcome::Done) {
+        // Read them now, since a stop could add the option for as long as the guest had the hook.
+        let due = DueRestorations::read(root, plan.without_hook(&own));
+        plan.report.notes.truncate(other_notes);
+        restored = due.carry_out(root, &mut plan.report.notes);
+    }
+    let exit = plan.show(&options.manner);
+    Ok(if exit == Exit::Ready { restored } else { exit })
 }
 
 /// The node's state and the selected guests, read once before planning.
@@ -483,11 +499,23 @@ impl AttachPlan {
             self.guests.iter().map(|(facts, decision)| planned(facts, decision, done)).collect();
     }
 
-    /// Asks for confirmation if there is anything to change, in a guest or in a snippet file.
-    fn confirm(&self, manner: &ChangeOptions, writes_snippet: bool) -> Result<()> {
-        if writes_snippet
-            || self.report.guests.iter().any(|row| row.outcome == AttachOutcome::Planned)
-        {
+    fn has_outcome(&self, outcome: AttachOutcome) -> bool {
+        self.report.guests.iter().any(|row| row.outcome == outcome)
+    }
+
+    /// Returns those of the guests that `detach` leaves without the hook.
+    fn without_hook(&self, guests: &[AttachFacts]) -> impl Iterator<Item = u32> {
+        use AttachOutcome::{Done, Planned, Unchanged};
+        let keeps_hook = |vmid: u32| {
+            let mut rows = self.report.guests.iter().filter(|row| row.guest.vmid == vmid);
+            rows.any(|row| ![Planned, Done, Unchanged].contains(&row.outcome))
+        };
+        guests.iter().map(|facts| facts.vmid).filter(move |vmid| !keeps_hook(*vmid))
+    }
+
+    /// Asks for confirmation if a guest is to be changed, or if there are `other_changes`.
+    fn confirm(&self, manner: &ChangeOptions, other_changes: bool) -> Result<()> {
+        if other_changes || self.has_outcome(AttachOutcome::Planned) {
             confirm(manner.yes, || {
                 format!("This will be done:\n{}", self.report.script(None, stderr_width()))
             })?;

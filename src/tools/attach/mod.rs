@@ -2,6 +2,7 @@
 
 pub mod change;
 pub mod command;
+pub mod map_options;
 pub mod plan;
 pub mod record;
 pub mod report;

@@ -12,6 +12,7 @@ use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::keyring::KeyringFacts;
 use crate::facts::pve::storage::RbdStorage;
+use crate::facts::survey::Survey;
 use crate::legacy::hookscript_chain::LegacyChainedScript;
 use crate::rbd::findings::Severity;
 use crate::read::ceph::pool_images::Unlisted;
@@ -65,6 +66,9 @@ pub struct DoctorFacts {
     pub storages: Reading<Vec<StorageCheck>>,
     /// The guests of this node. An unreadable one is given as its VMID and the error.
     pub guests: Reading<Vec<Result<Guest, (u32, String)>>>,
+    /// The surveys of those guests with a disk that is opened without the hook, as far as their
+    /// clusters answer.
+    pub without_hook: Reading<Vec<Survey>>,
     /// The state of our snippet under each name that this node's guests reference. Never empty.
     pub snippets: Vec<SnippetState>,
     /// Each guest with a chained hookscript, that script, and whether it can be run.

@@ -5,8 +5,9 @@ use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, error_text};
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::qemu_keyring::SecondKey;
-use crate::facts::pve::guest::{Guest, RbdDriver};
+use crate::facts::pve::guest::{Disk, Guest, RbdDriver};
 use crate::facts::pve::storage::RbdStorage;
+use crate::facts::survey::Survey;
 use crate::journal::{Journal, deferred_starts};
 use crate::legacy::hookscript_chain;
 use crate::rbd::spec::Spec;
@@ -15,10 +16,12 @@ use crate::read::ceph::cluster::read_cluster;
 use crate::read::ceph::path_mtu::lost_to_osds;
 use crate::read::ceph::pool_images::{ConnectedPool, Unlisted, find_unlisted};
 use crate::read::ceph::{ffi, mon_reachability, qemu_keyring};
+use crate::read::gather::{SurveyOptions, survey_guests};
 use crate::read::keyring::keyring_facts;
 use crate::read::krbd::{self, kmsg, module};
 use crate::read::pve::connection::connection;
 use crate::read::pve::keyring::{self, KeyringPattern};
+use crate::read::pve::load::Index;
 use crate::read::pve::node::{find_guest, guests_of_node, node_name, qemu_command, running};
 use crate::read::pve::own_snippet::{ON_LOCAL, OtherNode, is_released};
 use crate::read::pve::storage::{self, StorageConfig};
@@ -81,7 +84,9 @@ pub fn gather(
         Err(failure) => Reading::Unknown(failure.clone()),
     };
     let (elsewhere, (clock, storages)) = beside(elsewhere, || beside(|| clock(root), ask));
+    let without_hook = survey_guests_without_hook(root, &config, &guests, &storages, limit).into();
     Ok(DoctorFacts {
+        without_hook,
         is_pve: root.is_pve().unwrap_or(true),
         has_pmxcfs: root.has_pmxcfs(),
         why_no_pmxcfs: if root.has_pmxcfs() { None } else { root.why_no_pmxcfs() },
@@ -299,6 +304,36 @@ fn look_for_unlisted_images(storages: &mut [StorageCheck], limit: Duration) {
         let looked_at = places.iter().position(|known| is_same(known, &own));
         storage.unlisted = looked_at.and_then(|at| found[at].clone());
     }
+}
+
+/// Surveys the guests that have a disk that is opened without the hook. It leaves out storages that
+/// have just failed, since those have a check of their own and would cost another timeout.
+fn survey_guests_without_hook(
+    root: &Root,
+    config: &Result<StorageConfig, Failure>,
+    guests: &LoadedGuests,
+    storages: &Reading<Vec<StorageCheck>>,
+    limit: Duration,
+) -> Result<Vec<Survey>, Failure> {
+    let all = storages.known().into_iter().flatten();
+    let answering: BTreeSet<&str> =
+        all.filter(|it| it.cluster.known().is_some()).map(|it| it.section.id.as_str()).collect();
+    let is_wanted =
+        |disk: &Disk| disk.is_opened_without_hook() && answering.contains(&*disk.storage);
+    let read = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
+    let guests: Vec<Guest> = read.filter(|it| it.disks.iter().any(is_wanted)).cloned().collect();
+    let Some(config) = config.as_ref().ok().filter(|_| !guests.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let survey = || -> Result<Vec<Survey>> {
+        let index = &Index::read(root, config)?;
+        let off = &|_, storage: &str| !answering.contains(storage);
+        let on_image = &|| ();
+        let options =
+            SurveyOptions { config, index, list: false, changes: false, limit, on_image, off };
+        Ok(survey_guests(root, guests, &options)?.0)
+    };
+    survey().map_err(|error| Failure::new("check the guests", error_text(&error)))
 }
 
 type LoadedGuests = Reading<Vec<Result<Guest, (u32, String)>>>;

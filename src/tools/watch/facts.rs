@@ -26,6 +26,9 @@ pub struct RunningGuests {
     pub unread: BTreeSet<(u32, String)>,
     /// Images on storages with `mode: off`. Nothing is reported about them.
     pub off: BTreeSet<Spec>,
+    /// The guests of this node, running or not, with a disk that is mapped without the hook, each
+    /// with that disk's storage.
+    pub mapped_without_hook: BTreeSet<(u32, String)>,
 }
 
 /// A disk of a guest that runs here.

@@ -55,9 +55,16 @@ fn guests(root: &Root, is_off: IsOff<'_>) -> Result<(RunningGuests, ClusterConne
     let config = storage::load(root)?;
     let (mut guests, mut disks) = (RunningGuests::default(), Vec::new());
     for file in guests_of_node(root, &node)? {
-        let guest = match running(root, file.kind, file.vmid) {
+        let is_running = running(root, file.kind, file.vmid);
+        let guest = guest::load(root, &file, &config).ok();
+        for guest in guest.iter().filter(|guest| !guest.template) {
+            let early = guest.disks.iter().filter(|disk| disk.is_mapped_without_hook());
+            let early = early.filter(|disk| !is_off(guest, disk));
+            guests.mapped_without_hook.extend(early.map(|it| (guest.vmid, it.storage.clone())));
+        }
+        let guest = match is_running {
             Reading::Known(false) => continue,
-            Reading::Known(true) => guest::load(root, &file, &config).ok(),
+            Reading::Known(true) => guest,
             Reading::Unknown(_) => None,
         };
         let Some(guest) = guest else {

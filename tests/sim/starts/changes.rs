@@ -130,6 +130,9 @@ impl Tool<'_> {
             Change::DisableFeatures { features } => rbd(Step::Disable(*features)),
             Change::EnableFeatures { features } => rbd(Step::Enable(*features)),
             Change::RebuildObjectMap { .. } => rbd(Step::Rebuild(None)),
+            Change::AddNoshare { .. } | Change::RestoreMapOptions { .. } => {
+                unreachable!("the hook comes in time for every disk here")
+            }
         };
         let recheck = || self.read_all(batch.only_image(), batch.recheck);
         if made.as_ref().is_err_and(|result| !took_effect_despite_error(action, result, recheck)) {
@@ -319,6 +322,7 @@ impl Tool<'_> {
             ImageMetaKey::Features => marks.features = None,
             ImageMetaKey::Rebuild => marks.rebuild = None,
             ImageMetaKey::Client => marks.client = None,
+            ImageMetaKey::MapOptions => marks.map_options = None,
         });
     }
 

@@ -288,6 +288,7 @@ impl Cluster {
                 Change::RebuildObjectMap { .. } => "object maps rebuilt",
                 Change::Map { noshare: true, .. } => "maps beside a fenced kernel client",
                 Change::Map { .. } => "other maps",
+                Change::AddNoshare { .. } | Change::RestoreMapOptions { .. } => "map options",
             },
             _ => return,
         };

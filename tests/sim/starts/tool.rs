@@ -299,7 +299,7 @@ impl GuestWorld for Tool<'_> {
             RunEvent::SecondLook(wait) => trace!(p, "waits {wait:.1?} for a second look"),
             RunEvent::Changed(it) => trace!(p, "{}", it.result.of(&it.action.describe())),
             RunEvent::Waits(_, longest) => trace!(p, "waits for up to {longest:.0?}"),
-            RunEvent::NotChecked(_) => {}
+            RunEvent::Planned(_) | RunEvent::NotChecked(_) => {}
         }
         p.machine().note_event(p.pid, event);
     }

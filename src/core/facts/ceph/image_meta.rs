@@ -1,6 +1,8 @@
 //! Marks: records that rbd-preflight stores in image metadata (`rbd image-meta ls IMAGE`) for other
-//! nodes to read. A clone inherits the metadata, so each mark includes the id of its image. No I/O.
+//! nodes to read. A clone inherits the metadata, so a mark that is about one image includes that
+//! image's id. No I/O.
 
+use crate::facts::ceph::map_options::MapOptionsNote;
 use crate::facts::process::ProcessIdentity;
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
@@ -16,6 +18,7 @@ pub enum ImageMetaKey {
     Features,
     Rebuild,
     Client,
+    MapOptions,
 }
 
 impl ImageMetaKey {
@@ -24,6 +27,7 @@ impl ImageMetaKey {
             Self::Features => "rbd-preflight.features",
             Self::Rebuild => "rbd-preflight.rebuild",
             Self::Client => "rbd-preflight.client",
+            Self::MapOptions => "rbd-preflight.map-options",
         }
     }
 }
@@ -41,6 +45,9 @@ pub struct ImageMeta {
     /// The client through which a guest has the image open, or had it when it last ran.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client: Option<GuestClient>,
+    /// What the image's map options were before `noshare` was added to them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub map_options: Option<MapOptionsNote>,
 }
 
 /// Written before features are disabled, and removed once they are enabled again.
@@ -120,6 +127,7 @@ impl ImageMeta {
             features: parse(metadata, ImageMetaKey::Features),
             rebuild: parse(metadata, ImageMetaKey::Rebuild),
             client: parse(metadata, ImageMetaKey::Client),
+            map_options: parse(metadata, ImageMetaKey::MapOptions),
         }
     }
 

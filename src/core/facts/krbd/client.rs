@@ -74,6 +74,18 @@ pub enum Sharing {
     Unknown(String),
 }
 
+impl Sharing {
+    /// Whether at least one of two maps would reuse a client.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Yes, _) | (_, Self::Yes) => Self::Yes,
+            (Self::Unknown(why), _) | (_, Self::Unknown(why)) => Self::Unknown(why),
+            (no, _) => no,
+        }
+    }
+}
+
 /// The settings that distinguish one kernel client from another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientIdentity {

@@ -4,7 +4,7 @@
 use crate::base::reading::errno_text;
 use crate::facts::krbd::protocol_features::ProtocolFeatures;
 use crate::rbd::features::Features;
-use libc::{EBUSY, EINVAL, ENOENT, ENXIO, EROFS, ETIMEDOUT};
+use libc::{EBUSY, EINVAL, ENOENT, ENXIO, EROFS, ESHUTDOWN, ETIMEDOUT};
 use regex::{Captures, Regex};
 use std::sync::LazyLock;
 
@@ -265,6 +265,22 @@ impl FromCapture for ProtocolFeatures {
 }
 
 type Make = fn(&Captures) -> Option<KernelMessage>;
+
+impl KernelMessage {
+    /// Whether the device's client is on the blocklist, which is the only cause of ESHUTDOWN.
+    pub fn shows_dead_client(&self) -> bool {
+        match self {
+            Self::IoFailed { errno, .. }
+            | Self::ReregisterFailed { errno }
+            | Self::UnwatchFailed { errno }
+            | Self::LockFailed { errno }
+            | Self::AcquireFailed { errno }
+            | Self::ObjectMapUpdateFailed { errno }
+            | Self::UnlockFailed { errno, .. } => *errno == ESHUTDOWN,
+            _ => false,
+        }
+    }
+}
 
 /// All patterns, compiled. An invalid pattern is skipped; a test ensures that there is none.
 static COMPILED: LazyLock<Vec<(LogPrefix, Regex, Make)>> = LazyLock::new(|| {

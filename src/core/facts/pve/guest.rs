@@ -114,6 +114,17 @@ impl Disk {
         !self.unopened && self.role != Role::Vmstate && !is_dropped
     }
 
+    /// Whether it can be opened before any hook has run. That is so for a cloud-init image, and for
+    /// every volume of a container, since a reboot from inside calls no hook.
+    pub fn is_opened_without_hook(&self) -> bool {
+        self.before_hook || matches!(self.role, Role::Rootfs | Role::Mountpoint)
+    }
+
+    /// Whether it is the kernel that then opens it.
+    pub fn is_mapped_without_hook(&self) -> bool {
+        self.access == RbdDriver::Krbd && self.is_opened_without_hook()
+    }
+
     /// Whether a start of the guest opens or maps it (`PVE::Storage::RBDPlugin::activate_volume`).
     pub fn is_needed_at_start(&self) -> bool {
         !self.unopened || self.krbd_storage

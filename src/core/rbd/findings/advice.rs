@@ -176,6 +176,17 @@ advice! {
     RestartOnDeadClient JustChecked
         "Guests that run on the dead client cannot write. Run `rbd-preflight rescue VMID` for \
             those that are paused, and shut down and restart the others";
+    StartByTool { vmid } Anytime
+        "Start it with `rbd-preflight start {vmid}`, which repairs what it can and explains the \
+            rest";
+    StartByToolIfItFails { vmid } Anytime
+        "If its next start fails, use `rbd-preflight start {vmid}`";
+    StartBesideDeadClient Anytime
+        "while the client is dead, start these guests with `rbd-preflight start VMID`";
+    RestoreMapOptions { guests } Anytime
+        "rbd-preflight repair {guests}";
+    DetachAgain { vmid } Anytime
+        "run `rbd-preflight detach {vmid}` again later";
     // After a refused start. Ignoring a finding is not offered if that would put data at risk.
     CheckForMore { vmid } Anytime
         "`rbd-preflight check {vmid}` shows more";

@@ -648,6 +648,11 @@ codes! { findings {
         "Proxmox VE opens this image before it calls the hook, so the hook comes too late for it"
         Anytime
         "run `rbd-preflight repair` before you start the guest";
+    NoshareAdded "noshare-added" Note
+        "rbd-preflight added noshare to the image's map options while a kernel client was dead; \
+            that is no longer needed"
+        Anytime
+        "restore the image's map options";
     MappedHere "mapped-here" Note {NeedsNothing Quiet}
         "this node's kernel has the image mapped"
         Anytime
@@ -796,8 +801,9 @@ codes! { findings {
         "a kernel client of this node is on the OSD blocklist: all disks mapped through it are \
             dead, and so is every new mapping that shares it"
         "no watched disk is mapped through the dead client any more"
-        "run `rbd-preflight check VMID` for each guest named here; shut down and restart those \
-            whose disks are still dead";
+        "run `rbd-preflight check VMID` for each guest named here; shut down those whose disks \
+            are still dead, and start guests with `rbd-preflight start VMID` while the client is \
+            dead";
     NodeFenced "node-fenced" Blocker
         "75450f8880684268a1e42b80c27a22d8"
         "node is cut off from Ceph"

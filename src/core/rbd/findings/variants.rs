@@ -295,6 +295,31 @@ variants! {
                 with {errno}"
             remedy "map it with a kernel client of its own (noshare), and leave it mapped for \
                 Proxmox VE";
+        NeedsNoshare { errno, client } Anytime as Blocker by Automatic
+            summary "this node's kernel client{client} is dead, so a plain map of the image fails \
+                with {errno}"
+            remedy "add noshare to the image's map options for now, so that Proxmox VE maps it \
+                with a kernel client of its own";
+    }
+    CloudinitBeforeHook {
+        PlainStartFails { vmid } Anytime as Warning by Manual
+            summary "a plain start fails: Proxmox VE maps this image through the dead kernel \
+                client before it calls the hook"
+            remedy "start the guest with `rbd-preflight start {vmid}`";
+        PlainStartMayFail { vmid } Anytime as Warning by Manual
+            summary "the next start may fail: Proxmox VE may map this image through the dead \
+                kernel client before the hook can prevent it"
+            remedy "if that start fails, start the guest with `rbd-preflight start {vmid}`";
+        RebootFromInside { vmid } Anytime as Warning by Manual
+            summary "a reboot from inside the container may fail: it calls no hook, and maps this \
+                volume through the dead kernel client"
+            remedy "if the container stays down, start it with `rbd-preflight start {vmid}`";
+    }
+    NoshareAdded {
+        NoshareStillNeeded Anytime by None
+            summary "rbd-preflight added noshare to the image's map options because a kernel \
+                client was dead; the guest's node restores them once that is no longer needed"
+            remedy "nothing to do";
     }
     MapFailed {
         MapFailedFor { advice } Anytime remedy "{advice}";

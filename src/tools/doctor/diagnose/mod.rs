@@ -2,6 +2,7 @@
 //! [`DoctorFacts`] gathered elsewhere.
 
 mod guests;
+mod kernel_clients;
 mod keys;
 mod node;
 mod storages;
@@ -116,6 +117,7 @@ pub struct OwnSettings {
 pub fn examine(facts: &DoctorFacts, settings: &OwnSettings) -> Vec<DoctorCheck> {
     let mut checks = node::checks(facts, settings);
     checks.extend(storages::checks(facts));
+    checks.extend(kernel_clients::checks(facts));
     checks.extend(guests::checks(facts));
     checks
 }

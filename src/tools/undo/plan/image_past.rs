@@ -86,6 +86,15 @@ impl ImageHistory {
             Change::RebuildObjectMap { .. } => {
                 return self.remark("its object map was rebuilt, which needs no undoing");
             }
+            Change::AddNoshare { .. } => {
+                return self.remark(
+                    "noshare was added to its map options: they are restored once that is no \
+                        longer needed, and by `detach`",
+                );
+            }
+            Change::RestoreMapOptions { .. } => {
+                return self.remark("its map options were restored, which needs no undoing");
+            }
             Change::Map { .. } => {
                 return self.remark("it was mapped: it is unmapped when its guest stops");
             }

@@ -14,7 +14,6 @@ use crate::rbd::spec::Spec;
 use crate::tools::watch::diagnose::trouble::Trouble;
 use crate::tools::watch::facts::{ClusterLook, NodeLook, RunningDisk, RunningGuests};
 use crate::tools::watch::persistent_connection::WatchersAnswer;
-use libc::ESHUTDOWN;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,6 +32,8 @@ pub struct Memory {
     pub disks: Vec<RunningDisk>,
     /// Images of which nothing is reported.
     pub off: BTreeSet<Spec>,
+    /// As in [`RunningGuests`].
+    pub mapped_without_hook: BTreeSet<(u32, String)>,
     /// Why the guests cannot be read now.
     pub pve: Option<Failure>,
     /// What QEMU said of the guests that a failed request has paused.
@@ -208,6 +209,7 @@ impl Memory {
         self.pve = None;
         self.unsure = !guests.unsure.is_empty();
         self.off = guests.off;
+        self.mapped_without_hook = guests.mapped_without_hook;
         let before = std::mem::take(&mut self.disks);
         let is_unread = |disk: &&RunningDisk| {
             guests.unsure.contains(&disk.vmid)
@@ -334,7 +336,7 @@ impl Memory {
             M::WatchLost { .. } => device.watch_lost = Some(now),
             _ => {}
         }
-        device.killed |= died_with(&line.message) == Some(ESHUTDOWN);
+        device.killed |= line.message.shows_dead_client();
     }
 
     pub fn take_cluster(&mut self, now: Duration, look: ClusterLook) {
@@ -473,19 +475,5 @@ impl KnownCluster {
             }
             Reading::Unknown(failure) => self.failure = Some(failure.clone()),
         }
-    }
-}
-
-/// Returns the errno of a kernel message that reports a failure of the client itself.
-fn died_with(message: &M) -> Option<i32> {
-    match message {
-        M::IoFailed { errno, .. }
-        | M::ReregisterFailed { errno }
-        | M::UnwatchFailed { errno }
-        | M::LockFailed { errno }
-        | M::AcquireFailed { errno }
-        | M::ObjectMapUpdateFailed { errno }
-        | M::UnlockFailed { errno, .. } => Some(*errno),
-        _ => None,
     }
 }

@@ -37,6 +37,9 @@ pub fn now(memory: &Memory, now: Duration) -> Wrong {
         dead_client(memory, mapping, &mut wrong);
         failed_io(memory, mapping, now, &mut wrong);
     }
+    for trouble in wrong.values_mut().filter(|trouble| trouble.code == Code::ClientDead) {
+        add_guests_without_hook(memory, trouble);
+    }
     for disk in &memory.disks {
         dead_disk(memory, disk, &mut wrong);
     }
@@ -186,6 +189,24 @@ fn dead_client(memory: &Memory, mapping: &Mapping, wrong: &mut Wrong) {
     if let Some(disk) = memory.disk_of(mapping) {
         trouble.seen += &format!(" (guest {})", disk.vmid);
         trouble.guests.insert(disk.vmid);
+    }
+}
+
+/// Names the guests that may map a disk through a dead client before the hook can prevent it.
+/// Whether they would is for `check` to say: the watcher reads no image of a stopped guest.
+fn add_guests_without_hook(memory: &Memory, trouble: &mut Trouble) {
+    let is_elsewhere = |storage: &str| {
+        let disk = memory.disks.iter().find(|disk| disk.storage == storage);
+        let fsid = disk.and_then(|disk| memory.clusters.get(&disk.cluster)?.fsid.as_ref());
+        fsid.is_some_and(|fsid| Some(fsid) != trouble.fsid.as_ref())
+    };
+    let guests = memory.mapped_without_hook.iter().filter(|(_, storage)| !is_elsewhere(storage));
+    let guests: BTreeSet<u32> = guests.map(|(vmid, _)| *vmid).collect();
+    if !guests.is_empty() {
+        let guests = Vec::from_iter(guests.iter().map(u32::to_string)).join(", ");
+        trouble.seen += &format!(
+            "; a plain start, or a container's reboot from inside, may fail for guest {guests}"
+        );
     }
 }
 

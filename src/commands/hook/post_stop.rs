@@ -1,0 +1,62 @@
+//! The post-stop phase: the repairs for which the next pre-start hook would run too late.
+
+use crate::base::reading::error_text;
+use crate::change::session::GuestSession;
+use crate::commands::hook::messages::{event_printer, say, warn};
+use crate::commands::hook::unfinished::UnfinishedWork;
+use crate::diagnose::finding::Finding;
+use crate::facts::boot::Starter;
+use crate::facts::pve::guest::Disk;
+use crate::flow::deadlines::Deadlines;
+use crate::flow::repair::{Patience, RepairRun};
+use crate::node::guest::RealGuest;
+use crate::plan::assessment::GuestReport;
+use crate::plan::next_start::obstacles;
+use crate::rbd::action::ActionReport;
+use crate::rbd::findings::Advice;
+use crate::report::text;
+use std::time::Duration;
+
+/// Repairs what it can, and says if the next start is still blocked. Only guests of this node are
+/// changed, because a failed migration calls this on the target while the guest still runs on the
+/// source. Never fails the stop, and prints nothing if there is nothing to do.
+pub fn repair_after_stop(session: &GuestSession, begun: Duration, work: &UnfinishedWork) {
+    let policy = &session.policy;
+    let mut deadlines = Deadlines::of_hook(begun, policy, Starter::Person);
+    let mut latest = deadlines.watchdog;
+    if session.guest.disks.iter().any(Disk::is_mapped_without_hook) {
+        latest = latest.max(begun + policy.settings.deadline);
+        deadlines = deadlines.with_surveys_until(latest);
+    }
+    work.end_at_or_later(deadlines.watchdog, latest);
+
+    let mut print = event_printer();
+    let world = RealGuest::new(session, |event| {
+        work.follow(event);
+        print(event);
+    });
+    match RepairRun::new(&world, policy, deadlines).repair(Patience::Brief) {
+        Ok(report) => tell_outcome(&report, &obstacles(&report, policy), work),
+        Err(error) => say(&format!(
+            "the stop itself succeeded, but the guest could not be checked: {}",
+            error_text(&error)
+        )),
+    }
+}
+
+fn tell_outcome(report: &GuestReport, obstacles: &[Finding], work: &UnfinishedWork) {
+    let (title, vmid) = (text::title(&report.survey.guest), report.survey.guest.vmid.to_string());
+    if !obstacles.is_empty() {
+        warn(&format!("{title}: the stop itself succeeded, but the next start is blocked"));
+        for obstacle in obstacles {
+            let unrepaired = obstacle.remedy.unrepaired.as_ref();
+            let why = unrepaired.map(|why| format!("; not repaired: {why}")).unwrap_or_default();
+            warn(&(text::finding_line(obstacle) + &why));
+        }
+        warn(&Advice::StartByTool { vmid }.text());
+    } else if work.has_changes() || report.survey.is_unanswered() {
+        work.tell();
+    } else if !report.actions.iter().all(ActionReport::done) {
+        say(&format!("{title}: the stop itself succeeded; the next start checks the disks again"));
+    }
+}

@@ -1,0 +1,299 @@
+//! Disks that Proxmox VE maps before it calls the hook, while a neighbour runs on the node's dead
+//! kernel client. tests/lab/qm and tests/lab/container map them when Proxmox VE does.
+
+use crate::common::kernel::{Disk, KRBD, Kernel, KernelNode, disk, on_the_kernel};
+use crate::common::node::{DEFAULT, Ran};
+use crate::common::wait_until;
+use crate::{assert_documented, documented, lines_of};
+use std::time::Duration;
+
+const QM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/qm");
+const CONTAINER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/container");
+const WINDOWS: &str = "ostype: win11\n";
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// An attached VM with two disks and a cloud-init image, like the one of the incident.
+struct Vm<'a> {
+    kernel: &'a Kernel,
+    node: KernelNode<'a>,
+    vmid: u32,
+    config: String,
+    /// The cloud-init image comes last.
+    disks: Vec<Disk>,
+}
+
+impl<'a> Vm<'a> {
+    fn new(kernel: &'a Kernel, ostype: &str) -> Self {
+        let vmid = kernel.new_vmid();
+        let names = ["disk-0", "disk-1", "cloudinit"];
+        let disks = Vec::from(names.map(|name| disk(KRBD, format!("vm-{vmid}-{name}"))));
+        disks.iter().for_each(|disk| kernel.image(disk, DEFAULT));
+        let config = format!(
+            "hookscript: local:snippets/rbd-preflight\n\
+                ide2: ceph-krbd:vm-{vmid}-cloudinit,media=cdrom\nname: xds-dev-{vmid}\n{ostype}\
+                scsi0: ceph-krbd:vm-{vmid}-disk-0,size=8M\n\
+                scsi1: ceph-krbd:vm-{vmid}-disk-1,size=8M\n"
+        );
+        let node = kernel.node(1);
+        prepare(node);
+        node.guest(vmid, &config);
+        Self { kernel, node, vmid, config, disks }
+    }
+
+    fn qm(&self, command: &str) -> Ran {
+        self.node.run(&format!("{QM} {command} {}", self.vmid))
+    }
+
+    /// Lets it run since before the test, without the time that its hooks would take.
+    fn runs(&self) {
+        self.node.must(&format!("RBD_PREFLIGHT=/bin/true {QM} start {}", self.vmid));
+    }
+
+    /// Stops it, which must leave the next start possible and nothing mapped.
+    fn stop(&self) -> Ran {
+        let ran = self.qm("stop");
+        assert!(ran.code == 0 && !ran.stderr.contains("blocked"), "{ran:#?}");
+        let mapped = self.node.mapped();
+        let is_mapped = |disk: &Disk| mapped.iter().any(|mapping| mapping.spec == disk.spec());
+        assert!(!self.disks.iter().any(is_mapped), "{mapped:?}");
+        ran
+    }
+
+    /// Starts it, and asserts that it runs, that what it writes reaches Ceph and can be read back,
+    /// and that its images have no configuration of their own afterwards.
+    fn start(&self) -> Ran {
+        let ran = self.qm("start");
+        assert_eq!(ran.code, 0, "{ran:#?}");
+        let pid = self.node.must(&format!("cat /var/run/qemu-server/{}.pid", self.vmid));
+        assert!(self.node.writes(pid.trim().parse().unwrap()));
+        for disk in &self.disks {
+            let (device, text) = (self.node.device(disk), format!("written to {}", disk.image));
+            let place = "bs=4k count=1 status=none";
+            let read = self.node.must(&format!(
+                "printf '%4096s' '{text}' | dd of={device} {place} seek=512 oflag=direct \
+                    iflag=fullblock && dd if={device} {place} skip=512 iflag=direct"
+            ));
+            assert_eq!(read.trim(), text);
+            let export = format!("rbd export --no-progress {} - | grep -ac '{text}'", disk.spec());
+            assert_eq!(self.kernel.host("sh", &["-c", &export]).trim(), "1");
+            assert_eq!(map_options(self.kernel, disk), "", "{ran:#?}");
+        }
+        ran
+    }
+
+    /// Returns the text with the names of the incident.
+    fn as_documented(&self, text: &str) -> String {
+        // The neighbour was created just before it.
+        let text = text.replace(&(self.vmid - 1).to_string(), "<neighbour>");
+        let text = text.replace(&self.vmid.to_string(), "516").replace("<neighbour>", "515");
+        text.replace("rbd/vm-", "xds_kvm_dev_data/vm-")
+    }
+}
+
+/// Installs the snippet. An emulated node on a busy machine needs more time to connect than a real
+/// one.
+fn prepare(node: KernelNode<'_>) {
+    let snippet = "/var/lib/vz/snippets/rbd-preflight";
+    node.put(snippet, include_str!("../../hooks/rbd-preflight"));
+    node.put(
+        "/etc/rbd-preflight/config.yaml",
+        "connect_timeout: 60\ncheck_deadline: 90\ndeadline: 240\n",
+    );
+    node.must(&format!("chmod 755 {snippet}"));
+}
+
+/// Starts a VM without the hook, and returns its disk.
+fn neighbour(kernel: &Kernel, ostype: &str) -> (u32, Disk) {
+    let vmid = kernel.new_vmid();
+    let disk = disk(KRBD, format!("vm-{vmid}-disk-0"));
+    kernel.image(&disk, DEFAULT);
+    kernel.node(1).guest(vmid, &format!("{ostype}scsi0: ceph-krbd:{},size=8M\n", disk.image));
+    kernel.node(1).must(&format!("{QM} start {vmid}"));
+    (vmid, disk)
+}
+
+/// Returns the lines of the image's metadata that are about its map options.
+fn map_options(kernel: &Kernel, disk: &Disk) -> String {
+    let all = kernel.rbd(&["image-meta", "list", &disk.spec()]);
+    all.lines()
+        .filter(|line| line.contains("map_options") || line.contains("map-options"))
+        .collect()
+}
+
+/// Returns a VM that was running when its neighbour's client died, and has been stopped since.
+fn stopped_beside<'a>(kernel: &'a Kernel, ostype: &str, neighbours: &str) -> Vm<'a> {
+    let (_, other) = neighbour(kernel, neighbours);
+    let vm = Vm::new(kernel, ostype);
+    vm.runs();
+    vm.node.blocklist_client_of(&other);
+    vm.stop();
+    vm
+}
+
+#[test]
+fn the_incidents_vm_starts_with_a_plain_qm_start() {
+    on_the_kernel(|kernel| {
+        let (_, other) = neighbour(kernel, "");
+        let vm = Vm::new(kernel, "");
+        vm.runs();
+        let (dead, blocklist) = (vm.node.blocklist_client_of(&other), kernel.blocklisted());
+        let said = vm.stop().stderr + &vm.start().stderr;
+        // The example leaves out the lines that depend on how fast the node is.
+        let (said, example) = (lines_of(&vm.as_documented(&said)), documented("# qm stop 516"));
+        for line in lines_of(example).iter().filter(|line| line.starts_with("rbd-preflight: ")) {
+            assert!(said.contains(line), "`{line}` is not in {said:#?}");
+        }
+        assert_eq!(vm.node.client_of(&other), dead, "the neighbour is left alone");
+        assert_eq!(kernel.blocklisted().len(), blocklist.len());
+    });
+}
+
+/// Its cloud-init image is first mapped without options, like the neighbour's disk.
+#[test]
+#[ignore = "by hand"]
+fn a_windows_guest_starts_beside_a_linux_neighbour() {
+    on_the_kernel(|kernel| drop(stopped_beside(kernel, WINDOWS, "").start()));
+}
+
+/// Its cloud-init image is mapped a second time, with `rxbounce` like the neighbour's disk.
+#[test]
+#[ignore = "by hand"]
+fn a_windows_guest_starts_beside_a_windows_neighbour() {
+    on_the_kernel(|kernel| drop(stopped_beside(kernel, WINDOWS, WINDOWS).start()));
+}
+
+#[test]
+#[ignore = "by hand"]
+fn the_pools_map_options_still_apply() {
+    struct PoolOption<'a>(&'a Kernel);
+    impl Drop for PoolOption<'_> {
+        fn drop(&mut self) {
+            self.0.rbd(&["config", "pool", "remove", "rbd", "rbd_default_map_options"]);
+        }
+    }
+    on_the_kernel(|kernel| {
+        kernel.rbd(&["config", "pool", "set", "rbd", "rbd_default_map_options", "ms_mode=secure"]);
+        let _removed = PoolOption(kernel);
+        let vm = stopped_beside(kernel, "", "");
+        vm.start();
+        let mapped = vm.node.mapped();
+        assert!(mapped.iter().all(|it| it.options.contains("ms_mode=secure")), "{mapped:?}");
+    });
+}
+
+/// No post-stop hook follows a failed start.
+#[test]
+#[ignore = "by hand"]
+fn it_starts_after_a_start_that_has_failed_for_another_reason() {
+    on_the_kernel(|kernel| {
+        let vm = stopped_beside(kernel, "", "");
+        vm.node.must("touch /run/lab-qm-fails");
+        let ran = vm.qm("start");
+        assert!(ran.code == 255 && ran.stderr.contains("QEMU exited with code 1"), "{ran:#?}");
+        vm.start();
+    });
+}
+
+#[test]
+#[ignore = "by hand"]
+fn it_starts_on_another_node() {
+    on_the_kernel(|kernel| {
+        let vm = stopped_beside(kernel, "", "");
+        assert!(map_options(kernel, &vm.disks[2]).contains("noshare"));
+        let vm = Vm { node: kernel.node(2), ..vm };
+        prepare(vm.node);
+        vm.node.guest(vm.vmid, &vm.config);
+        vm.start();
+    });
+}
+
+/// Runs only the stop with today's program. `RBD_PREFLIGHT_EARLIER` lists the programs of earlier
+/// releases, and tests/run builds them.
+#[test]
+#[ignore = "by hand"]
+fn earlier_releases_start_a_guest_whose_image_has_the_option() {
+    let programs = std::env::var("RBD_PREFLIGHT_EARLIER").expect("tests/run kernel sets it");
+    on_the_kernel(|kernel| {
+        let vm = stopped_beside(kernel, "", "");
+        for program in programs.split(':') {
+            assert!(map_options(kernel, &vm.disks[2]).contains("noshare"));
+            let ran = vm.node.run(&format!("RBD_PREFLIGHT={program} {QM} start {}", vm.vmid));
+            assert!(ran.code == 0 && ran.stderr.contains("3 RBD disks checked"), "{ran:#?}");
+            vm.node.assert_ready(&vm.disks);
+            vm.stop();
+        }
+        vm.start();
+    });
+}
+
+/// No hook has run since the client died.
+#[test]
+#[ignore = "by hand"]
+fn a_guest_that_was_already_stopped_is_named_and_started_by_the_tool() {
+    on_the_kernel(|kernel| {
+        let (_, other) = neighbour(kernel, "");
+        let vm = Vm::new(kernel, "");
+        let (node, vmid) = (vm.node, vm.vmid);
+        node.blocklist_client_of(&other);
+        let ran = vm.qm("start");
+        assert!(ran.code == 255 && ran.stderr.contains("cloudinit: rbd: sysfs write"), "{ran:#?}");
+        let check = node.preflight(&format!("check {vmid}"));
+        let start = format!("rbd-preflight start {vmid}");
+        assert!(check.code == 3 && check.stdout.contains(&start), "{check:#?}");
+        let shown =
+            format!("# qm start 516\n{}# rbd-preflight check 516\n{}", ran.stderr, check.stdout);
+        assert_documented("node-client-blocklisted", &vm.as_documented(&shown));
+        node.stand_in("qm", &format!("exec {QM} \"$@\""));
+        let ran = node.run(&format!("PATH=/run/lab-path:$PATH {start} --yes"));
+        assert!(ran.code == 0 && ran.stdout.contains("is running, after 1 try"), "{ran:#?}");
+        node.assert_ready(&vm.disks);
+    });
+}
+
+#[test]
+#[ignore = "by hand"]
+fn a_container_starts_and_reboots_from_inside() {
+    on_the_kernel(|kernel| {
+        let (node, (other_vmid, other)) = (kernel.node(1), neighbour(kernel, ""));
+        let ctid = kernel.new_vmid();
+        let volume = disk(KRBD, format!("vm-{ctid}-disk-0"));
+        kernel.image_with(&volume, DEFAULT, "ext4");
+        prepare(node);
+        node.container(ctid, &format!("rootfs: ceph-krbd:{},size=8M\n", volume.image));
+        let pct = |what: &str| {
+            let (device, map) = (node.device(&volume), volume.rbd("map"));
+            node.must(&format!("{CONTAINER} {what} {ctid} 1 {device} {map}"));
+        };
+        let stop = || {
+            pct("stop");
+            let monitor = format!("kill -0 $(cat /run/lab-container.{ctid}.monitor)");
+            wait_until("the post-stop hook has ended", LIMIT, || node.run(&monitor).code != 0);
+        };
+        // Returns how many records it found on its volume, once it has flushed more.
+        let found = || {
+            let mut numbers: Vec<u32> = Vec::new();
+            wait_until("the container writes", LIMIT, || {
+                let state = node.run(&format!("cat /run/lab-container.{ctid}")).stdout;
+                numbers = state.split(' ').map_while(|word| word.parse().ok()).collect();
+                numbers.len() == 2 && numbers[1] > numbers[0]
+            });
+            numbers[0]
+        };
+        pct("start");
+        assert_eq!(found(), 0);
+        node.blocklist_client_of(&other);
+        let check = node.preflight(&format!("check {ctid}")).stdout;
+        assert!(check.contains("a reboot from inside the container may fail"), "{check}");
+        stop();
+        pct("start");
+        let before_reboot = found();
+        assert!(before_reboot > 0 && map_options(kernel, &volume).contains("noshare"));
+        pct("reboot");
+        assert!(found() > before_reboot);
+
+        node.must(&format!("{QM} stop {other_vmid}"));
+        let ran = node.preflight(&format!("repair {ctid} --yes"));
+        assert_eq!((ran.code, map_options(kernel, &volume).as_str()), (0, ""), "{ran:#?}");
+        stop();
+    });
+}
