@@ -37,6 +37,7 @@ impl Stopped {
         node.image(&other, DEFAULT);
         node.mapped(&other);
         node.write("/sys/block/rbd0/holders/dm-0", "");
+        node.write("/sys/block/dm-0/dev", "253:0\n");
         let address = format!("127.0.0.71:0/{}", self.vmid);
         node.write("/sys/bus/rbd/devices/0/client_addr", &address);
         // The client has the mode that this release of `rbd` asks for.

@@ -781,18 +781,19 @@ cases:
   - name: cloudinit-before-hook-of-a-running-vm
     finds: cloudinit-before-hook
     survey:
-      <<: *incident-with-cloud-init
+      <<: *incident
+      disks: { scsi1: { <<: *cloud-init, linked_device: rbd0 } }
       node: &running-beside-dead-client
         running: { known: true }
-        kernel: { mappings: { known: [*neighbour] } }
-        mapping_users: { "3": { holders: { known: [] }, guests: { "515": { known: true } } } }
+        kernel: { mappings: { known: [ { <<: *mapping, client_address: "10.0.0.11:0/77", options: "name=admin,key=client.admin,noshare" }, *neighbour ] } }
+        mapping_users: { "0": { holders: { known: [] }, guests: { "516": { known: true } } }, "3": { holders: { known: [] }, guests: { "515": { known: true } } } }
   - name: cloudinit-before-hook-of-a-running-container
     finds: cloudinit-before-hook
     survey:
       <<: *incident
       node: *running-beside-dead-client
       guest: { kind: lxc }
-      disks: { scsi1: { key: rootfs, role: rootfs, before_hook: true } }
+      disks: { scsi1: { key: rootfs, role: rootfs, before_hook: true, linked_device: rbd0 } }
   - name: noshare-added
     survey:
       disks:
