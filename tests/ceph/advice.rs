@@ -363,8 +363,7 @@ fn a_storage_gets_a_user_with_a_key_of_another_type() {
         return;
     }
     let lab = Lab::own(&[]);
-    lab.ceph(&["mon", "set", "auth_allowed_ciphers", "aes,aes256k"]);
-    lab.ceph(&["config", "set", "mon", "mon_auth_allow_insecure_key", "true"]);
+    lab.ceph(&["mon", "set", "auth_allowed_ciphers", "aes256k"]);
     let (node, vmid) = (Node::on(lab), new_vmid());
     node.keyring_check(false);
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
@@ -374,9 +373,11 @@ fn a_storage_gets_a_user_with_a_key_of_another_type() {
     // If the new user cannot be created, the storage keeps the user that it has a key for.
     let storages = read(&node, "/etc/pve/storage.cfg");
     for line in commands(finding(&node.check(vmid), "key-type-unsupported")) {
-        paste(&node, &line.replace("ceph auth", "false"));
+        assert_ne!(paste(&node, &line).code, 0, "{line}");
     }
     assert_eq!(read(&node, "/etc/pve/storage.cfg"), storages);
+    node.lab.ceph(&["mon", "set", "auth_allowed_ciphers", "aes,aes256k"]);
+    node.lab.ceph(&["config", "set", "mon", "mon_auth_allow_insecure_key", "true"]);
     let found = cure(&node, vmid, Code::KeyTypeUnsupported);
     assert!(!found.to_string().contains("rotate"), "{found:#}");
     assert_eq!(node.check(vmid)["verdict"], "ready");

@@ -32,6 +32,13 @@ fn a_cluster_that_was_paused_is_named_at_once() {
         finding(&report, "cluster-paused")["remedy"]["commands"][0].as_str().unwrap().to_owned();
     assert_eq!(paste(&node, &resume).code, 0);
     node.assert_healthy(vmid);
+
+    // Guides to a shutdown set `nodown` too, and then `ceph osd tree` lists dead OSDs as up.
+    node.lab.ceph(&["osd", "set", "nodown"]);
+    node.lab.ceph(&["osd", "pause"]);
+    crate::advice::run_all(&node, finding(&node.check(vmid), "cluster-paused"));
+    assert!(!node.lab.ceph(&["osd", "dump"]).contains("nodown"));
+    node.assert_healthy(vmid);
 }
 
 #[test]

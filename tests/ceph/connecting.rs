@@ -207,7 +207,8 @@ fn a_user_whose_prefix_is_doubled_and_a_keyring_of_somebody_else_are_named() {
         "{detail}"
     );
     let remedy = &finding(&report, "keyring-without-user")["remedy"];
-    assert_eq!(steps_of(remedy["commands"][0].as_str().unwrap()), "pvesm set twice --username vms");
+    let steps = "pvesm set twice --username vms && rbd-preflight keys repair twice --yes";
+    assert_eq!(steps_of(remedy["commands"][0].as_str().unwrap()), steps);
     assert!(remedy["text"].as_str().unwrap().contains("write `username vms`"), "{remedy}");
     stops_at_once(&node, vmid, "keyring-without-user");
     run_all(&node, finding(&report, "keyring-without-user"));

@@ -2,8 +2,8 @@
 //! where the images' objects are placed.
 
 use crate::advice::{paste, run_all};
-use crate::common::node::{DEFAULT, Node, alarms, codes, finding, new_vmid};
-use crate::common::{Lab, succeed, tool, wait_until};
+use crate::common::node::{DEFAULT, Node, Ran, alarms, codes, finding, new_vmid};
+use crate::common::{Lab, link, succeed, tool, unique, wait_until};
 use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
@@ -12,7 +12,12 @@ const HOSTS: &str = "pve1=mon,osd pve2=osd pve3=osd";
 
 /// Returns a guest whose pool has a replica on each of three hosts.
 fn node_on_three_hosts() -> (Node, u32) {
-    let (node, vmid) = (Node::on(Lab::own(&["--hosts", HOSTS])), new_vmid());
+    node_with(&[])
+}
+
+/// Like `node_on_three_hosts`, with further options for the lab.
+fn node_with(options: &[&str]) -> (Node, u32) {
+    let (node, vmid) = (Node::on(Lab::own(&[&["--hosts", HOSTS], options].concat())), new_vmid());
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
     node.assert_healthy(vmid);
@@ -135,6 +140,88 @@ fn an_image_that_waits_for_one_osd_says_for_which() {
     host("host-up", "pve1");
     let is_ready = || node.check(later)["verdict"] == "ready";
     wait_until("the OSD is back", Duration::from_secs(60), is_ready);
+}
+
+/// A primary OSD serves reads without its replicas for 16 s, as by default, not for five minutes.
+const USUAL_LEASE: [&str; 2] = ["--osd-option", "osd_pool_default_read_lease_ratio = 0.8"];
+
+/// Kills a replica of the guest's image, and asserts that it is named and its primary is not.
+/// Returns the finding, and the command in its text that marks the replica down.
+fn kill_replica(node: &Node, vmid: u32) -> (Value, String) {
+    let object = format!("rbd_id.vm-{vmid}-disk-0");
+    let map = node.lab.ceph(&["osd", "map", "rbd", &object, "--format", "json"]);
+    let map: Value = serde_json::from_str(&map).unwrap();
+    // Not osd.0: it is the first of its address, which is probed in any case.
+    let replicas = map["acting"].as_array().unwrap()[1..].iter();
+    let dead = replicas.filter_map(Value::as_u64).max().unwrap();
+    let pid = std::fs::read_to_string(node.lab.directory().join(format!("run/osd.{dead}.pid")));
+    succeed(Command::new("kill").args(["-KILL", pid.unwrap().split_whitespace().next().unwrap()]));
+    let mut report = Value::Null;
+    wait_until("the primary's lease has run out", Duration::from_secs(120), || {
+        report = node.check(vmid);
+        codes(&report).contains(&"osds-silent".to_owned())
+    });
+    let (summary, _) = why_stopped(&report, "osds-silent");
+    assert!(summary.contains(&format!("osd.{dead} on pve{}", dead + 1)), "{report:#}");
+    assert!(!report.to_string().contains("systemctl restart"), "{report:#}");
+    let (found, down) = (finding(&report, "osds-silent").clone(), format!("ceph osd down {dead}"));
+    assert!(found["remedy"]["text"].as_str().unwrap().contains(&format!("`{down}`")), "{found:#}");
+    // A script must not mark down an OSD that only this node cannot reach.
+    assert!(!found["remedy"]["commands"].to_string().contains("osd down"), "{found:#}");
+    (found, down)
+}
+
+fn assert_cured_by(node: &Node, vmid: u32, line: &str) {
+    assert_eq!(paste(node, line).code, 0, "{line}");
+    let is_ready = || node.check(vmid)["verdict"] == "ready";
+    wait_until("the other OSDs have taken over", Duration::from_secs(120), is_ready);
+}
+
+#[test]
+fn a_dead_replica_that_nodown_keeps_up_is_named() {
+    let (node, vmid) = node_with(&USUAL_LEASE);
+    node.lab.ceph(&["osd", "set", "nodown"]);
+    let (found, down) = kill_replica(&node, vmid);
+    run_all(&node, &found);
+    assert!(!node.lab.ceph(&["osd", "dump"]).contains("nodown"), "{found:#}");
+    assert_cured_by(&node, vmid, &down);
+}
+
+/// A host that has lost power refuses no connection, so its peers do not report it at once.
+#[test]
+fn a_dead_replica_that_too_few_report_is_named() {
+    let as_without_power = ["--osd-option", "osd_fast_fail_on_connection_refused = false"];
+    let (node, vmid) = node_with(&[USUAL_LEASE, as_without_power].concat());
+    node.lab.ceph(&["config", "set", "mon", "mon_osd_min_down_reporters", "13"]);
+    let (_, down) = kill_replica(&node, vmid);
+    assert_cured_by(&node, vmid, &down);
+}
+
+#[test]
+fn no_osd_is_blamed_while_the_network_between_them_is_down() {
+    let network = unique("rbd-preflight-ceph");
+    let own = ["--hosts", HOSTS, "--netns", &network, "--osd-option", "cluster_addr = 127.0.0.2"];
+    let (node, vmid) = (Node::on(Lab::own(&[&own[..], &USUAL_LEASE].concat())), new_vmid());
+    let inside = |words: &[&str]| {
+        let mut command = tool("ceph");
+        command.arg("exec").arg(node.lab.directory()).args(words);
+        command.env("RBD_PREFLIGHT_ROOT", node.path("/"));
+        Ran::of(command)
+    };
+    let run = |line: &str| assert_eq!(inside(&Vec::from_iter(line.split(' '))).code, 0, "{line}");
+    let check = || inside(&[&crate::common::node::program(), "check", &vmid.to_string()]);
+    link::image(&node.lab, &format!("rbd/vm-{vmid}-disk-0"));
+    node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
+    run("ceph config set mon mon_pg_stuck_threshold 5");
+    run("ip route add blackhole 127.0.0.2/32 table local");
+    let mut told = String::new();
+    wait_until("the groups are reported as peering", Duration::from_secs(240), || {
+        told = check().stdout;
+        assert!(!told.to_lowercase().contains("restart it") && !told.contains("ok-to-"), "{told}");
+        told.contains("current state peering") && told.contains("[osds-silent]")
+    });
+    assert!(told.contains("it is not known which of them is at fault"), "{told}");
+    assert!(told.contains("`cluster_network`") && !told.contains("Bring back"), "{told}");
 }
 
 /// The case `placement-groups-inactive-since-the-osds-refuse-more` of `tests/golden` has the same

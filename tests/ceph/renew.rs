@@ -1,7 +1,7 @@
 //! `keys`: changing a key in place freezes every client that uses it, while giving a storage its
 //! own user freezes none. The tests run the real binary with a stand-in for `pvesm`.
 
-use super::advice::steps_of;
+use super::advice::{paste, run_all, steps_of};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{Lab, Writer, succeed, wait_until};
 use crate::examples::{assert_shown, faults};
@@ -353,6 +353,119 @@ fn a_clone_keeps_its_parent_in_another_pool_and_client_admin_comes_back_by_undo(
     node.lab.ceph(&["auth", "rm", "client.pve-ceph-vm"]);
 }
 
+/// Creates a guest on `shop` whose data is in pool2, behind the cache tier `hot`.
+fn guest_behind_a_tier(node: &Node, vmid: u32) -> String {
+    let spec = format!("rbd/vm-{vmid}-disk-0");
+    node.lab.rbd(&["create", &spec, "--size", "8M", "--data-pool", "pool2"]);
+    node.vm(vmid, &format!("scsi0: shop:vm-{vmid}-disk-0\n"));
+    node.lab.ceph(&["osd", "pool", "create", "hot", "1"]);
+    node.lab.ceph(&["osd", "tier", "add-cache", "pool2", "hot", "1000000000"]);
+    spec
+}
+
+/// Whether the user of `shop` can write to an image.
+fn writes(node: &Node, spec: &str) -> bool {
+    let mut rbd = Command::new("timeout");
+    rbd.args(["60", "rbd", "--id", &user(node).unwrap(), "--conf"]);
+    rbd.arg(node.path("/etc/pve/ceph.conf")).args(["--rbd_cache=false", "import-diff", "-", spec]);
+    let mut rbd = rbd.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    // One byte at offset 0.
+    let diff = [&b"rbd diff v1\nw"[..], &0_u64.to_le_bytes(), &1_u64.to_le_bytes(), b"xe"].concat();
+    let _ = rbd.stdin.take().unwrap().write_all(&diff);
+    rbd.wait().unwrap().success()
+}
+
+#[test]
+fn the_new_user_writes_to_cache_tiers_and_journals_and_nowhere_else() {
+    let node = node(Lab::own(&[]));
+    // This run fails at its last step, for lack of `pvesm`. Its user will not fit any more.
+    assert_ne!(node.run(["keys", "renew", "shop", "--yes"]).code, 0);
+    let tiered = guest_behind_a_tier(&node, 101);
+    node.lab.ceph(&["osd", "pool", "create", "log", "1"]);
+    let journal = ["--image-feature", "exclusive-lock,journaling", "--journal-pool", "log"];
+    node.lab.rbd(&[&["create", "rbd/vm-102-disk-0", "--size", "8M"], &journal[..]].concat());
+    let renewed = run(&node, &["keys", "renew", "shop", "--yes"]);
+    assert_eq!((renewed.code, user(&node).as_deref()), (0, Some("pve-shop-2")), "{renewed:?}");
+    assert!(writes(&node, &tiered) && writes(&node, "rbd/vm-102-disk-0"), "{renewed:?}");
+    let caps = ["rbd", "pool2", "log", "hot"].map(|pool| format!("profile rbd pool={pool}"));
+    assert!(renewed.stdout.contains(&format!("(osd '{}')", caps.join(", "))), "{renewed:?}");
+}
+
+/// As with an external cluster, no user on the node may create users.
+#[test]
+fn a_user_that_was_made_elsewhere_is_tried_before_the_switch() {
+    let node = node(Lab::own(&[]));
+    let spec = guest_behind_a_tier(&node, 101);
+    std::fs::remove_file(node.path("/etc/pve/priv/ceph.client.admin.keyring")).unwrap();
+    let refused = run(&node, &["keys", "renew", "shop", "--yes"]);
+    let lines: Vec<&str> = refused.stderr.split('`').skip(1).step_by(2).collect();
+    let [there, here] = lines[..] else { panic!("{refused:?}") };
+    let admin = format!("export CEPH_CONF={}", node.lab.conf());
+    assert_eq!(paste(&node, &format!("{admin}; {there}")).code, 0, "{there}");
+    let set_caps = |osd: &str| {
+        let osd = format!("profile rbd pool=rbd, profile rbd pool=pool2{osd}");
+        node.lab.ceph(&["auth", "caps", "client.pve-shop", "mon", "profile rbd", "osd", &osd]);
+    };
+    let here = format!("{here} --yes");
+    for (osd, refusal) in [("", "read"), (", profile rbd-read-only pool=hot", "write to")] {
+        set_caps(osd);
+        let ran = paste(&node, &here);
+        assert_eq!(user(&node).as_deref(), Some("vms"), "{ran:?}");
+        let why = format!("not allowed to {refusal} the pool pool2, whose cache tier is hot");
+        assert!(ran.code != 0 && ran.stderr.contains(&why), "{ran:?}");
+    }
+    set_caps(", profile rbd pool=hot");
+    let ran = paste(&node, &here);
+    assert_eq!((ran.code, user(&node).as_deref()), (0, Some("pve-shop")), "{ran:?}");
+    assert!(starts(&node, 101) && writes(&node, &spec));
+    let again = run(&node, &["keys", "renew", "shop", "--yes"]);
+    assert!(again.code == 4 && again.stderr.contains(" client.pve-shop-2 "), "{again:?}");
+}
+
+/// One guest needs the kernel for its TPM's state. The storage's other VMs do not, and must still
+/// start after the remedy.
+#[test]
+fn other_vms_start_after_the_remedy_for_a_key_that_the_kernel_does_not_take() {
+    let node = node(Lab::own(&[]));
+    node.write("/proc/sys/kernel/osrelease", "6.14.8-2-pve\n");
+    guest(&node, 101, "shop");
+    node.vm(101, "tpmstate0: shop:vm-101-disk-0,size=4M,version=v2.0\n");
+    let other = guest(&node, 102, "shop");
+    assert!(starts(&node, 102));
+    if node.lab.ceph(&["auth", "get-key", "client.vms"]).starts_with("Ag") {
+        node.lab.ceph(&["mon", "set", "auth_allowed_ciphers", "aes,aes256k"]);
+        node.lab.ceph(&["config", "set", "mon", "mon_auth_allow_insecure_key", "true"]);
+        run_all(&node, finding(&node.check(101), "key-type-unsupported"));
+    } else {
+        // This Ceph has only one type of key, so the finding comes from an edited survey.
+        let file = node.path("/survey.json").display().to_string();
+        run(&node, &["check", "101", "--save-survey", &file]);
+        let survey = std::fs::read_to_string(&file).unwrap();
+        node.write("/survey.json", &survey.replace("\"aes\"", "\"aes256k\""));
+        let report = run(&node, &["check", "--survey", &file, "--json"]).stdout;
+        let report: Value = serde_json::from_str(&report).unwrap();
+        let line = finding(&report, "key-type-unsupported")["remedy"]["commands"][0].clone();
+        let ran = paste(&node, &steps_of(line.as_str().unwrap()).replace("--key_type aes ", ""));
+        assert_eq!(ran.code, 0, "{ran:?}");
+    }
+    assert_ne!(user(&node).as_deref(), Some("vms"));
+    assert!(starts(&node, 102), "QEMU does not find the new user's key");
+    node.image("pool2/foreign", DEFAULT);
+    assert!(writes(&node, &other) && !writes(&node, "pool2/foreign"));
+    assert_eq!(node.check(101)["verdict"], "ready");
+}
+
+#[test]
+fn qemu_finds_the_key_of_a_user_whose_name_was_corrected() {
+    let (node, vmid) = (node(Lab::shared()), new_vmid());
+    guest(&node, vmid, "shop");
+    let conf = std::fs::read_to_string(node.path("/etc/pve/ceph.conf")).unwrap();
+    node.write("/etc/pve/ceph.conf", conf.split("\n[client.vms]").next().unwrap());
+    node.write("/etc/pve/storage.cfg", &STORAGES.replace("username vms", "username client.vms"));
+    run_all(&node, finding(&node.check(vmid), "keyring-without-user"));
+    assert!(starts(&node, vmid));
+}
+
 /// If a renewal is unsafe or not permitted, nothing is changed, and the message says what to do.
 #[test]
 fn what_stands_in_the_way_is_said_and_changes_nothing() {
@@ -386,9 +499,10 @@ fn what_stands_in_the_way_is_said_and_changes_nothing() {
     // Without client.admin's key no user can be created, just as with an external cluster.
     std::fs::remove_file(node.path("/etc/pve/priv/ceph.client.admin.keyring")).unwrap();
     refused(&[
-        "Run there: `ceph auth get-or-create client.pve-shop mon 'profile rbd'",
+        "Run there: `ceph auth get-or-create ",
+        " client.pve-shop mon 'profile rbd'",
         // The advice never leaves a storage without a key, or with one that QEMU cannot find.
-        "shop.keyring && pvesm set shop --username pve-shop && rbd-preflight keys repair shop`",
+        "shop.keyring && rbd-preflight keys renew shop`",
     ]);
     let unknown = run(&node, &["keys", "renew", "shopp", "--yes"]);
     assert!(unknown.code == 2 && unknown.stderr.contains("did you mean `shop`"), "{unknown:?}");

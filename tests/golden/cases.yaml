@@ -252,6 +252,9 @@ cases:
       disks:
         scsi0: { reading: { found: null, unknown: { origin: late, what: open and read vms/vm-516-disk-0, errno: null, message: no answer in time } } }
         scsi1: { reading: { found: null, unknown: { origin: late, what: open and read vms/vm-516-disk-1, errno: null, message: no answer in time } } }
+  - name: cluster-paused-with-nodown
+    finds: cluster-paused
+    survey: { clusters: { "0": { known: { health: { known: { status: HEALTH_WARN, checks: [ [OSDMAP_FLAGS, "pauserd,pausewr,nodown,noout flag(s) set"] ] } } } } } }
   - name: fsid-wrong
     survey: { storages: { ceph-krbd: { device_fsid: "" } } }
   - name: data-pool-missing
@@ -1058,7 +1061,32 @@ cases:
   - name: osds-silent-since-one-of-them-hangs
     finds: osds-silent
     survey:
-      clusters: { "0": { known: { osds: { known: { all: 3 } }, header_placements: [ *header-placement ] } } }
+      clusters: { "0": { known: { osds: { known: { all: 3 } }, header_placements: [ { <<: *header-placement, silent: &hanging [ { osd: osd.1 on pve2, knock: { address: "10.0.0.12:6800", asked: any, answer: silence } } ] } ] } } }
+      disks: { scsi1: *no-answer-of-image }
+  - name: osds-silent-since-a-replica-is-dead-or-out-of-reach
+    finds: osds-silent
+    survey:
+      clusters:
+        "0":
+          known: &dead-replica
+            osds: { known: { all: 3 } }
+            header_placements: [ { <<: *header-placement, silent: [ { osd: osd.2 on pve3, knock: { address: "10.0.0.13:6800", asked: any, answer: { failed: { what: connect, errno: 111, message: Connection refused } } } } ] } ]
+      disks: { scsi1: *no-answer-of-image }
+  - name: osds-silent-since-nodown-keeps-a-dead-one-up
+    finds: osds-silent
+    survey:
+      clusters: { "0": { known: { <<: *dead-replica, health: { known: { status: HEALTH_WARN, checks: [ [OSDMAP_FLAGS, "nodown flag(s) set"] ] } } } } }
+      disks: { scsi1: *no-answer-of-image }
+  - name: osds-silent-since-they-do-not-reach-each-other
+    finds: osds-silent
+    survey:
+      clusters:
+        "0":
+          known:
+            health: { known: { status: HEALTH_WARN, checks: [ [PG_AVAILABILITY, "Reduced data availability: 1 pg inactive, 1 pg peering"] ] } }
+            inactive_pools: { known: [ { pool: vms, count: 1, groups: ["pg 2.1f is stuck peering for 2m, current state peering, last acting [1,0,2]"] } ] }
+            osds: { known: { all: 3 } }
+            header_placements: [ { <<: *header-placement, silent: [] } ]
       disks: { scsi1: *no-answer-of-image }
   - name: osds-silent-since-one-that-is-down-has-the-newest-copy
     finds: osds-silent
@@ -1260,7 +1288,7 @@ cases:
     finds: osds-silent
     survey:
       clusters:
-        "0": { known: { osds: { known: { all: 5, down: [osd.4 on pve5] } }, header_placements: [ *header-placement ] } }
+        "0": { known: { osds: { known: { all: 5, down: [osd.4 on pve5] } }, header_placements: [ { <<: *header-placement, silent: *hanging } ] } }
       disks: { scsi1: *no-answer-of-image }
   - name: guest-on-other-node-that-went-off-during-a-backup
     finds: guest-on-other-node
@@ -1326,7 +1354,7 @@ cases:
     finds: osds-silent
     survey:
       clusters:
-        "0": { known: { osds: { known: { all: 4 } }, inactive_pools: { known: [] }, header_placements: [ { <<: *header-placement, osds: [osd.1 on pve2, osd.0 on pve1, osd.2 on pve3, osd.3 on pve4], spread: null } ] } }
+        "0": { known: { osds: { known: { all: 4 } }, inactive_pools: { known: [] }, header_placements: [ { <<: *header-placement, osds: [osd.1 on pve2, osd.0 on pve1, osd.2 on pve3, osd.3 on pve4], spread: null, silent: *hanging } ] } }
       disks: { scsi1: *no-answer-of-image }
   - name: mapping-busy-by-lvm-on-multipath
     finds: mapping-busy

@@ -80,7 +80,8 @@ impl KeyStep {
             }
             Self::AddKey { user, file, .. } => {
                 let user = quoted(format!("client.{user}"));
-                format!("(umask 077; ceph auth get-or-create {user} >>{})", quoted(file))
+                // The file's last line may lack its end.
+                format!("(umask 077; (echo; ceph auth get-or-create {user}) >>{})", quoted(file))
             }
             // Of several equal names in a section the last one holds.
             Self::LeadQemu { user, conf, keyring, .. } => {

@@ -12,7 +12,7 @@ use crate::facts::ceph::mon_reachability::{
     Host, MonReachability, MonitorNames, ResolvedHost, as_pve_takes, is_closed_beside_msgr1,
 };
 use crate::facts::pve::connection::Connection;
-use crate::facts::pve::keyring::{KeyringFacts, move_away, rewrite_command};
+use crate::facts::pve::keyring::{KeyringFacts, move_away, repair_command, rewrite_command};
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::StorageFacts;
 use crate::rbd::findings::guard::rechecked;
@@ -202,7 +202,9 @@ impl Attempt<'_> {
             Some(short) => {
                 let set = Command::new("pvesm").args(["set", &section.id, "--username", short]);
                 let variant = Variant::UsernameWithPrefix { short: short.to_owned() };
-                finding.told_as(variant).commands([rechecked(self.source, [set.display()])])
+                // QEMU looks for the key by the user's name. No guest can start before either step.
+                let steps = [set.display(), format!("{} --yes", repair_command(&section.id))];
+                finding.told_as(variant).commands([rechecked(self.source, steps)])
             }
             None => finding.commands(self.key_commands()),
         })

@@ -1,10 +1,8 @@
 //! Whether the kernel, QEMU and Proxmox VE can use the keys of the storages' users on this node.
 
-use crate::base::command::Command;
 use crate::base::quote::quoted;
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
-use crate::facts::ceph::caps::{Caps, caps_command};
 use crate::facts::ceph::keyring::{ADMIN, KeyType};
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::krbd::key_types;
@@ -90,28 +88,9 @@ fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) ->
     if may_use_librbd(survey, &disks) {
         finding = finding.told_as(Variant::KeyTypeOrLibrbd);
     }
-    let Some(steps) = new_user(storage) else { return Some(finding) };
-    Some(finding.steps(survey.guest.vmid, steps))
-}
-
-/// Commands that give the storage a new user with a key of type aes and the rights of the old one;
-/// client.admin's are narrowed to what RBD needs. The old user keeps its key: a key that is changed
-/// in place stops running guests when the OSDs restart. `None` if the old user's rights are not
-/// known, or if the storage is an external one.
-fn new_user(storage: &StorageFacts) -> Option<[String; 2]> {
-    let StorageFacts { section, connection, caps, .. } = storage;
-    let user = format!("{}-aes", section.id);
-    let of_rbd = || {
-        Caps(["mon", "osd"].map(|service| (service.to_owned(), "profile rbd".to_owned())).into())
-    };
-    let known = caps.as_ref().and_then(Reading::known).cloned();
-    let caps = if connection.user == "admin" { Some(of_rbd()) } else { known };
-    let caps = caps.filter(|_| section.monhost.is_none())?;
-    let create =
-        caps_command(&user, &caps).replacen("auth caps", "auth get-or-create --key_type aes", 1);
-    let keyring = quoted(format!("/etc/pve/priv/ceph/{}.keyring", section.id));
-    let set = Command::new("pvesm").args(["set", &section.id, "--username", &user]);
-    Some([format!("{create} >>{keyring}"), set.display()])
+    // It chooses the type of key that every node of the storage can use.
+    let renew = format!("rbd-preflight keys renew {} --yes", quoted(id));
+    Some(finding.steps(survey.guest.vmid, [renew]))
 }
 
 /// Reports that QEMU cannot find the user's key, because it does not use the keyring that is passed

@@ -3,7 +3,7 @@
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::{activating, silent_osds};
-use crate::facts::ceph::cluster::{ClusterFacts, FULL, InactivePool, Paused};
+use crate::facts::ceph::cluster::{ClusterFacts, FULL, InactivePool, Paused, is_peering};
 use crate::facts::pve::guest::Role;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, RemedyKind, Variant};
@@ -14,13 +14,18 @@ const WOULD_HANG: &str = "the pool is full: the change would wait for room";
 /// Reports a paused cluster, as before a planned power-off. It stays paused until an administrator
 /// unpauses it.
 pub(super) fn paused(facts: &ClusterFacts) -> Option<Finding> {
-    let operations = match facts.health.known()?.paused()? {
+    let health = facts.health.known()?;
+    let operations = match health.paused()? {
         Paused::All => "reads and writes are",
         Paused::Reads => "reads are",
         Paused::Writes => "writes are",
     };
     let finding =
         Finding::new(Code::ClusterPaused, format!("{operations} paused for the whole cluster"));
+    if health.has_flag("nodown") {
+        let commands = ["ceph osd unset nodown", "ceph osd unpause"].map(str::to_owned);
+        return Some(finding.told_as(Variant::PausedWithNodown).commands(commands));
+    }
     Some(finding.commands(["ceph osd unpause".to_owned()]))
 }
 
@@ -132,7 +137,13 @@ pub(super) fn inactive(
         finding = finding.told_as(Variant::ImagesAnswer);
     }
     if !ours.iter().any(|pool| is_stuck(pool)) {
-        return Some(finding);
+        let mut groups = ours.iter().filter_map(|pool| reported(pool)).flat_map(|it| &it.groups);
+        let are_peering = groups.all(|group| is_peering(group));
+        return Some(if are_peering {
+            finding.told_as(Variant::GroupsStayPeering)
+        } else {
+            finding
+        });
     }
     let mut sections = storages.iter().filter_map(|id| survey.storages.get(id));
     let is_local = sections.any(|storage| storage.section.monhost.is_none());

@@ -1,5 +1,9 @@
 //! Explains why an image does not open although the monitors answer, from the placement of its
 //! header object and the OSDs that are down or unresponsive.
+//!
+//! A request waits at the primary OSD of its group also if a replica is dead, or if the OSDs cannot
+//! reach each other. So an OSD is only named if it failed a probe itself. `ceph osd ok-to-stop` is
+//! no safeguard, because it counts a dead OSD that is still marked up.
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading};
@@ -106,19 +110,36 @@ pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) 
         let detail = format!("{evidence}; the monitors answer; {failure}{place}");
         Finding::new(Code::OsdsSilent, detail).fixed_by(RemedyKind::Wait)
     };
-    let by_osds = osds.and_then(|osds| {
-        unfound_object(osds, placement, &new_finding)
-            .or_else(|| osds_down(osds, placement, &new_finding))
-            .or_else(|| osds_out_of_reach(osds, placement, &new_finding))
-            .or_else(|| osds_offer_no_mode(osds, &new_finding))
-    });
+    let others = osds.map_or(&[][..], |osds| &osds.silent);
+    let in_group = placement.and_then(|placement| placement.silent.as_deref());
+    let by_probes = |silent| {
+        let finding = failed_probes(silent, in_group.is_some(), others, &new_finding)?;
+        Some(with_nodown(finding, facts))
+    };
+    let by_osds = osds
+        .and_then(|osds| unfound_object(osds, placement, &new_finding))
+        .or_else(|| by_probes(in_group.filter(|_| !placement.is_some_and(lacks_osds))?))
+        .or_else(|| osds_down(osds?, placement, &new_finding))
+        .or_else(|| by_probes(in_group.unwrap_or(others)))
+        .or_else(|| osds_offer_no_mode(osds?, &new_finding));
     if by_osds.is_some() || activating::is_stuck(facts, &image.pool, true) {
         return by_osds;
     }
-    placement.and_then(|placement| waits_for_osd(facts, placement, &new_finding)).or_else(|| {
-        let evidence = "requests for the image are not answered, although the monitors answer";
-        Some(Finding::of(Variant::ImageSilent, format!("{evidence}; {failure}{place}")))
-    })
+    if in_group.is_some() && placement.is_some_and(|placement| !placement.osds.is_empty()) {
+        let mut finding =
+            new_finding("each OSD of the image's placement group accepts connections");
+        if !others.is_empty() {
+            finding.detail += &format!("; outside that group: {}", listed_probes(others));
+        }
+        return Some(finding.told_as(Variant::NoOsdSilent));
+    }
+    let evidence = "requests for the image are not answered, although the monitors answer";
+    Some(Finding::of(Variant::ImageSilent, format!("{evidence}; {failure}{place}")))
+}
+
+/// Whether the image's placement group has too few OSDs to serve requests.
+fn lacks_osds(placement: &HeaderPlacement) -> bool {
+    placement.spread.as_ref().is_some_and(|spread| placement.osds.len() < spread.min_size)
 }
 
 /// The last writes of an object are on an OSD that is down, and Ceph lets every request for the
@@ -155,10 +176,7 @@ fn osds_down(
     new_finding: &dyn Fn(&str) -> Finding,
 ) -> Option<Finding> {
     let Osds { all, down, noup, .. } = osds;
-    let lacks_osds = placement.is_some_and(|placement| {
-        placement.spread.as_ref().is_some_and(|spread| placement.osds.len() < spread.min_size)
-    });
-    if down.is_empty() || 2 * down.len() < *all && !lacks_osds {
+    if down.is_empty() || 2 * down.len() < *all && !placement.is_some_and(lacks_osds) {
         return None;
     }
     let finding =
@@ -170,26 +188,46 @@ fn osds_down(
     Some(finding.commands(["ceph osd tree".to_owned()]))
 }
 
-/// Reports OSDs that the monitors list as up but this node cannot reach. An OSD that accepts the
-/// connection and then hangs gets different advice.
-fn osds_out_of_reach(
-    osds: &Osds,
-    placement: Option<&HeaderPlacement>,
+/// Reports OSDs that the monitors list as up, but that do not answer this node. `is_of_group`: all
+/// OSDs of the image's placement group were probed, and `silent` are of these. `others` failed the
+/// probes of the whole cluster.
+fn failed_probes(
+    silent: &[SilentOsd],
+    is_of_group: bool,
+    others: &[SilentOsd],
     new_finding: &dyn Fn(&str) -> Finding,
 ) -> Option<Finding> {
-    if osds.silent.is_empty() {
-        return None;
-    }
-    let evidence: Vec<String> =
-        osds.silent.iter().map(|SilentOsd { osd, knock }| format!("{osd}: {knock}")).collect();
-    let finding = new_finding(&evidence.join("; "));
-    if let ([hanging], Some(placement)) = (osds.silent.as_slice(), placement) {
-        let is_awaited = placement.osds.first() == Some(&hanging.osd);
-        if is_awaited && hanging.knock.answer == ProbeAnswer::Silence {
-            return Some(hangs(finding, &hanging.osd));
+    let further = others.iter().filter(|other| silent.iter().all(|one| one.osd != other.osd));
+    let all: Vec<SilentOsd> = silent.iter().chain(further).cloned().collect();
+    let finding = (!silent.is_empty()).then(|| new_finding(&listed_probes(&all)))?;
+    let ([SilentOsd { osd, knock }], true) = (silent, is_of_group) else {
+        return Some(finding.told_as(Variant::OsdsOutOfReach));
+    };
+    let number = osd.trim_start_matches("osd.").split(' ').next().unwrap_or_default();
+    let (osd, number) = (osd.clone(), number.to_owned());
+    Some(match knock.answer {
+        ProbeAnswer::Silence if all.len() == 1 => {
+            let ask = format!("ceph osd ok-to-stop {number}");
+            finding.told_as(Variant::WaitsForOsd { osd, number }).commands([ask])
         }
+        ProbeAnswer::Silence => finding.told_as(Variant::OsdsOutOfReach),
+        // This node cannot tell a dead OSD from one that only it cannot reach.
+        _ => finding.told_as(Variant::OsdOutOfReach { osd, number }),
+    })
+}
+
+fn listed_probes(silent: &[SilentOsd]) -> String {
+    let probes = silent.iter().map(|SilentOsd { osd, knock }| format!("{osd}: {knock}"));
+    probes.collect::<Vec<_>>().join("; ")
+}
+
+/// Adds the flag `nodown`, if it is set, to a finding about OSDs that are marked up but silent.
+fn with_nodown(finding: Finding, facts: &ClusterFacts) -> Finding {
+    if !facts.health.known().is_some_and(|health| health.has_flag("nodown")) {
+        return finding;
     }
-    Some(finding.told_as(Variant::OsdsOutOfReach))
+    let advice = finding.remedy.text.clone();
+    finding.told_as(Variant::OsdsKeptUp { advice }).commands(["ceph osd unset nodown".to_owned()])
 }
 
 fn osds_offer_no_mode(osds: &Osds, new_finding: &dyn Fn(&str) -> Finding) -> Option<Finding> {
@@ -199,34 +237,6 @@ fn osds_offer_no_mode(osds: &Osds, new_finding: &dyn Fn(&str) -> Finding) -> Opt
             (`ms_client_mode`)"
     );
     Some(new_finding(&evidence).told_as(Variant::OsdsOfferNoMode))
-}
-
-/// All requests for the image's header go to one OSD, which is up and does not answer them.
-fn waits_for_osd(
-    facts: &ClusterFacts,
-    placement: &HeaderPlacement,
-    new_finding: &dyn Fn(&str) -> Finding,
-) -> Option<Finding> {
-    let first = placement.osds.first()?;
-    let has_enough = match &placement.spread {
-        Some(spread) => placement.osds.len() >= spread.min_size,
-        // For a rule that cannot be interpreted, as in stretch mode, rely on the monitors' list of
-        // inactive groups.
-        None => {
-            let inactive = facts.inactive_pools.as_ref()?.known()?;
-            inactive.iter().all(|inactive| inactive.pool != placement.image.pool)
-        }
-    };
-    // The primary OSD of an `activating` group is waiting for its peers.
-    let is_served = has_enough && !placement.unfound && activating::count(facts) == 0;
-    is_served.then(|| hangs(new_finding(&format!("{first} is up, but does not answer")), first))
-}
-
-/// `osd`: `osd.1 on pve2`.
-fn hangs(finding: Finding, osd: &str) -> Finding {
-    let number = osd.trim_start_matches("osd.").split(' ').next().unwrap_or_default();
-    let variant = Variant::WaitsForOsd { osd: osd.to_owned(), number: number.to_owned() };
-    finding.told_as(variant).commands([format!("ceph osd ok-to-stop {number}")])
 }
 
 #[cfg(test)]
@@ -259,6 +269,7 @@ mod tests {
                 for (key, value) in change {
                     merge(into.entry(key).or_insert(Value::Null), value);
                 }
+                into.retain(|_, value| !value.is_null());
             }
             (Value::Array(into), change @ Value::Object(_)) => merge(&mut into[0], change),
             (into, change) => *into = change,
@@ -271,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_waits_for_its_first_osd_unless_others_explain_it() {
+    fn an_osd_is_only_blamed_if_it_was_asked_itself() {
         let osds = |osds: Value| {
             let mut known = json!({ "all": 5, "down": [], "silent": [], "noup": false,
                 "only_mode": null });
@@ -291,13 +302,34 @@ mod tests {
             json!([{ "osd": osd, "knock": { "address": "10.0.0.1:6800", "asked": "any",
                 "answer": "silence" } }])
         };
+        let probed = |mut change: Value, silent: Value| {
+            change["header_placements"] = json!({ "silent": silent });
+            change
+        };
+        let refused = |osd: &str| {
+            json!([{ "osd": osd, "knock": { "address": "10.0.0.1:6800", "asked": "any",
+                "answer": { "failed": Failure::errno("connect", 111) } } }])
+        };
+        let (first, replica, far) = ("osd.0 on pve1", "osd.2 on pve3", "osd.4 on pve5");
+        let nodown = json!({ "health": { "unknown": null, "known": { "status": "HEALTH_WARN",
+            "checks": [["OSDMAP_FLAGS", "nodown,noout flag(s) set"]] } } });
+        let two = json!([silent(first)[0], refused(replica)[0]]);
         let both = ["osd.0 on pve1", "osd.1 on pve2"];
         for (change, row, words) in [
-            (json!({}), "WaitsForOsd", "waiting for osd.0 on pve1"),
-            (osds(json!({ "silent": silent("osd.0 on pve1") })), "WaitsForOsd", "osd.0 on pve1"),
+            (json!({}), "ImageSilent", "but the image does not"),
+            (probed(json!({}), json!([])), "NoOsdSilent", "not known which"),
+            (probed(osds(json!({ "silent": silent(far) })), json!([])), "NoOsdSilent", ""),
+            (probed(json!({}), silent(first)), "WaitsForOsd", first),
+            (probed(json!({}), silent(replica)), "WaitsForOsd", replica),
+            (probed(json!({}), refused(replica)), "OsdOutOfReach", replica),
+            (probed(nodown, refused(replica)), "OsdsKeptUp", replica),
+            // No restart while another OSD may be dead and still marked up.
+            (probed(json!({}), two), "OsdsOutOfReach", ""),
+            (probed(osds(json!({ "silent": refused(far) })), silent(first)), "OsdsOutOfReach", ""),
+            (osds(json!({ "silent": silent(first) })), "OsdsOutOfReach", ""),
             (osds(json!({ "silent": silent("osd.4 on pve5") })), "OsdsOutOfReach", ""),
             // One of five is down, and others have taken its place.
-            (osds(json!({ "down": ["osd.4 on pve5"] })), "WaitsForOsd", "osd.0 on pve1"),
+            (probed(osds(json!({ "down": [far] })), json!([])), "NoOsdSilent", ""),
             (osds(json!({ "only_mode": "secure" })), "OsdsOfferNoMode", ""),
             (osds(json!({ "activating": 3 })), "ImageSilent", "but the image does not"),
             // Two of five are down, and the image is on these two.

@@ -206,8 +206,9 @@ fn read_and_send(
             }
             scope.spawn(move || {
                 let images = lock(unread).iter().map(|spec| (*spec).clone()).collect();
-                let placements = read_header_placements(asked, images);
-                send_fact(sender, placements, |facts| &mut facts.header_placements);
+                read_header_placements(asked, images, |placements| {
+                    send_fact(sender, placements, |facts| &mut facts.header_placements);
+                });
             });
             send_fact(sender, Some(osds::probe_osds(asked)), |facts| &mut facts.osds);
         };

@@ -1,9 +1,9 @@
 //! Finds the placement group and OSDs of an image's header (`osd map`), for images that do not open
-//! although the monitors answer. Clients send requests to the group's primary OSD and wait only for
-//! it.
+//! although the monitors answer, and probes each of these OSDs. Clients send requests to the
+//! group's primary OSD, but a request also waits there if another OSD of the group is dead.
 
 use crate::base::reading::{Errno, Failure, Origin};
-use crate::facts::ceph::cluster::{HeaderPlacement, PoolSpread};
+use crate::facts::ceph::cluster::{HeaderPlacement, PoolSpread, SilentOsd};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::crush_tree::{CrushTree, NO_OSD};
 use crate::read::ceph::deadline;
@@ -12,10 +12,11 @@ use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::mon_reachability::PROBE_TIMEOUT;
 use crate::read::ceph::monitors::{self, ask, from_slice, request};
 use crate::read::ceph::objects::header;
-use crate::read::ceph::osds::OsdHosts;
+use crate::read::ceph::osds::{MapOsd, OsdHosts, knock};
 use crate::sys::parallel::{AT_ONCE, for_each};
 use serde::Deserialize;
 use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// `osd map`.
@@ -34,8 +35,9 @@ impl ObjectMapping {
 
 /// `osd dump`.
 #[derive(Deserialize)]
-struct PoolSizes {
+struct PoolsAndOsds {
     pools: Vec<PoolSize>,
+    osds: Vec<MapOsd>,
 }
 
 #[derive(Deserialize)]
@@ -69,6 +71,7 @@ struct CrushStep {
 /// What is the same for all images of the cluster.
 struct ClusterLayout {
     hosts: OsdHosts,
+    osds: Vec<MapOsd>,
     pools: Vec<PoolSize>,
     rules: Vec<CrushRule>,
     tree: CrushTree,
@@ -76,12 +79,23 @@ struct ClusterLayout {
 
 impl ClusterLayout {
     fn read(cluster: &Cluster) -> Result<Self, Failure> {
+        let PoolsAndOsds { pools, osds } = ask(cluster, "osd dump")?;
         Ok(Self {
             hosts: OsdHosts::read(cluster),
-            pools: ask::<PoolSizes>(cluster, "osd dump")?.pools,
+            osds,
+            pools,
             rules: ask(cluster, "osd crush rule dump")?,
             tree: ask(cluster, "osd tree")?,
         })
+    }
+
+    /// Probes these OSDs, all at once. Leaves out one that could not be probed.
+    fn probe(&self, wanted: &BTreeSet<u32>) -> BTreeMap<u32, SilentOsd> {
+        let osds = self.osds.iter().filter(|osd| wanted.contains(&osd.osd));
+        let endpoints = osds.filter_map(|osd| Some((osd.osd, *osd.addresses().first()?)));
+        let endpoints: Vec<_> = endpoints.collect();
+        let probe = |(osd, address)| (osd, knock((self.hosts.name(osd), address)));
+        for_each(endpoints, usize::MAX, probe).into_iter().flatten().collect()
     }
 
     /// `None` unless the pool's CRUSH rule is a single choose step below one root.
@@ -118,8 +132,13 @@ impl ClusterLayout {
 }
 
 /// Asks the monitors where these images' headers are placed. Skips images whose objects respond,
-/// and those that the monitors cannot map.
-pub fn read_header_placements(cluster: &Arc<Cluster>, images: Vec<Spec>) -> Vec<HeaderPlacement> {
+/// and those that the monitors cannot map. `send` gets the placements twice: at once, and again
+/// after their OSDs were probed, for which the time may not suffice.
+pub fn read_header_placements(
+    cluster: &Arc<Cluster>,
+    images: Vec<Spec>,
+    send: impl Fn(Vec<HeaderPlacement>),
+) {
     let find = |image| {
         let object = find_silent_object(cluster, &image)?;
         Some((image, object))
@@ -127,22 +146,37 @@ pub fn read_header_placements(cluster: &Arc<Cluster>, images: Vec<Spec>) -> Vec<
     let silent: Vec<(Spec, String)> =
         for_each(images, AT_ONCE, find).into_iter().flatten().flatten().collect();
     if silent.is_empty() {
-        return Vec::new();
+        return;
     }
-    let Ok(layout) = ClusterLayout::read(cluster) else { return Vec::new() };
+    let Ok(layout) = ClusterLayout::read(cluster) else { return };
     let unfound = monitors::read_groups_with_unfound_objects(cluster).unwrap_or_default();
     let place = |(image, object): (Spec, String)| {
         let mapping = map_object(cluster, &image, &object).ok()?;
-        Some(HeaderPlacement {
-            osds: mapping.osds().map(|osd| layout.hosts.name(osd)).collect(),
+        let acting: Vec<u32> = mapping.osds().collect();
+        let placement = HeaderPlacement {
+            osds: acting.iter().map(|osd| layout.hosts.name(*osd)).collect(),
+            silent: None,
             spread: layout.spread_of(&image.pool),
             unfound: unfound.contains(&mapping.pgid),
             image,
             object,
             group: mapping.pgid,
-        })
+        };
+        Some((placement, acting))
     };
-    silent.into_iter().filter_map(place).collect()
+    let (mut placements, groups): (Vec<_>, Vec<_>) = silent.into_iter().filter_map(place).unzip();
+    send(placements.clone());
+    let probes = layout.probe(&groups.iter().flatten().copied().collect());
+    for (placement, acting) in placements.iter_mut().zip(groups) {
+        placement.silent = silent_among(&acting, &probes);
+    }
+    send(placements);
+}
+
+/// The OSDs of a group that did not answer their probe; `None` if one of them has no probe.
+fn silent_among(acting: &[u32], probes: &BTreeMap<u32, SilentOsd>) -> Option<Vec<SilentOsd>> {
+    let all: Vec<&SilentOsd> = acting.iter().map(|osd| probes.get(osd)).collect::<Option<_>>()?;
+    Some(all.into_iter().filter(|osd| !osd.knock.is_right()).cloned().collect())
 }
 
 pub(super) fn map_object(
@@ -217,6 +251,7 @@ mod tests {
         let rule = json!({ "rule_id": 1, "rule_name": "fast", "steps": steps });
         ClusterLayout {
             hosts: OsdHosts::none(),
+            osds: Vec::new(),
             pools: vec![from_value(pool).unwrap()],
             rules: vec![from_value(rule).unwrap()],
             tree: from_value(tree).unwrap(),

@@ -114,11 +114,12 @@ fn summarize_osds(
     Osds { all: map.osds.len(), down, silent, noup, only_mode: None, activating: None }
 }
 
+/// Probes an OSD. It is only silent if the probe says so.
+pub(super) fn knock((osd, address): (String, SocketAddr)) -> SilentOsd {
+    SilentOsd { osd, knock: probe_monitor(address, Protocol::Any, PROBE_TIMEOUT) }
+}
+
 fn knock_at(endpoints: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {
-    let knock = |(osd, address)| SilentOsd {
-        osd,
-        knock: probe_monitor(address, Protocol::Any, PROBE_TIMEOUT),
-    };
     let all = parallel::for_each(endpoints, usize::MAX, knock).into_iter().flatten();
     all.filter(|osd| !osd.knock.is_right()).collect()
 }

@@ -1,24 +1,19 @@
-//! Queries a cluster's users: which clients are connected as which user, their keys, and the caps
-//! that a storage's user needs.
+//! Queries a cluster's users: which clients are connected as which user, their keys and their caps.
 //!
 //! Each client has a session with one monitor in the quorum. The `sessions` command lists them,
 //! with the same fields from 16.2.15 to 20.2.4, and needs full rights. A monitor that is out of
 //! quorum for more than a few seconds drops its sessions (`Monitor::tick`).
 
-use crate::base::reading::{Errno, Failure, OrFailure, Reading, is_not_permitted};
-use crate::facts::ceph::caps::{Caps, grants, with_pools, words};
-use crate::facts::ceph::pools::PoolName;
+use crate::base::reading::{Failure, OrFailure, Reading};
+use crate::facts::ceph::caps::{Caps, grants, words};
 use crate::facts::pve::connection::Connection;
-use crate::facts::pve::storage::RbdStorage;
 use crate::rbd::address::same_client;
 use crate::read::ceph::caps::{self, admin};
 use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
-use crate::read::ceph::ffi::{Cluster, Pool};
-use crate::read::ceph::image_names::images;
+use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{MonitorAddress, read_own_addresses};
-use crate::read::ceph::objects::HeaderObject;
-use crate::read::ceph::session::{open, open_own};
+use crate::read::ceph::session::{ask, open, open_own};
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use libc::ENOENT;
@@ -103,7 +98,7 @@ pub fn read_users(
 }
 
 /// The overall deadline of a query, as a multiple of the limit for one call.
-const CALLS: u32 = 4;
+pub const CALLS: u32 = 4;
 
 fn ask_all(
     connections: &[Connection],
@@ -319,88 +314,10 @@ fn ask_for_key(
     })
 }
 
-/// Builds the caps that a storage's user needs: for its pool, its data pool, and the pools of its
-/// images' parents and data. The mon and osd caps cover everything that Proxmox VE does with an
-/// image (verified on 20.2.4). The mgr caps allow `ceph rbd task` as well.
-pub fn rights(
-    connection: &Connection,
-    storage: &RbdStorage,
-    limit: Duration,
-) -> Result<Caps, Failure> {
-    let (own, section) = (connection.clone(), storage.clone());
-    let late = Failure::late(format!("look for the parents of the images of {}", storage.id));
-    let places =
-        deadline::answer(limit * CALLS, late, move |_| Places::of(&open(&own, limit)?, &section))?;
-    let places: Vec<(&str, Option<&str>)> =
-        places.iter().map(|(pool, namespace)| (pool.as_str(), namespace.as_deref())).collect();
-    let of =
-        |places: &[_]| with_pools(&Caps::default(), places).0.remove("osd").unwrap_or_default();
-    let all = [("mon", "profile rbd".to_owned()), ("osd", of(&places)), ("mgr", of(&places[..1]))];
-    Ok(Caps(all.map(|(service, caps)| (service.to_owned(), caps)).into()))
-}
-
-/// The pools and namespaces that a storage's images depend on, starting with the storage's own.
-struct Places {
-    found: Vec<PoolName>,
-    seen: BTreeSet<(i64, String, String)>,
-}
-
-impl Places {
-    fn of(cluster: &Arc<Cluster>, storage: &RbdStorage) -> Result<Vec<PoolName>, Failure> {
-        let RbdStorage { pool, namespace, data_pool, .. } = storage;
-        let mut places =
-            Self { found: vec![(pool.clone(), namespace.clone())], seen: BTreeSet::new() };
-        data_pool.iter().for_each(|data| places.add((data.clone(), namespace.clone())));
-        let reached = cluster.pool(pool, namespace.as_deref());
-        let reached = reached.or_failure(format_args!("look into the pool {pool}"))?;
-        let images = images(&reached).or_failure(format_args!("list the images of {pool}"))?;
-        for (name, id) in images {
-            match places.follow(cluster, (&reached, namespace.clone()), &id) {
-                // A deleted image, parent or pool needs no caps, nor does anything reachable only
-                // through it.
-                Err(ENOENT) => {}
-                followed => {
-                    followed.or_failure(format_args!("look for the parent of {pool}/{name}"))?;
-                }
-            }
-        }
-        Ok(places.found)
-    }
-
-    fn add(&mut self, place: PoolName) {
-        let whole = (place.0.clone(), None);
-        if !self.found.contains(&place) && !self.found.contains(&whole) {
-            self.found.push(place);
-        }
-    }
-
-    /// Adds the data pools of an image and its ancestors, and the ancestors' pools. Stops at a pool
-    /// that the user may not read. Errno 2 (ENOENT) if something in the chain is gone.
-    fn follow(
-        &mut self,
-        cluster: &Arc<Cluster>,
-        (pool, mut inside): (&Arc<Pool>, Option<String>),
-        id: &str,
-    ) -> Result<(), Errno> {
-        let (mut pool, mut id) = (pool.clone(), id.to_owned());
-        loop {
-            let header = HeaderObject::of(&pool, &id);
-            match header.data_pool() {
-                Ok(Some(data)) => self.add((cluster.pool_name(data)?, inside.clone())),
-                Ok(None) => {}
-                Err(errno) if is_not_permitted(errno) => return Ok(()),
-                Err(errno) => return Err(errno),
-            }
-            let Some(link) = header.parent()? else { return Ok(()) };
-            if !self.seen.insert((link.pool, link.namespace.clone(), link.image.clone())) {
-                return Ok(());
-            }
-            inside = Some(link.namespace).filter(|name| !name.is_empty());
-            self.add((cluster.pool_name(link.pool)?, inside.clone()));
-            pool = cluster.pool_by_id(link.pool, inside.as_deref())?;
-            id = link.image;
-        }
-    }
+/// The caps of a user that exists.
+pub fn caps_of(administrator: &Connection, user: &str, limit: Duration) -> Result<Caps, Failure> {
+    let (late, user) = (Failure::late(format!("read the caps of client.{user}")), user.to_owned());
+    ask(administrator, limit, late, move |cluster| caps::ask(cluster, &user))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ pub mod command;
 pub mod diagnose;
 pub mod facts;
 pub mod plan;
+pub mod pools;
 pub mod pve_key_migration;
 pub mod read;
 pub mod report;

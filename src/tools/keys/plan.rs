@@ -12,6 +12,16 @@ pub fn names(storage: &RbdStorage) -> impl Iterator<Item = String> {
     })
 }
 
+/// The one of [`names`] that follows the present user's; the first if that is none of them.
+pub fn next_name(storage: &RbdStorage, present: &str) -> String {
+    let plain = own_name(&storage.id);
+    let number = match present.strip_prefix(&plain) {
+        Some("") => Some(1),
+        rest => rest.and_then(|rest| rest.strip_prefix('-')?.parse::<u32>().ok()),
+    };
+    number.map_or_else(|| plain.clone(), |number| format!("{plain}-{}", u64::from(number) + 1))
+}
+
 /// What the names of a storage's own users begin with.
 pub fn own_name(storage: &str) -> String {
     format!("pve-{storage}")

@@ -76,15 +76,19 @@ impl Health {
     /// Which I/O is paused, according to the OSD map flags. The monitors know these even if no OSD
     /// answers.
     pub fn paused(&self) -> Option<Paused> {
-        let (_, summary) = self.checks.iter().find(|(code, _)| code == "OSDMAP_FLAGS")?;
-        let flags = summary.split(' ').next().unwrap_or_default();
-        let has = |flag| flags.split(',').any(|set| set == flag);
-        match (has("pauserd"), has("pausewr")) {
+        match (self.has_flag("pauserd"), self.has_flag("pausewr")) {
             (true, true) => Some(Paused::All),
             (true, false) => Some(Paused::Reads),
             (false, true) => Some(Paused::Writes),
             (false, false) => None,
         }
+    }
+
+    /// Whether this flag of the OSD map is set: `pauserd,pausewr,nodown flag(s) set`.
+    pub fn has_flag(&self, flag: &str) -> bool {
+        let checks = self.checks.iter().filter(|(code, _)| code == "OSDMAP_FLAGS");
+        let lists = checks.filter_map(|(_, summary)| summary.split(' ').next());
+        lists.flat_map(|flags| flags.split(',')).any(|set| set == flag)
     }
 
     fn has(&self, code: &str) -> bool {
@@ -141,7 +145,7 @@ pub struct Osds {
     /// Those that the monitors know to be down: `osd.0 on pve1`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<String>,
-    /// The OSDs that are marked up but do not answer this node.
+    /// The OSDs that are marked up but do not answer this node. One OSD of each host is probed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<SilentOsd>,
     /// Whether the `noup` flag keeps starting OSDs from being marked up.
@@ -180,6 +184,9 @@ pub struct HeaderPlacement {
     /// The OSDs that serve the group: `osd.1 on pve2`. All requests go to the first one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub osds: Vec<String>,
+    /// Those of `osds` that do not answer this node. `None` unless each of them was probed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent: Option<Vec<SilentOsd>>,
     /// The group has objects whose newest copy is on no OSD that is up, as the manager reported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfound: bool,
@@ -283,5 +290,14 @@ impl ClusterFacts {
 
 /// Whether a placement group's state (`activating+degraded`), or a line about it, has that state.
 pub fn is_activating(text: &str) -> bool {
-    text.split([' ', '+', ',']).any(|word| word == "activating")
+    has_state(text, "activating")
+}
+
+/// Like [`is_activating`], for `peering`: the group's OSDs are waiting for each other.
+pub fn is_peering(text: &str) -> bool {
+    has_state(text, "peering")
+}
+
+fn has_state(text: &str, state: &str) -> bool {
+    text.split([' ', '+', ',']).any(|word| word == state)
 }

@@ -405,10 +405,9 @@ advice! {
         "Never change it in place: they would freeze when the OSDs next restart.";
     LeaveKeyAsItIs { why } Anytime
         "{why}, so leave its key as it is.";
-    // The storage switches to the new user only once the key is in place, or guests could not
-    // start.
-    MakeUserElsewhere { create, add, set } Anytime
-        "Run there: `{create}`; copy the file here, and run: `{add} && {set}`";
+    // The second `keys renew` finds the key, and tries the user before it switches the storage.
+    MakeUserElsewhere { create, add, renew } Anytime
+        "Run there: `{create}`; copy the file here, and run: `{add} && {renew}`";
     WriteStorageConf { keyring, storage } Anytime
         "write `[global]` and `keyring = {keyring}` into /etc/pve/priv/ceph/{storage}.conf first";
     // QEMU may find no key between the two steps.

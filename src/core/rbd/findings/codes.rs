@@ -216,8 +216,8 @@ codes! { findings {
             same libraries"
         Anytime
         "Rewrite the keyring so that it contains only the key. If the key is of type aes256k, \
-            install Ceph 19.2.6, 20.2.4 or later on this node, or give the storage a new user with \
-            a key of type aes. Never change the key of a user that running guests use";
+            install Ceph 19.2.6, 20.2.4 or later on this node. Never change the key of a user that \
+            running guests use";
     KeyringRefusedByPve "keyring-refused-by-pve" Blocker {MayStartAnyway}
         "Proxmox VE's own check rejects the storage's keyring, so Proxmox VE cannot use the storage"
         Anytime
@@ -228,9 +228,10 @@ codes! { findings {
         was MapFailed
         "this node's kernel cannot use the type of key that the storage's user has"
         Anytime
-        "Boot Linux 7.0 or later, or give the storage a new user with a key of type aes, which the \
-            monitors have to allow (CVE-2025-30156). Running guests keep using the old user until \
-            their next start or live migration, so leave that user and its key alone until then";
+        "Boot Linux 7.0 or later, or let `rbd-preflight keys renew` give the storage a new user \
+            with a key of type aes, which the monitors have to allow (CVE-2025-30156). Running \
+            guests keep using the old user until their next start or live migration, so leave that \
+            user and its key alone until then";
     CephConfMissing "ceph-conf-missing" Blocker was ClusterAuthFailed
         "the storage's ceph.conf is missing; QEMU and rbd need it too"
         Anytime
@@ -284,8 +285,9 @@ codes! { findings {
         "the cluster's monitors answer, but some or all of its OSDs do not, so the image cannot \
             be read"
         Anytime
-        "Start the OSDs that are down (`systemctl start ceph-osd.target` on their hosts). A \
-            start that is still waiting continues once they are up";
+        "Start the OSDs that are down (`systemctl start ceph-osd.target` on their hosts). If they \
+            are running already, check the network between them (`cluster_network`). A start that \
+            is still waiting continues once they are up";
     MonitorForwarded "monitor-forwarded" Blocker/Unknown was ClusterUnreachable
         "the configured monitor addresses lead to daemons that use other addresses (port \
             forwarding or NAT), so Ceph closes every connection"

@@ -592,16 +592,24 @@ variants! {
     }
     ClusterHealth {
         SlowOsds { osds } Anytime
-            summary "reads and writes are waiting for {osds}: the guest may start, and then hang"
-            remedy "If this does not pass within minutes, check the OSD's disk and log. Restart \
-                the OSD only if `ceph osd ok-to-stop` says that it can be stopped";
+            summary "reads and writes are stuck at {osds}: the guest may start, and then hang"
+            remedy "It is not known which OSD is at fault: a request also waits at a healthy OSD \
+                if another one is slow or out of reach, so do not restart one on suspicion. If \
+                this does not pass within minutes, `ceph tell osd.ID dump_blocked_ops` shows what \
+                the requests are waiting for";
         InsecureKeys Anytime by Manual
             remedy "This does not affect reads or writes. Keys of type aes are in use or allowed, \
                 and \
                 an attacker who has one could create more of them (CVE-2025-30156). Once all \
-                clients support the type aes256k, move them one by one to new users with keys of \
-                that type. Do not change a key that running guests use: their writes would stop at \
-                the next restart of the OSDs";
+                clients support the type aes256k, give each storage a new user with a key of \
+                that type (`rbd-preflight keys` shows how). Do not change a key that running \
+                guests use: their writes would stop at the next restart of the OSDs";
+    }
+    ClusterPaused {
+        PausedWithNodown MadeSure
+            remedy "Make sure that the maintenance is over, and unset the flag `nodown`: while it \
+                is set, dead OSDs are listed as up. Once all OSDs are up again (`ceph osd tree`), \
+                end the pause";
     }
     ClusterFull {
         PoolFullAfterStart Anytime as Warning
@@ -628,6 +636,12 @@ variants! {
                 creation of pg`, and `ceph osd df` shows how many it has. If so, bring back the \
                 OSDs that are out, or raise `mon_max_pg_per_osd`. Otherwise check the network \
                 between the OSDs, and its MTU";
+        GroupsStayPeering Anytime
+            remedy "The OSDs of these groups are waiting for each other (`peering`). That does \
+                not tell which one is at fault, so do not restart one on suspicion. \
+                Check the network between the OSDs (`cluster_network`), and whether all of them \
+                are running. Do not mark an OSD as lost, and do not wipe one: it may have the \
+                only copy of their data";
         // The current device class of the OSDs may be intentional.
         NoOsdForPool { pool, class } MadeSure by Wait
             summary "the CRUSH rule of pool {pool} finds no OSD{class}: nothing in the pool can be \
@@ -672,11 +686,28 @@ variants! {
                 the placement group from it to another OSD (`ceph-objectstore-tool`, export and \
                 import). Never run `mark_unfound_lost` before that: it gives up what was last \
                 written there";
-        WaitsForOsd { osd, number } Anytime by Wait
+        // An hour later it may be healthy, and another one dead.
+        WaitsForOsd { osd, number } JustChecked by Wait
             summary "the image is waiting for {osd}, which does not answer"
             remedy "Check the disk and the log of osd.{number}. If `ceph osd ok-to-stop {number}` \
                 says that it can be stopped, restart it on its host: `systemctl restart \
                 ceph-osd@{number}`";
+        OsdOutOfReach { osd, number } MadeSure by Wait
+            summary "the image needs {osd}, which is marked up but does not answer this node"
+            remedy "Find out on its host whether osd.{number} is running (`systemctl status \
+                ceph-osd@{number}`). If it is, check the firewall and the route from this node, \
+                and do not mark it down. If it is not, or the host is off, start it, or let the \
+                other OSDs take over: `ceph osd down {number}`";
+        NoOsdSilent Anytime by Wait
+            summary "the image does not answer, although its OSDs accept connections; it is not \
+                known which of them is at fault"
+            remedy "Do not restart an OSD on suspicion: a request also waits at a healthy OSD that \
+                cannot reach the others. Check the network between the OSDs (`cluster_network`) \
+                and its MTU; OSDs that are cut off log `heartbeat_check: no reply`. Otherwise \
+                check the disk and the log of each OSD of the placement group";
+        OsdsKeptUp { advice } MadeSure by Wait
+            remedy "The flag `nodown` keeps Ceph from marking dead OSDs down. It is normally set \
+                for maintenance; once that is over, unset the flag. {advice}";
         ImageSilent Anytime by Wait
             summary "the cluster's monitors answer, but the image does not"
             remedy "see `ceph health detail` and `ceph osd tree` for OSDs and placement groups \
@@ -689,7 +720,7 @@ variants! {
             remedy "Check whether the OSDs offer that mode (`ms_service_mode`). `ms_client_mode = \
                 crc secure` in the storage's ceph.conf accepts both modes, as Ceph does by default";
         OsdsOutOfReach Anytime by Wait
-            remedy "check whether these OSDs are running and whether this node can reach their \
+            remedy "Check whether these OSDs are running and whether this node can reach their \
                 ports (6800 and up): a firewall, a route or a cable may be the cause";
     }
     KeyTypeUnsupported {
@@ -697,10 +728,10 @@ variants! {
             summary "this node's kernel probably cannot use the type of key that the storage's \
                 user has";
         KeyTypeOrLibrbd Anytime
-            remedy "Boot Linux 7.0 or later, set `krbd 0` on the storage, or give the storage a \
-                new user with a key of type aes, which the monitors have to allow \
-                (CVE-2025-30156). Running guests keep using the old user until their next start or \
-                live migration, so leave that user and its key alone until then";
+            remedy "Boot Linux 7.0 or later, set `krbd 0` on the storage, or let `rbd-preflight \
+                keys renew` give the storage a new user with a key of type aes, which the monitors \
+                have to allow (CVE-2025-30156). Running guests keep using the old user until their \
+                next start or live migration, so leave that user and its key alone until then";
     }
     QemuKeyMissing {
         KeyringNotInConf { keyring, section, file } Anytime

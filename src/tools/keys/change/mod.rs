@@ -40,6 +40,7 @@ pub fn change_keys(
     intent: Intent,
 ) -> Result<()> {
     let lock = RunLock::of_keys(storage.root)?;
+    let is_undo = intent.undoes.is_some();
     let request = Request {
         journal: &Journal::open(storage.root),
         run,
@@ -48,11 +49,14 @@ pub fn change_keys(
         intent,
         is_owed: false,
     };
-    request.make(|step| judge(storage, step), |permit| make_step(&permit, storage, administrator))
+    request.make(
+        |step| judge(storage, step, is_undo),
+        |permit| make_step(&permit, storage, administrator),
+    )
 }
 
 /// Whether a step can still be made.
-fn judge(storage: &KeyStorage<'_>, step: &KeyStep) -> Result<()> {
+fn judge(storage: &KeyStorage<'_>, step: &KeyStep, is_undo: bool) -> Result<()> {
     has_quorum(storage.root)?;
     match step {
         KeyStep::MoveCopy { user, file, .. } => {
@@ -61,7 +65,7 @@ fn judge(storage: &KeyStorage<'_>, step: &KeyStep) -> Result<()> {
         }
         KeyStep::UseUser { user, .. } => {
             let user = user.as_deref().unwrap_or(ADMIN);
-            storage.try_out(user).context("the storage keeps its present user")?;
+            storage.try_out(user, is_undo).context("the storage keeps its present user")?;
         }
         KeyStep::CreateUser { .. } | KeyStep::AddKey { .. } | KeyStep::LeadQemu { .. } => {}
     }

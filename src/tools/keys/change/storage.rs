@@ -18,8 +18,9 @@ use crate::read::pve::node::all_guests;
 use crate::read::pve::{guest, storage};
 use crate::sys::root::Root;
 use crate::tools::keys::ceph_users::{ClusterUsers, read_users};
+use crate::tools::keys::pools::find_refusal;
 use crate::tools::keys::read::holders;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use std::time::Duration;
 
 pub struct KeyStorage<'a> {
@@ -149,8 +150,10 @@ impl<'a> KeyStorage<'a> {
         has && is_accepted(&self.by(user), &self.keyring, self.limit) != Reading::Known(false)
     }
 
-    /// Checks that the user can read every disk readable now, and that QEMU finds it a valid key.
-    pub fn try_out(&self, user: &str) -> Result<()> {
+    /// Checks that the user can open every disk that opens now, that it can read and write the data
+    /// of the storage's images, and that QEMU finds it a valid key. A user that the storage had
+    /// before (`is_earlier`) needs no rights for images that no guest has.
+    pub fn try_out(&self, user: &str, is_earlier: bool) -> Result<()> {
         let new = self.by(user);
         let is_found = lacking(&self.own).is_some() || lacking(&new).is_none();
         ensure!(is_found, "QEMU does not find the key of client.{user}");
@@ -171,6 +174,10 @@ impl<'a> KeyStorage<'a> {
                 Err(failure) => Some(ImageReading::Unknown(failure.clone())),
             };
             ensure!(!loses_access(old.as_ref(), new), "client.{user} cannot open {spec}");
+        }
+        let only = is_earlier.then(|| specs.into_iter().map(|spec| spec.image).collect());
+        if let Some(refused) = find_refusal(&new, &self.section, only, self.limit)? {
+            bail!("client.{user} is not allowed to {refused}");
         }
         Ok(())
     }

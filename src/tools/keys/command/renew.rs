@@ -8,6 +8,7 @@ use crate::change::quorum::refuse;
 use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli::{self, ChangeOptions};
 use crate::commands::history;
+use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::keyring::{ADMIN, AES, AES256K, KeyType, read_key, type_of};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::RbdDriver;
@@ -23,11 +24,12 @@ use crate::read::pve::storage::allows;
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::process;
 use crate::sys::root::Root;
-use crate::tools::keys::ceph_users::{ClusterUsers, key_of, rights};
+use crate::tools::keys::ceph_users::{ClusterUsers, caps_of, key_of};
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::command::steps::PlannedKeySteps;
 use crate::tools::keys::command::{not_during_migration, read_storage};
-use crate::tools::keys::plan::{names, own_name};
+use crate::tools::keys::plan::{names, next_name, own_name};
+use crate::tools::keys::pools::rights;
 use crate::tools::keys::read::KeyTypeSupport;
 use anyhow::{Context, Result};
 use std::time::Duration;
@@ -42,33 +44,35 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     let users = storage.users()?;
     let connection = users.administrator.as_ref().unwrap_or(&storage.own);
     let caps = rights(connection, &storage.section, storage.limit)?;
-    let new =
-        |user: String, key_type| KeyStep::CreateUser { storage: id.clone(), user, caps, key_type };
-    let Some(administrator) = &users.administrator else {
-        let user = own_name(id);
-        let create =
-            new(user.clone(), None).command().replace("/dev/null", &format!("{user}.keyring"));
-        let set = KeyStep::UseUser { storage: id.clone(), user: Some(user.clone()) }.command();
-        // QEMU must find the new user's key too. `keys repair` arranges that without admin rights.
-        let set = match storage.lead_qemu(&user)? {
-            Some(_) => format!("{set} && rbd-preflight keys repair {id}"),
-            None => set.to_string(),
-        };
-        let add = format!("cat {user}.keyring >>{}", storage.keyring);
-        let how = Advice::MakeUserElsewhere { create, add, set }.text();
-        return refuse(format!(
-            "no user on this node may create users in the cluster of {id}. {how}"
-        ));
-    };
     let key_type = choose_type(&storage, &users)?;
-    let user = user(&storage, administrator, key_type.as_deref())?;
-    let mut steps = vec![new(user.clone(), key_type), add_key(&storage, &user)];
+    let create = |user: &str| KeyStep::CreateUser {
+        storage: id.clone(),
+        user: user.to_owned(),
+        caps: caps.clone(),
+        key_type: key_type.clone(),
+    };
+    let (user, mut steps) = match &users.administrator {
+        Some(administrator) => {
+            let user = user(&storage, administrator, (&caps, key_type.as_deref()))?;
+            let steps = vec![create(&user), add_key(&storage, &user)];
+            (user, steps)
+        }
+        None => {
+            let user = next_name(&storage.section, &storage.own.user);
+            if !storage.has_key(&user) {
+                // What keeps QEMU from the key is said before anybody creates a user.
+                storage.lead_qemu(&user)?;
+                return refuse(how_to_create(&storage, &user, &create(&user)));
+            }
+            (user, Vec::new())
+        }
+    };
     steps.extend(storage.lead_qemu(&user)?);
     steps.push(KeyStep::UseUser { storage: id.clone(), user: Some(user) });
     let plan = PlannedKeySteps {
         storage: &storage,
         steps,
-        administrator: Some(administrator),
+        administrator: users.administrator.as_ref(),
         source: format!("keys renew {}", quoted(id)),
         undoes: None,
         meaning: meaning(&storage) + ".",
@@ -77,6 +81,17 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         print_follow_up(&storage, &run);
     }
     Ok(Exit::Ready)
+}
+
+/// Says how to create the user in a cluster that this node does not administer.
+fn how_to_create(storage: &KeyStorage<'_>, user: &str, step: &KeyStep) -> String {
+    let (id, file) = (&storage.section.id, quoted(format!("{user}.keyring")));
+    let create = step.command().replace("/dev/null", &file);
+    // The keyring's last line may lack its end.
+    let add = format!("(echo; cat {file}) >>{}", quoted(&storage.keyring));
+    let renew = format!("rbd-preflight keys renew {}", quoted(id));
+    let how = Advice::MakeUserElsewhere { create, add, renew }.text();
+    format!("no user on this node may create users in the cluster of {id}. {how}")
 }
 
 /// Returns the step that adds a user's key to the storage's own keyring.
@@ -104,14 +119,15 @@ fn print_follow_up(storage: &KeyStorage<'_>, run: &RunId) {
 fn user(
     storage: &KeyStorage<'_>,
     administrator: &Connection,
-    key_type: Option<&str>,
+    (caps, key_type): (&Caps, Option<&str>),
 ) -> Result<String> {
     let key = |user: &str| key_of(administrator, user, storage.limit);
     if let Some(user) = unfinished(&history::read_runs(storage.root)?, storage) {
-        // An earlier release may have created its key with the older key type.
-        let fits =
-            key(&user)?.is_none_or(|key| key_type != Some(AES256K) || type_of(&key.0).is_aes256k());
-        if fits {
+        // The storage may need other pools or another type of key by now.
+        let Some(key) = key(&user)? else { return Ok(user) };
+        let is_of_type = |wanted| (wanted == AES256K) == type_of(&key.0).is_aes256k();
+        if key_type.is_none_or(is_of_type) && caps_of(administrator, &user, storage.limit)? == *caps
+        {
             return Ok(user);
         }
     }
