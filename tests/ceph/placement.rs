@@ -151,15 +151,16 @@ fn kill_replica(node: &Node, vmid: u32) -> (Value, String) {
     let object = format!("rbd_id.vm-{vmid}-disk-0");
     let map = node.lab.ceph(&["osd", "map", "rbd", &object, "--format", "json"]);
     let map: Value = serde_json::from_str(&map).unwrap();
-    // Not osd.0: it is the first of its address, which is probed in any case.
+    // Not osd.0, whose files in the lab have other names.
     let replicas = map["acting"].as_array().unwrap()[1..].iter();
     let dead = replicas.filter_map(Value::as_u64).max().unwrap();
     let pid = std::fs::read_to_string(node.lab.directory().join(format!("run/osd.{dead}.pid")));
     succeed(Command::new("kill").args(["-KILL", pid.unwrap().split_whitespace().next().unwrap()]));
     let mut report = Value::Null;
+    // Until then, the image may only wait for an object in another group.
     wait_until("the primary's lease has run out", Duration::from_secs(120), || {
         report = node.check(vmid);
-        codes(&report).contains(&"osds-silent".to_owned())
+        report.to_string().contains(&format!("{object} is in placement group"))
     });
     let (summary, _) = why_stopped(&report, "osds-silent");
     assert!(summary.contains(&format!("osd.{dead} on pve{}", dead + 1)), "{report:#}");

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// The maximum number of OSDs to probe, one per host.
+/// The maximum number of OSDs to probe.
 const MAX_PROBED_OSDS: usize = 32;
 
 /// `osd dump`.
@@ -85,7 +85,7 @@ struct OsdMetadata {
     hostname: Option<String>,
 }
 
-/// Reads the OSD map and probes one OSD on each host.
+/// Reads the OSD map and probes the OSDs that are up; if they are many, one of each host first.
 pub fn probe_osds(cluster: &Cluster) -> Reading<Osds> {
     let map = ask::<OsdMap>(cluster, "osd dump");
     let hosts = OsdHosts::read(cluster);
@@ -104,11 +104,10 @@ fn summarize_osds(
     let name = |osd: &MapOsd| hosts.name(osd.osd);
     let (up, down): (Vec<&MapOsd>, Vec<&MapOsd>) = map.osds.iter().partition(|osd| osd.up == 1);
     let mut seen = BTreeSet::new();
-    let endpoints = up.into_iter().filter_map(|osd| {
-        let address = *osd.addresses().first()?;
-        seen.insert(address.ip()).then(|| (name(osd), address))
-    });
-    let silent = knock_at(endpoints.take(MAX_PROBED_OSDS).collect());
+    let endpoints = up.into_iter().filter_map(|osd| Some((name(osd), *osd.addresses().first()?)));
+    let (first, rest): (Vec<_>, Vec<_>) =
+        endpoints.partition(|(_, address)| seen.insert(address.ip()));
+    let silent = knock_at(first.into_iter().chain(rest).take(MAX_PROBED_OSDS).collect());
     let noup = map.flags.split(',').any(|flag| flag == "noup");
     let down = down.into_iter().map(name).collect();
     Osds { all: map.osds.len(), down, silent, noup, only_mode: None, activating: None }
@@ -130,7 +129,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn osds_are_told_with_their_hosts_and_one_of_each_host_is_knocked_at() {
+    fn osds_are_told_with_their_hosts_and_one_of_each_host_is_knocked_at_first() {
         let osd = |osd: u32, up: u8, host: u8| {
             let addr = format!("10.0.0.{host}:680{osd}");
             json!({ "osd": osd, "up": up, "public_addrs": { "addrvec": [{ "addr": addr }] } })
@@ -153,6 +152,7 @@ mod tests {
         );
         assert_eq!((all, noup), (5, true));
         assert_eq!(down, ["osd.3 on pve3", "osd.4"]);
-        assert_eq!(doors, ["osd.0 on pve1, 10.0.0.1:6800", "osd.2, 10.0.0.2:6802"]);
+        let first = ["osd.0 on pve1, 10.0.0.1:6800", "osd.2, 10.0.0.2:6802"];
+        assert_eq!(doors, [&first[..], &["osd.1, 10.0.0.1:6801"]].concat());
     }
 }

@@ -145,7 +145,7 @@ pub struct Osds {
     /// Those that the monitors know to be down: `osd.0 on pve1`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<String>,
-    /// The OSDs that are marked up but do not answer this node. One OSD of each host is probed.
+    /// The OSDs that are marked up but do not answer this node. Of many, only some are probed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<SilentOsd>,
     /// Whether the `noup` flag keeps starting OSDs from being marked up.
