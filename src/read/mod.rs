@@ -9,6 +9,7 @@ pub mod disabled_features;
 pub mod exclusive_open;
 pub mod fsids;
 pub mod gather;
+pub mod guest_caches;
 pub mod keyring;
 pub mod krbd;
 mod krbd_map_options;

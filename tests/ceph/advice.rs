@@ -628,25 +628,27 @@ fn a_migration_is_finished() {
     node.assert_healthy(vmid);
 }
 
+/// Sets or clears the feature `dirty-cache`, as librbd does while it uses a persistent write log.
+pub fn set_dirty_cache(node: &Node, spec: &str, is_set: bool) {
+    const SET_FEATURE: &str = "import rados, struct, sys\n\
+        cluster = rados.Rados(conffile=sys.argv[1], rados_id='admin')\ncluster.connect()\n\
+        pool, *namespace, _ = sys.argv[2].split('/')\n\
+        place = cluster.open_ioctx(pool)\nplace.set_namespace(''.join(namespace))\n\
+        bits = struct.pack('<QQ', int(sys.argv[4]), 0x800)\n\
+        place.execute('rbd_header.' + sys.argv[3], 'rbd', 'set_features', bits)\n";
+    let id = node.lab.rbd_json(&["info", spec])["id"].as_str().unwrap().to_owned();
+    let mut python = Command::new("/usr/bin/python3");
+    let bits = if is_set { "2048" } else { "0" };
+    python.args(["-c", SET_FEATURE, &node.lab.conf(), spec, &id, bits]);
+    let ran = Ran::of(python);
+    assert_eq!(ran.code, 0, "{ran:?}");
+}
+
 /// Fakes the state that librbd leaves (`src/librbd/cache/pwl`), because Debian does not build the
 /// plugin. The test therefore shows that the command is valid, but not that it flushes a cache.
 fn a_persistent_cache_elsewhere_is_named() {
-    const SET_FEATURE: &str = "import rados, struct, sys\n\
-        cluster = rados.Rados(conffile=sys.argv[1], rados_id='admin')\ncluster.connect()\n\
-        bits = struct.pack('<QQ', int(sys.argv[3]), 0x800)\n\
-        cluster.open_ioctx('rbd').execute('rbd_header.' + sys.argv[2], 'rbd', 'set_features', \
-        bits)\n";
     let (node, vmid, spec) = healthy();
-    let id = node.lab.rbd_json(&["info", &spec])["id"].as_str().unwrap().to_owned();
-    let feature = |bits: &str| {
-        let mut python = Command::new("/usr/bin/python3");
-        let ran = Ran::of({
-            python.args(["-c", SET_FEATURE, &node.lab.conf(), &id, bits]);
-            python
-        });
-        assert_eq!(ran.code, 0, "{ran:?}");
-    };
-    feature("2048");
+    set_dirty_cache(&node, &spec, true);
     let report = node.check(vmid);
     assert_eq!(
         finding(&report, "unwritten-cache")["severity"],
@@ -678,7 +680,7 @@ fn a_persistent_cache_elsewhere_is_named() {
         node.assert_healthy(vmid);
         node.lab.rbd(&["image-meta", "remove", &spec, key]);
     }
-    feature("0");
+    set_dirty_cache(&node, &spec, false);
 }
 
 fn a_clone_is_flattened() {

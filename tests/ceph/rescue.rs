@@ -1,6 +1,8 @@
 //! `rescue` gives a running guest with librbd disks new Ceph clients. The guest is tests/lab/guest:
 //! it writes numbered, checksummed records, flushes them, and logs every I/O error it sees.
 
+mod caches;
+
 use super::advice::{paste, paste_too_late, steps_of};
 use super::watch::Watcher;
 use crate::common::guest::{Started, TOOLS, USUAL};
@@ -47,29 +49,40 @@ impl Guest {
         prepare: impl Fn(&Node, &str),
     ) -> Self {
         let vmid = new_vmid();
-        let rom = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
-        succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
+        // A storage on another pool than `rbd` has that pool's name.
+        let pool = if storage.starts_with("pool") { storage } else { "rbd" };
         let images: Vec<String> =
-            (0..disks).map(|disk| format!("rbd/vm-{vmid}-disk-{disk}")).collect();
-        let efi = format!("rbd/vm-{vmid}-efi");
+            (0..disks).map(|disk| format!("{pool}/vm-{vmid}-disk-{disk}")).collect();
+        let efi = format!("{pool}/vm-{vmid}-efi");
         node.image(&efi, DEFAULT);
         let mut config = format!(
             "name: db\nbios: ovmf\nefidisk0: {storage}:vm-{vmid}-efi,efitype=4m,size=528K\n"
         );
-        for (disk, image) in images.iter().enumerate() {
+        let errors = if how.errors == "stop" { ",werror=stop,rerror=stop" } else { "" };
+        for ((disk, image), cache) in images.iter().enumerate().zip(how.cache.split(',').cycle()) {
             node.image(image, DEFAULT);
             prepare(&node, image);
-            config += &format!("scsi{disk}: {storage}:vm-{vmid}-disk-{disk},size=8M\n");
+            let options = format!("size=8M,cache={cache}{errors}");
+            config += &format!("scsi{disk}: {storage}:vm-{vmid}-disk-{disk},{options}\n");
         }
         node.vm(vmid, &config);
+        let guest = Self { node, vmid, images, efi };
+        guest.boot(storage, how);
+        guest
+    }
+
+    /// Starts QEMU, and waits until the guest writes.
+    fn boot(&self, storage: &str, how: Started) {
+        let Self { node, vmid, images, efi } = self;
+        let rom = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
+        succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
         // Build the image path the way Proxmox VE passes it to QEMU
         // (`PVE::Storage::RBDPlugin::path`).
         let file = |path: &str| node.path(path).display().to_string();
         let cluster = match storage {
-            FAR => format!(
-                "mon_host={}:auth_client_required=cephx",
-                monitor(&node).replace(':', "\\:")
-            ),
+            FAR => {
+                format!("mon_host={}:auth_client_required=cephx", monitor(node).replace(':', "\\:"))
+            }
             _ => format!("conf={}", file("/etc/pve/ceph.conf")),
         };
         let keyring = file(&format!("/etc/pve/priv/ceph/{storage}.keyring"));
@@ -84,16 +97,14 @@ impl Guest {
             .arg(vmid.to_string())
             .arg(&rom)
             .args([form, cache, errors]);
-        qemu.arg(format!("efidisk0={}", url(&efi))).args(images.iter().map(url));
+        qemu.arg(format!("efidisk0={}", url(efi))).args(images.iter().map(url));
         succeed(&mut qemu);
-        let guest = Self { node, vmid, images, efi };
-        let process = format!("/proc/{}", guest.pid().unwrap());
-        std::os::unix::fs::symlink(&process, guest.node.path(&process)).unwrap();
+        let process = format!("/proc/{}", self.pid().unwrap());
+        std::os::unix::fs::symlink(&process, node.path(&process)).unwrap();
         // The test guest never uses the EFI disk, but real firmware writes to it at every boot.
         let write = json!({ "command-line": "qemu-io drive-efidisk0 \"write 0 4k\"" });
-        assert_eq!(guest.ask("human-monitor-command", write), "");
-        guest.writes_on();
-        guest
+        assert_eq!(self.ask("human-monitor-command", write), "");
+        self.writes_on();
     }
 
     /// Starts a guest on a private cluster that can be paused. The guest's requests time out while
@@ -228,10 +239,16 @@ impl Guest {
     }
 
     pub fn assert_records(&self) {
+        assert_eq!(self.faulty_records(), [""; 0]);
+    }
+
+    /// Returns a line for each error that the guest has seen, and each record that is missing.
+    fn faulty_records(&self) -> Vec<String> {
         let log = self.log();
         let boots: Vec<&str> = log.lines().filter_map(|line| line.strip_prefix("boot ")).collect();
         assert_eq!(boots.len(), 1, "{log}");
-        assert!(!log.contains("error"), "{log}");
+        let mut faults: Vec<String> =
+            log.lines().filter(|line| line.contains("error")).map(str::to_owned).collect();
         for (image, flushed) in self.images.iter().zip(self.flushed()) {
             let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(unique("records"));
             self.node.lab.rbd(&["export", "--no-progress", image, file.to_str().unwrap()]);
@@ -240,9 +257,13 @@ impl Guest {
                 .arg(format!("{TOOLS}/records.py"))
                 .arg(&file)
                 .args([boots[0], &flushed.to_string()]);
-            succeed(&mut records);
+            let ran = Ran::of(records);
+            if ran.code != 0 {
+                faults.push(format!("{image}: {}{}", ran.stdout.replace('\n', "; "), ran.stderr));
+            }
             std::fs::remove_file(file).unwrap();
         }
+        faults
     }
 }
 

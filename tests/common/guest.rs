@@ -8,7 +8,7 @@ pub const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/guest");
 pub struct Started {
     /// `blockdev` or `drive`.
     pub form: &'static str,
-    /// `none` or `writeback`.
+    /// The cache mode of all disks, or one for each with commas between them.
     pub cache: &'static str,
     /// `stop` or `default`.
     pub errors: &'static str,

@@ -108,6 +108,11 @@ impl Lab {
         Self { directory, own: Some(own) }
     }
 
+    /// Returns a handle for another node on this lab. It must not outlive a private lab.
+    pub fn borrowed(&self) -> Self {
+        Self { directory: self.directory.clone(), own: None }
+    }
+
     /// The lab's directory: `ceph.conf`, `keyring.USER`, `run/`, `log/`.
     pub fn directory(&self) -> &Path {
         &self.directory

@@ -21,6 +21,8 @@ pieces:
     spread: &spread { size: 3, min_size: 2, rule: replicated_rule, root: default, bucket: host, buckets: 3, osds: 3 }
   no-answer: &no-answer { known: null, unknown: { what: connect to Ceph as client.admin, errno: 110, message: Connection timed out } }
   io-error: &io-error { known: null, unknown: { what: read the watchers of vms/vm-516-disk-1, errno: 5, message: Input/output error } }
+  # Neither disk of a paused guest has a write cache.
+  drives: &drives [ &librbd-drive { key: scsi0, driver: librbd, uncached: true, has_written: false }, &krbd-drive { key: scsi1, driver: krbd, uncached: true, has_written: true } ]
   # pve2's QEMU, which has guest 516 open, and its lock.
   watcher: &watcher { address: "10.0.0.12:0/1794231507", client: 804512, cookie: 94560938201088 }
   lock: &lock
@@ -622,7 +624,7 @@ cases:
       node:
         running: { known: true }
         kernel: { mappings: { known: [*mapping] } }
-        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1] } }
+        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1], drives: *drives } }
       disks: { scsi1: { linked_device: rbd0, reading: { found: { lock: *own-lock } } } }
   - name: disk-dead-of-a-guest-that-will-pause
     finds: disk-dead
@@ -631,14 +633,23 @@ cases:
       node:
         running: { known: true }
         kernel: { mappings: { known: [*mapping] } }
-        qemu: { known: { status: running, pausing: [scsi1] } }
+        qemu: { known: { status: running, pausing: [scsi1], drives: *drives } }
+      disks: { scsi1: { linked_device: rbd0 } }
+  - name: disk-dead-with-a-write-cache
+    finds: disk-dead
+    survey:
+      clusters: { "0": { known: { blocklist: { known: [*fenced] } } } }
+      node:
+        running: { known: true }
+        kernel: { mappings: { known: [*mapping] } }
+        qemu: { known: { status: running, pausing: [scsi1], drives: [ *librbd-drive, { <<: *krbd-drive, uncached: false } ] } }
       disks: { scsi1: { linked_device: rbd0 } }
   - name: disk-dead-of-qemus-own-client
     finds: disk-dead
     survey:
       clusters: { "0": { known: { blocklist: { known: [ { address: "10.0.0.12:0/1794231507", until: "2026-11-23T06:00:00.000000+0000", range: false } ] } } } }
-      node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi0: failed }, pausing: [scsi0] } } }
-      disks: { scsi0: { unwatched_for: 25, reading: { found: { lock: *lock } } } }
+      node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi0: failed }, pausing: [scsi0], drives: *drives } } }
+      disks: { scsi0: { librbd_cache: { known: null }, unwatched_for: 25, reading: { found: { lock: *lock } } } }
   - name: disk-dead-without-a-watch
     finds: disk-dead
     survey:
@@ -660,7 +671,7 @@ cases:
       node:
         running: { known: true }
         kernel: { mappings: { known: [*mapping] } }
-        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1] } }
+        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1], drives: *drives } }
       disks: { scsi1: { linked_device: rbd0, unwatched_for: 25 } }
   - name: device-path-taken
     survey:
@@ -872,11 +883,25 @@ cases:
     survey: { node: { running: { known: true } } }
   - name: guest-paused
     survey:
-      node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1] } } }
+      node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1], drives: *drives } } }
   - name: guest-paused-without-space
     finds: guest-paused
     survey:
-      node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi1: nospace }, pausing: [scsi1] } } }
+      node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi1: nospace }, pausing: [scsi1], drives: *drives } } }
+  - name: guest-paused-with-a-write-cache
+    finds: guest-paused
+    survey:
+      node:
+        running: { known: true }
+        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1], drives: [ { <<: *librbd-drive, has_written: true }, *krbd-drive ] } }
+      disks: { scsi0: { librbd_cache: { known: by_pool } } }
+  - name: guest-paused-with-an-unknown-cache
+    finds: guest-paused
+    survey:
+      node:
+        running: { known: true }
+        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1], drives: [ { <<: *librbd-drive, has_written: true }, *krbd-drive ] } }
+      disks: { scsi0: { librbd_cache: { unknown: { what: read librbd's cache settings, errno: 110, message: Connection timed out } } } }
   - name: guest-paused-too-late-to-rescue
     finds: guest-paused
     survey:
@@ -884,7 +909,7 @@ cases:
       node:
         running: { known: true }
         kernel: { mappings: { known: [*mapping] } }
-        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1] } }
+        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1], drives: *drives } }
       disks: { scsi1: { linked_device: rbd0, reading: { found: { lock: *own-lock } } } }
   - name: guest-paused-and-changed-by-others
     finds: guest-paused

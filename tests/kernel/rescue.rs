@@ -35,11 +35,22 @@ impl<'a> Guest<'a> {
 
     /// Starts a guest with one disk on each of these storages.
     fn start_on(kernel: &'a Kernel, storages: &[&'static Storage], how: Started) -> Self {
+        Self::start_prepared(kernel, storages, how, |_| ())
+    }
+
+    /// Like `start_on`, but calls `prepare` on each disk before it is mapped.
+    fn start_prepared(
+        kernel: &'a Kernel,
+        storages: &[&'static Storage],
+        how: Started,
+        prepare: impl Fn(&Disk),
+    ) -> Self {
         let node = kernel.node(1);
         let rom = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
         succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
         let (vmid, disks) = node
             .guest_with(&storages.iter().map(|storage| (*storage, DEFAULT)).collect::<Vec<_>>());
+        disks.iter().for_each(prepare);
         let mapped: Vec<Disk> = disks.iter().filter(|disk| is_mapped(disk)).cloned().collect();
         assert!(node.pve_start(&mapped).iter().all(|code| *code == 0));
         let device = |disk: &Disk| match is_mapped(disk) {
@@ -413,6 +424,88 @@ fn a_guest_whose_cluster_was_silent_is_resumed_by_the_unit() {
         units::assert_watches(&node);
         guest.assert_whole();
         node.crash();
+    });
+}
+
+/// Cuts the guest off first, so that its last writes never reach an OSD. Then the client of its
+/// first disk is fenced, or its requests time out. Returns whether `rescue` has saved the guest;
+/// either way, the images have all records that it has seen flushed.
+fn is_saved(
+    kernel: &Kernel,
+    storages: &[&'static Storage],
+    cache: &'static str,
+    fence: bool,
+) -> bool {
+    let prepare = |disk: &Disk| {
+        // The kernel ignores it, and a guest with krbd disks is saved all the same.
+        if is_mapped(disk) {
+            kernel.rbd(&["config", "image", "set", &disk.spec(), "rbd_cache", "true"]);
+        }
+        if !fence {
+            let option = ["conf_rbd_default_map_options", "osd_request_timeout=20"];
+            kernel.rbd(&["image-meta", "set", &disk.spec(), option[0], option[1]]);
+        }
+    };
+    let form = forms(kernel).last().unwrap();
+    let guest = Guest::start_prepared(kernel, storages, Started { form, cache, ..USUAL }, prepare);
+    let client = kernel.watchers(&guest.disks[0]).remove(0);
+    let is_paused = || {
+        // With `unsafe` no write waits for the device, so only a read can fail.
+        if cache == "unsafe" {
+            guest.node.run(&format!("blockdev --flushbufs {}", guest.node.device(&guest.disks[0])));
+        }
+        guest.status() == "io-error"
+    };
+    kernel.ceph(&["osd", "set", "pause"]);
+    match fence {
+        true => kernel.blocklist(&client),
+        false => wait_until("a request to time out", SOON, is_paused),
+    }
+    kernel.ceph(&["osd", "unset", "pause"]);
+    wait_until("the guest to be paused", SOON, is_paused);
+    if !fence {
+        wait_until("the client to watch again", SOON, || guest.clients().contains(&client));
+    }
+    let ran = guest.rescue();
+    let fault = if fence { "fence" } else { "timeout" };
+    say(&format!("cache={cache}, {fault}: exit {} {}", ran.code, ran.stderr.trim()));
+    if ran.code == 0 {
+        guest.assert_saved();
+    } else {
+        assert!(ran.code == 4 && ran.stderr.contains("cache mode"), "{ran:#?}");
+        assert_eq!(guest.status(), "io-error");
+    }
+    // `unsafe` ignores flushes, so even a restart loses writes.
+    if ran.code != 0 && cache == "unsafe" {
+        guest.end()
+    } else {
+        guest.assert_whole()
+    }
+    ran.code == 0
+}
+
+/// Every cache mode but two puts the host's page cache above the device.
+#[test]
+#[ignore = "by hand"]
+fn a_guest_with_a_page_cache_is_refused_and_the_others_lose_no_record() {
+    on_the_kernel(|kernel| {
+        for cache in ["none", "directsync", "writeback", "writethrough", "unsafe"] {
+            for fence in [true, false] {
+                let is_direct = matches!(cache, "none" | "directsync");
+                assert_eq!(is_saved(kernel, &[KRBD], cache, fence), is_direct, "{cache} {fence}");
+            }
+        }
+    });
+}
+
+/// Only the first disk is fenced, and only the second one can have a cache.
+#[test]
+#[ignore = "by hand"]
+fn the_cache_of_a_disk_with_the_other_driver_counts_too() {
+    on_the_kernel(|kernel| {
+        assert!(is_saved(kernel, &[KRBD, LIBRBD], "none", true));
+        assert!(!is_saved(kernel, &[KRBD, LIBRBD], "none,writeback", true));
+        assert!(!is_saved(kernel, &[LIBRBD, KRBD], "none,writeback", true));
     });
 }
 

@@ -163,6 +163,7 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
             "sys",
             "journal",
             "legacy::lock_files",
+            "read::guest_caches",
             "read::unwatched_since",
             "tools::watch::mailer",
         ],

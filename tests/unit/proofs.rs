@@ -207,6 +207,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
         "PauseAndRescue",
         Test("ceph/rescue", "a_guest_whose_variables_alone_are_fenced_is_paused_and_saved"),
     ),
+    ("PausedWithUnknownCache", Nowhere(ONLY_SHOWS)),
     ("RescueUntil", Test("ceph/rescue", "the_finding_says_until_when_a_rescue_is_possible")),
     (
         "TooLateToRescue",
@@ -445,6 +446,13 @@ pub const PROOFS: &[(&str, Proof)] = &[
     (
         "PauseOnError",
         Test("ceph/attach", "disks_are_told_to_pause_the_guest_and_keep_their_other_options"),
+    ),
+    (
+        "TurnCachesOff",
+        Test(
+            "ceph/rescue/caches",
+            "a_cache_is_named_in_advance_and_counts_until_the_guest_is_restarted",
+        ),
     ),
     ("RenewQemu", Nowhere("there is no other QEMU here")),
     ("UpgradeQemu", Nowhere("there is no other QEMU here")),

@@ -1,16 +1,16 @@
 //! Which steps a rescue takes and when it refuses, given a survey and QEMU's block graph. These
 //! tests need neither Ceph nor QEMU.
 
-use rbd_preflight::change::steps::disk_swap::{QemuDrive, Reopen};
+use rbd_preflight::change::steps::disk_swap::Reopen;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::rbd::action::{Action, Change};
 use rbd_preflight::rbd::spec::Spec;
+use rbd_preflight::read::pve::qemu_block_graph::{BlockJob, QemuBlockGraph, QemuDrive};
 use rbd_preflight::settings::Settings;
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::tools::rescue::plan::{
     Instead, NewClient, RescueRefusal, RescueStep, Scene, steps, unlocked,
 };
-use rbd_preflight::tools::rescue::qemu_block_graph::{BlockJob, QemuBlockGraph};
 use serde_json::{Value, json};
 
 const DEAD: &str = "10.0.0.11:0/492268007";
@@ -91,7 +91,9 @@ impl Case {
             pauses: true,
             errors: 3,
             has_written: Some(true),
+            has_failed: false,
         };
+        survey["disks"][0]["librbd_cache"] = json!({ "known": null });
         survey["disks"][0]["reading"]["found"]["watchers"] = watchers(&[(LIVING, OWN)]);
         survey["disks"][0]["reading"]["found"]["lock"] = lock_of(LIVING, OWN);
         let own = QemuDrive {
@@ -324,8 +326,8 @@ fn what_is_not_safe_is_refused() {
             case.survey["storages"]["ceph-krbd"]["caps"] = json!({ "known": { "mon": "allow r" } });
         }),
         ("cache mode", Instead::Restart, |case| case.machine.drives[0].uncached = Some(false)),
-        ("shows no such disk", Instead::Migrate, |case| case.machine.drives.clear()),
-        ("not known, since it was added", Instead::Restart, |case| {
+        ("does not show its cache mode", Instead::Restart, |case| case.machine.drives.clear()),
+        ("does not show its cache mode", Instead::Restart, |case| {
             case.machine.drives[0].uncached = None
         }),
         ("TPM", Instead::Migrate, |case| case.survey["disks"][1]["role"] = json!("tpm")),
@@ -522,4 +524,103 @@ fn a_disk_that_qemu_opens_itself_is_left_alone_where_that_is_not_safe() {
         change(&mut case);
         case.assert_refused(words, instead);
     }
+}
+
+/// All clients are alive, and a request has timed out.
+fn timed_out() -> Case {
+    let mut case = Case::new();
+    case.survey["clusters"][0]["known"]["blocklist"] = json!({ "known": [] });
+    case.disk()["watchers"] = watchers(&[(DEAD, 1)]);
+    case
+}
+
+#[test]
+fn after_an_error_any_cache_forbids_the_resume_whichever_disk_has_failed() {
+    type Change = fn(&mut Case);
+    fn librbd(case: &mut Case, cache: Value) {
+        case.survey["disks"][0]["librbd_cache"] = cache;
+    }
+    let caches: [(&str, Instead, Change); 9] = [
+        ("cache mode is", Instead::Restart, |case| case.machine.drives[0].uncached = Some(false)),
+        ("cache mode is", Instead::Restart, |case| case.machine.drives[1].uncached = Some(false)),
+        ("does not show", Instead::Restart, |case| case.machine.drives[1].uncached = None),
+        ("its image has", Instead::Restart, |case| librbd(case, json!({ "known": "by_image" }))),
+        ("its pool has", Instead::Restart, |case| librbd(case, json!({ "known": "by_pool" }))),
+        ("write log", Instead::Restart, |case| librbd(case, json!({ "known": "persistent" }))),
+        ("on earlier", Instead::Restart, |case| librbd(case, json!({ "known": "earlier" }))),
+        ("were not read", Instead::Again, |case| librbd(case, json!(null))),
+        ("error 110", Instead::Again, |case| {
+            librbd(case, json!({ "unknown": { "what": "read it", "errno": 110, "message": "no" } }))
+        }),
+    ];
+    for (words, instead, change) in caches {
+        for mut case in
+            [timed_out(), Case::new(), Case::of_librbd(), Case::new().mapped(false, true)]
+        {
+            assert!(case.words().contains(&RESUME.to_owned()));
+            change(&mut case);
+            case.assert_refused(words, instead);
+            // A live migration would lose the same writes.
+            case.machine.version = (7, 1);
+            case.assert_refused(words, instead);
+        }
+    }
+}
+
+#[test]
+fn a_cache_that_cannot_have_lost_a_write_does_not_count() {
+    type Change = fn(&mut Case);
+    let harmless: [Change; 4] = [
+        |case| case.machine.drives[1].has_written = Some(false),
+        |case| case.survey["disks"][0]["read_only"] = json!(true),
+        |case| case.survey["disks"][0]["role"] = json!("efi"),
+        // The guest was paused before the other disk's client was fenced.
+        |case| case.machine.status = "paused".to_owned(),
+    ];
+    for change in harmless {
+        let mut case = Case::new();
+        case.machine.drives[1].uncached = Some(false);
+        change(&mut case);
+        assert_eq!(case.words().len(), 4);
+    }
+    // The kernel ignores librbd's settings.
+    let mut case = timed_out();
+    case.survey["disks"][1]["librbd_cache"] = json!({ "known": "by_pool" });
+    assert_eq!(case.words(), [RESUME]);
+    // The TPM's state is no drive of QEMU.
+    case.survey["disks"][1]["role"] = json!("tpm");
+    case.machine.drives.remove(0);
+    assert_eq!(case.words(), [RESUME]);
+}
+
+#[test]
+fn a_guest_that_no_error_has_paused_is_refused_for_the_cache_of_a_dead_disk() {
+    for status in ["paused", "running"] {
+        let mut case = Case::of_librbd();
+        case.machine.status = status.to_owned();
+        case.survey["disks"][0]["librbd_cache"] = json!({ "known": "by_image" });
+        case.assert_refused("its image has", Instead::Restart);
+    }
+    // A request has failed while an administrator was pausing the guest.
+    let mut case = Case::new();
+    case.machine.status = "paused".to_owned();
+    case.machine.drives[0].has_failed = true;
+    case.machine.drives[1].uncached = Some(false);
+    case.assert_refused("cache mode", Instead::Restart);
+}
+
+#[test]
+fn an_rbd_disk_that_only_qemu_shows_counts_too() {
+    let with = |change: fn(&mut QemuDrive)| {
+        let mut case = timed_out();
+        let key = "scsi7".to_owned();
+        let mut drive = QemuDrive { key, uncached: Some(false), ..case.machine.drives[0].clone() };
+        change(&mut drive);
+        case.machine.drives.push(drive);
+        case
+    };
+    with(|_| ()).assert_refused("cache mode", Instead::Restart);
+    assert_eq!(with(|drive| drive.uncached = Some(true)).words(), [RESUME]);
+    assert_eq!(with(|drive| drive.key = "efidisk0".to_owned()).words(), [RESUME]);
+    assert_eq!(with(|drive| drive.file = Some("/dev/pve/disk".to_owned())).words(), [RESUME]);
 }

@@ -41,6 +41,7 @@ pub mod start_verdict;
 mod tests;
 pub mod unmapping;
 pub mod watchers;
+pub mod write_caches;
 mod wrong_device;
 
 use crate::diagnose::finding::Finding;

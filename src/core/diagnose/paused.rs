@@ -7,6 +7,7 @@
 use crate::base::dates::{When, shown};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::last_writer::{self, WriterDoubt};
+use crate::diagnose::write_caches::rule_out_caches;
 use crate::facts::krbd::Mapping;
 use crate::facts::lock_owner::{blocklist_of, owner_without_watch};
 use crate::facts::pve::guest::RbdDriver;
@@ -29,15 +30,46 @@ pub fn rescue_until(entry: &BlocklistEntry) -> Option<u64> {
     Some(end.seconds(Duration::ZERO).saturating_sub(FENCED_FOR))
 }
 
+/// What keeps `rescue` from saving a guest, with the disk and the reason.
+pub enum Obstacle {
+    NeedsRestart(String),
+    CacheUnknown(String),
+}
+
+/// Returns what forbids resuming a guest that is paused, or would be paused for a rescue.
+pub fn obstacle(survey: &Survey, qemu: &QemuFacts) -> Option<Obstacle> {
+    let is_dead = |key: &str| {
+        survey.disks.iter().any(|disk| disk.disk.key == key && !entries(survey, disk).is_empty())
+    };
+    let cache = rule_out_caches(survey, qemu.is_paused_by_error(), &qemu.drives, is_dead).err();
+    let late = |disk: &DiskFacts| {
+        let why = too_late(survey, qemu, disk).filter(|_| qemu.is_paused_by_error())?;
+        Some(Obstacle::NeedsRestart(format!("{}: {why}", disk.disk.key)))
+    };
+    survey.disks.iter().find_map(late).or_else(|| {
+        let (key, doubt) = cache?;
+        Some(match doubt.is_certain() {
+            true => Obstacle::NeedsRestart(format!("{key}: {}", doubt.why())),
+            false => Obstacle::CacheUnknown(format!("{key}: {doubt}")),
+        })
+    })
+}
+
 /// A guest that QEMU has paused since a disk's request failed.
 pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
     let vmid = survey.guest.vmid;
     let evidence = format!("QEMU says `{}`; {}", qemu.status, qemu.failures());
-    let too_late = |disk| Some((disk, too_late(survey, qemu, disk)?));
-    if let Some((DiskFacts { disk, .. }, why)) = survey.disks.iter().find_map(too_late) {
-        let commands = [format!("qm stop {vmid}"), format!("rbd-preflight start {vmid}")];
-        let detail = format!("{evidence}; {}: {why}", disk.key);
-        return Finding::of(Variant::TooLateToRescue, detail).steps(vmid, commands);
+    match obstacle(survey, qemu) {
+        Some(Obstacle::NeedsRestart(why)) => {
+            let commands = [format!("qm stop {vmid}"), format!("rbd-preflight start {vmid}")];
+            let detail = format!("{evidence}; {why}");
+            return Finding::of(Variant::TooLateToRescue, detail).steps(vmid, commands);
+        }
+        Some(Obstacle::CacheUnknown(why)) => {
+            let variant = Variant::PausedWithUnknownCache { vmid: vmid.to_string() };
+            return Finding::of(variant, format!("{evidence}; {why}"));
+        }
+        None => {}
     }
     let is_fenced = survey.disks.iter().any(|disk| !entries(survey, disk).is_empty());
     if qemu.only_lacks_space() && !is_fenced {
@@ -52,7 +84,7 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
 }
 
 /// Why a disk of a paused guest cannot get a new client any more, as far as the survey shows it.
-pub fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<String> {
+fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<String> {
     let is_written =
         disk.disk.is_written() && disk.disk.is_open_while_running() && !disk.disk.cdrom;
     let facts = disk.facts().filter(|_| is_written)?;

@@ -4,7 +4,7 @@ use crate::base::reading::Reading;
 use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::paused::{fenced_owner, too_late};
+use crate::diagnose::paused::{Obstacle, fenced_owner, obstacle};
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::Role;
 use crate::facts::pve::qemu::QemuFacts;
@@ -63,12 +63,12 @@ fn saved_by_rescue(image: &ImageCase, finding: Finding) -> Finding {
     let rescue = format!("rbd-preflight rescue {vmid}");
     // QEMU does not report a failed write of an EFI variable.
     let is_variables = image.disk.disk.role == Role::Efi && !image.by_kernel();
-    match survey.node.qemu.as_ref().and_then(Reading::known) {
-        Some(qemu) if qemu.is_paused_by_error() && too_late(survey, qemu, image.disk).is_some() => {
-            finding.told_as(Variant::DeadWhilePaused)
-        }
-        Some(qemu) if qemu.is_paused_by_error() => finding.told_as(Variant::RescueWhilePaused),
-        Some(qemu) if qemu.pausing.contains(&image.disk.disk.key) || is_variables => finding
+    let Some(qemu) = survey.node.qemu.as_ref().and_then(Reading::known) else { return finding };
+    let can_pause = qemu.pausing.contains(&image.disk.disk.key) || is_variables;
+    match (qemu.is_paused_by_error(), obstacle(survey, qemu)) {
+        (true, Some(Obstacle::NeedsRestart(_))) => finding.told_as(Variant::DeadWhilePaused),
+        (true, _) => finding.told_as(Variant::RescueWhilePaused),
+        (false, None | Some(Obstacle::CacheUnknown(_))) if can_pause => finding
             .told_as(Variant::PauseAndRescue)
             .steps(vmid, [format!("qm suspend {vmid}"), rescue]),
         _ => finding,

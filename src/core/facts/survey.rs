@@ -6,7 +6,7 @@ use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::cluster::ClusterFacts;
-use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, Namesake};
+use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, LibrbdCache, Namesake};
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::ceph::manager::Manager;
 use crate::facts::ceph::map_options::{MapOptionLevels, MapOptionsNote};
@@ -270,6 +270,10 @@ pub struct DiskFacts {
     /// Where those options come from. Read along with them, and if the image has our note on them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_option_levels: Option<Reading<MapOptionLevels>>,
+    /// The write cache that Ceph's settings give the disk; `Known(None)` is none. Only read if QEMU
+    /// writes to it through librbd, and the guest is paused or has a dead disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub librbd_cache: Option<Reading<Option<LibrbdCache>>>,
     /// The size of a regular file that lies where Proxmox VE looks for the device, in bytes. `null`
     /// if that place could not be checked, neither for a file nor for a link.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]

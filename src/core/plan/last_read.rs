@@ -265,6 +265,8 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         elsewhere,
         obstacle,
         disk: _,
+        // Never read before a start.
+        librbd_cache: _,
         shared_with: _,
     } = disk;
     if is_image_unread {

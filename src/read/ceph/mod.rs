@@ -18,6 +18,7 @@ mod header_placement;
 pub(crate) mod image;
 pub mod image_meta;
 pub mod image_names;
+pub mod librbd_cache;
 pub mod liveness;
 pub mod manager;
 pub mod map_options;

@@ -203,9 +203,28 @@ fn trash_name(answer: &mut Decoder<'_>) -> Option<String> {
 }
 
 /// Reads a pool-level (`rbd_info`) or image-level (header object) override of an option, as written
-/// by `rbd config pool|image set`.
+/// by `rbd config pool|image set`. It lists the keys, as librbd does: a user who is confined to a
+/// namespace may list those of the pool, but not get one.
 pub fn own_value(pool: &Pool, object: &str, option: &str) -> Result<Option<String>, Errno> {
-    metadata(pool, object, &format!("conf_{option}"))
+    let wanted = format!("conf_{option}");
+    let mut after = wanted.clone();
+    after.pop();
+    while after < wanted {
+        let input = [encoded_text(&after), 1_u64.to_le_bytes().to_vec()].concat();
+        let answer = match pool.class_call(object, "metadata_list", &input) {
+            Err(ENOENT) => break,
+            answer => answer?,
+        };
+        let mut answer = Decoder::new(&answer);
+        if answer.u32().ok_or(EIO)? == 0 {
+            break;
+        }
+        after = answer.text().filter(|key| *key > after).ok_or(EIO)?;
+        if after == wanted {
+            return answer.text().map(Some).ok_or(EIO);
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

@@ -94,6 +94,7 @@ fn disks_to_read(guest: &Guest, only: Option<&Spec>, options: &SurveyOptions) ->
         own_run: None,
         map_options: None,
         map_option_levels: None,
+        librbd_cache: None,
         lock_owner: None,
         mirror_daemons: None,
         manager: None,

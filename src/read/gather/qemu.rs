@@ -1,22 +1,30 @@
-//! Adds how QEMU would connect to Ceph, and the status of the VMs that run.
+//! Adds how QEMU would connect to Ceph, the status of the VMs that run, and the write caches
+//! of those that are in trouble.
 
 use crate::base::reading::Reading;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::RbdDriver;
-use crate::facts::survey::Survey;
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::read::ceph::qemu_keyring;
+use crate::read::guest_caches::add_librbd_caches;
+use crate::read::pve::qemu_block_graph::QemuBlockGraph;
 use crate::read::pve::{io_error_status, qemu};
 use crate::read::qemu_ports;
+use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::root::Root;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The timeout for all queries about one VM's drives.
+const DRIVES_TIMEOUT: Duration = Duration::from_secs(5);
+
 pub fn add_qemu_facts(root: &Root, surveys: &mut [Survey], limit: Duration) {
     qemu_ports::add_qemu_ports(root, surveys);
     add_keyrings(root, surveys, limit);
     add_statuses(root, surveys);
+    add_caches(root, surveys, limit);
 }
 
 /// Checks that QEMU finds the right keys for the disks it opens through librbd. QEMU is not given
@@ -57,4 +65,36 @@ fn add_statuses(root: &Root, surveys: &mut [Survey]) {
     let vmids: Vec<u32> = surveys.iter().filter(runs).map(|survey| survey.guest.vmid).collect();
     let mut answers = io_error_status::read_all(root, &vmids);
     surveys.iter_mut().for_each(|survey| survey.node.qemu = answers.remove(&survey.guest.vmid));
+}
+
+/// Adds the write caches of the VMs that may have to be resumed. A healthy VM costs nothing.
+fn add_caches(root: &Root, surveys: &mut [Survey], limit: Duration) {
+    let may_be_paused = |survey: &&mut Survey| match &survey.node.qemu {
+        Some(Reading::Known(qemu)) => {
+            qemu.is_paused_by_error() || qemu.status == "paused" || has_dead_disk(survey)
+        }
+        Some(Reading::Unknown(_)) => true,
+        None => false,
+    };
+    let mut surveys: Vec<&mut Survey> = surveys.iter_mut().filter(may_be_paused).collect();
+    add_librbd_caches(root, &mut surveys, limit);
+    for_each(surveys, AT_ONCE, |survey| {
+        let (vmid, has_dead_disk) = (survey.guest.vmid, has_dead_disk(survey));
+        let Some(Reading::Known(qemu)) = &mut survey.node.qemu else { return };
+        if qemu.is_paused_by_error() || has_dead_disk {
+            // Without an answer the list stays empty, and no disk's cache mode is known.
+            match QemuBlockGraph::read(root, vmid, limit.min(DRIVES_TIMEOUT)) {
+                Ok(graph) => qemu.drives = graph.drive_states(),
+                Err(failure) => log::debug!("{failure}"),
+            }
+        }
+    });
+}
+
+fn has_dead_disk(survey: &Survey) -> bool {
+    let is_dead = |disk: &DiskFacts| {
+        disk.unwatched_for.found().is_some()
+            || survey.dead_mappings().any(|(mapping, _)| survey.is_mapping_of(disk, mapping))
+    };
+    survey.disks.iter().any(is_dead)
 }

@@ -27,7 +27,14 @@ pub fn read_io_status(root: &Root, vmid: u32) -> Result<QemuFacts, Failure> {
     let stats = qmp.ask("query-blockstats", json!({})).ok();
     let written = stats.as_ref().map(|stats| written(&block, stats));
     let succeeded = stats.as_ref().map(succeeded);
-    Ok(QemuFacts { status, failed: failed(&block), pausing, written, succeeded })
+    Ok(QemuFacts {
+        status,
+        failed: failed(&block),
+        pausing,
+        written,
+        succeeded,
+        drives: Vec::new(),
+    })
 }
 
 /// Queries these VMs in parallel, so that a hung QEMU delays few of the others.

@@ -25,6 +25,7 @@ pub mod own_snippet;
 pub mod peer_ssh;
 mod property;
 pub mod qemu;
+pub mod qemu_block_graph;
 pub mod qmp;
 pub(crate) mod sections;
 pub mod snippet;

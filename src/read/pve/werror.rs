@@ -23,8 +23,7 @@ pub struct WerrorSetting {
     pub missing: Vec<(String, String)>,
     /// The current config values of the disks in `missing`, by key.
     pub before: BTreeMap<String, String>,
-    /// The disks with a cache, which `rescue` refuses because the cache may hold writes that were
-    /// already acknowledged to the guest.
+    /// The disks whose cache mode is neither `none` nor `directsync`, now or at the next start.
     pub cached: Vec<String>,
     /// The config's SHA-1, which Proxmox VE uses to detect concurrent changes.
     pub digest: String,
@@ -38,14 +37,16 @@ impl WerrorSetting {
             text
         });
         let mut pausing = Self { digest, ..Self::default() };
-        let start = config::parse_config(guest.kind, "", config).with_pending(guest.kind);
+        let parsed = config::parse_config(guest.kind, "", config);
+        let (now, start) = (parsed.main.clone(), parsed.with_pending(guest.kind));
         // EFI disks and TPM state do not have these options.
         let can_pause =
             guest.disks.iter().filter(|disk| disk.role == Role::Disk && disk.pve_drops.is_none());
         for disk in can_pause.filter(|_| guest.kind == Kind::Qemu) {
             let Some(entry) = start.last(&disk.key) else { continue };
             let line = lossy(&entry.value);
-            if line.split(',').any(|part| CACHES.contains(&part.trim())) {
+            let running = now.last(&disk.key).map(|entry| lossy(&entry.value));
+            if has_cache(&line) || running.is_some_and(|line| has_cache(&line)) {
                 pausing.cached.push(disk.key.clone());
             }
             if pauses(&line) {
@@ -79,6 +80,10 @@ pub fn started_drives(command: &[u8]) -> BTreeMap<String, bool> {
 /// Returns the drives on QEMU's command line that pause the VM on an I/O error.
 pub fn pausing_drives(command: &[u8]) -> impl Iterator<Item = String> {
     started_drives(command).into_iter().filter(|(_, pauses)| *pauses).map(|(key, _)| key)
+}
+
+fn has_cache(line: &str) -> bool {
+    line.split(',').any(|part| CACHES.contains(&part.trim()))
 }
 
 fn pauses(line: &str) -> bool {
@@ -120,6 +125,10 @@ mod tests {
         let sha1sum = "03cfd743661f07975fa2f1220c5194cbaff48451";
         assert_eq!(pausing(Kind::Qemu, b"abc\n").digest, sha1sum);
         assert_eq!(digest.len(), 40);
+        // The guest keeps its cache for as long as it runs.
+        let pending =
+            b"scsi0: ceph:vm-516-disk-0,cache=unsafe\n[PENDING]\nscsi0: ceph:vm-516-disk-0\n";
+        assert_eq!(pausing(Kind::Qemu, pending).cached, ["scsi0"]);
         assert!(pausing(Kind::Lxc, b"rootfs: ceph:vm-516-disk-0,size=4G\n").missing.is_empty());
     }
 

@@ -12,12 +12,14 @@ use crate::commands::confirm::confirm;
 use crate::commands::other_nodes::{self, SnippetRequest};
 use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show, stderr_width};
+use crate::diagnose::write_caches;
 use crate::facts::pve::guest::{Guest, RefusalKind};
 use crate::facts::pve::own_snippet::ours;
 use crate::journal::new_run_id;
 use crate::legacy::hookscript_chain;
 use crate::rbd::findings::Advice;
 use crate::rbd::identity::Same;
+use crate::read::guest_caches::cached_disks;
 use crate::read::pve::load::load;
 use crate::read::pve::node::{all_guests, find_guest, node_name, quorate};
 use crate::read::pve::own_snippet::{ON_LOCAL, is_ours};
@@ -80,6 +82,7 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     }
     if options.pause_on_error {
         plan.report.notes.push(Advice::AfterPauseOnError.text());
+        plan.report.notes.extend(cache_warning(&here, &plan.guests)?);
     }
     if here.extent.all {
         // Guests of other nodes may migrate here.
@@ -567,11 +570,10 @@ fn pausing(root: &Root, guest: &Guest) -> Result<WerrorSetting> {
 fn planned(facts: &AttachFacts, decision: &AttachDecision, done: &str) -> AttachRow {
     let (outcome, text, steps) = match decision {
         AttachDecision::Change(steps) => {
-            let pause =
-                |pausing| format!("it will pause on an I/O error of a disk{}", cache_hint(pausing));
+            let pause = "it will pause on an I/O error of a disk";
             let text = match steps.as_slice() {
-                [AttachStep::Pause(pausing)] => pause(pausing),
-                [AttachStep::Pause(pausing), ..] => format!("will be {done}; {}", pause(pausing)),
+                [AttachStep::Pause(_)] => pause.to_owned(),
+                [AttachStep::Pause(_), ..] => format!("will be {done}; {pause}"),
                 _ => format!("will be {done}"),
             };
             (AttachOutcome::Planned, text, steps.as_slice())
@@ -628,12 +630,12 @@ fn verify(root: &Root, facts: &AttachFacts, steps: &[AttachStep]) -> Result<Opti
 
 fn describe(done: &str, steps: &[AttachStep], earlier: Option<&str>) -> String {
     match steps {
-        [AttachStep::Pause(pausing), rest @ ..] => {
+        [AttachStep::Pause(_), rest @ ..] => {
             let attached = match rest {
                 [] => with_earlier("already attached", earlier),
                 _ => describe(done, rest, earlier),
             };
-            format!("{attached}; it pauses on an I/O error of a disk{}", cache_hint(pausing))
+            format!("{attached}; it pauses on an I/O error of a disk")
         }
         [AttachStep::Forget] => format!(
             "the record of an earlier hookscript for its VMID was deleted; {}",
@@ -646,14 +648,24 @@ fn describe(done: &str, steps: &[AttachStep], earlier: Option<&str>) -> String {
     }
 }
 
-/// Returns a hint if a disk's cache mode would keep `rescue` from working on this guest.
-fn cache_hint(pausing: &WerrorSetting) -> String {
-    match pausing.cached.as_slice() {
-        [] => String::new(),
-        cached => {
-            format!(", but `rescue` needs `cache=none`, which {} does not have", cached.join(", "))
+/// Returns a warning if write caches would keep `rescue` from saving guests that pause on errors.
+fn cache_warning(
+    here: &AttachContext<'_>,
+    planned: &[(AttachFacts, AttachDecision)],
+) -> Result<Option<String>> {
+    let mut guests = Vec::new();
+    for (facts, decision) in planned {
+        if matches!(decision, AttachDecision::Change(_) | AttachDecision::Nothing(_)) {
+            guests.push((load(here.root, facts.vmid)?.0, facts.pausing.clone()));
         }
     }
+    let limit = here.settings.general().connect_timeout;
+    let disks = cached_disks(here.root, &here.storages, &guests, limit);
+    let has_cache = disks.iter().any(|disk| disk.doubt.is_certain());
+    Ok(write_caches::warning(&disks).map(|warning| match has_cache {
+        true => format!("{warning}. To fix that, {}.", Advice::TurnCachesOff.text()),
+        false => format!("{warning}."),
+    }))
 }
 
 /// Classifies an error. "can't lock file" is the lock timeout of `PVE::Tools::lock_file_full`.

@@ -1,6 +1,7 @@
 //! The facts about this node that `doctor` reports on.
 
 use crate::base::reading::Reading;
+use crate::diagnose::write_caches::CachedDisk;
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::ImageReading;
@@ -83,6 +84,8 @@ pub struct DoctorFacts {
     /// Whether the other nodes have the program and the snippets that this node's guests reference.
     pub elsewhere: Vec<OtherNode>,
     pub pausing: Vec<PausingFacts>,
+    /// The disks that would forbid resuming a VM that pauses on I/O errors.
+    pub cached: Vec<CachedDisk>,
     pub qemu: QemuState,
     /// The unit that repairs before guests start at boot is enabled.
     pub boot_unit: bool,

@@ -3,6 +3,7 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, error_text};
+use crate::diagnose::write_caches::CachedDisk;
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::qemu_keyring::SecondKey;
 use crate::facts::pve::guest::{Disk, Guest, RbdDriver};
@@ -17,6 +18,7 @@ use crate::read::ceph::path_mtu::lost_to_osds;
 use crate::read::ceph::pool_images::{ConnectedPool, Unlisted, find_unlisted};
 use crate::read::ceph::{ffi, mon_reachability, qemu_keyring};
 use crate::read::gather::{SurveyOptions, survey_guests};
+use crate::read::guest_caches::cached_disks;
 use crate::read::keyring::keyring_facts;
 use crate::read::krbd::{self, kmsg, module};
 use crate::read::pve::connection::connection;
@@ -83,7 +85,10 @@ pub fn gather(
         }
         Err(failure) => Reading::Unknown(failure.clone()),
     };
-    let (elsewhere, (clock, storages)) = beside(elsewhere, || beside(|| clock(root), ask));
+    let cached = || cached(root, &config, &guests, limit);
+    let ask = || beside(cached, ask);
+    let (elsewhere, (clock, (cached, storages))) =
+        beside(elsewhere, || beside(|| clock(root), ask));
     let without_hook = survey_guests_without_hook(root, &config, &guests, &storages, limit).into();
     Ok(DoctorFacts {
         without_hook,
@@ -119,6 +124,7 @@ pub fn gather(
             .flatten()
             .filter_map(|guest| pausing(root, guest.as_ref().ok()?))
             .collect(),
+        cached: cached.unwrap_or_default(),
         qemu: qemus(root, &guests),
         snippets,
         guests,
@@ -460,8 +466,7 @@ fn qemus(root: &Root, guests: &Reading<Vec<Result<Guest, (u32, String)>>>) -> Qe
 
 /// Reads which disks pause a VM on an I/O error. Returns `None` if no disk can.
 fn pausing(root: &Root, guest: &Guest) -> Option<PausingFacts> {
-    let config = find_guest(root, guest.vmid).ok()??.read(root).ok()?;
-    let WerrorSetting { set, missing, .. } = WerrorSetting::read(guest, &config);
+    let WerrorSetting { set, missing, .. } = werror(root, guest)?;
     let started_drives =
         qemu_command(root, guest.vmid).map(|command| started_drives(&command)).unwrap_or_default();
     (!guest.template && set.len() + missing.len() > 0).then(|| PausingFacts {
@@ -470,6 +475,25 @@ fn pausing(root: &Root, guest: &Guest) -> Option<PausingFacts> {
         missing: !missing.is_empty(),
         waiting: set.iter().any(|key| started_drives.get(key) == Some(&false)),
     })
+}
+
+fn werror(root: &Root, guest: &Guest) -> Option<WerrorSetting> {
+    let config = find_guest(root, guest.vmid).ok()??.read(root).ok()?;
+    Some(WerrorSetting::read(guest, &config))
+}
+
+/// Reads the write caches of the VMs that pause on I/O errors.
+fn cached(
+    root: &Root,
+    config: &Result<StorageConfig, Failure>,
+    guests: &LoadedGuests,
+    limit: Duration,
+) -> Vec<CachedDisk> {
+    let Ok(config) = config else { return Vec::new() };
+    let guests = guests.known().into_iter().flatten().flatten().filter(|guest| !guest.template);
+    let guests = guests.filter_map(|guest| Some((guest.clone(), werror(root, guest)?)));
+    let pausing: Vec<_> = guests.filter(|(_, setting)| !setting.set.is_empty()).collect();
+    cached_disks(root, config, &pausing, limit)
 }
 
 /// The unit is linked to a target, as `systemctl enable` does.

@@ -10,6 +10,7 @@ use crate::commands::guests;
 use crate::facts::pve::guest::Disk;
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::{rechecked, rechecked_script};
+use crate::read::pve::start_config::WhichStart;
 use crate::report::text;
 use crate::sys::root::Root;
 use crate::tools::rescue::change::{RescueOutcome, RescueScene, rescue};
@@ -20,7 +21,7 @@ use std::io::Write as _;
 /// Shows the remaining rescue steps for a guest, asks for confirmation and runs them.
 pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
     let vmid = guests::vmid(root, &options.guest)?;
-    let session = GuestSession::open(root, vmid)?;
+    let session = open(root, vmid)?;
     let title = text::title(&session.guest);
     let scene = RescueScene::take(&session)?;
     let steps = scene.steps(&session).map_err(|refusal| refused(vmid, &refusal))?;
@@ -47,6 +48,13 @@ pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
         RescueOutcome::Refused(refusal) => return Err(refused(vmid, &refusal)),
     }
     Ok(Exit::Ready)
+}
+
+/// Opens a session for the disks that the guest is running with, whatever changes are pending.
+fn open(root: &Root, vmid: u32) -> Result<GuestSession> {
+    let mut session = GuestSession::open(root, vmid)?;
+    session.start = WhichStart::Begun;
+    Ok(session)
 }
 
 /// Returns the confirmation prompt: QEMU's status and the planned steps.
@@ -97,7 +105,7 @@ pub fn begin_resume(root: &Root, vmid: u32) {
 
 /// Whether the guest was resumed.
 fn resume(root: &Root, vmid: u32) -> Result<bool> {
-    let session = GuestSession::open(root, vmid)?;
+    let session = open(root, vmid)?;
     // The settings only restrict automatic resumes. A manual `rescue` still works.
     let allow = |disk: &Disk| session.policy.allow(&disk.storage).map_err(Error::msg);
     session.guest.disks.iter().try_for_each(allow)?;

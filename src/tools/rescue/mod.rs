@@ -3,4 +3,3 @@
 pub mod change;
 pub mod command;
 pub mod plan;
-pub mod qemu_block_graph;

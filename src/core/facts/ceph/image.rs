@@ -157,6 +157,21 @@ pub struct WriteCache {
     pub path: String,
 }
 
+/// A write cache that librbd uses for an image even if QEMU asks for none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum LibrbdCache {
+    /// The image's own `rbd_cache` is on.
+    ByImage,
+    /// The pool's `rbd_cache` is on, and the image has no such setting.
+    ByPool,
+    /// The persistent write log is in use, or `rbd_persistent_cache_mode` asks for it.
+    Persistent,
+    /// One of the others was seen earlier, while the same QEMU process was running.
+    Earlier,
+}
+
 /// A pool that holds an image's data, and nothing else of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -1,5 +1,6 @@
 //! Facts about a VM's QEMU: whether an I/O error has paused it, and which monitor ports it tries.
 
+use crate::facts::pve::guest::RbdDriver;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,10 +30,30 @@ pub struct QemuFacts {
     /// paused on an I/O error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written: Option<BTreeSet<String>>,
+    /// QEMU's drives. Only queried if the VM is paused on an I/O error or has a dead disk.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drives: Vec<DriveState>,
     /// The number of successful disk requests since QEMU started, if the VM is paused on an I/O
     /// error. An increase means that the VM ran in between.
     #[serde(skip)]
     pub succeeded: Option<u64>,
+}
+
+/// What shows whether a drive of a running VM may have lost writes in a cache.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct DriveState {
+    /// Its key in the config: `scsi0`.
+    pub key: String,
+    /// The RBD driver behind it; `None` if it is on another kind of storage.
+    pub driver: Option<RbdDriver>,
+    /// Whether its cache mode is `none` or `directsync`; `None` if unknown.
+    pub uncached: Option<bool>,
+    /// Whether QEMU has written to it, or tried to; `None` if unknown.
+    pub has_written: Option<bool>,
+    /// A request has failed, and QEMU will repeat it when the VM is resumed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
 }
 
 impl QemuFacts {

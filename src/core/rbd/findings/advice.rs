@@ -267,6 +267,10 @@ advice! {
         "{text}";
     PauseOnError { guests } Anytime
         "rbd-preflight attach {guests} --pause-on-error";
+    TurnCachesOff Anytime
+        "give these disks the cache mode `none`, and turn librbd's caches off for their images and \
+            pools; this takes effect when a guest is stopped and started. Until then, restart a \
+            guest that has paused on an I/O error, and do not resume it";
     RenewQemu Anytime
         "stop and start them, or migrate them live; a reboot inside the guest does not help";
     UpgradeQemu { release } Anytime

@@ -202,6 +202,10 @@ variants! {
         TooLateToRescue JustChecked
             remedy "If the guest is still paused, stop it and start it again. Do not resume it, \
                 and do not back it up: a backup resumes it too";
+        PausedWithUnknownCache { vmid } Anytime
+            remedy "Do not resume the guest by hand or back it up: if this disk has a write cache, \
+                writes may be lost. `rbd-preflight rescue {vmid} --dry-run` checks again, and says \
+                whether the guest can be saved";
         PausedWithoutSpace Anytime
             summary "the guest is paused because a disk's storage has no space left"
             remedy "Make room on that storage (`pvesm status`, `ceph df`). Then resume the guest, \

@@ -3,6 +3,7 @@
 
 use crate::base::quote::quoted;
 use crate::base::reading::Reading;
+use crate::diagnose::write_caches;
 use crate::facts::pve::guest::{Guest, Role};
 use crate::facts::pve::own_snippet::ours;
 use crate::legacy::hookscript_chain::{self, ScriptOwner};
@@ -246,6 +247,11 @@ fn pausing(facts: &DoctorFacts) -> Option<DoctorCheck> {
         guests.map(|guest| guest.vmid.to_string()).collect()
     };
     let name = "pause-on-error";
+    let caches = write_caches::warning(&facts.cached);
+    let has_cache = facts.cached.iter().any(|disk| disk.doubt.is_certain());
+    if let Some(detail) = caches.clone().filter(|_| has_cache) {
+        return Some(DoctorCheck::warn(name, detail).remedy(&Advice::TurnCachesOff));
+    }
     let partly = those(|guest| guest.set && guest.missing);
     if !partly.is_empty() {
         let guests = partly.join(", ");
@@ -262,6 +268,9 @@ fn pausing(facts: &DoctorFacts) -> Option<DoctorCheck> {
             waiting.join(", ")
         );
         return Some(DoctorCheck::warn(name, detail).remedy(&Advice::RenewQemu));
+    }
+    if let Some(detail) = caches {
+        return Some(DoctorCheck::unknown(name, detail));
     }
     let detail = match those(|guest| guest.set).as_slice() {
         [] => "if a disk fails, guests see I/O errors and need a restart. `rbd-preflight attach \

@@ -6,7 +6,7 @@
 //! written.
 
 use crate::base::reading::Reading;
-use crate::change::steps::disk_swap::{QemuDrive, Reopen};
+use crate::change::steps::disk_swap::Reopen;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::facts::ceph::image::ImageReading;
@@ -17,11 +17,11 @@ use crate::rbd::action::Target;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::lock::Locker;
+use crate::read::pve::qemu_block_graph::{JOB, QemuDrive};
 use crate::tools::rescue::plan::{
     Instead, NewClient, RescueRefusal, RescueStep, Scene, lock_can_be_broken, replaced,
     stays_fenced, usable,
 };
-use crate::tools::rescue::qemu_block_graph::JOB;
 
 /// A disk whose client is on the blocklist. The image's lock is still the client's, or that of one
 /// before it.

@@ -9,7 +9,7 @@
 mod librbd;
 
 use crate::base::reading::Reading;
-use crate::change::steps::disk_swap::{QemuDrive, Reopen, Swap};
+use crate::change::steps::disk_swap::{Reopen, Swap};
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::rxbounce;
 use crate::diagnose::last_writer::{self, WriterDoubt};
@@ -17,6 +17,7 @@ use crate::diagnose::mapping::is_own_process;
 use crate::diagnose::paused::rescue_until;
 use crate::diagnose::safety::allow_guest;
 use crate::diagnose::unmapping::unmap;
+use crate::diagnose::write_caches::{CacheDoubt, rule_out_caches};
 use crate::facts::ceph::caps::{caps_command, may_blocklist};
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::holders::Holder;
@@ -29,9 +30,9 @@ use crate::rbd::address::same_client;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::identity::Same;
 use crate::rbd::lock::{LOST_AFTER, Locker, Watcher};
+use crate::read::pve::qemu_block_graph::{JOB, QemuBlockGraph, QemuDrive};
 use crate::settings::policy::Policy;
 use crate::tools::rescue::plan::librbd::{Fenced, fenced_disks};
-use crate::tools::rescue::qemu_block_graph::{JOB, QemuBlockGraph};
 
 /// The oldest QEMU with which a device swap has been tested.
 const OLDEST: (u64, u64) = (7, 2);
@@ -179,9 +180,13 @@ pub fn steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
         let by_qemu =
             fenced.iter().filter(|disk| !disk.is_reopened).map(|disk| (disk.disk, disk.drive));
         if let Some((disk, drive)) = by_kernel.chain(by_qemu).next() {
-            return Err(runs_on(disk, drive));
+            // Pausing a guest is of no use if it could not be resumed.
+            let cached = no_cache(scene, &dead, &fenced).err();
+            let restart = cached.filter(|refusal| refusal.instead == Instead::Restart);
+            return Err(restart.unwrap_or_else(|| runs_on(disk, drive)));
         }
     } else if dead.is_empty() && fenced.is_empty() && machine.status == "io-error" {
+        no_cache(scene, &dead, &fenced)?;
         may_repeat(scene, &[])?;
         steps.push(RescueStep::Resume);
     } else if !dead.is_empty() || !fenced.is_empty() {
@@ -218,6 +223,8 @@ fn of_paused(
     fenced: &[Fenced<'_>],
 ) -> Result<Vec<RescueStep>, RescueRefusal> {
     let mut steps = Vec::new();
+    // This comes first, because a live migration would lose the same writes.
+    no_cache(scene, dead, fenced)?;
     of_machine(scene.machine)?;
     dead.iter().try_for_each(|disk| allowed(scene, disk))?;
     fenced.iter().try_for_each(|disk| disk.allowed(scene))?;
@@ -233,6 +240,26 @@ fn of_paused(
         steps.push(RescueStep::Resume);
     }
     Ok(steps)
+}
+
+/// Refuses a guest that may have lost writes in a cache.
+fn no_cache(
+    scene: &Scene<'_>,
+    dead: &[DeadDisk<'_>],
+    fenced: &[Fenced<'_>],
+) -> Result<(), RescueRefusal> {
+    let Scene { survey, machine, .. } = scene;
+    let is_dead = |key: &str| {
+        let by_kernel = dead.iter().filter(|disk| disk.is_lost()).map(|disk| disk.disk);
+        by_kernel.chain(fenced.iter().map(|disk| disk.disk)).any(|disk| disk.disk.key == key)
+    };
+    let judged =
+        rule_out_caches(survey, machine.status == "io-error", &machine.drive_states(), is_dead);
+    judged.map_err(|(key, doubt)| {
+        let is_unread = matches!(doubt, CacheDoubt::Unread(_));
+        let instead = if is_unread { Instead::Again } else { Instead::Restart };
+        RescueRefusal { disk: Some(key), why: doubt.why(), instead }
+    })
 }
 
 fn again(why: impl Into<String>) -> RescueRefusal {
@@ -509,7 +536,7 @@ fn of_disk(scene: &Scene<'_>, dead: &DeadDisk) -> Result<Vec<RescueStep>, Rescue
     Ok(vec![RescueStep::Map { action, dead: mapping.client_address.clone() }, swap])
 }
 
-/// The disk in QEMU, if that can give it another client and the guest has lost nothing.
+/// The disk in QEMU, if that can give it another client and the guest has seen no error.
 fn usable<'a>(
     disk: &DiskFacts,
     drive: Option<&'a QemuDrive>,
@@ -523,14 +550,6 @@ fn usable<'a>(
         (_, Some(drive)) if drive.read_only => {
             ("QEMU cannot replace the device of a read-only disk", Instead::Migrate)
         }
-        (_, Some(QemuDrive { uncached: Some(false), .. })) => (
-            "its cache mode is not `none`: writes that the guest considers done may be lost",
-            Instead::Restart,
-        ),
-        (_, Some(QemuDrive { uncached: None, .. })) => (
-            "its cache mode is not known, since it was added to the running guest",
-            Instead::Restart,
-        ),
         (_, Some(drive)) => {
             let told = errors_seen_by_guest(drive)
                 .map(|told| RescueRefusal::of(disk, told, Instead::Restart));

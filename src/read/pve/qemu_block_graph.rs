@@ -1,7 +1,9 @@
 //! Reads a running VM's status and block graph from QEMU over QMP. Read-only.
 
 use crate::base::reading::Failure;
-use crate::change::steps::disk_swap::QemuDrive;
+use crate::facts::krbd::holders;
+use crate::facts::pve::guest::RbdDriver;
+use crate::facts::pve::qemu::DriveState;
 use crate::rbd::spec::Spec;
 use crate::read::pve::io_error_status::{ask_disks, device_of, has_written, key_of, stats_of};
 use crate::read::pve::node::{qemu_command, qemu_file};
@@ -35,11 +37,65 @@ pub struct QemuBlockGraph {
     pub memory: Vec<Range<u64>>,
 }
 
+/// A drive of a VM and its backing storage.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct QemuDrive {
+    /// Proxmox VE's key for it: `scsi0`.
+    pub key: String,
+    /// The block node attached to the guest's device.
+    pub top: String,
+    /// The node below the throttle filter; `None` for machine versions before 10.0, which have
+    /// none.
+    pub below: Option<String>,
+    /// The file at the bottom of the chain; `None` if there is no single file, as with librbd.
+    pub file: Option<String>,
+    /// The image that QEMU opens itself, through librbd.
+    pub image: Option<Spec>,
+    /// QEMU asks for no cache of the host or of librbd (`cache=none`, `directsync`), and does not
+    /// ignore flushes (`unsafe`). `None` is not known.
+    pub uncached: Option<bool>,
+    /// How much of the image the guest sees, in bytes.
+    pub size: u64,
+    /// `off`, `on` or `unmap`.
+    pub detect_zeroes: String,
+    /// The guest cannot write to it.
+    pub read_only: bool,
+    /// Every failed request pauses the guest and is retried (`werror=stop,rerror=stop`), so the
+    /// guest sees no errors.
+    pub pauses: bool,
+    /// The number of failed requests since QEMU started, whether or not the guest saw them.
+    pub errors: u64,
+    /// Whether QEMU has written or tried to write to it since it started; `None` if unknown.
+    pub has_written: Option<bool>,
+    /// A request has failed, and QEMU will repeat it when the guest is resumed.
+    pub has_failed: bool,
+}
+
+impl QemuDrive {
+    /// `N` of the `/dev/rbdN` that it was given by that name. Proxmox VE gives a disk by its link,
+    /// which leads to the image's newest device by now.
+    pub fn device(&self) -> Option<u32> {
+        holders::device_number_of(self.file.as_deref()?.strip_prefix("/dev/")?)
+    }
+
+    fn state(&self) -> DriveState {
+        let is_mapped = self.file.as_ref().is_some_and(|file| file.starts_with("/dev/rbd"));
+        let by_qemu = self.image.as_ref().map(|_| RbdDriver::Librbd);
+        DriveState {
+            key: self.key.clone(),
+            driver: by_qemu.or(is_mapped.then_some(RbdDriver::Krbd)),
+            uncached: self.uncached,
+            has_written: self.has_written,
+            has_failed: self.has_failed,
+        }
+    }
+}
+
 /// A block node that nothing in QEMU uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unused {
     pub name: String,
-    /// The file that it leads to, as in [`crate::change::steps::disk_swap::QemuDrive::file`].
+    /// The file that it leads to, as in [`QemuDrive::file`].
     pub file: Option<String>,
 }
 
@@ -89,6 +145,11 @@ impl QemuBlockGraph {
 
     pub fn drive(&self, key: &str) -> Option<&QemuDrive> {
         self.drives.iter().find(|drive| drive.key == key)
+    }
+
+    /// Returns the drives as [`crate::diagnose::write_caches`] needs them.
+    pub fn drive_states(&self) -> Vec<DriveState> {
+        self.drives.iter().map(QemuDrive::state).collect()
     }
 }
 
@@ -180,6 +241,7 @@ impl QemuAnswers {
             read_only: inserted["ro"].as_bool()?,
             errors: errors(stats)?,
             has_written: has_written(stats),
+            has_failed: entry["io-status"].as_str().is_some_and(|status| status != "ok"),
             top,
         })
     }
@@ -213,7 +275,8 @@ impl QemuAnswers {
         Some(&filter["file"]).filter(|node| node["node-name"] == *below).map(|node| &node["cache"])
     }
 
-    /// The node at the end of a chain without branches.
+    /// Returns the node that receives the guest's writes. A backup puts a filter above it, whose
+    /// other child is the backup's target.
     fn leaf(&self, top: &str) -> Option<&Value> {
         let mut node = top.to_owned();
         // Proxmox VE never builds a chain anywhere near this long.
@@ -225,7 +288,7 @@ impl QemuAnswers {
                     return nodes.find(|entry| entry["node-name"] == *node);
                 }
                 [edge] => node = self.name_of(&edge["child"])?,
-                _ => return None,
+                _ => node = self.child(&node, "file")?,
             }
         }
         None
