@@ -128,15 +128,17 @@ fn outcome(guest: Guest) -> String {
     }
 }
 
-/// Plays each row of the matrix once, or `RBD_PREFLIGHT_RUNS` times. All rows share one fault.
+/// Plays each row of the matrix once, all with one fault. With `RBD_PREFLIGHT_RUNS`, it plays only
+/// the rows that are saved, that many times.
 fn play(fault: Fault) {
-    let runs = std::env::var("RBD_PREFLIGHT_RUNS").map_or(1, |runs| runs.parse().unwrap());
+    let runs = std::env::var("RBD_PREFLIGHT_RUNS").ok().map(|runs| runs.parse().unwrap());
+    let rows = || MATRIX.into_iter().filter(|row| runs.is_none() || row.3 == SAVED);
     let mut wrong = Vec::new();
-    for run in 1..=runs {
+    for run in 1..=runs.unwrap_or(1) {
         let lab = Lab::own(&[]);
         lab.rbd(&["config", "global", "set", "global", "rbd_cache", "true"]);
         lab.rbd(&["config", "pool", "set", "pool2", "rbd_cache", "true"]);
-        let guests = MATRIX.map(|(cache, pool, setting, _)| {
+        let guests = rows().map(|(cache, pool, setting, _)| {
             let storage = if pool == "rbd" { "ceph-librbd" } else { pool };
             let (disks, how) = (cache.split(',').count(), Started { form: form(), cache, ..USUAL });
             let prepare = |node: &Node, image: &str| set(node, "image", image, setting);
@@ -145,8 +147,9 @@ fn play(fault: Fault) {
             guest.ask("stop", json!({}));
             guest
         });
+        let guests: Vec<Guest> = guests.collect();
         cause(&lab, &guests, fault);
-        for (guest, (cache, pool, setting, expected)) in guests.into_iter().zip(MATRIX) {
+        for (guest, (cache, pool, setting, expected)) in guests.into_iter().zip(rows()) {
             let outcome = outcome(guest);
             let line = format!("{fault:?} {run}: cache={cache} {pool} [{setting}]: {outcome}");
             println!("{line}");
