@@ -80,9 +80,11 @@ impl<'a> Guest<'a> {
     /// Returns the number of the last flushed record on each disk.
     fn flushed(&self) -> Vec<u32> {
         let log = self.log();
+        // The guest may be in the middle of a line.
+        let whole = log.rsplit_once('\n').map_or("", |(whole, _)| whole);
         let last = |disk: usize| {
             let start = format!("disk {disk} ");
-            let line = log.lines().rfind(|line| line.starts_with(&start) && log.ends_with('\n'));
+            let line = whole.lines().rfind(|line| line.starts_with(&start));
             line.map_or(0, |line| line[start.len()..].parse().unwrap())
         };
         (0..self.disks.len()).map(last).collect()
@@ -489,8 +491,8 @@ fn is_saved(
 #[ignore = "by hand"]
 fn a_guest_with_a_page_cache_is_refused_and_the_others_lose_no_record() {
     on_the_kernel(|kernel| {
-        for cache in ["none", "directsync", "writeback", "writethrough", "unsafe"] {
-            for fence in [true, false] {
+        for fence in [true, false] {
+            for cache in ["none", "directsync", "writeback", "writethrough", "unsafe"] {
                 let is_direct = matches!(cache, "none" | "directsync");
                 assert_eq!(is_saved(kernel, &[KRBD], cache, fence), is_direct, "{cache} {fence}");
             }
