@@ -91,6 +91,10 @@ impl Case {
 fn patch(target: &mut Value, change: &Value) {
     match (target, change) {
         (_, Value::Null) => {}
+        // A new reading whose answer is "none".
+        (target @ Value::Null, _) if *change == serde_json::json!({ "known": null }) => {
+            *target = change.clone();
+        }
         (Value::Array(list), Value::Object(changes)) => {
             for (name, change) in changes {
                 let by_key = list.iter().position(|element| element["key"] == name.as_str());
