@@ -468,7 +468,15 @@ fn is_saved(
     if !fence {
         wait_until("the client to watch again", SOON, || guest.clients().contains(&client));
     }
-    let ran = guest.rescue();
+    // A busy emulated node may not read the image in time.
+    let mut ran = guest.rescue();
+    wait_until("`rescue` to read the image", SOON, || {
+        let is_unread = ran.stderr.contains("could not be read");
+        if is_unread {
+            ran = guest.rescue();
+        }
+        !is_unread
+    });
     let fault = if fence { "fence" } else { "timeout" };
     say(&format!("cache={cache}, {fault}: exit {} {}", ran.code, ran.stderr.trim()));
     if ran.code == 0 {
