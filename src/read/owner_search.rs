@@ -17,6 +17,7 @@ use crate::read::pve::storage::StorageConfig;
 use crate::read::unwatched_since::{Sightings, silent_for};
 use crate::sys::root::Root;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The time spent, before a change, on images that the owner has not locked.
@@ -78,6 +79,7 @@ pub fn add_owner_looks(
                 open,
                 looked_at: watches.images.len(),
                 unread: watches.unread.clone(),
+                skipped: Arc::clone(&watches.skipped),
                 unwatched_for: unwatched_for.unwrap_or_default().as_secs(),
                 watch_timeout: watches.watch_timeout.unwrap_or(WATCH_TIMEOUT).as_secs(),
             });
@@ -135,6 +137,8 @@ pub struct ClusterWatches {
     /// As in [`crate::read::ceph::watches::Watches`].
     pub locks: BTreeSet<(u64, String)>,
     pub unread: Vec<String>,
+    /// As in [`OwnerLook`].
+    pub skipped: Arc<BTreeSet<String>>,
     pub watch_timeout: Option<Duration>,
 }
 
@@ -221,6 +225,11 @@ impl ClusterWatches {
                     |watchers: Vec<Watcher>| watchers.into_iter().map(|one| one.address).collect();
                 let images = watches.images.into_iter();
                 self.images.extend(images.map(|(spec, watchers)| (spec, addresses(watchers))));
+                let skipped = Arc::make_mut(&mut self.skipped);
+                skipped.extend(watches.others.iter().map(Spec::to_string));
+                for spec in self.images.keys() {
+                    skipped.remove(&spec.to_string());
+                }
                 return true;
             }
             Reading::Known(watches) => {

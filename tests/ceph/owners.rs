@@ -1,9 +1,11 @@
 //! Whether a lock's owner is alive, judged by everything that a real Ceph shows about it.
 
-use crate::common::node::{DEFAULT, Node};
-use crate::common::{Writer, wait_until};
-use crate::repair::assert_owner_is_left_alone;
+use crate::common::node::{DEFAULT, Node, new_vmid};
+use crate::common::{Lab, Writer, executable, wait_until};
+use crate::repair::{TWO_IMAGES, assert_owner_is_left_alone};
 use serde_json::{Value, json};
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const LONG: Duration = Duration::from_secs(90);
@@ -104,4 +106,58 @@ fn pools_that_a_user_may_not_read_are_read_by_other_storages_or_passed_over() {
     let look = owner(&node, vmid);
     assert_eq!((&look["open"], &look["unread"]), (&json!([]), &json!([])), "{look}");
     assert!(look["looked_at"].as_u64().is_some_and(|images| images > 0), "{look}");
+}
+
+/// Has the hook wait for a lock's owner that has an image with these features open in `pool2`. Then
+/// `hide` makes that image's watchers unreadable.
+fn assert_owner_stays_alive(features: &str, hide: impl Fn(&Node)) {
+    let (node, vmid) = (Node::on(Lab::own(&["--watch-timeout", "5"])), new_vmid());
+    let (spec, other) = (format!("rbd/vm-{vmid}-disk-0"), "pool2/other");
+    node.image(&spec, DEFAULT);
+    node.image(other, features);
+    node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 20\ncheck_deadline: 8\n");
+    let info = node.lab.rbd_json(&["info", &spec]);
+    let mut owner = Command::new("/usr/bin/python3")
+        .args(["-c", TWO_IMAGES, &node.lab.conf(), info["id"].as_str().unwrap(), other])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let written = BufReader::new(owner.stdout.take().unwrap()).lines().next();
+    assert_eq!(written.unwrap().unwrap(), "written");
+    let lock = node.lab.rbd_json(&["lock", "ls", &spec]);
+
+    let mut hook = node.command(["hook", &vmid.to_string(), "pre-start"]);
+    let mut hook = hook.stderr(Stdio::piped()).spawn().unwrap();
+    let (mut said, mut is_hidden) = (String::new(), false);
+    for line in BufReader::new(hook.stderr.take().unwrap()).lines() {
+        said += &(line.unwrap() + "\n");
+        if !is_hidden && said.contains("checking again") {
+            hide(&node);
+            is_hidden = true;
+        }
+    }
+    let code = hook.wait().unwrap().code();
+    owner.kill().unwrap();
+    owner.wait().unwrap();
+    assert!(is_hidden && said.contains("start refused (lock-owner-alive"), "{said}");
+    assert_eq!((code, node.lab.rbd_json(&["lock", "ls", &spec])), (Some(4), lock), "{said}");
+}
+
+#[test]
+fn an_owner_stays_alive_while_the_pool_of_its_other_image_does_not_answer() {
+    // The lab has one OSD.
+    assert_owner_stays_alive(DEFAULT, |node| {
+        node.lab.ceph(&["osd", "pool", "set", "pool2", "size", "2"]);
+        node.lab.ceph(&["osd", "pool", "set", "pool2", "min_size", "2"]);
+    });
+}
+
+/// The search asks for the watchers of such images only as far as it gets, and reports no failure.
+#[test]
+fn an_owner_stays_alive_while_the_search_skips_an_image_that_it_has_open_without_a_lock() {
+    assert_owner_stays_alive("layering", |node| {
+        executable(&node.path("/bin/rados"), "#!/bin/sh\nexit 1\n");
+    });
 }

@@ -124,10 +124,25 @@ fn a_dead_writers_lock_is_broken_once_its_watch_is_gone() {
     assert_eq!(node.lab.rbd_json(&["lock", "ls", &spec]), serde_json::json!([]));
 }
 
+#[test]
+fn an_error_at_one_of_several_guests_hides_nothing_that_was_done_for_the_others() {
+    for is_first in [false, true] {
+        let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
+        let mut guests = [vmid.to_string(), "999".to_owned()];
+        guests.rotate_left(usize::from(is_first));
+        let ran = node.run(["repair", &guests[0], &guests[1], "--yes", "--json"]);
+        assert!(ran.code == 1 && ran.stderr.contains("there is no guest 999"), "{ran:?}");
+        assert!(!node.features(&spec).contains(&"journaling".to_owned()), "{ran:?}");
+        let report: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
+        let actions = report["guests"][0]["actions"].as_array();
+        assert!(actions.is_some_and(|actions| !actions.is_empty()), "{ran:?}");
+    }
+}
+
 /// A client that owns one image's lock without watching it, and has a second image open. Its
 /// arguments are `CEPH_CONF IMAGE-ID [POOL/[NAMESPACE/]]IMAGE`. It writes to the second image once
 /// at startup and once for each line on its stdin.
-const TWO_IMAGES: &str = r#"
+pub const TWO_IMAGES: &str = r#"
 import struct, sys, rados, rbd
 conf, locked, written = sys.argv[1:]
 text = lambda value: struct.pack("<I", len(value)) + value

@@ -85,7 +85,8 @@ fn facts(value: &Value, pointer: &str) -> Vec<String> {
     };
     let is_fact = value.get("known").is_some()
         || value["unknown"].is_object()
-        || !value.is_null() && (pointer.ends_with("/reading") || is_lookup(pointer));
+        || !value.is_null()
+            && (pointer.ends_with("/reading") || is_lookup(pointer) || is_search(pointer));
     let inner =
         parts.into_iter().flat_map(|(name, part)| facts(part, &format!("{pointer}/{name}")));
     is_fact.then(|| pointer.to_owned()).into_iter().chain(inner).collect()
@@ -97,10 +98,24 @@ fn is_lookup(pointer: &str) -> bool {
     names.iter().any(|name| pointer.ends_with(name))
 }
 
+/// Whether a fact is the search for a lock's owner, which lists its failures beside its results.
+fn is_search(pointer: &str) -> bool {
+    pointer.ends_with("/lock_owner")
+}
+
+fn failed_search() -> Value {
+    json!({ "open": [], "looked_at": 1, "unread": ["cannot list the images of the pool vms"],
+        "unwatched_for": 0, "watch_timeout": 30 })
+}
+
 /// Returns the changes to a survey if a fact cannot be read: the fact itself, and everything that
 /// `gather` reads only once it knows that fact.
 fn effects(survey: &Value, fact: &str, failure: &Value) -> Vec<(String, Value)> {
-    let own = if is_lookup(fact) { Value::Null } else { json!({ "unknown": failure }) };
+    let own = match () {
+        () if is_lookup(fact) => Value::Null,
+        () if is_search(fact) => failed_search(),
+        () => json!({ "unknown": failure }),
+    };
     let mut effects = vec![(fact.to_owned(), own)];
     let all_disks = 0..survey["disks"].as_array().unwrap().len();
     let storage_of = |disk: usize| survey["disks"][disk]["storage"].as_str().unwrap();
@@ -238,6 +253,24 @@ fn a_reason_stands_while_its_cause_cannot_be_read() {
     );
     assert!(forgotten.is_empty(), "{forgotten:#?}");
     assert!(by_earlier_reading > 200, "{by_earlier_reading}");
+}
+
+#[test]
+fn a_locks_owner_is_alive_until_a_search_shows_otherwise_or_the_lock_has_another() {
+    let case = refusals().into_iter().find(|refusal| refusal.name == "lock-owner-alive");
+    let Refusal { policy, survey: alive, .. } = case.unwrap();
+    let with = |survey: &Value, pointer: &str, value| {
+        changed(survey, &[(format!("/disks/1/{pointer}"), value)])
+    };
+    let failed = with(&alive, "lock_owner", failed_search());
+    let gone = with(&failed, "lock_owner/unread", json!([]));
+    let another =
+        with(&failed, "reading/found/lock/known/lockers/0/address", json!("10.0.0.9:0/9"));
+    let stands =
+        |surveys: &[&Value]| reasons_after(surveys, &policy).contains(&Code::LockOwnerAlive);
+    assert!(stands(&[&alive, &failed, &failed]));
+    assert!(!stands(&[&alive, &failed, &gone]));
+    assert!(!stands(&[&alive, &another]));
 }
 
 /// Each check of a waiting hook begins with an empty history.

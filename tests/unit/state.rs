@@ -365,6 +365,7 @@ impl State {
         let words =
             |there: bool, word: &str| if there { vec![word.to_owned()] } else { Vec::new() };
         (self.owner != Owner::NotLooked).then(|| OwnerLook {
+            skipped: Default::default(),
             open: words(self.owner == Owner::Elsewhere, "rbd/vm-600-disk-0"),
             looked_at: 2,
             unread: words(

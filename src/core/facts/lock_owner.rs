@@ -128,7 +128,9 @@ mod tests {
     fn a_client_is_dead_only_by_two_whole_looks_far_enough_apart() {
         let look = |unread: &[String], unwatched_for| {
             let (open, unread) = (Vec::new(), unread.to_vec());
-            let look = OwnerLook { open, looked_at: 9, unread, unwatched_for, watch_timeout: 30 };
+            let skipped = Default::default();
+            let look =
+                OwnerLook { open, looked_at: 9, unread, skipped, unwatched_for, watch_timeout: 30 };
             by_other_images(&look)
         };
         assert_eq!(look(&[], 0), LockOwnerLiveness::NotYet(30));

@@ -35,7 +35,8 @@ use crate::rbd::identity::{ImageIdentity, Same};
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The version of the survey's JSON format.
 pub const SCHEMA: u32 = 1;
@@ -329,11 +330,22 @@ pub struct OwnerLook {
     pub looked_at: usize,
     /// What could not be checked, and why.
     pub unread: Vec<String>,
+    /// The images that it has not locked and whose watchers were not read, for lack of time or
+    /// after an error. There may be thousands, and no finding rests on them, so they are not saved.
+    #[serde(skip)]
+    pub skipped: Arc<BTreeSet<String>>,
     /// How long ago this node first saw it without any watch, in seconds; 0 in the first search.
     pub unwatched_for: u64,
     /// How long an OSD keeps the watch of a client that has stopped pinging, in seconds
     /// (`osd_client_watch_timeout`).
     pub watch_timeout: u64,
+}
+
+impl OwnerLook {
+    /// Whether the search may have missed that the client watches this image.
+    pub fn may_have_missed(&self, image: &str) -> bool {
+        !self.unread.is_empty() || self.skipped.contains(image)
+    }
 }
 
 impl Survey {

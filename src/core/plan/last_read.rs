@@ -5,11 +5,13 @@
 //!
 //! The patterns below name every field, so that a new fact does not compile until it has a place
 //! here. A field bound to `_` comes from Proxmox VE's files or is read with its parent.
+//! [`add`] only suits a fact that is `None` whenever it could not be read.
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::{ImageFacts, ImageReading};
+use crate::facts::lock_owner::owner_without_watch;
 use crate::facts::survey::{DiskFacts, NodeFacts, StorageFacts, Survey};
 use crate::rbd::action::ActionReport;
 
@@ -258,12 +260,13 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         unwatched_for,
         mirror_daemons,
         manager,
-        lock_owner,
         own_run,
         taken_off,
         namesakes,
         elsewhere,
         obstacle,
+        // See `fill_owner_search`.
+        lock_owner: _,
         disk: _,
         // Never read before a start.
         librbd_cache: _,
@@ -297,7 +300,23 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         fill(&mut manager.task, &last.task);
     }
     add(manager, &last.manager);
-    add(lock_owner, &last.lock_owner);
+    fill_owner_search(disk, last);
+}
+
+/// Keeps the images that a lock's owner had open, unless they were searched again. Call this once
+/// the image's lock and watchers are filled.
+fn fill_owner_search(disk: &mut DiskFacts, last: &DiskFacts) {
+    let owner = |disk| owner_without_watch(disk).map(|owner| &owner.address);
+    if owner(disk) != owner(last) {
+        return;
+    }
+    if let (Some(search), Some(last)) = (&mut disk.lock_owner, &last.lock_owner) {
+        let missed = last.open.iter().filter(|image| search.may_have_missed(image));
+        let missed: Vec<String> =
+            missed.filter(|image| !search.open.contains(image)).cloned().collect();
+        search.open.extend(missed);
+    }
+    add(&mut disk.lock_owner, &last.lock_owner);
 }
 
 fn fill_image(image: &mut ImageFacts, last: &ImageFacts, has_caps: bool) {

@@ -42,6 +42,8 @@ pub struct Watches {
     pub images: Vec<(Spec, Vec<Watcher>)>,
     /// Required reads that failed. One of the clients may have such an image open.
     pub unread: Vec<Failure>,
+    /// The images that none of the clients has locked. Only some of them may be in `images`.
+    pub others: Vec<Spec>,
     /// The pools whose images could not be listed, with the error, such as missing caps.
     pub closed: Vec<(PoolName, Failure)>,
     /// For each lock that one of the clients owns: the client id, and a token that changes when the
@@ -79,6 +81,7 @@ pub fn read_watches(
     let (mut cluster, mut over) = (None, false);
     let (mut images, mut unread, mut closed, mut locks) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut others = Vec::new();
     let job = WatchSearch { connection: connection.clone(), search: search.clone(), deadline };
     let hear = |news| match news {
         WatchSearchUpdate::Connected(result) => cluster = Some(result),
@@ -86,7 +89,7 @@ pub fn read_watches(
         WatchSearchUpdate::Unread(failure) => unread.push(failure),
         WatchSearchUpdate::Closed(pool, failure) => closed.push((pool, failure)),
         WatchSearchUpdate::Lock(client, trace) => locks.push((client, trace)),
-        WatchSearchUpdate::Over => over = true,
+        WatchSearchUpdate::Over(left) => (over, others) = (true, left),
     };
     if let Err(failure) =
         deadline::run_with_deadline(deadline, move |sender, wanted| job.run(sender, wanted), hear)
@@ -101,7 +104,7 @@ pub fn read_watches(
             if !over {
                 unread.push(late("look through all images of"));
             }
-            Reading::Known(Watches { fsid, images, unread, closed, locks, watch_timeout })
+            Reading::Known(Watches { fsid, images, unread, others, closed, locks, watch_timeout })
         }
         Some(Err(failure)) => Reading::Unknown(failure),
         None => Reading::Unknown(late("connect to")),
@@ -132,8 +135,8 @@ enum WatchSearchUpdate {
     Unread(Failure),
     Closed(PoolName, Failure),
     Lock(u64, String),
-    /// All required reads are done.
-    Over,
+    /// All required reads are done. These images are left.
+    Over(Vec<Spec>),
 }
 
 struct WatchSearch {
@@ -177,7 +180,8 @@ impl WatchSearch {
             });
         });
         if wanted.still() {
-            let _ = sender.send(WatchSearchUpdate::Over);
+            let left = others.iter().map(|(image, _)| image.spec.clone()).collect();
+            let _ = sender.send(WatchSearchUpdate::Over(left));
         }
         // Check unlocked images first: a locked image is usually open only by the lock owner.
         others.sort_by_key(|(_, lock)| *lock == LockOwner::Others);

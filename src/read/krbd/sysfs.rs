@@ -79,7 +79,11 @@ fn try_mapping(root: &Root, device: &Path, id: u32) -> Result<Mapping, Failure> 
         let file = device.join(name);
         read_attribute(&file).map_err(|e| Failure::path("read", file, &e))
     };
-    let optional = |name: &str| read_attribute(&device.join(name)).ok();
+    let if_present = |file: &Path| match read_attribute(file) {
+        Err(e) if absent(&e) => Ok(None),
+        read => read.map(Some).map_err(|e| Failure::path("read", file, &e)),
+    };
+    let optional = |name: &str| if_present(&device.join(name));
     let client = get("client_id")?;
     let client = client_number(&client).ok_or_else(|| {
         Failure::new(format!("read {}", device.join("client_id").display()), format!("`{client}`"))
@@ -87,21 +91,20 @@ fn try_mapping(root: &Root, device: &Path, id: u32) -> Result<Mapping, Failure> 
     Ok(Mapping {
         id,
         pool: get("pool")?,
-        pool_id: optional("pool_id").and_then(|id| id.parse().ok()),
+        pool_id: optional("pool_id")?.and_then(|id| id.parse().ok()),
         // Namespaces are known since Linux 4.20.
-        namespace: optional("pool_ns").filter(|namespace| !namespace.is_empty()),
+        namespace: optional("pool_ns")?.filter(|namespace| !namespace.is_empty()),
         image: get("name")?,
         snapshot: Some(get("current_snap")?).filter(|snapshot| snapshot != "-"),
         fsid: get("cluster_fsid")?,
         client_address: get("client_addr")?,
         client,
-        image_id: optional("image_id"),
-        options: optional("config_info").and_then(|info| options(&info)),
-        size: optional("size").and_then(|size| size.parse().ok()),
-        features: optional("features").and_then(|text| features(&text)),
-        read_only: read_attribute(&root.path(format!("/sys/block/rbd{id}/ro")))
-            .ok()
-            .map(|ro| ro != "0"),
+        image_id: optional("image_id")?,
+        // Reading it takes CAP_SYS_ADMIN.
+        options: get("config_info").ok().and_then(|info| options(&info)),
+        size: optional("size")?.and_then(|size| size.parse().ok()),
+        features: optional("features")?.and_then(|text| features(&text)),
+        read_only: if_present(&root.path(format!("/sys/block/rbd{id}/ro")))?.map(|ro| ro != "0"),
         made_at: made_at(&root.path(format!("/dev/rbd{id}"))),
     })
 }
@@ -269,6 +272,24 @@ mod tests {
         write(&root, "/sys/devices/rbd/1/client_addr", "a");
         write(&root, "/sys/devices/rbd/1/client_id", "4324\n");
         assert!(mappings(&root).failure().unwrap().message.contains("`4324`"));
+    }
+
+    #[test]
+    fn an_attribute_that_cannot_be_read_is_not_taken_for_one_that_the_kernel_lacks() {
+        for file in [
+            "devices/rbd/1/pool_ns",
+            "devices/rbd/1/image_id",
+            "devices/rbd/1/features",
+            "block/rbd1/ro",
+        ] {
+            let (_dir, root) = root();
+            device(&root, 1, &[]);
+            let file = root.path(format!("/sys/{file}"));
+            let _ = fs::remove_file(&file);
+            assert_eq!(known(&root).len(), 1);
+            fs::create_dir_all(&file).unwrap();
+            assert!(mappings(&root).failure().is_some(), "{}", file.display());
+        }
     }
 
     #[test]

@@ -20,7 +20,8 @@
 //! - **A machine behind the same NAT looks like a QEMU that has exited.** For 30 s after a failed
 //!   start, the next one may go on beside its librbd client, while the image's lock is free. That
 //!   excuses no change and no fence.
-//! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like.
+//! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like. But the
+//!   hook must not let a start take the lock of a client that it has last seen alive.
 //! - **A start does not wait for the tool's own rebuild,** and its map fences that client if it
 //!   falls silent. So the tool's own clients may be fenced.
 //! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
@@ -103,6 +104,8 @@ struct Knowledge {
     writers: BTreeMap<ImageId, Vec<Handle>>,
     /// The processes that had its device open, as of the last time that they could be read.
     holders: BTreeMap<ImageId, Vec<Pid>>,
+    /// The owner of its lock, if the last search that succeeded found it watching other images only.
+    owners: BTreeMap<ImageId, Handle>,
     /// The causes that were there when they could last be read, or at any look since.
     causes: BTreeSet<(ImageId, Cause)>,
 }
@@ -305,6 +308,16 @@ impl Cluster {
         images.iter().any(is_silent)
     }
 
+    /// Whether a lock's owner is alive and watches another image, but not the locked one.
+    fn watches_only_elsewhere(&self, owner: Handle, now: Duration) -> bool {
+        let client = &self.ceph.clients[owner.client];
+        let watches = |image| self.ceph.watchers(image, now).any(|it| it.client == owner.client);
+        client.can_write()
+            && client.program != Program::Tool
+            && !watches(owner.image)
+            && (0..self.ceph.images.len()).any(watches)
+    }
+
     /// Whether any process is left but the guests' QEMUs.
     pub fn is_busy(&self) -> bool {
         let qemus = self.guests.iter().flat_map(|guest| guest.qemu).flatten();
@@ -364,8 +377,30 @@ impl Tool<'_> {
             let witness = cluster.witness(self.p.pid);
             if look.has_read(&[Fact::Watchers]) && witness.is_judged() {
                 witness.known.writers.insert(image, writers);
+                if !is_owner_silent {
+                    witness.known.owners.remove(&image);
+                }
             }
             witness.looks.insert(image, look);
+        }
+    }
+
+    /// The run has just searched all images for these clients.
+    pub fn note_search(&self, cluster: &mut Cluster, clients: &[u64]) {
+        for image in cluster.guest(self.vmid).disks.clone() {
+            let Some(owner) = cluster.ceph.images[image].owner else { continue };
+            let is_alive = cluster.watches_only_elsewhere(owner, self.p.time());
+            let witness = cluster.witness(self.p.pid);
+            if !clients.contains(&(owner.client as u64)) || !witness.is_judged() {
+                continue;
+            }
+            let is_certain =
+                |look: &Look| look.is_owner_silent && look.has_read(Cause::OwnerElsewhere.facts());
+            if !is_alive {
+                witness.known.owners.remove(&image);
+            } else if witness.looks.get(&image).is_some_and(is_certain) {
+                witness.known.owners.insert(image, owner);
+            }
         }
     }
 
@@ -426,6 +461,11 @@ impl Tool<'_> {
             });
             if is_held || writers.any(|writer| cluster.ceph.is_open(*writer)) {
                 violations.push("7: a start goes on beside another writer".to_owned());
+            }
+            let owner = cluster.ceph.images[image].owner;
+            let owner = owner.filter(|owner| witness.known.owners.get(&image) == Some(owner));
+            if owner.is_some_and(|owner| cluster.watches_only_elsewhere(owner, p.time())) {
+                violations.push("7: a start goes on that will fence a living client".to_owned());
             }
             if !witness.looks.contains_key(&image) && !witness.has_failed_reading {
                 violations.push("7: a start goes on without a look at its disk".to_owned());

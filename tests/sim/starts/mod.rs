@@ -19,7 +19,8 @@ use crate::chance::seconds;
 use crate::scheduler::{self, Scheduler};
 use crate::seeds::play_all;
 use cluster::Cluster;
-use scenario::Scenario;
+use rbd_preflight::rbd::features::Features;
+use scenario::{Event, FIRST, Fact, GuestPlan, ImagePlan, Scenario};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -71,4 +72,34 @@ fn no_history_breaks_an_invariant() {
         let count = counts.get(what).copied().unwrap_or_default();
         assert!(count >= histories / one_in, "only {count} {what} in {histories} histories");
     }
+}
+
+/// Random histories seldom have all of this at once.
+#[test]
+fn a_search_that_fails_while_the_hook_waits_lets_no_start_fence_a_living_client() {
+    let map = |image| Event::MapByHand { host: 2, image, lasts: seconds(200), opens: true };
+    let fact = Fact::OtherImages;
+    let events = [
+        map(0),
+        map(1),
+        Event::WatchesLost { image: 0, for_good: true },
+        Event::Start(FIRST),
+        Event::Unreadable { host: 0, fact, image: None, lasts: seconds(100) },
+    ];
+    let image = || ImagePlan { by_kernel: false, features: Features::PVE, objects: 500 };
+    let scenario = Scenario {
+        images: vec![image(), image()],
+        guests: vec![GuestPlan { node: 0, disks: vec![0] }],
+        events: events.map(|event| (seconds(10), event)).into(),
+        addresses: ["10.0.0.11", "10.0.0.12", "10.0.0.99"],
+        latency: 50,
+        kills_one_in: 0,
+        failures_one_in: 0,
+        meddles_one_in: 0,
+        kinds: vec![0],
+    };
+    let cluster = Cluster::new(scenario, 0);
+    let outcome = Scheduler::default().run(cluster, HORIZON, true, ("", events::play)).outcome;
+    assert_eq!(outcome.violations, [].into());
+    assert_eq!(outcome.counts.get("reasons that could not be read again"), Some(&1));
 }

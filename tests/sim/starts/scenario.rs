@@ -36,7 +36,7 @@ pub struct Scenario {
     /// At one survey in so many, something happens to the run's node or guest; 0 is none.
     pub meddles_one_in: u32,
     /// The kinds of events that this history has.
-    kinds: Vec<u32>,
+    pub kinds: Vec<u32>,
     /// Each with the time since the one before it.
     pub events: Vec<(Duration, Event)>,
 }

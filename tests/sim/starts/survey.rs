@@ -339,6 +339,7 @@ impl Tool<'_> {
             seen.unread.push("the pool cannot be listed".to_owned());
             return seen;
         }
+        self.note_search(cluster, clients);
         for (id, image) in cluster.ceph.images.iter().enumerate() {
             let watchers = cluster.ceph.watchers(id, self.p.time());
             seen.images
