@@ -46,12 +46,13 @@ const LAST_GRACE: Duration = Duration::from_secs(5);
 /// At boot, rebuilds get a guest's time limit divided by this, to leave time for other changes.
 const REBUILD_SHARE: u32 = 2;
 
-/// Repairs each guest and returns the most severe exit code. With `--all`, an error in one guest
-/// does not stop the others.
+/// Repairs each guest and returns the most severe exit code. An error in one guest does not stop the
+/// others.
 pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     let mut vmids = vmids(root, options)?;
     let (mut reports, mut exits) = (Vec::new(), Vec::new());
     let mut idle = idle_guests(root, options, &vmids)?;
+    let names_several = options.guests.named.len() > 1;
     if options.wait_quorum && !(vmids.is_empty() && idle.is_empty()) {
         let skipped;
         (vmids, skipped) = await_guests(root, options, &vmids, &mut idle)?;
@@ -78,7 +79,7 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
                 exits.push(if options.manner.dry_run { Exit::Ready } else { outcome(&report) });
                 reports.push(report);
             }
-            Err(error) if options.guests.all => {
+            Err(error) if options.guests.all || names_several => {
                 complain(&error);
                 exits.push(exit::exit_of(&error));
             }
@@ -92,7 +93,7 @@ pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     if options.manner.json {
         // One guest is one object; several are in a list.
         let value = match reports.as_slice() {
-            [report] => json::guest(report),
+            [report] if !names_several => json::guest(report),
             _ => json::guests(&reports),
         };
         outln!("{}", json::printed(&value));
