@@ -22,6 +22,14 @@ pub fn read_process_stat(root: &Root, pid: u32) -> Result<Option<ProcessStat>, F
     ProcessStat::parse(&text).map(Some).ok_or_else(failure)
 }
 
+/// Whether a signal has ended a zombie; `None` if that cannot be read. Its wait status is field 52 of
+/// `stat` (proc_pid_stat(5)).
+pub fn was_killed(root: &Root, pid: u32) -> Option<bool> {
+    let text = read_file(root, pid, "stat").ok()??;
+    let status = text.rsplit_once(')')?.1.split_whitespace().nth(52 - 3)?.parse().ok()?;
+    Some(libc::WIFSIGNALED(status))
+}
+
 /// The PID namespace of this process. In another one, the same IDs mean other processes.
 pub fn pid_namespace(root: &Root) -> Option<String> {
     std::fs::read_link(root.path("/proc/self/ns/pid")).ok()?.to_str().map(str::to_owned)

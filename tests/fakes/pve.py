@@ -211,8 +211,8 @@ class Task:
     follows the task, and into the log. The error that it dies of is not among it: the program itself prints that on stderr.
     """
 
-    def __init__(self, kind, vmid, unit=None):
-        self.unit = unit
+    def __init__(self, kind, vmid, unit=None, logs_end=True):
+        self.unit, self.logs_end = unit, logs_end
         now = f"{int(time.time()):08X}"
         with open("/proc/self/stat", encoding="utf-8") as stat:
             begun = int(stat.read().rpartition(")")[2].split()[19])
@@ -237,6 +237,8 @@ class Task:
             os.dup2(saved, fd)
             os.close(saved)
         self.tee.wait()
+        if not self.logs_end:
+            return
         with open(at(self.path), "a", encoding="utf-8") as file:
             file.write("TASK OK\n" if error is None else f"TASK ERROR: {error}\n")
 

@@ -87,13 +87,24 @@ def start(orders):
             child.wait()
 
 
+def is_late(unit):
+    """While ROOT/late-last-line exists, the boot's pvesh does not get round to the last line of its task's log."""
+    return unit == "pve-guests.service" and pve.read("/late-last-line") is not None
+
+
+def log_end(worker, line):
+    for log in glob.glob(pve.at(f"/var/log/pve/tasks/*/UPID:*:{worker:08X}:*:startall:*")):
+        with open(log, "a", encoding="utf-8") as file:
+            file.write(line)
+
+
 def work(vmids, unit):
     """The task's worker."""
     def interrupt(*_):
         raise Died("received interrupt")
 
     signal.signal(signal.SIGTERM, interrupt)
-    with pve.Task("startall", "", unit):
+    with pve.Task("startall", "", unit, logs_end=not is_late(unit)):
         if not pve.read("/backup-runs"):
             remove_backup_locks()
         start(wanted(vmids))
@@ -111,9 +122,12 @@ def run(vmids, unit):
     if os.waitid(os.P_PID, worker, os.WEXITED | os.WNOWAIT).si_code != os.CLD_EXITED:
         while any(running(directory, vmid) for directory in KINDS for vmid in vmids):
             time.sleep(0.2)
-        for log in glob.glob(pve.at(f"/var/log/pve/tasks/*/UPID:*:{worker:08X}:*:startall:*")):
-            with open(log, "a", encoding="utf-8") as file:
-                file.write("TASK ERROR: got unexpected control message: \n")
+        log_end(worker, "TASK ERROR: got unexpected control message: \n")
+    elif is_late(unit):
+        pve.write("/worker-has-ended", "")
+        while is_late(unit):
+            time.sleep(0.2)
+        log_end(worker, "TASK OK\n")
     os.waitpid(worker, 0)
 
 

@@ -8,12 +8,10 @@
 //! earlier boots, and the service records that before the first guest starts.
 
 use crate::facts::boot::{TaskFacts, TaskKind, TaskStatus};
-use crate::facts::process::ProcessStat;
 use crate::journal::deferred_starts::{read_json, write_json};
 use crate::read::pve::start_trigger::bulk_starter;
 use crate::read::pve::task_status::TaskLog;
-use crate::sys::procfs::read_process_stat;
-use crate::sys::retry::until;
+use crate::sys::procfs::{read_process_stat, was_killed};
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
 use anyhow::Result;
@@ -31,8 +29,6 @@ const EARLIER: &str = "late-start-earlier-tasks.json";
 /// (`PVE::RESTEnvironment::fork_worker`).
 const INTERRUPTED: [&str; 3] =
     ["received interrupt", "interrupted by signal", "got unexpected control message"];
-/// How long to wait for a log's last line after the worker exits, because the parent writes it.
-const LAST_LINE: Duration = Duration::from_secs(2);
 /// How far a file's timestamp can lag behind the clock, because the kernel updates it per tick.
 const FILE_TIMES: Duration = Duration::from_millis(20);
 /// How many tasks of each type a report considers per guest.
@@ -196,7 +192,8 @@ impl Tasks {
                 _ if task.kind == "vzdump" => TaskKind::Backup,
                 _ if task.kind == "startall" => {
                     let starter = bulk_starter(&self.root, task.pid);
-                    TaskKind::BulkStart(Some(starter).filter(|_| task.is_alive(&self.root)))
+                    let is_at_work = task.worker(&self.root) == Worker::AtWork;
+                    TaskKind::BulkStart(is_at_work.then_some(starter))
                 }
                 _ => return None,
             };
@@ -205,22 +202,19 @@ impl Tasks {
         self.read().iter().filter_map(facts).collect()
     }
 
-    /// Returns a task's status. A worker that exited without a final log line was killed.
     fn status(&self, task: &Task) -> TaskStatus {
         if let Some(status) = self.ended.borrow().get(&task.path) {
             return status.clone();
         }
-        let mut status = task.logged_status();
-        if status.is_none() && task.is_alive(&self.root) {
-            return TaskStatus::Running;
-        }
-        // A report does not wait: it decides nothing, and every task ever killed would delay it.
-        let timeout = if self.latest.is_some() { Duration::ZERO } else { LAST_LINE };
-        until(timeout, LAST_LINE / 20, || {
-            status = status.take().or_else(|| task.logged_status());
-            status.is_some()
-        });
-        let status = status.unwrap_or(TaskStatus::Stopped);
+        // The log is complete once the worker is gone, so it is read second.
+        let worker = task.worker(&self.root);
+        let status = match (task.logged_status(), worker) {
+            (Some(status), _) => status,
+            (None, Worker::AtWork) => return TaskStatus::Running,
+            // A stop keeps all deferred guests down, and always leaves a line in this task's log.
+            (None, Worker::Gone) if task.kind == "startall" => return TaskStatus::Done,
+            (None, Worker::Killed | Worker::Gone) => TaskStatus::Stopped,
+        };
         self.ended.borrow_mut().insert(task.path.clone(), status.clone());
         status
     }
@@ -401,14 +395,30 @@ impl Task {
         log.quote_error().map(TaskStatus::Failed).or(log.is_done().then_some(TaskStatus::Done))
     }
 
-    /// Whether its worker may still be running. As in Proxmox VE, a zombie does not count, nor does
-    /// a later process with the same PID (`PVE::ProcFSTools::check_process_running`).
-    fn is_alive(&self, root: &Root) -> bool {
-        let is_worker = |stat: ProcessStat| {
-            !stat.is_zombie() && u128::from(stat.started) == self.begun.as_millis() / 10
-        };
-        read_process_stat(root, self.pid).map_or(true, |stat| stat.is_some_and(is_worker))
+    /// Returns the state of its worker, which a later process with the same PID is not.
+    fn worker(&self, root: &Root) -> Worker {
+        let Ok(stat) = read_process_stat(root, self.pid) else { return Worker::AtWork };
+        match stat.filter(|stat| u128::from(stat.started) == self.begun.as_millis() / 10) {
+            Some(stat) if !stat.is_zombie() => Worker::AtWork,
+            Some(_) => match was_killed(root, self.pid) {
+                Some(true) => Worker::Killed,
+                Some(false) => Worker::AtWork,
+                None => Worker::Gone,
+            },
+            None => Worker::Gone,
+        }
     }
+}
+
+/// The process of a task. If a command such as `pvesh` has begun the task, that command writes the
+/// log's last line, however late, and only then reaps the worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Worker {
+    /// It may still be running, or it has exited by itself and the last line is still to come.
+    AtWork,
+    /// A signal has ended it. There may be no last line for as long as its guests run.
+    Killed,
+    Gone,
 }
 
 #[cfg(test)]
@@ -503,8 +513,14 @@ mod tests {
         assert_eq!(tasks.read()[0].said(), Some(said));
     }
 
+    /// Makes the worker of a task that began after one second a zombie with this wait status.
+    fn zombie(root: &Root, status: i32) {
+        let stat = format!("43981 (task) Z {}100 {}{status}", "1 ".repeat(18), "0 ".repeat(29));
+        put(root, "/proc/43981/stat", stat);
+    }
+
     #[test]
-    fn a_task_runs_until_its_worker_is_gone_a_zombie_or_another_process() {
+    fn a_task_runs_until_its_worker_is_killed_gone_or_another_process() {
         let (_directory, root) = node(&[(1, "startall:", "Starting VM 516\n")]);
         put(&root, "/proc/43981/cgroup", "0::/system.slice/pvedaemon.service\n");
         worker(&root, "S", 1);
@@ -513,23 +529,32 @@ mod tests {
             (kind, status),
             (TaskKind::BulkStart(Some(Starter::Person)), TaskStatus::Running)
         );
+        zombie(&root, libc::SIGKILL);
+        let TaskFacts { kind, status, .. } = only_task(&root);
+        assert_eq!((kind, status), (TaskKind::BulkStart(None), TaskStatus::Stopped));
+        let (_directory, root) = node(&[(1, "qmstart:516", "")]);
         for (state, begun) in [("Z", 1), ("S", 50)] {
             worker(&root, state, begun);
-            let TaskFacts { kind, status, .. } = only_task(&root);
-            assert_eq!((kind, status), (TaskKind::BulkStart(None), TaskStatus::Stopped), "{state}");
+            assert_eq!(only_task(&root).status, TaskStatus::Stopped, "{state}");
         }
     }
 
     #[test]
-    fn a_last_line_that_comes_after_the_worker_has_gone_counts() {
-        let (_directory, root) = node(&[(1, "startall:", "Starting VM 516\n")]);
-        let writer = root.clone();
-        let parent = std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(100));
-            write(&writer, 1_000_000, 1, "startall:", "Starting VM 516\nTASK OK\n");
-        });
-        assert_eq!(only_task(&root).status, TaskStatus::Done);
-        parent.join().unwrap();
+    fn a_last_line_counts_however_late_it_comes() {
+        let failed = TaskStatus::Failed("no".to_owned());
+        for (what, exit_code, before, line, after) in [
+            ("startall:", Some(0), TaskStatus::Running, "TASK OK\n", TaskStatus::Done),
+            ("qmstart:516", Some(255), TaskStatus::Running, "TASK ERROR: no\n", failed),
+            ("startall:", None, TaskStatus::Done, "received interrupt\n", TaskStatus::Stopped),
+        ] {
+            let (_directory, root) = node(&[(1, what, "")]);
+            worker(&root, "S", 50);
+            exit_code.inspect(|code| zombie(&root, code << 8));
+            let tasks = of_boot(&root, 60, 1_000_060);
+            assert_eq!(tasks.facts()[0].status, before, "{line}");
+            write(&root, 1_000_000, 1, what, line);
+            assert_eq!(tasks.facts()[0].status, after, "{line}");
+        }
     }
 
     #[test]
