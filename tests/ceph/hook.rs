@@ -504,6 +504,31 @@ fn every_situation_changes_what_it_may_and_no_more() {
     }
 }
 
+/// `qm start --skiplock` gets past a lock that an interrupted migration or restore has left.
+#[test]
+fn a_left_over_lock_does_not_make_a_start_a_migration() {
+    let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 2\n");
+    let hook = |lock: &str, task| {
+        node.vm(vmid, &format!("lock: {lock}\nscsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
+        Ran::of(node.hook_in_task(vmid, task, Some("pvedaemon worker")))
+    };
+    assert_eq!(hook("migrate", "qmstart").code, 0);
+    let writer = node.lab.writer(&spec);
+    for (lock, own_task) in [("migrate", "qmtunnel"), ("create", "qmrestore")] {
+        let ran = hook(lock, "qmstart");
+        assert!(ran.code == 4 && ran.stderr.contains("[in-use-elsewhere]"), "{ran:?}");
+        let ran = hook(lock, own_task);
+        assert!(ran.code == 0 && ran.stderr.contains("checking only"), "{ran:?}");
+    }
+    // A node that dies during a migration leaves the image's lock too. QEMU breaks it.
+    writer.signal("KILL");
+    let is_gone = || node.lab.rbd_json(&["status", &spec])["watchers"] == serde_json::json!([]);
+    wait_until("the watch is dropped", Duration::from_secs(90), is_gone);
+    let ran = hook("migrate", "qmstart");
+    assert_eq!(ran.code, 0, "{ran:?}");
+}
+
 /// The saved memory of a hibernated guest is checked like any other disk.
 #[test]
 fn a_hibernated_guests_memory_is_looked_at() {

@@ -508,6 +508,42 @@ fn a_stopped_bulk_start_stays_stopped() {
     assert!(by_hand.code == 0 && boot.started().len() == 3, "{by_hand:?}");
 }
 
+/// Any process that a hookscript leaves running inherits the environment of our bulk start.
+#[test]
+fn a_later_start_with_the_environment_of_a_deferred_one_is_an_ordinary_start() {
+    let mut boot = Boot::new();
+    let vmid = boot.guest("order=1,up=0");
+    boot.defer(&[vmid]);
+    boot.recover(&[vmid]);
+    boot.await_end();
+    assert_eq!(boot.run("qm", &["stop", &vmid.to_string()]).code, 0);
+    let hook = |parent| {
+        let mut hook = boot.node.hook_in_task(vmid, "qmstart", parent);
+        hook.env("RBD_PREFLIGHT_DEFERRED_START", "1");
+        Ran::of(hook)
+    };
+    let by_watchdog = hook(Some("/usr/bin/perl -T /usr/sbin/qm start"));
+    assert_eq!(by_watchdog.code, 0, "{by_watchdog:?}");
+    let of_killed_bulk_start = hook(None);
+    assert!(of_killed_bulk_start.stderr.contains("not started"), "{of_killed_bulk_start:?}");
+}
+
+#[test]
+fn guests_start_although_pvesh_is_late_with_the_last_line_of_the_start_of_all_guests() {
+    let mut boot = Boot::new();
+    let vmid = boot.guest("order=1,up=0");
+    boot.node.write("/late-last-line", "");
+    boot.node.lab.pause("all");
+    boot.begin_service();
+    boot.begin_starts();
+    boot.wait_for("the worker to end", |boot| boot.node.path("/worker-has-ended").exists());
+    boot.node.lab.resume("all");
+    boot.wait_for("a decision", |boot| boot.runs(vmid) || boot.said().contains("stays down"));
+    assert!(boot.runs(vmid), "{}", boot.said());
+    std::fs::remove_file(boot.node.path("/late-last-line")).unwrap();
+    boot.recover(&[vmid]);
+}
+
 #[test]
 fn a_shutdown_of_other_guests_and_one_of_the_node_tonight_change_nothing() {
     let mut boot = Boot::new();

@@ -3,6 +3,7 @@
 
 use super::{Lab, succeed, tool};
 use serde_json::Value;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -204,6 +205,23 @@ rbd: {id}
     /// Runs the real binary.
     pub fn run<const N: usize>(&self, arguments: [&str; N]) -> Ran {
         Ran::of(self.command(arguments))
+    }
+
+    /// Returns a command that runs the hook before a start, as a task of this type does. The task's
+    /// parent has the title `parent`; without one, the task is an orphan.
+    pub fn hook_in_task(&self, vmid: u32, kind: &str, parent: Option<&str>) -> Command {
+        let hook = self.command(["hook", &vmid.to_string(), "pre-start"]);
+        let task = r#"cd "$RBD_PREFLIGHT_ROOT" && mkdir -p proc/$$ proc/2 && echo "$1" >proc/$$/cmdline &&
+            echo "$2" >proc/2/cmdline && sed -E "s/\) (.) [0-9]+/) \1 $3/" /proc/$$/stat >proc/$$/stat &&
+            shift 3 && "$@"; exit"#;
+        let title = format!("task UPID:pve1:0000ABCD:00000001:67000000:{kind}:{vmid}:root@pam:");
+        let mut command = Command::new("sh");
+        command.args(["-c", task, "sh", &title, parent.unwrap_or_default()]);
+        command.arg(if parent.is_some() { "2" } else { "1" });
+        command.arg(hook.get_program()).args(hook.get_args()).env_remove("PVE_MIGRATED_FROM");
+        command.envs(hook.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command.process_group(0);
+        command
     }
 
     /// Returns the report of `check --json`, regardless of the exit code.

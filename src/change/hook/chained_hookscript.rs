@@ -23,6 +23,7 @@ use crate::change::session::hookscript_refusal;
 use crate::facts::pve::own_snippet::innermost;
 use crate::legacy::hookscript_chain;
 use crate::read::pve::own_snippet::is_ours;
+use crate::read::pve::start_trigger::{DEFERRED, above};
 use crate::read::pve::{snippet, storage};
 use crate::sys::exit::exit_process;
 use crate::sys::process::{end_as, exec_program, pass_through};
@@ -36,7 +37,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 /// The environment variable that lists the enclosing hook calls, to detect recursion through
-/// chained scripts.
+/// chained scripts: `516/pre-start/4242`, with the PID of the hook.
 const CALLS: &str = "RBD_PREFLIGHT_CHAIN";
 /// How long a refusal waits for a running change that must not be interrupted.
 const WORK: Duration = Duration::from_secs(8);
@@ -57,6 +58,14 @@ struct Script {
     calls: String,
 }
 
+impl Script {
+    /// The script may leave a process running that starts guests later, so it gets none of our
+    /// variables that would then mislead the hook.
+    fn environment(&self) -> [(&str, Option<&str>); 3] {
+        [(CALLS, Some(&self.calls)), (DEFERRED, None), (verdict_fd::VARIABLE, None)]
+    }
+}
+
 impl ChainedHookscript {
     /// `earlier` is the volume ID of the chained hookscript, from the snippet's name.
     pub fn new(root: &Root, vmid: u32, phase: HookPhase, earlier: Option<String>) -> Self {
@@ -70,7 +79,7 @@ impl ChainedHookscript {
     pub fn refuse_if_broken(&self) -> Option<Exit> {
         let volid = self.earlier.as_deref()?;
         // A recursive call does not run the script again.
-        extend_call_chain(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)?;
+        self.calls()?;
         let storages = storage::load(&self.root).ok()?;
         let why = hookscript_refusal(&self.root, &storages, volid)?;
         Some(self.cannot(&anyhow::Error::msg(why)))
@@ -121,9 +130,10 @@ impl ChainedHookscript {
         };
         say(&format!("running the guest's earlier hookscript {}", script.volid));
         verdict_fd::confirm_exit_code();
-        let (arguments, calls) = (self.arguments(), (CALLS, script.calls.as_str()));
+        let arguments = self.arguments();
+        let environment = script.environment();
         let error = if own_maps::any() {
-            match pass_through(&script.path, &arguments, calls) {
+            match pass_through(&script.path, &arguments, &environment) {
                 Ok(ended) if ended.success() => return Exit::Ready,
                 Ok(ended) => {
                     own_maps::unmap_all();
@@ -132,7 +142,7 @@ impl ChainedHookscript {
                 Err(error) => error,
             }
         } else {
-            exec_program(&script.path, &arguments, calls)
+            exec_program(&script.path, &arguments, &environment)
         };
         self.cannot(&anyhow::Error::new(error).context(format!("cannot run {}", script.volid)))
     }
@@ -140,7 +150,7 @@ impl ChainedHookscript {
     fn wait_for(&self, script: &Script) -> Result<()> {
         // From here on the snippet must not run it once more.
         verdict_fd::confirm_exit_code();
-        let ended = pass_through(&script.path, &self.arguments(), (CALLS, &script.calls))
+        let ended = pass_through(&script.path, &self.arguments(), &script.environment())
             .with_context(|| format!("cannot run {}", script.volid))?;
         ensure!(ended.success(), "{} failed: {}", script.volid, how(ended));
         Ok(())
@@ -166,14 +176,20 @@ impl ChainedHookscript {
         [self.vmid.to_string().into(), self.phase.name().into()]
     }
 
+    /// Returns the value of [`CALLS`] for the script, or `None` if this call is recursive.
+    fn calls(&self) -> Option<String> {
+        // Process ancestry comes from the real /proc, whatever `--root` says.
+        let lineage: Vec<u32> = above(&Root::new("/"), std::process::id()).collect();
+        let inherited = std::env::var(CALLS).unwrap_or_default();
+        extend_call_chain(&inherited, self.vmid, &self.phase, &lineage)
+    }
+
     /// Returns the chained hookscript, unless there is none or this call is recursive.
     fn script(&self) -> Result<Option<Script>> {
         let Some(volid) = self.earlier.clone().or_else(|| self.legacy_script()) else {
             return Ok(None);
         };
-        let Some(calls) =
-            extend_call_chain(&std::env::var(CALLS).unwrap_or_default(), self.vmid, &self.phase)
-        else {
+        let Some(calls) = self.calls() else {
             say(&format!("{volid} called this hook itself, so it is not run again"));
             return Ok(None);
         };
@@ -190,14 +206,21 @@ impl ChainedHookscript {
 }
 
 /// Appends this call to the list of enclosing calls. Returns `None` if it is already listed.
-fn extend_call_chain(calls: &str, vmid: u32, phase: &HookPhase) -> Option<String> {
+/// `lineage` is this process and its ancestors. The call of any other process is over, and was
+/// inherited from something that its script has left running.
+fn extend_call_chain(calls: &str, vmid: u32, phase: &HookPhase, lineage: &[u32]) -> Option<String> {
     let this_call = format!("{vmid}/{}", phase.name());
-    let mut calls: Vec<&str> = calls.split(' ').filter(|call| !call.is_empty()).collect();
-    if calls.contains(&this_call.as_str()) {
-        return None;
+    let mut enclosing = Vec::new();
+    for (call, pid) in calls.split(' ').filter_map(|call| call.rsplit_once('/')) {
+        if pid.parse().is_ok_and(|pid| lineage.contains(&pid)) {
+            if call == this_call {
+                return None;
+            }
+            enclosing.push(format!("{call}/{pid}"));
+        }
     }
-    calls.push(&this_call);
-    Some(calls.join(" "))
+    enclosing.push(format!("{this_call}/{}", std::process::id()));
+    Some(enclosing.join(" "))
 }
 
 fn how(ended: ExitStatus) -> String {
@@ -215,15 +238,29 @@ fn say(line: &str) {
 mod tests {
     use super::*;
 
+    /// Extends the list for a pre-start call below the process 42.
+    fn extend(calls: &str, vmid: u32) -> Option<String> {
+        extend_call_chain(calls, vmid, &HookPhase::PreStart, &[std::process::id(), 42])
+    }
+
     #[test]
     fn a_call_is_never_part_of_itself() {
-        let calls = extend_call_chain("", 516, &HookPhase::PreStart).unwrap();
-        assert_eq!(calls, "516/pre-start");
-        assert_eq!(extend_call_chain(&calls, 516, &HookPhase::PreStart), None);
-        let other = extend_call_chain(&calls, 517, &HookPhase::PreStart).unwrap();
-        assert_eq!(other, "516/pre-start 517/pre-start");
-        assert_eq!(extend_call_chain(&other, 516, &HookPhase::PreStart), None);
+        let pid = std::process::id();
+        let calls = extend("", 516).unwrap();
+        assert_eq!(calls, format!("516/pre-start/{pid}"));
+        assert_eq!(extend(&calls, 516), None);
+        let other = extend("516/pre-start/42", 517).unwrap();
+        assert_eq!(other, format!("516/pre-start/42 517/pre-start/{pid}"));
+        assert_eq!(extend(&other, 516), None);
         // A script that starts its guest again after a stop is no loop.
-        assert!(extend_call_chain("516/post-stop", 516, &HookPhase::PreStart).is_some());
+        assert!(extend("516/post-stop/42", 516).is_some());
+    }
+
+    /// Earlier releases list their calls without a PID.
+    #[test]
+    fn a_call_that_is_over_is_dropped() {
+        for calls in ["516/pre-start/0", "516/pre-start"] {
+            assert_eq!(extend(calls, 516), extend("", 516), "{calls}");
+        }
     }
 }

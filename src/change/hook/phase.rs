@@ -43,8 +43,19 @@ impl HookPhase {
         matches!(self, Self::PostStart | Self::PreStop)
     }
 
-    /// The occasion, by `PVE_MIGRATED_FROM` and the guest's `lock:`; `None` if nothing is to do.
-    pub fn occasion(&self, migrated_from: Option<&str>, lock: Option<&str>) -> Option<Trigger> {
+    /// The occasion, by the type of the calling task, `PVE_MIGRATED_FROM` and the guest's `lock:`;
+    /// `None` if nothing is to do.
+    pub fn occasion(
+        &self,
+        task: Option<&str>,
+        migrated_from: Option<&str>,
+        lock: Option<&str>,
+    ) -> Option<Trigger> {
+        // Proxmox VE never sets the variable for a container, so it is left from a VM's start.
+        let migrated_from = migrated_from.filter(|_| task != Some("vzstart"));
+        // A plain start only gets past a lock with `--skiplock`. The lock is then another task's,
+        // and usually left over.
+        let lock = lock.filter(|_| !matches!(task, Some("qmstart" | "vzstart")));
         match (self, migrated_from, lock) {
             (Self::PostStart | Self::PreStop | Self::Other(_), ..) => None,
             (Self::PostStop, ..) => Some(Trigger::AfterStop),
@@ -87,7 +98,7 @@ mod tests {
             (PostStop, None, None, Ok(Some(Trigger::AfterStop))),
             (PostStop, Some("pve2"), Some("migrate"), Ok(Some(Trigger::AfterStop))),
         ] {
-            let occasion = phase.occasion(migrated_from, lock);
+            let occasion = phase.occasion(None, migrated_from, lock);
             match expected {
                 Ok(expected) => {
                     assert_eq!(occasion, expected, "{phase:?} {migrated_from:?} {lock:?}")
@@ -98,6 +109,21 @@ mod tests {
                     assert!(why.contains(word), "{phase:?} {lock:?}: {occasion:?}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_plain_start_is_no_migration_whatever_one_has_left_behind() {
+        for (task, migrated_from, lock, is_ordinary) in [
+            ("qmstart", Some(""), Some("migrate"), true),
+            ("vzstart", None, Some("create"), true),
+            ("vzstart", Some("pve2"), None, true),
+            ("qmstart", Some("pve2"), Some("migrate"), false),
+            ("qmtunnel", Some(""), Some("migrate"), false),
+            ("qmrestore", Some(""), Some("create"), false),
+        ] {
+            let occasion = PreStart.occasion(Some(task), migrated_from, lock);
+            assert_eq!(occasion == Some(Trigger::BeforeStart), is_ordinary, "{task} {lock:?}");
         }
     }
 }

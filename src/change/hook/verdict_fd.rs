@@ -8,7 +8,7 @@ use std::io::Write;
 use std::os::fd::RawFd;
 use std::sync::OnceLock;
 
-const VARIABLE: &str = "RBD_PREFLIGHT_VERDICT";
+pub(super) const VARIABLE: &str = "RBD_PREFLIGHT_VERDICT";
 
 static CHANNEL: OnceLock<Option<File>> = OnceLock::new();
 

@@ -28,7 +28,7 @@ use crate::rbd::findings::Code;
 use crate::read::pve::load::load_for;
 use crate::read::pve::node::find_guest;
 use crate::read::pve::start_config::WhichStart;
-use crate::read::pve::start_trigger::{above, starter};
+use crate::read::pve::start_trigger::{above, starter, task_of_hook};
 use crate::read::settings::load_readable_settings;
 use crate::settings::ignore_once::{self, IgnoreOnce};
 use crate::settings::trigger::Trigger;
@@ -89,7 +89,9 @@ fn check_guest(
 ) -> Exit {
     let begun = since_boot();
     let migrated_from = std::env::var("PVE_MIGRATED_FROM").ok();
-    let occasion_for = |lock| options.phase.occasion(migrated_from.as_deref(), lock);
+    let task = task_of_hook(root);
+    let occasion_for =
+        |lock| options.phase.occasion(task.as_deref(), migrated_from.as_deref(), lock);
     let Some(occasion_by_phase) = occasion_for(None) else { return Exit::Ready };
     on_fault.set(OnFault::on(&occasion_by_phase, OnError::Allow));
     let work = UnfinishedWork::new(root, options.vmid, &options.phase, earlier);
@@ -101,9 +103,7 @@ fn check_guest(
     let is_before_start = occasion_by_phase == Trigger::BeforeStart;
     let patience = if is_before_start { PMXCFS_WAIT } else { Duration::ZERO };
     let start = match options.phase {
-        HookPhase::PreStart => {
-            WhichStart::of_hook(root, nix::unistd::getpgrp().as_raw().unsigned_abs())
-        }
+        HookPhase::PreStart => WhichStart::of_task(task.as_deref()),
         _ => WhichStart::Next,
     };
     let guest = match until_ok(patience, || load_for(root, options.vmid, start)) {

@@ -6,8 +6,6 @@
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::perl::{boolean, is_true};
 use crate::read::pve::config::{GuestConfig, GuestSection, KeyValue, SectionKind};
-use crate::read::pve::guest_flock::title;
-use crate::sys::root::Root;
 
 /// The start for which a guest's config is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,11 +20,8 @@ pub enum WhichStart {
 }
 
 impl WhichStart {
-    /// The start that has called a hook in this process group. The leader of the group is Proxmox
-    /// VE's task (`PVE::RESTEnvironment::fork_worker`).
-    pub fn of_hook(root: &Root, process_group: u32) -> Self {
-        let title = title(root, process_group).unwrap_or_default();
-        let task = title.strip_prefix("task UPID:").and_then(|upid| upid.split(':').nth(4));
+    /// The start that has called a hook from a task of this type.
+    pub fn of_task(task: Option<&str>) -> Self {
         if task == Some("qmrollback") { Self::Rollback } else { Self::Begun }
     }
 }
@@ -160,19 +155,10 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_is_told_by_the_title_of_its_task() {
-        let title = |kind| format!("task UPID:n1:0000A:0000B:0000C:{kind}:100:root@pam:");
-        let (_directory, root) = tree(&[
-            ("/proc/7/cmdline", title("qmrollback")),
-            ("/proc/8/cmdline", title("qmstart")),
-        ]);
+    fn a_rollback_is_told_by_the_type_of_its_task() {
         assert_eq!(
-            [7, 8, 9].map(|pid| WhichStart::of_hook(&root, pid)),
-            [
-                start_config::WhichStart::Rollback,
-                start_config::WhichStart::Begun,
-                start_config::WhichStart::Begun
-            ]
+            [Some("qmrollback"), Some("qmstart"), None].map(WhichStart::of_task),
+            [WhichStart::Rollback, WhichStart::Begun, WhichStart::Begun]
         );
     }
 }

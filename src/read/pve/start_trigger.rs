@@ -13,7 +13,8 @@ use crate::sys::root::Root;
 
 /// The transient unit in which our service has Proxmox VE start guests.
 pub const BULK_START: &str = "rbd-preflight-bulk-start.service";
-/// Set in that unit. Proxmox VE passes it on to each hookscript.
+/// Set in that unit. Proxmox VE passes it on to each hookscript, which so recognizes its start even
+/// if the bulk start has been killed. Whatever a hookscript leaves running inherits it too.
 pub const DEFERRED: &str = "RBD_PREFLIGHT_DEFERRED_START";
 
 /// The maximum number of ancestor processes to examine. A hookscript never has more.
@@ -22,7 +23,7 @@ const MAX_ANCESTORS: usize = 16;
 /// Returns what is starting the guest, as seen from a process that Proxmox VE called for that
 /// start. Unreadable processes count as a manual start, because they look the same.
 pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
-    if std::env::var_os(DEFERRED).is_some() {
+    if std::env::var_os(DEFERRED).is_some() && !is_requested_by_command(root, parent) {
         return Starter::Deferred;
     }
     for pid in above(root, parent) {
@@ -35,6 +36,28 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
     }
     let is_managed = ha::managed(root).is_ok_and(|managed| managed.contains_key(&vmid));
     if is_managed { Starter::Program } else { Starter::Person }
+}
+
+/// Whether the nearest task above a process is the child of a command such as `qm start`. One that a
+/// bulk start has begun is that task's child, or an orphan.
+fn is_requested_by_command(root: &Root, pid: u32) -> bool {
+    let titles = above(root, pid).map_while(|pid| title(root, pid));
+    let mut from_task = titles.skip_while(|title| task_type(title).is_none());
+    let is_bulk_start = |title: &String| task_type(title) == Some("startall");
+    from_task.next().is_some_and(|task| !is_bulk_start(&task))
+        && from_task.next().is_some_and(|parent| !is_bulk_start(&parent))
+}
+
+/// Returns the type of the task that has called this hook, such as `qmstart`. A task leads its
+/// process group (`PVE::RESTEnvironment::fork_worker`).
+pub fn task_of_hook(root: &Root) -> Option<String> {
+    let title = title(root, nix::unistd::getpgrp().as_raw().unsigned_abs())?;
+    task_type(&title).map(str::to_owned)
+}
+
+/// Returns the type of a task, if this is the title of its worker.
+fn task_type(title: &str) -> Option<&str> {
+    title.strip_prefix("task UPID:")?.split(':').nth(4)
 }
 
 /// Returns a process and its ancestors.
@@ -59,10 +82,10 @@ pub fn bulk_starter(root: &Root, pid: u32) -> Starter {
 
 /// Classifies a process by its title, if it is a program that starts guests.
 fn program(title: &str) -> Option<Starter> {
-    if let Some(upid) = title.strip_prefix("task UPID:") {
-        return match upid.split(':').nth(4) {
-            Some("startall") => Some(Starter::Boot),
-            Some("vzdump") => Some(Starter::Program),
+    if let Some(task) = task_type(title) {
+        return match task {
+            "startall" => Some(Starter::Boot),
+            "vzdump" => Some(Starter::Program),
             _ => None,
         };
     }

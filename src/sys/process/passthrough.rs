@@ -17,12 +17,11 @@ use std::sync::atomic::{AtomicI32, Ordering};
 /// The PID of the chained hookscript while it runs, otherwise 0.
 static CHAINED_PID: AtomicI32 = AtomicI32::new(0);
 
+/// Environment variables to set, or with `None` to remove.
+type EnvChanges<'a> = [(&'a str, Option<&'a str>)];
+
 /// Runs a program to completion without capturing its input or output.
-pub fn pass_through(
-    program: &Path,
-    args: &[OsString],
-    env: (&str, &str),
-) -> io::Result<ExitStatus> {
+pub fn pass_through(program: &Path, args: &[OsString], env: &EnvChanges) -> io::Result<ExitStatus> {
     let mut child = as_perl_runs(program, args, env, Command::spawn)?;
     CHAINED_PID.store(i32::try_from(child.id()).unwrap_or_default(), Ordering::SeqCst);
     let status = child.wait();
@@ -49,7 +48,7 @@ pub fn forward_signal(signal: i32) {
 }
 
 /// Replaces this process with a program (exec). Returns only on failure.
-pub fn exec_program(program: &Path, args: &[OsString], env: (&str, &str)) -> io::Error {
+pub fn exec_program(program: &Path, args: &[OsString], env: &EnvChanges) -> io::Error {
     let Err(error) =
         as_perl_runs(program, args, env, |command| Err::<Infallible, _>(command.exec()));
     error
@@ -60,11 +59,18 @@ pub fn exec_program(program: &Path, args: &[OsString], env: (&str, &str)) -> io:
 fn as_perl_runs<T>(
     program: &Path,
     args: &[OsString],
-    (name, value): (&str, &str),
+    env: &EnvChanges,
     run: impl Fn(&mut Command) -> io::Result<T>,
 ) -> io::Result<T> {
-    let run =
-        |command: &mut Command| run(command.args(args).env(name, value).stdout(stdout::inherit()));
+    let run = |command: &mut Command| {
+        for (name, value) in env {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        run(command.args(args).stdout(stdout::inherit()))
+    };
     match run(&mut Command::new(program)) {
         Err(error) if error.raw_os_error() == Some(Errno::ENOEXEC as i32) => {
             run(Command::new("/bin/sh").arg(program))
