@@ -382,7 +382,8 @@ pub struct Attach {
     #[arg(long, requires = "all", conflicts_with_all = ["named", "update"])]
     pub new: bool,
     /// Attach no guest; only put the snippet on this node, so that `qm set VMID --hookscript
-    /// local:snippets/rbd-preflight` works. Installing the package does this
+    /// local:snippets/rbd-preflight` works, and each copy of it that a guest of the cluster names.
+    /// Installing the package does this
     #[arg(long, conflicts_with_all = ["named", "all", "new", "update", "pause_on_error",
         "even_if_missing"])]
     pub snippet_only: bool,

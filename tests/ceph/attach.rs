@@ -2,9 +2,9 @@
 //! programs (`tests/fakes`).
 
 use super::rescue::Guest;
-use crate::common::executable;
 use crate::common::guest::USUAL;
 use crate::common::node::{DEFAULT, Node, Ran, codes, program};
+use crate::common::{executable, wait_until};
 use crate::examples::faults;
 use nix::fcntl::{Flock, FlockArg};
 use rbd_preflight::base::quote::quoted;
@@ -289,11 +289,74 @@ fn vm_with_uuid(digit: char) -> String {
     )
 }
 
-#[test]
-fn the_timer_attaches_each_guest_at_most_once() {
+fn timer_command() -> Vec<&'static str> {
     let unit = include_str!("../../packaging/rbd-preflight-attach.service");
     let command = unit.lines().find_map(|it| it.strip_prefix("ExecStart=/usr/sbin/rbd-preflight "));
-    let command: Vec<&str> = command.unwrap().split(' ').collect();
+    command.unwrap().split(' ').collect()
+}
+
+#[test]
+fn a_new_node_gets_every_copy_that_a_guest_names_from_the_installation_and_from_the_timer() {
+    for command in [vec!["attach", "--snippet-only", "--yes"], timer_command()] {
+        let tree = Tree::new();
+        let nas = format!(
+            "dir: nas\n\tpath /mnt/nas\n\tshared 1\n\n{}",
+            tree.read("/etc/pve/storage.cfg")
+        );
+        write(&tree.path("/etc/pve/storage.cfg"), &nas);
+        executable(&tree.path("/mnt/nas/snippets/own.sh"), &noting(tree.0.path()));
+        let config =
+            format!("hookscript: {OURS}+nas+own.sh\n\n[before]\nhookscript: {OURS}+nas+then.sh\n");
+        tree.guest("pve2/qemu-server/600", &config);
+        tree.guest("pve2/lxc/601", &format!("hookscript: {OURS}+nas+ct.sh\n"));
+        let copies = || {
+            ["own", "then", "ct"]
+                .map(|name| tree.read(&format!("/var/lib/vz/snippets/rbd-preflight+nas+{name}.sh")))
+        };
+        let unconfirmed = &command[..command.len() - 1];
+        tree.good("rbd-preflight", &[unconfirmed, &["--dry-run"]].concat());
+        assert_eq!(tree.run("rbd-preflight", unconfirmed).code, 2);
+        assert_eq!(copies(), [""; 3]);
+        let _ = std::fs::remove_file(tree.path("/peers/log"));
+        tree.good("rbd-preflight", &command);
+        assert_eq!(copies(), [SHIPPED; 3], "{command:?}");
+        assert!(!tree.path("/peers/log").exists(), "no other node is asked");
+        tree.move_vm(600, "pve2", "pve1");
+        tree.good("qm", &["start", "600"]);
+        tree.good("qm", &["stop", "600"]);
+        assert_eq!(tree.calls().len(), 4);
+    }
+}
+
+#[test]
+fn nothing_that_is_wrong_with_one_copy_or_with_the_cluster_keeps_a_node_from_getting_the_others() {
+    for (command, code) in [(vec!["attach", "--snippet-only", "--yes"], 1), (timer_command(), 4)] {
+        let tree = Tree::new();
+        let storages = "dir: absent\n\tpath /absent\n\nnfs: nas\n\tpath /mnt/nas\n\tserver 127.0.0.1\n\
+            \texport /e\n\ndir: disk\n\tpath /mnt/disk\n\tis_mountpoint 1\n";
+        write(&tree.path("/etc/pve/storage.cfg"), storages);
+        write(&tree.path("/proc/self/mountinfo"), "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n");
+        let unmounted = ["/mnt/nas", "/mnt/disk"].map(|point| tree.path(point));
+        unmounted.iter().for_each(|point| std::fs::create_dir_all(point).unwrap());
+        for (vmid, storage) in (600..).zip(["absent", "nas", "disk", "removed", "local"]) {
+            let config = format!("hookscript: {storage}:snippets/rbd-preflight+nas+own.sh\n");
+            tree.guest(&format!("pve2/qemu-server/{vmid}"), &config);
+        }
+        tree.guest("pve2/qemu-server/610", &format!("hookscript: {OURS}\n"));
+        executable(&tree.path("/var/lib/vz/snippets/rbd-preflight"), WRAPPER);
+        let members = tree.read("/etc/pve/.members");
+        write(&tree.path("/etc/pve/.members"), &members.replace("\"quorate\":1", "\"quorate\":0"));
+        let ran = tree.run("rbd-preflight", &command);
+        assert_eq!(tree.read("/var/lib/vz/snippets/rbd-preflight+nas+own.sh"), SHIPPED, "{ran:?}");
+        assert_eq!(tree.read("/var/lib/vz/snippets/rbd-preflight"), WRAPPER);
+        assert!(unmounted.iter().all(|point| !point.join("snippets").exists()), "{ran:?}");
+        assert!(ran.code == code && ran.stderr.contains("/absent/snippets/"), "{ran:?}");
+    }
+}
+
+#[test]
+fn the_timer_attaches_each_guest_at_most_once() {
+    let command = timer_command();
     let tree = Tree::new();
     let vm = |vmid: u32, text: &str| tree.guest(&format!("pve1/qemu-server/{vmid}"), text);
     let after_timer = || -> Vec<u32> {
@@ -706,6 +769,33 @@ fn a_script_that_calls_our_hook_is_called_once() {
     let ran = tree.good("qm", &["start", "518"]);
     assert!(ran.stdout.contains("is this hook itself"), "{ran:?}");
     tree.good("qm", &["stop", "518"]);
+}
+
+#[test]
+fn a_watchdog_that_the_chained_script_has_begun_restarts_the_guest_with_that_script() {
+    let tree = Tree::new();
+    let root = tree.0.path().display();
+    let watchdog = format!(
+        "env >>{root}/environment\n\
+        if [ $2 = post-start ] && mkdir {root}/watchdog; then\n\
+        (until [ -e {root}/restart ] || [ ! -e {root} ]; do sleep 0.1; done\n\
+        qm stop $1; qm start $1; touch {root}/restarted) >/dev/null 2>&1 &\nfi\nexit 0\n"
+    );
+    let script = noting(tree.0.path()).replace("exit 0\n", &watchdog);
+    executable(&tree.path("/var/lib/vz/snippets/old.sh"), &script);
+    tree.good("rbd-preflight", &["attach", "517", "--yes"]);
+    tree.good("env", &["RBD_PREFLIGHT_DEFERRED_START=1", "qm", "start", "517"]);
+    tree.calls();
+    write(&tree.path("/restart"), "");
+    wait_until("the restart", Duration::from_secs(60), || tree.path("/restarted").exists());
+    let calls = tree.calls();
+    tree.good("qm", &["stop", "517"]);
+    let phases: Vec<&str> = calls.iter().filter_map(|call| call.split(' ').nth(2)).collect();
+    assert_eq!(phases, ["pre-stop", "post-stop", "pre-start", "post-start"]);
+    let environment = tree.read("/environment");
+    for name in ["RBD_PREFLIGHT_DEFERRED_START", "RBD_PREFLIGHT_VERDICT"] {
+        assert!(!environment.contains(name), "the script has inherited {name}");
+    }
 }
 
 /// The snippet runs the earlier script even where the tool is not installed.

@@ -5,10 +5,16 @@
 //! `rbd-preflight+STORAGE+NAME` for `STORAGE:snippets/NAME`
 //! ([`crate::change::hook::chained_hookscript`] explains why).
 
-use crate::facts::pve::own_snippet::{MARK, NAME, innermost};
+use crate::base::reading::Failure;
+use crate::facts::pve::own_snippet::{MARK, NAME, innermost, ours};
+use crate::facts::pve::perl::lossy;
 use crate::facts::pve::snippet;
+use crate::read::pve::config::parse_config;
+use crate::read::pve::node::all_guests;
+use crate::sys::root::Root;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 
@@ -51,6 +57,20 @@ pub fn snippet_for(storage: &str, earlier: Option<&str>) -> Result<String, Strin
 
 /// The snippet's volume ID on the default storage, with no chained hookscript.
 pub const ON_LOCAL: &str = "local:snippets/rbd-preflight";
+
+/// Returns the volume IDs of our snippet that the cluster's guests name, also in a snapshot. Skips
+/// configs that cannot be read.
+pub fn named_by_guests(root: &Root) -> Result<BTreeSet<String>, Failure> {
+    let mut named = BTreeSet::new();
+    for guest in all_guests(root)? {
+        let Ok(bytes) = guest.read(root) else { continue };
+        let config = parse_config(guest.kind, &guest.file, &bytes);
+        let sections = config.others.iter().chain([&config.main]);
+        let scripts = sections.filter_map(|section| section.setting(guest.kind, "hookscript"));
+        named.extend(scripts.map(lossy).filter(|volid| ours(volid).is_some()));
+    }
+    Ok(named)
+}
 
 /// Whether the file is our snippet under any name, or a link to this program.
 pub fn is_ours(path: &Path) -> bool {
@@ -118,7 +138,7 @@ impl OtherNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::pve::own_snippet::{OwnSnippetName, ours};
+    use crate::facts::pve::own_snippet::OwnSnippetName;
 
     #[test]
     fn the_snippets_name_says_what_it_calls_too() {

@@ -149,7 +149,7 @@ fn disk(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Readin
 }
 
 /// Whether a directory is a mount point, following symlinks. Returns `None` if unknown.
-fn is_mounted(root: &Root, directory: &str) -> Option<bool> {
+pub fn is_mounted(root: &Root, directory: &str) -> Option<bool> {
     let mounts = Mounts::read(root)?;
     if mounts.has(directory) {
         return Some(true);

@@ -4,13 +4,12 @@ use crate::base::exit::{Exit, ExitCodeError, exit_of};
 use crate::base::plain::plain;
 use crate::base::quote::quoted;
 use crate::base::reading::{Reading, error_text};
-use crate::change::session;
 use crate::change::snippet::install_snippet;
 use crate::change::steps::attach_step::AttachStep;
 use crate::commands::cli::{Attach, ChangeOptions, Detach, GuestArguments};
 use crate::commands::confirm::confirm;
 use crate::commands::other_nodes::{self, SnippetRequest};
-use crate::commands::snippet::{SnippetPlace, not_found};
+use crate::commands::snippet::{Placed, SnippetPlace, not_found};
 use crate::commands::{guests, show, stderr_width};
 use crate::diagnose::write_caches;
 use crate::facts::pve::guest::{Guest, RefusalKind};
@@ -22,7 +21,7 @@ use crate::rbd::identity::Same;
 use crate::read::guest_caches::cached_disks;
 use crate::read::pve::load::load;
 use crate::read::pve::node::{all_guests, find_guest, node_name, quorate};
-use crate::read::pve::own_snippet::{ON_LOCAL, is_ours};
+use crate::read::pve::own_snippet::{ON_LOCAL, is_ours, named_by_guests};
 use crate::read::pve::snippet;
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::WerrorSetting;
@@ -35,6 +34,7 @@ use crate::sys::process::Failed;
 use crate::sys::root::Root;
 use crate::tools::attach::change::set_hookscript;
 use crate::tools::attach::map_options::DueRestorations;
+use crate::tools::attach::local_copies::{missing_copies, write_copies};
 use crate::tools::attach::plan::{
     self, AttachDecision, AttachFacts, AttachScope, Hookscript, with_earlier, with_pause,
 };
@@ -42,7 +42,7 @@ use crate::tools::attach::record::{AttachRecord, RecordedGuest};
 use crate::tools::attach::report::{AttachOutcome, AttachReport, AttachRow};
 use crate::tools::attach::running_guests::record_running_guests;
 use crate::tools::attach::write_record::add_to_record;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, bail};
 use std::collections::BTreeSet;
 
 /// The number of guests changed in parallel. `qm set` takes 1 to 2 s, mostly to start Perl.
@@ -54,8 +54,15 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
         return update(root, options);
     }
     if options.snippet_only {
-        return place_snippet(root, options);
+        return place_snippets(root, options);
     }
+    // This comes first, because guests need their copies even while nothing can be attached.
+    let copied = if options.new { copy_for_timer(root, &options.manner)? } else { Exit::Ready };
+    let attached = attach_guests(root, options)?;
+    Ok(if attached == Exit::Ready { copied } else { attached })
+}
+
+fn attach_guests(root: &Root, options: &Attach) -> Result<Exit> {
     let here = AttachContext::read(root, &options.guests)?;
     let storage_warning = SnippetPlace::on(&here.storages, &options.storage)?.1;
     let mut plan = AttachPlan::plan(&here, |facts| {
@@ -88,7 +95,7 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
         // Guests of other nodes may migrate here.
         let of_storage =
             |volid: &String| ours(volid).is_some_and(|ours| ours.storage == options.storage);
-        plan.asked = here.asked()?.into_iter().filter(of_storage).collect();
+        plan.asked = named_by_guests(root)?.into_iter().filter(of_storage).collect();
     }
     if !plan.names().is_empty() {
         plan.report.notes.extend(storage_warning);
@@ -101,30 +108,42 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     Ok(exit)
 }
 
-/// Installs the snippet on this node's storage. This runs during package installation, so it needs
-/// neither quorum nor the other nodes.
-fn place_snippet(root: &Root, options: &Attach) -> Result<Exit> {
-    let manner = &options.manner;
-    let (place, storage_warning) = SnippetPlace::on(&storage::load(root)?, &options.storage)?;
-    // The link may point to a storage that is not mounted at the moment.
-    ensure!(!place.is_dangling_link(root), "{} is a broken link; it is left as it is", place.path);
-    let done = match place.is_there(root)? {
-        true => "is at",
-        false if manner.dry_run => "will be written to",
-        false => {
-            confirm(manner.yes, || format!("The snippet will be written to {}.\n", place.path))?;
-            install_snippet(root, &place.storage, &place.path)?;
-            "was written to"
-        }
+/// Installs the snippet on this node's storage, and the copies of it that guests name. This runs
+/// during package installation, so it needs neither quorum nor the other nodes.
+fn place_snippets(root: &Root, options: &Attach) -> Result<Exit> {
+    let storages = storage::load(root)?;
+    let (place, storage_warning) = SnippetPlace::on(&storages, &options.storage)?;
+    let is_there = match place.is_dangling_link(root) {
+        // The link may point to a storage that is not mounted at the moment.
+        true => Err(anyhow!("{} is a broken link; it is left as it is", place.path)),
+        false => place.is_there(root),
     };
-    let snippets = vec![place.placed(format!("{done} {}", place.path))];
+    let copies = missing_copies(root, &storages);
+    let own = matches!(is_there, Ok(false)).then_some(&place);
+    let others = copies.iter().flatten().filter(|copy| **copy != place);
+    let missing: Vec<SnippetPlace> = own.into_iter().chain(others).cloned().collect();
+    let (mut snippets, exit) = write_copies(root, &missing, &options.manner)?;
+    copies?;
+    if is_there? {
+        snippets.insert(0, place.placed(format!("is at {}", place.path)));
+    }
     let report = AttachReport {
         snippets,
         notes: storage_warning.into_iter().collect(),
         ..AttachReport::default()
     };
-    show(manner.json, || report.json(), |width| report.text(width));
-    Ok(Exit::Ready)
+    show(options.manner.json, || report.json(), |width| report.text(width));
+    Ok(exit)
+}
+
+/// Writes the copies of the snippet that this node lacks, and names them on stderr.
+fn copy_for_timer(root: &Root, manner: &ChangeOptions) -> Result<Exit> {
+    let missing = missing_copies(root, &storage::load(root)?)?;
+    let (copies, exit) = write_copies(root, &missing, manner)?;
+    for Placed { volid, text, .. } in copies {
+        errln!("rbd-preflight: {}", plain(&format!("the snippet {volid} {text}")));
+    }
+    Ok(exit)
 }
 
 /// Records guests, so that `attach --all --new` leaves them alone from now on. Prints a warning and
@@ -168,7 +187,7 @@ fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
         }
     })?;
     plan.guests.retain(|(_, decision)| !matches!(decision, AttachDecision::Nothing(_)));
-    for volid in here.asked()? {
+    for volid in named_by_guests(root)? {
         // `doctor` reports a hookscript on a storage that no longer exists.
         let Ok(place) = SnippetPlace::of(&here.storages, &volid) else { continue };
         // One edited file must not keep the others from being updated.
@@ -250,15 +269,6 @@ impl<'a> AttachContext<'a> {
         let (storages, settings) = (storage::load(root)?, load_settings(root)?);
         let extent = AttachScope { node, all: guests.all };
         Ok(Self { root, vmids, others, storages, settings, extent })
-    }
-
-    /// Returns our snippet's volume IDs that any guest in the cluster uses. Skips unreadable
-    /// guests.
-    fn asked(&self) -> Result<BTreeSet<String>> {
-        let guests = all_guests(self.root)?.into_iter();
-        let asked =
-            guests.filter_map(|guest| session::guest(self.root, guest.vmid).ok()?.hookscript);
-        Ok(asked.filter(|volid| ours(volid).is_some()).collect())
     }
 
     fn facts(&self, vmid: u32) -> Result<AttachFacts> {

@@ -3,6 +3,7 @@
 pub mod change;
 pub mod command;
 pub mod map_options;
+mod local_copies;
 pub mod plan;
 pub mod record;
 pub mod report;
