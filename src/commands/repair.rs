@@ -46,8 +46,8 @@ const LAST_GRACE: Duration = Duration::from_secs(5);
 /// At boot, rebuilds get a guest's time limit divided by this, to leave time for other changes.
 const REBUILD_SHARE: u32 = 2;
 
-/// Repairs each guest and returns the most severe exit code. An error in one guest does not stop the
-/// others.
+/// Repairs each guest and returns the most severe exit code. An error in one guest does not stop
+/// the others.
 pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     let mut vmids = vmids(root, options)?;
     let (mut reports, mut exits) = (Vec::new(), Vec::new());

@@ -22,8 +22,8 @@ pub fn read_process_stat(root: &Root, pid: u32) -> Result<Option<ProcessStat>, F
     ProcessStat::parse(&text).map(Some).ok_or_else(failure)
 }
 
-/// Whether a signal has ended a zombie; `None` if that cannot be read. Its wait status is field 52 of
-/// `stat` (proc_pid_stat(5)).
+/// Whether a signal has ended a zombie; `None` if that cannot be read. Its wait status is field 52
+/// of `stat` (proc_pid_stat(5)).
 pub fn was_killed(root: &Root, pid: u32) -> Option<bool> {
     let text = read_file(root, pid, "stat").ok()??;
     let status = text.rsplit_once(')')?.1.split_whitespace().nth(52 - 3)?.parse().ok()?;

@@ -332,8 +332,8 @@ fn a_new_node_gets_every_copy_that_a_guest_names_from_the_installation_and_from_
 fn nothing_that_is_wrong_with_one_copy_or_with_the_cluster_keeps_a_node_from_getting_the_others() {
     for (command, code) in [(vec!["attach", "--snippet-only", "--yes"], 1), (timer_command(), 4)] {
         let tree = Tree::new();
-        let storages = "dir: absent\n\tpath /absent\n\nnfs: nas\n\tpath /mnt/nas\n\tserver 127.0.0.1\n\
-            \texport /e\n\ndir: disk\n\tpath /mnt/disk\n\tis_mountpoint 1\n";
+        let storages = "dir: absent\n\tpath /absent\n\nnfs: nas\n\tpath /mnt/nas\n\
+            \tserver 127.0.0.1\n\texport /e\n\ndir: disk\n\tpath /mnt/disk\n\tis_mountpoint 1\n";
         write(&tree.path("/etc/pve/storage.cfg"), storages);
         write(&tree.path("/proc/self/mountinfo"), "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n");
         let unmounted = ["/mnt/nas", "/mnt/disk"].map(|point| tree.path(point));

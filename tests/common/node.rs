@@ -211,9 +211,15 @@ rbd: {id}
     /// parent has the title `parent`; without one, the task is an orphan.
     pub fn hook_in_task(&self, vmid: u32, kind: &str, parent: Option<&str>) -> Command {
         let hook = self.command(["hook", &vmid.to_string(), "pre-start"]);
-        let task = r#"cd "$RBD_PREFLIGHT_ROOT" && mkdir -p proc/$$ proc/2 && echo "$1" >proc/$$/cmdline &&
-            echo "$2" >proc/2/cmdline && sed -E "s/\) (.) [0-9]+/) \1 $3/" /proc/$$/stat >proc/$$/stat &&
-            shift 3 && "$@"; exit"#;
+        let task = r#"set -e
+            proc=$RBD_PREFLIGHT_ROOT/proc
+            mkdir -p $proc/$$ $proc/2
+            echo "$1" >$proc/$$/cmdline
+            echo "$2" >$proc/2/cmdline
+            sed -E "s/\) (.) [0-9]+/) \1 $3/" /proc/$$/stat >$proc/$$/stat
+            shift 3
+            "$@"
+            exit"#;
         let title = format!("task UPID:pve1:0000ABCD:00000001:67000000:{kind}:{vmid}:root@pam:");
         let mut command = Command::new("sh");
         command.args(["-c", task, "sh", &title, parent.unwrap_or_default()]);

@@ -38,8 +38,8 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
     if is_managed { Starter::Program } else { Starter::Person }
 }
 
-/// Whether the nearest task above a process is the child of a command such as `qm start`. One that a
-/// bulk start has begun is that task's child, or an orphan.
+/// Whether the nearest task above a process is the child of a command such as `qm start`. One that
+/// a bulk start has begun is that task's child, or an orphan.
 fn is_requested_by_command(root: &Root, pid: u32) -> bool {
     let titles = above(root, pid).map_while(|pid| title(root, pid));
     let mut from_task = titles.skip_while(|title| task_type(title).is_none());

@@ -211,7 +211,7 @@ impl Tasks {
         let status = match (task.logged_status(), worker) {
             (Some(status), _) => status,
             (None, Worker::AtWork) => return TaskStatus::Running,
-            // A stop keeps all deferred guests down, and always leaves a line in this task's log.
+            // A stop would keep all deferred guests down, and would have left a line in this log.
             (None, Worker::Gone) if task.kind == "startall" => return TaskStatus::Done,
             (None, Worker::Killed | Worker::Gone) => TaskStatus::Stopped,
         };

@@ -104,7 +104,7 @@ struct Knowledge {
     writers: BTreeMap<ImageId, Vec<Handle>>,
     /// The processes that had its device open, as of the last time that they could be read.
     holders: BTreeMap<ImageId, Vec<Pid>>,
-    /// The owner of its lock, if the last search that succeeded found it watching other images only.
+    /// The owner of its lock, if the last complete search found it watching other images only.
     owners: BTreeMap<ImageId, Handle>,
     /// The causes that were there when they could last be read, or at any look since.
     causes: BTreeSet<(ImageId, Cause)>,
