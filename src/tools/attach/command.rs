@@ -33,8 +33,8 @@ use crate::sys::parallel::for_each;
 use crate::sys::process::Failed;
 use crate::sys::root::Root;
 use crate::tools::attach::change::set_hookscript;
-use crate::tools::attach::map_options::DueRestorations;
 use crate::tools::attach::local_copies::{missing_copies, write_copies};
+use crate::tools::attach::map_options::DueRestorations;
 use crate::tools::attach::plan::{
     self, AttachDecision, AttachFacts, AttachScope, Hookscript, with_earlier, with_pause,
 };

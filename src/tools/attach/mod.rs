@@ -2,8 +2,8 @@
 
 pub mod change;
 pub mod command;
-pub mod map_options;
 mod local_copies;
+pub mod map_options;
 pub mod plan;
 pub mod record;
 pub mod report;
