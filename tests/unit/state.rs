@@ -726,18 +726,20 @@ impl State {
         let is_of_options =
             matches!(change, Change::AddNoshare { .. } | Change::RestoreMapOptions { .. });
         let takes_lock = on_image && !is_of_options;
+        let is_excepted = match change {
+            Change::RestoreMapOptions { .. } => true,
+            // A lock's owner that has no watch does not use the image.
+            Change::AddNoshare { .. } => self.watchers == Watchers::Nobody,
+            Change::Map { .. } => self.only_copied(),
+            _ => false,
+        };
         let own_unmap = matches!(change, Change::Unmap { device } if *device != NEIGHBOUR);
         let is_break = matches!(change, Change::BreakLock { .. });
         by_kind
             .or(rule(self.context == Context::MigrationTarget, "alive on another node"))
             .or(rule(!self.guest_allows(), "rule 5: a guest that is not ours to change"))
             .or(rule(
-                on_image
-                    && !matches!(change, Change::RestoreMapOptions { .. })
-                    && !self.idle()
-                    // A lock's owner that has no watch does not use the image.
-                    && !(is_of_options && self.watchers == Watchers::Nobody)
-                    && !(matches!(change, Change::Map { .. }) && self.only_copied()),
+                on_image && !self.idle() && !is_excepted,
                 "rule 1 or 6: an image that somebody uses, or may use",
             ))
             .or(rule(is_break && self.locker != Locker::Dead, "rule 2: a live lock"))

@@ -47,7 +47,8 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, work: &Unfinis
 fn tell_outcome(report: &GuestReport, obstacles: &[Finding], work: &UnfinishedWork) {
     let (title, vmid) = (text::title(&report.survey.guest), report.survey.guest.vmid.to_string());
     if !obstacles.is_empty() {
-        warn(&format!("{title}: the stop itself succeeded, but the next start is blocked"));
+        let is = if obstacles.iter().any(Finding::stops) { "is" } else { "may be" };
+        warn(&format!("{title}: the stop itself succeeded, but the next start {is} blocked"));
         for obstacle in obstacles {
             let unrepaired = obstacle.remedy.unrepaired.as_ref();
             let why = unrepaired.map(|why| format!("; not repaired: {why}")).unwrap_or_default();

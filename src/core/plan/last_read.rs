@@ -255,8 +255,7 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         linked_device,
         file_at_link,
         map_options,
-        // It only serves changes, and those never rest on an earlier reading.
-        map_option_levels: _,
+        map_option_levels,
         unwatched_for,
         mirror_daemons,
         manager,
@@ -294,6 +293,7 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
     fill_lookup(file_at_link, &last.file_at_link);
     fill_lookup(unwatched_for, &last.unwatched_for);
     fill_or_add(map_options, &last.map_options);
+    fill_or_add(map_option_levels, &last.map_option_levels);
     fill_or_add(mirror_daemons, &last.mirror_daemons);
     if let (Some(manager), Some(last)) = (&mut *manager, &last.manager) {
         fill(&mut manager.clients, &last.clients);
