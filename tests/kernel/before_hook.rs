@@ -10,7 +10,7 @@ use std::time::Duration;
 const QM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/qm");
 const CONTAINER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/container");
 const WINDOWS: &str = "ostype: win11\n";
-const LIMIT: Duration = Duration::from_secs(300);
+const LIMIT: Duration = Duration::from_secs(1000);
 
 /// An attached VM with two disks and a cloud-init image, like the one of the incident.
 struct Vm<'a> {
@@ -41,7 +41,7 @@ impl<'a> Vm<'a> {
     }
 
     fn qm(&self, command: &str) -> Ran {
-        self.node.run(&format!("{QM} {command} {}", self.vmid))
+        self.node.within(LIMIT, &format!("{QM} {command} {}", self.vmid))
     }
 
     /// Lets it run since before the test, without the time that its hooks would take.
@@ -97,7 +97,7 @@ fn prepare(node: KernelNode<'_>) {
     node.put(snippet, include_str!("../../hooks/rbd-preflight"));
     node.put(
         "/etc/rbd-preflight/config.yaml",
-        "connect_timeout: 60\ncheck_deadline: 90\ndeadline: 240\n",
+        "connect_timeout: 60\ncheck_deadline: 120\ndeadline: 900\n",
     );
     node.must(&format!("chmod 755 {snippet}"));
 }

@@ -64,6 +64,7 @@ fn lines_of(text: &str) -> Vec<String> {
         (r"\d+-\d+-\d+T[\d:.+]+", "DATE"),
         (r"\(\d+\.\d s\)", "(TIME)"),
         (r"/dev/rbd\d+", "/dev/rbdN"),
+        (r"client\.\d+", "client.N"),
         // The `rbd` of Ceph 20 requests this mode by default.
         (" with ms_mode=prefer-crc", ""),
         (r"\d+ MiB", "SIZE"),
