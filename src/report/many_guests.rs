@@ -3,9 +3,10 @@
 use crate::base::plain::plain;
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::maps_without_hook::warns_of_dead_client;
 use crate::diagnose::start_verdict::Verdict;
 use crate::plan::assessment::GuestReport;
-use crate::rbd::findings::{Advice, Code, Severity};
+use crate::rbd::findings::{Advice, Code};
 use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::load::UnreadGuest;
 use crate::read::pve::node::GuestFile;
@@ -91,9 +92,7 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     if !failed.is_empty() {
         out += &format!(" Last start failed: {}.", listed(failed.iter().map(name)));
     }
-    let is_too_late =
-        |it: &Finding| it.code == Code::CloudinitBeforeHook && it.severity > Severity::Note;
-    let late = reports.iter().filter(|report| report.findings.iter().any(is_too_late));
+    let late = reports.iter().filter(|report| report.findings.iter().any(warns_of_dead_client));
     let late: Vec<u32> = late.map(|report| report.survey.guest.vmid).collect();
     if !late.is_empty() {
         let (guests, advice) = (listed(late), Advice::StartBesideDeadClient.text());

@@ -16,7 +16,7 @@ use crate::facts::krbd::client::Sharing;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, Change};
-use crate::rbd::findings::{Code, RemedyKind, Variant};
+use crate::rbd::findings::{Code, RemedyKind, Severity, Variant};
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 
@@ -178,4 +178,9 @@ pub fn hook_too_late(survey: &Survey, disk: &DiskFacts) -> Option<Finding> {
     };
     let doubt = doubt.map(|why| format!("it is not certain that the map shares the client: {why}"));
     Some(Finding::of(variant, doubt.unwrap_or_default()))
+}
+
+/// Whether a finding is one of [`hook_too_late`]. Its code is otherwise only a note.
+pub fn warns_of_dead_client(finding: &Finding) -> bool {
+    finding.code == Code::CloudinitBeforeHook && finding.severity > Severity::Note
 }

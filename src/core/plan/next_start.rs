@@ -3,9 +3,10 @@
 use crate::base::reading::Reading;
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::maps_without_hook::warns_of_dead_client;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::plan::assessment::GuestReport;
-use crate::rbd::findings::{Code, RemedyKind, Severity};
+use crate::rbd::findings::RemedyKind;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 
@@ -29,9 +30,7 @@ pub fn obstacles(report: &GuestReport, policy: &Policy) -> Vec<Finding> {
     found.extend(StartVerdict::of(&at_start).lasting().filter(is_refused).cloned());
     // A dead client that could be unmapped is only a warning, since `repair` would do that.
     let shares_dead_client = |finding: &&Finding| {
-        finding.code == Code::CloudinitBeforeHook
-            && finding.severity > Severity::Note
-            && !found.iter().any(|other| other.disk == finding.disk)
+        warns_of_dead_client(finding) && !found.iter().any(|other| other.disk == finding.disk)
     };
     let sharing: Vec<Finding> =
         report.findings.iter().filter(shares_dead_client).cloned().collect();
