@@ -1,4 +1,5 @@
-# A tag `v0.2.0` makes a release: the package, tried in clean roots of bookworm and trixie, its checksum, and what CHANGELOG.md says.
+# A tag such as `v0.2.0` makes a release: the package, its checksum, and its part of CHANGELOG.md.
+# Nothing is published unless all tests pass, the nightly ones too.
 name: release
 
 on:
@@ -13,21 +14,28 @@ concurrency:
   cancel-in-progress: false
 
 jobs:
+  tests:
+    uses: ./.github/workflows/tests.yml
+
+  nightly:
+    uses: ./.github/workflows/nightly.yml
+
   package:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    container:
-      image: rust:1.85-bookworm
-      options: --privileged
+    # The same image as in the nightly job that tests the package.
+    container: rust:1.95-bookworm
+    env:
+      # In a container, the checkout belongs to another user.
+      GIT_CONFIG_COUNT: 1
+      GIT_CONFIG_KEY_0: safe.directory
+      GIT_CONFIG_VALUE_0: "*"
     steps:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
           fetch-depth: 0
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: tests/lab/install all
       - run: packaging/release "$GITHUB_REF_NAME" release
-      - run: packaging/test
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: release
@@ -35,7 +43,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: package
+    needs: [tests, nightly, package]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

@@ -199,7 +199,7 @@ fn the_watcher_lives_through_fences_rescues_and_silence() {
 
 /// Runs for two hours, or for `RBD_PREFLIGHT_WATCH_SECONDS`. Use `--nocapture`.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run slow"]
 fn the_watcher_lives_through_hours_of_it_and_does_not_grow() {
     let seconds = std::env::var("RBD_PREFLIGHT_WATCH_SECONDS").map_or(7200, |n| n.parse().unwrap());
     for (name, sizes) in disturb_for(Duration::from_secs(seconds), 6) {

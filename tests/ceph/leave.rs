@@ -694,7 +694,7 @@ fn nodes_that_would_reboot_at_once_go_one_after_another() {
 /// (`peering_crush_bucket_count`), and a tiebreaker monitor elsewhere. Ceph only counts replicas,
 /// so `osd ok-to-stop` says yes.
 #[test]
-#[ignore = "by hand: a minute"]
+#[ignore = "nightly: tests/run slow"]
 fn a_stretched_cluster_does_without_a_site_only_if_all_of_it_is_down() {
     // The last monitor of pve3 belongs to the eastern site, and stays up.
     let mut cluster = Cluster::new("pve1=mon,osd,osd pve2=mon,osd,osd pve3=mon,mon,mon");

@@ -228,7 +228,7 @@ fn no_osd_is_blamed_while_the_network_between_them_is_down() {
 /// The case `placement-groups-inactive-since-the-osds-refuse-more` of `tests/golden` has the same
 /// facts.
 #[test]
-#[ignore = "takes three minutes; run: cargo test --test ceph -- --ignored groups_that_the_osds"]
+#[ignore = "nightly: tests/run slow"]
 fn groups_that_the_osds_refuse_are_one_finding_and_a_higher_limit_helps() {
     let (node, vmid) = (Node::on(Lab::own(&["--hosts", HOSTS])), new_vmid());
     let ceph = |line: &str| node.lab.ceph(&line.split(' ').collect::<Vec<_>>());

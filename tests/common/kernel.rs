@@ -14,7 +14,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The default timeout for a command on a node.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -149,19 +149,11 @@ pub fn on_the_kernel(test: impl FnOnce(&Kernel)) {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let kernel = Kernel::open();
-    let begun = Instant::now();
     let result = catch_unwind(AssertUnwindSafe(|| {
         test(&kernel);
         kernel.assert_nobody_harmed();
     }));
-    let tested = begun.elapsed();
     kernel.clean();
-    let name = std::thread::current().name().unwrap_or_default().to_owned();
-    say(&format!(
-        "{name}: {:.0} s, and {:.0} s to clean up",
-        tested.as_secs_f32(),
-        (begun.elapsed() - tested).as_secs_f32()
-    ));
     if let Err(panic) = result {
         resume_unwind(panic);
     }

@@ -18,10 +18,17 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+/// A number that no other test process on the same lab has. `tests/lab/run-tests` numbers its
+/// processes, because a long run meets the same process ID twice.
+pub fn process_number() -> u32 {
+    let number = std::env::var("RBD_PREFLIGHT_TEST_NUMBER");
+    number.map_or_else(|_| std::process::id(), |number| number.parse().unwrap())
+}
+
 /// A name that no other test and no other run uses.
 pub fn unique(what: &str) -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
-    format!("{what}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed))
+    format!("{what}-{}-{}", process_number(), COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
 /// An image in the pool `rbd`.

@@ -1,7 +1,7 @@
 //! The file tree of a Proxmox VE node that uses the lab's Ceph, and helpers to run the real binary
 //! on it.
 
-use super::{Lab, succeed, tool};
+use super::{Lab, process_number, succeed, tool};
 use serde_json::Value;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub fn program() -> String {
 /// Returns a VMID that no other test in this run uses.
 pub fn new_vmid() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    100_000 + std::process::id() % 100_000 * 1000 + NEXT.fetch_add(1, Ordering::Relaxed)
+    100_000 + process_number() % 100_000 * 1000 + NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 /// A node of the lab: pve1, with a file tree of its own.

@@ -7,7 +7,7 @@ use serde_json::json;
 /// An hour later, the device number may belong to another image, so the command names the image.
 /// The kernel refuses to unmap a device that a guest has open, and the guest keeps writing.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_device_is_unmapped_by_its_images_name_and_never_under_a_guest() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

@@ -150,20 +150,20 @@ fn the_incidents_vm_starts_with_a_plain_qm_start() {
 
 /// Its cloud-init image is first mapped without options, like the neighbour's disk.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_windows_guest_starts_beside_a_linux_neighbour() {
     on_the_kernel(|kernel| drop(stopped_beside(kernel, WINDOWS, "").start()));
 }
 
 /// Its cloud-init image is mapped a second time, with `rxbounce` like the neighbour's disk.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_windows_guest_starts_beside_a_windows_neighbour() {
     on_the_kernel(|kernel| drop(stopped_beside(kernel, WINDOWS, WINDOWS).start()));
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn the_pools_map_options_still_apply() {
     struct PoolOption<'a>(&'a Kernel);
     impl Drop for PoolOption<'_> {
@@ -183,7 +183,7 @@ fn the_pools_map_options_still_apply() {
 
 /// No post-stop hook follows a failed start.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn it_starts_after_a_start_that_has_failed_for_another_reason() {
     on_the_kernel(|kernel| {
         let vm = stopped_beside(kernel, "", "");
@@ -195,7 +195,7 @@ fn it_starts_after_a_start_that_has_failed_for_another_reason() {
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn it_starts_on_another_node() {
     on_the_kernel(|kernel| {
         let vm = stopped_beside(kernel, "", "");
@@ -210,7 +210,7 @@ fn it_starts_on_another_node() {
 /// Runs only the stop with today's program. `RBD_PREFLIGHT_EARLIER` lists the programs of earlier
 /// releases, and tests/run builds them.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn earlier_releases_start_a_guest_whose_image_has_the_option() {
     let programs = std::env::var("RBD_PREFLIGHT_EARLIER").expect("tests/run kernel sets it");
     on_the_kernel(|kernel| {
@@ -228,7 +228,7 @@ fn earlier_releases_start_a_guest_whose_image_has_the_option() {
 
 /// No hook has run since the client died.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_guest_that_was_already_stopped_is_named_and_started_by_the_tool() {
     on_the_kernel(|kernel| {
         let (_, other) = neighbour(kernel, "");
@@ -251,7 +251,7 @@ fn a_guest_that_was_already_stopped_is_named_and_started_by_the_tool() {
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_container_starts_and_reboots_from_inside() {
     on_the_kernel(|kernel| {
         let (node, (other_vmid, other)) = (kernel.node(1), neighbour(kernel, ""));

@@ -101,14 +101,14 @@ fn a_guest_starts_at_boot_though_ceph_comes_after_the_deadline() {
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_guest_starts_at_boot_though_the_osds_come_after_the_deadline() {
     starts_at_boot(Away::Osds);
 }
 
 /// A user who is waiting at a terminal gets an answer.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_start_by_hand_is_refused_at_the_deadline() {
     on_the_kernel(|kernel| {
         let ran = start_after_a_power_cut(kernel, Away::Cluster, BY_HAND, SHORT, Duration::ZERO);
@@ -119,7 +119,7 @@ fn a_start_by_hand_is_refused_at_the_deadline() {
 
 /// Uses the default settings.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_guest_starts_at_boot_though_ceph_comes_200_s_late() {
     on_the_kernel(|kernel| {
         for away in [Away::Cluster, Away::Osds] {

@@ -51,7 +51,7 @@ fn failures(told: &Value) -> Vec<Option<String>> {
 /// No hook is attached. `start` by itself works around the dead client that another guest keeps in
 /// use.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn start_ends_the_incident() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -81,7 +81,7 @@ fn start_ends_the_incident() {
 
 /// A start that fails twice for unrelated reasons is retried, without any unnecessary changes.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn start_tries_again() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -104,7 +104,7 @@ fn start_tries_again() {
 
 /// If the start can never succeed, `start` stops at once with the reason and changes nothing.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn start_knows_when_to_stop() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -129,7 +129,7 @@ fn start_knows_when_to_stop() {
 /// Another node lost power while it ran the guest. `start` waits until it can break the lock, and
 /// breaks it before calling `qm`.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn start_after_a_node_crash() {
     on_the_kernel(|kernel| {
         let (node, lost) = (kernel.node(1), kernel.node(2));

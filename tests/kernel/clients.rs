@@ -42,7 +42,7 @@ const OPTIONS: [(&str, bool); 20] = [
 /// Writes every option that the kernel knows to sysfs, as `rbd` does. The maps are read-only, so
 /// they never wait for a lock.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn each_option_is_compared_as_the_kernel_does() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -130,7 +130,7 @@ const LEGACY: &str = "ms_mode=legacy";
 /// The prediction for each guest that is about to start is compared with the result of its real
 /// map.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn two_of_three_clients_are_dead() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -212,7 +212,7 @@ fn two_of_three_clients_are_dead() {
 /// If the tool cannot tell which client a map would use, it makes no claim, and the map itself
 /// reveals the answer.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_client_that_cannot_be_told_is_met_by_the_map() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// A librbd disk was mounted on this node for recovery work, and never unmounted.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_disk_of_librbd_that_this_node_has_mounted() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -38,7 +38,7 @@ fn a_disk_of_librbd_that_this_node_has_mounted() {
 /// The node's kernel client was fenced, and the blocklist entry has expired. Its writes succeed
 /// again, without a watch or a lock.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_leftover_whose_fence_has_expired() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -109,7 +109,7 @@ fn a_leftover_whose_fence_has_expired() {
 /// A large VM's old QEMU process takes a while to free its memory. In addition, a regular file
 /// occupies another disk's device path.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn an_old_process_that_ends_and_a_file_in_the_devices_place() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -155,7 +155,7 @@ const EXPORT: &str = r#"
 
 /// The kernel itself uses a disk: the guest would be the second writer.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_device_that_the_kernel_exports() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

@@ -12,7 +12,7 @@ fn object_map(kernel: &Kernel, spec: &str) -> String {
 
 /// One guest has every problem that the tool fixes before a map.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn features_and_object_maps_are_fixed() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -73,7 +73,6 @@ fn features_and_object_maps_are_fixed() {
 
 /// Mirroring depends on the journal, so journaling stays enabled.
 #[test]
-#[ignore = "by hand"]
 fn an_image_mirrored_by_its_journal_is_not_touched() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -88,7 +87,7 @@ fn an_image_mirrored_by_its_journal_is_not_touched() {
 
 /// A missing image, pool and namespace, and a parent that this kernel cannot read.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn images_that_are_not_there_and_a_parent_that_cannot_be_read() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

@@ -55,7 +55,7 @@ fn another_guest_sits_on_the_dead_client() {
 /// No other guest uses the dead client, so its leftover mappings are removed and the kernel creates
 /// a new client.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn leftovers_of_the_dead_client_are_unmapped() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -92,7 +92,6 @@ fn leftovers_of_the_dead_client_are_unmapped() {
 
 /// A device that is open is never unmapped, whether its client is dead or alive.
 #[test]
-#[ignore = "by hand"]
 fn busy_leftovers_are_named_and_left_alone() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -119,7 +118,7 @@ fn busy_leftovers_are_named_and_left_alone() {
 /// Proxmox VE maps a cloud-init image on krbd before it calls the hook, but a manual `repair` runs
 /// early enough.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn the_cloudinit_image_is_mapped_before_the_hook() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

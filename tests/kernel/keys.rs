@@ -25,7 +25,7 @@ fn add_storage(node: KernelNode<'_>, Storage { id, user, .. }: &Storage) {
 /// With a key of type aes, the guest starts. Nothing is reported if the kernel supports the key, or
 /// if Ceph does not create such keys.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_key_that_the_kernel_does_not_take() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -80,7 +80,7 @@ fn a_key_that_the_kernel_does_not_take() {
 /// Like any other client, a kernel client whose key was changed in place fails when the OSD
 /// restarts. A renewal does it no harm. Tickets expire within seconds here.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
     const TICKETS: u64 = 10;
     on_the_kernel(|kernel| {
@@ -165,7 +165,7 @@ fn a_key_that_is_renewed_and_one_that_is_changed_in_place() {
 
 /// Root's quota in the kernel keyring is used up, so `rbd map` exits with 122.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_keyring_of_the_kernels_that_is_full() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -184,7 +184,7 @@ fn a_keyring_of_the_kernels_that_is_full() {
 
 /// An option in `rbd_default_map_options` that this release of `rbd` does not know.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn an_option_that_nobody_knows() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

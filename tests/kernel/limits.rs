@@ -10,7 +10,7 @@ const WITH_STAND_IN: &str = "PATH=/run/lab-path:$PATH";
 
 /// A map that hangs, as it does on older kernels if the Ceph user is not allowed to blocklist.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_map_that_never_ends() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -55,7 +55,7 @@ fn a_map_that_never_ends() {
 /// The deadline counts from the start of the hook, so it also covers a hanging `modprobe`. Such a
 /// hang is no evidence that the module is unavailable.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_modprobe_that_never_ends() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -76,7 +76,7 @@ fn a_modprobe_that_never_ends() {
 
 /// The cluster freezes in the middle of a map.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn the_cluster_stops_in_the_middle_of_a_map() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -114,7 +114,6 @@ fn the_cluster_stops_in_the_middle_of_a_map() {
 
 /// After a SIGKILL at any moment, the next run leaves the guest ready to start.
 #[test]
-#[ignore = "by hand"]
 fn killed_at_ten_moments_of_a_repair() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -156,7 +155,7 @@ fn killed_at_ten_moments_of_a_repair() {
 /// Eight guests start at the same time on a node whose kernel client is dead, while a ninth keeps
 /// that client in use.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn many_guests_at_once_on_a_dead_client() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

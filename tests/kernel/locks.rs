@@ -47,7 +47,7 @@ fn a_crashed_node_left_its_lock() {
 
 /// The whole site loses power while guests run. When the power returns, they all start at once.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_power_cut_of_everything() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -93,7 +93,7 @@ fn a_power_cut_of_everything() {
 /// A dead client has left its lock, and the Ceph user is not allowed to blocklist it. The hook
 /// prints the exact command that grants the permission.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_user_that_may_not_blocklist() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -149,7 +149,7 @@ fn live_writers_are_not_disturbed() {
 /// A node is cut off twice until its watch expires, and each time the other node checks the disk.
 /// These two checks do not prove that the client is dead: its guest keeps writing after both.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn two_hitches_of_the_network_and_a_look_in_each() {
     on_the_kernel(|kernel| {
         let (node, other) = (kernel.node(1), kernel.node(2));
@@ -179,7 +179,6 @@ fn two_hitches_of_the_network_and_a_look_in_each() {
 /// lock. The watch expires, but the lock remains. Its owner is the node's kernel client, which is
 /// still alive because it serves another guest's disk.
 #[test]
-#[ignore = "by hand"]
 fn a_lock_that_this_nodes_living_client_could_not_give_back() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -221,7 +220,7 @@ fn a_lock_that_this_nodes_living_client_could_not_give_back() {
 
 /// A manually set lock means that an administrator wants to prevent writes to the image.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_lock_set_by_hand() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

@@ -42,7 +42,6 @@ fn renamed(kernel: &Kernel, node: &KernelNode<'_>, holds: bool) -> (u32, Disk, D
 
 /// The guest gets its own image, and the other image is unchanged.
 #[test]
-#[ignore = "by hand"]
 fn a_device_of_the_disks_name_is_another_image() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -84,7 +83,7 @@ fn a_device_of_the_disks_name_is_another_image() {
 
 /// A process has the device open. The start is refused, and the process keeps writing.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_device_of_the_disks_name_that_is_another_image_and_open() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -109,7 +108,7 @@ fn a_device_of_the_disks_name_that_is_another_image_and_open() {
 /// After Proxmox VE maps a disk and before QEMU opens it, no process has the device open, but
 /// Proxmox VE holds the guest's lock.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_guest_that_is_just_being_started_keeps_its_disks() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -151,7 +150,7 @@ fn a_guest_that_is_just_being_started_keeps_its_disks() {
 
 /// Proxmox VE would use a device left over from `rbd map -o ro`, and QEMU could not write to it.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_mapping_for_reading_only_is_mapped_anew() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -176,7 +175,7 @@ fn a_mapping_for_reading_only_is_mapped_anew() {
 /// The pool had a different name when the disk was mapped. The device belongs to the right image,
 /// but Proxmox VE does not find it.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_disk_that_was_mapped_before_its_pool_was_renamed() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -208,7 +207,7 @@ fn container(kernel: &Kernel, line: &str) -> (u32, Disk) {
 /// A backup in stop mode maps a container's volumes after the container has stopped. It holds no
 /// lock that the post-stop hook could detect; the only sign is `lock: backup` in the config.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_container_that_is_backed_up_keeps_its_volumes() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -232,7 +231,7 @@ fn a_container_that_is_backed_up_keeps_its_volumes() {
 /// already have begun. On an emulated CPU with Ceph 16, the check alone takes nearly all of the
 /// hook's four seconds.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_container_that_starts_again_keeps_its_volumes() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

@@ -53,7 +53,7 @@ fn after_a_refusal() {
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn after_a_deadline() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -67,7 +67,7 @@ fn after_a_deadline() {
 
 /// The chained hookscript runs after our checks. Proxmox VE sees its output and its exit code.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn after_an_earlier_hookscript_that_fails() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -100,7 +100,7 @@ fn ended_by(kernel: &Kernel, signal: &str) -> (u32, Vec<Disk>) {
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn after_a_signal() {
     on_the_kernel(|kernel| {
         let (vmid, disks) = ended_by(kernel, "TERM");
@@ -111,7 +111,7 @@ fn after_a_signal() {
 /// The next run on the node finds the device through the killed run's record, even if the guest has
 /// moved to another node by then.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn after_a_kill_and_another_run() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

@@ -140,7 +140,7 @@ fn a_guest_that_was_attached_while_it_ran_reads_what_it_wrote() {
 
 /// The command that `check` suggests preserves the data of a guest that keeps writing.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn the_command_that_check_prints_helps_while_the_guest_runs() {
     on_the_kernel(|kernel| {
         let guest = Guest::start(kernel, false);
@@ -164,7 +164,7 @@ fn the_command_that_check_prints_helps_while_the_guest_runs() {
 
 /// This is the state that Proxmox VE itself leaves: the object map is flagged invalid and not used.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn features_that_were_enabled_without_a_rebuild_do_no_harm() {
     on_the_kernel(|kernel| {
         let guest = Guest::start(kernel, true);
@@ -179,7 +179,7 @@ fn features_that_were_enabled_without_a_rebuild_do_no_harm() {
 
 /// Proxmox VE maps the volume of a container before it calls the hook.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_container_does_not_start_on_an_object_map_without_its_data() {
     on_the_kernel(|kernel| {
         let (node, ctid) = (kernel.node(1), kernel.new_vmid());

@@ -64,7 +64,7 @@ fn on_two(report: &Value, vmid: u32) -> String {
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn what_the_other_node_lacks_is_told_from_there_and_the_running_guest_goes_on() {
     on_the_kernel(|kernel| {
         let (one, two) = (kernel.node(1), kernel.node(2));

@@ -258,7 +258,7 @@ pub fn forms(kernel: &Kernel) -> &'static [&'static str] {
 
 /// The two disks get their new clients in different ways, and the guest resumes once both have one.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_guest_with_disks_of_krbd_and_of_librbd_goes_on() {
     on_the_kernel(|kernel| {
         let guest = Guest::start_on(kernel, &[KRBD, LIBRBD], USUAL);
@@ -275,7 +275,7 @@ fn a_guest_with_disks_of_krbd_and_of_librbd_goes_on() {
 
 /// Covers two disks, and both forms in which Proxmox VE passes them to QEMU.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_fenced_guest_goes_on_without_an_error() {
     on_the_kernel(|kernel| {
         for form in forms(kernel) {
@@ -296,7 +296,7 @@ fn a_fenced_guest_goes_on_without_an_error() {
 
 /// After a move, Proxmox VE unmaps the old device, so QEMU must have closed it.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_rescued_guests_disk_can_be_moved_and_rescued_again() {
     on_the_kernel(|kernel| {
         for form in forms(kernel) {
@@ -316,7 +316,7 @@ fn a_rescued_guests_disk_can_be_moved_and_rescued_again() {
 
 /// QEMU is started without any options for handling I/O errors.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_guest_that_was_paused_before_the_fence_goes_on() {
     on_the_kernel(|kernel| {
         let guest = Guest::start(kernel, 1, Started { errors: "default", ..USUAL });
@@ -332,7 +332,7 @@ fn a_guest_that_was_paused_before_the_fence_goes_on() {
 /// `rescue` is killed at each of the ten journal records that it writes before the guest resumes,
 /// and is run again each time.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_killed_rescue_leaves_the_guest_whole_for_the_next() {
     on_the_kernel(|kernel| {
         let guest = Guest::start(kernel, 2, USUAL);
@@ -366,7 +366,7 @@ fn a_killed_rescue_leaves_the_guest_whole_for_the_next() {
 /// killed after it has mapped the new device, and another client requests the exclusive lock,
 /// writes and closes the image.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn nobody_else_gets_the_guest_or_its_disk_unnoticed() {
     on_the_kernel(|kernel| {
         let guest = Guest::start(kernel, 2, USUAL);
@@ -409,7 +409,7 @@ fn nobody_else_gets_the_guest_or_its_disk_unnoticed() {
 
 /// The watcher resumes the guest from within its unit, configured as docs/monitoring.md shows.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_guest_whose_cluster_was_silent_is_resumed_by_the_unit() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -496,7 +496,6 @@ fn is_saved(
 
 /// Every cache mode but two puts the host's page cache above the device.
 #[test]
-#[ignore = "by hand"]
 fn a_guest_with_a_page_cache_is_refused_and_the_others_lose_no_record() {
     on_the_kernel(|kernel| {
         for fence in [true, false] {
@@ -510,7 +509,7 @@ fn a_guest_with_a_page_cache_is_refused_and_the_others_lose_no_record() {
 
 /// Only the first disk is fenced, and only the second one can have a cache.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn the_cache_of_a_disk_with_the_other_driver_counts_too() {
     on_the_kernel(|kernel| {
         assert!(is_saved(kernel, &[KRBD, LIBRBD], "none", true));
@@ -521,7 +520,7 @@ fn the_cache_of_a_disk_with_the_other_driver_counts_too() {
 
 /// An unsafe rescue is refused before anything is changed.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn what_is_not_safe_is_refused() {
     on_the_kernel(|kernel| {
         let refused = |guest: &Guest, words: &str| {

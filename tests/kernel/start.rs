@@ -63,7 +63,7 @@ fn healthy() {
 /// `RBD_PREFLIGHT_STARTS` sets the number of starts. Each one maps the disks from scratch, with all
 /// of udev's processing.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn first_starts_in_a_row() {
     let starts = std::env::var("RBD_PREFLIGHT_STARTS").map_or(20, |starts| starts.parse().unwrap());
     on_the_kernel(|kernel| {
@@ -89,7 +89,7 @@ fn first_starts_in_a_row() {
 
 /// The hook loads the rbd module when it is needed, and reports it if it is missing.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn the_kernels_module() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -111,7 +111,7 @@ fn the_kernels_module() {
 
 /// Without Proxmox VE's udev rule, the image is mapped but Proxmox VE does not find the device.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn the_link_that_proxmox_looks_for() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -128,7 +128,7 @@ fn the_link_that_proxmox_looks_for() {
 
 /// Proxmox VE maps eight disks one by one. The hook maps them in parallel, and queries Ceph once.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn eight_disks_take_no_longer_than_without_us() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

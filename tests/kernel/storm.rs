@@ -272,13 +272,13 @@ fn wanted() -> (u64, u64) {
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn rounds() {
     go_on(|kernel| [1, 1, 2].map(|number| Guest::vm(kernel.node(number))));
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn containers() {
     go_on(|kernel| {
         [(1, KRBD), (1, LIBRBD), (2, KRBD)]

@@ -36,7 +36,7 @@ fn told(node: &KernelNode) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn a_client_that_dies_under_a_running_guest_is_told() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
@@ -85,7 +85,7 @@ fn looks(node: &KernelNode, count: usize) {
 /// The OSD first restarts, and then is unresponsive for longer than its watch timeout. krbd
 /// re-establishes its watch.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn watches_that_krbd_takes_again_are_no_alarm() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);

@@ -409,14 +409,8 @@ fn ci_runs_the_first_commands_of_readme() {
     let commands = first_commands("README.md");
     assert_eq!(commands.len(), 2, "{commands:?}");
     assert_eq!(first_commands("README.zh-CN.md"), commands);
-    for (name, before) in [(".ci/run", "\n"), (".github/workflows/tests.yml", "- run: ")] {
-        let text = read(name);
-        for command in &commands {
-            let is_run = [" ||", "\n"]
-                .iter()
-                .any(|after| text.contains(&format!("{before}{command}{after}")));
-            assert!(is_run, "{name} does not run `{command}`");
-        }
+    for command in &commands {
+        assert!(read(".ci/run").lines().any(|line| line == command), "CI does not run {command}");
     }
 }
 

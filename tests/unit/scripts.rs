@@ -1,73 +1,204 @@
-//! Tests of the scripts that run the test suite.
+//! Tests that a failure anywhere turns a run red, and that every test is run by some job.
 
+use std::path::Path;
 use std::process::Command;
 
-/// `packaging/test` builds the package in such a folder.
-#[test]
-fn test_programs_run_in_a_folder_with_a_blank_in_its_name() {
-    let folder = tempfile::Builder::new().prefix("Büro Test ").tempdir().unwrap();
-    let file = |name: &str| folder.path().join(name);
-    let script = "#!/bin/sh\necho \"test result: ok. $*\"\n";
-    let install = format!("install -m 755 /dev/stdin \"$1\" <<'END'\n{script}END\n");
-    let installed =
-        Command::new("sh").args(["-ec", &install, "sh"]).arg(file("program")).status().unwrap();
-    assert!(installed.success());
-    let programs = format!("one\t{0}\ntwo\t{0}\tmodule::\n", file("program").display());
-    std::fs::write(file("programs"), programs).unwrap();
-    let mut command = Command::new("tests/lab/side-by-side");
-    command
-        .arg("2")
-        .arg(file("programs"))
-        .arg(file("logs"))
-        .current_dir(env!("CARGO_MANIFEST_DIR"));
-    let output = command.output().unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "{said}");
-    assert!(
-        said.contains("one: test result: ok. \n")
-            && said.contains("two: test result: ok. module::\n"),
-        "{said}"
-    );
+const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
+
+/// The source of each test program of the [`Project`]. `PLANTED` names the test that misbehaves.
+const TESTS: &str = r#"
+    pub fn behave(name: &str) {
+        let planted = std::env::var("PLANTED").unwrap();
+        let name = format!("{} {name}", env!("CARGO_CRATE_NAME"));
+        assert_ne!(planted, format!("{name} fails"));
+        if planted == format!("{name} fails at first") {
+            assert!(std::fs::create_dir("failed-once").is_err());
+        } else if planted == format!("{name} exits early") {
+            std::process::exit(0);
+        } else if planted == format!("{name} hangs") {
+            std::thread::sleep(std::time::Duration::from_secs(3600));
+        }
+    }
+    macro_rules! tests {
+        ($($(#[$mark:meta])* $module:ident::$name:ident)*) => {$(
+            mod $module {
+                #[test]
+                $(#[$mark])*
+                fn $name() {
+                    crate::behave(stringify!($module));
+                }
+            }
+        )*};
+    }
+    tests! {
+        hook::quick rescue::in_ci fleet::nightly space::slow #[ignore] ignored::slow
+        keys::on_trixie before_hook::the_incidents_vm locks::live_writers_are_not_disturbed
+    }
+    mod incident {
+        #[test]
+        fn another_guest_sits_on_the_dead_client() {}
+        #[test]
+        fn busy_leftovers_are_named_and_left_alone() {}
+    }
+"#;
+
+/// Sets up the [`Project`]. A stub logs its call, and fails if that contains `FAILING`.
+const SET_UP: &str = r#"
+    for name in .ci/run tests/{run,times.tsv} tests/lab/{list-tests,run-tests,on-ceph,on-kernel}; do
+        install -D "$1/$name" "$name"
+    done
+    install -m 755 /dev/stdin stub <<'END'
+#!/bin/sh
+echo "$0 $*" >>calls
+case "$0 $*" in
+    *"${FAILING:-nothing fails}"*) exit "${FAILING_WITH:-1}" ;;
+    *"/cargo test "*--no-run*) exec "$REAL_CARGO" "$@" ;;
+    *"/cargo clippy --version") echo "clippy ${CLIPPY:-0.1.95}" ;;
+    *"/root run "*) shift 2; exec "$@" ;;
+esac
+END
+    for name in bin/{cargo,ceph,shellcheck} packaging/{test,ansible/test} tests/{demo,storm/run} \
+        tests/lab/{ceph,guest/build,install,lint-python,mail,node,root} \
+        tests/scripts/{metrics/run,workflows}; do
+        install -D stub "$name"
+    done
+    mkdir src
+    for name in src/lib tests/{ceph,kernel,sim,unit}; do printf %s "$2" >"$name.rs"; done
+    printf '[package]\nname = "rbd-preflight"\nedition = "2024"\n[workspace]\n' >Cargo.toml
+    "$REAL_CARGO" generate-lockfile --offline
+"#;
+
+/// A tiny crate with our own scripts and a real Cargo, in which the lab and the linters are stubs.
+struct Project(tempfile::TempDir);
+
+impl Project {
+    fn new() -> Self {
+        let project = Self(tempfile::Builder::new().prefix("Büro Test ").tempdir().unwrap());
+        let set_up = project.shell(SET_UP).args(["bash", REPOSITORY, TESTS]).output().unwrap();
+        assert!(set_up.status.success(), "{set_up:?}");
+        project
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let path = format!("{}/bin:{}", self.0.path().display(), std::env::var("PATH").unwrap());
+        let mut command = Command::new("bash");
+        command.args(["-ec", script]).current_dir(self.0.path());
+        command.env("PATH", path).env("REAL_CARGO", env!("CARGO")).env("PLANTED", "");
+        command.env_remove("CARGO_TARGET_DIR");
+        command
+    }
+
+    /// Asserts that the script passes, and returns its output.
+    fn assert_green(&self, script: &str) -> String {
+        let output = self.shell(script).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Asserts that the script fails, and that its output contains `words`.
+    fn assert_red(&self, script: &str, words: &str) {
+        let output = self.shell(&format!("exec 2>&1; {script}")).output().unwrap();
+        let said = String::from_utf8(output.stdout).unwrap();
+        assert!(!output.status.success() && said.contains(words), "{script}: {said}");
+    }
 }
 
 #[test]
-fn a_test_program_that_hangs_is_ended_and_its_log_is_shown() {
-    let folder = tempfile::tempdir().unwrap();
-    let (hang, programs) = (folder.path().join("hang"), folder.path().join("programs"));
-    std::fs::write(&hang, "echo 'test stuck has been running'; exec sleep 60\n").unwrap();
-    std::fs::write(&programs, format!("one\t/bin/sh\t{}\n", hang.display())).unwrap();
-    let mut command = Command::new("tests/lab/side-by-side");
-    command.arg("1").arg(programs).arg(folder.path().join("logs")).arg("3");
-    let output = command.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
-    assert_eq!(output.status.code(), Some(1));
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(said, "test stuck has been running\n   one: ENDED after 3 s\n");
-}
-
-/// Runs `tests/run` in a tree where all that it calls is a stub. A stub fails if its path and
-/// first argument contain `failing`.
-fn whole_suite_passes(failing: &str) -> bool {
-    const SCRIPT: &str = r#"
-        install -D "$1/tests/run" tests/run
-        printf '%s\n' '#!/bin/sh' 'echo "$1"' 'case "$0 $1" in *"$FAILING"*) exit 1 ;; esac' >stub
-        for name in bin/{cargo,shellcheck} packaging/{test,ansible/test} \
-            tests/lab/{ceph,guest/build,install,lint-python,mail,on-ceph,on-kernel,root} \
-            tests/lab/{side-by-side,test-programs} \
-            tests/scripts/{metrics/run,workflows}; do
-            install -D stub "$name"
-        done
-        PATH=$PWD/bin:$PATH tests/run"#;
-    let folder = tempfile::tempdir().unwrap();
-    let mut command = Command::new("bash");
-    command.args(["-ec", SCRIPT, "bash", env!("CARGO_MANIFEST_DIR")]).env("FAILING", failing);
-    command.current_dir(folder.path()).output().unwrap().status.success()
+fn a_test_that_does_not_pass_at_its_first_try_turns_the_run_red() {
+    let project = Project::new();
+    project.assert_green(".ci/run");
+    for (planted, command) in [
+        ("unit hook fails", ".ci/run"),
+        ("unit space fails", ".ci/run"),
+        ("ceph hook exits early", ".ci/run"),
+        ("ceph rescue fails", ".ci/run"),
+        ("kernel locks fails at first", ".ci/run"),
+        ("kernel ignored fails", "tests/run kernel"),
+        ("ceph ignored fails", "tests/run slow"),
+        ("ceph fleet fails", "tests/run sid"),
+        ("unit space fails", "tests/run"),
+    ] {
+        let test = planted.split(' ').take(2).collect::<Vec<_>>().join(" ");
+        project.assert_red(&format!("PLANTED='{planted}' {command}"), &format!("FAILED: {test}::"));
+    }
+    let hang = "tests/lab/list-tests kernel locks:: >list
+        PLANTED='kernel locks hangs' tests/lab/run-tests list 1 times 1";
+    project.assert_red(hang, "KILLED after");
 }
 
 #[test]
-fn the_whole_suite_fails_if_a_part_fails_in_the_background() {
-    assert!(whole_suite_passes("no such command"));
+fn a_run_without_a_test_is_red() {
+    let project = Project::new();
+    project.assert_green("tests/run kernel locks::");
+    project.assert_red("tests/run kernel locks:: renamed", "has `renamed` in its name");
+    project.assert_red(": >list; tests/lab/run-tests list 1 times", "there is no test to run");
+    let gone = "tests/lab/list-tests kernel | sed s/locks::/gone::/ >list
+        tests/lab/run-tests list 1 times";
+    project.assert_red(gone, "FAILED: kernel gone::");
+}
+
+#[test]
+fn a_part_that_fails_in_the_background_turns_the_run_red() {
+    let project = Project::new();
+    project.assert_green("tests/run");
     // `packaging/test` is given the lab's absolute path when it tests, and `--build` before that.
-    for part in ["tests/lab/side-by-side", "tests/lab/on-kernel", "packaging/test /"] {
-        assert!(!whole_suite_passes(part), "{part}");
+    project.assert_red("FAILING='packaging/test /' tests/run", "== the package");
+    project.assert_red("CLIPPY=0.1.85 tests/run lints", "needs the Clippy of Rust");
+    project.assert_red("FAILING='clippy --locked' .ci/run", "=== the lints");
+    // The power cut is tried again only if its hosts could not be set up, and then has to pass.
+    for (code, tries) in [(1, "1\n"), (2, "2\n")] {
+        let script = format!("rm calls; FAILING=--mornings FAILING_WITH={code} .ci/run");
+        project.assert_red(&script, "=== the power cut");
+        assert_eq!(project.assert_green("grep -c -e --mornings calls"), tries);
+    }
+}
+
+fn read(name: &str) -> String {
+    std::fs::read_to_string(Path::new(REPOSITORY).join(name)).unwrap()
+}
+
+fn workflow(name: &str) -> serde_json::Value {
+    serde_yaml::from_str(&read(&format!(".github/workflows/{name}.yml"))).unwrap()
+}
+
+#[test]
+fn ci_and_the_nightly_jobs_together_run_every_test() {
+    let project = Project::new();
+    project.assert_green(".ci/run");
+    let nightly = workflow("nightly");
+    for command in nightly["jobs"]["tests"]["strategy"]["matrix"]["command"].as_array().unwrap() {
+        let command = command.as_str().unwrap();
+        assert!(Path::new(REPOSITORY).join(command.split(' ').next().unwrap()).exists());
+        if command.starts_with("tests/run ") {
+            project.assert_green(command);
+        }
+    }
+    let distinct = project.assert_green("cut -f 2 target/times/*.tsv | sort -u | wc -l");
+    // Each of the five programs has ten tests.
+    assert_eq!(distinct, "50\n");
+    let needed = &workflow("release")["jobs"]["publish"]["needs"];
+    assert_eq!(*needed, serde_json::json!(["tests", "nightly", "package"]));
+}
+
+#[test]
+fn the_workflows_pin_the_releases_of_rust_that_we_name() {
+    let jobs = &workflow("tests")["jobs"];
+    let image = |file: &str, before: &str| {
+        let text = read(file);
+        let release = text.lines().find_map(|line| line.strip_prefix(before)).unwrap();
+        format!("rust:{}-bookworm", release.trim_matches('"'))
+    };
+    assert_eq!(jobs["lints"]["container"], image("tests/run", "clippy_release="));
+    assert_eq!(jobs["oldest-rust"]["container"], image("Cargo.toml", "rust-version = "));
+}
+
+#[test]
+fn no_kernel_test_that_a_safety_rule_cites_is_ignored() {
+    let rules = read("docs/safety-rules.md");
+    let cited = regex::Regex::new(r"`kernel::(\w+)::(\w+)`").unwrap();
+    assert!(cited.is_match(&rules));
+    for (_, [module, name]) in cited.captures_iter(&rules).map(|found| found.extract()) {
+        let source = read(&format!("tests/kernel/{module}.rs"));
+        assert!(source.contains(&format!("#[test]\nfn {name}()")), "{module}::{name}");
     }
 }

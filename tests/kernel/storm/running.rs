@@ -147,7 +147,7 @@ fn goes_on(guest: &Guest) -> Result<bool, String> {
 
 /// Runs one guest at a time. When a guest would have to be restarted, a new one replaces it.
 #[test]
-#[ignore = "by hand"]
+#[ignore = "nightly: tests/run kernel"]
 fn guests_go_on() {
     let (seed, minutes) = wanted();
     on_the_kernel(|kernel| {

@@ -68,11 +68,21 @@ pub fn play(seed: u64, number: u32, with_tool: bool) -> Result<bool> {
         let mut dice = Dice::new(of_cluster);
         let round = Round { guests: guests(&mut dice), ..Round::new(of_cluster, 0, 0, &[]) };
         println!("\nmornings from seed {next}: {}", round.setting());
-        let stage = Stage::new(set_up(&round, with_tool)?, round.spare_off, with_tool);
-        watched(&round, &stage, |watch| {
-            begin(&round, &stage, watch)?;
-            (next..last).try_for_each(|seed| morning(seed, &round, &stage, watch, &mut sum))
-        })?;
+        // An error invites a second try, which is only right while the tool has not run yet.
+        let played = match set_up(&round, with_tool) {
+            Err(error) if next == seed => return Err(error),
+            cluster => cluster.and_then(|cluster| {
+                let stage = Stage::new(cluster, round.spare_off, with_tool);
+                watched(&round, &stage, |watch| {
+                    begin(&round, &stage, watch)?;
+                    (next..last).try_for_each(|seed| morning(seed, &round, &stage, watch, &mut sum))
+                })
+            }),
+        };
+        if let Err(error) = played {
+            println!("mornings from seed {next}: FAILED: {error}");
+            return Ok(false);
+        }
         next = last;
     }
     let Sum { cuts, guests, came_up, in_time, slowest, .. } = sum;

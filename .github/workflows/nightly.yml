@@ -1,0 +1,65 @@
+# Runs everything that is too slow for each change: every night, and before a release. Each job is
+# one command that you can also run on a Debian machine.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 1 * * *"
+  workflow_call:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: nightly-${{ github.ref }}
+  cancel-in-progress: false
+
+env:
+  # In a container, the checkout belongs to another user.
+  GIT_CONFIG_COUNT: 1
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
+
+jobs:
+  tests:
+    name: ${{ matrix.command }}
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - tests/run bookworm
+          - tests/run trixie
+          - tests/run sid
+          - tests/run bookworm kernel
+          - tests/run trixie kernel
+          - tests/run backports kernel
+          - tests/run sid kernel
+          - tests/run sid on-trixie
+          - tests/run sid on-backports
+          - tests/run slow
+          - tests/run simulation
+          - tests/run storm
+          - tests/run package
+          - tests/first-steps
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    container:
+      image: rust:1.95-bookworm
+      # The lab starts its own Ceph, kernels and networks, and uses /dev/kvm.
+      options: --privileged
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+        with:
+          persist-credentials: false
+          # The earlier releases are built from their commits.
+          fetch-depth: 0
+      - run: $COMMAND
+        env:
+          COMMAND: ${{ matrix.command }}
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        if: always()
+        with:
+          name: times-${{ strategy.job-index }}
+          path: target/times
+          if-no-files-found: ignore
