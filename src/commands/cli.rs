@@ -271,7 +271,7 @@ pub struct Start {
     /// yet (used by the package's systemd unit)
     #[arg(long, requires = "all")]
     pub at_boot: bool,
-    /// Leave the locks to the start that it breaks by itself
+    /// Has no effect: every start leaves a lock to QEMU where it can
     #[arg(long, hide = true, conflicts_with = "all")]
     pub leave_locks: bool,
     /// Give the guest back to HA first, which has given it up

@@ -107,11 +107,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         tasks: Tasks::from_now(root),
         last: RefCell::default(),
     };
-    let try_options = TryOptions {
-        tries: options.tries,
-        limit: limit(options),
-        leaves_locks: options.leave_locks,
-    };
+    let try_options = TryOptions { tries: options.tries, limit: limit(options) };
     let (tries, end) = start_with_tries(&world, &pve, &session.policy, try_options)?;
     if options.json {
         outln!("{}", json::printed(&to_json(vmid, &tries, end)));

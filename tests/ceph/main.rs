@@ -31,6 +31,7 @@ mod key_holders;
 mod keys;
 mod late_start;
 mod leave;
+mod left_locks;
 mod look;
 mod manager;
 mod many;

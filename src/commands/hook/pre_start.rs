@@ -48,8 +48,6 @@ pub fn decide_on_start(
         event => print(event),
     });
     let mut run = RepairRun::new(&guest, &session.policy, deadlines);
-    // An automated start covers many guests, so it must not wait for one guest's locks.
-    run.leaves_locks = starter != Starter::Person;
 
     let world = RealWorld::new(&session.root, say);
     let mut last = Err(anyhow!("the disks were not checked; this is a bug in rbd-preflight"));

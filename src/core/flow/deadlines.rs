@@ -17,8 +17,8 @@
 //! | another process to close the disk's device | 10 s |
 //! | a failed reading to succeed | three checks |
 //!
-//! It checks again after each of the [`RECHECK_DELAYS`], so it answers at most 5 s and one check
-//! after the cause has gone. A new cause gets its own time. Within a check it also waits
+//! It checks again every second while it waits for a client, and otherwise at least every 5 s
+//! ([`longest_pause`]). A new cause gets its own time. Within a check it also waits
 //!
 //! - for each cluster: `connect_timeout`, twice as long each time that one did not answer, and for
 //!   the whole survey at most `check_deadline`;
@@ -69,9 +69,8 @@ use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use std::time::Duration;
 
-/// The first and the longest pause between two checks. It doubles each time.
-pub const RECHECK_DELAYS: (Duration, Duration) =
-    (Duration::from_millis(500), Duration::from_secs(5));
+/// The first pause between two checks. It doubles each time, up to [`longest_pause`].
+pub const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// How long the hook tries to read /etc/pve before a start.
 pub const PMXCFS_WAIT: Duration = Duration::from_secs(15);
 /// How long a change waits for another run to unlock its image.
@@ -108,6 +107,12 @@ pub fn longest_wait(reason: WaitReason, checks: u32, settings: &GuestSettings) -
         }
         WaitReason::Reading => Duration::ZERO,
     }
+}
+
+/// Returns the longest pause between two checks. Without the hook, QEMU writes as soon as a dead
+/// client's watch is gone, so a longer pause for that would make the start later than without us.
+pub fn longest_pause(reason: WaitReason) -> Duration {
+    Duration::from_secs(if reason == WaitReason::Watcher { 1 } else { 5 })
 }
 
 /// Returns the backoff before retrying a failed change: 2 s, doubling up to 16 s.

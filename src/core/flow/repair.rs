@@ -19,7 +19,8 @@ use crate::facts::lock_owner::{self, LockOwnerLiveness};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{
-    Deadlines, PMXCFS_WAIT, RECHECK_DELAYS, RUN_LOCK_WAIT, TimeLimit, longest_wait, pause_after,
+    Deadlines, FIRST_PAUSE, PMXCFS_WAIT, RUN_LOCK_WAIT, TimeLimit, longest_pause, longest_wait,
+    pause_after,
 };
 use crate::flow::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
 use crate::plan::assessment::GuestReport;
@@ -66,8 +67,6 @@ pub struct RepairRun<'a, W> {
     policy: &'a Policy,
     deadlines: Deadlines,
     pub id: RunId,
-    /// Whether to leave stale locks for the following start to break, where it can.
-    pub leaves_locks: bool,
     /// The reasons to refuse the start that this run has found and not yet seen resolved.
     pub reasons: EarlierReasons,
     /// The timeout for each cluster. It doubles after a timeout, as the node or network may be
@@ -119,7 +118,6 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             policy,
             deadlines,
             id: world.new_run_id(),
-            leaves_locks: false,
             reasons: EarlierReasons::default(),
             connect_timeout: policy.settings.connect_timeout,
             last_survey: None,
@@ -221,9 +219,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             begun.map_or(Duration::ZERO, |begun| self.deadlines.ceph.min(begun + PMXCFS_WAIT));
         loop {
             match self.survey_once() {
-                Err(_) if self.world.now() + RECHECK_DELAYS.0 < until => {
-                    self.world.sleep(RECHECK_DELAYS.0)
-                }
+                Err(_) if self.world.now() + FIRST_PAUSE < until => self.world.sleep(FIRST_PAUSE),
                 result => return result,
             }
         }
@@ -278,7 +274,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
 
     fn diagnose(&mut self, survey: &Survey) -> Vec<Finding> {
         let mut findings = self.reasons.judge(survey, self.policy);
-        if self.leaves_locks {
+        if self.policy.occasion.starts() {
             leave_locks(survey, &mut findings);
         }
         self.world.report(RunEvent::Reasons(&self.reasons.reasons()));
@@ -427,8 +423,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         if patience != Patience::Deadline && outlook.may_be_ready_later(&report.survey) {
             return AfterCheck::Answer(format!("a start at boot does not wait for {reason}"));
         }
-        let pause =
-            before.map_or(RECHECK_DELAYS.0, |before| RECHECK_DELAYS.1.min(before.pause * 2));
+        let pause = before.map_or(FIRST_PAUSE, |it| longest_pause(reason).min(it.pause * 2));
         // Each cause is timed from when it was first seen, since an earlier rebuild may have been
         // slow.
         let ongoing = before.filter(|before| before.reason == reason);
@@ -510,13 +505,20 @@ mod tests {
     use super::*;
     use crate::flow::world::Clock;
     use crate::samples::sample_survey;
+    use crate::settings::Mode;
+    use serde_json::json;
     use std::cell::Cell;
 
+    const WATCHERS: &str = "/disks/0/reading/found/watchers";
+
     /// A healthy guest whose survey takes a while, and whose Ceph stops answering after it.
+    #[derive(Default)]
     struct SlowCeph {
         now: Cell<Duration>,
         survey_takes: Duration,
         cleanups: Cell<u32>,
+        /// Until then, another client watches the first disk.
+        watched_until: Duration,
     }
 
     impl Clock for SlowCeph {
@@ -534,7 +536,12 @@ mod tests {
 
         fn survey(&self, _: Option<&Spec>, _: SurveyLimits) -> Result<Survey> {
             self.sleep(self.survey_takes);
-            Ok(sample_survey())
+            let mut survey = serde_json::to_value(sample_survey())?;
+            if self.now() < self.watched_until {
+                let watcher = json!({"address": "10.0.0.99:0/1", "client": 4, "cookie": 7});
+                *survey.pointer_mut(WATCHERS).unwrap() = json!({"known": [watcher]});
+            }
+            Ok(serde_json::from_value(survey)?)
         }
 
         fn remove_outdated_marks(&self, _: &Survey, limits: SurveyLimits) {
@@ -573,13 +580,27 @@ mod tests {
     }
 
     #[test]
+    fn a_start_goes_on_within_a_second_after_a_watch_is_gone() {
+        let mut policy = Policy::default().on(Trigger::BeforeStart);
+        // Nothing is mapped or cleaned up, so only the wait takes time.
+        (policy.settings.map, policy.settings.mode) = (false, Mode::Check);
+        for watched_until in (25..35).map(Duration::from_secs) {
+            let world = SlowCeph { watched_until, ..SlowCeph::default() };
+            let deadlines = Deadlines::within(Duration::ZERO, policy.settings.deadline);
+            let report = RepairRun::new(&world, &policy, deadlines).repair(Patience::Deadline);
+            assert!(!report.unwrap().outlook().stops());
+            assert!(world.now() - watched_until <= Duration::from_secs(1), "{:?}", world.now());
+        }
+    }
+
+    #[test]
     fn removing_outdated_marks_never_takes_a_run_past_its_deadline() {
         let (seconds, mut policy) =
             (Duration::from_secs, Policy::default().on(Trigger::BeforeStart));
         policy.settings.map = false;
         for (survey_takes, cleanups) in [(1, 1), (12, 1), (19, 0)] {
-            let (now, survey_takes) = (Cell::default(), seconds(survey_takes));
-            let world = SlowCeph { now, survey_takes, cleanups: Cell::default() };
+            let survey_takes = seconds(survey_takes);
+            let world = SlowCeph { survey_takes, ..SlowCeph::default() };
             let deadlines = Deadlines::within(Duration::ZERO, seconds(20));
             RepairRun::new(&world, &policy, deadlines).repair(Patience::Deadline).unwrap();
             assert!(world.now() <= deadlines.answer, "{survey_takes:?}: {:?}", world.now());

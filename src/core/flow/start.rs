@@ -19,8 +19,6 @@ pub struct TryOptions {
     pub tries: u32,
     /// No further try begins after this time.
     pub limit: Duration,
-    /// Whether to leave stale locks for the start itself to break, where it can.
-    pub leaves_locks: bool,
 }
 
 #[derive(Debug)]
@@ -74,7 +72,7 @@ fn try_until_it_runs(
         let now = world.now();
         let mut run =
             RepairRun::new(world, &policy, Deadlines::within(now, end.saturating_sub(now)));
-        (run.leaves_locks, run.reasons) = (options.leaves_locks, reasons);
+        run.reasons = reasons;
         let report = run.repair(Patience::Deadline)?;
         reasons = run.reasons;
         pve.report(StartEvent::Checked(&report));

@@ -1,8 +1,8 @@
 //! Selects the stale locks that are left for the start itself to break. No I/O.
 //!
-//! After a power failure, every disk that was open has a stale lock, which QEMU takes over on its
-//! first write. This tool would first have to recheck the owner, which takes 30 s for each guest in
-//! turn.
+//! After a power failure or QEMU's death, every disk that was open has a stale lock, which the next
+//! QEMU takes over on its first write. This tool would first have to recheck the owner, so the
+//! guest would start 30 s later than without it.
 
 use crate::diagnose::finding::Finding;
 use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness, lost_owner};
@@ -22,6 +22,7 @@ pub fn leave_locks(survey: &Survey, findings: &mut [Finding]) {
         let alone = changed.iter().filter(|disk| **disk == finding.disk).count() == 1;
         if alone && disk.is_some_and(|disk| is_of_this_node(survey, disk, finding)) {
             finding.remedy.actions.clear();
+            finding.remedy.commands.clear();
             *finding = finding.clone().fixed_by(RemedyKind::Hint).advised(&Advice::QemuBreaksLock);
         }
     }

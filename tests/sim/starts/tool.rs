@@ -75,7 +75,6 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
                 None => p.machine().note_hook(p.pid, starter),
             }
             let mut run = RepairRun::new(&tool, &tool.policy, deadlines);
-            run.leaves_locks = starter != Starter::Person;
             let report = cut_off.is_none().then(|| run.repair(Patience::Deadline).ok()).flatten();
             let findings =
                 report.as_ref().map_or_else(|| tool.reasons.take(), |it| it.findings.clone());
@@ -159,7 +158,7 @@ pub fn start(caller: &Process, node: HostId, vmid: u32, tries: u32) {
         let tool = Tool::new(p, node, vmid, Trigger::Start { reset: false });
         let first = tool.observe(tool.policy.settings.check_deadline);
         if first.is_ok_and(|survey| begin(&survey) == Begin::Go) {
-            let options = TryOptions { tries, limit: seconds(600), leaves_locks: false };
+            let options = TryOptions { tries, limit: seconds(600) };
             let end = start_with_tries(&tool, &tool, &tool.policy, options);
             let exit = end.map(|(_, exit)| exit).ok();
             trace!(p, "ends: {exit:?}");
