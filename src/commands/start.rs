@@ -13,6 +13,7 @@ use crate::commands::confirm::confirm;
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::{deferred_starts, guests, print_meanwhile, say, stderr_width};
 use crate::diagnose::diagnose;
+use crate::facts::krbd::messages::each_once;
 use crate::facts::pve::own_snippet::ours;
 use crate::facts::survey::Survey;
 use crate::flow::start::{Try, TryOptions, start_with_tries};
@@ -27,6 +28,7 @@ use crate::read::krbd::kmsg;
 use crate::read::pve::ha::{self, StartMethod};
 use crate::read::pve::node::running;
 use crate::read::pve::task_log::Tasks;
+use crate::read::pve::task_status::{TaskLog, quotable};
 use crate::report::deferred_starts::starts_later;
 use crate::report::layout::{hanging, listed};
 use crate::report::{json, text};
@@ -106,6 +108,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         options,
         tasks: Tasks::from_now(root),
         last: RefCell::default(),
+        cause: RefCell::default(),
     };
     let try_options = TryOptions { tries: options.tries, limit: limit(options) };
     let (tries, end) = start_with_tries(&world, &pve, &session.policy, try_options)?;
@@ -120,10 +123,18 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
             tell(options, &answer(&session, &text::first_reason(&report)));
             way_past(&session, &report).iter().for_each(|way| tell(options, way));
         }
-        None if end == Exit::Deadline => {
-            tell(options, &answer(&session, &format!("the time was up after {tried}")));
+        None => {
+            let ended = if end == Exit::Deadline { "the time was up" } else { "gave up" };
+            let why = match pve.cause.take() {
+                None => format!("{ended} after {tried}"),
+                Some(cause) if pve.stop_by_a_person().is_some() => cause,
+                Some(cause) => {
+                    let again = Advice::FixAndStartAgain { vmid: vmid.to_string() }.text();
+                    format!("{cause} ({ended} after {tried}). {again}")
+                }
+            };
+            tell(options, &answer(&session, &why));
         }
-        None => tell(options, &answer(&session, &format!("gave up after {tried}"))),
     }
     if end != Exit::Ready && NodeFiles::new(root).starts_later(vmid) {
         tell(options, &format!("{title}: {}", starts_later()));
@@ -217,6 +228,8 @@ struct RealStart<'a> {
     tasks: Tasks,
     /// The report of the latest attempt.
     last: RefCell<Option<GuestReport>>,
+    /// Why the latest attempt has failed, in one line.
+    cause: RefCell<Option<String>>,
 }
 
 impl StartWorld for RealStart<'_> {
@@ -264,7 +277,18 @@ impl StartWorld for RealStart<'_> {
                 let serious = report.findings.iter().filter(|it| it.severity > Severity::Note);
                 print_meanwhile(&text::findings(serious, width()));
             }
-            StartEvent::Failed(why) => tell(options, why),
+            StartEvent::Failed(why) => {
+                tell(options, why);
+                self.cause.replace(Some(why.to_owned()));
+            }
+            StartEvent::NotStarted(failure) => {
+                let cause = cause_of(failure);
+                tell(options, &format!("{}, it said: {cause}", failure.ended));
+                for line in each_once(&failure.kernel) {
+                    tell(options, &format!("the kernel said: {line}"));
+                }
+                self.cause.replace(Some(cause));
+            }
             StartEvent::SameFailure => tell(
                 options,
                 "failed twice with the same message; it is not about opening or mapping an image, \
@@ -274,6 +298,14 @@ impl StartWorld for RealStart<'_> {
             StartEvent::Started => {}
         }
     }
+}
+
+/// Quotes why a start has failed, as `check` does from the task's log.
+fn cause_of(failure: &StartFailure) -> String {
+    let error = Some(failure.error.trim().to_owned()).filter(|error| !error.is_empty());
+    let log = TaskLog { said: failure.output.clone(), error };
+    let last_line = || log.said.lines().rfind(|line| !line.trim().is_empty()).map(quotable);
+    log.quote_error().or_else(last_line).unwrap_or_else(|| "nothing".to_owned())
 }
 
 /// Returns how the guest can be started now: directly, through HA or not at all.

@@ -4,7 +4,7 @@ use crate::base::plain::plain;
 use crate::diagnose::finding::Finding;
 use crate::flow::deferred_starts::ledger::{Closure, DiskState};
 use crate::flow::world::BootStatus;
-use crate::rbd::findings::Code;
+use crate::rbd::findings::{Advice, Code};
 use crate::report::layout::{first_clause, listed};
 use crate::report::mail;
 use std::collections::BTreeMap;
@@ -84,12 +84,16 @@ fn wait(guests: usize) -> String {
     format!("{guests} {}", if guests == 1 { "waits" } else { "wait" })
 }
 
-/// Returns the [`line()`] and one line per abandoned start, or nothing if all guests are running.
+/// Returns the [`line()`], one line per abandoned start and what to do about those, or nothing if
+/// all guests are running.
 pub fn status_lines(status: &BootStatus) -> Vec<String> {
     let closed =
         status.down.iter().filter_map(|(vmid, why)| Some(closed_line(*vmid, why.as_ref()?)));
     let is_well = status.waiting.is_empty() && status.down.is_empty();
-    (!is_well).then(|| line(status)).into_iter().chain(closed).collect()
+    // `start --all --onboot` refuses to run beside the service, which runs while guests wait.
+    let has_advice = status.waiting.is_empty() && !status.down.is_empty();
+    let advice = has_advice.then(|| Advice::StartGuestsThatAreDown.text());
+    (!is_well).then(|| line(status)).into_iter().chain(closed).chain(advice).collect()
 }
 
 /// The service's last line: `7 min 12 s after the boot, 2 of 3 guests that start at boot are …`.
@@ -134,8 +138,11 @@ pub fn given_up_mail(node: &str, to: &str, guests: &[&(u32, Closure)]) -> String
     let each = guests
         .iter()
         .map(|(vmid, why)| format!("Guest {vmid} stays down: {}. ", why_not_started(why)));
-    let body =
-        each.collect::<String>() + "`rbd-preflight check VMID` shows the state of a guest's disks.";
+    let body = format!(
+        "{}`rbd-preflight check VMID` shows what keeps a guest from starting. {}.",
+        each.collect::<String>(),
+        Advice::StartGuestsThatAreDown.text()
+    );
     mail::short(node, to, &subject, &body, LOG)
 }
 
@@ -168,6 +175,8 @@ mod tests {
             "guest 103 stays down: another client keeps one of its disks open",
         ];
         assert_eq!(status_lines(&status), expected);
+        status.waiting.clear();
+        assert!(status_lines(&status)[2].contains("`rbd-preflight start --all --onboot`"));
     }
 
     #[test]

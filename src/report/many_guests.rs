@@ -67,18 +67,26 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
         let reason = report.outlook().reasons().next().map(|reason| reason.summary.clone());
         first_clause(&reason.unwrap_or_default()).to_owned()
     };
-    let name = |report: &&GuestReport| {
+    let short_name = |report: &&GuestReport| {
         let guest = &report.survey.guest;
-        guest.name.clone().unwrap_or_else(|| guest.vmid.to_string())
+        let namesakes = reports.iter().filter(|other| other.survey.guest.name == guest.name);
+        match &guest.name {
+            None => guest.vmid.to_string(),
+            Some(name) if namesakes.count() == 1 => name.clone(),
+            Some(shared) => name(guest.kind, guest.vmid, Some(shared)),
+        }
     };
-    let cannot = group_similar(of(&[Verdict::Refused, Verdict::Blocked]), |one, other| {
-        why(one) == why(other)
-    });
+    let (running, stopped): (Vec<_>, Vec<_>) = of(&[Verdict::Refused, Verdict::Blocked])
+        .into_iter()
+        .partition(|report| report.survey.node.running == Reading::Known(true));
+    let (paused, running): (Vec<_>, Vec<_>) =
+        running.into_iter().partition(|report| report.finding(Code::GuestPaused).is_some());
+    let cannot = group_similar(stopped, |one, other| why(one) == why(other));
     let guests = count(reports.len() + unread.len(), "guest");
     let mut out = format!("Disks ready or repairable: {startable} of {guests}.");
     let named = cannot.iter().take(REASONS);
     let mut reasons: Vec<String> = named
-        .map(|group| format!("{} ({})", listed(group.iter().map(name)), why(group[0])))
+        .map(|group| format!("{} ({})", listed(group.iter().map(short_name)), why(group[0])))
         .collect();
     let more: usize = cannot.iter().skip(REASONS).map(Vec::len).sum();
     if more > 0 {
@@ -87,10 +95,18 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     if !reasons.is_empty() {
         out += &format!(" Cannot start: {}.", reasons.join("; "));
     }
+    if !paused.is_empty() {
+        let guests = listed(paused.iter().map(short_name));
+        out += &format!(" Paused after an I/O error: {guests}; {}.", Advice::AskRescue.text());
+    }
+    if !running.is_empty() {
+        let guests = listed(running.iter().map(short_name));
+        out += &format!(" Running, but with a problem: {guests}; check each for what to do.");
+    }
     let mut failed = of(&[Verdict::Ready, Verdict::Repairable, Verdict::Unknown]);
     failed.retain(|report| report.finding(Code::LastStartFailed).is_some());
     if !failed.is_empty() {
-        out += &format!(" Last start failed: {}.", listed(failed.iter().map(name)));
+        out += &format!(" Last start failed: {}.", listed(failed.iter().map(short_name)));
     }
     let late = reports.iter().filter(|report| report.findings.iter().any(warns_of_dead_client));
     let late: Vec<u32> = late.map(|report| report.survey.guest.vmid).collect();

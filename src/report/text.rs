@@ -155,12 +155,14 @@ fn problems(
     shown.map(|(number, group)| problem(group, images, in_heading != Some(number), width)).collect()
 }
 
-/// Groups findings that differ only in their disk and commands.
+/// Groups findings that differ only in their disk and commands. Dead disks also differ in their
+/// devices, but have one remedy for the whole guest.
 fn same_problems<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Vec<Vec<&'a Finding>> {
     group_similar(findings, |one, other| {
         let (a, b) = (&one.remedy, &other.remedy);
         (one.code, one.severity, one.ignored) == (other.code, other.severity, other.ignored)
-            && (&one.summary, &one.detail) == (&other.summary, &other.detail)
+            && one.summary == other.summary
+            && (one.detail == other.detail || one.code == Code::DiskDead)
             && (a.kind, &a.text, &a.unrepaired) == (b.kind, &b.text, &b.unrepaired)
     })
 }
@@ -267,8 +269,13 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
     let mut line = |label: &str, text: &str| {
         let _ = writeln!(out, "{}", hanging(&format!("         {label} "), &shown(text), width));
     };
-    if !finding.detail.is_empty() {
-        line("seen:  ", &finding.detail);
+    let same_details =
+        group_similar(group.iter().copied(), |one, other| one.detail == other.detail);
+    for same in same_details.iter().filter(|same| !same[0].detail.is_empty()) {
+        match same_details.len() {
+            1 => line("seen:  ", &finding.detail),
+            _ => line("seen:  ", &format!("{}: {}", self::place(same, false), same[0].detail)),
+        }
     }
     let label = match remedy.kind {
         RemedyKind::None => return out,
@@ -346,8 +353,9 @@ pub fn event(event: RunEvent<'_>) -> Option<String> {
             Some(format!("checking again in {} s: {why}", wait.as_secs_f32().ceil()))
         }
         RunEvent::Waits(report, longest) => {
-            let (why, seconds) = (report.outlook().reasons_in_short(), longest.as_secs());
-            Some(format!("{why}: checking again for up to {seconds} s"))
+            let why = report.outlook().reasons_in_short();
+            let why = if why.is_empty() { "not everything could be read" } else { &why };
+            Some(format!("{why}: checking again for up to {} s", longest.as_secs()))
         }
         RunEvent::NotChecked(error) => {
             Some(format!("could not check again: {}", error_text(error)))

@@ -1478,6 +1478,12 @@ fn guests_that_already_run_are_recorded() {
     drop(task);
     assert_eq!(attach(&["--update", "--yes"]), (Some(client), String::new()));
 
+    let upgrade =
+        || Ran::of(on_node(&node.path("/"), &program(), &["attach", "--update", "--yes"]));
+    assert_eq!(upgrade().stdout, "", "nothing has changed");
+    node.lab.rbd(&["image-meta", "remove", &spec, "rbd-preflight.client"]);
+    assert_eq!(upgrade().stdout, "Recorded the Ceph clients of 1 running guest.\n");
+
     // The guest loses power, and its device is gone.
     std::fs::remove_dir_all(node.path("/sys/bus/rbd/devices/0")).unwrap();
     let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");

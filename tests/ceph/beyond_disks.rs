@@ -106,6 +106,13 @@ fn each_shape_of_a_task_log_gives_the_cause() {
             ),
             bridge,
         ),
+        (
+            format!(
+                "{bridge}\nkvm: -netdev type=tap,id=net0: network script failed with status 512\n\
+                    {QEMU_EXITED}"
+            ),
+            bridge,
+        ),
         (timeout, "start failed: command '/usr/bin/kvm …' failed: got timeout"),
         (format!("no licence\nrbd-preflight: 1 RBD disk checked\n{hook}"), "no licence"),
         (

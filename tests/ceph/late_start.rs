@@ -259,6 +259,7 @@ fn guests_start_in_order_once_ceph_is_back() {
         line.contains("0 of 3 guests that start at boot are running; 3 wait for Ceph: "),
         "{line}"
     );
+    assert!(!line.contains("comes first"), "{line}");
     boot.recover(&[web, db, mail]);
     assert_eq!(boot.started()[0], db, "{}", boot.said());
     assert!(!boot.check_all().contains("that start at boot") && boot.mails().is_empty());
@@ -503,6 +504,7 @@ fn a_stopped_bulk_start_stays_stopped() {
     boot.await_end();
     assert_eq!(boot.started(), guests[..1], "{}", boot.said());
     assert!(boot.log("qmstart").contains("not started: the bulk start was stopped"));
+    assert_eq!(boot.mails().matches("`rbd-preflight start --all --onboot`").count(), 1);
     guests.iter().for_each(|vmid| boot.node.vm(*vmid, &boot.config(*vmid, "order=1,up=0")));
     let by_hand = boot.run(&program(), &["start", "--all", "--onboot", "--yes"]);
     assert!(by_hand.code == 0 && boot.started().len() == 3, "{by_hand:?}");

@@ -37,6 +37,7 @@ mod manager;
 mod many;
 mod map_options;
 mod mirror;
+mod misleading;
 mod moments;
 mod names;
 mod options;

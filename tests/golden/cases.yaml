@@ -247,6 +247,9 @@ cases:
     survey: { clusters: { "0": { known: null, unknown: { origin: library, what: open librados.so.2, message: "cannot open shared object file: No such file or directory" } } } }
   - name: node-blocklisted
     survey: { clusters: { "0": { known: { blocklist: { known: [ { address: "10.0.0.11:0/0", until: "2026-11-23T06:00:00.000000+0000", range: false } ] } } } } }
+  - name: node-blocklisted-by-a-range
+    finds: node-blocklisted
+    survey: { clusters: { "0": { known: { blocklist: { known: [ { address: "10.0.0.0:0/24", until: "2026-11-23T06:00:00.000000+0000", range: true } ] } } } } }
   - name: cluster-paused
     survey:
       clusters:
@@ -293,6 +296,13 @@ cases:
   # --------------------------------------------------------------------------------------------------- what was not read
   - name: image-unreadable
     survey: { disks: { scsi1: { reading: { found: null, unknown: { what: open vms/vm-516-disk-1, errno: 5, message: Input/output error } } } } }
+  - name: image-missing-its-header
+    finds: image-missing
+    survey: &no-header { disks: { scsi1: { reading: { found: null, unknown: { what: open vms/vm-516-disk-1, errno: 2, message: its header rbd_header.5e3f9a1b2c4d is missing } } } } }
+  - name: image-unreadable-without-its-header-in-the-hook
+    finds: image-unreadable
+    when: hook
+    survey: *no-header
   - name: facts-incomplete
     survey: { disks: { scsi1: { reading: { found: { snapshots: { known: null, unknown: { what: read the snapshots of vms/vm-516-disk-1, errno: 110, message: Connection timed out } } } } } } }
   - name: in-use-unknown
@@ -608,6 +618,12 @@ cases:
       disks: { scsi1: { linked_device: rbd0 } }
   - name: ha-error
     survey: { node: { ha_error: true } }
+  - name: ha-error-of-another-nodes-guest-whose-disk-is-open
+    finds: ha-error
+    survey:
+      guest: { node: pve2 }
+      node: { ha_error: true }
+      disks: { scsi0: { reading: { found: { watchers: { known: [ { address: "10.0.0.12:0/1794231507", client: 804512, cookie: 1 } ] } } } } }
   - name: mapping-unwatched
     survey:
       node: { kernel: { mappings: { known: [*mapping] } }, mapping_users: { "0": *unused } }
@@ -617,6 +633,14 @@ cases:
       clusters: { "0": { known: { blocklist: { known: [*fenced] } } } }
       node: { running: { known: true }, kernel: { mappings: { known: [*mapping] } } }
       disks: { scsi1: { linked_device: rbd0 } }
+  - name: disk-dead-twice
+    finds: disk-dead
+    survey:
+      clusters: { "0": { known: { blocklist: { known: [*fenced] } } } }
+      node:
+        running: { known: true }
+        kernel: { mappings: { known: [*mapping, { <<: *mapping, id: 1, image: vm-516-disk-0, image_id: 5e1b6b8b4567 }] } }
+      disks: { scsi0: { storage: ceph-krbd, access: krbd, linked_device: rbd1 }, scsi1: { linked_device: rbd0 } }
   - name: disk-dead-of-a-paused-guest
     finds: disk-dead
     survey:
@@ -650,6 +674,11 @@ cases:
       clusters: { "0": { known: { blocklist: { known: [ { address: "10.0.0.12:0/1794231507", until: "2026-11-23T06:00:00.000000+0000", range: false } ] } } } }
       node: { running: { known: true }, qemu: { known: { status: io-error, failed: { scsi0: failed }, pausing: [scsi0], drives: *drives } } }
       disks: { scsi0: { librbd_cache: { known: null }, unwatched_for: 25, reading: { found: { lock: *lock } } } }
+  - name: disk-dead-of-a-qemu-that-a-signal-has-stopped
+    finds: disk-dead
+    survey:
+      node: { running: { known: true }, stopped_qemu: 4711 }
+      disks: { scsi0: { unwatched_for: 25 } }
   - name: disk-dead-without-a-watch
     finds: disk-dead
     survey:
@@ -984,6 +1013,9 @@ cases:
       node: { beyond_disks: { offline_files: [ { option: ide2, volid: "nas:iso/debian.iso", failure: *nas-is-off } ] } }
   - name: resource-missing
     survey: { node: { beyond_disks: { lacks: [ { key: net0, kind: other, severity: blocker, text: "bridge 'vmbr7' does not exist" } ] } } }
+  - name: resource-missing-perhaps
+    finds: resource-missing
+    survey: { node: { beyond_disks: { lacks: [ { key: net0, kind: other, severity: warning, text: "bridge 'vmbr7' does not exist" } ] } } }
   - name: resource-missing-kvm
     finds: resource-missing
     survey: { node: { beyond_disks: { lacks: [ { key: kvm, kind: kvm, severity: blocker, text: there is no /dev/kvm } ] } } }
@@ -1065,6 +1097,11 @@ cases:
               - { address: "10.0.0.12:3300", asked: v2, answer: { failed: { what: connect, errno: 111, message: Connection refused } } }
               - { address: "10.0.0.13:3300", asked: v2, answer: { failed: { what: connect, errno: 113, message: No route to host } } }
         ceph-krbd: { way: *too-few }
+  - name: monitors-too-few-and-one-rejects-the-key
+    finds: monitors-too-few
+    survey:
+      clusters: { "0": { known: null, unknown: { what: connect to Ceph as client.admin, errno: 13, message: Permission denied } } }
+      storages: { ceph-vm: { way: *too-few }, ceph-krbd: { way: *too-few } }
   - name: osds-silent
     survey:
       clusters:
@@ -1206,6 +1243,9 @@ cases:
       disks: { scsi1: { reading: { found: null, unknown: { what: open vms/vm-516-disk-1, errno: 110, message: Connection timed out } } } }
   - name: placement-groups-inactive-while-the-images-can-be-read
     finds: placement-groups-inactive
+    survey: { clusters: { "0": { known: { inactive_pools: { known: [ { pool: vms, count: 1, groups: ["pg 2.1f is down, acting [3]"] } ] } } } } }
+  - name: placement-groups-inactive-only-for-the-manager
+    finds: placement-groups-inactive
     survey: { clusters: *inactive }
   - name: kernel-too-old
     when: hook
@@ -1218,6 +1258,10 @@ cases:
           kernel_log: ["libceph: mon0 (1)10.0.0.11:6789 feature set mismatch, my 106b84a842a42 < server's 40106b84a842a42, missing 400000000000000"]
         - *too-old
         - *too-old
+  - name: map-failed-since-messages-are-not-signed
+    finds: map-failed
+    when: hook
+    survey: { history: [ { <<: *failed, errno: 110, message: "error 110 (ETIMEDOUT, Connection timed out): rbd: sysfs write failed", kernel_log: ["libceph: read_partial_message 0000000012ab34c0 signature check failed", "libceph: osd0 (1)10.0.0.11:6801 bad crc/signature", "libceph: read_partial_message 0000000012ab34c1 signature check failed", "libceph: osd0 (1)10.0.0.11:6801 bad crc/signature", "libceph: read_partial_message 0000000012ab34c2 signature check failed", "libceph: osd0 (1)10.0.0.11:6801 bad crc/signature"] } ] }
   - name: map-option-unknown
     when: hook
     survey: { history: [ { <<: *failed, errno: 22, message: "error 22 (EINVAL, Invalid argument): rbd: unknown map option 'nonsense' | rbd: couldn't parse map options" } ] }
@@ -1280,6 +1324,15 @@ cases:
     survey:
       guest: { isos: { ide2: "local:iso/debian.iso" } }
       node: { snippets: [ { option: ide2, volid: "local:iso/debian.iso", refused: { known: "volume 'local:iso/debian.iso' does not exist (/var/lib/vz/template/iso/debian.iso)" } } ] }
+  - name: share-offline-without-a-metadata-server
+    finds: share-offline
+    survey:
+      clusters: &no-mds { "0": { known: { health: { known: { status: HEALTH_ERR, checks: [ [MDS_ALL_DOWN, 1 filesystem is offline] ] } } } } }
+      guest: { isos: { ide2: "cephfs:iso/debian.iso" } }
+      node: { snippets: [ { option: ide2, volid: "cephfs:iso/debian.iso", unmounted: own_cephfs, refused: { unknown: { what: look at /mnt/pve/cephfs/template/iso/debian.iso, message: "the storage is not mounted; Proxmox VE mounts it at the start" } } } ] }
+  - name: hookscript-missing-on-a-storage-that-is-not-mounted
+    finds: hookscript-missing
+    survey: { node: { snippets: [ { option: hookscript, volid: "nas:snippets/mine.pl", unmounted: other, refused: { known: "script 'nas:snippets/mine.pl' does not exist (/mnt/pve/nas/snippets/mine.pl)" } } ] } }
   - name: iso-missing-perhaps
     finds: iso-missing
     survey:

@@ -3,6 +3,7 @@
 
 mod architecture;
 mod cases;
+mod conclusion;
 mod dependencies;
 mod diagnosis;
 mod disks;

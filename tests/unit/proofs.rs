@@ -563,5 +563,13 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("UndoFirst", Test("ceph/undo", "a_later_run_is_to_be_undone_first")),
     ("RemoveOtherSnippet", Nowhere("an administrator removes the file")),
     ("AttachAfterTask", Nowhere(ONLY_SHOWS)),
+    ("StartGuestsThatAreDown", Test("ceph/late_start", "a_stopped_bulk_start_stays_stopped")),
+    ("FixAndStartAgain", Test("ceph/misleading", "the_last_line_of_start_names_the_cause")),
+    ("AskRescue", Nowhere(ONLY_SHOWS)),
+    ("GroupsUnreported", Nowhere(ONLY_SHOWS)),
+    ("NodeInBlocklistedRange", Test("ceph/misleading", "a_range_on_the_blocklist_is_named_as_one")),
+    ("KeepDataWithoutHeader", Nowhere(ONLY_SHOWS)),
+    ("StartMetadataServer", Nowhere(ONLY_SHOWS)),
+    ("BringStorageBack", Nowhere(ONLY_SHOWS)),
     ("RecordAgain", Test("ceph/attach", "guests_that_already_run_are_recorded")),
 ];

@@ -7,6 +7,7 @@ use crate::rbd::findings::Advice;
 pub(super) fn unread(vmid: u32, failures: &[&Failure]) -> String {
     let advice = failures.iter().filter_map(|failure| match failure.errno {
         Some(errno) => by_errno(errno),
+        None if failure.origin == Origin::Late => Some(Advice::NoAnswerInTime),
         None => (failure.origin == Origin::Own).then_some(Advice::RunWithMoreTime),
     });
     let mut advice: Vec<String> = advice.map(|advice| advice.text()).collect();
@@ -60,6 +61,8 @@ mod tests {
             let text = unread(516, &[&failure, &failure]);
             assert!(text.contains(told) && text.matches(told).count() == 1, "{errno}: {text}");
         }
+        let late = unread(516, &[&Failure::late("read it")]);
+        assert!(late.starts_with("Ceph did not answer in time"), "{late}");
         let unknown = [Failure::errno("read it", 75), Failure::new("read it", "not understood")];
         for text in unknown.map(|failure| unread(516, &[&failure])) {
             let told = ["--save-survey 516.json", "ruled out:"];

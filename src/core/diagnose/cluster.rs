@@ -73,10 +73,12 @@ fn lock_to_break(survey: &Survey, storages: &[String]) -> bool {
 }
 
 fn shut_out(facts: &ClusterFacts) -> Option<Finding> {
-    let BlocklistEntry { address, until, .. } = facts.node_entry()?;
+    let BlocklistEntry { address, until, range } = facts.node_entry()?;
     let own = facts.own_addresses.join(", ");
     let detail = format!("{address} until {until}; this node's clients use that address ({own})");
-    Some(Finding::new(Code::NodeBlocklisted, detail).commands(["ceph osd blocklist ls".to_owned()]))
+    let finding =
+        Finding::new(Code::NodeBlocklisted, detail).commands(["ceph osd blocklist ls".to_owned()]);
+    Some(if *range { finding.told_as(Variant::NodeInBlocklistedRange) } else { finding })
 }
 
 /// Findings about a cluster that answers, besides those of `service`.

@@ -307,6 +307,12 @@ impl Attempt<'_> {
             return Some(finding.commands([rechecked(self.source, [move_away(self.section)])]));
         }
         let detail = format!("the monitors reject client.{user} with its key: {}", self.failure);
+        // Monitors without a majority let no client in, so this answer is not from their cluster.
+        if let Some(few) = without_majority(self.knocks(), &detail) {
+            let advice = what_to_check(self.knocks().iter()).unwrap_or_default();
+            let detail = format!("storage {}: {}", self.storages, few.detail);
+            return Some(Finding::of(Variant::RejectedByMinority { advice }, detail));
+        }
         Some(self.found(Code::ClusterAuthFailed, detail).commands(self.key_commands()))
     }
 

@@ -4,7 +4,7 @@ use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::safety::HARMLESS_LOCKS;
-use crate::diagnose::{mode_off, paused};
+use crate::diagnose::{mode_off, paused, unmounted};
 use crate::facts::pve::config_lock;
 use crate::facts::pve::config_types::{Kind, Note};
 use crate::facts::pve::guest::{Guest, Refusal, RefusalKind, Role};
@@ -172,6 +172,13 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
             finding.steps(guest.vmid, [set("disabled"), wait_for_manager, set("started")]);
         findings.push(if runs.is_some() { finding } else { finding.severity(Severity::Warning) });
     }
+    // A client may have the disks open because of the very fault that HA gave up on.
+    if node.ha_error && pve_checks_pending && runs == Some(true) && guest.node != node.name {
+        let detail = format!("{} is in state error", guest.kind.service(guest.vmid));
+        let variant =
+            Variant::HaErrorElsewhere { vmid: guest.vmid.to_string(), node: guest.node.clone() };
+        findings.push(Finding::of(variant, detail));
+    }
     for failure in [node.running.failure(), node.quorate.failure()].into_iter().flatten() {
         findings.push(Finding::new(Code::GuestStateUnknown, failure.to_string()));
     }
@@ -188,7 +195,8 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         match hidden_by_bom(guest, &facts.option, &facts.volid) {
             Some(finding) if is_checked => finding,
             Some(_) => snippet(guest, facts, false),
-            None => snippet(guest, facts, to_start),
+            None if to_start => unmounted::explain(snippet(guest, facts, true), survey, facts),
+            None => snippet(guest, facts, false),
         }
     }));
     findings

@@ -185,7 +185,7 @@ impl<'a> ImageCase<'a> {
     /// wait for the second check of the lock owner. The hook is too late for disks that Proxmox VE
     /// opens before calling it, unless the only change is to break a lock, which opening the image
     /// does too.
-    fn is_for_the_hook(&self, actions: &[Action]) -> bool {
+    pub fn is_for_the_hook(&self, actions: &[Action]) -> bool {
         let breaks_lock = |action: &Action| matches!(action.change, Change::BreakLock { .. });
         let before_hook = self.disk.disk.before_hook;
         let waits = || match lock_owner::lock_owner_liveness(self.survey, self.disk) {
@@ -312,7 +312,7 @@ fn tries(action: &Action, errno: Option<i32>) -> usize {
 }
 
 /// Findings about an image that was not found or not read.
-pub fn reading_findings(survey: &Survey, disk: &DiskFacts) -> Vec<Finding> {
+pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
     let spec = disk.spec().map(|spec| spec.to_string()).unwrap_or_default();
     let finding = match &disk.reading {
         None | Some(ImageReading::Found(_)) => return Vec::new(),
@@ -355,6 +355,15 @@ pub fn reading_findings(survey: &Survey, disk: &DiskFacts) -> Vec<Finding> {
         }
         Some(ImageReading::ParentMissing(failure)) => {
             Finding::new(Code::ParentMissing, failure.to_string())
+        }
+        Some(reading @ ImageReading::Unknown(failure)) if reading.lacks_header() => {
+            // The hook leaves it to Proxmox VE, since `rbd create` writes the name before the header.
+            let advice = Advice::KeepDataWithoutHeader.text();
+            let variant = match policy.occasion.foresees_pve() {
+                true => Variant::HeaderMissing { advice },
+                false => Variant::UnreadImage { advice },
+            };
+            Finding::of(variant, failure.to_string())
         }
         Some(ImageReading::Unknown(failure)) => {
             return unanswered(survey, disk, failure).into_iter().collect();

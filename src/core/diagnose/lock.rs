@@ -250,6 +250,10 @@ fn stale(image: &ImageCase) -> Option<Finding> {
             ),
         });
     }
+    let may_break = image.may_change.is_ok() && image.settings.change.locks;
+    if may_break && image.is_for_the_hook(&[image.action(change.clone())]) {
+        return Some(finding.told_as(Variant::LockLeftAtBoot));
+    }
     let finding = finding.told_as(stale_lock_variant(owner, life.as_ref()));
     Some(image.fix(finding, image.settings.change.locks, vec![change]))
 }

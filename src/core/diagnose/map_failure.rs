@@ -7,7 +7,7 @@ use crate::diagnose::image::ImageCase;
 use crate::diagnose::{advice, lock};
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::keyring::KeyType;
-use crate::facts::krbd::messages::{KernelMessage, parse};
+use crate::facts::krbd::messages::{KernelMessage, each_once, parse};
 use crate::rbd::action::{ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
@@ -20,7 +20,7 @@ pub fn finding(image: &ImageCase, next: &Change) -> Option<Finding> {
     let logged: Vec<KernelMessage> =
         failed.kernel_log.iter().filter_map(|line| parse(line)).map(|line| line.message).collect();
     let ended = if message.starts_with("error ") { " fails with" } else { ":" };
-    let mut detail = match failed.kernel_log.as_slice() {
+    let mut detail = match each_once(&failed.kernel_log).as_slice() {
         [] => format!("`rbd map`{ended} {message}"),
         lines => format!("`rbd map`{ended} {message}; the kernel said: {}", lines.join(" | ")),
     };
@@ -29,6 +29,10 @@ pub fn finding(image: &ImageCase, next: &Change) -> Option<Finding> {
     meanings.dedup();
     if !meanings.is_empty() {
         detail.push_str(&format!("; that is: {}", meanings.join("; ")));
+    }
+    let bad_signatures = logged.iter().filter(|it| **it == KernelMessage::SignatureWrong).count();
+    if bad_signatures >= SIGNATURES_ARE_OFF && errno.is_none_or(|errno| errno == libc::ETIMEDOUT) {
+        return Some(Finding::of(Variant::MessagesUnsigned, detail));
     }
     let keyring = image.storage().and_then(|storage| storage.keyring.as_ref()?.content.known());
     let new_key = keyring.is_some_and(|keyring| keyring.key == KeyType::Aes256k);
@@ -60,6 +64,10 @@ pub fn finding(image: &ImageCase, next: &Change) -> Option<Finding> {
         code => Finding::new(code, detail).severity(code.severity().max(Severity::Blocker)),
     })
 }
+
+/// This many lines about bad signatures during one map are no accident of the network. The kernel
+/// logs two for each message.
+const SIGNATURES_ARE_OFF: usize = 6;
 
 /// Messages that `rbd map` itself prints, without involving the kernel (Ceph `src/krbd.cc`), and
 /// the cause of each.

@@ -40,6 +40,7 @@ pub mod start_verdict;
 #[cfg(test)]
 mod tests;
 pub mod unmapping;
+mod unmounted;
 pub mod watchers;
 pub mod write_caches;
 mod wrong_device;
@@ -136,7 +137,7 @@ fn allow_here(survey: &Survey, policy: &Policy) -> Result<(), String> {
 }
 
 fn of_disk(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
-    let mut findings = image::reading_findings(survey, disk);
+    let mut findings = image::reading_findings(survey, policy, disk);
     findings.extend(wrong_device::findings(survey, policy, disk));
     if let Some(image) = ImageCase::of(survey, policy, disk) {
         findings.extend(image::findings(&image));

@@ -134,6 +134,10 @@ pub(super) fn inactive(
     let mut finding = finding.fixed_by(RemedyKind::Wait);
     let mut disks = survey.disks.iter().filter(|disk| storages.contains(&disk.disk.storage));
     if !disks.any(|disk| is_inactive(&disk.disk.pool) && is_silent(disk)) {
+        let mut groups = ours.iter().filter_map(|pool| reported(pool)).flat_map(|it| &it.groups);
+        if !ours.iter().any(|pool| is_stuck(pool)) && groups.all(|group| is_unreported(group)) {
+            return Some(finding.told_as(Variant::GroupsUnreported));
+        }
         finding = finding.told_as(Variant::ImagesAnswer);
     }
     if !ours.iter().any(|pool| is_stuck(pool)) {
@@ -148,6 +152,11 @@ pub(super) fn inactive(
     let mut sections = storages.iter().filter_map(|id| survey.storages.get(id));
     let is_local = sections.any(|storage| storage.section.monhost.is_none());
     Some(activating::explain(finding, facts, survey.guest.vmid, is_local))
+}
+
+/// Whether the manager has had no report about a group from any OSD. It may work all the same.
+fn is_unreported(group: &str) -> bool {
+    group.contains("current state unknown")
 }
 
 /// Whether [`inactive`] says why the OSDs of these storages have slow requests.

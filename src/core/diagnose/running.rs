@@ -47,6 +47,10 @@ pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
 
 /// Describes a disk that has no watch although its client is not, or no longer, on the blocklist.
 fn without_a_watch(image: &ImageCase, mapped: &[Mapping]) -> Variant {
+    // librbd runs inside QEMU, whereas the kernel renews its watches without it.
+    if let Some(pid) = image.survey.node.stopped_qemu.filter(|_| mapped.is_empty()) {
+        return Variant::QemuStopped { pid: pid.to_string() };
+    }
     let qemu = image.survey.node.qemu.as_ref().and_then(Reading::known);
     match (mapped.is_empty(), qemu.is_some_and(QemuFacts::is_paused_by_error)) {
         (false, true) => Variant::PausedWithoutWatch,

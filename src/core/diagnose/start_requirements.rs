@@ -8,7 +8,7 @@ use crate::facts::pve::start_requirements::{
     LastStartFailure, MissingResource, MissingResourceKind, OfflineFile, StuckProcess,
 };
 use crate::facts::survey::Survey;
-use crate::rbd::findings::{Code, Variant};
+use crate::rbd::findings::{Code, Severity, Variant};
 
 /// Lists the failed start first, so that the heading quotes it unless something is more severe.
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
@@ -68,6 +68,12 @@ fn lacking(lack: &MissingResource) -> Finding {
         MissingResourceKind::Memory => finding.told_as(Variant::MemoryTooSmall),
         MissingResourceKind::NewerQemu => finding.told_as(Variant::MachineTooNew),
         MissingResourceKind::OlderQemu => finding.told_as(Variant::MachineTooOld),
-        MissingResourceKind::Processors | MissingResourceKind::Other => finding,
+        MissingResourceKind::Processors | MissingResourceKind::Other => {
+            let what = plain(&lack.text);
+            finding.told_as(match lack.severity {
+                Severity::Blocker | Severity::Unsafe => Variant::ResourceLacking { what },
+                _ => Variant::ResourcePerhapsLacking { what },
+            })
+        }
     }
 }

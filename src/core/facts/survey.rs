@@ -143,6 +143,9 @@ pub struct NodeFacts {
     /// The guest's status according to QEMU. Only queried if it is a VM that runs here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub qemu: Option<Reading<QemuFacts>>,
+    /// The process of a QEMU that does not answer because a signal has stopped it (state T).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopped_qemu: Option<u32>,
     /// What shows whether clients of this node are alive. Only read if an image of the guest is
     /// watched or locked.
     #[serde(default, skip_serializing_if = "ClientEvidence::is_empty")]

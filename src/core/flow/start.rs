@@ -106,7 +106,7 @@ fn try_until_it_runs(
             return Ok(Exit::Ready);
         };
         by_a_disk = failure.by_a_disk(&report.survey);
-        pve.report(StartEvent::Failed(&failure.told()));
+        pve.report(StartEvent::NotStarted(&failure));
         record(Some(failure.told()), by_a_disk.clone());
         if by_a_disk.is_none() && last_failure.is_some_and(|last| failure.is_final(&last)) {
             pve.report(StartEvent::SameFailure);

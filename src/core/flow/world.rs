@@ -164,7 +164,10 @@ pub enum StartEvent<'a> {
     /// A try begins, counted from 1.
     Try(u32, RetryStage),
     Checked(&'a GuestReport),
+    /// A try has ended for this reason before Proxmox VE was asked.
     Failed(&'a str),
+    /// Proxmox VE was asked, and the guest does not run.
+    NotStarted(&'a StartFailure),
     /// Another try would not help.
     SameFailure,
     Started,

@@ -64,8 +64,12 @@ pub fn beside<T>(
     let reachability = failed(&result).and_then(|failure| match failure.origin {
         Origin::Outside | Origin::Conf => {
             let silent = failure.is_one_of(&NO_ANSWER);
-            let reachability = knocked.unwrap_or_else(|| find_path(connection, silent));
+            let mut reachability = knocked.unwrap_or_else(|| find_path(connection, silent));
             let refused = failure.is_one_of(&REFUSED);
+            // The one monitor that answers may be another cluster's.
+            if refused && reachability.hosts.len() > 1 && reachability.knocks.is_empty() {
+                reachability = find_path(connection, true);
+            }
             Some(MonReachability {
                 without_key: if refused { without_key(connection) } else { None },
                 ..reachability

@@ -125,6 +125,7 @@ pub fn resurvey_node(root: &Root, previous: &Survey, start: WhichStart) -> Resul
         whereabouts: previous.node.whereabouts.clone(),
         rbd_release: previous.node.rbd_release.clone(),
         qemu: previous.node.qemu.clone(),
+        stopped_qemu: previous.node.stopped_qemu,
         client_evidence: previous.node.client_evidence.clone(),
         ..node::node_facts(
             root,

@@ -49,6 +49,7 @@ pub fn node_facts(
         whereabouts: BTreeMap::new(),
         rbd_release: None,
         qemu: None,
+        stopped_qemu: None,
         client_evidence: ClientEvidence::default(),
         beyond_disks: BeyondDisks::default(),
     }

@@ -64,7 +64,12 @@ fn add_statuses(root: &Root, surveys: &mut [Survey]) {
     };
     let vmids: Vec<u32> = surveys.iter().filter(runs).map(|survey| survey.guest.vmid).collect();
     let mut answers = io_error_status::read_all(root, &vmids);
-    surveys.iter_mut().for_each(|survey| survey.node.qemu = answers.remove(&survey.guest.vmid));
+    for Survey { node, guest, .. } in surveys {
+        node.qemu = answers.remove(&guest.vmid);
+        if let Some(Reading::Unknown(_)) = node.qemu {
+            node.stopped_qemu = io_error_status::stopped_process(root, guest.vmid);
+        }
+    }
 }
 
 /// Adds the write caches of the VMs that may have to be resumed. A healthy VM costs nothing.

@@ -1,8 +1,9 @@
 //! Queries QEMU for whether a VM is paused on an I/O error, and by which disks.
 
 use crate::base::reading::{Failure, Reading};
+use crate::facts::process::ProcessStat;
 use crate::facts::pve::qemu::QemuFacts;
-use crate::read::pve::node::qemu_command;
+use crate::read::pve::node::{qemu_command, qemu_pid};
 use crate::read::pve::qmp::Qmp;
 use crate::read::pve::werror::pausing_drives;
 use crate::sys::parallel::{AT_ONCE, for_each};
@@ -35,6 +36,13 @@ pub fn read_io_status(root: &Root, vmid: u32) -> Result<QemuFacts, Failure> {
         succeeded,
         drives: Vec::new(),
     })
+}
+
+/// Returns the process of a VM's QEMU if a signal or a debugger has stopped it.
+pub fn stopped_process(root: &Root, vmid: u32) -> Option<u32> {
+    let pid = qemu_pid(root, vmid).ok()?;
+    let stat = root.read_text(format!("/proc/{pid}/stat")).ok()??;
+    matches!(ProcessStat::parse(&stat)?.state, 'T' | 't').then_some(pid)
 }
 
 /// Queries these VMs in parallel, so that a hung QEMU delays few of the others.

@@ -8,7 +8,7 @@ use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, cause_text, error_text};
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::{excerpt, is_blank};
-use crate::facts::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts, parse};
+use crate::facts::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts, UnmountedStorage, parse};
 use crate::facts::pve::volume::own_file;
 use crate::read::pve::firmware;
 use crate::read::pve::mounts::Mounts;
@@ -38,7 +38,13 @@ pub fn check_snippets(
     type Look = fn(&Root, &StorageConfig, &str) -> Result<(), Reading<String>>;
     let refused = |option: &str, volid: &str, look: Look| {
         let refused = look(root, storages, volid).err()?;
-        Some(SnippetFacts { option: option.to_owned(), volid: volid.to_owned(), refused })
+        let unmounted = unmounted_storage(root, storages, volid);
+        Some(SnippetFacts {
+            option: option.to_owned(),
+            volid: volid.to_owned(),
+            refused,
+            unmounted,
+        })
     };
     let own = guest.hookscript.iter().filter_map(|id| refused("hookscript", id, hookscript));
     let earlier = earlier.and_then(|volid| refused(EARLIER, volid, hookscript));
@@ -54,12 +60,36 @@ pub fn check_snippets(
     own.chain(earlier).chain(parts).chain(isos).chain(files).chain(firmware).collect()
 }
 
+/// Returns the kind of a volume's storage if that is known not to be mounted.
+fn unmounted_storage(
+    root: &Root,
+    storages: &StorageConfig,
+    volid: &str,
+) -> Option<UnmountedStorage> {
+    let storage = storages.others.get(volid.split_once(':')?.0)?;
+    let is_mounted = match &storage.mount_point {
+        Some(point) => is_mounted(root, point)?,
+        None if storage.is_mounted_by_pve() => {
+            Mounts::read(root)?.is_remote(storage.snippets.as_deref()?)
+        }
+        None => true,
+    };
+    let kind =
+        if storage.is_own_cephfs { UnmountedStorage::OwnCephfs } else { UnmountedStorage::Other };
+    (!is_mounted).then_some(kind)
+}
+
 fn missing_firmware(root: &Root, path: &str) -> Option<SnippetFacts> {
     if !firmware::is_known(root) || root.path(path).exists() {
         return None;
     }
     let refused = Reading::Known(format!("EFI base image '{path}' not found"));
-    Some(SnippetFacts { option: FIRMWARE.to_owned(), volid: path.to_owned(), refused })
+    Some(SnippetFacts {
+        option: FIRMWARE.to_owned(),
+        volid: path.to_owned(),
+        refused,
+        unmounted: None,
+    })
 }
 
 /// Like [`check`], but reports a file that cannot be checked as unknown instead of refused.

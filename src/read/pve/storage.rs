@@ -65,6 +65,9 @@ pub struct OtherStorage {
     /// Its server, if it is an NFS or CIFS share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<FileServer>,
+    /// Whether it is a CephFS of this node's own Ceph cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_own_cephfs: bool,
 }
 
 /// The server of an NFS or CIFS share.
@@ -594,6 +597,7 @@ fn build(
         let is_usual = kind.is_directory() && content_dirs.is_none();
         let other = OtherStorage {
             storage_type: kind.name.to_owned(),
+            is_own_cephfs: kind.name == "cephfs" && text("monhost").is_none(),
             content,
             nodes,
             disabled,

@@ -24,7 +24,7 @@ const OWN_REFUSALS: [&str; 3] = ["start refused", ": start deferred: ", ": not s
 static NO_CAUSE: PerlPattern = PerlPattern::new(concat!(
     r"^(QEMU: )?(WARN: |kvm: (-\S+ \S+: )?warning: |swtpm_setup: Not overwriting|/dev/rbd\d+$",
     r"|generating cloud-init ISO|Resuming suspended VM|trying to acquire lock|OK$",
-    r"|stopping swtpm instance|kvm: .*network script \S+ failed|Use -machine help)",
+    r"|stopping swtpm instance|kvm: .*network script (\S+ )?failed|Use -machine help)",
 ));
 /// An error of LXC, such as `run_buffer: 571 Script exited with status 32`. Each caller adds a line
 /// of its own, so the first one is nearest to the cause.

@@ -21,7 +21,7 @@ use crate::rbd::identity::Same;
 use crate::read::guest_caches::cached_disks;
 use crate::read::pve::load::load;
 use crate::read::pve::node::{all_guests, find_guest, node_name, quorate};
-use crate::read::pve::own_snippet::{ON_LOCAL, is_ours, named_by_guests};
+use crate::read::pve::own_snippet::{ON_LOCAL, Presence, is_ours, named_by_guests};
 use crate::read::pve::snippet;
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::WerrorSetting;
@@ -32,6 +32,7 @@ use crate::settings::{Mode, Settings};
 use crate::sys::parallel::for_each;
 use crate::sys::process::Failed;
 use crate::sys::root::Root;
+use crate::sys::stdout::width;
 use crate::tools::attach::change::set_hookscript;
 use crate::tools::attach::local_copies::{missing_copies, write_copies};
 use crate::tools::attach::map_options::DueRestorations;
@@ -169,7 +170,10 @@ fn update(root: &Root, options: &Attach) -> Result<Exit> {
     // The records need neither quorum nor the other nodes.
     let is_declined = updated.as_ref().is_err_and(|error| exit_of(error) == Exit::Usage);
     if !options.manner.dry_run && !is_declined {
-        record_running_guests(root, |_| true);
+        let recorded = record_running_guests(root, |_| true);
+        if recorded > 0 && !options.manner.json {
+            outln!("Recorded the Ceph clients of {}.", text::count(recorded, "running guest"));
+        }
     }
     updated
 }
@@ -463,6 +467,16 @@ impl AttachPlan {
         self.carry_out(root, "attached");
         let done = self.report.guests.iter().filter(|row| row.outcome == AttachOutcome::Done);
         let recorded = record_guests(root, done.map(|row| &row.guest).chain(&self.attached));
+        if options.update && !manner.json {
+            self.report.snippets.retain(|it| missing.iter().any(|place| place.volid == it.volid));
+            if !on_others {
+                self.report.nodes.retain(|node| {
+                    (node.snippet, node.program) != (Presence::Present, Presence::Present)
+                });
+            }
+            out!("{}", self.report.news(width()));
+            return Ok(self.report.exit());
+        }
         let exit = self.show(manner);
         Ok(if self.only_new && exit == Exit::Ready { recorded } else { exit })
     }

@@ -66,9 +66,18 @@ impl AttachReport {
     }
 
     pub fn text(&self, width: Option<usize>) -> String {
+        let none = if self.guests.is_empty() { "No guests to change.\n" } else { "" };
+        none.to_owned() + &self.details(width)
+    }
+
+    /// Formats the report for a package's upgrade, which is silent if it is empty.
+    pub fn news(&self, width: Option<usize>) -> String {
+        self.details(width).trim_start_matches('\n').to_owned()
+    }
+
+    fn details(&self, width: Option<usize>) -> String {
         let mut out = match self.guests.as_slice() {
-            [] => "No guests to change.\n".to_owned(),
-            [_] => String::new(),
+            [] | [_] => String::new(),
             all => {
                 let outcomes =
                     group_similar(all, |one, other| one.outcome == other.outcome).into_iter();

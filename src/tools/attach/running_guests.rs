@@ -30,14 +30,16 @@ use anyhow::{Result, bail};
 const AT_ONCE: usize = 8;
 
 /// Records the clients of the `wanted` guests that are attached and run on this node. A failure is
-/// only a warning on stderr: the guest is attached anyway, and its next start records it.
-pub fn record_running_guests(root: &Root, wanted: impl Fn(u32) -> bool) {
-    if let Err(error) = record_all(root, wanted) {
+/// only a warning on stderr: the guest is attached anyway, and its next start records it. Returns
+/// the number of guests that got new records.
+pub fn record_running_guests(root: &Root, wanted: impl Fn(u32) -> bool) -> usize {
+    record_all(root, wanted).unwrap_or_else(|error| {
         warn_of_unrecorded("running guests", &error_text(&error));
-    }
+        0
+    })
 }
 
-fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
+fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<usize> {
     let (storages, settings) = (storage::load(root)?, load_settings(root)?);
     let is_attached = |guest: &Guest| {
         guest.hookscript.as_ref().is_some_and(|volid| {
@@ -56,7 +58,7 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
     let mut files = guests_of_node(root, &node_name(root)?)?;
     files.retain(is_due);
     if files.is_empty() {
-        return Ok(());
+        return Ok(0);
     }
     // Records that an earlier release wrote during this boot are only valid once the boot is
     // listed.
@@ -68,17 +70,17 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<()> {
         |survey, _: &Policy| GuestReport { survey, findings: Vec::new(), actions: Vec::new() };
     let reports = look_at_guests(root, &files, survey_options, &unjudged)?.reports;
     let boot = image_meta::this_boot(root);
-    for_each(&reports, AT_ONCE, |GuestReport { survey, .. }| {
+    let recorded = for_each(&reports, AT_ONCE, |GuestReport { survey, .. }| {
         let vmid = survey.guest.vmid;
-        let result = match missing_notes(survey, &boot).is_empty() {
-            true => all_read(survey),
-            false => record_under_lock(root, vmid, &settings),
-        };
-        if let Err(error) = result {
-            warn_of_unrecorded(&format!("guest {vmid}"), &error_text(&error));
+        let is_due = !missing_notes(survey, &boot).is_empty();
+        let result =
+            if is_due { record_under_lock(root, vmid, &settings) } else { all_read(survey) };
+        if let Err(error) = &result {
+            warn_of_unrecorded(&format!("guest {vmid}"), &error_text(error));
         }
+        is_due && result.is_ok()
     });
-    listed
+    listed.map(|()| recorded.iter().filter(|result| matches!(result, Ok(true))).count())
 }
 
 /// Records the clients under Proxmox VE's guest lock, as the hook does after a start. Otherwise the

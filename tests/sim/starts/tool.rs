@@ -327,6 +327,7 @@ impl StartWorld for Tool<'_> {
         match event {
             StartEvent::Try(number, rung) => trace!(self.p, "begins try {number}: {rung:?}"),
             StartEvent::Failed(why) => trace!(self.p, "has failed: {why}"),
+            StartEvent::NotStarted(failure) => trace!(self.p, "has failed: {}", failure.told()),
             _ => {}
         }
     }

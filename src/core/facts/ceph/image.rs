@@ -1,6 +1,6 @@
 //! Types for the state of one RBD image: features, snapshots, lock, watchers, parents.
 
-use crate::base::reading::Reading;
+use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::image_meta::ImageMeta;
 use crate::rbd::features::Features;
 use crate::rbd::lock::{Lock, Locker, Watcher};
@@ -268,12 +268,27 @@ pub enum ImageReading {
     /// The pool is erasure coded, so it can hold only data and no image headers.
     PoolErasureCoded,
     /// An ancestor of the clone is gone, so the image cannot be opened.
-    ParentMissing(crate::base::reading::Failure),
+    ParentMissing(Failure),
     /// It could not be read.
-    Unknown(crate::base::reading::Failure),
+    Unknown(Failure),
 }
 
+/// What [`ImageReading::without_header`] says before and after the header's name.
+const HEADER_MISSING: [&str; 2] = ["its header ", " is missing"];
+
 impl ImageReading {
+    /// The reading of an image whose name leads to this header object, which does not exist.
+    pub fn without_header(spec: &Spec, header: &str) -> Self {
+        let failure = Failure::errno(format!("open {spec}"), libc::ENOENT);
+        Self::Unknown(Failure { message: HEADER_MISSING.join(header), ..failure })
+    }
+
+    pub fn lacks_header(&self) -> bool {
+        let [before, after] = HEADER_MISSING;
+        matches!(self, Self::Unknown(Failure { message, .. })
+            if message.starts_with(before) && message.ends_with(after))
+    }
+
     /// Ceph says that its pool has no image of this name.
     pub fn is_gone(&self) -> bool {
         matches!(self, Self::ImageMissing | Self::InTrash(_))

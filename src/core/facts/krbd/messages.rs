@@ -199,6 +199,10 @@ messages! {
         Libceph r"auth protocol '.*' (?:(?:m?auth|msgr) authentication(?: to \S+)? failed|init failed): (?<errno>-?\d+)",
         Libceph r"auth method '.*' error (?<errno>-?\d+)",
         Libceph r"error (?<errno>-?\d+) on auth protocol.*";
+    /// The kernel reconnects and fails again, until the map times out.
+    SignatureWrong, "a message from Ceph was damaged or not signed":
+        Libceph r".*signature check failed",
+        Libceph r"(?:mon|osd)\d+ .*bad crc/signature";
     /// A key of type aes256k before Linux 7.0.
     SecretTooBig { bytes: u64 } => EINVAL, "the kernel accepts no key of {bytes} bytes (type \
         aes256k)":
@@ -304,6 +308,20 @@ pub fn parse(line: &str) -> Option<KernelLine> {
     subjects(text).find_map(|(about, text)| {
         Some(KernelLine { about, message: message(LogPrefix::Krbd, text)? })
     })
+}
+
+/// Leaves out the lines that repeat an earlier one, in its words or in its meaning.
+pub fn each_once(lines: &[String]) -> Vec<&str> {
+    let mut seen = Vec::new();
+    let is_new = |line: &&str| {
+        let meaning = parse(line).ok_or_else(|| (*line).to_owned());
+        let is_new = !seen.contains(&meaning);
+        if is_new {
+            seen.push(meaning);
+        }
+        is_new
+    };
+    lines.iter().map(String::as_str).filter(is_new).collect()
 }
 
 fn message(source: LogPrefix, text: &str) -> Option<KernelMessage> {

@@ -24,6 +24,20 @@ pub struct SnippetFacts {
     pub volid: String,
     /// Proxmox VE's error message, with the file's path.
     pub refused: Reading<String>,
+    /// The kind of its storage, if that is not mounted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmounted: Option<UnmountedStorage>,
+}
+
+/// A storage for files that is not mounted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum UnmountedStorage {
+    /// A CephFS of this node's own Ceph cluster.
+    OwnCephfs,
+    /// Any other share, or a directory that has to be a mount point.
+    Other,
 }
 
 /// The value of [`SnippetFacts::option`] for a chained hookscript.

@@ -52,10 +52,12 @@ fn start_at_boot(
     // A boot with a healthy Ceph reads nothing but the notes.
     let has_notes = world.node().notes().is_ok_and(|notes| !notes.is_empty());
     let node = has_notes.then(|| read_node(world).ok()).flatten();
-    if let Some(first) = node.and_then(|node| guest_to_follow(&node, vmid)) {
+    if let Some((first, note)) = node.as_ref().and_then(|node| guest_to_follow(node, vmid)) {
         wait_for_service(world).then_some(())?;
-        let reason = format!("guest {first} comes first, and had to wait for Ceph");
-        return defer(world, vmid, reason);
+        // The note repeats the first guest's reason, since that is what all of them wait for.
+        defer(world, vmid, note.reason.clone())?;
+        let why = format!("guest {first} comes first, and had to wait for Ceph ({})", note.reason);
+        return Some(HookAnswer::Deferred(why));
     }
     let disks = check(Patience::Brief);
     let (DiskState::Away(reason) | DiskState::InUse(reason)) = &disks else {
@@ -79,15 +81,16 @@ fn start_at_boot(
     }
 }
 
-/// Returns an earlier guest whose start was deferred, if this one can be started after it.
-fn guest_to_follow(node: &NodeReading, vmid: u32) -> Option<u32> {
+/// Returns an earlier guest whose start was deferred, with its note, if this one can be started
+/// after it.
+fn guest_to_follow(node: &NodeReading, vmid: u32) -> Option<(u32, &HookNote)> {
     // The delay after a guest (`up=`) lasts until the end of our bulk start.
     let is_bulk_start = node.is_bulk_start_running(Starter::Deferred);
     let is_ahead = |other: &u32| {
         let has_ha = node.guests.get(other).is_none_or(|guest| guest.ha.is_some());
         *other != vmid && !has_ha && (is_bulk_start || node.objection(*other).is_none())
     };
-    let first = node.notes.keys().copied().find(is_ahead);
+    let first = node.notes.iter().map(|(other, note)| (*other, note)).find(|it| is_ahead(&it.0));
     first.filter(|_| !node.ledger.is_past_boot && node.objection(vmid).is_none())
 }
 

@@ -113,7 +113,8 @@ impl NodeReading {
         })
     }
 
-    fn has_started(&self, vmid: u32) -> bool {
+    /// Whether a start of the guest has succeeded in its episode.
+    pub fn has_started(&self, vmid: u32) -> bool {
         let mut tasks = self.tasks.iter().filter(|task| task.begun >= self.episode(vmid));
         tasks.any(|task| task.kind == TaskKind::Start(vmid) && task.status == TaskStatus::Done)
     }
@@ -150,17 +151,23 @@ impl NodeReading {
         let mut status = BootStatus::default();
         let waiting = self.waiting().filter(|(vmid, _)| service_runs && !self.runs(*vmid));
         status.waiting = waiting.map(|(vmid, waiting)| (vmid, waiting.disks.clone())).collect();
+        // If "Start all" is stopped or fails, the remaining guests never get their turn.
+        let is_boot_cut_short = self
+            .bulk_start(Starter::Boot)
+            .is_some_and(|task| matches!(task.status, TaskStatus::Stopped | TaskStatus::Failed(_)));
         for (&vmid, guest) in self.guests.iter().filter(|(_, guest)| guest.should_run) {
             status.wanted += 1;
             status.running += usize::from(self.runs(vmid));
             let has_entry = self.ledger.entries.contains_key(&vmid);
-            let closure = self.objection(vmid).filter(|_| has_entry);
+            let is_left_out =
+                is_boot_cut_short && guest.ha.is_none() && self.last_start(vmid).is_none();
+            let closure = self.objection(vmid).filter(|_| has_entry || is_left_out);
             let has_run = self.has_started(vmid) || closure == Some(Closure::HasRun);
             let is_to_come = status.waiting.contains_key(&vmid)
                 || self.is_starting(vmid)
                 || guest.ha == Some(HaState::Active);
-            let was_tried = has_entry || self.last_start(vmid).is_some();
-            if was_tried && !has_run && !is_to_come && !self.runs(vmid) {
+            let was_due = has_entry || is_left_out || self.last_start(vmid).is_some();
+            if was_due && !has_run && !is_to_come && !self.runs(vmid) {
                 status.down.insert(vmid, closure);
             }
         }

@@ -115,14 +115,12 @@ impl Round {
         failed: &mut Vec<(u32, Option<String>)>,
     ) -> Result<WaitingGuest, Closure> {
         let Self { node, now, .. } = self;
-        if let Some(closure) = node.objection(vmid) {
-            // A start that is under way may still succeed, if the guest has no hook to stop it.
-            let is_under_way = node.is_starting(vmid) || self.is_bulk_start_running();
-            return if is_under_way && closure != Closure::HasRun {
-                Ok(waiting)
-            } else {
-                Err(closure)
-            };
+        match node.objection(vmid) {
+            None => {}
+            // The objection came too late, as when a bulk start is stopped after QEMU's launch.
+            Some(_) if node.has_started(vmid) => return Err(Closure::HasRun),
+            Some(closure) if self.may_still_start(vmid, &closure) => return Ok(waiting),
+            Some(closure) => return Err(closure),
         }
         let is_on_ceph = node.guests.get(&vmid).is_some_and(|guest| guest.is_on_ceph);
         let checked_state =
@@ -164,6 +162,16 @@ impl Round {
             _ if self.service.is_time_over => Err(Closure::TimedOut),
             _ => Ok(waiting),
         }
+    }
+
+    /// Whether a start is under way that may succeed despite an objection. The guests of a stopped
+    /// bulk start wait for each other's starts, so that root gets one mail about all of them.
+    fn may_still_start(&self, vmid: u32, objection: &Closure) -> bool {
+        let Self { node, .. } = self;
+        let is_any_starting = || node.ledger.entries.keys().any(|other| node.is_starting(*other));
+        node.is_starting(vmid)
+            || self.is_bulk_start_running()
+            || *objection == Closure::BulkStartStopped && is_any_starting()
     }
 
     fn ha(&self, vmid: u32) -> Option<HaState> {
@@ -258,5 +266,82 @@ impl Round {
             && !is_booting
             && !self.is_bulk_start_running()
             && (node.ledger.is_past_boot || node.guests.keys().copied().all(is_settled))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::boot::{GuestFacts, TaskKind};
+    use crate::flow::deferred_starts::ledger::Ledger;
+
+    fn task(kind: TaskKind, begun: u64, status: TaskStatus) -> TaskFacts {
+        TaskFacts { kind, begun: Duration::from_secs(begun), status }
+    }
+
+    /// Guests 101 and 102 were deferred. A person stopped their bulk start while it started 101.
+    fn after_a_stop(first_start: TaskStatus) -> NodeReading {
+        let guest = GuestFacts { should_run: true, may_be_deferred: true, ..GuestFacts::default() };
+        let waiting = LedgerEntry::waiting(Duration::ZERO, String::new());
+        NodeReading {
+            tasks: vec![
+                task(TaskKind::BulkStart(None), 10, TaskStatus::Stopped),
+                task(TaskKind::Start(101), 11, first_start),
+            ],
+            notes: BTreeMap::new(),
+            guests: [101, 102].map(|vmid| (vmid, guest.clone())).into(),
+            ledger: Ledger {
+                entries: [101, 102].map(|vmid| (vmid, waiting.clone())).into(),
+                bulk_starts: vec![(Duration::from_secs(10), Starter::Deferred)],
+                ..Ledger::default()
+            },
+        }
+    }
+
+    fn closures(node: NodeReading) -> Vec<Option<Closure>> {
+        let now = Duration::from_secs(20);
+        let units = Units {
+            has_quorum: true,
+            is_shutting_down: false,
+            is_booting: false,
+            has_bulk_start: false,
+        };
+        let service = ServiceFacts {
+            began: Duration::ZERO,
+            watcher_grace: now,
+            was_ceph_late: true,
+            is_time_over: false,
+        };
+        let disks = BTreeMap::new();
+        let round =
+            Round { were_running: Vec::new(), checked: now, disks, units, node, now, service };
+        let closure = |entry: LedgerEntry| match entry.state {
+            EntryState::Closed { closure, .. } => Some(closure),
+            EntryState::Waiting(_) => None,
+        };
+        round.decide().node.ledger.entries.into_values().map(closure).collect()
+    }
+
+    #[test]
+    fn a_guest_whose_start_outlives_the_stopped_bulk_start_is_not_said_to_stay_down() {
+        let expected = [Some(Closure::HasRun), Some(Closure::BulkStartStopped)];
+        assert_eq!(closures(after_a_stop(TaskStatus::Done)), expected);
+    }
+
+    #[test]
+    fn the_guests_of_a_stopped_bulk_start_are_given_up_together() {
+        assert_eq!(closures(after_a_stop(TaskStatus::Running)), [None, None]);
+        let failed = after_a_stop(TaskStatus::Failed("not started".to_owned()));
+        assert_eq!(closures(failed), [const { Some(Closure::BulkStartStopped) }; 2]);
+    }
+
+    #[test]
+    fn a_guest_that_never_had_its_turn_is_down_once_the_start_of_all_guests_is_stopped() {
+        let mut node = after_a_stop(TaskStatus::Done);
+        node.ledger.entries.clear();
+        node.ledger.bulk_starts[0].1 = Starter::Boot;
+        assert_eq!(node.status(true).down, [(102, Some(Closure::BulkStartStopped))].into());
+        node.tasks[0].status = TaskStatus::Running;
+        assert_eq!(node.status(true).down, BTreeMap::new());
     }
 }

@@ -53,6 +53,10 @@ advice! {
     PartOfImageMissing Anytime
         "part of the image is missing: see `rbd info` and `rbd snap ls --all`; delete nothing, \
             since the rest of its data may be intact";
+    KeepDataWithoutHeader Anytime
+        "Unless the image is just being created or removed, restore the disk from a backup, as a \
+            new image. Do not remove this one: that deletes what is left of its data. A header that \
+            is copied from another image gives a linked clone a disk of zeros";
     OsdReadError Anytime
         "an OSD could not read it: see `ceph health detail` for damaged placement groups, and the \
             OSDs' logs";
@@ -176,6 +180,18 @@ advice! {
     RestartOnDeadClient JustChecked
         "Guests that run on the dead client cannot write. Run `rbd-preflight rescue VMID` for \
             those that are paused, and shut down and restart the others";
+    StartMetadataServer Anytime
+        "Start a metadata server of the CephFS (`ceph fs status` shows them). Proxmox VE then \
+            mounts the storage by itself";
+    BringStorageBack Anytime
+        "Bring the storage back (`pvesm status` shows its state). The file is probably still on it";
+    StartGuestsThatAreDown Anytime
+        "`rbd-preflight start --all --onboot` lists the guests that are down, and asks whether to \
+            start them";
+    FixAndStartAgain { vmid } Anytime
+        "Fix that, and run `rbd-preflight start {vmid}` again";
+    AskRescue Anytime
+        "`rbd-preflight rescue VMID --dry-run` says whether a guest can go on";
     StartByTool { vmid } Anytime
         "Start it with `rbd-preflight start {vmid}`, which repairs what it can and explains the \
             rest";

@@ -735,7 +735,7 @@ codes! { findings {
         Anytime
         "Bring back the storage or device that the process waits for: no signal ends it before \
             that. If that is not possible, move the other guests away and reboot the node";
-    ShareOffline "share-offline" Blocker
+    ShareOffline "share-offline" Blocker/Warning
         was HookscriptMissing CicustomMissing IsoMissing VolumeMissing
         "a file of the guest is on a share whose server does not answer; Proxmox VE refuses to \
             start the guest"

@@ -108,6 +108,10 @@ variants! {
             remedy "Check whether one of these images is the disk: `{rescan}` adds them to the \
                 guest as unused disks, which you can attach. Otherwise restore the disk from a \
                 backup";
+        HeaderMissing { advice } Anytime
+            summary "the image's header is missing, so it cannot be opened; its data may still be \
+                in the pool"
+            remedy "{advice}";
     }
     ImageInTrash {
         SeveralInTrash MadeSure
@@ -239,15 +243,18 @@ variants! {
             remedy "`rescue` gives the disk a new client while the guest is paused";
         PauseAndRescue JustChecked
             remedy "pause the guest before it sees an error, and give the disk a new client";
+        QemuStopped { pid } Anytime
+            summary "the guest's QEMU is stopped by a signal (state T), so it neither uses nor \
+                watches this disk"
+            remedy "Find out who stopped process {pid}, with SIGSTOP or a debugger. The guest goes \
+                on when that process gets SIGCONT. Then check again";
     }
     NodeClientBlocklisted {
         // `rbd unmap` by the image's name: the kernel refuses it for a device that is open.
         UnmapDeadClient Anytime by Automatic
             remedy "unmap everything that is still mapped through it; the next map creates a new \
                 client";
-        DeadClientReplaced { others } JustChecked by Manual
-            remedy "The next map gives this guest's disks a kernel client of their own (noshare). \
-                {others}";
+        DeadClientReplaced { others } JustChecked by Manual remedy "{others}";
         DeadClientPerhapsShared { why, errno, others } JustChecked by Manual
             remedy "It is not known whether mapping this guest's disks would share the dead client \
                 ({why}). A map that fails with {errno} is retried with a kernel client of its own \
@@ -330,6 +337,12 @@ variants! {
         MapFailedOfDeadClient { advice } Anytime
             summary "the kernel could not map the image, because the kernel client for it is dead"
             remedy "{advice}";
+        MessagesUnsigned Anytime
+            summary "the kernel could not map the image, because the cluster does not sign its \
+                messages"
+            remedy "Look for `cephx_sign_messages = false` in the cluster's configuration. Remove \
+                it and restart the daemons, or add `nocephx_sign_messages` to \
+                `rbd_default_map_options`";
     }
     // `ceph auth caps` overwrites all caps of the user, based on those read during the check.
     RightsMissing {
@@ -378,6 +391,25 @@ variants! {
             summary "an ISO image in one of the guest's drives is on a share whose server does not \
                 answer; Proxmox VE refuses to start the guest"
             remedy "bring back the server or the network to it, or leave the drive empty";
+        // The file system without a server may be another one of the cluster.
+        CephfsWithoutServer { storage, advice } Anytime as Warning
+            summary "the guest has a file on the CephFS {storage}, which is not mounted, and Ceph \
+                reports a file system without a metadata server; the start fails if it is this one"
+            remedy "{advice}";
+    }
+    HaError {
+        HaErrorElsewhere { vmid, node } Anytime as Warning
+            remedy "run `rbd-preflight check {vmid}` on node {node}: a client has the guest's disks \
+                open, and only that node can tell whether it is the guest";
+    }
+    NodeBlocklisted {
+        NodeInBlocklistedRange Anytime
+            summary "this node's address is in a range that is on the OSD blocklist, so Ceph \
+                rejects every client on it"
+            remedy "Find out who put the range there and why (an administrator, a fence agent). \
+                Until it expires or is removed, the guest can only start on a node outside it. \
+                Stop the guests in that range first: once it is gone, their nodes can write again. \
+                Only `blocklist range rm` removes a range; `blocklist rm` succeeds and does nothing";
     }
     ResourceMissing {
         KvmMissing Anytime
@@ -397,6 +429,10 @@ variants! {
             remedy "Make sure that you have a backup, and choose a newer machine version: Windows \
                 may then see new devices, and lose its network settings. Saved memory of a \
                 suspended VM or a snapshot can only be resumed on a node with an older QEMU";
+        ResourceLacking { what } Anytime
+            summary "this node lacks something that the guest needs: {what}";
+        ResourcePerhapsLacking { what } Anytime
+            summary "this node may lack something that the guest needs: {what}";
     }
     DiskDropped {
         RootfsUnread Anytime
@@ -448,6 +484,10 @@ variants! {
         HookscriptFileMissing { remove } MadeSure
             remedy "Copy the file back to this node; another node may have it. Only if nobody \
                 needs the hookscript, remove it from the guest's config: `{remove}`";
+        HookscriptUnmounted { storage, advice } Anytime
+            summary "the guest's hookscript is on the storage {storage}, which is not mounted; \
+                Proxmox VE refuses to start the guest"
+            remedy "{advice}";
     }
     CicustomMissing {
         CicustomUnread Anytime as Note by None
@@ -519,6 +559,10 @@ variants! {
         MonitorsMissing { advice } Anytime by Wait
             remedy "{advice}. The cluster serves clients again once a majority of its monitors \
                 answers";
+        RejectedByMinority { advice } Anytime by Wait
+            remedy "{advice}. The monitor that rejects the key may belong to another cluster, so \
+                keep the keyring. Remove addresses that are no longer this cluster's from \
+                `mon_host` or `monhost`, and check again";
     }
     // An hour later cephx may be on again, and then every start needs the keyring.
     ClusterAuthFailed {
@@ -584,6 +628,10 @@ variants! {
         LockOfDeadOwner { owner } ImageClosed
             remedy "let librbd break the lock; this puts {owner} on the OSD blocklist, for an hour \
                 unless `mon_osd_blocklist_default_expire` says otherwise";
+        LockLeftAtBoot Anytime by None
+            summary "a client that seems to be gone still owns the image's exclusive lock; the \
+                guest's start takes it over"
+            remedy "nothing to do";
     }
     LockDying {
         WatchOfExitedQemu Anytime as Warning by Hint
@@ -674,6 +722,12 @@ variants! {
                 pool can be read or written"
             remedy "add hosts with OSDs. If this is to stay a single node, let the pool put its \
                 copies on different OSDs instead";
+        GroupsUnreported Anytime as Warning
+            summary "Ceph's manager does not know the state of placement groups of the image's \
+                pool, but the guest's images can be read"
+            remedy "If all OSDs are up, they do not reach the manager, and the disks work: check \
+                that it runs, and that no firewall closes its ports (6800 and up). Otherwise bring \
+                back the OSDs that are down";
     }
     OsdsSilent {
         ObjectUnfound { until } Anytime by Wait
