@@ -6,7 +6,9 @@
 # that cannot be understood has no effect. But if it may be meant to forbid changes (a word such as `off`, `no`,
 # `disable`, `exclude`, `skip` or `read_only`, or a wrong value of `mode` or `change`), the tool changes nothing until you
 # correct it. That applies to the guest or storage whose section it is in, or else to all guests. Any other unknown key,
-# an empty value and a number out of range are only warnings.
+# an empty value and a number out of range are only warnings. Non-ASCII text may mean "off" too, except in a remark
+# (`note`, `comment`, `description`, `owner`, `reason`), where only the English words count. A remark has no other
+# effect: to forbid changes, write `mode: check`.
 # While a file is not valid YAML, the tool changes nothing for any guest, and the file's last valid version applies.
 # A `mode: off` in the broken file also counts, for its own section, and so do the codes of an `ignore`. If there is no
 # last valid version, the file is read line by line. A file with more than 128 brackets open at once, or whose aliases

@@ -1,19 +1,20 @@
 //! Finds a time with a unit in the cluster's settings, which release 0.1.0 does not understand.
 
 use crate::read::settings::read_file;
+use crate::settings::line_numbers::parse_file;
 use crate::settings::read::Entry;
-use crate::settings::yaml::{Document, Node};
+use crate::settings::yaml::Node;
 use crate::settings::{CLUSTER_FILE, TIMES, seconds_in};
 use crate::sys::root::Root;
 
 /// Finds the first duration with a unit. Returns its line, the entry, and the entry in plain
 /// seconds. Release 0.1.0 rejects a file with such an entry, and then checks and repairs no guest.
 pub(super) fn first_time_with_unit(text: &str) -> Option<(usize, String, String)> {
-    let document = Document::parse(text).ok()?;
-    let (key, value) = find_time_with_unit(&document.root)?;
+    let root = parse_file(text).ok()?;
+    let (key, value) = find_time_with_unit(&root)?;
     let (name, written) = (key.text(), value.text());
     let seconds = seconds_in(&value.word())?;
-    Some((document.line(key)?, format!("{name}: {written}"), format!("{name}: {seconds}")))
+    Some((key.line?, format!("{name}: {written}"), format!("{name}: {seconds}")))
 }
 
 fn find_time_with_unit(node: &Node) -> Option<Entry<'_>> {

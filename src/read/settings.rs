@@ -73,10 +73,11 @@ pub fn load_readable_settings(root: &Root) -> (Settings, Option<anyhow::Error>) 
             Err(why) => settings.add_broken(file, &text, why, &valid_settings::last(root, file)),
         }
     }
-    settings.problems.extend(other_files(root, |file| {
+    let misnamed = other_files(root, |file| {
         let text = read_file(root, file).unwrap_or_default();
         Settings::parse([(file, text.as_str())]).forbids()
-    }));
+    });
+    misnamed.into_iter().for_each(|problem| settings.add_problem(problem));
     (settings, read_error)
 }
 
@@ -226,6 +227,7 @@ mod tests {
         std::fs::write(root.path(NODE_FILE), "'").unwrap();
         let mut expected = GuestSettings { mode: Mode::Check, ..GuestSettings::default() };
         expected.general.mode = Mode::Check;
+        expected.general.forbidden_by = Some(format!("{NODE_FILE}:1"));
         assert_eq!(load_settings(&root).unwrap().for_guest(7, NO_STORAGE), expected);
     }
 

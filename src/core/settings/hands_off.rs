@@ -10,6 +10,11 @@ const FORBIDDING: [&str; 17] = [
     "disable", "disabled", "only", "readonly", "exclude", "skip",
 ];
 
+/// Whether the key is one under which people write remarks, in any language.
+pub(super) fn is_remark(key: &Node) -> bool {
+    ["note", "comment", "description", "owner", "reason"].contains(&key.word().as_str())
+}
+
 /// Whether any key or value in it may mean "hands off".
 pub(super) fn says_hands_off(node: &Node) -> bool {
     has_text(node, &|text| {
@@ -22,11 +27,24 @@ pub(super) fn says_hands_off(node: &Node) -> bool {
     })
 }
 
-/// Like `says_hands_off`, for an entry whose key resembles no setting. Non-ASCII text counts too:
-/// no release has such a setting, so it may mean "off" in another language.
+/// Like `says_hands_off`, for an entry whose key resembles no setting. Outside of remarks,
+/// non-ASCII text counts too: no release has such a setting, so it may mean "off" in another
+/// language.
 pub(super) fn entry_says_hands_off(key: &Node, value: &Node) -> bool {
-    let may_forbid = |node| says_hands_off(node) || has_text(node, &|text| !text.is_ascii());
-    may_forbid(key) || may_forbid(value)
+    says_hands_off(key) || says_hands_off(value) || is_foreign_entry(key, value)
+}
+
+fn is_foreign_entry(key: &Node, value: &Node) -> bool {
+    !is_remark(key) && (is_foreign(key) || is_foreign(value))
+}
+
+fn is_foreign(node: &Node) -> bool {
+    match &node.value {
+        Value::Nothing => false,
+        Value::Text(text) => !text.is_ascii(),
+        Value::List(items) => items.iter().any(is_foreign),
+        Value::Map(map) => map.iter().any(|(key, value)| is_foreign_entry(key, value)),
+    }
 }
 
 fn has_text(node: &Node, is_wanted: &dyn Fn(&str) -> bool) -> bool {

@@ -8,6 +8,7 @@
 mod hands_off;
 pub mod ignore_once;
 mod lenient_parser;
+pub mod line_numbers;
 pub mod matching;
 pub mod origin;
 pub mod policy;
@@ -24,7 +25,7 @@ use crate::rbd::findings::Code;
 use crate::settings::matching::KnownNames;
 use crate::settings::origin::{FileVersion, LayerSource};
 use crate::settings::read::{read_broken_layer, read_layer};
-use crate::settings::yaml::{Malformed, NodeNumber};
+use crate::settings::yaml::Malformed;
 use anyhow::Result;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -83,6 +84,8 @@ pub struct MayChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskSettings {
     pub mode: Mode,
+    /// The file and line of the mistake that has lowered `mode` to `check`, if one has.
+    pub forbidden_by: Option<String>,
     /// The features wanted on a disk that the kernel opens.
     pub krbd_features: WantedFeatures,
     pub change: MayChange,
@@ -122,7 +125,9 @@ pub struct GuestSettings {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Settings {
     layers: Vec<Layer>,
-    pub problems: Vec<Problem>,
+    problems: Vec<Problem>,
+    /// The index of each scope's first problem that forbids changes. Storage IDs are in lower case.
+    forbidding: BTreeMap<Concerns, usize>,
 }
 
 /// A mistake in a settings file, or a part of it without effect.
@@ -161,6 +166,8 @@ impl Concerns {
 struct Layer {
     general: GuestKeys,
     storages: BTreeMap<String, DiskKeys>,
+    /// The keys of `storages`, by their lower-case form.
+    storage_ids: BTreeMap<String, String>,
     guests: BTreeMap<u32, GuestKeys>,
     /// Whether this layer was recovered from a broken file and is applied on top of its last valid
     /// version. It then contributes only its `mode: off` and its `ignore` codes.
@@ -199,9 +206,9 @@ struct DiskKeys {
     /// In the order of the fields of [`MayChange`].
     change: [Option<bool>; 4],
     ignore: Option<Vec<Code>>,
-    /// The key that gave each setting of the section its value, by the setting's full name, such
+    /// The line that gave each setting of the section its value, by the setting's full name, such
     /// as `change.locks`. It includes those in [`GuestKeys`].
-    set_by: BTreeMap<&'static str, NodeNumber>,
+    set_by: BTreeMap<&'static str, Option<usize>>,
 }
 
 impl Settings {
@@ -224,10 +231,21 @@ impl Settings {
         cluster: Option<&KnownNames>,
     ) -> Result<(), Malformed> {
         let (layer, problems) = read_layer(file, text, cluster)?;
-        let source = LayerSource::new(file, FileVersion::Valid(text.to_owned()));
+        let source = LayerSource::new(file, FileVersion::Valid);
         self.layers.push(Layer { source, ..layer });
-        self.problems.extend(problems);
+        problems.into_iter().for_each(|problem| self.add_problem(problem));
         Ok(())
+    }
+
+    pub fn add_problem(&mut self, problem: Problem) {
+        if problem.forbids {
+            let scope = match &problem.concerns {
+                Concerns::Storage(id) => Concerns::Storage(id.to_ascii_lowercase()),
+                other => other.clone(),
+            };
+            self.forbidding.entry(scope).or_insert(self.problems.len());
+        }
+        self.problems.push(problem);
     }
 
     /// Adds an invalid file as the top layer and forbids all changes. A typo must not change which
@@ -241,7 +259,7 @@ impl Settings {
         } else {
             "the file is read line by line"
         };
-        self.problems.push(Problem {
+        self.add_problem(Problem {
             file: file.to_owned(),
             line: error.line,
             what: format!(
@@ -265,8 +283,7 @@ impl Settings {
 
     /// Whether any setting or problem forbids changes for any guest.
     pub fn forbids(&self) -> bool {
-        self.layers.iter().any(Layer::forbids)
-            || self.problems.iter().any(|problem| problem.forbids)
+        self.layers.iter().any(Layer::forbids) || !self.forbidding.is_empty()
     }
 
     pub fn problems(&self) -> &[Problem] {
@@ -296,11 +313,7 @@ impl Settings {
         vmid: u32,
         storages: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> GuestSettings {
-        let mut resolved = GuestSettings::default();
-        for layer in self.layers.iter().filter(|layer| !layer.is_addition) {
-            resolved.apply(&layer.general);
-            layer.guests.get(&vmid).into_iter().for_each(|keys| resolved.apply(keys));
-        }
+        let mut resolved = self.without_disks(vmid);
         resolved.general = self.for_disk(vmid, None);
         for storage in storages {
             let storage = storage.as_ref();
@@ -314,6 +327,16 @@ impl Settings {
             if disk.mode == Mode::Off {
                 resolved.storages.entry(storage.to_ascii_lowercase()).or_insert(disk);
             }
+        }
+        resolved
+    }
+
+    /// Resolves the settings that apply to the guest as a whole, such as its time limits.
+    fn without_disks(&self, vmid: u32) -> GuestSettings {
+        let mut resolved = GuestSettings::default();
+        for layer in self.layers.iter().filter(|layer| !layer.is_addition) {
+            resolved.apply(&layer.general);
+            layer.guests.get(&vmid).into_iter().for_each(|keys| resolved.apply(keys));
         }
         resolved
     }
@@ -333,16 +356,18 @@ impl Settings {
                 apply(&mut disk);
             }
         }
-        if self.forbidding_problem(vmid, storage).is_some() {
-            disk.mode = disk.mode.min(Mode::Check);
+        if let (Mode::Repair, Some(problem)) = (disk.mode, self.forbidding_problem(vmid, storage)) {
+            disk.mode = Mode::Check;
+            disk.forbidden_by = Some(problem.place());
         }
         disk
     }
 
     /// Returns the first problem that forbids changes to a guest's disks on a storage.
     fn forbidding_problem(&self, vmid: u32, storage: Option<&str>) -> Option<&Problem> {
-        let mut problems = self.problems.iter();
-        problems.find(|problem| problem.forbids && problem.concerns.include(vmid, storage))
+        let of_storage = storage.map(|id| Concerns::Storage(id.to_ascii_lowercase()));
+        let scopes = [Concerns::All, Concerns::Guest(vmid)].into_iter().chain(of_storage);
+        self.problems.get(*scopes.filter_map(|scope| self.forbidding.get(&scope)).min()?)
     }
 }
 
@@ -368,17 +393,21 @@ impl Layer {
 
     /// Returns the section of a storage. An exact match is preferred to a case-insensitive one.
     fn of_storage(&self, id: &str) -> Option<&DiskKeys> {
-        let alike = || self.storages.iter().find(|(known, _)| known.eq_ignore_ascii_case(id));
-        self.storages.get(id).or_else(|| alike().map(|(_, keys)| keys))
+        let alike = || self.storages.get(self.storage_ids.get(&id.to_ascii_lowercase())?);
+        self.storages.get(id).or_else(alike)
+    }
+}
+
+impl Problem {
+    /// Returns `file:line`, or only the file.
+    pub fn place(&self) -> String {
+        self.line.map_or_else(|| self.file.clone(), |line| format!("{}:{line}", self.file))
     }
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.line {
-            Some(line) => write!(f, "{}:{line}: {}", self.file, self.what),
-            None => write!(f, "{}: {}", self.file, self.what),
-        }
+        write!(f, "{}: {}", self.place(), self.what)
     }
 }
 
@@ -405,6 +434,7 @@ impl Default for DiskSettings {
     fn default() -> Self {
         Self {
             mode: Mode::Repair,
+            forbidden_by: None,
             krbd_features: WantedFeatures::Pve,
             change: MayChange { features: true, journaling: true, object_map: true, locks: true },
             ignore: Vec::new(),

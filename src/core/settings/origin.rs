@@ -1,11 +1,10 @@
-//! Finds the file and line that each effective setting comes from. Looking up a line parses its
-//! file again, so this is done only when an administrator asks.
+//! Finds the file and line that each effective setting comes from.
 
 use crate::settings::read::CHANGE_NAMES;
-use crate::settings::yaml::{NodeNumber, line_in, with_ascii_punctuation};
 use crate::settings::{
     Concerns, DiskKeys, Layer, MayChange, Mode, Settings, TIMES, WantedFeatures,
 };
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// The source of a setting's value. It prints as `/etc/pve/rbd-preflight.yaml:3`.
@@ -45,8 +44,8 @@ pub(super) struct LayerSource {
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) enum FileVersion {
-    /// The file as it is now, with its text.
-    Valid(String),
+    /// The file as it is now.
+    Valid,
     /// The saved copy, which applies while the file is broken or unreadable.
     LastValid,
     /// The entries recovered from a file that is not valid YAML.
@@ -59,13 +58,28 @@ impl LayerSource {
         Self { file: file.to_owned(), version }
     }
 
-    fn origin(&self, key: NodeNumber) -> SettingOrigin {
+    fn origin(&self, line: Option<usize>) -> SettingOrigin {
         let (line, remark) = match &self.version {
-            FileVersion::Valid(text) => (line_in(&with_ascii_punctuation(text), key), None),
+            FileVersion::Valid => (line, None),
             FileVersion::LastValid => (None, Some("its last valid version")),
             FileVersion::Broken => (None, Some("not valid YAML")),
         };
         SettingOrigin { file: self.file.clone(), line, remark }
+    }
+}
+
+/// The `mode` that the files give, and the section that has it.
+struct WrittenMode<'s> {
+    mode: Mode,
+    section: &'s DiskKeys,
+    origin: SettingOrigin,
+}
+
+impl Layer {
+    /// Returns the `mode` of one of its sections, if that has one.
+    fn written_mode<'s>(&self, section: &'s DiskKeys) -> Option<WrittenMode<'s>> {
+        let origin = self.source.origin(*section.set_by.get("mode")?);
+        Some(WrittenMode { mode: section.mode?, section, origin })
     }
 }
 
@@ -74,26 +88,25 @@ impl Settings {
     /// itself. `None` if it has its built-in value.
     pub fn origin_of_mode(&self, vmid: u32, storage: Option<&str>) -> Option<SettingOrigin> {
         let written = self.written_mode(vmid, storage);
-        let allows_changes = written.is_none_or(|(mode, ..)| mode == Mode::Repair);
+        let allows_changes = written.as_ref().is_none_or(|it| it.mode == Mode::Repair);
         match self.forbidding_problem(vmid, storage).filter(|_| allows_changes) {
             Some(problem) => Some(SettingOrigin {
                 file: problem.file.clone(),
                 line: problem.line,
                 remark: Some("a mistake there forbids changes"),
             }),
-            None => written.map(|(_, layer, key)| layer.source.origin(key)),
+            None => written.map(|it| it.origin),
         }
     }
 
-    /// The `mode` that the files give, with its layer and key.
-    fn written_mode(&self, vmid: u32, storage: Option<&str>) -> Option<(Mode, &Layer, NodeNumber)> {
-        let mut written: Option<(Mode, &Layer, NodeNumber)> = None;
+    fn written_mode(&self, vmid: u32, storage: Option<&str>) -> Option<WrittenMode<'_>> {
+        let mut written: Option<WrittenMode<'_>> = None;
         for layer in &self.layers {
-            let last = layer.sections(vmid, storage).filter_map(DiskKeys::mode_and_key).last();
-            let Some((mode, key)) = last else { continue };
-            let before = written.map_or(Mode::Repair, |(mode, ..)| mode);
-            if !layer.is_addition || mode < before {
-                written = Some((mode, layer, key));
+            let modes = layer.sections(vmid, storage).filter_map(|it| layer.written_mode(it));
+            let Some(last) = modes.last() else { continue };
+            let before = written.as_ref().map_or(Mode::Repair, |it| it.mode);
+            if !layer.is_addition || last.mode < before {
+                written = Some(last);
             }
         }
         written
@@ -105,15 +118,15 @@ impl Settings {
             let sections = layer.sections(vmid, storage);
             let keys = sections.filter(|keys| keys.set_by.contains_key(name)).last()?;
             let adds_codes = name == "ignore" && keys.ignore.iter().flatten().next().is_some();
-            let key = keys.set_by.get(name).filter(|_| !layer.is_addition || adds_codes)?;
-            Some(layer.source.origin(*key))
+            let line = keys.set_by.get(name).filter(|_| !layer.is_addition || adds_codes)?;
+            Some(layer.source.origin(*line))
         })
     }
 
     /// Returns the effective settings for a guest's disks on a storage. Pass VMID 0 or `None` for a
     /// guest or storage that has no section of its own.
     pub fn applied(&self, vmid: u32, storage: Option<&str>) -> Vec<AppliedSetting> {
-        let (mut guest, disk) = (self.for_guest(vmid, [""; 0]), self.for_disk(vmid, storage));
+        let (mut guest, disk) = (self.without_disks(vmid), self.for_disk(vmid, storage));
         let mut values = vec![("on_error", guest.on_error.to_string())];
         for (name, _, time) in &TIMES {
             values.push((name, time(&mut guest).as_secs().to_string()));
@@ -156,18 +169,17 @@ impl Settings {
     /// The `mode: off` at the top of a file, if there is one, and what takes precedence over it.
     pub fn switched_off(&self) -> Option<SwitchedOff> {
         let origin = self.layers.iter().rev().find_map(|layer| {
-            let (mode, key) = layer.general.disk.mode_and_key()?;
-            (mode == Mode::Off).then(|| layer.source.origin(key))
+            let written = layer.written_mode(&layer.general.disk)?;
+            (written.mode == Mode::Off).then_some(written.origin)
         })?;
-        let mut keys = Vec::new();
+        let mut listed = BTreeSet::new();
         let mut overrides = Vec::new();
         for concerns in [Concerns::All].into_iter().chain(self.sections()) {
             let (vmid, storage) = concerns.guest_and_storage();
-            let Some((mode, layer, key)) = self.written_mode(vmid, storage) else { continue };
+            let Some(written) = self.written_mode(vmid, storage) else { continue };
             // A section without its own `mode` inherits one that is already listed.
-            if mode != Mode::Off && !keys.contains(&(&layer.source.file, key)) {
-                keys.push((&layer.source.file, key));
-                overrides.push((concerns, mode, layer.source.origin(key)));
+            if written.mode != Mode::Off && listed.insert(std::ptr::from_ref(written.section)) {
+                overrides.push((concerns, written.mode, written.origin));
             }
         }
         Some(SwitchedOff { origin, overrides })
@@ -182,12 +194,6 @@ impl Concerns {
             Self::Storage(id) => (0, Some(id)),
             Self::Guest(vmid) => (*vmid, None),
         }
-    }
-}
-
-impl DiskKeys {
-    fn mode_and_key(&self) -> Option<(Mode, NodeNumber)> {
-        self.mode.zip(self.set_by.get("mode").copied())
     }
 }
 

@@ -74,6 +74,9 @@ impl Policy {
         if let Some(why) = self.occasion.forbids() {
             return Err(why.to_owned());
         }
+        if let Some(place) = &self.disk(storage).forbidden_by {
+            return Err(format!("a mistake in the settings forbids changes ({place})"));
+        }
         match self.disk(storage).mode {
             Mode::Repair => Ok(()),
             Mode::Check => Err("the settings say `mode: check`".to_owned()),

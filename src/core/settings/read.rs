@@ -5,10 +5,11 @@
 
 use crate::base::nearest::nearest;
 use crate::rbd::findings::{Code, RETIRED};
-use crate::settings::hands_off::{entry_says_hands_off, says_hands_off};
+use crate::settings::hands_off::{entry_says_hands_off, is_remark, says_hands_off};
 use crate::settings::lenient_parser::read_by_line;
+use crate::settings::line_numbers::parse_file;
 use crate::settings::matching::KnownNames;
-use crate::settings::yaml::{Document, Malformed, Node, Value, with_ascii_punctuation, yes_or_no};
+use crate::settings::yaml::{Malformed, Node, Value, with_ascii_punctuation, yes_or_no};
 use crate::settings::{
     Concerns, DiskKeys, GuestKeys, Layer, Mode, OnError, Problem, TIMES, WantedFeatures,
 };
@@ -80,12 +81,12 @@ pub(super) fn read_layer(
     text: &str,
     cluster: Option<&KnownNames>,
 ) -> Result<(Layer, Vec<Problem>), Malformed> {
-    let document = Document::parse(text)?;
-    let Some(entries) = document.root.entries() else {
+    let root = parse_file(text)?;
+    let Some(entries) = root.entries() else {
         let why = "the file does not consist of `setting: value`".to_owned();
-        return Err(Malformed { line: document.line(&document.root), why });
+        return Err(Malformed { line: root.line, why });
     };
-    let mut reader = Reader::new(file, Some(&document), cluster);
+    let mut reader = Reader::new(file, cluster);
     reader.read_file(entries);
     reader.problems.sort_by_key(|problem| problem.line.unwrap_or(usize::MAX));
     Ok((reader.layer, reader.problems))
@@ -94,15 +95,13 @@ pub(super) fn read_layer(
 /// Recovers as many settings as possible from a file that is not valid YAML.
 pub(super) fn read_broken_layer(text: &str) -> Layer {
     let root = read_by_line(&with_ascii_punctuation(text));
-    let mut reader = Reader::new("", None, None);
+    let mut reader = Reader::new("", None);
     reader.read_file(root.entries().unwrap_or_default());
     reader.layer
 }
 
 struct Reader<'d> {
     file: &'d str,
-    /// `None` for a file that is read line by line.
-    document: Option<&'d Document>,
     cluster: Option<&'d KnownNames>,
     /// The scope of the current section.
     concerns: Concerns,
@@ -114,14 +113,9 @@ struct Reader<'d> {
 pub type Entry<'d> = (&'d Node, &'d Node);
 
 impl<'d> Reader<'d> {
-    fn new(file: &'d str, document: Option<&'d Document>, cluster: Option<&'d KnownNames>) -> Self {
+    fn new(file: &'d str, cluster: Option<&'d KnownNames>) -> Self {
         let (layer, problems) = (Layer::default(), Vec::new());
-        Self { file, document, cluster, concerns: Concerns::All, layer, problems }
-    }
-
-    /// Returns the document, unless the budget for looking up line numbers is used up.
-    fn document_for_lines(&self) -> Option<&'d Document> {
-        self.document.filter(|document| document.affords_line(self.problems.len()))
+        Self { file, cluster, concerns: Concerns::All, layer, problems }
     }
 
     /// Reports a mistake. If it `forbids` changes, none are made in the scope of the current
@@ -132,7 +126,7 @@ impl<'d> Reader<'d> {
         }
         self.problems.push(Problem {
             file: self.file.to_owned(),
-            line: self.document_for_lines().and_then(|document| document.line(node)),
+            line: node.line,
             what,
             concerns: self.concerns.clone(),
             forbids,
@@ -160,15 +154,6 @@ impl<'d> Reader<'d> {
     fn report_key(&mut self, (key, value): Entry<'d>, known: &[&str]) {
         let text = key.text();
         let is_vmid = text.parse::<u32>().is_ok();
-        let what = if is_vmid {
-            format!("`{text}` cannot be set here; guests belong below `guests:`")
-        } else if KEYS.contains(&setting_name(key).as_str()) {
-            format!("`{text}` cannot be set here (possible: {})", known.join(", "))
-        } else if let Some(similar) = nearest(text, known.iter().copied()) {
-            format!("there is no setting `{text}`; did you mean `{similar}`?")
-        } else {
-            format!("this release does not know the setting `{text}`")
-        };
         let is_section = matches!(value.value, Value::Map(_));
         let forbids = match intended_setting(key, known) {
             // Each key below `change:` allows or forbids something.
@@ -176,6 +161,19 @@ impl<'d> Reader<'d> {
             Some("storages" | "guests") if is_section => entry_says_hands_off(key, value),
             Some(meant) => RESTRICTING.contains(&meant) || says_hands_off(value),
             None => entry_says_hands_off(key, value),
+        };
+        let what = if is_vmid {
+            format!("`{text}` cannot be set here; guests belong below `guests:`")
+        } else if is_remark(key) && !forbids {
+            format!(
+                "`{text}` is a remark and has no effect; to forbid changes, write `mode: check`"
+            )
+        } else if KEYS.contains(&setting_name(key).as_str()) {
+            format!("`{text}` cannot be set here (possible: {})", known.join(", "))
+        } else if let Some(similar) = nearest(text, known.iter().copied()) {
+            format!("there is no setting `{text}`; did you mean `{similar}`?")
+        } else {
+            format!("this release does not know the setting `{text}`")
         };
         let outer_scope = self.concerns.clone();
         // It may be the section of another guest or storage that is indented too far.
@@ -197,6 +195,8 @@ impl<'d> Reader<'d> {
             }
         }
         self.layer.general = general;
+        let ids = self.layer.storages.keys().rev();
+        self.layer.storage_ids = ids.map(|id| (id.to_ascii_lowercase(), id.clone())).collect();
     }
 
     /// Returns the entries whose keys are `known`, with their canonical names, and reports the
@@ -369,9 +369,7 @@ impl<'d> Reader<'d> {
             return self.report_value("change", key, value);
         };
         for (name, key, value) in self.known_entries(entries, &CHANGES) {
-            let has_colon = |document: &Document| document.has_colon(key);
-            let is_empty = matches!(value.value, Value::Nothing);
-            if is_empty && !self.document_for_lines().is_some_and(has_colon) {
+            if matches!(value.value, Value::Nothing) && !key.has_colon {
                 // Like `[locks]`, `{locks}` may mean that nothing else is to be changed.
                 self.report(key, format!("`{name}` needs `: true` or `: false`"), true);
                 continue;
@@ -423,9 +421,9 @@ impl<'d> Reader<'d> {
 }
 
 impl DiskKeys {
-    /// Records which key set a setting, so that its line can be looked up later.
+    /// Records the line that has set a setting.
     fn note(&mut self, name: &'static str, key: &Node) {
-        self.set_by.insert(name, key.number);
+        self.set_by.insert(name, key.line);
     }
 
     fn set_change(&mut self, index: usize, may_change: bool, key: &Node) {

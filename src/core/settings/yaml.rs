@@ -1,4 +1,4 @@
-//! Parses a settings file into a tree of YAML values whose line numbers can be looked up.
+//! Parses a settings file into a tree of YAML values.
 
 use crate::base::plain::is_hidden;
 use crate::settings::LARGEST_FILE;
@@ -20,23 +20,16 @@ pub struct Malformed {
     pub why: String,
 }
 
-/// A settings file that is valid YAML.
-#[derive(Debug)]
-pub struct Document {
-    /// A list of the file's YAML documents; usually there is one.
-    pub root: Node,
-    text: String,
-}
-
 /// A value in the file.
 #[derive(Debug)]
 pub struct Node {
     pub value: Value,
-    pub number: NodeNumber,
+    /// The line that it begins in, from 1. `None` in a file that is not valid, and for a text that
+    /// has escapes or several lines.
+    pub line: Option<usize>,
+    /// Whether it is known to be followed by a colon, unlike the `locks` in `{locks}`.
+    pub has_colon: bool,
 }
-
-/// The index of a value in parsing order, from 0.
-pub(super) type NodeNumber = usize;
 
 #[derive(Debug)]
 pub enum Value {
@@ -49,50 +42,25 @@ pub enum Value {
     Map(Vec<(Node, Node)>),
 }
 
-impl Document {
-    pub fn parse(text: &str) -> Result<Self, Malformed> {
-        let text = with_ascii_punctuation(text);
-        if let Some(line) = too_deep_at(&text) {
-            let why = format!("more than {DEEPEST_BRACKETS} brackets are open at once");
-            return Err(Malformed { line: Some(line), why });
-        }
-        let root = parse(&text, None).map_err(|error| Malformed {
-            line: error.location().map(|location| location.line()),
-            why: format!("the file is not valid YAML: {error}"),
-        })?;
-        Ok(Self { root, text })
+/// Parses the YAML documents of a file; usually there is one. The text is that of
+/// [`with_ascii_punctuation`].
+pub(super) fn parse_documents(text: &str) -> Result<Vec<Node>, Malformed> {
+    if let Some(line) = too_deep_at(text) {
+        let why = format!("more than {DEEPEST_BRACKETS} brackets are open at once");
+        return Err(Malformed { line: Some(line), why });
     }
-
-    /// Whether another line number may be looked up after `looked_up` of them. The number is
-    /// limited because each lookup parses the whole file again.
-    pub fn affords_line(&self, looked_up: usize) -> bool {
-        looked_up < 30 && looked_up * self.text.len() < LARGEST_FILE
-    }
-
-    /// Whether a key is followed by a colon in its line, unlike the `locks` in `{locks}`.
-    pub fn has_colon(&self, key: &Node) -> bool {
-        let line = self.line(key).and_then(|line| self.text.lines().nth(line.checked_sub(1)?));
-        let behind = line.and_then(|line| line.split_once(key.text())).map(|(_, behind)| behind);
-        behind.is_some_and(|behind| behind.trim_start_matches([' ', '"', '\'']).starts_with(':'))
-    }
-
-    /// The line that a value of this file begins in, from 1.
-    pub fn line(&self, node: &Node) -> Option<usize> {
-        line_in(&self.text, node.number)
-    }
-}
-
-/// The line that a value begins in, from 1. The text is that of [`with_ascii_punctuation`].
-pub(super) fn line_in(text: &str, number: NodeNumber) -> Option<usize> {
-    // The parser only gives lines in its errors, so it is made to fail at this value.
-    let error = parse(text, Some(number)).err()?;
-    Some(error.location()?.line())
+    let seed = NodeSeed { bytes: &Cell::new(0), most_bytes: LARGEST_EXPANSION, skips_tags: false };
+    let documents = serde_yaml::Deserializer::from_str(text).map(|it| seed.deserialize(it));
+    documents.collect::<Result<_, _>>().map_err(|error| Malformed {
+        line: error.location().map(|location| location.line()),
+        why: format!("the file is not valid YAML: {error}"),
+    })
 }
 
 impl Node {
-    /// A value whose line cannot be looked up.
+    /// A value whose line is not known.
     pub fn unplaced(value: Value) -> Self {
-        Self { value, number: 0 }
+        Self { value, line: None, has_colon: false }
     }
 
     /// Keys and their values. A list of maps is read like one map. `None` if it is neither.
@@ -197,33 +165,18 @@ pub(super) fn parse_part(text: &str) -> Option<Node> {
     if too_deep_at(text).is_some() {
         return None;
     }
-    let (next_number, bytes) = (&Cell::new(0), &Cell::new(0));
     // The parts of a file share its limit.
     let most_bytes = LARGEST_EXPANSION.min(4 * text.len());
-    let seed = NodeSeed { next_number, bytes, most_bytes, stop_at: None, skips_tags: true };
+    let seed = NodeSeed { bytes: &Cell::new(0), most_bytes, skips_tags: true };
     seed.deserialize(serde_yaml::Deserializer::from_str(text)).ok()
 }
 
-/// Parses a text, or fails at the value with the number `stop_at`.
-fn parse(text: &str, stop_at: Option<usize>) -> Result<Node, serde_yaml::Error> {
-    let (next_number, bytes) = (&Cell::new(0), &Cell::new(0));
-    let most_bytes = LARGEST_EXPANSION;
-    let seed = NodeSeed { next_number, bytes, most_bytes, stop_at, skips_tags: false };
-    let mut documents = Vec::new();
-    for document in serde_yaml::Deserializer::from_str(text) {
-        documents.push(seed.deserialize(document)?);
-    }
-    Ok(Node { value: Value::List(documents), number: 0 })
-}
-
-/// Deserializes a value and its children, numbering them and limiting their total size.
+/// Deserializes a value and its children, limiting their total size.
 #[derive(Clone, Copy)]
 struct NodeSeed<'c> {
-    next_number: &'c Cell<usize>,
     /// The size of the values so far, and its limit.
     bytes: &'c Cell<usize>,
     most_bytes: usize,
-    stop_at: Option<usize>,
     /// Whether `!word value` is read as the value. Otherwise it is an error, since the word of
     /// `mode: !off` would be lost unnoticed.
     skips_tags: bool,
@@ -233,28 +186,13 @@ impl<'de> DeserializeSeed<'de> for NodeSeed<'_> {
     type Value = Node;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
-        let number = self.next_number.replace(self.next_number.get() + 1);
-        if self.stop_at == Some(number) {
-            return deserializer.deserialize_any(Stop);
-        }
-        let node = Node { value: deserializer.deserialize_any(self)?, number };
+        let node = Node::unplaced(deserializer.deserialize_any(self)?);
         let length = if let Value::Text(text) = &node.value { text.len() } else { 0 };
         self.bytes.set(self.bytes.get() + length + 1);
         if self.bytes.get() > self.most_bytes {
             return Err(Error::custom(format!("its values exceed {} bytes", self.most_bytes)));
         }
         Ok(node)
-    }
-}
-
-/// Accepts no value at all, so that the parser fails here.
-struct Stop;
-
-impl Visitor<'_> for Stop {
-    type Value = Node;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("nothing")
     }
 }
 
