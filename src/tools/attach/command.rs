@@ -28,12 +28,13 @@ use crate::read::pve::werror::WerrorSetting;
 use crate::read::settings::load_settings;
 use crate::report::layout::{hanging, listed};
 use crate::report::text;
-use crate::settings::{Mode, Settings};
+use crate::settings::{Mode, Problem, Settings};
 use crate::sys::parallel::for_each;
 use crate::sys::process::Failed;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::tools::attach::change::set_hookscript;
+use crate::tools::attach::journaled::JournaledGuests;
 use crate::tools::attach::local_copies::{missing_copies, write_copies};
 use crate::tools::attach::map_options::DueRestorations;
 use crate::tools::attach::plan::{
@@ -64,7 +65,10 @@ pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
 }
 
 fn attach_guests(root: &Root, options: &Attach) -> Result<Exit> {
-    let here = AttachContext::read(root, &options.guests)?;
+    let mut here = AttachContext::read(root, &options.guests)?;
+    if options.new {
+        here.journaled = read_journal(root, &options.manner);
+    }
     let storage_warning = SnippetPlace::on(&here.storages, &options.storage)?.1;
     let mut plan = AttachPlan::plan(&here, |facts| {
         let decide = if options.new { plan::attach_if_new } else { plan::attach };
@@ -161,6 +165,18 @@ fn record_guests<'a>(root: &Root, guests: impl IntoIterator<Item = &'a AttachFac
     exit
 }
 
+/// Reads which guests the journal names and, with `--yes`, records them for all nodes.
+fn read_journal(root: &Root, manner: &ChangeOptions) -> JournaledGuests {
+    let journaled = JournaledGuests::read(root);
+    if manner.yes && !manner.dry_run {
+        if let Err(error) = journaled.copy_to_records(root) {
+            let why = plain(&error_text(&error));
+            errln!("rbd-preflight: another node's timer may attach a detached guest again: {why}");
+        }
+    }
+    journaled
+}
+
 /// `attach --update`. It runs during package upgrades, so it is silent if there is nothing to do.
 fn update(root: &Root, options: &Attach) -> Result<Exit> {
     if !root.has_pmxcfs() {
@@ -180,6 +196,7 @@ fn update(root: &Root, options: &Attach) -> Result<Exit> {
 
 fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
     let here = AttachContext::read(root, &GuestArguments { named: Vec::new(), all: true })?;
+    read_journal(root, &options.manner);
     let mut plan = AttachPlan::plan(&here, |facts| {
         match facts.hookscript.as_ref().and_then(|had| ours(&had.volid)) {
             // A guest without RBD disks that is attached was attached on purpose.
@@ -257,6 +274,7 @@ struct AttachContext<'a> {
     storages: StorageConfig,
     settings: Settings,
     extent: AttachScope,
+    journaled: JournaledGuests,
 }
 
 impl<'a> AttachContext<'a> {
@@ -272,14 +290,22 @@ impl<'a> AttachContext<'a> {
             if guests.all { all_guests(root)?.len().saturating_sub(vmids.len()) } else { 0 };
         let (storages, settings) = (storage::load(root)?, load_settings(root)?);
         let extent = AttachScope { node, all: guests.all };
-        Ok(Self { root, vmids, others, storages, settings, extent })
+        Ok(Self {
+            root,
+            vmids,
+            others,
+            storages,
+            settings,
+            extent,
+            journaled: JournaledGuests::NONE,
+        })
     }
 
     fn facts(&self, vmid: u32) -> Result<AttachFacts> {
         let guest = load(self.root, vmid)?.0;
         let storages: Vec<&str> = guest.disks.iter().map(|disk| disk.storage.as_str()).collect();
         let off = self.settings.for_guest(vmid, &storages).mode == Mode::Off;
-        let is_held = self.settings.problems_of(vmid, &storages).iter().any(|it| it.forbids);
+        let problems = self.settings.problems_of(vmid, &storages);
         let identity = RecordedGuest::of(&guest);
         Ok(AttachFacts {
             pausing: pausing(self.root, &guest)?,
@@ -290,8 +316,11 @@ impl<'a> AttachContext<'a> {
             unseen_disks: unseen_disks(&guest),
             is_template: guest.template,
             off,
-            is_held,
-            recorded: is_recorded(self.root, vmid, &identity),
+            forbidden_by: problems.iter().find(|it| it.forbids).map(Problem::place),
+            recorded: match is_recorded(self.root, vmid, &identity) {
+                Ok(Same::No) => self.journaled.has(vmid, &identity),
+                recorded => recorded,
+            },
             identity,
             hookscript: self.hookscript(&guest),
             noted: hookscript_chain::read_chained_script(self.root, vmid)

@@ -2,6 +2,7 @@
 
 pub mod change;
 pub mod command;
+mod journaled;
 mod local_copies;
 pub mod map_options;
 pub mod plan;

@@ -29,9 +29,9 @@ pub struct AttachFacts {
     /// The settings say `mode: off`.
     #[serde(skip)]
     pub off: bool,
-    /// A mistake in the settings forbids changes for it.
+    /// The file and line of a mistake in the settings that forbids changes for it.
     #[serde(skip)]
-    pub is_held: bool,
+    pub forbidden_by: Option<String>,
     #[serde(skip)]
     pub identity: RecordedGuest,
     /// Whether it has been attached or detached before, or why the record cannot be read.
@@ -142,8 +142,10 @@ pub fn attach_if_new(facts: &AttachFacts, storage: &str, extent: &AttachScope) -
         (Err(why), _) => format!("it is not known whether it has been attached before: {why}"),
         _ if facts.is_template => "it is a template".to_owned(),
         (_, Some(lock)) => format!("Proxmox VE has locked its config ({lock})"),
-        _ if facts.is_held => "a mistake in the settings forbids changes".to_owned(),
-        (Ok(Same::No), None) => return attach(facts, storage, extent),
+        (Ok(Same::No), None) => match &facts.forbidden_by {
+            Some(place) => format!("a mistake in the settings forbids changes ({place})"),
+            None => return attach(facts, storage, extent),
+        },
     })
 }
 
@@ -294,7 +296,7 @@ mod tests {
             unseen_disks: None,
             is_template: false,
             off: false,
-            is_held: false,
+            forbidden_by: None,
             identity: RecordedGuest { kind: Kind::Qemu, uid: None, uuid: None },
             recorded: Ok(Same::No),
             hookscript: hookscript.map(script),
@@ -419,7 +421,7 @@ mod tests {
             AttachFacts { is_template: true, ..facts(None) },
             AttachFacts { lock: Some("clone".to_owned()), ..facts(None) },
             AttachFacts { off: true, ..facts(None) },
-            AttachFacts { is_held: true, ..facts(None) },
+            AttachFacts { forbidden_by: Some("config.yaml:1".to_owned()), ..facts(None) },
             AttachFacts { has_rbd: false, ..facts(None) },
         ] {
             assert!(matches!(decide(&left_out), Skip(_)), "{left_out:?}");

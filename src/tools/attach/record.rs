@@ -1,8 +1,9 @@
 //! Which guests have been attached or detached before, so that `attach --all --new` attaches each
 //! at most once.
 //!
-//! Each VMID has a file, which only the node that owns the guest writes. It has a line of JSON for
-//! each guest that has had this number, since an earlier one may come back from a backup.
+//! Each VMID has a file, with a line of JSON for each guest that has had this number, since an
+//! earlier one may come back from a backup. Only the node that owns the guest writes it, except
+//! for what another node's journal adds ([`crate::tools::attach::journaled`]).
 
 use crate::base::reading::Failure;
 use crate::facts::guest_identity::GuestIdentity;
@@ -35,6 +36,12 @@ impl RecordedGuest {
     }
 }
 
+/// Combines the comparisons of a guest with several others: whether it is any of them.
+pub fn likeliest(answers: impl IntoIterator<Item = Same>) -> Same {
+    let answers: Vec<Same> = answers.into_iter().collect();
+    [Same::Yes, Same::Unknown].into_iter().find(|it| answers.contains(it)).unwrap_or(Same::No)
+}
+
 /// The file of one VMID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AttachRecord(String);
@@ -50,9 +57,7 @@ impl AttachRecord {
 
     /// Whether the record lists this guest. An unparsable line may refer to any guest.
     pub fn has(&self, guest: &RecordedGuest) -> Same {
-        let answers: Vec<Same> =
-            self.guests().map(|line| line.map_or(Same::Unknown, |it| it.same(guest))).collect();
-        [Same::Yes, Same::Unknown].into_iter().find(|it| answers.contains(it)).unwrap_or(Same::No)
+        likeliest(self.guests().map(|line| line.map_or(Same::Unknown, |it| it.same(guest))))
     }
 
     /// Returns the file's text with this guest added, or `None` if it is already listed.
