@@ -1016,6 +1016,9 @@ cases:
   - name: resource-missing-perhaps
     finds: resource-missing
     survey: { node: { beyond_disks: { lacks: [ { key: net0, kind: other, severity: warning, text: "bridge 'vmbr7' does not exist" } ] } } }
+  - name: config-line-dropped-of-a-device
+    finds: config-line-dropped
+    survey: { node: { beyond_disks: { lacks: [ { key: net0, kind: line-dropped, severity: warning, text: "line 7: bridge=`vmbr0 # uplink` is not the name of a bridge" } ] } } }
   - name: resource-missing-kvm
     finds: resource-missing
     survey: { node: { beyond_disks: { lacks: [ { key: kvm, kind: kvm, severity: blocker, text: there is no /dev/kvm } ] } } }

@@ -2,6 +2,7 @@
 //! the surveys of `check` and `rehearse` have these facts.
 
 use crate::base::plain::plain;
+use crate::base::quote::quoted;
 use crate::diagnose::finding::Finding;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::start_requirements::{
@@ -55,7 +56,8 @@ fn offline(guest: &Guest, OfflineFile { option, volid, failure }: &OfflineFile) 
     if !guest.isos.contains_key(option) {
         return Finding::new(Code::ShareOffline, detail);
     }
-    let empty = format!("{} set {} --{option} none,media=cdrom", guest.tool(), guest.vmid);
+    let empty =
+        format!("{} set {} --{} none,media=cdrom", guest.tool(), guest.vmid, quoted(option));
     Finding::of(Variant::IsoShareOffline, detail).steps(guest.vmid, [empty])
 }
 
@@ -75,5 +77,6 @@ fn lacking(lack: &MissingResource) -> Finding {
                 _ => Variant::ResourcePerhapsLacking { what },
             })
         }
+        MissingResourceKind::LineDropped => finding.told_as(Variant::ResourceLineDropped),
     }
 }

@@ -6,6 +6,7 @@
 use crate::facts::pve::config_types::{Kind, Note};
 use crate::facts::pve::perl::{self, PerlPattern, all_blank, excerpt, lossy, trim_end, trim_start};
 use crate::read::pve::drive::{self, DriveOption, container_key, vm_key};
+use crate::read::pve::resource_lines::rejection;
 use crate::read::pve::vm_setting::vm_setting;
 
 /// A guest config, split into sections.
@@ -130,7 +131,11 @@ fn passes_check(kind: Kind, entry: &KeyValue) -> bool {
     match key {
         DriveOption::Volume(bus, _) => drive::read_drive(bus, &entry.value).rejected.is_none(),
         DriveOption::NoSlot(..) => false,
-        DriveOption::Other => kind == Kind::Lxc || vm_setting(&entry.key, &entry.value).is_some(),
+        DriveOption::Other if kind == Kind::Lxc => true,
+        DriveOption::Other => {
+            vm_setting(&entry.key, &entry.value).is_some()
+                && rejection(kind, &entry.key, &entry.value).is_none_or(|it| it.unknown_option)
+        }
     }
 }
 

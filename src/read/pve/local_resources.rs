@@ -16,6 +16,7 @@ use crate::rbd::findings::Severity;
 use crate::read::pve::config::{self, GuestSection};
 use crate::read::pve::guest::{drives, machine};
 use crate::read::pve::qemu::pinned;
+use crate::read::pve::resource_lines::rejection;
 use crate::read::pve::sections::{Section, mappings, sections};
 use crate::read::pve::start_config::{WhichStart, start_config};
 use crate::read::pve::storage::StorageConfig;
@@ -33,6 +34,8 @@ pub struct Need {
     /// The config's key: `net0`, `hostpci1`, `cores`.
     pub key: String,
     pub what: LocalResource,
+    /// Why Proxmox VE may ignore the line, if it is not known whether it does.
+    pub doubt: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +67,8 @@ pub enum LocalResource {
     },
     /// A volume on a non-shared storage that is not a directory.
     Local { volid: String, storage: String, storage_type: String },
+    /// Nothing, because Proxmox VE ignores the line, with its number and the reason.
+    Dropped(String),
 }
 
 /// The type of a cluster-wide resource mapping.
@@ -93,9 +98,12 @@ impl MappedResource {
 
 /// Returns the resources that a guest's config requires.
 pub fn needs(kind: Kind, config: &[u8], storages: &StorageConfig) -> Vec<Need> {
-    let main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
-    let mut needs = Vec::new();
-    let mut add = |key: &str, what: LocalResource| needs.push(Need { key: key.to_owned(), what });
+    let mut main = start_config(kind, &config::parse_config(kind, "", config), WhichStart::Next);
+    let mut needs = remove_dropped(kind, &mut main);
+    let mut add = |key: &str, what: LocalResource| {
+        let rejected = main.last(key).and_then(|entry| rejection(kind, key, &entry.value));
+        needs.push(Need { key: key.to_owned(), what, doubt: rejected.map(|it| it.why) });
+    };
     if kind == Kind::Qemu {
         of_qemu(&main).for_each(|(key, what)| add(key, what));
     }
@@ -110,6 +118,20 @@ pub fn needs(kind: Kind, config: &[u8], storages: &StorageConfig) -> Vec<Need> {
         }
     }
     needs
+}
+
+/// Removes and returns the lines that Proxmox VE is certain to ignore. An earlier line with the
+/// same key then counts.
+fn remove_dropped(kind: Kind, main: &mut GuestSection) -> Vec<Need> {
+    let mut dropped = Vec::new();
+    main.entries.retain(|entry| {
+        let rejected = rejection(kind, &entry.key, &entry.value);
+        let Some(rejected) = rejected.filter(|it| !it.unknown_option) else { return true };
+        let what = LocalResource::Dropped(format!("line {}: {}", entry.line, rejected.why));
+        dropped.push(Need { key: entry.key.clone(), what, doubt: None });
+        false
+    });
+    dropped
 }
 
 /// What QEMU itself needs for a VM. A container's cores and memory are only limits.
@@ -375,7 +397,11 @@ pub fn lacks(
 ) -> Vec<MissingResource> {
     let judge = ResourceChecker { vmid, home, place, there };
     let lack = |need: &Need| {
-        let (severity, text) = judge.find(&need.what).err()?;
+        let (mut severity, mut text) = judge.find(&need.what).err()?;
+        if let (Severity::Blocker, Some(doubt)) = (severity, &need.doubt) {
+            severity = Severity::Warning;
+            text += &format!("; but Proxmox VE may ignore this line: {doubt}");
+        }
         Some(MissingResource {
             kind: judge.kind_of(&need.what),
             ..MissingResource::new(&need.key, severity, text)
@@ -414,6 +440,7 @@ impl ResourceChecker<'_> {
                     false => MissingResourceKind::NewerQemu,
                 }
             }
+            LocalResource::Dropped(_) => MissingResourceKind::LineDropped,
             _ => MissingResourceKind::Other,
         }
     }
@@ -484,6 +511,7 @@ impl ResourceChecker<'_> {
             LocalResource::File { path, volid, own } => {
                 self.file(path, volid.as_deref(), *own && !is_home)
             }
+            LocalResource::Dropped(why) => Err((Severity::Warning, why.clone())),
             LocalResource::Local { .. } if is_home => Ok(()),
             LocalResource::Local { volid, storage, storage_type } => {
                 self.local(volid, storage, storage_type)

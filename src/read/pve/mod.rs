@@ -27,6 +27,7 @@ mod property;
 pub mod qemu;
 pub mod qemu_block_graph;
 pub mod qmp;
+mod resource_lines;
 pub(crate) mod sections;
 pub mod snippet;
 pub mod start_config;

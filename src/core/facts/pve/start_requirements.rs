@@ -62,6 +62,8 @@ pub enum MissingResourceKind {
     OlderQemu,
     /// A bridge, a device, a file or a volume.
     Other,
+    /// Whatever a line asks for that Proxmox VE ignores.
+    LineDropped,
 }
 
 impl MissingResource {

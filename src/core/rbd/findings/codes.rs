@@ -783,7 +783,7 @@ codes! { findings {
             depends on"
         Anytime
         "correct the line";
-    ConfigLineDropped "config-line-dropped" Note
+    ConfigLineDropped "config-line-dropped" Note/Warning
         "Proxmox VE ignores or misreads a line of its configuration"
         Anytime
         "correct the line";

@@ -373,6 +373,10 @@ variants! {
             summary "a snapshot was not completely created or deleted; Proxmox VE cannot roll back \
                 to it"
             remedy "delete the snapshot";
+        ResourceLineDropped Anytime as Warning
+            summary "Proxmox VE ignores a line in the config, and starts the guest without that \
+                device or setting"
+            remedy "correct the line";
     }
     NotChecked {
         CheckByName { vmid } Anytime
