@@ -113,11 +113,25 @@ pub fn paste(node: &Node, line: &str) -> Ran {
     Ran::of(command)
 }
 
-/// Returns the steps that follow the `--still-advised` guard at the start of a line.
-pub fn steps_of(line: &str) -> &str {
-    let (test, steps) = line.split_once(" && ").unwrap_or_default();
+/// Returns the line within `bash -c '…'`, or else the command itself.
+pub fn line_within(command: &str) -> String {
+    match shlex::split(command).as_deref() {
+        Some([bash, _, line]) if bash == "bash" => line.clone(),
+        _ => command.to_owned(),
+    }
+}
+
+/// Returns the `--still-advised` guard at the start of a command.
+pub fn guard_of(command: &str) -> String {
+    let line = line_within(command);
+    let (test, _) = line.split_once(" && ").unwrap_or_default();
     assert!(test.starts_with("rbd-preflight ") && test.contains(" --still-advised "), "{line}");
-    steps
+    test.to_owned()
+}
+
+/// Returns the steps that follow the guard.
+pub fn steps_of(command: &str) -> String {
+    line_within(command).replacen(&format!("{} && ", guard_of(command)), "", 1)
 }
 
 /// Pastes a line whose condition no longer holds, and asserts that it fails and says it did
@@ -842,7 +856,7 @@ fn qemu_is_given_the_port_of_msgr1(
     let hook = Ran::of(hook);
     assert!(hook.code == 0 && hook.stderr.contains("[monitor-port-wrong]"), "{hook:?}");
     let line = &commands(finding(&report, "monitor-port-wrong"))[0];
-    let ran = paste(node, &format!("nsenter --net=/run/netns/{network} bash -c '{line}'"));
+    let ran = paste(node, &format!("nsenter --net=/run/netns/{network} {line}"));
     assert_eq!(ran.code, 0, "{line}: {ran:?}");
     assert!(read(node, "/etc/pve/storage.cfg").contains("monhost 10.77.0.1:6789"));
     assert_eq!(check()["verdict"], "ready");

@@ -1,6 +1,7 @@
 //! Tests `attach`, `detach` and chained hookscripts with the real binary and fakes of Proxmox VE's
 //! programs (`tests/fakes`).
 
+use super::advice::{guard_of, steps_of};
 use super::rescue::Guest;
 use crate::common::guest::USUAL;
 use crate::common::node::{DEFAULT, Node, Ran, codes, program};
@@ -489,8 +490,10 @@ fn nothing_is_changed_without_a_yes() {
     assert!(!tree.path("/etc/pve/rbd-preflight").exists());
     assert!(!tree.path("/var/lib/vz/snippets/rbd-preflight").exists());
     let lines: Vec<&str> = dry.stdout.lines().filter(|line| !line.starts_with('#')).collect();
-    assert_eq!(lines[1..], [format!("qm set 517 --hookscript {WITH_OLD}")]);
-    let test: Vec<&str> = lines[0].strip_suffix(" &&").unwrap().split(' ').skip(1).collect();
+    let [line] = lines[..] else { panic!("{dry:?}") };
+    assert_eq!(steps_of(line), format!("qm set 517 --hookscript {WITH_OLD}"));
+    let guard = guard_of(line);
+    let test: Vec<&str> = guard.split(' ').skip(1).collect();
     tree.good("rbd-preflight", &test);
     // If the hookscript has changed since the dry run, pasting the line would replace the new one.
     tree.guest("pve1/qemu-server/517", &WITH.replace("old.sh", "new.sh"));
@@ -499,7 +502,7 @@ fn nothing_is_changed_without_a_yes() {
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     assert_eq!(tree.run("rbd-preflight", &["detach", "517"]).code, 2);
     let dry = tree.good("rbd-preflight", &["detach", "--all", "--dry-run"]);
-    assert!(dry.stdout.contains("qm set 517 --hookscript local:snippets/old.sh\n"), "{dry:?}");
+    assert!(dry.stdout.contains("qm set 517 --hookscript local:snippets/old.sh'\n"), "{dry:?}");
     assert!(tree.config(517).contains(WITH_OLD));
 }
 
@@ -513,9 +516,9 @@ fn disks_are_told_to_pause_the_guest_and_keep_their_other_options() {
     // If the config has changed since the dry run, the printed command must not overwrite it.
     let dry =
         tree.good("rbd-preflight", &["attach", "518", "--pause-on-error", "--dry-run"]).stdout;
-    let line = dry.lines().find(|line| line.contains("--scsi0")).unwrap();
+    let steps = steps_of(dry.lines().find(|line| line.contains("--scsi0")).unwrap());
     tree.guest("pve1/qemu-server/518", &config.replace("disk-0", "disk-7"));
-    let words: Vec<&str> = line.trim_end_matches('&').split_whitespace().skip(1).collect();
+    let words: Vec<&str> = steps.split(' ').skip(1).take_while(|word| *word != "&&").collect();
     let ran = tree.run("qm", &words);
     assert!(ran.code != 0 && ran.stderr.contains("modified configuration"), "{ran:?}");
     tree.guest("pve1/qemu-server/518", &config);

@@ -1,6 +1,6 @@
 //! Guests that start but do not boot, or that Proxmox VE or QEMU refuses regardless of Ceph.
 
-use super::advice::{paste_too_late, steps_of};
+use super::advice::{guard_of, line_within, paste_too_late, steps_of};
 use crate::advice::{cure, paste};
 use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, alarms, codes, finding, new_vmid};
@@ -174,7 +174,7 @@ fn the_guest_of_a_dead_node_is_moved_unless_somebody_has_its_disk_open() {
         finding(&report, "guest-on-other-node")["remedy"]["commands"][0].as_str().unwrap();
     let ran = node.run(["start", &vmid.to_string(), "--yes"]);
     assert!(
-        ran.code == 4 && ran.stderr.contains(command) && !ran.stderr.contains("ssh"),
+        ran.code == 4 && ran.stderr.contains(&line_within(command)) && !ran.stderr.contains("ssh"),
         "{ran:?}"
     );
     // An hour later the node is back.
@@ -266,6 +266,6 @@ fn a_device_that_multipath_has_taken_is_named_with_what_gives_it_back() {
     let commands = found["remedy"]["commands"].as_array().unwrap();
     let line = commands[0].as_str().unwrap();
     assert_eq!(steps_of(line), "multipath -f mpatha", "{found:#}");
-    assert_eq!(paste(&node, line.split(" && ").next().unwrap()).code, 0, "{line}");
+    assert_eq!(paste(&node, &guard_of(line)).code, 0, "{line}");
     assert!(commands[1].as_str().unwrap().starts_with("rbd unmap "), "{found:#}");
 }

@@ -1,7 +1,7 @@
 //! `keys`: changing a key in place freezes every client that uses it, while giving a storage its
 //! own user freezes none. The tests run the real binary with a stand-in for `pvesm`.
 
-use super::advice::{paste, run_all, steps_of};
+use super::advice::{guard_of, paste, run_all, steps_of};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{Lab, Writer, succeed, wait_until};
 use crate::examples::{assert_shown, faults};
@@ -493,8 +493,9 @@ fn what_stands_in_the_way_is_said_and_changes_nothing() {
     node.write(record, r#"{"staged":{},"done":{"client.admin":1}}"#);
     let script = run(&node, &["keys", "renew", "shop", "--dry-run"]).stdout;
     let lines: Vec<&str> = script.lines().collect();
-    assert!(lines.iter().rev().skip(1).all(|line| line.ends_with(" &&")), "{script}");
-    let test: Vec<&str> = lines[0].trim_end_matches(" &&").split(' ').skip(1).collect();
+    let [line] = lines[..] else { panic!("{script}") };
+    let guard = guard_of(line);
+    let test: Vec<&str> = guard.split(' ').skip(1).collect();
     assert_eq!(run(&node, &test).code, 0, "{script}");
     // Without client.admin's key no user can be created, just as with an external cluster.
     std::fs::remove_file(node.path("/etc/pve/priv/ceph.client.admin.keyring")).unwrap();

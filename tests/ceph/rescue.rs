@@ -3,7 +3,7 @@
 
 mod caches;
 
-use super::advice::{paste, paste_too_late, steps_of};
+use super::advice::{guard_of, line_within, paste, paste_too_late, steps_of};
 use super::watch::Watcher;
 use crate::common::guest::{Started, TOOLS, USUAL};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
@@ -342,7 +342,7 @@ fn a_guest_whose_variables_alone_are_fenced_is_paused_and_saved() {
         [format!("qm suspend {}", guest.vmid), format!("rbd-preflight rescue {}", guest.vmid)];
     let line = found["remedy"]["commands"][0].as_str().unwrap();
     assert_eq!(steps_of(line), commands.join(" && "));
-    assert_eq!(paste(&guest.node, line.split(" && ").next().unwrap()).code, 0);
+    assert_eq!(paste(&guest.node, &guard_of(line)).code, 0);
     // This is the command that `qm suspend` sends to QEMU.
     guest.ask("stop", json!({}));
     guest.assert_rescued();
@@ -432,7 +432,7 @@ fn a_paused_guest_whose_disk_others_have_changed_is_not_resumed() {
         [format!("qm stop {}", guest.vmid), format!("rbd-preflight start {}", guest.vmid)];
     let line = found["remedy"]["commands"][0].as_str().unwrap();
     assert_eq!(steps_of(line), restart.join(" && "));
-    assert_eq!(paste(&guest.node, line.rsplit_once(" && ").unwrap().0).code, 0);
+    assert_eq!(paste(&guest.node, line_within(line).rsplit_once(" && ").unwrap().0).code, 0);
     // `start` waits until the killed QEMU's client counts as dead.
     let mut start = guest.node.command(["start", &guest.vmid.to_string(), "--yes"]);
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
@@ -541,7 +541,7 @@ fn a_guest_that_is_too_late_to_rescue_is_stopped_and_keeps_its_records() {
     let of_rescue = refused.split('`').find(|part| part.contains(&stop)).unwrap();
     assert_eq!(steps_of(of_rescue), steps_of(line));
     assert_eq!(paste(&guest.node, of_rescue.split(" && ").next().unwrap()).code, 0, "{refused}");
-    let ran = paste(&guest.node, line.rsplit_once(" && ").unwrap().0);
+    let ran = paste(&guest.node, line_within(line).rsplit_once(" && ").unwrap().0);
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(guest.pid(), None);
     paste_too_late(&guest.node, of_rescue);

@@ -232,7 +232,10 @@ fn a_cache_tier_that_is_not_in_the_caps_is_added_by_the_line() {
     assert!(!use_pool("base", &pool));
     let report = node.check(vmid);
     let line = line_of(&report, "rights-missing");
-    assert!(line.ends_with(&format!("pool={pool}, profile rbd pool={hot}'")), "{report:#}");
+    assert!(
+        steps_of(&line).ends_with(&format!("pool={pool}, profile rbd pool={hot}'")),
+        "{report:#}"
+    );
     run(&node, &line);
     node.assert_healthy(vmid);
     assert!(use_pool("tier", &hot));

@@ -1,6 +1,6 @@
 //! What `history` reports and what `undo` restores, on a real Ceph.
 
-use super::advice::paste;
+use super::advice::{guard_of, paste};
 use crate::common::node::{DEFAULT, Node, Ran};
 use crate::common::wait_until;
 use serde_json::{Value, json};
@@ -83,11 +83,11 @@ fn a_repair_is_told_undone_and_the_undoing_undone() {
     let plan = node.run(["undo", &first, "--dry-run"]);
     assert_eq!((plan.code, node.features(&spec)), (0, repaired.clone()), "{plan:?}");
     assert!(
-        plan.stdout.contains("feature enable") && plan.stdout.contains(" journaling\n"),
+        plan.stdout.contains("feature enable") && plan.stdout.contains(" journaling'\n"),
         "{plan:?}"
     );
-    let test = plan.stdout.lines().find_map(|line| line.strip_suffix(" &&")).unwrap();
-    assert_eq!(paste(&node, test).code, 0, "{plan:?}");
+    let test = guard_of(plan.stdout.lines().find(|line| !line.starts_with('#')).unwrap());
+    assert_eq!(paste(&node, &test).code, 0, "{plan:?}");
     let unasked = node.run(["undo", &first]);
     assert_eq!((unasked.code, node.features(&spec)), (2, repaired.clone()), "{unasked:?}");
 

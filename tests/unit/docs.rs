@@ -80,7 +80,11 @@ fn the_findings_are_the_codes() {
          each other are joined\n\
          with `&&`. The same holds for `doctor`, `keys` and the output of `--dry-run`. Where the \
          advice begins with\n\
-         something that only you can find out, no command can check that for you.\n",
+         something that only you can find out, no command can check that for you.\n\n\
+         A script can run each entry of `commands` in JSON, and each line of `--dry-run`, with or \
+         without a shell:\n\
+         one that needs a shell is written as `bash -c '…'`. One that begins with `#` is a \
+         comment.\n",
     );
     for (severity, meaning) in [
         (Severity::Unsafe, "The start would succeed and put data at risk. Exit code 4."),

@@ -7,6 +7,7 @@ pub mod errno;
 pub mod exit;
 pub mod lookup;
 pub mod nearest;
+pub mod one_command;
 pub mod plain;
 pub mod quote;
 pub mod reading;

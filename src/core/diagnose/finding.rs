@@ -2,6 +2,7 @@
 
 pub use crate::rbd::findings::RemedyKind;
 
+use crate::base::one_command::serialize_commands;
 use crate::rbd::action::Action;
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, SafeWhen, Severity, Trait, Variant};
@@ -22,7 +23,8 @@ pub struct Remedy {
     /// A precondition that is not met, or not known to be met.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,
-    /// Commands that do it, ready to paste.
+    /// Commands that do it, ready to paste into bash. In JSON, each also runs without a shell.
+    #[serde(serialize_with = "serialize_commands")]
     pub commands: Vec<String>,
     /// Why `repair` skips a fix that it would normally make.
     #[serde(rename = "withheld", skip_serializing_if = "Option::is_none")]

@@ -1,6 +1,7 @@
 //! Findings about the guest itself, its config and its node.
 
 use crate::base::command::Command;
+use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::safety::HARMLESS_LOCKS;
@@ -106,7 +107,7 @@ fn refusal(guest: &Guest, refusal: &Refusal) -> Finding {
     match code {
         Code::StorageUnknown if unread.is_some() => finding.told_as(Variant::StorageLineUnread),
         Code::StorageDisabled => {
-            finding.commands([format!("pvesm set {} --disable 0", refusal.storage)])
+            finding.commands([format!("pvesm set {} --disable 0", quoted(&refusal.storage))])
         }
         _ => finding,
     }
@@ -326,7 +327,7 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
             finding.told_as(Variant::HookscriptFileMissing { remove })
         }
         Code::IsoMissing => {
-            let empty = format!("{tool} set {vmid} --{} none,media=cdrom", facts.option);
+            let empty = format!("{tool} set {vmid} --{} none,media=cdrom", quoted(&facts.option));
             finding.steps(guest.vmid, [empty])
         }
         Code::VolumeMissing => finding,

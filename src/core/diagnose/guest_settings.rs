@@ -1,6 +1,7 @@
 //! Findings about a guest's settings that keep it from starting or booting, whatever its storage.
 
 use crate::base::bytes::shown_size;
+use crate::base::quote::quoted;
 use crate::diagnose::finding::Finding;
 use crate::facts::pve::guest::{BootOrder, Guest, Role};
 use crate::facts::survey::{DiskFacts, Survey};
@@ -32,12 +33,12 @@ fn boots_from_no_disk(guest: &Guest, found: &BootOrder) -> Finding {
     };
     // Only an administrator knows which of several disks is the boot disk.
     let [disk] = disks.as_slice() else { return finding };
-    finding.steps(guest.vmid, [format!("qm set {} --boot order={disk}", guest.vmid)])
+    finding.steps(guest.vmid, [format!("qm set {} --boot order={}", guest.vmid, quoted(disk))])
 }
 
 fn unfinished_snapshot(guest: &Guest, name: &str) -> Finding {
     let detail = format!("snapshot {name} has a `snapstate`, and the config is not locked");
-    let delete = format!("{} delsnapshot {} {name} --force", guest.tool(), guest.vmid);
+    let delete = format!("{} delsnapshot {} {} --force", guest.tool(), guest.vmid, quoted(name));
     Finding::of(Variant::SnapshotUnfinished, detail).steps(guest.vmid, [delete])
 }
 

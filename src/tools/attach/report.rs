@@ -1,6 +1,7 @@
 //! The report of `attach` and `detach`: the result for each guest, and where the snippet is.
 
 use crate::base::exit::Exit;
+use crate::base::one_command::{one_command, serialize_commands};
 use crate::base::plain::plain;
 use crate::commands::snippet::Placed;
 use crate::rbd::findings::guard::rechecked_script;
@@ -34,6 +35,7 @@ pub struct AttachRow {
     pub outcome: AttachOutcome,
     pub text: String,
     /// The equivalent shell commands.
+    #[serde(serialize_with = "serialize_commands")]
     pub commands: Vec<String>,
 }
 
@@ -127,7 +129,7 @@ impl AttachReport {
                 Some(source) => {
                     out += &rechecked_script(&source(row.guest.vmid), lines);
                 }
-                None => out.extend(lines.map(|line| line + "\n")),
+                None => out.extend(lines.map(|line| one_command(&line) + "\n")),
             }
         }
         if self.guests.is_empty() {

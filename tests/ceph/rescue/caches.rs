@@ -1,7 +1,7 @@
 //! A paused guest is resumed only if no cache can have lost a write that it has seen flushed.
 
 use super::{Guest, SOON, forms};
-use crate::advice::paste;
+use crate::advice::{line_within, paste};
 use crate::common::guest::{Started, USUAL};
 use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
 use crate::common::{Lab, wait_until};
@@ -189,7 +189,7 @@ fn the_watcher_leaves_a_guest_with_a_cache_paused() {
     let found = paused(cached);
     assert!(!found["remedy"].to_string().contains("sees no error"), "{found}");
     let line = found["remedy"]["commands"][0].as_str().unwrap();
-    assert_eq!(paste(&cached.node, line.rsplit_once(" && ").unwrap().0).code, 0);
+    assert_eq!(paste(&cached.node, line_within(line).rsplit_once(" && ").unwrap().0).code, 0);
     assert_eq!(cached.pid(), None);
     cached.assert_records();
 }

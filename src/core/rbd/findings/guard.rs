@@ -2,6 +2,7 @@
 //! stops at the first step that fails, and reports if it did nothing.
 
 use crate::base::command::Command;
+use crate::base::one_command::one_command;
 use crate::base::quote::quoted;
 use crate::rbd::action::{Action, Target};
 use sha2::{Digest, Sha256};
@@ -17,14 +18,15 @@ pub fn rechecked(source: &str, steps: impl IntoIterator<Item = String>) -> Strin
     format!("{} && {steps}", recheck(source, &steps))
 }
 
-/// Like `rechecked`, but for the output of `--dry-run`, with one step per line. Comment lines keep
-/// their position.
+/// Like `rechecked`, but for the output of `--dry-run`: the comments, then the guard and all steps
+/// as one command. A script may run each line by itself, so no step has a line of its own.
 pub fn rechecked_script(source: &str, lines: impl IntoIterator<Item = String>) -> String {
-    let mut lines: Vec<String> = lines.into_iter().collect();
-    let is_step = |line: &String| !line.starts_with('#');
-    if let Some(last) = lines.iter().rposition(is_step) {
-        lines.insert(0, recheck(&format!("{source} --dry-run"), &lines.join("\n")));
-        lines[..=last].iter_mut().filter(|line| is_step(line)).for_each(|line| *line += " &&");
+    let all: Vec<String> = lines.into_iter().collect();
+    // Scripts that an earlier release has printed contain this ID, so it must not change.
+    let guard = recheck(&format!("{source} --dry-run"), &all.join("\n"));
+    let (mut lines, steps): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| it.starts_with('#'));
+    if !steps.is_empty() {
+        lines.push(one_command(&format!("{guard} && {}", steps.join(" && "))));
     }
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
@@ -82,7 +84,9 @@ mod tests {
 
     /// Runs a script in which `rbd-preflight` exits with `advised`; returns the code and output.
     fn pasted(script: &str, advised: u8) -> (Option<i32>, String) {
-        let script = format!("rbd-preflight() {{ return {advised}; }}\nexec 2>&1\n{script}");
+        let script = format!(
+            "rbd-preflight() {{ return {advised}; }}\nexport -f rbd-preflight\nexec 2>&1\n{script}"
+        );
         let output = std::process::Command::new("bash").args(["-c", &script]).output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     }
