@@ -11,7 +11,7 @@ groups:
           severity: warning
         annotations:
           summary: Guest {{ $labels.vmid }} on {{ $labels.node }} would not start ({{ $labels.verdict }})
-          description: "`rbd-preflight check {{ $labels.vmid }}` on {{ $labels.node }} names the cause and what to do."
+          description: "`rbd-preflight check {{ $labels.vmid }}` on {{ $labels.node }} names the cause and what to do. This also covers a stopped guest, even one without RBD disks, whose node lacks a device, a bridge or a file; `ignore: [resource-missing]` in /etc/pve/rbd-preflight.yaml turns that off."
 
       - alert: RbdRunningGuestDiskDead
         expr: max by (instance, node, vmid, disk, image, code) (rbd_preflight_watch_trouble{code=~"disk-dead|io-errors"}) == 1

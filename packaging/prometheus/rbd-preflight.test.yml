@@ -72,7 +72,7 @@ tests:
           - exp_labels: { severity: warning, instance: a, node: pve1, vmid: "516", verdict: blocked }
             exp_annotations:
               summary: Guest 516 on pve1 would not start (blocked)
-              description: "`rbd-preflight check 516` on pve1 names the cause and what to do."
+              description: "`rbd-preflight check 516` on pve1 names the cause and what to do. This also covers a stopped guest, even one without RBD disks, whose node lacks a device, a bridge or a file; `ignore: [resource-missing]` in /etc/pve/rbd-preflight.yaml turns that off."
 
   - name: running guests on a dead client
     interval: 1m

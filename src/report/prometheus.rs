@@ -27,8 +27,9 @@ pub fn metrics_text(results: &GuestReports, nodes: &[OtherNode], at: u64, took: 
     [
         family(
             "guest_verdict",
-            "Whether the guest's Ceph RBD disks allow its start: 1 for the verdict that holds, 0 \
-                for the others.",
+            "Whether the guest can start: 1 for the verdict that holds, 0 for the others. A \
+                stopped guest, also one without RBD disks, is blocked if the node lacks a device, \
+                a bridge or a file for it, unless the settings have `ignore: [resource-missing]`.",
             verdicts,
         ),
         family("guest_disks", "Disks of the guest that are on Ceph RBD.", disks),
