@@ -29,6 +29,7 @@ use crate::rbd::identity::Same;
 use crate::read::krbd::sysfs;
 use crate::read::pve::load::load;
 use crate::read::pve::node::{find_guest, running};
+use crate::sys::limited_read::SizeLimit;
 use crate::sys::parallel::for_each;
 use crate::sys::private_dir::{PrivateDir, RUN, file_name, lock_within};
 use crate::sys::root::Root;
@@ -40,7 +41,6 @@ use nix::fcntl::{Flock, FlockArg, OFlag};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fs::File;
-use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -189,14 +189,14 @@ fn try_clear_left(root: &Root, starting: Option<u32>, called_by_pve: bool) -> Re
             continue;
         }
         let Some(file) = directory.try_file(&name, OFlag::O_RDWR)? else { continue };
-        let mut file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        let file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(file) => file,
             // Its run is still at work.
             Err((_, Errno::EWOULDBLOCK)) => continue,
             Err((_, errno)) => return Err(errno).with_context(|| format!("cannot lock {name}")),
         };
-        let mut text = Vec::new();
-        file.read_to_end(&mut text).with_context(|| format!("cannot read {name}"))?;
+        let text =
+            SizeLimit::CONFIG.read_open(&file).with_context(|| format!("cannot read {name}"))?;
         let Ok(record) = serde_json::from_slice::<MapRecord>(&text) else {
             // Its run was killed before the map.
             directory.remove(&name)?;

@@ -3,6 +3,7 @@
 use crate::facts::survey::{SCHEMA, Survey};
 use crate::rbd::findings::Advice;
 use crate::sys::decode::decode;
+use crate::sys::limited_read::SizeLimit;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use std::path::Path;
@@ -12,7 +13,8 @@ use std::path::Path;
 /// # Errors
 /// Fails if the file is truncated or is not a survey. The error says what it is instead.
 pub fn read_survey(file: &Path) -> Result<Survey> {
-    let survey = std::fs::read(file).map_err(Into::into).and_then(|bytes| parse(&decode(&bytes)));
+    let survey =
+        SizeLimit::SURVEY.read(file).map_err(Into::into).and_then(|bytes| parse(&decode(&bytes)));
     survey.with_context(|| format!("cannot read the survey {}", file.display()))
 }
 

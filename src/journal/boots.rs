@@ -7,12 +7,12 @@
 
 use crate::journal::DIRECTORY;
 use crate::sys::boot;
+use crate::sys::limited_read::SizeLimit;
 use crate::sys::private_dir::PrivateDir;
 use crate::sys::root::Root;
 use crate::sys::write::whole;
 use anyhow::{Context, Result};
 use nix::fcntl::OFlag;
-use std::io::Read;
 
 const FILE: &str = "boots";
 /// The number of boots that are kept. The lock of an older boot's client is broken like any other.
@@ -39,8 +39,8 @@ pub fn add_this_boot(root: &Root) -> Result<()> {
 pub fn own_boots(root: &Root) -> Vec<String> {
     let read = || {
         let directory = PrivateDir::open(&root.path(DIRECTORY)).ok()??;
-        let mut text = String::new();
-        directory.try_file(FILE, OFlag::O_RDONLY).ok()??.read_to_string(&mut text).ok()?;
+        let file = directory.try_file(FILE, OFlag::O_RDONLY).ok()??;
+        let text = String::from_utf8(SizeLimit::CONFIG.read_open(&file).ok()?).ok()?;
         Some(text.split_whitespace().map(str::to_owned).collect())
     };
     read().unwrap_or_default()

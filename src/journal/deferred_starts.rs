@@ -6,6 +6,7 @@
 
 use crate::base::reading::Failure;
 use crate::flow::deferred_starts::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
+use crate::sys::limited_read::SizeLimit;
 use crate::sys::private_dir::{PrivateDir, RUN, lock_within};
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
@@ -131,7 +132,7 @@ fn ledger_of_old_files(root: &Root) -> Result<Ledger> {
 pub fn read_json<T: DeserializeOwned>(root: &Root, name: &str) -> Result<Option<T>> {
     // The list of a node's task logs may be larger than any configuration file.
     let file = root.path(RUN).join(name);
-    match std::fs::read(&file) {
+    match SizeLimit::LIST.read(&file) {
         Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Failure::path("read", &file, &error).into()),

@@ -17,6 +17,7 @@ use crate::base::reading::error_text;
 use crate::facts::run_id::RunId;
 use crate::rbd::action::ActionResult;
 use crate::rbd::features::Features;
+use crate::sys::limited_read::SizeLimit;
 use crate::sys::private_dir::PrivateDir;
 use crate::sys::root::Root;
 use crate::sys::time::now;
@@ -26,7 +27,7 @@ use nix::unistd::AccessFlags;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -219,9 +220,9 @@ impl Journal {
         // Prevents a rotation while the files are being read.
         let _lock = directory.lock(FlockArg::LockSharedNonblock, LOCK_TIMEOUT)?;
         for name in (1..=MAX_ROTATED_FILES).rev().map(rotated).chain([FILE.to_owned()]) {
-            let Some(mut file) = directory.try_file(&name, OFlag::O_RDONLY)? else { continue };
-            let mut bytes = Vec::new();
-            file.read_to_end(&mut bytes).with_context(|| format!("cannot read {name}"))?;
+            let Some(file) = directory.try_file(&name, OFlag::O_RDONLY)? else { continue };
+            let bytes =
+                SizeLimit::LIST.read_open(&file).with_context(|| format!("cannot read {name}"))?;
             parse(&name, &bytes, &mut records, &mut notes);
         }
         Ok((records, notes))

@@ -3,12 +3,12 @@
 
 use crate::base::reading::error_text;
 use crate::journal::DIRECTORY;
+use crate::sys::limited_read::SizeLimit;
 use crate::sys::private_dir::PrivateDir;
 use crate::sys::root::Root;
 use crate::sys::write::unsynced;
 use anyhow::Result;
 use nix::fcntl::OFlag;
-use std::io::Read;
 
 /// Keeps this version of a settings file. A run that cannot do that, for example as another user
 /// than root, goes on without it.
@@ -37,12 +37,10 @@ fn write(root: &Root, file: &str, text: &str) -> Result<()> {
 
 fn read_valid_settings(root: &Root, file: &str) -> Result<Option<String>> {
     let Some(directory) = PrivateDir::open(&root.path(DIRECTORY))? else { return Ok(None) };
-    let Some(mut copy) = directory.try_file(&copy_name(file), OFlag::O_RDONLY)? else {
+    let Some(copy) = directory.try_file(&copy_name(file), OFlag::O_RDONLY)? else {
         return Ok(None);
     };
-    let mut text = String::new();
-    copy.read_to_string(&mut text)?;
-    Ok(Some(text))
+    Ok(Some(String::from_utf8(SizeLimit::CONFIG.read_open(&copy)?)?))
 }
 
 /// `/etc/pve/rbd-preflight.yaml` becomes `valid-rbd-preflight.yaml`.

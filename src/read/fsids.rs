@@ -9,6 +9,7 @@ use crate::facts::survey::StorageFacts;
 use crate::read::ceph::sharing::share;
 use crate::read::pve::connection::connection;
 use crate::read::pve::storage::StorageConfig;
+use crate::sys::limited_read::read_config_text;
 use crate::sys::root::Root;
 use std::collections::BTreeMap;
 
@@ -66,7 +67,7 @@ fn place(connection: &Connection) -> Connection {
 
 /// Returns the fsid in the connection's ceph.conf. Ceph's tools and `pveceph init` both write it.
 fn named(connection: &Connection) -> Option<String> {
-    let text = std::fs::read_to_string(connection.conf.as_ref()?).ok()?;
+    let text = read_config_text(connection.conf.as_ref()?).ok()?;
     let named = conf::settings(&text, "fsid");
     Some(conf::effective_setting(&named, &connection.user)?.value.to_lowercase())
 }

@@ -6,13 +6,19 @@ use crate::facts::ceph::keyring::{KeyType, Keyring, read_key};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::keyring::KeyringFacts;
 use crate::read::pve::keyring::{KeyringPattern, accepts};
+use crate::sys::limited_read::read_config;
 use std::io::ErrorKind;
+
+/// Reads a keyring. The failure names the file, and never has its content.
+pub fn read_keyring(path: &str) -> Result<Vec<u8>, Failure> {
+    read_config(path).map_err(|error| Failure::path("read", path, &error))
+}
 
 /// Inspects a connection's keyring. Returns `None` if it has none, which Proxmox VE treats as a
 /// cluster without authentication.
 pub fn keyring_facts(connection: &Connection, check: &KeyringPattern) -> Option<KeyringFacts> {
     let path = connection.keyring.as_deref()?;
-    let (content, accepted) = match std::fs::read(path) {
+    let (content, accepted) = match read_config(path) {
         Ok(text) => {
             let content = read_key(&text, &connection.user);
             (Reading::Known(content), check.map(|check| accepts(check, &text)))

@@ -9,6 +9,7 @@ use crate::facts::ceph::conf::{SectionType, lines};
 use crate::rbd::address::host_of;
 use crate::read::pve::members::Members;
 use crate::read::pve::node::{node_name, nodes};
+use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -25,7 +26,7 @@ impl NodeAddresses {
     /// Reads all available sources.
     pub fn read(root: &Root) -> Self {
         let text = |file: &str| {
-            let bytes = std::fs::read(root.path(file)).unwrap_or_default();
+            let bytes = read_config(root.path(file)).unwrap_or_default();
             String::from_utf8_lossy(&bytes).into_owned()
         };
         Self::of(&Sources {

@@ -11,6 +11,7 @@ use crate::facts::pve::qemu::QemuPorts;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::read::pve::hosts::{host_and_port, monitor};
 use crate::read::pve::qemu;
+use crate::sys::limited_read::read_config_text;
 use crate::sys::root::Root;
 use std::cell::LazyCell;
 
@@ -54,7 +55,7 @@ fn with_msgr1(monhost: &str) -> Option<String> {
 /// Whether the storage's ceph.conf overrides the monitors in `monhost`.
 fn is_overridden(storage: &StorageFacts) -> bool {
     let path = storage.connection.conf.as_deref().unwrap_or("/etc/ceph/ceph.conf");
-    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let text = read_config_text(path).unwrap_or_default();
     !settings(&text, "mon_host_override").is_empty()
 }
 

@@ -5,6 +5,7 @@ pub mod children;
 pub mod decode;
 pub(crate) mod deferred_drop;
 pub mod exit;
+pub mod limited_read;
 pub mod memory;
 pub mod parallel;
 pub mod private_dir;

@@ -2,36 +2,11 @@
 //! unmounted /etc/pve (pmxcfs).
 
 use crate::base::reading::Failure;
-use std::fs::File;
+use crate::sys::limited_read::{read_config, read_config_text};
 use std::io::ErrorKind::{NotADirectory, NotFound};
-use std::io::{Error, Read, Result as IoResult};
+use std::io::Result as IoResult;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-
-/// The size limit for configuration files, in bytes. pmxcfs itself allows at most 1 MiB per file.
-const LARGEST_FILE: u64 = 4 << 20;
-
-/// Reads a configuration file.
-///
-/// # Errors
-/// The file cannot be read, or exceeds the size limit (EFBIG).
-pub fn read_config(path: &Path) -> IoResult<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(LARGEST_FILE + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > LARGEST_FILE {
-        return Err(Error::from_raw_os_error(libc::EFBIG));
-    }
-    Ok(bytes)
-}
-
-/// Converts an error of [`read_config`] to a failure. It names the size limit if that was exceeded.
-pub fn unread_config(path: &Path, error: &Error) -> Failure {
-    let mut failure = Failure::path("read", path, error);
-    if failure.errno == Some(libc::EFBIG) {
-        failure.message += &format!("; the limit is {} MiB", LARGEST_FILE >> 20);
-    }
-    failure
-}
 
 /// Returns the sorted names in a directory, skipping those that are not valid UTF-8.
 ///
@@ -117,7 +92,7 @@ impl Root {
     pub fn why_no_pmxcfs(&self) -> Option<String> {
         let name =
             nix::sys::utsname::uname().ok()?.nodename().to_str()?.split('.').next()?.to_owned();
-        let hosts = std::fs::read_to_string(self.path("/etc/hosts")).ok()?;
+        let hosts = read_config_text(self.path("/etc/hosts")).ok()?;
         lacks_address(&hosts, &name)
     }
 
@@ -158,10 +133,10 @@ impl Root {
     /// # Errors
     /// The file may exist but could not be read.
     pub fn read(&self, absolute: impl AsRef<Path>) -> Result<Option<Vec<u8>>, Failure> {
-        match read_config(&self.path(&absolute)) {
+        match read_config(self.path(&absolute)) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == NotFound => self.missing("read", absolute.as_ref(), None),
-            Err(error) => Err(unread_config(absolute.as_ref(), &error)),
+            Err(error) => Err(Failure::path("read", absolute, &error)),
         }
     }
 
@@ -254,7 +229,7 @@ mod tests {
         assert_eq!((failure.what.as_str(), failure.errno), expected);
         assert_eq!(root.read_text("/a"), Ok(Some("x\u{fffd}".to_owned())));
         assert!(root.read("/a/b").is_err() && root.read_text("/a/b").is_err());
-        File::create(root.path("/huge")).unwrap().set_len(1 << 40).unwrap();
+        std::fs::File::create(root.path("/huge")).unwrap().set_len(1 << 40).unwrap();
         assert_eq!(root.read("/huge").unwrap_err().errno, Some(libc::EFBIG));
     }
 }

@@ -29,6 +29,7 @@ mod hook;
 mod hostile;
 mod key_holders;
 mod keys;
+mod large_files;
 mod late_start;
 mod leave;
 mod left_locks;

@@ -6,6 +6,7 @@ use crate::change::steps::new_default::NewDefault;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::{self, OwnFile};
 use crate::legacy::hookscript_chain;
+use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use crate::sys::write::{unsynced, whole};
 use std::fs::{File, OpenOptions, Permissions};
@@ -131,7 +132,7 @@ pub fn back_up_config(permit: &Permit<NewDefault>, backup: &Path) -> Result<()> 
 }
 
 fn still_says(file: &Path, old: &str) -> Result<()> {
-    if std::fs::read(file)? == old.as_bytes() {
+    if read_config(file)? == old.as_bytes() {
         return Ok(());
     }
     Err(Error::other("somebody has just changed it; nothing was changed"))

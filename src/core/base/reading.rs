@@ -171,6 +171,10 @@ impl Failure {
     pub fn io(what: impl Into<String>, error: &io::Error) -> Self {
         match error.raw_os_error() {
             Some(errno) => Self::errno(what, errno),
+            // One of our own size limits, which the message names.
+            None if error.kind() == io::ErrorKind::FileTooLarge => {
+                Self { errno: Some(libc::EFBIG), ..Self::new(what, error.to_string()) }
+            }
             None => Self::new(what, cause_text(error)),
         }
     }

@@ -5,9 +5,11 @@ use crate::base::reading::{Failure, OrFailure, Origin};
 use crate::facts::ceph::conf::{effective_setting, first_odd_character, settings};
 use crate::facts::pve::connection::Connection;
 use crate::read::ceph::ffi::Cluster;
+use crate::sys::limited_read::read_config;
 use crate::sys::process::{self, Status};
 use libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
 use std::fs;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,6 +55,10 @@ pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluste
     let cluster = Cluster::create(&connection.user)?;
     configure(&cluster, connection, deadline)?;
     refuse_rdma_without_device(&cluster, connection)?;
+    // ceph.conf and Ceph's defaults can name further files with keys.
+    for option in ["keyring", "keyfile"] {
+        refuse_too_large(&cluster.option(option).unwrap_or_default())?;
+    }
     cluster.connect().or_failure(format_args!("connect to {}", describe_connection(connection)))?;
     Ok(Arc::new(cluster))
 }
@@ -67,7 +73,27 @@ const CEPH_CONF_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn refuse_fatal_conf(path: Option<&str>) -> Result<(), Failure> {
     let by_environment = || std::env::var("CEPH_CONF").ok();
     let path = path.map(str::to_owned).or_else(by_environment);
-    refuse_fatal_text(path.as_deref().unwrap_or(DEFAULT_CONF), Origin::Conf)
+    let path = path.as_deref().unwrap_or(DEFAULT_CONF);
+    refuse_too_large(path)?;
+    refuse_fatal_text(path, Origin::Conf)
+}
+
+/// Reads a file that librados is about to read without any limit. `None` if it cannot be read,
+/// which librados then reports.
+fn read_unless_too_large(path: &str) -> Result<Option<Vec<u8>>, Failure> {
+    match read_config(path) {
+        // The limit is ours, so this says nothing about whether the guest can start.
+        Err(error) if error.kind() == ErrorKind::FileTooLarge => {
+            Err(Failure::path("read", path, &error).on(Origin::Own))
+        }
+        text => Ok(text.ok()),
+    }
+}
+
+/// Checks the size of the file that Ceph takes from a list of paths: the first that can be read.
+fn refuse_too_large(paths: &str) -> Result<(), Failure> {
+    let mut files = paths.split([',', ';', ' ']).map(read_unless_too_large);
+    files.find_map(Result::transpose).transpose().map(drop)
 }
 
 /// Rejects a ceph.conf or keyring that would crash this process. Some Ceph builds abort on a
@@ -75,7 +101,7 @@ pub fn refuse_fatal_conf(path: Option<&str>) -> Result<(), Failure> {
 /// with `ceph-conf`, which has the same parser. The failure names the line and the character. Its
 /// origin is `Origin::Own` if `ceph-conf` cannot be run.
 fn refuse_fatal_text(path: &str, origin: Origin) -> Result<(), Failure> {
-    let odd = fs::read(path).ok().and_then(|text| first_odd_character(&text));
+    let odd = read_unless_too_large(path)?.and_then(|text| first_odd_character(&text));
     let Some((line, why)) = odd else { return Ok(()) };
     let refused = |rest: &str, origin| {
         let message = format!("line {line}: {why}{rest}");

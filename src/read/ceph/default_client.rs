@@ -5,6 +5,7 @@ use crate::facts::ceph::keyring::has_same_key;
 use crate::facts::pve::connection::Connection;
 use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::qemu_keyring;
+use crate::sys::limited_read::read_config;
 use std::fs;
 use std::path::Path;
 
@@ -28,7 +29,7 @@ fn is_reached_by(default_conf: &Path, connection: &Connection) -> Option<bool> {
     }
     // `rbd` looks for a keyring as QEMU does.
     let found = qemu_keyring::file(connection)?;
-    has_same_key(&fs::read(own).ok()?, &fs::read(found).ok()?, user)
+    has_same_key(&read_config(own).ok()?, &read_config(found).ok()?, user)
 }
 
 #[cfg(test)]

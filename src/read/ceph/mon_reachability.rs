@@ -24,6 +24,7 @@ use crate::read::ceph::mon_probe::probe_monitor;
 use crate::read::ceph::path_mtu::find_dropped_packet_size;
 use crate::read::ceph::session::open_own;
 use crate::read::node_addresses::own_addresses;
+use crate::sys::limited_read::read_config;
 use crate::sys::parallel;
 use crate::sys::root::Root;
 use std::collections::BTreeSet;
@@ -86,7 +87,7 @@ pub fn beside<T>(
 /// [`PROBE_BUDGET`], or longer if `ip` or `ping` hang: see [`find_dropped_packet_size`].
 fn find_path(connection: &Connection, knock: bool) -> MonReachability {
     let path = connection.conf.clone().unwrap_or_else(|| DEFAULT_CONF.to_owned());
-    let text = std::fs::read(&path);
+    let text = read_config(&path);
     let words = String::from_utf8_lossy(text.as_deref().unwrap_or_default()).into_owned();
     let named = named(connection, &path, &words);
     let conf = match text {

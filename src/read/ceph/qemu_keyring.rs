@@ -10,6 +10,7 @@ use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::pve::connection::Connection;
 use crate::read::ceph::deadline;
 use crate::read::ceph::session::open_own;
+use crate::sys::limited_read::{read_config, read_config_text};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
@@ -32,8 +33,11 @@ pub fn source(connection: &Connection) -> Option<KeySetting> {
     connection.keyring.as_ref()?;
     let user = &connection.user;
     let text = match &connection.conf {
-        Some(path) => std::fs::read_to_string(path).ok()?,
-        None => std::fs::read_to_string("/etc/ceph/ceph.conf").unwrap_or_default(),
+        Some(path) => read_config_text(path).ok()?,
+        None => match read_config_text("/etc/ceph/ceph.conf") {
+            Err(error) if error.kind() == ErrorKind::FileTooLarge => return None,
+            text => text.unwrap_or_default(),
+        },
     };
     let value = |option: &str| {
         let all = settings(&text, option);
@@ -70,7 +74,7 @@ pub fn file(connection: &Connection) -> Option<String> {
 pub fn lacking(connection: &Connection) -> Option<NoKeyForQemu> {
     let KeySetting::Files(paths) = source(connection)? else { return None };
     for path in &paths {
-        match std::fs::read(path) {
+        match read_config(path) {
             Ok(text) if matches!(read_key(&text, &connection.user).key, KeyType::NoKey) => {
                 return Some(NoKeyForQemu { found: Some(path.clone()), paths, by_blockdev: None });
             }
@@ -94,7 +98,7 @@ pub fn second_key(connection: &Connection) -> Option<SecondKey> {
     if path == *own {
         return None;
     }
-    let same = has_same_key(&std::fs::read(own).ok()?, &std::fs::read(&path).ok()?, user)?;
+    let same = has_same_key(&read_config(own).ok()?, &read_config(&path).ok()?, user)?;
     // Proxmox VE rotates client.admin's copy, and never the key of an external cluster.
     let is_left_out = user != ADMIN
         && connection.mon_host.is_none()

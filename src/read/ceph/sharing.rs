@@ -1,8 +1,8 @@
 //! Groups the storages that can share one Ceph connection.
 
 use crate::facts::pve::connection::Connection;
+use crate::sys::limited_read::read_config;
 use std::collections::BTreeSet;
-use std::fs;
 
 /// The distinct connections, and which of them serves each input connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +48,7 @@ type Content = Result<Vec<u8>, String>;
 impl ConnectionIdentity {
     fn of(connection: &Connection) -> Self {
         let Connection { conf, mon_host, user, keyring } = connection;
-        let content = |path: &String| fs::read(path).map_err(|_| path.clone());
+        let content = |path: &String| read_config(path).map_err(|_| path.clone());
         let monitors = |list: &String| {
             let names = list.split([',', ';', ' ']).filter(|name| !name.is_empty());
             names.map(str::to_owned).collect()
@@ -65,6 +65,7 @@ impl ConnectionIdentity {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
     use std::path::Path;
 
     fn file(directory: &Path, name: &str, content: &str) -> Option<String> {

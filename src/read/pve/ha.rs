@@ -4,6 +4,7 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::config_types::Kind;
 use crate::read::pve::sections::{Section, sections};
+use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -65,7 +66,7 @@ pub fn disarm(root: &Root) -> Reading<Option<Disarm>> {
 /// Whether the guest is in HA's `error` state, in which the manager does not start it until the
 /// error is cleared. An unreadable status counts as `false`.
 pub fn is_in_error_state(root: &Root, kind: Kind, vmid: u32) -> bool {
-    let Ok(bytes) = std::fs::read(root.path(STATUS)) else { return false };
+    let Ok(bytes) = read_config(root.path(STATUS)) else { return false };
     let status: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
     status["service_status"][kind.service(vmid)]["state"] == "error"
 }

@@ -8,6 +8,7 @@
 //! therefore extract the regex from the installed module and apply that.
 
 use crate::base::reading::{Failure, Reading};
+use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -20,7 +21,7 @@ pub type KeyringPattern = Reading<Regex>;
 pub fn installed_check(root: &Root) -> KeyringPattern {
     let what = || format!("read {CHECK}");
     let odd = "its check of a keyring is not one that rbd-preflight knows";
-    let text = std::fs::read(root.path(CHECK)).map_err(|error| Failure::io(what(), &error));
+    let text = read_config(root.path(CHECK)).map_err(|error| Failure::io(what(), &error));
     let check = text.and_then(|text| {
         pattern(&String::from_utf8_lossy(&text)).ok_or_else(|| Failure::new(what(), odd))
     });

@@ -5,7 +5,8 @@ use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::members;
 use crate::facts::pve::perl::lossy;
 use crate::read::pve::members::Members;
-use crate::sys::root::{Root, read_config, unread_config};
+use crate::sys::limited_read::read_config;
+use crate::sys::root::Root;
 use libc::{ENOENT, ESRCH};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -26,7 +27,7 @@ impl GuestFile {
     /// Reads the config's bytes; they need not be UTF-8.
     pub fn read(&self, root: &Root) -> Result<Vec<u8>, Failure> {
         let path = root.path(&self.file);
-        read_config(&path).map_err(|error| unread_config(&path, &error))
+        read_config(&path).map_err(|error| Failure::path("read", &path, &error))
     }
 }
 

@@ -8,6 +8,7 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::lossy;
 use crate::read::krbd::version;
 use crate::read::pve::qmp::Qmp;
+use crate::sys::limited_read::SizeLimit;
 use crate::sys::root::Root;
 use serde_json::json;
 use std::time::Duration;
@@ -72,10 +73,10 @@ pub fn running_version(root: &Root, vmid: u32) -> Result<String, Failure> {
 /// The release of the QEMU that is installed here.
 pub fn installed(root: &Root) -> Reading<String> {
     let what = || format!("read in {INSTALLED} which pve-qemu-kvm is installed");
-    let status = std::fs::read_to_string(root.path(INSTALLED));
+    let status = SizeLimit::LIST.read(root.path(INSTALLED));
     let status = status.map_err(|error| Failure::io(what(), &error));
     let missing = || Failure::new(what(), "it is not there");
-    status.and_then(|status| release(&status).ok_or_else(missing)).into()
+    status.and_then(|status| release(&String::from_utf8_lossy(&status)).ok_or_else(missing)).into()
 }
 
 fn release(status: &str) -> Option<String> {

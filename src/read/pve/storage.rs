@@ -10,7 +10,8 @@ use crate::facts::pve::storage::{DroppedLine, RbdStorage};
 use crate::facts::pve::volume::{is_lvm_name, is_storage_id};
 use crate::read::pve::hosts::{host_and_port, is_node_name, is_server};
 use crate::read::pve::sections::{Block, blocks, property, typed};
-use crate::sys::root::{Root, read_config, unread_config};
+use crate::sys::limited_read::read_config;
+use crate::sys::root::Root;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -178,7 +179,7 @@ pub fn volume_type(name: &[u8]) -> &'static str {
 
 /// Whether this node's Proxmox VE supports volume types, or `None` if that cannot be read.
 fn knows_types(root: &Root) -> Option<bool> {
-    let source = std::fs::read(root.path("/usr/share/perl5/PVE/Storage.pm")).ok()?;
+    let source = read_config(root.path("/usr/share/perl5/PVE/Storage.pm")).ok()?;
     static VERSION: PerlPattern =
         PerlPattern::new(r"(?m)^\s*use\s+constant\s+APIVER\s*=>\s*(\d+)\s*;");
     let version = VERSION.captures(&source)?.get(1)?.as_bytes();
@@ -190,7 +191,7 @@ pub fn load(root: &Root) -> Result<StorageConfig, Failure> {
     const FILE: &str = "/etc/pve/storage.cfg";
     let path = root.path(FILE);
     let bytes = read_config(&path).map_err(|error| {
-        let mut failure = unread_config(&path, &error);
+        let mut failure = Failure::path("read", &path, &error);
         // pmxcfs is not mounted, or its daemon has died.
         if failure.is_one_of(&[libc::ENOENT, libc::ENOTCONN, libc::ECONNABORTED, libc::EIO]) {
             failure.message.push_str("; is pmxcfs (pve-cluster.service) running?");

@@ -28,6 +28,7 @@ use crate::read::pve::storage;
 use crate::read::settings::load_settings;
 use crate::report::json::SCHEMA;
 use crate::report::layout::lines;
+use crate::sys::limited_read::{read_config, read_config_text};
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use crate::tools::defaults::change::set_default;
@@ -105,7 +106,7 @@ impl<'a> ThisNode<'a> {
         let seen = read_defaults(&connection, &way.pools, self.limit);
         // Ceph's default, for a connection that names no config file.
         let conf = connection.conf.clone().unwrap_or_else(|| "/etc/ceph/ceph.conf".to_owned());
-        let text = std::fs::read(&conf).unwrap_or_default();
+        let text = read_config(&conf).unwrap_or_default();
         let lines = settings(&String::from_utf8_lossy(&text), DEFAULT_FEATURES_OPTION);
         let source = source(&lines, &connection.user, &seen);
         UserDefaults { storages: way.storages.clone(), connection, conf, seen, source }
@@ -178,7 +179,7 @@ fn in_conf(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefault>> 
         file.symlink_metadata().with_context(read_error)?.is_file(),
         "{CONF} is not a regular file"
     );
-    let old = std::fs::read_to_string(&file).with_context(read_error)?;
+    let old = read_config_text(&file).with_context(read_error)?;
     let lines = settings(&old, DEFAULT_FEATURES_OPTION);
     let users = node.own_users();
     for user in &users {
@@ -220,7 +221,7 @@ fn by_monitors(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefaul
         format!("{CONF} or client.admin's keyring is missing: does this cluster have its own Ceph?")
     })?;
     let conf = connection.conf.clone().unwrap_or_default();
-    let text = std::fs::read_to_string(&conf).with_context(|| format!("cannot read {CONF}"))?;
+    let text = read_config_text(&conf).with_context(|| format!("cannot read {CONF}"))?;
     let lines = settings(&text, DEFAULT_FEATURES_OPTION);
     for user in node.own_users() {
         if let Some(strong) = effective_setting(&lines, &user) {

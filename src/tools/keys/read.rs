@@ -8,6 +8,7 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
 use crate::read::ceph::ffi;
 use crate::read::gather::{SurveyOptions, survey_guests};
+use crate::read::keyring::read_keyring;
 use crate::read::krbd;
 use crate::read::pve::connection::connection;
 use crate::read::pve::guest;
@@ -16,6 +17,7 @@ use crate::read::pve::load::Index;
 use crate::read::pve::node::{all_guests, node_name};
 use crate::read::pve::sections::{Section, sections};
 use crate::read::pve::storage::{self, StorageConfig};
+use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use crate::tools::keys::ceph_users::{ClusterUsers, Fingerprints, read_fingerprints, read_users};
 use crate::tools::keys::facts::nodes::{Answers, NodeUse, ask_nodes, unasked};
@@ -51,7 +53,7 @@ pub fn gather(root: &Root, limit: Duration) -> Result<KeyFacts> {
                 (section.username.clone().unwrap_or_default(), None, Reading::Unknown(failure))
             }
         };
-        let text = keyring.map(std::fs::read).transpose()?;
+        let text = keyring.map(|path| read_keyring(&path)).transpose()?;
         let held = text.iter().flat_map(|text| holders(text)).collect::<BTreeSet<_>>();
         let keys = users.known().map(|users| keys(users, held.iter().chain([&user]), limit));
         storages.push(StorageKeyFacts {
@@ -70,7 +72,7 @@ pub fn gather(root: &Root, limit: Duration) -> Result<KeyFacts> {
         storages.iter().any(|one| !one.others.is_empty() || one.keys.values().any(is_changed));
     let nodes = if matters { Some(ask_nodes(root)?) } else { None };
     let (disks, silent) = read_disks(root, &config, nodes.as_ref(), limit)?;
-    let record = std::fs::read(root.path(RECORD)).unwrap_or_default();
+    let record = read_config(root.path(RECORD)).unwrap_or_default();
     let connected_before = connected_before(&record);
     let nodes = nodes.unwrap_or_default();
     Ok(KeyFacts { storages, disks, silent, nodes, connected_before, files: files(root) })
@@ -171,7 +173,7 @@ fn files(root: &Root) -> Vec<(String, String)> {
                     && user != ADMIN
                     && name == format!("ceph.client.{user}.keyring")
             };
-            let users = holders(&std::fs::read(entry.path()).unwrap_or_default()).into_iter();
+            let users = holders(&read_config(entry.path()).unwrap_or_default()).into_iter();
             let users = users.filter(|user| !for_qemu(user));
             found.extend(users.map(|user| (format!("{directory}/{name}"), user)));
         }

@@ -16,6 +16,7 @@ use crate::journal::permit::{ChangeGuard, Permit, Request};
 use crate::journal::run_lock::RunLock;
 use crate::journal::{Intent, Journal};
 use crate::read::ceph::qemu_keyring::{self, is_accepted};
+use crate::sys::limited_read::{read_config, read_config_text};
 use crate::tools::keys::ceph_users::key_of;
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::plan::with_key;
@@ -95,7 +96,7 @@ fn make_step(
         KeyStep::AddKey { user, file, .. } => {
             let key = key_of(administrator()?, user, storage.limit)?;
             let key = key.with_context(|| format!("client.{user} no longer exists"))?;
-            let old = match std::fs::read_to_string(file) {
+            let old = match read_config_text(file) {
                 Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
                 read => read.with_context(|| format!("cannot read {file}"))?,
             };
@@ -128,8 +129,7 @@ fn lead_qemu(
     // Taken last, because a cluster lock outlives a killed run by two minutes.
     let _lock = ceph_conf::lock(storage.root)?;
     has_quorum(storage.root)?;
-    let old =
-        std::fs::read_to_string(conf).with_context(|| format!("cannot read {}", conf.display()))?;
+    let old = read_config_text(conf).with_context(|| format!("cannot read {}", conf.display()))?;
     let new = with_setting(&old, &format!("client.{user}"), "keyring", keyring);
     let mut trial =
         tempfile::NamedTempFile::new().context("cannot make a file to try the new text with")?;
@@ -168,7 +168,7 @@ pub fn may_put_away(storage: &KeyStorage<'_>, user: &str, copy: &str, is_led_awa
 /// Whether a copy of the user's key that QEMU does not read is redundant: it holds no other user's
 /// key, and its key is either the storage's own or rejected by Ceph.
 fn is_spare(storage: &KeyStorage<'_>, user: &str, copy: &str) -> bool {
-    let (Ok(text), Ok(own)) = (std::fs::read(copy), std::fs::read(&storage.keyring)) else {
+    let (Ok(text), Ok(own)) = (read_config(copy), read_config(&storage.keyring)) else {
         return false;
     };
     holders(&text) == [user]

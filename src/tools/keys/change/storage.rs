@@ -13,9 +13,11 @@ use crate::rbd::findings::Advice;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::read_cluster;
 use crate::read::ceph::qemu_keyring::{KeySetting, file, is_accepted, lacking, second_key, source};
+use crate::read::keyring::read_keyring;
 use crate::read::pve::connection::connection;
 use crate::read::pve::node::all_guests;
 use crate::read::pve::{guest, storage};
+use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use crate::tools::keys::ceph_users::{ClusterUsers, read_users};
 use crate::tools::keys::pools::find_refusal;
@@ -129,7 +131,7 @@ impl<'a> KeyStorage<'a> {
                 continue;
             }
             let is_same_cluster = self.section.monhost.is_none() && other.monhost.is_none();
-            let keys = (std::fs::read(&self.keyring)?, std::fs::read(&keyring)?);
+            let keys = (read_keyring(&self.keyring)?, read_keyring(&keyring)?);
             if !is_same_cluster && has_same_key(&keys.0, &keys.1, user) != Some(true) {
                 return refuse(format!(
                     "the storage {} has a different client.{user}, whose key QEMU would no \
@@ -145,7 +147,7 @@ impl<'a> KeyStorage<'a> {
 
     /// Whether the storage's keyring has a key for the user that Ceph does not reject.
     pub fn has_key(&self, user: &str) -> bool {
-        let has = std::fs::read(&self.keyring)
+        let has = read_config(&self.keyring)
             .is_ok_and(|text| holders(&text).iter().any(|one| one == user));
         has && is_accepted(&self.by(user), &self.keyring, self.limit) != Reading::Known(false)
     }

@@ -17,6 +17,7 @@ use crate::facts::run_id::RunId;
 use crate::journal::runs::{JournaledChange, JournaledRun};
 use crate::rbd::findings::Advice;
 use crate::read::ceph::qemu_keyring::{lacking, second_key};
+use crate::read::keyring::read_keyring;
 use crate::read::pve::members::Members;
 use crate::read::pve::node::{node_name, nodes};
 use crate::read::pve::peer_ssh;
@@ -174,7 +175,7 @@ fn choose_type(storage: &KeyStorage<'_>, users: &ClusterUsers) -> Result<Option<
     }
     // If the storage already has such a key, only nodes known not to support it count.
     let count_unknown =
-        read_key(&std::fs::read(&storage.keyring)?, &storage.own.user).key != KeyType::Aes256k;
+        read_key(&read_keyring(&storage.keyring)?, &storage.own.user).key != KeyType::Aes256k;
     let section = &storage.section;
     let by_kernel = section.krbd
         || allows(&section.content, "rootdir")

@@ -9,6 +9,7 @@ use crate::facts::run_id::RunId;
 use crate::journal::{Intent, new_run_id};
 use crate::rbd::findings::guard::rechecked_script;
 use crate::report::json::printed;
+use crate::sys::limited_read::read_config_text;
 use crate::tools::keys::change::change_keys;
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::report::steps_json;
@@ -73,7 +74,7 @@ impl PlannedKeySteps<'_> {
         let mut before = json!({ "username": self.storage.section.username });
         if let KeyStep::LeadQemu { user, conf, .. } = step {
             let section = format!("client.{user}");
-            let set = settings(&std::fs::read_to_string(conf).unwrap_or_default(), "keyring");
+            let set = settings(&read_config_text(conf).unwrap_or_default(), "keyring");
             let own = set.into_iter().rfind(|setting| setting.section == section);
             before["keyring"] = json!(own.map(|setting| setting.value));
         }
