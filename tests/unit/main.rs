@@ -11,6 +11,7 @@ mod docs;
 mod earlier_reasons;
 mod fuzz_seeds;
 mod golden;
+mod large_input;
 mod metrics;
 #[allow(dead_code)] // only a part is used here
 #[path = "../common/model.rs"]
@@ -18,6 +19,7 @@ mod model;
 mod object_map;
 mod output;
 mod platform;
+mod printed_commands;
 mod proofs;
 mod recording;
 mod released;
@@ -28,6 +30,7 @@ mod settings;
 mod space;
 mod start_verdict;
 mod state;
+mod upgrade;
 mod usage;
 mod users;
 mod vectors;

@@ -8,10 +8,10 @@ use std::process::{Command, Output};
 const SURVEY: &str = include_str!("../golden/base.json");
 
 /// A node with two storages and three guests, two of which have the same name.
-struct Node(tempfile::TempDir);
+pub struct Node(pub tempfile::TempDir);
 
 impl Node {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let node = Self(tempfile::tempdir().unwrap());
         node.write(
             "/etc/pve/storage.cfg",
@@ -27,14 +27,14 @@ impl Node {
         node
     }
 
-    fn write(&self, absolute: &str, text: &str) {
+    pub fn write(&self, absolute: &str, text: &str) {
         let path = self.0.path().join(absolute.trim_start_matches('/'));
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, text).unwrap();
     }
 
     /// The exit code, stdout and stderr of a command line.
-    fn run(&self, line: &str) -> (i32, String, String) {
+    pub fn run(&self, line: &str) -> (i32, String, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_rbd-preflight"));
         command
             .args(line.split(' '))

@@ -1,0 +1,88 @@
+//! The work grows in step with the input, and a file beyond its limit is refused.
+
+use crate::usage::Node;
+use rbd_preflight::settings::Settings;
+use rbd_preflight::tools::doctor::settings_report::SettingsReport;
+use std::net::TcpListener;
+use std::process::Command;
+
+/// Counts the allocations for `doctor --settings`, which unlike its time do not depend on the load.
+fn allocations(heading: &str, section: &str, sections: u32) -> u64 {
+    let section = |number: u32| section.replace('N', &(1000 + number).to_string());
+    let text = format!("mode: off\n{heading}:\n{}", (0..sections).map(section).collect::<String>());
+    let counted = allocation_counter::measure(|| {
+        let settings = Settings::parse([("settings.yaml", text.as_str())]);
+        let report = SettingsReport::general(&settings, "pve1").text(None);
+        assert!(report.contains(&format!("settings.yaml:{}\n", text.lines().count())), "{report}");
+        assert!(settings.switched_off().is_some());
+    });
+    counted.count_total
+}
+
+#[test]
+fn showing_the_settings_takes_linear_work() {
+    for (heading, section) in [
+        ("guests", "  N:\n    colour: red\n    deadline: 60\n    mode: check\n"),
+        ("guests", "  N: repair\n"),
+        ("storages", "  ceph-N:\n    ignore: [lock-stale]\n    mode: off\n"),
+    ] {
+        let [few, many] = [50, 400].map(|sections| allocations(heading, section, sections));
+        assert!(many < 9 * few, "{section}: {few} for 50 sections, {many} for 400");
+    }
+}
+
+/// Makes a sparse file of 8 GiB, and runs a command line with 2 GiB of memory. Returns its exit
+/// code and all its output.
+fn run_with_huge(node: &Node, file: &str, line: &str) -> (Option<i32>, String) {
+    node.write(file, "");
+    let file = std::fs::File::options().write(true).open(node.0.path().join(&file[1..])).unwrap();
+    file.set_len(8 << 30).unwrap();
+    let output = Command::new("sh")
+        .args(["-c", r#"ulimit -c 0; ulimit -v 2097152; exec "$@""#, "sh"])
+        .arg(env!("CARGO_BIN_EXE_rbd-preflight"))
+        .args(line.split(' '))
+        .env("RBD_PREFLIGHT_ROOT", node.0.path())
+        .current_dir(node.0.path())
+        .output()
+        .unwrap();
+    (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+fn assert_refused(said: &str, file: &str, mebibytes: u32) {
+    let limit = format!("the limit is {mebibytes} MiB");
+    assert!(said.contains(file) && said.contains(&limit), "{said}");
+}
+
+#[test]
+fn a_huge_survey_is_refused_by_name_and_limit() {
+    let (code, said) = run_with_huge(&Node::new(), "/huge.json", "check --survey huge.json");
+    assert_refused(&said, "huge.json", 16);
+    assert_eq!(code, Some(1), "{said}");
+}
+
+#[test]
+fn a_huge_journal_is_refused_by_name_and_limit() {
+    let (code, said) =
+        run_with_huge(&Node::new(), "/var/lib/rbd-preflight/journal.jsonl", "history");
+    assert_refused(&said, "journal.jsonl", 64);
+    assert_eq!(code, Some(1), "{said}");
+}
+
+/// A limit of ours is no reason to refuse a start.
+#[test]
+fn a_huge_keyring_or_ceph_conf_is_refused_by_name_and_limit_and_stops_no_start() {
+    const CONF: &str = "/etc/pve/priv/ceph/vm-pool.conf";
+    let monitor = TcpListener::bind("127.0.0.1:0").unwrap();
+    let storage = format!("rbd: vm-pool\n\tmonhost {}\n", monitor.local_addr().unwrap());
+    for file in ["/etc/pve/priv/ceph/vm-pool.keyring", CONF] {
+        let node = Node::new();
+        node.write("/etc/pve/storage.cfg", &storage);
+        node.write(CONF, "[global]\n");
+        for line in ["check 100", "doctor", "hook 100 pre-start"] {
+            let (code, said) = run_with_huge(&node, file, line);
+            assert_refused(&said, file, 4);
+            assert!(code.is_some(), "{line}: {said}");
+            assert!(code == Some(0) || !line.starts_with("hook"), "{said}");
+        }
+    }
+}
