@@ -489,8 +489,16 @@ fn nothing_is_changed_without_a_yes() {
     assert_eq!(tree.config(517), WITH);
     assert!(!tree.path("/etc/pve/rbd-preflight").exists());
     assert!(!tree.path("/var/lib/vz/snippets/rbd-preflight").exists());
-    let lines: Vec<&str> = dry.stdout.lines().filter(|line| !line.starts_with('#')).collect();
-    let [line] = lines[..] else { panic!("{dry:?}") };
+    let command_in = |dry: &Ran| {
+        let lines: Vec<&str> = dry.stdout.lines().filter(|line| !line.starts_with('#')).collect();
+        let [line] = lines[..] else { panic!("{dry:?}") };
+        line.to_owned()
+    };
+    // `qm set` alone would name a snippet that no node has yet.
+    assert_eq!(command_in(&dry), "rbd-preflight attach 517 --yes");
+    tree.good("rbd-preflight", &["attach", "517", "--yes"]);
+    tree.good("rbd-preflight", &["detach", "517", "--yes"]);
+    let line = &command_in(&tree.good("rbd-preflight", &["attach", "517", "--dry-run"]));
     assert_eq!(steps_of(line), format!("qm set 517 --hookscript {WITH_OLD}"));
     let guard = guard_of(line);
     let test: Vec<&str> = guard.split(' ').skip(1).collect();
@@ -513,6 +521,8 @@ fn disks_are_told_to_pause_the_guest_and_keep_their_other_options() {
     let config = format!("cores: 2\nscsi1: local:518/disk.raw,size=1G\n{disk}\n");
     tree.guest("pve1/qemu-server/518", &config);
     let attach = ["attach", "518", "--pause-on-error", "--yes"];
+    // The dry run prints `qm set` only once every node has the snippet.
+    tree.good("rbd-preflight", &["attach", "516", "--yes"]);
     // If the config has changed since the dry run, the printed command must not overwrite it.
     let dry =
         tree.good("rbd-preflight", &["attach", "518", "--pause-on-error", "--dry-run"]).stdout;

@@ -5,7 +5,7 @@ use crate::base::reading::{Failure, OrFailure, Origin};
 use crate::facts::ceph::conf::{effective_setting, first_odd_character, settings};
 use crate::facts::pve::connection::Connection;
 use crate::read::ceph::ffi::Cluster;
-use crate::sys::limited_read::read_config;
+use crate::sys::limited_read::{read_config, read_config_text};
 use crate::sys::process::{self, Status};
 use libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
 use std::fs;
@@ -137,7 +137,7 @@ fn refuse_rdma_without_device(cluster: &Cluster, connection: &Connection) -> Res
         return Ok(());
     }
     let path = connection.conf.as_deref().unwrap_or(DEFAULT_CONF);
-    let lines = settings(&fs::read_to_string(path).unwrap_or_default(), option);
+    let lines = settings(&read_config_text(path).unwrap_or_default(), option);
     let line = effective_setting(&lines, &connection.user).map(|it| format!("line {}: ", it.line));
     let why = format!(
         "{}`{option} = {kind}` needs an RDMA device, and this node has none: Ceph's programs and \

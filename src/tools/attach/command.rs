@@ -41,7 +41,7 @@ use crate::tools::attach::plan::{
     self, AttachDecision, AttachFacts, AttachScope, Hookscript, with_earlier, with_pause,
 };
 use crate::tools::attach::record::{AttachRecord, RecordedGuest};
-use crate::tools::attach::report::{AttachOutcome, AttachReport, AttachRow};
+use crate::tools::attach::report::{AttachOutcome, AttachReport, AttachRow, OWN_COMMAND};
 use crate::tools::attach::running_guests::record_running_guests;
 use crate::tools::attach::write_record::add_to_record;
 use anyhow::{Result, anyhow, bail};
@@ -470,6 +470,7 @@ impl AttachPlan {
             warning => self.report.notes.extend(warning),
         }
         if manner.dry_run {
+            self.keep_snippets_first(&missing, options);
             let source = |vmid| command_for(options, vmid);
             show(
                 manner.json,
@@ -508,6 +509,23 @@ impl AttachPlan {
         }
         let exit = self.show(manner);
         Ok(if self.only_new && exit == Exit::Ready { recorded } else { exit })
+    }
+
+    /// Advises `attach` itself for guests whose snippet is still to be written, here or on another
+    /// node. With `qm set` alone, such a guest could not start there.
+    fn keep_snippets_first(&mut self, missing: &[SnippetPlace], options: &Attach) {
+        let AttachReport { guests: rows, nodes, .. } = &mut self.report;
+        let is_unwritten = |volid: &String| {
+            missing.iter().any(|place| place.volid == *volid)
+                || nodes.iter().any(|node| node.volid == *volid && node.is_writable)
+        };
+        for ((facts, decision), row) in self.guests.iter().zip(rows) {
+            let AttachDecision::Change(steps) = decision else { continue };
+            if steps.iter().filter_map(AttachStep::sets).any(is_unwritten) {
+                row.commands =
+                    vec![format!("{OWN_COMMAND}{} --yes", command_for(options, facts.vmid))];
+            }
+        }
     }
 
     /// While a node is offline, skips guests that need a copy of the snippet other than the

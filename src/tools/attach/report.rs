@@ -13,6 +13,9 @@ use crate::tools::attach::plan::AttachFacts;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+/// How a command begins that plans anew when it is run, and so needs no guard.
+pub const OWN_COMMAND: &str = "rbd-preflight ";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AttachOutcome {
@@ -125,7 +128,8 @@ impl AttachReport {
             let name = name(row.guest.kind, row.guest.vmid, row.guest.name.as_deref());
             out += &comment(&format!("{name}: {}", row.text));
             let lines = row.commands.iter().map(|line| plain(line));
-            match source {
+            let checks_itself = row.commands.iter().all(|line| line.starts_with(OWN_COMMAND));
+            match source.filter(|_| !checks_itself) {
                 Some(source) => {
                     out += &rechecked_script(&source(row.guest.vmid), lines);
                 }
