@@ -1,6 +1,16 @@
-//! Test helpers that build a fake node file tree.
+//! Test helpers: a fake node file tree, and a guard against hangs.
 
 use crate::sys::root::Root;
+use std::time::Duration;
+
+/// How long a test waits before it takes something for hung. This says nothing about speed.
+pub const HANG: Duration = Duration::from_secs(180);
+
+/// Polls until `yes` returns true, and panics after [`HANG`].
+pub fn wait_until(what: &str, yes: impl FnMut() -> bool) {
+    let has_happened = crate::sys::retry::until(HANG, Duration::from_millis(10), yes);
+    assert!(has_happened, "not within {HANG:?}: {what}");
+}
 
 /// A root with these files, for tests.
 pub fn tree<T: AsRef<[u8]>>(files: &[(&str, T)]) -> (tempfile::TempDir, Root) {

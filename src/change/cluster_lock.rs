@@ -67,16 +67,13 @@ mod tests {
     fn one_task_at_a_time_has_a_lock() {
         let (_tree, root) = tree(&[("/etc/pve/priv/x", "")]);
         let lock = ClusterLock::take(&root, "file-x").unwrap().unwrap();
-        let waited = std::thread::scope(|scope| {
-            let other = scope.spawn(|| {
-                let began = Instant::now();
-                ClusterLock::take(&root, "file-x").unwrap().map(|_| began.elapsed())
-            });
+        std::thread::scope(|scope| {
+            let other = scope.spawn(|| ClusterLock::take(&root, "file-x").unwrap().is_some());
             std::thread::sleep(PAUSE);
+            assert!(!other.is_finished());
             drop(lock);
-            other.join().unwrap()
+            assert!(other.join().unwrap());
         });
-        assert!(waited.is_some_and(|waited| waited < LOCK_TIMEOUT), "{waited:?}");
         assert!(!root.path("/etc/pve/priv/lock/file-x").exists());
     }
 

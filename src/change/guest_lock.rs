@@ -130,6 +130,7 @@ mod tests {
     use super::*;
     use crate::base::reading::Reading;
     use crate::read::pve::guest_flock::is_held;
+    use crate::testing::wait_until;
     use std::process::{Child, Command};
 
     /// A node with the VM 516, on which processes and their locks are the real ones.
@@ -149,15 +150,15 @@ fcntl.flock(open(sys.argv[1], 'a'), fcntl.LOCK_EX)";
         Command::new("python3").args(["-c", LOCKS]).arg(file).arg(title).spawn().unwrap()
     }
 
-    fn waits(task: &mut Child, long: Duration) -> bool {
-        let until = Instant::now() + long;
-        while Instant::now() < until {
-            if task.try_wait().unwrap().is_some() {
-                return false;
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        true
+    /// Whether the task still waits for the lock after the keeper has had time to see it.
+    fn is_kept_waiting(task: &mut Child) -> bool {
+        let pid = format!(" {} ", task.id());
+        wait_until("the task asks for the lock", || {
+            let locks = std::fs::read_to_string("/proc/locks").unwrap();
+            locks.contains(&pid) || task.try_wait().unwrap().is_some()
+        });
+        std::thread::sleep(5 * POLL);
+        task.try_wait().unwrap().is_none()
     }
 
     #[test]
@@ -166,11 +167,10 @@ fcntl.flock(open(sys.argv[1], 'a'), fcntl.LOCK_EX)";
         let lock = GuestLock::take(&root, 516, WorkLength::Long).unwrap();
         assert_eq!(is_held(&root, 516), Reading::Known(true));
         let mut removal = task(&root, "qmdestroy");
-        assert!(waits(&mut removal, Duration::from_secs(1)));
+        assert!(is_kept_waiting(&mut removal));
         removal.kill().unwrap();
         removal.wait().unwrap();
         let mut start = task(&root, "qmstart");
-        assert!(!waits(&mut start, Duration::from_secs(8)));
         assert!(start.wait().unwrap().success());
         // The start is over, and the rebuild is not.
         let mut removal = task(&root, "qmdestroy");
@@ -210,5 +210,12 @@ fcntl.flock(open(sys.argv[1], 'a'), fcntl.LOCK_EX)";
                 && gives_way(&unread(), WorkLength::Long, late)
         );
         assert!(!gives_way(&Ok(Vec::new()), WorkLength::Short, late));
+    }
+
+    #[test]
+    fn long_work_gives_way_to_a_start_at_once() {
+        let start = Ok(vec![Waiting::titled("task UPID:pve1:1:1:1:qmstart:516:root@pam:")]);
+        assert!(gives_way(&start, WorkLength::Long, Duration::ZERO));
+        assert!(!gives_way(&start, WorkLength::Short, Duration::ZERO));
     }
 }

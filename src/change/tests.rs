@@ -20,6 +20,7 @@ use crate::settings::Settings;
 use crate::settings::trigger::Trigger;
 use crate::sys::process::{Outcome, Runner, Status, Stream};
 use crate::sys::root::Root;
+use crate::testing::HANG;
 use anyhow::Result;
 use nix::fcntl::{Flock, FlockArg};
 use serde_json::json;
@@ -108,7 +109,7 @@ fn make(root: &Root, occasion: Trigger, action: Action, runner: &Notes) -> Actio
     let session =
         GuestSession::with(root, seen().guest, &Settings::default()).for_occasion(occasion);
     let (run, source) = (RunId("r".into()), Asks(action.clone()));
-    let time = TimeLimit { limit: Duration::from_secs(5), cut: false };
+    let time = TimeLimit { limit: 2 * HANG, cut: false };
     let runner = permitted::RbdRunner::fake(runner);
     let recheck = SurveyLimits { end: Duration::MAX, connect_timeout: time.limit };
     let batch =
@@ -212,6 +213,6 @@ fn a_map_for_a_start_does_not_wait_for_a_rebuild_and_another_change_is_left() {
         let result = make(&root, Trigger::BeforeStart, action, &runner);
         assert_eq!(matches!(result, ActionResult::Busy { .. }), !is_made, "{result:?}");
         assert_eq!(runner.1.into_inner().unwrap().len(), usize::from(is_made), "{result:?}");
-        assert!(is_made || begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < HANG, "{:?}", begun.elapsed());
     }
 }

@@ -262,11 +262,11 @@ impl std::error::Error for Busy {}
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{HANG, wait_until};
     use std::process::Stdio;
 
     const US: LockHolder = LockHolder { pid: 4242, vmid: Some(516) };
     const SOON: Duration = Duration::from_millis(80);
-    const LONG: Duration = Duration::from_secs(20);
 
     fn image(image: &str) -> ImageIdentity<'_> {
         ImageIdentity { fsid: "b1d8", pool: "rbd", namespace: None, name: image, id: None }
@@ -372,7 +372,7 @@ mod tests {
         let (_directory, root) = root();
         let held = RunLock::acquire(&root, &disk("a"), US, SOON).unwrap();
         std::thread::scope(|scope| {
-            let waiting = scope.spawn(|| RunLock::acquire(&root, &disk("a"), US, LONG));
+            let waiting = scope.spawn(|| RunLock::acquire(&root, &disk("a"), US, HANG));
             std::thread::sleep(SOON);
             drop(held);
             assert!(waiting.join().unwrap().is_ok());
@@ -384,7 +384,7 @@ mod tests {
         let (_directory, root) = root();
         let takes_two = |names: &[&str]| {
             let names = || names.iter().map(|name| disk(name));
-            (0..50).all(|_| RunLock::acquire_all(&root, names(), US, LONG).unwrap().len() == 2)
+            (0..50).all(|_| RunLock::acquire_all(&root, names(), US, HANG).unwrap().len() == 2)
         };
         std::thread::scope(|scope| {
             let forth = scope.spawn(|| takes_two(&["a", "b", "a"]));
@@ -476,9 +476,9 @@ mod tests {
     fn holder_to_be_killed() {
         let Some(place) = std::env::var_os("RBD_PREFLIGHT_TEST_ROOT") else { return };
         let root = Root::new(place);
-        let _lock = RunLock::acquire(&root, &disk("a"), US, LONG).unwrap();
+        let _lock = RunLock::acquire(&root, &disk("a"), US, HANG).unwrap();
         std::fs::write(root.path("held"), "").unwrap();
-        std::thread::sleep(Duration::from_secs(60));
+        std::thread::sleep(HANG);
     }
 
     #[test]
@@ -490,12 +490,10 @@ mod tests {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        while !root.path("held").exists() {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until("the lock is held", || root.path("held").exists());
         assert!(RunLock::acquire(&root, &disk("a"), US, SOON).is_err());
         process.kill().unwrap();
         process.wait().unwrap();
-        assert!(RunLock::acquire(&root, &disk("a"), US, LONG).is_ok());
+        assert!(RunLock::acquire(&root, &disk("a"), US, HANG).is_ok());
     }
 }

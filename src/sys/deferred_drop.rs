@@ -38,11 +38,16 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    struct Told(Sender<Instant>);
+    struct Dropped {
+        at: Instant,
+        by: thread::ThreadId,
+    }
+
+    struct Told(Sender<Dropped>);
 
     impl Drop for Told {
         fn drop(&mut self) {
-            self.0.send(Instant::now()).unwrap();
+            self.0.send(Dropped { at: Instant::now(), by: thread::current().id() }).unwrap();
         }
     }
 
@@ -52,8 +57,9 @@ mod tests {
         let time = Instant::now() + Duration::from_millis(300);
         drop_at(time, Told(sender.clone()));
         drop_at(Instant::now(), Told(sender));
-        assert!(Instant::now() < time);
-        assert!(dropped.recv().unwrap() >= time);
+        let first = dropped.recv().unwrap();
+        assert!(first.at >= time);
+        assert_ne!(first.by, thread::current().id());
         assert!(dropped.recv().is_ok());
     }
 }

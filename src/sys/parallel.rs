@@ -69,6 +69,7 @@ mod tests {
         let (working, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let results = for_each(0..20_u64, 4, |number| {
             most.fetch_max(working.fetch_add(1, SeqCst) + 1, SeqCst);
+            crate::testing::wait_until("four work at once", || most.load(SeqCst) >= 4);
             thread::sleep(Duration::from_millis(20 - number));
             working.fetch_sub(1, SeqCst);
             assert_ne!(number, 7);

@@ -3,13 +3,13 @@
 
 use super::caps::new_user;
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid, program};
-use crate::common::{Lab, unique, wait_until};
+use crate::common::{HANG, Lab, unique, wait_until};
 use rbd_preflight::rbd::findings::Code;
 use regex::Regex;
 use serde_json::{Value, json};
 use std::process::Command;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Each case creates a fault, runs the commands shown for it, and checks again.
 /// `tests/unit/proofs.rs` lists which case covers which finding.
@@ -530,7 +530,7 @@ fn what_concerns_the_whole_cluster() {
     node.vm(other, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
     let broken = ("osd", "profile rbd pool=rbd, osd blacklist");
     with_user(&node, vmid, &[("mon", "profile rbd"), broken]);
-    wait_until("the monitors have seen it", Duration::from_secs(60), || {
+    wait_until("the monitors have seen it", HANG, || {
         node.lab.ceph(&["health"]).contains("HEALTH_ERR")
     });
     let report = node.check(other);
@@ -813,7 +813,7 @@ fn monitors_get_an_address_of_msgr2() {
         );
     };
     inside(found["remedy"]["commands"][0].as_str().unwrap());
-    wait_until("the monitor has both addresses", Duration::from_secs(30), || {
+    wait_until("the monitor has both addresses", HANG, || {
         !codes(&check()).contains(&"ms-mode-mismatch".to_owned())
     });
 }
@@ -906,7 +906,7 @@ fn a_guest_that_ha_gave_up_is_started() {
     let status = json!({ "service_status": { &service: { "node": "pve1", "state": "error" } } });
     node.write("/etc/pve/ha/manager_status", &status.to_string());
     let found = cure(&node, vmid, Code::HaError);
-    wait_until("the HA manager has started the guest", Duration::from_secs(60), || {
+    wait_until("the HA manager has started the guest", HANG, || {
         codes(&node.check(vmid)).contains(&"guest-running".to_owned())
     });
     // `disabled` would now shut down a running guest.

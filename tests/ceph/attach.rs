@@ -5,7 +5,7 @@ use super::advice::{guard_of, steps_of};
 use super::rescue::Guest;
 use crate::common::guest::USUAL;
 use crate::common::node::{DEFAULT, Node, Ran, codes, program};
-use crate::common::{executable, wait_until};
+use crate::common::{HANG, executable, wait_until};
 use crate::examples::faults;
 use nix::fcntl::{Flock, FlockArg};
 use rbd_preflight::base::quote::quoted;
@@ -800,7 +800,7 @@ fn a_watchdog_that_the_chained_script_has_begun_restarts_the_guest_with_that_scr
     tree.good("env", &["RBD_PREFLIGHT_DEFERRED_START=1", "qm", "start", "517"]);
     tree.calls();
     write(&tree.path("/restart"), "");
-    wait_until("the restart", Duration::from_secs(60), || tree.path("/restarted").exists());
+    wait_until("the restart", HANG, || tree.path("/restarted").exists());
     let calls = tree.calls();
     tree.good("qm", &["stop", "517"]);
     let phases: Vec<&str> = calls.iter().filter_map(|call| call.split(' ').nth(2)).collect();
@@ -833,8 +833,10 @@ fn a_guest_that_another_task_holds_is_told_as_busy() {
     let lock = tree.path("/var/lock/qemu-server/lock-517.conf");
     write(&lock, "");
     let mut holder =
-        Command::new("flock").arg("--no-fork").arg(&lock).args(["sleep", "30"]).spawn().unwrap();
-    std::thread::sleep(Duration::from_millis(300));
+        Command::new("flock").arg("--no-fork").arg(&lock).args(["sleep", "1000"]).spawn().unwrap();
+    // `flock` becomes `sleep` once it has the lock.
+    let name = format!("/proc/{}/comm", holder.id());
+    wait_until("the lock is held", HANG, || std::fs::read_to_string(&name).unwrap() == "sleep\n");
     let ran = tree.run("rbd-preflight", &["attach", "517", "--yes"]);
     holder.kill().unwrap();
     holder.wait().unwrap();
@@ -872,9 +874,9 @@ fn nothing_of_ours_keeps_pve_waiting() {
     );
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     let ran = tree.good("qm", &["start", "517"]);
-    assert!(ran.took < Duration::from_secs(200), "{ran:?}");
+    assert!(ran.took < HANG, "{ran:?}");
     let ran = tree.good("qm", &["stop", "517"]);
-    assert!(ran.took < Duration::from_secs(200), "{ran:?}");
+    assert!(ran.took < HANG, "{ran:?}");
     let children = tree.read("/children");
     assert_eq!(children.lines().count(), 4);
     Command::new("kill").args(children.lines()).status().unwrap();
@@ -1518,7 +1520,7 @@ fn a_twin_does_not_fence_the_client_of_a_running_guest() {
     let twin = Node::new();
     std::fs::copy(node.path("/etc/machine-id"), twin.path("/etc/machine-id")).unwrap();
     twin.write("/proc/sys/kernel/random/boot_id", "second\n");
-    twin.write("/etc/rbd-preflight/config.yaml", "deadline: 4\n");
+    twin.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 2\n");
     twin.vm(guest.vmid, &format!("scsi0: ceph-librbd:vm-{id}-disk-0\n"));
     let hook = twin.run(["hook", &id, "pre-start"]);
     assert!(hook.code == 4 && hook.stderr.contains("in-use-elsewhere"), "{hook:?}");

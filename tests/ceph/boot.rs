@@ -2,21 +2,19 @@
 //! that belong to this node at that point.
 
 use crate::common::link::{self, Link};
-use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
-use crate::common::{Lab, succeed, tool, wait_until};
+use crate::common::node::{DEFAULT, Node, PATIENT, Ran, new_vmid, program};
+use crate::common::{HANG, Lab, succeed, tool, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use std::io::Write;
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const UNIT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/rbd-preflight-boot.service");
-
-/// The longest that a healthy run may take on a slow, busy machine.
-const SOON: Duration = Duration::from_secs(60);
 
 /// Returns the arguments from the packaged unit's `ExecStart`.
 fn unit_command() -> Vec<String> {
@@ -63,38 +61,46 @@ fn boot_command(node: &Node) -> Command {
 }
 
 /// A run of the boot unit's command, killed when the test ends.
-struct Boot(Option<Child>);
+struct Boot {
+    child: Child,
+    log: PathBuf,
+}
 
 impl Drop for Boot {
     fn drop(&mut self) {
-        if let Some(child) = &mut self.0 {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
 impl Boot {
     fn begin(node: &Node) -> Self {
+        let log = node.path("/boot.log");
+        let file = std::fs::File::create(&log).unwrap();
         let mut command = boot_command(node);
-        Self(Some(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()))
+        Self { child: command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(), log }
     }
 
-    fn child(&mut self) -> &mut Child {
-        self.0.as_mut().unwrap()
+    /// Begins a run on a node without quorum, and returns once it says that it waits.
+    fn begin_waiting(node: &Node) -> Self {
+        let boot = Self::begin(node);
+        wait_until("it waits for quorum", HANG, || boot.log().contains("waiting for quorum"));
+        boot
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap()
     }
 
     fn runs(&mut self) -> bool {
-        self.child().try_wait().unwrap().is_none()
+        self.child.try_wait().unwrap().is_none()
     }
 
     /// Waits for the command to exit on its own, and returns its output.
     fn said(mut self) -> String {
-        wait_until("the end of the boot unit's command", SOON, || !self.runs());
-        let output = self.0.take().unwrap().wait_with_output().unwrap();
-        assert_eq!(output.status.code(), Some(0), "{output:?}");
-        String::from_utf8_lossy(&output.stdout).into_owned()
-            + &String::from_utf8_lossy(&output.stderr)
+        wait_until("the end of the boot unit's command", HANG, || !self.runs());
+        assert_eq!(self.child.wait().unwrap().code(), Some(0), "{}", self.log());
+        self.log()
     }
 }
 
@@ -130,27 +136,28 @@ fn the_boot_unit_waits_for_quorum_and_repairs_the_guests_that_are_this_nodes_the
         (guest(&node), guest(&node), guest(&node));
     let untouched = (state(&node, &goes_before), state(&node, &goes_after));
     boots(&node);
-    let mut boot = Boot::begin(&node);
+    let mut boot = Boot::begin_waiting(&node);
+    // This is longer than the command waits once it has quorum.
     std::thread::sleep(Duration::from_secs(4));
     assert!(boot.runs(), "it waits");
     assert!(journaled(&node, &stays), "nothing is changed without quorum");
     moved(&node, before);
+    // pmxcfs has quorum a moment before it has synced the other nodes' changes. The command gives
+    // it 3 s.
     let begun = Instant::now();
     has_quorum(&node);
-    // pmxcfs has quorum a moment before it has synced the other nodes' changes.
-    std::thread::sleep(Duration::from_millis(1500));
+    wait_until("it has quorum", HANG, || boot.log().contains(" s for quorum\n"));
+    std::thread::sleep(Duration::from_millis(500));
     moved(&node, after);
-    // The command waits 3 s for that sync. On a busy machine, this test may miss that window.
-    let in_time = begun.elapsed() < Duration::from_millis(2500);
+    let journal = node.path("/var/lib/rbd-preflight/journal.jsonl");
+    wait_until("its first change", HANG, || journal.exists() || !boot.runs());
+    assert!(begun.elapsed() >= Duration::from_secs(3), "{}", boot.log());
     let said = boot.said();
-    assert!(said.contains("waiting for quorum") && said.contains("for quorum\n"), "{said}");
     assert!(!journaled(&node, &stays), "{said}");
     assert_eq!(state(&node, &goes_before), untouched.0, "{said}");
     let changed: Vec<Value> = node.journal().iter().map(|record| record["image"].clone()).collect();
-    let may_be =
-        |image: &Value| image.is_null() || image == &stays || !in_time && image == &goes_after;
-    assert!(changed.iter().all(may_be), "{changed:?}");
-    assert!(!in_time || state(&node, &goes_after) == untouched.1, "{said}");
+    assert!(changed.iter().all(|image| image.is_null() || image == &stays), "{changed:?}");
+    assert_eq!(state(&node, &goes_after), untouched.1, "{said}");
 }
 
 #[test]
@@ -158,11 +165,10 @@ fn stopping_the_unit_ends_its_wait() {
     let node = Node::new();
     let (_, spec) = guest(&node);
     boots(&node);
-    let mut boot = Boot::begin(&node);
-    std::thread::sleep(Duration::from_secs(3));
+    let mut boot = Boot::begin_waiting(&node);
     assert!(boot.runs(), "it waits");
-    kill(Pid::from_raw(boot.child().id().try_into().unwrap()), Signal::SIGTERM).unwrap();
-    wait_until("the end of what was told to end", SOON, || !boot.runs());
+    kill(Pid::from_raw(boot.child.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
+    wait_until("the end of what was told to end", HANG, || !boot.runs());
     assert!(journaled(&node, &spec));
 }
 
@@ -175,7 +181,7 @@ fn nobody_waits_for_longer_than_proxmox_ve_would_and_what_is_not_known_changes_n
     boots(&node);
     mode(&node, 0o755);
     let mut boot = Boot::begin(&node);
-    wait_until("the end of the boot unit's command", SOON, || !boot.runs());
+    wait_until("the end of the boot unit's command", HANG, || !boot.runs());
     assert!(journaled(&node, &spec));
     assert!(node.journal().is_empty());
 }
@@ -236,7 +242,7 @@ fn a_lock_of_which_it_is_not_known_yet_whether_its_owner_is_dead_is_left_to_the_
     has_quorum_already(&node);
     node.lab.writer(&spec).kill();
     let status = || node.lab.rbd_json(&["status", &spec]);
-    wait_until("the dead writer's watch goes", SOON, || {
+    wait_until("the dead writer's watch goes", HANG, || {
         status()["watchers"] == serde_json::json!([])
     });
     let locks = || node.lab.rbd_json(&["lock", "ls", &spec]);
@@ -249,7 +255,7 @@ fn a_lock_of_which_it_is_not_known_yet_whether_its_owner_is_dead_is_left_to_the_
     assert_eq!(locks(), lock, "{ran:?}");
     // The boot unit's observation counts for the hook and for a later repair.
     let gone = || Ran::of(boot_command(&node)).code == 0 && locks() == serde_json::json!([]);
-    wait_until("the lock is broken by a later look", 2 * SOON, gone);
+    wait_until("the lock is broken by a later look", HANG, gone);
 }
 
 fn has_quorum_already(node: &Node) {
@@ -257,21 +263,15 @@ fn has_quorum_already(node: &Node) {
     has_quorum(node);
 }
 
-/// With these settings, checking an unreachable cluster instead of skipping it takes 45 s.
-const PATIENT: &str = "connect_timeout: 60\ncheck_deadline: 60\n";
-
 /// Asserts that the unit's command skips the guests for this reason, and ends before /etc/pve has
 /// settled, which takes 3 s. A busy machine can only make it slower, so the best run counts.
 fn assert_ends_early(node: &Node, reason: &str) {
-    let mut runs = Vec::new();
-    let ends_early = (0..8).any(|_| {
+    wait_until(&format!("a run ends early because {reason}"), HANG, || {
         let ran = Ran::of(boot_command(node));
+        println!("{ran:?}");
         let is_skipped = ran.stderr.contains(reason) && ran.stderr.contains("left to the hook");
-        let is_early = is_skipped && ran.code == 3 && ran.took < Duration::from_secs(3);
-        runs.push(ran);
-        is_early
+        is_skipped && ran.code == 3 && ran.took < Duration::from_secs(3)
     });
-    assert!(ends_early, "{reason}: {runs:#?}");
 }
 
 /// After a site-wide power failure, Ceph comes up later than the node.
@@ -330,7 +330,7 @@ fn a_ceph_that_is_away_holds_nobody_up_for_long_and_the_others_are_repaired() {
         away[0], away[1]
     );
     assert!(ran.stderr.contains(&line) && ran.code == 3, "{ran:?}");
-    assert!(ran.took < Duration::from_secs(40), "{ran:?}");
+    assert!(ran.took < HANG, "{ran:?}");
     assert!(!journaled(&node, &spec), "{ran:?}");
 }
 

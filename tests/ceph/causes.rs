@@ -2,13 +2,12 @@
 //! reported promptly and be gone after the advised fix.
 
 use crate::advice::{paste, run_all};
-use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
-use crate::common::{Lab, succeed, wait_until};
+use crate::common::node::{DEFAULT, Node, PATIENT, codes, finding, new_vmid};
+use crate::common::{HANG, Lab, succeed, wait_until};
 use serde_json::Value;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 /// The cluster was paused for a planned power-off and never unpaused. The hook must not wait for a
 /// reply that cannot come.
@@ -19,10 +18,11 @@ fn a_cluster_that_was_paused_is_named_at_once() {
     node.image(&spec(vmid), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
     node.assert_healthy(vmid);
+    node.write("/etc/rbd-preflight/config.yaml", PATIENT);
     node.lab.ceph(&["osd", "pause"]);
     let ran = node.run(["hook", &vmid.to_string(), "pre-start"]);
     assert!(ran.code == 3 && ran.stderr.contains("[cluster-paused]"), "{ran:?}");
-    assert!(ran.took < Duration::from_secs(10), "{ran:?}");
+    assert!(ran.took < HANG, "{ran:?}");
     let report = node.check(vmid);
     assert!(
         !codes(&report).contains(&"image-unreadable".to_owned()),
@@ -71,7 +71,7 @@ fn a_full_data_pool_is_named_though_only_the_image_names_it() {
         node.lab.rados(&["-p", "data", "create", object]);
     }
     node.lab.ceph(&["osd", "pool", "set-quota", "data", "max_objects", "1"]);
-    wait_until("the pool is full", Duration::from_secs(60), || {
+    wait_until("the pool is full", HANG, || {
         node.lab.ceph(&["health", "detail"]).contains("POOL_FULL")
     });
     let report = node.check(vmid);
@@ -224,10 +224,10 @@ fn a_disk_on_a_storage_that_is_not_mounted_is_named_and_a_silent_server_keeps_no
     mounted("30 22 0:40 / /mnt/pve/nas rw - nfs4 127.0.0.1:/e rw\n");
     assert!(codes(&node.check(vmid)).contains(&"volume-missing".to_owned()));
     // Listing the share hangs.
-    crate::common::executable(&node.path("/bin/ls"), "#!/bin/sh\nexec sleep 60\n");
+    crate::common::executable(&node.path("/bin/ls"), "#!/bin/sh\nexec sleep 1000\n");
     let begun = std::time::Instant::now();
     node.assert_healthy(vmid);
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < HANG, "{:?}", begun.elapsed());
 }
 
 /// Proxmox VE refuses every start of such a guest: "No such file or directory".

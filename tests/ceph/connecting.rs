@@ -6,12 +6,11 @@ use super::advice::run_all;
 use super::advice::steps_of;
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
-use crate::common::{Lab, executable, succeed, tool};
+use crate::common::{HANG, Lab, executable, succeed, tool};
 use serde_json::Value;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 const CONF: &str = "/etc/pve/ceph.conf";
 const KEYRING: &str = "/etc/pve/priv/ceph/ceph-librbd.keyring";
@@ -248,7 +247,7 @@ fn only_a_key_that_the_monitors_refused_is_told_as_refused() {
 /// answer only after our timeout.
 fn seen(node: &Node, vmid: u32, code: &str, what: &str) -> Value {
     let mut report = Value::Null;
-    crate::common::wait_until(what, Duration::from_secs(120), || {
+    crate::common::wait_until(what, HANG, || {
         report = node.check(vmid);
         report["findings"]
             .as_array()
@@ -273,7 +272,7 @@ fn monitors_without_a_majority_are_named() {
     // The last monitor takes a few seconds to notice that it has lost quorum.
     seen(&node, vmid, "monitors-too-few", "1 of 3 monitors answer, but 127.0.0.1:");
     monitor("host-up", "pve2");
-    crate::common::wait_until("a majority is there", Duration::from_secs(60), || {
+    crate::common::wait_until("a majority is there", HANG, || {
         node.check(vmid)["verdict"] == "ready"
     });
 }
@@ -415,7 +414,7 @@ fn a_closed_port_is_named_and_a_missing_route_is_not_blamed_on_the_monitor() {
     let rule = "ip rule add ipproto 6 sport 3300 blackhole".split(' ');
     succeed(tool("ceph").arg("exec").arg(node.lab.directory()).args(rule));
     let wait_for = |key: &str, words: &str| {
-        crate::common::wait_until(words, Duration::from_secs(60), || {
+        crate::common::wait_until(words, HANG, || {
             let report = behind.check();
             let mut findings = report["findings"].as_array().unwrap().iter();
             findings.any(|found| found[key].to_string().contains(words))
@@ -445,7 +444,7 @@ fn a_client_behind_the_same_nat_is_not_taken_for_one_that_has_exited() {
     let mut watch = behind.link.within(watch.args(["watch", &image]));
     let mut client = watch.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     let mut report = Value::Null;
-    crate::common::wait_until("the client has the image open", Duration::from_secs(60), || {
+    crate::common::wait_until("the client has the image open", HANG, || {
         report = behind.check();
         report["verdict"] == "refused"
     });

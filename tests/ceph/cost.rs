@@ -1,9 +1,9 @@
 //! Measures the cost of a start in machine-independent terms: libraries loaded and requests sent.
 //! `tests/scripts/bench` measures the times.
 
-use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, codes, new_vmid};
 use crate::common::wait_until;
+use crate::common::{HANG, Lab};
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::read::gather::{resurvey_node, survey_guest};
 use rbd_preflight::read::pve::start_config;
@@ -174,7 +174,7 @@ fn a_dead_clients_lock_costs_no_further_connection() {
     node.assert_healthy(vmid);
     let healthy = connections(&node, vmid);
     node.lab.writer(&spec).kill();
-    wait_until("Ceph has dropped the dead client", Duration::from_secs(60), || {
+    wait_until("Ceph has dropped the dead client", HANG, || {
         node.lab.rbd_json(&["status", &spec])["watchers"].as_array().is_some_and(Vec::is_empty)
     });
     assert!(codes(&node.check(vmid)).contains(&"lock-stale".to_owned()));

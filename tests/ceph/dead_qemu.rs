@@ -4,7 +4,7 @@
 
 use crate::common::guest::TOOLS;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
-use crate::common::{Lab, executable, succeed, wait_until};
+use crate::common::{HANG, Lab, executable, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rbd_preflight::facts::process::ProcessStat;
@@ -13,9 +13,6 @@ use rbd_preflight::sys::root::Root;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
-
-const SOON: Duration = Duration::from_secs(60);
 
 /// A VM whose disks QEMU opens itself. The guest writes to each.
 struct Vm<'a> {
@@ -105,7 +102,7 @@ impl<'a> Vm<'a> {
         let file = self.node.path(&format!("/run/lab-guest.{}", self.vmid));
         let log = || std::fs::read_to_string(&file).unwrap();
         let before = log().lines().count();
-        wait_until("the guest to write", SOON, || log().lines().count() > before + 20);
+        wait_until("the guest to write", HANG, || log().lines().count() > before + 20);
         assert!(!log().contains("error"), "{}", log());
     }
 
@@ -118,7 +115,7 @@ impl<'a> Vm<'a> {
         self.signal(Signal::SIGKILL);
         let pid = self.qemu.take().unwrap();
         let stat = || read_process_stat(&Root::new("/"), pid).unwrap();
-        wait_until("QEMU to exit", SOON, || stat().is_none_or(ProcessStat::has_exited));
+        wait_until("QEMU to exit", HANG, || stat().is_none_or(ProcessStat::has_exited));
         pid
     }
 

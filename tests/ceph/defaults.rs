@@ -3,6 +3,7 @@
 
 use crate::common::Lab;
 use crate::common::node::{Node, Ran};
+use crate::common::{HANG, wait_until};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Command;
@@ -120,11 +121,9 @@ fn a_lock_whose_owner_was_killed_is_given_up_when_pmxcfs_is_asked() {
     let lock = node.path("/etc/pve/priv/lock/file-ceph_conf");
     std::fs::create_dir_all(&lock).unwrap();
     let pmxcfs = std::thread::spawn(move || {
-        let until = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        while std::fs::metadata(&lock).is_ok_and(|lock| (lock.mtime(), lock.atime()) != (0, 0)) {
-            assert!(std::time::Instant::now() < until, "nobody asks");
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
+        wait_until("pmxcfs is asked", HANG, || {
+            !std::fs::metadata(&lock).is_ok_and(|lock| (lock.mtime(), lock.atime()) != (0, 0))
+        });
         std::fs::remove_dir(&lock).unwrap();
     });
     let set = node.run(["defaults", "--set", "--yes"]);

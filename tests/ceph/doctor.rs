@@ -3,11 +3,10 @@
 use super::advice::{paste, paste_too_late, steps_of};
 use crate::attach::{FIRST_SNIPPET, WRAPPER, with_second_node};
 use crate::common::node::{Node, new_vmid};
-use crate::common::{Lab, executable, wait_until};
+use crate::common::{HANG, Lab, executable, wait_until};
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Duration;
 
 const SNIPPET: &str = "/var/lib/vz/snippets/rbd-preflight";
 const NAMER: &str = "/usr/libexec/ceph-rbdnamer-pve";
@@ -77,7 +76,7 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
     let mut remove = remove.spawn().unwrap();
     // `rbd rm` first moves the image to the trash. Removing it from the directory is the last step
     // of that move.
-    wait_until("the image has left the directory", Duration::from_secs(30), || {
+    wait_until("the image has left the directory", HANG, || {
         let mut listed = Command::new("rados");
         listed.arg("-c").arg(node.lab.conf()).args(["-p", &pool, "listomapkeys", "rbd_directory"]);
         let keys = String::from_utf8(listed.output().unwrap().stdout).unwrap();
@@ -93,9 +92,7 @@ fn an_image_that_hides_all_others_of_its_storage_is_named() {
         "{detail}"
     );
     let (_, end) = remedy.rsplit_once(": ").unwrap();
-    wait_until("Ceph has forgotten the killed client", Duration::from_secs(180), || {
-        paste(&node, end).code == 0
-    });
+    wait_until("Ceph has forgotten the killed client", HANG, || paste(&node, end).code == 0);
     assert_eq!(told(), None);
     // A new disk has reused the name.
     node.lab.rbd(&["create", "--size", "8M", &image(1)]);
@@ -150,10 +147,10 @@ fn settings_that_an_older_node_does_not_understand_are_named() {
 fn metrics_do_not_wait_for_a_node_that_does_not_answer() {
     let (node, vmid) = (healthy(), new_vmid());
     node.vm(vmid, "hookscript: local:snippets/rbd-preflight\n");
-    executable(&node.path("/peers/pve2"), "#!/bin/sh\nexec sleep 60\n");
+    executable(&node.path("/peers/pve2"), "#!/bin/sh\nexec sleep 1000\n");
     let ran = node.run(["check", "--all", "--prometheus", "--deadline", "3"]);
     assert!(ran.code == 0 && !ran.stdout.contains("target=\"pve2\""), "{ran:?}");
-    assert!(ran.took < Duration::from_secs(15), "{ran:?}");
+    assert!(ran.took < HANG, "{ran:?}");
 }
 
 #[test]
@@ -512,7 +509,6 @@ fn another_node_without_the_snippet_is_told_with_the_way_out() {
 #[test]
 fn a_cluster_that_does_not_answer_holds_nobody_up() {
     let node = Node::on(Lab::own(&[]));
-    node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 2\n");
     node.lab.pause("all");
     let ran = node.run(["doctor"]);
     assert_eq!(ran.code, 1, "{ran:?}");
@@ -520,6 +516,6 @@ fn a_cluster_that_does_not_answer_holds_nobody_up() {
         ran.stdout.lines().find(|line| line.starts_with("FAIL     storage:ceph-krbd")).unwrap();
     assert!(told.contains(": the Ceph cluster does not answer"), "{ran:?}");
     assert!(!ran.stdout.contains("caps:"), "{ran:?}");
-    assert!(ran.took < Duration::from_secs(8), "{ran:?}");
+    assert!(ran.took < HANG, "{ran:?}");
     node.lab.resume("all");
 }

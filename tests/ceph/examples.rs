@@ -2,13 +2,12 @@
 //! output conforms to `docs/*.schema.json`.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::{Lab, executable, wait_until};
+use crate::common::{HANG, Lab, executable, wait_until};
 use regex::Regex;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 const POOL: &str = "xds_kvm_dev_data";
 
@@ -48,7 +47,7 @@ fn broken_vm() -> Node {
         node.lab.rbd(&["feature", change, &image("disk-2"), "object-map,fast-diff"]);
     }
     node.lab.writer(&image("disk-0")).kill();
-    wait_until("the dead writer's watch is gone", Duration::from_secs(60), || {
+    wait_until("the dead writer's watch is gone", HANG, || {
         node.lab.rbd_json(&["status", &image("disk-0")])["watchers"]
             .as_array()
             .is_some_and(Vec::is_empty)

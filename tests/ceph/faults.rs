@@ -5,7 +5,7 @@
 
 use crate::common::fault::{Fault, Spoiled};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::wait_until;
+use crate::common::{HANG, wait_until};
 use serde_json::{Value, json};
 use std::process::Stdio;
 use std::sync::Mutex;
@@ -100,7 +100,7 @@ impl Case {
         let Some(run) = &self.undoes else { return hook() };
         let gone = || !self.watched(node);
         let undo = || {
-            wait_until("the watch of what was killed is dropped", Duration::from_secs(60), gone);
+            wait_until("the watch of what was killed is dropped", HANG, gone);
             node.run(["undo", run, "--yes"])
         };
         let mut ran = undo();
@@ -296,7 +296,7 @@ fn killed_while_it_breaks_a_dead_writers_lock() {
     let writer = node.lab.writer(&witness);
     let cases: Vec<Case> = (0..=BREAKS).map(|_| Case::new(&node, DEFAULT)).collect();
     all_at_once(&cases, |case| node.lab.writer(&case.spec).kill());
-    wait_until("the dead writers' watches are dropped", Duration::from_secs(60), || {
+    wait_until("the dead writers' watches are dropped", HANG, || {
         !cases.iter().any(|case| case.watched(&node))
     });
 

@@ -1,19 +1,15 @@
-//! `check --all` with many guests on a real Ceph: its output, speed and memory use.
+//! `check --all` with many guests on a real Ceph: its output and memory use.
 
 use crate::common::Lab;
 use crate::common::node::{Node, Ran};
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
 
 const GUESTS: usize = 200;
 /// The number of guests that are kept for the checks after the measurements.
 const FEWER: usize = 20;
 const DISKS: usize = 4;
 const FIRST: usize = 1000;
-/// The minimum speedup over running `rbd` by hand. On an idle machine, this build is 22 to 25 times
-/// as fast.
-const FASTER: f64 = 15.0;
 
 /// Returns a node with its own Ceph and `GUESTS` guests, each with `DISKS` images.
 fn fleet() -> Node {
@@ -59,18 +55,6 @@ fn map_others(node: &Node) {
     }
 }
 
-/// Returns the seconds per image for `rbd info`, `status` and `lock ls`, averaged over a sample.
-fn by_hand(node: &Node, sample: usize) -> f64 {
-    let began = Instant::now();
-    for at in 0..sample {
-        let image = format!("rbd/vm-{}-disk-0", FIRST + at * (GUESTS / sample));
-        for what in [&["info"][..], &["status"], &["lock", "ls"]] {
-            node.lab.rbd(&[what, &[image.as_str()]].concat());
-        }
-    }
-    began.elapsed().as_secs_f64() / sample as f64
-}
-
 /// Returns the peak resident memory of `check --all`, in MiB.
 fn peak_memory(node: &Node) -> u64 {
     let mut child =
@@ -91,21 +75,6 @@ fn json(ran: &Ran) -> serde_json::Value {
     serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
 }
 
-/// Returns the command's speedup over running `rbd` by hand on all images, measured back to back.
-/// Other tests run in parallel and may slow down either side, so a result below [`FASTER`] is
-/// measured again, up to three times in total.
-fn times_as_fast<const N: usize>(node: &Node, arguments: [&str; N]) -> f64 {
-    let mut best = 0.0_f64;
-    for _ in 0..3 {
-        let by_hand = by_hand(node, 10) * (GUESTS * DISKS) as f64;
-        best = best.max(by_hand / node.run(arguments).took.as_secs_f64());
-        if best >= FASTER {
-            break;
-        }
-    }
-    best
-}
-
 #[test]
 fn two_hundred_guests_are_told_right_at_once() {
     let node = fleet();
@@ -116,10 +85,8 @@ fn two_hundred_guests_are_told_right_at_once() {
     assert!(healthy.stdout.starts_with("200 guests: 200 ready\n"), "{}", healthy.stdout);
     let last = "\nDisks ready or repairable: 200 of 200 guests.\n";
     assert!(healthy.stdout.ends_with(last), "{}", healthy.stdout);
-    let ratio = times_as_fast(&node, ["check", "--all"]);
     let memory = peak_memory(&node);
-    println!("800 images: {:?}; ratio {ratio:.0}; {memory} MiB", healthy.took);
-    assert!(ratio >= FASTER, "only {ratio:.1} times as fast as rbd by hand");
+    println!("800 images: {:?}; {memory} MiB", healthy.took);
     assert!((1..=100).contains(&memory), "{memory} MiB");
 
     // Add a missing image, an unreadable config, an image that two guests share, and an orphaned
@@ -134,9 +101,6 @@ fn two_hundred_guests_are_told_right_at_once() {
     assert_eq!(planned.stdout.matches("\n# VM 1").count(), GUESTS - 1, "{}", planned.stdout);
     assert!(planned.stdout.contains("feature enable vm-1007-disk-0"), "{}", planned.stdout);
     assert!(planned.stderr.contains("7000"), "{}", planned.stderr);
-    let ratio = times_as_fast(&node, ["repair", "--all", "--dry-run"]);
-    println!("repair --all --dry-run: {:?}; ratio {ratio:.0}", planned.took);
-    assert!(ratio >= FASTER, "only {ratio:.1} times as fast as rbd by hand");
 
     // The remaining checks work just as well with fewer guests.
     for vmid in FIRST + FEWER..FIRST + GUESTS {

@@ -1,13 +1,41 @@
 //! The hook as Proxmox VE calls it: the real binary and the real snippet.
 
 use crate::ceph_facts::example;
-use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::{Lab, executable, wait_until};
+use crate::common::node::{DEFAULT, Node, PATIENT, Ran, new_vmid};
+use crate::common::{HANG, Lab, executable, wait_until};
+use rbd_preflight::flow::deadlines::RUN_LOCK_WAIT;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 fn hook(node: &Node, vmid: u32) -> Ran {
     node.run(["hook", &vmid.to_string(), "pre-start"])
+}
+
+/// Repeats a run until it `is_complete`. On a migration target and after a start or stop, the hook
+/// has a few seconds that no setting extends, and on a busy machine it may run out of them. Every
+/// run has to succeed, and the first one may be incomplete only if it was slow.
+fn until_complete(run: impl Fn() -> Ran, is_complete: impl Fn(&Ran) -> bool) -> Ran {
+    const SHORTEST_TIMEOUT: Duration = Duration::from_secs(1);
+    let mut runs = Vec::new();
+    wait_until("a run that has enough time", HANG, || {
+        let ran = run();
+        assert_eq!((ran.code, ran.stdout.as_str()), (0, ""), "{ran:?}");
+        let is_complete = is_complete(&ran);
+        if !is_complete {
+            assert!(ran.took >= SHORTEST_TIMEOUT || !runs.is_empty(), "{ran:?}");
+            println!("incomplete: {ran:?}");
+        }
+        runs.push(ran);
+        is_complete
+    });
+    runs.pop().unwrap()
+}
+
+/// Runs the hook as the target of a migration does.
+fn hook_on_target(node: &Node, vmid: u32) -> Ran {
+    let mut command = node.command(["hook", &vmid.to_string(), "pre-start"]);
+    command.env("PVE_MIGRATED_FROM", "pve2");
+    Ran::of(command)
 }
 
 #[test]
@@ -70,8 +98,10 @@ fn a_start_that_is_certain_to_fail_is_stopped_with_the_reason_unless_that_is_ign
 fn other_phases_do_nothing() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
     for phase in ["post-start", "pre-stop", "post-stop"] {
-        let ran = node.run(["hook", &vmid.to_string(), phase]);
-        assert_eq!((ran.code, ran.stdout.as_str(), ran.stderr.as_str()), (0, "", ""), "{phase}");
+        until_complete(
+            || node.run(["hook", &vmid.to_string(), phase]),
+            |ran| ran.stderr.is_empty(),
+        );
     }
     assert!(node.features(&spec).contains(&"journaling".to_owned()));
 }
@@ -176,14 +206,9 @@ fn a_migration_target_changes_nothing() {
     let (node, vmid, spec) = Node::with_vm("layering,exclusive-lock,journaling");
     let at = |n| node.path(&format!("/etc/pve/nodes/{n}/qemu-server/{vmid}.conf"));
     std::fs::rename(at("pve1"), at("pve2")).unwrap();
-    let mut command = node.command(["hook", &vmid.to_string(), "pre-start"]);
-    command.env("PVE_MIGRATED_FROM", "pve2");
-    let ran = Ran::of(command);
-    assert!(ran.code == 0 && ran.stdout.is_empty() && ran.took < Duration::from_secs(5), "{ran:?}");
-    assert!(
-        ran.stderr.contains("checking only") && ran.stderr.contains("journaling-on-krbd"),
-        "{ran:?}"
-    );
+    let has_checked = |ran: &Ran| ran.stderr.contains("journaling-on-krbd");
+    let ran = until_complete(|| hook_on_target(&node, vmid), has_checked);
+    assert!(ran.stderr.contains("checking only"), "{ran:?}");
     assert!(node.features(&spec).contains(&"journaling".to_owned()));
     assert!(node.journal().is_empty());
 }
@@ -436,7 +461,7 @@ fn one_wrong_line_is_named_in_the_task_log_and_the_others_hold() {
 fn nobody_has_to_listen() {
     let (node, vmid, _) = Node::with_vm(DEFAULT);
     let mut command = Command::new("bash");
-    let script = "set -o pipefail; exec 2> >(exec true); sleep 0.3; \"$0\" hook \"$1\" pre-start";
+    let script = "set -o pipefail; exec 2> >(exec true); wait $!; \"$0\" hook \"$1\" pre-start";
     command.args(["-c", script, TOOL, &vmid.to_string()]).env("RBD_PREFLIGHT_ROOT", node.path("/"));
     let ran = Ran::of(command);
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -468,14 +493,14 @@ fn after_a_stop_the_cloud_init_image_is_fixed_and_the_rest_is_left_to_the_next_s
     assert!(journaled(&cloudinit) && writer.alive());
     writer.stop();
 
-    let ran = stop();
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, ""), "{ran:?}");
-    assert!(!journaled(&cloudinit) && journaled(&data), "{ran:?}");
+    let ran = until_complete(stop, |_| !journaled(&cloudinit));
+    assert!(journaled(&data), "{ran:?}");
     // Repairs that do not fit into the few seconds after one stop are made after the next.
-    assert!(
-        (0..5).map(|_| stop()).any(|again| (again.code, again.stderr.as_str()) == (0, "")),
-        "nothing to do, nothing to say"
-    );
+    wait_until("nothing to do, nothing to say", HANG, || {
+        let again = stop();
+        assert_eq!(again.code, 0, "{again:?}");
+        again.stderr.is_empty()
+    });
 }
 
 /// Runs the real binary on real config files, with each of these guest locks.
@@ -524,7 +549,7 @@ fn a_left_over_lock_does_not_make_a_start_a_migration() {
     // A node that dies during a migration leaves the image's lock too. QEMU breaks it.
     writer.signal("KILL");
     let is_gone = || node.lab.rbd_json(&["status", &spec])["watchers"] == serde_json::json!([]);
-    wait_until("the watch is dropped", Duration::from_secs(90), is_gone);
+    wait_until("the watch is dropped", HANG, is_gone);
     let ran = hook("migrate", "qmstart");
     assert_eq!(ran.code, 0, "{ran:?}");
 }
@@ -587,17 +612,13 @@ fn a_migration_does_not_wait_for_a_dead_cluster() {
     let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\n"));
+    node.write("/etc/rbd-preflight/config.yaml", PATIENT);
     node.lab.pause("all");
-    let mut command = node.command(["hook", &vmid.to_string(), "pre-start"]);
-    command.env("PVE_MIGRATED_FROM", "pve2");
-    let ran = Ran::of(command);
-    node.lab.resume("all");
-    assert!(
-        ran.code == 0 && ran.stdout.is_empty() && ran.took < Duration::from_millis(5500),
-        "{ran:?}"
-    );
     // Two seconds are too short to conclude that the cluster is unreachable.
-    assert!(ran.stderr.contains("cluster-not-asked"), "{ran:?}");
+    let has_given_up = |ran: &Ran| ran.stderr.contains("cluster-not-asked");
+    let ran = until_complete(|| hook_on_target(&node, vmid), has_given_up);
+    node.lab.resume("all");
+    assert!(ran.took < HANG, "{ran:?}");
 }
 
 /// Returns a guest with `disks` librbd disks of the given size, all with invalid object maps.
@@ -628,7 +649,7 @@ fn after_a_stop_the_lock_is_not_held_for_a_rebuild() {
     let (node, vmid) = with_invalid_object_maps(6, "40G");
     let ran = node.run(["hook", &vmid.to_string(), "post-stop"]);
     assert_eq!(ran.code, 0, "{ran:?}");
-    assert!(ran.took < Duration::from_secs(7), "PVE's own limit is 10 s: {ran:?}");
+    assert!(node.journal().is_empty(), "a rebuild was begun: {ran:?}");
     for disk in 0..6 {
         let spec = format!("rbd/vm-{vmid}-disk-{disk}");
         assert!(
@@ -648,15 +669,11 @@ fn a_storage_that_is_off_is_left_alone() {
         &format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"),
         &format!("scsi1: away:vm-{vmid}-disk-1\n"),
     );
-    node.write(
-        "/etc/rbd-preflight/config.yaml",
-        "connect_timeout: 2\nstorages: { away: { mode: off } }\n",
-    );
+    node.write("/etc/rbd-preflight/config.yaml", "storages: { away: { mode: off } }\n");
     let ran = hook(&node, vmid);
     assert_eq!((ran.code, ran.stderr.lines().count()), (0, 1), "{ran:?}");
     assert!(ran.stderr.contains("1 RBD disk checked"), "{ran:?}");
-    let ignored =
-        "connect_timeout: 2\ndeadline: 8\nstorages: { away: { ignore: [cluster-unreachable] } }\n";
+    let ignored = "storages: { away: { ignore: [cluster-unreachable] } }\n";
     node.write("/etc/rbd-preflight/config.yaml", ignored);
     let ran = hook(&node, vmid);
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -674,8 +691,10 @@ fn rebuilds_that_do_not_fit_are_left_and_the_guest_starts() {
     assert_eq!(ran.code, 0, "{ran:?}");
     let left =
         (0..4).filter(|disk| !node.flags(&format!("rbd/vm-{vmid}-disk-{disk}")).is_empty()).count();
-    // Two rebuilds fit by the estimate. If they finish early, the time saved goes to the next one.
-    assert!((0..=2).contains(&left), "{left} left: {ran:?}");
+    // How many fit depends on the machine, but one is left only if the others have used its time.
+    let journal = node.journal();
+    let spent: u64 = journal.iter().filter_map(|record| record["duration_ms"].as_u64()).sum();
+    assert!(left == 0 || spent + 3000 >= 6900, "{left} left after {spent} ms: {ran:?}");
 }
 
 /// The rebuild is skipped: if its `rbd` had to be killed, the image would stay in use for longer
@@ -683,7 +702,7 @@ fn rebuilds_that_do_not_fit_are_left_and_the_guest_starts() {
 #[test]
 fn the_log_says_what_there_was_no_time_for() {
     let (node, vmid) = with_invalid_object_maps(1, "8M");
-    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 60\ndeadline: 20\n");
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 120\ndeadline: 120\n");
     let ran = hook(&node, vmid);
     assert_eq!(ran.code, 0, "{ran:?}");
     assert!(!node.flags(&format!("rbd/vm-{vmid}-disk-0")).is_empty(), "{ran:?}");
@@ -705,19 +724,26 @@ fn a_dead_watch_is_waited_for_although_a_change_is_withheld_for_it() {
         .stdout(Stdio::null());
     let mut watch = watch.spawn().unwrap();
     let watchers = || node.lab.rbd_json(&["status", &spec])["watchers"].as_array().unwrap().len();
-    wait_until("somebody watches", Duration::from_secs(60), || watchers() == 1);
+    wait_until("somebody watches", HANG, || watchers() == 1);
+    let said = node.path("/said");
+    let mut command = node.command(["hook", &vmid.to_string(), "pre-start"]);
+    let mut hook = command.stderr(std::fs::File::create(&said).unwrap()).spawn().unwrap();
+    let text = || std::fs::read_to_string(&said).unwrap();
+    // The client lives until the hook has seen its watch, which might expire before that.
+    wait_until("the hook waits or ends", HANG, || {
+        text().contains("checking again for") || hook.try_wait().unwrap().is_some()
+    });
     watch.kill().unwrap();
     watch.wait().unwrap();
-    let ran = node.run(["hook", &vmid.to_string(), "pre-start"]);
-    assert_eq!(ran.code, 0, "{ran:?}");
-    assert!(!node.features(&spec).contains(&"journaling".to_owned()), "{ran:?}");
+    assert_eq!(hook.wait().unwrap().code(), Some(0), "{}", text());
+    assert!(!node.features(&spec).contains(&"journaling".to_owned()), "{}", text());
 }
 
 /// The hook has seen a live writer and is waiting for it to disconnect. If the hook then cannot
 /// check again, for whatever reason, the guest must not start.
 #[test]
 fn a_writer_that_was_seen_and_not_seen_gone_stops_the_start() {
-    let settings = "watcher_grace: 9\ndeadline: 14\nconnect_timeout: 2\n";
+    let settings = "watcher_grace: 15\ndeadline: 25\n";
     let seen = |what: &str, act: &(dyn Fn(&Node, u32) + Sync), own: bool| {
         let node = if own { Node::on(Lab::own(&[])) } else { Node::new() };
         let vmid = new_vmid();
@@ -731,9 +757,7 @@ fn a_writer_that_was_seen_and_not_seen_gone_stops_the_start() {
         command.stderr(std::fs::File::create(&said).unwrap());
         let mut hook = command.spawn().unwrap();
         let text = || std::fs::read_to_string(&said).unwrap();
-        wait_until("it has seen the writer", Duration::from_secs(60), || {
-            text().contains("checking again for")
-        });
+        wait_until("it has seen the writer", HANG, || text().contains("checking again for"));
         act(&node, vmid);
         let code = hook.wait().unwrap().code();
         if own {
@@ -771,11 +795,13 @@ fn our_own_rebuild_keeps_no_guest_from_starting() {
     let mut repair =
         node.command(["repair", &vmid.to_string(), "--yes"]).stdout(Stdio::null()).spawn().unwrap();
     let watchers = || node.lab.rbd_json(&["status", &spec])["watchers"].as_array().unwrap().len();
-    wait_until("the rebuild is at work", Duration::from_secs(60), || watchers() == 1);
+    wait_until("the rebuild is at work", HANG, || watchers() == 1);
     let ran = hook(&node, vmid);
     let still = repair.try_wait().unwrap().is_none();
     repair.kill().unwrap();
     repair.wait().unwrap();
     assert!(still, "the rebuild was over before the hook: {ran:?}");
-    assert!(ran.code == 0 && ran.took < Duration::from_secs(20), "{ran:?}");
+    assert!(ran.code == 0 && !ran.stderr.contains("checking again for"), "{ran:?}");
+    let whole_wait = format!("waited {} s", RUN_LOCK_WAIT.as_secs());
+    assert!(!ran.stderr.contains(&whole_wait), "{ran:?}");
 }

@@ -2,12 +2,11 @@
 //! other than root could have tampered with.
 
 use crate::common::node::{Node, Ran, new_vmid};
-use crate::common::{executable, unique};
+use crate::common::{HANG, executable, unique};
 use rbd_preflight::base::plain::is_hidden;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 /// A directory with an `rbd` wrapper that logs each call and then runs the real `rbd`. The log has
 /// one argument per line and a blank line after each call.
@@ -335,7 +334,7 @@ fn a_config_as_large_as_pmxcfs_holds_does_no_harm() {
     {
         let ran = node.run(arguments);
         assert!([0, 3].contains(&ran.code), "{}: {:.2000}", ran.code, ran.stderr);
-        assert!(ran.took < Duration::from_secs(30), "took {:?}", ran.took);
+        assert!(ran.took < HANG, "took {:?}", ran.took);
         assert!(ran.stderr.len() < 64 << 10, "{} bytes in a task log", ran.stderr.len());
     }
 }

@@ -2,11 +2,10 @@
 //! have its key, and a guest that Ceph has not heard from may still have it.
 
 use crate::common::node::{DEFAULT, Node, Ran};
-use crate::common::{Lab, Writer, executable, succeed, tool, wait_until};
+use crate::common::{HANG, Lab, Writer, executable, succeed, tool, wait_until};
 use serde_json::Value;
 use std::io::BufRead as _;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 /// A storage that was switched from the user `vms` to `pve-shop`.
 const STORAGES: &str = "rbd: shop\n\tcontent images\n\tpool rbd\n\tusername pve-shop\n";
@@ -146,9 +145,7 @@ fn assert_the_watcher_is_no_other_client(nodes: &Nodes) {
         let told: Value = serde_json::from_str(&nodes.one.run(["keys", "--json"]).stdout).unwrap();
         told["storages"][0]["users"][0].clone()
     };
-    wait_until("the watcher is connected", Duration::from_secs(60), || {
-        new_user()["watchers"]["pve1"] == 1
-    });
+    wait_until("the watcher is connected", HANG, || new_user()["watchers"]["pve1"] == 1);
     let (user, text) = (new_user(), nodes.keys().stdout);
     watch.kill().unwrap();
     watch.wait().unwrap();
@@ -168,9 +165,7 @@ fn a_silent_guest_keeps_its_user_off_the_list_of_what_may_be_removed() {
     let writer: Writer = lab.writer_as("vms", &format!("rbd/{}", image(lab, 101)));
     let idle = [102, 103].map(|vmid| Opened::new(lab, "vms", &image(lab, vmid)));
     nodes.only_guest(102, "pve2");
-    wait_until("the clients are known", Duration::from_secs(60), || {
-        nodes.old_user()["state"]["state"] == "in-use"
-    });
+    wait_until("the clients are known", HANG, || nodes.old_user()["state"]["state"] == "in-use");
 
     assert_the_watcher_is_no_other_client(&nodes);
 
@@ -179,7 +174,7 @@ fn a_silent_guest_keeps_its_user_off_the_list_of_what_may_be_removed() {
         idle.iter().for_each(|guest| guest.signal(signal));
     };
     all("STOP");
-    wait_until("Ceph has forgotten the clients", Duration::from_secs(120), || {
+    wait_until("Ceph has forgotten the clients", HANG, || {
         let watchers =
             |vmid: u32| lab.rbd_json(&["status", &format!("vm-{vmid}-disk-0")])["watchers"].clone();
         let unwatched =

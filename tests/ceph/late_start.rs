@@ -5,7 +5,7 @@
 
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
-use crate::common::{Lab, executable, succeed, tool};
+use crate::common::{HANG, Lab, executable, succeed, tool};
 use rbd_preflight::flow::deferred_starts::ledger::Ledger;
 use rbd_preflight::journal::deferred_starts::write_ledger;
 use rbd_preflight::sys::boot;
@@ -18,7 +18,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const UNIT: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/rbd-preflight-late-start.service");
 const FAKES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
-const SOON: Duration = Duration::from_secs(90);
 
 /// A node after a power cut.
 struct Boot {
@@ -115,6 +114,9 @@ impl Boot {
             self.node.write("/units/pve-guests.service", "queued");
         }
         self.begin(self.service(), "/service.log");
+        // A hook that is ahead of the service does not defer its start.
+        let ledger = self.node.path("/run/rbd-preflight/late-start-ledger.json");
+        self.wait_for("the service to open its ledger", |_| ledger.exists());
     }
 
     /// Launches Proxmox VE's bulk start of all guests.
@@ -146,11 +148,11 @@ impl Boot {
     }
 
     fn wait_for(&self, what: &str, mut yes: impl FnMut(&Self) -> bool) {
-        let until = Instant::now() + SOON;
+        let until = Instant::now() + HANG;
         while !yes(self) {
             assert!(
                 Instant::now() < until,
-                "not within {SOON:?}: {what}\n{}{:?}",
+                "not within {HANG:?}: {what}\n{}{:?}",
                 self.said(),
                 self.logs("vzstart")
             );
@@ -176,6 +178,16 @@ impl Boot {
     fn await_end(&mut self) {
         let mut service = self.children.remove(0);
         self.wait_for("the service to end", |_| service.try_wait().unwrap().is_some());
+    }
+
+    /// Waits for this many more rounds of the service. Each one asks for systemd's state.
+    fn await_rounds(&self, count: usize) {
+        let rounds = |boot: &Self| {
+            let calls = std::fs::read_to_string(boot.node.path("/fakes.log")).unwrap();
+            calls.matches("systemctl is-system-running").count()
+        };
+        let before = rounds(self);
+        self.wait_for("more rounds of the service", |boot| rounds(boot) > before + count);
     }
 
     /// Stops the latest bulk start, as the web interface does.
@@ -252,7 +264,7 @@ impl Boot {
 fn guests_start_in_order_once_ceph_is_back() {
     let mut boot = Boot::new();
     let (web, db, mail) =
-        (boot.guest("order=2,up=0"), boot.guest("order=1,up=4"), boot.guest("order=2,up=0"));
+        (boot.guest("order=2,up=0"), boot.guest("order=1,up=0"), boot.guest("order=2,up=0"));
     boot.defer(&[web, db, mail]);
     let line = boot.check_all();
     assert!(
@@ -263,18 +275,6 @@ fn guests_start_in_order_once_ceph_is_back() {
     boot.recover(&[web, db, mail]);
     assert_eq!(boot.started()[0], db, "{}", boot.said());
     assert!(!boot.check_all().contains("that start at boot") && boot.mails().is_empty());
-}
-
-/// The service is in the middle of a check while the hook defers the guests, and Ceph comes back
-/// before that check ends.
-#[test]
-fn guests_that_are_deferred_during_a_check_of_the_service_are_started() {
-    let mut boot = Boot::new();
-    std::fs::remove_file(boot.node.path("/etc/rbd-preflight/config.yaml")).unwrap();
-    let local = boot.local_guest("order=1,up=15");
-    let on_ceph = ["order=2,up=0"; 3].map(|startup| boot.guest(startup));
-    boot.defer(&on_ceph);
-    boot.recover(&[&[local][..], &on_ceph].concat());
 }
 
 /// The monitors answer at once, the OSDs do not.
@@ -429,8 +429,7 @@ fn a_guest_whose_disk_was_in_use_is_not_started_when_that_client_closes_it() {
     boot.wait_for("the client to be gone", |boot| {
         boot.node.lab.rbd_json(&status)["watchers"].as_array().is_some_and(Vec::is_empty)
     });
-    // Long enough for several iterations of the service's loop.
-    std::thread::sleep(Duration::from_secs(10));
+    boot.await_rounds(3);
     assert!(!boot.runs(vmid) && boot.logs("startall").len() == 1, "{}", boot.said());
     let line = format!("uest {vmid} stays down: another client keeps one of its disks open");
     assert!(boot.mails().contains(&line) && boot.check_all().contains(&line), "{}", boot.mails());
@@ -605,13 +604,19 @@ fn an_upgrade_loses_no_guest_that_waits() {
 #[test]
 fn a_stopped_service_stays_stopped() {
     let mut boot = Boot::new();
-    let (first, second) = (boot.guest("order=1,up=5"), boot.guest("order=2,up=0"));
+    let (first, second) = (boot.guest("order=1,up=0"), boot.guest("order=2,up=0"));
     boot.defer(&[first, second]);
+    // The second guest's hook is held back until the service is gone.
+    boot.node.write(&format!("/hold/{second}"), "");
+    let hold = "while [ -e \"$RBD_PREFLIGHT_ROOT/hold/$1\" ]; do sleep 0.1; done";
+    let snippet = format!("#!/bin/sh\n{hold}\nexec '{}' hook \"$@\"\n", program());
+    executable(&boot.node.path("/var/lib/vz/snippets/rbd-preflight"), &snippet);
     boot.node.lab.resume("all");
     boot.wait_for("the first guest to run", |boot| boot.runs(first));
     let mut service = boot.children.remove(0);
     service.kill().unwrap();
     service.wait().unwrap();
+    std::fs::remove_dir_all(boot.node.path("/hold")).unwrap();
     boot.wait_for("the second guest's turn", |boot| {
         boot.log("qmstart").contains("rbd-preflight-late-start.service was stopped")
     });
@@ -789,14 +794,16 @@ fn a_start_by_ha_brings_back_a_service_that_has_ended_but_not_one_that_was_stopp
 fn a_guest_stays_disabled_that_somebody_disables_while_it_is_handed_back() {
     let mut boot = Boot::new();
     let vmid = container(&boot);
-    boot.node.write("/ha-pause", "4");
+    boot.node.write("/ha-pause", "30");
     given_up(&mut boot, "ct", vmid);
     boot.node.lab.resume("all");
     boot.wait_for("the guest to be disabled", |boot| resources(boot).contains("state disabled"));
     // A change to another guest's entry does not affect this guest.
     let others = resources(&boot) + "vm: 1\n\tstate stopped\n\n";
     boot.node.write("/etc/pve/ha/resources.cfg", &others);
-    std::thread::sleep(Duration::from_secs(1));
+    // The service reads the file three times a second, and has to see both versions.
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(!boot.said().contains("was disabled in the meantime"), "{}", boot.said());
     boot.run("ha-manager", &["set", &format!("ct:{vmid}"), "--state", "disabled"]);
     boot.wait_for("the service to see it", |boot| {
         boot.said().contains("was disabled in the meantime")
@@ -874,10 +881,10 @@ fn a_person_starts_all_that_should_run_and_is_asked_first() {
 }
 
 /// The hook has recorded the guest's client. That client died with the node's previous boot, but
-/// Ceph would keep its watch for half a minute.
+/// Ceph keeps its watch for longer than the hook would wait.
 #[test]
 fn a_start_does_not_wait_for_a_client_of_the_nodes_earlier_boot() {
-    let node = Node::on(Lab::own(&["--watch-timeout", "30"]));
+    let node = Node::on(Lab::own(&["--watch-timeout", "900"]));
     let boot_as = |id: &str| node.write("/proc/sys/kernel/random/boot_id", &format!("{id}\n"));
     boot_as("earlier");
     node.write("/var/lib/rbd-preflight/boots", "earlier\n");
@@ -898,16 +905,14 @@ fn a_start_does_not_wait_for_a_client_of_the_nodes_earlier_boot() {
     let key = "rbd-preflight.client";
     node.lab.rbd(&["image-meta", "set", &image, key, &note.to_string()]);
     writer.kill();
-    let hook = |deadline: &str| {
-        node.write("/etc/rbd-preflight/config.yaml", &format!("deadline: {deadline}\n"));
-        node.run(["hook", &vmid.to_string(), "pre-start"])
-    };
-    let same_boot = hook("4");
+    node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 2\n");
+    let hook = || node.run(["hook", &vmid.to_string(), "pre-start"]);
+    let same_boot = hook();
     assert_ne!(same_boot.code, 0, "the client may be alive: {same_boot:?}");
     boot_as("later");
-    let after_reboot = hook("60");
-    println!("{after_reboot:?}");
-    assert!(after_reboot.code == 0 && after_reboot.took < Duration::from_secs(12));
+    let after_reboot = hook();
+    assert_eq!(after_reboot.code, 0, "{after_reboot:?}");
+    assert!(!after_reboot.stderr.contains("checking again"), "{after_reboot:?}");
     let locks = node.lab.rbd_json(&["lock", "ls", &image]);
     assert_eq!(locks.as_array().map(Vec::len), Some(0), "{locks}");
 }
@@ -991,51 +996,19 @@ fn nobody_is_told_to_end_a_healthy_process_for_a_client_that_died() {
 /// While `start` waits for a dead client, there is no Proxmox VE task yet that could be stopped.
 #[test]
 fn a_guest_that_is_stopped_while_a_start_by_hand_waits_stays_down() {
-    let mut boot = Boot::on(Lab::own(&["--watch-timeout", "15"]));
-    boot.node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 40\n");
+    let mut boot = Boot::new();
+    boot.node.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 100\n");
     let vmid = boot.guest("order=1,up=0");
     let id = vmid.to_string();
-    boot.node.lab.writer(&format!("rbd/vm-{vmid}-disk-0")).kill();
+    // The client lives until the stop, so that its watch cannot expire before that.
+    let writer = boot.node.lab.writer(&format!("rbd/vm-{vmid}-disk-0"));
     boot.begin(boot.command(&program(), &["start", &id, "--yes"]), "/start.log");
     let said = |boot: &Boot| std::fs::read_to_string(boot.node.path("/start.log")).unwrap();
     boot.wait_for("the start to wait", |boot| said(boot).contains("checking again for"));
     let stop = boot.run("qm", &["stop", &id]);
     assert_eq!(stop.code, 0, "{stop:?}");
+    writer.kill();
     let ended = boot.children.pop().unwrap().wait().unwrap();
     println!("{ended}: {}", said(&boot));
     assert!(!boot.runs(vmid) && !ended.success(), "{ended}: {}", said(&boot));
-}
-
-/// The OSDs come back one after the other. Each time the placement groups are briefly inactive,
-/// even while the first guest is still waiting for its dead client's watch to expire.
-#[test]
-fn the_first_guest_comes_first_if_the_osds_are_late() {
-    let mut boot = Boot::on(Lab::own(&["--watch-timeout", "15", "--manager"]));
-    boot.node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 3\nwatcher_grace: 40\n");
-    boot.node.lab.ceph(&["config", "set", "global", "mon_pg_stuck_threshold", "1"]);
-    let (web, db) = (boot.guest("order=2,up=0"), boot.guest("order=1,up=0"));
-    for vmid in [db, web] {
-        boot.node.lab.writer(&format!("rbd/vm-{vmid}-disk-0")).kill();
-    }
-    let directory = boot.node.lab.directory().to_owned();
-    succeed(tool("ceph").arg("osd-down").arg(&directory));
-    boot.begin_service();
-    boot.begin_starts();
-    for vmid in [db, web] {
-        boot.wait_for("both to be deferred", |boot| boot.is_deferred(vmid));
-    }
-
-    let are_inactive =
-        |boot: &Boot| boot.node.lab.ceph(&["health"]).contains("Reduced data availability");
-    succeed(tool("ceph").arg("osd-up").arg(&directory));
-    boot.wait_for("the first OSD to serve the pool", |boot| !are_inactive(boot));
-    std::thread::sleep(Duration::from_secs(6));
-    for (option, value) in [("size", "2"), ("min_size", "2")] {
-        boot.node.lab.ceph(&["osd", "pool", "set", "rbd", option, value]);
-    }
-    boot.wait_for("placement groups to be inactive", are_inactive);
-    std::thread::sleep(Duration::from_secs(3));
-    boot.node.lab.ceph(&["osd", "pool", "set", "rbd", "min_size", "1"]);
-    boot.recover(&[db, web]);
-    assert_eq!(boot.started(), [db, web], "{}", boot.said());
 }

@@ -3,7 +3,7 @@
 //! RBD_PREFLIGHT_LEAVE_LAYOUTS=N repeats this with N random layouts.
 
 use crate::common::node::{DEFAULT, Node, Ran};
-use crate::common::{Lab, executable, succeed, wait_until};
+use crate::common::{HANG, Lab, executable, succeed, wait_until};
 use crate::examples::{assert_shown, faults};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -17,8 +17,6 @@ const LAB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab");
 const BINARY: &str = env!("CARGO_BIN_EXE_rbd-preflight");
 const HOSTS: [&str; 3] = ["pve1", "pve2", "pve3"];
 const COROSYNC: &str = "/etc/pve/corosync.conf";
-/// Long enough for the placement groups to peer again on a busy machine.
-const LONG: Duration = Duration::from_secs(120);
 
 /// How long a write may take on a busy machine while a node comes back: a monitor that rejoins
 /// delays the placement groups that are peering.
@@ -148,7 +146,7 @@ impl Cluster {
 
     /// Waits until every placement group of these pools is in a stable state.
     fn settle(&self, pools: &[&str]) {
-        wait_until("the placement groups are settled", LONG, || {
+        wait_until("the placement groups are settled", HANG, || {
             let stats = self.one.lab.ceph(&["pg", "dump", "pgs_brief", "--format", "json"]);
             let stats: Value = serde_json::from_str(&stats).unwrap();
             let numbers = self.one.lab.ceph(&["osd", "lspools", "--format", "json"]);
@@ -415,7 +413,7 @@ fn assert_named_freeze(cluster: &Cluster, guests: &mut Guests, host: &str, conte
     order.iter().for_each(|kind| cluster.lab(&["host-down", host, kind]));
     guests.waiting("write");
     let what = format!("the guests that were not named write on; {context}");
-    wait_until(&what, LONG, || guests.waiting("").is_subset(&named));
+    wait_until(&what, HANG, || guests.waiting("").is_subset(&named));
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(guests.waiting(""), named, "who was named does not write; {context}");
     eprintln!("{title}: {} of {} froze", named.len(), guests.all.len());
@@ -426,7 +424,7 @@ fn recover(cluster: &Cluster, mut guests: Guests, hosts: &[&str]) {
     for host in hosts {
         cluster.lab(&["host-up", host]);
     }
-    wait_until("all write again", LONG, || guests.waiting("").is_empty());
+    wait_until("all write again", HANG, || guests.waiting("").is_empty());
     for (vmid, _) in &guests.all {
         for node in HOSTS {
             let _ = std::fs::remove_file(
@@ -617,14 +615,14 @@ fn a_node_is_needed_for_more_than_the_ceph_of_proxmox_ve() {
         json!({ "prefix": "fs new", "fs_name": "shared", "metadata": "names", "data": "files" }),
     ]);
     let servers = |states: &str| {
-        wait_until(states, LONG, || cluster.one.lab.ceph(&["mds", "stat"]).contains(states));
+        wait_until(states, HANG, || cluster.one.lab.ceph(&["mds", "stat"]).contains(states));
     };
     servers("up:active} 1 up:standby");
     cluster.settle(&["files", "names"]);
     assert_eq!(cluster.leave("pve2").1, 0);
     cluster.lab(&["host-down", "pve1", "mds"]);
     servers("=b=up:active}");
-    wait_until("the file system is whole", LONG, || {
+    wait_until("the file system is whole", HANG, || {
         !cluster.one.lab.ceph(&["mds", "stat"]).contains("standby")
     });
     let said = cluster.leave("pve2");
@@ -651,7 +649,7 @@ fn nodes_that_would_reboot_at_once_go_one_after_another() {
     let cluster = three_nodes("pve1=mon,osd pve2=mon,osd pve3=mon,osd");
     let mut writing = Writing::begin(&cluster.one.lab, "three/vm-101-disk-0");
     let settle = || {
-        wait_until("all daemons are back", LONG, || {
+        wait_until("all daemons are back", HANG, || {
             let status: Value =
                 serde_json::from_str(&cluster.one.lab.ceph(&["status", "--format", "json"]))
                     .unwrap();

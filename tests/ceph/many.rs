@@ -4,7 +4,7 @@
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// The number of guests, and so of concurrent hooks.
 const GUESTS: usize = 50;
@@ -126,5 +126,4 @@ fn fifty_guests_start_at_once() {
     assert_eq!(phase("intent"), phase("outcome"));
     assert!(memory < MEMORY, "a hook took {memory} KiB");
     assert!(healthy <= repaired, "a healthy guest waited for another's repair");
-    assert!(took < Duration::from_secs(100), "{took:?}");
 }

@@ -2,11 +2,10 @@
 //! node's dead kernel client is made up; tests/kernel/before_hook.rs has a real one.
 
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
-use crate::common::{Lab, executable, wait_until};
+use crate::common::{HANG, Lab, executable, wait_until};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::process::Stdio;
-use std::time::Duration;
 
 const OPTION: &str = "conf_rbd_default_map_options";
 const NOTE: &str = "rbd-preflight.map-options";
@@ -120,7 +119,7 @@ fn the_lock_of_a_client_that_may_be_alive_is_neither_taken_nor_in_the_way() {
     let guest = Stopped::vm().beside_a_dead_client();
     let lab = &guest.node.lab;
     lab.writer(&guest.image).kill();
-    wait_until("its watch is gone", Duration::from_secs(120), || {
+    wait_until("its watch is gone", HANG, || {
         lab.rbd(&["status", &guest.image]).contains("Watchers: none")
     });
     let lock = lab.rbd(&["lock", "ls", &guest.image]);
@@ -334,7 +333,7 @@ fn held_before_its_write(guest: &Stopped, kills: bool, meanwhile: impl FnOnce())
     let lock = Flock::lock(file, FlockArg::LockExclusive).unwrap();
     let mut command = guest.node.command(["hook", &guest.vmid.to_string(), "post-stop"]);
     let mut hook = command.stderr(Stdio::null()).spawn().unwrap();
-    wait_until("the hook has opened its journal's directory", Duration::from_secs(60), || {
+    wait_until("the hook has opened its journal's directory", HANG, || {
         let files = std::fs::read_dir(format!("/proc/{}/fd", hook.id())).unwrap().flatten();
         files.filter_map(|file| file.path().read_link().ok()).any(|open| open == directory)
     });

@@ -2,12 +2,9 @@
 //! start that would succeed without it, or that a repair could save.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::{Lab, wait_until};
+use crate::common::{HANG, Lab, wait_until};
 use std::process::{Child, Stdio};
 use std::time::Duration;
-
-/// Long enough for a slow, busy machine.
-const SOON: Duration = Duration::from_secs(60);
 
 fn hook_begins(node: &Node, vmid: u32) -> Child {
     let mut command = node.command(["hook", &vmid.to_string(), "pre-start"]);
@@ -42,7 +39,7 @@ fn a_repair_waits_for_quorum_that_is_away_for_a_moment() {
         Node::with_vm_on("ceph-krbd", "rbd", "layering,exclusive-lock,journaling");
     set_quorum(&node, false);
     let mut hook = hook_begins(&node, vmid);
-    wait_until("it waits", SOON, || {
+    wait_until("it waits", HANG, || {
         said(&node).contains("checking again for") || hook.try_wait().unwrap().is_some()
     });
     set_quorum(&node, true);
@@ -84,7 +81,7 @@ fn a_dead_client_is_not_held_against_a_start_while_nobody_can_say_whether_it_is_
     );
     drop(node.lab.writer(&spec));
     let mut hook = hook_begins(&node, vmid);
-    wait_until("it waits", SOON, || said(&node).contains("checking again for"));
+    wait_until("it waits", HANG, || said(&node).contains("checking again for"));
     assert!(said(&node).contains("in-use-elsewhere"), "{}", said(&node));
     node.lab.pause("osd");
     std::thread::sleep(Duration::from_secs(20));

@@ -1,8 +1,8 @@
 //! An image is identified by its cluster, pool, namespace and ID. An image that has the same name
 //! elsewhere, or had it earlier, is a different one. These tests use a real Ceph.
 
-use crate::common::Lab;
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
+use crate::common::{HANG, Lab};
 use serde_json::{Value, json};
 
 fn repair(node: &Node, vmid: u32) -> Ran {
@@ -224,9 +224,7 @@ fn a_node_that_is_on_the_blocklist_as_a_whole_is_told_so() {
         format!("error opening image {image}: (108) Cannot send after transport endpoint shutdown");
     assert!(said.contains(&expected), "{said}");
     node.lab.ceph(&["osd", "blocklist", "rm", "127.0.0.1:0/0"]);
-    crate::common::wait_until(
-        "the node is let in again",
-        std::time::Duration::from_secs(20),
-        || node.run(["check", &vmid.to_string()]).code == 0,
-    );
+    crate::common::wait_until("the node is let in again", HANG, || {
+        node.run(["check", &vmid.to_string()]).code == 0
+    });
 }

@@ -2,10 +2,9 @@
 
 use crate::common::fault::{Fault, Spoiled};
 use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
-use crate::common::{executable, succeed, tool, wait_until};
+use crate::common::{HANG, executable, succeed, tool, wait_until};
 use crate::unfinished::{all_there, endless_rebuilds, start, start_by, with_invalid_map};
 use std::process::Command;
-use std::time::Duration;
 
 /// Returns a node pve2 to which this guest of pve1 has been moved.
 fn moved(node: &Node, vmid: u32) -> Node {
@@ -137,7 +136,7 @@ fn a_rebuild_on_another_node_keeps_no_guest_from_starting() {
     let mut repair = node.command(["repair", &vmid.to_string(), "--yes"]);
     let mut repair = repair.env("PATH", endless_rebuilds(&node)).spawn().unwrap();
     let watchers = || node.lab.rbd_json(&["status", &spec])["watchers"].as_array().unwrap().len();
-    wait_until("the rebuild is marked", Duration::from_secs(90), || marks(&node, &spec).len() == 1);
+    wait_until("the rebuild is marked", HANG, || marks(&node, &spec).len() == 1);
     let other = moved(&node, vmid);
     let ran = hook(&other, vmid);
     let still = repair.try_wait().unwrap().is_none();
@@ -150,7 +149,7 @@ fn a_rebuild_on_another_node_keeps_no_guest_from_starting() {
     );
     assert!(!ran.stderr.contains("end its process"), "{ran:#?}");
     // The metadata entry of a dead run does not excuse another client's watch.
-    wait_until("Ceph has forgotten the rebuild", Duration::from_secs(60), || watchers() == 0);
+    wait_until("Ceph has forgotten the rebuild", HANG, || watchers() == 0);
     let writer = node.lab.writer(&spec);
     other.write("/etc/rbd-preflight/config.yaml", "watcher_grace: 1\n");
     assert_eq!(hook(&other, vmid).code, 4);

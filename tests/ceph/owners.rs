@@ -1,14 +1,11 @@
 //! Whether a lock's owner is alive, judged by everything that a real Ceph shows about it.
 
 use crate::common::node::{DEFAULT, Node, new_vmid};
-use crate::common::{Lab, Writer, executable, wait_until};
+use crate::common::{HANG, Lab, Writer, executable, wait_until};
 use crate::repair::{TWO_IMAGES, assert_owner_is_left_alone};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::time::Duration;
-
-const LONG: Duration = Duration::from_secs(90);
 
 /// What `check` reads about the owner of the lock of a guest's first disk.
 fn owner(node: &Node, vmid: u32) -> Value {
@@ -25,13 +22,13 @@ fn is_watched(node: &Node, spec: &str) -> bool {
 /// Suspends the client until Ceph has dropped its watch.
 fn lose(node: &Node, spec: &str, writer: &Writer) {
     writer.signal("STOP");
-    wait_until("the writer's watch is dropped", LONG, || !is_watched(node, spec));
+    wait_until("the writer's watch is dropped", HANG, || !is_watched(node, spec));
 }
 
 /// Resumes the client, and waits until it watches the image again.
 fn bring_back(node: &Node, spec: &str, writer: &Writer) {
     writer.signal("CONT");
-    wait_until("the writer watches again", LONG, || is_watched(node, spec));
+    wait_until("the writer watches again", HANG, || is_watched(node, spec));
     assert!(writer.alive());
 }
 

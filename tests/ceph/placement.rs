@@ -3,7 +3,7 @@
 
 use crate::advice::{paste, run_all};
 use crate::common::node::{DEFAULT, Node, Ran, alarms, codes, finding, new_vmid};
-use crate::common::{Lab, link, succeed, tool, unique, wait_until};
+use crate::common::{HANG, Lab, link, succeed, tool, unique, wait_until};
 use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
@@ -37,7 +37,7 @@ fn why_stopped(report: &Value, code: &str) -> (String, String) {
 /// Returns the first report that is not `ready`. The OSDs take a moment to learn of a change.
 fn check_once_stopped(node: &Node, vmid: u32) -> Value {
     let mut report = Value::Null;
-    wait_until("the OSDs have heard of it", Duration::from_secs(60), || {
+    wait_until("the OSDs have heard of it", HANG, || {
         report = node.check(vmid);
         report["verdict"] != "ready"
     });
@@ -128,10 +128,10 @@ fn an_image_that_waits_for_one_osd_says_for_which() {
     node.vm(later, &format!("scsi0: ceph-librbd:vm-{later}-disk-0,size=8M\n"));
     ["pve2", "pve3"].iter().for_each(|name| host("host-up", name));
     let is_up = || ceph("osd stat").contains("3 up");
-    wait_until("all OSDs are up", Duration::from_secs(60), is_up);
+    wait_until("all OSDs are up", HANG, is_up);
     host("host-down", "pve1");
     let is_reported = || ceph("health detail").contains("OBJECT_UNFOUND");
-    wait_until("the manager reports it", Duration::from_secs(60), is_reported);
+    wait_until("the manager reports it", HANG, is_reported);
     let report = node.check(later);
     let (summary, _) = why_stopped(&report, "osds-silent");
     assert!(summary.contains("is missing until osd.0 on pve1 is back"), "{summary}");
@@ -139,7 +139,7 @@ fn an_image_that_waits_for_one_osd_says_for_which() {
     assert!(text.contains("Never run `mark_unfound_lost` before"), "{text}");
     host("host-up", "pve1");
     let is_ready = || node.check(later)["verdict"] == "ready";
-    wait_until("the OSD is back", Duration::from_secs(60), is_ready);
+    wait_until("the OSD is back", HANG, is_ready);
 }
 
 /// A primary OSD serves reads without its replicas for 16 s, as by default, not for five minutes.
@@ -158,7 +158,7 @@ fn kill_replica(node: &Node, vmid: u32) -> (Value, String) {
     succeed(Command::new("kill").args(["-KILL", pid.unwrap().split_whitespace().next().unwrap()]));
     let mut report = Value::Null;
     // Until then, the image may only wait for an object in another group.
-    wait_until("the primary's lease has run out", Duration::from_secs(120), || {
+    wait_until("the primary's lease has run out", HANG, || {
         report = node.check(vmid);
         report.to_string().contains(&format!("{object} is in placement group"))
     });
@@ -175,7 +175,7 @@ fn kill_replica(node: &Node, vmid: u32) -> (Value, String) {
 fn assert_cured_by(node: &Node, vmid: u32, line: &str) {
     assert_eq!(paste(node, line).code, 0, "{line}");
     let is_ready = || node.check(vmid)["verdict"] == "ready";
-    wait_until("the other OSDs have taken over", Duration::from_secs(120), is_ready);
+    wait_until("the other OSDs have taken over", HANG, is_ready);
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn groups_that_the_osds_refuse_are_one_finding_and_a_higher_limit_helps() {
     node.assert_healthy(vmid);
     ceph("osd out 2");
     let wait_for = |question: &str, answer: &str| {
-        wait_until(answer, Duration::from_secs(180), || ceph(question).contains(answer));
+        wait_until(answer, HANG, || ceph(question).contains(answer));
     };
     let assert_one_finding = || {
         let report = node.check(vmid);
@@ -265,5 +265,5 @@ fn groups_that_the_osds_refuse_are_one_finding_and_a_higher_limit_helps() {
     println!("{}\n{found:#}", ceph("health detail"));
     run_all(&node, &found);
     let is_ready = || node.check(vmid)["verdict"] == "ready";
-    wait_until("the groups are active", Duration::from_secs(120), is_ready);
+    wait_until("the groups are active", HANG, is_ready);
 }

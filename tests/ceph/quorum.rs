@@ -2,7 +2,7 @@
 //! These tests lose quorum while a run waits for a lock, on every path that leads to a change.
 
 use crate::common::node::{Node, Ran, new_vmid};
-use crate::common::wait_until;
+use crate::common::{HANG, wait_until};
 use rbd_preflight::facts::run_id::LockHolder;
 use rbd_preflight::journal::run_lock::{LockName, RunLock};
 use rbd_preflight::rbd::identity::ImageIdentity;
@@ -13,8 +13,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 const FAKES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
-/// Long enough for a slow, busy machine. A run waits up to 20 s for the lock.
-const SOON: Duration = Duration::from_secs(60);
 
 /// Returns a node with a guest that starts at boot, and the guest's image, which needs a repair.
 fn node() -> (Node, u32, String) {
@@ -84,7 +82,7 @@ fn quorum_that_is_lost_while_an_images_lock_is_waited_for_changes_nothing() {
         let lock = image_lock(&node, &spec);
         let file = lock_file(&node);
         let child = spawned(&node, arguments);
-        wait_until(&format!("{arguments:?} waits for the lock"), SOON, || has_open(&child, &file));
+        wait_until(&format!("{arguments:?} waits for the lock"), HANG, || has_open(&child, &file));
         set_quorum(&node, 0);
         drop(lock);
         let ended = child.wait_with_output().unwrap();
@@ -120,7 +118,7 @@ fn quorum_that_is_lost_while_the_lock_of_ceph_conf_is_waited_for_changes_nothing
         use std::os::unix::fs::MetadataExt;
         std::fs::metadata(&lock).is_ok_and(|lock| lock.mtime() == 0)
     };
-    wait_until("it waits for the lock", SOON, asked);
+    wait_until("it waits for the lock", HANG, asked);
     set_quorum(&node, 0);
     std::fs::remove_dir(&lock).unwrap();
     let ended = child.wait_with_output().unwrap();

@@ -3,14 +3,10 @@
 
 use super::advice::paste;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
-use crate::common::{Lab, wait_until};
+use crate::common::{HANG, Lab, wait_until};
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, ChildStderr, Command, Stdio};
-use std::time::{Duration, Instant};
-
-/// The timeout for steps that must not hang, long enough for a slow, busy machine.
-const LONG: Duration = Duration::from_secs(120);
 
 fn config(vmid: u32) -> String {
     format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf")
@@ -182,7 +178,7 @@ fn a_full_pool_is_what_hangs_the_start_and_is_said_so() {
         }
     };
     ratios([("backfillfull", "0.0002"), ("nearfull", "0.0001"), ("full", "0.0003")]);
-    wait_until("the pool is full", LONG, || node.lab.ceph(&["health"]).contains("pool(s) full"));
+    wait_until("the pool is full", HANG, || node.lab.ceph(&["health"]).contains("pool(s) full"));
 
     let report = node.check(vmid);
     let full = finding(&report, "cluster-full");
@@ -221,13 +217,13 @@ fn a_full_pool_is_what_hangs_the_start_and_is_said_so() {
     assert!(ran.stderr.contains("cluster-full, ignored by the settings"), "{ran:?}");
 
     node.vm(vmid, &format!("scsi0: ceph-librbd:{image}\n"));
-    node.write("/etc/rbd-preflight/config.yaml", "deadline: 120\n");
+    node.write("/etc/rbd-preflight/config.yaml", "deadline: 3600\n");
     let waiting = WaitingHook::begin(&node, vmid);
     ratios([("full", "0.95"), ("backfillfull", "0.9"), ("nearfull", "0.85")]);
-    wait_until("what was being opened is", LONG, || {
+    wait_until("what was being opened is", HANG, || {
         opening.try_wait().unwrap().is_some_and(|status| status.success())
     });
-    wait_until("the pool has room", LONG, || !node.lab.ceph(&["health"]).contains("pool(s) full"));
+    wait_until("the pool has room", HANG, || !node.lab.ceph(&["health"]).contains("pool(s) full"));
     waiting.assert_continues();
     node.assert_healthy(vmid);
 }
@@ -250,14 +246,14 @@ impl WaitingHook {
         Self { hook, says }
     }
 
-    /// Asserts that the hook lets the start continue within 10 s. Call it once the problem is gone.
+    /// Asserts that the hook lets the start continue long before a deadline of an hour.
+    /// Call it once the problem is gone.
     fn assert_continues(mut self) {
-        let begun = Instant::now();
+        wait_until("the hook ends", HANG, || self.hook.try_wait().unwrap().is_some());
         let code = self.hook.wait().unwrap().code();
         let mut said = String::new();
         self.says.read_to_string(&mut said).unwrap();
         assert_eq!(code, Some(0), "{said}");
-        assert!(begun.elapsed() < Duration::from_secs(10), "{:?}: {said}", begun.elapsed());
     }
 }
 
@@ -268,7 +264,7 @@ fn a_start_continues_once_the_placement_groups_are_active_again() {
     let vmid = new_vmid();
     node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
     node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
-    node.write("/etc/rbd-preflight/config.yaml", "deadline: 300\n");
+    node.write("/etc/rbd-preflight/config.yaml", "deadline: 3600\n");
     node.assert_healthy(vmid);
     let pool_set = |option, value| node.lab.ceph(&["osd", "pool", "set", "rbd", option, value]);
     let inactive = || node.lab.ceph(&["health"]).contains("pgs inactive");
@@ -276,10 +272,10 @@ fn a_start_continues_once_the_placement_groups_are_active_again() {
     node.lab.ceph(&["config", "set", "global", "mon_pg_stuck_threshold", "1"]);
     pool_set("size", "2");
     pool_set("min_size", "2");
-    wait_until("placement groups are inactive", LONG, inactive);
+    wait_until("placement groups are inactive", HANG, inactive);
     let waiting = WaitingHook::begin(&node, vmid);
     pool_set("min_size", "1");
-    wait_until("they are active again", LONG, || !inactive());
+    wait_until("they are active again", HANG, || !inactive());
     waiting.assert_continues();
 }
 
@@ -324,7 +320,7 @@ fn monitors_of_one_protocol_are_seen_before_a_map_fails_at_them() {
         let addresses = map["mons"][0]["public_addrs"]["addrvec"].as_array().unwrap().clone();
         addresses.iter().any(|address| address["type"] == protocol)
     };
-    wait_until("the monitor has one address", LONG, || !has("v1"));
+    wait_until("the monitor has one address", HANG, || !has("v1"));
     let map = node.lab.try_rbd(&["map", &image]);
     let said = String::from_utf8_lossy(&map.stderr).into_owned();
     assert!(said.contains("failed to get mon address (possible ms_mode mismatch)"), "{said}");

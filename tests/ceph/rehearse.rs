@@ -2,13 +2,12 @@
 //! either the real binary with another root directory or a script that fakes an answer.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::{Lab, executable, wait_until};
+use crate::common::{HANG, Lab, executable, wait_until};
 use crate::examples::assert_shown;
 use serde_json::Value;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 const FAKES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
 const BINARY: &str = env!("CARGO_BIN_EXE_rbd-preflight");
@@ -370,7 +369,7 @@ fn who_is_at_a_guests_disk_is_judged_by_its_own_node() {
             .is_some_and(|w| w.len() == 1)
     );
     writer.kill();
-    wait_until("the writer's watch is gone", Duration::from_secs(90), || {
+    wait_until("the writer's watch is gone", HANG, || {
         let status = pair.one.lab.rbd_json(&["status", &format!("rbd/vm-{vmid}-disk-0")]);
         status["watchers"].as_array().is_some_and(Vec::is_empty)
     });

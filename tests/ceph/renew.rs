@@ -3,7 +3,7 @@
 
 use super::advice::{guard_of, paste, run_all, steps_of};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
-use crate::common::{Lab, Writer, succeed, wait_until};
+use crate::common::{HANG, Lab, Writer, succeed, wait_until};
 use crate::examples::{assert_shown, faults};
 use regex::Regex;
 use serde_json::{Value, json};
@@ -209,9 +209,7 @@ fn a_key_changed_in_place_freezes_and_a_renewal_does_not() {
     assert!(is_frozen(&control), "a key that is changed in place does no harm any more");
 
     // Until the monitors have been up for a while, `keys` cannot tell which clients are gone.
-    wait_until("the clients are known", Duration::from_secs(60), || {
-        old_user(&node)["state"]["state"] != "unknown"
-    });
+    wait_until("the clients are known", HANG, || old_user(&node)["state"]["state"] != "unknown");
     let old = old_user(&node);
     assert_eq!((&old["state"]["state"], &old["guests"]), (&"in-use".into(), &1.into()), "{old:#}");
     assert_eq!(
@@ -246,12 +244,10 @@ fn no_user_is_to_be_removed_while_its_guest_may_only_be_silent() {
     let spec = guest(&node, 102, "shop");
     let writer = lab.writer_as("vms", &spec);
     assert_eq!(run(&node, &["keys", "renew", "shop", "--yes"]).code, 0);
-    wait_until("the clients are known", Duration::from_secs(60), || {
-        old_user(&node)["state"]["state"] == "in-use"
-    });
+    wait_until("the clients are known", HANG, || old_user(&node)["state"]["state"] == "in-use");
 
     writer.signal("STOP");
-    wait_until("Ceph has forgotten the client", Duration::from_secs(120), || {
+    wait_until("Ceph has forgotten the client", HANG, || {
         let watchers = lab.rbd_json(&["status", &spec])["watchers"].as_array().map(Vec::len);
         watchers == Some(0) && !lab.ceph(&["tell", "mon.*", "sessions"]).contains("client.vms")
     });
@@ -624,16 +620,14 @@ fn a_renewal_closes_the_hole_on_a_cluster_that_prefers_the_older_type() {
     let told = "the new key will be of type aes, not aes256k: Proxmox VE's check of keyrings on \
         pve1 cannot use it";
     assert!(ran.code == 0 && ran.stderr.contains(told), "{ran:?}");
-    wait_until("Ceph to name the user", Duration::from_secs(30), || named("pve-shop"));
+    wait_until("Ceph to name the user", HANG, || named("pve-shop"));
     assert!(why().as_str().unwrap().contains("CVE-2025-30156"));
 
     node.keyring_check(false);
     assert_eq!(run(&node, &["keys", "renew", "shop", "--yes"]).code, 0);
     assert_eq!((user(&node).as_deref(), why()), (Some("pve-shop-2"), Value::Null));
     lab.ceph(&["auth", "rm", "client.pve-shop"]);
-    wait_until("Ceph to name neither user", Duration::from_secs(30), || {
-        !named("pve-shop") && !named("pve-shop-2")
-    });
+    wait_until("Ceph to name neither user", HANG, || !named("pve-shop") && !named("pve-shop-2"));
 }
 
 /// The ceph.conf of an external cluster's storage names a copy of the key, which QEMU then reads.

@@ -2,7 +2,7 @@
 
 use super::advice::{paste, with_user};
 use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
-use crate::common::{executable, wait_until};
+use crate::common::{HANG, Lab, executable, wait_until};
 use rbd_preflight::facts::run_id::LockHolder;
 use rbd_preflight::journal::run_lock::{LockName, RunLock};
 use rbd_preflight::rbd::identity::ImageIdentity;
@@ -112,7 +112,11 @@ fn a_live_writer_is_not_disturbed() {
 /// librbd.
 #[test]
 fn a_dead_writers_lock_is_broken_once_its_watch_is_gone() {
-    let (node, vmid, spec) = Node::with_vm(DEFAULT);
+    // With Ceph's usual watch timeout, the dead writer's watch outlasts the first repair.
+    let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
+    let spec = format!("rbd/vm-{vmid}-disk-0");
+    node.image(&spec, DEFAULT);
+    node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0,size=8M\n"));
     node.assert_healthy(vmid);
     node.lab.writer(&spec).kill();
     let ran = repair(&node, vmid);
@@ -230,7 +234,7 @@ fn a_lock_whose_owner_comes_back_is_left_alone() {
     let address = status["watchers"][0]["address"].as_str().unwrap().to_owned();
     writer.signal("STOP");
     let unwatched = || node.lab.rbd_json(&["status", &spec])["watchers"] == serde_json::json!([]);
-    wait_until("the writer's watch is dropped", Duration::from_secs(90), unwatched);
+    wait_until("the writer's watch is dropped", HANG, unwatched);
     let hook = std::thread::scope(|scope| {
         let hook = scope.spawn(|| node.run(["hook", &vmid.to_string(), "pre-start"]));
         let seen = || {
@@ -240,7 +244,7 @@ fn a_lock_whose_owner_comes_back_is_left_alone() {
                 })
             })
         };
-        wait_until("the hook has looked for the owner", Duration::from_secs(60), seen);
+        wait_until("the hook has looked for the owner", HANG, seen);
         writer.signal("CONT");
         hook.join().unwrap()
     });
@@ -260,7 +264,7 @@ fn a_lock_that_may_not_be_broken_is_told_with_its_cause() {
     let (node, vmid, spec) = Node::with_vm_on("ceph-poor", "rbd", DEFAULT);
     node.lab.writer(&spec).kill();
     let gone = || !codes(&node.check(vmid)).contains(&"in-use-elsewhere".to_owned());
-    wait_until("the dead writer's watch is dropped", Duration::from_secs(60), gone);
+    wait_until("the dead writer's watch is dropped", HANG, gone);
     let ran = repair(&node, vmid);
     assert_eq!(ran.code, 3, "{ran:?}");
     assert!(ran.stdout.contains("lock-break-not-permitted"), "{ran:?}");
@@ -281,7 +285,7 @@ fn a_lock_is_broken_once_the_line_for_unread_caps_was_run() {
     std::fs::remove_file(&admin).unwrap();
     node.lab.writer(&spec).kill();
     let gone = || !codes(&node.check(vmid)).contains(&"in-use-elsewhere".to_owned());
-    wait_until("the dead writer's watch is dropped", Duration::from_secs(60), gone);
+    wait_until("the dead writer's watch is dropped", HANG, gone);
     let ran = repair(&node, vmid);
     assert!(ran.stdout.contains("could not be read, and this command replaces"), "{ran:?}");
     let line = ran.stdout.lines().map(str::trim).find(|line| line.starts_with("ceph auth caps"));
@@ -478,6 +482,7 @@ fn a_repair_waits_for_another_run_and_says_who_it_is() {
     assert!(ran.stdout.contains("4711"), "{ran:?}");
     assert_eq!(state(&node, &spec), before);
     drop(lock);
+    node.write("/etc/rbd-preflight/config.yaml", "");
     assert_eq!(repair(&node, vmid).code, 0);
 }
 

@@ -8,7 +8,7 @@ use super::watch::Watcher;
 use crate::common::guest::{Started, TOOLS, USUAL};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use crate::common::permit::{ForQemu, with_permit};
-use crate::common::{Lab, succeed, unique, wait_until};
+use crate::common::{HANG, Lab, succeed, unique, wait_until};
 use crate::examples::faults;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,8 +18,6 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
-
-const SOON: Duration = Duration::from_secs(60);
 
 pub struct Guest {
     pub node: Node,
@@ -119,7 +117,7 @@ impl Guest {
     /// Freezes the OSD until the guest is paused, and for longer than the OSD's watch timeout.
     fn pause_by_silence(&self) {
         self.node.lab.pause("osd");
-        wait_until("the guest to be paused", SOON, || self.status() == "io-error");
+        wait_until("the guest to be paused", HANG, || self.status() == "io-error");
         std::thread::sleep(Duration::from_secs(12));
         self.node.lab.resume("osd");
     }
@@ -151,7 +149,7 @@ impl Guest {
 
     pub fn writes_on(&self) {
         let before = self.flushed();
-        wait_until("the guest to write on", SOON, || {
+        wait_until("the guest to write on", HANG, || {
             self.flushed().iter().zip(&before).all(|(now, before)| now >= &(before + 20))
         });
     }
@@ -164,7 +162,7 @@ impl Guest {
 
     fn ask(&self, command: &str, arguments: Value) -> Value {
         let root = Root::new(self.node.path("/"));
-        let mut qmp = Qmp::connect(&root, self.vmid, SOON).unwrap();
+        let mut qmp = Qmp::connect(&root, self.vmid, HANG).unwrap();
         with_permit(ForQemu(command), |permit| qmp.change(&permit, command, arguments)).unwrap()
     }
 
@@ -199,7 +197,7 @@ impl Guest {
 
     pub fn fence_until_paused(&self) {
         self.fence();
-        wait_until("the guest to be paused", SOON, || self.status() == "io-error");
+        wait_until("the guest to be paused", HANG, || self.status() == "io-error");
     }
 
     pub fn rescue(&self) -> Ran {
@@ -235,7 +233,7 @@ impl Guest {
 
     pub fn shut_down(&self) {
         self.ask("quit", json!({}));
-        wait_until("QEMU to end", SOON, || self.pid().is_none());
+        wait_until("QEMU to end", HANG, || self.pid().is_none());
     }
 
     pub fn assert_records(&self) {
@@ -332,7 +330,7 @@ fn a_guest_that_was_paused_before_the_fence_goes_on() {
 fn a_guest_whose_variables_alone_are_fenced_is_paused_and_saved() {
     let guest = Guest::start(1, USUAL);
     guest.fence_images(&[&guest.efi]);
-    wait_until("Ceph to drop its watch", SOON, || {
+    wait_until("Ceph to drop its watch", HANG, || {
         guest.node.lab.rbd_json(&["status", &guest.efi])["watchers"] == json!([])
     });
     let report = guest.node.check(guest.vmid);
@@ -402,7 +400,7 @@ fn a_guest_whose_cluster_was_silent_goes_on_with_the_clients_that_it_has() {
     guest.node.write("/etc/rbd-preflight/config.yaml", "");
 
     let watcher = Watcher::with(&guest.node, "1", &["--resume"]);
-    wait_until("the guest to go on", SOON, || guest.status() == "running");
+    wait_until("the guest to go on", HANG, || guest.status() == "running");
     guest.writes_on();
     watcher.end();
     let resumed =
@@ -418,7 +416,7 @@ fn a_paused_guest_whose_disk_others_have_changed_is_not_resumed() {
     let guest = Guest::start_on_own_cluster();
     guest.pause_by_silence();
     let other = guest.node.lab.writer(&guest.images[0]);
-    wait_until("the other client to write", SOON, || other.writes() > 50);
+    wait_until("the other client to write", HANG, || other.writes() > 50);
     other.stop();
     assert_eq!(guest.node.lab.rbd_json(&["lock", "ls", &guest.images[0]]), json!([]));
     let watcher = Watcher::with(&guest.node, "1", &["--resume"]);
@@ -504,9 +502,9 @@ fn a_disk_that_was_moved_while_the_guest_ran_gives_its_dead_client_up() {
     });
     guest.ask("blockdev-mirror", mirror);
     let jobs = || guest.ask("query-block-jobs", json!({}));
-    wait_until("the mirror to be ready", SOON, || jobs()[0]["ready"] == true);
+    wait_until("the mirror to be ready", HANG, || jobs()[0]["ready"] == true);
     guest.ask("block-job-complete", json!({ "device": "move" }));
-    wait_until("the mirror to end", SOON, || jobs() == json!([]));
+    wait_until("the mirror to end", HANG, || jobs() == json!([]));
     let config = format!("/etc/pve/nodes/pve1/qemu-server/{}.conf", guest.vmid);
     let text = std::fs::read_to_string(guest.node.path(&config)).unwrap();
     guest.node.write(&config, &text.replace(&format!("vm-{}-disk-0", guest.vmid), name));
@@ -530,7 +528,7 @@ fn a_disk_that_was_moved_while_the_guest_ran_gives_its_dead_client_up() {
 fn a_guest_that_is_too_late_to_rescue_is_stopped_and_keeps_its_records() {
     let guest = Guest::start(1, USUAL);
     guest.fence_images_for(&[&guest.images[0], &guest.efi], "120");
-    wait_until("the guest to be paused", SOON, || guest.status() == "io-error");
+    wait_until("the guest to be paused", HANG, || guest.status() == "io-error");
     let found = finding(&guest.node.check(guest.vmid), "guest-paused").clone();
     let stop = format!("qm stop {}", guest.vmid);
     let start = format!("rbd-preflight start {}", guest.vmid);
@@ -579,7 +577,7 @@ fn what_is_not_safe_is_refused() {
 
     let guest = Guest::start(1, Started { errors: "default", ..USUAL });
     guest.fence();
-    wait_until("the guest to see errors", SOON, || guest.log().contains("error"));
+    wait_until("the guest to see errors", HANG, || guest.log().contains("error"));
     guest.assert_refused("werror=stop");
 
     let guest = Guest::start(1, USUAL);

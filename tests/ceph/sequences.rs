@@ -6,7 +6,7 @@
 //! failure prints its seed.
 
 use crate::common::model::{HANGS, Image, Locker, Mode, OK, Step};
-use crate::common::{Lab, Writer, until_closed, wait_until};
+use crate::common::{HANG, Lab, Writer, until_closed, wait_until};
 use rbd_preflight::base::reading::Reading;
 use rbd_preflight::facts::ceph::image::{Flags, ImageFacts, ImageReading};
 use rbd_preflight::rbd::features::Features;
@@ -217,9 +217,7 @@ impl Play<'_> {
     fn kill(&mut self) {
         if let Some(writer) = self.writer.take() {
             writer.kill();
-            wait_until("a dead writer's watch is dropped", Duration::from_secs(60), || {
-                !self.read().writer
-            });
+            wait_until("a dead writer's watch is dropped", HANG, || !self.read().writer);
             self.model.writer_dies();
             self.compare("the writer dies", (OK, OK));
         }

@@ -2,9 +2,8 @@
 //! real Ceph.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::{executable, wait_until};
+use crate::common::{HANG, executable, wait_until};
 use serde_json::{Value, json};
-use std::time::Duration;
 
 /// The features of an image that krbd cannot map until journaling is disabled.
 const JOURNALED: &str = "layering,exclusive-lock,journaling";
@@ -53,7 +52,7 @@ fn a_reader_that_has_gone_aborts_no_work() {
         let tool = env!("CARGO_BIN_EXE_rbd-preflight");
         let mut command = std::process::Command::new("bash");
         command
-            .args(["-c", "exec > >(exec true); sleep 0.3; exec \"$0\" \"$@\"", tool])
+            .args(["-c", "exec > >(exec true); wait $!; exec \"$0\" \"$@\"", tool])
             .args(words.split(' '));
         command.env("RBD_PREFLIGHT_ROOT", node.path("/")).env("RBD_PREFLIGHT", tool);
         command.env("PATH", format!("{fakes}:{}", std::env::var("PATH").unwrap()));
@@ -337,7 +336,7 @@ fn what_start_has_ignored_ends_with_its_process() {
     let start = format!("rbd-preflight start {vmid} --ignore qemu-key-missing --yes");
     in_shell(&node, &format!("PATH={}:$PATH {start}", tools.display()));
     let said = || std::fs::read_to_string(&log).unwrap_or_default();
-    wait_until("the task has ended", Duration::from_secs(120), || said().contains("ended "));
+    wait_until("the task has ended", HANG, || said().contains("ended "));
     assert!(said().contains("start refused (qemu-key-missing)"), "{}", said());
     let history = node.run(["history", &vmid.to_string()]).stdout;
     assert!(history.contains("INTERRUPTED"), "{history}");

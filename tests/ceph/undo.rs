@@ -2,7 +2,7 @@
 
 use super::advice::{guard_of, paste};
 use crate::common::node::{DEFAULT, Node, Ran};
-use crate::common::wait_until;
+use crate::common::{HANG, wait_until};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -116,7 +116,7 @@ fn nothing_is_put_back_under_a_live_writer() {
     assert!(ran.stdout.contains("has it open") && writer.alive(), "{ran:?}");
     writer.kill();
     let seen = || node.lab.rbd_json(&["status", &spec])["watchers"] == json!([]);
-    wait_until("the dead writer's watch is dropped", Duration::from_secs(60), seen);
+    wait_until("the dead writer's watch is dropped", HANG, seen);
     let ran = undo(&node, &run);
     assert_eq!(ran.code, 4, "{ran:?}");
     assert!(ran.stdout.contains("its lock was left behind"), "{ran:?}");

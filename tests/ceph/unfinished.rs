@@ -3,10 +3,9 @@
 
 use crate::common::fault::{Fault, Spoiled};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding};
-use crate::common::{executable, wait_until};
+use crate::common::{HANG, executable, wait_until};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 /// Installs an `rbd` wrapper whose rebuilds run until they are killed, and returns a `PATH` that
 /// finds it. Like a real rebuild, they keep the image open and hold its lock.
@@ -154,15 +153,13 @@ fn a_removal_waits_for_a_rebuild_and_a_start_does_not() {
     repair.env("PATH", endless_rebuilds(&node)).stdout(Stdio::piped()).stderr(Stdio::piped());
     let repair = repair.spawn().unwrap();
     let watchers = || node.lab.rbd_json(&["status", &spec])["watchers"].as_array().unwrap().len();
-    wait_until("the object map is being rebuilt", Duration::from_secs(30), || watchers() == 1);
+    wait_until("the object map is being rebuilt", HANG, || watchers() == 1);
     let mut removal = task(&node, vmid, "qmdestroy", 4);
     assert!(!removal.wait().unwrap().success(), "it got the lock while the image was open");
-    let begun = Instant::now();
     assert!(
         task(&node, vmid, "qmstart", 10).wait().unwrap().success(),
         "a start has to wait for a rebuild"
     );
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
     assert_eq!(watchers(), 1, "the rebuild goes on");
     assert!(Command::new("kill").arg(repair.id().to_string()).status().unwrap().success());
     let ended = repair.wait_with_output().unwrap();

@@ -4,7 +4,7 @@
 use super::rescue::Guest;
 use crate::common::guest::USUAL;
 use crate::common::node::{DEFAULT, Node, new_vmid};
-use crate::common::{Lab, executable, succeed, wait_until};
+use crate::common::{HANG, Lab, executable, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -14,10 +14,6 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-
-/// The timeout for anything that should be reported within a minute, allowing for a slow, busy
-/// machine.
-const SOON: Duration = Duration::from_secs(120);
 
 /// A process's resource usage.
 #[derive(Debug, Clone, Copy, Default)]
@@ -79,7 +75,7 @@ impl Watcher {
             .stderr(File::create(keep.path().join("err")).unwrap());
         let child = command.spawn().unwrap();
         let watcher = Self { child, out, metrics, _keep: keep };
-        wait_until("the watcher's first look", SOON, || watcher.metrics.exists());
+        wait_until("the watcher's first look", HANG, || watcher.metrics.exists());
         watcher
     }
 
@@ -87,7 +83,7 @@ impl Watcher {
     pub fn looks(&self, count: usize) {
         for _ in 0..count {
             let last = self.metric("timestamp_seconds");
-            wait_until("the watcher's next look", SOON, || {
+            wait_until("the watcher's next look", HANG, || {
                 let now = self.metric("timestamp_seconds");
                 !now.is_empty() && now != last
             });
@@ -112,7 +108,7 @@ impl Watcher {
     /// Waits until the watcher has reported `times` events with this code, counting both the start
     /// and the end of a problem.
     pub fn tells(&self, code: &str, times: usize) -> Vec<Value> {
-        wait_until(&format!("{code}, {times} times"), SOON, || self.told(code).len() >= times);
+        wait_until(&format!("{code}, {times} times"), HANG, || self.told(code).len() >= times);
         let told = self.told(code);
         assert_eq!(told.len(), times, "{told:?}");
         told
@@ -245,7 +241,7 @@ fn a_guest_whose_client_comes_onto_the_blocklist_is_told_once_and_its_end_too() 
     let told = watcher.tells("disk-dead", 1).remove(0);
     assert_eq!((&told["guests"], &told["disk"]), (&serde_json::json!([vmid]), &"scsi0".into()));
     assert_eq!((told["client"].as_str(), told["image"].as_str()), (Some(&*address), Some(&*image)));
-    wait_until("the metric", SOON, || !watcher.metric("watch_trouble{").is_empty());
+    wait_until("the metric", HANG, || !watcher.metric("watch_trouble{").is_empty());
     let metric = watcher.metric("code=\"disk-dead\"").remove(0);
     assert!(metric.contains(&format!("vmid=\"{vmid}\"")) && metric.ends_with("} 1"), "{metric}");
     watcher.looks(3);
@@ -255,7 +251,7 @@ fn a_guest_whose_client_comes_onto_the_blocklist_is_told_once_and_its_end_too() 
     watcher.tells("disk-dead", 1);
     stops(&node, vmid);
     assert_eq!(watcher.tells("disk-dead", 2)[1]["over"], true);
-    wait_until("the metric's end", SOON, || watcher.metric("code=\"disk-dead\"").is_empty());
+    wait_until("the metric's end", HANG, || watcher.metric("code=\"disk-dead\"").is_empty());
     watcher.end();
 }
 
@@ -276,7 +272,7 @@ fn a_storage_that_is_given_another_user_is_on_the_same_cluster() {
         let told = watcher.told("blocklist-entry");
         told.into_iter().filter(|event| event["client"].as_str().unwrap().contains(&other)).count()
     };
-    wait_until("the other entry", SOON, || told_of_other() == 1);
+    wait_until("the other entry", HANG, || told_of_other() == 1);
     let user = format!("client.other{vmid}");
     let keyring =
         node.lab.ceph(&["auth", "get-or-create", &user, "mon", "allow *", "osd", "allow *"]);
@@ -345,7 +341,7 @@ fn root_gets_one_mail_of_a_disk_that_dies_also_from_a_watcher_that_is_started_ag
     let watcher = start();
     watcher.looks(1);
     node.lab.ceph(&["osd", "blocklist", "add", &address, "3600"]);
-    wait_until("the mail", SOON, || !postfix.subjects().is_empty());
+    wait_until("the mail", HANG, || !postfix.subjects().is_empty());
     watcher.end();
     node.lab.ceph(&["osd", "blocklist", "rm", &address]);
     let again = start();
@@ -388,7 +384,7 @@ fn each_of_five_pauses_in_an_hour_is_mailed() {
     for fence in 1..=5 {
         let begun = Instant::now();
         guest.fence_until_paused();
-        wait_until(&format!("mail {fence}"), SOON, || mails.begun().len() >= fence);
+        wait_until(&format!("mail {fence}"), HANG, || mails.begun().len() >= fence);
         assert_eq!(guest.rescue().code, 0);
         watcher.tells("guest-paused", fence * 2);
         std::thread::sleep((Duration::from_secs(600) / SPEED).saturating_sub(begun.elapsed()));
@@ -397,39 +393,45 @@ fn each_of_five_pauses_in_an_hour_is_mailed() {
     assert_eq!(mails.begun(), vec![subject.clone(); 5]);
     // The guest is rescued and fenced again between two checks.
     guest.fence_until_paused();
-    wait_until("mail 6", SOON, || mails.begun().len() >= 6);
+    wait_until("mail 6", HANG, || mails.begun().len() >= 6);
     watcher.signal(Signal::SIGSTOP);
     guest.assert_rescued();
     guest.fence_until_paused();
     watcher.signal(Signal::SIGCONT);
-    wait_until("mail 7", SOON, || mails.begun().len() >= 7);
+    wait_until("mail 7", HANG, || mails.begun().len() >= 7);
     assert_eq!(mails.begun(), vec![subject; 7]);
     let text = std::fs::read_to_string(&mails.0).unwrap();
     assert!(!text.contains("the cause is not known"), "{text}");
 }
 
 /// The cluster stops responding for a few seconds, and the watcher resumes the guest. A minute on
-/// the mail clock takes 15 seconds here.
+/// the mail clock takes 15 seconds at first, and longer if the pause does not fit into that.
 #[test]
 fn a_pause_that_ends_by_itself_within_a_minute_is_not_mailed() {
-    const SPEED: u32 = 4;
-    let minute = Duration::from_secs(60) / SPEED;
+    let mails = [4, 2, 1].into_iter().find_map(mails_about_a_short_pause);
+    assert_eq!(mails.expect("no pause ended within a minute"), Vec::<String>::new());
+}
+
+/// Returns the mails about a pause, or `None` if it lasted a minute on a mail clock of this speed.
+fn mails_about_a_short_pause(speed: u32) -> Option<Vec<String>> {
+    let minute = Duration::from_secs(60) / speed;
     let guest = Guest::start_on_own_cluster();
     guest.node.write("/dev/kmsg", "");
     let mails = Mailbox::of(&guest.node);
-    let options = ["--resume", "--mail", "root", "--mail-speed", &SPEED.to_string()];
+    let options = ["--resume", "--mail", "root", "--mail-speed", &speed.to_string()];
     let watcher = Watcher::with(&guest.node, "1", &options);
     guest.node.lab.pause("osd");
-    wait_until("the guest to be paused", SOON, || guest.status() == "io-error");
+    wait_until("the guest to be paused", HANG, || guest.status() == "io-error");
     guest.node.lab.resume("osd");
     let told = watcher.tells("guest-paused", 2);
     let lasted = told[1]["at"].as_u64().unwrap() - told[0]["at"].as_u64().unwrap();
-    std::thread::sleep(minute + Duration::from_secs(2));
-    assert!(
-        lasted >= minute.as_secs() || mails.begun().is_empty(),
-        "after {lasted} s: {:?}",
-        mails.begun()
-    );
+    if lasted >= minute.as_secs() {
+        println!("the pause lasted {lasted} s, which is too long for speed {speed}");
+        return None;
+    }
+    std::thread::sleep(minute);
+    watcher.looks(2);
+    Some(mails.begun())
 }
 
 #[test]
@@ -453,7 +455,7 @@ fn a_node_without_sendmail_and_node_exporter_is_told_of_sendmail_once() {
     let loaded = || {
         std::fs::read_to_string(format!("/proc/{}/maps", child.id())).unwrap().contains("librados")
     };
-    wait_until("a look at the cluster", SOON, loaded);
+    wait_until("a look at the cluster", HANG, loaded);
     std::thread::sleep(Duration::from_secs(2));
     kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM).unwrap();
     let mut told = String::new();
@@ -595,7 +597,7 @@ fn the_tree_and_the_image_are_the_same_before_and_after() {
     let address = watchers(&node, &image).remove(0);
     maps(&node, 0, &image, &address);
     writer.kill();
-    wait_until("the dead writer's watch to go", SOON, || watchers(&node, &image).is_empty());
+    wait_until("the dead writer's watch to go", HANG, || watchers(&node, &image).is_empty());
     node.lab.ceph(&["osd", "blocklist", "add", &address, "3600"]);
     let seen = || {
         let mut files = BTreeMap::new();

@@ -5,7 +5,7 @@
 //! cleans up after it.
 
 use super::node::{Ran, alarms};
-use super::{succeed, tool, wait_until};
+use super::{HANG, succeed, tool, wait_until};
 use serde_json::Value;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -636,7 +636,7 @@ impl KernelNode<'_> {
     pub fn blocklist_client_of(&self, disk: &Disk) -> String {
         let address = self.client_of(disk);
         self.kernel.blocklist(&address);
-        wait_until("the kernel sees that its client is dead", Duration::from_secs(30), || {
+        wait_until("the kernel sees that its client is dead", HANG, || {
             self.run(&format!(
                 "dd if=/dev/zero of={} bs=4k count=1 oflag=direct",
                 self.device(disk)

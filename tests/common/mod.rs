@@ -25,6 +25,11 @@ pub fn process_number() -> u32 {
     number.map_or_else(|_| std::process::id(), |number| number.parse().unwrap())
 }
 
+/// How long a test waits before it takes something for hung. This says nothing about speed, which
+/// `tests/scripts/bench` measures. To show that a run does not wait for something, make that wait
+/// longer than this, as [`node::PATIENT`] does.
+pub const HANG: Duration = Duration::from_secs(180);
+
 /// A name that no other test and no other run uses.
 pub fn unique(what: &str) -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);

@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 /// The features that an image gets with `rbd_default_features` 61.
 pub const DEFAULT: &str = "layering,exclusive-lock,object-map,fast-diff,deep-flatten";
 
+/// Settings with which a run that waits for a silent cluster takes longer than [`super::HANG`].
+pub const PATIENT: &str = "connect_timeout: 300\ncheck_deadline: 3600\ndeadline: 3600\n";
+
 /// Returns the binary under test. `RBD_PREFLIGHT_PROGRAM` can select another release's binary.
 pub fn program() -> String {
     let own = env!("CARGO_BIN_EXE_rbd-preflight");

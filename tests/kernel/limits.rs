@@ -3,7 +3,7 @@
 use crate::assert_said;
 use crate::common::kernel::{KRBD, on_the_kernel, say};
 use crate::common::node::DEFAULT;
-use crate::common::wait_until;
+use crate::common::{HANG, wait_until};
 use std::time::{Duration, Instant, SystemTime};
 
 const WITH_STAND_IN: &str = "PATH=/run/lab-path:$PATH";
@@ -89,9 +89,7 @@ fn the_cluster_stops_in_the_middle_of_a_map() {
         );
         node.put("/etc/rbd-preflight/config.yaml", "deadline: 20\nconnect_timeout: 5\n");
         let hook = node.spawn(&format!("{WITH_STAND_IN} rbd-preflight hook {vmid} pre-start"));
-        wait_until("it maps", Duration::from_secs(15), || {
-            node.run("test -e /run/lab-path/maps").code == 0
-        });
+        wait_until("it maps", HANG, || node.run("test -e /run/lab-path/maps").code == 0);
         kernel.pause("all");
         node.must("touch /run/lab-path/go");
         let ran = hook.join().unwrap();

@@ -1,13 +1,14 @@
 //! An "off" in the settings takes effect however it is written, and unrelated mistakes do not block
 //! repairs.
 
+use crate::vectors::processor_time;
 use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::read::settings::{load_readable_settings, load_settings};
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::{CLUSTER_FILE, Mode, NODE_FILE, Settings};
 use rbd_preflight::sys::root::Root;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Files that may be meant to forbid changes for all guests, or for guests that cannot be
 /// identified.
@@ -557,11 +558,12 @@ fn a_file_beyond_the_limits_is_refused_at_once() {
         (format!("a:\n{}", "- ".repeat(5_000)), "recursion limit"),
         (aliases, "its values exceed"),
     ] {
-        let begun = Instant::now();
+        let begun = processor_time();
         let settings = Settings::parse([(NODE_FILE, format!("mode: off\n{text}").as_str())]);
         let said = settings.problems()[0].to_string();
         assert!(said.contains(part) && settings.problems()[0].forbids, "{part}: {said:.300}");
-        assert!(begun.elapsed() < Duration::from_secs(10), "{part}: {:?}", begun.elapsed());
+        let took = processor_time() - begun;
+        assert!(took < Duration::from_secs(10), "{part}: {took:?}");
         assert_eq!(settings.general().mode, Mode::Off, "{part}");
     }
     let harmless = format!("# {0}\nmode: check # {0}\nlater: '{0}'\n", "[".repeat(200));

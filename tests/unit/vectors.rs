@@ -258,14 +258,16 @@ proptest! {
     }
 }
 
+/// Returns the processor time that this thread has used, which other processes do not add to.
+pub fn processor_time() -> std::time::Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap().into()
+}
+
 /// Quadratic time would take minutes here.
 #[test]
 fn large_files_take_linear_time() {
     let storage_cfg = bytes("storage/03.cfg");
-    // Measures CPU time, because other processes may be running too.
-    let spent =
-        || std::time::Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
-    let begun = spent();
+    let begun = processor_time();
     for unit in [
         "scsi0: team-red:vm-1-disk-0,size=8G\n",
         "[snap]\n",
@@ -282,7 +284,7 @@ fn large_files_take_linear_time() {
     }
     let sections: String = (0..20_000).map(|n| format!("rbd: s{n}\n\tpool p\n\n")).collect();
     read_all(b"", sections.as_bytes());
-    let took = spent() - begun;
+    let took = processor_time() - begun;
     assert!(took.as_secs() < 60, "took {took:?}");
 }
 

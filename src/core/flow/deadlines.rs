@@ -285,6 +285,17 @@ mod tests {
     }
 
     #[test]
+    fn after_a_stop_and_on_a_migration_target_the_hook_ends_within_five_seconds() {
+        for occasion in [Trigger::AfterStop, Trigger::LookOnly(String::new())] {
+            let policy = before_start().on(occasion.clone());
+            for starter in [Starter::Person, Starter::Program] {
+                let deadlines = Deadlines::of_hook(seconds(1000), &policy, starter);
+                assert_eq!(deadlines.watchdog, seconds(1005), "{occasion:?}");
+            }
+        }
+    }
+
+    #[test]
     fn the_table_above_has_the_defaults() {
         let GuestSettings { deadline, watcher_grace, .. } = GuestSettings::default();
         let (deadline, grace) = (deadline.as_secs(), watcher_grace.as_secs());

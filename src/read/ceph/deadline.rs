@@ -91,12 +91,13 @@ pub fn run_until<News: Send + 'static, Rest>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::HANG;
 
     #[test]
     fn work_in_time_is_heard_to_its_end() {
         let mut heard = Vec::new();
         let work = |tell: &Sender<i32>, _: &StillWanted| (1..4).for_each(|n| tell.send(n).unwrap());
-        let ended = run_with_deadline(Duration::from_secs(5), work, |n| heard.push(n));
+        let ended = run_with_deadline(HANG, work, |n| heard.push(n));
         assert_eq!((ended, heard), (Ok(true), vec![1, 2, 3]));
     }
 
@@ -109,11 +110,7 @@ mod tests {
             }
         }
         let (let_close, close) = mpsc::channel();
-        let ended = run_with_deadline(
-            Duration::from_secs(60),
-            move |tell, _| (tell.send(1), Slow(close)).1,
-            drop,
-        );
+        let ended = run_with_deadline(HANG, move |tell, _| (tell.send(1), Slow(close)).1, drop);
         assert_eq!(ended, Ok(true));
         drop(let_close);
     }
@@ -121,7 +118,6 @@ mod tests {
     #[test]
     fn work_that_is_stuck_is_left_behind_and_told_so() {
         let (tell_seen, seen) = mpsc::channel();
-        let begun = Instant::now();
         let ended = run_with_deadline(
             Duration::ZERO,
             move |tell, wanted| {
@@ -134,7 +130,6 @@ mod tests {
             drop,
         );
         assert_eq!(ended, Ok(false));
-        assert!(begun.elapsed() < Duration::from_secs(2));
-        seen.recv_timeout(Duration::from_secs(5)).unwrap();
+        seen.recv_timeout(HANG).unwrap();
     }
 }

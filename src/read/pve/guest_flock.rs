@@ -159,6 +159,12 @@ mod tests {
         }
     }
 
+    impl Waiting {
+        pub fn titled(title: &str) -> Self {
+            Self { title: Some(title.to_owned()) }
+        }
+    }
+
     #[test]
     fn what_is_held_here_keeps_tasks_away_from_the_first_one_after_a_boot_on() {
         let (_directory, root) = node();
@@ -186,7 +192,7 @@ mod tests {
             is_held(&root, 516) != Reading::Known(false)
         };
         // A busy machine may keep one probe from ending in time.
-        assert!(!(0..5).all(|_| is_taken_for_a_task()));
+        crate::testing::wait_until("a probe is waited for", || !is_taken_for_a_task());
     }
 
     #[test]

@@ -302,7 +302,9 @@ fn sid(resource: &Section) -> String {
 mod tests {
     use super::*;
     use crate::testing::tree;
+    use nix::time::ClockId;
     use serde::Deserialize;
+    use std::time::Duration;
 
     const RESOURCES: &str = "vm: 100\n\tstate started\n\nvm: 101\n\n\
         ct: 102\n\tstate stopped\n\tgroup west\n\nvm: 103\n\tgroup any\n";
@@ -441,9 +443,12 @@ mod tests {
         };
         let rules: String = (100..300).map(rule).collect();
         let resources: String = (100..1300).map(|n| format!("vm: {n}\n\n")).collect();
-        let begun = std::time::Instant::now();
+        // Processor time, which other processes do not add to.
+        let spent = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap();
+        let begun = spent();
         let read = Rules::of(&rules, "", &resources, &["pve1".to_owned(), "pve3".to_owned()]);
         assert_eq!(read.forbid("vm:100", "pve3", &BTreeMap::new()).len(), 1);
-        assert!(begun.elapsed().as_secs() < 2, "{:?}", begun.elapsed());
+        let took = spent() - begun;
+        assert!(took.as_secs() < 2, "{took:?}");
     }
 }

@@ -203,7 +203,7 @@ mod tests {
             "{\"event\": \"STOP\"}\r\n{\"return\": {\"status\": \"io-error\"}}",
             "{\"error\": {\"desc\": \"no\"}}",
         ]);
-        let mut qmp = Qmp::connect(&root, 516, Duration::from_secs(20)).unwrap();
+        let mut qmp = Qmp::connect(&root, 516, crate::testing::HANG).unwrap();
         assert_eq!(qmp.ask("query-status", json!({})).unwrap()["status"], "io-error");
         assert_eq!(qmp.execute("cont", json!({})).unwrap_err().message, "no");
     }
@@ -211,7 +211,8 @@ mod tests {
     #[test]
     fn who_does_not_answer_is_not_waited_for() {
         let (_directory, root) = qemu(&[]);
-        let mut qmp = Qmp::connect(&root, 516, Duration::from_secs(1)).unwrap();
+        // The greeting has to arrive within this time too, even on a busy machine.
+        let mut qmp = Qmp::connect(&root, 516, Duration::from_secs(5)).unwrap();
         let failure = qmp.ask("query-status", json!({})).unwrap_err();
         assert!(failure.message.contains("does not answer"));
         assert!(Qmp::connect(&root, 517, Duration::from_secs(1)).is_err());

@@ -622,8 +622,8 @@ mod tests {
             let (_directory, root) = node(&[(1, what, log)]);
             let tasks = of_boot(&root, 60, 1_000_060);
             let file = std::fs::File::options().append(true).open(&tasks.read()[0].path).unwrap();
-            file.set_modified(UNIX_EPOCH + now() - Duration::from_secs(4)).unwrap();
             let uptime = since_boot();
+            file.set_modified(UNIX_EPOCH + now() - Duration::from_secs(4)).unwrap();
             let failed = tasks.start_failed_at(516, uptime - Duration::from_secs(let_through))?;
             Some((uptime - failed).as_secs_f32().round())
         };

@@ -287,17 +287,18 @@ fn package(program: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{HANG, wait_until};
     use std::path::Path;
 
     fn sh(script: &str) -> Command {
-        Command::new("sh").args(["-c", script]).deadline(Duration::from_secs(20))
+        Command::new("sh").args(["-c", script]).deadline(2 * HANG)
     }
 
     fn run(command: &Command) -> Outcome {
         System.run(command).unwrap()
     }
 
-    const TRIES: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
+    const TRIES: (Duration, Duration) = (HANG, Duration::from_millis(20));
 
     /// Waits until the process is gone (or dead and not reaped).
     fn gone(pid: &str) -> bool {
@@ -320,14 +321,19 @@ mod tests {
             ("kill -TERM $$", Status::Signal(15), "", ""),
             ("echo $LC_ALL $ADDED; cat", Status::Exit(0), "C yes\n", ""),
             ("exec >&- 2>&-; sleep 0.3; exit 4", Status::Exit(4), "", ""),
-            // A grandchild keeps the pipes.
-            ("echo done; setsid sleep 8 & exit 3", Status::Exit(3), "done\n", ""),
+            // A grandchild keeps the pipes for as long as this process lives.
+            (
+                "echo done; setsid tail -f /dev/null --pid=$PPID & exit 3",
+                Status::Exit(3),
+                "done\n",
+                "",
+            ),
         ] {
             let outcome = run(&sh(script).env("ADDED", "yes"));
             let expected = (status, stderr);
             assert_eq!((outcome.status, outcome.stderr_tail.as_str()), expected, "{script}");
             assert_eq!(String::from_utf8_lossy(&outcome.stdout), stdout, "{script}");
-            assert!(outcome.duration < Duration::from_secs(4), "{script}: {:?}", outcome.duration);
+            assert!(outcome.duration < HANG, "{script}: {:?}", outcome.duration);
         }
     }
 
@@ -342,11 +348,16 @@ mod tests {
     fn the_whole_group_is_killed_at_the_deadline() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
-        let script = format!("sleep 100 & echo $! >{}; echo begun; wait", file.display());
-        let outcome = run(&sh(&script).deadline(Duration::from_millis(500)));
-        assert_eq!(outcome.status, Status::TimedOut);
-        assert!(!outcome.survived_kill && outcome.duration < Duration::from_secs(4));
-        assert_eq!(outcome.stdout, b"begun\n");
+        let script = format!("sleep 1000 & echo $! >{}; echo begun; wait", file.display());
+        // On a busy machine, the deadline may come before the shell has begun.
+        let mut deadline = Duration::from_millis(250);
+        wait_until("the shell begins before the deadline", || {
+            deadline *= 2;
+            let outcome = run(&sh(&script).deadline(deadline));
+            assert_eq!(outcome.status, Status::TimedOut);
+            assert!(!outcome.survived_kill && outcome.duration < HANG);
+            outcome.stdout == b"begun\n"
+        });
         assert!(gone(&await_file(&file)));
     }
 
@@ -365,9 +376,13 @@ mod tests {
     fn progress_is_handed_over_as_it_comes() {
         let mut seen = Vec::new();
         let say = "printf 'Object Map Rebuild: 10%% complete...\\r' >&2";
-        let command = sh(&format!("{say}; sleep 0.3; printf 'done.\\n' >&2"));
+        let dir = tempfile::tempdir().unwrap();
+        let heard = dir.path().join("heard");
+        let wait = format!("until [ -e {} ]; do sleep 0.05; done", heard.display());
+        let command = sh(&format!("{say}; {wait}; printf 'done.\\n' >&2"));
         let mut watch = |stream, bytes: &[u8]| {
             seen.push((stream, String::from_utf8_lossy(bytes).into_owned()));
+            std::fs::write(&heard, "").unwrap();
         };
         let outcome = System.run_watched(&command, &mut watch).unwrap();
         assert_eq!(seen[0], (Stream::Stderr, "Object Map Rebuild: 10% complete...\r".to_owned()));
@@ -408,7 +423,7 @@ mod tests {
     fn a_watcher_that_panics_leaves_no_child() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
-        let command = sh(&format!("echo $$ >{}; echo go; exec sleep 100", file.display()));
+        let command = sh(&format!("echo $$ >{}; echo go; exec sleep 1000", file.display()));
         let result = std::panic::catch_unwind(|| {
             System.run_watched(&command, &mut |_, _| panic!("on purpose"))
         });
@@ -421,8 +436,8 @@ mod tests {
     #[ignore = "run by a_child_dies_with_us_even_if_we_are_killed"]
     fn parent_to_be_killed() {
         let Some(file) = std::env::var_os("RBD_PREFLIGHT_TEST_PID_FILE") else { return };
-        let script = format!("echo $$ >{}; exec sleep 100", Path::new(&file).display());
-        run(&sh(&script).deadline(Duration::from_secs(60)));
+        let script = format!("echo $$ >{}; exec sleep 1000", Path::new(&file).display());
+        run(&sh(&script));
     }
 
     #[test]

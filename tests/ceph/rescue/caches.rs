@@ -1,10 +1,10 @@
 //! A paused guest is resumed only if no cache can have lost a write that it has seen flushed.
 
-use super::{Guest, SOON, forms};
+use super::{Guest, forms};
 use crate::advice::{line_within, paste};
 use crate::common::guest::{Started, USUAL};
 use crate::common::node::{DEFAULT, Node, codes, finding, new_vmid};
-use crate::common::{Lab, wait_until};
+use crate::common::{HANG, Lab, wait_until};
 use crate::watch::Watcher;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -72,7 +72,7 @@ fn cause(lab: &Lab, guests: &[Guest], fault: Fault) {
     guests.iter().for_each(Guest::writes_on);
     lab.ceph(&["osd", "set", "pause"]);
     let flushed = || guests.iter().map(Guest::flushed).collect::<Vec<_>>();
-    wait_until("the guests to wait for the cluster", SOON, || {
+    wait_until("the guests to wait for the cluster", HANG, || {
         let before = flushed();
         std::thread::sleep(Duration::from_secs(1));
         before == flushed()
@@ -82,13 +82,13 @@ fn cause(lab: &Lab, guests: &[Guest], fault: Fault) {
         Fault::Fence => clients.iter().for_each(|client| {
             lab.ceph(&["osd", "blocklist", "add", client.as_str().unwrap()]);
         }),
-        Fault::Timeout => wait_until("the requests to time out", SOON, are_paused),
+        Fault::Timeout => wait_until("the requests to time out", HANG, are_paused),
     }
     lab.ceph(&["osd", "unset", "pause"]);
-    wait_until("the guests to be paused", SOON, are_paused);
+    wait_until("the guests to be paused", HANG, are_paused);
     if fault == Fault::Timeout {
         for image in guests.iter().flat_map(|guest| guest.images.iter().chain([&guest.efi])) {
-            wait_until("the client to watch again", SOON, || watchers(image) != json!([]));
+            wait_until("the client to watch again", HANG, || watchers(image) != json!([]));
         }
     }
 }
@@ -96,7 +96,7 @@ fn cause(lab: &Lab, guests: &[Guest], fault: Fault) {
 /// Returns the finding `guest-paused`. A busy QEMU may not answer the first `check` in time.
 fn paused(guest: &Guest) -> Value {
     let mut report = Value::Null;
-    wait_until("`check` to see the pause", SOON, || {
+    wait_until("`check` to see the pause", HANG, || {
         report = guest.node.check(guest.vmid);
         codes(&report).contains(&"guest-paused".to_owned())
     });
@@ -180,7 +180,7 @@ fn the_watcher_leaves_a_guest_with_a_cache_paused() {
     cause(&lab, &guests, Fault::Timeout);
     let watchers = guests.each_ref().map(|guest| Watcher::with(&guest.node, "1", &["--resume"]));
     let [cached, uncached] = &guests;
-    wait_until("the guest without a cache to go on", SOON, || uncached.status() == "running");
+    wait_until("the guest without a cache to go on", HANG, || uncached.status() == "running");
     watchers[0].tells("guest-paused", 1);
     watchers[0].looks(5);
     assert_eq!(cached.status(), "io-error");
@@ -303,7 +303,7 @@ fn a_disk_counts_for_as_long_as_qemu_has_it() {
     };
     let guest = Guest::start_prepared(Node::new(), "ceph-librbd", 2, USUAL, prepare);
     guest.fence_images(&[&guest.images[0]]);
-    wait_until("the guest to be paused", SOON, || guest.status() == "io-error");
+    wait_until("the guest to be paused", HANG, || guest.status() == "io-error");
     let file = format!("/etc/pve/nodes/pve1/qemu-server/{}.conf", guest.vmid);
     let config = std::fs::read_to_string(guest.node.path(&file)).unwrap();
     guest.node.write(&file, &format!("{config}[PENDING]\ndelete: scsi1\n"));
