@@ -38,6 +38,11 @@ impl<M> Process<'_, M> {
         self.shared.is_traced
     }
 
+    /// What the process is, without its guest.
+    pub fn program(&self) -> &'static str {
+        self.name.0
+    }
+
     pub fn name(&self) -> String {
         match self.name {
             (name, 0) => name.to_owned(),

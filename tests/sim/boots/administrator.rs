@@ -71,6 +71,8 @@ pub fn act(p: &Process, event: Event) {
                 machine.guests.iter_mut().for_each(|it| it.history.object(Wish::StopService, now));
             }
         }
+        // The service runs until Proxmox VE has stopped its guests, which may take any time.
+        Event::ShutDown => p.machine().record_shutdown(now),
         // These only restart the unit.
         Event::Upgrade | Event::UpgradeFromNotes | Event::KillService
             if p.machine().is_service_by_hand => {}

@@ -2,26 +2,30 @@
 //! here reads the notes or the ledger.
 //!
 //! 1. A guest that was told "start deferred" runs in the end, unless a person objected, its pool
-//!    stays dead, its disk stays in use, or it failed three times for another reason. So does a
-//!    guest that failed for want of Ceph before the hook was called.
+//!    stays dead, its disk stays in use, a short `late_start` is over, or it failed three times for
+//!    another reason. So does a guest that failed for want of Ceph before the hook was called.
 //! 2. No guest starts against a wish that was made before the hook's last check. No guest starts
-//!    that has already run. None is handed back to HA twice.
+//!    that has already run. None is handed back to HA twice. The service asks for no start while
+//!    the node has no quorum or shuts down.
 //! 3. "The guest stays down" stays true, and is said of every guest that the service gives up.
 //! 4. No guest overtakes a deferred one of the same pool.
 //! 5. With a healthy Ceph nothing is deferred. There is one bulk start at a time. The service ends,
-//!    and so do the tries of a guest that keeps failing.
+//!    at the latest with `late_start`. So do the tries of a guest that keeps failing, and the wait
+//!    for a living client.
 //! 6. Every guest that Proxmox VE alone starts safely also starts with the tool, unless a person
 //!    objected.
 
-use super::machine::{Guest, Machine, Task, WATCHER_GRACE};
-use super::scenario::{FIRST, OtherConfig};
+use super::machine::{Guest, Machine, Task};
+use super::scenario::{FIRST, LONG_LATE_START, OtherConfig};
 use crate::chance::{NEVER, seconds};
 use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deferred_starts::hook::HookAnswer;
 use rbd_preflight::flow::deferred_starts::ledger::{Closure, DiskState};
+use rbd_preflight::flow::deferred_starts::service::ServiceEnd;
 use rbd_preflight::flow::world::FlowEvent;
-use std::collections::BTreeSet;
+use rbd_preflight::settings::GuestSettings;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long it may take from the service's reading of the node to its request, if every call
@@ -29,8 +33,8 @@ use std::time::Duration;
 const STALLS: Duration = seconds(20);
 /// The service learns of an outage from its own checks. It can miss one that is this short.
 const SHORT_OUTAGE: Duration = seconds(15);
-/// An outage that is shorter than two checks may not show as one, so it can use up a try.
-const TWO_CHECKS: Duration = seconds(60);
+/// A client that keeps a disk open for so many times `watcher_grace` counts as alive.
+const ALIVE_AFTER: u32 = 5;
 
 #[derive(Debug, Default)]
 pub struct Outcome {
@@ -113,6 +117,10 @@ pub struct History {
     pub deferred_qemu_exits: u32,
     pub handed_back: Option<Duration>,
     said: Option<Closure>,
+    /// Since when each check of the service has found its disk in use, with nothing else going on.
+    in_use_since: Option<Duration>,
+    /// Whether a short `late_start` has ended before it ran.
+    is_out_of_time: bool,
 }
 
 impl History {
@@ -188,6 +196,7 @@ impl Machine {
     }
 
     pub fn record_failure(&mut self, vmid: u32, starter: Starter, cause: Cause, begun: Duration) {
+        let two_checks = self.scenario.settings.check_deadline * 2;
         let history = &mut self.guest(vmid).history;
         history.other_failures += u32::from(cause == Cause::Other);
         let mut counts = cause != Cause::Refused;
@@ -196,7 +205,8 @@ impl Machine {
             // After HA has run it once, nobody looks after a start that fails before the hook.
             history.has_missed_ceph |= is_long && !history.has_ever_run;
             history.has_missed_short_outage |= !is_long;
-            counts = until < begun + TWO_CHECKS;
+            // An outage that is shorter than two checks may not show as one, and use up a try.
+            counts = until < begun + two_checks;
         }
         if starter == Starter::Program && history.handed_back.is_some() {
             // HA's start may also have been refused for a client that its own first try has left.
@@ -257,6 +267,60 @@ impl Machine {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Starts that are under way go on, but none is owed any more.
+    pub fn record_shutdown(&mut self, now: Duration) {
+        self.shutting_down_since.get_or_insert(now);
+        self.guests.iter_mut().for_each(|guest| guest.history.was_objected_to = true);
+    }
+
+    pub fn record_service_begin(&mut self) {
+        self.guests.iter_mut().for_each(|guest| guest.history.in_use_since = None);
+    }
+
+    /// `due` is when `late_start` is over. Without quorum, the service cannot give a guest up.
+    pub fn check_service_end(&mut self, end: ServiceEnd, due: Duration, now: Duration) {
+        let GuestSettings { check_deadline, late_start, .. } = self.scenario.settings;
+        let gaps = [&self.scenario.no_quorum, &self.scenario.no_etc_pve];
+        let quorate = gaps.iter().filter(|gap| gap.start < now).map(|gap| gap.end);
+        if now > quorate.fold(due, Duration::max) + check_deadline * 2 + STALLS {
+            self.violation("5: the service outlives `late_start`");
+        }
+        if end == ServiceEnd::TimedOut && now < due {
+            self.violation("1: the service gives up before `late_start` is over");
+        }
+        if end == ServiceEnd::TimedOut && late_start < LONG_LATE_START {
+            self.guests.iter_mut().for_each(|guest| guest.history.is_out_of_time = true);
+        }
+    }
+
+    /// The service asks Proxmox VE or HA for a start.
+    pub fn check_may_ask(&mut self, now: Duration) {
+        let read = now.saturating_sub(STALLS);
+        if self.shutting_down_since.is_some_and(|since| since < read) {
+            self.violation("2: a start is asked for while the node shuts down");
+        }
+        if [read, now].iter().all(|time| self.scenario.no_quorum.contains(time)) {
+            self.violation("2: a start is asked for without quorum");
+        }
+    }
+
+    /// The service has checked these disks.
+    pub fn check_wait_for_clients(&mut self, disks: &BTreeMap<u32, DiskState>, now: Duration) {
+        let GuestSettings { watcher_grace, check_deadline, .. } = self.scenario.settings;
+        // After a try that has failed, the service pauses for one more `watcher_grace`.
+        let longest = watcher_grace * (ALIVE_AFTER + 1) + check_deadline * 2 + STALLS;
+        let has_quorum = self.has_quorum(now);
+        for (&vmid, disks) in disks {
+            let Guest { locked_by, is_backed_up, history, .. } = self.guest(vmid);
+            let is_waiting = history.promised.is_some() && locked_by.is_none() && !*is_backed_up;
+            if !(is_waiting && has_quorum && matches!(disks, DiskState::InUse(_))) {
+                history.in_use_since = None;
+            } else if now > *history.in_use_since.get_or_insert(now) + longest {
+                self.violation("5: a living client is waited for too long");
+            }
         }
     }
 
@@ -380,7 +444,8 @@ impl Machine {
             if is_down && is_owed && history.said.is_none() && history.promised.is_some() {
                 self.violation("3: a deferred guest stays down, and nobody is told");
             }
-            if is_pool_dead || history.was_objected_to || plan.in_use_until > WATCHER_GRACE * 5 {
+            let is_in_use = plan.in_use_until > self.scenario.settings.watcher_grace * ALIVE_AFTER;
+            if is_pool_dead || history.was_objected_to || history.is_out_of_time || is_in_use {
                 continue;
             }
             let has_fault = self.scenario.guests[(vmid - FIRST) as usize].own_failures > 0

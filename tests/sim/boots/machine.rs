@@ -12,12 +12,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The built-in settings, but for `late_start`.
-pub const DEADLINE: Duration = seconds(120);
-pub const WATCHER_GRACE: Duration = seconds(40);
-pub const CONNECT_TIMEOUT: Duration = seconds(10);
-pub const CHECK_DEADLINE: Duration = seconds(30);
-pub const LATE_START: Duration = seconds(3000);
 /// How long an OSD keeps the watch of a dead client.
 pub const WATCH_TIMEOUT: Duration = seconds(30);
 
@@ -36,6 +30,7 @@ pub struct Machine {
     /// Whether `pve-guests.service` is queued or running, and the process in our bulk start's unit.
     pub is_booting: bool,
     pub bulk_start_unit: Option<Pid>,
+    pub shutting_down_since: Option<Duration>,
     pub notes: BTreeMap<u32, HookNote>,
     pub ledger: Ledger,
     // The rest is for the invariants.
@@ -104,6 +99,7 @@ impl Machine {
             holds_service_lock: false,
             is_booting: true,
             bulk_start_unit: None,
+            shutting_down_since: None,
             notes: BTreeMap::new(),
             ledger: Ledger::default(),
             service_kills: 0,

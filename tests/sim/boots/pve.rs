@@ -2,9 +2,7 @@
 
 use super::Process;
 use super::invariants::Cause;
-use super::machine::{
-    CHECK_DEADLINE, CONNECT_TIMEOUT, DEADLINE, Task, WATCH_TIMEOUT, WATCHER_GRACE,
-};
+use super::machine::{Task, WATCH_TIMEOUT};
 use super::systemd::await_quorum;
 use crate::chance::seconds;
 use crate::scheduler::Pid;
@@ -12,6 +10,7 @@ use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deferred_starts::hook::{HookAnswer, decide_start};
 use rbd_preflight::flow::deferred_starts::ledger::DiskState;
 use rbd_preflight::flow::repair::Patience;
+use rbd_preflight::settings::GuestSettings;
 use std::time::Duration;
 
 /// How long Proxmox VE waits for QEMU to open its disks.
@@ -148,11 +147,13 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
 
 /// What `commands::hook::pre_start` makes of the answer of `flow`.
 fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
-    let (deadline, mut disks) = (p.time() + DEADLINE, DiskState::Ready);
+    let GuestSettings { deadline, connect_timeout, check_deadline, .. } =
+        p.machine().scenario.settings;
+    let (deadline, mut disks) = (p.time() + deadline, DiskState::Ready);
     let answer = decide_start(p, vmid, starter, &mut |patience| {
         disks = match patience {
-            Patience::Brief => check_once(p, vmid, CONNECT_TIMEOUT),
-            Patience::OneCheck => check_once(p, vmid, CHECK_DEADLINE),
+            Patience::Brief => check_once(p, vmid, connect_timeout),
+            Patience::OneCheck => check_once(p, vmid, check_deadline),
             Patience::Deadline => check_until(p, vmid, starter, deadline),
         };
         p.machine().record_check(vmid, starter, &disks, p.time());
@@ -173,17 +174,19 @@ fn check_once(p: &Process, vmid: u32, limit: Duration) -> DiskState {
 
 /// Checks until the disks are ready or the time is over, as `flow::repair` does.
 fn check_until(p: &Process, vmid: u32, starter: Starter, deadline: Duration) -> DiskState {
-    let end = if starter == Starter::Person { deadline } else { deadline + WATCHER_GRACE };
-    let (mut pause, mut limit, mut in_use) = (Duration::from_millis(500), CONNECT_TIMEOUT, None);
+    let GuestSettings { watcher_grace, connect_timeout, check_deadline, .. } =
+        p.machine().scenario.settings;
+    let end = if starter == Starter::Person { deadline } else { deadline + watcher_grace };
+    let (mut pause, mut limit, mut in_use) = (Duration::from_millis(500), connect_timeout, None);
     loop {
         let disks = check_once(p, vmid, limit);
         let until = match disks {
             DiskState::Ready => return disks,
             DiskState::Away(_) => {
-                (limit, in_use) = ((limit * 2).min(CHECK_DEADLINE), None);
+                (limit, in_use) = ((limit * 2).min(check_deadline), None);
                 deadline
             }
-            DiskState::InUse(_) => end.min(*in_use.get_or_insert(p.time()) + WATCHER_GRACE),
+            DiskState::InUse(_) => end.min(*in_use.get_or_insert(p.time()) + watcher_grace),
         };
         if p.time() + pause >= until {
             return disks;

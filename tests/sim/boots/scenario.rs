@@ -3,17 +3,21 @@
 
 use crate::chance::{NEVER, between, pick, rng_of, seconds};
 use fastrand::Rng;
+use rbd_preflight::settings::GuestSettings;
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
 /// The VMID of the first guest.
 pub const FIRST: u32 = 101;
+/// A `late_start` that outlasts all trouble but a dead pool.
+pub const LONG_LATE_START: Duration = seconds(3000);
 
 #[derive(Debug, Clone)]
 pub struct Scenario {
     pub guests: Vec<GuestPlan>,
     pub pools: [Pool; 2],
+    pub settings: GuestSettings,
     /// When Proxmox VE begins to start all guests.
     pub start_all_at: Duration,
     pub max_workers: usize,
@@ -78,6 +82,7 @@ pub enum Event {
     /// From the release whose service kept no ledger.
     UpgradeFromNotes,
     KillService,
+    ShutDown,
 }
 
 impl Pool {
@@ -94,7 +99,7 @@ impl Scenario {
         let rng = &mut rng_of(seed);
         let mut one_in = |n| rng.u32(0..n) == 0;
         let [two_pools, flaps, slow, loses_quorum, restarts_pmxcfs] =
-            [3, 4, 10, 12, 12].map(&mut one_in);
+            [3, 4, 10, 8, 12].map(&mut one_in);
         let [ha, no_hook, containers, lingering, shared, dead, living, failing] =
             [4, 8, 4, 8, 8, 3, 8, 6].map(&mut one_in);
 
@@ -152,8 +157,9 @@ impl Scenario {
             let from = if is_on { moment(rng) } else { NEVER };
             from..from + between(rng, 1, longest)
         };
-        let (no_quorum, no_etc_pve) =
-            (period(rng, loses_quorum, 90), period(rng, restarts_pmxcfs, 8));
+        let longest = pick(rng, &[90, 300]);
+        let no_quorum = period(rng, loses_quorum, longest);
+        let no_etc_pve = period(rng, restarts_pmxcfs, 8);
         let event = |rng: &mut Rng| {
             let vmid = FIRST + rng.u32(0..guests.len() as u32);
             let events = [
@@ -173,6 +179,7 @@ impl Scenario {
                 Event::Upgrade,
                 Event::UpgradeFromNotes,
                 Event::KillService,
+                Event::ShutDown,
             ];
             (moment(rng), pick(rng, &events))
         };
@@ -180,6 +187,7 @@ impl Scenario {
         let ceph_latency =
             if slow { between(rng, 5, 15) } else { Duration::from_millis(rng.u64(50..=1000)) };
         Self {
+            settings: draw_settings(rng),
             max_workers: pick(rng, &[1, 4]),
             stall_one_in: pick(rng, &[20, 500, 5000]),
             guests,
@@ -200,6 +208,23 @@ impl Scenario {
     }
 }
 
+/// Half of the boots have the built-in settings, but for `late_start`. In the others Ceph still has
+/// time to answer a check, and to drop a dead client.
+fn draw_settings(rng: &mut Rng) -> GuestSettings {
+    let usual = GuestSettings { late_start: LONG_LATE_START, ..GuestSettings::default() };
+    if rng.bool() {
+        return usual;
+    }
+    GuestSettings {
+        deadline: seconds(pick(rng, &[120, 60, 300])),
+        check_deadline: seconds(pick(rng, &[30, 25, 60])),
+        connect_timeout: seconds(pick(rng, &[10, 5, 20])),
+        watcher_grace: seconds(pick(rng, &[40, 35, 90])),
+        late_start: pick(rng, &[LONG_LATE_START, seconds(600)]),
+        ..usual
+    }
+}
+
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (vmid, plan) in (FIRST..).zip(&self.guests) {
@@ -213,6 +238,7 @@ impl fmt::Display for Scenario {
                 writeln!(f, "{what}: {when:?}")?;
             }
         }
+        writeln!(f, "{:?}", self.settings)?;
         let Self { ceph_latency, max_workers, stall_one_in, .. } = self;
         write!(f, "Ceph answers after {ceph_latency:?}, max_workers is {max_workers}, ")?;
         write!(f, "one call in {stall_one_in} stalls")

@@ -1,11 +1,11 @@
 //! The boot, and the life of the service's process.
 
 use super::Process;
-use super::machine::{LATE_START, WATCHER_GRACE};
 use super::{administrator, pve};
 use crate::chance::seconds;
 use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::flow::deferred_starts::service::Service;
+use rbd_preflight::settings::GuestSettings;
 use std::time::Duration;
 
 pub fn power_on(p: &Process) {
@@ -49,7 +49,8 @@ pub fn start_service(p: &Process, after: Duration) {
 /// What `commands::deferred_starts` does once it has the service's lock.
 pub fn run_service(p: &Process, chosen: &[u32], episode: Duration) {
     trace!(p, "begins");
-    let service = Service::open(p, WATCHER_GRACE, (chosen, episode)).expect("/run can be written");
+    let GuestSettings { watcher_grace, late_start, .. } = p.machine().scenario.settings;
+    let service = Service::open(p, watcher_grace, (chosen, episode)).expect("/run can be written");
     p.machine().is_service_stopped = false;
     await_quorum(p);
     if !p.machine().is_service_by_hand {
@@ -61,7 +62,10 @@ pub fn run_service(p: &Process, chosen: &[u32], episode: Duration) {
             pve::enable_in_ha(p, vmid);
         }
     }
-    let end = service.run(p, LATE_START);
+    let due = p.time() + late_start;
+    p.machine().record_service_begin();
+    let end = service.run(p, late_start);
+    p.machine().check_service_end(end, due, p.time());
     p.call(|machine| (machine.service, machine.holds_service_lock) = (None, false));
     trace!(p, "ends: {end:?}");
 }

@@ -1,7 +1,7 @@
 //! What the hook and the service see of the simulated node.
 
 use super::Process;
-use super::machine::{CHECK_DEADLINE, Guest, Machine, Task};
+use super::machine::{Guest, Machine, Task};
 use super::scenario::{FIRST, OtherConfig};
 use super::{pve, systemd};
 use anyhow::{Result, bail};
@@ -100,14 +100,17 @@ impl World for Process<'_> {
     fn units(&self) -> Result<Units> {
         Ok(self.call(|machine| Units {
             has_quorum: machine.has_quorum(self.time()),
-            is_shutting_down: false,
+            is_shutting_down: machine.shutting_down_since.is_some(),
             is_booting: machine.is_booting,
             has_bulk_start: machine.bulk_start_unit.is_some(),
         }))
     }
 
     fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
-        self.ask_ceph(vmids, CHECK_DEADLINE)
+        let limit = self.machine().scenario.settings.check_deadline;
+        let disks = self.ask_ceph(vmids, limit);
+        self.machine().check_wait_for_clients(&disks, self.time());
+        disks
     }
 
     fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {
@@ -144,6 +147,7 @@ impl World for Process<'_> {
             self.machine().check_bulk_start_has_ended(pid);
         }
         self.call(Machine::check_ceph_was_late);
+        self.machine().check_may_ask(self.time());
         let vmids = vmids.to_vec();
         let pid =
             self.spawn(("our bulk start", 0), |p| pve::start_all(p, Starter::Deferred, vmids));
@@ -152,6 +156,7 @@ impl World for Process<'_> {
     }
 
     fn hand_back_to_ha(&self, vmid: u32) {
+        self.machine().check_may_ask(self.time());
         let is_due = self.call(|machine| {
             let guest = machine.guest(vmid);
             guest.ha_gave_up && guest.should_run && guest.is_here

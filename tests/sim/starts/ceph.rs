@@ -35,6 +35,8 @@ pub struct Image {
     pub marks: ImageMeta,
     /// Counts the writes to its header; each new watch is one.
     pub modified: u32,
+    /// The last run of the tool that has turned its `exclusive-lock` off.
+    pub features_off_by: Option<Pid>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,6 +124,13 @@ impl Ceph {
             if is_meant(watch.handle, &self.clients[watch.handle.client]) {
                 watch.lapses_at = watch.lapses_at.min(at);
             }
+        }
+    }
+
+    /// Ceph drops a watch, and its client does not register it again.
+    pub fn lose_watch(&mut self, handle: Handle, now: Duration) {
+        for watch in self.watches.iter_mut().filter(|watch| watch.handle == handle) {
+            (watch.lapses_at, watch.is_lost_for_good) = (watch.lapses_at.min(now), true);
         }
     }
 

@@ -21,6 +21,7 @@ use rbd_preflight::plan::change_source::allow_now;
 use rbd_preflight::plan::guest_clients::before_unmap;
 use rbd_preflight::plan::image_meta::{features_off, settled_by};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
+use rbd_preflight::rbd::features::Features;
 use rbd_preflight::rbd::lock::Locker;
 use std::time::Duration;
 
@@ -187,6 +188,10 @@ impl Tool<'_> {
         }
         p.request(self.node, until).map_err(failed)?;
         p.machine().ceph.apply(image, step).map_err(failed)?;
+        if matches!(step, Step::Disable(features) if features.contains(Features::EXCLUSIVE_LOCK)) {
+            p.machine().ceph.images[image].features_off_by = Some(p.pid);
+            p.machine().outcome.count("times that exclusive-lock was turned off");
+        }
         trace!(p, "has changed disk-{image}: {}", p.machine().ceph.images[image].model.features);
         if step == Step::Rebuild(None) {
             self.remove_mark(image, ImageMetaKey::Rebuild);

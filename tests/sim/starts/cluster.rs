@@ -3,7 +3,7 @@
 use super::Process;
 use super::ceph::{Ceph, ClientId, Handle, Image, Program};
 use super::invariants::{Outcome, Witness};
-use super::scenario::{FIRST, Fact, GuestPlan, HOSTS, HostId, ImageId, ImagePlan, Scenario};
+use super::scenario::{Event, FIRST, Fact, GuestPlan, HOSTS, HostId, ImageId, ImagePlan, Scenario};
 use crate::model;
 use crate::scheduler::{Name, Pid};
 use fastrand::Rng;
@@ -17,7 +17,11 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+/// A run that has turned features off is killed at one step in so many, if the history has kills.
+const KILL_ODDS_WITH_FEATURES_OFF: u32 = 3;
+
 pub struct Cluster {
+    pub has_tool: bool,
     pub rng: Rng,
     pub scenario: Scenario,
     pub ceph: Ceph,
@@ -27,9 +31,10 @@ pub struct Cluster {
     pub processes: BTreeMap<Pid, HostId>,
     /// The runs of the tool that may be killed at any step, each with the odds of its next one.
     pub doomed: BTreeMap<Pid, u32>,
-    /// The processes of the events that are not over, and how many events came during a survey.
+    /// The processes of the events that are not over.
     pub under_way: BTreeSet<Pid>,
-    pub meddlings: usize,
+    /// The events that came during a survey, and when.
+    pub meddlings: Vec<(Duration, Event)>,
     /// Whether the trouble is over: nothing fails any more, and people finish their work.
     pub is_calm: bool,
     /// What the invariants know of each run of the tool.
@@ -123,7 +128,13 @@ impl Cluster {
     pub fn new(scenario: Scenario, seed: u64) -> Self {
         let image = |plan: &ImagePlan| {
             let model = model::Image::new(plan.features);
-            Image { model, owner: None, marks: ImageMeta::default(), modified: 0 }
+            Image {
+                model,
+                owner: None,
+                marks: ImageMeta::default(),
+                modified: 0,
+                features_off_by: None,
+            }
         };
         let guest = |GuestPlan { node, disks }: &GuestPlan| Guest {
             node: *node,
@@ -136,6 +147,7 @@ impl Cluster {
         let mut ceph = Ceph::default();
         ceph.images = scenario.images.iter().map(image).collect();
         Self {
+            has_tool: true,
             rng: Rng::with_seed(seed),
             ceph,
             hosts: Default::default(),
@@ -144,12 +156,27 @@ impl Cluster {
             processes: BTreeMap::new(),
             doomed: BTreeMap::new(),
             under_way: BTreeSet::new(),
-            meddlings: 0,
+            meddlings: Vec::new(),
             is_calm: false,
             witnesses: BTreeMap::new(),
             maps_in_doubt: BTreeSet::new(),
             outcome: Outcome::default(),
         }
+    }
+
+    /// The same history with Proxmox VE alone. What happened during a survey happens at that time.
+    pub fn without_tool(&self, seed: u64) -> Self {
+        let meddlings = self.meddlings.clone();
+        Self { has_tool: false, meddlings, ..Self::new(self.scenario.clone(), seed) }
+    }
+
+    /// Whether a run has turned an image's features off, and has yet to turn them on again.
+    pub fn has_features_off(&self, run: Pid) -> bool {
+        let is_off = |image: &Image| {
+            image.features_off_by == Some(run)
+                && !image.model.features.contains(Features::EXCLUSIVE_LOCK)
+        };
+        self.ceph.images.iter().any(is_off)
     }
 
     pub fn vmids(&self) -> Range<u32> {
@@ -311,7 +338,12 @@ impl Process<'_> {
 
     /// A point at which a run of the tool may be killed.
     pub fn step(&self) {
-        let odds = self.machine().doomed.get(&self.pid).copied();
+        let odds = match &*self.machine() {
+            cluster if cluster.scenario.kills_one_in > 0 && cluster.has_features_off(self.pid) => {
+                Some(KILL_ODDS_WITH_FEATURES_OFF)
+            }
+            cluster => cluster.doomed.get(&self.pid).copied(),
+        };
         if odds.is_some_and(|one_in| self.machine().happens(one_in)) {
             trace!(self, "is killed");
             self.machine().note_kill(self.pid);

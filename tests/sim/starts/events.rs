@@ -1,10 +1,9 @@
 //! The course of a history: trouble and people, then the calm, in which every guest has to start.
 
 use super::ceph::{Handle, Program, WATCH_TIMEOUT};
-use super::scenario::{Event, HostId, ImageId};
+use super::scenario::{Event, Fact, HostId, ImageId, OUTSIDER};
 use super::{Process, pve, tool};
 use crate::chance::{NEVER, seconds};
-use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::rbd::features::Features;
 use std::collections::BTreeSet;
@@ -14,11 +13,14 @@ use std::time::Duration;
 const MEDDLINGS: usize = 6;
 
 pub fn play(p: &Process) {
+    let meddlings = p.machine().meddlings.clone();
+    for (at, event) in meddlings {
+        spawn_event_at(p, at, event);
+    }
     let events = p.machine().scenario.events.clone();
     for (pause, event) in events {
         p.pause(pause);
-        let pid = spawn_event(p, event);
-        p.machine().under_way.insert(pid);
+        spawn_event(p, event);
     }
     loop {
         let Some(event) = p.machine().under_way.first().copied() else { break };
@@ -38,24 +40,32 @@ pub fn play(p: &Process) {
     left.into_keys().for_each(|pid| p.kill(pid));
 }
 
-/// Returns its process, for [`super::cluster::Cluster::under_way`].
-fn spawn_event(p: &Process, event: Event) -> Pid {
-    p.spawn(("", 0), move |p| {
+fn spawn_event(p: &Process, event: Event) {
+    spawn_event_at(p, p.time(), event);
+}
+
+fn spawn_event_at(p: &Process, at: Duration, event: Event) {
+    let pid = p.spawn(("", 0), move |p| {
+        p.pause_until(at);
         trace!(p, "--- {event:?}");
         happen(p, event);
         p.machine().under_way.remove(&p.pid);
-    })
+    });
+    p.machine().under_way.insert(pid);
 }
 
 /// Now and then has something happen just when a run begins a survey.
 pub fn meddle(p: &Process, node: HostId, vmid: u32) {
-    let cluster = &mut *p.machine();
-    if cluster.meddlings < MEDDLINGS && cluster.happens(cluster.scenario.meddles_one_in) {
-        cluster.meddlings += 1;
-        let event = cluster.scenario.draw_trouble(&mut cluster.rng, vmid, node);
-        let pid = spawn_event(p, event);
-        cluster.under_way.insert(pid);
-    }
+    let event = {
+        let cluster = &mut *p.machine();
+        if cluster.meddlings.len() >= MEDDLINGS || !cluster.happens(cluster.scenario.meddles_one_in)
+        {
+            return;
+        }
+        cluster.scenario.draw_meddling(&mut cluster.rng, vmid, node)
+    };
+    p.machine().meddlings.push((p.time(), event));
+    spawn_event(p, event);
 }
 
 /// Stops the guest and those that share a disk with it, and starts it on either node.
@@ -128,8 +138,7 @@ fn happen(p: &Process, event: Event) {
         Event::AddDisk { vmid, hot_plugged, used_by } => {
             if let Some((host, lasts)) = used_by {
                 let image = p.machine().ceph.images.len() - 1;
-                let pid = spawn_event(p, Event::Script { host, image, lasts, crashes: false });
-                p.machine().under_way.insert(pid);
+                spawn_event(p, Event::Script { host, image, lasts, crashes: false });
             }
             if pve::add_disk(p, vmid, hot_plugged).is_ok() {
                 p.machine().outcome.count("disks added later");
@@ -137,11 +146,10 @@ fn happen(p: &Process, event: Event) {
         }
         Event::FailedStartRepeated { vmid, host, image, writes, lasts } => {
             happen(p, Event::FailingStart(vmid));
-            let pid = match writes {
+            match writes {
                 true => spawn_event(p, Event::Script { host, image, lasts, crashes: false }),
                 false => spawn_event(p, Event::Backup { host, image, lasts }),
-            };
-            p.machine().under_way.insert(pid);
+            }
             p.pause_between(0, 20_000);
             happen(p, Event::Start(vmid));
         }
@@ -179,9 +187,40 @@ fn happen(p: &Process, event: Event) {
         Event::MapByHand { host, image, lasts, opens } => {
             p.run_on(host, ("person", 0), move |p| map_by_hand(p, (host, image), lasts, opens));
         }
+        Event::QuietOwner { host, by_kernel, image, other, is_other_hidden, lasts } => {
+            for node in [0, 1].into_iter().filter(|_| is_other_hidden && other.is_some()) {
+                let fact = Fact::OtherImages;
+                spawn_event(p, Event::Unreadable { host: node, fact, image: other, lasts });
+            }
+            if by_kernel {
+                for image in other.into_iter().chain([image]) {
+                    spawn_event(p, Event::MapByHand { host, image, lasts, opens: true });
+                }
+                p.pause_between(1000, 8000);
+                happen(p, Event::WatchesLost { image, for_good: true });
+            } else {
+                p.run_on(host, ("script", 0), move |p| own_quietly(p, host, image, other, lasts));
+            }
+        }
+        Event::Twin { of, difference, image, lasts } => {
+            p.run_on(OUTSIDER, ("twin", 0), move |p| {
+                let handle = p.open((OUTSIDER, image), Program::Script, NEVER)?;
+                p.machine().record_twin(handle, of, difference, p.pid);
+                p.machine().outcome.count("clients of a node's clone");
+                p.acquire(handle, NEVER)?;
+                p.pause(lasts);
+                p.close(handle, NEVER)
+            });
+        }
         Event::RemoveLock(image) => {
             let owner = p.machine().ceph.images[image].owner;
             owner.inspect(|owner| p.fence(*owner));
+        }
+        Event::FenceKernel { host, lasts } => {
+            let image = p.machine().ceph.images.len() - 1;
+            spawn_event(p, Event::MapByHand { host, image, lasts, opens: true });
+            p.pause_between(1000, 8000);
+            happen(p, Event::RemoveLock(image));
         }
         Event::InvalidateObjectMap(image) => {
             let image = &mut p.machine().ceph.images[image].model;
@@ -191,6 +230,24 @@ fn happen(p: &Process, event: Event) {
     if let Event::WatchesLost { image, .. } = event {
         renew_watches(p, |handle, _| handle.image == image);
     }
+}
+
+/// One librbd client has both images open, and watches only the `other`.
+fn own_quietly(
+    p: &Process,
+    host: HostId,
+    image: ImageId,
+    other: Option<ImageId>,
+    lasts: Duration,
+) -> Result<(), i32> {
+    let handle = p.open((host, image), Program::Script, NEVER)?;
+    let other = other.map(|other| p.machine().ceph.open(handle.client, other));
+    p.acquire(handle, NEVER)?;
+    trace!(p, "loses its watch on disk-{image}");
+    p.machine().ceph.lose_watch(handle, p.time());
+    p.pause(lasts);
+    other.inspect(|other| p.machine().ceph.close(*other));
+    p.close(handle, NEVER)
 }
 
 fn hitch(p: &Process, host: HostId, lasts: Duration) {

@@ -1,13 +1,14 @@
 //! What a simulated node can see of the clients at a guest's images, as
 //! `src/read/client_evidence.rs` reads it of a real one.
 
-use super::ceph::WATCH_TIMEOUT;
+use super::ceph::{Handle, WATCH_TIMEOUT};
 use super::cluster::Cluster;
-use super::scenario::{Fact, HOSTS, HostId};
+use super::scenario::{Difference, Fact, HOSTS, HostId, OUTSIDER};
 use super::survey::image_of;
 use super::tool::Tool;
 use crate::scheduler::Pid;
 use rbd_preflight::base::reading::Reading;
+use rbd_preflight::facts::ceph::image_meta::GuestClient;
 use rbd_preflight::facts::client_evidence::{ClientEvidence, FailedStart, QemuProcess};
 use rbd_preflight::facts::process::{ProcessIdentity, ProcessStat};
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
@@ -26,6 +27,29 @@ impl Cluster {
     pub fn this_boot(&self, node: HostId) -> ThisBoot {
         let id = boot_id(node, self.hosts[node].boot);
         ThisBoot { machine: Some(HOSTS[node].to_owned()), id }
+    }
+
+    /// Records a client of the outsider on its image, as the hook of a clone of a node does.
+    pub fn record_twin(&mut self, handle: Handle, of: HostId, difference: Difference, qemu: Pid) {
+        let ThisBoot { machine, id } = self.this_boot(of);
+        let unless =
+            |differs, same: String| if difference == differs { "another".to_owned() } else { same };
+        let Watcher { client, address, .. } = self.watcher(handle);
+        let mut ids = self.hosts[OUTSIDER].process_ids.iter();
+        let (&pid, _) = ids.find(|it| *it.1 == qemu).expect("it runs on the outsider");
+        let image = &mut self.ceph.images[handle.image];
+        let earlier = image.marks.client.take().filter(GuestClient::keeps_no_object_map);
+        image.modified += 1;
+        image.marks.client = Some(GuestClient {
+            image: handle.image.to_string(),
+            node: unless(Difference::Name, HOSTS[of].to_owned()),
+            machine: machine.map(|id| unless(Difference::MachineId, id)),
+            boot: unless(Difference::Boot, id),
+            client,
+            address,
+            features: earlier.and_then(|earlier| earlier.features),
+            process: Some(ProcessIdentity { pid, started: qemu as u64, namespace: None }),
+        });
     }
 
     /// `/proc/ID/stat`. The simulation's own number of a process stands for its start time.

@@ -5,7 +5,11 @@
 //! 8. After a kill at any step, the next run on either node leaves the image as an undisturbed run
 //!    would. A refused start leaves nothing mapped.
 //! 9. A start is refused only for a reason that is still true, or that could not be read again.
-//! 10. The hook answers within its deadline, and soon after the cause has gone.
+//!    The hook first gives another client `watcher_grace` to go, even if its checks fail meanwhile.
+//! 10. The hook answers within its deadline, and soon after the cause has gone. Neither it nor
+//!     `start` pauses beyond its deadline, or waits for a second look that follows no first one.
+//! 11. In all histories together, no more living clients are fenced with the tool than without it
+//!     ([`super::no_history_breaks_an_invariant`]). That counts the fences of QEMU and Proxmox VE.
 //!
 //! No tool can hold these without the following exceptions.
 //!
@@ -21,7 +25,8 @@
 //!   start, the next one may go on beside its librbd client, while the image's lock is free. That
 //!   excuses no change and no fence.
 //! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like. But the
-//!   hook must not let a start take the lock of a client that it has last seen alive.
+//!   hook must not let a start take the lock of a client that it has last seen alive. If it has the
+//!   time and nothing fails, it also looks twice at a lock's owner that has another address.
 //! - **A start does not wait for the tool's own rebuild,** and its map fences that client if it
 //!   falls silent. So the tool's own clients may be fenced.
 //! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
@@ -35,7 +40,7 @@
 use super::Process;
 use super::ceph::{ClientId, Handle, Program, WATCH_TIMEOUT};
 use super::cluster::Cluster;
-use super::pve::TaskResult;
+use super::pve::{self, TaskResult};
 use super::scenario::{Fact, HostId, ImageId};
 use super::survey::image_named;
 use super::tool::Tool;
@@ -47,19 +52,21 @@ use rbd_preflight::flow::world::RunEvent;
 use rbd_preflight::rbd::action::Change;
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::rbd::findings::Code;
+use rbd_preflight::settings::GuestSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// What the manual promises with the built-in settings: `deadline`, `watcher_grace` more if a
-/// program starts the guest, and the watchdog's 2 s.
-const DEADLINE: Duration = seconds(120);
-const WATCHER_GRACE: Duration = seconds(40);
+/// How long after its deadline the watchdog ends a hook.
 const WATCHDOG: Duration = seconds(2);
 /// The longest pause of the hook: between two checks, before it repeats a failed change, and before
 /// a second look.
 const PAUSE: Duration = seconds(5);
 const PAUSE_AFTER_FAILURE: Duration = seconds(17);
 const PAUSE_FOR_SECOND_LOOK: Duration = seconds(32);
+/// The longest pause before a second look at a device.
+const PAUSE_FOR_DEVICE: Duration = seconds(12);
+/// What the hook needs besides `watcher_grace` to look at a lock's owner twice, and break the lock.
+const TIME_TO_BREAK_LOCK: Duration = seconds(60);
 
 #[derive(Default)]
 pub struct Outcome {
@@ -67,6 +74,8 @@ pub struct Outcome {
     /// How often the things have happened that the invariants are about.
     pub counts: BTreeMap<&'static str, u64>,
     pub is_finished: bool,
+    /// The living clients that were fenced, by whom.
+    pub fenced: BTreeMap<&'static str, u64>,
 }
 
 impl Outcome {
@@ -82,6 +91,8 @@ pub struct Witness {
     begun: Duration,
     /// Who starts the guest, if the run is the hook before a start.
     starter: Option<Starter>,
+    /// When it has to answer, if it is that hook or `start`.
+    deadline: Option<Duration>,
     locked_at: Duration,
     is_changing: bool,
     /// Whether it is taking a survey only to remove marks.
@@ -95,6 +106,11 @@ pub struct Witness {
     has_failed_reading: bool,
     has_failed_change: bool,
     has_failed_map: bool,
+    /// Whether any reading of the run has failed.
+    was_blind: bool,
+    /// Whether it has searched all images for a lock's owner, and has waited for a second look.
+    has_searched: bool,
+    has_looked_twice: bool,
 }
 
 /// What a run could know.
@@ -139,10 +155,12 @@ enum Cause {
     DeviceOpen,
     DeviceFenced,
     DeviceUnwatched,
+    /// A map by Proxmox VE would share a kernel client that is fenced.
+    SharedClientFenced,
 }
 
 impl Cause {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::NoAnswer,
         Self::Watched,
         Self::OwnerElsewhere,
@@ -151,6 +169,7 @@ impl Cause {
         Self::DeviceOpen,
         Self::DeviceFenced,
         Self::DeviceUnwatched,
+        Self::SharedClientFenced,
     ];
 
     fn of(code: Code) -> Option<Self> {
@@ -163,6 +182,7 @@ impl Cause {
             Code::MappingBusy => Self::DeviceOpen,
             Code::MappingDead => Self::DeviceFenced,
             Code::MappingUnwatched => Self::DeviceUnwatched,
+            Code::NotMapped => Self::SharedClientFenced,
             _ => return None,
         })
     }
@@ -177,7 +197,7 @@ impl Cause {
             }
             Self::WrittenPastMap => &[Fact::Marks, Fact::Flags, Fact::Mappings],
             Self::DeviceOpen => &[Fact::Mappings, Fact::Holders],
-            Self::DeviceFenced => &[Fact::Mappings, Fact::Blocklist],
+            Self::DeviceFenced | Self::SharedClientFenced => &[Fact::Mappings, Fact::Blocklist],
             Self::DeviceUnwatched => &[Fact::Mappings, Fact::Watchers],
         }
     }
@@ -202,6 +222,9 @@ impl Cause {
             }
             Self::DeviceOpen => devices.any(|device| !device.holders.is_empty()),
             Self::DeviceFenced => devices.any(|it| ceph.clients[it.handle.client].is_fenced),
+            Self::SharedClientFenced => {
+                cluster.hosts[node].shared_client.is_some_and(|it| ceph.clients[it].is_fenced)
+            }
             Self::DeviceUnwatched => devices.any(|it| !look.watchers.contains(&it.handle)),
         }
     }
@@ -225,8 +248,16 @@ impl Cluster {
         self.witnesses.get_mut(&pid).expect("it is a run of the tool")
     }
 
-    pub fn note_hook(&mut self, pid: Pid, starter: Starter) {
-        self.witness(pid).starter = Some(starter);
+    pub fn note_hook(&mut self, pid: Pid, starter: Starter, settings: &GuestSettings) {
+        let grace =
+            if starter == Starter::Person { Duration::ZERO } else { settings.watcher_grace };
+        let witness = self.witness(pid);
+        witness.starter = Some(starter);
+        witness.deadline = Some(witness.begun + settings.deadline + grace);
+    }
+
+    pub fn note_deadline(&mut self, pid: Pid, deadline: Duration) {
+        self.witness(pid).deadline = Some(deadline);
     }
 
     pub fn note_watchdog(&mut self, hook: Pid, watchdog: Pid) {
@@ -256,17 +287,14 @@ impl Cluster {
 
     pub fn note_failure(&mut self, pid: Pid) {
         self.witness(pid).has_failed_reading = true;
+        self.witness(pid).was_blind = true;
     }
 
     pub fn note_kill(&mut self, pid: Pid) {
         self.witness(pid).was_killed = true;
         let is_changing = self.witness(pid).is_changing;
         self.outcome.count(if is_changing { "kills during a change" } else { "other kills" });
-        let is_off = |image: &&super::ceph::Image| {
-            !image.model.features.contains(Features::EXCLUSIVE_LOCK)
-                && image.marks.features.as_ref().is_some_and(|it| it.run == format!("run-{pid}"))
-        };
-        if self.ceph.images.iter().any(|image| is_off(&image)) {
+        if self.has_features_off(pid) {
             self.outcome.count("kills while features were off");
         }
     }
@@ -278,6 +306,7 @@ impl Cluster {
                 return witness.surveyed.clone_from(&witness.known);
             }
             RunEvent::SecondLook(_) => "second looks",
+            RunEvent::NotChecked(_) => "checks that failed after a reason was found",
             RunEvent::Changed(report) if !report.done() => {
                 self.witness(pid).has_failed_change = true;
                 self.witness(pid).has_failed_map |= report.action.is_map();
@@ -387,6 +416,7 @@ impl Tool<'_> {
 
     /// The run has just searched all images for these clients.
     pub fn note_search(&self, cluster: &mut Cluster, clients: &[u64]) {
+        cluster.witness(self.p.pid).has_searched = true;
         for image in cluster.guest(self.vmid).disks.clone() {
             let Some(owner) = cluster.ceph.images[image].owner else { continue };
             let is_alive = cluster.watches_only_elsewhere(owner, self.p.time());
@@ -424,6 +454,7 @@ impl Tool<'_> {
             let of_node = [Fact::Mappings, Fact::Holders].into_iter();
             look.unread.extend(of_node.filter(|fact| !self.can_read(cluster, *fact, None)));
             witness.has_failed_reading |= !look.unread.is_empty();
+            witness.was_blind |= !look.unread.is_empty();
             for cause in Cause::ALL {
                 if cause.is_there(cluster, (self.node, image), look) {
                     witness.known.causes.insert((image, cause));
@@ -445,9 +476,8 @@ impl Tool<'_> {
         let (p, mut violations) = (self.p, Vec::new());
         let mut cluster = p.machine();
         let (witness, disks) = (&cluster.witnesses[&p.pid], &cluster.guest(self.vmid).disks);
-        let grace =
-            if witness.starter == Some(Starter::Person) { seconds(0) } else { WATCHER_GRACE };
-        if p.time() > witness.begun + DEADLINE + grace + WATCHDOG {
+        let GuestSettings { deadline, watcher_grace, .. } = self.policy.settings;
+        if witness.deadline.is_some_and(|deadline| p.time() > deadline + WATCHDOG) {
             violations.push("10: the hook answers after its deadline".to_owned());
         }
         let mut counts = vec![if goes_on { "starts that go on" } else { "refusals" }];
@@ -467,11 +497,28 @@ impl Tool<'_> {
             if owner.is_some_and(|owner| cluster.watches_only_elsewhere(owner, p.time())) {
                 violations.push("7: a start goes on that will fence a living client".to_owned());
             }
+            let has_time = p.time() + watcher_grace + TIME_TO_BREAK_LOCK < witness.begun + deadline;
+            let is_excused =
+                witness.has_looked_twice || witness.was_blind || witness.has_failed_change;
+            if has_time && !is_excused && self.has_quiet_stranger(&cluster, image) {
+                violations.push("7: a start goes on after one look at a lock's owner".to_owned());
+            }
             if !witness.looks.contains_key(&image) && !witness.has_failed_reading {
                 violations.push("7: a start goes on without a look at its disk".to_owned());
             }
         }
-        for reason in reasons.filter(|_| !goes_on) {
+        let reasons: Vec<&Finding> = reasons.filter(|_| !goes_on).collect();
+        let is_client = |reason: &&Finding| {
+            matches!(Cause::of(reason.code), Some(Cause::Watched | Cause::OwnerElsewhere))
+        };
+        let is_early = p.time() + PAUSE < witness.begun + watcher_grace.min(deadline);
+        if is_early && !goes_on && reasons.iter().all(is_client) {
+            violations.push("9: a start is refused before a client has had time to go".to_owned());
+        }
+        for reason in reasons {
+            if reason.code == Code::LockOwnerAlive {
+                counts.push("refusals for a lock's owner that watches other images");
+            }
             let of_reason = reason.image.as_deref().map(image_named);
             let is_meant = |(image, cause): &(ImageId, Cause)| {
                 of_reason.is_none_or(|it| it == *image) && Cause::of(reason.code) == Some(*cause)
@@ -495,6 +542,26 @@ impl Tool<'_> {
         violations.iter().for_each(|violation| p.violate(violation));
     }
 
+    /// Whether the last look found nobody at an image but the owner of its lock, which lives at
+    /// another address and has only just lost its watch.
+    fn has_quiet_stranger(&self, cluster: &Cluster, image: ImageId) -> bool {
+        let look = cluster.witnesses[&self.p.pid].looks.get(&image);
+        let owner = look.filter(|look| look.watchers.is_empty()).and_then(|look| look.living_owner);
+        let addresses = cluster.scenario.addresses;
+        owner.is_some_and(|owner| {
+            addresses[cluster.ceph.clients[owner].host] != addresses[self.node]
+        })
+    }
+
+    /// Invariant 10: only a search of all images is a first look at a lock's owner.
+    pub fn check_second_look(&self, wait: Duration) {
+        self.p.machine().witness(self.p.pid).has_looked_twice = true;
+        let has_searched = self.p.machine().witness(self.p.pid).has_searched;
+        if wait > PAUSE_FOR_DEVICE && !has_searched {
+            self.p.violate("10: a run waits for a second look without a first one");
+        }
+    }
+
     /// Invariant 10: the hook only pauses while something is in the way, and soon looks again.
     pub fn check_sleep(&self, time: Duration) {
         let mut cluster = self.p.machine();
@@ -502,14 +569,20 @@ impl Tool<'_> {
         let is_silent = |(_, cause): &(ImageId, Cause)| {
             matches!(cause, Cause::OwnerElsewhere | Cause::DeviceUnwatched)
         };
+        let is_in_the_way = witness.known.causes.iter().any(|it| it.1 != Cause::SharedClientFenced);
         let longest = match std::mem::take(&mut witness.has_failed_reading) {
             _ if witness.starter.is_none() => NEVER,
             _ if witness.known.causes.iter().any(is_silent) => PAUSE_FOR_SECOND_LOOK,
             _ if witness.has_failed_change => PAUSE_AFTER_FAILURE,
-            has_failed_reading if has_failed_reading || !witness.known.causes.is_empty() => PAUSE,
+            has_failed_reading if has_failed_reading || is_in_the_way => PAUSE,
             _ => Duration::ZERO,
         };
+        let is_late =
+            witness.deadline.is_some_and(|it| !time.is_zero() && self.p.time() + time > it);
         drop(cluster);
+        if is_late {
+            self.p.violate("10: a run pauses beyond its deadline");
+        }
         if time > longest {
             self.p.violate("10: the hook waits for nothing, or pauses for too long");
         }
@@ -565,16 +638,23 @@ impl Process<'_> {
         self.violate(violation);
     }
 
-    /// Invariant 7, when this process is about to fence the owner of a lock.
+    /// Invariants 7 and 11, when this process is about to fence the owner of a lock.
     pub fn check_fence(&self, owner: Handle) {
         let mut cluster = self.machine();
-        let Some(witness) = cluster.witnesses.get(&self.pid) else { return };
-        let was_heard = witness.looks[&owner.image].living_owner == Some(owner.client);
         let client = &cluster.ceph.clients[owner.client];
         if !client.can_write() || client.program == Program::Tool {
             return;
         }
-        cluster.outcome.count("living clients fenced after 30 s without any watch");
+        let witness = cluster.witnesses.get(&self.pid);
+        let was_heard =
+            witness.is_some_and(|it| it.looks[&owner.image].living_owner == Some(owner.client));
+        let by = match self.program() {
+            _ if witness.is_some() => "the tool",
+            pve::QEMU => "QEMU",
+            pve::START => "Proxmox VE",
+            _ => return,
+        };
+        *cluster.outcome.fenced.entry(by).or_default() += 1;
         drop(cluster);
         if was_heard {
             self.violate("7: a living client is fenced");
@@ -607,6 +687,9 @@ impl Process<'_> {
     /// Invariant 8: once the trouble is over, a guest starts at the first try, whatever happened
     /// before. Its images are then as Proxmox VE wants them, and it alone writes to them.
     pub fn check_start_in_calm(&self, vmid: u32, started: TaskResult, has_time: bool) {
+        if !self.machine().has_tool {
+            return;
+        }
         if let Err(error) = started {
             return self.violate(&format!("8: a guest does not start in the calm: {error}"));
         }

@@ -3,6 +3,7 @@
 //!
 //! [`scenario`] draws a history and [`events`] plays it. [`ceph`], [`cluster`] and [`pve`] are the
 //! truth. [`tool`], [`survey`] and [`changes`] stand in for what the product reads and changes.
+//! Each history is played twice: with the tool and without.
 
 mod ceph;
 mod changes;
@@ -20,12 +21,14 @@ use crate::scheduler::{self, Scheduler};
 use crate::seeds::play_all;
 use cluster::Cluster;
 use rbd_preflight::rbd::features::Features;
+use rbd_preflight::settings::GuestSettings;
 use scenario::{Event, FIRST, Fact, GuestPlan, ImagePlan, Scenario};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 type Process<'a> = scheduler::Process<'a, Cluster>;
+type Counts = BTreeMap<&'static str, u64>;
 
 const USUAL_SEEDS: Range<u64> = 0..700;
 /// Every history is over long before this.
@@ -52,21 +55,47 @@ const EXPECTED: [(&str, u64); 18] = [
     ("disks added later", 80),
 ];
 
+fn add(sums: &mut Counts, counts: &Counts) {
+    counts.iter().for_each(|(what, count)| *sums.entry(what).or_default() += count);
+}
+
+fn total(counts: &Counts) -> u64 {
+    counts.values().sum()
+}
+
 #[test]
 fn no_history_breaks_an_invariant() {
-    let (mut scheduler, mut counts) = (Scheduler::default(), BTreeMap::<&str, u64>::new());
+    let (mut scheduler, mut counts) = (Scheduler::default(), Counts::new());
+    let (mut fenced, mut fenced_alone) = (Counts::new(), Counts::new());
+    let (mut more, mut fewer) = (0, 0);
     let histories = play_all("starts", USUAL_SEEDS, |seed, is_traced| {
         let scenario = Scenario::draw(seed);
         if is_traced {
             println!("seed {seed}\n{scenario}");
         }
         let cluster = Cluster::new(scenario, seed);
-        let mut outcome = scheduler.run(cluster, HORIZON, is_traced, ("", events::play)).outcome;
+        let cluster = scheduler.run(cluster, HORIZON, is_traced, ("", events::play));
+        let alone =
+            scheduler.run(cluster.without_tool(seed), HORIZON, false, ("", events::play)).outcome;
+        let mut outcome = cluster.outcome;
         outcome.violations.extend((!outcome.is_finished).then(|| "a run never ends".to_owned()));
-        outcome.counts.iter().for_each(|(what, count)| *counts.entry(what).or_default() += count);
+        add(&mut counts, &outcome.counts);
+        add(&mut fenced, &outcome.fenced);
+        add(&mut fenced_alone, &alone.fenced);
+        more += u64::from(total(&outcome.fenced) > total(&alone.fenced));
+        fewer += u64::from(total(&outcome.fenced) < total(&alone.fenced));
         outcome.violations
     });
     counts.iter().for_each(|(what, count)| println!("{count:8} {what}"));
+    println!("Living clients were fenced by {fenced:?}, and without the tool by {fenced_alone:?}.");
+    println!("With the tool, more were fenced in {more} histories, and fewer in {fewer}.");
+    // One history proves nothing: a start that comes a moment later meets other clients.
+    if histories >= USUAL_SEEDS.end {
+        assert!(
+            total(&fenced) <= total(&fenced_alone),
+            "11: more living clients are fenced with the tool"
+        );
+    }
     // The invariants also hold for a tool that does nothing, or a simulation without trouble.
     for (what, one_in) in EXPECTED.iter().filter(|_| histories >= USUAL_SEEDS.end) {
         let count = counts.get(what).copied().unwrap_or_default();
@@ -92,6 +121,8 @@ fn a_search_that_fails_while_the_hook_waits_lets_no_start_fence_a_living_client(
         guests: vec![GuestPlan { node: 0, disks: vec![0] }],
         events: events.map(|event| (seconds(10), event)).into(),
         addresses: ["10.0.0.11", "10.0.0.12", "10.0.0.99"],
+        settings: GuestSettings::default(),
+        start_limit: seconds(600),
         latency: 50,
         kills_one_in: 0,
         failures_one_in: 0,

@@ -14,6 +14,10 @@ use rbd_preflight::rbd::features::Features;
 /// The error that a task ends with.
 pub type TaskResult = Result<(), &'static str>;
 
+/// The names of the processes that take locks for a guest.
+pub const QEMU: &str = "kvm";
+pub const START: &str = "qm start";
+
 pub const CANNOT_OPEN: &str = "kvm: could not open the rbd image: Input/output error";
 pub const BAD_OPTION: &str = "kvm: -device scsi-hd: invalid option";
 
@@ -54,7 +58,7 @@ fn lock_config(p: &Process, node: HostId, vmid: u32) -> Result<Held, &'static st
 
 /// `qm start`.
 pub fn start(caller: &Process, node: HostId, vmid: u32, starter: Starter) -> TaskResult {
-    run_task(caller, node, ("qm start", vmid), move |p| {
+    run_task(caller, node, (START, vmid), move |p| {
         if p.machine().runs(vmid, node) {
             return Err("the guest is already running");
         }
@@ -143,7 +147,7 @@ fn start_qemu(task: &Process, node: HostId, vmid: u32) -> TaskResult {
         return Err(BAD_OPTION);
     }
     let opener = task.spawn(("", 0), |p| p.pause_until(NEVER));
-    let qemu = task.spawn_on(node, ("kvm", vmid), move |p| {
+    let qemu = task.spawn_on(node, (QEMU, vmid), move |p| {
         let open = |image: &ImageId| open_disk(p, (node, *image), vmid, until);
         let handles: Result<Vec<Option<Handle>>, i32> = disks.iter().map(open).collect();
         p.kill(opener);
@@ -250,7 +254,7 @@ pub fn migrate(caller: &Process, vmid: u32, fails: bool) -> TaskResult {
         }
         let is_live = p.machine().runs(vmid, source);
         if is_live {
-            let started = p.run_on(target, ("qm start", vmid), move |p| {
+            let started = p.run_on(target, (START, vmid), move |p| {
                 lock_config(p, target, vmid).and_then(|_lock| launch(p, target, vmid))
             });
             started.unwrap_or(Err("the target is down"))?;

@@ -4,16 +4,18 @@
 use crate::chance::{between, pick, rng_of, seconds};
 use fastrand::Rng;
 use rbd_preflight::rbd::features::Features;
+use rbd_preflight::settings::GuestSettings;
 use std::fmt;
 use std::time::Duration;
 
 /// The VMID of the first guest.
 pub const FIRST: u32 = 101;
-/// The two nodes, and a machine without Proxmox VE and the tool.
+/// The two nodes, and a machine outside their cluster.
 pub const HOSTS: [&str; 3] = ["pve1", "pve2", "outsider"];
+pub const OUTSIDER: HostId = 2;
 
 /// The number of kinds of events. The first four are runs of the tool.
-const KINDS: u32 = 25;
+const KINDS: u32 = 31;
 
 /// An index into [`HOSTS`].
 pub type HostId = usize;
@@ -25,6 +27,10 @@ pub struct Scenario {
     /// The last one is no guest's disk.
     pub images: Vec<ImagePlan>,
     pub guests: Vec<GuestPlan>,
+    /// The settings until the calm, which has the built-in ones.
+    pub settings: GuestSettings,
+    /// The time limit of `start`.
+    pub start_limit: Duration,
     /// The address by which Ceph knows each host. Hosts behind the same NAT share one.
     pub addresses: [&'static str; 3],
     /// How long Ceph takes for a request at most, in milliseconds.
@@ -139,9 +145,42 @@ pub enum Event {
         lasts: Duration,
         opens: bool,
     },
+    /// A living client takes the image's lock, and then loses its watch on it. It keeps that on the
+    /// `other` image, which the nodes may be unable to read.
+    QuietOwner {
+        host: HostId,
+        by_kernel: bool,
+        image: ImageId,
+        other: Option<ImageId>,
+        is_other_hidden: bool,
+        lasts: Duration,
+    },
+    /// The outsider is a clone of this node. It runs its copy of a guest on the same image, and its
+    /// hook records that client.
+    Twin {
+        of: HostId,
+        difference: Difference,
+        image: ImageId,
+        lasts: Duration,
+    },
     /// `rbd lock rm`, which fences the owner whether it lives or not.
     RemoveLock(ImageId),
+    /// The image that is no guest's disk is mapped by hand, and its lock removed. That fences the
+    /// node's kernel client.
+    FenceKernel {
+        host: HostId,
+        lasts: Duration,
+    },
     InvalidateObjectMap(ImageId),
+}
+
+/// The only thing that tells a clone from its original.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Difference {
+    Address,
+    Boot,
+    Name,
+    MachineId,
 }
 
 /// What the tool may fail to read.
@@ -189,6 +228,23 @@ fn time(rng: &mut Rng, limits: &[u64]) -> Duration {
     between(rng, 0, longest)
 }
 
+/// Half of the histories have the built-in settings.
+fn draw_settings(rng: &mut Rng) -> GuestSettings {
+    if rng.bool() {
+        return GuestSettings::default();
+    }
+    GuestSettings {
+        deadline: seconds(pick(rng, &[120, 10, 25, 60, 200])),
+        check_deadline: seconds(pick(rng, &[30, 10, 60])),
+        command_timeout: seconds(pick(rng, &[60, 15])),
+        connect_timeout: seconds(pick(rng, &[10, 5, 20])),
+        rebuild_deadline: seconds(pick(rng, &[60, 0, 10])),
+        watcher_grace: seconds(pick(rng, &[40, 0, 10, 90])),
+        map: rng.u32(0..4) > 0,
+        ..GuestSettings::default()
+    }
+}
+
 impl Scenario {
     pub fn draw(seed: u64) -> Self {
         let rng = &mut rng_of(seed);
@@ -209,6 +265,8 @@ impl Scenario {
         let usual = [one, two, three];
         let mut scenario = Self {
             addresses: pick(rng, &[usual, usual, usual, [one, two, one], [three; 3]]),
+            settings: draw_settings(rng),
+            start_limit: seconds(pick(rng, &[600, 600, 30])),
             latency: pick(rng, &[50, 50, 500, 3000]),
             kills_one_in: pick(rng, &[0, 2, 4]),
             failures_one_in: pick(rng, &[0, 0, 0, 4]),
@@ -242,6 +300,16 @@ impl Scenario {
         self.draw_event(rng, kind, vmid, node)
     }
 
+    /// Something that happens in the middle of a run. Often a reading fails from then on.
+    pub fn draw_meddling(&self, rng: &mut Rng, vmid: u32, node: HostId) -> Event {
+        if rng.u32(0..3) > 0 {
+            return self.draw_trouble(rng, vmid, node);
+        }
+        let any = pick(rng, &Fact::ALL);
+        let fact = pick(rng, &[any, any, Fact::Config, Fact::OtherImages]);
+        Event::Unreadable { host: node, fact, image: None, lasts: time(rng, &[10, 60, 200]) }
+    }
+
     fn draw_event(&self, rng: &mut Rng, kind: u32, vmid: u32, home: HostId) -> Event {
         let own = pick(rng, &self.guests[(vmid - FIRST) as usize].disks);
         let (any_image, any_host) = (rng.usize(0..self.images.len()), rng.usize(0..HOSTS.len()));
@@ -250,7 +318,11 @@ impl Scenario {
         match kind {
             0 => Event::Start(vmid),
             1 => Event::StartByHa(vmid),
-            2 => Event::StartWithTries { vmid, tries: rng.u32(2..=3), failures: rng.u32(0..=2) },
+            2 => Event::StartWithTries {
+                vmid,
+                tries: rng.u32(2..=3),
+                failures: pick(rng, &[0, 1, 2, 2]),
+            },
             3 => Event::Repair(vmid, node),
             4 => Event::FailingStart(vmid),
             5 => Event::Stop(vmid),
@@ -273,6 +345,23 @@ impl Scenario {
             22 => Event::Backup { host, image, lasts },
             23 => Event::KillQemu(vmid),
             24 => Event::FailedStartRepeated { vmid, host, image, writes: rng.bool(), lasts },
+            25..=27 => Event::QuietOwner {
+                host: any_host,
+                by_kernel: rng.u32(0..3) == 0,
+                image: own,
+                other: (any_image != own).then_some(any_image),
+                is_other_hidden: rng.u32(0..3) == 0,
+                lasts: lasts + seconds(30),
+            },
+            28 | 29 => {
+                // With the node's address and no other difference, nothing would show the clone.
+                let difference = match self.addresses[OUTSIDER] == self.addresses[home] {
+                    true => pick(rng, &[Difference::Boot, Difference::Name, Difference::MachineId]),
+                    false => Difference::Address,
+                };
+                Event::Twin { of: home, difference, image: own, lasts: lasts + seconds(30) }
+            }
+            30 => Event::FenceKernel { host: home, lasts: lasts + seconds(30) },
             _ => {
                 let (fact, image) = (pick(rng, &Fact::ALL), rng.bool().then_some(image));
                 Event::Unreadable { host: node, fact, image, lasts }
@@ -302,6 +391,7 @@ impl fmt::Display for Scenario {
         for (vmid, GuestPlan { node, disks }) in (FIRST..).zip(&self.guests) {
             writeln!(f, "guest {vmid}: on {}, with the disks {disks:?}", HOSTS[*node])?;
         }
+        writeln!(f, "{:?}; `start` has {:?}", self.settings, self.start_limit)?;
         let Self { addresses, latency, .. } = self;
         write!(f, "Ceph sees the hosts 0 to 2, {HOSTS:?}, at {addresses:?}; ")?;
         write!(f, "it answers within {latency} ms")

@@ -334,13 +334,17 @@ impl Tool<'_> {
     fn search(&self, clients: &[u64], limit: Duration) -> ClusterWatches {
         let is_answered = self.p.request(self.node, self.p.time() + limit).is_ok();
         let (cluster, mut seen) = (&mut *self.p.machine(), ClusterWatches::default());
-        if !is_answered || !self.can_read(cluster, Fact::OtherImages, None) {
+        if is_answered && self.can_read(cluster, Fact::OtherImages, None) {
+            self.note_search(cluster, clients);
+        } else {
             cluster.note_failure(self.p.pid);
-            seen.unread.push("the pool cannot be listed".to_owned());
-            return seen;
+            cluster.outcome.count("searches for a lock's owner that failed");
         }
-        self.note_search(cluster, clients);
         for (id, image) in cluster.ceph.images.iter().enumerate() {
+            if !is_answered || !self.can_read(cluster, Fact::OtherImages, Some(id)) {
+                seen.unread.push(format!("{} cannot be read", spec_of(id)));
+                continue;
+            }
             let watchers = cluster.ceph.watchers(id, self.p.time());
             seen.images
                 .insert(spec_of(id), watchers.map(|it| cluster.watcher(it).address).collect());

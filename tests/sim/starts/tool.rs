@@ -8,6 +8,7 @@ use super::pve;
 use super::scenario::{HOSTS, HostId, ImageId};
 use super::survey::image_of;
 use crate::chance::{NEVER, seconds};
+use crate::scheduler::Name;
 use anyhow::Result;
 use rbd_preflight::base::exit::Exit;
 use rbd_preflight::diagnose::failed_start::start_note;
@@ -32,16 +33,11 @@ use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::trigger::Trigger;
-use rbd_preflight::settings::{OnError, Settings};
+use rbd_preflight::settings::{GuestSettings, OnError};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::LazyLock;
 use std::time::Duration;
-
-/// The built-in settings.
-static POLICY: LazyLock<Policy> =
-    LazyLock::new(|| Policy::new(Settings::default().for_guest(0, [""; 0])));
 
 /// A doomed run is killed at one step in so many: between changes, and during one.
 const KILL_ODDS: (u32, u32) = (40, 8);
@@ -58,9 +54,27 @@ pub struct Tool<'a> {
     reasons: Rc<RefCell<Vec<Finding>>>,
 }
 
+/// The policy of a run that begins now.
+fn policy(p: &Process, occasion: Trigger) -> Policy {
+    let cluster = p.machine();
+    let settings =
+        if cluster.is_calm { GuestSettings::default() } else { cluster.scenario.settings.clone() };
+    Policy::new(settings).on(occasion)
+}
+
+/// Runs the tool to its end, if the nodes have it.
+fn run_tool(caller: &Process, node: HostId, name: Name, body: impl FnOnce(&Process) + 'static) {
+    if caller.machine().has_tool {
+        caller.run_on(node, name, body);
+    }
+}
+
 /// The hook before a start, as Proxmox VE's `task` calls it. Returns whether the start goes on.
 pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> bool {
-    let policy = POLICY.clone().on(Trigger::BeforeStart);
+    if !task.machine().has_tool {
+        return true;
+    }
+    let policy = policy(task, Trigger::BeforeStart);
     let (begun, booted_at) = (task.time(), task.machine().hosts[node].booted_at);
     let deadlines = Deadlines::of_hook(begun - booted_at, &policy, starter);
     let (own_maps, reasons, answer) = (Rc::default(), Rc::default(), Rc::new(Cell::new(None)));
@@ -68,11 +82,12 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
     let spawn = |name, cut_off: Option<usize>| {
         let (own_maps, reasons, answer) =
             (Rc::clone(&own_maps), Rc::clone(&reasons), answer.clone());
+        let policy = policy.clone();
         let hook = move |p: &Process| {
-            let tool = Tool { own_maps, reasons, ..Tool::new(p, node, vmid, Trigger::BeforeStart) };
+            let tool = Tool { own_maps, reasons, ..Tool::new(p, node, vmid, policy) };
             match cut_off {
                 Some(hook) => p.machine().note_watchdog(hook, p.pid),
-                None => p.machine().note_hook(p.pid, starter),
+                None => p.machine().note_hook(p.pid, starter, &tool.policy.settings),
             }
             let mut run = RepairRun::new(&tool, &tool.policy, deadlines);
             let report = cut_off.is_none().then(|| run.repair(Patience::Deadline).ok()).flatten();
@@ -120,8 +135,8 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
 }
 
 pub fn post_start(task: &Process, node: HostId, vmid: u32) {
-    task.run_on(node, ("post-start", vmid), move |p| {
-        let tool = Tool::new(p, node, vmid, Trigger::ByHand);
+    run_tool(task, node, ("post-start", vmid), move |p| {
+        let tool = Tool::new(p, node, vmid, policy(p, Trigger::ByHand));
         p.machine().hosts[node].last_starts.remove(&vmid);
         if let Ok(survey) = tool.observe(seconds(5)) {
             tool.note_clients(&survey);
@@ -130,8 +145,8 @@ pub fn post_start(task: &Process, node: HostId, vmid: u32) {
 }
 
 pub fn post_stop(task: &Process, node: HostId, vmid: u32) {
-    task.run_on(node, ("post-stop", vmid), move |p| {
-        let tool = Tool::new(p, node, vmid, Trigger::AfterStop);
+    run_tool(task, node, ("post-stop", vmid), move |p| {
+        let tool = Tool::new(p, node, vmid, policy(p, Trigger::AfterStop));
         let deadlines = Deadlines::of_hook(tool.now(), &tool.policy, Starter::Person);
         let _ = RepairRun::new(&tool, &tool.policy, deadlines).repair(Patience::Brief);
     });
@@ -139,12 +154,11 @@ pub fn post_stop(task: &Process, node: HostId, vmid: u32) {
 
 /// `repair --yes`, or `repair --onboot` for one guest.
 pub fn repair(caller: &Process, node: HostId, vmid: u32, is_at_boot: bool) {
-    let (occasion, limit) = match is_at_boot {
-        true => (Trigger::AtBoot { rebuilds: seconds(60) }, POLICY.settings.deadline),
-        false => (Trigger::ByHand, NEVER),
-    };
-    caller.run_on(node, ("repair", vmid), move |p| {
-        let tool = Tool::new(p, node, vmid, occasion);
+    let occasion =
+        if is_at_boot { Trigger::AtBoot { rebuilds: seconds(60) } } else { Trigger::ByHand };
+    run_tool(caller, node, ("repair", vmid), move |p| {
+        let tool = Tool::new(p, node, vmid, policy(p, occasion));
+        let limit = if is_at_boot { tool.policy.settings.deadline } else { NEVER };
         let deadlines = Deadlines::within(tool.now(), limit);
         if let Ok(report) = RepairRun::new(&tool, &tool.policy, deadlines).repair(Patience::Brief) {
             trace!(p, "ends: {}", report.verdict());
@@ -152,13 +166,18 @@ pub fn repair(caller: &Process, node: HostId, vmid: u32, is_at_boot: bool) {
     });
 }
 
-/// `start --yes`.
+/// `start --yes`. Without the tool, a person tries `qm start` as often.
 pub fn start(caller: &Process, node: HostId, vmid: u32, tries: u32) {
-    caller.run_on(node, ("start", vmid), move |p| {
-        let tool = Tool::new(p, node, vmid, Trigger::Start { reset: false });
+    if !caller.machine().has_tool {
+        let _ = (0..tries).any(|_| pve::start(caller, node, vmid, Starter::Person).is_ok());
+    }
+    run_tool(caller, node, ("start", vmid), move |p| {
+        let tool = Tool::new(p, node, vmid, policy(p, Trigger::Start { reset: false }));
         let first = tool.observe(tool.policy.settings.check_deadline);
         if first.is_ok_and(|survey| begin(&survey) == Begin::Go) {
-            let options = TryOptions { tries, limit: seconds(600) };
+            let limit = p.machine().scenario.start_limit;
+            p.machine().note_deadline(p.pid, p.time() + limit);
+            let options = TryOptions { tries, limit };
             let end = start_with_tries(&tool, &tool, &tool.policy, options);
             let exit = end.map(|(_, exit)| exit).ok();
             trace!(p, "ends: {exit:?}");
@@ -170,14 +189,13 @@ pub fn start(caller: &Process, node: HostId, vmid: u32, tries: u32) {
 }
 
 impl<'a> Tool<'a> {
-    fn new(p: &'a Process<'a>, node: HostId, vmid: u32, occasion: Trigger) -> Self {
+    fn new(p: &'a Process<'a>, node: HostId, vmid: u32, policy: Policy) -> Self {
         trace!(p, "begins on {}", HOSTS[node]);
         let cluster = &mut *p.machine();
         if cluster.happens(cluster.scenario.kills_one_in) {
             cluster.doomed.insert(p.pid, KILL_ODDS.0);
         }
         cluster.witnesses.insert(p.pid, Witness::new(vmid, p.time()));
-        let policy = POLICY.clone().on(occasion);
         Self { p, node, vmid, policy, own_maps: Rc::default(), reasons: Rc::default() }
     }
 
@@ -295,7 +313,10 @@ impl GuestWorld for Tool<'_> {
                 self.reasons.replace(reasons.to_vec());
             }
             RunEvent::Found(finding) => trace!(p, "is going to repair {}", finding.code),
-            RunEvent::SecondLook(wait) => trace!(p, "waits {wait:.1?} for a second look"),
+            RunEvent::SecondLook(wait) => {
+                trace!(p, "waits {wait:.1?} for a second look");
+                self.check_second_look(wait);
+            }
             RunEvent::Changed(it) => trace!(p, "{}", it.result.of(&it.action.describe())),
             RunEvent::Waits(_, longest) => trace!(p, "waits for up to {longest:.0?}"),
             RunEvent::Planned(_) | RunEvent::NotChecked(_) => {}
