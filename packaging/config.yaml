@@ -14,7 +14,11 @@
 # last valid version, the file is read line by line. A file with more than 128 brackets open at once, or whose aliases
 # expand to more than 2 MiB, counts as not valid. A file larger than 1 MiB is not read at all (see `on_error`).
 
-# off: do nothing.  check: check, and refuse a start that would fail or put data at risk, but change nothing.
+# off: do nothing.
+# report: check once, for at most 5 seconds, say what `repair` would have done, and let the start go on, whatever
+# `on_error` says. Nothing is changed, mapped or deferred. A guest's disks on storages with another mode keep that mode.
+# Earlier releases take `report` for a mistake, and act as in `check`.
+# check: refuse a start that would fail or put data at risk, but change nothing.
 # repair: also fix what is safe to fix.
 #mode: repair
 

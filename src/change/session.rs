@@ -20,7 +20,7 @@ use crate::read::settings::{load_settings, warn_of};
 use crate::read::{exclusive_open, krbd};
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
-use crate::settings::{Mode, Problem, Settings};
+use crate::settings::{Problem, Settings};
 use crate::sys::process::{Outcome, Status};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -74,8 +74,16 @@ impl GuestSession {
         self
     }
 
+    /// The same session for a run that acts ([`Policy::is_acting`]).
+    #[must_use]
+    pub fn acting(self) -> Self {
+        Self { policy: self.policy.acting(), ..self }
+    }
+
     fn uses_krbd(&self) -> bool {
-        self.root.is_system() && self.guest.disks.iter().any(|disk| disk.access == RbdDriver::Krbd)
+        let mut disks =
+            self.guest.disks.iter().filter(|it| !self.policy.skips_storage(&it.storage));
+        self.root.is_system() && disks.any(|disk| disk.access == RbdDriver::Krbd)
     }
 
     /// Loads the kernel's rbd module if a disk needs it; a session tries that once.
@@ -117,7 +125,7 @@ impl GuestSession {
         patience: Duration,
     ) -> Result<Survey> {
         let usual = self.policy.settings.connect_timeout;
-        let off = |storage: &str| self.policy.disk(storage).mode == Mode::Off;
+        let off = |storage: &str| self.policy.skips_storage(storage);
         let limits = (limit.min(patience), limit.min(patience.max(SEARCH)));
         let guest = (self.guest.vmid, self.start);
         let survey = survey_guest(&self.root, guest, only, limits, self.changes, &off)?;

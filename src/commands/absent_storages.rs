@@ -11,7 +11,6 @@ use crate::read::pve::node::all_guests;
 use crate::read::pve::{guest, storage};
 use crate::read::settings::load_settings;
 use crate::report::layout::listed;
-use crate::settings::Mode;
 use crate::settings::policy::Policy;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
@@ -74,14 +73,14 @@ impl AbsentStorages {
     }
 }
 
-/// Returns the RBD disks of each guest that can be read, except those with `mode: off`.
+/// Returns the RBD disks of each guest that can be read, except those in `off` or `report`.
 fn read_disks(root: &Root, vmids: &[u32]) -> Result<BTreeMap<u32, Vec<Disk>>> {
     let (config, settings) = (storage::load(root)?, load_settings(root)?);
     let files = all_guests(root)?.into_iter().filter(|file| vmids.contains(&file.vmid));
     let guests = files.filter_map(|file| guest::load(root, &file, &config).ok());
     let disks = guests.map(|mut guest| {
         let (policy, _) = Policy::of(&settings, &guest);
-        guest.disks.retain(|disk| policy.disk(&disk.storage).mode != Mode::Off);
+        guest.disks.retain(|disk| policy.disk(&disk.storage).mode.acts());
         (guest.vmid, guest.disks)
     });
     Ok(disks.collect())

@@ -104,6 +104,7 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         deadline: options.deadline.filter(|_| !options.here).map(Duration::from_secs),
         at_most: options.deadline.filter(|_| options.here).map(Duration::from_secs),
         patient: false,
+        is_acting: false,
         despite_mode: checker.despite_mode,
         orphans: options.guests.all || options.cluster,
         quiet: options.quiet || options.json || options.prometheus,

@@ -39,7 +39,13 @@ pub fn plan_restorations(
     let mut files = guests_of_node(root, &node_name(root)?)?;
     files.retain(|file| vmids.contains(&file.vmid));
     let despite_mode = reason == RestoreReason::Detach;
-    let options = BulkSurveyOptions { at_most, despite_mode, quiet: true, ..Default::default() };
+    let options = BulkSurveyOptions {
+        at_most,
+        despite_mode,
+        is_acting: !despite_mode,
+        quiet: true,
+        ..Default::default()
+    };
     let plan = |survey: Survey, policy: &Policy| {
         let wanted = Restoration { policy, reason }.wanted(&survey).into_iter();
         let actions = wanted.map(|it| ActionReport::new(it, ActionResult::Planned)).collect();

@@ -23,13 +23,13 @@ use crate::rbd::action::{ActionReport, ActionResult};
 use crate::rbd::findings::Severity;
 use crate::read::pve::ha;
 use crate::read::pve::node::nodes;
-use crate::read::settings::load_settings;
+use crate::read::settings::{load_readable_settings, load_settings};
 use crate::report::json;
 use crate::report::layout::{hanging, listed};
 use crate::report::text::{self, Detail};
-use crate::settings::GuestSettings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
+use crate::settings::{GuestSettings, Mode};
 use crate::sys::exit::exit_process;
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
@@ -187,6 +187,7 @@ fn vmids(root: &Root, options: &Repair) -> Result<Vec<u32>> {
             Err(_) => managed.contains_key(&vmid),
         };
         vmids.retain(|vmid| will_start(*vmid));
+        drop_reported(root, &mut vmids);
         // Fail if /etc/pve has disappeared meanwhile, because the list would then be incomplete.
         nodes(root)?;
     }
@@ -200,7 +201,17 @@ fn idle_guests(root: &Root, options: &Repair, starting: &[u32]) -> Result<Vec<u3
     }
     let mut vmids = guests::vmids(root, &options.guests)?;
     vmids.retain(|it| !starting.contains(it) && has_disk(root, *it, Disk::is_mapped_without_hook));
+    drop_reported(root, &mut vmids);
     Ok(vmids)
+}
+
+/// Drops the guests with `mode: report`. The boot must not wait for quorum or Ceph because of them.
+fn drop_reported(root: &Root, vmids: &mut Vec<u32>) {
+    let (settings, _) = load_readable_settings(root);
+    vmids.retain(|vmid| {
+        let policy = session::guest(root, *vmid).map(|guest| Policy::of(&settings, &guest).0);
+        !policy.is_ok_and(|policy| policy.settings.mode == Mode::Report)
+    });
 }
 
 /// Restores the map options of guests that stay down, since the boot has ended every dead client.
@@ -250,6 +261,7 @@ impl InitialSurvey {
             let files = guests::files(root, &GuestArguments { named, all: false })?;
             let survey_options = many_guests::BulkSurveyOptions {
                 at_most,
+                is_acting: options.onboot,
                 quiet: options.quiet || options.manner.json,
                 ..many_guests::BulkSurveyOptions::default()
             };
@@ -276,6 +288,7 @@ fn of_guest(
 ) -> Result<GuestReport> {
     let mut session = GuestSession::open(root, vmid)?;
     session.changes = !options.manner.dry_run;
+    session.policy.is_acting = options.onboot;
     let limit = bounds.of_guest(&session.policy.settings);
     let session = match bounds.rebuilds(&session.policy.settings, limit) {
         None => session,

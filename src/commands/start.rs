@@ -51,7 +51,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let Some(guest) = &options.guest else { return deferred_starts::start_all(root, options) };
     let vmid = guests::vmid(root, guest)?;
     refuse_lost_guest(root, vmid)?;
-    let mut session = GuestSession::open(root, vmid)?;
+    let mut session = GuestSession::open(root, vmid)?.acting();
     if options.from_error {
         ha_hand_back::hand_back(root, &session.guest)?;
         let is_up = await_running(&session, since_boot() + limit(options), true);

@@ -2,13 +2,12 @@
 
 use crate::facts::boot::{GuestFacts, HaState, TaskFacts};
 use crate::flow::deferred_starts::ledger::{HookNote, Ledger};
-use crate::flow::deferred_starts::node_reading::NodeReading;
+use crate::flow::deferred_starts::node_reading::{NodeReading, apply_settings};
 use crate::flow::world::{BootStatus, NodeReader};
 use crate::journal::deferred_starts::{read_ledger, read_notes, service_runs};
 use crate::read::deferred_starts::read_guests;
 use crate::read::pve::task_log::Tasks;
 use crate::read::settings::load_readable_settings;
-use crate::settings::Mode;
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::cell::{OnceCell, RefCell};
@@ -70,8 +69,7 @@ impl NodeReader for NodeFiles {
         let (settings, _) = load_readable_settings(&self.root);
         read_guests(&self.root, self.task_logs(), |guest, facts| {
             let settings = settings.for_guest(guest.vmid, guest.disks.iter().map(|it| &it.storage));
-            facts.should_run &= settings.mode != Mode::Off;
-            facts.may_be_deferred = !settings.late_start.is_zero();
+            apply_settings(facts, &settings);
             if hand_backs.contains_key(&guest.vmid) {
                 (facts.should_run, facts.ha) = (true, Some(HaState::Active));
             }

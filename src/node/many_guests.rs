@@ -10,7 +10,6 @@ use crate::read::pve::node::{GuestFile, all_guests};
 use crate::read::pve::{guest, storage};
 use crate::read::settings::{load_settings, warn_of};
 use crate::report::many_guests::GuestReports;
-use crate::settings::Mode;
 use crate::settings::policy::Policy;
 use crate::sys::progress;
 use crate::sys::root::Root;
@@ -34,6 +33,8 @@ pub struct BulkSurveyOptions {
     pub orphans: bool,
     /// Read disks with `mode: off` too.
     pub despite_mode: bool,
+    /// Skip disks with `mode: report` ([`Policy::is_acting`]).
+    pub is_acting: bool,
     /// Hide the progress bar, even on a terminal.
     pub quiet: bool,
 }
@@ -73,11 +74,11 @@ pub fn look_at_guests(
     let policy = |guest: &Guest| {
         let (policy, problems) = Policy::of(&settings, guest);
         warn_of(&problems);
-        (guest.vmid, policy)
+        (guest.vmid, Policy { is_acting: options.is_acting, ..policy })
     };
     let policies: BTreeMap<u32, Policy> = guests.iter().map(policy).collect();
     let off = |vmid: u32, storage: &str| {
-        let is_off = |policy: &Policy| policy.disk(storage).mode == Mode::Off;
+        let is_off = |policy: &Policy| policy.skips_storage(storage);
         !options.despite_mode && policies.get(&vmid).is_some_and(is_off)
     };
     let survey_options = SurveyOptions {

@@ -154,7 +154,8 @@ fn check_guests(root: &Root, vmids: &[u32]) -> Result<Vec<GuestReport>> {
         survey.node.ha_error = false;
         assess(survey, policy)
     };
-    let options = BulkSurveyOptions { quiet: true, patient: true, ..BulkSurveyOptions::default() };
+    let options =
+        BulkSurveyOptions { quiet: true, patient: true, is_acting: true, ..Default::default() };
     Ok(look_at_guests(root, &files, options, &judge)?.reports)
 }
 

@@ -117,6 +117,10 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     if unchecked > 0 {
         out += &format!(" Not checked (mode: off): {unchecked}.");
     }
+    let reported = reports.iter().filter(|it| it.finding(Code::ReportOnly).is_some()).count();
+    if reported > 0 {
+        out += &format!(" The hook would not act (mode: report): {reported}.");
+    }
     if unknown > 0 {
         out += &format!(" Not known: {unknown}.");
     }

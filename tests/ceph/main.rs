@@ -50,6 +50,7 @@ mod ready;
 mod rehearse;
 mod renew;
 mod repair;
+mod report_mode;
 mod rescue;
 mod rights;
 mod running;

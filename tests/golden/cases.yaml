@@ -983,6 +983,17 @@ cases:
   - name: not-checked-on-one-storage
     finds: not-checked
     settings: { storages: { ceph-krbd: { mode: "off" } } }
+  - name: not-checked-on-a-storage-in-report
+    finds: not-checked
+    when: hook
+    settings: { storages: { ceph-krbd: { mode: report } } }
+    survey: { disks: { scsi1: *no-answer-of-image } }
+  - name: report-only
+    settings: { mode: report }
+    survey: { disks: { scsi1: { reading: { found: { features: [layering, exclusive-lock, object-map, fast-diff, deep-flatten, journaling] } } } } }
+  - name: report-only-on-one-storage
+    finds: report-only
+    settings: { storages: { ceph-krbd: { mode: report } } }
   - name: hook-off
     settings: { mode: "off" }
     survey: { checked_despite: [ { origin: "/etc/pve/rbd-preflight.yaml:3" } ] }

@@ -67,7 +67,8 @@ impl Case {
         assert_eq!(settings.problems(), []);
         let policy = Policy::new(settings.for_guest(survey.guest.vmid, survey.storages.keys()));
         let rebuilds = policy.settings.rebuild_deadline;
-        policy.on(match self.when {
+        let is_acting = ![When::Check, When::MigrationTarget].contains(&self.when);
+        Policy { is_acting, ..policy }.on(match self.when {
             When::Check => Trigger::ByHand,
             When::Hook => Trigger::BeforeStart,
             When::AfterStop => Trigger::AfterStop,

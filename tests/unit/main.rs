@@ -9,6 +9,7 @@ mod diagnosis;
 mod disks;
 mod docs;
 mod earlier_reasons;
+mod forecast;
 mod fuzz_seeds;
 mod golden;
 mod large_input;

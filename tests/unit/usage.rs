@@ -275,7 +275,9 @@ fn doctor_only_counts_what_is_ok_unless_asked() {
         node.run(line).1.lines().filter(|it| it.starts_with("ok ")).map(str::to_owned).collect()
     };
     let all = ok("doctor --verbose").len();
-    assert_eq!(ok("doctor"), [format!("ok       {all} checks; --verbose lists them")]);
+    let [mode, others] = &ok("doctor")[..] else { panic!("{:?}", ok("doctor")) };
+    assert!(mode.starts_with("ok       mode: `repair` (built in)"), "{mode}");
+    assert_eq!(*others, format!("ok       {all} checks; --verbose lists them"));
     assert_eq!(ok("-v doctor").len(), all);
 }
 

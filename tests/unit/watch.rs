@@ -530,6 +530,18 @@ fn a_storage_that_is_off_is_not_told_of() {
 }
 
 #[test]
+fn a_guest_in_mode_report_is_watched_like_any_other() {
+    let mut play = Play::default();
+    let mut look = node(&[disk(516, RbdDriver::Krbd)], &[mapping(0, 516, KERNEL)]);
+    let Reading::Known(guests) = &mut look.guests else { unreachable!() };
+    guests.report_only.insert(516);
+    assert!(play.node(0, look).is_empty());
+    assert_eq!(play.lines(10, &DEAD), Play::krbd().lines(10, &DEAD));
+    let dead = play.watch.standing().find(|trouble| trouble.guests.contains(&516)).unwrap();
+    assert!(dead.seen.ends_with("the hook would not act for guest 516 (`mode: report`)"));
+}
+
+#[test]
 fn a_kernel_log_that_cannot_be_read_is_told_once() {
     let mut play = Play::krbd();
     let now = play.at(10);

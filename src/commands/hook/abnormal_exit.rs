@@ -8,9 +8,10 @@ use crate::base::reading::error_text;
 use crate::change::hook::chained_hookscript::ChainedHookscript;
 use crate::change::hook::verdict_fd;
 use crate::commands::hook::exit_if_interrupted;
+use crate::commands::hook::forecast::tell_unknown;
 use crate::commands::hook::messages::say;
-use crate::settings::OnError;
 use crate::settings::trigger::Trigger;
+use crate::settings::{GuestSettings, Mode, OnError};
 use crate::sys::shutdown;
 use crate::sys::watchdog::Watchdog;
 use anyhow::anyhow;
@@ -25,16 +26,19 @@ pub enum OnFault {
     Start(OnError),
     /// The guest may be running on another node that is waiting for this one, so it always starts.
     Migration,
+    /// Only disks with `mode: report` are left to check, so this guest always starts.
+    Forecast { vmid: u32 },
     /// The guest has stopped, so the failure has no effect.
     Stopped,
 }
 
 impl OnFault {
-    pub fn on(occasion: &Trigger, on_error: OnError) -> Self {
+    pub fn on(occasion: &Trigger, vmid: u32, settings: &GuestSettings) -> Self {
         match occasion {
             Trigger::AfterStop => Self::Stopped,
             Trigger::LookOnly(_) => Self::Migration,
-            _ => Self::Start(on_error),
+            _ if settings.mode == Mode::Report => Self::Forecast { vmid },
+            _ => Self::Start(settings.on_error),
         }
     }
 }
@@ -66,6 +70,10 @@ pub fn report_fault(error: &anyhow::Error, on_fault: OnFault) -> Exit {
         }
         OnFault::Migration => {
             say("the guest is migrating to this node; its start is not delayed");
+            Exit::Ready
+        }
+        OnFault::Forecast { vmid } => {
+            tell_unknown(vmid, "the check failed");
             Exit::Ready
         }
         OnFault::Stopped => Exit::Ready,

@@ -2,11 +2,13 @@
 //! stops. All output goes to stderr, and from there to the task log.
 //!
 //! [`run_hook`] orders our own work and the chained hookscript (the one the guest had before).
-//! [`check_guest`] loads the guest and its settings, and [`pre_start`] decides on a start.
+//! [`check_guest`] loads the guest and its settings, and [`pre_start`] decides on a start. For
+//! disks with `mode: report`, [`forecast`] only says what it would have decided.
 //! [`crate::flow::deadlines`] defines all time limits.
 
 mod abnormal_exit;
 mod exit_if_interrupted;
+mod forecast;
 mod messages;
 mod other_phases;
 mod post_stop;
@@ -32,7 +34,7 @@ use crate::read::pve::start_trigger::{above, starter, task_of_hook};
 use crate::read::settings::load_readable_settings;
 use crate::settings::ignore_once::{self, IgnoreOnce};
 use crate::settings::trigger::Trigger;
-use crate::settings::{Mode, OnError, Settings};
+use crate::settings::{GuestSettings, Mode, OnError, Settings};
 use crate::sys::retry::until_ok;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -93,7 +95,7 @@ fn check_guest(
     let occasion_for =
         |lock| options.phase.occasion(task.as_deref(), migrated_from.as_deref(), lock);
     let Some(occasion_by_phase) = occasion_for(None) else { return Exit::Ready };
-    on_fault.set(OnFault::on(&occasion_by_phase, OnError::Allow));
+    on_fault.set(OnFault::on(&occasion_by_phase, options.vmid, &GuestSettings::default()));
     let work = UnfinishedWork::new(root, options.vmid, &options.phase, earlier);
     let first_watchdog = match occasion_by_phase {
         Trigger::AfterStop => work.end_at(begun + UNTIL_SETTINGS),
@@ -106,7 +108,11 @@ fn check_guest(
         HookPhase::PreStart => WhichStart::of_task(task.as_deref()),
         _ => WhichStart::Next,
     };
-    let guest = match until_ok(patience, || load_for(root, options.vmid, start)) {
+    let load = || load_for(root, options.vmid, start);
+    // Waiting for /etc/pve delays the start, which `mode: report` forbids.
+    let may_wait = || load_readable_settings(root).0.may_act_on(options.vmid);
+    let retry = |error| if may_wait() { until_ok(patience, load) } else { Err(error) };
+    let guest = match load().or_else(retry) {
         Ok((guest, _)) => guest,
         Err(error) => {
             // The guest's disks are unknown, but its own settings still apply.
@@ -115,7 +121,7 @@ fn check_guest(
             if settings.mode == Mode::Off {
                 return Exit::Ready;
             }
-            return report_fault(&error, OnFault::on(&occasion_by_phase, settings.on_error));
+            return report_fault(&error, OnFault::on(&occasion_by_phase, options.vmid, &settings));
         }
     };
     if guest.disks.is_empty() {
@@ -126,7 +132,7 @@ fn check_guest(
     let (settings, settings_error) = load_settings_beside_guest(root, options.vmid, patience);
     let mut session = GuestSession::with(root, guest, &settings);
     session.start = start;
-    on_fault.set(OnFault::on(&occasion, session.policy.settings.on_error));
+    on_fault.set(OnFault::on(&occasion, options.vmid, &session.policy.settings));
     // This includes `mode: off` in the last valid version of a file that is now unreadable.
     let is_off = session.policy.settings.mode == Mode::Off;
     if let Some(error) = settings_error.filter(|_| !is_off) {
@@ -141,7 +147,9 @@ fn check_guest(
 
     if occasion == Trigger::AfterStop {
         first_watchdog.call_off();
-        post_stop::repair_after_stop(&session.for_occasion(occasion), begun, &work);
+        if session.policy.settings.mode.acts() {
+            post_stop::repair_after_stop(&session.acting().for_occasion(occasion), begun, &work);
+        }
         return Exit::Ready;
     }
 
@@ -152,19 +160,35 @@ fn check_guest(
         exit_at_deadline = Exit::Deadline;
     }
     let starter = starter(root, options.vmid, std::os::unix::process::parent_id());
-    if occasion == Trigger::BeforeStart {
+    let is_ordinary_start = occasion == Trigger::BeforeStart;
+    if is_ordinary_start {
         session.policy.ignore_once = ignored_once(options.vmid);
     }
-    let session = session.for_occasion(occasion.clone());
+    let reported = forecast::reported_disks(&session, &settings);
+    let session = match occasion {
+        Trigger::LookOnly(_) => session.for_occasion(occasion.clone()),
+        _ => session.acting().for_occasion(occasion.clone()),
+    };
     let deadlines = Deadlines::of_hook(begun, &session.policy, starter);
-    end_after(earlier, deadlines.watchdog.saturating_sub(since_boot()), exit_at_deadline);
+    let watchdog =
+        end_after(earlier, deadlines.watchdog.saturating_sub(since_boot()), exit_at_deadline);
     first_watchdog.call_off();
 
+    let acts = session.policy.settings.mode.acts();
     let result = match occasion {
         Trigger::LookOnly(_) => other_phases::warn_of_living_guest(&session, deadlines),
-        _ => pre_start::decide_on_start(&session, (begun, deadlines), starter),
+        _ if acts => pre_start::decide_on_start(&session, (begun, deadlines), starter),
+        _ => Ok(Exit::Ready),
     };
-    result.unwrap_or_else(|error| report_fault(&error, on_fault.get()))
+    let exit = result.unwrap_or_else(|error| report_fault(&error, on_fault.get()));
+    if let Some(reported) = reported.filter(|_| is_ordinary_start && exit == Exit::Ready) {
+        // The other disks have let the start through, and nothing may refuse it from here on.
+        watchdog.call_off();
+        on_fault.set(OnFault::Forecast { vmid: options.vmid });
+        let begun = if acts { since_boot() } else { begun };
+        forecast::tell_forecast(reported, earlier, begun, starter);
+    }
+    exit
 }
 
 /// Returns the codes to ignore if this start was requested by `start --ignore`.

@@ -75,7 +75,7 @@ fn session_to_note(root: &Root, options: &Hook) -> Option<GuestSession> {
     if guest.disks.is_empty() || settings_error.is_some() || !is_needed {
         return None;
     }
-    let session = GuestSession::with(root, guest, &settings);
+    let session = GuestSession::with(root, guest, &settings).acting();
     may_record(&session.policy).then_some(session)
 }
 

@@ -96,7 +96,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     findings
 }
 
-/// Returns the survey without storages in `mode: off` and without disks that a start does not need.
+/// Returns the survey without skipped storages and without disks that a start does not need.
 fn looked_at<'a>(survey: &'a Survey, policy: &Policy) -> Cow<'a, Survey> {
     let off = |storage: &str| mode_off::skips_storage(survey, policy, storage);
     let needed = |disk: &DiskFacts| disk.disk.is_needed_at_start();

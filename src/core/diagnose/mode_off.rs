@@ -1,5 +1,5 @@
-//! What `mode: off` means for a report: disks that were not checked, or that `check VMID` has
-//! checked although the hook does not.
+//! What `mode: off` and `mode: report` mean for a report: disks that were not checked, or that were
+//! checked although the hook would not act on the result.
 
 use crate::diagnose::finding::Finding;
 use crate::facts::pve::guest::Disk;
@@ -11,26 +11,42 @@ use std::collections::BTreeSet;
 
 /// Whether the guest's disks on a storage are left alone.
 pub(super) fn skips_storage(survey: &Survey, policy: &Policy, storage: &str) -> bool {
-    policy.disk(storage).mode == Mode::Off && survey.checked_despite.is_empty()
+    policy.skips_storage(storage) && survey.checked_despite.is_empty()
 }
 
 /// Whether the whole guest is left alone.
 pub(super) fn skips_guest(survey: &Survey, policy: &Policy) -> bool {
-    policy.settings.mode == Mode::Off && survey.checked_despite.is_empty()
+    policy.skips(policy.settings.mode) && survey.checked_despite.is_empty()
 }
 
 pub(super) fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
+    let mut findings = Vec::new();
     let vmid = survey.guest.vmid.to_string();
-    let unchecked = Finding::of(Variant::CheckByName { vmid }, "");
-    if skips_guest(survey, policy) {
-        return vec![unchecked];
+    if survey.checked_despite.is_empty() {
+        let unchecked = Finding::of(Variant::CheckByName { vmid: vmid.clone() }, "");
+        findings.extend(for_mode(survey, policy, Mode::Off, &unchecked));
+    }
+    if !(survey.guest.disks.is_empty() && survey.disks.is_empty()) {
+        let note = match policy.is_acting {
+            true => Finding::of(Variant::NotCheckedInReport { vmid }, ""),
+            false => Finding::new(Code::ReportOnly, ""),
+        };
+        findings.extend(for_mode(survey, policy, Mode::Report, &note));
+    }
+    findings.extend(survey.checked_despite.iter().map(hook_off));
+    findings
+}
+
+/// Returns the note once if the whole guest has this mode, or else once for each disk that has it.
+fn for_mode(survey: &Survey, policy: &Policy, mode: Mode, note: &Finding) -> Vec<Finding> {
+    if policy.settings.mode == mode {
+        return vec![note.clone()];
     }
     let disks = survey.guest.disks.iter().chain(survey.disks.iter().map(|facts| &facts.disk));
-    let is_skipped =
-        |disk: &&Disk| disk.is_needed_at_start() && skips_storage(survey, policy, &disk.storage);
-    let keys: BTreeSet<&String> = disks.filter(is_skipped).map(|disk| &disk.key).collect();
-    let of_disk = |key: &String| Finding { disk: Some(key.clone()), ..unchecked.clone() };
-    keys.into_iter().map(of_disk).chain(survey.checked_despite.iter().map(hook_off)).collect()
+    let has_mode =
+        |disk: &&Disk| disk.is_needed_at_start() && policy.disk(&disk.storage).mode == mode;
+    let keys: BTreeSet<&String> = disks.filter(has_mode).map(|disk| &disk.key).collect();
+    keys.into_iter().map(|key| Finding { disk: Some(key.clone()), ..note.clone() }).collect()
 }
 
 fn hook_off(ModeOff { storage, origin }: &ModeOff) -> Finding {

@@ -51,7 +51,7 @@ pub struct GuestFacts {
     pub is_on_ceph: bool,
     /// Whether it starts at boot or HA is asked to run it, and the settings do not say `mode: off`.
     pub should_run: bool,
-    /// Whether `late_start` is more than 0 for it.
+    /// Whether `late_start` is more than 0 for it, and its mode lets the tool act.
     pub may_be_deferred: bool,
     /// `None` if HA does not manage it.
     pub ha: Option<HaState>,

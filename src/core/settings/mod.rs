@@ -44,10 +44,19 @@ pub const LARGEST_FILE: usize = 1 << 20;
 pub enum Mode {
     /// The tool does nothing.
     Off,
-    /// It reads and reports, and changes nothing.
+    /// It says what it would do, and neither changes a disk nor affects a start.
+    Report,
+    /// It refuses, delays or defers a start, and changes nothing.
     Check,
     /// It also changes what is safe to change.
     Repair,
+}
+
+impl Mode {
+    /// Whether the tool may affect a start.
+    pub fn acts(self) -> bool {
+        self >= Self::Check
+    }
 }
 
 /// What happens to a start if the tool itself fails.
@@ -307,6 +316,18 @@ impl Settings {
         self.for_guest(0, [""; 0])
     }
 
+    /// Whether the tool may affect a guest's start, whichever storages its disks are on.
+    pub fn may_act_on(&self, vmid: u32) -> bool {
+        let storages = self.layers.iter().flat_map(|layer| layer.storages.keys());
+        let mut storages = storages.map(|id| Some(id.as_str())).chain([None]);
+        storages.any(|storage| self.mode_of(vmid, storage).acts())
+    }
+
+    /// The mode of a guest's disks on a storage, or on one that has no section.
+    pub fn mode_of(&self, vmid: u32, storage: Option<&str>) -> Mode {
+        self.for_disk(vmid, storage).mode
+    }
+
     /// The settings for a guest with disks on these storages.
     pub fn for_guest(
         &self,
@@ -415,6 +436,7 @@ impl fmt::Display for Mode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Off => "off",
+            Self::Report => "report",
             Self::Check => "check",
             Self::Repair => "repair",
         })
@@ -712,8 +734,8 @@ mod tests {
             ),
             (
                 "guests:\n  7: {mode: off}\n  8:\n    mode: x",
-                "node.yaml:4: `mode: x` is not understood (possible: `off`, `check`, `repair`); \
-                    until",
+                "node.yaml:4: `mode: x` is not understood (possible: `off`, `report`, `check`, \
+                    `repair`); until",
             ),
             ("deadline: 5\ndeadline: 6", "node.yaml:2: `deadline` is set twice"),
             (

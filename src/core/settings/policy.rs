@@ -15,12 +15,15 @@ pub struct Policy {
     pub occasion: Trigger,
     /// The codes of `start --ignore`, as they were given.
     pub ignore_once: Vec<Code>,
+    /// Whether this run may affect a start, or change a disk without being asked to. It then skips
+    /// the disks with `mode: report`, because even reading them could delay the start.
+    pub is_acting: bool,
 }
 
 impl Policy {
     /// Creates the policy for a manual command.
     pub fn new(settings: GuestSettings) -> Self {
-        Self { settings, occasion: Trigger::ByHand, ignore_once: Vec::new() }
+        Self { settings, ..Self::default() }
     }
 
     /// Whether a run may remove what earlier runs have left behind.
@@ -44,12 +47,33 @@ impl Policy {
     /// Returns the same policy with `mode: check` in place of `mode: off`, so that all disks are
     /// read.
     #[must_use]
-    pub fn reading_all_disks(mut self) -> Self {
+    pub fn reading_all_disks(self) -> Self {
+        self.with_disk_modes(|mode| mode.max(Mode::Check))
+    }
+
+    /// Returns the same policy with the mode of each disk replaced.
+    #[must_use]
+    pub fn with_disk_modes(mut self, replace: impl Fn(Mode) -> Mode) -> Self {
         let settings = &mut self.settings;
         for disks in settings.storages.values_mut().chain([&mut settings.general]) {
-            disks.mode = disks.mode.max(Mode::Check);
+            disks.mode = replace(disks.mode);
         }
         self
+    }
+
+    /// Returns the same policy for a run that acts ([`Self::is_acting`]).
+    #[must_use]
+    pub fn acting(self) -> Self {
+        Self { is_acting: true, ..self }
+    }
+
+    /// Whether this run leaves out a guest or a disk that has this mode.
+    pub fn skips(&self, mode: Mode) -> bool {
+        mode == Mode::Off || mode == Mode::Report && self.is_acting
+    }
+
+    pub fn skips_storage(&self, storage: &str) -> bool {
+        self.skips(self.disk(storage).mode)
     }
 
     /// Whether this run maps krbd disks.
@@ -79,8 +103,7 @@ impl Policy {
         }
         match self.disk(storage).mode {
             Mode::Repair => Ok(()),
-            Mode::Check => Err("the settings say `mode: check`".to_owned()),
-            Mode::Off => Err("the settings say `mode: off`".to_owned()),
+            mode => Err(format!("the settings say `mode: {mode}`")),
         }
     }
 

@@ -56,7 +56,7 @@ fn possible(key: &str) -> String {
         return format!("seconds from {least} to {most}, also as `90s` or `2m`");
     }
     let words = match key {
-        "mode" => "`off`, `check`, `repair`",
+        "mode" => "`off`, `report`, `check`, `repair`",
         "on_error" => "`allow` or `block`",
         "ignore" => "codes of findings",
         "krbd" => "`pve` or a list of feature names",
@@ -476,6 +476,7 @@ fn set_stricter<T: Copy + Ord>(setting: &mut Option<T>, value: T) -> bool {
 fn mode(word: &str) -> Option<Mode> {
     match word {
         "off" | "no" | "false" => Some(Mode::Off),
+        "report" => Some(Mode::Report),
         "check" => Some(Mode::Check),
         "repair" => Some(Mode::Repair),
         _ => None,

@@ -65,7 +65,7 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<usize> {
     let listed = add_this_boot(root);
     // Survey all guests together first. An unresponsive cluster then costs only one timeout, and
     // guests that already have their records are not locked.
-    let survey_options = BulkSurveyOptions { quiet: true, ..BulkSurveyOptions::default() };
+    let survey_options = BulkSurveyOptions { quiet: true, is_acting: true, ..Default::default() };
     let unjudged =
         |survey, _: &Policy| GuestReport { survey, findings: Vec::new(), actions: Vec::new() };
     let reports = look_at_guests(root, &files, survey_options, &unjudged)?.reports;
@@ -89,7 +89,7 @@ fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> 
     let Ok(_lock) = GuestLock::take(root, vmid, WorkLength::Short) else {
         bail!("another task is working on the guest");
     };
-    let session = GuestSession::with(root, session::guest(root, vmid)?, settings);
+    let session = GuestSession::with(root, session::guest(root, vmid)?, settings).acting();
     if session.guest.locked() == Some("migrate") {
         bail!("the guest is being migrated");
     }

@@ -14,7 +14,7 @@ use crate::read::settings::load_settings;
 use crate::report::text;
 use crate::settings::{CLUSTER_FILE, NODE_FILE, Settings};
 use crate::sys::root::Root;
-use crate::tools::doctor::diagnose::{OwnSettings, examine, fails};
+use crate::tools::doctor::diagnose::{OwnSettings, examine, fails, mode};
 use crate::tools::doctor::read::gather;
 use crate::tools::doctor::report;
 use crate::tools::doctor::settings_report::SettingsReport;
@@ -36,11 +36,13 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
     let facts = gather(root, not_found, &elsewhere, general.connect_timeout)?;
     let files = [CLUSTER_FILE, NODE_FILE].into_iter().filter(|file| root.path(file).exists());
     let switched_off = settings.as_ref().ok().and_then(Settings::switched_off);
+    let mode = settings.as_ref().ok().map(mode::check);
     let problems = settings.map(|all| all.problems().to_vec()).map_err(|error| error_text(&error));
     let own = OwnSettings {
         files: files.collect(),
         problems,
         switched_off,
+        mode,
         unknown_to_0_1_0: unknown_to_0_1_0(root),
         late_start: !general.late_start.is_zero(),
     };

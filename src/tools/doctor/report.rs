@@ -5,12 +5,12 @@ use crate::rbd::findings::Severity;
 use crate::report::json::SCHEMA;
 use crate::report::layout::{group_similar, hanging, listed};
 use crate::report::text::count;
-use crate::tools::doctor::diagnose::{DoctorCheck, fails, rank, state};
+use crate::tools::doctor::diagnose::{DoctorCheck, fails, mode, rank, state};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
 /// Lists the problems with their remedies, most severe first, and merges checks with identical
-/// results. Passed checks are only counted, unless `verbose` is set.
+/// results. Passed checks other than the mode are only counted, unless `verbose` is set.
 pub fn doctor_text(checks: &[DoctorCheck], verbose: bool, width: Option<usize>) -> String {
     let of = |state| checks.iter().filter(|check| check.gravity == state).count();
     let verdict =
@@ -22,8 +22,9 @@ pub fn doctor_text(checks: &[DoctorCheck], verbose: bool, width: Option<usize>) 
         count(of(Some(Severity::Warning)), "warning"),
         of(Some(Severity::Unknown))
     );
-    let mut shown: Vec<&DoctorCheck> =
-        checks.iter().filter(|check| verbose || check.gravity.is_some()).collect();
+    let is_shown =
+        |check: &&DoctorCheck| verbose || check.gravity.is_some() || check.name == mode::NAME;
+    let mut shown: Vec<&DoctorCheck> = checks.iter().filter(is_shown).collect();
     shown.sort_by_key(|check| Reverse(rank(check.gravity)));
     let same = |one: &&DoctorCheck, other: &&DoctorCheck| {
         (one.gravity, &one.detail, &one.remedy) == (other.gravity, &other.detail, &other.remedy)

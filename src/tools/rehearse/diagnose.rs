@@ -172,8 +172,8 @@ pub struct Cell {
     pub reasons: Vec<ReportedFinding>,
     /// Why there is no report of the node.
     pub silent: Option<NodeSilence>,
-    /// Findings that do not affect the verdict: skipped checks, and resources that may be
-    /// insufficient.
+    /// Findings that do not affect the verdict: skipped checks, `mode: report`, and resources that
+    /// may be insufficient.
     pub remarks: Vec<ReportedFinding>,
 }
 
@@ -284,6 +284,7 @@ fn cell(
     }
     let is_remark = |finding: &&ReportedFinding| {
         finding.code == Code::NotChecked.name()
+            || finding.code == Code::ReportOnly.name()
             || finding.code == Code::ResourceMissing.name() && finding.severity == Severity::Warning
     };
     let remarks = reasons.iter().filter(is_remark).cloned().collect();

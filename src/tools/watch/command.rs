@@ -193,14 +193,14 @@ impl WatchService {
 
     fn look_at_node(&mut self) {
         let settings = self.read_settings();
-        let is_off = |guest: &Guest, disk: &Disk| {
-            settings.known().is_some_and(|settings| {
+        let mode_of = |guest: &Guest, disk: &Disk| {
+            settings.known().map_or(Mode::Check, |settings| {
                 let storages = guest.disks.iter().map(|disk| &disk.storage);
-                settings.for_guest(guest.vmid, storages).disk(&disk.storage).mode == Mode::Off
+                settings.for_guest(guest.vmid, storages).disk(&disk.storage).mode
             })
         };
         let Running { look, clusters } =
-            read::look_at_running_guests(&self.root, settings.failure(), &is_off);
+            read::look_at_running_guests(&self.root, settings.failure(), &mode_of);
         if let Some(clusters) = clusters {
             self.keep(clusters);
         }

@@ -26,6 +26,8 @@ pub struct RunningGuests {
     pub unread: BTreeSet<(u32, String)>,
     /// Images on storages with `mode: off`. Nothing is reported about them.
     pub off: BTreeSet<Spec>,
+    /// The running guests with a disk that has `mode: report`.
+    pub report_only: BTreeSet<u32>,
     /// The guests of this node, running or not, with a disk that is mapped without the hook, each
     /// with that disk's storage.
     pub mapped_without_hook: BTreeSet<(u32, String)>,

@@ -11,6 +11,7 @@ use crate::read::pve::connection::connection;
 use crate::read::pve::guest;
 use crate::read::pve::node::{guests_of_node, node_name, nodes, running};
 use crate::read::pve::storage::{self, StorageConfig};
+use crate::settings::Mode;
 use crate::sys::root::Root;
 use crate::tools::watch::facts::{self, NodeLook, RunningGuests};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,18 +25,18 @@ pub struct Running {
     pub clusters: Option<ClusterConnections>,
 }
 
-/// Whether the settings leave a guest's disk out.
-pub type IsOff<'a> = &'a dyn Fn(&Guest, &Disk) -> bool;
+/// Returns the mode of a guest's disk.
+pub type ModeOf<'a> = &'a dyn Fn(&Guest, &Disk) -> Mode;
 
 /// Reads this node's state. `unknown` is the failure, if any, to determine which disks are
 /// excluded.
 pub fn look_at_running_guests(
     root: &Root,
     unknown: Option<&Failure>,
-    is_off: IsOff<'_>,
+    mode_of: ModeOf<'_>,
 ) -> Running {
     let mappings = sysfs::mappings(root);
-    let found = unknown.map_or_else(|| guests(root, is_off), |failure| Err(failure.clone()));
+    let found = unknown.map_or_else(|| guests(root, mode_of), |failure| Err(failure.clone()));
     let (guests, clusters) = match found {
         Ok((guests, clusters)) => (Reading::Known(guests), Some(clusters)),
         Err(failure) => (Reading::Unknown(failure), None),
@@ -45,7 +46,11 @@ pub fn look_at_running_guests(
 
 pub type ClusterConnections = BTreeMap<String, Result<Connection, Failure>>;
 
-fn guests(root: &Root, is_off: IsOff<'_>) -> Result<(RunningGuests, ClusterConnections), Failure> {
+fn guests(
+    root: &Root,
+    mode_of: ModeOf<'_>,
+) -> Result<(RunningGuests, ClusterConnections), Failure> {
+    let is_off = |guest: &Guest, disk: &Disk| mode_of(guest, disk) == Mode::Off;
     let node = node_name(root)?;
     let all = nodes(root)?;
     if !all.contains(&node) {
@@ -77,6 +82,9 @@ fn guests(root: &Root, is_off: IsOff<'_>) -> Result<(RunningGuests, ClusterConne
         let (off, on): (Vec<Disk>, Vec<Disk>) =
             guest.disks.iter().cloned().partition(|disk| is_off(&guest, disk));
         guests.off.extend(off.iter().filter_map(Disk::spec));
+        if on.iter().any(|disk| mode_of(&guest, disk) == Mode::Report) {
+            guests.report_only.insert(guest.vmid);
+        }
         disks.extend(on.into_iter().map(|disk| (guest.vmid, disk)));
     }
     let (places, clusters) = reached(root, &config, &disks);

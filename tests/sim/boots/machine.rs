@@ -17,6 +17,8 @@ pub const WATCH_TIMEOUT: Duration = seconds(30);
 
 pub struct Machine {
     pub has_tool: bool,
+    /// What guests that have the hook run instead of the usual one.
+    pub hookscript: Option<super::report_mode::Hookscript>,
     pub is_traced: bool,
     pub rng: Rng,
     pub scenario: Scenario,
@@ -88,6 +90,7 @@ impl Machine {
         };
         Self {
             has_tool,
+            hookscript: None,
             is_traced,
             rng: Rng::with_seed(seed),
             guests: scenario.guests.iter().map(guest).collect(),

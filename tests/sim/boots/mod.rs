@@ -5,6 +5,7 @@ mod administrator;
 mod invariants;
 mod machine;
 mod pve;
+mod report_mode;
 mod scenario;
 mod systemd;
 mod world;

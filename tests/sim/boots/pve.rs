@@ -121,6 +121,8 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
     if is_hooked {
         run_hook(p, vmid, starter)?;
     }
+    let hookscript = p.machine().hookscript.filter(|_| plan.has_hook);
+    hookscript.map_or(Ok(()), |hookscript| hookscript(p, vmid, starter))?;
     p.pause_between(300, 2000);
     if let Err(cause) = open_disks(p, vmid, QEMU_TIMEOUT) {
         if plan.outlives_timeout && plan.own_failures == 0 {
@@ -146,7 +148,7 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
 }
 
 /// What `commands::hook::pre_start` makes of the answer of `flow`.
-fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
+pub fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
     let GuestSettings { deadline, connect_timeout, check_deadline, .. } =
         p.machine().scenario.settings;
     let (deadline, mut disks) = (p.time() + deadline, DiskState::Ready);

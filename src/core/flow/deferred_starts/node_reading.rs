@@ -7,9 +7,16 @@ use crate::flow::deferred_starts::ledger::{
     Closure, EntryState, HookNote, Ledger, LedgerEntry, WaitingGuest,
 };
 use crate::flow::world::{BootStatus, NodeReader};
+use crate::settings::{GuestSettings, Mode};
 use anyhow::Result;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// Restricts what may be done for a guest to what its settings allow.
+pub fn apply_settings(facts: &mut GuestFacts, settings: &GuestSettings) {
+    facts.should_run &= settings.mode != Mode::Off;
+    facts.may_be_deferred = settings.mode.acts() && !settings.late_start.is_zero();
+}
 
 pub struct NodeReading {
     pub tasks: Vec<TaskFacts>,

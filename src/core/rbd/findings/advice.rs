@@ -247,6 +247,9 @@ advice! {
         "apt install --reinstall {package}";
     KernelLogAsRoot Anytime
         "run rbd-preflight as root, outside of a container";
+    ListForecasts Anytime
+        "`journalctl -t rbd-preflight CODE=would-act` lists the starts in which it would have \
+            done something";
     ShowFolder { folder } Anytime
         "findmnt -T {folder}; ls -ld {folder}";
     EnableService { unit } Anytime

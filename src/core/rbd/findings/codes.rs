@@ -724,6 +724,10 @@ codes! { findings {
         "the hook is off for this guest: nothing is checked or repaired before it starts"
         Anytime
         "if that is not intended, remove the setting";
+    ReportOnly "report-only" Note
+        "the hook would not act (`mode: report`): it repairs nothing and refuses no start"
+        Anytime
+        "set `mode: repair` when you want it to";
     LastStartFailed "last-start-failed" Warning
         "the guest's last start failed, and it has not been started since"
         Anytime

@@ -381,6 +381,9 @@ variants! {
     NotChecked {
         CheckByName { vmid } Anytime
             remedy "`rbd-preflight check {vmid}` checks the guest all the same";
+        NotCheckedInReport { vmid } Anytime
+            summary "not checked: mode: report"
+            remedy "`rbd-preflight check {vmid}` checks the guest all the same";
     }
     HookOff {
         HookOffForStorage { storage } Anytime

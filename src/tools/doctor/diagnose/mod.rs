@@ -4,6 +4,7 @@
 mod guests;
 mod kernel_clients;
 mod keys;
+pub mod mode;
 mod node;
 mod storages;
 
@@ -106,6 +107,8 @@ pub struct OwnSettings {
     pub problems: Result<Vec<Problem>, String>,
     /// A `mode: off` for all guests, and what overrides it.
     pub switched_off: Option<SwitchedOff>,
+    /// The mode that is in force; `None` if the settings cannot be read.
+    pub mode: Option<DoctorCheck>,
     /// An entry in the cluster-wide file that release 0.1.0 does not understand: its location, its
     /// text, and the replacement.
     pub unknown_to_0_1_0: Option<(String, String, String)>,

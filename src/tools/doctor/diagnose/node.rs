@@ -52,7 +52,7 @@ pub(super) fn checks(facts: &DoctorFacts, own: &OwnSettings) -> Vec<DoctorCheck>
     });
     checks.extend(clock(facts));
     checks.push(settings(facts, own));
-    checks.extend(own.switched_off.as_ref().map(switched_off));
+    checks.extend(own.switched_off.as_ref().map(switched_off).or_else(|| own.mode.clone()));
     checks.extend(settings_of_older_nodes(facts, own));
     checks.push(match &facts.journal {
         Ok(()) => DoctorCheck::ok("journal", format!("{} can be written", journal::DIRECTORY)),

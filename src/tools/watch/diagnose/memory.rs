@@ -34,6 +34,8 @@ pub struct Memory {
     pub off: BTreeSet<Spec>,
     /// As in [`RunningGuests`].
     pub mapped_without_hook: BTreeSet<(u32, String)>,
+    /// As in [`RunningGuests`].
+    pub report_only: BTreeSet<u32>,
     /// Why the guests cannot be read now.
     pub pve: Option<Failure>,
     /// What QEMU said of the guests that a failed request has paused.
@@ -209,6 +211,7 @@ impl Memory {
         self.pve = None;
         self.unsure = !guests.unsure.is_empty();
         self.off = guests.off;
+        self.report_only = guests.report_only;
         self.mapped_without_hook = guests.mapped_without_hook;
         let before = std::mem::take(&mut self.disks);
         let is_unread = |disk: &&RunningDisk| {

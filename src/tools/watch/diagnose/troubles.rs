@@ -51,7 +51,17 @@ pub fn now(memory: &Memory, now: Duration) -> Wrong {
         let trouble = paused(memory, *vmid, qemu, &causes);
         wrong.insert(TroubleKey::paused(*vmid), trouble);
     }
+    wrong.values_mut().for_each(|trouble| add_report_only(memory, trouble));
     wrong
+}
+
+/// Says for which of the affected guests a new start would repair nothing.
+fn add_report_only(memory: &Memory, trouble: &mut Trouble) {
+    let guests = trouble.guests.intersection(&memory.report_only);
+    let guests = Vec::from_iter(guests.map(u32::to_string)).join(", ");
+    if !guests.is_empty() {
+        trouble.seen += &format!("; the hook would not act for guest {guests} (`mode: report`)");
+    }
 }
 
 /// Returns, for each guest, the most certain of the current problems that could pause it.

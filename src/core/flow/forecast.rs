@@ -1,0 +1,78 @@
+//! What the hook would do first if the disks with `mode: report` had `mode: repair`. No I/O.
+//!
+//! This has to agree with the first check of [`super::repair`]. `tests/unit/forecast.rs` compares
+//! the two for every golden case.
+
+use crate::base::exit::Exit;
+use crate::diagnose::diagnose;
+use crate::diagnose::start_verdict::WaitReason;
+use crate::facts::boot::Starter;
+use crate::facts::survey::Survey;
+use crate::flow::deadlines::{FIRST_PAUSE, longest_wait};
+use crate::plan::assessment::GuestReport;
+use crate::plan::locks_left_to_start::leave_locks;
+use crate::plan::order::plan;
+use crate::rbd::action::{Action, Change};
+use crate::settings::Mode;
+use crate::settings::policy::Policy;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FirstStep {
+    /// The start goes on. Mapping its disks is part of every start, and does not count.
+    Nothing,
+    Repair(Vec<Action>),
+    /// `then_refuses` is whether the start is refused if waiting does not help.
+    Wait {
+        reason: WaitReason,
+        then_refuses: bool,
+    },
+    Defer,
+    Refuse,
+}
+
+#[derive(Debug, Clone)]
+pub struct Forecast {
+    pub step: FirstStep,
+    /// The findings as `mode: repair` has them.
+    pub report: GuestReport,
+}
+
+impl Forecast {
+    /// `service_runs` is whether the service for deferred starts could make this start later.
+    pub fn of(survey: Survey, policy: &Policy, starter: Starter, service_runs: bool) -> Self {
+        let as_repair = |mode| if mode == Mode::Report { Mode::Repair } else { mode };
+        let policy = &policy.clone().with_disk_modes(as_repair);
+        let mut findings = diagnose(&survey, policy);
+        leave_locks(&survey, &mut findings);
+        let report = GuestReport { survey, findings, actions: Vec::new() };
+        let can_defer = matches!(starter, Starter::Boot | Starter::Deferred)
+            && service_runs
+            && !policy.settings.late_start.is_zero();
+        Self { step: first_step(&report, policy, starter, can_defer), report }
+    }
+}
+
+fn first_step(
+    report: &GuestReport,
+    policy: &Policy,
+    starter: Starter,
+    can_defer: bool,
+) -> FirstStep {
+    let GuestReport { survey, findings, .. } = report;
+    let (outlook, settings) = (report.outlook(), &policy.settings);
+    let mut repairs = plan(findings, policy);
+    repairs.retain(|action| !matches!(action.change, Change::Map { noshare: false, .. }));
+    if !repairs.is_empty() {
+        return FirstStep::Repair(repairs);
+    }
+    if can_defer && outlook.may_be_ready_later(survey) {
+        return FirstStep::Defer;
+    }
+    let refuses = outlook.exit_of_hook(settings.on_error, starter) != Exit::Ready;
+    let has_time = |reason: &WaitReason| longest_wait(*reason, 1, settings) > FIRST_PAUSE;
+    match outlook.wait_reason(survey).filter(has_time) {
+        Some(reason) => FirstStep::Wait { reason, then_refuses: refuses },
+        None if refuses => FirstStep::Refuse,
+        None => FirstStep::Nothing,
+    }
+}

@@ -1,0 +1,267 @@
+//! `mode: report` on a real Ceph: the hook says what it would have done, lets every start go on,
+//! and changes nothing.
+
+use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
+use crate::common::{Lab, executable, wait_until};
+use rbd_preflight::journal::deferred_starts::ServiceLock;
+use rbd_preflight::sys::root::Root;
+use serde_json::{Value, json};
+use std::process::Command;
+use std::time::Duration;
+
+const JOURNALING: &str = "layering,exclusive-lock,journaling";
+/// A hook that waited for anything would take ten minutes with these settings.
+const SETTINGS: &str = "mode: report\non_error: block\ndeadline: 600\nwatcher_grace: 600\n\
+    connect_timeout: 300\ncheck_deadline: 600\n";
+/// Far more than the hook's 5 s, so that a busy machine does not fail the test.
+const IN_TIME: Duration = Duration::from_secs(60);
+/// What the hook says if the machine was too busy for its one check.
+const TOO_SLOW: [&str; 2] = ["the check ran out of time", "unless Ceph had answered"];
+
+fn reporting(node: Node) -> Node {
+    node.write("/etc/pve/rbd-preflight.yaml", SETTINGS);
+    node
+}
+
+struct Vm {
+    vmid: u32,
+    image: String,
+}
+
+/// Adds a VM that starts at boot. Its image is only created if it has `features`.
+fn vm(node: &Node, storage: &str, features: Option<&str>) -> Vm {
+    let vmid = new_vmid();
+    let image = format!("rbd/vm-{vmid}-disk-0");
+    features.inspect(|features| node.image(&image, features));
+    node.vm(vmid, &format!("onboot: 1\nscsi0: {storage}:vm-{vmid}-disk-0,size=8M\n"));
+    Vm { vmid, image }
+}
+
+fn hook(node: &Node, vmid: u32, phase: &str) -> Command {
+    node.command(["hook", &vmid.to_string(), phase])
+}
+
+/// Runs a hook, which must let the start go on in time whatever the load. Returns its messages.
+fn goes_on(hook: Command) -> String {
+    let ran = Ran::of(hook);
+    assert!(ran.code == 0 && ran.took < IN_TIME, "{ran:?}");
+    ran.stderr
+}
+
+/// Returns the messages of a start for which the machine was fast enough to finish the check.
+fn forecast(hook: impl Fn() -> Command) -> String {
+    let mut said = String::new();
+    wait_until("a check that ends in time", Duration::from_secs(300), || {
+        said = goes_on(hook());
+        !TOO_SLOW.iter().any(|words| said.contains(words))
+    });
+    said
+}
+
+/// All that the tool could change of an image.
+fn state(lab: &Lab, image: &str) -> Value {
+    let info = lab.rbd_json(&["info", image]);
+    let (metadata, lock) = (["image-meta", "list", image], ["lock", "ls", image]);
+    json!([info["features"], info["flags"], lab.rbd(&metadata), lab.rbd(&lock)])
+}
+
+#[test]
+fn the_hook_says_what_it_would_have_done_and_changes_nothing() {
+    let node = reporting(Node::on(Lab::own(&["--watch-timeout", "10"])));
+    let lab = &node.lab;
+    let healthy = vm(&node, "ceph-librbd", Some(DEFAULT));
+    let written = vm(&node, "ceph-librbd", Some(DEFAULT));
+    let missing = vm(&node, "ceph-librbd", None);
+    let journaled = vm(&node, "ceph-krbd", Some(JOURNALING));
+    let locked = vm(&node, "ceph-krbd", Some(DEFAULT));
+    let writer = lab.writer(&written.image);
+    lab.writer(&locked.image).kill();
+    let is_stale = || lab.rbd_json(&["status", &locked.image])["watchers"] == json!([]);
+    wait_until("the dead client's watch is dropped", Duration::from_secs(120), is_stale);
+    let everything = || {
+        let images = [&healthy, &written, &journaled, &locked].map(|vm| state(lab, &vm.image));
+        json!([images, lab.rbd(&["ls", "rbd"]), lab.ceph(&["osd", "blocklist", "ls"])])
+    };
+    let before = everything();
+
+    for (vm, would, why) in [
+        (&healthy, "done nothing", ""),
+        (
+            &written,
+            "waited for another client to let go of a disk, and refused",
+            "in-use-elsewhere",
+        ),
+        (&missing, "refused the start", "image-missing"),
+        (&journaled, "repaired the disks (disable journaling", "journaling-on-krbd"),
+        (&locked, "repaired the disks (break the lock", "lock-stale"),
+    ] {
+        let said = forecast(|| hook(&node, vm.vmid, "pre-start"));
+        println!("{said}");
+        assert!(said.contains(&format!("would have {would}")) && said.contains(why), "{said}");
+        assert_eq!(node.qm("start", vm.vmid).code, 0);
+        for phase in ["post-start", "pre-stop"] {
+            assert_eq!(goes_on(hook(&node, vm.vmid, phase)), "");
+        }
+        node.qm("stop", vm.vmid);
+        assert_eq!(goes_on(hook(&node, vm.vmid, "post-stop")), "");
+    }
+    assert_ne!(node.run(["repair", &journaled.vmid.to_string(), "--yes"]).code, 0);
+    assert!(writer.alive());
+
+    lab.ceph(&["osd", "pause"]);
+    let mut said = String::new();
+    wait_until("the pause is named", Duration::from_secs(300), || {
+        said = goes_on(hook(&node, healthy.vmid, "pre-start"));
+        said.contains("cluster-paused")
+    });
+    println!("{said}");
+    assert!(said.contains("would have refused the start;"), "{said}");
+    lab.ceph(&["osd", "unpause"]);
+    for daemons in ["osd", "all"] {
+        lab.pause(daemons);
+        let said = goes_on(hook(&node, healthy.vmid, "pre-start"));
+        lab.resume(daemons);
+        println!("{said}");
+        assert!(TOO_SLOW.iter().any(|words| said.contains(words)), "{said}");
+    }
+
+    assert_eq!(everything(), before);
+    assert_eq!(node.journal(), Vec::<Value>::new());
+}
+
+#[test]
+fn at_boot_nothing_is_deferred_repaired_or_waited_for() {
+    let node = reporting(Node::new());
+    node.storage("away", "monhost 127.0.0.1:1; pool rbd");
+    let (away, journaled) = (vm(&node, "away", None), vm(&node, "ceph-krbd", Some(JOURNALING)));
+    let _service = ServiceLock::take(&Root::new(node.path("/"))).unwrap().unwrap();
+    let mut said = String::new();
+    wait_until("a check that ends in time", Duration::from_secs(300), || {
+        said = goes_on(node.hook_in_task(away.vmid, "startall", None));
+        !said.contains(TOO_SLOW[0])
+    });
+    println!("{said}");
+    assert!(said.contains("would have deferred the start"), "{said}");
+    assert!(!node.path(&format!("/run/rbd-preflight/put-off,{}", away.vmid)).exists());
+
+    let unit = include_str!("../../packaging/rbd-preflight-boot.service");
+    let line = unit.lines().find_map(|it| it.strip_prefix("ExecStart=-/usr/sbin/rbd-preflight "));
+    let mut repair = node.command([]);
+    repair.args(line.unwrap().split(' '));
+    assert_eq!(goes_on(repair), "");
+    assert!(node.features(&journaled.image).contains(&"journaling".to_owned()));
+}
+
+#[test]
+fn a_guests_other_disks_keep_their_own_mode() {
+    let (node, vmid) = (Node::new(), new_vmid());
+    node.storage("new", "pool rbd; krbd 1");
+    let settings = "watcher_grace: 1\nstorages: {new: {mode: report}}\n";
+    node.write("/etc/pve/rbd-preflight.yaml", settings);
+    let [protected, reported] = [0, 1].map(|n| format!("rbd/vm-{vmid}-disk-{n}"));
+    node.image(&protected, JOURNALING);
+    node.image(&reported, JOURNALING);
+    node.vm(vmid, &format!("scsi0: ceph-krbd:vm-{vmid}-disk-0\nscsi1: new:vm-{vmid}-disk-1\n"));
+    let _writer = node.lab.writer(&reported);
+    let before = state(&node.lab, &reported);
+
+    let said = forecast(|| hook(&node, vmid, "pre-start"));
+    println!("{said}");
+    assert!(said.contains("would have waited") && said.contains("in-use-elsewhere"), "{said}");
+    assert!(!node.features(&protected).contains(&"journaling".to_owned()), "{said}");
+    assert_eq!(node.qm("start", vmid).code, 0);
+    // This gives the hook a client to record.
+    node.mapped(&reported);
+    goes_on(hook(&node, vmid, "post-start"));
+    node.qm("stop", vmid);
+    assert_eq!(state(&node.lab, &reported), before);
+
+    let _writer = node.lab.writer(&protected);
+    let ran = Ran::of(hook(&node, vmid, "pre-start"));
+    assert!(ran.code == 4 && !ran.stderr.contains("scsi1"), "{ran:?}");
+}
+
+#[test]
+fn a_fault_refuses_nothing_and_a_chained_hookscript_decides_as_always() {
+    let node = reporting(Node::new());
+    let said = goes_on(hook(&node, new_vmid(), "pre-start"));
+    assert!(said.contains("it is not known what the hook would have done"), "{said}");
+
+    let missing = vm(&node, "ceph-librbd", None);
+    executable(&node.path("/var/lib/vz/snippets/own"), "#!/bin/sh\nexit 7\n");
+    let vmid = missing.vmid.to_string();
+    let ran = node.run(["hook", "--earlier", "local:snippets/own", &vmid, "pre-start"]);
+    assert_ne!(ran.code, 0, "{ran:?}");
+    assert!(ran.stderr.contains("continuing with the start (`mode: report`"), "{ran:?}");
+}
+
+#[test]
+fn other_commands_judge_as_in_check_and_say_that_the_hook_would_not_act() {
+    let node = Node::new();
+    let missing = vm(&node, "ceph-librbd", None);
+    let judged = |mode: &str| {
+        node.write("/etc/pve/rbd-preflight.yaml", &format!("mode: {mode}\n"));
+        let ran = node.run(["check", &missing.vmid.to_string()]);
+        json!([ran.code, node.check(missing.vmid)["verdict"]])
+    };
+    assert_eq!(judged("check"), judged("report"));
+    assert_eq!(finding(&node.check(missing.vmid), "report-only")["severity"], "note");
+    for (ran, words) in [
+        (node.run(["check", "--all"]), "The hook would not act (mode: report): 1."),
+        (node.run(["check", "--all", "--prometheus"]), r#"code="report-only",severity="note"} 1"#),
+        (node.run(["rehearse"]), "the hook would not act (`mode: report`)"),
+        (node.run(["attach", "--all", "--dry-run", "--even-if-missing"]), "--hookscript"),
+    ] {
+        println!("{}", ran.stdout);
+        assert!(ran.stdout.contains(words), "{ran:?}");
+    }
+}
+
+/// Runs the hook for each guest and then `$LIST`, beside a real journald that has a /run of its own
+/// and reads nothing of the machine's.
+const WITH_JOURNALD: &str = r#"
+    mount -t tmpfs none /run; mount -t tmpfs none /var/log
+    echo 0123456789abcdef0123456789abcdef >/run/machine-id
+    mount --bind /run/machine-id /etc/machine-id
+    mkdir -p /run/systemd/journald.conf.d
+    printf '[Journal]\nStorage=volatile\nReadKMsg=no\nAudit=\nForwardToWall=no\n' \
+        >/run/systemd/journald.conf.d/own.conf
+    unshare --net /lib/systemd/systemd-journald >&2 &
+    journald=$!; trap 'kill $journald' EXIT
+    await() { timeout 120 sh -c "until $1; do sleep 0.2; done"; }
+    await 'test -S /run/systemd/journal/socket'
+    for vmid; do "$0" hook "$vmid" pre-start; done
+    await "journalctl -q -t rbd-preflight VMID=$vmid | grep -q ."
+    sh -c "$LIST"
+"#;
+
+#[test]
+fn the_journal_lists_the_starts_that_matter() {
+    let node = reporting(Node::new());
+    let (healthy, missing) =
+        (vm(&node, "ceph-librbd", Some(DEFAULT)), vm(&node, "ceph-librbd", None));
+    let doctor: Value = serde_json::from_str(&node.run(["doctor", "--json"]).stdout).unwrap();
+    let mode = doctor["checks"].as_array().unwrap().iter().find(|it| it["name"] == "mode").unwrap();
+    let detail = mode["detail"].as_str().unwrap();
+    assert!(detail.starts_with("`report` (/etc/pve/rbd-preflight.yaml:1)"), "{mode}");
+    let list = mode["remedy"].as_str().unwrap().split('`').nth(1).unwrap();
+    assert!(include_str!("../../docs/first-hour.md").contains(list), "{list}");
+
+    let mut listed = String::new();
+    wait_until("checks that end in time", Duration::from_secs(300), || {
+        let tool = node.command([]);
+        let mut week = Command::new("unshare");
+        week.args(["--mount", "sh", "-euc", WITH_JOURNALD]).arg(tool.get_program());
+        week.args([&healthy, &missing].map(|vm| vm.vmid.to_string())).env("LIST", list);
+        week.envs(tool.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let ran = Ran::of(week);
+        assert_eq!(ran.code, 0, "{ran:?}");
+        listed = ran.stdout;
+        !TOO_SLOW.iter().any(|words| listed.contains(words))
+    });
+    println!("{listed}");
+    let starts: Vec<&str> = listed.lines().filter(|line| !line.starts_with("-- ")).collect();
+    let [start] = starts[..] else { panic!("{listed}") };
+    let refused = format!("VM {} on pve1: would have refused the start; scsi0: ", missing.vmid);
+    assert!(start.contains(&refused) && start.ends_with("[image-missing]"), "{listed}");
+}

@@ -1,0 +1,143 @@
+//! What `mode: report` says that it would do is what the repair loop does first.
+
+use crate::cases::{base, cases};
+use anyhow::Result;
+use rbd_preflight::base::exit::Exit;
+use rbd_preflight::facts::boot::Starter;
+use rbd_preflight::facts::run_id::RunId;
+use rbd_preflight::facts::survey::Survey;
+use rbd_preflight::flow::deadlines::Deadlines;
+use rbd_preflight::flow::deferred_starts::ledger::DiskState;
+use rbd_preflight::flow::forecast::{FirstStep, Forecast};
+use rbd_preflight::flow::repair::{Patience, RepairRun};
+use rbd_preflight::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits};
+use rbd_preflight::node::world::disk_state;
+use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
+use rbd_preflight::rbd::spec::Spec;
+use rbd_preflight::settings::policy::Policy;
+use rbd_preflight::settings::trigger::Trigger;
+use rbd_preflight::settings::{Mode, OnError};
+use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
+use std::mem::discriminant;
+use std::time::Duration;
+
+/// A guest whose survey is always the same. It notes the first thing that a run sets out to do.
+struct FrozenGuest<'a> {
+    survey: &'a Survey,
+    now: Cell<Duration>,
+    first: RefCell<Option<FirstStep>>,
+}
+
+impl Clock for FrozenGuest<'_> {
+    fn now(&self) -> Duration {
+        self.now.get()
+    }
+
+    fn sleep(&self, time: Duration) {
+        // Nothing changes here, so one more check is enough.
+        self.now.set(self.now() + time.max(Duration::from_secs(600)));
+    }
+}
+
+impl GuestWorld for FrozenGuest<'_> {
+    type Locks = ();
+
+    fn survey(&self, _: Option<&Spec>, _: SurveyLimits) -> Result<Survey> {
+        Ok(self.survey.clone())
+    }
+
+    fn report(&self, event: RunEvent<'_>) {
+        let step = match event {
+            RunEvent::Planned(planned) => {
+                let is_repair =
+                    |it: &&Action| !matches!(it.change, Change::Map { noshare: false, .. });
+                let repairs: Vec<Action> = planned.iter().filter(is_repair).cloned().collect();
+                (!repairs.is_empty()).then_some(FirstStep::Repair(repairs))
+            }
+            RunEvent::Waits(report, _) => {
+                let reason = report.outlook().wait_reason(&report.survey).unwrap();
+                Some(FirstStep::Wait { reason, then_refuses: false })
+            }
+            _ => None,
+        };
+        self.first.replace_with(|first| first.take().or(step));
+    }
+
+    /// A run that is ending plans its changes, but makes none.
+    fn is_ending(&self) -> bool {
+        true
+    }
+
+    fn survey_node(&self, _: &Survey) -> Result<Option<Survey>> {
+        unreachable!("nothing is changed")
+    }
+
+    fn lock(&self, _: &[Action], _: Duration) -> Result<(), ActionResult> {
+        unreachable!("nothing is changed")
+    }
+
+    fn change(&self, (): (), _: &ChangeBatch<'_>, _: &Survey) -> Vec<ActionReport> {
+        unreachable!("nothing is changed")
+    }
+
+    fn new_run_id(&self) -> RunId {
+        RunId("run".to_owned())
+    }
+
+    fn jitter(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn load_module(&self) {}
+    fn unmap_leftovers(&self) {}
+    fn remove_outdated_marks(&self, _: &Survey, _: SurveyLimits) {}
+    fn hold_signals(&self) -> impl Sized {}
+}
+
+/// Runs the loop as the hook does, with the service for deferred starts running.
+fn first_step_of_repair(survey: &Survey, policy: &Policy, starter: Starter) -> FirstStep {
+    let guest = FrozenGuest { survey, now: Cell::default(), first: RefCell::default() };
+    let patience = if starter == Starter::Boot { Patience::Brief } else { Patience::Deadline };
+    let deadlines = Deadlines::of_hook(Duration::ZERO, policy, starter);
+    let report = RepairRun::new(&guest, policy, deadlines).repair(patience).unwrap();
+    let refuses = report.outlook().exit_of_hook(policy.settings.on_error, starter) != Exit::Ready;
+    match guest.first.take() {
+        Some(FirstStep::Wait { reason, .. }) => FirstStep::Wait { reason, then_refuses: refuses },
+        Some(step) => step,
+        None if starter == Starter::Boot && disk_state(&report) != DiskState::Ready => {
+            FirstStep::Defer
+        }
+        None if refuses => FirstStep::Refuse,
+        None => FirstStep::Nothing,
+    }
+}
+
+#[test]
+fn for_every_golden_case_it_agrees_with_mode_repair() {
+    let (base, mut kinds) = (base(), HashSet::new());
+    for case in cases() {
+        // A run's first check has made no changes yet.
+        let survey = Survey { history: Vec::new(), ..case.survey(&base) };
+        let policy = Policy { is_acting: false, ..case.policy(&survey) }.on(Trigger::BeforeStart);
+        let with =
+            |new| policy.clone().with_disk_modes(|old| if old == Mode::Off { old } else { new });
+        let (mut reporting, mut repairing) = (with(Mode::Report), with(Mode::Repair));
+        for (starter, on_error, grace) in [
+            (Starter::Person, OnError::Allow, 40),
+            (Starter::Person, OnError::Block, 0),
+            (Starter::Program, OnError::Allow, 40),
+            (Starter::Boot, OnError::Allow, 40),
+        ] {
+            for Policy { settings, .. } in [&mut reporting, &mut repairing] {
+                settings.on_error = on_error;
+                settings.watcher_grace = Duration::from_secs(grace);
+            }
+            let said = Forecast::of(survey.clone(), &reporting, starter, true).step;
+            let done = first_step_of_repair(&survey, &repairing, starter);
+            assert_eq!(said, done, "{}, started by {starter}, {on_error}", case.name);
+            kinds.insert(discriminant(&said));
+        }
+    }
+    assert_eq!(kinds.len(), 5, "every kind of step has a case");
+}
