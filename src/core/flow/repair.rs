@@ -140,7 +140,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             // One check: survey, diagnose, plan and change, until nothing is left to change.
             let mut check = CheckProgress::default();
             let report = loop {
-                let survey = match self.survey(last.is_none().then_some(begun)) {
+                let survey = match self.survey((checks == 0).then_some(begun)) {
                     Ok(survey) => Survey { history: check.changes.clone(), ..survey },
                     Err(error) => break self.keep_refusal(last, error)?,
                 };
@@ -157,6 +157,10 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 }
                 self.announce(&findings, &mut check);
                 self.carry_out(&planned, &RepairFindings(policy), urgency, &mut check);
+                // The survey before a change may have found a reason that is worth waiting for.
+                if policy.occasion.starts() {
+                    last = Some(GuestReport { survey, findings, actions: check.changes.clone() });
+                }
             };
             checks += 1;
 
