@@ -3,8 +3,10 @@
 //! A task waits 10 s for the lock and then fails with "got timeout". That is intended for a task
 //! that would delete the image, because Ceph refuses to delete an open image and the task would
 //! remove only the config. It is intended for every task during a rescue, because a resume would
-//! run the guest on dead disks. In all other cases a task, such as a start, is given the lock in
-//! time: librbd hands over its exclusive lock, and a rebuild continues while the guest runs.
+//! run the guest on dead disks. It is intended for a migration during short work, because a device
+//! that is mapped after the guest has left would keep it from starting on its new node. In all
+//! other cases a task, such as a start, is given the lock in time: librbd hands over its exclusive
+//! lock, and a rebuild continues while the guest runs.
 
 use crate::base::plain::plain;
 use crate::base::reading::Failure;
@@ -119,7 +121,7 @@ fn gives_way(
         Ok(tasks) => {
             tasks.iter().filter(|task| task.replaces_images().is_none()).any(|task| match work {
                 WorkLength::Long if !task.is_unknown() => true,
-                _ => long_enough,
+                _ => long_enough && !task.is_migration(),
             })
         }
     }
@@ -210,6 +212,13 @@ fcntl.flock(open(sys.argv[1], 'a'), fcntl.LOCK_EX)";
                 && gives_way(&unread(), WorkLength::Long, late)
         );
         assert!(!gives_way(&Ok(Vec::new()), WorkLength::Short, late));
+    }
+
+    #[test]
+    fn a_migration_waits_for_the_end_of_a_map_but_not_of_a_rebuild() {
+        let migration = Ok(vec![Waiting::titled("task UPID:pve1:1:1:1:qmigrate:516:root@pam:")]);
+        assert!(!gives_way(&migration, WorkLength::Short, 2 * PVE_PATIENCE));
+        assert!(gives_way(&migration, WorkLength::Long, Duration::ZERO));
     }
 
     #[test]

@@ -62,9 +62,17 @@ const REPLACING: &str = "imgdel move_volume \
 impl Waiting {
     /// The type of the task if it deletes, renames or replaces images: `qmdestroy`.
     pub fn replaces_images(&self) -> Option<&'static str> {
-        let (_, upid) = self.title.as_deref()?.split_once("UPID:")?;
-        let kind = upid.split(':').nth(4)?;
+        let kind = self.task_type()?;
         REPLACING.split(' ').find(|replacing| *replacing == kind)
+    }
+
+    pub fn is_migration(&self) -> bool {
+        matches!(self.task_type(), Some("qmigrate" | "vzmigrate"))
+    }
+
+    fn task_type(&self) -> Option<&str> {
+        let (_, upid) = self.title.as_deref()?.split_once("UPID:")?;
+        upid.split(':').nth(4)
     }
 
     pub fn is_unknown(&self) -> bool {

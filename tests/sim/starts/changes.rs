@@ -81,11 +81,12 @@ impl Tool<'_> {
     /// `GuestLock::take`. A task that waits gets the lock after 7 s, or at once beside long work.
     fn lock_guest(&self, vmid: u32, is_long: bool) -> Result<Held, Refusal> {
         let cluster = &mut *self.p.machine();
-        let (lock, gives_way) = cluster.hosts[self.node].guest_locks.entry(vmid).or_default();
+        let lock = cluster.hosts[self.node].guest_locks.entry(vmid).or_default();
         let busy =
             || ActionResult::Busy { why: format!("another task is working on guest {vmid}") };
-        let held = lock.try_lock(self.p.pid).ok_or_else(busy)?;
-        *gives_way = self.p.time() + seconds(if is_long { 0 } else { 7 });
+        let held = lock.file.try_lock(self.p.pid).ok_or_else(busy)?;
+        lock.gives_way = self.p.time() + seconds(if is_long { 0 } else { 7 });
+        lock.keeps_migration_waiting = !is_long;
         Ok(held)
     }
 

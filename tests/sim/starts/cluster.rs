@@ -20,6 +20,15 @@ use std::time::Duration;
 /// A run that has turned features off is killed at one step in so many, if the history has kills.
 const KILL_ODDS_WITH_FEATURES_OFF: u32 = 3;
 
+/// Proxmox VE's lock on a guest.
+#[derive(Default)]
+pub struct GuestLock {
+    pub file: Flock,
+    /// When its holder gives it to a task that waits.
+    pub gives_way: Duration,
+    pub keeps_migration_waiting: bool,
+}
+
 pub struct Cluster {
     pub has_tool: bool,
     pub rng: Rng,
@@ -57,7 +66,7 @@ pub struct Host {
     pub devices: Vec<Device>,
     pub shared_client: Option<ClientId>,
     /// Proxmox VE's lock of each guest, and from when its holder gives way to a task that waits.
-    pub guest_locks: BTreeMap<u32, (Flock, Duration)>,
+    pub guest_locks: BTreeMap<u32, GuestLock>,
     /// The living processes by the IDs that the host shows. It gives out the lowest free one.
     pub process_ids: BTreeMap<u32, Pid>,
     /// The states of the QEMUs that were killed, and do not exit.

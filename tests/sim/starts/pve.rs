@@ -17,6 +17,7 @@ pub type TaskResult = Result<(), &'static str>;
 /// The names of the processes that take locks for a guest.
 pub const QEMU: &str = "kvm";
 pub const START: &str = "qm start";
+const MIGRATE: &str = "qm migrate";
 
 pub const CANNOT_OPEN: &str = "kvm: could not open the rbd image: Input/output error";
 pub const BAD_OPTION: &str = "kvm: -device scsi-hd: invalid option";
@@ -44,12 +45,13 @@ fn lock_config(p: &Process, node: HostId, vmid: u32) -> Result<Held, &'static st
     for _ in 0..20 {
         p.pause_between(400, 600);
         let cluster = &mut *p.machine();
-        let (lock, gives_way) = cluster.hosts[node].guest_locks.entry(vmid).or_default();
-        if p.time() >= *gives_way {
-            *lock = Flock::default();
+        let lock = cluster.hosts[node].guest_locks.entry(vmid).or_default();
+        let has_to_wait = lock.keeps_migration_waiting && p.program() == MIGRATE;
+        if p.time() >= lock.gives_way && !has_to_wait {
+            lock.file = Flock::default();
         }
-        if let Some(held) = lock.try_lock(p.pid) {
-            *gives_way = NEVER;
+        if let Some(held) = lock.file.try_lock(p.pid) {
+            lock.gives_way = NEVER;
             return Ok(held);
         }
     }
@@ -247,7 +249,7 @@ pub fn add_disk(caller: &Process, vmid: u32, hot_plugged: bool) -> TaskResult {
 pub fn migrate(caller: &Process, vmid: u32, fails: bool) -> TaskResult {
     let source = caller.machine().guest(vmid).node;
     let target = 1 - source;
-    run_task(caller, source, ("qm migrate", vmid), move |p| {
+    run_task(caller, source, (MIGRATE, vmid), move |p| {
         let _lock = p.machine().guest_mut(vmid).migration.try_lock(p.pid);
         if p.machine().hosts[target].is_down || p.machine().runs(vmid, target) {
             return Err("the target cannot take the guest");

@@ -320,7 +320,7 @@ impl Tool<'_> {
             || cluster.naming(device.handle.image).filter(|it| cluster.guest(*it).node == node);
         let is_locked = |vmid| {
             let lock = cluster.hosts[node].guest_locks.get(&vmid);
-            (vmid, Reading::Known(lock.is_some_and(|(lock, _)| lock.holder().is_some())))
+            (vmid, Reading::Known(lock.is_some_and(|lock| lock.file.holder().is_some())))
         };
         MappingUsers {
             holders: self.read(cluster, (Fact::Holders, None), holders),
