@@ -1,7 +1,7 @@
 //! Tests the hook against real kernels, a real Ceph cluster and real crashes. Each way in which a
 //! start can fail is shown to fail without the hook, and to be repaired or refused with it.
-//! `tests/run` provides the two nodes; see tests/common/kernel.rs. It skips the ignored tests, which
-//! `tests/run kernel` includes. No test that the safety rules cite is ignored.
+//! `tests/run` provides the two nodes; see tests/common/kernel.rs. It skips the ignored tests,
+//! which `tests/run kernel` includes. No test that the safety rules cite is ignored.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]

@@ -966,7 +966,7 @@ fn a_guest_of_another_node_that_proxmox_ve_does_not_start_is_not_ready() {
     let given_up = |survey: &mut Value| survey["node"]["ha_error"] = json!(true);
     let locked = |survey: &mut Value| survey["guest"]["lock"] = json!("migrate");
     assert_eq!(of(nobody.clone(), &given_up).severity(error), Some(Severity::Blocker));
-    assert_eq!(of(somebody.clone(), &given_up).severity(error), None);
+    assert_eq!(of(somebody.clone(), &given_up).severity(error), Some(Severity::Warning));
     assert_eq!(of(unknown(), &given_up).severity(error), Some(Severity::Warning));
     assert_eq!(of(nobody, &locked).severity(lock), Some(Severity::Blocker));
     assert_eq!(of(somebody, &locked).severity(lock), Some(Severity::Note));
@@ -1341,7 +1341,10 @@ fn of_several_kernel_clients_only_the_shared_one_counts() {
             dead[1].detail
         );
         let stopper = by_hand.findings.iter().find(|f| f.severity == Severity::Blocker);
-        let taken = dead.iter().find(|f| f.remedy.text.contains("of their own (noshare)"));
+        let taken = dead.iter().find(|f| {
+            let why = f.remedy.unrepaired.as_deref().unwrap_or_default();
+            why.starts_with("the dead client is still in use")
+        });
         let perhaps = dead.iter().any(|f| f.remedy.text.contains("not known"));
         match told {
             Told::Dead(options) => {

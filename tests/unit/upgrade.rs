@@ -198,7 +198,7 @@ fn timer_attaches(node: &Node, config: &str) -> bool {
     node.write("/etc/pve/nodes/pve1/qemu-server/303.conf", config);
     let (code, plan, stderr) = node.run("attach --all --new --even-if-missing --dry-run");
     assert!(code == 0 && plan.contains("VM 303"), "{plan}{stderr}");
-    plan.contains("qm set 303 --hookscript")
+    plan.contains("VM 303: will be attached")
 }
 
 #[test]

@@ -357,7 +357,7 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
             Finding::new(Code::ParentMissing, failure.to_string())
         }
         Some(reading @ ImageReading::Unknown(failure)) if reading.lacks_header() => {
-            // The hook leaves it to Proxmox VE, since `rbd create` writes the name before the header.
+            // The hook leaves it to Proxmox VE: `rbd create` writes the name before the header.
             let advice = Advice::KeepDataWithoutHeader.text();
             let variant = match policy.occasion.foresees_pve() {
                 true => Variant::HeaderMissing { advice },

@@ -55,8 +55,8 @@ advice! {
             since the rest of its data may be intact";
     KeepDataWithoutHeader Anytime
         "Unless the image is just being created or removed, restore the disk from a backup, as a \
-            new image. Do not remove this one: that deletes what is left of its data. A header that \
-            is copied from another image gives a linked clone a disk of zeros";
+            new image. Do not remove this one: that deletes what is left of its data. A header \
+            that is copied from another image gives a linked clone a disk of zeros";
     OsdReadError Anytime
         "an OSD could not read it: see `ceph health detail` for damaged placement groups, and the \
             OSDs' logs";

@@ -406,8 +406,8 @@ variants! {
     }
     HaError {
         HaErrorElsewhere { vmid, node } Anytime as Warning
-            remedy "run `rbd-preflight check {vmid}` on node {node}: a client has the guest's disks \
-                open, and only that node can tell whether it is the guest";
+            remedy "run `rbd-preflight check {vmid}` on node {node}: a client has the guest's \
+                disks open, and only that node can tell whether it is the guest";
     }
     NodeBlocklisted {
         NodeInBlocklistedRange Anytime
@@ -416,7 +416,8 @@ variants! {
             remedy "Find out who put the range there and why (an administrator, a fence agent). \
                 Until it expires or is removed, the guest can only start on a node outside it. \
                 Stop the guests in that range first: once it is gone, their nodes can write again. \
-                Only `blocklist range rm` removes a range; `blocklist rm` succeeds and does nothing";
+                Only `blocklist range rm` removes a range; `blocklist rm` succeeds and does \
+                nothing";
     }
     ResourceMissing {
         KvmMissing Anytime
