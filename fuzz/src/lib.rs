@@ -147,9 +147,9 @@ pub fn ceph_conf(data: &[u8]) {
         corosync: next(),
         hosts: next(),
     };
-    let whereabouts = NodeAddresses::of(&sources);
+    let watcher_locations = NodeAddresses::of(&sources);
     for address in ["10.0.0.1:0/7", "[fd00::1]:0/7", "v1:10.9.0.1:6789/0", &next()] {
-        if let Some(node) = whereabouts.node_of(address) {
+        if let Some(node) = watcher_locations.node_of(address) {
             assert!(!node.is_empty());
         }
         host_of(address);
@@ -266,7 +266,7 @@ pub fn survey(data: &[u8]) {
         let findings = diagnose(&survey, &policy);
         let actions = plan(&findings, &policy);
         assert!(
-            policy.occasion.forbids().is_none() || actions.is_empty(),
+            policy.trigger.forbids().is_none() || actions.is_empty(),
             "a change where only looking is allowed"
         );
         for action in &actions {

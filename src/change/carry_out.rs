@@ -105,7 +105,7 @@ fn lock_images(
     actions: &[Action],
     patience: Duration,
 ) -> Result<LockedImages> {
-    let (root, starts) = (&session.root, session.policy.occasion.starts());
+    let (root, starts) = (&session.root, session.policy.trigger.starts());
     let holder = LockHolder { pid: std::process::id(), vmid: Some(session.guest.vmid) };
     let is_rebuilt =
         |action: &Action| starts && run_lock::rebuilding(root, action.target.identity()).is_some();
@@ -185,7 +185,7 @@ impl Executor<'_> {
     /// Returns the reason if it does not.
     fn judge(&self, action: &Action, state: &BatchState) -> Result<()> {
         allow_now((self.batch.source, &state.wanted), self.survey, action).map_err(Error::msg)?;
-        if action.is_map() && self.session.policy.occasion.starts() {
+        if action.is_map() && self.session.policy.trigger.starts() {
             // If no start follows, the record says what to unmap.
             own_maps::record(self.session, &self.batch.run, action)?;
         }

@@ -65,12 +65,12 @@ impl GuestSession {
         }
     }
 
-    /// The same session for another occasion.
+    /// The same session with another trigger.
     #[must_use]
-    pub fn for_occasion(mut self, occasion: Trigger) -> Self {
+    pub fn with_trigger(mut self, trigger: Trigger) -> Self {
         self.policy.settings.map &= self.uses_krbd();
-        self.changes = occasion.forbids().is_none();
-        self.policy.occasion = occasion;
+        self.changes = trigger.forbids().is_none();
+        self.policy.trigger = trigger;
         self
     }
 
@@ -136,7 +136,7 @@ impl GuestSession {
 
     /// Whether Proxmox VE has called this run and keeps its other tasks off the guest meanwhile.
     pub fn is_called_by_pve(&self) -> bool {
-        self.policy.occasion.keeps_tasks_away(self.guest.kind)
+        self.policy.trigger.keeps_tasks_away(self.guest.kind)
     }
 
     /// Adds what only this run knows: a failure to load the module, and that the task working on
@@ -151,7 +151,7 @@ impl GuestSession {
         exclusive_open::probe_exclusive_opens(&self.root, std::slice::from_mut(&mut survey));
         let guest = &survey.guest;
         let to_come =
-            self.policy.occasion.foresees_pve() && survey.node.running != Reading::Known(true);
+            self.policy.trigger.foresees_pve() && survey.node.running != Reading::Known(true);
         let lock = guest.locked().filter(|lock| to_come && config_lock::is_of_task(lock));
         survey.node.lock_task =
             lock.map(|lock| cluster_tasks::find_lock_task(&self.root, guest.vmid, lock));
@@ -173,8 +173,8 @@ pub fn hookscript_refusal(root: &Root, storages: &StorageConfig, volid: &str) ->
         Err(_) if foreign(volid) => Ok(()),
         path => crate::read::pve::snippet::check(root, &path?, volid),
     };
-    let earlier = ours(volid).and_then(|ours| ours.earlier);
-    check(volid).and_then(|()| earlier.map_or(Ok(()), |earlier| check(&earlier))).err()
+    let chained = ours(volid).and_then(|ours| ours.chained);
+    check(volid).and_then(|()| chained.map_or(Ok(()), |chained| check(&chained))).err()
 }
 
 /// The journal's record of a change that is about to be made for a guest.

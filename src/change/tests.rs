@@ -105,9 +105,9 @@ pub(super) fn ended(command: &Command, status: Status, stderr: &str) -> Outcome 
 }
 
 /// Makes a change for guest 516.
-fn make(root: &Root, occasion: Trigger, action: Action, runner: &Notes) -> ActionResult {
+fn make(root: &Root, trigger: Trigger, action: Action, runner: &Notes) -> ActionResult {
     let session =
-        GuestSession::with(root, seen().guest, &Settings::default()).for_occasion(occasion);
+        GuestSession::with(root, seen().guest, &Settings::default()).with_trigger(trigger);
     let (run, source) = (RunId("r".into()), Asks(action.clone()));
     let time = TimeLimit { limit: 2 * HANG, cut: false };
     let runner = permitted::RbdRunner::fake(runner);

@@ -68,7 +68,7 @@ pub fn check_guests(root: &Root, options: &CheckOptions) -> Result<Exit> {
         let later = deferred_starts::starts_later();
         outln!("{}", hanging("", &format!("Its start at boot was deferred: {later}."), width()));
     }
-    Ok(report.outlook().exit())
+    Ok(report.start_verdict().exit())
 }
 
 /// Rejects a `--storage` that cannot match, because a typo would keep monitoring green forever.
@@ -142,7 +142,7 @@ fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> 
         print_many(checker, &results, options);
     }
     let unread = if results.unread.is_empty() { Exit::Ready } else { Exit::Error };
-    Ok(gravest(results.reports.iter().map(|report| report.outlook().exit()).chain([unread])))
+    Ok(gravest(results.reports.iter().map(|report| report.start_verdict().exit()).chain([unread])))
 }
 
 fn wanted(report: &GuestReport, filter: &CheckFilter) -> bool {

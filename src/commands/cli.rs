@@ -513,8 +513,8 @@ pub struct WatchOptions {
 #[derive(Debug, Args)]
 pub struct Hook {
     /// The hookscript that the guest had before, which is called too; the snippet's name says it
-    #[arg(long, value_name = "VOLID", hide = true)]
-    pub earlier: Option<String>,
+    #[arg(long = "earlier", value_name = "VOLID", hide = true)]
+    pub chained: Option<String>,
     /// The number of the guest (VMID)
     #[arg(value_name = "VMID", value_parser = vmid)]
     pub vmid: u32,

@@ -293,14 +293,14 @@ fn of_guest(
     let session = match bounds.rebuilds(&session.policy.settings, limit) {
         None => session,
         Some(rebuilds) => {
-            let occasion = match session.hookscript_refuses() {
+            let trigger = match session.hookscript_refuses() {
                 Some(why) => Trigger::LookOnly(format!("its start will be refused: {why}")),
                 None => Trigger::AtBoot { rebuilds },
             };
-            session.for_occasion(occasion)
+            session.with_trigger(trigger)
         }
     };
-    if session.policy.occasion.comes_before_a_start() {
+    if session.policy.trigger.comes_before_a_start() {
         // There is no point in changing a guest that cannot start because the rbd module is
         // missing.
         session.load_module();
@@ -354,7 +354,7 @@ fn of_guest(
 /// Explains why available repairs are skipped at boot: the start would be refused anyway.
 fn tell_refusal(report: &GuestReport, policy: &Policy) {
     let has_repairs = report.findings.iter().any(|finding| !finding.remedy.actions.is_empty());
-    let refusal = report.outlook().refusal(&policy.occasion);
+    let refusal = report.start_verdict().refusal(&policy.trigger);
     if has_repairs && !refusal.is_empty() {
         let title = plain(&text::title(&report.survey.guest));
         let codes: BTreeSet<&str> = refusal.iter().map(|reason| reason.code.name()).collect();
@@ -392,7 +392,7 @@ fn question(report: &GuestReport, options: &Repair) -> String {
 fn outcome(report: &GuestReport) -> Exit {
     let busy = |report: &ActionReport| matches!(report.result, ActionResult::Busy { .. });
     let refused = report.findings.iter().any(|f| f.severity > Severity::Note && f.remedy.refused);
-    match report.outlook().exit() {
+    match report.start_verdict().exit() {
         Exit::Ready if !refused => Exit::Ready,
         _ if report.actions.last().is_some_and(busy) => Exit::Busy,
         Exit::Ready | Exit::Stopped if refused => Exit::Refused,

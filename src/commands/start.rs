@@ -21,7 +21,7 @@ use crate::flow::world::{RunEvent, StartEvent, StartWorld};
 use crate::node::files::NodeFiles;
 use crate::node::guest::RealGuest;
 use crate::plan::assessment::GuestReport;
-use crate::plan::start_failure::StartFailure;
+use crate::plan::start_output::StartOutput;
 use crate::plan::tries::{Begin, RetryStage, begin};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::read::krbd::kmsg;
@@ -76,19 +76,19 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         Begin::No(why) => return Err(ExitCodeError::error(Exit::Refused, why)),
     }
     let first = GuestReport { survey: first, findings, actions: Vec::new() };
-    let outlook = first.outlook();
+    let start_verdict = first.start_verdict();
     if is_owner_away {
         return refuse(&session, options, &first, Exit::Refused);
     }
-    if outlook.refused_by_pve().next().is_some() {
+    if start_verdict.refused_by_pve().next().is_some() {
         return refuse(&session, options, &first, Exit::Stopped);
     }
     // Do not prompt for a start that cannot succeed. With `--yes`, the first attempt reports it.
-    if !options.yes && outlook.needs_administrator() {
-        return refuse(&session, options, &first, outlook.exit());
+    if !options.yes && start_verdict.needs_administrator() {
+        return refuse(&session, options, &first, start_verdict.exit());
     }
     // Make no changes if the start is certain to be refused.
-    let refusal = match way(&session)? {
+    let refusal = match start_method(&session)? {
         StartMethod::Nobody(why) => Some(why),
         StartMethod::Direct | StartMethod::Manager => session.hookscript_refuses(),
     };
@@ -99,7 +99,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         tell(options, &format!("{title}: {skipped}"));
     }
     confirm(options.yes, || question(&first, options.tries))?;
-    let session = session.for_occasion(Trigger::Start { reset: false });
+    let session = session.with_trigger(Trigger::Start { reset: false });
     let world = RealGuest::new(&session, |event: RunEvent<'_>| {
         text::event(event).iter().for_each(|line| tell(options, line));
     });
@@ -117,11 +117,11 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     }
     let tried =
         if tries.len() == 1 { "1 try".to_owned() } else { format!("{} tries", tries.len()) };
-    match pve.last.take().filter(|report| report.outlook().stops()) {
+    match pve.last.take().filter(|report| report.start_verdict().stops()) {
         _ if end == Exit::Ready => tell(options, &format!("{title} is running, after {tried}.")),
         Some(report) => {
             tell(options, &answer(&session, &text::first_reason(&report)));
-            way_past(&session, &report).iter().for_each(|way| tell(options, way));
+            ignore_hint(&session, &report).iter().for_each(|hint| tell(options, hint));
         }
         None => {
             let ended = if end == Exit::Deadline { "the time was up" } else { "gave up" };
@@ -152,7 +152,7 @@ fn why_not_ignored(session: &GuestSession, codes: &[Code]) -> Result<Option<Stri
         let meaning = code.summary();
         return Ok(Some(format!("ignoring {code} can put data at risk ({meaning})")));
     }
-    if codes.is_empty() || way(session)? == StartMethod::Direct {
+    if codes.is_empty() || start_method(session)? == StartMethod::Direct {
         return Ok(None);
     }
     let (vmid, codes) = (session.guest.vmid.to_string(), listed(codes));
@@ -198,16 +198,16 @@ fn refuse(
     report: &GuestReport,
     exit: Exit,
 ) -> Result<Exit> {
-    let (outlook, width) = (report.outlook(), stderr_width());
-    let findings = text::findings(outlook.reasons().chain(outlook.causes()), width);
+    let (start_verdict, width) = (report.start_verdict(), stderr_width());
+    let findings = text::findings(start_verdict.reasons().chain(start_verdict.causes()), width);
     let why = text::first_reason(report);
     if options.json {
         errln!("{}", findings.trim_end());
         return Err(not_started(session, exit, &why));
     }
     errln!("{}\n\n{}", hanging("", &plain(&answer(session, &why)), width), findings.trim_end());
-    if let Some(way) = way_past(session, report) {
-        errln!("\n{}", hanging("", &way, width));
+    if let Some(hint) = ignore_hint(session, report) {
+        errln!("\n{}", hanging("", &hint, width));
     }
     if NodeFiles::new(&session.root).starts_later(session.guest.vmid) {
         errln!("\n{}", hanging("", starts_later(), width));
@@ -215,8 +215,8 @@ fn refuse(
     Ok(exit)
 }
 
-fn way_past(session: &GuestSession, report: &GuestReport) -> Option<String> {
-    let is_managed = way(session).is_ok_and(|way| way != StartMethod::Direct);
+fn ignore_hint(session: &GuestSession, report: &GuestReport) -> Option<String> {
+    let is_managed = start_method(session).is_ok_and(|method| method != StartMethod::Direct);
     text::override_advice(report, session.policy.settings.on_error, is_managed)
 }
 
@@ -242,7 +242,7 @@ impl StartWorld for RealStart<'_> {
         ))
     }
 
-    fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartFailure>> {
+    fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartOutput>> {
         start(self.session, survey, end)
     }
 
@@ -261,8 +261,8 @@ impl StartWorld for RealStart<'_> {
                 let title = text::title(&self.session.guest);
                 tell(options, &format!("{title}: try 1 of {}", options.tries));
             }
-            StartEvent::Try(number, rung) => {
-                let last = match rung {
+            StartEvent::Try(number, stage) => {
+                let last = match stage {
                     RetryStage::FeatureReset => {
                         ", the last: the features of every disk are reset first"
                     }
@@ -301,7 +301,7 @@ impl StartWorld for RealStart<'_> {
 }
 
 /// Quotes why a start has failed, as `check` does from the task's log.
-fn cause_of(failure: &StartFailure) -> String {
+fn cause_of(failure: &StartOutput) -> String {
     let error = Some(failure.error.trim().to_owned()).filter(|error| !error.is_empty());
     let log = TaskLog { said: failure.output.clone(), error };
     let last_line = || log.said.lines().rfind(|line| !line.trim().is_empty()).map(quotable);
@@ -309,9 +309,9 @@ fn cause_of(failure: &StartFailure) -> String {
 }
 
 /// Returns how the guest can be started now: directly, through HA or not at all.
-fn way(session: &GuestSession) -> Result<StartMethod> {
+fn start_method(session: &GuestSession) -> Result<StartMethod> {
     let managed = ha::resources(&session.root)?.contains_key(&session.guest.vmid);
-    Ok(ha::way(managed, &ha::disarm(&session.root)))
+    Ok(ha::start_method(managed, &ha::disarm(&session.root)))
 }
 
 /// Asks Proxmox VE to start the guest, through the HA manager if it is an HA resource. Returns
@@ -320,11 +320,11 @@ fn start(
     session: &GuestSession,
     survey: &Survey,
     deadline: Duration,
-) -> Result<Option<StartFailure>> {
+) -> Result<Option<StartOutput>> {
     let (root, guest) = (&session.root, &session.guest);
     let mut log = kmsg::mark(root).ok();
     let left = || deadline.saturating_sub(since_boot());
-    let managed = match way(session)? {
+    let managed = match start_method(session)? {
         StartMethod::Direct => false,
         StartMethod::Manager => true,
         StartMethod::Nobody(why) => return Err(not_started(session, Exit::Stopped, &why)),
@@ -353,7 +353,7 @@ fn start(
     if let Some((said, ended)) = tasks.and_then(said) {
         (output, error) = (said, ended.unwrap_or(error));
     }
-    Ok(Some(StartFailure {
+    Ok(Some(StartOutput {
         ended: format!("`{}`: {}", outcome.command, outcome.status),
         output: masked(&output),
         error: masked(&error),
@@ -384,7 +384,7 @@ fn to_json(vmid: u32, tries: &[Try], exit: Exit) -> serde_json::Value {
     let tries = tries.iter().map(|attempt| {
         json!({
             "try": attempt.number,
-            "rung": attempt.rung,
+            "rung": attempt.stage,
             "actions": attempt.actions.iter().map(json::action).collect::<Vec<_>>(),
             "failure": attempt.failure,
             "by_a_disk": attempt.by_a_disk,

@@ -241,13 +241,13 @@ impl GuestPast {
                     config.created = created.and_then(|seconds| seconds.parse().ok());
                 }
                 ("hookscript", None) => {
-                    config.calls_another = ours().is_some_and(|ours| ours.earlier.is_some());
+                    config.calls_another = ours().is_some_and(|ours| ours.chained.is_some());
                 }
                 ("parent", None) => config.parent = Some(value.to_owned()),
                 ("parent", Some(snapshot)) => snapshot.parent = Some(value.to_owned()),
                 ("snaptime", Some(snapshot)) => snapshot.time = value.parse().ok(),
                 ("hookscript", Some(snapshot)) => {
-                    snapshot.plain = ours().is_some_and(|ours| ours.earlier.is_none());
+                    snapshot.plain = ours().is_some_and(|ours| ours.chained.is_none());
                 }
                 _ => {}
             }

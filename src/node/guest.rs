@@ -53,7 +53,7 @@ impl<P: FnMut(RunEvent<'_>)> GuestWorld for RealGuest<'_, P> {
 
     fn unmap_leftovers(&self) {
         let GuestSession { root, guest, policy, .. } = self.session;
-        let starting = policy.occasion.starts().then_some(guest.vmid);
+        let starting = policy.trigger.starts().then_some(guest.vmid);
         own_maps::clear_left(root, starting, self.session.is_called_by_pve());
     }
 

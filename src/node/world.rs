@@ -104,7 +104,7 @@ impl World for RealWorld {
     fn report(&self, event: FlowEvent<'_>) {
         let (root, say) = (&self.files.root, self.say);
         match event {
-            FlowEvent::NoPromise(vmid, closure) => say(&format!(
+            FlowEvent::NotDeferred(vmid, closure) => say(&format!(
                 "guest {vmid} will not be started later if its disks are not ready now: {}",
                 why_not_started(closure)
             )),
@@ -161,12 +161,17 @@ fn check_guests(root: &Root, vmids: &[u32]) -> Result<Vec<GuestReport>> {
 
 /// Classifies a guest's disks by whether they may become ready without intervention.
 pub fn disk_state(report: &GuestReport) -> DiskState {
-    let outlook = report.outlook();
-    let reason =
-        || outlook.reasons().next().map(crate::report::deferred_starts::reason).unwrap_or_default();
-    if outlook.awaits_disks(&report.survey) {
+    let start_verdict = report.start_verdict();
+    let reason = || {
+        start_verdict
+            .reasons()
+            .next()
+            .map(crate::report::deferred_starts::reason)
+            .unwrap_or_default()
+    };
+    if start_verdict.awaits_disks(&report.survey) {
         DiskState::Away(reason())
-    } else if outlook.may_be_ready_later(&report.survey) {
+    } else if start_verdict.may_be_ready_later(&report.survey) {
         DiskState::InUse(reason())
     } else {
         DiskState::Ready

@@ -4,7 +4,7 @@
 use crate::base::reading::Failure;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::GuestClient;
-use crate::facts::client_evidence::{ClientEvidence, FailedStart, QemuProcess};
+use crate::facts::client_evidence::{ClientEvidence, QemuProcess, WatchesOfLastStart};
 use crate::facts::process::ProcessIdentity;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
@@ -86,13 +86,13 @@ fn failed_start(
     survey: &Survey,
     cookies: &[u64],
     limit: Duration,
-) -> Option<FailedStart> {
+) -> Option<WatchesOfLastStart> {
     let note = read_start_note(root, survey.guest.vmid)?;
     let failed_at = Tasks::of_this_boot(root).start_failed_at(survey.guest.vmid, note.at)?;
     let storages = by_librbd(survey).filter_map(|disk| survey.storage_of(disk));
     let mut timeouts = storages.map(|storage| read_watch_timeout(&storage.connection, limit));
     let shortest = timeouts.try_fold(Duration::MAX, |shortest, timeout| Ok(shortest.min(timeout?)));
-    Some(FailedStart {
+    Some(WatchesOfLastStart {
         note,
         failed_at,
         watch_timeout: shortest.into(),

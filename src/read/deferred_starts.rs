@@ -36,7 +36,7 @@ pub fn read_guests(
     let index = Index::read(root, &storages)?;
     // Unreadable mappings must not block a start. The guest's hook still sees their watches.
     let mappings = sysfs::mappings(root).take().unwrap_or_default();
-    let is_ha_armed = ha::way(true, &ha::disarm(root)) == StartMethod::Manager;
+    let is_ha_armed = ha::start_method(true, &ha::disarm(root)) == StartMethod::Manager;
     // A node may have hundreds of devices, and tens of thousands of task logs.
     let logs = LazyCell::new(|| tasks.read());
     let load = |file: &GuestFile| guest::load(root, file, &storages);

@@ -27,7 +27,7 @@ pub fn add_disabled_features(root: &Root, surveys: &mut [Survey]) {
                 let (run, features) = left_disabled(&records, survey.identity(disk)?, features)?;
                 Some(DisabledFeatures { run: run.0, features, node: None })
             };
-            survey.disks[number].taken_off = by_mark(disk).or_else(by_journal);
+            survey.disks[number].disabled_features = by_mark(disk).or_else(by_journal);
         }
     }
 }

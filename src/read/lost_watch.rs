@@ -8,16 +8,16 @@ use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
-use crate::read::unwatched_since::{Sightings, silent_for};
+use crate::read::unwatched_since::{UnwatchedRecords, silent_for};
 
 /// A device younger than this many seconds may have been mapped after the watchers were read.
 const NEW_DEVICE_SECS: u64 = 5;
 
 /// Checks the watch of every disk that is mapped read-write here or open in a guest running here.
-pub fn add_lost_watches(sightings: &impl Sightings, surveys: &mut [Survey]) {
+pub fn add_lost_watches(records: &impl UnwatchedRecords, surveys: &mut [Survey]) {
     for survey in surveys {
         for index in 0..survey.disks.len() {
-            survey.disks[index].unwatched_for = of_disk(sightings, survey, &survey.disks[index]);
+            survey.disks[index].unwatched_for = of_disk(records, survey, &survey.disks[index]);
         }
     }
 }
@@ -32,7 +32,7 @@ pub fn exempt_new_devices(survey: &mut Survey, before: &Survey) {
     }
 }
 
-fn of_disk(sightings: &impl Sightings, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
+fn of_disk(records: &impl UnwatchedRecords, survey: &Survey, disk: &DiskFacts) -> Lookup<u64> {
     let (Some(facts), Some(cluster)) = (disk.facts(), survey.cluster_facts(disk)) else {
         return if disk.failure().is_some() { Lookup::Unknown } else { Lookup::Absent };
     };
@@ -57,10 +57,10 @@ fn of_disk(sightings: &impl Sightings, survey: &Survey, disk: &DiskFacts) -> Loo
     let image = format!("image {}", facts.id);
     let watch = (cluster.fsid.as_str(), image.as_str());
     if watched {
-        sightings.forget([watch]);
+        records.forget([watch]);
         return Lookup::Absent;
     }
-    Lookup::Found(silent_for(sightings, watch, "", sightings.since_boot()).as_secs())
+    Lookup::Found(silent_for(records, watch, "", records.since_boot()).as_secs())
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::facts::pve::guest::Role;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{lacks_overwrites, read_cache_tiers};
-use crate::read::ceph::obstacle::{find_missing_plugin, find_refused_ancestor};
+use crate::read::ceph::open_failure_cause::{find_missing_plugin, find_refused_ancestor};
 use crate::read::ceph::session::ask;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,13 +19,14 @@ use std::time::{Duration, Instant};
 
 /// Adds each disk's [`OpenFailureCause`], and the cache tiers of clusters where permissions seem to
 /// be missing. The total time may slightly exceed `limit`.
-pub fn add_obstacles(surveys: &mut [Survey], limit: Duration) {
+pub fn add_open_failure_causes(surveys: &mut [Survey], limit: Duration) {
     let until = Instant::now() + limit;
     let left = || Some(until.saturating_duration_since(Instant::now())).filter(|it| !it.is_zero());
     let mut tiers = HashMap::new();
     for survey in surveys {
         for index in 0..survey.disks.len() {
-            survey.disks[index].obstacle = find_obstacle(survey, &survey.disks[index], left());
+            survey.disks[index].open_failure_cause =
+                find_cause(survey, &survey.disks[index], left());
             let disk = &survey.disks[index];
             let storage = survey.storage_of(disk).filter(|_| seems_to_lack_rights(survey, disk));
             let Some(storage) = storage else { continue };
@@ -41,11 +42,11 @@ pub fn add_obstacles(surveys: &mut [Survey], limit: Duration) {
     }
 }
 
-type ObstacleSearch =
+type CauseSearch =
     Box<dyn FnOnce(&Arc<Cluster>) -> Result<Option<OpenFailureCause>, Failure> + Send>;
 
 /// `limit` is `None` once there is no time left.
-fn find_obstacle(
+fn find_cause(
     survey: &Survey,
     disk: &DiskFacts,
     limit: Option<Duration>,
@@ -56,7 +57,7 @@ fn find_obstacle(
     };
     let is_to_be_created =
         disk.disk.role == Role::Cloudinit && disk.reading.as_ref().is_some_and(|it| it.is_gone());
-    let search: ObstacleSearch = match (disk.failure(), storage.section.data_pool.clone()) {
+    let search: CauseSearch = match (disk.failure(), storage.section.data_pool.clone()) {
         (Some(_), _) if survey.cluster_facts(disk).is_none() => return Lookup::Unknown,
         (Some(failure), _) if failure.is_one_of(&[libc::ENOSYS]) => {
             Box::new(move |cluster| find_missing_plugin(cluster, &spec).or_failure(WHAT))

@@ -14,7 +14,7 @@ use crate::read::ceph::watches::{Search, WATCH_TIMEOUT, read_watches};
 use crate::read::fsids::Fsids;
 use crate::read::pve::connection::connection;
 use crate::read::pve::storage::StorageConfig;
-use crate::read::unwatched_since::{Sightings, silent_for};
+use crate::read::unwatched_since::{UnwatchedRecords, silent_for};
 use crate::sys::root::Root;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,12 +40,12 @@ pub fn add_lock_owners(
 
 /// Does the same with a custom `search`, which receives a cluster's fsid and the client IDs.
 pub fn add_owner_looks(
-    sightings: &impl Sightings,
+    records: &impl UnwatchedRecords,
     surveys: &mut [Survey],
     search: impl Fn(&[Survey], &str, &[u64]) -> ClusterWatches,
 ) {
     let living: BTreeSet<_> = watchers(surveys).map(|(fsid, _, address)| (fsid, address)).collect();
-    sightings.forget(living);
+    records.forget(living);
     let mut wanted: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for survey in surveys.iter() {
         let disks = disks_needing_owner_search(survey).into_iter();
@@ -53,7 +53,7 @@ pub fn add_owner_looks(
             wanted.entry(owner.fsid).or_default().push(owner.client);
         }
     }
-    let begun = sightings.since_boot();
+    let begun = records.since_boot();
     let search_cluster = |(fsid, clients): (String, Vec<u64>)| {
         let watches = search(surveys, &fsid, &clients);
         (fsid, watches)
@@ -68,13 +68,13 @@ pub fn add_owner_looks(
             let Some(watches) = by_fsid.get(&fsid) else { continue };
             let open = watches.open_by(&address);
             if !open.is_empty() {
-                sightings.forget([(fsid.as_str(), address.as_str())]);
+                records.forget([(fsid.as_str(), address.as_str())]);
             }
             // An incomplete search does not count as a first sighting.
             let locks =
                 watches.locks_of(client).filter(|_| watches.unread.is_empty() && open.is_empty());
             let unwatched_for =
-                locks.map(|locks| silent_for(sightings, (&fsid, &address), &locks, begun));
+                locks.map(|locks| silent_for(records, (&fsid, &address), &locks, begun));
             survey.disks[disk].lock_owner = Some(OwnerLook {
                 open,
                 looked_at: watches.images.len(),

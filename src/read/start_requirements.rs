@@ -8,7 +8,7 @@ use crate::facts::pve::own_snippet::ours;
 use crate::facts::pve::start_requirements::MissingResource;
 use crate::facts::survey::BeyondDisks;
 use crate::rbd::findings::Severity;
-use crate::read::pve::failed_start::failed_start;
+use crate::read::pve::failed_start_task::failed_start_task;
 use crate::read::pve::file_server::FileServers;
 use crate::read::pve::local_resources::{self, NodeEquipment};
 use crate::read::pve::node::GuestFile;
@@ -51,7 +51,7 @@ impl<'a> NodeResources<'a> {
         if has_foreign_hookscript(guest) {
             facts.lacks.iter_mut().for_each(MissingResource::allow_for_hookscript);
         }
-        facts.failed_start = failed_start(self.root, tasks, file);
+        facts.failed_start = failed_start_task(self.root, tasks, file);
         if guest.kind == Kind::Qemu {
             facts.stuck_processes = stuck_processes(self.root, guest.vmid);
         }
@@ -68,6 +68,6 @@ impl<'a> NodeResources<'a> {
 }
 
 fn has_foreign_hookscript(guest: &Guest) -> bool {
-    let is_foreign = |volid: &str| ours(volid).is_none_or(|ours| ours.earlier.is_some());
+    let is_foreign = |volid: &str| ours(volid).is_none_or(|ours| ours.chained.is_some());
     guest.hookscript.as_deref().is_some_and(is_foreign)
 }

@@ -1,7 +1,7 @@
 //! Tracks since when this node has seen a client without any watch. Runs share these records for a
 //! while, so after a crash only the first guest to start has to wait for the second check.
 //!
-//! Any sign of life resets the record: a watch seen by any run ([`Sightings::forget`]), or a change
+//! Any sign of life resets the record: a watch seen by any run ([`UnwatchedRecords::forget`]), or a change
 //! in the client's locks, which shows that it was active in between.
 
 use crate::rbd::address::bare_address;
@@ -14,7 +14,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 /// How long a first sighting stays valid.
-const SIGHTING_LIFETIME: Duration = Duration::from_secs(15 * 60);
+const RECORD_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// The read limit for a record, in bytes. A client may own several thousand locks.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -30,7 +30,7 @@ pub struct UnwatchedSince {
 }
 
 /// Storage for first sightings: /run on a node, or memory in a simulation.
-pub trait Sightings {
+pub trait UnwatchedRecords {
     /// The time since the boot.
     fn since_boot(&self) -> Duration;
     fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<UnwatchedSince>>;
@@ -42,23 +42,22 @@ pub trait Sightings {
 /// Returns how long before `now` (time since boot) the client was first seen without a watch and
 /// with these locks. Returns zero on the first sighting, or if the record cannot be read.
 pub fn silent_for(
-    sightings: &impl Sightings,
+    records: &impl UnwatchedRecords,
     client: ClientAddress<'_>,
     locks: &str,
     now: Duration,
 ) -> Duration {
-    let Ok(first) = sightings.first_look(client) else { return Duration::ZERO };
+    let Ok(first) = records.first_look(client) else { return Duration::ZERO };
     // Ignore a record that has expired or is dated in the future.
     let age = first.filter(|first| first.locks == locks).and_then(|it| now.checked_sub(it.at));
-    age.filter(|age| *age <= SIGHTING_LIFETIME).unwrap_or_else(|| {
-        let sighting =
-            UnwatchedSince { at: sightings.since_boot().max(now), locks: locks.to_owned() };
-        sightings.keep(client, sighting).unwrap_or_else(|error| log::debug!("{error:#}"));
+    age.filter(|age| *age <= RECORD_LIFETIME).unwrap_or_else(|| {
+        let record = UnwatchedSince { at: records.since_boot().max(now), locks: locks.to_owned() };
+        records.keep(client, record).unwrap_or_else(|error| log::debug!("{error:#}"));
         Duration::ZERO
     })
 }
 
-impl Sightings for Root {
+impl UnwatchedRecords for Root {
     fn since_boot(&self) -> Duration {
         time::since_boot()
     }
@@ -75,11 +74,10 @@ impl Sightings for Root {
         }))
     }
 
-    fn keep(&self, client: ClientAddress<'_>, sighting: UnwatchedSince) -> Result<()> {
+    fn keep(&self, client: ClientAddress<'_>, record: UnwatchedSince) -> Result<()> {
         let flags = OFlag::O_CREAT | OFlag::O_WRONLY | OFlag::O_TRUNC;
         let mut file = PrivateDir::create(&self.path(RUN))?.file(&file_of(client), flags)?;
-        Ok(file
-            .write_all(format!("{}\n{}\n", sighting.at.as_millis(), sighting.locks).as_bytes())?)
+        Ok(file.write_all(format!("{}\n{}\n", record.at.as_millis(), record.locks).as_bytes())?)
     }
 
     fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>) {
@@ -122,7 +120,7 @@ mod tests {
         assert!((98..=100).contains(&seconds(CLIENT, "a 2", 200)));
         root.forget([("f", "v1:10.0.0.1:0/1")]);
         assert_eq!(seconds(CLIENT, "a 2", 200), 0, "it was seen alive");
-        let too_late = 201 + SIGHTING_LIFETIME.as_secs();
+        let too_late = 201 + RECORD_LIFETIME.as_secs();
         assert_eq!(seconds(CLIENT, "a 2", too_late), 0, "it may have been back meanwhile");
     }
 

@@ -64,7 +64,7 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     let startable = of(&[Verdict::Ready, Verdict::Repairable]).len() - unchecked;
     let unknown = of(&[Verdict::Unknown]).len() + unread.len();
     let why = |report: &GuestReport| {
-        let reason = report.outlook().reasons().next().map(|reason| reason.summary.clone());
+        let reason = report.start_verdict().reasons().next().map(|reason| reason.summary.clone());
         first_clause(&reason.unwrap_or_default()).to_owned()
     };
     let short_name = |report: &&GuestReport| {

@@ -194,7 +194,7 @@ pub fn name(kind: Kind, vmid: u32, name: Option<&str>) -> String {
 /// What to do after a check, in a sentence.
 pub fn next_step(report: &GuestReport) -> Option<String> {
     let vmid = report.survey.guest.vmid.to_string();
-    Some(match report.outlook().next_step()? {
+    Some(match report.start_verdict().next_step()? {
         NextStep::Repair => Advice::RepairMarked { vmid }.text(),
         NextStep::RepairAndMore => {
             let repair = Advice::RepairMarked { vmid }.text();
@@ -213,7 +213,7 @@ pub fn next_step(report: &GuestReport) -> Option<String> {
 
 /// Describes the first problem that blocks the start, with its disks.
 pub fn first_reason(report: &GuestReport) -> String {
-    let groups = same_problems(report.outlook().reasons());
+    let groups = same_problems(report.start_verdict().reasons());
     let Some(group) = groups.first() else { return String::new() };
     let place = Some(place(group, false)).filter(|place| !place.is_empty());
     let more =
@@ -228,7 +228,7 @@ pub fn override_advice(
     on_error: OnError,
     is_managed: bool,
 ) -> Option<String> {
-    let codes = report.outlook().codes_to_ignore(on_error)?;
+    let codes = report.start_verdict().codes_to_ignore(on_error)?;
     let vmid = report.survey.guest.vmid.to_string();
     let advice = match is_managed {
         true => Advice::IgnoreReasons { vmid, codes: listed(codes), file: CLUSTER_FILE.to_owned() },
@@ -239,7 +239,8 @@ pub fn override_advice(
 
 /// Returns the `rescue` command for a paused guest, if it can be rescued.
 fn rescue(report: &GuestReport) -> Option<&String> {
-    let paused = report.outlook().reasons().find(|reason| reason.code == Code::GuestPaused)?;
+    let paused =
+        report.start_verdict().reasons().find(|reason| reason.code == Code::GuestPaused)?;
     paused.remedy.commands.iter().find(|command| command.starts_with("rbd-preflight rescue"))
 }
 
@@ -353,7 +354,7 @@ pub fn event(event: RunEvent<'_>) -> Option<String> {
             Some(format!("checking again in {} s: {why}", wait.as_secs_f32().ceil()))
         }
         RunEvent::Waits(report, longest) => {
-            let why = report.outlook().reasons_in_short();
+            let why = report.start_verdict().reasons_in_short();
             let why = if why.is_empty() { "not everything could be read" } else { &why };
             Some(format!("{why}: checking again for up to {} s", longest.as_secs()))
         }

@@ -37,7 +37,7 @@ fn bring_back(node: &Node, spec: &str, writer: &Writer) {
 #[test]
 fn a_client_that_came_back_between_two_looks_is_not_gone() {
     let (node, vmid, spec) = Node::with_vm(DEFAULT);
-    let sightings = || {
+    let records = || {
         let files = std::fs::read_dir(node.path("/run/rbd-preflight")).unwrap();
         files
             .filter(|file| {
@@ -48,14 +48,14 @@ fn a_client_that_came_back_between_two_looks_is_not_gone() {
     let writer = node.lab.writer(&spec);
     lose(&node, &spec, &writer);
     let first = owner(&node, vmid);
-    assert_eq!((&first["unwatched_for"], sightings()), (&json!(0), 1), "{first}");
+    assert_eq!((&first["unwatched_for"], records()), (&json!(0), 1), "{first}");
     bring_back(&node, &spec, &writer);
     lose(&node, &spec, &writer);
     let second = owner(&node, vmid);
     assert_eq!(second["unwatched_for"], 0, "{second}");
     // A sign of life immediately discards the earlier observation.
     bring_back(&node, &spec, &writer);
-    assert_eq!((owner(&node, vmid), sightings()), (Value::Null, 0));
+    assert_eq!((owner(&node, vmid), records()), (Value::Null, 0));
 }
 
 /// Breaking the lock would also cut the owner off from its other image, which no storage of this

@@ -81,9 +81,9 @@ fn a_failure_that_has_nothing_to_do_with_disks_changes_none() {
         fails(&node, vmid, 9, printed, error);
         let (ran, told) = start(&node, vmid, "3");
         assert_eq!(ran.code, 3, "{ran:?}");
-        let rungs: Vec<&Value> =
+        let stages: Vec<&Value> =
             told["tries"].as_array().unwrap().iter().map(|t| &t["rung"]).collect();
-        assert_eq!(rungs, ["repair", "repair-again"], "the same answer twice: {told:#}");
+        assert_eq!(stages, ["repair", "repair-again"], "the same answer twice: {told:#}");
         for attempt in told["tries"].as_array().unwrap() {
             assert_eq!(attempt["actions"], json!([]), "{told:#}");
             assert!(attempt["failure"].as_str().unwrap().contains(error), "{told:#}");

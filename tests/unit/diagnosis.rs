@@ -437,7 +437,7 @@ fn monitors_without_an_address_that_a_map_asks_for_are_told_before_it() {
         assert_eq!(told(&healthy), None, "{healthy:#}");
     }
     // If the map is about to be tried anyway, its result decides.
-    for policy in [STARTS, Trigger::BeforeStart].map(|occasion| policy("").on(occasion)) {
+    for policy in [STARTS, Trigger::BeforeStart].map(|trigger| policy("").on(trigger)) {
         let seen = see_with(&mismatch, &policy);
         assert_eq!(seen.severity("ms-mode-mismatch"), Some(Severity::Warning));
         assert!(
@@ -472,8 +472,8 @@ fn inactive_placement_groups_stop_only_a_guest_whose_image_does_not_answer() {
         Trigger::Start { reset: false },
         Trigger::AtBoot { rebuilds: Duration::ZERO },
     ];
-    for occasion in occasions {
-        let policy = policy("").on(occasion);
+    for trigger in occasions {
+        let policy = policy("").on(trigger);
         let seen = see_with(&inactive("rbd"), &policy);
         assert_eq!(seen.severity("placement-groups-inactive"), Some(Severity::Warning));
         assert_eq!(seen.severity("cluster-health"), None, "it is told once");

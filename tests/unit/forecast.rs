@@ -56,7 +56,7 @@ impl GuestWorld for FrozenGuest<'_> {
                 (!repairs.is_empty()).then_some(FirstStep::Repair(repairs))
             }
             RunEvent::Waits(report, _) => {
-                let reason = report.outlook().wait_reason(&report.survey).unwrap();
+                let reason = report.start_verdict().wait_reason(&report.survey).unwrap();
                 Some(FirstStep::Wait { reason, then_refuses: false })
             }
             _ => None,
@@ -101,7 +101,8 @@ fn first_step_of_repair(survey: &Survey, policy: &Policy, starter: Starter) -> F
     let patience = if starter == Starter::Boot { Patience::Brief } else { Patience::Deadline };
     let deadlines = Deadlines::of_hook(Duration::ZERO, policy, starter);
     let report = RepairRun::new(&guest, policy, deadlines).repair(patience).unwrap();
-    let refuses = report.outlook().exit_of_hook(policy.settings.on_error, starter) != Exit::Ready;
+    let refuses =
+        report.start_verdict().exit_of_hook(policy.settings.on_error, starter) != Exit::Ready;
     match guest.first.take() {
         Some(FirstStep::Wait { reason, .. }) => FirstStep::Wait { reason, then_refuses: refuses },
         Some(step) => step,

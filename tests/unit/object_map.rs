@@ -55,18 +55,18 @@ fn survey(value: &Value) -> Survey {
     serde_json::from_value(value.clone()).unwrap()
 }
 
-fn policy(occasion: Trigger) -> Policy {
+fn policy(trigger: Trigger) -> Policy {
     let settings = Settings::default().for_guest(516, ["ceph-vm", "ceph-krbd"]);
-    Policy::new(settings).on(occasion)
+    Policy::new(settings).on(trigger)
 }
 
-fn incomplete(value: &Value, occasion: Trigger) -> Option<Finding> {
-    let findings = diagnose(&survey(value), &policy(occasion));
+fn incomplete(value: &Value, trigger: Trigger) -> Option<Finding> {
+    let findings = diagnose(&survey(value), &policy(trigger));
     findings.into_iter().find(|finding| finding.code == Code::ObjectMapIncomplete)
 }
 
-fn changes(survey: &Survey, occasion: Trigger) -> Vec<Action> {
-    let policy = policy(occasion);
+fn changes(survey: &Survey, trigger: Trigger) -> Vec<Action> {
+    let policy = policy(trigger);
     plan(&diagnose(survey, &policy), &policy)
 }
 

@@ -293,7 +293,7 @@ fn assert_no_image_changed_for_a_refused_start(
 ) {
     let stops =
         |f: &Finding| f.severity >= Severity::Blocker && f.remedy.kind != RemedyKind::Automatic;
-    if policy.occasion.starts() && findings.iter().any(stops) {
+    if policy.trigger.starts() && findings.iter().any(stops) {
         let lets_go = |action: &Action| matches!(action.change, Change::Unmap { .. });
         assert!(planned.iter().all(lets_go), "{planned:?} though {findings:?}");
     }

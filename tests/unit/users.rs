@@ -676,7 +676,7 @@ fn ends_with(surveys: &[&Value]) -> Vec<Code> {
     guest.surveys.replace(surveys.iter().rev().map(|value| survey(value)).collect());
     let deadlines = Deadlines::within(Duration::ZERO, policy.settings.deadline);
     match RepairRun::new(&guest, &policy, deadlines).repair(Patience::Deadline) {
-        Ok(report) => report.outlook().reasons().map(|reason| reason.code).collect(),
+        Ok(report) => report.start_verdict().reasons().map(|reason| reason.code).collect(),
         Err(_) => guest.reasons.take(),
     }
 }

@@ -49,7 +49,7 @@ pub struct ChainedHookscript {
     vmid: u32,
     phase: HookPhase,
     /// The volume ID of the chained hookscript, from the snippet's name.
-    earlier: Option<String>,
+    chained: Option<String>,
 }
 
 struct Script {
@@ -68,16 +68,16 @@ impl Script {
 
 impl ChainedHookscript {
     /// `earlier` is the volume ID of the chained hookscript, from the snippet's name.
-    pub fn new(root: &Root, vmid: u32, phase: HookPhase, earlier: Option<String>) -> Self {
+    pub fn new(root: &Root, vmid: u32, phase: HookPhase, chained: Option<String>) -> Self {
         // A snippet name from an older release may chain our snippet to itself.
-        let earlier = earlier.and_then(|volid| innermost(&volid));
-        Self { root: root.clone(), vmid, phase, earlier }
+        let chained = chained.and_then(|volid| innermost(&volid));
+        Self { root: root.clone(), vmid, phase, chained }
     }
 
     /// Refuses the start before anything is changed if the chained hookscript cannot be run, since
     /// that would fail the start anyway.
     pub fn refuse_if_broken(&self) -> Option<Exit> {
-        let volid = self.earlier.as_deref()?;
+        let volid = self.chained.as_deref()?;
         // A recursive call does not run the script again.
         self.calls()?;
         let storages = storage::load(&self.root).ok()?;
@@ -186,7 +186,7 @@ impl ChainedHookscript {
 
     /// Returns the chained hookscript, unless there is none or this call is recursive.
     fn script(&self) -> Result<Option<Script>> {
-        let Some(volid) = self.earlier.clone().or_else(|| self.legacy_script()) else {
+        let Some(volid) = self.chained.clone().or_else(|| self.legacy_script()) else {
             return Ok(None);
         };
         let Some(calls) = self.calls() else {

@@ -43,9 +43,9 @@ impl HookPhase {
         matches!(self, Self::PostStart | Self::PreStop)
     }
 
-    /// The occasion, by the type of the calling task, `PVE_MIGRATED_FROM` and the guest's `lock:`;
+    /// The trigger, by the type of the calling task, `PVE_MIGRATED_FROM` and the guest's `lock:`;
     /// `None` if nothing is to do.
-    pub fn occasion(
+    pub fn trigger(
         &self,
         task: Option<&str>,
         migrated_from: Option<&str>,
@@ -98,15 +98,15 @@ mod tests {
             (PostStop, None, None, Ok(Some(Trigger::AfterStop))),
             (PostStop, Some("pve2"), Some("migrate"), Ok(Some(Trigger::AfterStop))),
         ] {
-            let occasion = phase.occasion(None, migrated_from, lock);
+            let trigger = phase.trigger(None, migrated_from, lock);
             match expected {
                 Ok(expected) => {
-                    assert_eq!(occasion, expected, "{phase:?} {migrated_from:?} {lock:?}")
+                    assert_eq!(trigger, expected, "{phase:?} {migrated_from:?} {lock:?}")
                 }
                 // Where the guest may be alive elsewhere nothing is changed.
                 Err(word) => {
-                    let why = occasion.as_ref().and_then(Trigger::forbids).unwrap_or_default();
-                    assert!(why.contains(word), "{phase:?} {lock:?}: {occasion:?}");
+                    let why = trigger.as_ref().and_then(Trigger::forbids).unwrap_or_default();
+                    assert!(why.contains(word), "{phase:?} {lock:?}: {trigger:?}");
                 }
             }
         }
@@ -122,8 +122,8 @@ mod tests {
             ("qmtunnel", Some(""), Some("migrate"), false),
             ("qmrestore", Some(""), Some("create"), false),
         ] {
-            let occasion = PreStart.occasion(Some(task), migrated_from, lock);
-            assert_eq!(occasion == Some(Trigger::BeforeStart), is_ordinary, "{task} {lock:?}");
+            let trigger = PreStart.trigger(Some(task), migrated_from, lock);
+            assert_eq!(trigger == Some(Trigger::BeforeStart), is_ordinary, "{task} {lock:?}");
         }
     }
 }

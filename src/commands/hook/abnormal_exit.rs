@@ -33,8 +33,8 @@ pub enum OnFault {
 }
 
 impl OnFault {
-    pub fn on(occasion: &Trigger, vmid: u32, settings: &GuestSettings) -> Self {
-        match occasion {
+    pub fn on(trigger: &Trigger, vmid: u32, settings: &GuestSettings) -> Self {
+        match trigger {
             Trigger::AfterStop => Self::Stopped,
             Trigger::LookOnly(_) => Self::Migration,
             _ if settings.mode == Mode::Report => Self::Forecast { vmid },

@@ -33,7 +33,7 @@ pub fn reported_disks(whole: &GuestSession, settings: &Settings) -> Option<Guest
     let only_report = |mode| if mode == Mode::Report { mode } else { Mode::Off };
     session.policy = policy.clone().with_disk_modes(only_report);
     session.start = whole.start;
-    Some(session.for_occasion(Trigger::BeforeStart))
+    Some(session.with_trigger(Trigger::BeforeStart))
 }
 
 /// Checks the disks and prints the forecast. If that takes too long, counted from `begun`, the

@@ -44,8 +44,8 @@ pub fn described<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> String 
 
 /// Formats the findings that block the start, and the warnings that may be their root cause.
 pub fn describe_stoppers(report: &GuestReport) -> String {
-    let outlook = report.outlook();
-    described(outlook.reasons_and_failures().chain(outlook.causes()))
+    let start_verdict = report.start_verdict();
+    described(start_verdict.reasons_and_failures().chain(start_verdict.causes()))
 }
 
 /// Prints the first problem in the settings, and how many more there are.
@@ -87,7 +87,7 @@ pub fn tell_decision(
     took: Duration,
 ) {
     let is_stopped = exit != Exit::Ready;
-    if is_stopped || report.outlook().stops() {
+    if is_stopped || report.start_verdict().stops() {
         let blockers = describe_stoppers(report);
         if blockers != printed {
             tell(&blockers);
@@ -95,7 +95,7 @@ pub fn tell_decision(
     }
     if is_stopped {
         tell_refusal(session, report);
-    } else if report.outlook().stops() {
+    } else if report.start_verdict().stops() {
         let title = text::title(&report.survey.guest);
         say(&format!(
             "{title}: Ceph does not serve the disks yet; Proxmox VE continues with the start and \
@@ -109,7 +109,7 @@ pub fn tell_decision(
 
 fn tell_refusal(session: &GuestSession, report: &GuestReport) {
     verdict_fd::confirm_exit_code();
-    let reasons = report.outlook().reasons_and_failures().map(|finding| finding.code.name());
+    let reasons = report.start_verdict().reasons_and_failures().map(|finding| finding.code.name());
     let codes = listed(reasons.collect::<BTreeSet<&str>>());
     say(&format!("{}: start refused ({codes})", text::title(&report.survey.guest)));
     let vmid = report.survey.guest.vmid;

@@ -48,7 +48,7 @@ use std::time::Duration;
 pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     verdict_fd::open();
     let (vmid, phase) = (options.vmid, &options.phase);
-    let chained = ChainedHookscript::new(root, vmid, phase.clone(), options.earlier.clone());
+    let chained = ChainedHookscript::new(root, vmid, phase.clone(), options.chained.clone());
     let note_clients = || {
         other_phases::note_clients(root, options, &chained);
         Exit::Ready
@@ -86,23 +86,22 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
 fn check_guest(
     root: &Root,
     options: &Hook,
-    earlier: &ChainedHookscript,
+    chained: &ChainedHookscript,
     on_fault: &Cell<OnFault>,
 ) -> Exit {
     let begun = since_boot();
     let migrated_from = std::env::var("PVE_MIGRATED_FROM").ok();
     let task = task_of_hook(root);
-    let occasion_for =
-        |lock| options.phase.occasion(task.as_deref(), migrated_from.as_deref(), lock);
-    let Some(occasion_by_phase) = occasion_for(None) else { return Exit::Ready };
-    on_fault.set(OnFault::on(&occasion_by_phase, options.vmid, &GuestSettings::default()));
-    let work = UnfinishedWork::new(root, options.vmid, &options.phase, earlier);
-    let first_watchdog = match occasion_by_phase {
+    let trigger_for = |lock| options.phase.trigger(task.as_deref(), migrated_from.as_deref(), lock);
+    let Some(trigger_by_phase) = trigger_for(None) else { return Exit::Ready };
+    on_fault.set(OnFault::on(&trigger_by_phase, options.vmid, &GuestSettings::default()));
+    let work = UnfinishedWork::new(root, options.vmid, &options.phase, chained);
+    let first_watchdog = match trigger_by_phase {
         Trigger::AfterStop => work.end_at(begun + UNTIL_SETTINGS),
-        _ => end_after(earlier, UNTIL_SETTINGS, Exit::Ready),
+        _ => end_after(chained, UNTIL_SETTINGS, Exit::Ready),
     };
 
-    let is_before_start = occasion_by_phase == Trigger::BeforeStart;
+    let is_before_start = trigger_by_phase == Trigger::BeforeStart;
     let patience = if is_before_start { PMXCFS_WAIT } else { Duration::ZERO };
     let start = match options.phase {
         HookPhase::PreStart => WhichStart::of_task(task.as_deref()),
@@ -121,34 +120,34 @@ fn check_guest(
             if settings.mode == Mode::Off {
                 return Exit::Ready;
             }
-            return report_fault(&error, OnFault::on(&occasion_by_phase, options.vmid, &settings));
+            return report_fault(&error, OnFault::on(&trigger_by_phase, options.vmid, &settings));
         }
     };
     if guest.disks.is_empty() {
         return Exit::Ready;
     }
-    let Some(occasion) = occasion_for(guest.locked()) else { return Exit::Ready };
+    let Some(trigger) = trigger_for(guest.locked()) else { return Exit::Ready };
 
     let (settings, settings_error) = load_settings_beside_guest(root, options.vmid, patience);
     let mut session = GuestSession::with(root, guest, &settings);
     session.start = start;
-    on_fault.set(OnFault::on(&occasion, options.vmid, &session.policy.settings));
+    on_fault.set(OnFault::on(&trigger, options.vmid, &session.policy.settings));
     // This includes `mode: off` in the last valid version of a file that is now unreadable.
     let is_off = session.policy.settings.mode == Mode::Off;
     if let Some(error) = settings_error.filter(|_| !is_off) {
         return report_fault(&error, on_fault.get());
     }
-    if occasion != Trigger::AfterStop {
+    if trigger != Trigger::AfterStop {
         messages::tell_settings_problems(&session.settings_problems);
     }
     if is_off {
         return Exit::Ready;
     }
 
-    if occasion == Trigger::AfterStop {
+    if trigger == Trigger::AfterStop {
         first_watchdog.call_off();
         if session.policy.settings.mode.acts() {
-            post_stop::repair_after_stop(&session.acting().for_occasion(occasion), begun, &work);
+            post_stop::repair_after_stop(&session.acting().with_trigger(trigger), begun, &work);
         }
         return Exit::Ready;
     }
@@ -160,22 +159,22 @@ fn check_guest(
         exit_at_deadline = Exit::Deadline;
     }
     let starter = starter(root, options.vmid, std::os::unix::process::parent_id());
-    let is_ordinary_start = occasion == Trigger::BeforeStart;
+    let is_ordinary_start = trigger == Trigger::BeforeStart;
     if is_ordinary_start {
         session.policy.ignore_once = ignored_once(options.vmid);
     }
     let reported = forecast::reported_disks(&session, &settings);
-    let session = match occasion {
-        Trigger::LookOnly(_) => session.for_occasion(occasion.clone()),
-        _ => session.acting().for_occasion(occasion.clone()),
+    let session = match trigger {
+        Trigger::LookOnly(_) => session.with_trigger(trigger.clone()),
+        _ => session.acting().with_trigger(trigger.clone()),
     };
     let deadlines = Deadlines::of_hook(begun, &session.policy, starter);
     let watchdog =
-        end_after(earlier, deadlines.watchdog.saturating_sub(since_boot()), exit_at_deadline);
+        end_after(chained, deadlines.watchdog.saturating_sub(since_boot()), exit_at_deadline);
     first_watchdog.call_off();
 
     let acts = session.policy.settings.mode.acts();
-    let result = match occasion {
+    let result = match trigger {
         Trigger::LookOnly(_) => other_phases::warn_of_living_guest(&session, deadlines),
         _ if acts => pre_start::decide_on_start(&session, (begun, deadlines), starter),
         _ => Ok(Exit::Ready),
@@ -186,7 +185,7 @@ fn check_guest(
         watchdog.call_off();
         on_fault.set(OnFault::Forecast { vmid: options.vmid });
         let begun = if acts { since_boot() } else { begun };
-        forecast::tell_forecast(reported, earlier, begun, starter);
+        forecast::tell_forecast(reported, chained, begun, starter);
     }
     exit
 }

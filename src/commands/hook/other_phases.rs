@@ -34,8 +34,8 @@ use std::time::Duration;
 /// Records in the image metadata which Ceph clients the running guest uses, and after a start
 /// restores map options that have served their purpose. Proxmox VE waits for this, and a failure
 /// must not affect the guest.
-pub fn note_clients(root: &Root, options: &Hook, earlier: &ChainedHookscript) {
-    let work = UnfinishedWork::new(root, options.vmid, &options.phase, earlier);
+pub fn note_clients(root: &Root, options: &Hook, chained: &ChainedHookscript) {
+    let work = UnfinishedWork::new(root, options.vmid, &options.phase, chained);
     let first_watchdog = work.end_at(since_boot() + UNTIL_SETTINGS);
     forget_start(root, options.vmid);
     let session = session_to_note(root, options);
@@ -95,7 +95,7 @@ fn has_device_without_map(root: &Root, guest: &Guest) -> bool {
 
 /// Prints warnings for a guest that may be running on another node. Never blocks the start.
 pub fn warn_of_living_guest(session: &GuestSession, deadlines: Deadlines) -> Result<Exit> {
-    let why = session.policy.occasion.forbids().unwrap_or_default();
+    let why = session.policy.trigger.forbids().unwrap_or_default();
     // The guest's config is still in the source node's directory.
     let node = node_name(&session.root).unwrap_or_else(|_| session.guest.node.clone());
     say(&format!("{}: checking only: {why}", text::title_on(&session.guest, &node)));

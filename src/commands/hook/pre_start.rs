@@ -58,7 +58,7 @@ pub fn decide_on_start(
     let refusal = match answer {
         HookAnswer::ByDisks => {
             let report = last?;
-            let exit = report.outlook().exit_of_hook(settings.on_error, starter);
+            let exit = report.start_verdict().exit_of_hook(settings.on_error, starter);
             let answer = if exit == Exit::Ready { "the start goes on" } else { "start refused" };
             log::info!("guest {vmid}: {answer}");
             tell_decision(session, &report, exit, &printed.borrow(), world.now() - begun);

@@ -69,7 +69,7 @@ pub fn refused(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<F
     if !failure.is_refusal() && !shut_out {
         return None;
     }
-    let (pool, namespace) = match disk.obstacle.found() {
+    let (pool, namespace) = match disk.open_failure_cause.found() {
         Some(OpenFailureCause::AncestorRefused { pool, namespace }) => (pool, namespace.as_deref()),
         _ => (&disk.disk.pool, disk.disk.namespace.as_deref()),
     };

@@ -30,7 +30,7 @@ pub struct Attempt<'a> {
     pub connection: &'a Connection,
     pub keyring: Option<&'a KeyringFacts>,
     /// The results of probing the path to the monitors, or `None` if it was not probed.
-    pub way: Option<&'a MonReachability>,
+    pub reachability: Option<&'a MonReachability>,
     pub failure: &'a Failure,
 }
 
@@ -40,14 +40,14 @@ pub fn attempt<'a>(
     storages: &'a str,
     failure: &'a Failure,
 ) -> Attempt<'a> {
-    let StorageFacts { section, connection, keyring, way, .. } = storage;
+    let StorageFacts { section, connection, keyring, reachability, .. } = storage;
     Attempt {
         source,
         storages,
         section,
         connection,
         keyring: keyring.as_ref(),
-        way: way.as_ref(),
+        reachability: reachability.as_ref(),
         failure,
     }
 }
@@ -100,7 +100,7 @@ impl Attempt<'_> {
         if self.failure.origin != Origin::Conf {
             return None;
         }
-        let conf = self.way.and_then(|way| way.conf.known());
+        let conf = self.reachability.and_then(|reachability| reachability.conf.known());
         let junk = conf.and_then(|conf| Some((&conf.path, conf.junk?, conf.why.as_deref())));
         Some(match (junk, self.failure.errno) {
             (_, Some(libc::ENOENT)) => self.found(Code::CephConfMissing, self.failure),
@@ -118,11 +118,11 @@ impl Attempt<'_> {
     /// No monitor is configured. Ceph then asks the DNS, and fails with 2 (ENOENT) if that names
     /// none either.
     fn monitors(&self) -> Option<Finding> {
-        let way = self.way?;
-        if !self.failure.is_one_of(&[libc::ENOENT]) || way.named.is_some() {
+        let reachability = self.reachability?;
+        if !self.failure.is_one_of(&[libc::ENOENT]) || reachability.named.is_some() {
             return None;
         }
-        let conf = match &way.conf {
+        let conf = match &reachability.conf {
             Reading::Known(conf) => {
                 let near = conf.near.as_ref().map(|near| format!(" ({near})")).unwrap_or_default();
                 format!("{} has no mon_host for client.{}{near}", conf.path, self.connection.user)
@@ -138,10 +138,10 @@ impl Attempt<'_> {
 
     /// If one name does not resolve, Ceph asks none of the monitors.
     fn names(&self) -> Option<Finding> {
-        let way = self.way?;
-        let MonitorNames { by, text } = way.named.as_ref()?;
+        let reachability = self.reachability?;
+        let MonitorNames { by, text } = reachability.named.as_ref()?;
         let unresolved = |host: &&Host| !matches!(host.found, ResolvedHost::At(_));
-        let lost: Vec<&Host> = way.hosts.iter().filter(unresolved).collect();
+        let lost: Vec<&Host> = reachability.hosts.iter().filter(unresolved).collect();
         let first = lost.first()?;
         if !self.failure.is_one_of(&[libc::EINVAL]) && !self.failure.is_one_of(&NO_ANSWER) {
             return None;
@@ -230,14 +230,15 @@ impl Attempt<'_> {
         }
         let finding = self.unreachable();
         if !self.knocks().iter().any(MonProbe::is_right) {
-            let network = self.way.and_then(|way| way.network_without_us.clone());
+            let network =
+                self.reachability.and_then(|reachability| reachability.network_without_us.clone());
             if let Some(network) = network {
                 return Some(finding.told_as(Variant::NoAddressInNetwork { network }));
             }
             let Some(advice) = what_to_check(self.knocks().iter()) else {
                 return Some(finding.fixed_by(RemedyKind::Wait));
             };
-            let alone = self.way.is_some_and(|way| way.hosts.len() == 1);
+            let alone = self.reachability.is_some_and(|reachability| reachability.hosts.len() == 1);
             // If the other monitors were listed too, one being down would do no harm.
             return Some(finding.told_as(match self.connection.mon_host.is_some() && alone {
                 true => Variant::OnlyMonitorSilent { advice },
@@ -251,12 +252,12 @@ impl Attempt<'_> {
     }
 
     fn knocks(&self) -> &[MonProbe] {
-        self.way.map_or(&[], |way| &way.knocks)
+        self.reachability.map_or(&[], |reachability| &reachability.knocks)
     }
 
     fn unreachable(&self) -> Finding {
         let probes = self.knocks().iter().map(|knock| format!("; {knock}")).collect::<String>();
-        let named = self.way.and_then(|way| way.named.as_ref());
+        let named = self.reachability.and_then(|reachability| reachability.named.as_ref());
         let by = named
             .map(|MonitorNames { by, text }| format!("; monitors: {text} ({by})"))
             .unwrap_or_default();
@@ -271,7 +272,9 @@ impl Attempt<'_> {
             let code = if forwarded { Code::MonitorForwarded } else { Code::MonitorPortWrong };
             return Some(Finding::new(code, finding.detail));
         }
-        if let Some(finding) = self.way.and_then(|way| packets_lost(way, &finding.detail)) {
+        if let Some(finding) =
+            self.reachability.and_then(|reachability| packets_lost(reachability, &finding.detail))
+        {
             return Some(finding);
         }
         let mut dropped = closed_for_msgr2(knocks);
@@ -295,7 +298,7 @@ impl Attempt<'_> {
             return None;
         }
         let user = &self.connection.user;
-        let without_key = self.way.and_then(|way| way.without_key);
+        let without_key = self.reachability.and_then(|reachability| reachability.without_key);
         if let (Some(true), Some(keyring)) = (without_key, &self.connection.keyring) {
             let detail = format!(
                 "the cluster has authentication (cephx) turned off and rejects clients that offer \
@@ -318,10 +321,10 @@ impl Attempt<'_> {
 
     fn unknown(&self) -> Finding {
         let mut finding = self.found(Code::ClusterNotAsked, self.failure);
-        if let Some(conf) = self.way.and_then(|way| way.conf.known()) {
+        if let Some(conf) = self.reachability.and_then(|reachability| reachability.conf.known()) {
             finding.detail += &format!("; {} is read", conf.path);
         }
-        let hosts = self.way.map_or(&[][..], |way| &way.hosts);
+        let hosts = self.reachability.map_or(&[][..], |reachability| &reachability.hosts);
         if !hosts.is_empty() && hosts.iter().all(|host| matches!(host.found, ResolvedHost::At(_))) {
             finding.detail += "; all monitors have an address";
         }
@@ -334,9 +337,9 @@ impl Attempt<'_> {
 
 /// Reports an MTU problem: large packets are lost. A monitor's banner is small, but cluster maps
 /// and image data are not.
-pub(super) fn packets_lost(way: &MonReachability, detail: &str) -> Option<Finding> {
-    let host = way.knocks.iter().find(|knock| knock.is_right())?.address.ip();
-    let size = way.lost?;
+pub(super) fn packets_lost(reachability: &MonReachability, detail: &str) -> Option<Finding> {
+    let host = reachability.knocks.iter().find(|knock| knock.is_right())?.address.ip();
+    let size = reachability.lost?;
     let detail =
         format!("{detail}; packets of {size} bytes do not reach {host}, but small ones do");
     let ping =
@@ -441,24 +444,33 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     /// The finding about a storage with a good keyring whose connection failed with this errno.
-    fn why(errno: i32, way: Value) -> Finding {
-        why_failed(&Failure::errno("connect", errno), way)
+    fn why(errno: i32, reachability: Value) -> Finding {
+        why_failed(&Failure::errno("connect", errno), reachability)
     }
 
-    fn why_failed(failure: &Failure, way: Value) -> Finding {
+    fn why_failed(failure: &Failure, reachability: Value) -> Finding {
         let storage = sample_survey().storages.into_values().next().unwrap();
         let [conf, keyring] = ["c", "k"].map(|file| Some(file.to_owned()));
         let connection = Connection { conf, mon_host: None, user: "admin".into(), keyring };
         let keyring =
             json!({ "content": { "known": { "key": "aes" } }, "accepted": { "known": true } });
         let (section, connection) = (&storage.section, &connection);
-        let (keyring, way) = (&from_value(keyring).unwrap(), &from_value(way).unwrap());
-        let (keyring, way) = (Some(keyring), Some(way));
-        Attempt { source: "doctor", storages: "ceph", section, connection, keyring, way, failure }
-            .why()
+        let (keyring, reachability) =
+            (&from_value(keyring).unwrap(), &from_value(reachability).unwrap());
+        let (keyring, reachability) = (Some(keyring), Some(reachability));
+        Attempt {
+            source: "doctor",
+            storages: "ceph",
+            section,
+            connection,
+            keyring,
+            reachability,
+            failure,
+        }
+        .why()
     }
 
-    fn way(found: Value, answers: &[Value]) -> Value {
+    fn reachability(found: Value, answers: &[Value]) -> Value {
         let knock =
             |answer: &Value| json!({ "address": "10.0.0.1:3300", "asked": "v2", "answer": answer });
         json!({
@@ -484,7 +496,7 @@ mod tests {
             // A monitor was asked.
             (13, late(), Code::ClusterAuthFailed, Severity::Blocker),
         ] {
-            let finding = why(errno, way(found, &[]));
+            let finding = why(errno, reachability(found, &[]));
             assert_eq!((finding.code, finding.severity), (code, severity), "{errno}");
         }
     }
@@ -503,20 +515,21 @@ mod tests {
             (vec![other, silent], Code::ClusterUnreachable),
             (vec![v1, v2.clone()], Code::ClusterUnreachable),
         ] {
-            assert_eq!(why(110, way(at(), &answers)).code, expected, "{answers:?}");
+            assert_eq!(why(110, reachability(at(), &answers)).code, expected, "{answers:?}");
         }
-        assert!(why(110, way(at(), &[v2])).remedy.text.contains("quorum"));
+        assert!(why(110, reachability(at(), &[v2])).remedy.text.contains("quorum"));
     }
 
     /// With msgr2 behind a port forward, librados usually overruns its timeout.
     #[test]
     fn a_connection_that_took_too_long_is_judged_by_what_answers_there() {
         let late = |relayed: bool, answer: Value| {
-            let mut way = way(at(), &[answer]);
+            let mut reachability = reachability(at(), &[answer]);
             if relayed {
-                way["knocks"][0]["seen_as"] = json!("10.0.0.9:4000");
+                reachability["knocks"][0]["seen_as"] = json!("10.0.0.9:4000");
             }
-            let Finding { code, severity, detail, .. } = why_failed(&Failure::late("connect"), way);
+            let Finding { code, severity, detail, .. } =
+                why_failed(&Failure::late("connect"), reachability);
             assert_eq!(severity, Severity::Unknown, "{detail}");
             code
         };
@@ -528,9 +541,9 @@ mod tests {
 
     #[test]
     fn packets_that_are_lost_are_waited_for() {
-        let mut way = way(at(), &[json!({ "ceph": "v2" })]);
-        way["lost"] = json!(9000);
-        let lost = why(110, way);
+        let mut reachability = reachability(at(), &[json!({ "ceph": "v2" })]);
+        reachability["lost"] = json!(9000);
+        let lost = why(110, reachability);
         assert_eq!((lost.code, lost.remedy.kind), (Code::PacketsLost, RemedyKind::Wait));
         assert_eq!(lost.remedy.commands, ["ping -c 3 -W 1 -M do -s 8972 10.0.0.1"]);
         assert_eq!(
@@ -542,7 +555,7 @@ mod tests {
     #[test]
     fn what_no_step_explains_is_not_told_as_a_refusal_and_says_what_was_ruled_out() {
         for errno in [2, 22, 5, 95 + 1000] {
-            let Finding { code, severity, detail, .. } = why(errno, way(at(), &[]));
+            let Finding { code, severity, detail, .. } = why(errno, reachability(at(), &[]));
             assert_eq!((code, severity), (Code::ClusterNotAsked, Severity::Unknown), "{errno}");
             let ruled_out =
                 "; c is read; all monitors have an address; client.admin has a key of type aes";

@@ -89,9 +89,10 @@ fn missing(image: &ImageCase) -> Option<Finding> {
         return None;
     }
     // `reset` re-enables the features that this run disabled.
-    let taken_off = image.disk.taken_off.as_ref().filter(|_| image.reset_so_far().0.is_none());
+    let disabled_features =
+        image.disk.disabled_features.as_ref().filter(|_| image.reset_so_far().0.is_none());
     let to_come_back =
-        taken_off.map_or(Features::NONE, |off| off.features & restorable_features(image));
+        disabled_features.map_or(Features::NONE, |off| off.features & restorable_features(image));
     let supported = image.kernel().supported.known().copied().filter(|_| image.by_kernel());
     let wanted = image.settings.krbd_features.set() & supported.unwrap_or(Features::NONE);
     let missing = (wanted | to_come_back) - image.facts.features;
@@ -99,7 +100,7 @@ fn missing(image: &ImageCase) -> Option<Finding> {
         return None;
     }
     let mut finding = Finding::new(Code::LockFeaturesMissing, format!("missing: {missing}"));
-    if let Some(off) = taken_off.filter(|_| missing.intersects(to_come_back)) {
+    if let Some(off) = disabled_features.filter(|_| missing.intersects(to_come_back)) {
         let node = off.node.as_ref().map(|node| format!(" on node {node}")).unwrap_or_default();
         finding.detail += &format!("; run {}{node}", off.run);
         finding = finding.told_as(Variant::FeaturesTakenOff);

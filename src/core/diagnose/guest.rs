@@ -32,7 +32,7 @@ pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     };
     let notes = survey.guest.notes.iter().filter(|note| !is_reported(note));
     findings.extend(notes.map(|note| noted(survey, policy, note)));
-    if survey.guest.template && policy.occasion.foresees_pve() {
+    if survey.guest.template && policy.trigger.foresees_pve() {
         findings.extend(survey.disks.iter().filter_map(without_base_snapshot));
     }
     findings
@@ -49,7 +49,7 @@ fn noted(survey: &Survey, policy: &Policy, note: &Note) -> Finding {
         return finding;
     }
     // `PVE::LXC::update_lxc_config` fails before the hook is called.
-    let is_to_start = policy.occasion.foresees_pve()
+    let is_to_start = policy.trigger.foresees_pve()
         && !survey.guest.template
         && may_run(survey) != Some(true)
         && !mode_off::skips_guest(survey, policy);
@@ -131,7 +131,7 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let (guest, node) = (&survey.guest, &survey.node);
     // Whether Proxmox VE has yet to run its own checks. They are done by the time it calls the
     // hook.
-    let pve_checks_pending = policy.occasion.foresees_pve() && !guest.template;
+    let pve_checks_pending = policy.trigger.foresees_pve() && !guest.template;
     let to_start =
         pve_checks_pending && guest.node == node.name && node.running == Reading::Known(false);
     // Cluster-wide state in /etc/pve applies on whichever node the guest starts. It no longer
@@ -288,8 +288,8 @@ fn running(survey: &Survey) -> String {
 
 /// A hookscript or a cloud-init snippet that Proxmox VE refuses.
 fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
-    let earlier = facts.option == EARLIER;
-    let hookscript = earlier || facts.option == "hookscript";
+    let is_chained = facts.option == EARLIER;
+    let hookscript = is_chained || facts.option == "hookscript";
     let code = match hookscript {
         true => Code::HookscriptMissing,
         false if facts.option == FIRMWARE => Code::FirmwareMissing,
@@ -315,7 +315,7 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
     }
     let (tool, vmid) = (guest.tool().to_owned(), guest.vmid.to_string());
     match code {
-        Code::HookscriptMissing if earlier => {
+        Code::HookscriptMissing if is_chained => {
             finding.told_as(Variant::CalledHookscriptMissing { vmid })
         }
         Code::HookscriptMissing if ours(&facts.volid).is_some() => {

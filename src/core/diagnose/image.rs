@@ -42,7 +42,7 @@ pub struct ImageCase<'a> {
     pub spec: Spec,
     pub facts: &'a ImageFacts,
     pub settings: DiskSettings,
-    pub occasion: &'a Trigger,
+    pub trigger: &'a Trigger,
     /// Where this node's kernel has it mapped.
     pub mapped: Reading<Vec<Mapping>>,
     /// Whether it may be changed, and why not.
@@ -92,7 +92,7 @@ impl<'a> ImageCase<'a> {
             users,
             may_change_guest,
             target,
-            occasion: &policy.occasion,
+            trigger: &policy.trigger,
         })
     }
 
@@ -122,7 +122,7 @@ impl<'a> ImageCase<'a> {
 
     /// Whether this start resets the image's features by disabling and re-enabling them.
     pub fn is_reset(&self) -> bool {
-        *self.occasion == Trigger::Start { reset: true }
+        *self.trigger == Trigger::Start { reset: true }
     }
 
     pub fn by_kernel(&self) -> bool {
@@ -165,7 +165,7 @@ impl<'a> ImageCase<'a> {
             return Err("the settings do not allow it (`change:`)".to_owned());
         }
         let is_rebuild = |action: &Action| matches!(action.change, Change::RebuildObjectMap { .. });
-        let stopped = *self.occasion == Trigger::AfterStop;
+        let stopped = *self.trigger == Trigger::AfterStop;
         if stopped && !self.disk.disk.before_hook && !actions.iter().all(is_rebuild) {
             return Err("the next start does it".to_owned());
         }
@@ -196,7 +196,7 @@ impl<'a> ImageCase<'a> {
             }
             _ => false,
         };
-        let at_boot = matches!(self.occasion, Trigger::AtBoot { .. });
+        let at_boot = matches!(self.trigger, Trigger::AtBoot { .. });
         at_boot && (!before_hook || actions.iter().all(breaks_lock)) && waits()
     }
 
@@ -330,7 +330,7 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
             Finding::of(Variant::CloudInitDataPoolMissing, detail)
         }
         Some(reading) if reading.is_gone() && disk.disk.role == Role::Cloudinit => {
-            match disk.obstacle.found() {
+            match disk.open_failure_cause.found() {
                 Some(OpenFailureCause::NoOverwrites(pool)) => {
                     without_overwrites(survey, disk, pool)
                 }
@@ -359,7 +359,7 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
         Some(reading @ ImageReading::Unknown(failure)) if reading.lacks_header() => {
             // The hook leaves it to Proxmox VE: `rbd create` writes the name before the header.
             let advice = Advice::KeepDataWithoutHeader.text();
-            let variant = match policy.occasion.foresees_pve() {
+            let variant = match policy.trigger.foresees_pve() {
                 true => Variant::HeaderMissing { advice },
                 false => Variant::UnreadImage { advice },
             };
@@ -383,8 +383,8 @@ fn unanswered(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Fi
     if let Some(finding) = plugin::finding(survey, disk, failure) {
         return Some(finding);
     }
-    let way = survey.storage_of(disk).and_then(|storage| storage.way.as_ref());
-    let lost = || connection_failure::packets_lost(way?, &failure.to_string());
+    let reachability = survey.storage_of(disk).and_then(|storage| storage.reachability.as_ref());
+    let lost = || connection_failure::packets_lost(reachability?, &failure.to_string());
     Some(match caps::refused(survey, disk, failure) {
         Some(refused) => refused,
         None if failure.is_no_answer() => {

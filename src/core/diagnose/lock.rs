@@ -88,7 +88,7 @@ fn stale_watches(image: &ImageCase) -> Option<Finding> {
     let lost = image.facts.lost_client.as_ref().filter(|lost| lost.watches && lost.qemu.is_some());
     let lost = lost.filter(|lost| lost_owner(image.disk).is_none() && !is_fenced(&lost.address));
     let failed = image.users.all().into_iter().flatten().filter_map(|User { watcher, who }| {
-        let WatcherKind::FailedStart(age) = who else { return None };
+        let WatcherKind::LeftByFailedStart(age) = who else { return None };
         let (Watcher { client, address, .. }, age) = (watcher, age.as_secs());
         Some(format!(
             "client.{client} at {address}, left by the guest's own QEMU, whose start failed \
@@ -127,7 +127,7 @@ fn by_lock(image: &ImageCase, clients: &[&Watcher], advice: String) -> Variant {
 /// a client that may be alive, and ending a process is advised only if it certainly has the image
 /// open.
 fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
-    let place = |watcher: &&Watcher| image.survey.node.whereabouts.get(&watcher.address);
+    let place = |watcher: &&Watcher| image.survey.node.watcher_locations.get(&watcher.address);
     let is_lost = |watcher: &&Watcher| matches!(place(watcher), Some(WatcherLocation::Lost { .. }));
     let (mut texts, vmid) = (Vec::new(), image.survey.guest.vmid);
     if !others.iter().all(is_lost) {
@@ -179,7 +179,7 @@ fn in_use_unknown(image: &ImageCase, failure: &Failure, detail: String) -> Findi
 /// `client.4127 at 10.0.0.2:0/77 (node pve2, with guest 516), holding the exclusive lock`.
 fn client(image: &ImageCase, watcher: &Watcher) -> String {
     let lock = if image.facts.is_locked_by(watcher) { ", holding the exclusive lock" } else { "" };
-    let node = image.survey.node.whereabouts.get(&watcher.address);
+    let node = image.survey.node.watcher_locations.get(&watcher.address);
     let node = node.map(|node| format!(" ({node})")).unwrap_or_default();
     format!("client.{} at {}{node}{lock}", watcher.client, watcher.address)
 }

@@ -62,7 +62,7 @@ pub fn findings(image: &ImageCase, map: bool) -> Vec<Finding> {
         findings.extend(map_failure::finding(image, &next));
         // A device that is mapped after a stop would keep the guest from starting on another node.
         let needs_own_client =
-            matches!(shared, SharedClient::Dead(_)) && *image.occasion != Trigger::AfterStop;
+            matches!(shared, SharedClient::Dead(_)) && *image.trigger != Trigger::AfterStop;
         if let Some(failure) = &image.kernel().load_failure {
             findings.push(Finding::new(Code::KernelModuleMissing, failure.clone()));
         } else if map || needs_own_client {
@@ -124,7 +124,7 @@ fn left_by_other_nodes_guest(
 ) -> Option<Finding> {
     let (survey, guest) = (image.survey, &image.survey.guest);
     // A migration maps the disks on its target before the config moves there.
-    let is_settled = *image.occasion == Trigger::ByHand && guest.locked().is_none();
+    let is_settled = *image.trigger == Trigger::ByHand && guest.locked().is_none();
     let is_watching = !image.users.which(|who| *who == WatcherKind::Kernel).is_empty();
     if guest.node == survey.node.name || guest.template || !is_settled || !is_watching {
         return None;
@@ -185,15 +185,15 @@ fn allow_and_want_unmap(
     allow_unmap(image.survey, mapping)?;
     let is_dead = matches!(state, DeviceState::Fenced(_) | DeviceState::Unwatched(_));
     if !is_dead {
-        if *image.occasion == Trigger::BeforeStart && image.disk.disk.before_hook {
+        if *image.trigger == Trigger::BeforeStart && image.disk.disk.before_hook {
             return Err("Proxmox VE has opened it for this start".to_owned());
         }
         if image.was_mapped() || !is_in_the_way(image, mapping, state, map) {
             return Err("Proxmox VE uses it for the start".to_owned());
         }
         // The guest's own start does not use the device of a disk that QEMU opens.
-        let occasion = if image.by_kernel() { image.occasion } else { &Trigger::ByHand };
-        allow_by_age(image.survey, mapping, occasion)?;
+        let trigger = if image.by_kernel() { image.trigger } else { &Trigger::ByHand };
+        allow_by_age(image.survey, mapping, trigger)?;
     }
     match image.gave_up(action) {
         Some((_, message)) => Err(format!("the first attempt failed: {message}")),

@@ -21,7 +21,7 @@ use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 
 pub(super) fn findings(image: &ImageCase, policy: &Policy) -> Vec<Finding> {
-    match image.occasion {
+    match image.trigger {
         Trigger::AfterStop => needs_noshare(image).or_else(|| has_noshare(image, policy)),
         Trigger::ByHand | Trigger::AtBoot { .. } => has_noshare(image, policy),
         // A start that fails is tried again without a stop, so the option stays until post-start.

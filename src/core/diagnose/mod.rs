@@ -8,7 +8,6 @@ mod cluster;
 mod condition;
 pub mod connection_failure;
 pub mod device;
-pub mod failed_start;
 pub mod failover;
 pub(crate) mod features;
 pub mod finding;
@@ -41,6 +40,7 @@ pub mod start_verdict;
 mod tests;
 pub mod unmapping;
 mod unmounted;
+pub mod watch_of_failed_start;
 pub mod watchers;
 pub mod write_caches;
 mod wrong_device;
@@ -63,7 +63,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     findings.extend(guest_settings::findings(survey));
     findings.extend(keys::findings(survey));
     findings.extend(cluster::findings(survey));
-    findings.extend(protocol::of_qemu(survey, &policy.occasion));
+    findings.extend(protocol::of_qemu(survey, &policy.trigger));
     findings.extend(blocklisted_clients::findings(survey, &allow_here(survey, policy)));
     for disk in &survey.disks {
         findings.extend(of_disk(survey, policy, disk));
@@ -176,7 +176,7 @@ fn before_hook(
     let needs_repair = |finding: &Finding| {
         finding.severity > Severity::Note && (finding.stops() || finding.code != Code::LockDying)
     };
-    let is_forecast = matches!(policy.occasion, Trigger::ByHand | Trigger::AfterStop);
+    let is_forecast = matches!(policy.trigger, Trigger::ByHand | Trigger::AfterStop);
     let by_dead_client = is_forecast.then(|| maps_without_hook::hook_too_late(survey, disk));
     by_dead_client.flatten().or_else(|| {
         let is_too_late = disk.disk.before_hook && findings.iter().any(needs_repair);

@@ -31,26 +31,26 @@ pub fn rescue_until(entry: &BlocklistEntry) -> Option<u64> {
 }
 
 /// What keeps `rescue` from saving a guest, with the disk and the reason.
-pub enum Obstacle {
+pub enum RescueObstacle {
     NeedsRestart(String),
     CacheUnknown(String),
 }
 
 /// Returns what forbids resuming a guest that is paused, or would be paused for a rescue.
-pub fn obstacle(survey: &Survey, qemu: &QemuFacts) -> Option<Obstacle> {
+pub fn rescue_obstacle(survey: &Survey, qemu: &QemuFacts) -> Option<RescueObstacle> {
     let is_dead = |key: &str| {
         survey.disks.iter().any(|disk| disk.disk.key == key && !entries(survey, disk).is_empty())
     };
     let cache = rule_out_caches(survey, qemu.is_paused_by_error(), &qemu.drives, is_dead).err();
     let late = |disk: &DiskFacts| {
         let why = too_late(survey, qemu, disk).filter(|_| qemu.is_paused_by_error())?;
-        Some(Obstacle::NeedsRestart(format!("{}: {why}", disk.disk.key)))
+        Some(RescueObstacle::NeedsRestart(format!("{}: {why}", disk.disk.key)))
     };
     survey.disks.iter().find_map(late).or_else(|| {
         let (key, doubt) = cache?;
         Some(match doubt.is_certain() {
-            true => Obstacle::NeedsRestart(format!("{key}: {}", doubt.why())),
-            false => Obstacle::CacheUnknown(format!("{key}: {doubt}")),
+            true => RescueObstacle::NeedsRestart(format!("{key}: {}", doubt.why())),
+            false => RescueObstacle::CacheUnknown(format!("{key}: {doubt}")),
         })
     })
 }
@@ -59,13 +59,13 @@ pub fn obstacle(survey: &Survey, qemu: &QemuFacts) -> Option<Obstacle> {
 pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
     let vmid = survey.guest.vmid;
     let evidence = format!("QEMU says `{}`; {}", qemu.status, qemu.failures());
-    match obstacle(survey, qemu) {
-        Some(Obstacle::NeedsRestart(why)) => {
+    match rescue_obstacle(survey, qemu) {
+        Some(RescueObstacle::NeedsRestart(why)) => {
             let commands = [format!("qm stop {vmid}"), format!("rbd-preflight start {vmid}")];
             let detail = format!("{evidence}; {why}");
             return Finding::of(Variant::TooLateToRescue, detail).steps(vmid, commands);
         }
-        Some(Obstacle::CacheUnknown(why)) => {
+        Some(RescueObstacle::CacheUnknown(why)) => {
             let variant = Variant::PausedWithUnknownCache { vmid: vmid.to_string() };
             return Finding::of(variant, format!("{evidence}; {why}"));
         }

@@ -15,9 +15,10 @@ const OF_IMAGE: &str = "of the image (`rados rmomapkey`, with the object rbd_hea
 
 /// Reports the missing plugin. `failure` is the error from opening the image.
 pub(super) fn finding(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Finding> {
-    let obstacle = disk.obstacle.found().filter(|_| failure.is_one_of(&[libc::ENOSYS]))?;
+    let open_failure_cause =
+        disk.open_failure_cause.found().filter(|_| failure.is_one_of(&[libc::ENOSYS]))?;
     let OpenFailureCause::PluginMissing(MissingPlugin { name, path, set_for, unwritten }) =
-        obstacle
+        open_failure_cause
     else {
         return None;
     };

@@ -40,7 +40,7 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
             of {by}"
     );
     let severity =
-        if map || image.occasion.is_by_pve() { Severity::Warning } else { Severity::Blocker };
+        if map || image.trigger.is_by_pve() { Severity::Warning } else { Severity::Blocker };
     let finding = Finding::new(Code::MsModeMismatch, detail).severity(severity);
     if only == "v1" {
         return Some(finding.commands(["ceph mon enable-msgr2".to_owned()]));
@@ -55,13 +55,13 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
 }
 
 /// Reports storages where QEMU would use the msgr2 port, although the monitors do not offer it.
-pub(super) fn of_qemu(survey: &Survey, occasion: &Trigger) -> Vec<Finding> {
+pub(super) fn of_qemu(survey: &Survey, trigger: &Trigger) -> Vec<Finding> {
     let of_storage = |storage: &StorageFacts| {
         let QemuPorts { with_msgr1, by_blockdev } = storage.qemu_ports.as_ref()?;
         let only = survey.clusters.get(storage.cluster)?.known()?.only_protocol.found()?;
         // The port is Proxmox VE's choice, and a later release may make another. So a start is
         // always tried.
-        let is_forecast = *occasion == Trigger::ByHand && !is_expected_open(survey);
+        let is_forecast = *trigger == Trigger::ByHand && !is_expected_open(survey);
         let severity = match by_blockdev {
             Some(false) => return None,
             Some(true) if is_forecast => Severity::Blocker,

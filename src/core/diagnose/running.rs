@@ -4,7 +4,7 @@ use crate::base::reading::Reading;
 use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::paused::{Obstacle, fenced_owner, obstacle};
+use crate::diagnose::paused::{RescueObstacle, fenced_owner, rescue_obstacle};
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::Role;
 use crate::facts::pve::qemu::QemuFacts;
@@ -69,10 +69,10 @@ fn saved_by_rescue(image: &ImageCase, finding: Finding) -> Finding {
     let is_variables = image.disk.disk.role == Role::Efi && !image.by_kernel();
     let Some(qemu) = survey.node.qemu.as_ref().and_then(Reading::known) else { return finding };
     let can_pause = qemu.pausing.contains(&image.disk.disk.key) || is_variables;
-    match (qemu.is_paused_by_error(), obstacle(survey, qemu)) {
-        (true, Some(Obstacle::NeedsRestart(_))) => finding.told_as(Variant::DeadWhilePaused),
+    match (qemu.is_paused_by_error(), rescue_obstacle(survey, qemu)) {
+        (true, Some(RescueObstacle::NeedsRestart(_))) => finding.told_as(Variant::DeadWhilePaused),
         (true, _) => finding.told_as(Variant::RescueWhilePaused),
-        (false, None | Some(Obstacle::CacheUnknown(_))) if can_pause => finding
+        (false, None | Some(RescueObstacle::CacheUnknown(_))) if can_pause => finding
             .told_as(Variant::PauseAndRescue)
             .steps(vmid, [format!("qm suspend {vmid}"), rescue]),
         _ => finding,

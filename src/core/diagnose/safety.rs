@@ -6,7 +6,7 @@
 //! (`tools::rescue::plan`).
 
 use crate::base::reading::{Failure, Reading};
-use crate::diagnose::failed_start::left_by_failed_start;
+use crate::diagnose::watch_of_failed_start::left_by_failed_start;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::krbd::Mapping;
 use crate::facts::survey::{DiskFacts, Survey};

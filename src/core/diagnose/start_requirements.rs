@@ -6,7 +6,7 @@ use crate::base::quote::quoted;
 use crate::diagnose::finding::Finding;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::start_requirements::{
-    LastStartFailure, MissingResource, MissingResourceKind, OfflineFile, StuckProcess,
+    FailedStartTask, MissingResource, MissingResourceKind, OfflineFile, StuckProcess,
 };
 use crate::facts::survey::Survey;
 use crate::rbd::findings::{Code, Severity, Variant};
@@ -20,8 +20,8 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
     failed.chain(stuck).chain(offline).chain(facts.lacks.iter().map(lacking)).collect()
 }
 
-fn failed_start(start: &LastStartFailure) -> Finding {
-    let LastStartFailure { age, error, cause, log, config_changed } = start;
+fn failed_start(start: &FailedStartTask) -> Finding {
+    let FailedStartTask { age, error, cause, log, config_changed } = start;
     let mut evidence = Vec::from_iter(cause.as_ref().map(|_| error.clone()));
     evidence.push(format!("the task log is {log}"));
     evidence.extend(config_changed.then(|| "the guest's config has changed since".to_owned()));

@@ -280,17 +280,17 @@ impl<'a> StartVerdict<'a> {
     }
 
     /// The reasons for which the start that follows this run will be refused, whatever is repaired.
-    pub fn refusal(self, occasion: &Trigger) -> Vec<&'a Finding> {
+    pub fn refusal(self, trigger: &Trigger) -> Vec<&'a Finding> {
         let is_fixed = |reason: &Finding| match reason.remedy.kind {
             RemedyKind::Automatic => true,
             // At boot, the start comes later, so there is time for this to clear.
-            RemedyKind::Wait => matches!(occasion, Trigger::AtBoot { .. }),
+            RemedyKind::Wait => matches!(trigger, Trigger::AtBoot { .. }),
             RemedyKind::Manual | RemedyKind::Hint | RemedyKind::None => {
                 self.is_unmapped_first(reason)
             }
         };
         let refuses = |reason: &&Finding| reason.stops() && !is_fixed(reason);
-        self.0.iter().filter(|_| occasion.comes_before_a_start()).filter(refuses).collect()
+        self.0.iter().filter(|_| trigger.comes_before_a_start()).filter(refuses).collect()
     }
 
     /// Whether the repair is withheld while the disk is mapped, and an unmap is planned.

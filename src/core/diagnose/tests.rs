@@ -54,9 +54,9 @@ fn hold(survey: &mut Survey, holder: Holder) {
     survey.node.mapping_users.get_mut(&0).unwrap().holders = Reading::Known(vec![holder]);
 }
 
-fn judge(survey: &Survey, occasion: Trigger) -> (Vec<Finding>, Vec<Action>) {
+fn judge(survey: &Survey, trigger: Trigger) -> (Vec<Finding>, Vec<Action>) {
     let settings = Settings::default().for_guest(516, ["ceph-vm", "ceph-krbd"]);
-    let policy = Policy::new(settings).on(occasion);
+    let policy = Policy::new(settings).on(trigger);
     let findings = diagnose(survey, &policy);
     let actions = plan(&findings, &policy);
     (findings, actions)
@@ -81,8 +81,8 @@ fn a_device_that_the_kernel_itself_uses_is_given_to_no_guest() {
         let found = busy(&survey).unwrap();
         assert_eq!((found.severity, found.remedy.kind), (Severity::Unsafe, RemedyKind::Wait));
         assert!(found.detail.contains("used inside the kernel"), "{found:?}");
-        for occasion in [Trigger::BeforeStart, Trigger::AfterStop, Trigger::ByHand] {
-            assert_eq!(unmap(&judge(&survey, occasion).1), None);
+        for trigger in [Trigger::BeforeStart, Trigger::AfterStop, Trigger::ByHand] {
+            assert_eq!(unmap(&judge(&survey, trigger).1), None);
         }
         // The kernel does not mount a device that is held exclusively.
         survey.guest.kind = Kind::Lxc;

@@ -106,13 +106,13 @@ pub fn allow_unmap(survey: &Survey, mapping: &Mapping) -> Result<(), String> {
 pub(super) fn allow_by_age(
     survey: &Survey,
     mapping: &Mapping,
-    occasion: &Trigger,
+    trigger: &Trigger,
 ) -> Result<(), String> {
     // Some kernels do not say since when it is mapped.
     let Some(made_at) = mapping.made_at else { return Ok(()) };
     // A time in the future is from before the clock was set back.
     let seconds = survey.taken_at.saturating_sub(made_at);
-    if occasion.keeps_tasks_away(survey.guest.kind) || seconds >= NEW_MAPPING_SECS {
+    if trigger.keeps_tasks_away(survey.guest.kind) || seconds >= NEW_MAPPING_SECS {
         return Ok(());
     }
     Err(format!(

@@ -2,7 +2,7 @@
 //! other clients is based on this classification. Pure.
 
 use crate::base::reading::{Failure, Reading};
-use crate::diagnose::failed_start::left_by_failed_start;
+use crate::diagnose::watch_of_failed_start::left_by_failed_start;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::krbd::Mapping;
 use crate::facts::lock_owner::blocklist_of;
@@ -29,7 +29,7 @@ pub enum WatcherKind {
     Dead,
     /// Almost certainly the guest's own QEMU, whose start failed this long ago. It does not block a
     /// start, but without proof it still forbids changes.
-    FailedStart(Duration),
+    LeftByFailedStart(Duration),
     /// A client that may be harmless, with the reason why that could not be confirmed.
     Unsure(ClientDoubt),
     /// A second user of the disk.
@@ -93,8 +93,9 @@ impl<'a> ImageClients<'a> {
 
     /// Returns the clients that block a start. Empty if the watchers could not be read.
     pub fn in_the_way(&self) -> impl Iterator<Item = &User<'a>> {
-        let is_harmless =
-            |who: &WatcherKind| matches!(who, WatcherKind::Kernel | WatcherKind::FailedStart(_));
+        let is_harmless = |who: &WatcherKind| {
+            matches!(who, WatcherKind::Kernel | WatcherKind::LeftByFailedStart(_))
+        };
         self.0.iter().flatten().filter(move |user| !is_harmless(&user.who) && !user.who.lets_map())
     }
 
@@ -146,7 +147,7 @@ impl Evidence<'_, '_> {
             () if manager => WatcherKind::Manager,
             () if dead() => WatcherKind::Dead,
             () => left_by_failed_start(self.survey, self.disk, watcher)
-                .map_or(WatcherKind::Other, WatcherKind::FailedStart),
+                .map_or(WatcherKind::Other, WatcherKind::LeftByFailedStart),
         }
     }
 

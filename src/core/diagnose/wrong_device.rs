@@ -33,7 +33,7 @@ fn of_mapping(survey: &Survey, policy: &Policy, disk: &DiskFacts, mapping: &Mapp
     let severity = if linked && starts { Severity::Unsafe } else { Severity::Warning };
     let mut finding = Finding::new(Code::MappingOtherImage, detail).severity(severity);
     let action = unmap(mapping);
-    let is_opened = policy.occasion == Trigger::BeforeStart && disk.disk.before_hook;
+    let is_opened = policy.trigger == Trigger::BeforeStart && disk.disk.before_hook;
     let allow = || {
         policy.allow(&disk.disk.storage)?;
         safety::allow_guest(survey)?;
@@ -41,7 +41,7 @@ fn of_mapping(survey: &Survey, policy: &Policy, disk: &DiskFacts, mapping: &Mapp
         if is_opened {
             return Err("Proxmox VE has opened it for this start".to_owned());
         }
-        allow_by_age(survey, mapping, &policy.occasion)?;
+        allow_by_age(survey, mapping, &policy.trigger)?;
         gave_up(survey, &action).map_or(Ok(()), Err)
     };
     let allowed = allow();

@@ -1,5 +1,5 @@
 //! Local evidence about the Ceph clients of a guest's images: this node's boots and processes, and
-//! the guest's last start. [`super::previous_boot_clients`] and [`crate::diagnose::failed_start`]
+//! the guest's last start. [`super::previous_boot_clients`] and [`crate::diagnose::watch_of_failed_start`]
 //! draw the conclusions. Missing evidence proves nothing.
 
 use crate::base::reading::Reading;
@@ -29,7 +29,7 @@ pub struct ClientEvidence {
     /// The guest's QEMU, if it runs here.
     pub qemu: Option<QemuProcess>,
     /// The guest's last start, if it has failed.
-    pub failed_start: Option<FailedStart>,
+    pub failed_start: Option<WatchesOfLastStart>,
 }
 
 /// The process of a running VM.
@@ -47,8 +47,8 @@ pub struct QemuProcess {
 
 /// A start that the hook allowed, after which the guest did not run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct FailedStart {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "FailedStart"))]
+pub struct WatchesOfLastStart {
     /// The watches that existed before it.
     pub note: StartNote,
     /// When it failed, since the boot. Without a task log, the earliest time that is possible.

@@ -28,7 +28,7 @@ pub fn as_if_stopped_here(mut survey: Survey, home: &str) -> Survey {
         mapped.known().into_iter().flatten().map(|mapping| mapping.client_address.clone()).collect()
     };
     let mapped: Vec<Vec<String>> = survey.disks.iter().map(clients).collect();
-    let places = survey.node.whereabouts.clone();
+    let places = survey.node.watcher_locations.clone();
     for (disk, mapped) in survey.disks.iter_mut().zip(mapped) {
         let mirrors =
             disk.mirror_daemons.as_ref().and_then(Reading::known).cloned().unwrap_or_default();

@@ -22,7 +22,7 @@ use crate::facts::pve::members::OwnerAway;
 use crate::facts::pve::qemu::{QemuFacts, QemuPorts};
 use crate::facts::pve::snippet::SnippetFacts;
 use crate::facts::pve::start_requirements::{
-    LastStartFailure, MissingResource, OfflineFile, StuckProcess,
+    FailedStartTask, MissingResource, OfflineFile, StuckProcess,
 };
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::run_id::LockHolder;
@@ -88,7 +88,7 @@ pub struct BeyondDisks {
     /// The guest's files on shares whose servers do not answer.
     pub offline_files: Vec<OfflineFile>,
     /// The guest's last start, if it failed and nothing shows that the failure is over.
-    pub failed_start: Option<LastStartFailure>,
+    pub failed_start: Option<FailedStartTask>,
     /// Processes of the stopped VM that cannot end.
     pub stuck_processes: Vec<StuckProcess>,
 }
@@ -115,9 +115,9 @@ pub struct NodeFacts {
     #[serde(default)]
     pub mapping_users: BTreeMap<u32, MappingUsers>,
     /// The location of each client that has one of the guest's images open, by its address.
-    #[serde(default)]
+    #[serde(rename = "whereabouts", default)]
     #[cfg_attr(test, schemars(with = "BTreeMap<String, String>"))]
-    pub whereabouts: BTreeMap<String, WatcherLocation>,
+    pub watcher_locations: BTreeMap<String, WatcherLocation>,
     /// Why nobody can start the guest on the node that has its config. Only read if that is another
     /// one and HA does not manage the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -212,8 +212,8 @@ pub struct StorageFacts {
     #[cfg_attr(test, schemars(with = "Option<String>"))]
     pub device_fsid: Lookup<String>,
     /// Whether this node can reach its monitors. Only read if they could not be asked.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub way: Option<MonReachability>,
+    #[serde(rename = "way", default, skip_serializing_if = "Option::is_none")]
+    pub reachability: Option<MonReachability>,
     /// When its keyring was last written, seconds since 1970. Only read if a kernel client of the
     /// cluster is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -256,9 +256,9 @@ pub struct DiskFacts {
     pub elsewhere: Vec<ImageElsewhere>,
     /// Why the image cannot be opened or created, where the error does not say it. `null` if that
     /// is not known.
-    #[serde(default, skip_serializing_if = "Lookup::is_absent")]
+    #[serde(rename = "obstacle", default, skip_serializing_if = "Lookup::is_absent")]
     #[cfg_attr(test, schemars(with = "Option<OpenFailureCause>"))]
-    pub obstacle: Lookup<OpenFailureCause>,
+    pub open_failure_cause: Lookup<OpenFailureCause>,
     /// The data pool in which Proxmox VE would recreate the image, if the cluster has no such pool.
     /// Only read if the cloud-init image is missing. `null` if that is not known.
     #[serde(default, skip_serializing_if = "Lookup::is_absent")]
@@ -296,8 +296,8 @@ pub struct DiskFacts {
     pub shared_with: Vec<u32>,
     /// Features that an interrupted run of this tool left disabled. Only read if the image has no
     /// exclusive lock.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub taken_off: Option<DisabledFeatures>,
+    #[serde(rename = "taken_off", default, skip_serializing_if = "Option::is_none")]
+    pub disabled_features: Option<DisabledFeatures>,
     /// rbd-mirror's daemons at the image's pool. Only read if a mirrored primary image is watched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror_daemons: Option<Reading<Vec<Watcher>>>,
@@ -486,13 +486,13 @@ impl NodeFacts {
     /// Whether a client of an image is on this node, and not only behind the same NAT.
     pub fn has_own_client(&self, address: &str) -> bool {
         self.has_client(address)
-            && self.whereabouts.get(address) != Some(&WatcherLocation::BehindNat)
+            && self.watcher_locations.get(address) != Some(&WatcherLocation::BehindNat)
     }
 
     /// Whether a client that has an image of the guest open has this node's address, as Ceph sees
     /// it.
     pub fn has_client(&self, address: &str) -> bool {
-        let place = self.whereabouts.get(address);
+        let place = self.watcher_locations.get(address);
         matches!(
             place,
             Some(

@@ -165,7 +165,7 @@ impl Deadlines {
     /// Returns the deadlines for a hook that started at `begun`.
     pub fn of_hook(begun: Duration, policy: &Policy, starter: Starter) -> Self {
         let (settings, seconds) = (&policy.settings, Duration::from_secs);
-        match policy.occasion {
+        match policy.trigger {
             // Proxmox VE holds the guest's lock meanwhile, and a start waits 10 s for that
             // (`PVE::QemuConfig`, `lock_config`).
             Trigger::AfterStop => {
@@ -241,7 +241,7 @@ impl Deadlines {
         };
         // An `rbd` that is killed keeps its image in use for `watcher_grace`. So a change that the
         // start does not need ends that long before the last survey.
-        let may_delay_start = policy.occasion.starts() && !batch.iter().all(Action::is_kernels);
+        let may_delay_start = policy.trigger.starts() && !batch.iter().all(Action::is_kernels);
         let (reserved, minimum) = match urgency {
             Urgency::Owed => return Some(TimeLimit { limit: usual, cut: false }),
             Urgency::Required(minimum) => (Duration::ZERO, minimum),
@@ -292,11 +292,11 @@ mod tests {
 
     #[test]
     fn after_a_stop_and_on_a_migration_target_the_hook_ends_within_five_seconds() {
-        for occasion in [Trigger::AfterStop, Trigger::LookOnly(String::new())] {
-            let policy = before_start().on(occasion.clone());
+        for trigger in [Trigger::AfterStop, Trigger::LookOnly(String::new())] {
+            let policy = before_start().on(trigger.clone());
             for starter in [Starter::Person, Starter::Program] {
                 let deadlines = Deadlines::of_hook(seconds(1000), &policy, starter);
-                assert_eq!(deadlines.watchdog, seconds(1005), "{occasion:?}");
+                assert_eq!(deadlines.watchdog, seconds(1005), "{trigger:?}");
             }
         }
     }

@@ -59,18 +59,18 @@ fn first_step(
     can_defer: bool,
 ) -> FirstStep {
     let GuestReport { survey, findings, .. } = report;
-    let (outlook, settings) = (report.outlook(), &policy.settings);
+    let (start_verdict, settings) = (report.start_verdict(), &policy.settings);
     let mut repairs = plan(findings, policy);
     repairs.retain(|action| !matches!(action.change, Change::Map { noshare: false, .. }));
     if !repairs.is_empty() {
         return FirstStep::Repair(repairs);
     }
-    if can_defer && outlook.may_be_ready_later(survey) {
+    if can_defer && start_verdict.may_be_ready_later(survey) {
         return FirstStep::Defer;
     }
-    let refuses = outlook.exit_of_hook(settings.on_error, starter) != Exit::Ready;
+    let refuses = start_verdict.exit_of_hook(settings.on_error, starter) != Exit::Ready;
     let has_time = |reason: &WaitReason| longest_wait(*reason, 1, settings) > FIRST_PAUSE;
-    match outlook.wait_reason(survey).filter(has_time) {
+    match start_verdict.wait_reason(survey).filter(has_time) {
         Some(reason) => FirstStep::Wait { reason, then_refuses: refuses },
         None if refuses => FirstStep::Refuse,
         None => FirstStep::Nothing,

@@ -158,7 +158,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 self.announce(&findings, &mut check);
                 self.carry_out(&planned, &RepairFindings(policy), urgency, &mut check);
                 // The survey before a change may have found a reason that is worth waiting for.
-                if policy.occasion.starts() {
+                if policy.trigger.starts() {
                     last = Some(GuestReport { survey, findings, actions: check.changes.clone() });
                 }
             };
@@ -207,7 +207,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
 
     /// Loads the rbd kernel module before a start, and unmaps devices left over from earlier runs.
     fn prepare_node(&self) {
-        if self.policy.occasion.comes_before_a_start() {
+        if self.policy.trigger.comes_before_a_start() {
             self.world.load_module();
         }
         if self.policy.may_clean_up() {
@@ -218,7 +218,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Surveys the guest. `begun` is the start time of the run and is set only for its first check,
     /// in which the hook retries while /etc/pve is unreadable.
     fn survey(&mut self, begun: Option<Duration>) -> Result<Survey> {
-        let begun = begun.filter(|_| self.policy.occasion == Trigger::BeforeStart);
+        let begun = begun.filter(|_| self.policy.trigger == Trigger::BeforeStart);
         let until =
             begun.map_or(Duration::ZERO, |begun| self.deadlines.ceph.min(begun + PMXCFS_WAIT));
         loop {
@@ -278,7 +278,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
 
     fn diagnose(&mut self, survey: &Survey) -> Vec<Finding> {
         let mut findings = self.reasons.judge(survey, self.policy);
-        if self.policy.occasion.starts() {
+        if self.policy.trigger.starts() {
             leave_locks(survey, &mut findings);
         }
         self.world.report(RunEvent::Reasons(&self.reasons.reasons()));
@@ -417,14 +417,14 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         checks: u32,
         before: Option<CurrentWait>,
     ) -> AfterCheck {
-        let (outlook, now) = (report.outlook(), self.world.now());
-        let Some(reason) = outlook.wait_reason(&report.survey) else {
+        let (start_verdict, now) = (report.start_verdict(), self.world.now());
+        let Some(reason) = start_verdict.wait_reason(&report.survey) else {
             return AfterCheck::Answer("there is nothing to wait for".to_owned());
         };
-        if !self.policy.occasion.starts() {
+        if !self.policy.trigger.starts() {
             return AfterCheck::Answer(format!("only a start waits for {reason}"));
         }
-        if patience != Patience::Deadline && outlook.may_be_ready_later(&report.survey) {
+        if patience != Patience::Deadline && start_verdict.may_be_ready_later(&report.survey) {
             return AfterCheck::Answer(format!("a start at boot does not wait for {reason}"));
         }
         let pause = before.map_or(FIRST_PAUSE, |it| longest_pause(reason).min(it.pause * 2));
@@ -492,7 +492,7 @@ fn may_have_left_watcher(report: &GuestReport) -> bool {
 
 /// Returns the finding codes of the reasons to refuse the start and of failed reads.
 fn codes(report: &GuestReport) -> String {
-    let codes = report.outlook().reasons_and_failures().map(|finding| finding.code.name());
+    let codes = report.start_verdict().reasons_and_failures().map(|finding| finding.code.name());
     Vec::from_iter(codes.collect::<BTreeSet<_>>()).join(", ")
 }
 
@@ -592,7 +592,7 @@ mod tests {
             let world = SlowCeph { watched_until, ..SlowCeph::default() };
             let deadlines = Deadlines::within(Duration::ZERO, policy.settings.deadline);
             let report = RepairRun::new(&world, &policy, deadlines).repair(Patience::Deadline);
-            assert!(!report.unwrap().outlook().stops());
+            assert!(!report.unwrap().start_verdict().stops());
             assert!(world.now() - watched_until <= Duration::from_secs(1), "{:?}", world.now());
         }
     }

@@ -6,7 +6,7 @@ use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
 use crate::flow::world::{GuestWorld, StartEvent, StartWorld};
 use crate::plan::earlier_reasons::EarlierReasons;
-use crate::plan::start_failure::StartFailure;
+use crate::plan::start_output::StartOutput;
 use crate::plan::tries::{RetryStage, pause_before, retry_stage};
 use crate::rbd::action::ActionReport;
 use crate::settings::policy::Policy;
@@ -24,7 +24,7 @@ pub struct TryOptions {
 #[derive(Debug)]
 pub struct Try {
     pub number: u32,
-    pub rung: RetryStage,
+    pub stage: RetryStage,
     pub actions: Vec<ActionReport>,
     /// Why it failed; `None` if the guest runs.
     pub failure: Option<String>,
@@ -58,17 +58,17 @@ fn try_until_it_runs(
 ) -> Result<Exit> {
     let end = world.now().saturating_add(options.limit);
     let mut reasons = EarlierReasons::default();
-    let (mut by_a_disk, mut last_failure) = (None, None::<StartFailure>);
+    let (mut by_a_disk, mut last_failure) = (None, None::<StartOutput>);
     for number in 1..=options.tries {
         let pause = if number > 1 { pause_before(number) + world.jitter() } else { Duration::ZERO };
         if world.now() + pause >= end {
             return Ok(Exit::Deadline);
         }
         world.sleep(pause);
-        let rung = retry_stage(number, options.tries, by_a_disk.is_some());
-        pve.report(StartEvent::Try(number, rung));
+        let stage = retry_stage(number, options.tries, by_a_disk.is_some());
+        pve.report(StartEvent::Try(number, stage));
 
-        let policy = policy.clone().on(Trigger::Start { reset: rung == RetryStage::FeatureReset });
+        let policy = policy.clone().on(Trigger::Start { reset: stage == RetryStage::FeatureReset });
         let now = world.now();
         let mut run =
             RepairRun::new(world, &policy, Deadlines::within(now, end.saturating_sub(now)));
@@ -78,13 +78,13 @@ fn try_until_it_runs(
         pve.report(StartEvent::Checked(&report));
 
         let mut record = |failure, by_a_disk| {
-            tries.push(Try { number, rung, actions: report.actions.clone(), failure, by_a_disk });
+            tries.push(Try { number, stage, actions: report.actions.clone(), failure, by_a_disk });
         };
-        let outlook = report.outlook();
-        if let Some(refusal) = outlook.exit_by_reasons() {
-            record(Some(outlook.reasons_in_short()), None);
+        let start_verdict = report.start_verdict();
+        if let Some(refusal) = start_verdict.exit_by_reasons() {
+            record(Some(start_verdict.reasons_in_short()), None);
             // Waiting has not helped, or would not.
-            if outlook.stops_for_good() {
+            if start_verdict.stops_for_good() {
                 return Ok(refusal);
             }
             continue;
@@ -121,7 +121,7 @@ fn try_until_it_runs(
 /// exclusive-lock two clients could write at once, so the guest is not started.
 fn owed_features(survey: &Survey) -> Option<String> {
     let of_disk = |disk: &DiskFacts| {
-        let features = disk.taken_off.as_ref()?.features;
+        let features = disk.disabled_features.as_ref()?.features;
         Some(format!("{}: {features} could not be put back", disk.disk.key))
     };
     let owed: Vec<String> = survey.disks.iter().filter_map(of_disk).collect();

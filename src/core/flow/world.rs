@@ -10,7 +10,7 @@ use crate::flow::deadlines::TimeLimit;
 use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote, Ledger};
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
-use crate::plan::start_failure::StartFailure;
+use crate::plan::start_output::StartOutput;
 use crate::plan::tries::RetryStage;
 use crate::rbd::action::{Action, ActionReport, ActionResult};
 use crate::rbd::features::Features;
@@ -101,7 +101,7 @@ pub trait StartWorld {
     fn stop_by_a_person(&self) -> Option<String>;
     /// Asks Proxmox VE or HA for the start, and waits for it until `end`. `None` if the guest runs.
     /// `survey` is the last one before it.
-    fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartFailure>>;
+    fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartOutput>>;
     /// Leaves the devices that this process mapped to Proxmox VE, once the guest is running.
     fn hand_over_maps(&self);
     fn unmap_own_maps(&self);
@@ -167,7 +167,7 @@ pub enum StartEvent<'a> {
     /// A try has ended for this reason before Proxmox VE was asked.
     Failed(&'a str),
     /// Proxmox VE was asked, and the guest does not run.
-    NotStarted(&'a StartFailure),
+    NotStarted(&'a StartOutput),
     /// Another try would not help.
     SameFailure,
     Started,
@@ -188,7 +188,7 @@ pub struct BootStatus {
 #[derive(Debug, Clone, Copy)]
 pub enum FlowEvent<'a> {
     /// The hook cannot guarantee a later start of its guest.
-    NoPromise(u32, &'a Closure),
+    NotDeferred(u32, &'a Closure),
     /// The set of waiting guests, or a reason for waiting, has changed.
     Waiting(&'a BootStatus),
     /// Guests have been waiting for so long that root gets a mail.

@@ -19,7 +19,7 @@ pub struct GuestReport {
 }
 
 impl GuestReport {
-    pub fn outlook(&self) -> StartVerdict<'_> {
+    pub fn start_verdict(&self) -> StartVerdict<'_> {
         StartVerdict::of(&self.findings)
     }
 
@@ -31,7 +31,7 @@ impl GuestReport {
     }
 
     pub fn verdict(&self) -> Verdict {
-        self.outlook().verdict()
+        self.start_verdict().verdict()
     }
 
     /// Whether nothing was found, but disks were left out for `mode: off`.

@@ -95,7 +95,7 @@ fn fill_node(node: &mut NodeFacts, last: &NodeFacts) {
         running,
         kernel,
         mapping_users,
-        whereabouts,
+        watcher_locations,
         snippets,
         lock_task,
         rbd_release,
@@ -133,8 +133,8 @@ fn fill_node(node: &mut NodeFacts, last: &NodeFacts) {
             }
         }
     }
-    for (address, place) in &last.whereabouts {
-        whereabouts.entry(address.clone()).or_insert_with(|| place.clone());
+    for (address, place) in &last.watcher_locations {
+        watcher_locations.entry(address.clone()).or_insert_with(|| place.clone());
     }
     for snippet in snippets {
         let earlier = last.snippets.iter().find(|earlier| earlier.volid == snippet.volid);
@@ -164,7 +164,7 @@ fn fill_storage(storage: &mut StorageFacts, last: &StorageFacts, has_unread_user
         second_key,
         qemu_ports,
         device_fsid,
-        way,
+        reachability,
         keyring_written,
         section: _,
         connection: _,
@@ -187,11 +187,11 @@ fn fill_storage(storage: &mut StorageFacts, last: &StorageFacts, has_unread_user
         fill_or_add(&mut key.accepted, &last.accepted);
     }
     fill_lookup(device_fsid, &last.device_fsid);
-    if let (Some(way), Some(last)) = (&mut *way, &last.way) {
-        fill(&mut way.conf, &last.conf);
+    if let (Some(reachability), Some(last)) = (&mut *reachability, &last.reachability) {
+        fill(&mut reachability.conf, &last.conf);
     }
     add(qemu_ports, &last.qemu_ports);
-    add(way, &last.way);
+    add(reachability, &last.reachability);
     add(keyring_written, &last.keyring_written);
 }
 
@@ -262,10 +262,10 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         mirror_daemons,
         manager,
         own_run,
-        taken_off,
+        disabled_features,
         namesakes,
         elsewhere,
-        obstacle,
+        open_failure_cause,
         // See `fill_owner_search`.
         lock_owner: _,
         disk: _,
@@ -282,13 +282,13 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
         add(own_run, &last.own_run);
     }
     if is_image_unread || lacks_marks {
-        add(taken_off, &last.taken_off);
+        add(disabled_features, &last.disabled_features);
     }
     if let (Some(ImageReading::Found(facts)), Some(last)) = (reading, last.facts()) {
         fill_image(facts, last, has_caps);
     }
     fill_lookup(lost_data_pool, &last.lost_data_pool);
-    fill_lookup(obstacle, &last.obstacle);
+    fill_lookup(open_failure_cause, &last.open_failure_cause);
     if file_at_link.is_unknown() {
         add(linked_device, &last.linked_device);
     }

@@ -23,7 +23,7 @@ pub fn obstacles(report: &GuestReport, policy: &Policy) -> Vec<Finding> {
         early.any(|disk| finding.disk.as_ref() == Some(&disk.disk.key))
     };
     let mut found: Vec<Finding> =
-        report.outlook().lasting().filter(is_before_hook).cloned().collect();
+        report.start_verdict().lasting().filter(is_before_hook).cloned().collect();
     let at_start = diagnose(survey, &policy.clone().on(Trigger::BeforeStart));
     let is_refused =
         |reason: &&Finding| !is_before_hook(reason) && reason.remedy.kind != RemedyKind::Automatic;

@@ -12,10 +12,10 @@ use crate::settings::policy::Policy;
 /// maps. If the start will be refused anyway, features that this run disabled are still re-enabled
 /// and map options restored, but no other image change is made.
 pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
-    if policy.occasion.forbids().is_some() {
+    if policy.trigger.forbids().is_some() {
         return Vec::new();
     }
-    let reasons = StartVerdict::of(findings).refusal(&policy.occasion);
+    let reasons = StartVerdict::of(findings).refusal(&policy.trigger);
     let refused = !reasons.is_empty();
     let may_pass = reasons.iter().all(|reason| reason.remedy.kind == RemedyKind::Wait);
     // Leftover devices are still unmapped if all reasons are transient, since the start may be

@@ -91,9 +91,9 @@ mod tests {
 
     #[test]
     fn only_the_last_of_several_tries_resets_features() {
-        let rungs: Vec<RetryStage> = (1..=4).map(|number| retry_stage(number, 4, true)).collect();
+        let stages: Vec<RetryStage> = (1..=4).map(|number| retry_stage(number, 4, true)).collect();
         assert_eq!(
-            rungs,
+            stages,
             [
                 RetryStage::Repair,
                 RetryStage::RepairAgain,

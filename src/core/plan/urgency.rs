@@ -55,7 +55,8 @@ pub fn is_owed(survey: &Survey, action: &Action) -> bool {
     let Change::EnableFeatures { features } = action.change else { return false };
     let image = action.target.identity();
     let disk = survey.disks.iter().find(|disk| survey.is_of(disk, image) == Same::Yes);
-    features.contains(Features::EXCLUSIVE_LOCK) && disk.is_some_and(|disk| disk.taken_off.is_some())
+    features.contains(Features::EXCLUSIVE_LOCK)
+        && disk.is_some_and(|disk| disk.disabled_features.is_some())
 }
 
 /// For a change that disables exclusive-lock, returns the features that the same plan re-enables.
@@ -174,7 +175,7 @@ mod tests {
         let on = of_example(Change::EnableFeatures { features: LOCK });
         let plan = std::slice::from_ref(&on);
         assert_eq!(urgency(&survey, &[], plan, &on, &[]), Urgency::Optional(Duration::ZERO));
-        survey.disks[0].taken_off =
+        survey.disks[0].disabled_features =
             Some(DisabledFeatures { run: "r".into(), features: LOCK, node: None });
         assert_eq!(urgency(&survey, &[], plan, &on, &[]), Urgency::Required(Duration::ZERO));
     }

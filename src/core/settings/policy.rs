@@ -12,7 +12,7 @@ use std::time::Duration;
 pub struct Policy {
     /// The settings for this guest and its storages.
     pub settings: GuestSettings,
-    pub occasion: Trigger,
+    pub trigger: Trigger,
     /// The codes of `start --ignore`, as they were given.
     pub ignore_once: Vec<Code>,
     /// Whether this run may affect a start, or change a disk without being asked to. It then skips
@@ -28,7 +28,7 @@ impl Policy {
 
     /// Whether a run may remove what earlier runs have left behind.
     pub fn may_clean_up(&self) -> bool {
-        self.settings.mode == Mode::Repair && self.occasion.forbids().is_none()
+        self.settings.mode == Mode::Repair && self.trigger.forbids().is_none()
     }
 
     /// Returns the policy for a guest, and the problems in the settings that affect it.
@@ -40,8 +40,8 @@ impl Policy {
 
     /// Returns the same policy with a different trigger.
     #[must_use]
-    pub fn on(self, occasion: Trigger) -> Self {
-        Self { occasion, ..self }
+    pub fn on(self, trigger: Trigger) -> Self {
+        Self { trigger, ..self }
     }
 
     /// Returns the same policy with `mode: check` in place of `mode: off`, so that all disks are
@@ -78,12 +78,12 @@ impl Policy {
 
     /// Whether this run maps krbd disks.
     pub fn maps(&self) -> bool {
-        self.settings.map && self.occasion.starts()
+        self.settings.map && self.trigger.starts()
     }
 
     /// How long rebuilding object maps may take; `None` is without limit.
     pub fn rebuild_budget(&self) -> Option<Duration> {
-        self.occasion.rebuild_budget(self.settings.rebuild_deadline)
+        self.trigger.rebuild_budget(self.settings.rebuild_deadline)
     }
 
     pub fn disk(&self, storage: &str) -> &DiskSettings {
@@ -95,7 +95,7 @@ impl Policy {
     /// # Errors
     /// The reason why the settings or the trigger forbid changes.
     pub fn allow(&self, storage: &str) -> Result<(), String> {
-        if let Some(why) = self.occasion.forbids() {
+        if let Some(why) = self.trigger.forbids() {
             return Err(why.to_owned());
         }
         if let Some(place) = &self.disk(storage).forbidden_by {

@@ -27,7 +27,7 @@ pub mod mon_probe;
 pub mod mon_reachability;
 pub mod monitors;
 pub(crate) mod objects;
-pub mod obstacle;
+pub mod open_failure_cause;
 pub mod osds;
 mod parents;
 pub mod path_mtu;

@@ -81,12 +81,12 @@ fn disks_to_read(guest: &Guest, only: Option<&Spec>, options: &SurveyOptions) ->
     };
     let disks = guest.disks.iter().filter(wanted).map(|disk| DiskFacts {
         shared_with: Vec::new(),
-        taken_off: None,
+        disabled_features: None,
         disk: disk.clone(),
         reading: None,
         namesakes: Vec::new(),
         elsewhere: Vec::new(),
-        obstacle: Lookup::Unknown,
+        open_failure_cause: Lookup::Unknown,
         lost_data_pool: Lookup::Unknown,
         linked_device: None,
         file_at_link: Lookup::Unknown,
@@ -153,12 +153,12 @@ fn ask_ceph(
     });
     let mut names = ListedPools::new();
     for (reading, (specs, pools)) in readings.into_iter().zip(&queries) {
-        let ((reading, listed), way) =
+        let ((reading, listed), reachability) =
             reading.unwrap_or_else(|failure| ((Reading::Unknown(failure), Vec::new()), None));
         let (facts, images) = by_image(reading, specs);
         let own = storages.iter_mut().filter(|(_, storage)| storage.cluster == clusters.len());
         for (id, storage) in own {
-            storage.way.clone_from(&way);
+            storage.reachability.clone_from(&reachability);
             for disk in disks.iter_mut().filter(|disk| disk.disk.storage == *id) {
                 disk.reading = disk.spec().and_then(|spec| images.get(&spec).cloned());
             }
@@ -218,7 +218,7 @@ fn storage(
         second_key: None,
         qemu_ports: None,
         device_fsid: Lookup::Absent,
-        way: None,
+        reachability: None,
         keyring_written: None,
     }
 }

@@ -122,7 +122,7 @@ pub fn resurvey_node(root: &Root, previous: &Survey, start: WhichStart) -> Resul
     }
     let index = Index::read(root, &config)?;
     let node = NodeFacts {
-        whereabouts: previous.node.whereabouts.clone(),
+        watcher_locations: previous.node.watcher_locations.clone(),
         rbd_release: previous.node.rbd_release.clone(),
         qemu: previous.node.qemu.clone(),
         stopped_qemu: previous.node.stopped_qemu,

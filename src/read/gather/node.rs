@@ -23,10 +23,10 @@ pub fn node_facts(
     name: &str,
     (quorate, kernel): (Reading<bool>, KernelFacts),
 ) -> NodeFacts {
-    let earlier = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.earlier);
+    let chained = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.chained);
     let here = guest.node == name;
     let snippets = if here {
-        snippet::check_snippets(root, config, guest, earlier.as_deref())
+        snippet::check_snippets(root, config, guest, chained.as_deref())
     } else {
         Vec::new()
     };
@@ -46,7 +46,7 @@ pub fn node_facts(
         running: running(root, guest.kind, guest.vmid),
         kernel,
         mapping_users: BTreeMap::new(),
-        whereabouts: BTreeMap::new(),
+        watcher_locations: BTreeMap::new(),
         rbd_release: None,
         qemu: None,
         stopped_qemu: None,

@@ -14,7 +14,7 @@ use std::time::Duration;
 pub fn add_rights(root: &Root, surveys: &mut [Survey], limit: Duration) {
     add_caps(root, surveys, limit);
     write_permission::add_write_rights(surveys, limit);
-    open_failure_causes::add_obstacles(surveys, limit);
+    open_failure_causes::add_open_failure_causes(surveys, limit);
 }
 
 /// Reads the caps of the storages' Ceph users. They matter when a lock is stale, since breaking it

@@ -19,7 +19,8 @@ pub fn add_watcher_facts(root: &Root, image_users: &ImageUsers, surveys: &mut [S
     let programs = LazyCell::new(|| programs::of_ceph(root));
     for survey in surveys.iter_mut() {
         add_sharing_guests(image_users, survey);
-        survey.node.whereabouts = watcher_locations(&addresses, &programs, image_users, survey);
+        survey.node.watcher_locations =
+            watcher_locations(&addresses, &programs, image_users, survey);
     }
     // A watch is lost if no watcher was located on this node.
     lost_watch::add_lost_watches(root, surveys);

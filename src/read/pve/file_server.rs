@@ -26,8 +26,8 @@ pub struct FileServers(RefCell<BTreeMap<FileServer, Option<Failure>>>);
 impl FileServers {
     /// Returns the guest's files on servers that are offline. Each server is asked once.
     pub fn offline_files(&self, storages: &StorageConfig, guest: &Guest) -> Vec<OfflineFile> {
-        let earlier = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.earlier);
-        let scripts = guest.hookscript.iter().chain(&earlier);
+        let chained = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.chained);
+        let scripts = guest.hookscript.iter().chain(&chained);
         let scripts = scripts.map(|volid| ("hookscript".to_owned(), volid));
         let parts = guest.cicustom.iter().map(|(part, volid)| (format!("cicustom {part}"), volid));
         let drives = guest.isos.iter().chain(&guest.files).map(|(key, volid)| (key.clone(), volid));

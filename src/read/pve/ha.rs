@@ -30,7 +30,7 @@ pub fn resources(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
 pub fn managed(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
     let managed = resources(root)?;
     let disarm = disarm(root);
-    let is_ignored = way(true, &disarm) == StartMethod::Direct;
+    let is_ignored = start_method(true, &disarm) == StartMethod::Direct;
     Ok(if is_ignored { BTreeMap::new() } else { managed })
 }
 
@@ -84,7 +84,7 @@ pub enum StartMethod {
 }
 
 /// Returns how to start a guest. An unreadable HA status counts as armed.
-pub fn way(managed: bool, disarm: &Reading<Option<Disarm>>) -> StartMethod {
+pub fn start_method(managed: bool, disarm: &Reading<Option<Disarm>>) -> StartMethod {
     match disarm.known().and_then(Option::as_ref) {
         _ if !managed => StartMethod::Direct,
         Some(disarm) if disarm.mode == "ignore" => StartMethod::Direct,
@@ -125,12 +125,12 @@ mod tests {
             let status = r#"{"master_node":"pve1","disarm":{"mode":"MODE","state":"disarmed","time":1},"node_status":{}}"#;
             told(&status.replace("MODE", mode))
         };
-        assert_eq!(way(true, &told("")), StartMethod::Manager);
-        assert_eq!(way(true, &told("{}")), StartMethod::Manager);
-        assert_eq!(way(true, &told("{")), StartMethod::Manager, "not known");
-        assert_eq!(way(true, &disarmed("ignore")), StartMethod::Direct);
-        assert_eq!(way(false, &disarmed("freeze")), StartMethod::Direct);
-        let StartMethod::Nobody(why) = way(true, &disarmed("freeze")) else {
+        assert_eq!(start_method(true, &told("")), StartMethod::Manager);
+        assert_eq!(start_method(true, &told("{}")), StartMethod::Manager);
+        assert_eq!(start_method(true, &told("{")), StartMethod::Manager, "not known");
+        assert_eq!(start_method(true, &disarmed("ignore")), StartMethod::Direct);
+        assert_eq!(start_method(false, &disarmed("freeze")), StartMethod::Direct);
+        let StartMethod::Nobody(why) = start_method(true, &disarmed("freeze")) else {
             panic!("a frozen guest is not started")
         };
         assert!(why.contains("freeze, disarmed") && why.contains("arm-ha"), "{why}");

@@ -6,7 +6,7 @@ pub mod config;
 pub mod connection;
 mod drive;
 mod drive_schema;
-pub mod failed_start;
+pub mod failed_start_task;
 pub mod file_server;
 pub mod firmware;
 pub mod guest;

@@ -39,17 +39,17 @@ const LONGEST_SNIPPET: u64 = 1 << 16;
 ///
 /// # Errors
 /// Returns a message if `earlier` is not a snippet or the file name would be too long.
-pub fn snippet_for(storage: &str, earlier: Option<&str>) -> Result<String, String> {
-    let Some(earlier) = earlier.and_then(innermost) else {
+pub fn snippet_for(storage: &str, chained: Option<&str>) -> Result<String, String> {
+    let Some(chained) = chained.and_then(innermost) else {
         return Ok(format!("{storage}:snippets/{NAME}"));
     };
-    let Some((chained_storage, name)) = snippet::parse(&earlier) else {
-        return Err(format!("{earlier} is not the volume ID of a snippet"));
+    let Some((chained_storage, name)) = snippet::parse(&chained) else {
+        return Err(format!("{chained} is not the volume ID of a snippet"));
     };
     let file = format!("{NAME}{MARK}{chained_storage}{MARK}{name}");
     if file.len() > LONGEST_NAME {
         return Err(format!(
-            "the name of {earlier} is too long to be kept in our snippet's: give it a shorter one"
+            "the name of {chained} is too long to be kept in our snippet's: give it a shorter one"
         ));
     }
     Ok(format!("{storage}:snippets/{file}"))
@@ -142,10 +142,10 @@ mod tests {
 
     #[test]
     fn the_snippets_name_says_what_it_calls_too() {
-        for earlier in [None, Some("local:snippets/old.sh"), Some("nas-1.x:snippets/a b+c.sh")] {
-            let volid = snippet_for("local", earlier).unwrap();
+        for chained in [None, Some("local:snippets/old.sh"), Some("nas-1.x:snippets/a b+c.sh")] {
+            let volid = snippet_for("local", chained).unwrap();
             let expected =
-                OwnSnippetName { storage: "local".to_owned(), earlier: earlier.map(str::to_owned) };
+                OwnSnippetName { storage: "local".to_owned(), chained: chained.map(str::to_owned) };
             assert_eq!(ours(&volid), Some(expected), "{volid}");
         }
         let volid = snippet_for("nas", Some("local:snippets/old.sh")).unwrap();
@@ -154,13 +154,13 @@ mod tests {
             assert_eq!(ours(&format!("local:snippets/rbd-preflight{more}")), None, "{more}");
         }
         assert_eq!(ours("local:snippets/old.sh"), None);
-        for (nested, earlier) in [
+        for (nested, chained) in [
             ("rbd-preflight+nas+rbd-preflight+local+old.sh", Some("local:snippets/old.sh")),
             ("rbd-preflight+nas+rbd-preflight+nas+rbd-preflight", None),
         ] {
             let nested = format!("local:snippets/{nested}");
-            assert_eq!(ours(&nested).unwrap().earlier.as_deref(), earlier, "{nested}");
-            assert_eq!(snippet_for("local", Some(&nested)), snippet_for("local", earlier));
+            assert_eq!(ours(&nested).unwrap().chained.as_deref(), chained, "{nested}");
+            assert_eq!(snippet_for("local", Some(&nested)), snippet_for("local", chained));
         }
         assert!(snippet_for("local", Some("local:iso/a")).is_err());
         let long = |length: usize| format!("local:snippets/{}", "x".repeat(length));

@@ -33,7 +33,7 @@ pub fn check_snippets(
     root: &Root,
     storages: &StorageConfig,
     guest: &Guest,
-    earlier: Option<&str>,
+    chained: Option<&str>,
 ) -> Vec<SnippetFacts> {
     type Look = fn(&Root, &StorageConfig, &str) -> Result<(), Reading<String>>;
     let refused = |option: &str, volid: &str, look: Look| {
@@ -47,7 +47,7 @@ pub fn check_snippets(
         })
     };
     let own = guest.hookscript.iter().filter_map(|id| refused("hookscript", id, hookscript));
-    let earlier = earlier.and_then(|volid| refused(EARLIER, volid, hookscript));
+    let chained = chained.and_then(|volid| refused(EARLIER, volid, hookscript));
     let parts = guest.cicustom.iter();
     let parts = parts.filter_map(|(part, id)| refused(&format!("cicustom {part}"), id, cicustom));
     let isos = guest.isos.iter().filter_map(|(key, volid)| refused(key, volid, iso));
@@ -57,7 +57,7 @@ pub fn check_snippets(
     let files = files.filter_map(|(key, volid)| refused(key, volid, disk));
     let files = files.filter(|file| file.refused.known().is_some());
     let firmware = guest.firmware.iter().filter_map(|path| missing_firmware(root, path));
-    own.chain(earlier).chain(parts).chain(isos).chain(files).chain(firmware).collect()
+    own.chain(chained).chain(parts).chain(isos).chain(files).chain(firmware).collect()
 }
 
 /// Returns the kind of a volume's storage if that is known not to be mounted.

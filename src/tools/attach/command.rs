@@ -38,7 +38,7 @@ use crate::tools::attach::journaled::JournaledGuests;
 use crate::tools::attach::local_copies::{missing_copies, write_copies};
 use crate::tools::attach::map_options::DueRestorations;
 use crate::tools::attach::plan::{
-    self, AttachDecision, AttachFacts, AttachScope, Hookscript, with_earlier, with_pause,
+    self, AttachDecision, AttachFacts, AttachScope, Hookscript, with_chained, with_pause,
 };
 use crate::tools::attach::record::{AttachRecord, RecordedGuest};
 use crate::tools::attach::report::{AttachOutcome, AttachReport, AttachRow, OWN_COMMAND};
@@ -337,8 +337,8 @@ impl<'a> AttachContext<'a> {
         let is_ours =
             named.is_some() || path.as_ref().is_ok_and(|path| is_ours(&self.root.path(path)));
         let trouble = path.and_then(|path| snippet::check(self.root, &path, &volid)).err();
-        let earlier = named.and_then(|ours| ours.earlier);
-        Some(Hookscript { volid, ours: is_ours, earlier, trouble })
+        let chained = named.and_then(|ours| ours.chained);
+        Some(Hookscript { volid, ours: is_ours, chained, trouble })
     }
 }
 
@@ -667,9 +667,9 @@ fn apply_steps(
     let run = new_run_id();
     let result = steps.iter().try_for_each(|step| set_hookscript(root, facts, step, &run));
     match result.and_then(|()| verify(root, facts, steps)) {
-        Ok(earlier) => {
+        Ok(chained) => {
             row.outcome = AttachOutcome::Done;
-            row.text = describe(done, steps, earlier.as_deref());
+            row.text = describe(done, steps, chained.as_deref());
         }
         Err(error) => (row.outcome, row.text) = failure(&error),
     }
@@ -696,26 +696,26 @@ fn verify(root: &Root, facts: &AttachFacts, steps: &[AttachStep]) -> Result<Opti
                 guest"
         );
     }
-    Ok(guest.hookscript.and_then(|volid| ours(&volid)?.earlier))
+    Ok(guest.hookscript.and_then(|volid| ours(&volid)?.chained))
 }
 
-fn describe(done: &str, steps: &[AttachStep], earlier: Option<&str>) -> String {
+fn describe(done: &str, steps: &[AttachStep], chained: Option<&str>) -> String {
     match steps {
         [AttachStep::Pause(_), rest @ ..] => {
             let attached = match rest {
-                [] => with_earlier("already attached", earlier),
-                _ => describe(done, rest, earlier),
+                [] => with_chained("already attached", chained),
+                _ => describe(done, rest, chained),
             };
             format!("{attached}; it pauses on an I/O error of a disk")
         }
         [AttachStep::Forget] => format!(
             "the record of an earlier hookscript for its VMID was deleted; {}",
-            with_earlier("nothing else was changed", earlier)
+            with_chained("nothing else was changed", chained)
         ),
         [AttachStep::Set(volid), ..] if ours(volid).is_none() => {
             format!("{done}; its hookscript is {volid} again")
         }
-        _ => with_earlier(done, earlier),
+        _ => with_chained(done, chained),
     }
 }
 

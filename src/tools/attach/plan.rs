@@ -60,7 +60,7 @@ pub struct Hookscript {
     /// Whether it is this tool's snippet, on any storage.
     pub ours: bool,
     /// The chained hookscript, if this is our snippet.
-    pub earlier: Option<String>,
+    pub chained: Option<String>,
     /// Why it could not be run.
     pub trouble: Option<String>,
 }
@@ -98,7 +98,7 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
     if extent.all && facts.off {
         return AttachDecision::Skip("the settings say `mode: off`".to_owned());
     }
-    let earlier = match &facts.hookscript {
+    let chained = match &facts.hookscript {
         Some(script) if script.ours => kept(facts, script, extent),
         Some(Hookscript { volid, trouble: Some(why), .. }) => {
             let delete = AttachStep::Delete.line(facts.kind, facts.vmid);
@@ -109,11 +109,11 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
         }
         script => Ok((script.as_ref().map(|script| script.volid.clone()), forget(facts))),
     };
-    let (earlier, cleanup) = match earlier {
+    let (chained, cleanup) = match chained {
         Ok(kept) => kept,
         Err(decision) => return decision,
     };
-    let volid = match crate::read::pve::own_snippet::snippet_for(storage, earlier.as_deref()) {
+    let volid = match crate::read::pve::own_snippet::snippet_for(storage, chained.as_deref()) {
         Ok(volid) => volid,
         Err(why) => return AttachDecision::Refuse(why),
     };
@@ -123,7 +123,7 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
     }
     match cleanup {
         Some(step) => AttachDecision::Change(vec![step]),
-        None => AttachDecision::Nothing(with_earlier("already attached", earlier.as_deref())),
+        None => AttachDecision::Nothing(with_chained("already attached", chained.as_deref())),
     }
 }
 
@@ -157,8 +157,8 @@ fn kept(
     script: &Hookscript,
     extent: &AttachScope,
 ) -> Result<(Option<String>, Option<AttachStep>), AttachDecision> {
-    if script.earlier.is_some() {
-        return Ok((script.earlier.clone(), forget(facts)));
+    if script.chained.is_some() {
+        return Ok((script.chained.clone(), forget(facts)));
     }
     match &facts.noted {
         Ok(Some(LegacyChainedScript { owner: ScriptOwner::Unknown, script, .. })) if extent.all => {
@@ -201,7 +201,7 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
     if facts.node != extent.node {
         return elsewhere(facts, "detach");
     }
-    let (earlier, cleanup) = match &facts.hookscript {
+    let (chained, cleanup) = match &facts.hookscript {
         Some(script) if script.ours => match kept(facts, script, extent) {
             Ok(kept) => kept,
             Err(decision) => return decision,
@@ -217,7 +217,7 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
     };
     change(
         facts,
-        std::iter::once(earlier.map_or(AttachStep::Delete, AttachStep::Set))
+        std::iter::once(chained.map_or(AttachStep::Delete, AttachStep::Set))
             .chain(cleanup)
             .collect(),
     )
@@ -259,9 +259,9 @@ fn change(facts: &AttachFacts, steps: Vec<AttachStep>) -> AttachDecision {
 }
 
 /// Appends the chained hookscript, if any, to a result message.
-pub fn with_earlier(done: &str, earlier: Option<&str>) -> String {
-    match earlier {
-        Some(earlier) => format!("{done}; it also calls {earlier}"),
+pub fn with_chained(done: &str, chained: Option<&str>) -> String {
+    match chained {
+        Some(chained) => format!("{done}; it also calls {chained}"),
         None => done.to_owned(),
     }
 }
@@ -282,8 +282,8 @@ mod tests {
     fn facts(hookscript: Option<&str>) -> AttachFacts {
         let script = |volid: &str| {
             let ours = crate::facts::pve::own_snippet::ours(volid);
-            let (is_ours, earlier) = (ours.is_some(), ours.and_then(|ours| ours.earlier));
-            Hookscript { volid: volid.to_owned(), ours: is_ours, earlier, trouble: None }
+            let (is_ours, chained) = (ours.is_some(), ours.and_then(|ours| ours.chained));
+            Hookscript { volid: volid.to_owned(), ours: is_ours, chained, trouble: None }
         };
         AttachFacts {
             pausing: WerrorSetting::default(),

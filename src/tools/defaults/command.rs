@@ -62,7 +62,7 @@ struct ThisNode<'a> {
     kernel: KernelFacts,
     limit: Duration,
     /// Each distinct connection, with the storages that use it and their pools.
-    ways: Vec<ClusterAccess>,
+    accesses: Vec<ClusterAccess>,
 }
 
 #[derive(Clone)]
@@ -82,41 +82,41 @@ impl<'a> ThisNode<'a> {
         let found =
             here.iter().map(|storage| connection(root, storage)).collect::<Result<Vec<_>, _>>()?;
         let shared = share(&found);
-        let mut ways: Vec<ClusterAccess> =
+        let mut accesses: Vec<ClusterAccess> =
             shared.connections.into_iter().map(ClusterAccess::bare).collect();
-        for (storage, way) in here.iter().zip(shared.of) {
-            ways[way].storages.push(storage.id.clone());
-            if !ways[way].pools.contains(&storage.pool) {
-                ways[way].pools.push(storage.pool.clone());
+        for (storage, access) in here.iter().zip(shared.of) {
+            accesses[access].storages.push(storage.id.clone());
+            if !accesses[access].pools.contains(&storage.pool) {
+                accesses[access].pools.push(storage.pool.clone());
             }
         }
-        if ways.iter().all(|way| way.connection.mon_host.is_some()) {
-            ways.extend(admin(root).map(ClusterAccess::bare));
+        if accesses.iter().all(|access| access.connection.mon_host.is_some()) {
+            accesses.extend(admin(root).map(ClusterAccess::bare));
         }
-        Ok(Self { root, kernel: krbd::gather(root), limit, ways })
+        Ok(Self { root, kernel: krbd::gather(root), limit, accesses })
     }
 
     /// Queries all clusters in parallel.
     fn look(&self) -> Result<Vec<UserDefaults>, Failure> {
-        for_each(&self.ways, usize::MAX, |way| self.ask(way)).into_iter().collect()
+        for_each(&self.accesses, usize::MAX, |access| self.ask(access)).into_iter().collect()
     }
 
-    fn ask(&self, way: &ClusterAccess) -> UserDefaults {
-        let connection = way.connection.clone();
-        let seen = read_defaults(&connection, &way.pools, self.limit);
+    fn ask(&self, access: &ClusterAccess) -> UserDefaults {
+        let connection = access.connection.clone();
+        let seen = read_defaults(&connection, &access.pools, self.limit);
         // Ceph's default, for a connection that names no config file.
         let conf = connection.conf.clone().unwrap_or_else(|| "/etc/ceph/ceph.conf".to_owned());
         let text = read_config(&conf).unwrap_or_default();
         let lines = settings(&String::from_utf8_lossy(&text), DEFAULT_FEATURES_OPTION);
         let source = source(&lines, &connection.user, &seen);
-        UserDefaults { storages: way.storages.clone(), connection, conf, seen, source }
+        UserDefaults { storages: access.storages.clone(), connection, conf, seen, source }
     }
 
     /// Returns the Ceph users that connect to the Ceph cluster managed by Proxmox VE.
     fn own_users(&self) -> Vec<String> {
-        let own = self.ways.iter().filter(|way| way.connection.mon_host.is_none());
+        let own = self.accesses.iter().filter(|access| access.connection.mon_host.is_none());
         let mut users: Vec<String> =
-            own.map(|way| way.connection.user.clone()).chain(["admin".to_owned()]).collect();
+            own.map(|access| access.connection.user.clone()).chain(["admin".to_owned()]).collect();
         users.sort_unstable();
         users.dedup();
         users

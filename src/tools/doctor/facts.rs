@@ -73,7 +73,7 @@ pub struct DoctorFacts {
     /// The state of our snippet under each name that this node's guests reference. Never empty.
     pub snippets: Vec<SnippetState>,
     /// Each guest with a chained hookscript, that script, and whether it can be run.
-    pub earlier: Vec<(u32, String, CheckResult)>,
+    pub chained: Vec<(u32, String, CheckResult)>,
     /// The chained hookscripts in the first release's legacy records, by VMID.
     pub noted: Result<Vec<NotedFacts>, String>,
     /// Why the snippet does not find the program on this node, and what helps.
@@ -112,7 +112,7 @@ pub struct StorageCheck {
     /// A copy of the user's key that QEMU reads in place of the storage's keyring.
     pub second_key: Option<SecondKey>,
     /// The network path to the monitors. Only checked if they could not be queried.
-    pub way: Option<MonReachability>,
+    pub reachability: Option<MonReachability>,
     /// The OSD hosts that do not receive packets of the given size.
     pub lost: Vec<(IpAddr, u32)>,
     /// Why Proxmox VE cannot list the storage's images.

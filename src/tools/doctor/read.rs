@@ -114,7 +114,7 @@ pub fn gather(
             .chain(ha_rules::unseen(root))
             .collect(),
         storages,
-        earlier: earlier(root, &config, &guests),
+        chained: chained(root, &config, &guests),
         noted: all_noted(root).map_err(|error| error_text(&error)),
         not_found,
         in_snapshots: in_snapshots(root, &node, &guests),
@@ -190,7 +190,7 @@ fn unasked(section: &RbdStorage, failure: Failure) -> StorageCheck {
         keyring: None,
         qemu_keyring: None,
         second_key: None,
-        way: None,
+        reachability: None,
         lost: Vec::new(),
         unlisted: None,
     }
@@ -212,7 +212,8 @@ fn ask_storage(
         image: NO_IMAGE.to_owned(),
     };
     let read = || read_cluster(&connection, &[spec], limit);
-    let (cluster, way) = mon_reachability::beside(&connection, limit, read, Reading::failure);
+    let (cluster, reachability) =
+        mon_reachability::beside(&connection, limit, read, Reading::failure);
     let cluster = match cluster {
         Reading::Known((facts, images)) => {
             Reading::Known((facts, images.into_iter().next().unwrap_or(ImageReading::ImageMissing)))
@@ -234,7 +235,7 @@ fn ask_storage(
         keyring,
         qemu_keyring,
         second_key,
-        way,
+        reachability,
         lost,
         unlisted,
     }
@@ -399,7 +400,7 @@ fn snippet(root: &Root, config: &Result<StorageConfig, Failure>, volid: String) 
 }
 
 /// Returns the chained hookscripts and whether each can be run.
-fn earlier(
+fn chained(
     root: &Root,
     config: &Result<StorageConfig, Failure>,
     guests: &LoadedGuests,
@@ -409,9 +410,9 @@ fn earlier(
         snippet::path(config, volid).and_then(|path| snippet::check(root, &path, volid))
     };
     let named = hookscripts(guests).filter_map(|(vmid, volid)| {
-        Some((vmid, crate::facts::pve::own_snippet::ours(volid)?.earlier?))
+        Some((vmid, crate::facts::pve::own_snippet::ours(volid)?.chained?))
     });
-    named.map(|(vmid, earlier)| (vmid, earlier.clone(), runs(&earlier))).collect()
+    named.map(|(vmid, chained)| (vmid, chained.clone(), runs(&chained))).collect()
 }
 
 fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {
@@ -427,7 +428,7 @@ fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {
 /// hookscript.
 fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec<String>)> {
     let plain = |volid: &str| {
-        crate::facts::pve::own_snippet::ours(volid).is_some_and(|ours| ours.earlier.is_none())
+        crate::facts::pve::own_snippet::ours(volid).is_some_and(|ours| ours.chained.is_none())
     };
     let attached: BTreeSet<u32> =
         hookscripts(guests).filter(|(_, volid)| plain(volid)).map(|(vmid, _)| vmid).collect();
@@ -439,7 +440,7 @@ fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec
         let named = snapshots.filter_map(|line| line.strip_prefix("hookscript:")).map(str::trim);
         let others: BTreeSet<String> = named
             .filter_map(|volid| match crate::facts::pve::own_snippet::ours(volid) {
-                Some(ours) => ours.earlier,
+                Some(ours) => ours.chained,
                 None => Some(volid.to_owned()),
             })
             .collect();

@@ -27,18 +27,19 @@ pub enum ReservationResult {
 pub fn reserve_reboot(
     root: &Root,
     node: &str,
-    promise: &RebootReservation,
+    reservation: &RebootReservation,
     seen: &RebootReservations,
     spent: &[String],
 ) -> Result<ReservationResult, Failure> {
     let _lock = lock(root)?;
     let now = reboot_reservation::read_reservations(root)?;
-    if now.iter().any(|(other, promise)| other != node && seen.get(other) != Some(promise)) {
+    if now.iter().any(|(other, reservation)| other != node && seen.get(other) != Some(reservation))
+    {
         return Ok(ReservationResult::Overtaken);
     }
     let file = root.path(REBOOT_RESERVATIONS).join(node);
     let failure = |error| Failure::path("write", &file, &error);
-    let text = serde_json::to_vec(promise).map_err(|error| failure(error.into()))?;
+    let text = serde_json::to_vec(reservation).map_err(|error| failure(error.into()))?;
     write_own_file(root, &permit(node), &text).map_err(failure)?;
     for other in spent.iter().filter(|other| *other != node) {
         // If the removal fails, the reservation still counts as spent.
@@ -83,7 +84,7 @@ mod tests {
     use crate::tools::leave::reboot_reservation::reservation;
 
     #[test]
-    fn a_node_that_asks_at_the_same_time_sees_the_first_ones_promise() {
+    fn a_node_that_asks_at_the_same_time_sees_the_first_ones_reservation() {
         let (_tree, root) = quorate_node();
         let seen = reboot_reservation::read_reservations(&root).unwrap();
         assert_eq!(
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_promised_anything_that_the_others_cannot_see() {
+    fn no_reservation_counts_that_the_others_cannot_see() {
         let (_tree, root) = quorate_node();
         put(&root, "/etc/pve/.members", r#"{"nodename":"pve1","cluster":{"quorate":0}}"#);
         assert!(

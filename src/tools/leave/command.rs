@@ -75,7 +75,7 @@ pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
         }
         if is_last {
             let is_late = options.wait && decision.exit() != Exit::Ready;
-            if options.wait && !is_late && !decision.promised {
+            if options.wait && !is_late && !decision.is_reserved {
                 errln!(
                     "rbd-preflight: {} has an older release, so the other nodes do not count it \
                         as down: {}",
@@ -110,14 +110,14 @@ fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<Leav
         Err(error) => {
             let (node, reasons) = (node.to_owned(), vec![unknown(error_text(&error))]);
             let (away, unchecked) = Default::default();
-            return Some(LeaveDecision { node, reasons, away, promised: false, unchecked });
+            return Some(LeaveDecision { node, reasons, away, is_reserved: false, unchecked });
         }
     };
     let mut decision = decide(&survey);
     let can_reserve = !survey.answer_of(node).is_some_and(NodeReport::is_of_an_older_release);
     if reserve && decision.exit() == Exit::Ready && can_reserve {
-        match promise(root, &survey, &reservations) {
-            Ok(ReservationResult::Yes) => decision.promised = true,
+        match make_reservation(root, &survey, &reservations) {
+            Ok(ReservationResult::Yes) => decision.is_reserved = true,
             Ok(ReservationResult::Overtaken) => return None,
             Err(failure) => {
                 let why = format!("the other nodes cannot be told: {failure}");
@@ -129,7 +129,7 @@ fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<Leav
 }
 
 /// Writes the reservation that tells the other nodes that the surveyed node is going down.
-fn promise(
+fn make_reservation(
     root: &Root,
     survey: &LeaveSurvey,
     reservations: &RebootReservations,
@@ -139,11 +139,11 @@ fn promise(
         let why = "it did not say; is its rbd-preflight older than this one?";
         Failure::new(format!("ask {} when it has booted", survey.node), why)
     })?;
-    let promise =
+    let reservation =
         RebootReservation { boot: boot.id.clone(), uptime: boot.uptime, at: now().as_secs() };
     let is_away = |node: &str| survey.away.iter().any(|away| away.node == node);
     let expired: Vec<String> = reservations.keys().filter(|node| !is_away(node)).cloned().collect();
-    reserve_reboot(root, &survey.node, &promise, reservations, &expired)
+    reserve_reboot(root, &survey.node, &reservation, reservations, &expired)
 }
 
 /// Cancels this node's reservation.
@@ -156,8 +156,8 @@ fn cancel(root: &Root) -> Result<Exit> {
         );
         return Err(ExitCodeError::error(Exit::Refused, why));
     }
-    let was_promised = release_reservation(root, &node)?;
-    let state = match was_promised {
+    let was_reserved = release_reservation(root, &node)?;
+    let state = match was_reserved {
         true => "stays up: it no longer counts as down",
         false => "had no turn to go down",
     };
@@ -173,11 +173,11 @@ fn survey_node(
 ) -> Result<(LeaveSurvey, RebootReservations)> {
     // Read these first, so that a reservation made during the survey is noticed before we write
     // ours.
-    let promises = reboot_reservation::read_reservations(root)?;
+    let reservations = reboot_reservation::read_reservations(root)?;
     let nodes = command::asked(root, &[])?;
     let (rows, columns) = command::rehearse_starts(root, &nodes, limit, PARALLEL)?;
     let members = Members::read(root)?.unwrap_or_default().nodes;
-    let away = away(node, &members, &promises, &columns);
+    let away = away(node, &members, &reservations, &columns);
     let files: BTreeMap<u32, GuestFile> =
         all_guests(root)?.into_iter().map(|file| (file.vmid, file)).collect();
     let memory = files
@@ -218,7 +218,7 @@ fn survey_node(
         disks,
         memory,
     };
-    Ok((survey, promises))
+    Ok((survey, reservations))
 }
 
 /// Returns the corosync votes that remain without the node.

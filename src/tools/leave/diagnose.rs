@@ -48,7 +48,7 @@ pub enum Gone {
     /// Corosync does not see it.
     Offline,
     /// It holds a reboot reservation, with the Unix time at which that was granted, if known.
-    Promised(Option<u64>),
+    Reserved(Option<u64>),
     /// It is shutting down, or has a shutdown scheduled.
     Ending,
     /// It does not answer, and why: it may be shutting down.
@@ -106,7 +106,7 @@ impl QuorumVotes {
 pub fn away(
     node: &str,
     members: &BTreeMap<String, Member>,
-    promises: &RebootReservations,
+    reservations: &RebootReservations,
     columns: &[Column],
 ) -> Vec<Away> {
     let gone = |other: &String, member: &Member| {
@@ -116,10 +116,10 @@ pub fn away(
         let answer =
             columns.iter().find(|column| column.node == *other).map(|column| &column.answer);
         let boot = answer.and_then(|answer| answer.as_ref().ok()?.boot.as_ref());
-        match (promises.get(other), answer) {
-            (Some(None), _) => Some(Gone::Promised(None)),
-            (Some(Some(promise)), _) if promise.holds(boot) => {
-                Some(Gone::Promised(Some(promise.at)))
+        match (reservations.get(other), answer) {
+            (Some(None), _) => Some(Gone::Reserved(None)),
+            (Some(Some(reservation)), _) if reservation.holds(boot) => {
+                Some(Gone::Reserved(Some(reservation.at)))
             }
             // `Offline` here means that the node has only just come back.
             (_, Some(Err((NodeSilence::NoAnswer | NodeSilence::Offline, why)))) => {
@@ -181,7 +181,7 @@ pub struct LeaveDecision {
     pub reasons: Vec<LeaveReason>,
     pub away: Vec<Away>,
     /// Whether a reboot reservation is recorded, so that other nodes count this one as down.
-    pub promised: bool,
+    pub is_reserved: bool,
     /// The node's running guests whose start elsewhere was not checked (`mode: off`).
     pub unchecked: Vec<GuestTitle>,
 }
@@ -229,7 +229,7 @@ pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
     let unchecked = survey.rows.iter().filter(is_unchecked);
     let unchecked = unchecked.map(|row| (row.guest.clone(), row.name.clone())).collect();
     let (node, away) = (survey.node.clone(), survey.away.clone());
-    LeaveDecision { node, reasons, away, promised: false, unchecked }
+    LeaveDecision { node, reasons, away, is_reserved: false, unchecked }
 }
 
 fn of_quorum(quorum: &Reading<QuorumVotes>) -> Option<Why> {
@@ -561,7 +561,7 @@ mod tests {
     #[test]
     fn a_node_that_is_about_to_go_down_takes_no_guests_and_brings_its_own() {
         let mut look = look(vec![row(100, Some(true), [Ready; 3])]);
-        look.away = vec![gone("pve3", Gone::Promised(None))];
+        look.away = vec![gone("pve3", Gone::Reserved(None))];
         assert_eq!(reasons(&look), []);
         look.away.push(gone("pve2", Gone::Offline));
         let nowhere = ["pve3", "pve2"].map(|node| (node.to_owned(), "counts as down".to_owned()));
@@ -613,11 +613,11 @@ mod tests {
         };
         let unknown = || Reading::Unknown(Failure::new("ask corosync", "no answer"));
         let [yes, no] = [true, false].map(Reading::Known);
-        let promised = vec![gone("pve2", Gone::Promised(None))];
+        let reserved = vec![gone("pve2", Gone::Reserved(None))];
         for (online, away, device, has_device, answer) in [
             ([1, 1, 1, 1], vec![], 0, no.clone(), Some(true)),
             ([1, 1, 1, 0], vec![], 0, no.clone(), Some(false)),
-            ([1, 1, 1, 1], promised, 0, no.clone(), Some(false)),
+            ([1, 1, 1, 1], reserved, 0, no.clone(), Some(false)),
             ([1, 1, 1, 0], vec![], 1, yes, Some(true)),
             ([1, 1, 1, 0], vec![], 1, no, Some(false)),
             ([1, 1, 1, 0], vec![], 1, unknown(), None),
@@ -639,30 +639,32 @@ mod tests {
 
     #[test]
     fn a_node_counts_as_down_that_is_or_that_is_about_to_be() {
-        let promise = RebootReservation { boot: "a".to_owned(), uptime: 100, at: 7 };
-        let promised = Some(Some(promise.clone()));
+        let reservation = RebootReservation { boot: "a".to_owned(), uptime: 100, at: 7 };
+        let reserved = Some(Some(reservation.clone()));
         let boot = |id: &str, ending| Some(Boot { id: id.to_owned(), uptime: 200, ending });
         let silent = || Err((NodeSilence::NoAnswer, "no route".to_owned()));
-        for (online, promise, answer, why) in [
+        for (online, reservation, answer, why) in [
             (1, None, Ok(boot("a", Some(false))), None),
             (0, None, silent(), Some(Gone::Offline)),
             (1, None, Ok(boot("a", Some(true))), Some(Gone::Ending)),
             (1, None, silent(), Some(Gone::Silent("no route".to_owned()))),
             (1, None, Err((NodeSilence::OlderTool, String::new())), None),
-            (1, promised.clone(), Ok(boot("a", Some(false))), Some(Gone::Promised(Some(7)))),
-            (1, promised.clone(), Ok(boot("b", Some(false))), None),
-            (1, promised.clone(), silent(), Some(Gone::Promised(Some(7)))),
-            (1, promised, Ok(None), Some(Gone::Promised(Some(7)))),
-            (1, Some(None), Ok(boot("a", Some(false))), Some(Gone::Promised(None))),
+            (1, reserved.clone(), Ok(boot("a", Some(false))), Some(Gone::Reserved(Some(7)))),
+            (1, reserved.clone(), Ok(boot("b", Some(false))), None),
+            (1, reserved.clone(), silent(), Some(Gone::Reserved(Some(7)))),
+            (1, reserved, Ok(None), Some(Gone::Reserved(Some(7)))),
+            (1, Some(None), Ok(boot("a", Some(false))), Some(Gone::Reserved(None))),
         ] {
             let members =
                 ["pve1", "pve2"].map(|node| (node.to_owned(), Member { online, ip: None })).into();
-            let promises =
-                promise.into_iter().map(|promise| ("pve2".to_owned(), promise)).collect();
+            let reservations = reservation
+                .into_iter()
+                .map(|reservation| ("pve2".to_owned(), reservation))
+                .collect();
             let answer = answer.map(|boot| NodeReport { boot, ..NodeReport::default() });
             let columns = [Column { node: "pve2".to_owned(), answer }];
             let expected: Vec<Away> = why.into_iter().map(|why| gone("pve2", why)).collect();
-            assert_eq!(away("pve1", &members, &promises, &columns), expected);
+            assert_eq!(away("pve1", &members, &reservations, &columns), expected);
         }
     }
 

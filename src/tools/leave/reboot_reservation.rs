@@ -48,19 +48,19 @@ impl RebootReservation {
 /// # Errors
 /// Fails if they cannot be read or /etc/pve is not mounted.
 pub fn read_reservations(root: &Root) -> Result<RebootReservations, Failure> {
-    let mut promises = RebootReservations::new();
+    let mut reservations = RebootReservations::new();
     for node in root.names(REBOOT_RESERVATIONS)? {
         // A name with a leading dot is a file that another node is still writing.
         if node.starts_with('.') {
             continue;
         }
         if let Some(text) = root.read(format!("{REBOOT_RESERVATIONS}/{node}"))? {
-            promises.insert(node, serde_json::from_slice(&text).ok());
+            reservations.insert(node, serde_json::from_slice(&text).ok());
         }
     }
     // Without pmxcfs, /etc/pve is empty, which does not mean that there are no reservations.
     match root.has_pmxcfs() {
-        true => Ok(promises),
+        true => Ok(reservations),
         false => Err(Failure::new(format!("read {REBOOT_RESERVATIONS}"), PMXCFS_NOT_MOUNTED)),
     }
 }
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_holds_until_the_node_has_booted_or_stays() {
+    fn a_reservation_holds_until_the_node_has_booted_or_stays() {
         let holds = |now: Option<Boot>| reservation(100).holds(now.as_ref());
         assert!(holds(None), "a node that says nothing may be going down");
         assert!(holds(Some(boot("a", 999, Some(false)))), "it has 15 minutes");

@@ -53,7 +53,7 @@ fn summary(reasons: &[LeaveReason]) -> String {
 fn counted(Away { node, why }: &Away) -> (&'static str, String) {
     let (name, why) = match why {
         Gone::Offline => ("offline", "it is offline".to_owned()),
-        Gone::Promised(at) => {
+        Gone::Reserved(at) => {
             let at = at.map_or(String::new(), |at| format!(" at {}", shown(at)));
             let why = format!(
                 "its turn to go down was reserved{at}, and it has not rebooted \
@@ -132,7 +132,7 @@ pub fn json(decision: &LeaveDecision) -> Value {
         "schema": SCHEMA,
         "node": decision.node,
         "may_go_down": decision.may_go_down(),
-        "promised": decision.promised,
+        "promised": decision.is_reserved,
         "reasons": reasons.collect::<Vec<_>>(),
         "away": away.collect::<Vec<_>>(),
         "not_checked": decision.unchecked.iter().map(|(guest, _)| guest.vmid).collect::<Vec<_>>(),

@@ -95,7 +95,7 @@ pub struct History {
     /// Whether a person has ever objected, in any episode.
     was_objected_to: bool,
     /// When it was first told "start deferred".
-    promised: Option<Duration>,
+    deferred_at: Option<Duration>,
     /// Whether the service has to look after it without such a promise.
     has_missed_ceph: bool,
     has_missed_short_outage: bool,
@@ -172,7 +172,7 @@ impl Machine {
             if starter == Starter::Boot {
                 self.check_ceph_was_late();
             }
-            self.guest(vmid).history.promised.get_or_insert(now);
+            self.guest(vmid).history.deferred_at.get_or_insert(now);
         }
         if starter == Starter::Program && matches!(disks, DiskState::Away(_)) {
             let task = self.tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid));
@@ -315,7 +315,7 @@ impl Machine {
         let has_quorum = self.has_quorum(now);
         for (&vmid, disks) in disks {
             let Guest { locked_by, is_backed_up, history, .. } = self.guest(vmid);
-            let is_waiting = history.promised.is_some() && locked_by.is_none() && !*is_backed_up;
+            let is_waiting = history.deferred_at.is_some() && locked_by.is_none() && !*is_backed_up;
             if !(is_waiting && has_quorum && matches!(disks, DiskState::InUse(_))) {
                 history.in_use_since = None;
             } else if now > *history.in_use_since.get_or_insert(now) + longest {
@@ -404,11 +404,11 @@ impl Machine {
         } else if history.said != Some(Closure::BulkStartStopped) && history.started < asked {
             self.check_is_wanted(&history, asked, "started");
         }
-        if let (None, Some(promised)) = (self.outcome.delay, history.promised) {
+        if let (None, Some(deferred_at)) = (self.outcome.delay, history.deferred_at) {
             let served =
                 self.outages(vmid).iter().map(|outage| outage.end).filter(|end| *end <= now).max();
             let ready =
-                [served, watched, Some(promised), Some(plan.in_use_until)].into_iter().max();
+                [served, watched, Some(deferred_at), Some(plan.in_use_until)].into_iter().max();
             self.outcome.delay = Some(begun.saturating_sub(ready.flatten().unwrap_or_default()));
         }
     }
@@ -424,7 +424,7 @@ impl Machine {
                 || history.was_objected_to;
             let is_before = other.pool == plan.pool && other.order < plan.order;
             let is_through = history.has_run && history.holds_up_until <= started;
-            is_before && history.promised.is_some() && !is_through && !has_trouble
+            is_before && history.deferred_at.is_some() && !is_through && !has_trouble
         };
         let is_queued = plan.has_hook
             && plan.other_config != Some(OtherConfig::OfUnknownAge)
@@ -439,9 +439,9 @@ impl Machine {
             let is_pool_dead = self.next_up(vmid, Duration::ZERO) >= NEVER;
             let Guest { plan, history, .. } = self.guest(vmid);
             let (plan, history) = (*plan, history.clone());
-            let is_owed = history.promised.is_some() || history.has_missed_ceph;
+            let is_owed = history.deferred_at.is_some() || history.has_missed_ceph;
             let is_down = !history.has_run && history.wishes.is_empty() && !history.was_objected_to;
-            if is_down && is_owed && history.said.is_none() && history.promised.is_some() {
+            if is_down && is_owed && history.said.is_none() && history.deferred_at.is_some() {
                 self.violation("3: a deferred guest stays down, and nobody is told");
             }
             let is_in_use = plan.in_use_until > self.scenario.settings.watcher_grace * ALIVE_AFTER;
@@ -465,7 +465,7 @@ impl Machine {
             if history.has_run || is_held_back || history.tries >= tries {
                 continue;
             }
-            if history.promised.is_some() {
+            if history.deferred_at.is_some() {
                 self.violation("1: promised, and never started");
             } else if history.has_missed_ceph {
                 self.violation("1: failed for want of Ceph, and never started");

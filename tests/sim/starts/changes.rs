@@ -52,7 +52,7 @@ impl Tool<'_> {
                 if let Some(held) = self.try_lock_image(image, action.may_take_long()) {
                     break locks.push(held);
                 }
-                let is_beside_rebuild = self.policy.occasion.starts()
+                let is_beside_rebuild = self.policy.trigger.starts()
                     && p.machine().hosts[self.node].run_locks[&image].is_for_rebuild;
                 if is_beside_rebuild && action.is_map() {
                     break;
@@ -247,7 +247,7 @@ impl Tool<'_> {
         until: Duration,
     ) -> Result<(), Refusal> {
         let (p, image) = (self.p, image_of(&action.target.spec));
-        let starts = self.policy.occasion.starts();
+        let starts = self.policy.trigger.starts();
         if starts {
             let (begun, mappings) = (date(p.time()), self.mappings()?);
             let next = MapRecord::new(&batch.run, &survey.guest, &action.target, begun, &mappings);
@@ -343,7 +343,7 @@ impl Tool<'_> {
             let Some((held, vmid)) = record else { continue };
             let is_kept_active = cluster.guest(vmid).migration.holder().is_some();
             drop(cluster);
-            if vmid == self.vmid && self.policy.occasion.starts() {
+            if vmid == self.vmid && self.policy.trigger.starts() {
                 self.own_maps.borrow_mut().insert(image, held);
             } else if !is_kept_active {
                 self.let_go_of(image, false);

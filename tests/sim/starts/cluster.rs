@@ -76,7 +76,7 @@ pub struct Host {
     pub last_starts: BTreeMap<u32, (StartNote, Option<Duration>)>,
     pub run_locks: BTreeMap<ImageId, RunLock>,
     pub map_records: BTreeMap<ImageId, (Flock, MapRecord)>,
-    pub sightings: BTreeMap<String, UnwatchedSince>,
+    pub unwatched: BTreeMap<String, UnwatchedSince>,
 }
 
 /// A lock on a file. It is held until its [`Held`] is dropped, as it is when a process is killed.

@@ -9,7 +9,7 @@ use super::tool::Tool;
 use crate::scheduler::Pid;
 use rbd_preflight::base::reading::Reading;
 use rbd_preflight::facts::ceph::image_meta::GuestClient;
-use rbd_preflight::facts::client_evidence::{ClientEvidence, FailedStart, QemuProcess};
+use rbd_preflight::facts::client_evidence::{ClientEvidence, QemuProcess, WatchesOfLastStart};
 use rbd_preflight::facts::process::{ProcessIdentity, ProcessStat};
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
 use rbd_preflight::plan::guest_clients::ThisBoot;
@@ -110,14 +110,14 @@ impl Tool<'_> {
         })
     }
 
-    fn read_failed_start(&self, cluster: &Cluster, survey: &Survey) -> Option<FailedStart> {
+    fn read_failed_start(&self, cluster: &Cluster, survey: &Survey) -> Option<WatchesOfLastStart> {
         let host = &cluster.hosts[self.node];
         let (note, failed_at) = host.last_starts.get(&self.vmid)?;
         let is_here = |pid: Pid| cluster.processes.get(&pid) == Some(&self.node);
         let all = survey.disks.iter().flat_map(watchers);
         let unowned = all.filter(|watcher| !cluster.process_of(watcher).is_some_and(is_here));
         let unowned = || unowned.map(|watcher| watcher.cookie).collect();
-        Some(FailedStart {
+        Some(WatchesOfLastStart {
             note: note.clone(),
             failed_at: (*failed_at)? - host.booted_at,
             now: self.p.time() - host.booted_at,

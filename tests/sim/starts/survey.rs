@@ -24,7 +24,7 @@ use rbd_preflight::rbd::blocklist::BlocklistEntry;
 use rbd_preflight::rbd::lock::{Lock, Locker, Watcher};
 use rbd_preflight::rbd::spec::Spec;
 use rbd_preflight::read::owner_search::{ClusterWatches, add_owner_looks};
-use rbd_preflight::read::unwatched_since::{ClientAddress, Sightings, UnwatchedSince};
+use rbd_preflight::read::unwatched_since::{ClientAddress, UnwatchedRecords, UnwatchedSince};
 use rbd_preflight::read::{disabled_features, lost_watch};
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -175,7 +175,7 @@ impl Tool<'_> {
         lost_watch::add_lost_watches(self, std::slice::from_mut(&mut survey));
         let cluster = p.machine();
         for (disk, image) in survey.disks.iter_mut().zip(images) {
-            disk.taken_off = disabled_features::by_mark(disk);
+            disk.disabled_features = disabled_features::by_mark(disk);
             let watchers = disk.facts().and_then(|facts| facts.watchers.known());
             let lock = cluster.hosts[self.node].run_locks.get(&image).filter(|it| it.is_changing);
             let run = lock.and_then(|lock| lock.file.holder());
@@ -247,7 +247,7 @@ impl Tool<'_> {
             for handle in cluster.ceph.watchers(image, self.p.time()) {
                 let place = cluster.place(self.node, handle);
                 let address = cluster.watcher(handle).address;
-                survey.node.whereabouts.extend(place.map(|place| (address, place)));
+                survey.node.watcher_locations.extend(place.map(|place| (address, place)));
             }
         }
         survey
@@ -356,23 +356,23 @@ impl Tool<'_> {
     }
 }
 
-impl Sightings for Tool<'_> {
+impl UnwatchedRecords for Tool<'_> {
     fn since_boot(&self) -> Duration {
         self.now()
     }
 
     fn first_look(&self, (_, client): ClientAddress<'_>) -> Result<Option<UnwatchedSince>> {
-        Ok(self.p.machine().hosts[self.node].sightings.get(client).cloned())
+        Ok(self.p.machine().hosts[self.node].unwatched.get(client).cloned())
     }
 
     fn keep(&self, (_, client): ClientAddress<'_>, look: UnwatchedSince) -> Result<()> {
-        self.p.machine().hosts[self.node].sightings.insert(client.to_owned(), look);
+        self.p.machine().hosts[self.node].unwatched.insert(client.to_owned(), look);
         Ok(())
     }
 
     fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>) {
         for (_, client) in clients {
-            self.p.machine().hosts[self.node].sightings.remove(client);
+            self.p.machine().hosts[self.node].unwatched.remove(client);
         }
     }
 }

@@ -11,9 +11,9 @@ use crate::chance::{NEVER, seconds};
 use crate::scheduler::Name;
 use anyhow::Result;
 use rbd_preflight::base::exit::Exit;
-use rbd_preflight::diagnose::failed_start::start_note;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::start_verdict::StartVerdict;
+use rbd_preflight::diagnose::watch_of_failed_start::start_note;
 use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::facts::pve::config_types::Kind;
 use rbd_preflight::facts::run_id::RunId;
@@ -26,7 +26,7 @@ use rbd_preflight::flow::world::{
 };
 use rbd_preflight::plan::guest_clients::missing_notes;
 use rbd_preflight::plan::image_meta::outdated;
-use rbd_preflight::plan::start_failure::StartFailure;
+use rbd_preflight::plan::start_output::StartOutput;
 use rbd_preflight::plan::tries::{Begin, begin};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult};
 use rbd_preflight::rbd::findings::Code;
@@ -55,11 +55,11 @@ pub struct Tool<'a> {
 }
 
 /// The policy of a run that begins now.
-fn policy(p: &Process, occasion: Trigger) -> Policy {
+fn policy(p: &Process, trigger: Trigger) -> Policy {
     let cluster = p.machine();
     let settings =
         if cluster.is_calm { GuestSettings::default() } else { cluster.scenario.settings.clone() };
-    Policy::new(settings).on(occasion)
+    Policy::new(settings).on(trigger)
 }
 
 /// Runs the tool to its end, if the nodes have it.
@@ -93,11 +93,11 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
             let report = cut_off.is_none().then(|| run.repair(Patience::Deadline).ok()).flatten();
             let findings =
                 report.as_ref().map_or_else(|| tool.reasons.take(), |it| it.findings.clone());
-            let outlook = StartVerdict::of(&findings);
-            let goes_on = outlook.exit_of_hook(OnError::Allow, starter) == Exit::Ready;
-            let reasons = outlook.reasons_in_short();
+            let start_verdict = StartVerdict::of(&findings);
+            let goes_on = start_verdict.exit_of_hook(OnError::Allow, starter) == Exit::Ready;
+            let reasons = start_verdict.reasons_in_short();
             trace!(p, "{} [{reasons}]", if goes_on { "lets the start go on" } else { "refuses" });
-            tool.check_answer(goes_on, outlook.reasons());
+            tool.check_answer(goes_on, start_verdict.reasons());
             let is_left = |it: &Finding| it.code == Code::LockDying && !it.stops();
             if goes_on && findings.iter().any(is_left) {
                 p.machine().outcome.count("starts beside the watch of a QEMU that has exited");
@@ -154,10 +154,10 @@ pub fn post_stop(task: &Process, node: HostId, vmid: u32) {
 
 /// `repair --yes`, or `repair --onboot` for one guest.
 pub fn repair(caller: &Process, node: HostId, vmid: u32, is_at_boot: bool) {
-    let occasion =
+    let trigger =
         if is_at_boot { Trigger::AtBoot { rebuilds: seconds(60) } } else { Trigger::ByHand };
     run_tool(caller, node, ("repair", vmid), move |p| {
-        let tool = Tool::new(p, node, vmid, policy(p, occasion));
+        let tool = Tool::new(p, node, vmid, policy(p, trigger));
         let limit = if is_at_boot { tool.policy.settings.deadline } else { NEVER };
         let deadlines = Deadlines::within(tool.now(), limit);
         if let Ok(report) = RepairRun::new(&tool, &tool.policy, deadlines).repair(Patience::Brief) {
@@ -204,7 +204,7 @@ impl<'a> Tool<'a> {
     }
 
     pub fn is_called_by_pve(&self) -> bool {
-        self.policy.occasion.keeps_tasks_away(Kind::Qemu)
+        self.policy.trigger.keeps_tasks_away(Kind::Qemu)
     }
 
     fn observe(&self, limit: Duration) -> Result<Survey> {
@@ -330,9 +330,9 @@ impl StartWorld for Tool<'_> {
         None
     }
 
-    fn start_guest(&self, _survey: &Survey, _end: Duration) -> Result<Option<StartFailure>> {
+    fn start_guest(&self, _survey: &Survey, _end: Duration) -> Result<Option<StartOutput>> {
         let failure = pve::start(self.p, self.node, self.vmid, Starter::Person).err();
-        Ok(failure.map(|error| StartFailure { error: error.to_owned(), ..Default::default() }))
+        Ok(failure.map(|error| StartOutput { error: error.to_owned(), ..Default::default() }))
     }
 
     fn hand_over_maps(&self) {
@@ -346,7 +346,7 @@ impl StartWorld for Tool<'_> {
 
     fn report(&self, event: StartEvent<'_>) {
         match event {
-            StartEvent::Try(number, rung) => trace!(self.p, "begins try {number}: {rung:?}"),
+            StartEvent::Try(number, stage) => trace!(self.p, "begins try {number}: {stage:?}"),
             StartEvent::Failed(why) => trace!(self.p, "has failed: {why}"),
             StartEvent::NotStarted(failure) => trace!(self.p, "has failed: {}", failure.told()),
             _ => {}

@@ -12,14 +12,14 @@ pub const MARK: char = '+';
 pub struct OwnSnippetName {
     pub storage: String,
     /// The chained hookscript, which our snippet also calls.
-    pub earlier: Option<String>,
+    pub chained: Option<String>,
 }
 
 /// Parses a volume ID as a name of our snippet.
 pub fn ours(volid: &str) -> Option<OwnSnippetName> {
-    let (storage, earlier) = parts(volid)?;
-    let earlier = earlier.and_then(|earlier| innermost(&earlier));
-    Some(OwnSnippetName { storage: storage.to_owned(), earlier })
+    let (storage, chained) = parts(volid)?;
+    let chained = chained.and_then(|chained| innermost(&chained));
+    Some(OwnSnippetName { storage: storage.to_owned(), chained })
 }
 
 /// Strips our snippet from a hookscript's volume ID and returns the chained hookscript, or `None`
@@ -27,8 +27,8 @@ pub fn ours(volid: &str) -> Option<OwnSnippetName> {
 /// releases attached the guest one after the other.
 pub fn innermost(volid: &str) -> Option<String> {
     let mut volid = volid.to_owned();
-    while let Some((_, earlier)) = parts(&volid) {
-        volid = earlier?;
+    while let Some((_, chained)) = parts(&volid) {
+        volid = chained?;
     }
     Some(volid)
 }

@@ -83,8 +83,8 @@ impl MissingResource {
 
 /// A failed start, as recorded in its task log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct LastStartFailure {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "LastStartFailure"))]
+pub struct FailedStartTask {
     /// How many seconds ago it began.
     pub age: u64,
     /// The error that the task ended with, shortened.

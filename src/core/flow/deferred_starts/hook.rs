@@ -72,7 +72,7 @@ fn start_at_boot(
         }
         // Without the hook, Proxmox VE would try this start and give Ceph 30 s, so do the same.
         Some(objection @ (Closure::SharesDisk(_) | Closure::Mapped(_))) => {
-            world.report(FlowEvent::NoPromise(vmid, &objection));
+            world.report(FlowEvent::NotDeferred(vmid, &objection));
             matches!(check(Patience::OneCheck), DiskState::Away(_)).then_some(())?;
             // The service finds the same objection and notifies root.
             defer(world, vmid, reason.clone()).map(|_| HookAnswer::CalledOff(objection))

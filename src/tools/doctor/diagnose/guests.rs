@@ -20,7 +20,7 @@ pub(super) fn checks(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     let mut checks: Vec<DoctorCheck> = not_found(facts).into_iter().collect();
     checks.extend(facts.snippets.iter().map(|there| snippet(facts, there)));
     checks.extend(facts.elsewhere.iter().map(elsewhere));
-    checks.extend(facts.earlier.iter().filter_map(earlier));
+    checks.extend(facts.chained.iter().filter_map(chained));
     checks.extend(noted(facts));
     checks.extend(facts.in_snapshots.iter().map(in_snapshots));
     match &facts.guests {
@@ -104,7 +104,7 @@ fn snippet(facts: &DoctorFacts, snippet: &SnippetState) -> DoctorCheck {
 }
 
 /// A chained hookscript that cannot run blocks the start, as it would without the snippet.
-fn earlier((vmid, volid, runs): &(u32, String, CheckResult)) -> Option<DoctorCheck> {
+fn chained((vmid, volid, runs): &(u32, String, CheckResult)) -> Option<DoctorCheck> {
     let why = runs.as_ref().err()?;
     let detail = format!(
         "guest {vmid} does not start: its snippet also calls {volid}, and Proxmox VE says: \
@@ -141,7 +141,7 @@ fn of_number(facts: &DoctorFacts, of: &NotedFacts) -> DoctorCheck {
     let vmid = of.vmid;
     let is_plain = |guest: &Guest| {
         let ours = guest.hookscript.as_deref().and_then(ours);
-        guest.vmid == vmid && ours.is_some_and(|ours| ours.earlier.is_none())
+        guest.vmid == vmid && ours.is_some_and(|ours| ours.chained.is_none())
     };
     let (script, owner) = match &of.noted {
         Ok(Some(noted)) => (noted.script.clone(), noted.owner),

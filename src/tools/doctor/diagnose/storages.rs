@@ -162,7 +162,7 @@ fn unreached(storage: &StorageCheck, name: String, failure: &Failure) -> DoctorC
         section: &storage.section,
         connection,
         keyring: storage.keyring.as_ref(),
-        way: storage.way.as_ref(),
+        reachability: storage.reachability.as_ref(),
         failure,
     };
     let Finding { severity, summary, detail, remedy, .. } = attempt.why();

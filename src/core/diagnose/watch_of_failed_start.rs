@@ -86,7 +86,7 @@ mod tests {
     use crate::diagnose::diagnose;
     use crate::diagnose::finding::Finding;
     use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
-    use crate::facts::client_evidence::FailedStart;
+    use crate::facts::client_evidence::WatchesOfLastStart;
     use crate::plan::earlier_reasons::EarlierReasons;
     use crate::plan::order::plan;
     use crate::rbd::findings::Code;
@@ -122,7 +122,7 @@ mod tests {
         let watch = json!({ "client": at, "address": address, "cookie": COOKIE });
         image(survey)["watchers"]["known"].as_array_mut().unwrap().push(watch);
         survey["node"]["whereabouts"][address] = json!("this node");
-        *start(survey) = json!(FailedStart {
+        *start(survey) = json!(WatchesOfLastStart {
             note,
             failed_at: Duration::from_secs(at + 1),
             now: Duration::from_secs(at + 11),

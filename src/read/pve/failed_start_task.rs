@@ -1,7 +1,7 @@
 //! Finds a guest's last start on this node, if it failed and nothing suggests it has been fixed.
 
 use crate::facts::pve::perl::lossy;
-use crate::facts::pve::start_requirements::LastStartFailure;
+use crate::facts::pve::start_requirements::FailedStartTask;
 use crate::read::pve::config::parse_config;
 use crate::read::pve::node::GuestFile;
 use crate::read::pve::task_log::{Task, Tasks, modified};
@@ -14,7 +14,7 @@ const HISTORY_RESET_TASKS: [&str; 4] = ["create", "restore", "destroy", "migrate
 
 /// Returns the last start of a stopped guest on this node if it failed, or `None` if its log is
 /// unreadable.
-pub fn failed_start(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<LastStartFailure> {
+pub fn failed_start_task(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<FailedStartTask> {
     let is_last = |task: &&Task| task.is_start(file.vmid) || is_new_beginning(task);
     let task = tasks.latest_of(file.vmid).find(is_last).filter(|task| task.is_start(file.vmid))?;
     let log = task.log().filter(|log| !task.was_stopped(log))?;
@@ -29,7 +29,7 @@ pub fn failed_start(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<Last
         return None;
     }
     let (ended, written) = (modified(task.path()), modified(&root.path(&file.file)));
-    Some(LastStartFailure {
+    Some(FailedStartTask {
         age: tasks.age_of(task)?.as_secs(),
         error: quotable(error),
         cause: log.cause(),

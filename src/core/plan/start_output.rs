@@ -64,7 +64,7 @@ static PASSING: FailurePattern = FailurePattern::new(|| {
 });
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct StartFailure {
+pub struct StartOutput {
     /// `` `qm start 516`: exit 255 ``
     pub ended: String,
     /// What the task printed: `qm`'s stdout.
@@ -75,7 +75,7 @@ pub struct StartFailure {
     pub kernel: Vec<String>,
 }
 
-impl StartFailure {
+impl StartOutput {
     /// All of it in one line, with the end of a long output.
     pub fn told(&self) -> String {
         let output = lines(&self.output).collect::<Vec<_>>();
@@ -231,10 +231,10 @@ mod tests {
         survey
     }
 
-    fn failure(output: &str, error: &str, kernel: &[&str]) -> StartFailure {
+    fn failure(output: &str, error: &str, kernel: &[&str]) -> StartOutput {
         let [ended, output, error] = ["`qm start 516`: exit 255", output, error].map(str::to_owned);
         let kernel = kernel.iter().map(|line| (*line).to_owned()).collect();
-        StartFailure { ended, output, error, kernel }
+        StartOutput { ended, output, error, kernel }
     }
 
     fn by_a_disk(output: &str, error: &str, kernel: &[&str]) -> bool {
