@@ -53,9 +53,11 @@ const LONGEST_MAP: u64 = 300;
 /// How long to retry unmapping a busy device. udev briefly opens each new one.
 const UDEV: Duration = Duration::from_secs(4);
 const UNMAP: TimeLimit = TimeLimit { limit: Duration::from_secs(30), cut: false };
-/// How long the exiting process waits for changes that must not be interrupted: before unmapping,
-/// and before exiting. Proxmox VE sends SIGKILL five seconds after SIGTERM.
-const FINISH: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
+/// How long a process that got a signal waits for changes that must not be interrupted, before it
+/// unmaps. Proxmox VE sends SIGKILL five seconds after SIGTERM.
+const CHANGES_BEFORE_UNMAP: Duration = Duration::from_secs(2);
+/// How long it waits for them after that.
+const CHANGES_BEFORE_EXIT: Duration = Duration::from_secs(30);
 
 /// A map for a start, as it is written to the file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -168,9 +170,9 @@ pub fn unmap_all() {
 
 /// Cleans up on a fatal signal: unmaps, and waits for changes that must not be interrupted.
 pub fn end() {
-    shutdown::await_work(FINISH.0);
+    shutdown::await_work(CHANGES_BEFORE_UNMAP);
     unmap_all();
-    shutdown::await_work(FINISH.1);
+    shutdown::await_work(CHANGES_BEFORE_EXIT);
 }
 
 /// Unmaps what earlier runs mapped for starts that never happened. This run adopts the devices of

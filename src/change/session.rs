@@ -14,7 +14,6 @@ use crate::rbd::spec::Spec;
 use crate::read::gather::{resurvey_node, survey_guest};
 use crate::read::pve::cluster_tasks;
 use crate::read::pve::load::load;
-use crate::read::pve::start_config::WhichStart;
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::settings::{load_settings, warn_of};
 use crate::read::{exclusive_open, krbd};
@@ -39,8 +38,6 @@ pub struct GuestSession {
     pub settings_problems: Vec<Problem>,
     /// Whether the guest's images are about to be changed, so that the marks of all are read.
     pub changes: bool,
-    /// The start for which the guest's config is read.
-    pub start: WhichStart,
     load_failure: OnceLock<Option<String>>,
 }
 
@@ -60,7 +57,6 @@ impl GuestSession {
             policy,
             settings_problems,
             changes: false,
-            start: WhichStart::Next,
             load_failure: OnceLock::new(),
         }
     }
@@ -107,7 +103,8 @@ impl GuestSession {
 
     /// Reads the guest again, but not its images; `None` if its config has changed.
     pub fn resurvey_node(&self, seen: &Survey) -> Result<Option<Survey>> {
-        Ok(resurvey_node(&self.root, seen, self.start)?.map(|survey| self.in_situation(survey)))
+        Ok(resurvey_node(&self.root, seen, self.policy.start)?
+            .map(|survey| self.in_situation(survey)))
     }
 
     /// Reads the guest and all its images, or `only` one.
@@ -127,7 +124,7 @@ impl GuestSession {
         let usual = self.policy.settings.connect_timeout;
         let off = |storage: &str| self.policy.skips_storage(storage);
         let limits = (limit.min(patience), limit.min(patience.max(SEARCH)));
-        let guest = (self.guest.vmid, self.start);
+        let guest = (self.guest.vmid, self.policy.start);
         let survey = survey_guest(&self.root, guest, only, limits, self.changes, &off)?;
         let survey = self.in_situation(survey);
         // A timeout shorter than `connect_timeout` does not prove that the cluster is down.

@@ -354,7 +354,7 @@ fn of_guest(
 /// Explains why available repairs are skipped at boot: the start would be refused anyway.
 fn tell_refusal(report: &GuestReport, policy: &Policy) {
     let has_repairs = report.findings.iter().any(|finding| !finding.remedy.actions.is_empty());
-    let refusal = report.start_verdict().refusal(&policy.trigger);
+    let refusal = report.start_verdict().reasons_after_repair(&policy.trigger);
     if has_repairs && !refusal.is_empty() {
         let title = plain(&text::title(&report.survey.guest));
         let codes: BTreeSet<&str> = refusal.iter().map(|reason| reason.code.name()).collect();

@@ -13,6 +13,7 @@ use crate::commands::confirm::confirm;
 use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::{deferred_starts, guests, print_meanwhile, say, stderr_width};
 use crate::diagnose::diagnose;
+use crate::diagnose::start_verdict::Needs;
 use crate::facts::krbd::messages::each_once;
 use crate::facts::pve::own_snippet::ours;
 use crate::facts::survey::Survey;
@@ -84,7 +85,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         return refuse(&session, options, &first, Exit::Stopped);
     }
     // Do not prompt for a start that cannot succeed. With `--yes`, the first attempt reports it.
-    if !options.yes && start_verdict.needs_administrator() {
+    if !options.yes && start_verdict.needs() == Needs::Administrator {
         return refuse(&session, options, &first, start_verdict.exit());
     }
     // Make no changes if the start is certain to be refused.

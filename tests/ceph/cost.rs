@@ -6,7 +6,7 @@ use crate::common::wait_until;
 use crate::common::{HANG, Lab};
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::read::gather::{resurvey_node, survey_guest};
-use rbd_preflight::read::pve::start_config;
+use rbd_preflight::settings::trigger::WhichStart;
 use rbd_preflight::sys::root::Root;
 use std::process::Command;
 use std::time::Duration;
@@ -136,21 +136,15 @@ fn a_look_at_the_node_alone() {
     node.vm(vmid, &config);
     let root = Root::new(node.path("/"));
     let limit = Duration::from_secs(10);
-    let seen = survey_guest(
-        &root,
-        (vmid, start_config::WhichStart::Next),
-        None,
-        (limit, limit),
-        false,
-        &|_| false,
-    )
-    .unwrap();
+    let seen =
+        survey_guest(&root, (vmid, WhichStart::Next), None, (limit, limit), false, &|_| false)
+            .unwrap();
     let before = answered(&node.lab);
-    let again = resurvey_node(&root, &seen, start_config::WhichStart::Next).unwrap().unwrap();
+    let again = resurvey_node(&root, &seen, WhichStart::Next).unwrap().unwrap();
     assert_eq!(answered(&node.lab), before);
     assert_eq!(Survey { taken_at: seen.taken_at, ..again }, seen);
     node.vm(vmid, &format!("{config}scsi1: ceph-librbd:vm-{vmid}-disk-1,size=8M\n"));
-    assert!(resurvey_node(&root, &seen, start_config::WhichStart::Next).unwrap().is_none());
+    assert!(resurvey_node(&root, &seen, WhichStart::Next).unwrap().is_none());
 }
 
 /// Counts the connections to Ceph daemons during one check of a guest, including those of child

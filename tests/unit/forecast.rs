@@ -96,13 +96,13 @@ impl GuestWorld for FrozenGuest<'_> {
 }
 
 /// Runs the loop as the hook does, with the service for deferred starts running.
-fn first_step_of_repair(survey: &Survey, policy: &Policy, starter: Starter) -> FirstStep {
+fn first_step_of_repair(survey: &Survey, policy: &Policy) -> FirstStep {
+    let starter = policy.starter;
     let guest = FrozenGuest { survey, now: Cell::default(), first: RefCell::default() };
     let patience = if starter == Starter::Boot { Patience::Brief } else { Patience::Deadline };
-    let deadlines = Deadlines::of_hook(Duration::ZERO, policy, starter);
+    let deadlines = Deadlines::of_hook(Duration::ZERO, policy);
     let report = RepairRun::new(&guest, policy, deadlines).repair(patience).unwrap();
-    let refuses =
-        report.start_verdict().exit_of_hook(policy.settings.on_error, starter) != Exit::Ready;
+    let refuses = report.start_verdict().exit_of_hook(policy) != Exit::Ready;
     match guest.first.take() {
         Some(FirstStep::Wait { reason, .. }) => FirstStep::Wait { reason, then_refuses: refuses },
         Some(step) => step,
@@ -130,12 +130,13 @@ fn for_every_golden_case_it_agrees_with_mode_repair() {
             (Starter::Program, OnError::Allow, 40),
             (Starter::Boot, OnError::Allow, 40),
         ] {
-            for Policy { settings, .. } in [&mut reporting, &mut repairing] {
-                settings.on_error = on_error;
-                settings.watcher_grace = Duration::from_secs(grace);
+            for policy in [&mut reporting, &mut repairing] {
+                policy.starter = starter;
+                policy.settings.on_error = on_error;
+                policy.settings.watcher_grace = Duration::from_secs(grace);
             }
-            let said = Forecast::of(survey.clone(), &reporting, starter, true).step;
-            let done = first_step_of_repair(&survey, &repairing, starter);
+            let said = Forecast::of(survey.clone(), &reporting, true).step;
+            let done = first_step_of_repair(&survey, &repairing);
             assert_eq!(said, done, "{}, started by {starter}, {on_error}", case.name);
             kinds.insert(discriminant(&said));
         }

@@ -208,10 +208,18 @@ fn the_hook_refuses_for_reasons_and_not_for_failed_readings() {
         (vec![unread(), waits(Code::InUseElsewhere)], Exit::Refused, Exit::Refused),
     ] {
         for starter in [Starter::Person, Starter::Program] {
-            let exit = |on_error| StartVerdict::of(&findings).exit_of_hook(on_error, starter);
+            let exit = |on_error| {
+                StartVerdict::of(&findings).exit_of_hook(&policy_of_hook(on_error, starter))
+            };
             assert_eq!([OnError::Allow, OnError::Block].map(exit), [allow, block], "{findings:?}");
         }
     }
+}
+
+fn policy_of_hook(on_error: OnError, starter: Starter) -> Policy {
+    let mut policy = Policy { starter, ..Policy::default() };
+    policy.settings.on_error = on_error;
+    policy
 }
 
 /// A person can retry a refused start but a program may not, and Proxmox VE waits for the cluster
@@ -228,7 +236,9 @@ fn a_cluster_that_is_not_ready_stops_a_persons_start_alone() {
         (vec![silent(), repaired(Code::JournalingOnKrbd)], Exit::Stopped),
         (vec![silent(), waits(Code::InUseElsewhere)], Exit::Refused),
     ] {
-        let exit = |on_error, starter| StartVerdict::of(&findings).exit_of_hook(on_error, starter);
+        let exit = |on_error, starter| {
+            StartVerdict::of(&findings).exit_of_hook(&policy_of_hook(on_error, starter))
+        };
         assert_eq!(exit(OnError::Allow, Starter::Program), by_program, "{findings:?}");
         assert_ne!(exit(OnError::Allow, Starter::Person), Exit::Ready, "{findings:?}");
         assert_ne!(exit(OnError::Block, Starter::Program), Exit::Ready, "{findings:?}");

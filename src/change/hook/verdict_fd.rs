@@ -6,28 +6,30 @@
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::RawFd;
-use std::sync::OnceLock;
 
 pub(super) const VARIABLE: &str = "RBD_PREFLIGHT_VERDICT";
 
-static CHANNEL: OnceLock<Option<File>> = OnceLock::new();
+/// The pipe to the snippet, if the snippet has called this process.
+pub struct VerdictFd(Option<File>);
 
-/// Takes over the descriptor. Call this before running any program: none may inherit it, since the
-/// snippet waits until it is closed.
-pub fn open() {
-    CHANNEL.get_or_init(|| {
-        let fd: RawFd = std::env::var(VARIABLE).ok()?.parse().ok().filter(|fd| *fd > 2)?;
-        let channel = File::options().write(true).open(format!("/proc/self/fd/{fd}")).ok();
-        let _ = nix::unistd::close(fd);
-        channel
-    });
-}
+impl VerdictFd {
+    /// Takes over the descriptor. Call this before running any program: none may inherit it, since
+    /// the snippet waits until it is closed.
+    pub fn take_over() -> Self {
+        let fd = std::env::var(VARIABLE).ok().and_then(|fd| fd.parse::<RawFd>().ok());
+        Self(fd.filter(|fd| *fd > 2).and_then(|fd| {
+            let pipe = File::options().write(true).open(format!("/proc/self/fd/{fd}")).ok();
+            let _ = nix::unistd::close(fd);
+            pipe
+        }))
+    }
 
-/// Confirms that any exit status from now on is deliberate: a refusal, the chained hookscript's
-/// status, or any exit at all with `on_error: block`.
-pub fn confirm_exit_code() {
-    if let Some(Some(mut channel)) = CHANNEL.get().map(Option::as_ref) {
-        // Without a reader the guest starts, as it does if the hook ends without a verdict.
-        let _ = channel.write_all(b"meant\n");
+    /// Confirms that any exit status from now on is deliberate: a refusal, the chained hookscript's
+    /// status, or any exit at all with `on_error: block`.
+    pub fn confirm_exit_code(&self) {
+        if let Some(mut pipe) = self.0.as_ref() {
+            // Without a reader the guest starts, as it does if the hook ends without a verdict.
+            let _ = pipe.write_all(b"meant\n");
+        }
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::base::exit::Exit;
 use crate::base::plain::plain;
-use crate::change::hook::verdict_fd;
 use crate::change::session::GuestSession;
 use crate::commands::stderr_width;
 use crate::diagnose::finding::Finding;
@@ -108,7 +107,6 @@ pub fn tell_decision(
 }
 
 fn tell_refusal(session: &GuestSession, report: &GuestReport) {
-    verdict_fd::confirm_exit_code();
     let reasons = report.start_verdict().reasons_and_failures().map(|finding| finding.code.name());
     let codes = listed(reasons.collect::<BTreeSet<&str>>());
     say(&format!("{}: start refused ({codes})", text::title(&report.survey.guest)));
@@ -157,4 +155,21 @@ fn count_changes(report: &GuestReport) -> String {
         text += &format!(", {} mapped", maps.len());
     }
     text
+}
+
+/// Says that there is no forecast. The journal lists such a start too, so that an empty list means
+/// that all starts were checked.
+pub fn tell_no_forecast(vmid: u32, why: &str) {
+    let line = format!("guest {vmid}: it is not known what the hook would have done: {why}");
+    log_would_act(vmid, &line);
+    say(&format!("{line}; continuing with the start (`mode: report`)"));
+}
+
+/// Logs a start for `journalctl CODE=would-act`.
+pub fn log_would_act(vmid: u32, line: &str) {
+    let (vmid, line) = (vmid.to_string(), plain(line));
+    let fields = [("CODE", "would-act"), ("VMID", &vmid)];
+    let mut record = log::Record::builder();
+    record.level(log::Level::Info).target(module_path!());
+    log::logger().log(&record.args(format_args!("{line}")).key_values(&fields.as_slice()).build());
 }

@@ -3,20 +3,19 @@
 
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
-use crate::change::hook::chained_hookscript::ChainedHookscript;
 use crate::change::hook::phase::HookPhase;
 use crate::change::image_meta::{self, may_record};
 use crate::change::last_start::forget_start;
 use crate::change::session::{self, GuestSession};
 use crate::commands::cli::Hook;
+use crate::commands::hook::ending::Ending;
 use crate::commands::hook::load_settings_beside_guest;
 use crate::commands::hook::messages::{described, event_printer, say, tell};
-use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::commands::map_options::restore;
 use crate::diagnose::finding::Finding;
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::{Disk, Guest};
-use crate::flow::deadlines::{AFTER_START, Deadlines, UNTIL_SETTINGS};
+use crate::flow::deadlines::{AFTER_START, Deadlines};
 use crate::flow::world::RunEvent;
 use crate::plan::assessment::assess;
 use crate::plan::change_source::ChangeSource;
@@ -34,13 +33,9 @@ use std::time::Duration;
 /// Records in the image metadata which Ceph clients the running guest uses, and after a start
 /// restores map options that have served their purpose. Proxmox VE waits for this, and a failure
 /// must not affect the guest.
-pub fn note_clients(root: &Root, options: &Hook, chained: &ChainedHookscript) {
-    let work = UnfinishedWork::new(root, options.vmid, &options.phase, chained);
-    let first_watchdog = work.end_at(since_boot() + UNTIL_SETTINGS);
+pub fn note_clients(root: &Root, options: &Hook, ending: &Ending) {
     forget_start(root, options.vmid);
-    let session = session_to_note(root, options);
-    first_watchdog.call_off();
-    let Some(session) = session else { return };
+    let Some(session) = session_to_note(root, options) else { return };
     let (begun, settings) = (since_boot(), &session.policy.settings);
     let is_after_start = options.phase == HookPhase::PostStart;
     // Without the record before a stop, the guest would read zeros after its next start.
@@ -51,19 +46,18 @@ pub fn note_clients(root: &Root, options: &Hook, chained: &ChainedHookscript) {
         latest = latest.max(begun + settings.deadline);
         limit = limit.max(settings.check_deadline);
     }
-    let last_watchdog = work.end_at_or_later(end, latest);
+    ending.set_deadline_or_later(end, latest);
     match session.survey_within(limit) {
         Ok(survey) => {
             let restoration =
                 Restoration { policy: &session.policy, reason: RestoreReason::Started };
             let planned = if is_after_start { restoration.wanted(&survey) } else { Vec::new() };
-            work.follow(RunEvent::Planned(&planned));
+            ending.unfinished.follow(RunEvent::Planned(&planned));
             image_meta::record_guest_clients(&session, &survey);
             restore(&session, restoration.reason, &planned, event_printer());
         }
         Err(error) => log::warn!("the guest's clients were not recorded: {}", error_text(&error)),
     }
-    last_watchdog.call_off();
 }
 
 /// Returns a session if the guest's clients should be recorded. In pre-stop that is only needed if
@@ -94,7 +88,13 @@ fn has_device_without_map(root: &Root, guest: &Guest) -> bool {
 }
 
 /// Prints warnings for a guest that may be running on another node. Never blocks the start.
-pub fn warn_of_living_guest(session: &GuestSession, deadlines: Deadlines) -> Result<Exit> {
+pub fn warn_of_living_guest(
+    session: &GuestSession,
+    begun: Duration,
+    ending: &Ending,
+) -> Result<Exit> {
+    let deadlines = Deadlines::of_hook(begun, &session.policy);
+    ending.set_deadline(deadlines.watchdog);
     let why = session.policy.trigger.forbids().unwrap_or_default();
     // The guest's config is still in the source node's directory.
     let node = node_name(&session.root).unwrap_or_else(|_| session.guest.node.clone());

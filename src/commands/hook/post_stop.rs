@@ -2,10 +2,10 @@
 
 use crate::base::reading::error_text;
 use crate::change::session::GuestSession;
+use crate::commands::hook::ending::Ending;
 use crate::commands::hook::messages::{event_printer, say, warn};
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
-use crate::facts::boot::Starter;
 use crate::facts::pve::guest::Disk;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
@@ -20,15 +20,16 @@ use std::time::Duration;
 /// Repairs what it can, and says if the next start is still blocked. Only guests of this node are
 /// changed, because a failed migration calls this on the target while the guest still runs on the
 /// source. Never fails the stop, and prints nothing if there is nothing to do.
-pub fn repair_after_stop(session: &GuestSession, begun: Duration, work: &UnfinishedWork) {
+pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Ending) {
     let policy = &session.policy;
-    let mut deadlines = Deadlines::of_hook(begun, policy, Starter::Person);
+    let work = &ending.unfinished;
+    let mut deadlines = Deadlines::of_hook(begun, policy);
     let mut latest = deadlines.watchdog;
     if session.guest.disks.iter().any(Disk::is_mapped_without_hook) {
         latest = latest.max(begun + policy.settings.deadline);
         deadlines = deadlines.with_surveys_until(latest);
     }
-    work.end_at_or_later(deadlines.watchdog, latest);
+    ending.set_deadline_or_later(deadlines.watchdog, latest);
 
     let mut print = event_printer();
     let world = RealGuest::new(session, |event| {

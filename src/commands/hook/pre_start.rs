@@ -3,12 +3,12 @@
 //! decides how long to wait.
 
 use crate::base::exit::Exit;
-use crate::change::hook::verdict_fd;
 use crate::change::image_meta;
 use crate::change::last_start::note_start;
 use crate::change::session::GuestSession;
-use crate::commands::hook::exit_if_interrupted::refuse_from_now_on;
+use crate::commands::hook::ending::Ending;
 use crate::commands::hook::messages::{describe_stoppers, event_printer, say, tell, tell_decision};
+use crate::diagnose::start_verdict::StartVerdict;
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
@@ -25,13 +25,14 @@ use anyhow::{Result, anyhow};
 use std::cell::RefCell;
 use std::time::Duration;
 
-pub fn decide_on_start(
-    session: &GuestSession,
-    (begun, deadlines): (Duration, Deadlines),
-    starter: Starter,
-) -> Result<Exit> {
-    let (settings, vmid) = (&session.policy.settings, session.guest.vmid);
-    let (ceph, total) = ((deadlines.ceph - begun).as_secs(), (deadlines.answer - begun).as_secs());
+pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending) -> Result<Exit> {
+    let policy = &session.policy;
+    let vmid = session.guest.vmid;
+    let starter = policy.starter;
+    let deadlines = Deadlines::of_hook(begun, policy);
+    ending.set_deadline(deadlines.watchdog);
+    let ceph = (deadlines.ceph - begun).as_secs();
+    let total = (deadlines.answer - begun).as_secs();
     log::info!(
         "guest {vmid}: started by {starter}; the hook has {total} s, {ceph} s of them for Ceph"
     );
@@ -39,7 +40,9 @@ pub fn decide_on_start(
     // The blockers that were printed last.
     let (printed, mut print) = (RefCell::new(String::new()), event_printer());
     let guest = RealGuest::new(session, |event| match event {
-        RunEvent::Reasons(reasons) => refuse_from_now_on(reasons, settings.on_error, starter),
+        RunEvent::Reasons(reasons) => {
+            ending.set_verdict(StartVerdict::of(reasons).exit_of_hook(policy))
+        }
         RunEvent::Waits(report, longest) => {
             printed.replace(describe_stoppers(report));
             tell(&printed.borrow());
@@ -47,7 +50,7 @@ pub fn decide_on_start(
         }
         event => print(event),
     });
-    let mut run = RepairRun::new(&guest, &session.policy, deadlines);
+    let mut run = RepairRun::new(&guest, policy, deadlines);
 
     let world = RealWorld::new(&session.root, say);
     let mut last = Err(anyhow!("the disks were not checked; this is a bug in rbd-preflight"));
@@ -58,12 +61,15 @@ pub fn decide_on_start(
     let refusal = match answer {
         HookAnswer::ByDisks => {
             let report = last?;
-            let exit = report.start_verdict().exit_of_hook(settings.on_error, starter);
+            let exit = report.start_verdict().exit_of_hook(policy);
+            if exit != Exit::Ready {
+                ending.refuse(exit);
+            }
             let answer = if exit == Exit::Ready { "the start goes on" } else { "start refused" };
             log::info!("guest {vmid}: {answer}");
             tell_decision(session, &report, exit, &printed.borrow(), world.now() - begun);
             if exit == Exit::Ready {
-                if settings.mode == Mode::Repair {
+                if policy.settings.mode == Mode::Repair {
                     image_meta::record_guest_clients(session, &report.survey);
                 }
                 note_start(&session.root, &report.survey);
@@ -80,7 +86,7 @@ pub fn decide_on_start(
         HookAnswer::ServiceStopped => format!("not started: {UNIT} was stopped"),
     };
     log::info!("guest {vmid}: {refusal}");
-    verdict_fd::confirm_exit_code();
+    let exit = ending.refuse(Exit::Stopped);
     say(&format!("{}: {refusal}", text::title(&session.guest)));
-    Ok(Exit::Stopped)
+    Ok(exit)
 }

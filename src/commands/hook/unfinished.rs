@@ -1,8 +1,6 @@
-//! The watchdog of the phases that cannot stop anything: post-start, pre-stop and post-stop. It
-//! says what the hook leaves undone, so that nobody takes the start or the stop itself for failed.
+//! What the hook leaves undone if it runs out of time in post-start, pre-stop or post-stop. It says
+//! that, so that the start or the stop itself is not taken for failed.
 
-use crate::base::exit::Exit;
-use crate::change::hook::chained_hookscript::ChainedHookscript;
 use crate::change::hook::phase::HookPhase;
 use crate::commands::hook::messages::warn;
 use crate::flow::world::RunEvent;
@@ -10,11 +8,7 @@ use crate::rbd::action::Action;
 use crate::rbd::findings::Advice;
 use crate::read::krbd::dead_client;
 use crate::sys::root::Root;
-use crate::sys::shutdown;
-use crate::sys::time::since_boot;
-use crate::sys::watchdog::Watchdog;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 /// The work that a phase has yet to do. Clones share it.
 #[derive(Clone)]
@@ -22,7 +16,6 @@ pub struct UnfinishedWork {
     root: Root,
     vmid: u32,
     phase: HookPhase,
-    chained: ChainedHookscript,
     left: Arc<Mutex<WorkLeft>>,
 }
 
@@ -34,9 +27,8 @@ struct WorkLeft {
 }
 
 impl UnfinishedWork {
-    pub fn new(root: &Root, vmid: u32, phase: &HookPhase, chained: &ChainedHookscript) -> Self {
-        let (root, phase, chained) = (root.clone(), phase.clone(), chained.clone());
-        Self { root, vmid, phase, chained, left: Arc::default() }
+    pub fn new(root: &Root, vmid: u32, phase: &HookPhase) -> Self {
+        Self { root: root.clone(), vmid, phase: phase.clone(), left: Arc::default() }
     }
 
     /// Keeps track of the changes that a run plans and makes.
@@ -58,27 +50,11 @@ impl UnfinishedWork {
         !self.left().changes.is_empty()
     }
 
-    /// Starts a watchdog that ends the process at `end`, a time since the boot.
-    pub fn end_at(&self, end: Duration) -> Watchdog {
-        self.end_at_or_later(end, end)
-    }
-
-    /// The same, but it waits until `latest` if there are map options to write, or if the kernel's
-    /// log suggests that there may be ([`crate::flow::deadlines`]). The log is only read once the
-    /// time is up, so a healthy node does not pay for that.
-    pub fn end_at_or_later(&self, end: Duration, latest: Duration) -> Watchdog {
-        let work = self.clone();
-        Watchdog::start(end.saturating_sub(since_boot()), move || {
-            let has_map_options = || work.left().has_map_options;
-            if latest > end && (dead_client::is_in_kernel_log(&work.root) || has_map_options()) {
-                std::thread::sleep(latest.saturating_sub(since_boot()));
-            }
-            // Our own work may be finished, with the chained hookscript running now.
-            if !shutdown::is_claimed() {
-                work.tell();
-                work.chained.end(Exit::Ready)
-            }
-        })
+    /// Whether there are map options to write, or the kernel's log suggests that there may be
+    /// ([`crate::flow::deadlines`]). Ask only once the time is up, so that a healthy node does not
+    /// pay for reading the log.
+    pub fn is_worth_waiting_for(&self) -> bool {
+        dead_client::is_in_kernel_log(&self.root) || self.left().has_map_options
     }
 
     /// Says that the time is up, and what was not done.

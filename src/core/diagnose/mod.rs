@@ -47,7 +47,7 @@ mod wrong_device;
 
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::start_verdict::StartVerdict;
+use crate::diagnose::start_verdict::{Needs, StartVerdict};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, Severity};
 use crate::settings::policy::Policy;
@@ -84,7 +84,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
         finding.remedy.unrepaired_for_now = safety::may_allow_later(survey, disk);
     }
-    if StartVerdict::of(&findings).stops_for_good() {
+    if StartVerdict::of(&findings).needs() > Needs::Repair {
         // A guest that will not start needs no disk mapped.
         for finding in findings.iter_mut().filter(|finding| finding.code == Code::NotMapped) {
             finding.remedy.leave_unrepaired("not needed until the guest can start".to_owned());

@@ -11,6 +11,7 @@ use crate::facts::survey::Survey;
 use crate::rbd::action::{Action, Change};
 use crate::rbd::findings::{Code, RemedyKind, Severity, Trait};
 use crate::settings::OnError;
+use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -89,6 +90,20 @@ impl std::fmt::Display for WaitReason {
     }
 }
 
+/// What it takes until the guest can start, from the least to the most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Needs {
+    Nothing,
+    /// A change that this tool makes.
+    Repair,
+    /// Waiting, perhaps followed by a repair.
+    Time,
+    /// A lasting change of the circumstances, such as the settings that withhold a repair.
+    OtherCircumstances,
+    /// A step that only an administrator can take.
+    Administrator,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextStep {
     /// `repair` fixes everything that blocks the start.
@@ -105,11 +120,6 @@ impl Finding {
     /// Whether this finding currently blocks the start.
     pub fn stops(&self) -> bool {
         self.severity >= Severity::Blocker
-    }
-
-    /// Whether the start is stopped, and `repair` does not fix it.
-    pub fn stops_for_good(&self) -> bool {
-        self.stops() && !self.is_repaired()
     }
 
     fn is_repaired(&self) -> bool {
@@ -148,8 +158,18 @@ impl<'a> StartVerdict<'a> {
         self.0.iter().any(Finding::stops)
     }
 
-    pub fn stops_for_good(self) -> bool {
-        self.0.iter().any(Finding::stops_for_good)
+    pub fn needs(self) -> Needs {
+        let needs = |reason: &Finding| match reason.remedy.kind {
+            RemedyKind::Automatic => Needs::Repair,
+            _ if self.passes(reason) => Needs::Time,
+            RemedyKind::Manual if reason.remedy.unrepaired.is_none() => Needs::Administrator,
+            _ => Needs::OtherCircumstances,
+        };
+        self.stopping().map(needs).max().unwrap_or(Needs::Nothing)
+    }
+
+    fn stopping(self) -> impl Iterator<Item = &'a Finding> {
+        self.0.iter().filter(|finding| finding.stops())
     }
 
     /// The exit code of `check`.
@@ -166,10 +186,10 @@ impl<'a> StartVerdict<'a> {
     /// Returns the hook's exit code, which decides whether the guest starts. Unless the settings
     /// say otherwise, a failed read never blocks a start, and a cluster that is not ready yet does
     /// not block an automated one ([`Self::awaits_cluster`]).
-    pub fn exit_of_hook(self, on_error: OnError, starter: Starter) -> Exit {
+    pub fn exit_of_hook(self, policy: &Policy) -> Exit {
         match self.exit_by_reasons() {
-            _ if on_error == OnError::Block => self.exit(),
-            Some(Exit::Stopped) if starter != Starter::Person && self.awaits_cluster() => {
+            _ if policy.settings.on_error == OnError::Block => self.exit(),
+            Some(Exit::Stopped) if policy.starter != Starter::Person && self.awaits_cluster() => {
                 Exit::Ready
             }
             refusal => refusal.unwrap_or(Exit::Ready),
@@ -194,7 +214,7 @@ impl<'a> StartVerdict<'a> {
     /// HA manager.
     pub fn awaits_cluster(self) -> bool {
         let awaits = |reason: &Finding| reason.code.has(Trait::AwaitsCluster);
-        self.stops() && self.0.iter().filter(|finding| finding.stops()).all(awaits)
+        self.stops() && self.stopping().all(awaits)
     }
 
     /// Whether Ceph does not serve the disks yet, and may soon.
@@ -211,8 +231,8 @@ impl<'a> StartVerdict<'a> {
     /// Returns the findings that block the start. If `repair` cannot fix them all, those that it
     /// can fix are omitted.
     pub fn reasons(self) -> impl Iterator<Item = &'a Finding> {
-        let for_good = self.stops_for_good();
-        self.0.iter().filter(move |finding| finding.stops() && !(for_good && finding.is_repaired()))
+        let needs_more = self.needs() > Needs::Repair;
+        self.stopping().filter(move |finding| !(needs_more && finding.is_repaired()))
     }
 
     /// The reasons against the start, and the readings that failed.
@@ -228,11 +248,6 @@ impl<'a> StartVerdict<'a> {
         })
     }
 
-    /// Whether trying again is useless: an administrator has to fix one of the reasons.
-    pub fn is_hopeless(self) -> bool {
-        self.lasting().any(|reason| !reason.is_repaired())
-    }
-
     /// The reasons against the start that do not pass by themselves.
     pub fn lasting(self) -> impl Iterator<Item = &'a Finding> {
         self.reasons().filter(move |reason| !self.passes(reason))
@@ -246,7 +261,7 @@ impl<'a> StartVerdict<'a> {
         reason.waits()
             || unrepaired
                 && (reason.remedy.unrepaired_for_now
-                    || self.reasons().any(|other| other.waits() && same_disk(other)))
+                    || self.stopping().any(|other| other.waits() && same_disk(other)))
     }
 
     /// Returns the codes that must be ignored for the guest to start, including those already given
@@ -265,22 +280,13 @@ impl<'a> StartVerdict<'a> {
         is_offered.then(|| all.map(|finding| finding.code).collect())
     }
 
-    /// Whether a reason against the start is one that only an administrator can remove, whatever
-    /// is repaired or waited for.
-    pub fn needs_administrator(self) -> bool {
-        let is_manual = |reason: &Finding| {
-            reason.remedy.kind == RemedyKind::Manual && reason.remedy.unrepaired.is_none()
-        };
-        self.reasons().any(is_manual)
-    }
-
     /// Returns the findings for which Proxmox VE itself refuses the start, regardless of repairs.
     pub fn refused_by_pve(self) -> impl Iterator<Item = &'a Finding> {
-        self.0.iter().filter(|finding| finding.stops() && finding.code.has(Trait::ByProxmoxVe))
+        self.stopping().filter(|finding| finding.code.has(Trait::ByProxmoxVe))
     }
 
     /// The reasons for which the start that follows this run will be refused, whatever is repaired.
-    pub fn refusal(self, trigger: &Trigger) -> Vec<&'a Finding> {
+    pub fn reasons_after_repair(self, trigger: &Trigger) -> Vec<&'a Finding> {
         let is_fixed = |reason: &Finding| match reason.remedy.kind {
             RemedyKind::Automatic => true,
             // At boot, the start comes later, so there is time for this to clear.
@@ -303,8 +309,7 @@ impl<'a> StartVerdict<'a> {
 
     /// Whether the start that follows would be refused without a change.
     pub fn requires(self, is_wanted: impl Fn(&Action) -> bool) -> bool {
-        let stopping = self.0.iter().filter(|finding| finding.stops());
-        stopping.flat_map(|finding| &finding.remedy.actions).any(is_wanted)
+        self.stopping().flat_map(|finding| &finding.remedy.actions).any(is_wanted)
     }
 
     /// What the hook waits for; `None` if waiting changes nothing.
@@ -312,7 +317,7 @@ impl<'a> StartVerdict<'a> {
         let mut failed = self.0.iter().filter(|finding| finding.severity == Severity::Unknown);
         match self.verdict() {
             Verdict::Refused | Verdict::Blocked => {
-                (!self.is_hopeless()).then(|| self.first_wait_reason(survey))
+                (self.needs() <= Needs::Time).then(|| self.first_wait_reason(survey))
             }
             Verdict::Unknown => {
                 let may_succeed = survey.is_unanswered()
@@ -350,7 +355,7 @@ impl<'a> StartVerdict<'a> {
             (Verdict::Ready, _) => None,
             (_, false) if self.reasons().all(Finding::waits) => None,
             (_, false) => Some(NextStep::Administrator),
-            (_, true) if self.stops_for_good() => Some(NextStep::RepairAndMore),
+            (_, true) if self.needs() > Needs::Repair => Some(NextStep::RepairAndMore),
             (_, true) => Some(NextStep::Repair),
         }
     }
@@ -382,7 +387,7 @@ mod tests {
         let open = of(Code::InUseElsewhere, "scsi0").fixed_by(RemedyKind::Wait);
         let mut journaling = of(Code::JournalingOnKrbd, "scsi0").fixed_by(RemedyKind::Automatic);
         journaling.remedy.leave_unrepaired("another client has the image open".to_owned());
-        let is_hopeless = |findings: &[Finding]| StartVerdict::of(findings).is_hopeless();
+        let is_hopeless = |findings: &[Finding]| StartVerdict::of(findings).needs() > Needs::Time;
         assert!(!is_hopeless(&[open.clone(), journaling.clone()]));
         assert!(is_hopeless(&[journaling.clone()]), "nothing passes");
         let other = Finding { disk: Some("scsi1".to_owned()), ..journaling };

@@ -93,9 +93,10 @@ pub struct DiskSharer {
 }
 
 /// The person or program that has Proxmox VE start a guest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Starter {
     /// An administrator, by the command line or the web interface.
+    #[default]
     Person,
     /// The start of all guests at boot, which holds the later ones up until this one has ended.
     Boot,

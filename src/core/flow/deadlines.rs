@@ -163,7 +163,7 @@ impl Deadlines {
     }
 
     /// Returns the deadlines for a hook that started at `begun`.
-    pub fn of_hook(begun: Duration, policy: &Policy, starter: Starter) -> Self {
+    pub fn of_hook(begun: Duration, policy: &Policy) -> Self {
         let (settings, seconds) = (&policy.settings, Duration::from_secs);
         match policy.trigger {
             // Proxmox VE holds the guest's lock meanwhile, and a start waits 10 s for that
@@ -177,7 +177,7 @@ impl Deadlines {
                 let usual = Self::within(begun, seconds(5));
                 Self { watchdog: usual.answer, ..usual }
             }
-            _ if starter == Starter::Person => Self::within(begun, settings.deadline),
+            _ if policy.starter == Starter::Person => Self::within(begun, settings.deadline),
             // A cluster that comes back at the last moment still lists the clients that died with
             // it. Automated starts are not retried, so the hook waits until those watchers expire.
             _ => {
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn only_a_program_waits_past_the_deadline_and_only_once_ceph_has_answered() {
-        let of = |starter| Deadlines::of_hook(seconds(1000), &before_start(), starter);
+        let of = |starter| Deadlines::of_hook(seconds(1000), &Policy { starter, ..before_start() });
         let ends = |deadlines: Deadlines| {
             [WaitReason::Answer, WaitReason::Watcher].map(|it| deadlines.end_of_wait(it).as_secs())
         };
@@ -295,7 +295,8 @@ mod tests {
         for trigger in [Trigger::AfterStop, Trigger::LookOnly(String::new())] {
             let policy = before_start().on(trigger.clone());
             for starter in [Starter::Person, Starter::Program] {
-                let deadlines = Deadlines::of_hook(seconds(1000), &policy, starter);
+                let deadlines =
+                    Deadlines::of_hook(seconds(1000), &Policy { starter, ..policy.clone() });
                 assert_eq!(deadlines.watchdog, seconds(1005), "{trigger:?}");
             }
         }

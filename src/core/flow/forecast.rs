@@ -39,25 +39,20 @@ pub struct Forecast {
 
 impl Forecast {
     /// `service_runs` is whether the service for deferred starts could make this start later.
-    pub fn of(survey: Survey, policy: &Policy, starter: Starter, service_runs: bool) -> Self {
+    pub fn of(survey: Survey, policy: &Policy, service_runs: bool) -> Self {
         let as_repair = |mode| if mode == Mode::Report { Mode::Repair } else { mode };
         let policy = &policy.clone().with_disk_modes(as_repair);
         let mut findings = diagnose(&survey, policy);
         leave_locks(&survey, &mut findings);
         let report = GuestReport { survey, findings, actions: Vec::new() };
-        let can_defer = matches!(starter, Starter::Boot | Starter::Deferred)
+        let can_defer = matches!(policy.starter, Starter::Boot | Starter::Deferred)
             && service_runs
             && !policy.settings.late_start.is_zero();
-        Self { step: first_step(&report, policy, starter, can_defer), report }
+        Self { step: first_step(&report, policy, can_defer), report }
     }
 }
 
-fn first_step(
-    report: &GuestReport,
-    policy: &Policy,
-    starter: Starter,
-    can_defer: bool,
-) -> FirstStep {
+fn first_step(report: &GuestReport, policy: &Policy, can_defer: bool) -> FirstStep {
     let GuestReport { survey, findings, .. } = report;
     let (start_verdict, settings) = (report.start_verdict(), &policy.settings);
     let mut repairs = plan(findings, policy);
@@ -68,7 +63,7 @@ fn first_step(
     if can_defer && start_verdict.may_be_ready_later(survey) {
         return FirstStep::Defer;
     }
-    let refuses = start_verdict.exit_of_hook(settings.on_error, starter) != Exit::Ready;
+    let refuses = start_verdict.exit_of_hook(policy) != Exit::Ready;
     let has_time = |reason: &WaitReason| longest_wait(*reason, 1, settings) > FIRST_PAUSE;
     match start_verdict.wait_reason(survey).filter(has_time) {
         Some(reason) => FirstStep::Wait { reason, then_refuses: refuses },

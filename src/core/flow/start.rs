@@ -1,6 +1,7 @@
 //! The retry loop of `start`. Each attempt is a [`RepairRun`] followed by a start by Proxmox VE.
 
 use crate::base::exit::Exit;
+use crate::diagnose::start_verdict::Needs;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
@@ -84,7 +85,7 @@ fn try_until_it_runs(
         if let Some(refusal) = start_verdict.exit_by_reasons() {
             record(Some(start_verdict.reasons_in_short()), None);
             // Waiting has not helped, or would not.
-            if start_verdict.stops_for_good() {
+            if start_verdict.needs() > Needs::Repair {
                 return Ok(refusal);
             }
             continue;

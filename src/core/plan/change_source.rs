@@ -55,7 +55,7 @@ impl ChangeSource for RepairFindings<'_> {
         let mut of_image = findings
             .iter()
             .filter(|finding| finding.image.as_ref().is_none_or(|own| *own == image));
-        let refusal = StartVerdict::of(&findings).refusal(&self.0.trigger);
+        let refusal = StartVerdict::of(&findings).reasons_after_repair(&self.0.trigger);
         let refused =
             || (!refusal.is_empty()).then(|| "the start is going to be refused".to_owned());
         of_image.find_map(|finding| finding.remedy.unrepaired.clone()).or_else(refused)

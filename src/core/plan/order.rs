@@ -15,7 +15,7 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     if policy.trigger.forbids().is_some() {
         return Vec::new();
     }
-    let reasons = StartVerdict::of(findings).refusal(&policy.trigger);
+    let reasons = StartVerdict::of(findings).reasons_after_repair(&policy.trigger);
     let refused = !reasons.is_empty();
     let may_pass = reasons.iter().all(|reason| reason.remedy.kind == RemedyKind::Wait);
     // Leftover devices are still unmapped if all reasons are transient, since the start may be

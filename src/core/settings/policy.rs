@@ -1,18 +1,24 @@
-//! The policy of a run: its settings and trigger, as input for diagnosis and planning.
+//! The context of a run: its settings, and everything about why it runs.
 
+use crate::facts::boot::Starter;
 use crate::facts::pve::guest::Guest;
 use crate::rbd::findings::Code;
-use crate::settings::trigger::Trigger;
+use crate::settings::trigger::{Trigger, WhichStart};
 use crate::settings::{DiskSettings, GuestSettings, Mode, Problem, Settings};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// What `diagnose` and `plan` are given besides the survey.
+/// What a run is given besides the survey. Its deadlines, its exit code and what happens after a
+/// fault all follow from this.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Policy {
     /// The settings for this guest and its storages.
     pub settings: GuestSettings,
     pub trigger: Trigger,
+    /// Who starts the guest. Only the pre-start hook has another starter than a person.
+    pub starter: Starter,
+    /// The start for which the guest's config is read.
+    pub start: WhichStart,
     /// The codes of `start --ignore`, as they were given.
     pub ignore_once: Vec<Code>,
     /// Whether this run may affect a start, or change a disk without being asked to. It then skips

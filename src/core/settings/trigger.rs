@@ -78,3 +78,23 @@ impl Trigger {
         }
     }
 }
+
+/// The start for which a guest's config is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum WhichStart {
+    /// A start that has not begun yet. It will apply pending changes, unless it resumes a VM.
+    #[default]
+    Next,
+    /// The start that called the hook, or that the guest is running from. Changes still pending are
+    /// ignored: Proxmox VE could not apply them, or the VM is being resumed or migrated.
+    Begun,
+    /// Like `Begun`, but at the end of a rollback, which loads the VM's memory from the snapshot.
+    Rollback,
+}
+
+impl WhichStart {
+    /// The start that has called a hook from a task of this type.
+    pub fn of_task(task: Option<&str>) -> Self {
+        if task == Some("qmrollback") { Self::Rollback } else { Self::Begun }
+    }
+}

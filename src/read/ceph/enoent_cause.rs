@@ -99,7 +99,7 @@ fn find_gap(spec: &Spec, pool: &Arc<Pool>, id: &str) -> Result<Option<ImageReadi
     let no_parent = |message| Ok(Some(ImageReading::ParentMissing(broken(message))));
     let mut header = HeaderObject::of(pool, id);
     if !header.exists().map_err(failure)? {
-        return Ok(Some(ImageReading::without_header(spec, &header.object())));
+        return Ok(Some(ImageReading::without_header(spec, header.object())));
     }
     for _ in 0..MAX_PARENTS {
         let link = match header.parent() {

@@ -19,12 +19,12 @@ use crate::read::gather::image_users::ImageUsers;
 use crate::read::krbd;
 use crate::read::pve::load::{Index, load_for};
 use crate::read::pve::node::quorate;
-use crate::read::pve::start_config::WhichStart;
 use crate::read::pve::storage::StorageConfig;
 use crate::read::{
     cloudinit_recreate, daemons, disabled_features, exclusive_open, lost_watch, other_pools,
     owner_search, renamed_images,
 };
+use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use crate::sys::time;
 use anyhow::{Context, Result};

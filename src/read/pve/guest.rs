@@ -9,10 +9,11 @@ use crate::facts::pve::volume::{content_type, is_cloudinit, rbd_name, split_voli
 use crate::read::pve::config::{self, GuestConfig, GuestSection, KeyValue};
 use crate::read::pve::drive::{self, Bus, DriveLine, DriveOption, container_key, vm_key};
 use crate::read::pve::node::{GuestFile, node_name, running};
-use crate::read::pve::start_config::{WhichStart, start_config};
+use crate::read::pve::start_config::start_config;
 use crate::read::pve::storage::{OtherStorage, StorageConfig, allows, volume_type, volume_types};
 use crate::read::pve::vm_setting::cicustom;
 use crate::read::pve::{boot_order, firmware};
+use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use std::collections::{BTreeSet, HashMap};
 

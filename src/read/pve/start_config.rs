@@ -6,25 +6,7 @@
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::perl::{boolean, is_true};
 use crate::read::pve::config::{GuestConfig, GuestSection, KeyValue, SectionKind};
-
-/// The start for which a guest's config is read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WhichStart {
-    /// A start that has not begun yet. It will apply pending changes, unless it resumes a VM.
-    Next,
-    /// The start that called the hook, or that the guest is running from. Changes still pending are
-    /// ignored: Proxmox VE could not apply them, or the VM is being resumed or migrated.
-    Begun,
-    /// Like `Begun`, but at the end of a rollback, which loads the VM's memory from the snapshot.
-    Rollback,
-}
-
-impl WhichStart {
-    /// The start that has called a hook from a task of this type.
-    pub fn of_task(task: Option<&str>) -> Self {
-        if task == Some("qmrollback") { Self::Rollback } else { Self::Begun }
-    }
-}
+use crate::settings::trigger::WhichStart;
 
 /// Returns the settings in effect for this start.
 pub fn start_config(kind: Kind, config: &GuestConfig, start: WhichStart) -> GuestSection {
@@ -63,7 +45,6 @@ mod tests {
     use super::*;
     use crate::facts::pve::guest::Guest;
     use crate::read::pve::load::load_for;
-    use crate::read::pve::start_config;
     use crate::testing::tree;
 
     /// The stopped guest 100 of this node.
@@ -89,24 +70,16 @@ mod tests {
         let disks = "scsi0: ceph:vm-100-a\nscsi1: ceph:vm-100-b\n\
             [PENDING]\ndelete: scsi1\nscsi2: ceph:vm-100-c\n[old]\nvmstate: ceph:vm-100-old\n";
         for (head, start, expected) in [
-            ("", start_config::WhichStart::Next, "a c"),
-            ("lock: backup\n", start_config::WhichStart::Next, "a c"),
-            (
-                "lock: suspended\nvmstate: ceph:vm-100-state\n",
-                start_config::WhichStart::Next,
-                "a b state",
-            ),
-            ("lock: suspended\n", start_config::WhichStart::Next, "a b"),
-            ("vmstate: ceph:vm-100-state\n", start_config::WhichStart::Next, "a b state"),
-            (
-                "lock: backup\nvmstate: ceph:vm-100-state\n",
-                start_config::WhichStart::Next,
-                "a b state",
-            ),
-            ("", start_config::WhichStart::Begun, "a b"),
-            ("lock: backup\n", start_config::WhichStart::Begun, "a b"),
-            ("lock: migrate\n", start_config::WhichStart::Begun, "a b"),
-            ("parent: old\n", start_config::WhichStart::Rollback, "a b"),
+            ("", WhichStart::Next, "a c"),
+            ("lock: backup\n", WhichStart::Next, "a c"),
+            ("lock: suspended\nvmstate: ceph:vm-100-state\n", WhichStart::Next, "a b state"),
+            ("lock: suspended\n", WhichStart::Next, "a b"),
+            ("vmstate: ceph:vm-100-state\n", WhichStart::Next, "a b state"),
+            ("lock: backup\nvmstate: ceph:vm-100-state\n", WhichStart::Next, "a b state"),
+            ("", WhichStart::Begun, "a b"),
+            ("lock: backup\n", WhichStart::Begun, "a b"),
+            ("lock: migrate\n", WhichStart::Begun, "a b"),
+            ("parent: old\n", WhichStart::Rollback, "a b"),
         ] {
             let guest = guest(Kind::Qemu, &format!("{head}{disks}"), start);
             assert_eq!(images(guest), expected, "{head:?} {start:?}");
@@ -117,10 +90,10 @@ mod tests {
     fn a_containers_pending_volume_may_not_exist_yet() {
         let main = "rootfs: ceph:vm-100-a\nmp0: ceph:vm-100-b,mp=/b\n[pve:pending]\n";
         for (pending, start, expected) in [
-            ("mp1: ceph:8,mp=/c", start_config::WhichStart::Next, "a b"),
-            ("mp0: volume=ceph:0.5,mp=/b", start_config::WhichStart::Next, "a"),
-            ("mp0: ceph:vm-100-c,mp=/b", start_config::WhichStart::Next, "a c"),
-            ("mp0: ceph:vm-100-c,mp=/b", start_config::WhichStart::Begun, "a b"),
+            ("mp1: ceph:8,mp=/c", WhichStart::Next, "a b"),
+            ("mp0: volume=ceph:0.5,mp=/b", WhichStart::Next, "a"),
+            ("mp0: ceph:vm-100-c,mp=/b", WhichStart::Next, "a c"),
+            ("mp0: ceph:vm-100-c,mp=/b", WhichStart::Begun, "a b"),
         ] {
             let guest = guest(Kind::Lxc, &format!("{main}{pending}\n"), start);
             assert_eq!(images(guest), expected, "{pending} {start:?}");
@@ -134,20 +107,12 @@ mod tests {
             runningmachine: pc-q35-8.1+pve0\n";
         let running = "runningmachine: pc-q35-9.2+pve1\n";
         for (head, start, expected) in [
-            (String::new(), start_config::WhichStart::Begun, Some("pc-q35-10.0")),
-            (running.to_owned(), start_config::WhichStart::Next, Some("pc-q35-10.0")),
-            (
-                format!("lock: suspended\n{running}"),
-                start_config::WhichStart::Next,
-                Some("pc-q35-9.2+pve1"),
-            ),
-            (
-                format!("lock: suspended\n{running}"),
-                start_config::WhichStart::Begun,
-                Some("pc-q35-9.2+pve1"),
-            ),
-            (String::new(), start_config::WhichStart::Rollback, Some("pc-q35-8.1+pve0")),
-            ("template: 1\nlock: backup\n".to_owned(), start_config::WhichStart::Begun, None),
+            (String::new(), WhichStart::Begun, Some("pc-q35-10.0")),
+            (running.to_owned(), WhichStart::Next, Some("pc-q35-10.0")),
+            (format!("lock: suspended\n{running}"), WhichStart::Next, Some("pc-q35-9.2+pve1")),
+            (format!("lock: suspended\n{running}"), WhichStart::Begun, Some("pc-q35-9.2+pve1")),
+            (String::new(), WhichStart::Rollback, Some("pc-q35-8.1+pve0")),
+            ("template: 1\nlock: backup\n".to_owned(), WhichStart::Begun, None),
         ] {
             let guest = guest(Kind::Qemu, &format!("{head}{rest}"), start);
             assert_eq!(guest.machine.as_deref(), expected, "{head:?} {start:?}");

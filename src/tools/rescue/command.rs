@@ -10,8 +10,8 @@ use crate::commands::guests;
 use crate::facts::pve::guest::Disk;
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::{rechecked, rechecked_script};
-use crate::read::pve::start_config::WhichStart;
 use crate::report::text;
+use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use crate::tools::rescue::change::{RescueOutcome, RescueScene, rescue};
 use crate::tools::rescue::plan::{Instead, RescueRefusal, RescueStep, unlocked};
@@ -53,7 +53,7 @@ pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
 /// Opens a session for the disks that the guest is running with, whatever changes are pending.
 fn open(root: &Root, vmid: u32) -> Result<GuestSession> {
     let mut session = GuestSession::open(root, vmid)?;
-    session.start = WhichStart::Begun;
+    session.policy.start = WhichStart::Begun;
     Ok(session)
 }
 

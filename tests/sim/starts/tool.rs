@@ -31,9 +31,9 @@ use rbd_preflight::plan::tries::{Begin, begin};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult};
 use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::rbd::spec::Spec;
+use rbd_preflight::settings::GuestSettings;
 use rbd_preflight::settings::policy::Policy;
 use rbd_preflight::settings::trigger::Trigger;
-use rbd_preflight::settings::{GuestSettings, OnError};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -74,9 +74,9 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
     if !task.machine().has_tool {
         return true;
     }
-    let policy = policy(task, Trigger::BeforeStart);
+    let policy = Policy { starter, ..policy(task, Trigger::BeforeStart) };
     let (begun, booted_at) = (task.time(), task.machine().hosts[node].booted_at);
-    let deadlines = Deadlines::of_hook(begun - booted_at, &policy, starter);
+    let deadlines = Deadlines::of_hook(begun - booted_at, &policy);
     let (own_maps, reasons, answer) = (Rc::default(), Rc::default(), Rc::new(Cell::new(None)));
     // The watchdog is a thread of the hook, and answers in its place.
     let spawn = |name, cut_off: Option<usize>| {
@@ -94,7 +94,7 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
             let findings =
                 report.as_ref().map_or_else(|| tool.reasons.take(), |it| it.findings.clone());
             let start_verdict = StartVerdict::of(&findings);
-            let goes_on = start_verdict.exit_of_hook(OnError::Allow, starter) == Exit::Ready;
+            let goes_on = start_verdict.exit_of_hook(&tool.policy) == Exit::Ready;
             let reasons = start_verdict.reasons_in_short();
             trace!(p, "{} [{reasons}]", if goes_on { "lets the start go on" } else { "refuses" });
             tool.check_answer(goes_on, start_verdict.reasons());
@@ -147,7 +147,7 @@ pub fn post_start(task: &Process, node: HostId, vmid: u32) {
 pub fn post_stop(task: &Process, node: HostId, vmid: u32) {
     run_tool(task, node, ("post-stop", vmid), move |p| {
         let tool = Tool::new(p, node, vmid, policy(p, Trigger::AfterStop));
-        let deadlines = Deadlines::of_hook(tool.now(), &tool.policy, Starter::Person);
+        let deadlines = Deadlines::of_hook(tool.now(), &tool.policy);
         let _ = RepairRun::new(&tool, &tool.policy, deadlines).repair(Patience::Brief);
     });
 }
