@@ -105,7 +105,8 @@ fn lock_images(
     actions: &[Action],
     patience: Duration,
 ) -> Result<LockedImages> {
-    let (root, starts) = (&session.root, session.policy.trigger.starts());
+    let root = &session.root;
+    let starts = session.policy.trigger.starts();
     let holder = LockHolder { pid: std::process::id(), vmid: Some(session.guest.vmid) };
     let is_rebuilt =
         |action: &Action| starts && run_lock::rebuilding(root, action.target.identity()).is_some();
@@ -126,7 +127,8 @@ impl Executor<'_> {
         locks: BatchLocks,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Vec<ActionReport> {
-        let (root, batch) = (&self.session.root, self.batch.actions);
+        let root = &self.session.root;
+        let batch = self.batch.actions;
         let state = BatchState {
             wanted: self.batch.source.wanted(self.survey),
             locked_guests: LockedGuests::take(root, self.survey, batch),
@@ -174,7 +176,8 @@ impl Executor<'_> {
             |action| self.judge(action, state),
             |permit| self.change_image(permit, state, progress),
         );
-        let (vmid, line) = (self.session.guest.vmid, result.of(&action.describe()));
+        let vmid = self.session.guest.vmid;
+        let line = result.of(&action.describe());
         log::info!("guest {vmid}: {line} [{}]", action.command_line());
         result
     }
@@ -184,7 +187,7 @@ impl Executor<'_> {
     /// # Errors
     /// Returns the reason if it does not.
     fn judge(&self, action: &Action, state: &BatchState) -> Result<()> {
-        allow_now((self.batch.source, &state.wanted), self.survey, action).map_err(Error::msg)?;
+        allow_now(self.batch.source, &state.wanted, self.survey, action).map_err(Error::msg)?;
         if action.is_map() && self.session.policy.trigger.starts() {
             // If no start follows, the record says what to unmap.
             own_maps::record(self.session, &self.batch.run, action)?;
@@ -217,7 +220,7 @@ impl Executor<'_> {
             }
             Change::Unmap { device } => {
                 match image_meta::record_before_unmap(root, survey, &action) {
-                    Ok(()) => unmap((root, &state.locked_guests), survey, &action, *device, || {
+                    Ok(()) => unmap(root, &state.locked_guests, survey, &action, *device, || {
                         run_rbd(&permit, self.runner, root, self.batch.time, progress)
                     }),
                     Err(failure) => ActionResult::withheld(failure.to_string()),

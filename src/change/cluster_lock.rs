@@ -29,7 +29,8 @@ impl ClusterLock {
     /// # Errors
     /// The lock cannot be made, such as without quorum.
     pub fn take(root: &Root, name: &str) -> Result<Option<Self>, Failure> {
-        let (locks, began) = (root.path(LOCKS), Instant::now());
+        let locks = root.path(LOCKS);
+        let began = Instant::now();
         let path = locks.join(name);
         loop {
             match std::fs::create_dir(&path) {

@@ -59,7 +59,8 @@ impl GuestLock {
         if work == WorkLength::Rescue {
             return Ok(Self { _held: Some(held), done: None, keeper: None });
         }
-        let ((done, ended), root) = (channel(), root.clone());
+        let (done, ended) = channel();
+        let root = root.clone();
         let keeper = std::thread::Builder::new()
             .spawn(move || keep(&root, vmid, held, work, &ended))
             // Without a thread the lock has been given back already.

@@ -35,8 +35,9 @@ const LIMIT: Duration = Duration::from_secs(5);
 const NOTE_LIMIT: Duration = Duration::from_secs(2);
 /// How long to wait for a run that holds an image's lock only to test it.
 const LOCKING: Duration = Duration::from_millis(100);
-/// The initial and the maximum interval for polling for the client of a rebuild.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(5));
+/// The pause between two tries, which doubles up to [`LONGEST_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_millis(300);
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// How long the end of a rebuild may wait until its mark is removed.
 const REMOVAL: Duration = Duration::from_secs(2);
 
@@ -81,7 +82,8 @@ pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey, limits: Su
     let is_locked = |disk| survey.identity(disk).is_some_and(|image| has_image(&locks, image));
     for (disk, key) in outdated(survey, policy).into_iter().filter(|(disk, _)| is_locked(*disk)) {
         let Some(writer) = writer_for_disk(survey, disk) else { continue };
-        let (image, name) = (&writer.spec, key.name());
+        let image = &writer.spec;
+        let name = key.name();
         let time_left = limits.end.saturating_sub(since_boot());
         if time_left.is_zero() {
             return;
@@ -148,7 +150,8 @@ impl RebuildMark {
     pub fn begin(survey: &Survey, action: &Action) -> Option<Self> {
         let writer = writer_for_action(survey, action)?;
         let node = survey.node.name.clone();
-        let ((over, ended), (done, removed)) = (channel(), channel::<()>());
+        let (over, ended) = channel();
+        let (done, removed) = channel::<()>();
         let work = move || {
             if let Err(failure) = hold_rebuild_mark(writer, &node, &ended) {
                 log::info!("the mark of the rebuild stays until a later run: {failure}");
@@ -193,7 +196,8 @@ fn mark_until_over<T>(
     mut mark: impl FnMut(&T) -> Result<bool, Failure>,
     is_over: impl Fn(Duration) -> bool,
 ) -> Option<T> {
-    let (mut pause, mut kept) = (PAUSES.0, None);
+    let mut pause = FIRST_PAUSE;
+    let mut kept = None;
     while !is_over(pause) {
         let image = kept.take().map_or_else(&mut open, Ok);
         match image.and_then(|image| Ok((mark(&image)?, image))) {
@@ -201,7 +205,7 @@ fn mark_until_over<T>(
             Ok((false, image)) => kept = Some(image),
             Err(failure) => log::info!("the rebuild is not marked yet: {failure}"),
         }
-        pause = (pause * 2).min(PAUSES.1);
+        pause = (pause * 2).min(LONGEST_PAUSE);
     }
     None
 }

@@ -88,7 +88,8 @@ pub struct OpenImageMetaWriter {
 impl OpenImageMetaWriter {
     /// Sets a metadata key, or removes it if `value` is `None`.
     pub fn write(&self, key: ImageMetaKey, value: Option<&str>) -> Result<(), Failure> {
-        let (object, value) = (header(&self.marked.id), value.map(str::to_owned));
+        let object = header(&self.marked.id);
+        let value = value.map(str::to_owned);
         let permit = Permit::for_mark(MarkChange { object, key: key.name(), value });
         self.pool.change_metadata(&permit).or_failure(format_args!("mark {}", self.marked.spec))
     }

@@ -19,7 +19,8 @@ pub fn write_map_options(
     connection: &Connection,
     limit: Duration,
 ) -> Result<(), Failure> {
-    let (spec, connection) = (permit.change().target.spec.clone(), connection.clone());
+    let spec = permit.change().target.spec.clone();
+    let connection = connection.clone();
     let what = format!("write the map options of {spec}");
     deadline::answer(limit, Failure::errno(&what, ETIMEDOUT), move |_| {
         let pool = open_own(&connection, limit)?.pool(&spec.pool, spec.namespace.as_deref());

@@ -112,7 +112,8 @@ fn own() -> MutexGuard<'static, Vec<OwnMap>> {
 /// # Errors
 /// The record cannot be written, or this process is to end: the map must not be made.
 pub fn record(session: &GuestSession, run: &RunId, action: &Action) -> Result<()> {
-    let (root, guest) = (&session.root, &session.guest);
+    let root = &session.root;
+    let guest = &session.guest;
     if shutdown::has_begun() {
         bail!("this run is being ended");
     }
@@ -321,7 +322,8 @@ impl MapRecord {
     ) -> Self {
         let same = |mapping: &&Mapping| mapping.identity().may_be(target.identity());
         let others = mappings.iter().filter(same).map(|mapping| mapping.id).collect();
-        let (run, target) = (run.clone(), target.clone());
+        let run = run.clone();
+        let target = target.clone();
         Self { run, vmid: guest.vmid, kind: guest.kind, target, begun, ended: None, others }
     }
 

@@ -130,7 +130,8 @@ fn named<'a>(survey: &'a Survey, action: &Action) -> impl Iterator<Item = u32> +
 
 /// Runs `command` to unmap a device if it still maps the expected image. Device numbers are reused.
 pub fn unmap(
-    (root, guests): (&Root, &LockedGuests),
+    root: &Root,
+    guests: &LockedGuests,
     survey: &Survey,
     action: &Action,
     device: u32,

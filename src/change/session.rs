@@ -11,7 +11,7 @@ use crate::journal::Intent;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::DelegatedTask;
 use crate::rbd::spec::Spec;
-use crate::read::gather::{resurvey_node, survey_guest};
+use crate::read::gather::{GuestSurveyOptions, resurvey_node, survey_guest};
 use crate::read::pve::cluster_tasks;
 use crate::read::pve::load::load;
 use crate::read::pve::storage::{self, StorageConfig};
@@ -123,9 +123,15 @@ impl GuestSession {
     ) -> Result<Survey> {
         let usual = self.policy.settings.connect_timeout;
         let off = |storage: &str| self.policy.skips_storage(storage);
-        let limits = (limit.min(patience), limit.min(patience.max(SEARCH)));
-        let guest = (self.guest.vmid, self.policy.start);
-        let survey = survey_guest(&self.root, guest, only, limits, self.changes, &off)?;
+        let options = GuestSurveyOptions {
+            start: self.policy.start,
+            only,
+            limit: limit.min(patience),
+            search_limit: limit.min(patience.max(SEARCH)),
+            changes: self.changes,
+            off: &off,
+        };
+        let survey = survey_guest(&self.root, self.guest.vmid, &options)?;
         let survey = self.in_situation(survey);
         // A timeout shorter than `connect_timeout` does not prove that the cluster is down.
         Ok(if limit < usual { survey.timeouts_are_ours() } else { survey })

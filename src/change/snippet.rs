@@ -40,7 +40,8 @@ pub struct SnippetFile<'a> {
 /// `ssh` cannot be run.
 pub fn check_snippet_on(
     root: &Root,
-    (node, address): (&str, IpAddr),
+    node: &str,
+    address: IpAddr,
     folders: &[&str],
     files: &[SnippetFile<'_>],
     limit: Duration,

@@ -22,7 +22,8 @@ pub const START_IGNORING: &str = "start-ignoring";
 /// # Errors
 /// The program cannot be run, or a start that ignores findings cannot be recorded.
 pub fn start_guest(session: &GuestSession, managed: bool, limit: Duration) -> Result<Outcome> {
-    let (vmid, codes) = (session.guest.vmid, &session.policy.ignore_once);
+    let vmid = session.guest.vmid;
+    let codes = &session.policy.ignore_once;
     let is_ignoring = !managed && !codes.is_empty();
     let once = || IgnoreOnce { vmid, pid: std::process::id(), codes: codes.clone() }.to_string();
     let ignore = is_ignoring.then(once);
@@ -39,7 +40,9 @@ pub fn start_guest(session: &GuestSession, managed: bool, limit: Duration) -> Re
 
 /// Makes a start that ignores findings, with a record in the journal before and after.
 fn start_recorded(session: &GuestSession, start: DelegatedTask) -> Result<Outcome> {
-    let (root, guest, codes) = (&session.root, &session.guest, &session.policy.ignore_once);
+    let root = &session.root;
+    let guest = &session.guest;
+    let codes = &session.policy.ignore_once;
     let command = format!("rbd-preflight start {} --ignore {}", guest.vmid, joined(codes));
     let request = Request {
         journal: &Journal::open(root),

@@ -75,7 +75,8 @@ impl AbsentStorages {
 
 /// Returns the RBD disks of each guest that can be read, except those in `off` or `report`.
 fn read_disks(root: &Root, vmids: &[u32]) -> Result<BTreeMap<u32, Vec<Disk>>> {
-    let (config, settings) = (storage::load(root)?, load_settings(root)?);
+    let config = storage::load(root)?;
+    let settings = load_settings(root)?;
     let files = all_guests(root)?.into_iter().filter(|file| vmids.contains(&file.vmid));
     let guests = files.filter_map(|file| guest::load(root, &file, &config).ok());
     let disks = guests.map(|mut guest| {

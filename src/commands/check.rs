@@ -98,7 +98,8 @@ fn is_on(report: &GuestReport, storage: &str) -> bool {
 /// Checks many guests over one connection to each cluster.
 fn many(root: &Root, checker: &Checker, options: &CheckOptions) -> Result<Exit> {
     ensure!(options.save_survey.is_none(), "--save-survey works for one guest at a time");
-    let (began, at) = (Instant::now(), time::now().as_secs());
+    let began = Instant::now();
+    let at = time::now().as_secs();
     let survey_options = BulkSurveyOptions {
         // For a rehearsal it is only an upper limit, so a dead cluster takes no longer than usual.
         deadline: options.deadline.filter(|_| !options.here).map(Duration::from_secs),

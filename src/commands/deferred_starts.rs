@@ -36,7 +36,8 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
         return Ok(Exit::Ready);
     }
     let world = RealWorld::new(root, |line| say("", line));
-    let (asked_at, mut chosen) = (since_boot(), Vec::new());
+    let asked_at = since_boot();
+    let mut chosen = Vec::new();
     // Prompt before taking the lock. Otherwise a hook would mistake a command that is waiting at
     // the prompt for the running service.
     if !options.at_boot && !service_runs(root) {
@@ -53,7 +54,7 @@ pub fn start_all(root: &Root, options: &Options) -> Result<Exit> {
         return Err(ExitCodeError::error(Exit::Busy, why));
     };
     world.files.task_logs().keep_boot()?;
-    let service = Service::open(&world, settings.watcher_grace, (&chosen, asked_at))?;
+    let service = Service::open(&world, settings.watcher_grace, &chosen, asked_at)?;
     if options.at_boot {
         await_quorum(root);
         name_unchecked_guests(root);

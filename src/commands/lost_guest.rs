@@ -4,7 +4,7 @@ use crate::base::dates;
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::facts::pve::volume::owner;
 use crate::rbd::findings::Advice;
-use crate::read::ceph::pool_images::{find_image_names, find_trashed};
+use crate::read::ceph::pool_images::{ConnectedPool, find_image_names, find_trashed};
 use crate::read::pve::connection::connection;
 use crate::read::pve::node::{find_guest, node_name};
 use crate::read::pve::storage;
@@ -23,7 +23,8 @@ pub fn refuse_lost_guest(root: &Root, vmid: u32) -> Result<()> {
         return Ok(());
     }
     let (disks, trashed) = find_disks(root, vmid)?;
-    let (mut places, mut advice) = (Vec::new(), Vec::new());
+    let mut places = Vec::new();
+    let mut advice = Vec::new();
     if !disks.is_empty() {
         places.push(format!("still there: {}", listed(disks)));
     }
@@ -35,7 +36,8 @@ pub fn refuse_lost_guest(root: &Root, vmid: u32) -> Result<()> {
         return Ok(());
     }
     advice.push(Advice::RecreateLostGuest { vmid: vmid.to_string() }.text());
-    let (places, advice) = (places.join("; others are "), advice.join(". "));
+    let places = places.join("; others are ");
+    let advice = advice.join(". ");
     let message = format!("there is no guest {vmid}, but its disks are {places}. {advice}");
     Err(ExitCodeError::error(Exit::Error, message))
 }
@@ -51,12 +53,18 @@ fn is_disk_of(image: &str, vmid: u32) -> bool {
 
 /// Returns the guest's volumes in the pools and in the trash. Skips storages that do not answer.
 fn find_disks(root: &Root, vmid: u32) -> Result<(Vec<String>, Vec<String>)> {
-    let (config, node) = (storage::load(root)?, node_name(root)?);
+    let config = storage::load(root)?;
+    let node = node_name(root)?;
     // Keyed by name and ID, because several storages may refer to the same image.
-    let (mut disks, mut trashed) = (BTreeMap::new(), BTreeMap::new());
+    let mut disks = BTreeMap::new();
+    let mut trashed = BTreeMap::new();
     for section in config.rbd.iter().filter(|section| section.is_on(&node)) {
         let Ok(connection) = connection(root, section) else { continue };
-        let place = (connection, section.pool.clone(), section.namespace.clone());
+        let place = ConnectedPool {
+            connection,
+            pool: section.pool.clone(),
+            namespace: section.namespace.clone(),
+        };
         let Ok(images) = find_image_names(&place, LISTING) else { continue };
         for image in images.into_iter().filter(|(name, _)| is_disk_of(name, vmid)) {
             let volid = format!("{}:{}", section.id, image.0);

@@ -76,7 +76,8 @@ pub fn restore(
     planned: &[Action],
     print: impl FnMut(RunEvent<'_>),
 ) -> Vec<ActionReport> {
-    let (world, policy) = (RealGuest::new(session, print), &session.policy);
+    let world = RealGuest::new(session, print);
+    let policy = &session.policy;
     let deadlines = Deadlines::within(since_boot(), policy.settings.deadline);
     RepairRun::new(&world, policy, deadlines).make(planned, &Restoration { policy, reason })
 }

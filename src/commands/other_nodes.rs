@@ -120,8 +120,8 @@ impl PeerSnippetQuery<'_> {
             let why = "the cluster has no address for it in /etc/pve/.members";
             return self.silent(node, true, why);
         };
-        let target = (node, address);
-        let outcome = check_snippet_on(self.root, target, &FOLDERS, &self.files(), self.limit);
+        let outcome =
+            check_snippet_on(self.root, node, address, &FOLDERS, &self.files(), self.limit);
         match outcome.and_then(|outcome| parse_answer(&outcome, self.places.len())) {
             Ok(answer) => {
                 let rows = self.places.iter().zip(&answer.files);

@@ -50,7 +50,8 @@ const REBUILD_SHARE: u32 = 2;
 /// the others.
 pub fn repair_guests(root: &Root, options: &Repair) -> Result<Exit> {
     let mut vmids = vmids(root, options)?;
-    let (mut reports, mut exits) = (Vec::new(), Vec::new());
+    let mut reports = Vec::new();
+    let mut exits = Vec::new();
     let mut idle = idle_guests(root, options, &vmids)?;
     let names_several = options.guests.named.len() > 1;
     if options.wait_quorum && !(vmids.is_empty() && idle.is_empty()) {

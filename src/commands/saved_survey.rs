@@ -28,7 +28,8 @@ fn parse(text: &str) -> Result<Survey> {
             bail!("it is cut off at line {}: {why}", error.line())
         }
         Err(error) => {
-            let (line, column) = (error.line(), error.column());
+            let line = error.line();
+            let column = error.column();
             let how = Advice::SaveSurvey.text();
             bail!("line {line}, column {column}: this is not JSON; {how}")
         }

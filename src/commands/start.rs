@@ -156,7 +156,8 @@ fn why_not_ignored(session: &GuestSession, codes: &[Code]) -> Result<Option<Stri
     if codes.is_empty() || start_method(session)? == StartMethod::Direct {
         return Ok(None);
     }
-    let (vmid, codes) = (session.guest.vmid.to_string(), listed(codes));
+    let vmid = session.guest.vmid.to_string();
+    let codes = listed(codes);
     let advice = Advice::IgnoreReasons { vmid, codes, file: CLUSTER_FILE.to_owned() }.text();
     Ok(Some(format!(
         "HA manages it, and --ignore cannot reach a start that HA makes later, on any node. \
@@ -199,7 +200,8 @@ fn refuse(
     report: &GuestReport,
     exit: Exit,
 ) -> Result<Exit> {
-    let (start_verdict, width) = (report.start_verdict(), stderr_width());
+    let start_verdict = report.start_verdict();
+    let width = stderr_width();
     let findings = text::findings(start_verdict.reasons().chain(start_verdict.causes()), width);
     let why = text::first_reason(report);
     if options.json {
@@ -237,7 +239,8 @@ impl StartWorld for RealStart<'_> {
     fn stop_by_a_person(&self) -> Option<String> {
         let guest = &self.session.guest;
         let task = self.tasks.read().into_iter().find(|task| task.is_against_start(guest.vmid))?;
-        let (title, kind) = (text::title(guest), task.kind);
+        let title = text::title(guest);
+        let kind = task.kind;
         Some(format!(
             "{title} was stopped or replaced since (task `{kind}`), and will not be started"
         ))
@@ -322,7 +325,8 @@ fn start(
     survey: &Survey,
     deadline: Duration,
 ) -> Result<Option<StartOutput>> {
-    let (root, guest) = (&session.root, &session.guest);
+    let root = &session.root;
+    let guest = &session.guest;
     let mut log = kmsg::mark(root).ok();
     let left = || deadline.saturating_sub(since_boot());
     let managed = match start_method(session)? {
@@ -347,8 +351,8 @@ fn start(
         note_start(root, survey);
     }
     let kernel = log.as_mut().and_then(|log| log.since().ok()).into_iter().flatten();
-    let (mut output, mut error) =
-        (String::from_utf8_lossy(&outcome.stdout).into_owned(), outcome.stderr_tail);
+    let mut output = String::from_utf8_lossy(&outcome.stdout).into_owned();
+    let mut error = outcome.stderr_tail;
     // `ha-manager` prints nothing about the start. The task log does, if it ran on this node.
     let said = |tasks: Tasks| tasks.read().iter().rfind(|task| task.is_start(guest.vmid))?.said();
     if let Some((said, ended)) = tasks.and_then(said) {
@@ -363,7 +367,9 @@ fn start(
 }
 
 fn await_running(session: &GuestSession, until: Duration, managed: bool) -> bool {
-    let (root, kind, vmid) = (&session.root, session.guest.kind, session.guest.vmid);
+    let root = &session.root;
+    let kind = session.guest.kind;
+    let vmid = session.guest.vmid;
     loop {
         if running(root, kind, vmid) == Reading::Known(true) {
             return true;

@@ -213,7 +213,8 @@ impl Journal {
 
     /// Every record, oldest first, and a note for each invalid line: torn, or a newer version's.
     pub fn read_all(&self) -> Result<(Vec<JournalRecord>, Vec<String>)> {
-        let (mut records, mut notes) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut notes = Vec::new();
         let Some(directory) = PrivateDir::open(&self.directory)? else {
             return Ok((records, notes));
         };

@@ -12,7 +12,8 @@ use crate::sys::root::Root;
 pub(super) fn first_time_with_unit(text: &str) -> Option<(usize, String, String)> {
     let root = parse_file(text).ok()?;
     let (key, value) = find_time_with_unit(&root)?;
-    let (name, written) = (key.text(), value.text());
+    let name = key.text();
+    let written = value.text();
     let seconds = seconds_in(&value.word())?;
     Some((key.line?, format!("{name}: {written}"), format!("{name}: {seconds}")))
 }

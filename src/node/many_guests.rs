@@ -50,7 +50,8 @@ pub fn look_at_guests(
     let config = storage::load(root)?;
     let settings = load_settings(root)?;
     let index = Index::read(root, &config)?;
-    let (mut guests, mut unread) = (Vec::new(), Vec::new());
+    let mut guests = Vec::new();
+    let mut unread = Vec::new();
     for file in files {
         match guest::load(root, file, &config) {
             Ok(guest) => guests.push(guest),

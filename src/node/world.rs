@@ -91,7 +91,8 @@ impl World for RealWorld {
     }
 
     fn hand_back_to_ha(&self, vmid: u32) {
-        let (root, say) = (self.files.root.clone(), self.say);
+        let root = self.files.root.clone();
+        let say = self.say;
         let thread = std::thread::spawn(move || {
             let guest = session::guest(&root, vmid);
             if let Err(error) = guest.and_then(|guest| ha_hand_back::hand_back(&root, &guest)) {
@@ -102,7 +103,8 @@ impl World for RealWorld {
     }
 
     fn report(&self, event: FlowEvent<'_>) {
-        let (root, say) = (&self.files.root, self.say);
+        let root = &self.files.root;
+        let say = self.say;
         match event {
             FlowEvent::NotDeferred(vmid, closure) => say(&format!(
                 "guest {vmid} will not be started later if its disks are not ready now: {}",

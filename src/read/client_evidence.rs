@@ -24,8 +24,8 @@ use std::time::Duration;
 
 /// Adds the evidence to each survey. No cluster is asked for longer than `limit`.
 pub fn add_client_evidence(root: &Root, surveys: &mut [Survey], limit: Duration) {
-    let (boots, places) =
-        (LazyCell::new(|| own_boots(root)), LazyCell::new(|| NodeAddresses::read(root)));
+    let boots = LazyCell::new(|| own_boots(root));
+    let places = LazyCell::new(|| NodeAddresses::read(root));
     let node = LazyCell::new(|| ClientEvidence {
         machine: boot::machine(root),
         boot: boot::id(root),

@@ -4,17 +4,15 @@
 use crate::base::reading::Reading;
 use crate::facts::ceph::manager::Manager;
 use crate::facts::lock_owner::is_expected_open;
-use crate::facts::pve::connection::Connection;
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
 use crate::read::ceph::manager::{read_clients, read_running_task, read_task};
 use crate::read::ceph::mirror::read_mirror_daemons;
+use crate::read::ceph::pool_images::ConnectedPool;
 use crate::sys::root::Root;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
-
-type Place = (Connection, String, Option<String>);
 
 /// rbd-mirror comes first, because the manager is only looked for among the other watchers.
 pub fn add_daemons(root: &Root, surveys: &mut [Survey], limit: Duration) {
@@ -25,11 +23,11 @@ pub fn add_daemons(root: &Root, surveys: &mut [Survey], limit: Duration) {
 /// Reads which watchers of mirrored images are rbd-mirror's daemons: once for each pool and
 /// namespace, which may take `limit` each.
 fn add_mirrors(surveys: &mut [Survey], limit: Duration) {
-    let mut known: HashMap<Place, Reading<Vec<Watcher>>> = HashMap::new();
+    let mut known: HashMap<ConnectedPool, Reading<Vec<Watcher>>> = HashMap::new();
     for survey in surveys.iter_mut().filter(|survey| !is_expected_open(survey)) {
         for disk in 0..survey.disks.len() {
             let Some(place) = place(survey, &survey.disks[disk]) else { continue };
-            let (connection, pool, namespace) = &place;
+            let ConnectedPool { connection, pool, namespace } = &place;
             let read = || read_mirror_daemons(connection, pool, namespace.as_deref(), limit);
             let daemons = known.entry(place.clone()).or_insert_with(read).clone();
             survey.disks[disk].mirror_daemons = Some(daemons);
@@ -38,13 +36,11 @@ fn add_mirrors(surveys: &mut [Survey], limit: Duration) {
 }
 
 /// Returns the pool to query for a disk, or `None` unless its image is primary and has watchers.
-fn place(survey: &Survey, disk: &DiskFacts) -> Option<Place> {
+fn place(survey: &Survey, disk: &DiskFacts) -> Option<ConnectedPool> {
     let facts = disk.facts()?;
     let primary = facts.mirroring.known()?.as_ref()?.primary;
     let watched = !facts.watchers.known()?.is_empty();
-    let connection = survey.storage_of(disk)?.connection.clone();
-    let place = (connection, disk.disk.pool.clone(), disk.disk.namespace.clone());
-    (primary && watched).then_some(place)
+    ConnectedPool::of_disk(survey, disk).filter(|_| primary && watched)
 }
 
 /// The time limit for reading a pool's manager tasks with `rados`.
@@ -65,11 +61,16 @@ fn add_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
             };
             let read = || read_clients(root, connection, left().max(Duration::from_secs(1)));
             let clients = known.entry(section.id.clone()).or_insert_with(read).clone();
-            let place = (disk.disk.pool.as_str(), disk.disk.namespace.as_deref());
+            let namespace = disk.disk.namespace.as_deref();
             // If the manager's clients are known, they can be identified without a task.
             let read = if clients.known().is_some() { read_task } else { read_running_task };
-            let task =
-                read(connection, place, id, left().clamp(Duration::from_secs(1), TASK_READ_LIMIT));
+            let task = read(
+                connection,
+                &disk.disk.pool,
+                namespace,
+                id,
+                left().clamp(Duration::from_secs(1), TASK_READ_LIMIT),
+            );
             survey.disks[index].manager = Some(Manager { clients, task });
         }
     }

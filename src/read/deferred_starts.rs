@@ -32,7 +32,9 @@ pub fn read_guests(
     tasks: &Tasks,
     adjust: impl Fn(&Guest, &mut GuestFacts),
 ) -> Result<BTreeMap<u32, GuestFacts>> {
-    let (node, storages, managed) = (node_name(root)?, storage::load(root)?, ha::managed(root)?);
+    let node = node_name(root)?;
+    let storages = storage::load(root)?;
+    let managed = ha::managed(root)?;
     let index = Index::read(root, &storages)?;
     // Unreadable mappings must not block a start. The guest's hook still sees their watches.
     let mappings = sysfs::mappings(root).take().unwrap_or_default();
@@ -52,7 +54,9 @@ pub fn read_guests(
         let vmid = file.vmid;
         let Ok(guest) = load(&file) else {
             // The guest keeps its place in the queue until its config can be read.
-            let (should_run, may_be_deferred, lock) = (true, true, Some(ConfigLock::Other));
+            let should_run = true;
+            let may_be_deferred = true;
+            let lock = Some(ConfigLock::Other);
             guests.insert(
                 vmid,
                 GuestFacts { should_run, may_be_deferred, lock, ..Default::default() },

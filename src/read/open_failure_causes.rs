@@ -30,7 +30,8 @@ pub fn add_open_failure_causes(surveys: &mut [Survey], limit: Duration) {
             let disk = &survey.disks[index];
             let storage = survey.storage_of(disk).filter(|_| seems_to_lack_rights(survey, disk));
             let Some(storage) = storage else { continue };
-            let (connection, cluster) = (storage.connection.clone(), storage.cluster);
+            let connection = storage.connection.clone();
+            let cluster = storage.cluster;
             let found = tiers.entry(connection).or_insert_with_key(|connection| {
                 let late = Failure::late("look for cache tiers");
                 ask(connection, left()?, late, |cluster| read_cache_tiers(cluster)).ok()
@@ -80,7 +81,8 @@ fn find_cause(
 fn seems_to_lack_rights(survey: &Survey, disk: &DiskFacts) -> bool {
     let Some(storage) = survey.storage_of(disk) else { return false };
     let Some(facts) = disk.facts() else { return disk.failure().is_some_and(Failure::is_refusal) };
-    let (writes, no) = (disk.disk.is_written(), Reading::Known(false));
+    let writes = disk.disk.is_written();
+    let no = Reading::Known(false);
     let lacks = |pool: &str, rights| {
         let place = PoolAndNamespace { pool, namespace: disk.disk.namespace.as_deref() };
         let caps = storage.caps.as_ref().and_then(Reading::known);

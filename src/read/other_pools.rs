@@ -37,7 +37,8 @@ struct Candidate<'a> {
 /// `is_off` says which storages to leave alone for a guest.
 pub fn add_images_elsewhere(
     root: &Root,
-    (config, fsids): (&StorageConfig, &Fsids),
+    config: &StorageConfig,
+    fsids: &Fsids,
     is_off: &dyn Fn(u32, &str) -> bool,
     surveys: &mut [Survey],
     limit: Duration,
@@ -57,7 +58,7 @@ pub fn add_images_elsewhere(
                     && !is_off(survey.guest.vmid, &storage.id)
                     && !named.contains(&(storage.id.clone(), spec.image.clone()))
             };
-            let mut candidates = of_storages(root, (config, fsids), &spec, is_candidate);
+            let mut candidates = of_storages(root, config, fsids, &spec, is_candidate);
             candidates.extend(without_storage(config, &own.connection, &spec, *until));
             let mut found = search(&candidates, *until);
             // A storage with an unknown fsid may have found the same image a second time.
@@ -78,7 +79,8 @@ fn is_missing(disk: &DiskFacts) -> bool {
 /// is skipped unless all of them are eligible.
 fn of_storages<'a>(
     root: &Root,
-    (config, fsids): (&'a StorageConfig, &Fsids),
+    config: &'a StorageConfig,
+    fsids: &Fsids,
     missing: &Spec,
     is_candidate: impl Fn(&RbdStorage) -> bool,
 ) -> Vec<Candidate<'a>> {
@@ -93,7 +95,8 @@ fn of_storages<'a>(
         is_new
     };
     let candidate = |storage: &'a RbdStorage| {
-        let (pool, namespace) = (storage.pool.clone(), storage.namespace.clone());
+        let pool = storage.pool.clone();
+        let namespace = storage.namespace.clone();
         let spec = Spec { pool, namespace, image: missing.image.clone() };
         Some(Candidate {
             connection: connection(root, storage).ok()?,
@@ -129,7 +132,8 @@ fn left(until: Instant) -> Duration {
 
 fn search(candidates: &[Candidate], until: Instant) -> Vec<ImageElsewhere> {
     let look = |Candidate { connection, spec, storage }: &Candidate| {
-        let (spec, storage) = (spec.clone(), storage.map(str::to_owned));
+        let spec = spec.clone();
+        let storage = storage.map(str::to_owned);
         let read =
             move |cluster: &Arc<Cluster>| read_image(cluster, spec, storage).or_failure(WHAT);
         let is_in_time = Instant::now() < until;

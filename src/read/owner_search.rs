@@ -23,6 +23,15 @@ use std::time::{Duration, Instant};
 /// The time spent, before a change, on images that the owner has not locked.
 const UNLOCKED_SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
+/// The clients of one cluster whose watches are searched for.
+struct OwnerQuery<'a> {
+    fsid: &'a str,
+    clients: &'a [u64],
+    limit: Duration,
+    /// The part of that time which images without a lock may take.
+    others: Duration,
+}
+
 /// Searches for lock owners whose liveness is otherwise unknown, for at most `limit`. `changes`
 /// says whether an image may be changed afterwards.
 pub fn add_lock_owners(
@@ -30,11 +39,18 @@ pub fn add_lock_owners(
     config: &StorageConfig,
     fsids: &Fsids,
     surveys: &mut [Survey],
-    (limit, changes): (Duration, bool),
+    limit: Duration,
+    changes: bool,
 ) {
     let others = if changes { UNLOCKED_SEARCH_LIMIT } else { Duration::ZERO };
     add_owner_looks(root, surveys, |surveys, fsid, clients| {
-        ClusterWatches::of(root, config, fsids, surveys, (fsid, clients, others), limit)
+        ClusterWatches::of(
+            root,
+            config,
+            fsids,
+            surveys,
+            &OwnerQuery { fsid, clients, limit, others },
+        )
     });
 }
 
@@ -154,9 +170,9 @@ impl ClusterWatches {
         config: &StorageConfig,
         fsids: &Fsids,
         surveys: &[Survey],
-        (fsid, clients, others): (&str, &[u64], Duration),
-        limit: Duration,
+        query: &OwnerQuery<'_>,
     ) -> Self {
+        let &OwnerQuery { fsid, clients, limit, others } = query;
         let read = read_already(surveys).filter(|(cluster, ..)| *cluster == fsid);
         let images = read.map(|(_, spec, watchers)| (spec, watchers.map(str::to_owned).collect()));
         let mut seen = Self { images: images.collect(), ..Self::default() };
@@ -172,7 +188,8 @@ impl ClusterWatches {
         let here = storages.iter().filter(|storage| storage.is_on(node));
         let needed: BTreeSet<PoolName> = here.map(|storage| pool_of(storage)).collect();
         let mut closed: UnsearchedPools = needed.iter().map(|pool| (pool.clone(), None)).collect();
-        let (mut everywhere, mut users) = (true, BTreeSet::new());
+        let mut everywhere = true;
+        let mut users = BTreeSet::new();
         for storage in storages {
             let may_know_more =
                 closed.contains_key(&pool_of(storage)) || !users.contains(&storage.username);
@@ -182,10 +199,12 @@ impl ClusterWatches {
             let left = until.saturating_duration_since(Instant::now());
             // A storage that this node does not use may not answer.
             let left = if storage.is_on(node) { left } else { left / 2 };
-            let (pools, known) = (closed.keys().cloned().collect(), known.clone());
-            let (clients, others) = (clients.to_vec(), others.min(left / 2));
+            let pools = closed.keys().cloned().collect();
+            let known = known.clone();
+            let clients = clients.to_vec();
+            let others = others.min(left / 2);
             let search = Search { pools, everywhere, known, clients, others };
-            if seen.ask(root, (storage, fsid), &search, left, &mut closed) {
+            if seen.ask(root, storage, fsid, &search, left, &mut closed) {
                 everywhere = false;
                 users.insert(&storage.username);
             }
@@ -207,7 +226,8 @@ impl ClusterWatches {
     fn ask(
         &mut self,
         root: &Root,
-        (storage, fsid): (&RbdStorage, &str),
+        storage: &RbdStorage,
+        fsid: &str,
         search: &Search,
         limit: Duration,
         closed: &mut UnsearchedPools,

@@ -46,9 +46,7 @@ pub fn add_renamed_images(root: &Root, surveys: &mut [Survey], limit: Duration) 
 fn missing(survey: &Survey, disk: &DiskFacts) -> Option<(ConnectedPool, String)> {
     let of_data = !matches!(disk.disk.role, Role::Cloudinit | Role::Vmstate);
     (disk.reading == Some(ImageReading::ImageMissing) && of_data).then_some(())?;
-    let connection = survey.storage_of(disk)?.connection.clone();
-    let place = (connection, disk.disk.pool.clone(), disk.disk.namespace.clone());
-    Some((place, disk.disk.image.clone()?))
+    Some((ConnectedPool::of_disk(survey, disk)?, disk.disk.image.clone()?))
 }
 
 /// Whether an image may be the missing one: `base-516-disk-0` or `old-vm-516-disk-0` for

@@ -39,7 +39,8 @@ pub(super) fn other_files(root: &Root, forbids: impl Fn(&str) -> bool) -> Vec<Pr
 
 /// Returns `None` if Proxmox VE's files cannot be read. No name is reported as unknown then.
 pub fn read_known_names(root: &Root) -> Option<KnownNames> {
-    let (config, guests) = (storage::load(root).ok()?, all_guests(root).ok()?);
+    let config = storage::load(root).ok()?;
+    let guests = all_guests(root).ok()?;
     let pools =
         config.rbd.iter().map(|storage| (storage.pool.clone(), storage.id.clone())).collect();
     let rbd = config.rbd.into_iter().map(|storage| storage.id);
@@ -54,7 +55,8 @@ pub fn read_known_names(root: &Root) -> Option<KnownNames> {
 /// Like `load`, but falls back to the last valid version of an unreadable file, and returns the
 /// error alongside the settings.
 pub fn load_readable_settings(root: &Root) -> (Settings, Option<anyhow::Error>) {
-    let (mut settings, mut read_error) = (Settings::default(), None);
+    let mut settings = Settings::default();
+    let mut read_error = None;
     let files = [CLUSTER_FILE, NODE_FILE].map(|file| (file, read_file(root, file)));
     // Most nodes have no settings, so most starts need no list of all guests.
     let has_text = files.iter().any(|(_, text)| text.as_ref().is_ok_and(|t| !t.is_empty()));

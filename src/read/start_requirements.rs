@@ -63,7 +63,7 @@ impl<'a> NodeResources<'a> {
         // A storage that is disabled, or not on this node, has a finding of its own.
         needs.retain(|need| !guest.refusals.iter().any(|refusal| refusal.key == need.key));
         let there = |path: &str| snippet::exists(self.root, path);
-        Ok(local_resources::lacks(&needs, (file.vmid, &file.node), &self.equipment, &there))
+        Ok(local_resources::lacks(&needs, file.vmid, &file.node, &self.equipment, &there))
     }
 }
 

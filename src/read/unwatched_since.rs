@@ -63,7 +63,8 @@ impl UnwatchedRecords for Root {
     }
 
     fn first_look(&self, client: ClientAddress<'_>) -> Result<Option<UnwatchedSince>> {
-        let (directory, mut text) = (PrivateDir::create(&self.path(RUN))?, String::new());
+        let directory = PrivateDir::create(&self.path(RUN))?;
+        let mut text = String::new();
         if let Some(file) = directory.try_file(&file_of(client), OFlag::O_RDONLY)? {
             file.take(MAX_FILE_BYTES).read_to_string(&mut text)?;
         }

@@ -21,12 +21,12 @@ pub fn add_write_rights(surveys: &mut [Survey], limit: Duration) {
     for survey in surveys.iter_mut().filter(|survey| !is_expected_open(survey)) {
         for index in 0..survey.disks.len() {
             let disk = &survey.disks[index];
-            let Some(((connection, pool, namespace), id)) = to_be_asked(survey, disk) else {
+            let Some((place, id)) = to_be_asked(survey, disk) else {
                 continue;
             };
-            let (storage, pool_id) =
-                (disk.disk.storage.clone(), disk.facts().and_then(|facts| facts.pool_id));
-            let may = ask((connection.clone(), pool, namespace.clone()), &id, None);
+            let storage = disk.disk.storage.clone();
+            let pool_id = disk.facts().and_then(|facts| facts.pool_id);
+            let may = ask(place.clone(), &id, None);
             if let Some(storage) = survey.storages.get_mut(&storage) {
                 storage.may_write = Some(may);
             }
@@ -34,8 +34,8 @@ pub fn add_write_rights(surveys: &mut [Survey], limit: Duration) {
                 continue;
             };
             if let Some(Reading::Known(DataPool { name, writable, .. })) = &mut facts.data_pool {
-                *writable =
-                    pool_id.map(|of| ask((connection, name.clone(), namespace), &id, Some(of)));
+                let data_pool = ConnectedPool { pool: name.clone(), ..place };
+                *writable = pool_id.map(|of| ask(data_pool, &id, Some(of)));
             }
         }
     }
@@ -44,12 +44,12 @@ pub fn add_write_rights(surveys: &mut [Survey], limit: Duration) {
 /// Returns the pool to test and the ID of an image in it that the guest writes to. Returns `None`
 /// while the cluster is blocking writes.
 fn to_be_asked(survey: &Survey, disk: &DiskFacts) -> Option<(ConnectedPool, String)> {
-    let StorageFacts { connection, caps, .. } = survey.storage_of(disk)?;
+    let StorageFacts { caps, .. } = survey.storage_of(disk)?;
     let health = survey.cluster_facts(disk)?.health.known()?;
     let are_caps_known = matches!(caps, Some(Reading::Known(_)));
     let waits = health.is_full() || health.paused().is_some() || health.has_inactive_groups();
     let id = &disk.facts()?.id;
     let is_needed = disk.disk.is_written() && !are_caps_known && !waits && !id.is_empty();
-    let place = (connection.clone(), disk.disk.pool.clone(), disk.disk.namespace.clone());
+    let place = ConnectedPool::of_disk(survey, disk)?;
     is_needed.then(|| (place, id.clone()))
 }

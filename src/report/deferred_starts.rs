@@ -116,7 +116,8 @@ pub fn waiting_mail(node: &str, to: &str, status: &BootStatus) -> String {
         1 => "1 guest waits for Ceph".to_owned(),
         n => format!("{n} guests wait for Ceph"),
     };
-    let (line, guests) = (line(status), listed(status.waiting.keys()));
+    let line = line(status);
+    let guests = listed(status.waiting.keys());
     let body = format!(
         "{line}. These guests will be started automatically as soon as Ceph serves their disks: \
             {guests}."

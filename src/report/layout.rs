@@ -17,7 +17,8 @@ pub fn hanging(head: &str, text: &str, width: Option<usize>) -> String {
         return whole;
     };
     let indent = if begin + NARROWEST > width { BELOW } else { begin };
-    let (mut out, mut column) = (head.to_owned(), begin);
+    let mut out = head.to_owned();
+    let mut column = begin;
     let mut quoted = false;
     let words = text.split(|c| {
         quoted ^= c == '`';
@@ -82,7 +83,9 @@ pub fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
 /// Splits advice into sentences, one per step, dropping the full stops between them. A full stop
 /// between backticks does not end a sentence.
 pub fn steps(text: &str) -> Vec<&str> {
-    let (mut steps, mut start, mut quoted) = (Vec::new(), 0, false);
+    let mut steps = Vec::new();
+    let mut start = 0;
+    let mut quoted = false;
     for (at, character) in text.char_indices() {
         quoted ^= character == '`';
         let next = text[at..].strip_prefix(". ").and_then(|rest| rest.chars().next());

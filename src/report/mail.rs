@@ -9,7 +9,8 @@ pub fn short(node: &str, to: &str, subject: &str, body: &str, log: &str) -> Stri
 }
 
 pub fn with_headers(node: &str, to: &str, subject: &str, body: &str, log: &str) -> String {
-    let (to, node) = (plain(to), plain(node));
+    let to = plain(to);
+    let node = plain(node);
     let more = wrapped("", &format!("Sent by rbd-preflight; `{log}` on {node} has more."));
     let headers = "Auto-Submitted: auto-generated\nMIME-Version: 1.0\n\
         Content-Type: text/plain; charset=UTF-8\nContent-Transfer-Encoding: 8bit";

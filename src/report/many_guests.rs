@@ -111,7 +111,8 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     let late = reports.iter().filter(|report| report.findings.iter().any(warns_of_dead_client));
     let late: Vec<u32> = late.map(|report| report.survey.guest.vmid).collect();
     if !late.is_empty() {
-        let (guests, advice) = (listed(late), Advice::StartBesideDeadClient.text());
+        let guests = listed(late);
+        let advice = Advice::StartBesideDeadClient.text();
         out += &format!(" May map a disk through a dead kernel client: {guests}; {advice}.");
     }
     if unchecked > 0 {
@@ -152,7 +153,8 @@ fn unread_row(guest: &UnreadGuest) -> Vec<String> {
 }
 
 fn row(report: &GuestReport) -> Vec<String> {
-    let (guest, verdict) = (&report.survey.guest, report.verdict());
+    let guest = &report.survey.guest;
+    let verdict = report.verdict();
     let worst = gravest_problem(report).map(|(code, words)| format!("{code}: {words}"));
     let worst =
         worst.into_iter().chain(not_checked(&report.findings)).collect::<Vec<_>>().join("; ");
@@ -171,7 +173,8 @@ fn row(report: &GuestReport) -> Vec<String> {
 }
 
 fn state(report: &GuestReport) -> String {
-    let (guest, node) = (&report.survey.guest, &report.survey.node);
+    let guest = &report.survey.guest;
+    let node = &report.survey.node;
     match &node.running {
         _ if guest.node != node.name => format!("on {}", guest.node),
         _ if guest.template => "template".to_owned(),

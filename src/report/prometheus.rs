@@ -65,7 +65,8 @@ fn counted(reports: &[GuestReport]) -> Vec<(String, String)> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for report in reports {
         for finding in &report.findings {
-            let (code, severity) = (finding.code, finding.severity);
+            let code = finding.code;
+            let severity = finding.severity;
             let labels = format!("{},code=\"{code}\",severity=\"{severity}\"", labels(report));
             *counts.entry(labels).or_default() += 1;
         }

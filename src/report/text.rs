@@ -256,7 +256,8 @@ pub fn findings<'a>(
 /// Formats one group of findings. `images` adds the image names, and `summary` adds the summary,
 /// which is otherwise in the heading.
 fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>) -> String {
-    let (finding, remedy) = (group[0], &group[0].remedy);
+    let finding = group[0];
+    let remedy = &group[0].remedy;
     let place = Some(place(group, images)).filter(|place| !place.is_empty());
     let summary = summary.then(|| finding.summary.clone());
     let text = place.into_iter().chain(summary).collect::<Vec<_>>().join(": ");

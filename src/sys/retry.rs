@@ -2,19 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-/// The first and the longest pause between two tries.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+/// The pause between two tries, which doubles up to [`LONGEST_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// Retries with exponential backoff until success or until `limit` has passed. Returns the last
 /// result.
 pub fn until_ok<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
-    let (end, mut pause) = (Instant::now() + limit, PAUSES.0);
+    let end = Instant::now() + limit;
+    let mut pause = FIRST_PAUSE;
     loop {
         match attempt() {
             Err(_) if Instant::now() + pause < end => std::thread::sleep(pause),
             result => return result,
         }
-        pause = (pause * 2).min(PAUSES.1);
+        pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
 

@@ -167,7 +167,8 @@ pub fn tell_no_forecast(vmid: u32, why: &str) {
 
 /// Logs a start for `journalctl CODE=would-act`.
 pub fn log_would_act(vmid: u32, line: &str) {
-    let (vmid, line) = (vmid.to_string(), plain(line));
+    let vmid = vmid.to_string();
+    let line = plain(line);
     let fields = [("CODE", "would-act"), ("VMID", &vmid)];
     let mut record = log::Record::builder();
     record.level(log::Level::Info).target(module_path!());

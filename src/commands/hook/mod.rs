@@ -135,7 +135,8 @@ fn open_session(
 fn ignored_once(vmid: u32) -> Vec<Code> {
     let given = std::env::var(ignore_once::VARIABLE).ok().and_then(|text| IgnoreOnce::parse(&text));
     // Process ancestry comes from the real /proc, whatever `--root` says.
-    let (system, parent) = (Root::new("/"), std::os::unix::process::parent_id());
+    let system = Root::new("/");
+    let parent = std::os::unix::process::parent_id();
     let given = given.filter(|given| given.is_for(vmid, above(&system, parent)));
     let codes = given.map(|given| given.codes).unwrap_or_default();
     for code in codes.iter().filter(|code| code.risks_data()) {

@@ -36,7 +36,8 @@ use std::time::Duration;
 pub fn note_clients(root: &Root, options: &Hook, ending: &Ending) {
     forget_start(root, options.vmid);
     let Some(session) = session_to_note(root, options) else { return };
-    let (begun, settings) = (since_boot(), &session.policy.settings);
+    let begun = since_boot();
+    let settings = &session.policy.settings;
     let is_after_start = options.phase == HookPhase::PostStart;
     // Without the record before a stop, the guest would read zeros after its next start.
     let mut limit = if is_after_start { AFTER_START } else { settings.check_deadline };

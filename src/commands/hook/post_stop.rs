@@ -46,7 +46,8 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
 }
 
 fn tell_outcome(report: &GuestReport, obstacles: &[Finding], work: &UnfinishedWork) {
-    let (title, vmid) = (text::title(&report.survey.guest), report.survey.guest.vmid.to_string());
+    let title = text::title(&report.survey.guest);
+    let vmid = report.survey.guest.vmid.to_string();
     if !obstacles.is_empty() {
         let is = if obstacles.iter().any(Finding::stops) { "is" } else { "may be" };
         warn(&format!("{title}: the stop itself succeeded, but the next start {is} blocked"));

@@ -38,7 +38,8 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     );
 
     // The blockers that were printed last.
-    let (printed, mut print) = (RefCell::new(String::new()), event_printer());
+    let printed = RefCell::new(String::new());
+    let mut print = event_printer();
     let guest = RealGuest::new(session, |event| match event {
         RunEvent::Reasons(reasons) => {
             ending.set_verdict(StartVerdict::of(reasons).exit_of_hook(policy))

@@ -59,7 +59,8 @@ impl UnfinishedWork {
 
     /// Says that the time is up, and what was not done.
     pub fn tell(&self) {
-        let (vmid, changes) = (self.vmid, self.left().changes.clone());
+        let vmid = self.vmid;
+        let changes = self.left().changes.clone();
         let (outcome, usual_work) = match self.phase {
             HookPhase::PostStop => ("the stop itself succeeded", "check its disks"),
             HookPhase::PreStop => ("the stop goes on", "record its Ceph clients"),

@@ -8,7 +8,8 @@ use std::time::Duration;
 /// March).
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
+    let era = days / 146_097;
+    let day_of_era = days % 146_097;
     let year_of_era =
         (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
@@ -21,7 +22,9 @@ fn date(days: u64) -> (u64, u64, u64) {
 /// Formats a Unix timestamp as `2026-11-23 05:00:00 UTC`.
 pub fn shown(seconds: u64) -> String {
     let (year, month, day) = date(seconds / 86_400);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
@@ -84,7 +87,8 @@ fn at(text: &str) -> Option<u64> {
     let days = (years * 365..(years + 1) * 366).find(|days| date(*days) == day)?;
     let clock =
         |hour| Some(number(hour, 24)? * 3600 + number(hour + 1, 60)? * 60 + number(hour + 2, 61)?);
-    let (seconds, east) = (days * 86_400 + clock(4)?, clock(8)?);
+    let seconds = days * 86_400 + clock(4)?;
+    let east = clock(8)?;
     if parts.get(7).is_some_and(|sign| sign.as_str() == "-") {
         Some(seconds + east)
     } else {

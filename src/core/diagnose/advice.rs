@@ -38,7 +38,8 @@ pub(super) fn by_errno(errno: Errno) -> Option<Advice> {
 
 /// Returns the advice to file a bug report, for a failure with an unknown cause.
 pub(super) fn report(vmid: u32, ruled_out: &str) -> String {
-    let (ruled_out, vmid) = (ruled_out.to_owned(), vmid.to_string());
+    let ruled_out = ruled_out.to_owned();
+    let vmid = vmid.to_string();
     Advice::ReportUnknownCause { ruled_out, vmid }.text()
 }
 

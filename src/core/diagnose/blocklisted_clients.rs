@@ -54,7 +54,8 @@ fn of_client(
     let until = client.entry.map(|entry| entry.until.as_str()).unwrap_or_default();
     let through: Vec<String> =
         client.mappings.iter().map(|mapping| told(survey, mapping)).collect();
-    let (told, through) = (client.told(all), through.join("; "));
+    let told = client.told(all);
+    let through = through.join("; ");
     let detail = format!("{told}, on the blocklist until {until}; mapped through it: {through}");
     let finding = Finding::new(Code::NodeClientBlocklisted, detail);
     let unmaps: Vec<Action> = client.mappings.iter().map(|mapping| unmap(mapping)).collect();

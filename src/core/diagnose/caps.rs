@@ -21,7 +21,8 @@ use crate::rbd::findings::{Code, Variant};
 /// Findings about an image that was read.
 pub fn findings(survey: &Survey, disk: &DiskFacts, facts: &ImageFacts) -> Vec<Finding> {
     let Some(storage) = survey.storage_of(disk) else { return Vec::new() };
-    let (pool, namespace) = (disk.disk.pool.as_str(), disk.disk.namespace.as_deref());
+    let pool = disk.disk.pool.as_str();
+    let namespace = disk.disk.namespace.as_deref();
     let writes = !disk.disk.read_only && !disk.disk.cdrom;
     let caps = storage.caps.as_ref().and_then(Reading::known);
     let lacks = |pool: &str, rights| {
@@ -42,7 +43,8 @@ pub fn findings(survey: &Survey, disk: &DiskFacts, facts: &ImageFacts) -> Vec<Fi
             missing.push((name, format!("write to the pool {name}, where the image's data is")));
         }
     }
-    let (mut findings, user) = (Vec::new(), &storage.connection.user);
+    let mut findings = Vec::new();
+    let user = &storage.connection.user;
     if !missing.is_empty() {
         let (pools, operations): (Vec<&str>, Vec<String>) = missing.into_iter().unzip();
         let detail = format!("client.{user} is not allowed to {}", operations.join(", or to "));

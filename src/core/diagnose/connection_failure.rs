@@ -266,7 +266,8 @@ impl Attempt<'_> {
 
     /// Returns the finding, if any, by which the monitor probes explain why none answers.
     fn seen_at_monitors(&self) -> Option<Finding> {
-        let (knocks, finding) = (self.knocks(), self.unreachable());
+        let knocks = self.knocks();
+        let finding = self.unreachable();
         if all_wrong(knocks) {
             let forwarded = knocks.iter().any(|knock| knock.goes_by.is_some());
             let code = if forwarded { Code::MonitorForwarded } else { Code::MonitorPortWrong };
@@ -356,7 +357,8 @@ fn without_majority(knocks: &[MonProbe], detail: &str) -> Option<Finding> {
     let is_missing =
         |knock: &&&MonProbe| matches!(knock.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
     let missing: Vec<&MonProbe> = all.iter().filter(is_missing).copied().collect();
-    let (answering, all) = (all.len() - missing.len(), all.len());
+    let answering = all.len() - missing.len();
+    let all = all.len();
     let advice = what_to_check(missing.iter().copied()).filter(|_| 2 * answering <= all)?;
     let missing = addresses(&missing);
     let detail = format!("{answering} of {all} monitors answer, but {missing} do not; {detail}");

@@ -128,7 +128,8 @@ fn detached(guest: &Guest) -> Option<Finding> {
 
 /// What keeps Proxmox VE from starting the guest, or this tool from changing its images.
 fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
-    let (guest, node) = (&survey.guest, &survey.node);
+    let guest = &survey.guest;
+    let node = &survey.node;
     // Whether Proxmox VE has yet to run its own checks. They are done by the time it calls the
     // hook.
     let pve_checks_pending = policy.trigger.foresees_pve() && !guest.template;
@@ -214,7 +215,8 @@ fn owner_away(survey: &Survey, why: OwnerAway) -> Finding {
             format!("no machine still runs guests as {owner}"),
         ),
     };
-    let (owner, vmid) = (owner.clone(), vmid.to_string());
+    let owner = owner.clone();
+    let vmid = vmid.to_string();
     let detail = format!("{MEMBERS}: {owner} {state}");
     let state = state.to_owned();
     let runs = may_run(survey);
@@ -265,7 +267,8 @@ pub(super) fn may_run(survey: &Survey) -> Option<bool> {
 
 /// `lock:` in the config. It only stops a start that is still to come.
 fn locked(survey: &Survey, lock: &str, is_down: bool) -> Finding {
-    let (guest, task) = (&survey.guest, survey.node.lock_task.as_ref());
+    let guest = &survey.guest;
+    let task = survey.node.lock_task.as_ref();
     let finding = Finding::new(Code::GuestLocked, format!("lock: {lock}"));
     if is_down && !config_lock::lets_start(guest.kind, lock) {
         return finding.advised(&config_lock::lock_advice(guest.kind, guest.vmid, lock, task));
@@ -313,7 +316,8 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
     if !to_start {
         return finding.severity(Severity::Note).needs_nothing();
     }
-    let (tool, vmid) = (guest.tool().to_owned(), guest.vmid.to_string());
+    let tool = guest.tool().to_owned();
+    let vmid = guest.vmid.to_string();
     match code {
         Code::HookscriptMissing if is_chained => {
             finding.told_as(Variant::CalledHookscriptMissing { vmid })
@@ -348,7 +352,8 @@ fn shared(survey: &Survey) -> impl Iterator<Item = Finding> {
         if named_by.is_empty() {
             return None;
         }
-        let (key, image) = (Some(disk.disk.key.clone()), Some(disk.spec()?.to_string()));
+        let key = Some(disk.disk.key.clone());
+        let image = Some(disk.spec()?.to_string());
         let finding =
             Finding::new(Code::ImageShared, format!("also used by {}", named_by.join(", ")));
         Some(Finding { disk: key, image, ..finding })

@@ -45,7 +45,8 @@ fn unfinished_snapshot(guest: &Guest, name: &str) -> Finding {
 /// Reports an image smaller than the config says, as left by an interrupted restore, import or
 /// move, or by a manual resize.
 fn smaller_than_named(disk: &DiskFacts) -> Option<Finding> {
-    let (named, size) = (disk.disk.named_size?, disk.facts()?.size);
+    let named = disk.disk.named_size?;
+    let size = disk.facts()?.size;
     let is_of_guest = matches!(disk.disk.role, Role::Disk | Role::Rootfs | Role::Mountpoint);
     (is_of_guest && size < named).then(|| {
         let detail =

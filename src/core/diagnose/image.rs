@@ -71,7 +71,8 @@ impl<'a> ImageCase<'a> {
             may_change_guest.clone()?;
             allow_image(survey, disk, facts, &mapped, harmless)
         };
-        let (may_change, may_map) = (allow(&[]), allow(&harmless));
+        let may_change = allow(&[]);
+        let may_map = allow(&harmless);
         let target = Target {
             storage: storage.section.id.clone(),
             fsid: survey.cluster_facts(disk)?.fsid.clone(),
@@ -321,8 +322,8 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
             Finding::new(Code::PoolErasureCoded, format!("pool {pool} is erasure coded"))
         }
         Some(reading) if reading.is_gone() && disk.lost_data_pool.found().is_some() => {
-            let (pool, storage) =
-                (disk.lost_data_pool.found().map_or("", String::as_str), &disk.disk.storage);
+            let pool = disk.lost_data_pool.found().map_or("", String::as_str);
+            let storage = &disk.disk.storage;
             let detail = format!(
                 "no pool {pool}, which is the `data-pool` of the storage {storage}; \
                     Proxmox VE creates the image there anew at the start"
@@ -348,8 +349,8 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
             disk,
         ),
         Some(ImageReading::NamespaceMissing) => {
-            let (pool, namespace) =
-                (&disk.disk.pool, disk.disk.namespace.as_deref().unwrap_or_default());
+            let pool = &disk.disk.pool;
+            let namespace = disk.disk.namespace.as_deref().unwrap_or_default();
             let detail = format!("no namespace {namespace} in pool {pool}");
             or_elsewhere(Finding::new(Code::NamespaceMissing, detail), disk)
         }
@@ -374,7 +375,8 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
 
 /// An image that could not be read. A failure of the whole cluster is reported once, not here.
 fn unanswered(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Finding> {
-    let (cluster, spec) = (survey.cluster_facts(disk)?, disk.spec()?);
+    let cluster = survey.cluster_facts(disk)?;
+    let spec = disk.spec()?;
     let is_shut_out = failure.errno == Some(libc::ESHUTDOWN) && cluster.node_entry().is_some();
     let lacks_osds = silent_osds::lacks_osds_by_rule(cluster, &disk.disk.pool);
     if is_shut_out || pool_availability::is_paused(cluster) || lacks_osds {
@@ -428,7 +430,8 @@ fn or_elsewhere(mut finding: Finding, disk: &DiskFacts) -> Finding {
     for ImageElsewhere { spec, storage, size, changed } in &disk.elsewhere {
         let storage =
             storage.as_ref().map_or("no storage".to_owned(), |id| format!("storage {id}"));
-        let (size, changed) = (shown_size(*size), dates::shown(*changed));
+        let size = shown_size(*size);
+        let changed = dates::shown(*changed);
         finding.detail +=
             &format!("; found {spec} ({storage}, {size}, header last changed {changed})");
     }
@@ -444,7 +447,8 @@ fn or_elsewhere(mut finding: Finding, disk: &DiskFacts) -> Finding {
 /// writes the config, and administrators rename images by hand.
 fn missing(survey: &Survey, disk: &DiskFacts, spec: &str) -> Finding {
     let finding = Finding::new(Code::ImageMissing, format!("no image {spec}"));
-    let (name, namesakes) = (disk.disk.image.as_deref().unwrap_or_default(), &disk.namesakes);
+    let name = disk.disk.image.as_deref().unwrap_or_default();
+    let namesakes = &disk.namesakes;
     if namesakes.is_empty() {
         return finding;
     }

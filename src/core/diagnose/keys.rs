@@ -38,7 +38,8 @@ fn refused(survey: &Survey, storage: &StorageFacts) -> Option<Finding> {
     if facts.accepted != Reading::Known(false) {
         return None;
     }
-    let (section, connection) = (&storage.section, &storage.connection);
+    let section = &storage.section;
+    let connection = &storage.connection;
     let path = connection.keyring.as_deref().unwrap_or_default();
     let user = &connection.user;
     let mut detail = format!(
@@ -76,7 +77,9 @@ fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) ->
         disks.iter().all(|disk| survey.mapped(disk).known().is_some_and(|all| !all.is_empty()));
     let severity = if all_mapped { Severity::Warning } else { severity };
     let keys = disks.iter().map(|disk| disk.disk.key.as_str()).collect::<Vec<_>>().join(", ");
-    let (id, user, key) = (&storage.section.id, &storage.connection.user, KeyType::Aes256k);
+    let id = &storage.section.id;
+    let user = &storage.connection.user;
+    let key = KeyType::Aes256k;
     let detail = format!(
         "storage {id}: client.{user} has {key}; Linux {} {why}; mapped by the kernel: {keys}",
         kernel.release
@@ -97,7 +100,8 @@ fn unsupported(survey: &Survey, storage: &StorageFacts, disks: &[&DiskFacts]) ->
 /// to `rbd`.
 fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
     let NoKeyForQemu { paths, found, by_blockdev } = storage.qemu_keyring.as_ref()?;
-    let (section, connection) = (&storage.section, &storage.connection);
+    let section = &storage.section;
+    let connection = &storage.connection;
     let severity = match by_blockdev {
         Some(true) => Severity::Blocker,
         Some(false) => return None,
@@ -126,7 +130,8 @@ fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
     if connection.conf.is_some() {
         return Some(finding);
     }
-    let (own, file) = (quoted(&own), quoted(&file));
+    let own = quoted(&own);
+    let file = quoted(&file);
     // The file may exist by the time this is pasted, and must not be overwritten.
     let write = format!("printf '[global]\\n\\tkeyring = %s\\n' {own} >{file}");
     Some(finding.commands([format!("(set -o noclobber; {write})")]))
@@ -135,7 +140,8 @@ fn unfound_by_qemu(storage: &StorageFacts) -> Option<Finding> {
 /// QEMU reads another copy of the key than the storage's own keyring.
 fn second_key(storage: &StorageFacts) -> Option<Finding> {
     let second = storage.second_key.as_ref()?;
-    let (id, user) = (&storage.section.id, &storage.connection.user);
+    let id = &storage.section.id;
+    let user = &storage.connection.user;
     let code = code_of(second, user)?;
     let SecondKey { path, same, by_blockdev, .. } = second;
     let own = format!("/etc/pve/priv/ceph/{id}.keyring");

@@ -139,7 +139,8 @@ fn requested(
     rxbounce: bool,
 ) -> Option<ClientIdentity> {
     let there = matches!(disk.reading, Some(ImageReading::Found(_) | ImageReading::Unknown(_)));
-    let (storage, cluster) = (survey.storage_of(disk)?, survey.cluster_facts(disk)?);
+    let storage = survey.storage_of(disk)?;
+    let cluster = survey.cluster_facts(disk)?;
     let unread =
         Reading::Unknown(Failure::new("read the defaults of rbd map", "it was not looked for"));
     let map = PlainMap {

@@ -89,7 +89,8 @@ fn stale_watches(image: &ImageCase) -> Option<Finding> {
     let lost = lost.filter(|lost| lost_owner(image.disk).is_none() && !is_fenced(&lost.address));
     let failed = image.users.all().into_iter().flatten().filter_map(|User { watcher, who }| {
         let WatcherKind::LeftByFailedStart(age) = who else { return None };
-        let (Watcher { client, address, .. }, age) = (watcher, age.as_secs());
+        let Watcher { client, address, .. } = watcher;
+        let age = age.as_secs();
         Some(format!(
             "client.{client} at {address}, left by the guest's own QEMU, whose start failed \
                 {age} s ago"
@@ -129,7 +130,8 @@ fn by_lock(image: &ImageCase, clients: &[&Watcher], advice: String) -> Variant {
 fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
     let place = |watcher: &&Watcher| image.survey.node.watcher_locations.get(&watcher.address);
     let is_lost = |watcher: &&Watcher| matches!(place(watcher), Some(WatcherLocation::Lost { .. }));
-    let (mut texts, vmid) = (Vec::new(), image.survey.guest.vmid);
+    let mut texts = Vec::new();
+    let vmid = image.survey.guest.vmid;
     if !others.iter().all(is_lost) {
         texts.push(Code::InUseElsewhere.remedy().to_owned());
     }

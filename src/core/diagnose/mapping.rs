@@ -122,7 +122,8 @@ fn left_by_other_nodes_guest(
     mapping: &Mapping,
     detail: &str,
 ) -> Option<Finding> {
-    let (survey, guest) = (image.survey, &image.survey.guest);
+    let survey = image.survey;
+    let guest = &image.survey.guest;
     // A migration maps the disks on its target before the config moves there.
     let is_settled = *image.trigger == Trigger::ByHand && guest.locked().is_none();
     let is_watching = !image.users.which(|who| *who == WatcherKind::Kernel).is_empty();

@@ -168,7 +168,8 @@ pub fn hook_too_late(survey: &Survey, disk: &DiskFacts) -> Option<Finding> {
     // Proxmox VE takes a device that exists, such as one that `repair` has left for it.
     let is_sound = |mapping: &Mapping| device::state(survey, disk, mapping) == DeviceState::Sound;
     let has_device = survey.mapped(disk).known().is_some_and(|all| all.iter().any(is_sound));
-    let (vmid, is_running) = (guest.vmid.to_string(), node.running == Reading::Known(true));
+    let vmid = guest.vmid.to_string();
+    let is_running = node.running == Reading::Known(true);
     let variant = match guest.kind {
         Kind::Lxc if is_running => Variant::RebootFromInside { vmid },
         Kind::Qemu if is_running => Variant::PlainStartMayFail { vmid },

@@ -52,7 +52,8 @@ fn incomplete_map(image: &ImageCase) -> Option<Finding> {
     Some(match (device, earlier) {
         (Some(device), _) => finding.commands([switch_map_off(image, device)]),
         (None, Some(client)) if !is_here && client.node != image.survey.node.name => {
-            let (vmid, node) = (image.survey.guest.vmid.to_string(), client.node.clone());
+            let vmid = image.survey.guest.vmid.to_string();
+            let node = client.node.clone();
             finding.told_as(Variant::IncompleteMapElsewhere { vmid, node })
         }
         _ => {

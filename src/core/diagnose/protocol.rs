@@ -49,7 +49,8 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
         // They may be set for the pool, the image or in ceph.conf, and the others must stay.
         return Some(finding);
     }
-    let (pool, option) = (image.spec.pool.as_str(), "rbd_default_map_options");
+    let pool = image.spec.pool.as_str();
+    let option = "rbd_default_map_options";
     let set = image.rbd_of_pool(&["config", "pool", "set", pool, option, "ms_mode=prefer-crc"]);
     Some(finding.steps(image.survey.guest.vmid, [set]))
 }
@@ -68,7 +69,8 @@ pub(super) fn of_qemu(survey: &Survey, trigger: &Trigger) -> Vec<Finding> {
             Some(true) => Severity::Warning,
             None => Severity::Note,
         };
-        let (id, monhost) = (&storage.section.id, storage.section.monhost.as_deref()?);
+        let id = &storage.section.id;
+        let monhost = storage.section.monhost.as_deref()?;
         let detail =
             format!("storage {id}: `monhost {monhost}`; the monitors have {only} addresses only");
         let set = Command::new("pvesm").args(["set", id, "--monhost", with_msgr1]);

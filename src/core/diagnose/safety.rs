@@ -21,7 +21,8 @@ pub(super) const HARMLESS_LOCKS: [&str; 2] = ["backup", "suspended"];
 /// # Errors
 /// Why nothing of this guest may be changed.
 pub fn allow_guest(survey: &Survey) -> Result<(), String> {
-    let (guest, node) = (&survey.guest, &survey.node);
+    let guest = &survey.guest;
+    let node = &survey.node;
     match &node.running {
         Reading::Known(true) if guest.node == node.name => {
             return Err("the guest is running".into());

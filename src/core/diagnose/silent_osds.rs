@@ -204,7 +204,8 @@ fn failed_probes(
         return Some(finding.told_as(Variant::OsdsOutOfReach));
     };
     let number = osd.trim_start_matches("osd.").split(' ').next().unwrap_or_default();
-    let (osd, number) = (osd.clone(), number.to_owned());
+    let osd = osd.clone();
+    let number = number.to_owned();
     Some(match knock.answer {
         ProbeAnswer::Silence if all.len() == 1 => {
             let ask = format!("ceph osd ok-to-stop {number}");

@@ -13,7 +13,8 @@ use crate::rbd::findings::{Code, Severity, Variant};
 
 /// Lists the failed start first, so that the heading quotes it unless something is more severe.
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
-    let (guest, facts) = (&survey.guest, &survey.node.beyond_disks);
+    let guest = &survey.guest;
+    let facts = &survey.node.beyond_disks;
     let failed = facts.failed_start.iter().map(failed_start);
     let stuck = facts.stuck_processes.iter().map(|process| stuck(guest.vmid, process));
     let offline = facts.offline_files.iter().map(|file| offline(guest, file));
@@ -25,7 +26,8 @@ fn failed_start(start: &FailedStartTask) -> Finding {
     let mut evidence = Vec::from_iter(cause.as_ref().map(|_| error.clone()));
     evidence.push(format!("the task log is {log}"));
     evidence.extend(config_changed.then(|| "the guest's config has changed since".to_owned()));
-    let (age, why) = (shown_age(*age), plain(cause.as_ref().unwrap_or(error)));
+    let age = shown_age(*age);
+    let why = plain(cause.as_ref().unwrap_or(error));
     Finding::of(Variant::StartFailedWith { age, why }, evidence.join("; "))
 }
 

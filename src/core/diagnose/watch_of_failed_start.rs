@@ -30,13 +30,15 @@ pub fn left_by_failed_start(
 
 /// Returns when that start failed, as time since boot.
 fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duration> {
-    let (node, facts) = (&survey.node, disk.facts()?);
+    let node = &survey.node;
+    let facts = disk.facts()?;
     let start = node.client_evidence.failed_start.as_ref()?;
     let is_stopped_here = survey.guest.node == node.name && node.running == Reading::Known(false);
     // A client needs the lock to write.
     let has_no_writer =
         facts.features.contains(Features::EXCLUSIVE_LOCK) && facts.lock.known()?.lockers.is_empty();
-    let (_, unowned) = (node.kernel.mappings.known()?, start.unowned_cookies.known()?);
+    let _ = node.kernel.mappings.known()?;
+    let unowned = start.unowned_cookies.known()?;
     let has_no_process = |watch: &Watcher| {
         node.has_own_client(&watch.address)
             && !survey.is_kernels(&watch.address)

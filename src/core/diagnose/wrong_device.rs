@@ -92,7 +92,8 @@ fn told(id: Option<&str>) -> String {
 /// it.
 fn present_name(survey: &Survey, disk: &DiskFacts, mapping: &Mapping) -> Option<String> {
     let storage = survey.storage_of(disk)?;
-    let (own, theirs) = (survey.identity(disk)?, mapping.identity());
+    let own = survey.identity(disk)?;
+    let theirs = mapping.identity();
     let id = theirs.id.filter(|id| !id.is_empty())?;
     let here = (own.fsid, own.pool, own.namespace) == (theirs.fsid, theirs.pool, theirs.namespace);
     here.then(|| command("rbd", storage, &["info", "--image-id", id]))

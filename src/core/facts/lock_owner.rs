@@ -34,7 +34,8 @@ pub fn is_expected_open(survey: &Survey) -> bool {
 /// Returns the owner of the disk's lock if it does not watch the image. Ignores manually set locks.
 pub fn owner_without_watch(disk: &DiskFacts) -> Option<&Locker> {
     let facts = disk.facts()?;
-    let (lock, watchers) = (facts.lock.known()?, facts.watchers.known()?);
+    let lock = facts.lock.known()?;
+    let watchers = facts.watchers.known()?;
     if lock.set_by_hand().is_some() {
         return None;
     }

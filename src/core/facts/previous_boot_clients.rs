@@ -33,7 +33,8 @@ pub fn add_dead_clients(survey: &mut Survey) {
 }
 
 fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
-    let (facts, evidence) = (disk.facts()?, &survey.node.client_evidence);
+    let facts = disk.facts()?;
+    let evidence = &survey.node.client_evidence;
     let recorded = facts.marks()?.client_of(&facts.id)?;
     if !is_of_this_machine(survey, recorded) || is_address_in_use(survey, recorded) {
         return None;

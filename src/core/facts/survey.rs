@@ -358,7 +358,8 @@ impl Survey {
         let id = disk.facts().map(|facts| facts.id.as_str());
         let fsid = &self.cluster_facts(disk)?.fsid;
         let Disk { pool, namespace, image, .. } = &disk.disk;
-        let (namespace, name) = (namespace.as_deref(), image.as_deref()?);
+        let namespace = namespace.as_deref();
+        let name = image.as_deref()?;
         Some(ImageIdentity { fsid, pool, namespace, name, id })
     }
 
@@ -399,7 +400,8 @@ impl Survey {
     /// were mapped under its name or Proxmox VE's device link points to them. This can happen
     /// because `rbd rename` does not check whether an image is mapped.
     pub fn wrong_devices<'a>(&'a self, disk: &'a DiskFacts) -> impl Iterator<Item = &'a Mapping> {
-        let (own, linked) = (self.identity(disk), disk.linked_number());
+        let own = self.identity(disk);
+        let linked = disk.linked_number();
         // If the image was not read, its ID is unknown and no mapping can be ruled wrong.
         let read =
             disk.facts().is_some() || disk.reading.as_ref().is_some_and(ImageReading::is_gone);

@@ -164,7 +164,8 @@ impl Deadlines {
 
     /// Returns the deadlines for a hook that started at `begun`.
     pub fn of_hook(begun: Duration, policy: &Policy) -> Self {
-        let (settings, seconds) = (&policy.settings, Duration::from_secs);
+        let settings = &policy.settings;
+        let seconds = Duration::from_secs;
         match policy.trigger {
             // Proxmox VE holds the guest's lock meanwhile, and a start waits 10 s for that
             // (`PVE::QemuConfig`, `lock_config`).
@@ -227,8 +228,10 @@ impl Deadlines {
     /// skipped. `rebuilds` are the object map rebuilds that the run has already tried.
     pub fn time_for(
         &self,
-        (batch, urgency): (&[Action], Urgency),
-        (now, wait): (Duration, Duration),
+        batch: &[Action],
+        urgency: Urgency,
+        now: Duration,
+        wait: Duration,
         rebuilds: &[ActionReport],
         policy: &Policy,
     ) -> Option<TimeLimit> {
@@ -325,8 +328,8 @@ mod tests {
             [Urgency::Optional(seconds(0)), Urgency::Required(seconds(20)), Urgency::Owed];
         let limits = |now| {
             urgencies.map(|urgency| {
-                let time = (seconds(now), Duration::ZERO);
-                let limit = deadlines.time_for((&batch, urgency), time, &[], &policy);
+                let limit =
+                    deadlines.time_for(&batch, urgency, seconds(now), Duration::ZERO, &[], &policy);
                 limit.map(|it| it.limit.as_secs())
             })
         };

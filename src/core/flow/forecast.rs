@@ -54,7 +54,8 @@ impl Forecast {
 
 fn first_step(report: &GuestReport, policy: &Policy, can_defer: bool) -> FirstStep {
     let GuestReport { survey, findings, .. } = report;
-    let (start_verdict, settings) = (report.start_verdict(), &policy.settings);
+    let start_verdict = report.start_verdict();
+    let settings = &policy.settings;
     let mut repairs = plan(findings, policy);
     repairs.retain(|action| !matches!(action.change, Change::Map { noshare: false, .. }));
     if !repairs.is_empty() {

@@ -129,13 +129,16 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Repairs what it can and, before a start, waits for transient problems to clear. Returns the
     /// report of the last check.
     pub fn repair(&mut self, patience: Patience) -> Result<GuestReport> {
-        let (world, policy) = (self.world, self.policy);
+        let world = self.world;
+        let policy = self.policy;
         self.prepare_node();
         if patience == Patience::OneCheck {
             self.connect_timeout = self.connect_timeout.max(policy.settings.check_deadline);
         }
-        let (begun, mut checks) = (world.now(), 0);
-        let (mut last, mut waiting) = (None::<GuestReport>, None);
+        let begun = world.now();
+        let mut checks = 0;
+        let mut last = None::<GuestReport>;
+        let mut waiting = None;
         loop {
             // One check: survey, diagnose, plan and change, until nothing is left to change.
             let mut check = CheckProgress::default();
@@ -199,7 +202,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// time that is left for changes.
     fn remove_outdated_marks(&self, survey: &Survey) {
         if self.policy.may_clean_up() && self.may_change() {
-            let (now, connect_timeout) = (self.world.now(), self.policy.settings.connect_timeout);
+            let now = self.world.now();
+            let connect_timeout = self.policy.settings.connect_timeout;
             let end = now + connect_timeout.min(self.deadlines.left_for_changes(now));
             self.world.remove_outdated_marks(survey, SurveyLimits { end, connect_timeout });
         }
@@ -328,7 +332,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             }
             let reports = match self.await_second_look(&actions, urgency) {
                 Some(time) => {
-                    let (run, puts_back) = (self.id.clone(), put_back(planned, first));
+                    let run = self.id.clone();
+                    let puts_back = put_back(planned, first);
                     let recheck = self.survey_limits(urgency == Urgency::Owed);
                     let actions = &actions;
                     let batch = ChangeBatch { actions, source, run, time, puts_back, recheck };
@@ -351,8 +356,14 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     fn await_second_look(&self, actions: &[Action], urgency: Urgency) -> Option<TimeLimit> {
         let world = self.world;
         let time_after = |wait| {
-            let time = (world.now(), wait);
-            self.deadlines.time_for((actions, urgency), time, &self.rebuilds, self.policy)
+            self.deadlines.time_for(
+                actions,
+                urgency,
+                world.now(),
+                wait,
+                &self.rebuilds,
+                self.policy,
+            )
         };
         let is_of_batch = |spec: &Spec| {
             actions.iter().any(|action| action.target.spec == *spec && !action.is_of_map_options())
@@ -362,7 +373,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         // Do not wait for a change that there would be no time for afterwards.
         time_after(wait)?;
         if !wait.is_zero() && self.deadlines.has_time(world.now() + wait) {
-            let (image, seconds) = (&actions[0].target.spec, wait.as_secs_f32());
+            let image = &actions[0].target.spec;
+            let seconds = wait.as_secs_f32();
             log::info!("{image}: waiting {seconds:.0} s for a second look at its client");
             world.report(RunEvent::SecondLook(wait));
             world.sleep(wait);
@@ -373,7 +385,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Locks the images and the guest, surveys them again, and makes the changes that the new
     /// survey allows. `done` holds the earlier changes of this check.
     fn change(&mut self, batch: &ChangeBatch<'_>, done: &[ActionReport]) -> Vec<ActionReport> {
-        let (world, actions) = (self.world, batch.actions);
+        let world = self.world;
+        let actions = batch.actions;
         let are_maps = actions.iter().all(Action::is_map);
         // The OSD itself checks that the map options are still as they were read.
         let needs_images = !are_maps && !actions.iter().all(Action::is_of_map_options);
@@ -417,7 +430,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         checks: u32,
         before: Option<CurrentWait>,
     ) -> AfterCheck {
-        let (start_verdict, now) = (report.start_verdict(), self.world.now());
+        let start_verdict = report.start_verdict();
+        let now = self.world.now();
         let Some(reason) = start_verdict.wait_reason(&report.survey) else {
             return AfterCheck::Answer("there is nothing to wait for".to_owned());
         };
@@ -438,7 +452,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             return AfterCheck::Answer(format!("the time to wait for {reason} is over"));
         }
         if ongoing.is_none() {
-            let (vmid, seconds) = (report.survey.guest.vmid, (until - now).as_secs());
+            let vmid = report.survey.guest.vmid;
+            let seconds = (until - now).as_secs();
             log::info!("guest {vmid}: waiting up to {seconds} s for {reason} [{}]", codes(report));
             self.world.report(RunEvent::Waits(report, until - now));
         }
@@ -497,8 +512,9 @@ fn codes(report: &GuestReport) -> String {
 }
 
 fn log_end(report: &GuestReport, reason: &str, elapsed: Duration) {
-    let (vmid, verdict, seconds) =
-        (report.survey.guest.vmid, report.verdict(), elapsed.as_secs_f32());
+    let vmid = report.survey.guest.vmid;
+    let verdict = report.verdict();
+    let seconds = elapsed.as_secs_f32();
     let codes = Some(codes(report)).filter(|codes| !codes.is_empty());
     let codes = codes.map_or(String::new(), |codes| format!(" [{codes}]"));
     log::info!("guest {vmid}: the check ends as {verdict} after {seconds:.1} s: {reason}{codes}");

@@ -59,7 +59,8 @@ fn try_until_it_runs(
 ) -> Result<Exit> {
     let end = world.now().saturating_add(options.limit);
     let mut reasons = EarlierReasons::default();
-    let (mut by_a_disk, mut last_failure) = (None, None::<StartOutput>);
+    let mut by_a_disk = None;
+    let mut last_failure = None::<StartOutput>;
     for number in 1..=options.tries {
         let pause = if number > 1 { pause_before(number) + world.jitter() } else { Duration::ZERO };
         if world.now() + pause >= end {

@@ -28,7 +28,8 @@ pub trait ChangeSource: Sync {
 /// # Errors
 /// Why it may not.
 pub fn allow_now(
-    (source, wanted): (&dyn ChangeSource, &[Action]),
+    source: &dyn ChangeSource,
+    wanted: &[Action],
     survey: &Survey,
     action: &Action,
 ) -> Result<(), String> {

@@ -14,7 +14,8 @@ use crate::settings::trigger::Trigger;
 /// report after a stop. It leaves out what passes by itself, and what the next hook repairs.
 pub fn obstacles(report: &GuestReport, policy: &Policy) -> Vec<Finding> {
     let survey = &report.survey;
-    let (guest, node) = (&survey.guest, &survey.node);
+    let guest = &survey.guest;
+    let node = &survey.node;
     if guest.node != node.name || node.running != Reading::Known(false) || guest.template {
         return Vec::new();
     }

@@ -92,7 +92,8 @@ impl StartOutput {
     /// Whether another try is useless: both starts failed for the same reason, and it is not one
     /// that may pass. The caller has to rule out [`Self::by_a_disk`].
     pub fn is_final(&self, before: &Self) -> bool {
-        let (errors, program_errors) = (self.errors(), self.said_by_programs());
+        let errors = self.errors();
+        let program_errors = self.said_by_programs();
         let has_reason = !program_errors.is_empty()
             || !errors.is_empty() && !errors.iter().any(|line| matches(&LAUNCHED, line));
         let may_pass = errors.iter().any(|line| matches(&PASSING, line))

@@ -21,7 +21,8 @@ pub fn in_range(address: &str, range: &str) -> bool {
     };
     let covers = || {
         let (network, length) = range.rsplit_once('/')?;
-        let ((first, size), (host, own_size)) = (bits(host_of(network)?), bits(host_of(address)?));
+        let (first, size) = bits(host_of(network)?);
+        let (host, own_size) = bits(host_of(address)?);
         let host_bits = size.checked_sub(length.parse().ok()?)?;
         let prefix = |host: u128| host.checked_shr(host_bits).unwrap_or(0);
         Some(size == own_size && prefix(first) == prefix(host))

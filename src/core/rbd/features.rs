@@ -121,7 +121,8 @@ impl Features {
 
     /// Returns the names in bit order. Unknown bits are given in hexadecimal.
     pub fn names(self) -> Vec<String> {
-        let (mut names, mut rest) = (Vec::new(), self);
+        let mut names = Vec::new();
+        let mut rest = self;
         for (bit, name, _) in TABLE.into_iter().filter(|(bit, ..)| self.contains(*bit)) {
             names.push(name.to_owned());
             rest = rest - bit;

@@ -126,7 +126,8 @@ impl Settings {
     /// Returns the effective settings for a guest's disks on a storage. Pass VMID 0 or `None` for a
     /// guest or storage that has no section of its own.
     pub fn applied(&self, vmid: u32, storage: Option<&str>) -> Vec<AppliedSetting> {
-        let (mut guest, disk) = (self.without_disks(vmid), self.for_disk(vmid, storage));
+        let mut guest = self.without_disks(vmid);
+        let disk = self.for_disk(vmid, storage);
         let mut values = vec![("on_error", guest.on_error.to_string())];
         for (name, _, time) in &TIMES {
             values.push((name, time(&mut guest).as_secs().to_string()));

@@ -114,7 +114,8 @@ pub type Entry<'d> = (&'d Node, &'d Node);
 
 impl<'d> Reader<'d> {
     fn new(file: &'d str, cluster: Option<&'d KnownNames>) -> Self {
-        let (layer, problems) = (Layer::default(), Vec::new());
+        let layer = Layer::default();
+        let problems = Vec::new();
         Self { file, cluster, concerns: Concerns::All, layer, problems }
     }
 
@@ -206,7 +207,8 @@ impl<'d> Reader<'d> {
         entries: Vec<Entry<'d>>,
         known: &[&'static str],
     ) -> Vec<(&'static str, &'d Node, &'d Node)> {
-        let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut found = Vec::new();
+        let mut seen = BTreeSet::new();
         for (key, value) in entries {
             let written = setting_name(key);
             let Some(name) = known.iter().find(|name| **name == written) else {

@@ -141,7 +141,8 @@ pub(super) fn with_ascii_punctuation(text: &str) -> String {
 fn too_deep_at(text: &str) -> Option<usize> {
     let mut depth = 0_usize;
     for (number, line) in (1..).zip(text.lines()) {
-        let (mut quote, mut before) = (None, ' ');
+        let mut quote = None;
+        let mut before = ' ';
         for c in line.chars() {
             match c {
                 _ if quote.is_some() => quote = quote.filter(|quote| *quote != c),

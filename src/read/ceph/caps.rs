@@ -50,7 +50,9 @@ pub fn find_caps(
 ) -> Reading<Caps> {
     let what =
         format!("read the caps of client.{user} through {}", describe_connection(connection));
-    let (own, admin, user) = (connection.clone(), admin(root), user.to_owned());
+    let own = connection.clone();
+    let admin = admin(root);
+    let user = user.to_owned();
     let work = move |_: &StillWanted| {
         let session = open(&own, deadline);
         let ask = |session: &Cluster| ask(session, &user);

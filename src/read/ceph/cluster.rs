@@ -75,7 +75,9 @@ pub fn read_all(
             Some(Paused::Writes) | None => ControlFlow::Continue(()),
         }
     };
-    let (own, images, lists) = (connection.clone(), specs.to_vec(), pools.to_vec());
+    let own = connection.clone();
+    let images = specs.to_vec();
+    let lists = pools.to_vec();
     let work = move |sender: &Sender<ClusterReadUpdate>, wanted: &StillWanted| {
         read_and_send(
             &own,
@@ -197,7 +199,8 @@ fn read_and_send(
         scope.spawn(|| ask_monitors(&cluster, sender));
         scope.spawn(|| list_pools(&cluster, pools, sender, wanted));
         let (done, late) = channel::<()>();
-        let (asked, unread) = (&cluster, &unread);
+        let asked = &cluster;
+        let unread = &unread;
         let look_at_osds = move || {
             // Ceph times out after three quarters of the deadline. The OSD probe must finish before
             // that.

@@ -50,7 +50,8 @@ impl CrushTree {
 
     /// A bucket and everything below it.
     fn subtree(&self, id: i64) -> BTreeSet<i64> {
-        let (mut open, mut seen) = (vec![id], BTreeSet::new());
+        let mut open = vec![id];
+        let mut seen = BTreeSet::new();
         while let Some(id) = open.pop() {
             if seen.insert(id) {
                 let own = self.nodes.iter().filter(|bucket| bucket.id == id);

@@ -488,7 +488,8 @@ impl Cluster {
 
     /// Errno 2 if this Ceph does not know the option, 22 if the value does not fit.
     pub fn set(&self, option: &str, value: &str) -> Result<(), Errno> {
-        let (option, value) = (c_text(option)?, c_text(value)?);
+        let option = c_text(option)?;
+        let value = c_text(value)?;
         // SAFETY: the handle is live; both strings outlive the call.
         check(unsafe { (self.rados.rados_conf_set)(self.handle, option.as_ptr(), value.as_ptr()) })
             .map(drop)
@@ -580,12 +581,16 @@ impl Cluster {
 
     /// Sends a command to the monitor of this name, or to whichever this client is connected to.
     fn send(&self, monitor: Option<&str>, command: &str) -> Result<Reply, Errno> {
-        let (monitor, command) = (monitor.map(c_text).transpose()?, c_text(command)?);
+        let monitor = monitor.map(c_text).transpose()?;
+        let command = c_text(command)?;
         let mut commands = [command.as_ptr()];
         let (commands, count) = (commands.as_mut_ptr(), commands.len());
-        let (input, input_length) = (std::ptr::null(), 0);
-        let (mut out, mut out_length) = (std::ptr::null_mut(), 0);
-        let (mut status, mut status_length) = (std::ptr::null_mut(), 0);
+        let input = std::ptr::null();
+        let input_length = 0;
+        let mut out = std::ptr::null_mut();
+        let mut out_length = 0;
+        let mut status = std::ptr::null_mut();
+        let mut status_length = 0;
         // SAFETY: the handle is connected; the monitor's name is NUL-terminated; one command of one
         // string; no input; places for both answers.
         let result = unsafe {
@@ -735,7 +740,8 @@ impl Pool {
     /// a watch updates it; a watch timing out does not. Errno 2 if there is no such object.
     pub fn modified(&self, object: &str) -> Result<i64, Errno> {
         let object = c_text(object)?;
-        let (mut size, mut modified) = (0, 0);
+        let mut size = 0;
+        let mut modified = 0;
         // SAFETY: the io context is live; the name outlives the call; both out-pointers are valid.
         let result = unsafe {
             (self.cluster.rados.rados_stat)(
@@ -800,7 +806,8 @@ impl Pool {
             length: usize,
             result: c_int,
         }
-        let (object, method) = (c_text(object)?, c_text(method)?);
+        let object = c_text(object)?;
+        let method = c_text(method)?;
         let mut places = vec![Place { answer: [0; 64], length: 0, result: 0 }; inputs.len()];
         // SAFETY: the io context is live; inputs and places are given with their lengths, and
         // neither moves before the operation is over, which is released once.
@@ -879,17 +886,22 @@ impl Pool {
         calls.extend((from.as_ref() != to).then(|| metadata_call(&key, to.map(String::as_str))));
         let object = c_text(&format!("rbd_header.{}", target.id.as_ref().ok_or(EINVAL)?))?;
         // The class stores metadata in the header's omap (`RBD_METADATA_KEY_PREFIX`).
-        let (stored, from) = (c_text(&format!("metadata_{key}"))?, from.as_deref().unwrap_or(""));
+        let stored = c_text(&format!("metadata_{key}"))?;
+        let from = from.as_deref().unwrap_or("");
         // SAFETY: the io context is live; names and inputs outlive the operation, which is released
         // once; inputs are given with their lengths; no time and no places for results are given.
         check(unsafe {
-            let (rados, no_result) = (self.cluster.rados, std::ptr::null_mut());
+            let rados = self.cluster.rados;
+            let no_result = std::ptr::null_mut();
             let all = (rados.rados_create_write_op)();
             (rados.rados_write_op_assert_exists)(all);
-            let (value, length) = (from.as_ptr().cast(), from.len());
+            let value = from.as_ptr().cast();
+            let length = from.len();
             (rados.rados_write_op_omap_cmp)(all, stored.as_ptr(), EQUALS, value, length, no_result);
             for (method, input) in &calls {
-                let (class, method, bytes) = (c"rbd".as_ptr(), method.as_ptr(), input.as_ptr());
+                let class = c"rbd".as_ptr();
+                let method = method.as_ptr();
+                let bytes = input.as_ptr();
                 (rados.rados_write_op_exec)(
                     all,
                     class,
@@ -914,7 +926,8 @@ impl Pool {
         method: &str,
         input: &[u8],
     ) -> Result<Vec<u8>, Errno> {
-        let (object, method) = (c_text(object)?, c_text(method)?);
+        let object = c_text(object)?;
+        let method = c_text(method)?;
         // SAFETY: the io context is live; input and output are given with their lengths.
         ask_bytes(|buffer, length| unsafe {
             (self.cluster.rados.rados_exec)(
@@ -1248,7 +1261,8 @@ impl Image {
         }
         // SAFETY: librbd filled both with strings of its own.
         let parent = unsafe {
-            let (name, id) = (rust_text(image.image_name), rust_text(image.image_id));
+            let name = rust_text(image.image_name);
+            let id = rust_text(image.image_id);
             let spec = Spec {
                 pool: rust_text(image.pool_name),
                 namespace: Some(rust_text(image.pool_namespace)).filter(|name| !name.is_empty()),

@@ -94,7 +94,7 @@ impl ClusterLayout {
         let osds = self.osds.iter().filter(|osd| wanted.contains(&osd.osd));
         let endpoints = osds.filter_map(|osd| Some((osd.osd, *osd.addresses().first()?)));
         let endpoints: Vec<_> = endpoints.collect();
-        let probe = |(osd, address)| (osd, knock((self.hosts.name(osd), address)));
+        let probe = |(osd, address)| (osd, knock(self.hosts.name(osd), address));
         for_each(endpoints, usize::MAX, probe).into_iter().flatten().collect()
     }
 

@@ -173,14 +173,18 @@ fn mirroring(
     match pool.has_mirroring() {
         Ok(false) => Ok(None),
         // Caps can allow the class's methods and nothing else.
-        Ok(true) | Err(EPERM) => mirror(image.mirror_state()?, || image.mirror_mode()),
+        Ok(true) | Err(EPERM) => {
+            let (state, primary) = image.mirror_state()?;
+            mirror(state, primary, || image.mirror_mode())
+        }
         Err(errno) => Err(errno),
     }
 }
 
 /// An image with its mirroring disabled has no mode to ask for.
 fn mirror(
-    (state, primary): (i32, bool),
+    state: i32,
+    primary: bool,
     mode: impl FnOnce() -> Result<i32, Errno>,
 ) -> Result<Option<Mirroring>, Errno> {
     // `rbd_mirror_image_state_t`, `rbd_mirror_image_mode_t`.
@@ -226,8 +230,8 @@ mod tests {
 
     #[test]
     fn an_image_whose_mirroring_is_disabled_is_not_asked_for_a_mode() {
-        assert_eq!(mirror((2, false), || Err(95)), Ok(None));
-        let found = mirror((1, true), || Ok(1)).unwrap().unwrap();
+        assert_eq!(mirror(2, false, || Err(95)), Ok(None));
+        let found = mirror(1, true, || Ok(1)).unwrap().unwrap();
         let expected = ("snapshot", "enabled", true);
         assert_eq!((found.mode.as_str(), found.state.as_str(), found.primary), expected);
     }

@@ -38,7 +38,8 @@ fn trashed(answer: &mut Decoder<'_>) -> Option<(String, Trashed)> {
     let name = spec.text()?;
     // A time is its seconds and nanoseconds.
     let mut time = || spec.u32().zip(spec.u32()).map(|(seconds, _)| seconds.into());
-    let (deleted, kept_until) = (time()?, time()?);
+    let deleted = time()?;
+    let kept_until = time()?;
     Some((name, Trashed { id, source, deleted, kept_until }))
 }
 
@@ -50,7 +51,8 @@ fn entries<T>(
     parse: fn(&mut Decoder<'_>) -> Option<T>,
     name: fn(&T) -> &str,
 ) -> Result<Vec<T>, Errno> {
-    let (mut entries, mut page) = (Vec::new(), PAGE);
+    let mut entries = Vec::new();
+    let mut page = PAGE;
     loop {
         let last = entries.last().map_or("", name);
         match pool.class_call(object, method, &request(last, page)) {

@@ -42,7 +42,8 @@ fn of_image(cluster: &Arc<Cluster>, (spec, id): &NamedImage) -> Result<Option<Li
         Ok(_) | Err(ENOENT) => return Ok(None),
         Err(errno) => return Err(errno),
     };
-    let (header, pool) = (HeaderObject::of(&place, &id), cluster.pool(&spec.pool, None)?);
+    let header = HeaderObject::of(&place, &id);
+    let pool = cluster.pool(&spec.pool, None)?;
     // A client keeps this feature set while it uses a write log, whatever the settings say by now.
     if header.features(HEAD)?.contains(Features::DIRTY_CACHE) {
         return Ok(Some(LibrbdCache::Persistent));

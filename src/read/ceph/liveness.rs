@@ -55,7 +55,8 @@ pub fn find_absent_pools(connection: &Connection, images: &[Spec]) -> BTreeMap<S
 fn probe_pools(connection: &Connection, images: &[Spec]) -> Option<BTreeMap<String, Absence>> {
     let until = Instant::now() + LIMIT;
     let (sender, receiver) = channel();
-    let (own, samples) = (connection.clone(), sample(images));
+    let own = connection.clone();
+    let samples = sample(images);
     in_background(move || {
         // Ceph's own timeout must come after ours.
         let Ok(cluster) = open_own(&own, 2 * LIMIT) else { return };

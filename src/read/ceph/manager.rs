@@ -31,7 +31,8 @@ const TASKS: &str = "rbd_task";
 /// connection, and falls back to client.admin on a hyperconverged node. If both fail, the result is
 /// unknown with the error of the storage's connection.
 pub fn read_clients(root: &Root, connection: &Connection, limit: Duration) -> Reading<Vec<String>> {
-    let (own, admin) = (connection.clone(), admin(root));
+    let own = connection.clone();
+    let admin = admin(root);
     let late = Failure::late("ask the monitors for `mgr dump`");
     let clients = session::ask(connection, limit, late, move |session| {
         let as_admin = || ask_as_admin(admin.as_ref()?, &own, Some(session), limit, ask);
@@ -75,11 +76,12 @@ fn parse_clients(answer: &[u8]) -> serde_json::Result<Vec<String>> {
 /// Reads the manager's task for an image. Times out after `limit`.
 pub fn read_task(
     connection: &Connection,
-    place: (&str, Option<&str>),
+    pool: &str,
+    namespace: Option<&str>,
     id: &str,
     limit: Duration,
 ) -> Reading<Option<String>> {
-    let tasks = read_tasks(connection, place, limit);
+    let tasks = read_tasks(connection, pool, namespace, limit);
     tasks.map(|tasks| Some(task_of(&tasks, id)?.message.clone())).into()
 }
 
@@ -87,7 +89,8 @@ pub fn read_task(
 /// twice `limit` plus a second.
 pub fn read_running_task(
     connection: &Connection,
-    place: (&str, Option<&str>),
+    pool: &str,
+    namespace: Option<&str>,
     id: &str,
     limit: Duration,
 ) -> Reading<Option<String>> {
@@ -96,7 +99,7 @@ pub fn read_running_task(
         let first = tasks.iter().all(|other| other.sequence >= task.sequence);
         may_run(task, first, read_status(connection, limit).as_ref()).then(|| task.message.clone())
     };
-    read_tasks(connection, place, limit).map(running).into()
+    read_tasks(connection, pool, namespace, limit).map(running).into()
 }
 
 /// Whether the task may be running. `first` means that it is next in the pool's queue.
@@ -139,11 +142,13 @@ fn read_status(connection: &Connection, limit: Duration) -> Option<ClusterStatus
 /// the librados C API.
 fn read_tasks(
     connection: &Connection,
-    place: (&str, Option<&str>),
+    pool: &str,
+    namespace: Option<&str>,
     limit: Duration,
 ) -> Result<Vec<ManagerTask>, Failure> {
-    let failed = |message| Failure::new(format!("read {TASKS} in {}", place.0), message);
-    let text = ask_rados(connection, place, "listomapvals", TASKS, limit).map_err(failed)?;
+    let failed = |message| Failure::new(format!("read {TASKS} in {pool}"), message);
+    let text =
+        ask_rados(connection, pool, namespace, "listomapvals", TASKS, limit).map_err(failed)?;
     tasks(&text).ok_or_else(|| failed("not understood".to_owned()))
 }
 

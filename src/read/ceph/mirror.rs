@@ -21,5 +21,5 @@ pub fn read_mirror_daemons(
     namespace: Option<&str>,
     limit: Duration,
 ) -> Reading<Vec<Watcher>> {
-    listed_by_rados(connection, (pool, namespace), MIRRORING, limit).into()
+    listed_by_rados(connection, pool, namespace, MIRRORING, limit).into()
 }

@@ -183,7 +183,8 @@ pub fn image_id(pool: &Pool, name: &str) -> Result<String, Errno> {
 
 fn parent_link(answer: &mut Decoder<'_>) -> Option<ParentImage> {
     let mut spec = answer.structure()?;
-    let (pool, namespace) = (spec.i64()?, spec.text()?);
+    let pool = spec.i64()?;
+    let namespace = spec.text()?;
     Some(ParentImage { pool, namespace, image: spec.text()?, snapshot: spec.u64()? })
 }
 

@@ -114,12 +114,14 @@ fn summarize_osds(
 }
 
 /// Probes an OSD. It is only silent if the probe says so.
-pub(super) fn knock((osd, address): (String, SocketAddr)) -> SilentOsd {
+pub(super) fn knock(osd: String, address: SocketAddr) -> SilentOsd {
     SilentOsd { osd, knock: probe_monitor(address, Protocol::Any, PROBE_TIMEOUT) }
 }
 
 fn knock_at(endpoints: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {
-    let all = parallel::for_each(endpoints, usize::MAX, knock).into_iter().flatten();
+    let all = parallel::for_each(endpoints, usize::MAX, |(osd, address)| knock(osd, address))
+        .into_iter()
+        .flatten();
     all.filter(|osd| !osd.knock.is_right()).collect()
 }
 

@@ -4,6 +4,7 @@ use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, OrFailure, Reading};
 use crate::facts::ceph::image::{ImageReading, Trashed};
 use crate::facts::pve::connection::{Connection, arguments};
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::read_cluster;
 use crate::read::ceph::ffi::Pool;
@@ -16,17 +17,34 @@ use libc::ENOENT;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A storage's connection, pool and namespace.
-pub type ConnectedPool = (Connection, String, Option<String>);
+/// A pool or a namespace in it, and the connection by which it is reached.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct ConnectedPool {
+    pub connection: Connection,
+    pub pool: String,
+    pub namespace: Option<String>,
+}
+
+impl ConnectedPool {
+    /// Where a disk's image is, by the connection of its storage.
+    pub fn of_disk(survey: &Survey, facts: &DiskFacts) -> Option<Self> {
+        Some(Self {
+            connection: survey.storage_of(facts)?.connection.clone(),
+            pool: facts.disk.pool.clone(),
+            namespace: facts.disk.namespace.clone(),
+        })
+    }
+}
 
 /// Runs a query on a pool. `what` describes it in a failure.
 fn ask_pool<T: Send + 'static>(
-    (connection, pool, namespace): &ConnectedPool,
+    ConnectedPool { connection, pool, namespace }: &ConnectedPool,
     limit: Duration,
     what: String,
     question: impl FnOnce(&Pool) -> Result<T, Errno> + Send + 'static,
 ) -> Result<T, Failure> {
-    let (pool, namespace) = (pool.clone(), namespace.clone());
+    let pool = pool.clone();
+    let namespace = namespace.clone();
     ask(connection, limit, Failure::late(&what), move |cluster| {
         let pool = cluster.pool(&pool, namespace.as_deref());
         pool.and_then(|pool| question(&pool)).or_failure(what)
@@ -38,15 +56,16 @@ pub fn find_image_names(
     place: &ConnectedPool,
     limit: Duration,
 ) -> Result<Vec<(String, String)>, Failure> {
-    ask_pool(place, limit, format!("list the images of {}", place.1), image_names::images)
+    ask_pool(place, limit, format!("list the images of {}", place.pool), image_names::images)
 }
 
 /// The images in the trash that can be restored, each with the name that it had.
 pub fn find_trashed(
-    (connection, pool, namespace): &ConnectedPool,
+    ConnectedPool { connection, pool, namespace }: &ConnectedPool,
     limit: Duration,
 ) -> Result<Vec<(String, Trashed)>, Failure> {
-    let (pool, namespace) = (pool.clone(), namespace.clone());
+    let pool = pool.clone();
+    let namespace = namespace.clone();
     let what = format!("list the trash of {pool}");
     ask(connection, limit, Failure::late(&what), move |cluster| {
         let mut all = cluster.pool(&pool, namespace.as_deref()).or_failure(what)?.trash()?;
@@ -57,12 +76,12 @@ pub fn find_trashed(
 
 /// Whether it is certain that no client has the image of this id open for writing.
 pub fn is_unwatched(
-    (connection, pool, namespace): &ConnectedPool,
+    ConnectedPool { connection, pool, namespace }: &ConnectedPool,
     id: &str,
     limit: Duration,
 ) -> bool {
-    let place = (pool.as_str(), namespace.as_deref());
-    listed_by_rados(connection, place, &header(id), limit).is_ok_and(|watchers| watchers.is_empty())
+    listed_by_rados(connection, pool, namespace.as_deref(), &header(id), limit)
+        .is_ok_and(|watchers| watchers.is_empty())
 }
 
 /// Whether the cluster has a pool of this name.
@@ -86,7 +105,7 @@ pub fn may_write(
     data_of: Option<i64>,
     limit: Duration,
 ) -> Reading<bool> {
-    let (connection, pool, _) = place;
+    let ConnectedPool { connection, pool, .. } = place;
     let what = format!("ask an OSD whether client.{} may write to {pool}", connection.user);
     let object = data_of.map_or_else(|| header(id), |pool| format!("rbd_data.{pool}.{id}"));
     ask_pool(place, limit, what, move |pool| pool.may_write_beside(&object)).into()
@@ -104,7 +123,7 @@ pub struct Unlisted {
 
 /// `None` if the images are listed, or if that was not found out in time.
 pub fn find_unlisted(place: &ConnectedPool, limit: Duration) -> Option<Unlisted> {
-    let (connection, pool, namespace) = place;
+    let ConnectedPool { connection, pool, namespace } = place;
     let command = Command::new("rbd")
         .args(arguments(pool, namespace.as_deref(), connection))
         .args(["ls", "-l", "--format", "json"]);

@@ -94,7 +94,9 @@ pub fn by_name(user: &str) -> String {
 /// Finds a copy of the user's key that QEMU reads instead of the storage's keyring, if it differs
 /// or Proxmox VE would not rotate it with the keyring. `None` also if unknown.
 pub fn second_key(connection: &Connection) -> Option<SecondKey> {
-    let (own, path, user) = (connection.keyring.as_ref()?, file(connection)?, &connection.user);
+    let own = connection.keyring.as_ref()?;
+    let path = file(connection)?;
+    let user = &connection.user;
     if path == *own {
         return None;
     }

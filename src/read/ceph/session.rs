@@ -121,7 +121,8 @@ pub fn read_each<T: Clone + Send + 'static, R: Clone + Send + 'static>(
     mut read: impl FnMut(&Arc<Cluster>, &T) -> Result<R, Failure> + Send + 'static,
 ) -> Vec<Reading<R>> {
     let mut readings = vec![Reading::Unknown(Failure::errno(what, ETIMEDOUT)); all.len()];
-    let (connection, all) = (connection.clone(), all.to_vec());
+    let connection = connection.clone();
+    let all = all.to_vec();
     let work = move |sender: &Sender<(usize, Reading<R>)>, wanted: &StillWanted| {
         let session = open(&connection, deadline);
         for (index, item) in all.iter().enumerate().take_while(|_| wanted.still()) {

@@ -78,9 +78,12 @@ pub fn read_watches(
     search: &Search,
     deadline: Duration,
 ) -> Reading<Watches> {
-    let (mut cluster, mut over) = (None, false);
-    let (mut images, mut unread, mut closed, mut locks) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut cluster = None;
+    let mut over = false;
+    let mut images = Vec::new();
+    let mut unread = Vec::new();
+    let mut closed = Vec::new();
+    let mut locks = Vec::new();
     let mut others = Vec::new();
     let job = WatchSearch { connection: connection.clone(), search: search.clone(), deadline };
     let hear = |news| match news {
@@ -242,7 +245,8 @@ impl WatchSearch {
         image: &ListedImage,
         sender: &Sender<WatchSearchUpdate>,
     ) -> Result<LockOwner, Failure> {
-        let (header, what) = (header(&image.id), format!("read the lock of {}", image.spec));
+        let header = header(&image.id);
+        let what = format!("read the lock of {}", image.spec);
         let owners = match image.pool.class_method(c"lock", &header, "get_info", &LOCK_NAME) {
             Ok(answer) => {
                 owners(&answer).ok_or_else(|| Failure::new(&what, "answer not understood"))?
@@ -293,7 +297,9 @@ fn owners(answer: &[u8]) -> Option<Vec<(u64, String)>> {
     let number = answer.u32()?;
     let owner = |_| {
         let mut id = answer.structure()?;
-        let (_kind, client, cookie) = (id.u8()?, id.u64()?, id.text()?);
+        let _kind = id.u8()?;
+        let client = id.u64()?;
+        let cookie = id.text()?;
         answer.structure()?;
         Some((client, cookie))
     };
@@ -335,21 +341,23 @@ fn listed(
 }
 
 fn watchers(connection: &Connection, image: &ListedImage) -> Result<Vec<Watcher>, Failure> {
-    let place = (image.spec.pool.as_str(), image.spec.namespace.as_deref());
-    listed_by_rados(connection, place, &header(&image.id), RADOS_TIMEOUT)
+    let Spec { pool, namespace, .. } = &image.spec;
+    listed_by_rados(connection, pool, namespace.as_deref(), &header(&image.id), RADOS_TIMEOUT)
 }
 
 /// Lists an object's watchers with `rados`, because the librados C API has no call for it. Empty if
 /// the object does not exist. Times out after `limit`.
 pub(super) fn listed_by_rados(
     connection: &Connection,
-    place: (&str, Option<&str>),
+    pool: &str,
+    namespace: Option<&str>,
     object: &str,
     limit: Duration,
 ) -> Result<Vec<Watcher>, Failure> {
     let failed =
-        |message| Failure::new(format!("list the watchers of {object} in {}", place.0), message);
-    let listed = ask_rados(connection, place, "listwatchers", object, RADOS_TIMEOUT.min(limit));
+        |message| Failure::new(format!("list the watchers of {object} in {pool}"), message);
+    let listed =
+        ask_rados(connection, pool, namespace, "listwatchers", object, RADOS_TIMEOUT.min(limit));
     let one = |line| parse_watcher(line).ok_or_else(|| failed(format!("not understood: {line}")));
     listed.map_err(failed)?.lines().map(one).collect()
 }
@@ -358,7 +366,8 @@ pub(super) fn listed_by_rados(
 /// empty if the object does not exist.
 pub(super) fn ask_rados(
     connection: &Connection,
-    (pool, namespace): (&str, Option<&str>),
+    pool: &str,
+    namespace: Option<&str>,
     command: &str,
     object: &str,
     limit: Duration,

@@ -48,7 +48,8 @@ pub fn read_images(
     let mut disks: Vec<DiskFacts> = own.into_iter().flatten().collect();
     let node = node_name(root)?;
     let ((storages, clusters), names) = ask_ceph(root, options, &node, &mut disks);
-    let (quorate, kernel) = (quorate(root), krbd::gather(root));
+    let quorate = quorate(root);
+    let kernel = krbd::gather(root);
     let mut disks = disks.into_iter();
     let mut surveys = Vec::with_capacity(guests.len());
     for (guest, count) in guests.into_iter().zip(counts) {
@@ -57,7 +58,7 @@ pub fn read_images(
         surveys.push(Survey {
             schema: SCHEMA,
             taken_at: time::now().as_secs(),
-            node: node_facts(root, config, &guest, &node, (quorate.clone(), kernel.clone())),
+            node: node_facts(root, config, &guest, &node, quorate.clone(), kernel.clone()),
             guest,
             storages,
             clusters,
@@ -114,7 +115,8 @@ fn ask_ceph(
     let listed = config.rbd.iter().filter(|storage| list && storage.is_on(node));
     let listed: BTreeSet<&str> = listed.map(|storage| storage.id.as_str()).collect();
     let (mut storages, mut clusters) = StoragesAndClusters::default();
-    let (mut reachable, mut connections) = (Vec::new(), Vec::new());
+    let mut reachable = Vec::new();
+    let mut connections = Vec::new();
     let check = keyring::installed_check(root);
     let mut add = |section: &RbdStorage, connection, cluster| {
         storages.insert(section.id.clone(), storage(section, connection, cluster, &check));

@@ -47,17 +47,23 @@ pub struct SurveyOptions<'a> {
     pub off: &'a (dyn Fn(u32, &str) -> bool + Sync),
 }
 
-/// Surveys a guest with all its images, or `only` one, skipping disks on storages that are `off`.
-/// Anything Ceph has not answered within `limit` is unknown. `search_limit` bounds the search of
-/// all pools for lock owners. For `changes`, see [`SurveyOptions`].
-pub fn survey_guest(
-    root: &Root,
-    (vmid, start): (u32, WhichStart),
-    only: Option<&Spec>,
-    (limit, search_limit): (Duration, Duration),
-    changes: bool,
-    off: &(dyn Fn(&str) -> bool + Sync),
-) -> Result<Survey> {
+/// Options for surveying one guest.
+pub struct GuestSurveyOptions<'a> {
+    pub start: WhichStart,
+    /// The only image to read, or `None` for all.
+    pub only: Option<&'a Spec>,
+    /// How long Ceph has to answer. Anything that it has not answered by then is unknown.
+    pub limit: Duration,
+    /// How long the search of all pools for the owner of a lock may take.
+    pub search_limit: Duration,
+    /// As in [`SurveyOptions`].
+    pub changes: bool,
+    /// Whether to leave out the disks on a storage.
+    pub off: &'a (dyn Fn(&str) -> bool + Sync),
+}
+
+pub fn survey_guest(root: &Root, vmid: u32, options: &GuestSurveyOptions<'_>) -> Result<Survey> {
+    let &GuestSurveyOptions { start, only, limit, search_limit, changes, off } = options;
     let (guest, config) = load_for(root, vmid, start)?;
     let index = if only.is_none() { Index::read(root, &config)? } else { Index::default() };
     let options = SurveyOptions {
@@ -69,7 +75,7 @@ pub fn survey_guest(
         on_image: &|| (),
         off: &|_, storage| off(storage),
     };
-    let (mut surveys, ..) = gather(root, vec![guest], (only, search_limit), &options)?;
+    let (mut surveys, ..) = gather(root, vec![guest], only, search_limit, &options)?;
     surveys.pop().context("no guest was checked; this is a bug in rbd-preflight")
 }
 
@@ -80,7 +86,7 @@ pub fn survey_guests(
     guests: Vec<Guest>,
     options: &SurveyOptions<'_>,
 ) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
-    let (mut surveys, names, fsids) = gather(root, guests, (None, options.limit), options)?;
+    let (mut surveys, names, fsids) = gather(root, guests, None, options.limit, options)?;
     exclusive_open::probe_exclusive_opens(root, &mut surveys);
     Ok((surveys, names, fsids))
 }
@@ -89,7 +95,8 @@ pub fn survey_guests(
 fn gather(
     root: &Root,
     guests: Vec<Guest>,
-    (only, search_limit): (Option<&Spec>, Duration),
+    only: Option<&Spec>,
+    search_limit: Duration,
     options: &SurveyOptions<'_>,
 ) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
     let _shared = session::SharedSessions::begin();
@@ -103,9 +110,9 @@ fn gather(
     cloudinit_recreate::add_lost_data_pools(&mut surveys, limit);
     if only.is_none() {
         renamed_images::add_renamed_images(root, &mut surveys, limit);
-        other_pools::add_images_elsewhere(root, (config, &fsids), off, &mut surveys, limit);
+        other_pools::add_images_elsewhere(root, config, &fsids, off, &mut surveys, limit);
     }
-    owner_search::add_lock_owners(root, config, &fsids, &mut surveys, (search_limit, changes));
+    owner_search::add_lock_owners(root, config, &fsids, &mut surveys, search_limit, changes);
     disabled_features::add_disabled_features(root, &mut surveys);
     watchers::add_watcher_facts(root, &image_users, &mut surveys);
     rights::add_rights(root, &mut surveys, limit);
@@ -132,7 +139,8 @@ pub fn resurvey_node(root: &Root, previous: &Survey, start: WhichStart) -> Resul
             &config,
             &guest,
             &previous.node.name,
-            (quorate(root), krbd::gather(root)),
+            quorate(root),
+            krbd::gather(root),
         )
     };
     let mut survey =

@@ -21,7 +21,8 @@ pub fn node_facts(
     config: &StorageConfig,
     guest: &Guest,
     name: &str,
-    (quorate, kernel): (Reading<bool>, KernelFacts),
+    quorate: Reading<bool>,
+    kernel: KernelFacts,
 ) -> NodeFacts {
     let chained = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.chained);
     let here = guest.node == name;

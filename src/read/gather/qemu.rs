@@ -84,7 +84,8 @@ fn add_caches(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let mut surveys: Vec<&mut Survey> = surveys.iter_mut().filter(may_be_paused).collect();
     add_librbd_caches(root, &mut surveys, limit);
     for_each(surveys, AT_ONCE, |survey| {
-        let (vmid, has_dead_disk) = (survey.guest.vmid, has_dead_disk(survey));
+        let vmid = survey.guest.vmid;
+        let has_dead_disk = has_dead_disk(survey);
         let Some(Reading::Known(qemu)) = &mut survey.node.qemu else { return };
         if qemu.is_paused_by_error() || has_dead_disk {
             // Without an answer the list stays empty, and no disk's cache mode is known.

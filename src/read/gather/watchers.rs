@@ -71,7 +71,8 @@ fn watcher_locations(
         let there = |guest: &&GuestFile| guest.node == node;
         let guests: Vec<String> =
             image_users.by(fsid, &spec).filter(there).map(|guest| guest.vmid.to_string()).collect();
-        let (name, guests) = (node.to_owned(), guests.join(", "));
+        let name = node.to_owned();
+        let guests = guests.join(", ");
         Some((address.to_owned(), WatcherLocation::Node { name, guests }))
     });
     found.collect()

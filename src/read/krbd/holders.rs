@@ -120,7 +120,8 @@ impl Scan<'_> {
             let name = read("dm/name").map(|name| name.trim_end().to_owned());
             if stacked {
                 let maker = read("dm/uuid").and_then(|uuid| DeviceMaker::of(&uuid));
-                let (device, name) = (device.to_owned(), name.clone());
+                let device = device.to_owned();
+                let name = name.clone();
                 self.found.insert(Holder::Block { device, name, maker });
             }
             let number = read("dev").and_then(|text| device_number(text.trim_end()));

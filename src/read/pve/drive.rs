@@ -127,7 +127,9 @@ pub(crate) fn read_drive(bus: Bus, value: &[u8]) -> DriveLine<'_> {
     // Conflicts are only reported for strings that pass the schema.
     let conflict = || conflict(bus, &found).map(Dropped::wrong);
     let unusable = if container || rejected.is_some() { None } else { conflict() };
-    let (size, cache, aio) = (found.get("size"), found.get("cache"), found.get("aio"));
+    let size = found.get("size");
+    let cache = found.get("cache");
+    let aio = found.get("aio");
     DriveLine { file, cdrom, read_only, size, cache, aio, rejected, unusable }
 }
 

@@ -28,7 +28,8 @@ pub fn failed_start_task(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option
     if created_at(root, file).is_some_and(|created| created > task.began_at().as_secs()) {
         return None;
     }
-    let (ended, written) = (modified(task.path()), modified(&root.path(&file.file)));
+    let ended = modified(task.path());
+    let written = modified(&root.path(&file.file));
     Some(FailedStartTask {
         age: tasks.age_of(task)?.as_secs(),
         error: quotable(error),

@@ -304,7 +304,9 @@ impl VolumeLine<'_> {
     }
 
     fn refusal(&self, storage: &str, kind: RefusalKind, message: String) -> Refusal {
-        let (key, volid, storage) = (self.key.clone(), lossy(self.drive.file), storage.to_owned());
+        let key = self.key.clone();
+        let volid = lossy(self.drive.file);
+        let storage = storage.to_owned();
         Refusal { key, volid, storage, kind, message, foreign_type: None }
     }
 }

@@ -87,7 +87,8 @@ fn waiter(line: &str, inodes: &[u64]) -> Option<u32> {
     if (words.next()?, words.next()?) != ("->", "FLOCK") {
         return None;
     }
-    let (pid, file) = (words.nth(2)?, words.next()?);
+    let pid = words.nth(2)?;
+    let file = words.next()?;
     let inode: u64 = file.rsplit(':').next()?.parse().ok()?;
     inodes.contains(&inode).then(|| pid.parse().ok())?
 }

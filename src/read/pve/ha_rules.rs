@@ -61,18 +61,22 @@ impl Rules {
     /// Reads the rules for a cluster with these nodes. A missing file counts as empty.
     pub fn read(root: &Root, nodes: &[String]) -> Result<Self, Failure> {
         let text = |file: &str| root.read_text(file).map(Option::unwrap_or_default);
-        let (rules, groups) = (text("/etc/pve/ha/rules.cfg")?, text("/etc/pve/ha/groups.cfg")?);
+        let rules = text("/etc/pve/ha/rules.cfg")?;
+        let groups = text("/etc/pve/ha/groups.cfg")?;
         Ok(Self::of(&rules, &groups, &text("/etc/pve/ha/resources.cfg")?, nodes))
     }
 
     pub fn of(rules: &str, groups: &str, resources: &str, nodes: &[String]) -> Self {
-        let (rules, groups, resources) = (sections(rules), sections(groups), sections(resources));
+        let rules = sections(rules);
+        let groups = sections(groups);
+        let resources = sections(resources);
         let (confined, apart) = binding(&rules, nodes);
         let restricted = |group: &&Section| group.boolean("restricted") == Some(true);
         let by_group = groups.iter().filter(restricted).map(|group| {
             let members =
                 resources.iter().filter(|resource| resource.get("group") == Some(&group.id));
-            let (name, nodes) = (format!("the group {}", group.id), node_list(group).into_keys());
+            let name = format!("the group {}", group.id);
+            let nodes = node_list(group).into_keys();
             Placement { name, resources: members.map(sid).collect(), nodes: nodes.collect() }
         });
         let to_run = |resource: &&Section| {
@@ -220,7 +224,8 @@ fn groups(rules: &[ResourceAffinityRule]) -> Vec<ResourceGroup> {
 /// Parses a node affinity rule. A negative rule allows the cluster's remaining nodes, and is
 /// dropped if it has priorities or lists every node.
 fn by_nodes(rule: &Section, cluster: &[String]) -> Option<NodeAffinityRule> {
-    let (resources, named) = (resources(rule)?, node_list(rule));
+    let resources = resources(rule)?;
+    let named = node_list(rule);
     if rule.kind != "node-affinity" || named.is_empty() {
         return None;
     }
@@ -232,7 +237,8 @@ fn by_nodes(rule: &Section, cluster: &[String]) -> Option<NodeAffinityRule> {
     };
     let is_kept = !negative || !nodes.is_empty() && ranks.iter().all(|rank| *rank == "0");
     let strict = rule.boolean("strict") == Some(true);
-    let (id, ranked) = (rule.id.clone(), !negative && ranks.len() > 1);
+    let id = rule.id.clone();
+    let ranked = !negative && ranks.len() > 1;
     is_kept.then_some(NodeAffinityRule { id, resources, nodes, ranked, strict })
 }
 
@@ -242,7 +248,8 @@ fn by_resources(rule: &Section) -> Option<ResourceAffinityRule> {
         "negative" => false,
         _ => return None,
     };
-    let (id, resources) = (rule.id.clone(), resources(rule)?);
+    let id = rule.id.clone();
+    let resources = resources(rule)?;
     (rule.kind == "resource-affinity").then_some(ResourceAffinityRule { id, resources, together })
 }
 

@@ -184,7 +184,8 @@ fn last_of_each(main: &GuestSection) -> impl Iterator<Item = &config::KeyValue> 
 fn processors(main: &GuestSection) -> Option<u64> {
     let number =
         |key: &str| lossy(&main.last(key)?.value).parse::<u64>().ok().filter(|number| *number > 0);
-    let (sockets, cores) = (number("sockets").or_else(|| number("smp")), number("cores"));
+    let sockets = number("sockets").or_else(|| number("smp"));
+    let cores = number("cores");
     sockets.or(cores)?;
     Some(sockets.unwrap_or(1).saturating_mul(cores.unwrap_or(1)))
 }
@@ -225,7 +226,8 @@ fn drive(file: &str, storages: &StorageConfig) -> Option<LocalResource> {
         return None;
     }
     let Some(path) = &other.path else {
-        let (storage, storage_type) = (storage.to_owned(), other.storage_type.clone());
+        let storage = storage.to_owned();
+        let storage_type = other.storage_type.clone();
         return (!other.shared).then_some(LocalResource::Local { volid, storage, storage_type });
     };
     if name.split('/').any(|part| part == "..") {
@@ -299,7 +301,8 @@ impl NodeEquipment {
             let names = root.names(path);
             names.map(|names| names.into_iter().filter_map(id).collect()).into()
         };
-        let (cpuinfo, net) = (at("/proc/cpuinfo"), at("/sys/class/net"));
+        let cpuinfo = at("/proc/cpuinfo");
+        let net = at("/sys/class/net");
         let processors = |text: String| {
             let keys = text.lines().filter_map(|line| Some(line.split_once(':')?.0.trim_end()));
             keys.filter(|key| *key == "processor").count() as u64
@@ -392,7 +395,8 @@ fn replicated_guests(text: &str, node: &str) -> BTreeSet<u32> {
 /// node, and `there` checks whether a file exists.
 pub fn lacks(
     needs: &[Need],
-    (vmid, home): (u32, &str),
+    vmid: u32,
+    home: &str,
     place: &NodeEquipment,
     there: &dyn Fn(&str) -> Reading<bool>,
 ) -> Vec<MissingResource> {
@@ -644,7 +648,7 @@ mod tests {
     /// Returns what a guest owned by pve1, or by pve2 itself, lacks on pve2.
     fn lack(kind: Kind, home: &str, config: &str) -> Vec<(Severity, String)> {
         let there = |path: &str| Reading::Known(path.contains("there") || path == "/srv/share");
-        let lacks = lacks(&asked(kind, config), (100, home), &place(), &there).into_iter();
+        let lacks = lacks(&asked(kind, config), 100, home, &place(), &there).into_iter();
         lacks.map(|lack| (lack.severity, format!("{}: {}", lack.key, lack.text))).collect()
     }
 
@@ -708,7 +712,7 @@ mod tests {
         let both = entries("gpu\n\tmap node=a,path=0000:0A:00.0;0000:0a:00.1,id=10de:1eb8\n", "a");
         place.mapped.insert(MappedResource::Pci, Reading::Known(both));
         let needs = asked(Kind::Qemu, "hostpci0: mapping=gpu");
-        assert_eq!(lacks(&needs, (100, "pve2"), &place, &|_| Reading::Known(true)), []);
+        assert_eq!(lacks(&needs, 100, "pve2", &place, &|_| Reading::Known(true)), []);
     }
 
     #[test]
@@ -789,7 +793,7 @@ mod tests {
         let (processors, replicas) = (Reading::Unknown(failure()), Reading::Unknown(failure()));
         let place = NodeEquipment { processors, replicas, ..place() };
         let needs = asked(Kind::Qemu, "cores: 2\nscsi0: /dev/x\nscsi1: tank:vm-100-disk-0\n");
-        let all = lacks(&needs, (100, "pve1"), &place, &none);
+        let all = lacks(&needs, 100, "pve1", &place, &none);
         let severities = all.iter().map(|lack| lack.severity);
         assert_eq!(severities.collect::<Vec<_>>(), [Severity::Unknown; 3]);
     }

@@ -69,7 +69,8 @@ pub fn guests_of_node(root: &Root, node: &str) -> Result<Vec<GuestFile>, Failure
         let directory = directory(node, kind);
         for name in root.names(&directory)? {
             let Some(vmid) = guest_number(&name) else { continue };
-            let (node, file) = (node.to_owned(), format!("{directory}/{name}"));
+            let node = node.to_owned();
+            let file = format!("{directory}/{name}");
             found.push(GuestFile { vmid, kind, node, file });
         }
     }

@@ -195,7 +195,8 @@ impl QemuAnswers {
     fn understood(&self) -> Option<QemuBlockGraph> {
         let version = &self.version["qemu"];
         let jobs = self.jobs.as_array()?.iter().map(|job| {
-            let (id, status) = (json_text(&job["id"])?, json_text(&job["status"])?);
+            let id = json_text(&job["id"])?;
+            let status = json_text(&job["status"])?;
             Some(BlockJob { id, status, error: json_text(&job["error"]) })
         });
         let nodes =
@@ -248,7 +249,8 @@ impl QemuAnswers {
 
     /// Returns the nodes that have no parent.
     fn unused(&self) -> Vec<Unused> {
-        let (nodes, edges) = (self.graph["nodes"].as_array(), self.graph["edges"].as_array());
+        let nodes = self.graph["nodes"].as_array();
+        let edges = self.graph["edges"].as_array();
         let is_used = |id: &Value| edges.into_iter().flatten().any(|edge| edge["child"] == *id);
         let nodes = nodes.into_iter().flatten().filter(|node| node["type"] == "block-driver");
         let unused = nodes.filter(|node| !is_used(&node["id"]));

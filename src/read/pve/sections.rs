@@ -153,7 +153,9 @@ fn read_sections(text: &str, header: ReadHeader) -> Vec<Section> {
             let (name, value) = property(line)?;
             Some((lossy(name), lossy(value.unwrap_or_default())))
         });
-        let (kind, id, properties) = (block.kind, lossy(block.id), properties.collect());
+        let kind = block.kind;
+        let id = lossy(block.id);
+        let properties = properties.collect();
         let section = Section { kind, id, properties };
         all.retain(|other| (&other.kind, &other.id) != (&section.kind, &section.id));
         all.push(section);

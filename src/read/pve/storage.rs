@@ -211,7 +211,8 @@ pub fn parse(file: &str, bytes: &[u8]) -> StorageConfig {
 /// Parses storage.cfg for a Proxmox VE that does or does not support volume types. If that is
 /// unknown, a storage allows what either version would, so that no start is wrongly refused.
 fn parse_as(file: &str, bytes: &[u8], knows_types: Option<bool>) -> StorageConfig {
-    let (known, foreign) = (BTreeMap::new(), BTreeMap::new());
+    let known = BTreeMap::new();
+    let foreign = BTreeMap::new();
     let mut reader = StorageReader {
         file,
         knows_types,

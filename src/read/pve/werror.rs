@@ -38,7 +38,8 @@ impl WerrorSetting {
         });
         let mut pausing = Self { digest, ..Self::default() };
         let parsed = config::parse_config(guest.kind, "", config);
-        let (now, start) = (parsed.main.clone(), parsed.with_pending(guest.kind));
+        let now = parsed.main.clone();
+        let start = parsed.with_pending(guest.kind);
         // EFI disks and TPM state do not have these options.
         let can_pause =
             guest.disks.iter().filter(|disk| disk.role == Role::Disk && disk.pve_drops.is_none());

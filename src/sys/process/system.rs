@@ -298,11 +298,11 @@ mod tests {
         System.run(command).unwrap()
     }
 
-    const TRIES: (Duration, Duration) = (HANG, Duration::from_millis(20));
+    const POLL: Duration = Duration::from_millis(20);
 
     /// Waits until the process is gone (or dead and not reaped).
     fn gone(pid: &str) -> bool {
-        until(TRIES.0, TRIES.1, || {
+        until(HANG, POLL, || {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             stat.is_empty() || stat.contains(") Z ")
         })
@@ -310,7 +310,7 @@ mod tests {
 
     fn await_file(file: &Path) -> String {
         let read = || std::fs::read_to_string(file).unwrap_or_default();
-        assert!(until(TRIES.0, TRIES.1, || read().ends_with('\n')), "no {}", file.display());
+        assert!(until(HANG, POLL, || read().ends_with('\n')), "no {}", file.display());
         read().trim().to_owned()
     }
 

@@ -288,7 +288,8 @@ impl<'a> AttachContext<'a> {
         let vmids: BTreeSet<u32> = guests::vmids(root, guests)?.into_iter().collect();
         let others =
             if guests.all { all_guests(root)?.len().saturating_sub(vmids.len()) } else { 0 };
-        let (storages, settings) = (storage::load(root)?, load_settings(root)?);
+        let storages = storage::load(root)?;
+        let settings = load_settings(root)?;
         let extent = AttachScope { node, all: guests.all };
         Ok(Self {
             root,
@@ -378,7 +379,8 @@ impl AttachPlan {
         let guests: Vec<_> = here.vmids.iter().map(decided).collect::<Result<_>>()?;
         let all = guests.iter().map(|(facts, _)| facts);
         let attached = all.filter(|it| it.is_attached() && it.node == here.extent.node);
-        let (attached, report) = (attached.cloned().collect(), AttachReport::default());
+        let attached = attached.cloned().collect();
+        let report = AttachReport::default();
         Ok(Self { guests, asked: BTreeSet::new(), attached, only_new: false, report })
     }
 
@@ -391,10 +393,8 @@ impl AttachPlan {
         };
         let templates = self.guests.iter().filter(is_to_attach).map(|(facts, _)| facts.vmid);
         let templates: Vec<u32> = templates.collect();
-        let (is, guests) = (
-            if templates.len() == 1 { "is a template" } else { "are templates" },
-            listed(&templates),
-        );
+        let is = if templates.len() == 1 { "is a template" } else { "are templates" };
+        let guests = listed(&templates);
         (!templates.is_empty()).then(|| {
             format!(
                 "Warning: {guests} {is}. Clones inherit the hookscript, and Terraform and OpenTofu \
@@ -435,7 +435,8 @@ impl AttachPlan {
     /// Installs the snippet on every node, then attaches the guests. The order matters: Proxmox VE
     /// can neither start a guest on nor migrate it to a node that lacks its hookscript.
     fn attach(mut self, here: &AttachContext<'_>, options: &Attach) -> Result<Exit> {
-        let (root, manner) = (here.root, &options.manner);
+        let root = here.root;
+        let manner = &options.manner;
         self.report.nodes =
             other_nodes::ask(root, &self.places(&here.storages)?, SnippetRequest::Ask);
         if self.only_new {

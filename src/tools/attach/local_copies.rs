@@ -48,7 +48,8 @@ pub fn write_copies(
     let line =
         |place: &SnippetPlace| format!("The snippet will be written to {}.\n", plain(&place.path));
     confirm(manner.yes, || places.iter().map(line).collect())?;
-    let (mut written, mut exit) = (Vec::new(), Exit::Ready);
+    let mut written = Vec::new();
+    let mut exit = Exit::Ready;
     for place in places {
         match install_snippet(root, &place.storage, &place.path) {
             Ok(()) => written.push(placed(place, "was written to")),

@@ -224,7 +224,8 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
 }
 
 fn left_to_root(facts: &AttachFacts, script: &str) -> AttachDecision {
-    let (vmid, file) = (facts.vmid, hookscript_chain::file(facts.vmid));
+    let vmid = facts.vmid;
+    let file = hookscript_chain::file(facts.vmid);
     let how = Advice::KeepOrForgetHookscript { vmid: vmid.to_string(), file: file.to_string() };
     AttachDecision::Refuse(format!(
         "the hookscript {script} was recorded for this VMID, for this guest or for an earlier one: \

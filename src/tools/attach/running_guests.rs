@@ -40,7 +40,8 @@ pub fn record_running_guests(root: &Root, wanted: impl Fn(u32) -> bool) -> usize
 }
 
 fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<usize> {
-    let (storages, settings) = (storage::load(root)?, load_settings(root)?);
+    let storages = storage::load(root)?;
+    let settings = load_settings(root)?;
     let is_attached = |guest: &Guest| {
         guest.hookscript.as_ref().is_some_and(|volid| {
             let path = snippet::path(&storages, volid);

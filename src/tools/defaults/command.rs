@@ -163,7 +163,8 @@ fn ensure_can_set(node: &ThisNode<'_>, wanted: Features) -> Result<()> {
     match &node.kernel.supported {
         Reading::Known(supported) if supported.contains(wanted) => has_quorum(node.root),
         Reading::Known(supported) => {
-            let (release, lacking) = (&node.kernel.release, wanted - *supported);
+            let release = &node.kernel.release;
+            let lacking = wanted - *supported;
             refuse(format!("this node's kernel {release} cannot map images with {lacking}"))
         }
         Reading::Unknown(failure) => {
@@ -184,7 +185,8 @@ fn in_conf(node: &ThisNode<'_>, wanted: Features) -> Result<Option<NewDefault>> 
     let users = node.own_users();
     for user in &users {
         if let Some(stronger) = overruled(&lines, user) {
-            let (number, section) = (stronger.line, &stronger.section);
+            let number = stronger.line;
+            let section = &stronger.section;
             return refuse(format!(
                 "line {number} of {CONF}, in [{section}], sets it for client.{user} and overrides \
                     [global]: {}",

@@ -56,7 +56,8 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
 }
 
 fn show_settings(root: &Root, guest: Option<&GuestName>, as_json: bool) -> Result<Exit> {
-    let (settings, node) = (load_settings(root)?, node_name(root)?);
+    let settings = load_settings(root)?;
+    let node = node_name(root)?;
     let report = match guest {
         None => SettingsReport::general(&settings, &node),
         Some(guest) => {
@@ -66,7 +67,7 @@ fn show_settings(root: &Root, guest: Option<&GuestName>, as_json: bool) -> Resul
             storages.sort_unstable();
             storages.dedup();
             let name = text::name(guest.kind, guest.vmid, guest.name.as_deref());
-            SettingsReport::of_guest(&settings, &node, (guest.vmid, &name), &storages)
+            SettingsReport::of_guest(&settings, &node, guest.vmid, &name, &storages)
         }
     };
     show(as_json, || report.json(), |width| report.text(width));

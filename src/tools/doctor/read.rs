@@ -225,8 +225,12 @@ fn ask_storage(
         Reading::Unknown(failure) => Reading::Unknown(failure.clone()),
     };
     let keyring = keyring_facts(&connection, check);
-    let (section, connection, lost) = (section.clone(), Some(connection), Vec::new());
-    let (qemu_keyring, second_key, unlisted) = (None, None, None);
+    let section = section.clone();
+    let connection = Some(connection);
+    let lost = Vec::new();
+    let qemu_keyring = None;
+    let second_key = None;
+    let unlisted = None;
     StorageCheck {
         section,
         connection,
@@ -291,11 +295,18 @@ fn look_for_unlisted_images(storages: &mut [StorageCheck], limit: Duration) {
     let place = |storage: &StorageCheck| {
         storage.cluster.known()?;
         let connection = storage.connection.clone()?;
-        Some((connection, storage.section.pool.clone(), storage.section.namespace.clone()))
+        Some(ConnectedPool {
+            connection,
+            pool: storage.section.pool.clone(),
+            namespace: storage.section.namespace.clone(),
+        })
     };
-    let is_same = |(one, pool, namespace): &ConnectedPool, other: &ConnectedPool| {
-        (&one.conf, &one.mon_host, &one.user) == (&other.0.conf, &other.0.mon_host, &other.0.user)
-            && (pool, namespace) == (&other.1, &other.2)
+    let is_same = |one: &ConnectedPool, other: &ConnectedPool| {
+        one.connection.conf == other.connection.conf
+            && one.connection.mon_host == other.connection.mon_host
+            && one.connection.user == other.connection.user
+            && one.pool == other.pool
+            && one.namespace == other.namespace
     };
     let mut places: Vec<ConnectedPool> = Vec::new();
     for place in storages.iter().filter_map(place) {

@@ -41,7 +41,8 @@ impl SettingsReport {
     pub fn of_guest(
         settings: &Settings,
         node: &str,
-        (vmid, name): (u32, &str),
+        vmid: u32,
+        name: &str,
         storages: &[&str],
     ) -> Self {
         let sections = storages.iter().map(|id| (Some(vmid), Some((*id).to_owned())));

@@ -88,7 +88,8 @@ pub fn read_users(
     connections: &[Connection],
     limit: Duration,
 ) -> Vec<Reading<ClusterUsers>> {
-    let (all, admin) = (connections.to_vec(), admin(root));
+    let all = connections.to_vec();
+    let admin = admin(root);
     let late = |connection| {
         Reading::Unknown(Failure::late(format!("ask {}", describe_connection(connection))))
     };
@@ -316,7 +317,8 @@ fn ask_for_key(
 
 /// The caps of a user that exists.
 pub fn caps_of(administrator: &Connection, user: &str, limit: Duration) -> Result<Caps, Failure> {
-    let (late, user) = (Failure::late(format!("read the caps of client.{user}")), user.to_owned());
+    let late = Failure::late(format!("read the caps of client.{user}"));
+    let user = user.to_owned();
     ask(administrator, limit, late, move |cluster| caps::ask(cluster, &user))
 }
 

@@ -112,7 +112,7 @@ impl KeyFacts {
         let (watchers, programs): (Vec<&ConnectedClient>, Vec<&ConnectedClient>) =
             others.partition(|client| client.is_watcher);
         let doubts = self.doubts(storage, user);
-        let change = self.change(storage, user, (&open, &programs), &doubts);
+        let change = self.change(storage, user, &open, &programs, &doubts);
         let state = match user == storage.user {
             true => UserState::Current,
             false => self.state_of(storage, user, open.is_empty() && programs.is_empty(), &doubts),
@@ -152,7 +152,8 @@ impl KeyFacts {
         &self,
         storage: &StorageKeyFacts,
         user: &str,
-        (open, programs): (&[OpenDisk], &[&ConnectedClient]),
+        open: &[OpenDisk],
+        programs: &[&ConnectedClient],
         doubts: &[KeyDoubt],
     ) -> Option<KeyChange> {
         storage.keys.get(user)?.as_ref()?.pending.as_ref()?;

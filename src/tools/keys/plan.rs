@@ -30,7 +30,8 @@ pub fn own_name(storage: &str) -> String {
 /// A keyring's text with a user's key in it; what it has of others stays as it is.
 pub fn with_key(keyring: &str, user: &str, key: &str) -> String {
     let own = format!("[client.{user}]");
-    let (mut text, mut inside) = (String::new(), false);
+    let mut text = String::new();
+    let mut inside = false;
     for line in keyring.lines() {
         if line.trim_start().starts_with('[') {
             inside = line.trim() == own;

@@ -31,7 +31,8 @@ pub fn rights(
     storage: &RbdStorage,
     limit: Duration,
 ) -> Result<Caps, Failure> {
-    let (own, section) = (connection.clone(), storage.clone());
+    let own = connection.clone();
+    let section = storage.clone();
     let late = Failure::late(format!("look for the pools of the images of {}", storage.id));
     let places = deadline::answer(limit * CALLS, late, move |_| {
         let cluster = open_own(&own, limit)?;
@@ -60,7 +61,8 @@ pub fn find_refusal(
     only: Option<BTreeSet<String>>,
     limit: Duration,
 ) -> Result<Option<String>, Failure> {
-    let (own, section) = (connection.clone(), storage.clone());
+    let own = connection.clone();
+    let section = storage.clone();
     let late = Failure::late(format!("try the rights of client.{}", connection.user));
     deadline::answer(limit * CALLS, late, move |_| {
         let cluster = open_own(&own, limit)?;
@@ -117,8 +119,8 @@ impl Places {
         let mut images = images(&reached).or_failure(format_args!("list the images of {pool}"))?;
         images.retain(|(name, _)| only.is_none_or(|only| only.contains(name)));
         for (name, id) in images {
-            let journal = places.add_journal(cluster, (&reached, namespace.clone()), &id);
-            for followed in [journal, places.follow(cluster, (&reached, namespace.clone()), &id)] {
+            let journal = places.add_journal(cluster, &reached, namespace.clone(), &id);
+            for followed in [journal, places.follow(cluster, &reached, namespace.clone(), &id)] {
                 // A deleted image, parent or pool needs no caps, nor does anything reachable only
                 // through it.
                 if followed != Err(ENOENT) {
@@ -145,7 +147,8 @@ impl Places {
     fn add_journal(
         &mut self,
         cluster: &Cluster,
-        (pool, inside): (&Pool, Option<String>),
+        pool: &Pool,
+        inside: Option<String>,
         id: &str,
     ) -> Result<(), Errno> {
         let answer = pool.class_method(c"journal", &format!("journal.{id}"), "get_pool_id", &[])?;
@@ -161,10 +164,12 @@ impl Places {
     fn follow(
         &mut self,
         cluster: &Arc<Cluster>,
-        (pool, mut inside): (&Arc<Pool>, Option<String>),
+        pool: &Arc<Pool>,
+        mut inside: Option<String>,
         id: &str,
     ) -> Result<(), Errno> {
-        let (mut pool, mut id) = (pool.clone(), id.to_owned());
+        let mut pool = pool.clone();
+        let mut id = id.to_owned();
         let mut add: fn(&mut Self, PoolName) = Self::add_written;
         loop {
             let header = HeaderObject::of(&pool, &id);

@@ -101,7 +101,8 @@ fn read_disks(
     nodes: Option<&Answers>,
     limit: Duration,
 ) -> Result<WatchedDisks> {
-    let (mut guests, mut silent) = (Vec::<Guest>::new(), Vec::new());
+    let mut guests = Vec::<Guest>::new();
+    let mut silent = Vec::new();
     for file in all_guests(root)? {
         match guest::load(root, &file, config) {
             Ok(guest) => guests.push(guest),

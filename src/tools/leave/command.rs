@@ -108,7 +108,8 @@ fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<Leav
     let (survey, reservations) = match survey_node(root, node, limit) {
         Ok(found) => found,
         Err(error) => {
-            let (node, reasons) = (node.to_owned(), vec![unknown(error_text(&error))]);
+            let node = node.to_owned();
+            let reasons = vec![unknown(error_text(&error))];
             let (away, unchecked) = Default::default();
             return Some(LeaveDecision { node, reasons, away, is_reserved: false, unchecked });
         }

@@ -228,7 +228,8 @@ pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
     };
     let unchecked = survey.rows.iter().filter(is_unchecked);
     let unchecked = unchecked.map(|row| (row.guest.clone(), row.name.clone())).collect();
-    let (node, away) = (survey.node.clone(), survey.away.clone());
+    let node = survey.node.clone();
+    let away = survey.away.clone();
     LeaveDecision { node, reasons, away, is_reserved: false, unchecked }
 }
 

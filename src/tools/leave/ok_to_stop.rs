@@ -139,7 +139,9 @@ pub fn stalls(
     images: &[Spec],
     limit: Duration,
 ) -> Vec<Reading<bool>> {
-    let (outages, connection, specs) = (outages.to_vec(), connection.clone(), images.to_vec());
+    let outages = outages.to_vec();
+    let connection = connection.clone();
+    let specs = images.to_vec();
     let what = "look where the guests' images are";
     let found = deadline::answer(limit, Failure::late(what), move |wanted| {
         let cluster = session::open(&connection, limit)?;
@@ -161,7 +163,8 @@ fn ask(cluster: &Cluster, host: &str, away: &[String]) -> Result<Part, Failure> 
     let list = |command: &str| {
         monitors::ask::<Vec<Daemon>>(cluster, command).map(|all| split(all, host, away))
     };
-    let (monitors, osds) = (list("mon metadata")?, list("osd metadata")?);
+    let monitors = list("mon metadata")?;
+    let osds = list("osd metadata")?;
     // `profile rbd` does not allow this command. The host itself knows whether it runs an MDS.
     let servers = list("mds metadata").unwrap_or_default();
     let daemons = Daemons { mon: monitors.0.len(), osd: osds.0.len(), mds: servers.0.len() };
@@ -199,12 +202,14 @@ fn judge(
             own.into_iter().chain(away).filter_map(|daemon| daemon.name).collect();
         ok_to_stop(cluster, kind, &names).map(|(_, words)| words)
     };
-    let (majority_lost, servers_lost) = (words("mon", monitors)?, words("mds", servers)?);
+    let majority_lost = words("mon", monitors)?;
+    let servers_lost = words("mds", servers)?;
     let mut outage =
         OkToStop { fsid: fsid.to_owned(), majority_lost, servers_lost, ..OkToStop::default() };
     let numbers =
         |daemons: &[Daemon]| daemons.iter().filter_map(|one| one.id).collect::<BTreeSet<u32>>();
-    let (osds, osds_away) = (numbers(osds), numbers(osds_away));
+    let osds = numbers(osds);
+    let osds_away = numbers(osds_away);
     if osds.is_empty() {
         return Ok(outage);
     }
@@ -317,11 +322,13 @@ impl OkToStop {
             Err(ENOENT) => return Ok(self.pools.contains_key(&pool.id())),
             Err(errno) => return Err(errno),
         };
-        let (mut snapshot, mut length) = (HEAD, u64::MAX);
+        let mut snapshot = HEAD;
+        let mut length = u64::MAX;
         loop {
             let header = HeaderObject::of(&pool, &id);
             let (object_size, size) = header.sizes(snapshot)?;
-            let (prefix, data_pool) = (header.object_prefix()?, header.data_pool()?);
+            let prefix = header.object_prefix()?;
+            let data_pool = header.data_pool()?;
             let own = self.pools.get(&pool.id());
             if let Some(own) = own.filter(|_| snapshot == HEAD) {
                 let features = header.features(HEAD)?;

@@ -18,7 +18,9 @@ pub fn group_of(namespace: &str, object: &str, groups: u32) -> u32 {
 
 /// Bob Jenkins's hash of 1996 (`ceph_str_hash_rjenkins`).
 fn rjenkins(text: &[u8]) -> u32 {
-    let (mut a, mut b, mut c) = (0x9e37_79b9_u32, 0x9e37_79b9_u32, 0_u32);
+    let mut a = 0x9e37_79b9_u32;
+    let mut b = 0x9e37_79b9_u32;
+    let mut c = 0_u32;
     let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |all, byte| all << 8 | u32::from(*byte));
     let mut chunks = text.chunks_exact(12);
     for chunk in &mut chunks {

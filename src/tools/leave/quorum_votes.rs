@@ -39,7 +39,9 @@ fn number(settings: &BTreeMap<&str, &str>, key: &str) -> Result<Option<u32>, Str
 /// opens or closes a section. A lower quorum through `last_man_standing` is not relied on.
 fn parse(text: &str) -> Result<Votes, String> {
     let mut votes = Votes::default();
-    let (mut total, mut expected, mut two_nodes) = (0_u32, None, false);
+    let mut total = 0_u32;
+    let mut expected = None;
+    let mut two_nodes = false;
     // The sections that are open: their names and settings.
     let mut open: Vec<(&str, BTreeMap<&str, &str>)> = Vec::new();
     let lines = text.lines().map(str::trim);

@@ -25,7 +25,8 @@ use std::time::{Duration, Instant};
 const SSH_MARGIN: Duration = Duration::from_secs(15);
 
 pub fn rehearse(root: &Root, options: &Rehearse) -> Result<Exit> {
-    let (began, at) = (Instant::now(), time::now().as_secs());
+    let began = Instant::now();
+    let at = time::now().as_secs();
     let asked = asked(root, &options.node)?;
     let limit = Duration::from_secs(options.deadline);
     let (mut rows, columns) = rehearse_starts(root, &asked, limit, options.parallel.into())?;

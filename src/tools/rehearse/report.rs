@@ -169,7 +169,8 @@ pub fn json(rows: &[RehearsalRow], columns: &[Column]) -> Value {
             "on": on.collect::<Vec<_>>(),
         })
     });
-    let (nodes, guests) = (nodes.collect::<Vec<_>>(), guests.collect::<Vec<_>>());
+    let nodes = nodes.collect::<Vec<_>>();
+    let guests = guests.collect::<Vec<_>>();
     json!({ "schema": json::SCHEMA, "nodes": nodes, "guests": guests })
 }
 

@@ -137,7 +137,8 @@ pub fn rescue(
     may: &dyn Fn(&RescueStep) -> bool,
     tell: &dyn Fn(&str),
 ) -> Result<RescueOutcome> {
-    let (root, vmid) = (&session.root, session.guest.vmid);
+    let root = &session.root;
+    let vmid = session.guest.vmid;
     let names = seen.disks.iter().filter_map(|disk| seen.identity(disk)).flat_map(LockName::image);
     let holder = LockHolder { pid: std::process::id(), vmid: Some(vmid) };
     let images = RunLock::acquire_all(root, names, holder, LOCK_PATIENCE).map_err(or_busy)?;

@@ -269,7 +269,8 @@ impl WatchService {
     fn write_metrics(&mut self) {
         if let Some(metrics) = self.metrics.as_mut().filter(|metrics| metrics.looked_at > 0) {
             let node = node_name(&self.root).unwrap_or_default();
-            let (standing, disks) = (self.watch.standing(), self.watch.disks());
+            let standing = self.watch.standing();
+            let disks = self.watch.disks();
             metrics.write(&report::metrics(&node, standing, disks, metrics.looked_at));
         }
     }

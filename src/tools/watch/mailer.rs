@@ -16,7 +16,8 @@ use anyhow::Result;
 use std::time::Duration;
 
 /// The directory and name of the file that keeps the state of `watch` across restarts.
-const STATE_FILE: (&str, &str) = ("/var/lib/rbd-preflight", "watch.json");
+const STATE_FILE: &str = "watch.json";
+const STATE_DIRECTORY: &str = "/var/lib/rbd-preflight";
 
 /// The clock for scheduling mail.
 #[derive(Debug, Clone, Copy)]
@@ -51,7 +52,8 @@ impl Mailer {
     /// Restores the state that an earlier run saved into `watch`.
     pub fn open(root: &Root, to: &str, clock: MailClock, watch: &mut Watch) -> Self {
         let read = |file: &str| root.read_text(file).ok().flatten().unwrap_or_default();
-        let (boot, kept) = (read(boot::ID), read(&format!("{}/{}", STATE_FILE.0, STATE_FILE.1)));
+        let boot = read(boot::ID);
+        let kept = read(&format!("{STATE_DIRECTORY}/{STATE_FILE}"));
         // A missing or corrupt file only causes a duplicate mail.
         watch.recall(serde_json::from_str(&kept).unwrap_or_default(), &boot);
         Self { root: root.clone(), to: to.to_owned(), clock, boot, kept }
@@ -74,7 +76,8 @@ impl Mailer {
         let handed = self.hand_over(watch, now);
         if let Err(error) = handed.and_then(|()| self.keep(watch)) {
             if watch.mails.failed() {
-                let (to, why) = (&self.to, error_text(&error));
+                let to = &self.to;
+                let why = error_text(&error);
                 errln!(
                     "rbd-preflight: could not send mail to {to}: {why}; still watching, and \
                     will try again"
@@ -104,9 +107,9 @@ impl Mailer {
     fn keep(&mut self, watch: &Watch) -> Result<()> {
         let kept = serde_json::to_string(&watch.keep(&self.boot))?;
         if kept != self.kept {
-            let directory = self.root.path(STATE_FILE.0);
+            let directory = self.root.path(STATE_DIRECTORY);
             PrivateDir::create(&directory)?;
-            whole(&directory.join(STATE_FILE.1), ".watch.", kept.as_bytes(), |_| Ok(()))?;
+            whole(&directory.join(STATE_FILE), ".watch.", kept.as_bytes(), |_| Ok(()))?;
             self.kept = kept;
         }
         Ok(())

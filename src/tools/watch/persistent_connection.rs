@@ -74,7 +74,8 @@ impl PersistentConnection {
         let mut answer = Err(Failure::errno(format!("ask {}", self.place()), ETIMEDOUT));
         let now = Instant::now();
         let Some(session) = self.lend(now) else { return answer.into() };
-        let (shared, connection) = (Arc::clone(&self.session), self.connection.clone());
+        let shared = Arc::clone(&self.session);
+        let connection = self.connection.clone();
         let questions = questions.to_vec();
         let work = move |sender: &Sender<WatchersUpdate>, wanted: &StillWanted| {
             let after = work(session, &connection, questions, deadline, sender, wanted);
@@ -159,7 +160,8 @@ fn begin(
     if let Some(failure) = blocklist.failure().filter(|failure| failure.is_no_answer()) {
         return Err(failure.clone());
     }
-    let (fsid, own) = (cluster.fsid()?, read_own_addresses(&cluster));
+    let fsid = cluster.fsid()?;
+    let own = read_own_addresses(&cluster);
     Ok((cluster, WatchersAnswer { fsid, own, blocklist, watchers: Vec::new() }))
 }
 

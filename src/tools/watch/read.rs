@@ -58,7 +58,8 @@ fn guests(
         return Err(Failure::new(what, format!("there is no {node}")));
     }
     let config = storage::load(root)?;
-    let (mut guests, mut disks) = (RunningGuests::default(), Vec::new());
+    let mut guests = RunningGuests::default();
+    let mut disks = Vec::new();
     for file in guests_of_node(root, &node)? {
         let is_running = running(root, file.kind, file.vmid);
         let guest = guest::load(root, &file, &config).ok();
@@ -99,8 +100,9 @@ fn reached(
     config: &StorageConfig,
     disks: &[(u32, Disk)],
 ) -> (BTreeMap<String, String>, ClusterConnections) {
-    let (mut places, mut clusters, mut reachable) =
-        (BTreeMap::new(), ClusterConnections::new(), Vec::new());
+    let mut places = BTreeMap::new();
+    let mut clusters = ClusterConnections::new();
+    let mut reachable = Vec::new();
     let used: BTreeSet<&str> = disks.iter().map(|(_, disk)| disk.storage.as_str()).collect();
     for id in used {
         let Some(section) = config.rbd(id) else { continue };

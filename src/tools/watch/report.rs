@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 /// One line, for systemd's journal: `error: guest 516, scsi0 (rbd/vm-516-disk-0): disk is dead: …
 /// [disk-dead]`.
 pub fn line(event: &TroubleEvent) -> String {
-    let (heading, Trouble { code, seen, guests, .. }) = (heading(event), &event.trouble);
+    let heading = heading(event);
+    let Trouble { code, seen, guests, .. } = &event.trouble;
     match event.over {
         true => format!("{heading} [{code}]"),
         false => format!("{heading}: {}; to do: {} [{code}]", plain(seen), remedy(*code, guests)),
@@ -48,7 +49,8 @@ pub fn gravity(code: Code) -> &'static str {
 
 /// Returns the first line of an event, which must make sense on its own.
 fn heading(TroubleEvent { over, trouble }: &TroubleEvent) -> String {
-    let (code, about) = (trouble.code, about(trouble, *over));
+    let code = trouble.code;
+    let about = about(trouble, *over);
     let about = if about.is_empty() { about } else { about + ": " };
     match over {
         true => format!("over: {about}{}", code.alarm().over),

@@ -160,7 +160,8 @@ pub fn nearly_set(text: &str, option: &str) -> Option<String> {
     let plain = |name: &str| name.trim().to_lowercase().replace('-', "_");
     lines(text).into_iter().find_map(|line| {
         let SectionType::Option { name, .. } = &line.kind else { return None };
-        let (number, section) = (line.number, &line.section);
+        let number = line.number;
+        let section = &line.section;
         let (wrong, right) = match name == option {
             false if plain(name) == option => (format!("has `{name}`"), option),
             true if section != "global" && plain(section) == "global" => {
@@ -223,10 +224,13 @@ pub enum SectionType {
 
 /// Splits a ceph.conf or keyring into logical lines.
 pub fn lines(text: &str) -> Vec<JoinedLine> {
-    let (mut all, mut section, mut at) = (Vec::new(), String::new(), 0);
+    let mut all = Vec::new();
+    let mut section = String::new();
+    let mut at = 0;
     let mut physical = text.split_inclusive('\n').enumerate();
     while let Some((index, first)) = physical.next() {
-        let (start, mut content) = (at, String::new());
+        let start = at;
+        let mut content = String::new();
         let mut line = first;
         loop {
             at += line.len();
@@ -272,7 +276,8 @@ fn unquoted(value: &str) -> &str {
 
 /// A physical line, cut where its comment begins.
 fn split_comment(line: &str) -> (&str, &str) {
-    let (mut quote, mut escaped) = (None, false);
+    let mut quote = None;
+    let mut escaped = false;
     for (at, c) in line.char_indices() {
         if escaped || c == '\\' {
             escaped = !escaped;

@@ -178,8 +178,8 @@ fn key_type(value: &str) -> Result<u16, &'static str> {
     let length = sixbits.len() * 3 / 4;
     let header: Vec<u8> = sixbits.chunks_exact(4).take(HEADER / 3).flat_map(decoded).collect();
     let &[low, high, .., length_low, length_high] = header.as_slice() else { return Err(CUT_OFF) };
-    let (number, secret) =
-        (u16::from_le_bytes([low, high]), u16::from_le_bytes([length_low, length_high]));
+    let number = u16::from_le_bytes([low, high]);
+    let secret = u16::from_le_bytes([length_low, length_high]);
     let least = match KeyType::of_type(number) {
         KeyType::Aes => 16,
         KeyType::Aes256k => 32,

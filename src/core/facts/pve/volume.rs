@@ -8,7 +8,8 @@ use crate::facts::pve::perl::{PerlPattern, lossy};
 /// storage ID.
 pub fn split_volid(volid: &[u8]) -> Option<(&str, &[u8])> {
     let colon = volid.iter().position(|&byte| byte == b':')?;
-    let (storage, name) = (&volid[..colon], &volid[colon + 1..]);
+    let storage = &volid[..colon];
+    let name = &volid[colon + 1..];
     (is_storage_id(storage) && !name.is_empty()).then_some(())?;
     Some((std::str::from_utf8(storage).ok()?, name))
 }

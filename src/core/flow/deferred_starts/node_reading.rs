@@ -30,8 +30,10 @@ impl NodeReading {
     /// Reads each writer before its output: the service's ledger, then the tasks it requested, then
     /// the notes from their hooks. So if a task is seen as finished, all its notes are seen too.
     pub fn read(reader: &impl NodeReader) -> Result<Self> {
-        let (mut ledger, tasks) = (reader.ledger()?, reader.tasks());
-        let (notes, guests) = (reader.notes()?, reader.guests()?);
+        let mut ledger = reader.ledger()?;
+        let tasks = reader.tasks();
+        let notes = reader.notes()?;
+        let guests = reader.guests()?;
         for (vmid, note) in &notes {
             if ledger.entries.get(vmid).is_none_or(|entry| entry.episode < note.episode) {
                 ledger

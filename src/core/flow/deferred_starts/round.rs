@@ -190,7 +190,8 @@ impl Round {
     /// Evaluates an attempt that left the guest stopped. Returns `None` if it does not count as a
     /// failure, and otherwise Proxmox VE's error, if any.
     fn failure(&self, vmid: u32, asked: Duration) -> Option<Option<String>> {
-        let (node, start) = (&self.node, self.start_since(vmid, asked));
+        let node = &self.node;
+        let start = self.start_since(vmid, asked);
         let was_deferred = node.notes.get(&vmid).is_some_and(|note| note.at >= asked);
         let was_left_out = start.is_none() && (asked < self.service.began || node.is_busy(vmid));
         if was_deferred || was_left_out {

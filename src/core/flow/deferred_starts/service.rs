@@ -42,7 +42,8 @@ impl Service {
     pub fn open(
         world: &impl World,
         watcher_grace: Duration,
-        (vmids, asked_at): (&[u32], Duration),
+        vmids: &[u32],
+        asked_at: Duration,
     ) -> Result<Self> {
         let mut ledger = world.node().ledger()?;
         // An earlier service may have been killed while it waited for Ceph.
@@ -85,7 +86,8 @@ impl Service {
             world.now() >= checked + SLOW_CHECK || disks.values().any(DiskState::is_away);
 
         // Read the units before the tasks that they create.
-        let (units, node) = (world.units()?, NodeReading::read(world.node())?);
+        let units = world.units()?;
+        let node = NodeReading::read(world.node())?;
         if units.is_shutting_down || !units.has_quorum {
             return Ok(units.is_shutting_down.then_some(ServiceEnd::ShuttingDown));
         }
@@ -126,7 +128,8 @@ impl Service {
 
     /// Reports new events to the administrator, and then records that in the ledger.
     fn report(&mut self, world: &impl World, node: &mut NodeReading, is_last: bool) -> Result<()> {
-        let (now, status) = (world.now(), node.status(true));
+        let now = world.now();
+        let status = node.status(true);
         let ledger = &mut node.ledger;
         let mut closed = Vec::new();
         for (vmid, entry) in &mut ledger.entries {

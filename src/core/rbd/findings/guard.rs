@@ -34,7 +34,8 @@ pub fn rechecked_script(source: &str, lines: impl IntoIterator<Item = String>) -
 /// Returns one line that runs the steps if all conditions hold, and otherwise fails and says why.
 /// Unlike [`rechecked`], it also works for advice that only a start gives and `check` does not.
 pub fn only_if(conditions: &[String], steps: &[String], otherwise: &str) -> String {
-    let (conditions, steps) = (conditions.join(" && "), steps.join(" && "));
+    let conditions = conditions.join(" && ");
+    let steps = steps.join(" && ");
     let message = quoted(format!("nothing was done: {otherwise}"));
     format!("if {conditions}; then {steps}; else echo {message} >&2; false; fi")
 }

@@ -44,9 +44,11 @@ fn dead_clients(facts: &DoctorFacts) -> Option<DoctorCheck> {
         let own = clusters.iter().filter(|cluster| cluster.fsid == mapping.fsid);
         own.filter_map(|cluster| cluster.blocklist.known()).next()
     };
-    let (mut dead, mut unknown) = (BTreeMap::<String, Vec<String>>::new(), Vec::new());
+    let mut dead = BTreeMap::<String, Vec<String>>::new();
+    let mut unknown = Vec::new();
     for mapping in mappings.iter() {
-        let (address, device) = (&mapping.client_address, format!("/dev/rbd{}", mapping.id));
+        let address = &mapping.client_address;
+        let device = format!("/dev/rbd{}", mapping.id);
         match blocklist(mapping).map(|list| entry_of(address, list)) {
             Some(Some(entry)) => {
                 let client = format!("{address} is on the OSD blocklist until {}", entry.until);
@@ -95,7 +97,8 @@ fn disks_where(
     surveys: &[Survey],
     is_wanted: impl Fn(&Survey, &DiskFacts) -> bool,
 ) -> Option<(String, String)> {
-    let (mut disks, mut guests) = (Vec::new(), Vec::new());
+    let mut disks = Vec::new();
+    let mut guests = Vec::new();
     for survey in surveys {
         for disk in survey.disks.iter().filter(|disk| is_wanted(survey, disk)) {
             disks.push(format!("{} {}", survey.guest.vmid, disk.disk.key));

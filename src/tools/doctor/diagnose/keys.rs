@@ -57,7 +57,8 @@ pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<Docto
 
 /// Checks that QEMU finds the storage's key, and not a second copy of it.
 pub(super) fn of_qemu(storage: &StorageCheck) -> Option<DoctorCheck> {
-    let (id, user) = (&storage.section.id, user_of(storage));
+    let id = &storage.section.id;
+    let user = user_of(storage);
     let name = format!("qemu-key:{id}");
     if let Some(lacking) = &storage.qemu_keyring {
         let looked = lacking.found.as_ref().map_or_else(|| lacking.paths.join(", "), Clone::clone);

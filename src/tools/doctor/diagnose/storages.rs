@@ -215,7 +215,8 @@ fn user(storage: &StorageCheck) -> Option<DoctorCheck> {
 /// locks.
 fn expiry(storages: &[StorageCheck]) -> Option<DoctorCheck> {
     let name = "blocklist-expiry";
-    let (mut set, mut unknown) = (Vec::new(), None);
+    let mut set = Vec::new();
+    let mut unknown = None;
     let mut known = clusters(storages).peekable();
     known.peek()?;
     for (storage, facts) in known {

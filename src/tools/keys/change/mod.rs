@@ -109,7 +109,8 @@ fn make_step(
         KeyStep::MoveCopy { .. } => run_command(storage.root, permit),
         KeyStep::UseUser { user, .. } => {
             run_command(storage.root, permit)?;
-            let (user, now) = (user.as_deref().unwrap_or(ADMIN), storage.user_now()?);
+            let user = user.as_deref().unwrap_or(ADMIN);
+            let now = storage.user_now()?;
             let other = "`pvesm` succeeded, but the storage still connects as";
             ensure!(now == user, "{other} client.{now}");
             Ok(())

@@ -91,7 +91,8 @@ impl<'a> KeyStorage<'a> {
             if lacking(&self.own).is_some() {
                 return Ok(None);
             }
-            let (keyring, storage) = (self.keyring.to_string(), self.section.id.clone());
+            let keyring = self.keyring.to_string();
+            let storage = self.section.id.clone();
             return refuse(format!(
                 "QEMU would look for the key in files that are separate on each node; {}",
                 Advice::WriteStorageConf { keyring, storage }.text()

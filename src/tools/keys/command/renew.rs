@@ -54,7 +54,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     };
     let (user, mut steps) = match &users.administrator {
         Some(administrator) => {
-            let user = user(&storage, administrator, (&caps, key_type.as_deref()))?;
+            let user = user(&storage, administrator, &caps, key_type.as_deref())?;
             let steps = vec![create(&user), add_key(&storage, &user)];
             (user, steps)
         }
@@ -86,7 +86,8 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
 
 /// Says how to create the user in a cluster that this node does not administer.
 fn how_to_create(storage: &KeyStorage<'_>, user: &str, step: &KeyStep) -> String {
-    let (id, file) = (&storage.section.id, quoted(format!("{user}.keyring")));
+    let id = &storage.section.id;
+    let file = quoted(format!("{user}.keyring"));
     let create = step.command().replace("/dev/null", &file);
     // The keyring's last line may lack its end.
     let add = format!("(echo; cat {file}) >>{}", quoted(&storage.keyring));
@@ -120,7 +121,8 @@ fn print_follow_up(storage: &KeyStorage<'_>, run: &RunId) {
 fn user(
     storage: &KeyStorage<'_>,
     administrator: &Connection,
-    (caps, key_type): (&Caps, Option<&str>),
+    caps: &Caps,
+    key_type: Option<&str>,
 ) -> Result<String> {
     let key = |user: &str| key_of(administrator, user, storage.limit);
     if let Some(user) = unfinished(&history::read_runs(storage.root)?, storage) {
@@ -180,7 +182,7 @@ fn choose_type(storage: &KeyStorage<'_>, users: &ClusterUsers) -> Result<Option<
     let by_kernel = section.krbd
         || allows(&section.content, "rootdir")
         || storage.disks()?.iter().any(|disk| disk.access == RbdDriver::Krbd);
-    let unfit = unfit(storage.root, section, (by_kernel, count_unknown))?;
+    let unfit = unfit(storage.root, section, by_kernel, count_unknown)?;
     if unfit.is_empty() {
         return Ok(Some(AES256K.to_owned()));
     }
@@ -192,9 +194,11 @@ fn choose_type(storage: &KeyStorage<'_>, users: &ClusterUsers) -> Result<Option<
 fn unfit(
     root: &Root,
     section: &RbdStorage,
-    (by_kernel, count_unknown): (bool, bool),
+    by_kernel: bool,
+    count_unknown: bool,
 ) -> Result<Vec<String>> {
-    let (this_node, members) = (node_name(root)?, Members::read(root)?.unwrap_or_default());
+    let this_node = node_name(root)?;
+    let members = Members::read(root)?.unwrap_or_default();
     let is_on = |node: &String| section.nodes.as_ref().is_none_or(|nodes| nodes.contains(node));
     let nodes: Vec<String> = nodes(root)?.into_iter().filter(is_on).collect();
     let ask = |node: &String| -> Result<KeyTypeSupport> {

@@ -22,7 +22,8 @@ use std::path::Path;
 
 pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     let storage = read_storage(root, &options.storage)?;
-    let (id, user) = (&storage.section.id, &storage.own.user);
+    let id = &storage.section.id;
+    let user = &storage.own.user;
     match is_accepted(&storage.own, &storage.keyring, storage.limit) {
         Reading::Known(true) => {}
         Reading::Known(false) => {
@@ -57,7 +58,8 @@ pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
 
 /// Plans pointing ceph.conf at the storage's own keyring, and moving a redundant copy away.
 fn of_user(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
-    let (root, user) = (storage.root, &storage.own.user);
+    let root = storage.root;
+    let user = &storage.own.user;
     let is_needed = lacking(&storage.own).is_some() || second_key(&storage.own).is_some();
     let lead = if is_needed { storage.lead_qemu(user)? } else { None };
     let copy = root.path(by_name(user)).to_string_lossy().into_owned();

@@ -69,7 +69,8 @@ impl NodeUse {
 /// Asks all nodes in parallel. Ignores the leftover directory of a removed node if it has no
 /// guests.
 pub fn ask_nodes(root: &Root) -> Result<Answers> {
-    let (this, members) = (node_name(root)?, Members::read(root)?.unwrap_or_default());
+    let this = node_name(root)?;
+    let members = Members::read(root)?.unwrap_or_default();
     let mut names = nodes(root)?;
     names.retain(|node| {
         let has_guests = || guests_of_node(root, node).map_or(true, |guests| !guests.is_empty());

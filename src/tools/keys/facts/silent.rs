@@ -83,7 +83,9 @@ fn by_image(
     image: &ImageFacts,
     node: &Result<NodeUse, UnreachableNode>,
 ) -> Option<(Option<u64>, SilentCause)> {
-    let (vmid, name, key) = (survey.guest.vmid, &survey.guest.node, &disk.disk.key);
+    let vmid = survey.guest.vmid;
+    let name = &survey.guest.node;
+    let key = &disk.disk.key;
     let failure = image.lock.failure().or_else(|| image.watchers.failure());
     if failure.is_some() {
         return Some((None, unread(survey, disk, failure)));
@@ -130,8 +132,8 @@ fn by_image(
 const HEARD: &str = "Ceph hears from the guest, or it was stopped and started";
 
 fn unread(survey: &Survey, disk: &DiskFacts, failure: Option<&Failure>) -> SilentCause {
-    let (why, vmid) =
-        (failure.map(|failure| format!(": {failure}")).unwrap_or_default(), survey.guest.vmid);
+    let why = failure.map(|failure| format!(": {failure}")).unwrap_or_default();
+    let vmid = survey.guest.vmid;
     SilentCause::Disk {
         why: format!("{} of guest {vmid} could not be read{why}", disk.disk.key),
         until: format!("what `rbd-preflight check {vmid}` shows is fixed"),
@@ -140,7 +142,8 @@ fn unread(survey: &Survey, disk: &DiskFacts, failure: Option<&Failure>) -> Silen
 
 /// Converts silent disks to doubts. All guests of an unresponsive node share one doubt.
 pub fn doubts<'a>(disks: impl Iterator<Item = &'a SilentDisk>) -> Vec<KeyDoubt> {
-    let (mut all, mut nodes) = (Vec::new(), BTreeMap::<&str, (&UnreachableNode, Vec<u32>)>::new());
+    let mut all = Vec::new();
+    let mut nodes = BTreeMap::<&str, (&UnreachableNode, Vec<u32>)>::new();
     for SilentDisk { guest, cause, .. } in disks {
         match cause {
             SilentCause::Disk { why, until } => {

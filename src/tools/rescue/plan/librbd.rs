@@ -73,7 +73,8 @@ fn fenced<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> Result<Option<Fenced<'a
     };
     match owner.filter(is_dead) {
         Some(client) if !is_reopened || replaced.iter().any(|step| !step.resumed) => {
-            let (drive, entry) = (machine.drive(&disk.disk.key), entry(&client.address));
+            let drive = machine.drive(&disk.disk.key);
+            let entry = entry(&client.address);
             Ok(Some(Fenced { disk, drive, client, entry, is_reopened }))
         }
         // The config may have a disk that QEMU does not.
@@ -126,7 +127,8 @@ impl Fenced<'_> {
                 rbd_arguments: Vec::new(),
             })
         })?;
-        let (key, dead) = (self.disk.disk.key.clone(), self.client.address.clone());
+        let key = self.disk.disk.key.clone();
+        let dead = self.client.address.clone();
         let size = self.is_efi().then_some(drive.size);
         Ok(RescueStep::Reopen(Reopen { key, target, dead, drive: drive.clone(), size }))
     }

@@ -172,7 +172,8 @@ pub fn steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
     survey.disks.retain(|disk| disk.disk.is_open_while_running());
     let (scene, machine) = (&Scene { survey: &survey, ..*scene }, scene.machine);
     allow_guest(&survey).map_err(again)?;
-    let (dead, fenced) = (dead_disks(scene)?, fenced_disks(scene)?);
+    let dead = dead_disks(scene)?;
+    let fenced = fenced_disks(scene)?;
     let mut steps = Vec::new();
     let is_lost = |disk: &&DeadDisk| disk.is_lost();
     if machine.status == "running" {
@@ -337,7 +338,8 @@ fn dead_disks<'a>(scene: &Scene<'a>) -> Result<Vec<DeadDisk<'a>>, RescueRefusal>
             let why = "it is not known whether its kernel client is on the blocklist";
             return Err(RescueRefusal::of(disk, why, Instead::Again));
         }
-        let (mut devices, mut fresh) = (Vec::new(), Vec::new());
+        let mut devices = Vec::new();
+        let mut fresh = Vec::new();
         for mapping in mapped {
             let open = is_open(survey, &mapping)
                 .map_err(|why| RescueRefusal::of(disk, why, Instead::Again))?;
@@ -465,7 +467,8 @@ fn unchanged(disk: &DiskFacts, judged: Result<(), WriterDoubt>) -> Result<(), Re
 
 /// The new clients that rescues have given a disk's image.
 fn replaced<'a>(scene: &Scene<'a>, disk: &'a DiskFacts) -> impl Iterator<Item = &'a NewClient> {
-    let (survey, earlier) = (scene.survey, scene.earlier);
+    let survey = scene.survey;
+    let earlier = scene.earlier;
     earlier.iter().filter(move |client| survey.is_of(disk, client.target.identity()) == Same::Yes)
 }
 
@@ -479,7 +482,8 @@ fn lock_can_be_broken(
     let Some(storage) = scene.survey.storage_of(disk) else {
         return Err(RescueRefusal::of(disk, "its storage is unknown", Instead::Again));
     };
-    let (user, caps) = (&storage.connection.user, storage.caps.as_ref().and_then(Reading::known));
+    let user = &storage.connection.user;
+    let caps = storage.caps.as_ref().and_then(Reading::known);
     let why = match caps.map(|caps| (may_blocklist(caps), caps)) {
         Some((Some(true), _)) => return Ok(()),
         Some((Some(false), caps)) => format!(

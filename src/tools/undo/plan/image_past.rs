@@ -140,8 +140,9 @@ impl ImageHistory {
     /// `None` if the image is as the run left it, or at any stage of the undo, which first disables
     /// and then enables features.
     pub fn changed_since(&self, present: Features) -> Option<(Features, Features)> {
-        let (left, target, now) =
-            (self.left(present), self.before & self.touched, present & self.touched);
+        let left = self.left(present);
+        let target = self.before & self.touched;
+        let now = present & self.touched;
         let lost = (target - left) & Features::with_change(Changeable::DisableOnly);
         let on_the_way = [left, left & target, target - lost, target].contains(&now);
         (!on_the_way).then_some((now - left, left - now))

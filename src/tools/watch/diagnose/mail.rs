@@ -127,7 +127,8 @@ impl Mails {
             let troubles = wrong.values().filter(|trouble| trouble.code == code);
             troubles.flat_map(|trouble| trouble.guests.iter().copied()).collect()
         };
-        let (paused, dead) = (guests(Code::GuestPaused), guests(Code::DiskDead));
+        let paused = guests(Code::GuestPaused);
+        let dead = guests(Code::DiskDead);
         let is_news = |trouble: &Trouble| is_news(trouble, &paused, &dead);
         for record in self.troubles.values_mut() {
             // The clock may have been set back.

@@ -185,7 +185,8 @@ fn dead(memory: &Memory, mapping: &Mapping) -> Option<String> {
 
 fn dead_client(memory: &Memory, mapping: &Mapping, wrong: &mut Wrong) {
     let Some(why) = dead(memory, mapping) else { return };
-    let (fsid, address) = (&mapping.fsid, &mapping.client_address);
+    let fsid = &mapping.fsid;
+    let address = &mapping.client_address;
     let trouble = wrong
         .entry(TroubleKey::new(Code::ClientDead, format!("{fsid} {address}")))
         .or_insert_with(|| Trouble {
