@@ -17,6 +17,7 @@ mod cost;
 mod dead_qemu;
 mod defaults;
 mod doctor;
+mod ending;
 mod endurance;
 mod examples;
 mod exit;

@@ -1,0 +1,116 @@
+//! How the hook ends after a signal, a panic or a hang: the table in `commands/hook/ending.rs`.
+//! `tests/kernel/no_start.rs` shows that the devices are unmapped, which needs a real kernel.
+
+use crate::ceph_facts::example;
+use crate::common::node::{DEFAULT, Node, new_vmid};
+use crate::common::{Writer, executable};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitStatus, Stdio};
+
+/// The hook logs this before its first check.
+const BEFORE_A_CHECK: &str = "the hook has";
+/// It prints this once it has found another client at the disk.
+const AFTER_A_REASON: &str = "checking again for";
+
+struct Guest {
+    node: Node,
+    vmid: u32,
+    _other_client: Option<Writer>,
+}
+
+#[derive(Debug)]
+struct End {
+    status: ExitStatus,
+    stderr: String,
+    /// Whether the snippet was told that the status is deliberate.
+    is_meant: bool,
+    has_run_chained: bool,
+}
+
+impl Guest {
+    fn new(is_in_use: bool, settings: &str) -> Self {
+        let (node, vmid) = (Node::new(), new_vmid());
+        let spec = format!("rbd/vm-{vmid}-disk-0");
+        node.image(&spec, DEFAULT);
+        node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
+        node.write("/etc/rbd-preflight/config.yaml", settings);
+        let chained = format!("#!/bin/sh\ntouch '{}'\n", node.path("/chained").display());
+        executable(&node.path("/var/lib/vz/snippets/old.sh"), &chained);
+        let _other_client = is_in_use.then(|| node.lab.writer(&spec));
+        Self { node, vmid, _other_client }
+    }
+
+    /// Runs a phase of the hook as the snippet does, with a fault after this text on stderr.
+    fn hook(&self, phase: &str, fault: &str, after: &str) -> End {
+        let Self { node, vmid, .. } = self;
+        let mut command = std::process::Command::new("sh");
+        let hook = node.command(["--log", "debug", "hook", "--earlier", "local:snippets/old.sh"]);
+        command.args(["-c", "export LD_PRELOAD=$LIBRARY; exec \"$@\" 3>\"$0\""]);
+        command.arg(node.path("/verdict")).arg(hook.get_program()).args(hook.get_args());
+        command.args([&vmid.to_string(), phase]);
+        command.envs(hook.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command.env("LIBRARY", example("libfault_after_line.so")).env("RBD_PREFLIGHT_VERDICT", "3");
+        command.env("FAULT", fault).env("FAULT_AFTER", after).stdin(Stdio::null());
+        let output = command.output().unwrap();
+        End {
+            status: output.status,
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+            is_meant: !std::fs::read(node.path("/verdict")).unwrap().is_empty(),
+            has_run_chained: node.path("/chained").exists(),
+        }
+    }
+}
+
+fn before_a_reason(fault: &str, settings: &str) -> End {
+    Guest::new(false, settings).hook("pre-start", fault, BEFORE_A_CHECK)
+}
+
+fn after_a_reason(fault: &str, settings: &str) -> End {
+    Guest::new(true, settings).hook("pre-start", fault, AFTER_A_REASON)
+}
+
+fn assert_goes_on(end: &End, words: &str) {
+    assert!(end.status.success() && end.has_run_chained && end.stderr.contains(words), "{end:#?}");
+}
+
+fn assert_refuses(end: &End, code: i32, words: &str) {
+    assert_eq!(end.status.code(), Some(code), "{end:#?}");
+    assert!(end.is_meant && !end.has_run_chained && end.stderr.contains(words), "{end:#?}");
+}
+
+#[test]
+fn a_panic_lets_the_start_go_on_unless_there_is_a_reason_or_the_settings_block_it() {
+    let failed = "rbd-preflight itself failed";
+    assert_goes_on(&before_a_reason("panic", ""), failed);
+    assert_refuses(&before_a_reason("panic", "on_error: block\n"), 1, failed);
+    assert_refuses(&after_a_reason("panic", ""), 4, failed);
+}
+
+#[test]
+fn a_stuck_hook_lets_the_start_go_on_unless_there_is_a_reason_or_the_settings_block_it() {
+    let stuck = "gave up after";
+    assert_goes_on(&before_a_reason("stuck", "deadline: 5\n"), stuck);
+    assert_refuses(&before_a_reason("stuck", "deadline: 5\non_error: block\n"), 124, stuck);
+    assert_refuses(&after_a_reason("stuck", "deadline: 20\n"), 4, stuck);
+}
+
+#[test]
+fn a_hang_in_librbd_counts_as_a_silent_cluster_and_lifts_no_refusal() {
+    let settings = "deadline: 20\n";
+    assert_refuses(&before_a_reason("librbd", settings), 3, "start refused");
+    assert_refuses(&after_a_reason("librbd", settings), 4, "start refused");
+}
+
+#[test]
+fn a_signal_ends_the_hook_without_a_verdict() {
+    for end in [before_a_reason("sigterm", ""), after_a_reason("sigterm", "")] {
+        assert_eq!(end.status.signal(), Some(libc::SIGTERM), "{end:#?}");
+        assert!(!end.is_meant && !end.has_run_chained, "{end:#?}");
+    }
+}
+
+#[test]
+fn the_chained_hookscript_runs_after_a_start_even_if_the_hook_is_stuck() {
+    let end = Guest::new(false, "").hook("post-start", "stuck", "connect");
+    assert_goes_on(&end, "the start itself succeeded, but the hook ran out of time");
+}
