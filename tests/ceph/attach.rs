@@ -539,7 +539,7 @@ fn disks_are_told_to_pause_the_guest_and_keep_their_other_options() {
     let changed = tree.config(518);
     assert!(changed.contains(&format!("{disk},werror=stop,rerror=stop\n")), "{changed}");
     assert!(changed.contains("scsi1: local:518/disk.raw,size=1G\n"), "{changed}");
-    let history = tree.json(&["history", "--json"]);
+    let history = tree.json(&["history", "518", "--json"]);
     let run = &history["runs"][0];
     assert_eq!(run["changes"][0]["before"]["scsi0"], disk["scsi0: ".len()..], "{history:#}");
     let undo = tree.good("rbd-preflight", &["undo", run["run"].as_str().unwrap()]).stdout;
@@ -1495,9 +1495,12 @@ fn guests_that_already_run_are_recorded() {
 
     let upgrade =
         || Ran::of(on_node(&node.path("/"), &program(), &["attach", "--update", "--yes"]));
-    assert_eq!(upgrade().stdout, "", "nothing has changed");
+    // The other node does not answer, which is worth saying.
+    let unchanged = upgrade().stdout;
+    assert!(unchanged.starts_with("On the other nodes"), "{unchanged}");
+    assert_eq!(unchanged.lines().count(), 2, "{unchanged}");
     node.lab.rbd(&["image-meta", "remove", &spec, "rbd-preflight.client"]);
-    assert_eq!(upgrade().stdout, "Recorded the Ceph clients of 1 running guest.\n");
+    assert_eq!(upgrade().stdout, unchanged + "Recorded the Ceph clients of 1 running guest.\n");
 
     // The guest loses power, and its device is gone.
     std::fs::remove_dir_all(node.path("/sys/bus/rbd/devices/0")).unwrap();

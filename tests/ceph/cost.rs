@@ -5,7 +5,7 @@ use crate::common::node::{DEFAULT, Node, codes, new_vmid};
 use crate::common::wait_until;
 use crate::common::{HANG, Lab};
 use rbd_preflight::facts::survey::Survey;
-use rbd_preflight::read::gather::{resurvey_node, survey_guest};
+use rbd_preflight::read::gather::{GuestSurveyOptions, resurvey_node, survey_guest};
 use rbd_preflight::settings::trigger::WhichStart;
 use rbd_preflight::sys::root::Root;
 use std::process::Command;
@@ -136,9 +136,15 @@ fn a_look_at_the_node_alone() {
     node.vm(vmid, &config);
     let root = Root::new(node.path("/"));
     let limit = Duration::from_secs(10);
-    let seen =
-        survey_guest(&root, (vmid, WhichStart::Next), None, (limit, limit), false, &|_| false)
-            .unwrap();
+    let options = GuestSurveyOptions {
+        start: WhichStart::Next,
+        only: None,
+        limit,
+        search_limit: limit,
+        changes: false,
+        off: &|_| false,
+    };
+    let seen = survey_guest(&root, vmid, &options).unwrap();
     let before = answered(&node.lab);
     let again = resurvey_node(&root, &seen, WhichStart::Next).unwrap().unwrap();
     assert_eq!(answered(&node.lab), before);

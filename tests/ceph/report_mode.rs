@@ -210,7 +210,7 @@ fn other_commands_judge_as_in_check_and_say_that_the_hook_would_not_act() {
         (node.run(["check", "--all"]), "The hook would not act (mode: report): 1."),
         (node.run(["check", "--all", "--prometheus"]), r#"code="report-only",severity="note"} 1"#),
         (node.run(["rehearse"]), "the hook would not act (`mode: report`)"),
-        (node.run(["attach", "--all", "--dry-run", "--even-if-missing"]), "--hookscript"),
+        (node.run(["attach", "--all", "--dry-run", "--even-if-missing"]), "will be attached"),
     ] {
         println!("{}", ran.stdout);
         assert!(ran.stdout.contains(words), "{ran:?}");

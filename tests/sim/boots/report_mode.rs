@@ -47,7 +47,7 @@ fn power_on_with_service(p: &Process) {
     p.spawn(("service", 0), |p| {
         p.machine().holds_service_lock = true;
         let world = InstantNode(p);
-        let service = Service::open(&world, SETTINGS.watcher_grace, (&[], Duration::ZERO));
+        let service = Service::open(&world, SETTINGS.watcher_grace, &[], Duration::ZERO);
         service.expect("/run can be written").run(&world, SETTINGS.late_start);
         p.machine().holds_service_lock = false;
     });

@@ -50,7 +50,7 @@ pub fn start_service(p: &Process, after: Duration) {
 pub fn run_service(p: &Process, chosen: &[u32], episode: Duration) {
     trace!(p, "begins");
     let GuestSettings { watcher_grace, late_start, .. } = p.machine().scenario.settings;
-    let service = Service::open(p, watcher_grace, (chosen, episode)).expect("/run can be written");
+    let service = Service::open(p, watcher_grace, chosen, episode).expect("/run can be written");
     p.machine().is_service_stopped = false;
     await_quorum(p);
     if !p.machine().is_service_by_hand {

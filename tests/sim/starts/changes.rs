@@ -95,7 +95,7 @@ impl Tool<'_> {
         let (wanted, until) = (batch.source.wanted(survey), self.p.time() + batch.time.limit);
         let make = |action: &Action| {
             let begun = self.p.time();
-            let allowed = allow_now((batch.source, &wanted), survey, action);
+            let allowed = allow_now(batch.source, &wanted, survey, action);
             let made = allowed.map_err(ActionResult::withheld);
             let made = made.and_then(|()| self.make(action, batch, survey, until));
             let duration_ms = (self.p.time() - begun).as_millis() as u64;
