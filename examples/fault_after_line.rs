@@ -1,8 +1,9 @@
 //! Preloaded into a program, it causes the fault in `FAULT` once the program has written the text
-//! in `FAULT_AFTER` to stderr (`tests/ceph/ending.rs`). The program's children are not affected.
+//! in `FAULT_AFTER` to stderr (`tests/ceph/ending.rs`). Without that variable, the fault begins after
+//! the program's first message to Ceph.
 //!
 //! - `sigterm`: the process gets that signal, and its main thread does nothing more.
-//! - `panic`: the main thread's next `Instant::now()` fails.
+//! - `panic`: the main thread's next `SystemTime::now()` fails.
 //! - `stuck`: the main thread does nothing more.
 //! - `librbd`: no call of Ceph's libraries that needs the cluster returns any more.
 #![allow(unsafe_code)] // It stands in for functions of the C library.
@@ -74,8 +75,8 @@ pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) ->
     if is_main_thread() && HAS_BEGUN.swap(false, Ordering::SeqCst) {
         begin_fault(&std::env::var("FAULT").unwrap_or_default());
     }
-    let is_of_instant = clock == libc::CLOCK_MONOTONIC && is_main_thread();
-    let fails = is_of_instant && CLOCK_FAILS.swap(false, Ordering::SeqCst);
+    let is_for_date = clock == libc::CLOCK_REALTIME && is_main_thread();
+    let fails = is_for_date && CLOCK_FAILS.swap(false, Ordering::SeqCst);
     // SAFETY: as in `write`. No clock has the number `MAX`.
     unsafe {
         let next: ClockGettime = std::mem::transmute(dlsym(RTLD_NEXT, c"clock_gettime".as_ptr()));
@@ -89,6 +90,7 @@ pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) ->
 /// As for the C library's own.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sendmsg(socket: c_int, message: *const msghdr, flags: c_int) -> ssize_t {
+    HAS_BEGUN.fetch_or(std::env::var_os("FAULT_AFTER").is_none(), Ordering::SeqCst);
     if SENDING_HANGS.load(Ordering::SeqCst) && !is_main_thread() {
         hang()
     }

@@ -2,7 +2,9 @@
 #
 # The same keys in /etc/pve/rbd-preflight.yaml apply to all nodes of the cluster; a node's own file takes precedence.
 # Within one file, `guests` takes precedence over `storages`, and both over the rest. Times are in seconds, or written
-# as `90s` or `2m`. `check`, `doctor` and the task log of each start name every mistake with its file and line. A setting
+# as `90s` or `2m`.
+#
+# `check`, `doctor` and the task log of each start name every mistake with its file and line. A setting
 # that cannot be understood has no effect. But if it may be meant to forbid changes (a word such as `off`, `no`,
 # `disable`, `exclude`, `skip` or `read_only`, or a wrong value of `mode` or `change`), the tool changes nothing until you
 # correct it. That applies to the guest or storage whose section it is in, or else to all guests. Any other unknown key,
@@ -18,7 +20,8 @@
 # report: check once, for at most 5 seconds, say what `repair` would have done, and let the start go on, whatever
 # `on_error` says. Nothing is changed, mapped or deferred. A guest's disks on storages with another mode keep that mode.
 # Earlier releases take `report` for a mistake, and act as in `check`.
-# check: refuse a start that would fail or put data at risk, but change nothing.
+# check: change no disk, but refuse a start that would fail or put data at risk. Starts are still deferred at boot and
+# made later, and guests are handed back to HA.
 # repair: also fix what is safe to fix.
 #mode: repair
 

@@ -48,7 +48,7 @@ pub struct GlobalOptions {
     #[arg(long, short, global = true, hide = true, overrides_with = "verbose")]
     pub verbose: bool,
     /// Print nothing, and exit with 0 only if the command would still give the advice with this ID
-    #[arg(long, global = true, hide = true, value_name = "ID")]
+    #[arg(long, global = true, hide_short_help = true, value_name = "ID")]
     pub still_advised: Option<String>,
     /// Log progress to stderr at this level: off, error, warn, info, debug (debug shows every
     /// command)
@@ -631,7 +631,7 @@ fn verdict_parser() -> impl TypedValueParser<Value = Verdict> {
     const VERDICTS: [(Verdict, &str); 5] = [
         (Verdict::Ready, "Nothing stops the start, and there is nothing to repair"),
         (Verdict::Repairable, "`repair` can fix everything that stops the start"),
-        (Verdict::Unknown, "A reading failed"),
+        (Verdict::Unknown, "A reading failed, or the guest was not checked"),
         (Verdict::Blocked, "The start is certain to fail, and fixing it needs an administrator"),
         (Verdict::Refused, "The start would put data at risk"),
     ];

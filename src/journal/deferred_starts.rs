@@ -1,8 +1,8 @@
 //! The files of deferred starts in `/run/rbd-preflight`: the hook's notes, the service's ledger,
 //! and the service's lock. Nothing here outlives a reboot.
 //!
-//! Releases up to 16fc3f21 kept no ledger. Their service wrote into the notes, deleted a note when
-//! it was done with the guest, and listed in `late-start.json` who waited.
+//! The files of an earlier release's service, which has no ledger, are read too. It writes into the
+//! notes, deletes a note when it is done with the guest, and lists who waits in `late-start.json`.
 
 use crate::base::reading::Failure;
 use crate::flow::deferred_starts::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};

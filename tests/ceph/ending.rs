@@ -41,16 +41,16 @@ impl Guest {
     }
 
     /// Runs a phase of the hook as the snippet does, with a fault after this text on stderr.
-    fn hook(&self, phase: &str, fault: &str, after: &str) -> End {
+    fn hook(&self, phase: &str, fault: &str, after: Option<&str>) -> End {
         let Self { node, vmid, .. } = self;
         let mut command = std::process::Command::new("sh");
-        let hook = node.command(["--log", "debug", "hook", "--earlier", "local:snippets/old.sh"]);
+        let hook = node.command(["--log", "info", "hook", "--earlier", "local:snippets/old.sh"]);
         command.args(["-c", "export LD_PRELOAD=$LIBRARY; exec \"$@\" 3>\"$0\""]);
         command.arg(node.path("/verdict")).arg(hook.get_program()).args(hook.get_args());
         command.args([&vmid.to_string(), phase]);
         command.envs(hook.get_envs().filter_map(|(name, value)| Some((name, value?))));
         command.env("LIBRARY", example("libfault_after_line.so")).env("RBD_PREFLIGHT_VERDICT", "3");
-        command.env("FAULT", fault).env("FAULT_AFTER", after).stdin(Stdio::null());
+        command.env("FAULT", fault).envs(after.map(|text| ("FAULT_AFTER", text))).stdin(Stdio::null());
         let output = command.output().unwrap();
         End {
             status: output.status,
@@ -62,11 +62,11 @@ impl Guest {
 }
 
 fn before_a_reason(fault: &str, settings: &str) -> End {
-    Guest::new(false, settings).hook("pre-start", fault, BEFORE_A_CHECK)
+    Guest::new(false, settings).hook("pre-start", fault, Some(BEFORE_A_CHECK))
 }
 
 fn after_a_reason(fault: &str, settings: &str) -> End {
-    Guest::new(true, settings).hook("pre-start", fault, AFTER_A_REASON)
+    Guest::new(true, settings).hook("pre-start", fault, Some(AFTER_A_REASON))
 }
 
 fn assert_goes_on(end: &End, words: &str) {
@@ -95,9 +95,10 @@ fn a_stuck_hook_lets_the_start_go_on_unless_there_is_a_reason_or_the_settings_bl
 }
 
 #[test]
-fn a_hang_in_librbd_counts_as_a_silent_cluster_and_lifts_no_refusal() {
+fn a_hang_in_librbd_counts_as_a_failed_reading_and_lifts_no_refusal() {
     let settings = "deadline: 20\n";
-    assert_refuses(&before_a_reason("librbd", settings), 3, "start refused");
+    assert_goes_on(&before_a_reason("librbd", settings), "could not be checked");
+    assert_refuses(&before_a_reason("librbd", "deadline: 20\non_error: block\n"), 1, "refused");
     assert_refuses(&after_a_reason("librbd", settings), 4, "start refused");
 }
 
@@ -111,6 +112,6 @@ fn a_signal_ends_the_hook_without_a_verdict() {
 
 #[test]
 fn the_chained_hookscript_runs_after_a_start_even_if_the_hook_is_stuck() {
-    let end = Guest::new(false, "").hook("post-start", "stuck", "connect");
+    let end = Guest::new(false, "").hook("post-start", "stuck", None);
     assert_goes_on(&end, "the start itself succeeded, but the hook ran out of time");
 }

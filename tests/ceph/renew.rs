@@ -515,7 +515,7 @@ fn a_key_that_proxmox_ve_changes_afterwards_is_found_by_qemu() {
     node.write("/var/lib/dpkg/status", installed);
     std::fs::create_dir_all(node.path("/root")).unwrap();
     let read = |file: &str| std::fs::read_to_string(node.path(file)).unwrap();
-    // Set up the state that a renewal by commit 60f4b25 leaves behind.
+    // Set up the state that a renewal by an earlier release leaves behind.
     let caps = ["mon", "profile rbd", "osd", "profile rbd pool=rbd", "mgr", "profile rbd pool=rbd"];
     let new = node.lab.ceph(&[&["auth", "get-or-create", "client.pve-shop"][..], &caps].concat());
     let keyring = read("/etc/pve/priv/ceph/shop.keyring") + &new;

@@ -1,5 +1,5 @@
-//! The README's table of faults shows what the tool is worth, and must begin with the output of
-//! `tests/scripts/worth`. The rows about QEMU that follow are measured by `tests/scripts/bench`.
+//! The README's table of faults shows what the tool is worth, and must be the output of
+//! `tests/scripts/worth`.
 
 use std::process::Command;
 
@@ -16,7 +16,6 @@ fn the_table_of_faults_is_what_comes_out() {
     let heading = table.lines().next().unwrap();
     let begin = readme.find(heading).unwrap_or_else(|| panic!("README has no table `{heading}`"));
     let shown = readme[begin..].split_inclusive("\n\n").next().unwrap().trim_end();
-    let shown = shown.split("\n| QEMU ").next().unwrap();
     if std::env::var_os("RBD_PREFLIGHT_WRITE_DOCS").is_some() {
         std::fs::write(&file, readme.replacen(shown, table.trim_end(), 1)).unwrap();
     } else {

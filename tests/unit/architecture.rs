@@ -385,6 +385,16 @@ fn a_tool_that_needs_another_says_so() {
     }
 }
 
+/// The files that decide that a client is dead or that a guest may go on, and others that no search
+/// finds.
+const ALSO_TO_AUDIT: [&str; 18] = [
+    "journal::permit", "facts::lock_owner", "facts::previous_boot_clients", "read::owner_search",
+    "read::unwatched_since", "read::client_evidence", "diagnose::watchers", "diagnose::watch_of_failed_start",
+    "diagnose::lock", "plan::locks_left_to_start", "plan::earlier_reasons", "plan::last_read", JUDGE,
+    "commands::hook::ending", "change::image_meta_writer", "diagnose::write_caches", "tools::rescue::plan",
+    "tools::rescue::plan::librbd",
+];
+
 /// SECURITY.md lists every file that decides on or makes a change to a disk, and both README.md and
 /// SECURITY.md state how many lines of code these files have.
 #[test]
@@ -394,7 +404,7 @@ fn the_part_to_audit_is_complete() {
     let named: BTreeSet<&str> = security
         .lines()
         .filter_map(|line| line.strip_prefix("| `src/")?.split_once(".rs` |"))
-        .map(|(file, _)| file.trim_start_matches("core/"))
+        .map(|(file, _)| file.trim_start_matches("core/").trim_end_matches("/mod"))
         .collect();
     let decides_or_changes = Regex::new(
         r"Permit<Action>|\brun_rbd\(|\bpub fn (allow_image|allow_now|allow_unmap)\(|\bplan\(findings: |\benum Change\b",
@@ -404,8 +414,7 @@ fn the_part_to_audit_is_complete() {
     let found: BTreeMap<String, usize> = house
         .iter()
         .filter(|(module, text)| {
-            let is_named = ["journal::permit", "facts::lock_owner", "facts::previous_boot_clients"]
-                .contains(&module.as_str());
+            let is_named = ALSO_TO_AUDIT.contains(&module.as_str());
             // The binding to Ceph's libraries decides nothing.
             let is_binding = module.as_str() == "read::ceph::ffi";
             is_named || decides_or_changes.is_match(text) && !is_binding

@@ -5,7 +5,7 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use rbd_preflight::commands::cli::Cli;
 use rbd_preflight::facts::krbd::messages;
-use rbd_preflight::rbd::findings::{Code, Severity, Variant};
+use rbd_preflight::rbd::findings::{SafeWhen, Code, Severity, Variant};
 use rbd_preflight::settings::{self, Settings};
 use regex::Regex;
 use std::collections::BTreeSet;
@@ -70,7 +70,7 @@ fn the_findings_are_the_codes() {
          safe; the rest is up to you,\n\
          and `check` says why. The column \"safe\" says when you can follow the advice without \
          losing data or stopping a\n\
-         healthy guest. If a condition is not met yet, `check` puts it first and leaves out the \
+         healthy guest; empty means at any time. If a condition is not met yet, `check` puts it first and leaves out the \
          commands.\n\n\
          A printed command that could do harm later checks its own condition first. It begins with \
          `if`, or with a test\n\
@@ -99,7 +99,7 @@ fn the_findings_are_the_codes() {
                 |\n|---|---|---|---|\n"
         );
         for code in Code::all().filter(|code| code.severity() == severity) {
-            let safe = code.safe_when().meaning();
+            let safe = safe_cell(code.safe_when());
             let others: Vec<String> =
                 code.other_severities().iter().map(Severity::to_string).collect();
             let others = match others.as_slice() {
@@ -124,14 +124,14 @@ fn the_findings_are_the_codes() {
     text.push_str(
         "\n## Particular cases\n\n`check` is more specific where it can be. These are some of its \
             texts; words in capitals\n\
-         stand for a name or a number.\n\n| code | meaning | what fixes it | safe \
+         stand for a name or a number. An empty cell has the code's usual text.\n\n| code | meaning | what fixes it | safe \
             |\n|---|---|---|---|\n",
     );
     for row in Variant::ROWS {
-        let summary = with_places_in_capitals(row.summary.unwrap_or(row.code.summary()));
-        let remedy = with_places_in_capitals(row.remedy.unwrap_or(row.code.remedy()));
+        let summary = with_places_in_capitals(row.summary.unwrap_or_default());
+        let remedy = with_places_in_capitals(row.remedy.unwrap_or_default());
         if let (Some(summary), Some(remedy)) = (summary, remedy) {
-            let safe = row.safe.meaning();
+            let safe = safe_cell(row.safe);
             let _ = writeln!(
                 text,
                 "| `{}` | {} | {} | {safe} |",
@@ -158,6 +158,11 @@ fn with_places_in_capitals(text: &str) -> Option<String> {
     is_plain.then(|| text.replace("{{", "{").replace("}}", "}"))
 }
 
+/// Most advice is safe at any time, so the tables only show the exceptions.
+fn safe_cell(when: SafeWhen) -> &'static str {
+    if when == SafeWhen::Anytime { "" } else { when.meaning() }
+}
+
 /// Escapes text for a Markdown table cell.
 fn cell(text: &str) -> String {
     text.replace('|', "\\|")
@@ -168,12 +173,13 @@ fn the_settings_are_those_that_are_shipped() {
     let mut text = format!("{HEAD}# Settings\n\n");
     text.push_str(
         "The settings of a node are in `/etc/rbd-preflight/config.yaml`, which does not have to \
-            exist. `rbd-preflight doctor`\n\
-         reports lines that it cannot understand. The values below are the built-in ones.\n",
+            exist.\n\
+         The values below are the built-in ones.\n",
     );
     let mut paragraphs = CONFIG.split("\n\n");
-    let _ =
-        writeln!(text, "\n{}", prose(paragraphs.next().unwrap().split("\n#\n").nth(1).unwrap()));
+    let head: Vec<&str> = paragraphs.next().unwrap().split("\n#\n").collect();
+    let [_, files, mistakes] = head[..] else { panic!("{head:?}") };
+    let _ = writeln!(text, "\n{}", prose(files));
     let mut keys = BTreeSet::new();
     for paragraph in paragraphs {
         let value = paragraph.lines().filter(|line| !is_prose(line)).map(|line| &line[1..]);
@@ -192,6 +198,7 @@ fn the_settings_are_those_that_are_shipped() {
         settings::keys().map(|(key, _)| key.to_owned()).collect(),
         "packaging/config.yaml does not describe every key, or one that there is not"
     );
+    let _ = write!(text, "\n## Mistakes\n\n{}\n", prose(mistakes));
     assert_generated("docs/settings.md", &text);
 }
 

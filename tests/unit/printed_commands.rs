@@ -225,7 +225,7 @@ fn a_guard_that_fails_stops_all_steps() {
 /// Here the guard is the real program.
 #[test]
 fn a_dry_run_does_nothing_once_it_is_no_longer_advised() {
-    // As the release fefb229d printed it.
+    // As an earlier release prints it.
     const SAVED: &str = "rbd-preflight detach 100 --dry-run --still-advised 66281241 &&\n\
         qm set 100 --delete hookscript\n";
     let node = Node::new();

@@ -7,7 +7,7 @@
 //! | the hook's own work | no reason to refuse | a reason to refuse |
 //! |---|---|---|
 //! | finishes | exit 0 | exit 3 or 4 |
-//! | fails or panics | exit 0; with `on_error: block`, 1 | exit 3 or 4 |
+//! | fails, panics or hangs in librbd | exit 0; with `on_error: block`, 1 | exit 3 or 4 |
 //! | is stuck at the deadline | exit 0; with `on_error: block`, 124 | exit 3 or 4 |
 //! | gets SIGTERM, SIGINT or SIGHUP | dies of the signal | dies of the signal |
 //!
@@ -22,10 +22,11 @@
 //! - **A crash or SIGKILL:** the next run on the node cleans up. The snippet lets the start go on,
 //!   unless the hook had already refused it, or `on_error` is `block` ([`VerdictFd`]).
 //!
-//! A call that hangs in librbd is not "stuck". It runs on a thread that is abandoned after
-//! `connect_timeout`, and counts as a cluster that does not answer: the hook checks again until its
-//! deadline, and then finishes. A person's start is refused with exit 3, and any other goes on. An
-//! earlier reason to refuse stands. The process exits without waiting for that thread.
+//! A call into librbd runs on a thread that is abandoned at its time limit, and the process exits
+//! without waiting for it. The hook takes that for a failed reading, like a panic within a reading,
+//! and tries again until its deadline. If its own probes show that the cluster does not answer,
+//! that is a reason to refuse a person's start. "Stuck" means that the main thread itself hangs,
+//! for example on a file system, and the watchdog ends the process 2 s after the deadline.
 //!
 //! A migration, a guest with `mode: report` and the other phases are never stopped, whatever
 //! `on_error` says ([`Fallback`]). `tests/ceph/ending.rs` has a test for each case.

@@ -91,7 +91,7 @@ fn program(title: &str) -> Option<Starter> {
     }
     let mut words = title.split(' ').map(|word| word.rsplit('/').next().unwrap_or(word));
     let has = |wanted: &str| title.split(' ').any(|word| word == wanted);
-    // The service from commit 5d89296 starts guests itself until an upgrade restarts it.
+    // An earlier release's service starts guests itself until an upgrade restarts it.
     let is_cleanup = has("cleanup");
     let is_old_service = has("--at-boot");
     let is_program = words.any(|word| {

@@ -338,8 +338,8 @@ variants! {
             summary "the kernel could not map the image, because the kernel client for it is dead"
             remedy "{advice}";
         MessagesUnsigned Anytime
-            summary "the kernel could not map the image, because the cluster does not sign its \
-                messages"
+            summary "the kernel could not map the image, because a message of the cluster had \
+                no valid signature"
             remedy "Look for `cephx_sign_messages = false` in the cluster's configuration. Remove \
                 it and restart the daemons, or add `nocephx_sign_messages` to \
                 `rbd_default_map_options`";

@@ -1,7 +1,7 @@
 //! Plans `undo`: reverts a run's feature changes in reverse order, unless the image has been
 //! changed since. No I/O.
 //!
-//! Journals of release 0.1.0 (d63060a) name an image without its id. Such an image is the one that
+//! Journals of release 0.1.0 name an image without its id. Such an image is the one that
 //! the run changed if it has had its name since before the run.
 
 mod image_past;
