@@ -55,10 +55,6 @@ pub fn claim() {
     }
 }
 
-pub fn is_claimed() -> bool {
-    ENDED_BY.lock().unwrap_or_else(PoisonError::into_inner).is_some()
-}
-
 /// Registers `clean_up` to run before a signal terminates the process. Only the first call has an
 /// effect. If a chained hookscript is running, the signal is forwarded to it, and we exit with its
 /// status.

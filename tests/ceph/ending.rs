@@ -2,7 +2,7 @@
 //! `tests/kernel/no_start.rs` shows that the devices are unmapped, which needs a real kernel.
 
 use crate::ceph_facts::example;
-use crate::common::node::{DEFAULT, Node, new_vmid};
+use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
 use crate::common::{Writer, executable};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
@@ -50,12 +50,15 @@ impl Guest {
         command.args([&vmid.to_string(), phase]);
         command.envs(hook.get_envs().filter_map(|(name, value)| Some((name, value?))));
         command.env("LIBRARY", example("libfault_after_line.so")).env("RBD_PREFLIGHT_VERDICT", "3");
-        command.env("FAULT", fault).envs(after.map(|text| ("FAULT_AFTER", text))).stdin(Stdio::null());
+        command
+            .env("FAULT", fault)
+            .envs(after.map(|text| ("FAULT_AFTER", text)))
+            .stdin(Stdio::null());
         let output = command.output().unwrap();
         End {
             status: output.status,
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-            is_meant: !std::fs::read(node.path("/verdict")).unwrap().is_empty(),
+            is_meant: std::fs::read(node.path("/verdict")).unwrap().ends_with(b"meant\n"),
             has_run_chained: node.path("/chained").exists(),
         }
     }
@@ -108,6 +111,28 @@ fn a_signal_ends_the_hook_without_a_verdict() {
         assert_eq!(end.status.signal(), Some(libc::SIGTERM), "{end:#?}");
         assert!(!end.is_meant && !end.has_run_chained, "{end:#?}");
     }
+}
+
+#[test]
+fn a_crash_while_a_disk_in_mode_report_is_checked_blocks_no_start() {
+    let guest = Guest::new(false, "on_error: block\nstorages:\n  ceph-krbd:\n    mode: report\n");
+    let Guest { node, vmid, .. } = &guest;
+    let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+    node.append(&config, &format!("scsi1: ceph-krbd:vm-{vmid}-disk-1\n"));
+    let crash = |after: &str| {
+        let mut snippet = std::process::Command::new(crate::hook::SNIPPET);
+        let hook = node.command([]);
+        snippet.envs(hook.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        snippet.env("RBD_PREFLIGHT", hook.get_program()).env("RBD_PREFLIGHT_LOG", "debug");
+        snippet.env("LD_PRELOAD", example("libfault_after_line.so"));
+        snippet.env("FAULT", "sigterm").env("FAULT_AFTER", after);
+        snippet.args([&vmid.to_string(), "pre-start"]);
+        Ran::of(snippet)
+    };
+    let ran = crash(BEFORE_A_CHECK);
+    assert_ne!(ran.code, 0, "{ran:?}");
+    let ran = crash("checking the disks in");
+    assert!(ran.code == 0 && ran.stderr.contains("itself failed"), "{ran:?}");
 }
 
 #[test]

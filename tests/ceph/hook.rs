@@ -243,7 +243,7 @@ fn snippet(node: &Node, vmid: u32, tool: &str, limits: &str) -> Ran {
     called(node, SNIPPET, vmid, tool, limits)
 }
 
-const SNIPPET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/hooks/rbd-preflight");
+pub const SNIPPET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/hooks/rbd-preflight");
 
 /// Like `snippet`, but runs the snippet at the given path.
 fn called(node: &Node, snippet: &str, vmid: u32, tool: &str, limits: &str) -> Ran {

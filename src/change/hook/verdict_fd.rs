@@ -27,9 +27,18 @@ impl VerdictFd {
     /// Confirms that any exit status from now on is deliberate: a refusal, the chained hookscript's
     /// status, or any exit at all with `on_error: block`.
     pub fn confirm_exit_code(&self) {
+        self.send(b"meant\n");
+    }
+
+    /// Takes that back. The snippet goes by the last word.
+    pub fn withdraw(&self) {
+        self.send(b"withdrawn\n");
+    }
+
+    fn send(&self, word: &[u8]) {
         if let Some(mut pipe) = self.0.as_ref() {
             // Without a reader the guest starts, as it does if the hook ends without a verdict.
-            let _ = pipe.write_all(b"meant\n");
+            let _ = pipe.write_all(word);
         }
     }
 }

@@ -16,20 +16,26 @@
 //! - **Any other code:** changes that must not be interrupted get 8 s to finish, and the hook's own
 //!   devices are unmapped. The chained hookscript does not run, because Proxmox VE would not call
 //!   it for a later phase in which it could clean up.
-//! - **A signal:** the same changes are finished, and the same devices unmapped. Proxmox VE sends
-//!   it to the whole task, so no start follows. If only this process gets it, the snippet takes
-//!   that for a crash.
-//! - **A crash or SIGKILL:** the next run on the node cleans up. The snippet lets the start go on,
-//!   unless the hook had already refused it, or `on_error` is `block` ([`VerdictFd`]).
+//! - **A signal** kills the process at once if it has not begun a change. Otherwise changes get 2 s
+//!   to finish, the hook's own devices are unmapped, and the changes get more time
+//!   ([`own_maps::end`]). A running chained hookscript gets the signal instead, and its status
+//!   counts. Proxmox VE signals the whole task, so no start follows. If only this process gets the
+//!   signal, the snippet takes that for a crash.
+//! - **A crash or SIGKILL:** the next run on the node with `mode: repair` cleans up. The snippet
+//!   lets the start go on, unless the hook has already refused it or begun the chained hookscript,
+//!   or `on_error` is `block` ([`VerdictFd`]).
 //!
 //! A call into librbd runs on a thread that is abandoned at its time limit, and the process exits
 //! without waiting for it. The hook takes that for a failed reading, like a panic within a reading,
-//! and tries again until its deadline. If its own probes show that the cluster does not answer,
-//! that is a reason to refuse a person's start. "Stuck" means that the main thread itself hangs,
-//! for example on a file system, and the watchdog ends the process 2 s after the deadline.
+//! and checks up to three times. If its own probes show that the cluster does not answer, that is a
+//! reason to refuse a person's start.
 //!
-//! A migration, a guest with `mode: report` and the other phases are never stopped, whatever
-//! `on_error` says ([`Fallback`]). `tests/ceph/ending.rs` has a test for each case.
+//! "Stuck" means that the main thread itself hangs. A watchdog then ends the process, 2 s after the
+//! time to answer ([`crate::flow::deadlines`]). It needs /etc/pve to find the chained hookscript.
+//!
+//! `on_error` counts once the settings are read, and never for a migration, for disks with
+//! `mode: report`, or in the other phases ([`Fallback`]). `tests/ceph/ending.rs` tests the table,
+//! and `tests/kernel/no_start.rs` the unmapping.
 
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
@@ -134,9 +140,11 @@ impl Ending {
     }
 
     pub fn set_fallback(&self, fallback: Fallback) {
-        self.state().fallback = fallback;
+        let previous = std::mem::replace(&mut self.state().fallback, fallback);
         if fallback == Fallback::Start(OnError::Block) {
             self.verdict_fd.confirm_exit_code();
+        } else if previous == Fallback::Start(OnError::Block) {
+            self.verdict_fd.withdraw();
         }
     }
 
@@ -164,10 +172,7 @@ impl Ending {
             if latest > end && ending.unfinished.is_worth_waiting_for() {
                 std::thread::sleep(latest.saturating_sub(since_boot()));
             }
-            // The work may be finished, with the chained hookscript running now.
-            if !shutdown::is_claimed() {
-                ending.give_up()
-            }
+            ending.give_up()
         });
         if let Some(previous) = self.state().watchdog.replace(watchdog) {
             previous.call_off();
@@ -200,7 +205,6 @@ impl Ending {
 
     /// Runs the hook's own work, and turns an error or a panic into an exit code.
     fn supervise(&self, own_work: impl FnOnce() -> Result<Exit>) -> Exit {
-        shutdown::on_signal(own_maps::end);
         self.set_deadline(since_boot() + UNTIL_SETTINGS);
         let result = catch_unwind(AssertUnwindSafe(own_work)).unwrap_or_else(|_| {
             Err(anyhow!("rbd-preflight itself failed, see the lines above; please report them"))
@@ -210,6 +214,8 @@ impl Ending {
 
     /// Ends the process from the watchdog's thread, while the hook's own work is stuck.
     fn give_up(&self) -> ! {
+        // This never returns if the work has just finished, or the chained hookscript is running.
+        shutdown::claim();
         let fallback = self.state().fallback;
         match fallback {
             Fallback::NoStart => self.unfinished.tell(),

@@ -32,6 +32,7 @@ pub fn tell_forecast(mut session: GuestSession, begun: Duration, ending: &Ending
     // The other disks have let the start through, and nothing may refuse it from here on.
     ending.set_fallback(Fallback::Report);
     ending.set_deadline(begun + FORECAST);
+    log::debug!("guest {}: checking the disks in `mode: report`", session.guest.vmid);
     let left = (begun + FORECAST).saturating_sub(since_boot());
     let policy = session.policy.clone();
     let limit = left.saturating_sub(AFTER_FORECAST_SURVEY).min(policy.settings.connect_timeout);
