@@ -388,10 +388,23 @@ fn a_tool_that_needs_another_says_so() {
 /// The files that decide that a client is dead or that a guest may go on, and others that no search
 /// finds.
 const ALSO_TO_AUDIT: [&str; 18] = [
-    "journal::permit", "facts::lock_owner", "facts::previous_boot_clients", "read::owner_search",
-    "read::unwatched_since", "read::client_evidence", "diagnose::watchers", "diagnose::watch_of_failed_start",
-    "diagnose::lock", "plan::locks_left_to_start", "plan::earlier_reasons", "plan::last_read", JUDGE,
-    "commands::hook::ending", "change::image_meta_writer", "diagnose::write_caches", "tools::rescue::plan",
+    "journal::permit",
+    "facts::lock_owner",
+    "facts::previous_boot_clients",
+    "read::owner_search",
+    "read::unwatched_since",
+    "read::client_evidence",
+    "diagnose::watchers",
+    "diagnose::watch_of_failed_start",
+    "diagnose::lock",
+    "plan::locks_left_to_start",
+    "plan::earlier_reasons",
+    "plan::last_read",
+    JUDGE,
+    "commands::hook::ending",
+    "change::image_meta_writer",
+    "diagnose::write_caches",
+    "tools::rescue::plan",
     "tools::rescue::plan::librbd",
 ];
 

@@ -5,7 +5,7 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use rbd_preflight::commands::cli::Cli;
 use rbd_preflight::facts::krbd::messages;
-use rbd_preflight::rbd::findings::{SafeWhen, Code, Severity, Variant};
+use rbd_preflight::rbd::findings::{Code, SafeWhen, Severity, Variant};
 use rbd_preflight::settings::{self, Settings};
 use regex::Regex;
 use std::collections::BTreeSet;
