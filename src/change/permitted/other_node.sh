@@ -1,11 +1,12 @@
 #!/bin/bash
-# Says of a node of the cluster whether it has the program and the snippet's files, and puts these there. `attach` and `doctor`
-# run it over ssh, on bash's stdin: before it the functions `snippet` and `released`, which print the snippet and the
-# checksums of all released ones, and after it the calls.
+# Reports whether a cluster node has the program and the copies of the snippet, and writes missing
+# copies on request. `attach` and `doctor` pipe this script to bash over ssh. They prepend the
+# functions `snippet` (prints the snippet) and `released` (prints the checksums of all released
+# snippets), and append the calls.
 root=${RBD_PREFLIGHT_ROOT-}
 tool=
 
-# program FOLDER...: prints where the program is, if it is there, and what it says of its release.
+# program FOLDER...: prints the program's path and version, if it is in one of the folders.
 program() {
     local folder
     for folder; do
@@ -18,7 +19,8 @@ program() {
     echo program
 }
 
-# is_ours PATH: it is a released snippet, or a link to the program. The node's own package may know later releases.
+# is_ours PATH: whether the file is a released snippet or a link to the program. Also checks the
+# list in the node's own package, which may include later releases.
 is_ours() {
     local sum
     [ -f "$1" ] && sum=$(sha256sum <"$1") || return
@@ -26,7 +28,8 @@ is_ours() {
         [ "$1" -ef "$tool" ]
 }
 
-# file ask|write PATH: prints the state of the snippet's file. One that another release has written stays as it is.
+# file ask|write PATH: prints the state of this copy of the snippet. With `write`, it creates the
+# copy if it is missing. An executable copy from another release is left alone.
 file() {
     local path=$root$2 why
     if [ -e "$path" ] && ! is_ours "$path"; then
@@ -42,7 +45,7 @@ file() {
     fi
 }
 
-# The storage itself has to be there.
+# The storage's own directory must already exist.
 write() {
     local folder=${1%/*} new
     [ -d "$folder" ] || mkdir -m 755 "$folder" || return
