@@ -1,7 +1,8 @@
-"""A container's first process: adds numbered records to a file on its volume, ten a second, each with a flush.
+"""A container's init process. Writes and flushes ten numbered records a second on its volume.
 
 Usage: container.py VMID STATE
-STATE has the number of records that it found, the number that is flushed now, and what failed. See `container`.
+The file STATE contains the number of records found at startup, the number flushed so far, and any
+error. See `container`.
 """
 
 import os
@@ -10,7 +11,7 @@ import sys
 import time
 
 vmid, state = sys.argv[1:]
-# By this socket Proxmox VE knows that a container runs.
+# Proxmox VE uses this socket to detect that a container is running.
 command = socket.socket(socket.AF_UNIX)
 command.bind(f"\0/var/lib/lxc/{vmid}/command")
 command.listen()

@@ -1,8 +1,9 @@
-"""Holds images open as running guests do, and says which guests freeze.
+"""Holds images open as running guests do, and reports which of them are frozen.
 
 Usage: guests.py CEPH_CONF IMAGE-SPEC...     (POOL/IMAGE)
-Prints a line when all are open, and for each line of stdin another one: `write` writes into every object of each image and
-waits for none; whatever is read, the answer is the images for which not every write is done, with blanks between them.
+Prints an empty line once all images are open. It answers each line on stdin with the images that
+have unfinished writes, separated by spaces. The line `write` also starts a write to every object of
+each image, without waiting for any of them.
 """
 
 import os
@@ -39,9 +40,9 @@ print(flush=True)
 for line in sys.stdin:
     if line.strip() == "write":
         for spec in specs:
-            # A call may wait too, where the lock or the object map does.
+            # Even an asynchronous call can block, on the lock or on the object map.
             threading.Thread(target=write, args=[spec], daemon=True).start()
     with lock:
         print(*[spec for spec in specs if pending[spec]], flush=True)
-# Closing an image whose cluster is away takes for ever.
+# Skip the cleanup, because closing an image hangs if its cluster is unreachable.
 os._exit(0)

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# What every command of the lab shares: saying what is wrong, pid files, taking a lab apart.
-# A lab is one directory. Everything the lab makes lives in it and goes when the lab is stopped.
+# Helpers shared by the lab's commands: error messages, pid files, and stopping processes.
+# A lab is a single directory. Everything the lab creates is in it, and is removed when it stops.
 
 me=${0##*/}
 here=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")" && pwd)
@@ -20,7 +20,7 @@ usage() {
     exit 2
 }
 
-# need PROGRAM... : a missing program is answered with the command that installs it.
+# need PROGRAM...: fails if a program is missing, and prints the command that installs it.
 need() {
     local program
     for program; do
@@ -29,9 +29,9 @@ need() {
     done
 }
 
-# pid_of FILE NEEDLE: prints the process id in FILE, if that process lives and is ours.
-# A pid file can outlive its process, and the number can be given to a stranger;
-# so the command line must contain NEEDLE before anything is sent to it.
+# pid_of FILE NEEDLE: prints the process ID in FILE, if that process is alive and is ours. A pid
+# file can outlive its process and the ID can be reused, so the command line must contain NEEDLE
+# before the process is sent any signal.
 pid_of() {
     local pid
     [ -s "$1" ] || return 1
@@ -41,11 +41,11 @@ pid_of() {
     printf '%s\n' "$pid"
 }
 
-# state_of FILE NEEDLE: running, paused or dead.
+# state_of FILE NEEDLE: prints running, paused or dead.
 state_of() {
     local pid
     pid=$(pid_of "$1" "$2") || { echo dead; return; }
-    # The state stands behind the command name, which may itself hold blanks and brackets.
+    # The state follows the command name, which may itself contain spaces and parentheses.
     case $(sed 's/.*) //' "/proc/$pid/stat" 2>/dev/null) in
         T*) echo paused ;;
         Z* | '') echo dead ;;
@@ -53,7 +53,7 @@ state_of() {
     esac
 }
 
-# end_process FILE NEEDLE: SIGKILL, and wait until it is really gone.
+# end_process FILE NEEDLE: sends SIGKILL, and waits until the process is gone.
 end_process() {
     local pid tries=0
     if pid=$(pid_of "$1" "$2"); then
@@ -67,15 +67,15 @@ end_process() {
     rm -f -- "$1"
 }
 
-# open_lab DIR: the lab's own variables; refuses what is no lab.
-# Sets LAB, FSID, MON_HOST, MONHOST, NETNS, ADDRESS.
+# open_lab DIR: sets LAB, FSID, MON_HOST, MONHOST, NETNS and ADDRESS. Fails if DIR is not a lab.
 open_lab() {
     [ -f "$1/env" ] || die "$1 is no lab, or it was never started" "run: $here/ceph start $1"
     # shellcheck disable=SC1091
     . "$1/env"
 }
 
-# exec_in_net COMMAND... becomes the command, where the lab's Ceph can be reached; in_net only runs it.
+# exec_in_net COMMAND...: execs the command in the network of the lab's Ceph. in_net runs it there
+# in a subshell.
 exec_in_net() {
     if [ -n "${NETNS:-}" ]; then exec nsenter --net="/run/netns/$NETNS" -- "$@"; fi
     exec "$@"

@@ -1,8 +1,8 @@
-"""Writes to an image all the while, and says how long a write took at most.
+"""Writes to an image continuously, and reports how long the slowest write took.
 
 Usage: longest_write.py CEPH_CONF POOL/IMAGE
-Prints a line after the first write. For each line of stdin it prints the longest time of a write since the line before, in
-seconds; one that is still under way counts.
+Prints an empty line after the first write. It answers each line on stdin with the duration in
+seconds of the slowest write since the previous line, including a write still in progress.
 """
 
 import os
@@ -42,5 +42,5 @@ for _ in sys.stdin:
         now = time.monotonic()
         print(f'{max(state["longest"], now - state["begun"]):.3f}', flush=True)
         state["longest"] = 0.0
-# Closing an image whose cluster is away takes for ever.
+# Skip the cleanup, because closing an image hangs if its cluster is unreachable.
 os._exit(0)

@@ -1,6 +1,7 @@
-"""Makes many images in one process. Usage: many_images.py CEPH_CONF POOL FIRST-VMID GUESTS DISKS-EACH
+"""Creates many images in one process.
 
-The images are vm-VMID-disk-N, of 8 MiB, with Ceph's default features.
+Usage: many_images.py CEPH_CONF POOL FIRST-VMID GUESTS DISKS-EACH
+The images are named vm-VMID-disk-N. Each is 8 MiB and has Ceph's default features.
 """
 
 import sys

@@ -1,7 +1,9 @@
-"""Reads commands for a monitor from stdin, a line of JSON each, and carries them out on one connection.
+"""Reads monitor commands from stdin, one JSON object per line, and runs them on one connection.
 
-`ceph COMMAND` takes half a second each time, most of it to start; a lab's start needs several.
-Usage: mon_commands.py SECONDS     (the longest wait for the monitor)
+Starting a lab takes several commands, and each `ceph COMMAND` would cost half a second, mostly in
+startup time.
+
+Usage: mon_commands.py SECONDS     (the timeout for the monitor)
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Writes to an image for ever, and counts its writes in a file. See `writer`.
+"""Writes to an image forever, and counts its writes in a file. See `writer`.
 
 Usage: writer.py CEPH_CONF USER IMAGE-SPEC COUNT-FILE
 """
@@ -33,12 +33,12 @@ with rados.Rados(conffile=conf, rados_id=user) as cluster, cluster.open_ioctx(po
         locks = image.features() & rbd.RBD_FEATURE_EXCLUSIVE_LOCK
         count = 0
         while not stopping:
-            # The first write takes the lock; a write after the lock was handed over takes it back.
+            # The first write takes the lock. After a handover, the next write takes it back.
             image.write(f"{count:<16}".encode() * 256, (count % blocks) * 4096)
             if count == 0 and locks and not image.is_exclusive_lock_owner():
                 continue
             count += 1
-            # Renamed into place: whoever reads it never sees half a number.
+            # Replace the file atomically, so that a reader never sees a partial number.
             with open(count_file + ".new", "w") as file:
                 file.write(str(count))
             os.rename(count_file + ".new", count_file)

@@ -1,14 +1,15 @@
 /* A guest without an operating system: writes numbered, checksummed records to each of its disks.
  *
- * It is the machine's firmware, so it runs within a tenth of a second, also in an emulator that is emulated. Its
- * disks are those that Proxmox VE gives a VM: virtio-scsi with one disk a controller, or virtio-blk. Record n is the
- * block n of 4 KiB, counted round the disk; `records.py` reads them. Four are on their way at a time, then the disk's
- * cache is flushed, and one of the records is read again.
+ * It runs as the machine's firmware, so it boots in a tenth of a second, even under nested
+ * emulation. It supports the disks that Proxmox VE gives a VM: virtio-scsi with one disk per
+ * controller, or virtio-blk. Record n goes to the nth 4 KiB block, wrapping around at the end of
+ * the disk; `records.py` verifies them. It writes four records at a time, then flushes the disk's
+ * cache, and reads one record back.
  *
- * Its log is the debug console (port 0xe9), a line each:
- *     boot NONCE          once a boot, with the number that this boot's records have
+ * It logs these lines to the debug console (port 0xe9):
+ *     boot NONCE          once per boot; every record of this boot contains NONCE
  *     disk D N            the records up to N are flushed on disk D
- *     error D WHAT STATUS a request failed, or a record is not as it was written
+ *     error D WHAT STATUS a request failed, or a record that was read back is wrong
  */
 typedef unsigned char u8;
 typedef unsigned short u16;
@@ -40,7 +41,7 @@ static void say_number(u32 number) {
     say(at);
 }
 
-/* ---- time: an interrupt a hundredth of a second, so that waiting costs no processor ---- */
+/* ---- time: a 100 Hz timer interrupt, so that waiting uses no CPU ---- */
 
 extern void on_tick(void);
 static struct { u16 low, selector, type, high; } __attribute__((packed)) interrupts[33];
@@ -53,7 +54,7 @@ static void begin_ticks(void) {
     interrupts[32].high = (u16)(handler >> 16);
     struct { u16 size; u32 at; } __attribute__((packed)) table = { sizeof interrupts - 1, (u32)interrupts };
     __asm__ volatile("lidt %0" ::"m"(table));
-    /* The processor's own interrupt controller lets the old one's through. */
+    /* Make the local APIC pass on interrupts from the legacy PIC. */
     *(volatile u32 *)0xfee000f0 = 0x1ff;
     *(volatile u32 *)0xfee00350 = 0x700;
     out8(0x20, 0x11); out8(0x21, 32); out8(0x21, 4); out8(0x21, 1); out8(0x21, 0xfe);
@@ -63,12 +64,12 @@ static void begin_ticks(void) {
 
 static void sleep(void) { __asm__ volatile("sti; hlt; cli" ::: "memory"); }
 
-/* ---- virtio, by its legacy registers ---- */
+/* ---- virtio, using the legacy interface ---- */
 
 struct descriptor { u64 at; u32 size; u16 flags, next; };
 enum { NEXT = 1, DEVICE_WRITES = 2 };
 
-/* A request and its place in memory; slot n has the descriptors 4n to 4n+3. */
+/* The buffers of one request. Slot n uses descriptors 4n to 4n+3. */
 struct slot {
     u8 header[64] __attribute__((aligned(64)));
     u8 answer[128];
@@ -106,7 +107,7 @@ static void find_disks(void) {
         disk->scsi = id == 0x10041af4;
         disk->port = (u16)(0xc000 + count * 0x100);
         set_pci(device, 0x10, disk->port);
-        set_pci(device, 4, 5); /* its ports, and its own way to memory */
+        set_pci(device, 4, 5); /* enable I/O ports and bus mastering */
         out8(disk->port + STATUS, 0);
         out8(disk->port + STATUS, 3);
         out32(disk->port + 4, 0);
@@ -120,7 +121,7 @@ static void find_disks(void) {
     }
 }
 
-/* Puts a request into the ring: SCSI's `command` at `sector`, or what virtio-blk has for it. */
+/* Queues a request: the SCSI `command` at `sector`, or its virtio-blk equivalent. */
 enum { READ = 0x28, WRITE = 0x2a, FLUSH = 0x35, CAPACITY = 0x25 };
 
 static void ask(struct disk *disk, u32 number, u8 command, u32 sector) {
@@ -145,7 +146,7 @@ static void ask(struct disk *disk, u32 number, u8 command, u32 sector) {
         slot->header[0] = command == WRITE ? 1 : command == FLUSH ? 4 : 0;
         *(u32 *)(slot->header + 8) = sector;
     }
-    /* What the device reads comes first, then what it writes. */
+    /* Device-readable buffers must come before device-writable ones. */
     u32 n = 0;
     chain[n++] = (struct descriptor){ (u32)slot->header, header, NEXT, 0 };
     if (data && command == WRITE) chain[n++] = (struct descriptor){ (u32)slot->data, data, NEXT, 0 };
@@ -173,7 +174,7 @@ static void await_all(void) {
     }
 }
 
-/* 0 if the request in this slot succeeded. */
+/* Returns 0 if the request in this slot succeeded. */
 static u32 failure(struct disk *disk, u32 number) {
     u8 *answer = disk->slots[number].answer;
     return disk->scsi ? (u32)answer[11] << 8 | answer[10] : answer[0];
@@ -196,7 +197,7 @@ static u32 sum(const u32 *words) {
     return sum;
 }
 
-/* Each sector: "rec\n", the boot, the record, the sector's number in it, a pattern, the sum of all that. */
+/* Each sector: "rec\n", the nonce, the record number, the sector index, a pattern, a checksum. */
 static void fill(u8 *data, u32 record) {
     for (u32 sector = 0; sector < SECTORS; sector++) {
         u32 *words = (u32 *)(data + sector * SECTOR);
@@ -225,7 +226,7 @@ static void read_size(u32 d) {
         disk->blocks = in32(disk->port + CONFIG) / SECTORS;
         return;
     }
-    /* The first answer of a SCSI disk is that it was switched on. */
+    /* Retry, because a SCSI disk answers its first command with a power-on unit attention. */
     for (int tries = 0; tries < 3; tries++) {
         ask(disk, 0, CAPACITY, 0);
         notify(disk);
@@ -261,7 +262,7 @@ void guest(void) {
             notify(&disks[d]);
         }
         await_all();
-        /* One that is not the newest, and another each time. */
+        /* Read back an older record, a different one each time. */
         u32 old = first > 64 ? first - first / AT_ONCE % 61 : first;
         for (u32 d = 0; d < count; d++) {
             if (failure(&disks[d], 0)) complain(d, "flush", failure(&disks[d], 0));

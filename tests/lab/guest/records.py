@@ -1,8 +1,9 @@
-"""Reads the records that the guest of this directory has written to a disk.
+"""Verifies the records that the guest in this directory wrote to a disk.
 
 Usage: records.py IMAGE NONCE FLUSHED
-IMAGE is the disk's content, NONCE the boot's number, FLUSHED the last record that the guest has seen flushed. Exit 1,
-and a line for each fault, if one is missing, torn, or not the one that must be there.
+IMAGE is a file with the disk's content, NONCE identifies the boot, and FLUSHED is the last record
+that the guest reported as flushed. If any record is missing, torn or wrong, prints a line for each
+of the first 20 and exits with 1.
 """
 
 import struct
@@ -12,7 +13,7 @@ BLOCK, SECTOR, AT_ONCE = 4096, 512, 4
 
 
 def record(block, nonce):
-    """The number of a whole record; None if it is torn or none."""
+    """Returns the record's number, or None if the block is torn or is not a record."""
     numbers = set()
     for sector in range(BLOCK // SECTOR):
         words = struct.unpack_from("<128I", block, sector * SECTOR)
@@ -30,7 +31,8 @@ def faults(file, nonce, flushed):
     for expected in range(max(1, flushed - blocks + 1), flushed + 1):
         file.seek(expected % blocks * BLOCK)
         found = record(file.read(BLOCK), nonce)
-        # Four are on their way, and may be there or not; the one below them is whole all the same.
+        # Up to four newer records were in flight. Each may have overwritten the older record in its
+        # block, fully or in part.
         newer = range(flushed + 1, flushed + AT_ONCE + 1)
         if found != expected and (expected + blocks not in newer or found not in (None, expected + blocks)):
             yield f"record {expected}: {'torn or missing' if found is None else f'found {found}'}"

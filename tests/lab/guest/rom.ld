@@ -1,4 +1,4 @@
-/* A ROM of 64 KiB that ends at 4 GiB, where an x86 begins; variables are in RAM. */
+/* A 64 KiB ROM that ends at 4 GiB, where the x86 reset vector is. Variables are in RAM. */
 ENTRY(start)
 SECTIONS
 {

@@ -1,4 +1,4 @@
-/* The first instructions of the machine: from its reset vector to 32 bits and `guest`. */
+/* The boot code: runs from the reset vector, switches to 32-bit mode, and calls `guest`. */
     .code16
     .section .start, "ax"
     .globl start
@@ -17,7 +17,7 @@ flat:
     movw %ax, %es
     movw %ax, %ss
     movl $0x80000, %esp
-    /* A reset leaves the memory as it was. */
+    /* Zero the variables, because a reset does not clear memory. */
     movl $ram, %edi
     movl $ram_end, %ecx
     subl %edi, %ecx
@@ -44,7 +44,7 @@ gdt_at:
     .long gdt
 
     .section .reset, "ax"
-    /* A near jump to the first byte of the ROM, in 16 bits. */
+    /* A 16-bit near jump to the first byte of the ROM. */
     .byte 0xe9
     .word 0x10000 - 0xfff3
     .section .note.GNU-stack, "", @progbits

@@ -1,9 +1,13 @@
-"""Runs commands in a node: one connection, one command. See `node run` and run.py, which talks to it.
+"""Runs commands in a node, one per connection. The client is run.py; see also `node run`.
 
-Both sides send frames: a letter, the length (4 bytes, big end first), the data.
-  r  the request, first of all: JSON {"argv": [...], "seconds": N, "stdin": bool}
-  i  input (length 0: its end)    o, e  output and error output    x  the exit status, in figures; the last
-The command gets a session of its own; all of it is killed when its time is up or nobody listens any more.
+Both sides send frames, which consist of a letter, the length (4 bytes, big-endian), and the data:
+  r     the request, always the first frame: JSON {"argv": [...], "seconds": N, "stdin": bool}
+  i     stdin; a length of 0 means EOF
+  o, e  stdout and stderr
+  x     the exit status in decimal, always the last frame
+
+The command runs in its own session. Its process group is killed if it times out or the client
+disconnects.
 """
 
 import json
@@ -49,7 +53,7 @@ def receive(connection):
 
 
 def run(connection):
-    # Who neither sends nor takes anything for so long is gone.
+    # A client that neither sends nor receives for this long is considered gone.
     connection.settimeout(30)
     request = json.loads(receive(connection)[1])
     deadline = time.monotonic() + request["seconds"]
@@ -75,16 +79,16 @@ def run(connection):
 
 
 def attend(connection, pid, deadline, stdin, stdout, stderr):
-    """Carries data both ways until the command ends; returns its exit status."""
+    """Forwards data in both directions until the command exits, and returns its exit status."""
     outputs = {stdout: b"o", stderr: b"e"}
     ended = os.pidfd_open(pid)
     caller = connection.fileno()
     poll = select.poll()
     for source in (caller, ended, stdout, stderr):
         poll.register(source, select.POLLIN)
-    pending = b""  # input that the command has not taken yet; meanwhile no more is asked for
-    waiting = False  # the poll includes the command's input
-    last = False  # the end of the input has been seen
+    pending = b""  # input that the command has yet to read; no more is received until it has
+    waiting = False  # whether the command's stdin is being polled
+    last = False  # whether the input has reached EOF
 
     def forward(source):
         data = os.read(source, 65536)
@@ -107,7 +111,7 @@ def attend(connection, pid, deadline, stdin, stdout, stderr):
             if stdin is not None:
                 pending, last = data, not data
         elif caller in ready:
-            raise ConnectionResetError  # only a hang-up is watched for now
+            raise ConnectionResetError  # with input pending, we only poll for a hang-up
         if stdin is not None and (pending or last):
             try:
                 pending = pending[os.write(stdin, pending) :] if pending else pending
@@ -130,7 +134,7 @@ def attend(connection, pid, deadline, stdin, stdout, stderr):
         if ended in ready:
             status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
             break
-    # What it wrote before its end; what it left running in the background is not waited for.
+    # Forward the remaining output, without waiting for processes left running in the background.
     while outputs and (ready := {source for source, _ in poll.poll(0)} & set(outputs)):
         for source in ready:
             forward(source)

@@ -1,7 +1,7 @@
-"""Runs a command in a node and is to its caller what the command would be. See agent.py.
+"""Runs a command in a node, and passes on its input, output and exit status. See agent.py.
 
-Usage: run.py NODE PID SECONDS stdin|- COMMAND...     (PID: the machine that the node is)
-Exit status: the command's; 124 when its time is up; 125 when the node is not there or went away.
+Usage: run.py NODE PID SECONDS stdin|- COMMAND...     (PID is the node's QEMU process)
+Exits with 124 if the command times out, and with 125 if the node is unreachable or dies.
 """
 
 import json
@@ -38,7 +38,7 @@ def feed():
 
 
 def receive(length):
-    """A machine that is killed says no farewell on its connections, so both are watched."""
+    """Reads `length` bytes. Also watches QEMU, because a killed node leaves connections open."""
     data = b""
     while len(data) < length:
         ready = [source for source, _ in poll.poll(patience * 1000)]
@@ -63,7 +63,7 @@ except OSError as error:
     gone(f"does not answer: {error}")
 
 connection.settimeout(None)
-# The agent keeps the time; if it says nothing long after, the node is stuck.
+# The agent enforces the timeout. If it is still silent well after that, the node is stuck.
 patience = float(seconds) + 10
 poll = select.poll()
 poll.register(connection, select.POLLIN)
