@@ -1,4 +1,4 @@
-"""qm and pct: what they have in common, which is nearly all."""
+"""The code shared by the fake qm and pct, which are nearly identical."""
 
 import hashlib
 import os
@@ -21,7 +21,9 @@ class Tool:
         return f"/etc/pve/nodes/{pve.node()}/{self.directory}/{vmid}.conf"
 
     def load(self, vmid):
-        """The main section's description, settings and raw lines, and the text of the other sections."""
+        """Returns the main section's notes, settings and raw lines, and the other sections'
+        text.
+        """
         text = pve.read(self.file(vmid))
         if text is None:
             raise Died(f"Configuration file 'nodes/{pve.node()}/{self.directory}/{vmid}.conf' does not exist")
@@ -38,7 +40,7 @@ class Tool:
         return notes, conf, raw, header.lstrip("\n") + others
 
     def save(self, vmid, notes, conf, raw, others):
-        """As PVE writes a config: notes, then the settings in order of the alphabet, then the other sections."""
+        """Writes a config as Proxmox VE does: notes, sorted settings, then the other sections."""
         lines = notes + [f"{key}: {conf[key]}" for key in sorted(conf)] + raw
         main = "".join(line + "\n" for line in lines)
         pve.write(self.file(vmid), main + ("\n" + others if others else ""))
@@ -62,7 +64,7 @@ class Tool:
             self.check_lock(conf)
             for key, line in disks.items():
                 print(f"update VM {vmid}: -{key} {line}")
-                # What is pending for a disk stays so, with the new line.
+                # If the disk has a pending change, it stays pending and gets the new value.
                 if line in (conf.get(f"unused{number}") for number in range(256)):
                     conf = {name: value for name, value in conf.items() if value != line}
                 others, pending = re.subn(rf"(?m)(?<=^\[PENDING\]\n){key}: .*", f"{key}: {line}", others)
@@ -82,13 +84,13 @@ class Tool:
             raise Died(f"{'VM' if self.kind == 'qm' else 'CT'} is locked ({conf['lock']})")
 
     def unlock(self, vmid):
-        """Takes `lock:` out of the config, whatever it is, and nothing else."""
+        """Removes `lock:` from the config, whatever its value, and does nothing else."""
         notes, conf, raw, others = self.load(vmid)
         conf.pop("lock", None)
         self.save(vmid, notes, conf, raw, others)
 
     def unmount(self, vmid):
-        """Of `pct`: only a container that `pct mount` has mounted."""
+        """`pct unmount`, which only accepts a container mounted by `pct mount`."""
         notes, conf, raw, others = self.load(vmid)
         if self.kind != "pct" or conf.get("lock") != "mounted":
             raise Died("no lock found trying to remove 'mounted'  lock")
@@ -138,8 +140,11 @@ class Tool:
             pve.exec_hookscript(conf, vmid, "post-start")
 
     def activate(self, vmid):
-        """ROOT/fakes.fail/VMID is how often the activation of volumes fails, or what follows, and with which words; what stands before a
-        line `---` in it is printed before, as QEMU prints its own."""
+        """Simulates a failure to activate the volumes, or of a later step of the start.
+
+        The first line of ROOT/fakes.fail/VMID is the number of times to fail, and the rest is the
+        error message. Any text before a `---` line is printed first, like QEMU's own output.
+        """
         often, _, message = pve.read(f"/fakes.fail/{vmid}", "0").partition("\n")
         if int(often) > 0:
             pve.write(f"/fakes.fail/{vmid}", f"{int(often) - 1}\n{message}")
@@ -170,12 +175,12 @@ class Tool:
             pve.exec_hookscript(conf, vmid, "post-stop")
 
     def destroy(self, vmid):
-        """The config goes, and nothing besides that PVE does not know."""
+        """Deletes the config. Like Proxmox VE, it leaves files that it does not know about."""
         self.load(vmid)
         os.unlink(pve.at(self.file(vmid)))
 
     def clone(self, vmid, new):
-        """Everything is copied but snapshots and what belongs to them; a VM gets a uuid of its own, hookscript and all."""
+        """Copies the config with its hookscript, but without snapshots. A VM gets a new UUID."""
         notes, conf, raw, _ = self.load(vmid)
         conf = {key: value for key, value in conf.items() if key not in ("lock", "parent", "template")}
         if self.kind == "qm":
@@ -183,14 +188,14 @@ class Tool:
         self.save(new, notes, conf, raw, "")
 
     def snapshot(self, vmid, name):
-        """A section with all settings as they are, the hookscript too, and its time."""
+        """Adds a section with a timestamp and all current settings, including the hookscript."""
         notes, conf, raw, others = self.load(vmid)
         section = {key: conf[key] for key in conf if key != "lock"} | {"snaptime": int(time.time())}
         copied = "".join(f"{key}: {section[key]}\n" for key in sorted(section))
         self.save(vmid, notes, conf | {"parent": name}, raw, f"[{name}]\n{copied}" + ("\n" + others if others else ""))
 
     def rollback(self, vmid, name):
-        """The section's settings take the place of the guest's."""
+        """Replaces the guest's settings with the snapshot's."""
         notes, _, raw, others = self.load(vmid)
         section = others.split(f"[{name}]\n", 1)[1].split("\n[", 1)[0]
         lines = (line.partition(":") for line in section.splitlines())
@@ -198,7 +203,7 @@ class Tool:
         self.save(vmid, notes, conf | {"parent": name}, raw, others)
 
     def delsnapshot(self, vmid, name):
-        """Takes the section out, also one that was left half made or half deleted."""
+        """Removes the snapshot's section, even if it was left half created or half deleted."""
         notes, conf, raw, others = self.load(vmid)
         sections = re.split(r"(?m)^(?=\[)", others)
         self.save(vmid, notes, conf, raw, "".join(part for part in sections if not part.startswith(f"[{name}]")))

@@ -1,8 +1,11 @@
-"""What the stand-ins for qm, pct, pvesh and ha-manager share. They work on the tree RBD_PREFLIGHT_ROOT.
+"""The code shared by the fake qm, pct, pvesh and ha-manager.
 
-Written from facts about PVE 9 (what it prints, locks and exits with), not from its code; README.md says what was
-compared with the real thing. Each notes in ROOT/fakes.log what it was called with, and when a hookscript begins and
-ends: what stands between was called by the hookscript.
+The fakes work on the tree at RBD_PREFLIGHT_ROOT. They are based on the behaviour of Proxmox VE 9
+(its output, locks and exit codes), not on its code. README.md lists what was compared with the real
+programs.
+
+Each fake logs its arguments to ROOT/fakes.log, along with the start and end of every hookscript.
+Any call logged between those two lines was made by the hookscript.
 """
 
 import fcntl
@@ -19,7 +22,7 @@ if ROOT in ("", "/"):
 
 
 class Died(Exception):
-    """What Perl's die is: a message on stderr and a failure. The exit code is the errno that Perl has at hand, or 255."""
+    """Like Perl's die: prints a message to stderr, and exits with the current errno or 255."""
 
     def __init__(self, message, code=255):
         super().__init__(message)
@@ -39,7 +42,10 @@ def read(path, default=None):
 
 
 def write(path, text):
-    """As PVE::Tools::file_set_contents: a new file, renamed over the old one. Without quorum pmxcfs lets nobody write."""
+    """Writes a new file and renames it over the old one, like PVE::Tools::file_set_contents.
+
+    Without quorum, pmxcfs refuses all writes.
+    """
     if path.startswith("/etc/pve/") and not has_quorum():
         raise Died(f"unable to open file '{path}.tmp.{os.getpid()}' - Permission denied", code=2)
     os.makedirs(os.path.dirname(at(path)), exist_ok=True)
@@ -55,8 +61,11 @@ def log(line):
 
 
 def has_quorum():
-    """As PVE::Cluster::check_cfs_quorum: the owner's write bit of /etc/pve/local, which pmxcfs takes away. The bits of a test's link
-    cannot be changed: there `.members` says it."""
+    """Checks the owner's write bit on /etc/pve/local, like PVE::Cluster::check_cfs_quorum.
+
+    pmxcfs clears that bit when quorum is lost. In most tests the path is a symlink, whose mode
+    cannot be changed, so `.members` is checked too.
+    """
     members = json.loads(read("/etc/pve/.members", "{}"))
     by_members = members.get("cluster", {}).get("quorate", 1) == 1
     return by_members and bool(os.lstat(at("/etc/pve/local")).st_mode & 0o200)
@@ -68,13 +77,16 @@ def check_quorum():
 
 
 def node():
-    """By the link, or, where a test has made it a directory so that its mode can be changed, by the host's name."""
+    """Returns the node's name, from the symlink /etc/pve/local.
+
+    If a test has replaced the link with a directory to change its mode, returns the hostname.
+    """
     local = at("/etc/pve/local")
     return os.path.basename(os.readlink(local)) if os.path.islink(local) else os.uname().nodename.split(".")[0]
 
 
 def main(run):
-    """Runs a stand-in; a message of Died goes to stderr, and its code is the exit code."""
+    """Runs a fake. If it raises Died, prints the message to stderr and exits with its code."""
     name = os.path.basename(sys.argv[0])
     log(shlex.join([name] + sys.argv[1:]))
     try:
@@ -86,7 +98,7 @@ def main(run):
 
 
 def storages():
-    """storage.cfg: id -> its properties, `type` among them."""
+    """Parses storage.cfg into a map from storage ID to properties, including `type`."""
     found, section = {}, None
     for line in read("/etc/pve/storage.cfg", "").splitlines():
         words = line.split(None, 1)
@@ -125,7 +137,10 @@ def check_hookscript(volid):
 
 
 def check_cicustom(conf, vmid):
-    """PVE::QemuServer::Cloudinit reads the snippets of `cicustom` wherever there is a cloud-init image to be written."""
+    """Requires the `cicustom` snippets if the VM has a cloud-init image.
+
+    PVE::QemuServer::Cloudinit reads them when it writes the image.
+    """
     image = any(f"vm-{vmid}-cloudinit" in value for key, value in conf.items() if key != "cicustom")
     for part in filter(None, conf.get("cicustom", "").split(",") if image else []):
         volid = part.split("=", 1)[1]
@@ -135,7 +150,7 @@ def check_cicustom(conf, vmid):
 
 
 def activate_isos(conf):
-    """PVE::Storage::Plugin::activate_volume, for the volumes of a directory that a VM's drives hold."""
+    """Requires the VM's ISO images to exist, like PVE::Storage::Plugin::activate_volume."""
     for value in conf.values():
         volid = value.split(",")[0]
         storage, _, name = volid.partition(":iso/")
@@ -144,7 +159,10 @@ def activate_isos(conf):
 
 
 def exec_hookscript(conf, vmid, phase, stop_on_error=False):
-    """stdin is at its end at once; stdout and stderr are read until both are closed, by whoever holds them."""
+    """Runs the hookscript with an empty stdin.
+
+    Reads stdout and stderr until every process that inherited them has closed them.
+    """
     if "hookscript" not in conf:
         return
     log(f"hook {vmid} {phase} begins")
@@ -176,7 +194,7 @@ def emit(output, stream):
 
 
 class Lock:
-    """The config's lock: an exclusive flock, waited for 10 s."""
+    """The config lock: an exclusive flock with a timeout of 10 s."""
 
     def __init__(self, path, patience=10):
         self.path, self.patience = path, patience
@@ -205,10 +223,13 @@ class Lock:
 
 
 class Task:
-    """A worker's log: /var/log/pve/tasks/<last digit of the start>/UPID…, ended by TASK OK or TASK ERROR.
+    """A worker's task log, which ends with TASK OK or TASK ERROR.
 
-    Both streams of a worker are one (fork_worker): what it, its hookscript and QEMU print comes on the stdout of whoever
-    follows the task, and into the log. The error that it dies of is not among it: the program itself prints that on stderr.
+    Its path is /var/log/pve/tasks/<last digit of the start time>/UPID…
+
+    A worker's stdout and stderr are merged (fork_worker). Everything that the worker, its
+    hookscript and QEMU print goes to the log, and to the stdout of the program that follows the
+    task. A fatal error is the exception: the program itself prints it to stderr.
     """
 
     def __init__(self, kind, vmid, unit=None, logs_end=True):
@@ -244,8 +265,11 @@ class Task:
 
 
 def link_process(pid, title=None, unit=None):
-    """In a test's tree /proc is the tree's own; in a whole system the process is there already. A task's worker has its
-    UPID as its title, which the hook looks for above itself, and is in the cgroup of a unit."""
+    """Makes a process visible in the test tree's /proc. With a real /proc, it does nothing.
+
+    A task's worker has its UPID as its title, which the hook looks for among its ancestors. It also
+    belongs to a unit's cgroup.
+    """
     os.makedirs(at("/proc"), exist_ok=True)
     if os.path.lexists(at(f"/proc/{pid}")):
         return
@@ -258,7 +282,10 @@ def link_process(pid, title=None, unit=None):
 
 
 def ha_state(sid):
-    """The state that HA is asked for; None if it does not manage the guest, or was disarmed so that it ignores it."""
+    """Returns the requested HA state.
+
+    Returns None if HA does not manage the guest, or is disarmed in `ignore` mode.
+    """
     if manager_status().get("disarm", {}).get("mode") == "ignore":
         return None
     section = state = None
@@ -273,7 +300,7 @@ def ha_state(sid):
 
 
 def alive(pid):
-    """A process that has a command line: none, or a zombie, has not."""
+    """Whether the process exists and is not a zombie, which has an empty command line."""
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
             return bool(file.read())

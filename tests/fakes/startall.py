@@ -1,4 +1,4 @@
-"""Proxmox VE's bulk start of some guests of this node, as far as tests need it."""
+"""Simulates Proxmox VE's bulk start of guests on this node, as far as the tests need it."""
 
 import glob
 import os
@@ -15,14 +15,14 @@ LAST = 1 << 32
 
 
 def settings(directory, vmid):
-    """The main section of a guest's config; None if it is not on this node."""
+    """Returns the main section of a guest's config, or None if the guest is not on this node."""
     text = pve.read(f"/etc/pve/nodes/{pve.node()}/{directory}/{vmid}.conf")
     lines = [] if text is None else text.split("\n[")[0].splitlines()
     return None if text is None else {key: value.strip() for key, _, value in (line.partition(":") for line in lines)}
 
 
 def without_ha():
-    """The guests of this node that HA does not manage."""
+    """Returns the guests on this node that HA does not manage."""
     vmids = []
     for directory, kind in (("qemu-server", "vm"), ("lxc", "ct")):
         place = pve.at(f"/etc/pve/nodes/{pve.node()}/{directory}")
@@ -37,7 +37,7 @@ def running(directory, vmid):
 
 
 def wanted(vmids):
-    """By order: the tool, the number and the delay of each guest that starts at boot right now."""
+    """Returns (directory, tool, VMID, delay) for each `onboot` guest, grouped by start order."""
     orders = {}
     for vmid in sorted(vmids):
         for directory, tool in KINDS.items():
@@ -51,7 +51,7 @@ def wanted(vmids):
 
 
 def remove_backup_locks():
-    """What an interrupted backup has left, of all guests of the node."""
+    """Removes the locks left by interrupted backups from all guests on the node."""
     for directory in KINDS:
         place = pve.at(f"/etc/pve/nodes/{pve.node()}/{directory}")
         for name in os.listdir(place) if os.path.isdir(place) else []:
@@ -78,7 +78,7 @@ def start(orders):
         children = []
         for guest in guests:
             pve.check_quorum()
-            # A failed start is a line in the log, and no reason to stop. Neither is SIGTERM.
+            # Neither a failed start nor SIGTERM stops the bulk start.
             try:
                 start_guest(*guest, children)
             except Died as died:
@@ -88,7 +88,7 @@ def start(orders):
 
 
 def is_late(unit):
-    """While ROOT/late-last-line exists, the boot's pvesh does not get round to the last line of its task's log."""
+    """Whether the boot's pvesh holds back its last log line, as ROOT/late-last-line requests."""
     return unit == "pve-guests.service" and pve.read("/late-last-line") is not None
 
 
@@ -99,7 +99,7 @@ def log_end(worker, line):
 
 
 def work(vmids, unit):
-    """The task's worker."""
+    """Runs the task's worker process."""
     def interrupt(*_):
         raise Died("received interrupt")
 
@@ -111,8 +111,11 @@ def work(vmids, unit):
 
 
 def run(vmids, unit):
-    """pvesh, in this systemd unit. A worker that is killed stays a zombie, and its log has no last line, for as long as
-    guests run: they have inherited the pipe that pvesh reads."""
+    """Acts as pvesh running in the given systemd unit.
+
+    If the worker is killed, it stays a zombie and its log gets no last line while any of the guests
+    is running, because the guests have inherited the pipe that pvesh reads.
+    """
     worker = os.fork()
     if worker == 0:
         try:
@@ -132,7 +135,7 @@ def run(vmids, unit):
 
 
 def stop(upid):
-    """The button Stop in the web interface: SIGTERM, and SIGKILL five seconds later."""
+    """Acts like the web interface's Stop button: SIGTERM, then SIGKILL after five seconds."""
     worker = int(upid.split(":")[2], 16)
     os.kill(worker, signal.SIGTERM)
     until = time.monotonic() + 5

@@ -1,7 +1,8 @@
 """ask.py URL [--picture FILE]
 
-Asks the Prometheus at URL every question of the dashboard and of the alert rules, and compares the metrics that it has
-with docs/monitoring.md. Exits with 1 where a question has no answer. --picture draws the dashboard from the answers.
+Runs every query in the dashboard and the alert rules against the Prometheus at URL, and compares
+the scraped metrics with docs/monitoring.md. Exits with 1 if a query returns nothing. --picture
+draws the dashboard from the results.
 """
 
 import argparse
@@ -15,9 +16,10 @@ import urllib.parse
 import urllib.request
 
 DASHBOARD = "packaging/grafana/rbd-preflight.json"
-# Anything may take this long, on a machine that is slow and busy.
+# The timeout for each wait, in seconds. It allows for a slow, busy machine.
 PATIENCE = 180
-# What the node of tests/scripts/metrics/run makes fire at once, or be pending for as long as the rule waits.
+# The alerts that the node in tests/scripts/metrics/run triggers. Some fire at once, and the others
+# stay pending for as long as their rule waits.
 FIRING = {"RbdRunningGuestDiskDead", "RbdNodeClientDead"}
 PENDING = {"RbdGuestCannotStart", "RbdGuestsUnread"}
 
@@ -28,7 +30,7 @@ def get(path, **query):
 
 
 def wait(what, until):
-    """Waits until it gives something."""
+    """Polls `until` and returns its first truthy result. Exits after PATIENCE seconds."""
     end = time.monotonic() + PATIENCE
     while True:
         try:
@@ -42,7 +44,7 @@ def wait(what, until):
 
 
 def questions():
-    """Every panel, each with its questions, as Grafana would ask them with all nodes chosen."""
+    """Yields each panel with its queries, as Grafana would send them with all nodes selected."""
     with open(DASHBOARD) as file:
         dashboard = json.load(file)
     ids = [panel["id"] for panel in dashboard["panels"]]
@@ -52,7 +54,7 @@ def questions():
 
 
 def documented():
-    """The metrics of docs/monitoring.md, each with its labels."""
+    """Returns the metrics in docs/monitoring.md, each with its labels."""
     with open("docs/monitoring.md") as file:
         rows = re.findall(r"^\| `(rbd_preflight_\w+)` \| ([^|]*)\|", file.read(), re.MULTILINE)
     return {name: set(re.findall("`([a-z]+)`", labels)) for name, labels in rows}
@@ -67,7 +69,7 @@ def scraped():
 
 
 def compare(found, known):
-    """Prometheus leaves out a label that is empty."""
+    """Lists the differences from the documented metrics. Prometheus drops empty labels."""
     wrong = [f"{name} is not documented" for name in found.keys() - known.keys()]
     wrong += [f"{name} is documented, and was not scraped" for name in known.keys() - found.keys()]
     wrong += [f"{name} has the labels {sorted(found[name])}, documented are {sorted(known[name])}"
@@ -88,7 +90,7 @@ def alerts():
     return rules if there else None
 
 
-# ---- the picture --------------------------------------------------------------------------------------------------
+# ---- the picture ----
 
 CELL, ROW, GAP = 46, 26, 8
 COLOURS = {"refused": "#c4162a", "blocked": "#e02f44", "unknown": "#ff9830", "repairable": "#5794f2", "ready": "#56a64b"}
@@ -150,7 +152,7 @@ def of_bars(_, x, y, w, h, answers):
 
 
 def of_lines(panel, x, y, w, h, answers):
-    """A moment has no course, so each series is drawn as the height that it has: stacked, as the panel stacks them."""
+    """Draws each series as a stacked band of constant height, as there is only one sample."""
     series = []
     for target, samples in zip(panel["targets"], answers):
         for sample in samples:
@@ -204,7 +206,7 @@ URL = options.url
 known = documented()
 assert len(known) > 10
 wait("every metric that is documented", lambda: known.keys() <= scraped().keys())
-# The samples of one look come together, but a look may come between two questions.
+# The watcher writes each round's samples together, but it may write between two of our queries.
 wait("the dead client's disk", lambda: get("query", query='rbd_preflight_watch_trouble{code="io-errors"} == 1')["result"])
 if wrong := compare(scraped(), known):
     sys.exit("\n".join(wrong))
@@ -216,7 +218,7 @@ for panel, asked in questions():
         if not answer:
             empty.append(f"{panel['title']}: no answer to {question}")
         answers.append(answer)
-        # What a panel with a course asks for.
+        # A time series panel sends a range query.
         if panel["type"] == "timeseries":
             now = time.time()
             if not get("query_range", query=question, start=now - 60, end=now, step=5)["result"]:
@@ -228,5 +230,5 @@ rules = wait(f"the alerts {sorted(FIRING)}, and {sorted(PENDING)} to come", aler
 print(f"   {sum(len(asked) for _, asked in questions())} questions of {len(answered)} panels, {len(rules)} rules, {len(known)} metrics")
 if options.picture:
     with open(options.picture, "w") as file:
-        # The pool of the test's node has a number.
+        # Hide the process ID in the name of the test's pool.
         file.write(re.sub(r"\bmetrics\d+/", "rbd/", picture(answered)))
