@@ -1,6 +1,6 @@
 //! Preloaded into a program, it causes the fault in `FAULT` once the program has written the text
-//! in `FAULT_AFTER` to stderr (`tests/ceph/ending.rs`). Without that variable, the fault begins after
-//! the program's first message to Ceph.
+//! in `FAULT_AFTER` to stderr (`tests/ceph/ending.rs`). Without that variable, the fault begins
+//! after the program's first message to Ceph.
 //!
 //! - `sigterm`: the process gets that signal, and its main thread does nothing more.
 //! - `panic`: the main thread's next `SystemTime::now()` fails.

@@ -1,8 +1,8 @@
 //! Tracks since when this node has seen a client without any watch. Runs share these records for a
 //! while, so after a crash only the first guest to start has to wait for the second check.
 //!
-//! Any sign of life resets the record: a watch seen by any run ([`UnwatchedRecords::forget`]), or a change
-//! in the client's locks, which shows that it was active in between.
+//! Any sign of life resets the record: a watch seen by any run ([`UnwatchedRecords::forget`]), or a
+//! change in the client's locks, which shows that it was active in between.
 
 use crate::rbd::address::bare_address;
 use crate::sys::private_dir::{PrivateDir, RUN, file_name};

@@ -70,7 +70,8 @@ fn the_findings_are_the_codes() {
          safe; the rest is up to you,\n\
          and `check` says why. The column \"safe\" says when you can follow the advice without \
          losing data or stopping a\n\
-         healthy guest; empty means at any time. If a condition is not met yet, `check` puts it first and leaves out the \
+         healthy guest; empty means at any time. \
+         If a condition is not met yet, `check` puts it first and leaves out the \
          commands.\n\n\
          A printed command that could do harm later checks its own condition first. It begins with \
          `if`, or with a test\n\
@@ -124,7 +125,8 @@ fn the_findings_are_the_codes() {
     text.push_str(
         "\n## Particular cases\n\n`check` is more specific where it can be. These are some of its \
             texts; words in capitals\n\
-         stand for a name or a number. An empty cell has the code's usual text.\n\n| code | meaning | what fixes it | safe \
+         stand for a name or a number. An empty cell has the code's usual text.\n\n\
+         | code | meaning | what fixes it | safe \
             |\n|---|---|---|---|\n",
     );
     for row in Variant::ROWS {

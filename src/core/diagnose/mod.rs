@@ -1,4 +1,31 @@
 //! Turns a survey into findings. Pure: it uses no clock, file or socket.
+//!
+//! # Where Proxmox VE's own steps fail
+//!
+//! These are the steps of Proxmox VE 9 for each disk of a start, with the findings that predict
+//! their failure (`PVE::Storage::RBDPlugin`, `PVE::CephConfig`, `PVE::QemuServer`):
+//!
+//! - read the guest's config and storage.cfg; apply pending changes: `config-unreadable`,
+//!   `disk-dropped`, `storage-line-dropped`
+//! - take the volume's name apart; look at its storage: `volume-name-invalid`, `storage-unknown`,
+//!   `storage-disabled`, `storage-not-on-node`, `storage-content`
+//! - check the storage's keyring: `keyring-refused-by-pve`
+//! - write the cloud-init image, before the hook; a missing one is created: `cicustom-missing`,
+//!   `cloudinit-before-hook`
+//! - run the hookscript: `hookscript-missing`
+//! - build the device's path from `fsid` in ceph.conf: `fsid-wrong`, `device-path-taken`,
+//!   `mapping-other-image`
+//! - look for the ISO images in the drives, and for disks on other storages: `iso-missing`,
+//!   `volume-missing`
+//! - `rbd info`, then enable missing features on krbd disks: those of the connection and the image;
+//!   `lock-features-missing`, since a failure there is only a warning
+//! - `rbd map`: all findings about what the kernel refuses
+//! - give QEMU the disk, from machine version 10.0 on without a keyring: `qemu-key-missing`,
+//!   `qemu-key-outdated`
+//! - set a cache policy on an EFI disk of librbd, which writes to the image: `rights-missing`,
+//!   `lock-stale`, `cluster-full`
+//! - map the TPM's image, whatever the storage says: as for krbd disks
+//! - read the saved memory of a suspended VM: `image-missing`
 
 mod activating;
 mod advice;

@@ -15,7 +15,7 @@ pub struct Policy {
     /// The settings for this guest and its storages.
     pub settings: GuestSettings,
     pub trigger: Trigger,
-    /// Who starts the guest. Only the pre-start hook has another starter than a person.
+    /// The starter of the guest, which is a person except in the pre-start hook.
     pub starter: Starter,
     /// The start for which the guest's config is read.
     pub start: WhichStart,
