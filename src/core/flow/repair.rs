@@ -326,7 +326,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             let has_failed =
                 |report: &&ActionReport| !report.done() && actions.contains(&report.action);
             let failures = check.changes.iter().filter(has_failed).count();
-            if failures > 0 {
+            // A pause is pointless before a change that there is no time for.
+            if failures > 0 && self.time_for(&actions, urgency, Duration::ZERO).is_some() {
                 let pause = pause_after(failures) + world.jitter();
                 world.sleep(pause.min(self.deadlines.left_for_changes(world.now())));
             }
@@ -355,23 +356,13 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// limit for the changes, or `None` if they must be skipped.
     fn await_second_look(&self, actions: &[Action], urgency: Urgency) -> Option<TimeLimit> {
         let world = self.world;
-        let time_after = |wait| {
-            self.deadlines.time_for(
-                actions,
-                urgency,
-                world.now(),
-                wait,
-                &self.rebuilds,
-                self.policy,
-            )
-        };
         let is_of_batch = |spec: &Spec| {
             actions.iter().any(|action| action.target.spec == *spec && !action.is_of_map_options())
         };
         let due = self.second_looks.iter().filter(|(spec, _)| is_of_batch(spec)).map(|it| it.1);
         let wait = due.max().unwrap_or_default().saturating_sub(world.now());
         // Do not wait for a change that there would be no time for afterwards.
-        time_after(wait)?;
+        self.time_for(actions, urgency, wait)?;
         if !wait.is_zero() && self.deadlines.has_time(world.now() + wait) {
             let image = &actions[0].target.spec;
             let seconds = wait.as_secs_f32();
@@ -379,7 +370,12 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             world.report(RunEvent::SecondLook(wait));
             world.sleep(wait);
         }
-        time_after(Duration::ZERO)
+        self.time_for(actions, urgency, Duration::ZERO)
+    }
+
+    fn time_for(&self, actions: &[Action], urgency: Urgency, wait: Duration) -> Option<TimeLimit> {
+        let now = self.world.now();
+        self.deadlines.time_for(actions, urgency, now, wait, &self.rebuilds, self.policy)
     }
 
     /// Locks the images and the guest, surveys them again, and makes the changes that the new
@@ -499,10 +495,12 @@ fn second_looks(survey: &Survey) -> impl Iterator<Item = (Spec, Duration)> {
     })
 }
 
-/// Whether an image change has failed. A killed `rbd` leaves its watcher behind for 30 s.
+/// Whether a change of an image was tried. An `rbd` that is killed leaves its watcher behind for
+/// 30 s, also if its change has taken effect.
 fn may_have_left_watcher(report: &GuestReport) -> bool {
-    let failed = |action: &ActionReport| matches!(action.result, ActionResult::Failed { .. });
-    report.actions.iter().any(|action| !action.action.is_kernels() && failed(action))
+    let was_tried =
+        |it: &ActionReport| it.done() || matches!(it.result, ActionResult::Failed { .. });
+    report.actions.iter().any(|it| !it.action.is_kernels() && was_tried(it))
 }
 
 /// Returns the finding codes of the reasons to refuse the start and of failed reads.
