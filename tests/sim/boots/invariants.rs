@@ -280,12 +280,17 @@ impl Machine {
         self.guests.iter_mut().for_each(|guest| guest.history.in_use_since = None);
     }
 
-    /// `due` is when `late_start` is over. Without quorum, the service cannot give a guest up.
+    /// `due` is when `late_start` is over. Without quorum, the service cannot give a guest up, nor
+    /// while a bulk start may still start it.
     pub fn check_service_end(&mut self, end: ServiceEnd, due: Duration, now: Duration) {
         let GuestSettings { check_deadline, late_start, .. } = self.scenario.settings;
         let gaps = [&self.scenario.no_quorum, &self.scenario.no_etc_pve];
         let quorate = gaps.iter().filter(|gap| gap.start < now).map(|gap| gap.end);
-        if now > quorate.fold(due, Duration::max) + check_deadline * 2 + STALLS {
+        if now
+            > quorate.fold(due.max(self.bulk_start_end), Duration::max)
+                + check_deadline * 2
+                + STALLS
+        {
             self.violation("5: the service outlives `late_start`");
         }
         if end == ServiceEnd::TimedOut && now < due {

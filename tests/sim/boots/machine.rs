@@ -33,6 +33,8 @@ pub struct Machine {
     pub is_booting: bool,
     pub bulk_start_unit: Option<Pid>,
     pub shutting_down_since: Option<Duration>,
+    /// When the last bulk start ended.
+    pub bulk_start_end: Duration,
     pub notes: BTreeMap<u32, HookNote>,
     pub ledger: Ledger,
     // The rest is for the invariants.
@@ -103,6 +105,7 @@ impl Machine {
             is_booting: true,
             bulk_start_unit: None,
             shutting_down_since: None,
+            bulk_start_end: Duration::ZERO,
             notes: BTreeMap::new(),
             ledger: Ledger::default(),
             service_kills: 0,

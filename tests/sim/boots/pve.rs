@@ -39,6 +39,9 @@ pub fn end_task(p: &Process, pid: Pid, status: TaskStatus) {
     let is_its = |task: &&mut Task| task.pid == pid && task.status == TaskStatus::Running;
     if let Some(task) = machine.tasks.iter_mut().find(is_its) {
         task.status = status;
+        if matches!(task.kind, TaskKind::BulkStart(_)) {
+            machine.bulk_start_end = p.time();
+        }
     }
     for guest in &mut machine.guests {
         guest.locked_by.take_if(|owner| *owner == pid);

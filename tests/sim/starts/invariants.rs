@@ -26,7 +26,8 @@
 //!   excuses no change and no fence.
 //! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like. But the
 //!   hook must not let a start take the lock of a client that it has last seen alive. If it has the
-//!   time and nothing fails, it also looks twice at a lock's owner that has another address.
+//!   time and nothing fails, it also looks twice at a lock's owner that has another address,
+//!   unless a device that was mapped here seconds ago has lost its watch at the same time.
 //! - **A start does not wait for the tool's own rebuild,** and its map fences that client if it
 //!   falls silent. So the tool's own clients may be fenced.
 //! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
@@ -498,8 +499,12 @@ impl Tool<'_> {
                 violations.push("7: a start goes on that will fence a living client".to_owned());
             }
             let has_time = p.time() + watcher_grace + TIME_TO_BREAK_LOCK < witness.begun + deadline;
-            let is_excused =
-                witness.has_looked_twice || witness.was_blind || witness.has_failed_change;
+            // It changes nothing for a guest whose migration has not ended.
+            let is_locked = cluster.guest(self.vmid).migration.holder().is_some();
+            let is_excused = is_locked
+                || witness.has_looked_twice
+                || witness.was_blind
+                || witness.has_failed_change;
             if has_time && !is_excused && self.has_quiet_stranger(&cluster, image) {
                 violations.push("7: a start goes on after one look at a lock's owner".to_owned());
             }
@@ -546,7 +551,9 @@ impl Tool<'_> {
     /// another address and has only just lost its watch.
     fn has_quiet_stranger(&self, cluster: &Cluster, image: ImageId) -> bool {
         let look = cluster.witnesses[&self.p.pid].looks.get(&image);
-        let owner = look.filter(|look| look.watchers.is_empty()).and_then(|look| look.living_owner);
+        let is_unused =
+            |look: &&Look| look.watchers.is_empty() && cluster.linked(self.node, image).is_none();
+        let owner = look.filter(is_unused).and_then(|look| look.living_owner);
         let addresses = cluster.scenario.addresses;
         owner.is_some_and(|owner| {
             addresses[cluster.ceph.clients[owner].host] != addresses[self.node]

@@ -18,6 +18,7 @@ pub fn apply_settings(facts: &mut GuestFacts, settings: &GuestSettings) {
     facts.may_be_deferred = settings.mode.acts() && !settings.late_start.is_zero();
 }
 
+#[derive(Clone)]
 pub struct NodeReading {
     pub tasks: Vec<TaskFacts>,
     pub notes: BTreeMap<u32, HookNote>,

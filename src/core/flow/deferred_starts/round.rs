@@ -21,9 +21,9 @@ const STARTUP_ORDER_WAIT: Duration = Duration::from_secs(20);
 
 /// The inputs of a decision, in the order in which they are read.
 pub struct Round {
-    /// The guests that ran before the check. A process that only the last reading shows may belong
-    /// to a start that began after the tasks were read.
-    pub were_running: Vec<u32>,
+    /// The node before the check. A process that only the last reading shows may belong to a start
+    /// that began after the tasks were read.
+    pub before: NodeReading,
     /// When the check of the disks began.
     pub checked: Duration,
     pub disks: BTreeMap<u32, DiskState>,
@@ -55,6 +55,8 @@ pub struct RoundDecision {
 impl Round {
     pub fn decide(mut self) -> RoundDecision {
         self.node.ledger.is_start_all_over |= !self.units.is_booting;
+        // A guest that is given up would still be started by the bulk start that has it.
+        self.service.is_time_over &= !self.is_bulk_start_running();
         self.add_failed_starts();
         let mut failed = Vec::new();
         for (vmid, entry) in self.node.ledger.entries.clone() {
@@ -139,7 +141,7 @@ impl Round {
         if waiting.disks.is_away() {
             // An attempt that is under way fails because Ceph is unavailable, so it does not count.
             waiting.asked.take_if(|asked| self.start_since(vmid, *asked).is_some());
-        } else if node.runs(vmid) && self.were_running.contains(&vmid) {
+        } else if node.runs(vmid) && self.before.runs(vmid) {
             // A QEMU process whose start timed out continues once Ceph is back.
             return Err(Closure::HasRun);
         }
@@ -183,7 +185,9 @@ impl Round {
     }
 
     fn is_try_over(&self, vmid: u32) -> bool {
-        !self.node.is_starting(vmid)
+        // Only a check that began after a start had failed can show whether Ceph was the cause.
+        self.before.last_start(vmid) == self.node.last_start(vmid)
+            && !self.node.is_starting(vmid)
             && self.ha(vmid).map_or(!self.is_bulk_start_running(), |ha| ha == HaState::GaveUp)
     }
 
@@ -314,8 +318,7 @@ mod tests {
             is_time_over: false,
         };
         let disks = BTreeMap::new();
-        let round =
-            Round { were_running: Vec::new(), checked: now, disks, units, node, now, service };
+        let round = Round { before: node.clone(), checked: now, disks, units, node, now, service };
         let closure = |entry: LedgerEntry| match entry.state {
             EntryState::Closed { closure, .. } => Some(closure),
             EntryState::Waiting(_) => None,

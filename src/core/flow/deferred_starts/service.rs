@@ -33,6 +33,7 @@ pub struct Service {
     was_ceph_late: bool,
     has_checked: bool,
     has_reported: bool,
+    last_decision: Duration,
     end: ServiceEnd,
     last_status: (Duration, BootStatus),
 }
@@ -56,16 +57,17 @@ impl Service {
             was_ceph_late,
             has_checked: false,
             has_reported: false,
+            last_decision: Duration::ZERO,
             end: ServiceEnd::Finished,
             last_status: Default::default(),
         })
     }
 
-    /// Runs rounds until no guest is waiting, or `limit` expires.
+    /// Runs rounds until no guest is waiting, or `limit` has expired and no bulk start is running.
     pub fn run(mut self, world: &impl World, limit: Duration) -> ServiceEnd {
         let deadline = world.now() + limit;
         // A hard limit, since no round completes while the node cannot be read.
-        while world.now() < deadline + LONG_WAIT {
+        while world.now() < deadline.max(self.last_decision) + LONG_WAIT {
             match self.play_round(world, deadline) {
                 Ok(Some(end)) => return end,
                 Ok(None) => {}
@@ -78,7 +80,6 @@ impl Service {
 
     fn play_round(&mut self, world: &impl World, deadline: Duration) -> Result<Option<ServiceEnd>> {
         let before = NodeReading::read(world.node())?;
-        let were_running = before.guests.keys().copied().filter(|it| before.runs(*it)).collect();
         let checked = world.now();
         let disks = world.check_disks(&self.guests_to_check(&before));
         self.has_checked = true;
@@ -92,11 +93,11 @@ impl Service {
             return Ok(units.is_shutting_down.then_some(ServiceEnd::ShuttingDown));
         }
         let now = world.now();
+        self.last_decision = now;
         let is_time_over = now >= deadline;
         let Self { began, watcher_grace, was_ceph_late, .. } = *self;
         let service = ServiceFacts { began, watcher_grace, was_ceph_late, is_time_over };
-        let mut decision =
-            Round { were_running, checked, disks, units, node, now, service }.decide();
+        let mut decision = Round { before, checked, disks, units, node, now, service }.decide();
 
         // Write the ledger first, so that reports and requests are remembered after a crash.
         world.write_ledger(&decision.node.ledger)?;
