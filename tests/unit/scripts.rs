@@ -32,7 +32,8 @@ const TESTS: &str = r#"
     }
     tests! {
         hook::quick rescue::in_ci fleet::nightly space::slow #[ignore] ignored::slow
-        keys::on_trixie before_hook::the_incidents_vm locks::live_writers_are_not_disturbed
+        starts::no_history keys::on_trixie
+        before_hook::the_incidents_vm locks::live_writers_are_not_disturbed
     }
     mod incident {
         #[test]
@@ -174,8 +175,8 @@ fn ci_and_the_nightly_jobs_together_run_every_test() {
         }
     }
     let distinct = project.assert_green("cut -f 2 target/times/*.tsv | sort -u | wc -l");
-    // Each of the five programs has ten tests.
-    assert_eq!(distinct, "50\n");
+    // Each of the five programs has eleven tests.
+    assert_eq!(distinct, "55\n");
     let needed = &workflow("release")["jobs"]["publish"]["needs"];
     assert_eq!(*needed, serde_json::json!(["tests", "nightly", "package"]));
 }
