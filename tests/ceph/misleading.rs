@@ -75,11 +75,13 @@ fn the_key_is_not_blamed_if_only_another_clusters_monitor_answers() {
     };
     let (own, other) = (mon_host(&node.lab), mon_host(&Lab::shared()));
     let conf = std::fs::read_to_string(node.path("/etc/pve/ceph.conf")).unwrap();
-    node.write("/etc/pve/ceph.conf", &conf.replace(&own, &format!("{own},{other}")));
+    // librados only reports a rejection if no other monitor is still being tried.
+    let hosts = format!("{own},{other}\n\tmon_client_hunt_parallel = 1");
+    node.write("/etc/pve/ceph.conf", &conf.replace(&own, &hosts));
     node.write("/etc/rbd-preflight/config.yaml", "connect_timeout: 8\n");
     succeed(tool("ceph").arg("host-down").arg(node.lab.directory()).args(["-", "mon"]));
     let port = own.split_once("v2:").unwrap().1.split(',').next().unwrap();
-    // librados reports the rejection in about one run of three, and a timeout in the others.
+    // It tries the monitors in a random order.
     for _ in 0..6 {
         let report = node.check(vmid);
         let few = finding(&report, "monitors-too-few");
