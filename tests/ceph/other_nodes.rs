@@ -20,10 +20,13 @@ fn hook(node: &Node, vmid: u32) -> Ran {
     node.run(["hook", &vmid.to_string(), "pre-start"])
 }
 
-/// Returns the entries that rbd-preflight has written to the image's metadata.
+/// Returns the keys that rbd-preflight has written to the image's metadata. `rbd image-meta` would
+/// watch the image, and a repair that runs at that moment would leave the image to that client.
 fn marks(node: &Node, spec: &str) -> Vec<String> {
-    let metadata = node.lab.rbd(&["image-meta", "ls", spec]);
-    metadata.lines().filter(|line| line.contains("rbd-preflight")).map(str::to_owned).collect()
+    let info = node.lab.rbd_json(&["info", spec]);
+    let header = format!("rbd_header.{}", info["id"].as_str().unwrap());
+    let keys = node.lab.rados(&["-p", "rbd", "listomapkeys", &header]);
+    keys.lines().filter(|key| key.contains("rbd-preflight")).map(str::to_owned).collect()
 }
 
 /// The last attempt of `start` runs three commands: it disables the features, enables them again,
