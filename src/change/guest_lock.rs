@@ -6,7 +6,8 @@
 //! run the guest on dead disks. It is intended for a migration during short work, because a device
 //! that is mapped after the guest has left would keep it from starting on its new node. In all
 //! other cases a task, such as a start, is given the lock in time: librbd hands over its exclusive
-//! lock, and a rebuild continues while the guest runs.
+//! lock, and a rebuild continues while the guest runs. That includes a task whose title cannot be
+//! read, since it may be a start.
 
 use crate::base::plain::plain;
 use crate::base::reading::Failure;

@@ -18,9 +18,10 @@
 //!   it for a later phase in which it could clean up.
 //! - **A signal** kills the process at once if it has not begun a change. Otherwise changes get 2 s
 //!   to finish, the hook's own devices are unmapped, and the changes get more time
-//!   ([`own_maps::end`]). A running chained hookscript gets the signal instead, and its status
-//!   counts. Proxmox VE signals the whole task, so no start follows. If only this process gets the
-//!   signal, the snippet takes that for a crash.
+//!   ([`own_maps::end`]). A chained hookscript that runs after the hook's own work gets the signal
+//!   instead, and its status counts. Proxmox VE signals the whole task, so no start follows, and a
+//!   script that runs first (pre-stop, post-stop) gets its own signal. If only this process gets
+//!   the signal, the snippet takes that for a crash.
 //! - **A crash or SIGKILL:** the next run on the node with `mode: repair` cleans up. The snippet
 //!   lets the start go on, unless the hook has already refused it or begun the chained hookscript,
 //!   or `on_error` is `block` ([`VerdictFd`]).
