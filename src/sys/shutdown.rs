@@ -6,6 +6,8 @@
 
 use crate::sys::retry::until;
 use crate::sys::{process, syscalls};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread::{self, ThreadId};
@@ -57,16 +59,17 @@ pub fn claim() {
 
 /// Registers `clean_up` to run before a signal terminates the process. Only the first call has an
 /// effect. If a chained hookscript is running, the signal is forwarded to it, and we exit with its
-/// status.
+/// status. An ignored signal stays ignored.
 pub fn on_signal(clean_up: fn()) {
     static HEARD: OnceLock<()> = OnceLock::new();
     HEARD.get_or_init(|| {
-        let wait = match syscalls::install_signal_handlers() {
-            Ok(wait) => wait,
+        let fatal = [SIGTERM, SIGINT, SIGHUP].into_iter();
+        let mut signals = match Signals::new(fatal.filter(|it| !syscalls::is_ignored(*it))) {
+            Ok(signals) => signals,
             Err(error) => return log::warn!("signals end this process at once: {error}"),
         };
         let end = move || {
-            let Some(signal) = wait() else { return };
+            let Some(signal) = signals.forever().next() else { return };
             begin();
             process::forward_signal(signal);
             claim();

@@ -5,10 +5,7 @@
 use crate::base::reading::Errno;
 use libc::{self, EINVAL};
 use std::ffi::{CStr, c_int};
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::fd::IntoRawFd;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::io;
 
 /// Exits immediately, skipping the exit handlers of C and C++ libraries. A worker thread that was
 /// abandoned inside Ceph at a deadline still uses what they would destroy, and the process would
@@ -49,54 +46,14 @@ pub fn offer_kernel_key(description: &CStr, payload: &[u8]) -> Result<(), Errno>
     Ok(())
 }
 
-/// The termination signals that we handle.
-const TERMINATION_SIGNALS: [c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
-
-/// The write end of the pipe that [`heard`] reports signals to.
-static HEARD: AtomicI32 = AtomicI32::new(-1);
-
-/// The signal handler. It makes only async-signal-safe calls (signal-safety(7)) and preserves
-/// errno.
-extern "C" fn heard(signal: c_int) {
-    let byte = u8::try_from(signal).unwrap_or_default();
-    // SAFETY: one byte of our own stack is written to a descriptor that stays open; errno is this
-    // thread's own.
+/// Whether this process ignores a signal, as it ignores SIGHUP under `nohup`.
+pub fn is_ignored(signal: c_int) -> bool {
+    // SAFETY: zero is valid for each field of `action`. Without a new action, the call only reads.
     unsafe {
-        let errno = libc::__errno_location();
-        let saved_errno = *errno;
-        libc::write(HEARD.load(Ordering::Relaxed), (&raw const byte).cast(), 1);
-        *errno = saved_errno;
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &raw mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
     }
-}
-
-/// Installs handlers for SIGTERM, SIGINT and SIGHUP, and returns a closure that waits for the first
-/// of them. An ignored signal stays ignored (`nohup`). Child processes are not affected.
-///
-/// # Errors
-/// The pipe cannot be created.
-pub fn install_signal_handlers() -> io::Result<impl FnOnce() -> Option<c_int> + Send> {
-    let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
-    HEARD.store(write.into_raw_fd(), Ordering::Relaxed);
-    for signal in TERMINATION_SIGNALS {
-        // SAFETY: `action` is a local and fully initialized, since zero is valid for each field.
-        // The handler is a plain function.
-        unsafe {
-            let mut action: libc::sigaction = std::mem::zeroed();
-            if libc::sigaction(signal, std::ptr::null(), &raw mut action) != 0
-                || action.sa_sigaction == libc::SIG_IGN
-            {
-                continue;
-            }
-            action.sa_sigaction = heard as *const () as usize;
-            action.sa_flags = libc::SA_RESTART;
-            libc::sigaction(signal, &raw const action, std::ptr::null_mut());
-        }
-    }
-    Ok(move || {
-        let mut byte = [0];
-        File::from(read).read_exact(&mut byte).ok()?;
-        Some(c_int::from(byte[0]))
-    })
 }
 
 /// Terminates the process with a signal, as if no handler had been installed.
@@ -108,4 +65,16 @@ pub fn die_of(signal: c_int) -> ! {
     }
     // Reached only if the signal's default action is not to terminate.
     end_process(128 + signal)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rust ignores SIGPIPE before `main`.
+    #[test]
+    fn an_ignored_signal_is_told_from_others() {
+        assert!(is_ignored(libc::SIGPIPE));
+        assert!(!is_ignored(libc::SIGKILL));
+    }
 }

@@ -25,7 +25,6 @@ use libc::{EINVAL, ENAMETOOLONG, ENOENT, EPERM, ERANGE, ETIMEDOUT};
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::iter::repeat_with;
 use std::mem::{MaybeUninit, zeroed};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -33,60 +32,6 @@ use std::time::{Duration, Instant};
 pub trait ByMonitors {
     /// The command, in JSON; `None` if this change is made in another way.
     fn monitor_command(&self) -> Option<String>;
-}
-
-/// Why a name has no address.
-pub struct Unresolved {
-    /// True if the name does not exist or has no address; false for a temporary resolver failure.
-    pub for_good: bool,
-    pub words: String,
-}
-
-/// Resolves a host name as Ceph's libraries do (`getaddrinfo(3)`), without duplicates. Blocks for
-/// as long as the resolver takes. The standard library cannot distinguish an unknown name from a
-/// resolver that does not answer.
-pub fn resolve(name: &str) -> Result<Vec<IpAddr>, Unresolved> {
-    use libc::{
-        AF_INET, AF_INET6, AF_UNSPEC, EAI_NODATA, EAI_NONAME, SOCK_STREAM, addrinfo, freeaddrinfo,
-        gai_strerror, getaddrinfo, sockaddr_in, sockaddr_in6,
-    };
-    let no_name = |_| Unresolved { for_good: true, words: "it is no name".to_owned() };
-    let name = c_text(name).map_err(no_name)?;
-    // SAFETY: the struct has only integers and pointers, so all zeroes is a valid value.
-    let mut hints: addrinfo = unsafe { zeroed() };
-    (hints.ai_family, hints.ai_socktype) = (AF_UNSPEC, SOCK_STREAM);
-    let mut list = std::ptr::null_mut();
-    // SAFETY: the name is NUL-terminated, hints and the place for the result outlive the call.
-    let result =
-        unsafe { getaddrinfo(name.as_ptr(), std::ptr::null(), &raw const hints, &raw mut list) };
-    if result != 0 {
-        // SAFETY: `gai_strerror` returns a string that the C library owns.
-        let words = unsafe { rust_text(gai_strerror(result)) };
-        return Err(Unresolved { for_good: [EAI_NONAME, EAI_NODATA].contains(&result), words });
-    }
-    let mut addresses = Vec::new();
-    let mut entry = list;
-    // SAFETY: the list is NULL-terminated and valid until it is freed below. Each address has the
-    // type that its family specifies, and is read unaligned.
-    unsafe {
-        while let Some(found) = entry.as_ref() {
-            let address: Option<IpAddr> = match found.ai_family {
-                AF_INET => {
-                    let address = found.ai_addr.cast::<sockaddr_in>().read_unaligned();
-                    Some(Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)).into())
-                }
-                AF_INET6 => {
-                    let address = found.ai_addr.cast::<sockaddr_in6>().read_unaligned();
-                    Some(Ipv6Addr::from(address.sin6_addr.s6_addr).into())
-                }
-                _ => None,
-            };
-            addresses.extend(address.filter(|address| !addresses.contains(address)));
-            entry = found.ai_next;
-        }
-        freeaddrinfo(list);
-    }
-    Ok(addresses)
 }
 
 /// A Ceph library that this node lacks, or that is too old.

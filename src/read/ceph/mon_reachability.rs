@@ -19,7 +19,6 @@ use crate::facts::ceph::mon_reachability::{
 use crate::facts::pve::connection::Connection;
 use crate::rbd::address::in_range;
 use crate::read::ceph::connect::DEFAULT_CONF;
-use crate::read::ceph::ffi;
 use crate::read::ceph::mon_probe::probe_monitor;
 use crate::read::ceph::path_mtu::find_dropped_packet_size;
 use crate::read::ceph::session::open_own;
@@ -27,7 +26,9 @@ use crate::read::node_addresses::own_addresses;
 use crate::sys::limited_read::read_config;
 use crate::sys::parallel;
 use crate::sys::root::Root;
+use dns_lookup::{LookupErrorKind, lookup_host};
 use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
@@ -207,11 +208,24 @@ fn ask_for(name: &str) -> Receiver<ResolvedHost> {
     receiver
 }
 
+/// Resolves a name as Ceph's libraries do (`getaddrinfo(3)`). The standard library cannot tell an
+/// unknown name from a resolver that does not answer.
 fn lookup(name: &str) -> ResolvedHost {
-    match ffi::resolve(name) {
-        Ok(addresses) => ResolvedHost::At(addresses),
-        Err(failed) if failed.for_good => ResolvedHost::Unknown(failed.words),
-        Err(failed) => ResolvedHost::NotNow(failed.words),
+    match lookup_host(name) {
+        Ok(found) => {
+            let mut seen = HashSet::new();
+            ResolvedHost::At(found.filter(|address| seen.insert(*address)).collect())
+        }
+        Err(error) => {
+            let kind = error.kind();
+            let text = std::io::Error::from(error).to_string();
+            let words =
+                text.trim_start_matches("failed to lookup address information: ").to_owned();
+            match kind {
+                LookupErrorKind::NoName | LookupErrorKind::NoData => ResolvedHost::Unknown(words),
+                _ => ResolvedHost::NotNow(words),
+            }
+        }
     }
 }
 
@@ -250,6 +264,13 @@ fn knock_at(hosts: &[Host]) -> (Vec<MonProbe>, Option<u32>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Neither name reaches a name server: the C library refuses an empty one by itself.
+    #[test]
+    fn a_name_is_resolved_or_refused_in_the_resolvers_words() {
+        assert_eq!(lookup("127.0.0.2"), ResolvedHost::At(vec![[127, 0, 0, 2].into()]));
+        assert_eq!(lookup(""), ResolvedHost::Unknown("Name or service not known".to_owned()));
+    }
 
     fn shown(text: &str) -> Vec<String> {
         let shown = |host: &Host| {
