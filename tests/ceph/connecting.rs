@@ -482,6 +482,21 @@ fn a_node_that_has_lost_its_address_in_cephs_network_is_told_so() {
 fn doctor_names_the_hosts_of_osds_that_large_packets_do_not_reach() {
     let behind = Behind::a_switch_that_carries("8900");
     assert_eq!(behind.check()["verdict"], "ready");
+    assert_doctor_names_the_host(&behind);
+}
+
+#[test]
+fn doctor_names_the_monitors_if_the_list_of_osds_is_lost_too() {
+    let behind = Behind::a_switch_that_carries("8900");
+    let lab = behind.node.lab.directory();
+    let ceph = |words: &[&str]| succeed(tool("ceph").arg("exec").arg(lab).arg("ceph").args(words));
+    while ceph(&["osd", "dump", "--format", "json"]).len() < 9000 {
+        ceph(&["osd", "create"]);
+    }
+    assert_doctor_names_the_host(&behind);
+}
+
+fn assert_doctor_names_the_host(behind: &Behind) {
     let report = behind.json(&["doctor", "--json"]);
     let checks = report["checks"].as_array().unwrap();
     let of_network = checks.iter().find(|check| check["name"] == "network:ceph-librbd");

@@ -114,15 +114,24 @@ pub(super) fn monitor_hosts(connection: &Connection) -> Vec<Host> {
     find_path(connection, false).hosts
 }
 
+/// Returns the addresses of a storage's monitors, as far as their names can be resolved.
+pub fn monitor_addresses(connection: &Connection) -> BTreeSet<IpAddr> {
+    resolved_addresses(&monitor_hosts(connection)).collect()
+}
+
+fn resolved_addresses(hosts: &[Host]) -> impl Iterator<Item = IpAddr> {
+    let addresses = hosts.iter().filter_map(|host| match &host.found {
+        ResolvedHost::At(addresses) => Some(addresses),
+        ResolvedHost::Unknown(_) | ResolvedHost::NotNow(_) => None,
+    });
+    addresses.flatten().copied()
+}
+
 /// The monitors' network, if this node has no address in it. Clients behind a router need none.
 fn network_without_us(conf: &str, hosts: &[Host]) -> Option<String> {
     let networks = settings(conf, "public_network");
     let networks = &networks.iter().rfind(|setting| setting.section == "global")?.value;
-    let monitors = hosts.iter().filter_map(|host| match &host.found {
-        ResolvedHost::At(addresses) => Some(addresses),
-        ResolvedHost::Unknown(_) | ResolvedHost::NotNow(_) => None,
-    });
-    let monitors: Vec<IpAddr> = monitors.flatten().copied().collect();
+    let monitors: Vec<IpAddr> = resolved_addresses(hosts).collect();
     let own = own_addresses(&Root::new("/")).ok()?;
     is_without_us(networks, &monitors, &own).then(|| networks.clone())
 }

@@ -3,11 +3,9 @@
 
 use crate::base::command::Command;
 use crate::facts::ceph::mon_probe::packet_header_size;
-use crate::facts::pve::connection::Connection;
-use crate::read::ceph::monitors::osd_hosts;
-use crate::read::ceph::session::open;
 use crate::sys::parallel::{AT_ONCE, beside, for_each};
 use crate::sys::process::{self, Status};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -31,10 +29,9 @@ pub fn find_dropped_packet_size(host: IpAddr) -> Option<u32> {
     (small.ok()?? && !large?).then_some(size)
 }
 
-/// Returns the OSD hosts that MTU-sized packets do not reach, each with that size. Omits hosts with
-/// an unknown result, and is empty if the OSDs cannot be listed.
-pub fn lost_to_osds(connection: &Connection, limit: Duration) -> Vec<(IpAddr, u32)> {
-    let hosts = open(connection, limit).and_then(|cluster| osd_hosts(&cluster)).unwrap_or_default();
+/// Returns the hosts that MTU-sized packets do not reach, each with that size. Omits hosts with an
+/// unknown result.
+pub fn hosts_with_loss(hosts: BTreeSet<IpAddr>) -> Vec<(IpAddr, u32)> {
     let lost = for_each(hosts, AT_ONCE, |host| Some((host, find_dropped_packet_size(host)?)));
     lost.into_iter().filter_map(|lost| lost.ok().flatten()).collect()
 }

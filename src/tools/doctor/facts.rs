@@ -113,7 +113,7 @@ pub struct StorageCheck {
     pub second_key: Option<SecondKey>,
     /// The network path to the monitors. Only checked if they could not be queried.
     pub reachability: Option<MonReachability>,
-    /// The OSD hosts that do not receive packets of the given size.
+    /// The hosts of OSDs, or else of monitors, that do not receive packets of the given size.
     pub lost: Vec<(IpAddr, u32)>,
     /// Why Proxmox VE cannot list the storage's images.
     pub unlisted: Option<Unlisted>,

@@ -14,9 +14,10 @@ use crate::legacy::hookscript_chain;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::caps::find_caps;
 use crate::read::ceph::cluster::read_cluster;
-use crate::read::ceph::path_mtu::lost_to_osds;
+use crate::read::ceph::monitors::osd_hosts;
+use crate::read::ceph::path_mtu::hosts_with_loss;
 use crate::read::ceph::pool_images::{ConnectedPool, Unlisted, find_unlisted};
-use crate::read::ceph::{ffi, mon_reachability, qemu_keyring};
+use crate::read::ceph::{ffi, mon_reachability, qemu_keyring, session};
 use crate::read::gather::{SurveyOptions, survey_guests};
 use crate::read::guest_caches::cached_disks;
 use crate::read::keyring::keyring_facts;
@@ -283,8 +284,13 @@ fn look_for_lost_packets(storages: &mut [StorageCheck], limit: Duration) {
         else {
             continue;
         };
-        let lost =
-            known.entry(cluster.fsid.clone()).or_insert_with(|| lost_to_osds(connection, limit));
+        let lost = known.entry(cluster.fsid.clone()).or_insert_with(|| {
+            let osds = session::open(connection, limit).and_then(|cluster| osd_hosts(&cluster));
+            // The list of OSDs is a large answer, so it is lost if the monitors are affected too.
+            hosts_with_loss(
+                osds.unwrap_or_else(|_| mon_reachability::monitor_addresses(connection)),
+            )
+        });
         storage.lost.clone_from(lost);
     }
 }

@@ -114,8 +114,8 @@ fn packets(storage: &StorageCheck) -> Option<DoctorCheck> {
     let hosts: Vec<String> = storage.lost.iter().map(|(host, _)| host.to_string()).collect();
     let hosts = hosts.join(", ");
     let detail = format!(
-        "packets of {size} bytes do not reach these hosts of OSDs, but small ones do: {hosts}; \
-            guests that read or write there hang"
+        "packets of {size} bytes do not reach these Ceph hosts, but small ones do: {hosts}; \
+            guests hang when they need one of them"
     );
     let name = format!("network:{}", storage.section.id);
     let check = DoctorCheck::warn(name, detail);
