@@ -241,7 +241,9 @@ fn a_guest_whose_client_comes_onto_the_blocklist_is_told_once_and_its_end_too() 
     let told = watcher.tells("disk-dead", 1).remove(0);
     assert_eq!((&told["guests"], &told["disk"]), (&serde_json::json!([vmid]), &"scsi0".into()));
     assert_eq!((told["client"].as_str(), told["image"].as_str()), (Some(&*address), Some(&*image)));
-    wait_until("the metric", HANG, || !watcher.metric("code=\"disk-dead\"").is_empty());
+    wait_until("the metric", HANG, || {
+        watcher.metric("watch_trouble{").iter().any(|line| line.contains("code=\"disk-dead\""))
+    });
     let metric = watcher.metric("code=\"disk-dead\"").remove(0);
     assert!(metric.contains(&format!("vmid=\"{vmid}\"")) && metric.ends_with("} 1"), "{metric}");
     watcher.looks(3);
