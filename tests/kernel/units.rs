@@ -100,7 +100,8 @@ fn units_do_under_systemd_what_they_are_for() {
         // Postfix, as on Proxmox VE: its sendmail switches to another group and writes below /var.
         succeed(tool("mail").arg("install"));
         node.must(&format!(
-            "cp -a {REPOSITORY}/target/mail-$(. /etc/os-release; echo $VERSION_CODENAME)/files/. / \
+            "tar -xf {REPOSITORY}/target/mail-$(. /etc/os-release; echo $VERSION_CODENAME)/files.tar \
+                -C / --numeric-owner --keep-directory-symlink \
                 && postfix start"
         ));
         assert_eq!(node.pve_start(&disks), [0]);
