@@ -16,6 +16,8 @@ concurrency:
   cancel-in-progress: false
 
 env:
+  # A release plays fixed seeds, so that it can be repeated.
+  RBD_PREFLIGHT_NEW_SEEDS: ${{ github.event_name == 'schedule' }}
   # In a container, the checkout belongs to another user.
   GIT_CONFIG_COUNT: 1
   GIT_CONFIG_KEY_0: safe.directory
@@ -47,7 +49,8 @@ jobs:
     container:
       image: rust:1.95-bookworm
       # The lab starts its own Ceph, kernels and networks, and uses /dev/kvm.
-      options: --privileged
+      # Tests wait for processes to be gone, so the first process has to reap orphans.
+      options: --privileged --init
     steps:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:

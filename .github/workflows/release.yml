@@ -20,6 +20,21 @@ jobs:
   nightly:
     uses: ./.github/workflows/nightly.yml
 
+  # A test may need a newer Ceph or QEMU than one job has. Another job must have run it then.
+  all-tested:
+    needs: [tests, nightly]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with:
+          pattern: times*
+          path: jobs
+      - run: tests/lab/never-tested jobs/*
+
   package:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -43,7 +58,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: [tests, nightly, package]
+    needs: [tests, nightly, all-tested, package]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

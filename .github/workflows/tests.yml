@@ -50,7 +50,8 @@ jobs:
     container:
       image: rust:1.95-bookworm
       # The lab starts its own Ceph, kernels and networks.
-      options: --privileged
+      # Tests wait for processes to be gone, so the first process has to reap orphans.
+      options: --privileged --init
     steps:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:

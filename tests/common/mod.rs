@@ -86,6 +86,14 @@ pub fn tool(name: &str) -> Command {
     Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab").join(name))
 }
 
+/// Records that the test, or a part of it, cannot run here. `tests/lab/run-tests` then counts it as
+/// skipped.
+pub fn not_tested(why: &str) {
+    // Unlike `eprintln!`, this is not captured.
+    let line = format!("\nNOT TESTED: {why}\n");
+    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
+}
+
 /// Runs a command that must succeed, and returns its stdout.
 pub fn succeed(command: &mut Command) -> String {
     let output = command.output().unwrap();

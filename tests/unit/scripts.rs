@@ -15,6 +15,8 @@ const TESTS: &str = r#"
             assert!(std::fs::create_dir("failed-once").is_err());
         } else if planted == format!("{name} exits early") {
             std::process::exit(0);
+        } else if planted == format!("{name} cannot run") {
+            std::io::Write::write_all(&mut std::io::stderr(), b"NOT TESTED: too old\n").unwrap();
         } else if planted == format!("{name} hangs") {
             std::thread::sleep(std::time::Duration::from_secs(3600));
         }
@@ -45,7 +47,8 @@ const TESTS: &str = r#"
 
 /// Sets up the [`Project`]. A stub logs its call, and fails if that contains `FAILING`.
 const SET_UP: &str = r#"
-    for name in .ci/run tests/{run,times.tsv} tests/lab/{list-tests,run-tests,on-ceph,on-kernel}; do
+    for name in .ci/run tests/{run,times.tsv} tests/lab/{list-tests,run-tests,on-ceph,on-kernel} \
+        tests/lab/{lib.sh,never-tested,not-tested.sh,versions}; do
         install -D "$1/$name" "$name"
     done
     install -m 755 /dev/stdin stub <<'END'
@@ -55,7 +58,13 @@ case "$0 $*" in
     *"${FAILING:-nothing fails}"*) exit "${FAILING_WITH:-1}" ;;
     *"/cargo test "*--no-run*) exec "$REAL_CARGO" "$@" ;;
     *"/cargo clippy --version") echo "clippy ${CLIPPY:-0.1.95}" ;;
-    *"/root run "*) shift 2; exec "$@" ;;
+    *"/ceph --version")
+        case ${SUITE:-$(. /etc/os-release; echo "$VERSION_CODENAME")} in
+            bookworm) echo ceph version 16.2.15 ;;
+            sid) echo "ceph version ${SIDS_CEPH:-20.2.4}" ;;
+            *) echo ceph version 18.2.7 ;;
+        esac ;;
+    *"/root run "*) export SUITE="$2"; shift 2; exec "$@" ;;
 esac
 END
     for name in bin/{cargo,ceph,shellcheck} packaging/{test,ansible/test} tests/{demo,storm/run} \
@@ -85,7 +94,7 @@ impl Project {
         let mut command = Command::new("bash");
         command.args(["-ec", script]).current_dir(self.0.path());
         command.env("PATH", path).env("REAL_CARGO", env!("CARGO")).env("PLANTED", "");
-        command.env_remove("CARGO_TARGET_DIR");
+        command.env_remove("CARGO_TARGET_DIR").env_remove("RBD_PREFLIGHT_NEW_SEEDS");
         command
     }
 
@@ -154,6 +163,29 @@ fn a_part_that_fails_in_the_background_turns_the_run_red() {
     }
 }
 
+#[test]
+fn a_test_that_cannot_run_is_named_and_fails_a_release_unless_another_job_runs_it() {
+    let project = Project::new();
+    let said = project.assert_green("PLANTED='ceph rescue cannot run' tests/run bookworm");
+    assert!(said.contains(" 0 failed, 1 skipped"), "{said}");
+    assert!(said.ends_with("NOT TESTED here (1):\n   ceph rescue::in_ci: too old\n"), "{said}");
+    project.assert_red("tests/lab/never-tested target/times", "ceph rescue::in_ci: too old");
+    assert!(!project.assert_green("tests/run sid").contains("NOT TESTED"));
+    project.assert_green("tests/lab/never-tested target/times");
+}
+
+#[test]
+fn a_run_is_repeatable_and_installs_and_names_what_it_uses() {
+    let project = Project::new();
+    assert!(project.assert_green("tests/run sid").contains("Ceph 20.2.4, QEMU "));
+    project.assert_red("SIDS_CEPH=21.2.0 tests/run sid", "claim that it tests Ceph 20");
+    let is_fixed = |script| project.assert_green(script).contains("from seed 1 (");
+    assert!(is_fixed("tests/run simulation") && is_fixed("tests/run storm"));
+    assert!(!is_fixed("RBD_PREFLIGHT_NEW_SEEDS=true tests/run simulation"));
+    let on_host = ". /etc/os-release; tests/run $VERSION_CODENAME kernel; cat calls";
+    assert!(project.assert_green(on_host).contains("tests/lab/install ceph kernel\n"));
+}
+
 fn read(name: &str) -> String {
     std::fs::read_to_string(Path::new(REPOSITORY).join(name)).unwrap()
 }
@@ -178,7 +210,7 @@ fn ci_and_the_nightly_jobs_together_run_every_test() {
     // Each of the five programs has eleven tests.
     assert_eq!(distinct, "55\n");
     let needed = &workflow("release")["jobs"]["publish"]["needs"];
-    assert_eq!(*needed, serde_json::json!(["tests", "nightly", "package"]));
+    assert_eq!(*needed, serde_json::json!(["tests", "nightly", "all-tested", "package"]));
 }
 
 #[test]
