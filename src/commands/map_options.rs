@@ -9,10 +9,9 @@ use crate::flow::repair::RepairRun;
 use crate::flow::world::RunEvent;
 use crate::node::guest::RealGuest;
 use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
-use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::map_options::{Restoration, RestoreReason};
-use crate::rbd::action::{Action, ActionReport, ActionResult};
+use crate::rbd::action::{Action, ActionReport};
 use crate::read::pve::node::{guests_of_node, node_name};
 use crate::settings::policy::Policy;
 use crate::sys::root::Root;
@@ -25,14 +24,19 @@ pub fn has_disk(root: &Root, vmid: u32, is_wanted: fn(&Disk) -> bool) -> bool {
     session::guest(root, vmid).is_ok_and(|guest| guest.disks.iter().any(is_wanted))
 }
 
-/// Surveys those of the guests that are this node's, all at once and in `at_most` that time. Each
-/// report has the planned restorations as its actions, and no findings.
+/// The restorations that one guest needs, and the survey that they rest on.
+pub struct RestorationPlan {
+    pub survey: Survey,
+    pub actions: Vec<Action>,
+}
+
+/// Surveys those of the guests that are this node's, all at once and in `at_most` that time.
 pub fn plan_restorations(
     root: &Root,
     vmids: &[u32],
     reason: RestoreReason,
     at_most: Option<Duration>,
-) -> Result<Vec<GuestReport>> {
+) -> Result<Vec<RestorationPlan>> {
     if vmids.is_empty() {
         return Ok(Vec::new());
     }
@@ -47,26 +51,24 @@ pub fn plan_restorations(
         ..Default::default()
     };
     let plan = |survey: Survey, policy: &Policy| {
-        let wanted = Restoration { policy, reason }.wanted(&survey).into_iter();
-        let actions = wanted.map(|it| ActionReport::new(it, ActionResult::Planned)).collect();
-        GuestReport { survey, findings: Vec::new(), actions }
+        let actions = Restoration { policy, reason }.wanted(&survey);
+        RestorationPlan { survey, actions }
     };
     Ok(look_at_guests(root, &files, options, &plan)?.reports)
 }
 
-/// Makes the restorations of a report from [`plan_restorations`], and returns their results.
+/// Makes the restorations of a plan, and returns their results.
 pub fn restore_planned(
     root: &Root,
-    report: &GuestReport,
+    plan: &RestorationPlan,
     reason: RestoreReason,
     print: impl FnMut(RunEvent<'_>),
 ) -> Result<Vec<ActionReport>> {
-    let mut session = GuestSession::open(root, report.survey.guest.vmid)?;
+    let mut session = GuestSession::open(root, plan.survey.guest.vmid)?;
     if reason == RestoreReason::Detach {
         session.policy = session.policy.clone().reading_all_disks();
     }
-    let planned: Vec<Action> = report.actions.iter().map(|it| it.action.clone()).collect();
-    Ok(restore(&session, reason, &planned, print))
+    Ok(restore(&session, reason, &plan.actions, print))
 }
 
 /// Makes those of the `planned` restorations that a fresh survey still asks for.

@@ -225,21 +225,25 @@ fn restore_idle_guests(
 ) -> Result<Vec<GuestReport>> {
     let has_time = || !bounds.left().is_some_and(|left| left.is_zero());
     let vmids = if has_time() { vmids } else { &[] };
-    let mut reports = plan_restorations(root, vmids, RestoreReason::Boot, bounds.left())?;
-    reports.retain(|report| !report.actions.is_empty());
-    for report in &mut reports {
+    let plans = plan_restorations(root, vmids, RestoreReason::Boot, bounds.left())?;
+    let mut reports = Vec::new();
+    for plan in plans.iter().filter(|plan| !plan.actions.is_empty()) {
+        let planned = plan.actions.iter().cloned();
+        let actions = planned.map(|it| ActionReport::new(it, ActionResult::Planned)).collect();
+        let mut report = GuestReport { survey: plan.survey.clone(), findings: Vec::new(), actions };
         if options.manner.dry_run {
             if !options.manner.json {
-                out!("{}", text::plan(report, width()));
+                out!("{}", text::plan(&report, width()));
             }
         } else if has_time() {
-            confirm(options.manner.yes, || question(report, options))?;
-            report.actions = restore_planned(root, report, RestoreReason::Boot, |event| {
+            confirm(options.manner.yes, || question(&report, options))?;
+            report.actions = restore_planned(root, plan, RestoreReason::Boot, |event| {
                 if !options.manner.json {
                     super::print_event(event)
                 }
             })?;
         }
+        reports.push(report);
     }
     Ok(reports)
 }

@@ -4,17 +4,14 @@
 //! The files of an earlier release's service, which has no ledger, are read too. It writes into the
 //! notes, deletes a note when it is done with the guest, and lists who waits in `late-start.json`.
 
-use crate::base::reading::Failure;
 use crate::flow::deferred_starts::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
-use crate::sys::limited_read::SizeLimit;
+use crate::journal::run_files::{read_json, write_json};
 use crate::sys::private_dir::{PrivateDir, RUN, lock_within};
 use crate::sys::root::Root;
 use crate::sys::time::{now, since_boot};
-use crate::sys::write::unsynced;
 use anyhow::Result;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg, OFlag};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -127,22 +124,6 @@ fn ledger_of_old_files(root: &Root) -> Result<Ledger> {
     // So that no bulk start of the past is taken for the boot's.
     ledger.is_start_all_over = ledger.is_open;
     Ok(ledger)
-}
-
-pub fn read_json<T: DeserializeOwned>(root: &Root, name: &str) -> Result<Option<T>> {
-    // The list of a node's task logs may be larger than any configuration file.
-    let file = root.path(RUN).join(name);
-    match SizeLimit::LIST.read(&file) {
-        Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Failure::path("read", &file, &error).into()),
-    }
-}
-
-pub fn write_json(root: &Root, name: &str, value: &impl Serialize) -> Result<()> {
-    PrivateDir::create(&root.path(RUN))?;
-    let text = serde_json::to_vec(value)?;
-    Ok(unsynced(&root.path(RUN).join(name), ".late-start.", &text, |_| Ok(()))?)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! after a failed start, so a leftover file is the next start's only evidence of it.
 
 use crate::facts::last_start::StartNote;
-use crate::journal::deferred_starts::{read_json, write_json};
+use crate::journal::run_files::{read_json, write_json};
 use crate::sys::private_dir::{PrivateDir, RUN};
 use crate::sys::root::Root;
 use anyhow::Result;

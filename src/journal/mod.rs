@@ -8,6 +8,7 @@ pub mod boots;
 pub mod deferred_starts;
 pub mod last_start;
 pub mod permit;
+pub mod run_files;
 pub mod run_lock;
 pub mod runs;
 pub mod unrecorded;

@@ -3,7 +3,6 @@
 use crate::diagnose::orphans;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
-use crate::plan::assessment::GuestReport;
 use crate::read::gather::{SurveyOptions, survey_guests};
 use crate::read::pve::load::{Index, UnreadGuest};
 use crate::read::pve::node::{GuestFile, all_guests};
@@ -41,12 +40,12 @@ pub struct BulkSurveyOptions {
 
 /// Surveys the guests, and has `judge` turn each survey into a report. An unreadable guest does not
 /// affect the others.
-pub fn look_at_guests(
+pub fn look_at_guests<Report>(
     root: &Root,
     files: &[GuestFile],
     options: BulkSurveyOptions,
-    judge: &dyn Fn(Survey, &Policy) -> GuestReport,
-) -> Result<GuestReports> {
+    judge: &dyn Fn(Survey, &Policy) -> Report,
+) -> Result<GuestReports<Report>> {
     let config = storage::load(root)?;
     let settings = load_settings(root)?;
     let index = Index::read(root, &config)?;

@@ -8,10 +8,17 @@ use crate::facts::pve::keyring::KeyringFacts;
 use crate::read::pve::keyring::{KeyringPattern, accepts};
 use crate::sys::limited_read::read_config;
 use std::io::ErrorKind;
+use std::time::UNIX_EPOCH;
 
 /// Reads a keyring. The failure names the file, and never has its content.
 pub fn read_keyring(path: &str) -> Result<Vec<u8>, Failure> {
     read_config(path).map_err(|error| Failure::path("read", path, &error))
+}
+
+/// Returns when a keyring was last written, in seconds since 1970.
+pub fn keyring_written(path: &str) -> Option<u64> {
+    let written = std::fs::metadata(path).and_then(|file| file.modified()).ok()?;
+    written.duration_since(UNIX_EPOCH).ok().map(|time| time.as_secs())
 }
 
 /// Inspects a connection's keyring. Returns `None` if it has none, which Proxmox VE treats as a

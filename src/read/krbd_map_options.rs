@@ -9,11 +9,11 @@ use crate::rbd::spec::Spec;
 use crate::read::ceph::map_options::{read_map_options, read_release};
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-/// For each survey with an affected disk, reads the `rbd` release, the default map options of each
-/// krbd image, and the keyrings' modification times. Each cluster has `limit` to answer.
-pub fn add_client_facts(surveys: &mut [Survey], limit: Duration) {
+/// For each survey with an affected disk, reads the `rbd` release and the default map options of
+/// each krbd image. Each cluster has `limit` to answer.
+pub fn add_map_options(surveys: &mut [Survey], limit: Duration) {
     let release = LazyCell::new(read_release);
     let mut wanted: HashMap<Connection, BTreeSet<(Spec, String)>> = HashMap::new();
     for survey in surveys.iter_mut() {
@@ -26,9 +26,6 @@ pub fn add_client_facts(surveys: &mut [Survey], limit: Duration) {
         }
         for (connection, image) in disks.iter().filter_map(|disk| image_of(survey, *disk)) {
             wanted.entry(connection).or_default().insert(image);
-        }
-        for storage in survey.storages.values_mut() {
-            storage.keyring_written = storage.connection.keyring.as_deref().and_then(written);
         }
     }
     let mut read = HashMap::new();
@@ -45,6 +42,11 @@ pub fn add_client_facts(surveys: &mut [Survey], limit: Duration) {
             disk.map_option_levels = levels;
         }
     }
+}
+
+/// Whether the map options of any of the guest's disks matter.
+pub fn do_map_options_matter(survey: &Survey) -> bool {
+    !concerned(survey).is_empty()
 }
 
 /// Returns the indices of the disks whose map options matter.
@@ -68,10 +70,4 @@ fn is_map_in_doubt(survey: &Survey, disk: &DiskFacts) -> bool {
 fn image_of(survey: &Survey, disk: usize) -> Option<(Connection, (Spec, String))> {
     let disk = &survey.disks[disk];
     Some((survey.storage_of(disk)?.connection.clone(), (disk.spec()?, disk.facts()?.id.clone())))
-}
-
-/// When a file was last written, seconds since 1970.
-fn written(path: &str) -> Option<u64> {
-    let written = std::fs::metadata(path).and_then(|file| file.modified()).ok()?;
-    written.duration_since(UNIX_EPOCH).ok().map(|time| time.as_secs())
 }

@@ -18,12 +18,17 @@ use serde_json::{Value, json};
 use std::fmt::Write as _;
 
 /// The results of checking many guests.
-#[derive(Default)]
-pub struct GuestReports {
-    pub reports: Vec<GuestReport>,
+pub struct GuestReports<Report = GuestReport> {
+    pub reports: Vec<Report>,
     pub unread: Vec<UnreadGuest>,
     /// Findings that belong to no guest, such as orphaned images.
     pub findings: Vec<Finding>,
+}
+
+impl Default for GuestReports {
+    fn default() -> Self {
+        Self { reports: Vec::new(), unread: Vec::new(), findings: Vec::new() }
+    }
 }
 
 /// Every verdict, the worst first.

@@ -7,9 +7,10 @@ use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{MappingUsers, Survey};
 use crate::read::gather::image_users::ImageUsers;
+use crate::read::keyring::keyring_written;
 use crate::read::krbd::holders::holders_of;
 use crate::read::krbd::{device, module};
-use crate::read::krbd_map_options;
+use crate::read::krbd_map_options::{add_map_options, do_map_options_matter};
 use crate::read::pve::guest_flock;
 use crate::read::pve::node::running;
 use crate::sys::root::Root;
@@ -25,9 +26,18 @@ pub fn add_mapping_facts(
     limit: Duration,
 ) {
     add_mapping_users(root, image_users, surveys);
-    krbd_map_options::add_client_facts(surveys, limit);
+    add_keyring_times(surveys);
+    add_map_options(surveys, limit);
     add_module_failure(root, surveys);
     add_device_fsids(root, surveys);
+}
+
+/// The kernel does not show a client's key. It may differ from the keyring's if that is newer.
+fn add_keyring_times(surveys: &mut [Survey]) {
+    let surveys = surveys.iter_mut().filter(|survey| do_map_options_matter(survey));
+    for storage in surveys.flat_map(|survey| survey.storages.values_mut()) {
+        storage.keyring_written = storage.connection.keyring.as_deref().and_then(keyring_written);
+    }
 }
 
 /// Finds the users of the mappings that belong to the guests' images or to blocklisted kernel

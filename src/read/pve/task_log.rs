@@ -8,7 +8,7 @@
 //! earlier boots, and the service records that before the first guest starts.
 
 use crate::facts::boot::{TaskFacts, TaskKind, TaskStatus};
-use crate::journal::deferred_starts::{read_json, write_json};
+use crate::journal::run_files::{read_json, write_json};
 use crate::read::pve::start_trigger::bulk_starter;
 use crate::read::pve::task_status::TaskLog;
 use crate::sys::procfs::{read_process_stat, was_killed};

@@ -2,10 +2,9 @@
 
 use crate::base::exit::Exit;
 use crate::base::reading::{Failure, Reading, error_text};
-use crate::commands::map_options::{has_disk, plan_restorations, restore_planned};
+use crate::commands::map_options::{RestorationPlan, has_disk, plan_restorations, restore_planned};
 use crate::facts::pve::guest::Disk;
 use crate::facts::survey::DiskFacts;
-use crate::plan::assessment::GuestReport;
 use crate::plan::map_options::{Restoration, RestoreReason};
 use crate::rbd::action::ActionReport;
 use crate::rbd::findings::Advice;
@@ -15,7 +14,7 @@ use crate::sys::root::Root;
 
 /// The restorations that some guests need.
 pub struct DueRestorations {
-    reports: Vec<GuestReport>,
+    plans: Vec<RestorationPlan>,
     /// A sentence for each guest whose images could not be read, or may not be written.
     problems: Vec<String>,
 }
@@ -26,26 +25,26 @@ impl DueRestorations {
         let vmids: Vec<u32> =
             vmids.filter(|vmid| has_disk(root, *vmid, Disk::is_opened_without_hook)).collect();
         match plan_restorations(root, &vmids, RestoreReason::Detach, None) {
-            Ok(mut reports) => {
-                let problems = reports.iter().filter_map(problem).collect();
-                reports.retain(|report| !report.actions.is_empty());
-                Self { reports, problems }
+            Ok(mut plans) => {
+                let problems = plans.iter().filter_map(problem).collect();
+                plans.retain(|plan| !plan.actions.is_empty());
+                Self { plans, problems }
             }
             Err(error) => {
                 let problems = vec![not_restored(&vmids, &error_text(&error))];
-                Self { reports: Vec::new(), problems }
+                Self { plans: Vec::new(), problems }
             }
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.reports.is_empty()
+        self.plans.is_empty()
     }
 
     /// Returns the notes for a report on what would be done.
     pub fn plan(&self) -> Vec<String> {
-        let planned = self.reports.iter().flat_map(|report| &report.actions);
-        let planned = planned.map(|it| format!("It will also {}.", it.action.describe()));
+        let planned = self.plans.iter().flat_map(|plan| &plan.actions);
+        let planned = planned.map(|it| format!("It will also {}.", it.describe()));
         planned.chain(self.problems.clone()).collect()
     }
 
@@ -53,8 +52,8 @@ impl DueRestorations {
     /// guests can be detached while Ceph is down.
     pub fn carry_out(self, root: &Root, notes: &mut Vec<String>) -> Exit {
         let mut exit = Exit::Ready;
-        for report in &self.reports {
-            let results = restore_planned(root, report, RestoreReason::Detach, |_| ());
+        for plan in &self.plans {
+            let results = restore_planned(root, plan, RestoreReason::Detach, |_| ());
             let (done, failure) = match &results {
                 Ok(all) => (&all[..], all.iter().find_map(|it| Some(it.failure()?.1.to_owned()))),
                 Err(error) => (&[][..], Some(error_text(error))),
@@ -64,7 +63,7 @@ impl DueRestorations {
             };
             notes.extend(done.iter().filter(|it| it.done()).map(tell));
             if let Some(why) = failure {
-                notes.push(not_restored(&[report.survey.guest.vmid], &why));
+                notes.push(not_restored(&[plan.survey.guest.vmid], &why));
                 exit = Exit::Error;
             }
         }
@@ -74,8 +73,8 @@ impl DueRestorations {
 }
 
 /// Why an image of the guest may keep our `noshare`.
-fn problem(report: &GuestReport) -> Option<String> {
-    let survey = &report.survey;
+fn problem(plan: &RestorationPlan) -> Option<String> {
+    let survey = &plan.survey;
     let restoration = Restoration { policy: &Policy::default(), reason: RestoreReason::Detach };
     let of_disk = |disk: &DiskFacts| match disk.map_options_note() {
         Some(_) => restoration.of_disk(survey, disk).err(),
