@@ -86,3 +86,31 @@ fn a_huge_keyring_or_ceph_conf_is_refused_by_name_and_limit_and_stops_no_start()
         }
     }
 }
+
+/// Returns what `check` prints for a VM with this config.
+fn check_of(config: &str) -> String {
+    let node = Node::new();
+    node.write("/etc/pve/storage.cfg", "rbd: vm-pool\n\tmonhost 127.0.0.1:1\n");
+    node.write("/etc/pve/nodes/pve1/qemu-server/100.conf", config);
+    let mut check = Command::new(env!("CARGO_BIN_EXE_rbd-preflight"));
+    check.args(["check", "100", "--verbose"]).env("RBD_PREFLIGHT_ROOT", node.0.path());
+    String::from_utf8(check.output().unwrap().stdout).unwrap()
+}
+
+#[test]
+fn the_first_ignored_lines_are_named_and_the_rest_are_counted() {
+    for line in ["net0: x\n", "no setting\n", "nvme0: vm-pool:vm-100-disk-1\n"] {
+        let said = check_of(&line.repeat(1000));
+        assert!(said.contains("990 more lines") && said.lines().count() < 80, "{said}");
+    }
+}
+
+#[test]
+fn an_rbd_volume_under_an_unknown_key_is_noted() {
+    let said = check_of(
+        "nvme0: vm-pool:vm-100-disk-1,size=1G\nnvme1: size=1G,file=vm-pool:vm-100-disk-2\n\
+        nvme2: local:vm-100-disk-3\nunused0: vm-pool:vm-100-disk-4\n",
+    );
+    let noted = [1, 2, 3, 4].map(|disk| said.contains(&format!("disk-{disk} is not checked")));
+    assert_eq!(noted, [true, true, false, false], "{said}");
+}

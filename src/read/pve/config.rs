@@ -76,6 +76,30 @@ impl GuestSection {
     }
 }
 
+/// How many of a config's ignored lines are named. The rest are only counted.
+pub(super) const LINES_NAMED: usize = 10;
+
+/// Describes the ignored lines that are not named. It is said of the first of them.
+pub(super) fn remaining_lines(count: usize) -> String {
+    format!("{count} more lines like these, from this one on")
+}
+
+/// Replaces all but the first notes with their number. A note about a container's root disk always
+/// stays, because it decides whether the container starts.
+pub(super) fn abridge_notes(notes: &mut Vec<Note>) {
+    if notes.len() <= LINES_NAMED + 3 {
+        return;
+    }
+    let mut rest = notes.split_off(LINES_NAMED);
+    let of_root = rest.iter().position(|note| note.disk.as_deref() == Some("rootfs"));
+    notes.extend(of_root.map(|index| rest.remove(index)));
+    // A disk that the guest starts without is a warning, which a mere count would hide.
+    let of_disk = rest.iter().position(|note| note.disk.is_some());
+    notes.extend(of_disk.map(|index| rest.remove(index)));
+    let count = |first: &Note| Note::new(&first.file, first.line, remaining_lines(rest.len()));
+    notes.extend(rest.first().map(count));
+}
+
 /// The key in the pending section that lists the settings to remove.
 const DELETE: &str = "delete";
 

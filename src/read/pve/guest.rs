@@ -11,6 +11,7 @@ use crate::read::pve::drive::{self, Bus, DriveLine, DriveOption, container_key, 
 use crate::read::pve::node::{GuestFile, node_name, running};
 use crate::read::pve::start_config::start_config;
 use crate::read::pve::storage::{OtherStorage, StorageConfig, allows, volume_type, volume_types};
+use crate::read::pve::unknown_keys::unknown_key_notes;
 use crate::read::pve::vm_setting::cicustom;
 use crate::read::pve::{boot_order, firmware};
 use crate::settings::trigger::WhichStart;
@@ -62,8 +63,10 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
     let GuestConfig { main, mut notes, fatal: parser_dies, unfinished_snapshots, .. } = config;
     let lines = volume_lines(source.kind, &main);
     notes.extend(args_note(source, &main));
+    notes.extend(unknown_key_notes(source.kind, source.file, storages, &main));
     notes.extend(lines.iter().filter_map(|line| line.note(source.file)));
     notes.sort_by_key(|note| note.line);
+    config::abridge_notes(&mut notes);
     let own: BTreeSet<&str> = lines.iter().filter_map(|line| Some(line.volume()?.0)).collect();
     let about = |note: &&Note| note.storage.as_deref().is_some_and(|storage| own.contains(storage));
     notes.extend(storages.notes.iter().filter(about).cloned());

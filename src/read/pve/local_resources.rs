@@ -128,11 +128,19 @@ fn remove_dropped(kind: Kind, main: &mut GuestSection) -> Vec<Need> {
     main.entries.retain(|entry| {
         let rejected = rejection(kind, &entry.key, &entry.value);
         let Some(rejected) = rejected.filter(|it| !it.unknown_option) else { return true };
-        let what = LocalResource::Dropped(format!("line {}: {}", entry.line, rejected.why));
-        dropped.push(Need { key: entry.key.clone(), what, doubt: None });
+        dropped.push((entry.key.clone(), entry.line, rejected.why));
         false
     });
-    dropped
+    let rest = dropped.len().saturating_sub(config::LINES_NAMED);
+    if rest > 1 {
+        dropped.truncate(config::LINES_NAMED + 1);
+        dropped[config::LINES_NAMED].2 = config::remaining_lines(rest);
+    }
+    let need = |(key, line, why)| {
+        let what = LocalResource::Dropped(format!("line {line}: {why}"));
+        Need { key, what, doubt: None }
+    };
+    dropped.into_iter().map(need).collect()
 }
 
 /// What QEMU itself needs for a VM. A container's cores and memory are only limits.

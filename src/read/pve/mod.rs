@@ -36,5 +36,6 @@ pub mod storage;
 pub mod stuck_process;
 pub mod task_log;
 pub mod task_status;
+mod unknown_keys;
 pub mod vm_setting;
 pub mod werror;
