@@ -488,7 +488,7 @@ fn inactive_placement_groups_stop_only_a_guest_whose_image_does_not_answer() {
     assert_eq!(found.detail, "pool rbd: pg 2.1f is down, acting [3], and 8 more");
     let seen = see(&inactive("another"));
     assert_eq!(seen.severity("placement-groups-inactive"), None);
-    assert_eq!(seen.severity("cluster-health"), Some(Severity::Warning));
+    assert_eq!(seen.severity("cluster-health"), Some(Severity::Note));
 }
 
 /// The user of a second connection may be allowed to read the blocklist when the first is not.

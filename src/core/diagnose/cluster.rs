@@ -101,7 +101,8 @@ fn answers(
         } else {
             &[]
         };
-        findings.extend(unhealthy(health, &[full, inactive, paused, slow].concat()));
+        let is_spared = pool_availability::are_only_other_pools_inactive(survey, facts);
+        findings.extend(unhealthy(health, &[full, inactive, paused, slow].concat(), is_spared));
     }
     if let Reading::Known(seconds @ 1..) = facts.blocklist_expire_seconds {
         let severity =
@@ -122,8 +123,9 @@ fn osds_in(summary: &str) -> String {
 }
 
 /// Reports the health status: a warning if a check can stall I/O, otherwise a note. `elsewhere`
-/// lists the checks that have their own findings.
-fn unhealthy(health: &Health, elsewhere: &[&str]) -> Option<Finding> {
+/// lists the checks that have their own findings. `is_spared` says that no inactive placement group
+/// is the guest's.
+fn unhealthy(health: &Health, elsewhere: &[&str], is_spared: bool) -> Option<Finding> {
     let checks = health.checks.iter().filter(|(code, _)| !elsewhere.contains(&code.as_str()));
     let checks: Vec<(String, String)> = checks.cloned().collect();
     if health.status == "HEALTH_OK" || checks.is_empty() && !elsewhere.is_empty() {
@@ -132,7 +134,8 @@ fn unhealthy(health: &Health, elsewhere: &[&str]) -> Option<Finding> {
     let list = |checks: &mut dyn Iterator<Item = &(String, String)>| {
         checks.map(|(code, summary)| format!("{code}: {summary}")).collect::<Vec<_>>().join("; ")
     };
-    let stoppers: Vec<&(String, String)> = checks.iter().filter(|check| stops_io(check)).collect();
+    let relevant = checks.iter().filter(|(code, _)| !(is_spared && code == UNAVAILABLE));
+    let stoppers: Vec<&(String, String)> = relevant.filter(|check| stops_io(check)).collect();
     let slow = match stoppers.as_slice() {
         [(code, summary)] if code == SLOW_OPS => Some(Variant::SlowOsds { osds: osds_in(summary) }),
         _ => None,
@@ -148,4 +151,33 @@ fn unhealthy(health: &Health, elsewhere: &[&str]) -> Option<Finding> {
     };
     let finding = if is_note { finding.severity(Severity::Note) } else { finding };
     Some(if health.only_keys() { finding.told_as(Variant::InsecureKeys) } else { finding })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::ceph::cluster::InactivePool;
+    use crate::samples::sample_survey;
+
+    fn worst(inactive: Option<(&str, usize)>) -> Option<Severity> {
+        let mut survey = serde_json::to_value(sample_survey()).unwrap();
+        let pool = |(pool, count): (&str, usize)| {
+            let groups = vec!["pg 9.0 is down".to_owned()];
+            Reading::Known(vec![InactivePool { pool: pool.to_owned(), count, groups }])
+        };
+        let cluster = &mut survey["clusters"][0]["known"];
+        cluster["inactive_pools"] = serde_json::json!(inactive.map(pool));
+        cluster["health"]["known"] = serde_json::json!({
+            "status": "HEALTH_WARN", "checks": [[UNAVAILABLE, "Reduced data availability"]],
+        });
+        findings(&serde_json::from_value(survey).unwrap()).iter().map(|it| it.severity).max()
+    }
+
+    #[test]
+    fn inactive_groups_are_a_note_only_if_all_are_known_to_be_in_other_pools() {
+        assert_eq!(worst(Some(("unused", 49))), Some(Severity::Note));
+        for inactive in [Some(("unused", 50)), Some(("vms", 1)), None] {
+            assert_eq!(worst(inactive), Some(Severity::Warning), "{inactive:?}");
+        }
+    }
 }

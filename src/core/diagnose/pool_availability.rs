@@ -9,6 +9,9 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, RemedyKind, Variant};
 use std::collections::BTreeSet;
 
+/// Ceph cuts the list of inactive placement groups off at this length (`mon_health_max_detail`).
+const GROUPS_IN_HEALTH_DETAIL: usize = 50;
+
 const WOULD_HANG: &str = "the pool is full: the change would wait for room";
 
 /// Reports a paused cluster, as before a planned power-off. It stays paused until an administrator
@@ -152,6 +155,22 @@ pub(super) fn inactive(
     let mut sections = storages.iter().filter_map(|id| survey.storages.get(id));
     let is_local = sections.any(|storage| storage.section.monhost.is_none());
     Some(activating::explain(finding, facts, survey.guest.vmid, is_local))
+}
+
+/// Whether all inactive placement groups are known to be in pools that the guest does not use.
+pub(super) fn are_only_other_pools_inactive(survey: &Survey, facts: &ClusterFacts) -> bool {
+    let Some(Reading::Known(inactive)) = &facts.inactive_pools else { return false };
+    let is_inactive = |pool: &str| inactive.iter().any(|found| found.pool == pool);
+    let is_spared = |disk: &DiskFacts| {
+        let Some(image) = disk.facts() else { return false };
+        // A clone also reads from the pools of its parents.
+        let parents = image.parents.known();
+        !is_inactive(&disk.disk.pool)
+            && image.data_pool.iter().all(|it| it.known().is_some_and(|it| !is_inactive(&it.name)))
+            && parents.is_some_and(|all| all.iter().all(|it| !is_inactive(&it.spec.pool)))
+    };
+    let listed: usize = inactive.iter().map(|found| found.count).sum();
+    (1..GROUPS_IN_HEALTH_DETAIL).contains(&listed) && survey.disks.iter().all(is_spared)
 }
 
 /// Whether the manager has had no report about a group from any OSD. It may work all the same.
