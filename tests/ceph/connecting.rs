@@ -481,8 +481,19 @@ fn a_node_that_has_lost_its_address_in_cephs_network_is_told_so() {
 #[test]
 fn doctor_names_the_hosts_of_osds_that_large_packets_do_not_reach() {
     let behind = Behind::a_switch_that_carries("8900");
+    // The OSD gets an address of its own, and the monitor only gets packets that arrive.
+    let lab = &behind.node.lab;
+    let address = "ip addr add 10.77.0.5/24 dev lab0".split(' ');
+    succeed(tool("ceph").arg("exec").arg(lab.directory()).args(address));
+    let conf = std::fs::read_to_string(lab.conf()).unwrap();
+    std::fs::write(lab.conf(), conf + "\n[osd.0]\npublic_addr = 10.77.0.5\n").unwrap();
+    lab.restart_osd();
+    let route = "route add 10.77.0.1 dev slow0 mtu 1500".split(' ');
+    succeed(&mut behind.link.within(Command::new("ip").args(route)));
+    // This waits until the pool serves requests again.
+    link::image(lab, "rbd/after-the-restart");
     assert_eq!(behind.check()["verdict"], "ready");
-    assert_doctor_names_the_host(&behind);
+    assert_doctor_names_the_host(&behind, "10.77.0.5");
 }
 
 #[test]
@@ -493,17 +504,17 @@ fn doctor_names_the_monitors_if_the_list_of_osds_is_lost_too() {
     while ceph(&["osd", "dump", "--format", "json"]).len() < 9000 {
         ceph(&["osd", "create"]);
     }
-    assert_doctor_names_the_host(&behind);
+    assert_doctor_names_the_host(&behind, "10.77.0.1");
 }
 
-fn assert_doctor_names_the_host(behind: &Behind) {
+fn assert_doctor_names_the_host(behind: &Behind, host: &str) {
     let report = behind.json(&["doctor", "--json"]);
     let checks = report["checks"].as_array().unwrap();
     let of_network = checks.iter().find(|check| check["name"] == "network:ceph-librbd");
     let check = of_network.unwrap_or_else(|| panic!("{report:#}"));
     assert_eq!(check["state"], "warn", "{check:#}");
     let detail = check["detail"].as_str().unwrap();
-    assert!(detail.contains("packets of 9000 bytes") && detail.contains("10.77.0.1"), "{detail}");
+    assert!(detail.contains("packets of 9000 bytes") && detail.contains(host), "{detail}");
 }
 
 #[test]

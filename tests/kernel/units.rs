@@ -100,9 +100,8 @@ fn units_do_under_systemd_what_they_are_for() {
         // Postfix, as on Proxmox VE: its sendmail switches to another group and writes below /var.
         succeed(tool("mail").arg("install"));
         node.must(&format!(
-            "tar -xf {REPOSITORY}/target/mail-$(. /etc/os-release; echo $VERSION_CODENAME)/files.tar \
-                -C / --numeric-owner --keep-directory-symlink \
-                && postfix start"
+            ". /etc/os-release; tar -xf {REPOSITORY}/target/mail-$VERSION_CODENAME/files.tar \
+                -C / --numeric-owner --keep-directory-symlink && postfix start"
         ));
         assert_eq!(node.pve_start(&disks), [0]);
         node.run_guest(vmid, &disks[0]);
