@@ -1,5 +1,10 @@
-//! The files of deferred starts in `/run/rbd-preflight`: the hook's notes, the service's ledger,
-//! and the service's lock. Nothing here outlives a reboot.
+//! The files of deferred starts in `/run/rbd-preflight`. Nothing here outlives a reboot.
+//!
+//! | file | written by | content |
+//! |---|---|---|
+//! | `put-off,VMID` | the hook | that the guest has to wait, and in which episode |
+//! | `late-start-ledger.json` | the service | each guest's state, and who began each bulk start |
+//! | `late-start` | | the service's lock |
 //!
 //! The files of an earlier release's service, which has no ledger, are read too. It writes into the
 //! notes, deletes a note when it is done with the guest, and lists who waits in `late-start.json`.

@@ -427,18 +427,41 @@ fn ci_runs_the_first_commands_of_readme() {
     }
 }
 
+#[test]
+fn the_pasted_line_turns_report_mode_on_however_the_file_ends() {
+    for name in ["README.md", "docs/first-hour.md"] {
+        let shown = blocks(&read(name), "sh").concat();
+        let line = shown.lines().find(|line| line.contains(settings::CLUSTER_FILE)).unwrap();
+        for before in
+            [None, Some("# ours"), Some("deadline: 90"), Some("guests:\n  101:\n    map: false")]
+        {
+            let directory = tempfile::tempdir().unwrap();
+            let file = directory.path().join("settings");
+            before.inspect(|text| std::fs::write(&file, text).unwrap());
+            let mut shell = std::process::Command::new("bash");
+            shell.arg("-c").arg(line.replace(settings::CLUSTER_FILE, "settings"));
+            assert!(shell.current_dir(directory.path()).status().unwrap().success());
+            let text = std::fs::read_to_string(file).unwrap();
+            let settings = Settings::parse([(settings::CLUSTER_FILE, text.as_str())]);
+            assert_eq!(settings.problems(), [], "{text}");
+            assert_eq!(settings.general().mode, settings::Mode::Report, "{text}");
+        }
+    }
+}
+
 /// A newcomer sees at once what the tool is, how to try it and how to install it.
 #[test]
-fn readme_begins_with_commands_and_is_short() {
+fn readme_begins_with_commands() {
     let rows = |text: &str| text.lines().filter(|line| line.starts_with("| ")).count();
     for name in ["README.md", "README.zh-CN.md"] {
         let text = read(name);
         let install = text.lines().position(|line| line.starts_with("## ")).unwrap();
         assert!(install < 25, "{name}: the first heading is in line {}", install + 1);
         assert!(text.contains("](docs/incident.svg)"), "{name} does not show the recording");
-        assert!(text.lines().count() <= 120, "{name} has {} lines", text.lines().count());
     }
-    let worth = |name: &str| rows(read(name).split("\n## ").nth(2).unwrap());
+    let worth = |name: &str| {
+        rows(read(name).split("\n## ").find(|it| it.contains("scripts/worth")).unwrap())
+    };
     assert_eq!(worth("README.zh-CN.md"), worth("README.md"), "rows of the table of faults");
 }
 

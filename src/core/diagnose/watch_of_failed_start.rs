@@ -3,6 +3,16 @@
 //! Its client was never recorded, so there is strong evidence that it is dead, but no proof. That
 //! is enough to allow the next start, as would happen without this tool. The watch still counts as
 //! a watcher, so it forbids every change.
+//!
+//! All of this must be known:
+//!
+//! - The image has `exclusive-lock`, and no client holds the lock.
+//! - The watch comes from an address of this node, and not from a kernel client.
+//! - It is the only such watch that is new since the last start was let through. If several starts
+//!   fail in a row, each watch counts for the start that left it.
+//! - That start failed at most `osd_client_watch_timeout` ago, according to its task log. Without
+//!   a task log, the time counts from when the start was let through.
+//! - Its cookie lies in the memory of no process on this node.
 
 use crate::base::reading::Reading;
 use crate::facts::last_start::{EarlierWatch, StartNote};
