@@ -29,3 +29,9 @@ pub mod rbd;
 #[cfg(test)]
 mod samples;
 pub mod settings;
+#[cfg(test)]
+mod tests;
+
+// The loader of the golden cases is shared with the main crate's tests, and uses that crate's name.
+#[cfg(test)]
+extern crate self as rbd_preflight;

@@ -183,7 +183,7 @@ fn read(directory: &Path, room: &str, house: &mut House) {
         let name = path.file_stem().unwrap().to_str().unwrap().to_owned();
         let module = if room.is_empty() { name.clone() } else { format!("{room}::{name}") };
         let is_product = !["tests", "testing", "samples", "survey_schema"].contains(&name.as_str());
-        if path.is_dir() {
+        if path.is_dir() && is_product {
             // The main crate refers to the core's modules as if they were its own.
             read(&path, if module == "core" { "" } else { &module }, house);
         } else if path.extension().is_some_and(|extension| extension == "rs") && is_product {

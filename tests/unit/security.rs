@@ -13,7 +13,7 @@ fn read(path: impl AsRef<Path>) -> String {
     if path.is_dir() {
         let paths = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
         return paths
-            .filter(|path| !path.ends_with("tests.rs") && !path.ends_with("testing.rs"))
+            .filter(|path| !["tests", "tests.rs", "testing.rs"].iter().any(|it| path.ends_with(it)))
             .map(read)
             .collect();
     }

@@ -1,7 +1,7 @@
 //! A reason to refuse a start is cleared only when a later check finds that its cause is gone. Each
 //! code that can stop a start is produced by its cases in `tests/golden/cases.yaml`.
 
-use crate::cases::{Case, base, cases};
+use super::cases::{Case, base, cases};
 use rbd_preflight::base::reading::Reading;
 use rbd_preflight::diagnose::diagnose;
 use rbd_preflight::facts::survey::Survey;

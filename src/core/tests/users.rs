@@ -26,7 +26,7 @@ use std::time::Duration;
 /// VM 516 on pve1: `disks[0]` is scsi0, which QEMU opens, `disks[1]` is scsi1, which the kernel
 /// maps.
 fn healthy() -> Value {
-    serde_json::from_str(include_str!("../golden/base.json")).unwrap()
+    serde_json::from_str(include_str!("../../../tests/golden/base.json")).unwrap()
 }
 
 fn hook() -> Policy {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// VM 516 on pve1, stopped.
 fn healthy() -> Value {
-    serde_json::from_str(include_str!("../golden/base.json")).unwrap()
+    serde_json::from_str(include_str!("../../../tests/golden/base.json")).unwrap()
 }
 
 /// Returns what a start waits for after the guest has been checked `readings` times.
