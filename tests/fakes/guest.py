@@ -16,6 +16,8 @@ from pve import Died
 class Tool:
     def __init__(self, directory, lock, kind, ha):
         self.directory, self.lock_path, self.kind, self.ha = directory, lock, kind, ha
+        # The one `lock:` with which the guest still starts.
+        self.harmless_lock = "suspended" if kind == "qm" else "mounted"
 
     def file(self, vmid):
         return f"/etc/pve/nodes/{pve.node()}/{self.directory}/{vmid}.conf"
@@ -119,14 +121,20 @@ class Tool:
             print(f"Requesting HA start for {'VM' if self.kind == 'qm' else 'CT'} {vmid}", flush=True)
             subprocess.run(["ha-manager", "set", f"{self.ha}:{vmid}", "--state", "started"], check=True)
             return
+        if self.kind == "pct" and pve.has_command_socket(vmid):
+            raise Died(f"CT {vmid} already running")
         with pve.Task(f"{'qm' if self.kind == 'qm' else 'vz'}start", vmid), self.lock(vmid):
             conf = self.load(vmid)[1]
             if conf.get("template") == "1":
                 raise Died("you can't start a vm if it's a template")
+            if conf.get("lock") != self.harmless_lock:
+                self.check_lock(conf)
             if self.pid(vmid):
                 raise Died(f"{'VM' if self.kind == 'qm' else 'CT'} {vmid} already running")
-            if conf.get("lock") != "suspended":
-                self.check_lock(conf)
+            if self.kind == "qm":
+                os.environ["PVE_MIGRATED_FROM"] = ""
+            if conf.get("lock") != "suspended" and "vmstate" not in conf:
+                conf = self.apply_pending(vmid)
             # A container's volumes are activated before its hookscript is called, a VM's after.
             early = self.kind == "pct"
             if early:
@@ -138,6 +146,17 @@ class Tool:
                 self.activate(vmid)
             self.launch(vmid)
             pve.exec_hookscript(conf, vmid, "post-start")
+
+    def apply_pending(self, vmid: int) -> dict[str, str]:
+        """Moves the pending changes into the main section, and returns its settings."""
+        notes, conf, raw, others = self.load(vmid)
+        pending = re.search(r"(?ms)^\[(?:PENDING|pve:pending)\]\n(.*?)(?=^\[|\Z)", others)
+        if pending:
+            conf |= dict(re.findall(r"(?m)^([\w-]+): *(.*)", pending[1]))
+            for key in conf.pop("delete", "").split(","):
+                conf.pop(key.lstrip("!"), None)
+            self.save(vmid, notes, conf, raw, others.replace(pending[0], ""))
+        return conf
 
     def activate(self, vmid):
         """Simulates a failure to activate the volumes, or of a later step of the start.
@@ -159,12 +178,22 @@ class Tool:
         child = subprocess.Popen(dummy, stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True)
         pve.write(self.pid_file(vmid), f"{child.pid}\n")
         pve.link_process(child.pid)
+        self.set_sockets(vmid, pve.LISTENING)
+
+    def set_sockets(self, vmid: int, *states: str) -> None:
+        if self.kind == "pct":
+            pve.set_command_sockets(vmid, states)
 
     def stop(self, vmid):
+        if self.kind == "pct" and not self.pid(vmid):
+            raise Died(f"CT {vmid} not running")
         with pve.Task(f"{'qm' if self.kind == 'qm' else 'vz'}stop", vmid), self.lock(vmid):
             conf, pid = self.load(vmid)[1], self.pid(vmid)
             if pid is None:
                 return
+            if (self.kind, conf.get("lock")) != ("pct", "mounted"):
+                self.check_lock(conf)
+            self.set_sockets(vmid, pve.LISTENING, pve.CONNECTED)
             pve.exec_hookscript(conf, vmid, "pre-stop")
             os.kill(pid, signal.SIGKILL)
             while pve.alive(pid):
@@ -172,7 +201,10 @@ class Tool:
             os.unlink(pve.at(self.pid_file(vmid)))
             if os.path.islink(pve.at(f"/proc/{pid}")):
                 os.unlink(pve.at(f"/proc/{pid}"))
-            pve.exec_hookscript(conf, vmid, "post-stop")
+            # The connections of this task and of lxc-stop last until the hook has ended.
+            self.set_sockets(vmid, pve.CONNECTED, pve.CONNECTED)
+            pve.exec_hookscript(self.apply_pending(vmid), vmid, "post-stop", by_lxc=self.kind == "pct")
+            self.set_sockets(vmid)
 
     def destroy(self, vmid):
         """Deletes the config. Like Proxmox VE, it leaves files that it does not know about."""

@@ -158,10 +158,11 @@ def activate_isos(conf):
             raise Died(f"volume '{volid}' does not exist")
 
 
-def exec_hookscript(conf, vmid, phase, stop_on_error=False):
+def exec_hookscript(conf, vmid, phase, stop_on_error=False, by_lxc=False):
     """Runs the hookscript with an empty stdin.
 
-    Reads stdout and stderr until every process that inherited them has closed them.
+    Reads stdout and stderr until every process that inherited them has closed them. With
+    `by_lxc`, it runs outside the task, and its output goes to ROOT/lxc.log instead of the task's log.
     """
     if "hookscript" not in conf:
         return
@@ -169,10 +170,14 @@ def exec_hookscript(conf, vmid, phase, stop_on_error=False):
     try:
         path = check_hookscript(conf["hookscript"])
         command = [path, str(vmid), phase]
-        env = dict(os.environ, LC_ALL="C", LVM_SUPPRESS_FD_WARNINGS="1", PVE_MIGRATED_FROM="")
+        env = dict(os.environ, LC_ALL="C", LVM_SUPPRESS_FD_WARNINGS="1")
         sys.stdout.flush()
-        child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=env)
+        child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=env,
+                                 start_new_session=by_lxc)
         out, err = child.communicate(b"")
+        if by_lxc:
+            write("/lxc.log", (out + err).decode(errors="surrogateescape"))
+            return
         emit(out, sys.stdout)
         emit(err, sys.stderr)
         code = child.returncode
@@ -191,6 +196,30 @@ def exec_hookscript(conf, vmid, phase, stop_on_error=False):
 def emit(output, stream):
     stream.buffer.write(output)
     stream.flush()
+
+
+# The columns Flags, Type and St of /proc/net/unix.
+LISTENING, CONNECTED = "00010000 0001 01", "00000000 0001 03"
+
+
+def command_socket(vmid: int) -> str:
+    return f"@/var/lib/lxc/{vmid}/command\n"
+
+
+def has_command_socket(vmid: int) -> bool:
+    """Whether Proxmox VE takes the container for running, like PVE::LXC::check_running."""
+    return command_socket(vmid) in read("/proc/net/unix", "")
+
+
+def set_command_sockets(vmid: int, states: tuple[str, ...]) -> None:
+    """Lists the sockets of a container's monitor in the tree's /proc, unless that is a real one."""
+    if os.path.islink(at("/proc/net")):
+        return
+    with Lock("/proc/net/unix.lock"):
+        lines = read("/proc/net/unix", "").splitlines(keepends=True)
+        lines = [line for line in lines if not line.endswith(command_socket(vmid))]
+        lines += [f"0000000000000000: 00000002 00000000 {state} 4711 {command_socket(vmid)}" for state in states]
+        write("/proc/net/unix", "".join(lines))
 
 
 class Lock:
@@ -242,7 +271,10 @@ class Task:
 
     def __enter__(self):
         os.makedirs(os.path.dirname(at(self.path)), exist_ok=True)
-        link_process(os.getpid(), f"task {os.path.basename(self.path)}" if self.unit else None, self.unit)
+        # A worker leads its process group, by which a hookscript finds its task.
+        if os.getpgrp() != os.getpid():
+            os.setpgid(0, 0)
+        link_process(os.getpid(), f"task {os.path.basename(self.path)}", self.unit or "pvedaemon.service")
         sys.stdout.flush()
         self.saved = [os.dup(1), os.dup(2)]
         self.tee = subprocess.Popen(["tee", "-a", at(self.path)], stdin=subprocess.PIPE, stdout=self.saved[0])
