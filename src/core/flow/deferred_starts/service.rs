@@ -66,7 +66,8 @@ impl Service {
     /// Runs rounds until no guest is waiting, or `limit` has expired and no bulk start is running.
     pub fn run(mut self, world: &impl World, limit: Duration) -> ServiceEnd {
         let deadline = world.now() + limit;
-        // A hard limit, since no round completes while the node cannot be read.
+        // A hard limit, since no round completes while the node cannot be read or the ledger
+        // cannot be written.
         while world.now() < deadline.max(self.last_decision) + LONG_WAIT {
             match self.play_round(world, deadline) {
                 Ok(Some(end)) => return end,
@@ -93,7 +94,6 @@ impl Service {
             return Ok(units.is_shutting_down.then_some(ServiceEnd::ShuttingDown));
         }
         let now = world.now();
-        self.last_decision = now;
         let is_time_over = now >= deadline;
         let Self { began, watcher_grace, was_ceph_late, .. } = *self;
         let service = ServiceFacts { began, watcher_grace, was_ceph_late, is_time_over };
@@ -101,6 +101,7 @@ impl Service {
 
         // Write the ledger first, so that reports and requests are remembered after a crash.
         world.write_ledger(&decision.node.ledger)?;
+        self.last_decision = now;
         for (vmid, error) in &decision.failed {
             world.report(FlowEvent::TryFailed(*vmid, error.as_deref()));
         }
