@@ -3,7 +3,12 @@
 #[allow(dead_code)] // the main crate's tests use the rest
 #[path = "../../../tests/unit/cases.rs"]
 mod cases;
+mod dead_clients;
+mod deferred_starts;
 mod diagnosis;
 mod earlier_reasons;
+mod noshare;
+mod resume;
 mod start_verdict;
 mod users;
+pub mod values;

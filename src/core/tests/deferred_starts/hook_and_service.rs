@@ -1,0 +1,275 @@
+//! What the hook and the service write and ask for, and in which order.
+
+use super::*;
+use crate::facts::boot::HaState;
+use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
+use crate::flow::deferred_starts::ledger::{DiskState, HookNote};
+use crate::flow::deferred_starts::service::Service;
+use crate::flow::world::{Clock, FlowEvent, NodeReader, World};
+use anyhow::{Result, ensure};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+
+struct FakeNode {
+    state: RefCell<NodeReading>,
+    now: Cell<Duration>,
+    units: Units,
+    disks: DiskState,
+    during_check: fn(&FakeNode),
+    is_full: Cell<bool>,
+    readable_from: Duration,
+    service_runs_from: Duration,
+    /// The stored ledger at the time of each request to Proxmox VE or systemd.
+    requests: RefCell<Vec<Ledger>>,
+}
+
+impl FakeNode {
+    fn new() -> Self {
+        Self {
+            state: deferred().into(),
+            now: secs(100).into(),
+            units: IDLE,
+            disks: DiskState::Ready,
+            during_check: |_| (),
+            is_full: false.into(),
+            readable_from: Duration::ZERO,
+            service_runs_from: Duration::ZERO,
+            requests: RefCell::default(),
+        }
+    }
+
+    fn without_ceph() -> Self {
+        Self { disks: DiskState::Away(String::new()), ..Self::new() }
+    }
+
+    fn state(&mut self) -> &mut NodeReading {
+        self.state.get_mut()
+    }
+
+    fn check(&self) -> DiskState {
+        (self.during_check)(self);
+        self.disks.clone()
+    }
+
+    fn request(&self) -> Result<()> {
+        self.requests.borrow_mut().push(self.ledger()?);
+        Ok(())
+    }
+
+    fn hook(&self, starter: Starter) -> HookAnswer {
+        decide_start(self, VMID, starter, &mut |_| self.check())
+    }
+
+    fn defers_at_boot(&self) -> bool {
+        matches!(self.hook(Starter::Boot), HookAnswer::Deferred(_))
+    }
+
+    fn serve(&self) -> Vec<Ledger> {
+        Service::open(self, secs(30), &[], Duration::ZERO).unwrap().run(self, secs(1));
+        self.requests.take()
+    }
+}
+
+impl Clock for FakeNode {
+    fn now(&self) -> Duration {
+        self.now.get()
+    }
+    fn sleep(&self, time: Duration) {
+        self.now.set(self.now() + time);
+        assert!(self.now() < secs(1000), "it never ends");
+    }
+}
+
+impl NodeReader for FakeNode {
+    fn tasks(&self) -> Vec<TaskFacts> {
+        self.state.borrow().tasks.clone()
+    }
+    fn notes(&self) -> Result<BTreeMap<u32, HookNote>> {
+        Ok(self.state.borrow().notes.clone())
+    }
+    fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>> {
+        ensure!(self.now() >= self.readable_from);
+        Ok(self.state.borrow().guests.clone())
+    }
+    fn ledger(&self) -> Result<Ledger> {
+        Ok(self.state.borrow().ledger.clone())
+    }
+    fn service_runs(&self) -> bool {
+        self.now() >= self.service_runs_from
+    }
+}
+
+impl World for FakeNode {
+    fn node(&self) -> &impl NodeReader {
+        self
+    }
+    fn units(&self) -> Result<Units> {
+        Ok(self.units)
+    }
+    fn check_disks(&self, vmids: &[u32]) -> BTreeMap<u32, DiskState> {
+        vmids.iter().map(|vmid| (*vmid, self.check())).collect()
+    }
+    fn write_note(&self, vmid: u32, note: &HookNote) -> Result<()> {
+        ensure!(!self.is_full.get());
+        self.state.borrow_mut().notes.insert(vmid, note.clone());
+        Ok(())
+    }
+    fn write_ledger(&self, ledger: &Ledger) -> Result<()> {
+        ensure!(!self.is_full.get());
+        self.state.borrow_mut().ledger = ledger.clone();
+        Ok(())
+    }
+    fn start_service(&self) -> Result<()> {
+        self.request()
+    }
+    fn start_guests(&self, _: &[u32]) -> Result<()> {
+        self.request()
+    }
+    fn hand_back_to_ha(&self, _: u32) {
+        self.request().unwrap();
+    }
+    fn report(&self, _: FlowEvent<'_>) {}
+}
+
+/// A service that is killed right after a request must not make it again.
+#[test]
+fn a_request_is_in_the_ledger_before_it_is_made() {
+    for (ha, bulk_start) in [(None, Some(secs(100))), (Some(HaState::GaveUp), None)] {
+        let mut node = FakeNode::new();
+        node.state().guest().ha = ha;
+        let [stored] = &node.serve()[..] else { panic!("not exactly one request") };
+        let EntryState::Waiting(guest) = &stored.entries[&VMID].state else { panic!() };
+        assert_eq!((guest.asked, stored.asked), (Some(secs(100)), bulk_start));
+        assert!(stored.is_open);
+    }
+}
+
+#[test]
+fn the_service_goes_by_the_node_as_it_is_after_the_check() {
+    holds_unless(
+        FakeNode::new,
+        |it| !it.serve().is_empty(),
+        &[
+            ("no quorum", |it| it.units.has_quorum = false),
+            ("the node shuts down", |it| it.units.is_shutting_down = true),
+            ("the node cannot be read", |it| it.readable_from = Duration::MAX),
+            ("the ledger cannot be written", |it| it.during_check = |it| it.is_full.set(true)),
+            ("the guest is stopped", |it| it.during_check = |it| it.state.borrow_mut().add_stop()),
+        ],
+    );
+}
+
+#[test]
+fn a_start_is_deferred_only_if_the_service_will_make_it() {
+    let behind_another = || {
+        let mut node = FakeNode::new();
+        node.state().add_waiting(OTHER);
+        node.state().notes.insert(OTHER, HookNote::default());
+        node
+    };
+    for base in [FakeNode::without_ceph, behind_another] {
+        holds_unless(
+            base,
+            FakeNode::defers_at_boot,
+            &[
+                ("the service has not begun", |it| it.service_runs_from = secs(101)),
+                ("the service was stopped", |it| {
+                    (it.state().ledger.is_open, it.service_runs_from) = (true, secs(111));
+                }),
+                ("the boot is over", |it| it.state().ledger.is_past_boot = true),
+                ("the note cannot be written", |it| it.is_full.set(true)),
+                ("the node cannot be read", |it| it.readable_from = Duration::from_millis(115_100)),
+                ("late_start is 0", |it| it.state().guest().may_be_deferred = false),
+            ],
+        );
+        assert_each(
+            base,
+            FakeNode::defers_at_boot,
+            true,
+            &[
+                ("pmxcfs restarts", |it| it.readable_from = secs(115)),
+                ("the service restarts", |it| {
+                    (it.state().ledger.is_open, it.service_runs_from) = (true, secs(110));
+                }),
+            ],
+        );
+    }
+    holds_unless(
+        behind_another,
+        FakeNode::defers_at_boot,
+        &[
+            ("the note is its own", |it| it.state().notes = [(VMID, HookNote::default())].into()),
+            ("HA starts the other", |it| {
+                it.state().guests.get_mut(&OTHER).unwrap().ha = Some(HaState::Active);
+            }),
+        ],
+    );
+    let mut node = behind_another();
+    node.state().add_task(TaskKind::Start(OTHER), 90, TaskStatus::Done);
+    assert!(!node.defers_at_boot(), "the other has started");
+    node.state().add_bulk_start(Starter::Deferred, 89, TaskStatus::Running);
+    assert!(node.defers_at_boot(), "the delay after the other is not over");
+}
+
+#[test]
+fn a_start_that_cannot_be_deferred_is_called_off_only_for_a_stop_or_while_ceph_is_away() {
+    let mut node = FakeNode::without_ceph();
+    node.state().guest().mapped = Some(0);
+    assert_eq!(node.hook(Starter::Boot), HookAnswer::CalledOff(Closure::Mapped(0)));
+    node.disks = DiskState::InUse(String::new());
+    assert_eq!(node.hook(Starter::Boot), HookAnswer::ByDisks);
+    node.state().add_stop();
+    assert_eq!(node.hook(Starter::Boot), HookAnswer::CalledOff(Closure::GuestStopped));
+}
+
+#[test]
+fn a_deferred_start_looks_for_objections_before_and_after_its_repairs() {
+    let goes_on = |it: &FakeNode| it.hook(Starter::Deferred) == HookAnswer::ByDisks;
+    holds_unless(
+        FakeNode::new,
+        goes_on,
+        &[
+            ("a stop before the check", |it| {
+                it.state().add_stop();
+                it.during_check = |_| panic!("the disks of a stopped guest are repaired");
+            }),
+            ("a stop during the check", |it| {
+                it.during_check = |it| it.state.borrow_mut().add_stop()
+            }),
+            ("the service was stopped", |it| it.service_runs_from = Duration::MAX),
+            ("the node cannot be read", |it| it.readable_from = Duration::MAX),
+            ("Ceph is away, and no note can be written", |it| {
+                *it = FakeNode { is_full: true.into(), ..FakeNode::without_ceph() };
+            }),
+        ],
+    );
+    let mut node = FakeNode::without_ceph();
+    node.state().ledger.entries.clear();
+    assert!(goes_on(&node), "the service has not asked for this guest");
+}
+
+#[test]
+fn the_service_is_called_only_for_a_start_by_ha_while_ceph_is_away() {
+    let by_ha = || {
+        let mut node = FakeNode::without_ceph();
+        node.state().guest().ha = Some(HaState::Active);
+        node.state().add_start(99, TaskStatus::Running);
+        node
+    };
+    let calls = |it: &FakeNode| {
+        assert_eq!(it.hook(Starter::Program), HookAnswer::ByDisks);
+        !it.requests.take().is_empty()
+    };
+    holds_unless(
+        by_ha,
+        calls,
+        &[
+            ("Ceph answers", |it| it.disks = DiskState::Ready),
+            ("HA does not manage it", |it| it.state().guest().ha = None),
+            ("late_start is 0", |it| it.state().guest().may_be_deferred = false),
+            ("a backup has called the hook", |it| it.state().tasks[0].status = failed()),
+            ("the note cannot be written", |it| it.is_full.set(true)),
+            ("the service runs, or was stopped", |it| it.state().ledger.is_open = true),
+        ],
+    );
+}
