@@ -1,14 +1,13 @@
 //! Disks that Proxmox VE maps before it calls the hook, while a neighbour runs on the node's dead
-//! kernel client. tests/lab/qm and tests/lab/container map them when Proxmox VE does.
+//! kernel client. tests/lab/qm and tests/lab/pct map them when Proxmox VE does.
 
 use crate::common::kernel::{Disk, KRBD, Kernel, KernelNode, disk, on_the_kernel};
 use crate::common::node::{DEFAULT, Ran};
-use crate::common::wait_until;
 use crate::{assert_documented, documented, lines_of};
 use std::time::Duration;
 
 const QM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/qm");
-const CONTAINER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/container");
+pub const PCT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/pct");
 const WINDOWS: &str = "ostype: win11\n";
 const LIMIT: Duration = Duration::from_secs(1000);
 
@@ -52,7 +51,8 @@ impl<'a> Vm<'a> {
     /// Stops it, which must leave the next start possible and nothing mapped.
     fn stop(&self) -> Ran {
         let ran = self.qm("stop");
-        assert!(ran.code == 0 && !ran.stderr.contains("blocked"), "{ran:#?}");
+        assert_eq!(ran.code, 0, "{ran:#?}");
+        assert!(!ran.stderr.contains("blocked"), "{ran:#?}");
         let mapped = self.node.mapped();
         let is_mapped = |disk: &Disk| mapped.iter().any(|mapping| mapping.spec == disk.spec());
         assert!(!self.disks.iter().any(is_mapped), "{mapped:?}");
@@ -90,16 +90,19 @@ impl<'a> Vm<'a> {
     }
 }
 
-/// Installs the snippet. An emulated node on a busy machine needs more time to connect than a real
-/// one.
-fn prepare(node: KernelNode<'_>) {
+pub fn install_snippet(node: KernelNode<'_>) {
     let snippet = "/var/lib/vz/snippets/rbd-preflight";
     node.put(snippet, include_str!("../../hooks/rbd-preflight"));
+    node.must(&format!("chmod 755 {snippet}"));
+}
+
+/// An emulated node on a busy machine needs more time to connect than a real one.
+fn prepare(node: KernelNode<'_>) {
+    install_snippet(node);
     node.put(
         "/etc/rbd-preflight/config.yaml",
         "connect_timeout: 60\ncheck_deadline: 120\ndeadline: 900\n",
     );
-    node.must(&format!("chmod 755 {snippet}"));
 }
 
 /// Starts a VM without the hook, and returns its disk.
@@ -137,7 +140,9 @@ fn the_incidents_vm_starts_with_a_plain_qm_start() {
         let vm = Vm::new(kernel, "");
         vm.runs();
         let (dead, blocklist) = (vm.node.blocklist_client_of(&other), kernel.blocklisted());
-        let said = vm.stop().stderr + &vm.start().stderr;
+        let stopped = vm.stop().stderr;
+        assert_sounds_cured(&stopped);
+        let said = stopped + &vm.start().stderr;
         // The example leaves out the lines that depend on how fast the node is.
         let (said, example) = (lines_of(&vm.as_documented(&said)), documented("# qm stop 516"));
         for line in lines_of(example).iter().filter(|line| line.starts_with("rbd-preflight: ")) {
@@ -250,50 +255,122 @@ fn a_guest_that_was_already_stopped_is_named_and_started_by_the_tool() {
     });
 }
 
-#[test]
-#[ignore = "nightly: tests/run kernel"]
-fn a_container_starts_and_reboots_from_inside() {
-    on_the_kernel(|kernel| {
-        let (node, (other_vmid, other)) = (kernel.node(1), neighbour(kernel, ""));
+/// An attached container of a real LXC.
+struct Container<'a> {
+    node: KernelNode<'a>,
+    ctid: u32,
+    volume: Disk,
+    neighbour: u32,
+    /// The records that it had flushed when it was last asked.
+    flushed: u32,
+}
+
+impl<'a> Container<'a> {
+    /// Returns one that runs on the same kernel client as a neighbour. That client is dead.
+    fn on_a_dead_client(kernel: &'a Kernel) -> Self {
+        let (node, (neighbour, other)) = (kernel.node(1), neighbour(kernel, ""));
         let ctid = kernel.new_vmid();
         let volume = disk(KRBD, format!("vm-{ctid}-disk-0"));
         kernel.image_with(&volume, DEFAULT, "ext4");
         prepare(node);
-        node.container(ctid, &format!("rootfs: ceph-krbd:{},size=8M\n", volume.image));
-        let pct = |what: &str| {
-            let (device, map) = (node.device(&volume), volume.rbd("map"));
-            node.must(&format!("{CONTAINER} {what} {ctid} 1 {device} {map}"));
-        };
-        let stop = || {
-            pct("stop");
-            let monitor = format!("kill -0 $(cat /run/lab-container.{ctid}.monitor)");
-            wait_until("the post-stop hook has ended", LIMIT, || node.run(&monitor).code != 0);
-        };
-        // Returns how many records it found on its volume, once it has flushed more.
-        let found = || {
-            let mut numbers: Vec<u32> = Vec::new();
-            wait_until("the container writes", LIMIT, || {
-                let state = node.run(&format!("cat /run/lab-container.{ctid}")).stdout;
-                numbers = state.split(' ').map_while(|word| word.parse().ok()).collect();
-                numbers.len() == 2 && numbers[1] > numbers[0]
-            });
-            numbers[0]
-        };
-        pct("start");
-        assert_eq!(found(), 0);
-        node.blocklist_client_of(&other);
-        let check = node.preflight(&format!("check {ctid}")).stdout;
-        assert!(check.contains("a reboot from inside the container may fail"), "{check}");
-        stop();
-        pct("start");
-        let before_reboot = found();
-        assert!(before_reboot > 0 && map_options(kernel, &volume).contains("noshare"));
-        pct("reboot");
-        assert!(found() > before_reboot);
+        let rootfs = format!("rootfs: ceph-krbd:{},size=8M", volume.image);
+        node.container(ctid, &format!("hookscript: local:snippets/rbd-preflight\n{rootfs}\n"));
+        node.must(&format!("RBD_PREFLIGHT=/bin/true {PCT} start {ctid}"));
+        let mut container = Self { node, ctid, volume, neighbour, flushed: 0 };
+        container.assert_writes();
+        assert_eq!(node.blocklist_client_of(&other), node.client_of(&container.volume));
+        container
+    }
 
-        node.must(&format!("{QM} stop {other_vmid}"));
+    fn pct(&self, command: &str) {
+        let ran = self.node.within(LIMIT, &format!("{PCT} {command} {}", self.ctid));
+        assert_eq!(ran.code, 0, "{command}: {ran:#?}\npost-stop: {}", self.said_after_stop());
+    }
+
+    fn said_after_stop(&self) -> String {
+        self.node.run(&format!("cat /run/lab-container.{}.post-stop", self.ctid)).stdout
+    }
+
+    /// Asserts that it has found its earlier records, and has written and read back more.
+    fn assert_writes(&mut self) {
+        let state = self.node.must(&format!("cat /run/lab-container.{}", self.ctid));
+        let numbers: Vec<Option<u32>> = state.split(' ').map(|word| word.parse().ok()).collect();
+        let [Some(found), Some(flushed)] = numbers[..] else { panic!("{state}") };
+        assert!(found >= self.flushed && flushed > found, "{state}, after {}", self.flushed);
+        self.flushed = flushed;
+    }
+}
+
+/// Asserts that these commands of `pct` alone bring a container back from a dead client.
+fn cured_by<'a>(kernel: &'a Kernel, commands: &[&str]) -> Container<'a> {
+    let mut container = Container::on_a_dead_client(kernel);
+    commands.iter().for_each(|command| container.pct(command));
+    container.assert_writes();
+    let said = container.said_after_stop();
+    assert!(said.contains("done: set the map options") && !said.contains("cloud"), "{said}");
+    assert_sounds_cured(&said);
+    container
+}
+
+fn assert_sounds_cured(said: &str) {
+    for words in ["blocked", "not done", "ran out of time", "failed"] {
+        assert!(!said.to_lowercase().contains(words), "{said}");
+    }
+}
+
+#[test]
+fn a_container_is_cured_by_pct_stop() {
+    on_the_kernel(|kernel| drop(cured_by(kernel, &["stop", "start"])));
+}
+
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn a_container_is_cured_by_pct_shutdown() {
+    on_the_kernel(|kernel| drop(cured_by(kernel, &["shutdown", "start"])));
+}
+
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn a_container_is_cured_by_a_poweroff_from_inside() {
+    on_the_kernel(|kernel| drop(cured_by(kernel, &["poweroff-inside", "start"])));
+}
+
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn a_container_is_cured_by_a_backup_in_stop_mode() {
+    on_the_kernel(|kernel| drop(cured_by(kernel, &["backup"])));
+}
+
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn a_container_is_cured_by_pct_reboot_and_then_reboots_from_inside() {
+    on_the_kernel(|kernel| {
+        let mut container = cured_by(kernel, &["reboot"]);
+        assert!(map_options(kernel, &container.volume).contains("noshare"));
+        container.pct("reboot-inside");
+        container.assert_writes();
+
+        let Container { node, ctid, volume, neighbour, .. } = container;
+        node.must(&format!("{QM} stop {neighbour}"));
         let ran = node.preflight(&format!("repair {ctid} --yes"));
         assert_eq!((ran.code, map_options(kernel, &volume).as_str()), (0, ""), "{ran:#?}");
-        stop();
+    });
+}
+
+/// A reboot from inside calls no hookscript.
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn a_container_that_reboots_from_inside_is_warned_of_and_started_by_the_tool() {
+    on_the_kernel(|kernel| {
+        let mut container = Container::on_a_dead_client(kernel);
+        let (node, ctid) = (container.node, container.ctid);
+        let check = node.preflight(&format!("check {ctid}")).stdout;
+        let start = format!("rbd-preflight start {ctid}");
+        assert!(check.contains("a reboot from inside the container may fail"), "{check}");
+        assert!(check.contains(&start), "{check}");
+        assert_eq!(node.run(&format!("{PCT} reboot-inside {ctid}")).code, 255);
+        node.stand_in("pct", &format!("exec {PCT} \"$@\""));
+        node.must(&format!("PATH=/run/lab-path:$PATH {start} --yes"));
+        container.assert_writes();
     });
 }

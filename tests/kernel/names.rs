@@ -227,7 +227,7 @@ fn a_container_that_is_backed_up_keeps_its_volumes() {
     });
 }
 
-/// LXC calls a container's post-stop hook after `pct stop` has returned, so the next start may
+/// After a poweroff from inside no task waits for the post-stop hook, so the next start may
 /// already have begun. On an emulated CPU with Ceph 16, the check alone takes nearly all of the
 /// hook's four seconds.
 #[test]

@@ -1,11 +1,12 @@
 //! The randomized test for krbd disks, as tests/storm is for librbd disks: seeded events on two
 //! nodes, with the same checks after each step. A VM is a process that writes to its device
-//! (`holder.py`), and a container has its volume mounted (tests/lab/container).
+//! (`holder.py`), and a container has its volume mounted (tests/lab/pct).
 //!
 //! Run it with `tests/run kernel storm::`. STORM_SEED selects the events, and STORM_MINUTES sets
 //! the duration.
 
 use crate::Ran;
+use crate::before_hook::{PCT, install_snippet};
 use crate::common::kernel::{
     Disk, KRBD, Kernel, KernelNode, LIBRBD, Storage, disk, on_the_kernel, say,
 };
@@ -96,8 +97,6 @@ enum RunsAs {
     Container(u32),
 }
 
-const CONTAINER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/container");
-
 impl<'a> Guest<'a> {
     fn vm(node: KernelNode<'a>) -> Self {
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
@@ -110,17 +109,24 @@ impl<'a> Guest<'a> {
         let vmid = kernel.new_vmid();
         let volume = disk(storage, format!("vm-{vmid}-disk-0"));
         kernel.image_with(&volume, DEFAULT, "ext4");
-        let config =
-            format!("arch: amd64\nonboot: 1\nrootfs: {}:{},size=8M\n", storage.id, volume.image);
-        node.container(vmid, &config);
-        Self { node, vmid, disks: vec![volume], config, runs_as: RunsAs::Container(0) }
+        let config = format!(
+            "arch: amd64\nhookscript: local:snippets/rbd-preflight\nonboot: 1\n\
+                rootfs: {}:{},size=8M\n",
+            storage.id, volume.image
+        );
+        let guest = Self { node, vmid, disks: vec![volume], config, runs_as: RunsAs::Container(0) };
+        guest.configure();
+        guest
     }
 
     /// Rewrites the guest's config, which is lost when its node loses power.
     fn configure(&self) {
         match self.runs_as {
             RunsAs::Vm(_) => self.node.guest(self.vmid, &self.config),
-            RunsAs::Container(_) => self.node.container(self.vmid, &self.config),
+            RunsAs::Container(_) => {
+                install_snippet(self.node);
+                self.node.container(self.vmid, &self.config);
+            }
         }
     }
 
@@ -168,16 +174,9 @@ impl<'a> Guest<'a> {
         Ok(())
     }
 
-    /// Runs a command of tests/lab/container on this container.
+    /// Runs a command of tests/lab/pct on this container.
     fn in_container(&self, what: &str) -> Ran {
-        let volume = &self.disks[0];
-        let krbd = u8::from(std::ptr::eq(volume.storage, KRBD));
-        self.node.run(&format!(
-            "{CONTAINER} {what} {} {krbd} {} {}",
-            self.vmid,
-            self.node.device(volume),
-            volume.rbd("map")
-        ))
+        self.node.run(&format!("{PCT} {what} {}", self.vmid))
     }
 
     fn runs(&mut self) -> bool {
