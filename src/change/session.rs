@@ -139,7 +139,7 @@ impl GuestSession {
 
     /// Whether Proxmox VE has called this run and keeps its other tasks off the guest meanwhile.
     pub fn is_called_by_pve(&self) -> bool {
-        self.policy.trigger.keeps_tasks_away(self.guest.kind)
+        self.policy.keeps_tasks_away(self.guest.kind)
     }
 
     /// Adds what only this run knows: a failure to load the module, and that the task working on

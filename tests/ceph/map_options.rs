@@ -1,11 +1,14 @@
 //! The `noshare` that the hook adds to an image's map options after a stop, on a real Ceph. The
 //! node's dead kernel client is made up; tests/kernel/before_hook.rs has a real one.
 
-use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
+use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid, program};
 use crate::common::{HANG, Lab, executable, wait_until};
+use rbd_preflight::read::pve::guest_flock;
+use rbd_preflight::sys::root::Root;
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::process::Stdio;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
 const OPTION: &str = "conf_rbd_default_map_options";
 const NOTE: &str = "rbd-preflight.map-options";
@@ -114,6 +117,76 @@ fn a_stop_adds_noshare_to_the_options_that_apply_and_a_start_takes_it_back() {
     assert_eq!(guest.metadata(), before, "{ran:?}");
 }
 
+/// Returns an attached container.
+fn container(features: &str) -> Stopped {
+    let (node, vmid) = (Node::new(), new_vmid());
+    let image = format!("rbd/vm-{vmid}-disk-0");
+    node.image(&image, features);
+    let config = format!("/etc/pve/nodes/pve1/lxc/{vmid}.conf");
+    node.write(&config, &format!("rootfs: ceph-krbd:vm-{vmid}-disk-0,size=8M\n"));
+    let snippet = include_str!("../../hooks/rbd-preflight");
+    executable(&node.path("/var/lib/vz/snippets/rbd-preflight"), snippet);
+    node.append(&config, "hookscript: local:snippets/rbd-preflight\n");
+    node.write("/run/lock/lxc/other", "");
+    Stopped { node, vmid, image }
+}
+
+/// Starts a container without our hook and stops it with it. Returns what the post-stop hook said.
+fn pct_stop(guest: &Stopped) -> String {
+    for (command, hook) in [("start", "/bin/true".to_owned()), ("stop", program())] {
+        let mut pct = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes/pct"));
+        pct.args([command, &guest.vmid.to_string()]).env("RBD_PREFLIGHT", hook);
+        pct.env("RBD_PREFLIGHT_ROOT", guest.node.path("/"));
+        assert_eq!(Ran::of(pct).code, 0);
+    }
+    std::fs::read_to_string(guest.node.path("/lxc.log")).unwrap()
+}
+
+#[test]
+fn a_container_counts_as_stopped_only_in_its_own_post_stop_hook() {
+    let guest = container("layering,exclusive-lock,journaling");
+    let (node, vmid) = (&guest.node, guest.vmid);
+    let has_socket = |state: &str| {
+        let line = format!("0: 00000003 00000000 {state} 7 @/var/lib/lxc/{vmid}/command\n");
+        node.write("/proc/net/unix", &line);
+    };
+    has_socket("00000000 0001 03");
+    guest.run("repair", "--yes");
+    assert!(codes(&node.check(vmid)).contains(&"guest-running".to_owned()));
+    has_socket("00010000 0001 01");
+    guest.hook("post-stop");
+    std::fs::remove_file(node.path("/proc/net/unix")).unwrap();
+    let said = guest.hook("post-stop").stderr;
+    assert!(said.contains("not known whether it has stopped"), "{said}");
+    // The next start has begun.
+    node.write("/proc/net/unix", "");
+    let start = guest_flock::hold(&Root::new(node.path("/")), vmid).unwrap().unwrap();
+    guest.hook("post-stop");
+    drop(start);
+    assert!(node.journal().is_empty());
+
+    // A busy machine may need more than the few seconds after one stop.
+    wait_until("a stop has repaired the volume", HANG, || {
+        let said = pct_stop(&guest);
+        assert!(!said.is_empty() && !said.contains("another task"), "{said}");
+        !node.features(&guest.image).contains(&"journaling".to_owned())
+    });
+}
+
+#[test]
+fn a_container_that_a_backup_starts_again_is_locked_while_the_hook_runs() {
+    let guest = container(DEFAULT);
+    let writer = guest.node.lab.writer(&guest.image);
+    let mut hook = guest.node.hook_in_task(guest.vmid, "vzdump", None);
+    let mut hook = hook.stderr(Stdio::piped()).spawn().unwrap();
+    let mut said = BufReader::new(hook.stderr.take().unwrap()).lines();
+    assert!(said.any(|line| line.unwrap().contains("checking again")));
+    let is_held = guest_flock::is_held(&Root::new(guest.node.path("/")), guest.vmid);
+    writer.stop();
+    assert!(hook.wait().unwrap().success());
+    assert_eq!(is_held.known(), Some(&true));
+}
+
 #[test]
 fn the_lock_of_a_client_that_may_be_alive_is_neither_taken_nor_in_the_way() {
     let guest = Stopped::vm().beside_a_dead_client();
@@ -158,7 +231,7 @@ fn a_stop_that_leaves_the_next_start_blocked_says_so() {
 
     // The system's journal gets it too.
     let hook = node.command(["hook", &vmid, "post-stop"]);
-    let mut journal = std::process::Command::new("unshare");
+    let mut journal = Command::new("unshare");
     let private_run = "mount -t tmpfs none /run && exec /usr/bin/python3 \"$0\" \"$@\"";
     journal.args(["--mount", "sh", "-c", private_run]);
     journal.args([concat!(env!("CARGO_MANIFEST_DIR"), "/tests/common/journal.py"), "PRIORITY=4"]);

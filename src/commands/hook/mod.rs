@@ -5,6 +5,7 @@
 //! disks with `mode: report`, [`forecast`] only says what it would have decided. [`ending`] says
 //! how the hook ends in each case, and [`crate::flow::deadlines`] defines all time limits.
 
+mod container_lock;
 mod ending;
 mod forecast;
 mod messages;
@@ -55,6 +56,7 @@ fn check_guest(root: &Root, options: &Hook, ending: &Ending) -> Result<Exit> {
     let acts = session.policy.settings.mode.acts();
     match session.policy.trigger {
         Trigger::AfterStop => {
+            post_stop::take_for_stopped(&mut session);
             if acts {
                 post_stop::repair_after_stop(&session.acting(), begun, ending);
             }
@@ -68,6 +70,7 @@ fn check_guest(root: &Root, options: &Hook, ending: &Ending) -> Result<Exit> {
             let reported = forecast::reported_disks(&session, &settings);
             let mut exit = Exit::Ready;
             if acts {
+                let _lock = container_lock::hold_for_start(&session);
                 let result = pre_start::decide_on_start(&session.acting(), begun, ending);
                 exit = result.unwrap_or_else(|error| ending.after_fault(&error));
             }

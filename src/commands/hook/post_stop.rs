@@ -6,6 +6,7 @@ use crate::commands::hook::ending::Ending;
 use crate::commands::hook::messages::{event_printer, say, warn};
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
+use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Disk;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
@@ -14,8 +15,20 @@ use crate::plan::assessment::GuestReport;
 use crate::plan::next_start::obstacles;
 use crate::rbd::action::ActionReport;
 use crate::rbd::findings::Advice;
+use crate::read::pve::{container, guest_flock};
 use crate::report::text;
 use std::time::Duration;
+
+/// Lets a container count as stopped, although the task that stops it still waits for this hook.
+pub fn take_for_stopped(session: &mut GuestSession) {
+    let GuestSession { root, guest, policy, .. } = session;
+    if guest.kind == Kind::Lxc {
+        container::enter_post_stop(guest.vmid);
+        let is_lock_held = guest_flock::is_held(root, guest.vmid).known().copied();
+        let socket = container::command_socket(root, guest.vmid);
+        policy.is_locked_by_stop = socket.is_ok_and(|it| it.is_locked_by_stop(is_lock_held));
+    }
+}
 
 /// Repairs what it can, and says if the next start is still blocked. Only guests of this node are
 /// changed, because a failed migration calls this on the target while the guest still runs on the
@@ -38,7 +51,7 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
     });
     match RepairRun::new(&world, policy, deadlines).repair(Patience::Brief) {
         Ok(report) => tell_outcome(&report, &obstacles(&report, policy), work),
-        Err(error) => say(&format!(
+        Err(error) => warn(&format!(
             "the stop itself succeeded, but the guest could not be checked: {}",
             error_text(&error)
         )),
@@ -57,6 +70,10 @@ fn tell_outcome(report: &GuestReport, obstacles: &[Finding], work: &UnfinishedWo
             warn(&(text::finding_line(obstacle) + &why));
         }
         warn(&Advice::StartByTool { vmid }.text());
+    } else if let Some(failure) = report.survey.node.running.failure() {
+        warn(&format!(
+            "{title}: nothing was repaired, since it is not known whether it has stopped: {failure}"
+        ));
     } else if work.has_changes() || report.survey.is_unanswered() {
         work.tell();
     } else if !report.actions.iter().all(ActionReport::done) {

@@ -1,6 +1,7 @@
 //! The context of a run: its settings, and everything about why it runs.
 
 use crate::facts::boot::Starter;
+use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::rbd::findings::Code;
 use crate::settings::trigger::{Trigger, WhichStart};
@@ -24,6 +25,9 @@ pub struct Policy {
     /// Whether this run may affect a start, or change a disk without being asked to. It then skips
     /// the disks with `mode: report`, because even reading them could delay the start.
     pub is_acting: bool,
+    /// Whether the task that stops a container holds its lock until this run, its post-stop hook,
+    /// has ended.
+    pub is_locked_by_stop: bool,
 }
 
 impl Policy {
@@ -82,6 +86,11 @@ impl Policy {
         self.skips(self.disk(storage).mode)
     }
 
+    /// Whether a task of Proxmox VE waits for this run, and keeps other tasks off the guest.
+    pub fn keeps_tasks_away(&self, kind: Kind) -> bool {
+        self.trigger.keeps_tasks_away(kind) || self.is_locked_by_stop
+    }
+
     /// Whether this run maps krbd disks.
     pub fn maps(&self) -> bool {
         self.settings.map && self.trigger.starts()
@@ -135,6 +144,13 @@ impl Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn after_a_containers_stop_only_a_waiting_task_keeps_others_away() {
+        let policy = Policy::default().on(Trigger::AfterStop);
+        assert!(policy.keeps_tasks_away(Kind::Qemu) && !policy.keeps_tasks_away(Kind::Lxc));
+        assert!(Policy { is_locked_by_stop: true, ..policy }.keeps_tasks_away(Kind::Lxc));
+    }
 
     #[test]
     fn nothing_that_is_ignored_once_covers_a_code_that_risks_data() {

@@ -56,8 +56,8 @@ impl Trigger {
         matches!(self, Self::BeforeStart | Self::AfterStop)
     }
 
-    /// Whether Proxmox VE blocks other tasks on the guest during this run. It does not during a
-    /// container's post-stop hook, which LXC may call after `pct stop` has finished.
+    /// Whether Proxmox VE always blocks other tasks on the guest during such a run. A container's
+    /// post-stop hook is also called after a poweroff from inside, when no task holds its lock.
     pub fn keeps_tasks_away(&self, kind: Kind) -> bool {
         self.is_by_pve() && !(*self == Self::AfterStop && kind == Kind::Lxc)
     }

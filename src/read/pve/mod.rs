@@ -4,6 +4,7 @@ pub mod boot_order;
 pub mod cluster_tasks;
 pub mod config;
 pub mod connection;
+pub mod container;
 mod drive;
 mod drive_schema;
 pub mod failed_start_task;

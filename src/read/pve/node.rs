@@ -4,13 +4,14 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::members;
 use crate::facts::pve::perl::lossy;
+use crate::read::pve::container;
 use crate::read::pve::members::Members;
 use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use libc::{ENOENT, ESRCH};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The location of a guest's config. The node whose directory holds it owns the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -166,7 +167,7 @@ fn is_writable(root: &Root) -> Result<bool, Failure> {
 pub fn running(root: &Root, kind: Kind, vmid: u32) -> Reading<bool> {
     match kind {
         Kind::Qemu => vm_running(root, vmid),
-        Kind::Lxc => container_running(root, vmid),
+        Kind::Lxc => container::is_running(root, vmid),
     }
     .into()
 }
@@ -216,19 +217,6 @@ pub fn qemu_pid(root: &Root, vmid: u32) -> Result<u32, Failure> {
     let file = format!("/var/run/qemu-server/{vmid}.pid");
     let pid = root.read_text(&file)?.and_then(|text| text.trim().parse().ok());
     pid.ok_or_else(|| Failure::new(format!("read {file}"), "it holds no process number"))
-}
-
-/// Whether the container's monitor is listening on its command socket
-/// (`PVE::LXC::list_active_containers`). A root without `/proc/net` has no network namespace of its
-/// own, so the running kernel's socket table is used.
-fn container_running(root: &Root, vmid: u32) -> Result<bool, Failure> {
-    let own = root.path("/proc/net/unix");
-    let path = if root.exists("/proc/net")? { own } else { PathBuf::from("/proc/net/unix") };
-    let table = std::fs::read(&path).map_err(|error| Failure::path("read", &path, &error))?;
-    let socket = format!("@/var/lib/lxc/{vmid}/command");
-    let is_socket =
-        |line: &[u8]| line.split(|&byte| byte == b' ').next_back() == Some(socket.as_bytes());
-    Ok(table.split(|&byte| byte == b'\n').any(is_socket))
 }
 
 #[cfg(test)]

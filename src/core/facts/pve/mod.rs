@@ -3,6 +3,7 @@
 pub mod config_lock;
 pub mod config_types;
 pub mod connection;
+pub mod container;
 pub mod guest;
 pub mod keyring;
 pub mod members;
