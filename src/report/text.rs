@@ -362,7 +362,10 @@ pub fn event(event: RunEvent<'_>) -> Option<String> {
         RunEvent::NotChecked(error) => {
             Some(format!("could not check again: {}", error_text(error)))
         }
-        RunEvent::Found(_) | RunEvent::Planned(_) | RunEvent::Reasons(_) => None,
+        RunEvent::Found(_)
+        | RunEvent::Diagnosed(..)
+        | RunEvent::Planned(_)
+        | RunEvent::Reasons(_) => None,
     }
 }
 

@@ -203,6 +203,24 @@ fn the_lock_of_a_client_that_may_be_alive_is_neither_taken_nor_in_the_way() {
 }
 
 #[test]
+fn mode_report_lists_the_stop_in_the_journal_and_changes_nothing() {
+    let guest = Stopped::vm().beside_a_dead_client();
+    guest.node.write("/etc/pve/rbd-preflight.yaml", "mode: report\n");
+    let listed = crate::report_mode::listed_after(&guest.node, "post-stop", &[guest.vmid]);
+    println!("{listed}");
+    for words in [
+        "would have repaired the disks (set the map options",
+        "the next start is blocked",
+        "[node-client-blocklisted]",
+        &format!("`rbd-preflight check {}`", guest.vmid),
+    ] {
+        assert!(listed.contains(words), "`{words}` is not in {listed}");
+    }
+    assert!(!guest.run("check", "--json").stdout.contains("rbd-preflight start"));
+    assert_eq!((guest.metadata(), guest.node.journal()), (BTreeMap::new(), Vec::new()));
+}
+
+#[test]
 fn a_stop_on_a_healthy_node_writes_nothing() {
     let guest = Stopped::vm().beside_a_dead_client();
     guest.node.write("/sys/bus/rbd/devices/0/client_addr", "127.0.0.71:0/7");
@@ -215,9 +233,10 @@ fn a_stop_that_leaves_the_next_start_blocked_says_so() {
     let guest = Stopped::vm().beside_a_dead_client();
     let (node, vmid) = (&guest.node, guest.vmid.to_string());
     let start = format!("`rbd-preflight start {vmid}`");
+    let check = format!("the commands that `rbd-preflight check {vmid}` shows");
     let assert_blocked = |why: &str| {
         let said = guest.hook("post-stop").stderr;
-        for words in ["stop itself succeeded, but the next start is blocked", "108", why, &start] {
+        for words in ["stop itself succeeded, but the next start is blocked", "108", why, &check] {
             assert!(said.contains(words), "`{words}` is not in {said}");
         }
         assert_eq!(guest.metadata(), BTreeMap::new());

@@ -103,7 +103,12 @@ fn the_hook_says_what_it_would_have_done_and_changes_nothing() {
             assert_eq!(goes_on(hook(&node, vm.vmid, phase)), "");
         }
         node.qm("stop", vm.vmid);
-        assert_eq!(goes_on(hook(&node, vm.vmid, "post-stop")), "");
+        let said = forecast(|| hook(&node, vm.vmid, "post-stop"));
+        if vm.vmid == missing.vmid {
+            assert!(said.contains("the next start is blocked") && said.contains(why), "{said}");
+        } else {
+            assert_eq!(said, "");
+        }
     }
     assert_ne!(node.run(["repair", &journaled.vmid.to_string(), "--yes"]).code, 0);
     assert!(writer.alive());
@@ -120,7 +125,9 @@ fn the_hook_says_what_it_would_have_done_and_changes_nothing() {
     for daemons in ["osd", "all"] {
         lab.pause(daemons);
         let said = goes_on(hook(&node, healthy.vmid, "pre-start"));
+        let stopped = goes_on(hook(&node, healthy.vmid, "post-stop"));
         lab.resume(daemons);
+        assert!(stopped.contains("would have done after this stop"), "{stopped}");
         println!("{said}");
         assert!(TOO_SLOW.iter().any(|words| said.contains(words)), "{said}");
     }
@@ -230,10 +237,29 @@ const WITH_JOURNALD: &str = r#"
     journald=$!; trap 'kill $journald' EXIT
     await() { timeout 120 sh -c "until $1; do sleep 0.2; done"; }
     await 'test -S /run/systemd/journal/socket'
-    for vmid; do "$0" hook "$vmid" pre-start; done
+    for vmid; do "$0" hook "$vmid" "$PHASE"; done
     await "journalctl -q -t rbd-preflight VMID=$vmid | grep -q ."
     sh -c "$LIST"
 "#;
+
+const LIST: &str = "journalctl -t rbd-preflight CODE=would-act";
+
+/// Returns what [`LIST`] prints after the hook has run for these guests.
+pub fn listed_after(node: &Node, phase: &str, vmids: &[u32]) -> String {
+    let mut listed = String::new();
+    wait_until("checks that end in time", Duration::from_secs(300), || {
+        let tool = node.command([]);
+        let mut week = Command::new("unshare");
+        week.args(["--mount", "sh", "-euc", WITH_JOURNALD]).arg(tool.get_program());
+        week.args(vmids.iter().map(u32::to_string)).env("LIST", LIST).env("PHASE", phase);
+        week.envs(tool.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let ran = Ran::of(week);
+        assert_eq!(ran.code, 0, "{ran:?}");
+        listed = ran.stdout;
+        !TOO_SLOW.iter().any(|words| listed.contains(words))
+    });
+    listed
+}
 
 #[test]
 fn the_journal_lists_the_starts_that_matter() {
@@ -247,18 +273,8 @@ fn the_journal_lists_the_starts_that_matter() {
     let list = mode["remedy"].as_str().unwrap().split('`').nth(1).unwrap();
     assert!(include_str!("../../docs/first-hour.md").contains(list), "{list}");
 
-    let mut listed = String::new();
-    wait_until("checks that end in time", Duration::from_secs(300), || {
-        let tool = node.command([]);
-        let mut week = Command::new("unshare");
-        week.args(["--mount", "sh", "-euc", WITH_JOURNALD]).arg(tool.get_program());
-        week.args([&healthy, &missing].map(|vm| vm.vmid.to_string())).env("LIST", list);
-        week.envs(tool.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        let ran = Ran::of(week);
-        assert_eq!(ran.code, 0, "{ran:?}");
-        listed = ran.stdout;
-        !TOO_SLOW.iter().any(|words| listed.contains(words))
-    });
+    assert_eq!(list, LIST);
+    let listed = listed_after(&node, "pre-start", &[healthy.vmid, missing.vmid]);
     println!("{listed}");
     let starts: Vec<&str> = listed.lines().filter(|line| !line.starts_with("-- ")).collect();
     let [start] = starts[..] else { panic!("{listed}") };

@@ -821,6 +821,13 @@ cases:
   - name: cloudinit-before-hook-on-a-dead-client
     finds: cloudinit-before-hook
     survey: *incident-with-cloud-init
+  - name: cloudinit-before-hook-of-a-container-in-mode-report
+    finds: cloudinit-before-hook
+    settings: { mode: report }
+    survey:
+      <<: *incident
+      guest: { kind: lxc }
+      disks: { scsi1: { key: rootfs, role: rootfs, before_hook: true } }
   - name: cloudinit-before-hook-of-a-running-vm
     finds: cloudinit-before-hook
     survey:

@@ -255,6 +255,41 @@ fn a_guest_that_was_already_stopped_is_named_and_started_by_the_tool() {
     });
 }
 
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn mode_report_names_the_incident_and_its_advice_works() {
+    on_the_kernel(|kernel| {
+        let (_, other) = neighbour(kernel, "");
+        let vm = Vm::new(kernel, "");
+        vm.node.must("echo 'mode: report' >>/etc/rbd-preflight/config.yaml");
+        vm.runs();
+        vm.node.blocklist_client_of(&other);
+        let on_ceph = || {
+            let of = |disk: &Disk| {
+                let metadata = kernel.rbd(&["image-meta", "list", &disk.spec()]);
+                (metadata, kernel.features(disk), kernel.lock_owner(disk))
+            };
+            (Vec::from_iter(vm.disks.iter().map(of)), kernel.blocklisted())
+        };
+        let before = on_ceph();
+        let said = vm.qm("stop").stderr;
+        println!("{said}");
+        for words in ["on the OSD blocklist", "noshare", "the commands that `rbd-preflight check"] {
+            assert!(said.contains(words), "`{words}` is not in {said}");
+        }
+        assert_eq!((vm.qm("start").code, on_ceph()), (255, before));
+
+        let check = vm.node.check(vm.vmid);
+        for finding in check["findings"].as_array().unwrap() {
+            for command in finding["remedy"]["commands"].as_array().unwrap() {
+                println!("{command}");
+                vm.node.must(command.as_str().unwrap());
+            }
+        }
+        vm.start();
+    });
+}
+
 /// An attached container of a real LXC.
 struct Container<'a> {
     node: KernelNode<'a>,

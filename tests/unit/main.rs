@@ -16,6 +16,7 @@ mod metrics;
 #[allow(dead_code)] // only a part is used here
 #[path = "../common/model.rs"]
 mod model;
+mod next_start;
 mod object_map;
 mod output;
 mod platform;

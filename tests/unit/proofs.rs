@@ -256,6 +256,10 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("UnmapDeadClient", Test("kernel/incident", "leftovers_of_the_dead_client_are_unmapped")),
     ("StartByTool", STARTED_BY_THE_TOOL),
     ("StartByToolIfItFails", STARTED_BY_THE_TOOL),
+    (
+        "StartByHand",
+        Test("kernel/before_hook", "mode_report_names_the_incident_and_its_advice_works"),
+    ),
     ("StartBesideDeadClient", STARTED_BY_THE_TOOL),
     (
         "RestoreMapOptions",

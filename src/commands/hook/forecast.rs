@@ -1,20 +1,25 @@
-//! The pre-start phase for disks with `mode: report`: checks them once, and says what the hook
-//! would have done ([`crate::flow::forecast`]). It changes nothing, and the start always goes on.
+//! The hook's work for disks with `mode: report`, before a start and after a stop: checks them
+//! once, and says what it would have done ([`crate::flow::forecast`]). It changes nothing, and a
+//! start always goes on.
 
 use crate::base::reading::error_text;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::{Ending, Fallback};
 use crate::commands::hook::messages::{described, log_would_act, say, tell, tell_no_forecast};
 use crate::diagnose::finding::Finding;
+use crate::facts::pve::guest::Guest;
+use crate::facts::survey::Survey;
 use crate::flow::deadlines::{AFTER_FORECAST_SURVEY, FORECAST};
-use crate::flow::forecast::{FirstStep, Forecast};
+use crate::flow::forecast::{FirstStep, Forecast, StopForecast};
 use crate::journal::deferred_starts::service_runs;
 use crate::rbd::action::Action;
-use crate::rbd::findings::Severity;
+use crate::rbd::findings::{Advice, Severity};
+use crate::read::krbd::dead_client;
 use crate::report::text;
-use crate::settings::trigger::Trigger;
 use crate::settings::{Mode, Settings};
+use crate::sys::root::Root;
 use crate::sys::time::since_boot;
+use anyhow::Result;
 use std::time::Duration;
 
 /// Returns a session that reads only the guest's disks with `mode: report`, if it has any.
@@ -24,26 +29,114 @@ pub fn reported_disks(whole: &GuestSession, settings: &Settings) -> Option<Guest
     let mut session = GuestSession::with(root, guest.clone(), settings);
     let only_report = |mode| if mode == Mode::Report { mode } else { Mode::Off };
     session.policy = policy.clone().with_disk_modes(only_report);
-    Some(session.with_trigger(Trigger::BeforeStart))
+    Some(session.with_trigger(policy.trigger.clone()))
 }
 
 /// Checks the disks and prints the forecast, within [`FORECAST`] of `begun`.
 pub fn tell_forecast(mut session: GuestSession, begun: Duration, ending: &Ending) {
     // The other disks have let the start through, and nothing may refuse it from here on.
     ending.set_fallback(Fallback::Report);
+    let policy = session.policy.clone();
+    match survey_once(&mut session, begun, ending) {
+        Ok((survey, limit)) => {
+            let forecast = Forecast::of(survey, &policy, service_runs(&session.root));
+            tell_step(&forecast, limit, since_boot() - begun);
+        }
+        Err(error) => tell_no_forecast(session.guest.vmid, &error_text(&error)),
+    }
+}
+
+/// The same after a stop. It prints nothing if the hook would have had nothing to do or say.
+pub fn tell_stop_forecast(mut session: GuestSession, begun: Duration, ending: &Ending) {
+    let unchecked = UncheckedStop::of(&session);
+    let on_timeout = unchecked.clone();
+    ending.unfinished.tell_instead(move || on_timeout.tell("the check ran out of time"));
+    let policy = session.policy.clone();
+    let survey = match survey_once(&mut session, begun, ending) {
+        Ok((survey, _)) => survey,
+        Err(error) => return unchecked.tell(&error_text(&error)),
+    };
+    match (StopForecast::of(&survey, &policy), survey.node.running.failure()) {
+        (Some(forecast), _) => tell_stop(&session.guest, forecast),
+        (None, Some(failure)) => unchecked.tell(&failure.to_string()),
+        (None, None) if survey.is_unanswered() => unchecked.tell("the check ran out of time"),
+        (None, None) => {}
+    }
+}
+
+/// Returns a survey that leaves time for the answer, and the limit that it had.
+fn survey_once(
+    session: &mut GuestSession,
+    begun: Duration,
+    ending: &Ending,
+) -> Result<(Survey, Duration)> {
     ending.set_deadline(begun + FORECAST);
     log::debug!("guest {}: checking the disks in `mode: report`", session.guest.vmid);
     let left = (begun + FORECAST).saturating_sub(since_boot());
-    let policy = session.policy.clone();
-    let limit = left.saturating_sub(AFTER_FORECAST_SURVEY).min(policy.settings.connect_timeout);
+    let settings = &mut session.policy.settings;
+    let limit = left.saturating_sub(AFTER_FORECAST_SURVEY).min(settings.connect_timeout);
     // Otherwise a cluster that is down would only count as not asked for long enough.
-    session.policy.settings.connect_timeout = limit;
-    let forecast = session
-        .survey_within(limit)
-        .map(|survey| Forecast::of(survey, &policy, service_runs(&session.root)));
-    match forecast {
-        Ok(forecast) => tell_step(&forecast, limit, since_boot() - begun),
-        Err(error) => tell_no_forecast(session.guest.vmid, &error_text(&error)),
+    settings.connect_timeout = limit;
+    Ok((session.survey_within(limit)?, limit))
+}
+
+fn tell_stop(guest: &Guest, StopForecast { repairs, obstacles, reasons }: StopForecast) {
+    let is = if obstacles.iter().any(Finding::stops) { "is" } else { "may be" };
+    let blocked = format!("the next start {is} blocked");
+    let would = match (repairs.is_empty(), obstacles.is_empty()) {
+        (true, _) => format!("warned that {blocked}"),
+        (false, true) => in_words(&FirstStep::Repair(repairs)),
+        (false, false) => {
+            format!("{}; without that, {blocked}", in_words(&FirstStep::Repair(repairs)))
+        }
+    };
+    let mut lines = vec![format!("{}: after this stop, would have {would}", text::title(guest))];
+    lines.extend(reasons.iter().map(text::finding_line));
+    tell_after_stop(guest.vmid, &lines, !obstacles.is_empty());
+}
+
+/// Prints the lines, and logs them as one entry.
+fn tell_after_stop(vmid: u32, lines: &[String], needs_advice: bool) {
+    let advice = Advice::StartByHand { vmid: vmid.to_string(), mode: Mode::Report.to_string() };
+    let advice = needs_advice.then(|| advice.text());
+    let ending = advice.as_ref().map(|text| format!(". {text}")).unwrap_or_default();
+    log_would_act(vmid, &(lines.join("; ") + &ending));
+    lines.iter().chain(&advice).for_each(|line| say(line));
+}
+
+/// A stop after which the disks could not be checked.
+#[derive(Clone)]
+struct UncheckedStop {
+    root: Root,
+    vmid: u32,
+    /// The keys of the disks that Proxmox VE maps without the hook.
+    early_disks: Vec<String>,
+}
+
+impl UncheckedStop {
+    fn of(GuestSession { root, guest, policy, .. }: &GuestSession) -> Self {
+        let disks = guest.disks.iter().filter(|disk| !policy.skips_storage(&disk.storage));
+        let early = disks.filter(|disk| disk.is_mapped_without_hook());
+        let early_disks = early.map(|disk| disk.key.clone()).collect();
+        Self { root: root.clone(), vmid: guest.vmid, early_disks }
+    }
+
+    /// A slow node still names a dead client, since no pre-start hook follows that could.
+    fn tell(&self, why: &str) {
+        let vmid = self.vmid;
+        let mut lines = vec![format!(
+            "guest {vmid}: it is not known what the hook would have done after this stop: {why}"
+        )];
+        let may_fail = !self.early_disks.is_empty() && dead_client::is_in_kernel_log(&self.root);
+        if may_fail {
+            lines.push(format!(
+                "the kernel's log says that a kernel client is on the OSD blocklist, so the next \
+                    start may fail; the hook would have checked for longer, and added noshare to \
+                    the map options of {} if needed",
+                self.early_disks.join(", ")
+            ));
+        }
+        tell_after_stop(vmid, &lines, may_fail);
     }
 }
 

@@ -57,8 +57,13 @@ fn check_guest(root: &Root, options: &Hook, ending: &Ending) -> Result<Exit> {
     match session.policy.trigger {
         Trigger::AfterStop => {
             post_stop::take_for_stopped(&mut session);
+            let reported = forecast::reported_disks(&session, &settings);
             if acts {
                 post_stop::repair_after_stop(&session.acting(), begun, ending);
+            }
+            if let Some(reported) = reported {
+                let begun = if acts { since_boot() } else { begun };
+                forecast::tell_stop_forecast(reported, begun, ending);
             }
             Ok(Exit::Ready)
         }

@@ -53,7 +53,7 @@ pub fn note_clients(root: &Root, options: &Hook, ending: &Ending) {
             let restoration =
                 Restoration { policy: &session.policy, reason: RestoreReason::Started };
             let planned = if is_after_start { restoration.wanted(&survey) } else { Vec::new() };
-            ending.unfinished.follow(RunEvent::Planned(&planned));
+            ending.unfinished.follow(RunEvent::Planned(&planned), &session.policy);
             image_meta::record_guest_clients(&session, &survey);
             restore(&session, restoration.reason, &planned, event_printer());
         }

@@ -6,10 +6,12 @@ use crate::commands::hook::ending::Ending;
 use crate::commands::hook::messages::{event_printer, say, warn};
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::maps_without_hook::start_by_hand;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Disk;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
+use crate::flow::world::RunEvent;
 use crate::node::guest::RealGuest;
 use crate::plan::assessment::GuestReport;
 use crate::plan::next_start::obstacles;
@@ -17,6 +19,7 @@ use crate::rbd::action::ActionReport;
 use crate::rbd::findings::Advice;
 use crate::read::pve::{container, guest_flock};
 use crate::report::text;
+use crate::settings::policy::Policy;
 use std::time::Duration;
 
 /// Lets a container count as stopped, although the task that stops it still waits for this hook.
@@ -44,13 +47,21 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
     }
     ending.set_deadline_or_later(deadlines.watchdog, latest);
 
+    let vmid = session.guest.vmid.to_string();
+    let by_hand = start_by_hand(&session.guest, policy);
+    work.set_advice(by_hand.unwrap_or(Advice::StartByToolIfItFails { vmid }));
     let mut print = event_printer();
     let world = RealGuest::new(session, |event| {
-        work.follow(event);
-        print(event);
+        work.follow(event, policy);
+        // What the next start does not need is only worth a line if it was done.
+        let can_wait =
+            |it: &ActionReport| !it.done() && !work.needed().changes.contains(&it.action);
+        if !matches!(event, RunEvent::Changed(report) if can_wait(report)) {
+            print(event);
+        }
     });
     match RepairRun::new(&world, policy, deadlines).repair(Patience::Brief) {
-        Ok(report) => tell_outcome(&report, &obstacles(&report, policy), work),
+        Ok(report) => tell_outcome(&report, policy, work),
         Err(error) => warn(&format!(
             "the stop itself succeeded, but the guest could not be checked: {}",
             error_text(&error)
@@ -58,9 +69,14 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
     }
 }
 
-fn tell_outcome(report: &GuestReport, obstacles: &[Finding], work: &UnfinishedWork) {
+fn tell_outcome(report: &GuestReport, policy: &Policy, work: &UnfinishedWork) {
     let title = text::title(&report.survey.guest);
     let vmid = report.survey.guest.vmid.to_string();
+    let needed = work.needed();
+    if report.survey.is_unanswered() && needed.are_done() {
+        return;
+    }
+    let obstacles = &obstacles(&report.survey, &report.findings, policy);
     if !obstacles.is_empty() {
         let is = if obstacles.iter().any(Finding::stops) { "is" } else { "may be" };
         warn(&format!("{title}: the stop itself succeeded, but the next start {is} blocked"));
@@ -69,12 +85,13 @@ fn tell_outcome(report: &GuestReport, obstacles: &[Finding], work: &UnfinishedWo
             let why = unrepaired.map(|why| format!("; not repaired: {why}")).unwrap_or_default();
             warn(&(text::finding_line(obstacle) + &why));
         }
-        warn(&Advice::StartByTool { vmid }.text());
+        let by_hand = start_by_hand(&report.survey.guest, policy);
+        warn(&by_hand.unwrap_or(Advice::StartByTool { vmid }).text());
     } else if let Some(failure) = report.survey.node.running.failure() {
         warn(&format!(
             "{title}: nothing was repaired, since it is not known whether it has stopped: {failure}"
         ));
-    } else if work.has_changes() || report.survey.is_unanswered() {
+    } else if !needed.changes.is_empty() || report.survey.is_unanswered() {
         work.tell();
     } else if !report.actions.iter().all(ActionReport::done) {
         say(&format!("{title}: the stop itself succeeded; the next start checks the disks again"));

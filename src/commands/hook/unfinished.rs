@@ -4,9 +4,11 @@
 use crate::change::hook::phase::HookPhase;
 use crate::commands::hook::messages::warn;
 use crate::flow::world::RunEvent;
+use crate::plan::next_start::NeededChanges;
 use crate::rbd::action::Action;
 use crate::rbd::findings::Advice;
 use crate::read::krbd::dead_client;
+use crate::settings::policy::Policy;
 use crate::sys::root::Root;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -21,7 +23,12 @@ pub struct UnfinishedWork {
 
 #[derive(Default)]
 struct WorkLeft {
-    changes: Vec<Action>,
+    /// After a start, these are all planned changes.
+    needed: NeededChanges,
+    /// What to do if the next start fails, once the settings are read.
+    advice: Option<Advice>,
+    /// Speaks for the disks with `mode: report`, once only they are left.
+    tell_instead: Option<Box<dyn Fn() + Send>>,
     /// Whether map options had to be written, which is worth a longer wait.
     has_map_options: bool,
 }
@@ -32,22 +39,34 @@ impl UnfinishedWork {
     }
 
     /// Keeps track of the changes that a run plans and makes.
-    pub fn follow(&self, event: RunEvent<'_>) {
+    pub fn follow(&self, event: RunEvent<'_>, policy: &Policy) {
         let mut left = self.left();
         match event {
+            RunEvent::Diagnosed(survey, findings) => left.needed.update(survey, findings, policy),
             RunEvent::Planned(changes) => {
-                left.changes = changes.to_vec();
                 left.has_map_options |= changes.iter().any(Action::is_of_map_options);
+                if self.phase != HookPhase::PostStop {
+                    left.needed.changes = changes.to_vec();
+                }
             }
             RunEvent::Changed(report) if report.done() => {
-                left.changes.retain(|change| *change != report.action);
+                left.needed.changes.retain(|change| *change != report.action);
             }
             _ => {}
         }
     }
 
-    pub fn has_changes(&self) -> bool {
-        !self.left().changes.is_empty()
+    pub fn needed(&self) -> NeededChanges {
+        self.left().needed.clone()
+    }
+
+    pub fn set_advice(&self, advice: Advice) {
+        self.left().advice = Some(advice);
+    }
+
+    /// Replaces what [`Self::tell`] says.
+    pub fn tell_instead(&self, tell: impl Fn() + Send + 'static) {
+        self.left().tell_instead = Some(Box::new(tell));
     }
 
     /// Whether there are map options to write, or the kernel's log suggests that there may be
@@ -57,20 +76,26 @@ impl UnfinishedWork {
         dead_client::is_in_kernel_log(&self.root) || self.left().has_map_options
     }
 
-    /// Says that the time is up, and what was not done.
+    /// Says that the time is up, and what was not done, unless the next start has all it needs.
     pub fn tell(&self) {
+        if let Some(tell) = &self.left().tell_instead {
+            return tell();
+        }
         let vmid = self.vmid;
-        let changes = self.left().changes.clone();
+        let needed = self.needed();
+        if needed.are_done() {
+            return;
+        }
         let (outcome, usual_work) = match self.phase {
             HookPhase::PostStop => ("the stop itself succeeded", "check its disks"),
             HookPhase::PreStop => ("the stop goes on", "record its Ceph clients"),
             _ => ("the start itself succeeded", "record its Ceph clients"),
         };
-        let changes: Vec<String> = changes.iter().map(Action::describe).collect();
+        let changes: Vec<String> = needed.changes.iter().map(Action::describe).collect();
         let undone = if changes.is_empty() { usual_work.to_owned() } else { changes.join("; ") };
         warn(&format!("guest {vmid}: {outcome}, but the hook ran out of time. Not done: {undone}"));
-        if self.phase == HookPhase::PostStop {
-            warn(&Advice::StartByToolIfItFails { vmid: vmid.to_string() }.text());
+        if let Some(advice) = &self.left().advice {
+            warn(&advice.text());
         }
     }
 

@@ -14,9 +14,11 @@ use crate::diagnose::unmapping::{allow_unmap, gave_up, unmap};
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::client::Sharing;
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::guest::Guest;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, Change};
-use crate::rbd::findings::{Code, RemedyKind, Severity, Variant};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
+use crate::settings::Mode;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 
@@ -170,15 +172,27 @@ pub fn hook_too_late(survey: &Survey, disk: &DiskFacts) -> Option<Finding> {
     let has_device = survey.mapped(disk).known().is_some_and(|all| all.iter().any(is_sound));
     let vmid = guest.vmid.to_string();
     let is_running = node.running == Reading::Known(true);
+    let image = match guest.kind {
+        Kind::Qemu => "this image".to_owned(),
+        Kind::Lxc => "the container's volume".to_owned(),
+    };
     let variant = match guest.kind {
         Kind::Lxc if is_running => Variant::RebootFromInside { vmid },
-        Kind::Qemu if is_running => Variant::PlainStartMayFail { vmid },
+        Kind::Qemu if is_running => Variant::PlainStartMayFail { vmid, image },
         _ if has_device || !disk.disk.before_hook => return None,
-        _ if doubt.is_some() => Variant::PlainStartMayFail { vmid },
-        _ => Variant::PlainStartFails { vmid },
+        _ if doubt.is_some() => Variant::PlainStartMayFail { vmid, image },
+        _ => Variant::PlainStartFails { vmid, image },
     };
     let doubt = doubt.map(|why| format!("it is not certain that the map shares the client: {why}"));
     Some(Finding::of(variant, doubt.unwrap_or_default()))
+}
+
+/// Returns the advice that replaces `rbd-preflight start` or `repair` if the guest's mode does not
+/// let them repair one of its disks.
+pub fn start_by_hand(guest: &Guest, policy: &Policy) -> Option<Advice> {
+    let modes = guest.disks.iter().map(|disk| policy.disk(&disk.storage).mode);
+    let mode = modes.chain([policy.settings.mode]).min().filter(|mode| *mode != Mode::Repair)?;
+    Some(Advice::StartByHand { vmid: guest.vmid.to_string(), mode: mode.to_string() })
 }
 
 /// Whether a finding is one of [`hook_too_late`]. Its code is otherwise only a note.

@@ -205,8 +205,12 @@ fn before_hook(
     };
     let is_forecast = matches!(policy.trigger, Trigger::ByHand | Trigger::AfterStop);
     let by_dead_client = is_forecast.then(|| maps_without_hook::hook_too_late(survey, disk));
-    by_dead_client.flatten().or_else(|| {
+    let finding = by_dead_client.flatten().or_else(|| {
         let is_too_late = disk.disk.before_hook && findings.iter().any(needs_repair);
         is_too_late.then(|| Finding::new(Code::CloudinitBeforeHook, ""))
+    })?;
+    Some(match maps_without_hook::start_by_hand(&survey.guest, policy) {
+        Some(advice) => finding.advised(&advice),
+        None => finding,
     })
 }

@@ -5,12 +5,14 @@
 
 use crate::base::exit::Exit;
 use crate::diagnose::diagnose;
-use crate::diagnose::start_verdict::WaitReason;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
 use crate::facts::boot::Starter;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{FIRST_PAUSE, longest_wait};
 use crate::plan::assessment::GuestReport;
 use crate::plan::locks_left_to_start::leave_locks;
+use crate::plan::next_start::obstacles;
 use crate::plan::order::plan;
 use crate::rbd::action::{Action, Change};
 use crate::settings::Mode;
@@ -40,8 +42,7 @@ pub struct Forecast {
 impl Forecast {
     /// `service_runs` is whether the service for deferred starts could make this start later.
     pub fn of(survey: Survey, policy: &Policy, service_runs: bool) -> Self {
-        let as_repair = |mode| if mode == Mode::Report { Mode::Repair } else { mode };
-        let policy = &policy.clone().with_disk_modes(as_repair);
+        let policy = &as_repair(policy);
         let mut findings = diagnose(&survey, policy);
         leave_locks(&survey, &mut findings);
         let report = GuestReport { survey, findings, actions: Vec::new() };
@@ -50,6 +51,41 @@ impl Forecast {
             && !policy.settings.late_start.is_zero();
         Self { step: first_step(&report, policy, can_defer), report }
     }
+}
+
+/// What the hook would do after a stop.
+#[derive(Debug, Clone)]
+pub struct StopForecast {
+    pub repairs: Vec<Action>,
+    /// What is in the way of the next start without those repairs.
+    pub obstacles: Vec<Finding>,
+    /// The findings behind both, and their possible causes.
+    pub reasons: Vec<Finding>,
+}
+
+impl StopForecast {
+    /// Returns `None` if the hook would neither change nor say anything.
+    pub fn of(survey: &Survey, policy: &Policy) -> Option<Self> {
+        let policy = &as_repair(policy);
+        let findings = diagnose(survey, policy);
+        let repairs = plan(&findings, policy);
+        let obstacles = obstacles(survey, &findings, policy);
+        if repairs.is_empty() && obstacles.is_empty() {
+            return None;
+        }
+        let repaired = findings.iter().filter(|it| !it.remedy.actions.is_empty());
+        let mut reasons = Vec::new();
+        for finding in StartVerdict::of(&findings).causes().chain(&obstacles).chain(repaired) {
+            if !reasons.contains(finding) {
+                reasons.push(finding.clone());
+            }
+        }
+        Some(Self { repairs, obstacles, reasons })
+    }
+}
+
+fn as_repair(policy: &Policy) -> Policy {
+    policy.clone().with_disk_modes(|mode| if mode == Mode::Report { Mode::Repair } else { mode })
 }
 
 fn first_step(report: &GuestReport, policy: &Policy, can_defer: bool) -> FirstStep {

@@ -149,6 +149,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 };
                 let findings = self.diagnose(&survey);
                 let planned = plan(&findings, policy);
+                world.report(RunEvent::Diagnosed(&survey, &findings));
                 world.report(RunEvent::Planned(&planned));
                 let urgency = |action: &Action, done: &[ActionReport]| {
                     urgency(&survey, &findings, &planned, action, done)

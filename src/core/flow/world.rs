@@ -144,6 +144,8 @@ impl ChangeBatch<'_> {
 pub enum RunEvent<'a> {
     /// The reasons against the start, after each survey and each change.
     Reasons(&'a [Finding]),
+    /// A survey of the whole guest, and its findings.
+    Diagnosed(&'a Survey, &'a [Finding]),
     /// The changes that are still to be made, after each survey.
     Planned(&'a [Action]),
     /// This finding is going to be repaired.

@@ -319,7 +319,7 @@ impl GuestWorld for Tool<'_> {
             }
             RunEvent::Changed(it) => trace!(p, "{}", it.result.of(&it.action.describe())),
             RunEvent::Waits(_, longest) => trace!(p, "waits for up to {longest:.0?}"),
-            RunEvent::Planned(_) | RunEvent::NotChecked(_) => {}
+            RunEvent::Diagnosed(..) | RunEvent::Planned(_) | RunEvent::NotChecked(_) => {}
         }
         p.machine().note_event(p.pid, event);
     }

@@ -197,8 +197,12 @@ advice! {
             rest";
     StartByToolIfItFails { vmid } Anytime
         "If its next start fails, use `rbd-preflight start {vmid}`";
+    StartByHand { vmid, mode } Anytime
+        "With `mode: {mode}`, rbd-preflight repairs nothing. If the guest does not start, run the \
+            commands that `rbd-preflight check {vmid}` shows, and start it again";
     StartBesideDeadClient Anytime
-        "while the client is dead, start these guests with `rbd-preflight start VMID`";
+        "while the client is dead, start these guests with `rbd-preflight start VMID`, or without \
+            `mode: repair`, as `rbd-preflight check VMID` says";
     RestoreMapOptions { guests } Anytime
         "rbd-preflight repair {guests}";
     DetachAgain { vmid } Anytime
@@ -248,8 +252,8 @@ advice! {
     KernelLogAsRoot Anytime
         "run rbd-preflight as root, outside of a container";
     ListForecasts Anytime
-        "`journalctl -t rbd-preflight CODE=would-act` lists the starts in which it would have \
-            done something";
+        "`journalctl -t rbd-preflight CODE=would-act` lists the starts and stops at which it would \
+            have done something";
     ShowFolder { folder } Anytime
         "findmnt -T {folder}; ls -ld {folder}";
     EnableService { unit } Anytime

@@ -313,12 +313,12 @@ variants! {
                 with a kernel client of its own";
     }
     CloudinitBeforeHook {
-        PlainStartFails { vmid } Anytime as Warning by Manual
-            summary "a plain start fails: Proxmox VE maps this image through the dead kernel \
+        PlainStartFails { vmid, image } Anytime as Warning by Manual
+            summary "a plain start fails: Proxmox VE maps {image} through the dead kernel \
                 client before it calls the hook"
             remedy "start the guest with `rbd-preflight start {vmid}`";
-        PlainStartMayFail { vmid } Anytime as Warning by Manual
-            summary "the next start may fail: Proxmox VE may map this image through the dead \
+        PlainStartMayFail { vmid, image } Anytime as Warning by Manual
+            summary "the next start may fail: Proxmox VE may map {image} through the dead \
                 kernel client before the hook can prevent it"
             remedy "if that start fails, start the guest with `rbd-preflight start {vmid}`";
         RebootFromInside { vmid } Anytime as Warning by Manual
