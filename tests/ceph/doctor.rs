@@ -519,3 +519,52 @@ fn a_cluster_that_does_not_answer_holds_nobody_up() {
     assert!(ran.took < HANG, "{ran:?}");
     node.lab.resume("all");
 }
+
+#[test]
+fn a_check_without_an_answer_is_in_the_first_line() {
+    let node = healthy();
+    let image = format!("rbd/vm-{}-disk-0", new_vmid());
+    node.image(&image, "layering");
+    node.mapped(&image);
+    assert!(node.run(["doctor"]).stdout.starts_with("This node has what it needs"));
+    // No storage leads to this cluster, so its blocklist cannot be read.
+    node.write("/sys/bus/rbd/devices/0/cluster_fsid", "11111111-2222-3333-4444-555555555555");
+    let ran = node.run(["doctor"]);
+    let first = ran.stdout.lines().next().unwrap();
+    assert!(first.starts_with("This node could not be checked in full"), "{ran:?}");
+    assert!(ran.code == 0 && first.contains("0 failed and 1 had no answer"), "{ran:?}");
+}
+
+#[test]
+fn further_storages_with_the_same_key_cost_no_connection() {
+    let node = healthy();
+    let connections = || {
+        let (doctor, log) = (node.command(["doctor"]), node.path("/connections"));
+        let mut traced = Command::new("strace");
+        traced.args(["-f", "--seccomp-bpf", "-e", "trace=connect", "-o"]).arg(&log);
+        traced.arg(doctor.get_program()).args(doctor.get_args());
+        traced.envs(doctor.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        crate::common::succeed(&mut traced);
+        std::fs::read_to_string(log).unwrap().matches("AF_INET").count()
+    };
+    let before = connections();
+    (0..12).for_each(|number| node.storage(&format!("more{number}"), "pool rbd; krbd 1"));
+    // A busy machine may need a second try.
+    let after = connections();
+    assert!(before > 0 && after < before + 12, "{before}, then {after}");
+}
+
+/// Each answer comes in time, but all of them together take longer than `connect_timeout`.
+#[test]
+#[ignore = "nightly: it waits for delayed answers"]
+fn a_slow_storage_does_not_fail() {
+    let node = healthy();
+    node.write("/etc/pve/rbd-preflight.yaml", "connect_timeout: 3\ncheck_deadline: 120\n");
+    let delay = "ms_inject_delay_type = osd\nms_inject_delay_probability = 1\n\
+        ms_inject_delay_max = 1.2\n";
+    node.append("/etc/pve/ceph.conf", &format!("[client.admin]\n{delay}"));
+    let (_, checks) = doctor(&node);
+    for name in ["storage:ceph-krbd", "storage:ceph-librbd", "storage:ceph-ns"] {
+        assert_eq!(check(&checks, name).0, "ok", "{checks:#?}");
+    }
+}

@@ -2,10 +2,13 @@
 //! longer than the settings allow.
 
 use crate::base::command::Command;
-use crate::base::reading::{Failure, Reading, error_text};
+use crate::base::reading::{Failure, Origin, Reading, error_text};
 use crate::diagnose::write_caches::CachedDisk;
+use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::ceph::qemu_keyring::SecondKey;
+use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest, RbdDriver};
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::Survey;
@@ -13,23 +16,25 @@ use crate::journal::{Journal, deferred_starts};
 use crate::legacy::hookscript_chain;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::caps::find_caps;
-use crate::read::ceph::cluster::read_cluster;
+use crate::read::ceph::cluster::{ClusterReading, read_cluster};
 use crate::read::ceph::monitors::osd_hosts;
 use crate::read::ceph::path_mtu::hosts_with_loss;
 use crate::read::ceph::pool_images::{ConnectedPool, Unlisted, find_unlisted};
+use crate::read::ceph::sharing::share;
 use crate::read::ceph::{ffi, mon_reachability, qemu_keyring, session};
 use crate::read::gather::{SurveyOptions, survey_guests};
 use crate::read::guest_caches::cached_disks;
 use crate::read::keyring::keyring_facts;
 use crate::read::krbd::{self, kmsg, module};
 use crate::read::pve::connection::connection;
-use crate::read::pve::keyring::{self, KeyringPattern};
+use crate::read::pve::keyring;
 use crate::read::pve::load::Index;
 use crate::read::pve::node::{find_guest, guests_of_node, node_name, qemu_command, running};
 use crate::read::pve::own_snippet::{ON_LOCAL, OtherNode, is_released};
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::{WerrorSetting, started_drives};
 use crate::read::pve::{guest, ha_rules, qemu, snippet};
+use crate::settings::GuestSettings;
 use crate::sys::parallel::{beside, for_each};
 use crate::sys::process::{self, Outcome, find};
 use crate::sys::root::Root;
@@ -61,14 +66,14 @@ const UDEV: [(&str, &[&str]); 2] = [
 /// Asks the other nodes whether they have the program, and the snippet under the given names.
 type Elsewhere<'a> = dyn Fn(&StorageConfig, &[String]) -> Vec<OtherNode> + Sync + 'a;
 
-/// Looks at this node. `not_found`: why the snippet does not find the program here. Each cluster
-/// has `limit` to answer.
+/// Looks at this node. `not_found`: why the snippet does not find the program here.
 pub fn gather(
     root: &Root,
     not_found: Option<String>,
     elsewhere: &Elsewhere<'_>,
-    limit: Duration,
+    settings: &GuestSettings,
 ) -> Result<DoctorFacts> {
+    let limit = settings.connect_timeout;
     let node = node_name(root)?;
     let config = storage::load(root);
     let kernel = krbd::gather(root);
@@ -78,7 +83,7 @@ pub fn gather(
     let elsewhere = || config.as_ref().map(|config| elsewhere(config, &names)).unwrap_or_default();
     let ask = || match &config {
         Ok(config) => {
-            let mut storages = ask_storages(root, &node, config, limit);
+            let mut storages = ask_storages(root, &node, config, settings);
             look_for_lost_packets(&mut storages, limit);
             look_for_unlisted_images(&mut storages, limit);
             look_for_qemus_keys(root, &guests, &mut storages, limit);
@@ -166,20 +171,47 @@ fn clock(root: &Root) -> Option<bool> {
     }
 }
 
-/// Checks each storage of this node in its own thread, so an unresponsive one delays no other.
+/// Checks this node's storages. As in a survey, those with the same cluster, user and key share a
+/// connection, since a slow node cannot set up one for each in time. Each connection has its own
+/// thread, so an unresponsive cluster delays no other.
 fn ask_storages(
     root: &Root,
     node: &str,
     config: &StorageConfig,
-    limit: Duration,
+    settings: &GuestSettings,
 ) -> Vec<StorageCheck> {
-    let check = &keyring::installed_check(root);
-    let asked: Vec<&RbdStorage> = config.rbd.iter().filter(|storage| storage.is_on(node)).collect();
-    let facts = for_each(&asked, usize::MAX, |section| ask_storage(root, section, check, limit));
-    let pairs = asked.iter().zip(facts);
-    pairs
-        .map(|(section, facts)| facts.unwrap_or_else(|failure| unasked(section, failure)))
-        .collect()
+    let _shared = session::SharedSessions::begin();
+    let pattern = &keyring::installed_check(root);
+    let prepare = |section| match connection(root, section) {
+        Ok(connection) => StorageCheck {
+            keyring: keyring_facts(&connection, pattern),
+            connection: Some(connection),
+            ..unasked(section, Failure::late("ask the cluster"))
+        },
+        Err(failure) => unasked(section, failure),
+    };
+    let mut storages: Vec<_> = config.rbd.iter().filter(|it| it.is_on(node)).map(prepare).collect();
+    let shared = share(&Vec::from_iter(storages.iter().filter_map(|it| it.connection.clone())));
+    let mut groups = Vec::from_iter(shared.connections.iter().map(|it| (it, Vec::new())));
+    for (storage, group) in storages.iter_mut().filter(|it| it.connection.is_some()).zip(shared.of)
+    {
+        groups[group].1.push(storage);
+    }
+    let answers = for_each(&groups, usize::MAX, |(connection, group)| {
+        let specs = Vec::from_iter(group.iter().map(|storage| no_image_in(&storage.section)));
+        ask_cluster(root, connection, &specs, settings)
+    });
+    for ((_, group), answer) in groups.into_iter().zip(answers) {
+        let (cluster, reachability, caps) = answer.unwrap_or_else(|failure| {
+            (Reading::Unknown(failure.clone()), None, Reading::Unknown(failure))
+        });
+        for (index, storage) in group.into_iter().enumerate() {
+            storage.cluster = cluster.map(|(facts, images)| (facts.clone(), images[index].clone()));
+            storage.reachability.clone_from(&reachability);
+            storage.caps = caps.clone();
+        }
+    }
+    storages
 }
 
 fn unasked(section: &RbdStorage, failure: Failure) -> StorageCheck {
@@ -197,52 +229,44 @@ fn unasked(section: &RbdStorage, failure: Failure) -> StorageCheck {
     }
 }
 
-fn ask_storage(
+fn no_image_in(section: &RbdStorage) -> Spec {
+    let RbdStorage { pool, namespace, .. } = section;
+    Spec { pool: pool.clone(), namespace: namespace.clone(), image: NO_IMAGE.to_owned() }
+}
+
+/// Reads a cluster, the images and the user's caps. If our own time limit cuts that short, it asks
+/// once more with `check_deadline`: explaining a missing image takes many requests in a row.
+fn ask_cluster(
     root: &Root,
-    section: &RbdStorage,
-    check: &KeyringPattern,
-    limit: Duration,
-) -> StorageCheck {
-    let connection = match connection(root, section) {
-        Ok(connection) => connection,
-        Err(failure) => return unasked(section, failure),
+    connection: &Connection,
+    specs: &[Spec],
+    settings: &GuestSettings,
+) -> (ClusterReading, Option<MonReachability>, Reading<Caps>) {
+    let read_within = |limit| {
+        let read = || read_cluster(connection, specs, limit);
+        mon_reachability::beside(connection, limit, read, Reading::failure)
     };
-    let spec = Spec {
-        pool: section.pool.clone(),
-        namespace: section.namespace.clone(),
-        image: NO_IMAGE.to_owned(),
-    };
-    let read = || read_cluster(&connection, &[spec], limit);
-    let (cluster, reachability) =
-        mon_reachability::beside(&connection, limit, read, Reading::failure);
-    let cluster = match cluster {
-        Reading::Known((facts, images)) => {
-            Reading::Known((facts, images.into_iter().next().unwrap_or(ImageReading::ImageMissing)))
-        }
-        Reading::Unknown(failure) => Reading::Unknown(failure),
-    };
+    let mut limit = settings.connect_timeout;
+    let (mut cluster, mut reachability) = read_within(limit);
+    if is_cut_short(&cluster) {
+        limit = limit.max(settings.check_deadline);
+        (cluster, reachability) = read_within(limit);
+    }
     let caps = match &cluster {
-        Reading::Known(_) => find_caps(root, &connection, &connection.user, limit),
+        Reading::Known(_) => find_caps(root, connection, &connection.user, limit),
         Reading::Unknown(failure) => Reading::Unknown(failure.clone()),
     };
-    let keyring = keyring_facts(&connection, check);
-    let section = section.clone();
-    let connection = Some(connection);
-    let lost = Vec::new();
-    let qemu_keyring = None;
-    let second_key = None;
-    let unlisted = None;
-    StorageCheck {
-        section,
-        connection,
-        cluster,
-        caps,
-        keyring,
-        qemu_keyring,
-        second_key,
-        reachability,
-        lost,
-        unlisted,
+    (cluster, reachability, caps)
+}
+
+fn is_cut_short(cluster: &ClusterReading) -> bool {
+    let is_late = |failure: &Failure| failure.origin == Origin::Late;
+    match cluster {
+        Reading::Unknown(failure) => is_late(failure),
+        Reading::Known((facts, images)) => {
+            facts.blocklist.failure().is_some_and(is_late)
+                || images.iter().any(|it| matches!(it, ImageReading::Unknown(why) if is_late(why)))
+        }
     }
 }
 

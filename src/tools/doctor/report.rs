@@ -13,14 +13,17 @@ use std::cmp::Reverse;
 /// results. Passed checks other than the mode are only counted, unless `verbose` is set.
 pub fn doctor_text(checks: &[DoctorCheck], verbose: bool, width: Option<usize>) -> String {
     let of = |state| checks.iter().filter(|check| check.gravity == state).count();
-    let verdict =
-        if fails(checks) { "This node is not ready" } else { "This node has what it needs" };
+    let unknown = of(Some(Severity::Unknown));
+    let verdict = match (fails(checks), unknown) {
+        (true, _) => "This node is not ready",
+        (false, 0) => "This node has what it needs",
+        (false, _) => "This node could not be checked in full",
+    };
     let mut out = format!(
-        "{verdict}: of {}, {} failed; {}, {} unknown\n\n",
+        "{verdict}: of {}, {} failed and {unknown} had no answer; {}\n\n",
         count(checks.len(), "check"),
         of(Some(Severity::Blocker)),
         count(of(Some(Severity::Warning)), "warning"),
-        of(Some(Severity::Unknown))
     );
     let is_shown =
         |check: &&DoctorCheck| verbose || check.gravity.is_some() || check.name == mode::NAME;

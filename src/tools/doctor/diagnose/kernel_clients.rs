@@ -16,7 +16,7 @@ pub(super) fn checks(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     let mut checks = Vec::from_iter(dead_clients(facts));
     match &facts.without_hook {
         Reading::Known(surveys) => {
-            checks.extend(too_late(surveys).into_iter().chain(left(surveys)))
+            checks.extend(too_late(surveys).into_iter().chain(left(surveys)).chain(unread(surveys)))
         }
         Reading::Unknown(failure) => {
             let detail = format!("the guests' images were not read: {failure}");
@@ -80,6 +80,15 @@ fn too_late(surveys: &[Survey]) -> Option<DoctorCheck> {
             before the hook can prevent it: {disks}"
     );
     Some(DoctorCheck::warn("hook-too-late", detail).remedy(&Advice::StartBesideDeadClient))
+}
+
+/// Names the disks about which [`too_late`] and [`left`] could not find out.
+fn unread(surveys: &[Survey]) -> Option<DoctorCheck> {
+    let (disks, _) = disks_where(surveys, |survey, disk| {
+        survey.is_unanswered() && disk.disk.is_mapped_without_hook() && disk.facts().is_none()
+    })?;
+    let detail = format!("Ceph did not answer in time for these disks: {disks}");
+    Some(DoctorCheck::unknown("disks-not-read", detail))
 }
 
 fn left(surveys: &[Survey]) -> Option<DoctorCheck> {
