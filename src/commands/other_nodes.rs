@@ -140,6 +140,7 @@ impl PeerSnippetQuery<'_> {
             snippet: Presence::Unknown,
             program: Presence::Unknown,
             release: None,
+            lacks_report_mode: false,
             is_writable: false,
             text: why.to_owned(),
         };
@@ -202,6 +203,10 @@ impl PeerSnippetQuery<'_> {
             },
             program: presence(answer.program.is_some()),
             release: answer.release.clone(),
+            lacks_report_mode: answer
+                .program
+                .as_ref()
+                .is_some_and(|it| it.ends_with(" without-report")),
             is_writable: *file == File::Missing && self.errand == SnippetRequest::Ask,
             text: texts.join("; "),
         }

@@ -144,6 +144,25 @@ fn settings_that_an_older_node_does_not_understand_are_named() {
 }
 
 #[test]
+fn a_node_that_does_not_know_mode_report_is_named() {
+    let node = healthy();
+    with_second_node(&node.path("/"));
+    node.vm(new_vmid(), "hookscript: local:snippets/rbd-preflight\n");
+    let told = |text: &str| {
+        node.write("/etc/pve/rbd-preflight.yaml", text);
+        doctor(&node).1.into_iter().find(|check| check["name"] == "mode-elsewhere")
+    };
+    assert_eq!(told("mode: report\n"), None, "it has this release");
+    let program = node.path("/pve2/usr/sbin/rbd-preflight");
+    std::fs::remove_file(&program).unwrap();
+    executable(&program, "#!/bin/sh\n[ $1 = --version ] || exit 2\necho rbd-preflight 0.2.0\n");
+    let found = told("guests: {516: {mode: report}}\n").unwrap();
+    assert_eq!([&found["state"], &found["remedy"]], ["warn", "install this release on pve2"]);
+    node.write("/etc/rbd-preflight/config.yaml", "mode: report\n");
+    assert_eq!(told("mode: check\n"), None, "it does not read this node's own file");
+}
+
+#[test]
 fn metrics_do_not_wait_for_a_node_that_does_not_answer() {
     let (node, vmid) = (healthy(), new_vmid());
     node.vm(vmid, "hookscript: local:snippets/rbd-preflight\n");

@@ -421,6 +421,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("LoadModule", Test("kernel/start", "the_kernels_module")),
     ("KeepTime", Nowhere("systemd starts the time server")),
     ("EditFile", Nowhere(ONLY_SHOWS)),
+    ("UpgradeNodes", Test("ceph/doctor", "a_node_that_does_not_know_mode_report_is_named")),
     ("WriteForOlderNodes", Nowhere(ONLY_SHOWS)),
     ("AttachGuests", Test("ceph/attach", "a_life_with_the_hook_leaves_the_config_as_it_was")),
     (

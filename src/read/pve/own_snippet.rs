@@ -120,6 +120,9 @@ pub struct OtherNode {
     /// The program's release, `0.2.0`; `None` where that is not known.
     #[serde(skip)]
     pub release: Option<String>,
+    /// Whether the program is known to take `mode: report` for a mistake.
+    #[serde(skip)]
+    pub lacks_report_mode: bool,
     /// The snippet is missing, and `attach` can put it there.
     #[serde(skip)]
     pub is_writable: bool,

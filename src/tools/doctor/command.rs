@@ -10,7 +10,7 @@ use crate::legacy::time_units::unknown_to_0_1_0;
 use crate::read::pve::load::load;
 use crate::read::pve::node::node_name;
 use crate::read::pve::storage::StorageConfig;
-use crate::read::settings::load_settings;
+use crate::read::settings::{load_settings, read_file};
 use crate::report::text;
 use crate::settings::{CLUSTER_FILE, NODE_FILE, Settings};
 use crate::sys::root::Root;
@@ -44,6 +44,8 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
         switched_off,
         mode,
         unknown_to_0_1_0: unknown_to_0_1_0(root),
+        cluster_has_report: read_file(root, CLUSTER_FILE)
+            .is_ok_and(|text| mode::has_report(&Settings::parse([(CLUSTER_FILE, text.as_str())]))),
         late_start: !general.late_start.is_zero(),
     };
     let checks = examine(&facts, &own);

@@ -266,6 +266,8 @@ advice! {
         "systemctl enable --now chrony; chronyc tracking";
     EditFile { file } Anytime
         "editor {file}";
+    UpgradeNodes { nodes } Anytime
+        "install this release on {nodes}";
     WriteForOlderNodes { plain, nodes } Anytime
         "write `{plain}`, or upgrade rbd-preflight on {nodes}";
     // `doctor`: guest checks.

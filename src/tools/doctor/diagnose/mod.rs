@@ -112,6 +112,8 @@ pub struct OwnSettings {
     /// An entry in the cluster-wide file that release 0.1.0 does not understand: its location, its
     /// text, and the replacement.
     pub unknown_to_0_1_0: Option<(String, String, String)>,
+    /// Whether the cluster-wide file has `mode: report` anywhere.
+    pub cluster_has_report: bool,
     /// Whether starts that came before Ceph was ready are deferred and retried.
     pub late_start: bool,
 }

@@ -1,8 +1,10 @@
-//! Says which mode is in force on this node.
+//! Says which mode is in force on this node, and whether the other nodes know it.
 
 use crate::rbd::findings::Advice;
+use crate::read::pve::own_snippet::OtherNode;
 use crate::settings::{Concerns, Mode, Settings};
 use crate::tools::doctor::diagnose::DoctorCheck;
+use std::collections::BTreeSet;
 
 /// The name of the check. It is shown even if it has passed.
 pub const NAME: &str = "mode";
@@ -20,12 +22,10 @@ pub fn check(settings: &Settings) -> DoctorCheck {
         Mode::Repair => "the hook repairs what is safe to repair, and refuses unsafe starts",
     };
     let mut detail = format!("`{mode}` ({origin}): {effect}");
-    let mut has_report = mode == Mode::Report;
     let mut exceptions = Vec::new();
     for section in settings.sections() {
         let (vmid, storage) = section.guest_and_storage();
         let own = settings.mode_of(vmid, storage);
-        has_report |= own == Mode::Report;
         match section {
             Concerns::Storage(id) if own != mode => {
                 exceptions.push(format!("storage {id} has `{own}`"))
@@ -40,8 +40,28 @@ pub fn check(settings: &Settings) -> DoctorCheck {
     if exceptions.len() > NAMED {
         detail += &format!("; `doctor --settings` shows {} more", exceptions.len() - NAMED);
     }
-    match has_report {
+    match has_report(settings) {
         true => DoctorCheck::warn(NAME, detail).remedy(&Advice::ListForecasts),
         false => DoctorCheck::ok(NAME, detail),
     }
+}
+
+/// Whether any guest or storage has `mode: report`.
+pub fn has_report(settings: &Settings) -> bool {
+    settings.general().mode == Mode::Report
+        || settings.sections().into_iter().any(|section| {
+            let (vmid, storage) = section.guest_and_storage();
+            settings.mode_of(vmid, storage) == Mode::Report
+        })
+}
+
+/// Names the nodes that do not understand the `mode: report` in the cluster's settings.
+pub(super) fn on_older_nodes(others: &[OtherNode]) -> Option<DoctorCheck> {
+    let older = others.iter().filter(|it| it.lacks_report_mode).map(|it| it.node.as_str());
+    let nodes = Vec::from_iter(older.collect::<BTreeSet<_>>()).join(", ");
+    let detail = format!(
+        "rbd-preflight on {nodes} does not know `mode: report`, and may refuse starts there"
+    );
+    let check = DoctorCheck::warn("mode-elsewhere", detail);
+    (!nodes.is_empty()).then(|| check.remedy(&Advice::UpgradeNodes { nodes }))
 }

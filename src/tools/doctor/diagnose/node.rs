@@ -54,6 +54,7 @@ pub(super) fn checks(facts: &DoctorFacts, own: &OwnSettings) -> Vec<DoctorCheck>
     checks.push(settings(facts, own));
     checks.extend(own.switched_off.as_ref().map(switched_off).or_else(|| own.mode.clone()));
     checks.extend(settings_of_older_nodes(facts, own));
+    checks.extend(super::mode::on_older_nodes(&facts.elsewhere).filter(|_| own.cluster_has_report));
     checks.push(match &facts.journal {
         Ok(()) => DoctorCheck::ok("journal", format!("{} can be written", journal::DIRECTORY)),
         Err(why) => {
