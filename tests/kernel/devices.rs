@@ -2,9 +2,9 @@
 //! real writes.
 
 use crate::assert_said;
-use crate::common::kernel::{KRBD, LIBRBD, on_the_kernel};
+use crate::common::kernel::{KRBD, Kernel, LIBRBD, on_the_kernel};
 use crate::common::node::{DEFAULT, finding};
-use crate::common::wait_until;
+use crate::common::{HANG, wait_until};
 use std::time::Duration;
 
 /// A librbd disk was mounted on this node for recovery work, and never unmounted.
@@ -172,4 +172,40 @@ fn a_device_that_the_kernel_exports() {
             assert_said(&node.hook(vmid), 0, &["continuing with the start"]);
         }
     });
+}
+
+/// Starts a VM whose disk was mapped so many seconds ago, by a client that is blocklisted since.
+fn start_on_blocklisted_device(kernel: &Kernel, age: u32) {
+    let node = kernel.node(1);
+    let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
+    let device = node.device(&disks[0]);
+    assert_eq!(node.pve_start(&disks), [0]);
+    node.blocklist_client_of(&disks[0]);
+    wait_until("the watch is gone", HANG, || kernel.watchers(&disks[0]).is_empty());
+    // All this takes longer than the lowest ages, so the node's clock is set back for the hook.
+    let ran = node.run(&format!(
+        "late=$(($(date +%s) - $(stat -L -c %W {device}) - {age}))
+         [ $late -lt 600 ] && date -s \"$((-late)) seconds\" >/dev/null || exit 99
+         rbd-preflight hook {vmid} pre-start; code=$?
+         date -s \"$late seconds\" >/dev/null; exit $code"
+    ));
+    assert_said(&ran, 0, &["mapping-dead"]);
+    assert!(
+        !ran.stderr.contains("not done") && !ran.stderr.contains("one check is not"),
+        "{ran:#?}"
+    );
+    node.assert_ready(&disks);
+    let read = node.must(&format!(
+        "echo age {age} | dd of={device} bs=4k seek=4 conv=sync,notrunc oflag=direct status=none &&
+         dd if={device} bs=4k skip=4 count=1 iflag=direct status=none | tr -d '\\0'"
+    ));
+    assert_eq!(read, format!("age {age}\n"));
+    node.unmap(&disks);
+}
+
+/// A device's watch is only checked once it is 5 s old, which it may become during the hook.
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn a_blocklisted_device_of_any_age_is_replaced_at_once() {
+    on_the_kernel(|kernel| (1..=8).for_each(|age| start_on_blocklisted_device(kernel, age)));
 }

@@ -5,6 +5,7 @@
 //! 6.12). Once the blocklist entry expires, writes through the device succeed again without a watch
 //! or lock, and overwrite snapshots that the kernel does not know about.
 
+use crate::diagnose::objection::Objection;
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, Survey};
@@ -53,19 +54,26 @@ pub fn second_look_in(disk: &DiskFacts) -> Option<u64> {
 
 /// # Errors
 /// Why a device may not be unmapped now: its watch may come back.
-pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), String> {
+pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), Objection> {
     let Change::Unmap { device } = action.change else { return Ok(()) };
     if let Some(failure) = survey.node.kernel.mappings.failure() {
-        return Err(format!("it is not known what this node's kernel has mapped: {failure}"));
+        let why = format!("it is not known what this node's kernel has mapped: {failure}");
+        return Err(Objection::No(why));
+    }
+    // The second check only spares a device that may recover, and a blocklisted one does not, even
+    // if its entry expires in a moment. The unmap is harmless then too: a closed device has nothing
+    // left to write, and its client can release no lock but its own.
+    if survey.dead_mappings().any(|(dead, _)| dead.id == device) {
+        return Ok(());
     }
     let is_on_device = |disk: &&DiskFacts| {
         survey.mapped(disk).known().into_iter().flatten().any(|mapping| mapping.id == device)
     };
     match survey.disks.iter().find(is_on_device).and_then(second_look_in) {
-        Some(seconds) => Err(format!(
-            "only a second check, in {seconds} s, can show whether /dev/rbd{device} has lost its \
-                watch"
-        )),
+        Some(seconds) => {
+            let question = format!("whether /dev/rbd{device} has lost its watch");
+            Err(Objection::NotYet { seconds, question })
+        }
         None => Ok(()),
     }
 }

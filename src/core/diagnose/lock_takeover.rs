@@ -5,6 +5,7 @@
 //! applies to `rbd map`, a feature change, QEMU and librbd's own lock break (`BreakRequest` in
 //! Ceph's `src/librbd/managed_lock`, `rbd_try_lock` in the kernel).
 
+use crate::diagnose::objection::Objection;
 use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness, owner_without_watch};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, Change};
@@ -37,19 +38,21 @@ pub fn allow(survey: &Survey, disk: &DiskFacts) -> Result<(), String> {
 
 /// # Errors
 /// Why a change may not take a lock over now, or at all.
-pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), String> {
+pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), Objection> {
     if matches!(action.change, Change::Unmap { .. }) || action.is_of_map_options() {
         // These take no lock over.
         return Ok(());
     }
     let is_target = |disk: &&DiskFacts| survey.is_of(disk, action.target.identity()) == Same::Yes;
-    let disk =
-        survey.disks.iter().find(is_target).ok_or("a fresh check does not find the image")?;
+    let Some(disk) = survey.disks.iter().find(is_target) else {
+        return Err(Objection::No("a fresh check does not find the image".to_owned()));
+    };
+    allow(survey, disk).map_err(Objection::No)?;
     match lock_owner_liveness(survey, disk) {
-        Some(LockOwnerLiveness::NotYet(seconds)) => Err(format!(
-            "only a second check, in {seconds} s, can show whether the owner of the image's lock \
-                is dead"
-        )),
-        _ => allow(survey, disk),
+        Some(LockOwnerLiveness::NotYet(seconds)) => {
+            let question = "whether the owner of the image's lock is dead".to_owned();
+            Err(Objection::NotYet { seconds, question })
+        }
+        _ => Ok(()),
     }
 }

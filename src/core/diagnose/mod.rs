@@ -51,6 +51,7 @@ pub mod mapping;
 pub mod maps_without_hook;
 mod mode_off;
 pub mod object_map;
+pub mod objection;
 pub mod orphans;
 mod parents;
 pub mod paused;

@@ -161,12 +161,28 @@ fn a_device_is_unmapped_only_once_its_watch_is_surely_lost() {
         survey.disks[1].unwatched_for = Lookup::known(seconds);
         device::allow_now(&survey, &action)
     };
-    let why = not_yet(Some(3)).unwrap_err();
+    assert_eq!(not_yet(Some(3)).unwrap_err().due_in(), Some(7));
+    let why = not_yet(Some(3)).unwrap_err().to_string();
     assert!(why.contains("/dev/rbd0") && why.contains("in 7 s"), "{why}");
     assert_eq!([Some(10), Some(60), None].map(&mut not_yet), [Ok(()), Ok(()), Ok(())]);
     // The other disk's watch says nothing of this device.
     survey.disks[0].unwatched_for = Lookup::Found(3);
     assert_eq!(device::allow_now(&survey, &action), Ok(()));
+}
+
+#[test]
+fn only_the_device_of_a_blocklisted_client_needs_no_second_check() {
+    let mut survey = mapped(1);
+    let own = mapping(&survey, 1, 0);
+    let other = Mapping { client_address: "10.0.0.11:0/6".to_owned(), ..mapping(&survey, 1, 1) };
+    let entry = json!([{ "address": own.client_address, "until": "in a moment", "range": false }]);
+    let unmaps = [&own, &other].map(unmapping::unmap);
+    survey.node.kernel.mappings = Reading::Known(Arc::new(vec![own, other]));
+    survey.disks[1].unwatched_for = Lookup::Found(0);
+    let Reading::Known(cluster) = &mut survey.clusters[0] else { unreachable!() };
+    cluster.blocklist = Reading::Known(serde_json::from_value(entry).unwrap());
+    let answers = unmaps.map(|it| device::allow_now(&survey, &it).map_err(|why| why.due_in()));
+    assert_eq!(answers, [Ok(()), Err(Some(10))]);
 }
 
 /// Each rule must refuse on its own, because another rule that happens to need the same fact may

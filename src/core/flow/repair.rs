@@ -10,12 +10,13 @@
 //! - another run works on the image, Proxmox VE works on the guest, or the fresh survey fails;
 //! - that survey no longer allows it ([`crate::plan::change_source::allow_now`]);
 //! - the journal cannot be written (`journal::permit::Request::make`).
+//!
+//! If that survey only says "not yet", the run releases its locks, waits, and surveys again.
 
 use crate::base::reading::error_text;
-use crate::diagnose::device;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::objection::Objection;
 use crate::diagnose::start_verdict::WaitReason;
-use crate::facts::lock_owner::{self, LockOwnerLiveness};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::{
@@ -24,14 +25,14 @@ use crate::flow::deadlines::{
 };
 use crate::flow::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
 use crate::plan::assessment::GuestReport;
-use crate::plan::change_source::{ChangeSource, RepairFindings};
+use crate::plan::change_source::{ChangeSource, RepairFindings, allow_now};
 use crate::plan::earlier_reasons::EarlierReasons;
 use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::order::plan;
 use crate::plan::urgency::{Urgency, put_back, urgency};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, is_same_image};
+use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
-use crate::rbd::spec::Spec;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use anyhow::{Error, Result};
@@ -42,6 +43,9 @@ use std::time::Duration;
 /// failed map is planned again. Reaching the limit means that another program is undoing the
 /// changes.
 const MAX_PLANS: usize = 8;
+/// How often one change waits for a second look. Each sign of life starts the wait anew, and
+/// `repair` has no deadline that would end it.
+const MAX_SECOND_LOOKS: usize = 3;
 /// The maximum age of the image survey when this run maps the images or writes their map options.
 /// Waiting for another run on the same image can exceed it.
 const BEFORE_MAPS: Duration = Duration::from_secs(2);
@@ -74,8 +78,6 @@ pub struct RepairRun<'a, W> {
     connect_timeout: Duration,
     /// The last survey, unless an image has been changed since.
     last_survey: Option<TimedSurvey>,
-    /// The images whose client must be rechecked before a change, and when each recheck is due.
-    second_looks: Vec<(Spec, Duration)>,
     /// The rebuilds of object maps that this run has tried.
     rebuilds: Vec<ActionReport>,
 }
@@ -94,6 +96,32 @@ struct CheckProgress {
     changes: Vec<ActionReport>,
     plans: usize,
     announced: BTreeSet<(Code, Option<String>)>,
+    /// Whether a change was not tried because the survey before it failed or objected.
+    has_untried_change: bool,
+}
+
+impl CheckProgress {
+    fn into_report(
+        self,
+        survey: Survey,
+        mut findings: Vec<Finding>,
+        policy: &Policy,
+    ) -> GuestReport {
+        // A change that was never tried has not failed, so a start checks again before it gives up.
+        if self.has_untried_change && policy.trigger.starts() {
+            for remedy in findings.iter_mut().map(|finding| &mut finding.remedy) {
+                remedy.unrepaired_for_now = remedy.unrepaired.is_some();
+            }
+        }
+        GuestReport { survey, findings, actions: self.changes }
+    }
+}
+
+/// What came of one attempt at a batch.
+enum Attempt {
+    Ended(Vec<ActionReport>),
+    /// Nothing was tried, because a second look is due after this time.
+    NotYet(Duration),
 }
 
 /// What a run is waiting for.
@@ -121,7 +149,6 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             reasons: EarlierReasons::default(),
             connect_timeout: policy.settings.connect_timeout,
             last_survey: None,
-            second_looks: Vec::new(),
             rebuilds: Vec::new(),
         }
     }
@@ -157,7 +184,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 let has_time = self.may_change() || self.adds_noshare(&planned);
                 if planned.is_empty() || check.plans == MAX_PLANS || !has_time {
                     self.remove_outdated_marks(&survey);
-                    break GuestReport { survey, findings, actions: check.changes };
+                    break check.into_report(survey, findings, policy);
                 }
                 self.announce(&findings, &mut check);
                 self.carry_out(&planned, &RepairFindings(policy), urgency, &mut check);
@@ -248,8 +275,6 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             self.connect_timeout = max_timeout.min(self.connect_timeout * 2);
         }
         let at = self.world.now();
-        let due = second_looks(&survey).map(|(spec, wait)| (spec, at + wait + ROUNDING));
-        self.second_looks = due.collect();
         self.last_survey = Some(TimedSurvey { at, survey: survey.clone(), is_mapped: false });
         Ok(survey)
     }
@@ -332,18 +357,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 let pause = pause_after(failures) + world.jitter();
                 world.sleep(pause.min(self.deadlines.left_for_changes(world.now())));
             }
-            let reports = match self.await_second_look(&actions, urgency) {
-                Some(time) => {
-                    let run = self.id.clone();
-                    let puts_back = put_back(planned, first);
-                    let recheck = self.survey_limits(urgency == Urgency::Owed);
-                    let actions = &actions;
-                    let batch = ChangeBatch { actions, source, run, time, puts_back, recheck };
-                    self.change(&batch, &check.changes)
-                }
-                // There is no time for it. The next survey finds the problem again.
-                None => report_all(&actions, &ActionResult::withheld(Advice::RepairMakesIt.text())),
-            };
+            let puts_back = put_back(planned, first);
+            let reports = self.change_when_due(&actions, source, urgency, puts_back, check);
             failed.extend(
                 reports.iter().filter(|report| !report.done()).map(|report| report.action.clone()),
             );
@@ -353,25 +368,36 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Waits until the images' clients are due for a recheck, if time allows. Returns the time
-    /// limit for the changes, or `None` if they must be skipped.
-    fn await_second_look(&self, actions: &[Action], urgency: Urgency) -> Option<TimeLimit> {
-        let world = self.world;
-        let is_of_batch = |spec: &Spec| {
-            actions.iter().any(|action| action.target.spec == *spec && !action.is_of_map_options())
-        };
-        let due = self.second_looks.iter().filter(|(spec, _)| is_of_batch(spec)).map(|it| it.1);
-        let wait = due.max().unwrap_or_default().saturating_sub(world.now());
-        // Do not wait for a change that there would be no time for afterwards.
-        self.time_for(actions, urgency, wait)?;
-        if !wait.is_zero() && self.deadlines.has_time(world.now() + wait) {
+    /// Makes the changes of one batch, after any second look that they need and time allows.
+    fn change_when_due(
+        &mut self,
+        actions: &[Action],
+        source: &dyn ChangeSource,
+        urgency: Urgency,
+        puts_back: Option<Features>,
+        check: &mut CheckProgress,
+    ) -> Vec<ActionReport> {
+        for waits in 0.. {
+            let Some(time) = self.time_for(actions, urgency, Duration::ZERO) else { break };
+            let recheck = self.survey_limits(urgency == Urgency::Owed);
+            let run = self.id.clone();
+            let batch = ChangeBatch { actions, source, run, time, puts_back, recheck };
+            let wait = match self.change(&batch, waits < MAX_SECOND_LOOKS, check) {
+                Attempt::Ended(reports) => return reports,
+                Attempt::NotYet(wait) => wait,
+            };
+            // Do not wait for a change that there would be no time for afterwards.
+            if self.time_for(actions, urgency, wait).is_none() {
+                break;
+            }
             let image = &actions[0].target.spec;
             let seconds = wait.as_secs_f32();
             log::info!("{image}: waiting {seconds:.0} s for a second look at its client");
-            world.report(RunEvent::SecondLook(wait));
-            world.sleep(wait);
+            self.world.report(RunEvent::SecondLook(wait));
+            self.world.sleep(wait);
         }
-        self.time_for(actions, urgency, Duration::ZERO)
+        // There is no time for it. The next survey finds the problem again.
+        report_all(actions, &ActionResult::withheld(Advice::RepairMakesIt.text()))
     }
 
     fn time_for(&self, actions: &[Action], urgency: Urgency, wait: Duration) -> Option<TimeLimit> {
@@ -380,8 +406,13 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     }
 
     /// Locks the images and the guest, surveys them again, and makes the changes that the new
-    /// survey allows. `done` holds the earlier changes of this check.
-    fn change(&mut self, batch: &ChangeBatch<'_>, done: &[ActionReport]) -> Vec<ActionReport> {
+    /// survey allows. If one of them needs a second look and the run `may_wait`, none is made.
+    fn change(
+        &mut self,
+        batch: &ChangeBatch<'_>,
+        may_wait: bool,
+        check: &mut CheckProgress,
+    ) -> Attempt {
         let world = self.world;
         let actions = batch.actions;
         let are_maps = actions.iter().all(Action::is_map);
@@ -391,13 +422,21 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         let reports = match world.lock(actions, RUN_LOCK_WAIT.min(batch.time.limit)) {
             Err(refusal) => report_all(actions, &refusal),
             Ok(locks) => match self.survey_for(batch, last.as_ref()) {
-                Err(error) => report_all(actions, &ActionResult::withheld(error_text(&error))),
+                Err(error) => {
+                    check.has_untried_change = true;
+                    report_all(actions, &ActionResult::withheld(error_text(&error)))
+                }
                 Ok(mut survey) => {
                     // The task that holds the guest's lock is this run, or has called it.
                     survey.forget_task(survey.guest.vmid);
-                    survey.history = done.to_vec();
+                    survey.history.clone_from(&check.changes);
                     // Update the reasons to refuse now, in case no later survey succeeds.
                     self.diagnose(&survey);
+                    let objections = objections(batch, &survey);
+                    if let Some(wait) = self.wait_for(&objections).filter(|_| may_wait) {
+                        return Attempt::NotYet(wait);
+                    }
+                    check.has_untried_change |= !objections.is_empty();
                     world.change(locks, batch, &survey)
                 }
             },
@@ -407,7 +446,14 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
         self.rebuilds.extend(reports.iter().filter(|it| it.action.may_take_long()).cloned());
         reports.iter().for_each(|report| world.report(RunEvent::Changed(report)));
-        reports
+        Attempt::Ended(reports)
+    }
+
+    /// Returns the time until the last second look that is due before the deadline, if any is.
+    fn wait_for(&self, objections: &[Objection]) -> Option<Duration> {
+        let seconds = objections.iter().filter_map(Objection::due_in);
+        let waits = seconds.map(|seconds| Duration::from_secs(seconds) + ROUNDING);
+        waits.filter(|wait| self.deadlines.has_time(self.world.now() + *wait)).max()
     }
 
     /// The fresh survey that each change needs. It may use the time reserved for the last survey.
@@ -480,20 +526,15 @@ fn batches(planned: &[Action]) -> impl Iterator<Item = Vec<Action>> {
     [options, unmaps].into_iter().chain(one_by_one).chain([maps])
 }
 
-fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {
-    actions.iter().map(|action| ActionReport::new(action.clone(), result.clone())).collect()
+/// Plans again by the fresh survey, and returns what speaks against the changes of the batch.
+fn objections(batch: &ChangeBatch<'_>, survey: &Survey) -> Vec<Objection> {
+    let wanted = batch.source.wanted(survey);
+    let object = |action| allow_now(batch.source, &wanted, survey, action).err();
+    batch.actions.iter().filter_map(object).collect()
 }
 
-/// Returns the images whose lock owner or device watcher needs a recheck, each with the delay.
-fn second_looks(survey: &Survey) -> impl Iterator<Item = (Spec, Duration)> {
-    survey.disks.iter().filter_map(|disk| {
-        let owner = match lock_owner::lock_owner_liveness(survey, disk) {
-            Some(LockOwnerLiveness::NotYet(seconds)) => Some(seconds),
-            _ => None,
-        };
-        let seconds = owner.max(device::second_look_in(disk))?;
-        Some((disk.spec()?, Duration::from_secs(seconds)))
-    })
+fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {
+    actions.iter().map(|action| ActionReport::new(action.clone(), result.clone())).collect()
 }
 
 /// Whether a change of an image was tried. An `rbd` that is killed leaves its watcher behind for
@@ -520,9 +561,13 @@ fn log_end(report: &GuestReport, reason: &str, elapsed: Duration) {
 }
 
 #[cfg(test)]
+mod second_look_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::flow::world::Clock;
+    use crate::rbd::spec::Spec;
     use crate::samples::sample_survey;
     use crate::settings::Mode;
     use serde_json::json;

@@ -1,6 +1,7 @@
 //! The justification for a change, evaluated during planning and again on a fresh survey just
 //! before the change is made. No I/O.
 
+use crate::diagnose::objection::Objection;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::diagnose::{device, diagnose, lock_takeover};
 use crate::facts::run_id::RunId;
@@ -26,16 +27,16 @@ pub trait ChangeSource: Sync {
 /// is what the source asks for based on that survey.
 ///
 /// # Errors
-/// Why it may not.
+/// Why it may not be made yet, or not at all.
 pub fn allow_now(
     source: &dyn ChangeSource,
     wanted: &[Action],
     survey: &Survey,
     action: &Action,
-) -> Result<(), String> {
+) -> Result<(), Objection> {
     if !wanted.iter().any(|it| is_same_image(it, action) && it.change == action.change) {
         let gone = || "a fresh check of the image shows that it is no longer needed".to_owned();
-        return Err(source.why_not(survey, action).unwrap_or_else(gone));
+        return Err(Objection::No(source.why_not(survey, action).unwrap_or_else(gone)));
     }
     lock_takeover::allow_now(survey, action)?;
     device::allow_now(survey, action)

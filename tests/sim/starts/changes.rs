@@ -96,7 +96,7 @@ impl Tool<'_> {
         let make = |action: &Action| {
             let begun = self.p.time();
             let allowed = allow_now(batch.source, &wanted, survey, action);
-            let made = allowed.map_err(ActionResult::withheld);
+            let made = allowed.map_err(|why| ActionResult::withheld(why.to_string()));
             let made = made.and_then(|()| self.make(action, batch, survey, until));
             let duration_ms = (self.p.time() - begun).as_millis() as u64;
             let result = made.err().unwrap_or(ActionResult::Done { duration_ms });

@@ -222,6 +222,19 @@ fn happen(p: &Process, event: Event) {
             p.pause_between(1000, 8000);
             happen(p, Event::RemoveLock(image));
         }
+        Event::StartOnDeadDevice { vmid, image, is_fenced, age } => {
+            happen(p, Event::Stop(vmid));
+            let (host, lasts) = (home(vmid), seconds(150));
+            spawn_event(p, Event::MapByHand { host, image, lasts, opens: false });
+            let latency = p.machine().scenario.latency;
+            p.pause(Duration::from_millis(2 * latency + 1));
+            match is_fenced {
+                true => spawn_event(p, Event::RemoveLock(image)),
+                false => spawn_event(p, Event::WatchesLost { image, for_good: true }),
+            }
+            p.pause(age);
+            happen(p, Event::Start(vmid));
+        }
         Event::InvalidateObjectMap(image) => {
             let image = &mut p.machine().ceph.images[image].model;
             image.map_invalid = image.features.contains(Features::OBJECT_MAP);

@@ -6,6 +6,7 @@
 //!    would. A refused start leaves nothing mapped.
 //! 9. A start is refused only for a reason that is still true, or that could not be read again.
 //!    The hook first gives another client `watcher_grace` to go, even if its checks fail meanwhile.
+//!    No start is refused while time is left and waiting alone would let the hook repair it.
 //! 10. The hook answers within its deadline, and soon after the cause has gone. Neither it nor
 //!     `start` pauses beyond its deadline, or waits for a second look that follows no first one.
 //! 11. In all histories together, no more living clients are fenced with the tool than without it
@@ -50,7 +51,7 @@ use crate::scheduler::Pid;
 use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::flow::world::RunEvent;
-use rbd_preflight::rbd::action::Change;
+use rbd_preflight::rbd::action::{ActionResult, Change};
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::rbd::findings::Code;
 use rbd_preflight::settings::GuestSettings;
@@ -107,6 +108,8 @@ pub struct Witness {
     has_failed_reading: bool,
     has_failed_change: bool,
     has_failed_map: bool,
+    /// Whether a change was really tried and failed, or another task or run was in its way.
+    was_thwarted: bool,
     /// Whether any reading of the run has failed.
     was_blind: bool,
     /// Whether it has searched all images for a lock's owner, and has waited for a second look.
@@ -311,6 +314,8 @@ impl Cluster {
             RunEvent::Changed(report) if !report.done() => {
                 self.witness(pid).has_failed_change = true;
                 self.witness(pid).has_failed_map |= report.action.is_map();
+                self.witness(pid).was_thwarted |=
+                    !matches!(report.result, ActionResult::Withheld { .. });
                 "changes that failed or were withheld"
             }
             RunEvent::Changed(report) => match report.action.change {
@@ -520,6 +525,11 @@ impl Tool<'_> {
         if is_early && !goes_on && reasons.iter().all(is_client) {
             violations.push("9: a start is refused before a client has had time to go".to_owned());
         }
+        let has_time = p.time() + TIME_TO_BREAK_LOCK < witness.begun + deadline;
+        let is_curable = |reason: &&Finding| self.is_curable(&cluster, reason);
+        if has_time && !goes_on && reasons.iter().all(is_curable) {
+            violations.push("9: a start is refused that waiting would have cured".to_owned());
+        }
         for reason in reasons {
             if reason.code == Code::LockOwnerAlive {
                 counts.push("refusals for a lock's owner that watches other images");
@@ -545,6 +555,24 @@ impl Tool<'_> {
         counts.into_iter().for_each(|what| cluster.outcome.count(what));
         drop(cluster);
         violations.iter().for_each(|violation| p.violate(violation));
+    }
+
+    /// Whether the hook can repair this, and nothing but time is in the way.
+    fn is_curable(&self, cluster: &Cluster, reason: &Finding) -> bool {
+        let witness = &cluster.witnesses[&self.p.pid];
+        let Some(image) = reason.image.as_deref().map(image_named) else { return false };
+        let has = |cause| witness.known.causes.contains(&(image, cause));
+        let is_repairable = match Cause::of(reason.code) {
+            Some(Cause::DeviceFenced | Cause::DeviceUnwatched) => true,
+            Some(Cause::Journaling) => !has(Cause::Watched),
+            _ => false,
+        };
+        let is_used = has(Cause::DeviceOpen)
+            || cluster.naming(image).count() > 1
+            || cluster.guest(self.vmid).migration.holder().is_some();
+        // That setting limits the wait for whatever has held a repair up.
+        let may_wait = self.p.time() + PAUSE < witness.begun + self.policy.settings.watcher_grace;
+        is_repairable && !is_used && may_wait && !witness.was_thwarted
     }
 
     /// Whether the last look found nobody at an image but the owner of its lock, which lives at

@@ -34,11 +34,12 @@ const USUAL_SEEDS: Range<u64> = 0..700;
 /// Every history is over long before this.
 const HORIZON: Duration = seconds(5000);
 /// What has to happen once in so many histories at least. It happens at least twice as often.
-const EXPECTED: [(&str, u64); 18] = [
+const EXPECTED: &[(&str, u64)] = &[
     ("starts that go on", 1),
     ("refusals", 8),
     ("reasons that could not be read again", 500),
     ("second looks", 15),
+    ("stalls before a change", 3),
     ("locks broken", 15),
     ("features disabled", 12),
     ("features enabled", 7),
@@ -127,6 +128,7 @@ fn a_search_that_fails_while_the_hook_waits_lets_no_start_fence_a_living_client(
         kills_one_in: 0,
         failures_one_in: 0,
         meddles_one_in: 0,
+        stalls_one_in: 0,
         kinds: vec![0],
     };
     let cluster = Cluster::new(scenario, 0);

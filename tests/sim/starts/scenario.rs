@@ -15,7 +15,7 @@ pub const HOSTS: [&str; 3] = ["pve1", "pve2", "outsider"];
 pub const OUTSIDER: HostId = 2;
 
 /// The number of kinds of events. The first four are runs of the tool.
-const KINDS: u32 = 31;
+const KINDS: u32 = 34;
 
 /// An index into [`HOSTS`].
 pub type HostId = usize;
@@ -41,6 +41,8 @@ pub struct Scenario {
     pub failures_one_in: u32,
     /// At one survey in so many, something happens to the run's node or guest; 0 is none.
     pub meddles_one_in: u32,
+    /// One change in so many is held up between its plan and its fresh survey; 0 is none.
+    pub stalls_one_in: u32,
     /// The kinds of events that this history has.
     pub kinds: Vec<u32>,
     /// Each with the time since the one before it.
@@ -172,6 +174,14 @@ pub enum Event {
         lasts: Duration,
     },
     InvalidateObjectMap(ImageId),
+    /// The stopped guest's image is mapped, and the device is fenced or loses its watch. The guest
+    /// is started when the device has this age.
+    StartOnDeadDevice {
+        vmid: u32,
+        image: ImageId,
+        is_fenced: bool,
+        age: Duration,
+    },
 }
 
 /// The only thing that tells a clone from its original.
@@ -271,6 +281,7 @@ impl Scenario {
             kills_one_in: pick(rng, &[0, 2, 4]),
             failures_one_in: pick(rng, &[0, 0, 0, 4]),
             meddles_one_in: pick(rng, &[0, 5, 15]),
+            stalls_one_in: pick(rng, &[0, 2, 4]),
             kinds: (0..KINDS).filter(|_| rng.bool()).chain([0]).collect(),
             events: Vec::new(),
             images,
@@ -360,6 +371,10 @@ impl Scenario {
                     false => Difference::Address,
                 };
                 Event::Twin { of: home, difference, image: own, lasts: lasts + seconds(30) }
+            }
+            31..=33 => {
+                let (is_fenced, age) = (rng.u32(0..3) > 0, time(rng, &[5, 12]));
+                Event::StartOnDeadDevice { vmid, image: own, is_fenced, age }
             }
             30 => Event::FenceKernel { host: home, lasts: lasts + seconds(30) },
             _ => {

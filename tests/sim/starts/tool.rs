@@ -7,7 +7,7 @@ use super::invariants::Witness;
 use super::pve;
 use super::scenario::{HOSTS, HostId, ImageId};
 use super::survey::image_of;
-use crate::chance::{NEVER, seconds};
+use crate::chance::{NEVER, pick, seconds};
 use crate::scheduler::Name;
 use anyhow::Result;
 use rbd_preflight::base::exit::Exit;
@@ -41,6 +41,10 @@ use std::time::Duration;
 
 /// A doomed run is killed at one step in so many: between changes, and during one.
 const KILL_ODDS: (u32, u32) = (40, 8);
+
+/// The ages in seconds at which the rules change their answer: that of a survey before a map, of a
+/// new device, of a lost watch or an unopened device, and of a silent owner or a failed start.
+const THRESHOLDS: [u64; 4] = [2, 5, 10, 30];
 
 /// One process of the tool.
 pub struct Tool<'a> {
@@ -222,6 +226,17 @@ impl<'a> Tool<'a> {
         }
     }
 
+    /// Now and then lets time pass between the plan and the fresh survey, as on a loaded node.
+    fn stall(&self) {
+        let odds = self.p.machine().scenario.stalls_one_in;
+        if self.p.machine().happens(odds) {
+            let threshold = pick(&mut self.p.machine().rng, &THRESHOLDS);
+            trace!(self.p, "stalls for about {threshold} s");
+            self.p.machine().outcome.count("stalls before a change");
+            self.p.pause_between(threshold * 500, threshold * 1000 + 2000);
+        }
+    }
+
     fn set_kill_odds(&self, one_in: u32) {
         self.p.machine().doomed.entry(self.p.pid).and_modify(|odds| *odds = one_in);
     }
@@ -257,6 +272,7 @@ impl GuestWorld for Tool<'_> {
     }
 
     fn lock(&self, actions: &[Action], patience: Duration) -> Result<Vec<Held>, ActionResult> {
+        self.stall();
         self.lock_batch(actions, patience)
     }
 
