@@ -102,7 +102,7 @@ fn failed_start(
 }
 
 /// Returns the watch cookies that do not point into the memory of any process.
-fn unowned(root: &Root, cookies: &[u64]) -> Result<BTreeSet<u64>, Failure> {
+pub fn unowned(root: &Root, cookies: &[u64]) -> Result<BTreeSet<u64>, Failure> {
     let mut left = cookies.to_vec();
     // Skip init: it is not a Ceph client, and on some systems even root may not inspect it.
     for pid in procfs::pids(root)?.into_iter().filter(|pid| *pid != 1) {

@@ -10,7 +10,8 @@ use nix::unistd::Pid;
 use rbd_preflight::facts::process::ProcessStat;
 use rbd_preflight::sys::procfs::read_process_stat;
 use rbd_preflight::sys::root::Root;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -235,4 +236,38 @@ fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
     // required to write.
     assert_eq!(blocklist(&node), own);
     drop(target);
+}
+
+/// The next QEMU would fence the owner only with its first write, after firmware and boot loader.
+#[test]
+fn a_frozen_owner_never_writes_beside_the_next_qemu() {
+    let node = Node::new();
+    node.write("/proc/sys/kernel/random/boot_id", "only\n");
+    let mut old = Vm::new(&node);
+    old.start();
+    old.signal(Signal::SIGSTOP);
+    std::fs::remove_file(old.pid_file()).unwrap();
+    let old_log = node.path("/run/old-guest");
+    std::fs::rename(node.path(&format!("/run/lab-guest.{}", old.vmid)), &old_log).unwrap();
+    let log = || std::fs::read_to_string(&old_log).unwrap();
+    // The guest logs a flush after each four writes, even if they have all failed.
+    let flushes =
+        || log().rsplit("disk").skip(1).filter(|it| it.matches("write").count() < 4).count();
+    wait_until("its watch is dropped", HANG, || old.clients().is_empty());
+    // Ceph may have acknowledged one flush that the guest has not heard of yet.
+    let most = flushes() + 1;
+
+    let mut new = Vm { node: &node, vmid: old.vmid, images: old.images.clone(), qemu: None };
+    let hook = new.hook("pre-start");
+    assert!(hook.code == 0 && new.run_qemu("-S"), "{hook:?}");
+    new.qemu = std::fs::read_to_string(new.pid_file()).unwrap().trim().parse().ok();
+    old.signal(Signal::SIGCONT);
+    wait_until("the old guest tries to write", HANG, || {
+        log().contains("error") || flushes() > most
+    });
+    let socket = node.path(&format!("/run/qemu-server/{}.qmp", new.vmid));
+    let mut qmp = UnixStream::connect(socket).unwrap();
+    qmp.write_all(br#"{"execute":"qmp_capabilities"}{"execute":"cont"}"#).unwrap();
+    new.writes_on();
+    assert!(flushes() <= most, "both guests have written: {hook:?}");
 }

@@ -100,7 +100,8 @@ const CLEAN: &str = r#"
     kill $(cat /run/lab-door/pid)
     mv /run/lab-storage.cfg /etc/pve/storage.cfg
     mv /run/lab-keyring /etc/pve/priv/ceph/ceph-ns.keyring
-    sed -i s/10.78.0.3/10.77.0.3/ /etc/pve/.members
+    sed -i 's/10.78.0.3/10.77.0.3/; s/"online": 0/"online": 1/' /etc/pve/.members
+    rm -f /etc/pve/ha/manager_status /etc/pve/nodes/*/lrm_status
     devices() { set -- /sys/bus/rbd/devices/*; [ -e "$1" ]; }
     tries=0
     while devices && [ $tries -lt 20 ]; do

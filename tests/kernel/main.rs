@@ -13,6 +13,7 @@ mod boot;
 mod by_hand;
 mod clients;
 mod devices;
+mod failover;
 mod images;
 mod incident;
 mod keys;

@@ -4,6 +4,7 @@
 //! nothing.
 
 use crate::base::reading::Reading;
+use crate::facts::ha_recovery::HaStart;
 use crate::facts::last_start::StartNote;
 use crate::facts::process::{ProcessIdentity, ProcessStat};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,12 @@ pub struct ClientEvidence {
     pub pid_namespace: Option<String>,
     /// The processes that have the IDs in the images' records now; `null` if there is none.
     pub processes: BTreeMap<u32, Reading<Option<ProcessStat>>>,
+    /// The cookies of this node's silent lock owners that point into the memory of no process.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unowned_locks: BTreeSet<u64>,
+    /// Only read in a start by HA, if a lock's owner on another host has no watch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ha_start: Option<HaStart>,
     /// The guest's QEMU, if it runs here.
     pub qemu: Option<QemuProcess>,
     /// The guest's last start, if it has failed.

@@ -7,6 +7,7 @@ mod mappings;
 mod node;
 mod qemu;
 mod rights;
+mod silent_owners;
 mod watchers;
 
 use crate::facts::ceph::pools::ListedPools;
@@ -76,7 +77,10 @@ pub fn survey_guest(root: &Root, vmid: u32, options: &GuestSurveyOptions<'_>) ->
         off: &|_, storage| off(storage),
     };
     let (mut surveys, ..) = gather(root, vec![guest], only, search_limit, &options)?;
-    surveys.pop().context("no guest was checked; this is a bug in rbd-preflight")
+    let mut survey =
+        surveys.pop().context("no guest was checked; this is a bug in rbd-preflight")?;
+    silent_owners::add_silent_owner_facts(root, &mut survey);
+    Ok(survey)
 }
 
 /// Surveys several guests, with one connection per cluster and one read per shared image. Returns

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 
 pub const RESOURCES: &str = "/etc/pve/ha/resources.cfg";
-const STATUS: &str = "/etc/pve/ha/manager_status";
+pub const STATUS: &str = "/etc/pve/ha/manager_status";
 
 /// An HA-managed guest.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -38,6 +38,12 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
     if is_managed { Starter::Program } else { Starter::Person }
 }
 
+/// Whether HA's local resource manager is among a process's ancestors.
+pub fn is_below_ha(root: &Root, pid: u32) -> bool {
+    let mut titles = above(root, pid).map_while(|pid| title(root, pid));
+    titles.any(|title| title.split([' ', '/']).any(|word| word == "pve-ha-lrm"))
+}
+
 /// Whether the nearest task above a process is the child of a command such as `qm start`. One that
 /// a bulk start has begun is that task's child, or an orphan.
 fn is_requested_by_command(root: &Root, pid: u32) -> bool {

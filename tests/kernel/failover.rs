@@ -1,0 +1,93 @@
+//! HA recovers a guest from a node that has lost power. The files are those that pve-ha-manager
+//! leaves after it has fenced a node.
+
+use crate::assert_said;
+use crate::common::guest::TOOLS;
+use crate::common::kernel::{Disk, KRBD, KernelNode, LIBRBD, on_the_kernel, say};
+use crate::common::node::{DEFAULT, Ran};
+use crate::common::{succeed, wait_until};
+use std::process::Command;
+use std::time::Duration;
+
+const ROM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/guest.rom");
+/// The timeout for an emulated guest in an emulated node.
+const SOON: Duration = Duration::from_secs(240);
+
+/// Starts QEMU on a krbd and a librbd disk, and waits until the guest has written to both.
+fn run_qemu(node: KernelNode, vmid: u32, disks: &[Disk]) {
+    node.must(&format!(
+        "{TOOLS}/run {vmid} {ROM} drive none stop {} \
+            rbd:{}:conf=/etc/pve/ceph.conf:id=admin:keyring=/etc/pve/priv/ceph/ceph-librbd.keyring &&
+         cat /var/run/qemu-server/{vmid}.pid >>/run/lab-holders",
+        node.device(&disks[0]),
+        disks[1].spec()
+    ));
+    wait_until("the guest to write", SOON, || {
+        let log = node.must(&format!("cat /run/lab-guest.{vmid}"));
+        log.contains("disk 0 ") && log.contains("disk 1 ")
+    });
+    // An emulated guest would take the node's only processor from the hook.
+    node.must(&format!("{TOOLS}/ask {vmid} stop"));
+}
+
+/// Runs the hook below HA's resource manager, 130 s after pve2 has failed. HA was last asked for
+/// anything at the time `requested`.
+fn hook_by_ha(node: KernelNode, vmid: u32, requested: &str) -> Ran {
+    node.must(&format!(
+        r#"cd /etc/pve && mkdir -p ha nodes/pve2 &&
+        printf 'vm: {vmid}\n\tstate started\n' >ha/resources.cfg && touch -d {requested} ha/resources.cfg &&
+        echo '{{"node_status":{{"pve1":"online","pve2":"unknown"}}}}' >ha/manager_status &&
+        printf '{{"state":"active","mode":"active","results":{{}},"timestamp":%d}}' \
+            $(($(date +%s) - 130)) >nodes/pve2/lrm_status &&
+        sed -i '/"pve2"/s/"online": 1/"online": 0/' .members"#
+    ));
+    node.run(&format!(
+        "bash -c 'exec -a pve-ha-lrm sh -c \"rbd-preflight hook {vmid} pre-start; exit\"'"
+    ))
+}
+
+#[test]
+fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
+    on_the_kernel(|kernel| {
+        succeed(Command::new(format!("{TOOLS}/build")).arg(ROM));
+        let (node, lost) = (kernel.node(1), kernel.node(2));
+        let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT), (LIBRBD, DEFAULT)]);
+        let (asked_for, other) = node.guest_with(&[(KRBD, DEFAULT)]);
+        lost.must(&format!("{} --options noshare", other[0].rbd("map")));
+        lost.guest(vmid, &node.must(&format!("cat /etc/pve/qemu-server/{vmid}.conf")));
+        let healthy = lost.hook(vmid);
+        assert_said(&healthy, 0, &[]);
+        wait_until("the guest's client is recorded", SOON, || {
+            let is_recorded =
+                kernel.rbd(&["image-meta", "list", &disks[0].spec()]).contains("pve2");
+            if !is_recorded {
+                lost.hook(vmid);
+            }
+            is_recorded
+        });
+        run_qemu(lost, vmid, &disks);
+        let owners = Vec::from_iter(disks.iter().map(|disk| kernel.lock_owner(disk).unwrap()));
+        kernel.is_dead(&owners[1]);
+        lost.crash();
+        wait_until("the watches are gone", SOON, || {
+            disks.iter().chain(&other).all(|disk| kernel.watchers(disk).is_empty())
+        });
+
+        let ran = hook_by_ha(node, asked_for, "now");
+        assert_said(&ran, 0, &["done: break"]);
+
+        // Ceph has a network of its own, so only the record shows where the owners were.
+        node.must("sed -i s/10.77.0.3/10.78.0.3/ /etc/pve/.members");
+        let ran = hook_by_ha(node, vmid, "yesterday");
+        say(&format!(
+            "the hook took {:.1?}, and {:.1?} in a healthy start",
+            ran.took, healthy.took
+        ));
+        assert_said(&ran, 0, &["it was on pve2, which HA has fenced"]);
+        assert!(!ran.stderr.contains("checking again"), "{ran:#?}");
+        assert_eq!(kernel.lock_owner(&disks[0]), Some(node.client_of(&disks[0])), "{ran:#?}");
+        assert_eq!(kernel.lock_owner(&disks[1]).as_ref(), Some(&owners[1]), "{ran:#?}");
+        run_qemu(node, vmid, &disks);
+        assert!(owners.iter().all(|owner| kernel.blocklisted().contains(owner)));
+    });
+}
