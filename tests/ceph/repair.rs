@@ -235,25 +235,16 @@ fn a_lock_whose_owner_comes_back_is_left_alone() {
     writer.signal("STOP");
     let unwatched = || node.lab.rbd_json(&["status", &spec])["watchers"] == serde_json::json!([]);
     wait_until("the writer's watch is dropped", HANG, unwatched);
-    let hook = std::thread::scope(|scope| {
-        let hook = scope.spawn(|| node.run(["hook", &vmid.to_string(), "pre-start"]));
-        let seen = || {
-            std::fs::read_dir(node.path("/run/rbd-preflight")).is_ok_and(|mut files| {
-                files.any(|file| {
-                    file.unwrap().file_name().to_string_lossy().starts_with("unwatched")
-                })
-            })
-        };
-        wait_until("the hook has looked for the owner", HANG, seen);
-        writer.signal("CONT");
-        hook.join().unwrap()
+    let log = node.path("/hook.log");
+    let mut hook = node.command(["hook", &vmid.to_string(), "pre-start"]);
+    let mut hook = hook.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+    let said = || std::fs::read_to_string(&log).unwrap();
+    wait_until("the hook waits for its second check", HANG, || {
+        said().contains("one check is not enough to call a client dead")
     });
-    assert_eq!(hook.code, 4, "{hook:?}");
-    assert!(hook.stderr.contains("one check is not enough to call a client dead"), "{hook:?}");
-    assert!(
-        hook.stderr.contains("in-use-elsewhere") && !hook.stderr.contains(": done: break"),
-        "{hook:?}"
-    );
+    writer.signal("CONT");
+    assert_eq!(hook.wait().unwrap().code(), Some(4), "{}", said());
+    assert!(said().contains("in-use-elsewhere") && !said().contains(": done: break"), "{}", said());
     let blocklist = node.lab.ceph(&["osd", "blocklist", "ls", "-f", "json"]);
     assert!(!blocklist.contains(&address), "{address}: {blocklist}");
     assert!(writer.alive());
