@@ -303,7 +303,13 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             return Err(error);
         };
         self.world.report(RunEvent::NotChecked(&error));
-        Ok(last.with_reasons(self.reasons.reasons()))
+        let mut reasons = self.reasons.reasons();
+        // A repair that is still to be made is worth waiting for.
+        for reason in reasons.iter_mut().filter(|it| it.remedy.kind == RemedyKind::Automatic) {
+            reason.remedy.leave_unrepaired("it could not be checked again".to_owned());
+            reason.remedy.unrepaired_for_now = true;
+        }
+        Ok(last.with_reasons(reasons))
     }
 
     fn diagnose(&mut self, survey: &Survey) -> Vec<Finding> {

@@ -128,4 +128,10 @@ fn a_start_is_not_refused_for_a_change_that_was_never_tried() {
     };
     assert_eq!(run(Trigger::BeforeStart, 120, fails), (true, FIRST_PAUSE));
     assert_eq!(run(Trigger::BeforeStart, 120, objects), (true, FIRST_PAUSE));
+    let fails_for_long = |survey: &mut Value, number, now| {
+        if number > 1 && now < 20 {
+            *survey = Value::Null;
+        }
+    };
+    assert!(run(Trigger::BeforeStart, 120, fails_for_long).0);
 }
