@@ -179,6 +179,7 @@ fn start_on_blocklisted_device(kernel: &Kernel, age: u32) {
     let node = kernel.node(1);
     let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
     let device = node.device(&disks[0]);
+    node.put("/etc/rbd-preflight/config.yaml", "connect_timeout: 30\n");
     assert_eq!(node.pve_start(&disks), [0]);
     node.blocklist_client_of(&disks[0]);
     wait_until("the watch is gone", HANG, || kernel.watchers(&disks[0]).is_empty());

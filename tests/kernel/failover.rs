@@ -51,6 +51,11 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
     on_the_kernel(|kernel| {
         succeed(Command::new(format!("{TOOLS}/build")).arg(ROM));
         let (node, lost) = (kernel.node(1), kernel.node(2));
+        for each in [node, lost] {
+            // The long timeouts let even a slow machine read the images.
+            let settings = "connect_timeout: 60\ncheck_deadline: 90\ndeadline: 280\n";
+            each.put("/etc/rbd-preflight/config.yaml", settings);
+        }
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT), (LIBRBD, DEFAULT)]);
         let (asked_for, other) = node.guest_with(&[(KRBD, DEFAULT)]);
         lost.must(&format!("{} --options noshare", other[0].rbd("map")));

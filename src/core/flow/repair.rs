@@ -118,7 +118,7 @@ impl CheckProgress {
 }
 
 /// What came of one attempt at a batch.
-enum Attempt {
+enum BatchOutcome {
     Ended(Vec<ActionReport>),
     /// Nothing was tried, because a second look is due after this time.
     NotYet(Duration),
@@ -389,8 +389,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
             let run = self.id.clone();
             let batch = ChangeBatch { actions, source, run, time, puts_back, recheck };
             let wait = match self.change(&batch, waits < MAX_SECOND_LOOKS, check) {
-                Attempt::Ended(reports) => return reports,
-                Attempt::NotYet(wait) => wait,
+                BatchOutcome::Ended(reports) => return reports,
+                BatchOutcome::NotYet(wait) => wait,
             };
             // Do not wait for a change that there would be no time for afterwards.
             if self.time_for(actions, urgency, wait).is_none() {
@@ -418,7 +418,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         batch: &ChangeBatch<'_>,
         may_wait: bool,
         check: &mut CheckProgress,
-    ) -> Attempt {
+    ) -> BatchOutcome {
         let world = self.world;
         let actions = batch.actions;
         let are_maps = actions.iter().all(Action::is_map);
@@ -440,7 +440,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                     self.diagnose(&survey);
                     let objections = objections(batch, &survey);
                     if let Some(wait) = self.wait_for(&objections).filter(|_| may_wait) {
-                        return Attempt::NotYet(wait);
+                        return BatchOutcome::NotYet(wait);
                     }
                     check.has_untried_change |= !objections.is_empty();
                     world.change(locks, batch, &survey)
@@ -452,7 +452,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
         self.rebuilds.extend(reports.iter().filter(|it| it.action.may_take_long()).cloned());
         reports.iter().for_each(|report| world.report(RunEvent::Changed(report)));
-        Attempt::Ended(reports)
+        BatchOutcome::Ended(reports)
     }
 
     /// Returns the time until the last second look that is due before the deadline, if any is.
@@ -565,9 +565,6 @@ fn log_end(report: &GuestReport, reason: &str, elapsed: Duration) {
     let codes = codes.map_or(String::new(), |codes| format!(" [{codes}]"));
     log::info!("guest {vmid}: the check ends as {verdict} after {seconds:.1} s: {reason}{codes}");
 }
-
-#[cfg(test)]
-mod second_look_tests;
 
 #[cfg(test)]
 mod tests {

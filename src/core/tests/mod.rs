@@ -9,6 +9,7 @@ mod diagnosis;
 mod earlier_reasons;
 mod noshare;
 mod resume;
+mod second_looks;
 mod start_verdict;
 mod users;
 pub mod values;

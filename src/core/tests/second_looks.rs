@@ -1,11 +1,20 @@
 //! Tests what the loop does when the survey before a change differs from the one that planned it.
 
-use super::*;
-use crate::flow::world::Clock;
+use crate::facts::run_id::RunId;
+use crate::facts::survey::Survey;
+use crate::flow::deadlines::{Deadlines, FIRST_PAUSE};
+use crate::flow::repair::{Patience, RepairRun};
+use crate::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits};
+use crate::plan::change_source::allow_now;
+use crate::rbd::action::{Action, ActionReport, ActionResult};
 use crate::rbd::spec::Spec;
 use crate::samples::sample_survey;
+use crate::settings::policy::Policy;
+use crate::settings::trigger::Trigger;
+use anyhow::Result;
 use serde_json::{Value, json};
 use std::cell::Cell;
+use std::time::Duration;
 
 /// A guest whose krbd disk has a device that lost its watch long ago, until it is unmapped.
 struct LostWatch {
@@ -57,11 +66,12 @@ impl GuestWorld for LostWatch {
 
     fn change(&self, (): (), batch: &ChangeBatch<'_>, survey: &Survey) -> Vec<ActionReport> {
         let wanted = batch.source.wanted(survey);
+        let report = |result| vec![ActionReport::new(batch.actions[0].clone(), result)];
         if let Err(why) = allow_now(batch.source, &wanted, survey, &batch.actions[0]) {
-            return report_all(batch.actions, &ActionResult::withheld(why.to_string()));
+            return report(ActionResult::withheld(why.to_string()));
         }
         self.unmapped_at.set(Some(self.now()));
-        report_all(batch.actions, &ActionResult::done())
+        report(ActionResult::done())
     }
 
     fn is_ending(&self) -> bool {
