@@ -17,7 +17,8 @@ const SOON: Duration = Duration::from_secs(240);
 fn run_qemu(node: KernelNode, vmid: u32, disks: &[Disk]) {
     node.must(&format!(
         "{TOOLS}/run {vmid} {ROM} drive none stop {} \
-            rbd:{}:conf=/etc/pve/ceph.conf:id=admin:keyring=/etc/pve/priv/ceph/ceph-librbd.keyring &&
+            rbd:{}:conf=/etc/pve/ceph.conf:id=admin:\
+            keyring=/etc/pve/priv/ceph/ceph-librbd.keyring &&
          cat /var/run/qemu-server/{vmid}.pid >>/run/lab-holders",
         node.device(&disks[0]),
         disks[1].spec()

@@ -63,7 +63,7 @@ fn has_exited_here(survey: &Survey, disk: &DiskFacts, finding: &Finding) -> bool
     let is_gone = match lock_owner_liveness(survey, disk) {
         // A frozen process that thaws before QEMU's first write would take turns with it.
         Some(LockOwnerLiveness::NotYet(_)) => owner.watch().is_some_and(|it| unowned.contains(&it)),
-        // While Ceph still has the dead owner's watch, QEMU would wait for it to hand the lock over.
+        // While Ceph still has the dead owner's watch, QEMU would wait for the lock.
         Some(LockOwnerLiveness::Dead) => lost_owner(disk).is_some_and(|lost| !lost.watches),
         _ => false,
     };
