@@ -83,6 +83,18 @@
 # those in the cluster's.
 #ignore: []
 
+# The disks of a VM that several guests write to on purpose, with a cluster file system, such as `[scsi1]`. Set it in
+# the section of each of these guests. It admits every writer, and counts only for an image without exclusive-lock
+# (`rbd create --image-shared`). Use a storage without `krbd`: Proxmox VE turns that feature on when it maps an image.
+#shared_disks: []
+
+# IP addresses of hosts whose clients only read, such as a backup server. Their clients do not stop a start, even one
+# that is about to write. This counts only for an image with exclusive-lock, and never for the lock's owner, a kernel
+# client, a guest's recorded client, or a known address of a cluster node.
+# Release 0.1.0 rejects a file with `readers` or `shared_disks`: its commands fail, and its hook lets guests start
+# unchecked. Upgrade every node before you put them in the cluster's file. Later releases that lack them only warn.
+#readers: []
+
 # Settings for the disks of one storage only. Possible here: mode, features, change, ignore.
 #storages:
 #  my-ceph-storage:

@@ -11,7 +11,7 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::world::SurveyLimits;
 use crate::journal::boots::add_this_boot;
 use crate::journal::run_lock::{LockName, RunLock, has_image};
-use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
+use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes, missing_readers};
 use crate::plan::image_meta::{disk_of, features_off, outdated, settled_by};
 use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
@@ -109,6 +109,16 @@ pub fn try_record_guest_clients(
     survey: &Survey,
     limit: Duration,
 ) -> anyhow::Result<()> {
+    let writers = record_writers(session, survey, limit);
+    let readers = missing_readers(survey).into_iter().filter_map(|(disk, readers)| {
+        Some((writer_for_disk(survey, disk)?, Some(mark_text(&readers))))
+    });
+    let readers = write_all(ImageMetaKey::Readers, readers.collect(), limit);
+    writers?;
+    Ok(readers?)
+}
+
+fn record_writers(session: &GuestSession, survey: &Survey, limit: Duration) -> anyhow::Result<()> {
     let notes = missing_notes(survey, &this_boot(&session.root));
     if notes.is_empty() {
         return Ok(());

@@ -63,7 +63,7 @@ pub fn read_guests(
             );
             continue;
         };
-        let written = guest.disks.iter().filter(|disk| disk.is_written());
+        let written = guest.disks.iter().filter(|disk| disk.is_written() && !disk.is_only_read());
         let specs: Vec<_> = written.filter_map(Disk::spec).collect();
         // While a guest is down, only its tasks and backups leave devices behind.
         let is_foreign = |mapping: &&Mapping| {

@@ -16,6 +16,7 @@ mod krbd_map_options;
 pub mod lost_watch;
 pub mod node_addresses;
 mod open_failure_causes;
+mod open_purpose;
 mod other_pools;
 pub mod owner_search;
 pub mod pve;

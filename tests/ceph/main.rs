@@ -47,6 +47,7 @@ mod other_nodes;
 mod owners;
 mod placement;
 mod quorum;
+mod readers;
 mod ready;
 mod rehearse;
 mod renew;

@@ -471,6 +471,21 @@ cases:
     survey:
       node: { whereabouts: { "10.0.0.12:0/1794231507": "node pve2, with guest 516" } }
       disks: { scsi1: { reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: in-use-elsewhere-perhaps-on-purpose
+    finds: in-use-elsewhere
+    survey: { disks: { scsi0: { shared_with: [517], reading: { found: { features: [layering, deep-flatten], watchers: { known: [*watcher] } } } } } }
+  - name: in-use-elsewhere-perhaps-by-a-backup-server
+    finds: in-use-elsewhere
+    survey: { disks: { scsi0: { reading: { found: { marks: { known: {} }, watchers: { known: [*watcher] } } } } } }
+  - name: in-use-elsewhere-during-a-backup
+    finds: in-use-elsewhere
+    when: hook
+    survey:
+      guest: { lock: backup }
+      node: { client_evidence: { is_backup_of_stopped_vm: true } }
+      disks: { scsi0: { reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: in-use-allowed
+    survey: { disks: { scsi0: { read_only: true, reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } } }
   - name: in-use-elsewhere-ignored
     finds: in-use-elsewhere
     settings: { ignore: [in-use-elsewhere] }
@@ -511,6 +526,10 @@ cases:
     survey:
       clusters: { "0": { known: { blocklist: { known: [ { address: "10.0.0.12:0/1794231507", until: "2026-11-23T06:00:00.000000+0000", range: false } ] } } } }
       disks: { scsi0: { reading: { found: { lock: *lock } } } }
+  - name: lock-stale-on-a-read-only-disk
+    finds: lock-stale
+    when: hook
+    survey: { disks: { scsi0: { read_only: true, lock_owner: { <<: *gone, unwatched_for: 0 }, reading: { found: { lock: *lock } } } } }
   - name: lock-stale-before-the-second-look
     finds: lock-stale
     survey: { disks: { scsi1: { lock_owner: { <<: *gone, unwatched_for: 0 }, reading: { found: { lock: *lock } } } } }

@@ -22,6 +22,7 @@ mod locks;
 mod names;
 mod no_start;
 mod object_map;
+mod readers;
 mod rehearse;
 mod rescue;
 mod start;

@@ -385,6 +385,11 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("UsedSomewhereHere", Nowhere(ONLY_SHOWS)),
     ("LostInReboot", Nowhere(ONLY_SHOWS)),
     ("LostWithItsProcess", Nowhere(ONLY_SHOWS)),
+    (
+        "ListSharedDisk",
+        Test("ceph/readers", "a_shared_disk_needs_the_setting_that_the_refusal_names"),
+    ),
+    ("ListReaders", Test("kernel/readers", "a_host_in_readers_is_admitted_until_it_writes")),
     ("FenceLostHost", Test("ceph/advice", "who_has_an_image_open_is_shown_and_can_be_shut_out")),
     ("WaitForLockTask", Nowhere(ONLY_SHOWS)),
     ("HookRepairsFirst", Nowhere(ONLY_SHOWS)),

@@ -2,6 +2,7 @@
 
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::lock::needs_lock;
 use crate::diagnose::{connection_failure, pool_availability, silent_osds};
 use crate::facts::ceph::cluster::{ClusterFacts, FULL, Health, UNAVAILABLE};
 use crate::facts::lock_owner::owner_without_watch;
@@ -69,7 +70,11 @@ fn lock_to_break(survey: &Survey, storages: &[String]) -> bool {
     let here = |disk: &&DiskFacts| {
         storages.contains(&disk.disk.storage) && disk.disk.access != RbdDriver::Krbd
     };
-    survey.disks.iter().filter(here).any(|disk| owner_without_watch(disk).is_some())
+    survey
+        .disks
+        .iter()
+        .filter(here)
+        .any(|disk| owner_without_watch(disk).is_some() && needs_lock(survey, disk))
 }
 
 fn shut_out(facts: &ClusterFacts) -> Option<Finding> {

@@ -33,7 +33,9 @@ pub fn state<'a>(survey: &'a Survey, disk: &DiskFacts, mapping: &Mapping) -> Dev
     if let Some((_, entry)) = fenced {
         return DeviceState::Fenced(entry);
     }
-    let writes = !disk.disk.read_only && !matches!(disk.disk.role, Role::Cdrom | Role::Vmstate);
+    let writes = !disk.disk.read_only
+        && !disk.disk.overlay
+        && !matches!(disk.disk.role, Role::Cdrom | Role::Vmstate);
     let by_kernel = disk.disk.access == RbdDriver::Krbd;
     let linked = disk.linked_number() == Some(mapping.id);
     match (mapping.read_only, disk.unwatched_for.found()) {

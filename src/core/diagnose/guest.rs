@@ -5,6 +5,7 @@ use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::safety::HARMLESS_LOCKS;
+use crate::diagnose::second_writer::is_shared_on_purpose;
 use crate::diagnose::{mode_off, paused, unmounted};
 use crate::facts::pve::config_lock;
 use crate::facts::pve::config_types::{Kind, Note};
@@ -25,7 +26,7 @@ pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     }
     findings.extend(detached(&survey.guest));
     findings.extend(state(survey, policy));
-    findings.extend(shared(survey));
+    findings.extend(shared(survey, policy));
     // For a storage hidden by a byte order mark, the refusal already says what the note would.
     let is_reported = |note: &&Note| {
         note.storage.as_ref().is_some_and(|id| survey.guest.storages_behind_mark.contains(id))
@@ -343,13 +344,14 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
     }
 }
 
-fn shared(survey: &Survey) -> impl Iterator<Item = Finding> {
+fn shared(survey: &Survey, policy: &Policy) -> impl Iterator<Item = Finding> {
     survey.disks.iter().enumerate().filter_map(|(index, disk)| {
         let twin = survey.disks[..index].iter().find(|other| is_same(survey, disk, other));
         let twin = twin.map(|twin| format!("{} of this guest", twin.disk.key));
         let others = disk.shared_with.iter().map(|vmid| format!("guest {vmid}"));
         let named_by: Vec<String> = twin.into_iter().chain(others).collect();
-        if named_by.is_empty() {
+        let is_meant = disk.disk.is_only_read() || is_shared_on_purpose(&policy.settings, disk);
+        if named_by.is_empty() || is_meant {
             return None;
         }
         let key = Some(disk.disk.key.clone());

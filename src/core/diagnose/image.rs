@@ -6,6 +6,7 @@ use crate::base::command::Command;
 use crate::base::dates;
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
+use crate::diagnose::second_writer::why_not_written;
 use crate::diagnose::watchers::{ImageClients, WatcherKind};
 use crate::diagnose::{
     advice, caps, connection_failure, lock_takeover, plugin, pool_availability, safety, silent_osds,
@@ -26,13 +27,16 @@ use crate::rbd::findings::guard::{lines_for, while_closed};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
-use crate::settings::DiskSettings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
+use crate::settings::{DiskSettings, GuestSettings};
 
 const AT_BOOT: &str = "at boot, all guests would have to wait for the second check that shows \
     whether the lock's owner is dead; the guest's hook does that when the guest starts, or a later \
     repair";
+
+const ONLY_READ: &str = "this start only reads the disk, so it does not wait for the second check \
+    that shows whether the lock's owner is dead";
 
 /// An image that was read successfully, with the context that the rules need.
 #[derive(Clone)]
@@ -42,6 +46,7 @@ pub struct ImageCase<'a> {
     pub spec: Spec,
     pub facts: &'a ImageFacts,
     pub settings: DiskSettings,
+    pub guest_settings: &'a GuestSettings,
     pub trigger: &'a Trigger,
     /// Where this node's kernel has it mapped.
     pub mapped: Reading<Vec<Mapping>>,
@@ -93,6 +98,7 @@ impl<'a> ImageCase<'a> {
             users,
             may_change_guest,
             target,
+            guest_settings: &policy.settings,
             trigger: &policy.trigger,
         })
     }
@@ -130,10 +136,18 @@ impl<'a> ImageCase<'a> {
         self.disk.disk.access == RbdDriver::Krbd
     }
 
-    /// Whether it is a non-primary mirror image, which only rbd-mirror may write to.
-    pub fn is_copy(&self) -> bool {
-        let mirroring = self.facts.mirroring.known().and_then(Option::as_ref);
-        self.facts.features.contains(Features::NON_PRIMARY) || mirroring.is_some_and(|m| !m.primary)
+    /// Whether this start may write to the image.
+    pub fn is_written(&self) -> bool {
+        why_not_written(self.survey, self.disk).is_none()
+    }
+
+    /// Whether a start that does not write would have to wait for the second check of the lock's
+    /// owner.
+    pub fn would_delay_reader(&self) -> bool {
+        let liveness = || lock_owner::lock_owner_liveness(self.survey, self.disk);
+        self.trigger.comes_before_a_start()
+            && !self.is_written()
+            && matches!(liveness(), Some(LockOwnerLiveness::NotYet(_)))
     }
 
     pub fn kernel(&self) -> &'a KernelFacts {
@@ -143,8 +157,14 @@ impl<'a> ImageCase<'a> {
     /// Makes these changes the finding's remedy. It is automatic if the safety rules and the
     /// settings allow them, and manual otherwise.
     pub fn fix(&self, mut finding: Finding, allowed: bool, changes: Vec<Change>) -> Finding {
+        let needs_own_client =
+            |change: &Change| matches!(change, Change::Map { noshare: true, .. });
+        let is_needed = finding.stops() || changes.iter().any(needs_own_client);
         let actions: Vec<Action> = changes.into_iter().map(|change| self.action(change)).collect();
-        let permission = self.allow(&actions, allowed);
+        let mut permission = self.allow(&actions, allowed);
+        if !is_needed && !self.is_reset() && self.would_delay_reader() {
+            permission = permission.and(Err(ONLY_READ.to_owned()));
+        }
         finding.remedy.refused = permission.is_err() && self.may_change.is_err();
         // What a safety rule forbids is not offered as a command either.
         if !finding.remedy.refused {
@@ -637,13 +657,17 @@ fn unwritten(image: &ImageCase) -> Option<Finding> {
 
 fn mirroring(image: &ImageCase) -> Option<Finding> {
     let mirroring = image.facts.mirroring.known().and_then(Option::as_ref);
-    if image.is_copy() {
+    if image.facts.is_copy() {
         let mode = mirroring.map_or("unknown mode", |m| m.mode.as_str());
         let mut detail = format!("mirrored by {mode}, non-primary here");
         for Watcher { client, address, .. } in image.facts.watchers.known().into_iter().flatten() {
             detail += &format!(
                 "; client.{client} at {address} has it open, as this site's rbd-mirror does"
             );
+        }
+        // Proxmox VE maps every image for writing, which the kernel refuses for this one.
+        if !image.is_written() && !image.by_kernel() {
+            return Some(Finding::new(Code::ImageMirrored, detail));
         }
         let command = image.rbd(&["mirror", "image", "promote", &image.spec.image]);
         return Some(Finding::new(Code::ImageNonPrimary, detail).commands([command]));

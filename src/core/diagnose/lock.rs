@@ -5,13 +5,18 @@ use crate::diagnose::advice;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::paused::fenced_owner;
+use crate::diagnose::second_writer::{
+    self, Excuse, excuse_for_all, excuse_holder, setting_for, why_not_written,
+};
 use crate::diagnose::watchers::{ClientDoubt, User, WatcherKind};
 use crate::facts::ceph::caps::{Caps, caps_command, caps_template, may_blocklist, template_remark};
-use crate::facts::ceph::image::LostClient;
+use crate::facts::ceph::image::{ImageFacts, LostClient};
 use crate::facts::lock_owner::{
     LockOwnerLiveness, blocklist_of, is_expected_open, lock_owner_liveness, lost_owner,
     owner_without_watch,
 };
+use crate::facts::pve::guest::RbdDriver;
+use crate::facts::survey::{DiskFacts, Survey};
 use crate::facts::watcher_location::{ITS_KERNEL, WatcherLocation};
 use crate::rbd::action::Change;
 use crate::rbd::address::same_client;
@@ -20,13 +25,9 @@ use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
 use crate::rbd::lock::{Locker, Watcher};
 
-/// The kernel numbers its watches from here (`CEPH_LINGER_ID_START`); librbd uses addresses in
-/// memory, which are lower.
-const FIRST_KERNEL_COOKIE: u64 = 0xffff_0000_0000_0000;
-
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
-        in_use(image).into_iter().chain(stale_watches(image)).collect();
+        in_use(image).into_iter().chain(excused(image)).chain(stale_watches(image)).collect();
     if let Reading::Known(lock) = &image.facts.lock {
         match lock.set_by_hand() {
             Some(locker) => findings.push(external(image, locker)),
@@ -38,13 +39,17 @@ pub fn findings(image: &ImageCase) -> Vec<Finding> {
 
 fn in_use(image: &ImageCase) -> Option<Finding> {
     // A non-primary image is reported as `image-non-primary`. Only rbd-mirror writes to it.
-    if is_expected_open(image.survey) || image.is_copy() {
+    if is_expected_open(image.survey) || image.facts.is_copy() {
+        return None;
+    }
+    if excuse_for_all(image.survey, image.guest_settings, image.disk).is_some() {
         return None;
     }
     if let Err(failure) = image.users.all() {
         return Some(in_use_unknown(image, failure, failure.to_string()));
     }
-    let others: Vec<&User> = image.users.in_the_way().collect();
+    let others: Vec<&User> =
+        image.users.in_the_way().filter(|user| excuse(image, user).is_none()).collect();
     let watchers: Vec<&Watcher> = others.iter().map(|user| user.watcher).collect();
     let detail =
         watchers.iter().map(|watcher| client(image, watcher)).collect::<Vec<_>>().join("; ");
@@ -74,6 +79,49 @@ fn in_use(image: &ImageCase) -> Option<Finding> {
             Finding::new(Code::LockDying, detail).fixed_by(RemedyKind::Wait).commands([command])
         }),
     }
+}
+
+fn excuse(image: &ImageCase, user: &User) -> Option<Excuse> {
+    second_writer::excuse(image.survey, image.guest_settings, image.disk, user.watcher)
+}
+
+/// Reports the clients, and the users of this node's devices, that do not stop the start.
+fn excused(image: &ImageCase) -> Option<Finding> {
+    if is_expected_open(image.survey) || image.facts.is_copy() {
+        return None;
+    }
+    let of_user = |user: &User| Some((client(image, user.watcher), excuse(image, user)?));
+    let all: Vec<(String, Excuse)> =
+        image.users.in_the_way().filter_map(of_user).chain(excused_holders(image)).collect();
+    let detail = Vec::from_iter(all.iter().map(|(who, why)| format!("{who}: {why}"))).join("; ");
+    if all.iter().any(|(_, why)| *why == Excuse::Backup) {
+        let vmid = image.survey.guest.vmid.to_string();
+        return Some(Finding::of(Variant::InUseDuringBackup { vmid }, detail));
+    }
+    (!all.is_empty()).then(|| Finding::new(Code::InUseAllowed, detail))
+}
+
+fn excused_holders(image: &ImageCase) -> Vec<(String, Excuse)> {
+    let mut excused = Vec::new();
+    for mapping in image.mapped.known().into_iter().flatten() {
+        let users = image.survey.node.mapping_users.get(&mapping.id);
+        for holder in users.and_then(|users| users.holders.known()).into_iter().flatten() {
+            let why =
+                excuse_holder(image.survey, image.guest_settings, image.disk, mapping, holder);
+            excused.extend(why.map(|why| (format!("/dev/rbd{}, {holder}", mapping.id), why)));
+        }
+    }
+    excused
+}
+
+/// Whether the guest cannot use the disk without the image's lock. krbd takes it with the map, and
+/// librbd needs it even to read a journaled image.
+pub fn needs_lock(survey: &Survey, disk: &DiskFacts) -> bool {
+    let has = |feature| disk.facts().is_some_and(|facts| facts.features.contains(feature));
+    let is_copy = disk.facts().is_some_and(ImageFacts::is_copy);
+    disk.disk.access == RbdDriver::Krbd
+        || has(Features::JOURNALING) && !is_copy
+        || has(Features::EXCLUSIVE_LOCK) && why_not_written(survey, disk).is_none()
 }
 
 /// Reports stale watches left by the guest's exited QEMU. A watcher that owns the lock is reported
@@ -150,7 +198,7 @@ fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
             Some(WatcherLocation::Node { name, guests }) if guests.is_empty() => {
                 Advice::LookForMapping { host: name.clone(), vmid: vmid.to_string() }
             }
-            None if watcher.cookie >= FIRST_KERNEL_COOKIE => {
+            None if watcher.is_kernels() => {
                 Advice::LookForMapping { host: "its host".to_owned(), vmid: vmid.to_string() }
             }
             Some(WatcherLocation::Node { .. }) | None => continue,
@@ -169,6 +217,7 @@ fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
     if !fences.is_empty() {
         texts.push(Advice::FenceLostHost { commands: fences.join(", ") }.text());
     }
+    texts.extend(setting_for(image.survey, image.disk, others).map(|advice| advice.text()));
     texts.join(". ")
 }
 
@@ -189,12 +238,11 @@ fn client(image: &ImageCase, watcher: &Watcher) -> String {
 /// A lock set by hand blocks every client that needs the exclusive lock, which includes all krbd
 /// disks.
 fn external(image: &ImageCase, locker: &Locker) -> Finding {
-    let needs_lock = image.by_kernel() || image.facts.features.contains(Features::EXCLUSIVE_LOCK);
     let detail = format!("{} at {}, id \"{}\"", locker.client, locker.address, locker.cookie);
     let command = image.rbd(&["lock", "ls", &image.spec.image]);
     let remove = image.rbd(&["lock", "rm", &image.spec.image, &locker.cookie, &locker.client]);
     let finding = Finding::of(Variant::LockSetByHand { remove }, detail).commands([command]);
-    if needs_lock { finding } else { finding.severity(Severity::Warning) }
+    if needs_lock(image.survey, image.disk) { finding } else { finding.severity(Severity::Warning) }
 }
 
 fn stale(image: &ImageCase) -> Option<Finding> {
@@ -223,16 +271,22 @@ fn stale(image: &ImageCase) -> Option<Finding> {
         lock_owner_liveness(image.survey, image.disk)
     };
     let lock_ls = || [image.rbd(&["lock", "ls", &image.spec.image])];
+    let needs_lock = needs_lock(image.survey, image.disk);
     if let Some(LockOwnerLiveness::Alive(open)) = &life {
         let finding =
             Finding::new(Code::LockOwnerAlive, format!("{detail}, but {}", open.join(", ")));
+        // A backup asks what is allocated, for which librbd takes the lock and fences its owner.
+        if !needs_lock && image.survey.guest.locked() != Some("backup") {
+            return Some(finding.severity(Severity::Warning).commands(lock_ls()));
+        }
         return Some(finding.fixed_by(RemedyKind::Wait).commands(lock_ls()));
     }
     let change = Change::BreakLock { owner: owner.clone() };
     let gave_up = image.gave_up(&image.action(change.clone()));
     let may_not = caps_of(image).and_then(may_blocklist) == Some(false);
     if may_not || gave_up.is_some_and(|(errno, _)| errno.is_some_and(is_not_permitted)) {
-        return Some(not_permitted(image, &detail));
+        let finding = not_permitted(image, &detail);
+        return Some(if needs_lock { finding } else { finding.severity(Severity::Warning) });
     }
     let finding = Finding::new(Code::LockStale, detail);
     if let Some(LockOwnerLiveness::Unknown(why)) = life {
@@ -251,6 +305,9 @@ fn stale(image: &ImageCase) -> Option<Finding> {
                     lock",
             ),
         });
+    }
+    if image.would_delay_reader() {
+        return Some(finding.told_as(Variant::LockLeftByReader));
     }
     let may_break = image.may_change.is_ok() && image.settings.change.locks;
     if may_break && image.is_for_the_hook(&[image.action(change.clone())]) {

@@ -6,6 +6,7 @@ use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::{clients, rxbounce, takes};
+use crate::diagnose::second_writer::excuse_holder;
 use crate::diagnose::unmapping::{allow_by_age, allow_unmap, listed, unmap, unmap_by_hand};
 use crate::diagnose::watchers::WatcherKind;
 use crate::diagnose::{features, map_failure, object_map, running};
@@ -110,7 +111,7 @@ fn of_mapping(image: &ImageCase, mapping: &Mapping, map: bool) -> Finding {
         }
     };
     let finding = match finding.code {
-        Code::MappingBusy => with_holder_advice(image.survey, mapping, finding),
+        Code::MappingBusy => with_holder_advice(image, mapping, finding),
         _ => finding,
     };
     finding.commands([unmap_by_hand(image.survey, mapping)])
@@ -147,7 +148,8 @@ fn worst_device_problem(
 ) -> Finding {
     let by_kernel = image.by_kernel();
     let name = format!("/dev/rbd{}, client at {}", mapping.id, mapping.client_address);
-    let busy = busy(image.survey, mapping).or_else(|| unidentified_holder(image, mapping, action));
+    let busy = busy(image, mapping)
+        .or_else(|| unidentified_holder(image, mapping, action).filter(|_| image.is_written()));
     let busy = busy.map(|(severity, holders)| {
         // A read-only mapping of a disk that QEMU writes to can only harm its own reader.
         let reads = !by_kernel && mapping.read_only == Some(true);
@@ -220,13 +222,14 @@ fn has_repairs(image: &ImageCase) -> bool {
 }
 
 /// Picks the advice for a busy device according to its holders.
-fn with_holder_advice(survey: &Survey, mapping: &Mapping, finding: Finding) -> Finding {
+fn with_holder_advice(image: &ImageCase, mapping: &Mapping, finding: Finding) -> Finding {
+    let survey = image.survey;
     let openers = holders(survey, mapping).unwrap_or_default();
     let in_kernel = |holder: &Holder| matches!(holder, Holder::Kernel { .. });
     if openers.is_empty() || openers.iter().any(in_kernel) {
         return finding.told_as(Variant::HeldInKernel);
     }
-    if passes(survey, mapping) {
+    if passes(survey, &unexcused_holders(image, mapping)) {
         return finding.told_as(Variant::HeldForAMoment);
     }
     released(survey.guest.vmid, finding, openers)
@@ -276,13 +279,11 @@ fn holders<'a>(survey: &'a Survey, mapping: &Mapping) -> Option<&'a [Holder]> {
     survey.node.mapping_users.get(&mapping.id)?.holders.known().map(Vec::as_slice)
 }
 
-/// Whether everything that has the device open may be gone in a moment.
-fn passes(survey: &Survey, mapping: &Mapping) -> bool {
-    holders(survey, mapping).is_some_and(|holders| {
-        let mut users = holders.iter().filter(|holder| !holder.is_built_on_it()).peekable();
-        users.peek().is_some()
-            && users.all(|holder| holder.may_pass() || is_old_process(survey, holder))
-    })
+/// Whether all of these holders may be gone in a moment.
+fn passes(survey: &Survey, holders: &[Holder]) -> bool {
+    let mut users = holders.iter().filter(|holder| !holder.is_built_on_it()).peekable();
+    users.peek().is_some()
+        && users.all(|holder| holder.may_pass() || is_old_process(survey, holder))
 }
 
 /// Whether a holder is a process of the guest.
@@ -323,12 +324,20 @@ fn is_shared(survey: &Survey, mapping: &Mapping, holder: &Holder) -> bool {
     survey.guest.kind == Kind::Lxc && *vmid != survey.guest.vmid && runs
 }
 
+fn unexcused_holders(image: &ImageCase, mapping: &Mapping) -> Vec<Holder> {
+    let counts = |holder: &&Holder| {
+        !is_shared(image.survey, mapping, holder)
+            && excuse_holder(image.survey, image.guest_settings, image.disk, mapping, holder)
+                .is_none()
+    };
+    holders(image.survey, mapping).unwrap_or_default().iter().filter(counts).cloned().collect()
+}
+
 /// What has the device open while the guest does not run. An activated volume group is a warning; a
 /// process or a mount is a second user of the disk.
-fn busy(survey: &Survey, mapping: &Mapping) -> Option<(Severity, String)> {
-    let holders =
-        holders(survey, mapping)?.iter().filter(|holder| !is_shared(survey, mapping, holder));
-    let holders: Vec<Holder> = holders.cloned().collect();
+fn busy(image: &ImageCase, mapping: &Mapping) -> Option<(Severity, String)> {
+    let survey = image.survey;
+    let holders = unexcused_holders(image, mapping);
     // A container's volume gets mounted. The kernel refuses to mount a device that is held
     // exclusively, and waits for a file system that is being unmounted.
     let is_mounted = survey.guest.kind == Kind::Lxc;

@@ -61,6 +61,7 @@ mod protocol;
 pub mod rebuild_budget;
 mod running;
 pub mod safety;
+pub mod second_writer;
 mod silent_osds;
 mod start_requirements;
 pub mod start_verdict;

@@ -38,6 +38,42 @@ pub struct ClientEvidence {
     pub qemu: Option<QemuProcess>,
     /// The guest's last start, if it has failed.
     pub failed_start: Option<WatchesOfLastStart>,
+    /// The processes that may own a watch on the guest's images. While the guest runs, only its own
+    /// QEMU is asked.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub watch_owners: Vec<WatchOwner>,
+    /// The VMs that only read a device of the guest's images: the mapping's number, and QEMU's
+    /// process ID.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub device_readers: BTreeSet<(u32, u32)>,
+    /// The survey was taken inside a backup task whose log says that the VM was stopped.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_backup_of_stopped_vm: bool,
+}
+
+/// A process of this node into whose memory a watch's cookie points.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct WatchOwner {
+    /// Its ID.
+    pub pid: u32,
+    /// The watch cookies that point into its memory.
+    pub cookies: BTreeSet<u64>,
+    /// What it has opened the images for, by the disks' keys. It may write to any other disk.
+    pub purposes: BTreeMap<String, OpenPurpose>,
+}
+
+/// A use of an image that leaves the guest's data as it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum OpenPurpose {
+    /// Reading the image or a snapshot of it.
+    Read,
+    /// `rbd flatten`.
+    Flatten,
+    /// `rbd migration execute`.
+    Migration,
 }
 
 /// The process of a running VM.

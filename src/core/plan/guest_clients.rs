@@ -7,10 +7,13 @@
 
 use crate::base::reading::Reading;
 use crate::diagnose::object_map::bypasses_object_map;
+use crate::diagnose::second_writer::purpose_of;
 use crate::facts::ceph::image::ImageFacts;
-use crate::facts::ceph::image_meta::GuestClient;
+use crate::facts::ceph::image_meta::{GuestClient, GuestReader};
+use crate::facts::client_evidence::OpenPurpose;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
+use crate::rbd::address::same_client;
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
 
@@ -30,9 +33,41 @@ pub fn missing_notes<'a>(survey: &'a Survey, boot: &ThisBoot) -> Vec<(&'a DiskFa
             RbdDriver::Librbd => qemu_client(survey, disk, facts, boot),
         }?;
         let is_noted = facts.marks()?.client.as_ref() == Some(&client);
-        (!is_noted).then_some((disk, client))
+        let yields = survey.guest.locked() == Some("backup") && has_other_writer(facts, &client);
+        (!is_noted && !yields).then_some((disk, client))
     };
-    survey.disks.iter().filter_map(note).collect()
+    survey.disks.iter().filter(|disk| !disk.disk.is_only_read()).filter_map(note).collect()
+}
+
+/// Whether the recorded client is another one, and still watches the image or owns its lock.
+fn has_other_writer(facts: &ImageFacts, own: &GuestClient) -> bool {
+    let recorded = facts.marks().and_then(|marks| marks.client_of(&facts.id));
+    recorded.filter(|recorded| recorded.client != own.client).is_some_and(|recorded| {
+        let mut lockers = facts.lock.known().into_iter().flat_map(|lock| &lock.lockers);
+        facts.watchers.known().is_none_or(|all| all.iter().any(|watcher| recorded.is(watcher)))
+            || lockers.any(|locker| same_client(&locker.address, &recorded.address))
+    })
+}
+
+/// The disks that the running VM has opened read-only and whose image does not say so yet, each
+/// with the image's new list of readers. If two nodes write the list at once, one entry is lost,
+/// and that VM counts as a writer on other nodes until it is recorded again.
+pub fn missing_readers(survey: &Survey) -> Vec<(&DiskFacts, Vec<GuestReader>)> {
+    let runs = survey.node.running == Reading::Known(true);
+    let disks = survey.disks.iter().filter(|disk| runs && disk.disk.is_only_read());
+    disks.filter_map(|disk| Some((disk, with_own_reader(survey, disk)?))).collect()
+}
+
+fn with_own_reader(survey: &Survey, disk: &DiskFacts) -> Option<Vec<GuestReader>> {
+    // The metadata of a non-primary image belongs to rbd-mirror.
+    let facts = disk.facts().filter(|facts| !facts.is_copy())?;
+    let watchers = facts.watchers.known()?;
+    let reads = |watcher: &&Watcher| purpose_of(survey, disk, watcher) == Some(OpenPurpose::Read);
+    let watch = watchers.iter().find(reads).filter(|own| !facts.is_recorded_reader(own))?.clone();
+    let mut readers = facts.marks()?.readers.clone();
+    readers.retain(|reader| watchers.contains(&reader.watch));
+    readers.push(GuestReader { image: facts.id.clone(), node: survey.node.name.clone(), watch });
+    Some(readers)
 }
 
 /// The kernel says which client a device has, and with which features it was mapped.
@@ -109,6 +144,10 @@ pub fn before_unmap(survey: &Survey, device: u32, boot: &ThisBoot) -> Option<Gue
     let facts = survey.image(mapping.identity())?;
     let disk = survey.disks.iter().find(|disk| survey.is_mapping_of(disk, mapping))?;
     let noted = facts.marks().and_then(|marks| marks.client.as_ref());
-    let note = kernel_client(survey, disk, facts, boot)?;
+    let mut note = kernel_client(survey, disk, facts, boot)?;
+    // A reader keeps the writer's record, but something else may have written through its device.
+    if let Some(writer) = noted.filter(|it| disk.disk.is_only_read() && it.image == facts.id) {
+        note = GuestClient { features: note.features, ..writer.clone() };
+    }
     (bypasses_object_map(facts, mapping) && noted != Some(&note)).then_some(note)
 }

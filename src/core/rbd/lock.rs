@@ -8,6 +8,10 @@ const INTERNAL_TAG: &str = "internal";
 /// The cookie prefix of krbd's and librbd's own lock. The owner's watch cookie follows it.
 const INTERNAL_COOKIE: &str = "auto ";
 
+/// The kernel numbers its watches from here (`CEPH_LINGER_ID_START`); librbd uses addresses in
+/// memory, which are lower.
+const FIRST_KERNEL_COOKIE: u64 = 0xffff_0000_0000_0000;
+
 /// Seconds after which a missing watch counts as lost. After a brief interruption, a watch is
 /// normally re-established within ten.
 pub const LOST_AFTER: u64 = 10;
@@ -67,6 +71,13 @@ pub struct Watcher {
     pub client: u64,
     /// The watch's cookie; krbd's begin at 0xffff000000000001.
     pub cookie: u64,
+}
+
+impl Watcher {
+    /// Whether the client is krbd, on any host.
+    pub fn is_kernels(&self) -> bool {
+        self.cookie >= FIRST_KERNEL_COOKIE
+    }
 }
 
 /// Returns the lock owner's watch, matched by address and cookie. `None` if the owner is dead, or

@@ -29,6 +29,7 @@ use crate::settings::yaml::Malformed;
 use anyhow::Result;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -124,6 +125,10 @@ pub struct GuestSettings {
     pub late_start: Duration,
     /// Whether the hook maps krbd disks, in parallel and with retries.
     pub map: bool,
+    /// The keys of the disks that several guests write to on purpose.
+    pub shared_disks: Vec<String>,
+    /// The hosts whose clients only read.
+    pub readers: Vec<IpAddr>,
     /// For disks of storages not in [`GuestSettings::storages`].
     pub general: DiskSettings,
     /// By storage ID: the storages that were requested, and those with `mode: off`.
@@ -191,6 +196,8 @@ struct GuestKeys {
     /// By the names in [`TIMES`].
     times: BTreeMap<&'static str, Duration>,
     map: Option<bool>,
+    shared_disks: Option<Vec<String>>,
+    readers: Option<Vec<IpAddr>>,
     disk: DiskKeys,
 }
 
@@ -489,6 +496,8 @@ impl Default for GuestSettings {
             watcher_grace: Duration::from_secs(40),
             late_start: Duration::from_secs(24 * 3600),
             map: true,
+            shared_disks: Vec::new(),
+            readers: Vec::new(),
             general: DiskSettings::default(),
             storages: BTreeMap::new(),
         }
@@ -507,6 +516,8 @@ impl GuestSettings {
             set(time(self), keys.times.get(name).copied());
         }
         set(&mut self.map, keys.map);
+        set(&mut self.shared_disks, keys.shared_disks.clone());
+        set(&mut self.readers, keys.readers.clone());
     }
 }
 
@@ -757,6 +768,34 @@ mod tests {
         }
     }
 
+    #[test]
+    fn readers_are_addresses_and_shared_disks_belong_to_one_guest() {
+        let text = "readers: [10.0.0.9, 'fd00::9', '::ffff:10.0.0.8']\n\
+            guests: {7: {shared_disks: [scsi1, virtio12], readers: []}}";
+        assert_eq!(complaint(text), "");
+        let [own, other] = [7, 8].map(|vmid| node(text).for_guest(vmid, NO_STORAGE));
+        assert_eq!(own.shared_disks, ["scsi1", "virtio12"]);
+        assert_eq!(format!("{:?}", other.readers), "[10.0.0.9, fd00::9, 10.0.0.8]");
+        assert!(own.readers.is_empty() && other.shared_disks.is_empty());
+        for (wrong, forbids) in [
+            ("shared_disks: [scsi1]", false),
+            ("storages: {ceph: {shared_disks: [scsi1]}}", false),
+            ("guests: {7: {shared_disks: [tpmstate0]}}", false),
+            ("guests: {7: {shared_disks: [scsi]}}", false),
+            ("readers: [10.0.0.0/24]", false),
+            ("readers: [backup]", false),
+            ("readers: [[10.0.0.9]]", false),
+            ("readers: only", true),
+            ("shared_disks: skip", true),
+            ("no_shared_disks: true", true),
+        ] {
+            let resolved = node(wrong).for_guest(7, ["ceph"]);
+            assert!(resolved.readers.is_empty() && resolved.shared_disks.is_empty(), "{wrong}");
+            assert_eq!(node(wrong).problems().len(), 1, "{wrong}");
+            assert_eq!(resolved.mode == Mode::Check, forbids, "{wrong}");
+        }
+    }
+
     /// Nodes of several releases share the cluster's file.
     #[test]
     fn a_name_that_only_a_newer_release_knows_forbids_nothing() {
@@ -872,7 +911,8 @@ mod tests {
             .fold(String::new(), |all, line| all + line + "\n");
         assert_eq!(complaint(&text), "");
         let (layer, _) = read_layer(NODE, &text, None).unwrap();
-        let GuestKeys { on_error, times, map, disk } = &layer.general;
+        let GuestKeys { on_error, times, map, shared_disks, readers, disk } = &layer.general;
+        assert!(shared_disks.is_some() && readers.is_some());
         let DiskKeys { mode, krbd_features, change, ignore, .. } = disk;
         assert!(on_error.is_some() && map.is_some() && mode.is_some());
         assert_eq!(times.len(), TIMES.len());

@@ -145,6 +145,9 @@ impl Settings {
         codes.sort_unstable();
         codes.dedup();
         values.push(("ignore", format!("[{}]", codes.join(", "))));
+        values.push(("shared_disks", format!("[{}]", guest.shared_disks.join(", "))));
+        let readers = Vec::from_iter(guest.readers.iter().map(ToString::to_string));
+        values.push(("readers", format!("[{}]", readers.join(", "))));
 
         let origin = self.origin_of_mode(vmid, storage);
         let mode = AppliedSetting { name: "mode", value: disk.mode.to_string(), origin };

@@ -14,10 +14,11 @@ use crate::settings::{
     Concerns, DiskKeys, GuestKeys, Layer, Mode, OnError, Problem, TIMES, WantedFeatures,
 };
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The top-level keys. A guest's section may contain all but the last two.
-const KEYS: [&str; 15] = [
+const KEYS: [&str; 17] = [
     "mode",
     "on_error",
     "deadline",
@@ -31,6 +32,8 @@ const KEYS: [&str; 15] = [
     "features",
     "change",
     "ignore",
+    "shared_disks",
+    "readers",
     "storages",
     "guests",
 ];
@@ -59,6 +62,8 @@ fn possible(key: &str) -> String {
         "mode" => "`off`, `report`, `check`, `repair`",
         "on_error" => "`allow` or `block`",
         "ignore" => "codes of findings",
+        "shared_disks" => "in a guest's section, a list of its disks, such as `[scsi1]`",
+        "readers" => "a list of IP addresses",
         "krbd" => "`pve` or a list of feature names",
         "features" => "`krbd:`, and there `pve` or a list of feature names",
         "change" => {
@@ -160,6 +165,7 @@ impl<'d> Reader<'d> {
             // Each key below `change:` allows or forbids something.
             _ if known == CHANGES => yes_or_no(&value.word()) != Some(true) || says_hands_off(key),
             Some("storages" | "guests") if is_section => entry_says_hands_off(key, value),
+            Some("shared_disks" | "readers") => entry_says_hands_off(key, value),
             Some(meant) => RESTRICTING.contains(&meant) || says_hands_off(value),
             None => entry_says_hands_off(key, value),
         };
@@ -331,12 +337,54 @@ impl<'d> Reader<'d> {
             "features" => self.read_features(&mut keys.disk, key, value),
             "change" => self.read_change(&mut keys.disk, key, value),
             "ignore" => self.read_ignore(&mut keys.disk, key, value),
+            "shared_disks" => {
+                let is_of_guest = matches!(self.concerns, Concerns::Guest(_));
+                let parse = |word: &str| (is_of_guest && is_data_disk(word)).then(|| word.into());
+                let disks = self.read_list(&mut keys.disk, name, (key, value), parse);
+                keys.shared_disks = disks.or(keys.shared_disks.take());
+            }
+            "readers" => {
+                let parse = |word: &str| word.parse().ok().map(|it: IpAddr| it.to_canonical());
+                let hosts = self.read_list(&mut keys.disk, name, (key, value), parse);
+                keys.readers = hosts.or(keys.readers.take());
+            }
             _ => match set_word(keys, name, &value.word()) {
                 Some(true) => keys.disk.note(name, key),
                 Some(false) => {}
                 None => self.report_value(name, key, value),
             },
         }
+    }
+
+    /// Reads a flat list. Items that are not understood are reported and left out.
+    fn read_list<T>(
+        &mut self,
+        keys: &mut DiskKeys,
+        name: &'static str,
+        (key, value): Entry<'d>,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Option<Vec<T>> {
+        let words = match &value.value {
+            Value::Nothing => return None,
+            Value::List(items) => items.iter().map(Node::word).collect(),
+            _ => value.words().unwrap_or_else(|| vec![String::new()]),
+        };
+        if let Some(word) = words.iter().find(|word| parse(word).is_none()) {
+            let item = if word.is_empty() { "this value".to_owned() } else { format!("`{word}`") };
+            let what = format!("`{name}` cannot take {item} here (possible: {})", possible(name));
+            // It may be the section of another guest that is indented too far.
+            let is_section = matches!(value.value, Value::Map(_));
+            let scope = if is_section { Concerns::All } else { self.concerns.clone() };
+            let outer_scope = std::mem::replace(&mut self.concerns, scope);
+            self.report(key, what, entry_says_hands_off(key, value));
+            self.concerns = outer_scope;
+        }
+        let items: Vec<T> = words.iter().filter_map(|word| parse(word)).collect();
+        if items.is_empty() && !words.is_empty() {
+            return None;
+        }
+        keys.note(name, key);
+        Some(items)
     }
 
     fn read_features(&mut self, keys: &mut DiskKeys, key: &'d Node, value: &'d Node) {
@@ -433,6 +481,12 @@ impl DiskKeys {
             self.note(CHANGE_NAMES[index], key);
         }
     }
+}
+
+/// Whether a word is the key of a VM's disk on which a cluster file system can be.
+fn is_data_disk(word: &str) -> bool {
+    let mut slots = ["ide", "sata", "scsi", "virtio"].iter().filter_map(|it| word.strip_prefix(it));
+    slots.any(|slot| slot.parse::<u8>().is_ok())
 }
 
 /// The name of a setting as it would be written in the documentation.

@@ -6,6 +6,7 @@ mod images;
 mod mappings;
 mod node;
 mod qemu;
+mod readers;
 mod rights;
 mod silent_owners;
 mod watchers;
@@ -118,8 +119,9 @@ fn gather(
     }
     owner_search::add_lock_owners(root, config, &fsids, &mut surveys, search_limit, changes);
     disabled_features::add_disabled_features(root, &mut surveys);
-    watchers::add_watcher_facts(root, &image_users, &mut surveys);
     rights::add_rights(root, &mut surveys, limit);
+    // This also needs the holders of the mappings.
+    watchers::add_watcher_facts(root, &image_users, &mut surveys);
     qemu::add_qemu_facts(root, &mut surveys, limit);
     Ok((surveys, pools, fsids))
 }

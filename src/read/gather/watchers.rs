@@ -5,6 +5,7 @@ use crate::facts::survey::Survey;
 use crate::facts::watcher_location::{ITS_KERNEL, WatcherLocation};
 use crate::journal::run_lock;
 use crate::read::gather::image_users::ImageUsers;
+use crate::read::gather::readers::add_readers;
 use crate::read::krbd::programs::{self, Programs};
 use crate::read::node_addresses::NodeAddresses;
 use crate::read::pve::node::GuestFile;
@@ -21,6 +22,7 @@ pub fn add_watcher_facts(root: &Root, image_users: &ImageUsers, surveys: &mut [S
         add_sharing_guests(image_users, survey);
         survey.node.watcher_locations =
             watcher_locations(&addresses, &programs, image_users, survey);
+        add_readers(root, &programs, survey);
     }
     // A watch is lost if no watcher was located on this node.
     lost_watch::add_lost_watches(root, surveys);

@@ -79,6 +79,10 @@ fn is_this_tool(root: &Root, pid: u32) -> bool {
 }
 
 impl Programs {
+    pub fn pids(&self) -> impl Iterator<Item = u32> {
+        self.found.iter().map(|program| program.process.pid)
+    }
+
     /// Locates a client of this node that has an image open. A process is named only if its command
     /// line contains the image, because administrators may kill it. `guests` are the guests whose
     /// configs reference the image.
@@ -133,7 +137,7 @@ fn is_of_another_pool(word: &str, pool: &str) -> bool {
 }
 
 /// Whether `word` contains `name`, other than as part of a longer name.
-fn holds_name(word: &str, name: &str) -> bool {
+pub fn holds_name(word: &str, name: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || ['-', '_', '.'].contains(&c);
     word.match_indices(name).any(|(at, _)| {
         let before = word[..at].chars().next_back();

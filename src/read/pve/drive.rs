@@ -98,6 +98,8 @@ pub(crate) struct DriveLine<'v> {
     pub cdrom: bool,
     /// `ro=1`: the guest only reads it.
     pub read_only: bool,
+    /// `snapshot=1`: the guest's writes go to a temporary file.
+    pub overlay: bool,
     /// `size=32G`, `cache=writeback` and `aio=native`, as the line has them.
     pub size: Option<&'v [u8]>,
     pub cache: Option<&'v [u8]>,
@@ -119,6 +121,7 @@ pub(crate) fn read_drive(bus: Bus, value: &[u8]) -> DriveLine<'_> {
     let file = found.get(if container { "volume" } else { "file" }).unwrap_or_default();
     let cdrom = found.get("media") == Some(b"cdrom");
     let read_only = found.get("ro") == Some(b"1");
+    let overlay = found.get("snapshot") == Some(b"1");
     let rejected = if !container && value.contains(&b'\r') {
         Some(Dropped::wrong("a carriage return".to_owned()))
     } else {
@@ -130,7 +133,7 @@ pub(crate) fn read_drive(bus: Bus, value: &[u8]) -> DriveLine<'_> {
     let size = found.get("size");
     let cache = found.get("cache");
     let aio = found.get("aio");
-    DriveLine { file, cdrom, read_only, size, cache, aio, rejected, unusable }
+    DriveLine { file, cdrom, read_only, overlay, size, cache, aio, rejected, unusable }
 }
 
 /// Parses `vmstate`, which is a plain volume ID: commas have no special meaning.
@@ -141,6 +144,7 @@ fn vmstate(value: &[u8]) -> DriveLine<'_> {
         file: value,
         cdrom: false,
         read_only: false,
+        overlay: false,
         size: None,
         cache: None,
         aio: None,

@@ -13,7 +13,7 @@ use crate::read::pve::start_config::start_config;
 use crate::read::pve::storage::{OtherStorage, StorageConfig, allows, volume_type, volume_types};
 use crate::read::pve::unknown_keys::unknown_key_notes;
 use crate::read::pve::vm_setting::cicustom;
-use crate::read::pve::{boot_order, firmware};
+use crate::read::pve::{boot_order, firmware, qemu};
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use std::collections::{BTreeSet, HashMap};
@@ -51,7 +51,14 @@ pub(super) fn load_for(
     let is_stopped = || is_here() && running(root, *kind, *vmid) == Reading::Known(false);
     let may_run = start == WhichStart::Next && config.has_pending() && !is_stopped();
     config.main = start_config(*kind, &config, if may_run { WhichStart::Begun } else { start });
-    Ok(of_config(&source, storages, config))
+    let mut guest = of_config(&source, storages, config);
+    // Proxmox VE does not support `snapshot=1` with `-blockdev`. Such a start fails, so the disk is
+    // not written either if the machine version is unknown.
+    let has_overlay = guest.disks.iter().any(|disk| disk.overlay);
+    if has_overlay && qemu::by_blockdev(&guest, &qemu::installed(root)) == Some(true) {
+        guest.disks.iter_mut().for_each(|disk| disk.overlay = false);
+    }
+    Ok(guest)
 }
 
 /// Parses a guest as Proxmox VE 9.2 sees it, noting what it would drop. Ignores pending changes.
@@ -275,6 +282,7 @@ impl VolumeLine<'_> {
             role,
             cdrom: self.drive.cdrom,
             read_only: self.drive.read_only,
+            overlay: self.drive.overlay,
             before_hook,
             unopened: false,
             named_size: self.drive.size.and_then(parse_size),

@@ -1,5 +1,6 @@
 //! Reads Proxmox VE's state: guest configs, drive strings, storage.cfg, node and cluster files.
 
+pub mod backup_task;
 pub mod boot_order;
 pub mod cluster_tasks;
 pub mod config;

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-const TASKS: &str = "/var/log/pve/tasks";
+pub(super) const TASKS: &str = "/var/log/pve/tasks";
 /// The file in `/run/rbd-preflight` that holds [`EarlierTasks`].
 const EARLIER: &str = "late-start-earlier-tasks.json";
 /// The errors of a task that was stopped. `pvesh` writes the last one for a worker that was killed

@@ -13,7 +13,7 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::boots::add_this_boot;
 use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::plan::assessment::GuestReport;
-use crate::plan::guest_clients::missing_notes;
+use crate::plan::guest_clients::{missing_notes, missing_readers};
 use crate::rbd::findings::Advice;
 use crate::read::pve::node::{GuestFile, guests_of_node, node_name, running};
 use crate::read::pve::own_snippet::is_ours;
@@ -73,7 +73,8 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<usize> {
     let boot = image_meta::this_boot(root);
     let recorded = for_each(&reports, AT_ONCE, |GuestReport { survey, .. }| {
         let vmid = survey.guest.vmid;
-        let is_due = !missing_notes(survey, &boot).is_empty();
+        let is_due =
+            !missing_notes(survey, &boot).is_empty() || !missing_readers(survey).is_empty();
         let result =
             if is_due { record_under_lock(root, vmid, &settings) } else { all_read(survey) };
         if let Err(error) = &result {

@@ -328,6 +328,7 @@ impl Tool<'_> {
             ImageMetaKey::Features => marks.features = None,
             ImageMetaKey::Rebuild => marks.rebuild = None,
             ImageMetaKey::Client => marks.client = None,
+            ImageMetaKey::Readers => marks.readers.clear(),
             ImageMetaKey::MapOptions => marks.map_options = None,
         });
     }

@@ -192,6 +192,18 @@ impl ImageFacts {
         self.lock.known().is_some_and(|lock| lock.is_owned_by(watcher))
     }
 
+    /// Whether it is a non-primary mirror image, which only rbd-mirror may write to.
+    pub fn is_copy(&self) -> bool {
+        let mirroring = self.mirroring.known().and_then(Option::as_ref);
+        self.features.contains(Features::NON_PRIMARY) || mirroring.is_some_and(|m| !m.primary)
+    }
+
+    /// Whether this very watch is recorded as a VM's read-only open.
+    pub fn is_recorded_reader(&self, watcher: &Watcher) -> bool {
+        let mut readers = self.marks().into_iter().flat_map(|marks| &marks.readers);
+        readers.any(|reader| reader.image == self.id && reader.watch == *watcher)
+    }
+
     /// The marks on the image; `None` if they were not read.
     pub fn marks(&self) -> Option<&ImageMeta> {
         self.marks.as_ref()?.known()

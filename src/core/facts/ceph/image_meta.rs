@@ -18,6 +18,7 @@ pub enum ImageMetaKey {
     Features,
     Rebuild,
     Client,
+    Readers,
     MapOptions,
 }
 
@@ -27,6 +28,7 @@ impl ImageMetaKey {
             Self::Features => "rbd-preflight.features",
             Self::Rebuild => "rbd-preflight.rebuild",
             Self::Client => "rbd-preflight.client",
+            Self::Readers => "rbd-preflight.readers",
             Self::MapOptions => "rbd-preflight.map-options",
         }
     }
@@ -45,6 +47,9 @@ pub struct ImageMeta {
     /// The client through which a guest has the image open, or had it when it last ran.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client: Option<GuestClient>,
+    /// The watches of VMs that have opened the image read-only.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub readers: Vec<GuestReader>,
     /// What the image's map options were before `noshare` was added to them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_options: Option<MapOptionsNote>,
@@ -109,6 +114,19 @@ pub struct GuestClient {
     pub process: Option<ProcessIdentity>,
 }
 
+/// Written after the start of a VM whose QEMU says that it has opened the image read-only. QEMU
+/// uses a new client for each open, so the record never fits a later one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct GuestReader {
+    /// The image's id.
+    pub image: String,
+    /// The node on which the VM runs.
+    pub node: String,
+    /// QEMU's watch.
+    pub watch: Watcher,
+}
+
 impl GuestClient {
     pub fn is(&self, watcher: &Watcher) -> bool {
         (self.client, &self.address) == (watcher.client, &watcher.address)
@@ -127,6 +145,7 @@ impl ImageMeta {
             features: parse(metadata, ImageMetaKey::Features),
             rebuild: parse(metadata, ImageMetaKey::Rebuild),
             client: parse(metadata, ImageMetaKey::Client),
+            readers: parse(metadata, ImageMetaKey::Readers).unwrap_or_default(),
             map_options: parse(metadata, ImageMetaKey::MapOptions),
         }
     }

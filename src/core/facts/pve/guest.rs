@@ -72,6 +72,9 @@ pub struct Disk {
     /// The guest only reads it (`ro=1`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// QEMU sends the guest's writes to a temporary file (`snapshot=1`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub overlay: bool,
     /// PVE opens it before it calls the pre-start hook: the cloud-init image, a container's volume
     /// on a krbd storage.
     #[serde(default)]
@@ -98,8 +101,16 @@ impl Disk {
         Some(Spec { pool: pool.clone(), namespace: namespace.clone(), image: image.clone()? })
     }
 
-    /// Whether a running guest has the image open for writing, so that its client is a watcher.
-    /// krbd always maps read-write, however the guest uses the disk.
+    /// Whether neither the guest nor its start can write to the image. Proxmox VE writes a
+    /// cloud-init image, and mounting a container's volume replays its journal even with `ro=1`.
+    pub fn is_only_read(&self) -> bool {
+        matches!(self.role, Role::Disk | Role::Cdrom)
+            && !self.before_hook
+            && (self.read_only || self.cdrom || self.overlay)
+    }
+
+    /// Whether a running guest's client may have the image open for writing. krbd always maps
+    /// read-write, however the guest uses the disk. QEMU also watches images that it only reads.
     pub fn is_written(&self) -> bool {
         let only_read = self.cdrom
             || self.read_only

@@ -151,6 +151,14 @@ advice! {
     FenceLostHost { commands } MadeSure
         "Only if its host is off for good: {commands} cuts that client off from the cluster for an \
             hour, including every other disk it has open";
+    ListSharedDisk { vmid, key } MadeSure
+        "Only if the guests share this disk on purpose, with a cluster file system: set \
+            `shared_disks: [{key}]` for guest {vmid}, which admits every writer and so would \
+            destroy an ordinary file system";
+    ListReaders { hosts } MadeSure
+        "Only if its host never writes to images, as with a backup server: set \
+            `readers: [{hosts}]`, which also admits a restore or a VM there that has not written \
+            yet";
     // A `lock:` in the guest's config. An hour later a new task may have set the same one.
     WaitForLockTask { what, task } Anytime
         "{what}. Wait for the task {task} to end";

@@ -470,14 +470,14 @@ codes! { findings {
         "a client that is gone still owns the image's exclusive lock"
         ImageClosed
         "let librbd break the lock";
-    LockOwnerAlive "lock-owner-alive" Unsafe {RisksData}
+    LockOwnerAlive "lock-owner-alive" Unsafe/Warning {RisksData}
         "the owner of the image's lock no longer watches this image, but it is alive and has other \
             images open: breaking the lock would put that client on the OSD blocklist, and its \
             other disks would fail"
         MadeSure
         "Shut down the guests whose disks that client has open, and unmap what is left. Once the \
             client is gone, the lock can be broken";
-    LockBreakNotPermitted "lock-break-not-permitted" Blocker {RisksData}
+    LockBreakNotPermitted "lock-break-not-permitted" Blocker/Warning {RisksData}
         "the storage's user is not allowed to put the lock's dead owner on the OSD blocklist, so \
             the lock cannot be broken"
         JustChecked
@@ -497,6 +497,11 @@ codes! { findings {
         MadeSure
         "If that client has just crashed, Ceph drops it within 30 s. If it is alive, stop it where \
             it runs, then start the guest";
+    InUseAllowed "in-use-allowed" Note {NeedsNothing}
+        "something else has the image open, which does not stop this start; the image is not \
+            changed in the meantime"
+        Anytime
+        "nothing to do";
     InUseUnknown "in-use-unknown" Unknown {RisksData}
         "it is not known whether another client has the image open"
         Anytime

@@ -603,6 +603,10 @@ variants! {
         InUsePerhapsWritten { advice } MadeSure by Wait
             summary "another client has the image open, and may be writing to it"
             remedy "{advice}";
+        InUseDuringBackup { vmid } Anytime as Warning by Hint
+            summary "the disk is in use, so its backup may be inconsistent; `qm start {vmid}` \
+                during the backup would resume the VM unchecked, as a second writer"
+            remedy "do not start the VM until the backup has finished";
         // `rbd unmap` by the image's name: the kernel refuses it for a device that is open.
         LeftMappedHere { owner } Anytime by Manual
             summary "this node still has the image mapped, so rbd-preflight refuses to start the \
@@ -636,6 +640,10 @@ variants! {
         LockOfDeadOwner { owner } ImageClosed
             remedy "let librbd break the lock; this puts {owner} on the OSD blocklist, for an hour \
                 unless `mon_osd_blocklist_default_expire` says otherwise";
+        LockLeftByReader Anytime by None
+            summary "a client that seems to be gone still owns the image's exclusive lock; this \
+                start only reads the disk, and does not wait for it"
+            remedy "nothing to do";
         LockLeftAtBoot Anytime by None
             summary "a client that seems to be gone still owns the image's exclusive lock; the \
                 guest's start takes it over"

@@ -1,0 +1,98 @@
+//! Adds the evidence that a start, or another user of its disks on this node, does not write
+//! ([`crate::diagnose::second_writer`]). Whatever cannot be read is left out, and so excuses no
+//! client.
+
+use crate::facts::client_evidence::WatchOwner;
+use crate::facts::krbd::holders::{Holder, Process};
+use crate::facts::lock_owner::is_expected_open;
+use crate::facts::survey::{DiskFacts, Survey};
+use crate::rbd::lock::Watcher;
+use crate::read::krbd::programs::Programs;
+use crate::read::open_purpose::{OpenImages, only_reads_device};
+use crate::read::pve::backup_task::is_backup_of_stopped_vm;
+use crate::sys::parallel::{AT_ONCE, for_each};
+use crate::sys::procfs::in_memory;
+use crate::sys::root::Root;
+use std::collections::BTreeSet;
+use std::ops::Deref;
+
+/// Needs the watchers' locations and the devices' holders.
+pub fn add_readers(root: &Root, programs: &impl Deref<Target = Programs>, survey: &mut Survey) {
+    if is_expected_open(survey) {
+        survey.node.client_evidence.watch_owners = Vec::from_iter(own_qemu(root, survey));
+        return;
+    }
+    let watch_owners = watch_owners(root, programs, survey).unwrap_or_default();
+    let device_readers = device_readers(root, survey);
+    let evidence = &mut survey.node.client_evidence;
+    evidence.watch_owners = watch_owners;
+    evidence.device_readers = device_readers;
+    evidence.is_backup_of_stopped_vm =
+        survey.guest.locked() == Some("backup") && is_backup_of_stopped_vm(root, survey.guest.vmid);
+}
+
+/// The watches of librbd clients that are not recorded as readers.
+fn unexplained(disk: &DiskFacts) -> impl Iterator<Item = &Watcher> {
+    disk.facts().into_iter().flat_map(|facts| {
+        let watchers = facts.watchers.known().into_iter().flatten();
+        watchers.filter(|watcher| !watcher.is_kernels() && !facts.is_recorded_reader(watcher))
+    })
+}
+
+fn written_disks(survey: &Survey) -> impl Iterator<Item = &DiskFacts> {
+    survey.disks.iter().filter(|disk| !disk.disk.is_only_read())
+}
+
+/// Asks the running guest's QEMU, if it has a read-only disk that is not recorded yet.
+fn own_qemu(root: &Root, survey: &Survey) -> Option<WatchOwner> {
+    let qemu = survey.node.client_evidence.qemu.as_ref()?;
+    let disks = survey.disks.iter().filter(|disk| disk.disk.is_only_read());
+    let is_due = disks.flat_map(unexplained).any(|watcher| qemu.cookies.contains(&watcher.cookie));
+    is_due.then(|| ask(root, survey, qemu.identity.pid, qemu.cookies.clone()))
+}
+
+/// Returns `None` if there is no local watch to explain, or if a process that might own one cannot
+/// be read.
+fn watch_owners(
+    root: &Root,
+    programs: &impl Deref<Target = Programs>,
+    survey: &Survey,
+) -> Option<Vec<WatchOwner>> {
+    let mut watches = written_disks(survey).flat_map(unexplained);
+    watches.find(|watcher| survey.node.has_client(&watcher.address))?;
+    let watchers = written_disks(survey).filter_map(|disk| disk.facts()?.watchers.known());
+    let cookies: Vec<u64> = watchers.flatten().map(|watcher| watcher.cookie).collect();
+    let mut owners = Vec::new();
+    for pid in programs.pids() {
+        let own = BTreeSet::from_iter(in_memory(root, pid, &cookies).ok()?);
+        owners.extend((!own.is_empty()).then_some((pid, own)));
+    }
+    let answers = for_each(owners, AT_ONCE, |(pid, cookies)| ask(root, survey, pid, cookies));
+    answers.into_iter().map(Result::ok).collect()
+}
+
+fn ask(root: &Root, survey: &Survey, pid: u32, cookies: BTreeSet<u64>) -> WatchOwner {
+    let images = OpenImages::read(root, pid);
+    let purpose =
+        |disk: &DiskFacts| Some((disk.disk.key.clone(), images.as_ref()?.purpose(&disk.spec()?)?));
+    WatchOwner { pid, cookies, purposes: survey.disks.iter().filter_map(purpose).collect() }
+}
+
+/// The open mode alone is not enough: QEMU may open a writable disk read-only until it needs to
+/// write, as on the target of a migration.
+fn device_readers(root: &Root, survey: &Survey) -> BTreeSet<(u32, u32)> {
+    let mut opens = Vec::new();
+    for mapping in survey.mappings() {
+        let is_written = written_disks(survey).any(|disk| survey.is_mapping_of(disk, mapping));
+        let users = survey.node.mapping_users.get(&mapping.id).filter(|_| is_written);
+        for holder in users.and_then(|users| users.holders.known()).into_iter().flatten() {
+            if let Holder::Process { process: Process { pid, guest: Some(_), .. }, .. } = holder {
+                opens.extend(only_reads_device(root, *pid, mapping.id).then_some((mapping, *pid)));
+            }
+        }
+    }
+    let readers = for_each(opens, AT_ONCE, |(mapping, pid)| {
+        OpenImages::read(root, pid)?.purpose(&mapping.spec()).map(|_| (mapping.id, pid))
+    });
+    readers.into_iter().flatten().flatten().collect()
+}

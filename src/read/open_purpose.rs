@@ -1,0 +1,171 @@
+//! Finds out what a process of this node has opened an image for. A VM's QEMU is asked, because its
+//! disks can be replaced while it runs. A few other programs open only what their command line
+//! names. Anything else may write.
+
+use crate::facts::client_evidence::OpenPurpose;
+use crate::rbd::spec::Spec;
+use crate::read::krbd::programs::holds_name;
+use crate::read::pve::node::qemu_pid;
+use crate::read::pve::qmp::Qmp;
+use crate::sys::root::Root;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const QMP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The options of `rbd` whose value may be a word of its own before the subcommand.
+const RBD_OPTIONS: &str = "-c --conf --cluster --id --user -n --name -m --mon_host --mon-host -k \
+    --keyring --keyfile -p --pool --namespace --auth_supported --auth_client_required";
+
+/// What a process says about the images that it has open. It may hold a key, and is never shown.
+pub enum OpenImages {
+    /// QEMU's answer to `query-named-block-nodes`.
+    BlockNodes(Vec<Value>),
+    CommandLine(Vec<String>),
+}
+
+impl OpenImages {
+    /// Returns `None` if the process is gone or does not answer.
+    pub fn read(root: &Root, pid: u32) -> Option<Self> {
+        let line = root.read(format!("/proc/{pid}/cmdline")).ok()??;
+        let words = Vec::from_iter(String::from_utf8_lossy(&line).split('\0').map(str::to_owned));
+        let vmid = words.iter().find_map(|word| {
+            word.rsplit_once("/run/qemu-server/")?.1.strip_suffix(".pid")?.parse().ok()
+        });
+        let Some(vmid) = vmid else { return Some(Self::CommandLine(words)) };
+        // Otherwise another process answers at the VM's socket.
+        qemu_pid(root, vmid).ok().filter(|current| *current == pid)?;
+        let nodes = Qmp::connect(root, vmid, QMP_TIMEOUT)
+            .and_then(|mut qmp| qmp.ask("query-named-block-nodes", json!({ "flat": true })));
+        let nodes = nodes.inspect_err(|failure| log::debug!("{failure}")).ok()?;
+        serde_json::from_value(nodes).ok().map(Self::BlockNodes)
+    }
+
+    /// Returns `None` if the process may write to the image, or does not name it.
+    pub fn purpose(&self, image: &Spec) -> Option<OpenPurpose> {
+        match self {
+            Self::BlockNodes(nodes) => by_block_nodes(nodes, image),
+            Self::CommandLine(words) => by_command_line(words, image),
+        }
+    }
+}
+
+/// Only the lowest nodes count: `snapshot=1` puts a writable overlay on top of them.
+fn by_block_nodes(nodes: &[Value], image: &Spec) -> Option<OpenPurpose> {
+    let opens_image = |node: &&Value| {
+        matches!(node["drv"].as_str(), Some("rbd" | "host_device"))
+            && node["file"].as_str().is_some_and(|file| holds_name(file, &image.image))
+    };
+    only_reads(nodes.iter().filter(opens_image).map(|node| node["ro"] == true))
+}
+
+/// Takes, for each open of the image, whether it is read-only. There must be at least one.
+fn only_reads(mut opens: impl Iterator<Item = bool>) -> Option<OpenPurpose> {
+    (opens.next()? && opens.all(|is_read_only| is_read_only)).then_some(OpenPurpose::Read)
+}
+
+fn by_command_line(words: &[String], image: &Spec) -> Option<OpenPurpose> {
+    let (program, arguments) = words.split_first()?;
+    let mut naming = arguments.iter().filter(|word| holds_name(word, &image.image));
+    let is_read_only = arguments.iter().any(|word| word == "-r" || word == "--read-only");
+    match program.rsplit('/').next()? {
+        "rbd" => naming.next().and_then(|_| rbd_job(arguments)),
+        "rbd-nbd" => only_reads(naming.map(|word| word.contains(&format!("{}@", image.image)))),
+        "qemu-nbd" if is_read_only => naming.next().map(|_| OpenPurpose::Read),
+        "qemu-img" | "qemu-nbd" => only_reads(naming.filter_map(|word| is_snapshot(word, image))),
+        _ => None,
+    }
+}
+
+fn rbd_job(arguments: &[String]) -> Option<OpenPurpose> {
+    let mut words = arguments.iter().map(String::as_str);
+    loop {
+        match words.next()? {
+            "flatten" => return Some(OpenPurpose::Flatten),
+            "migration" => return (words.next()? == "execute").then_some(OpenPurpose::Migration),
+            word if RBD_OPTIONS.split(' ').any(|option| option == word) => _ = words.next(),
+            word if word == "--no-progress" || word.starts_with("--") && word.contains('=') => {}
+            _ => return None,
+        }
+    }
+}
+
+/// Whether an argument of one of QEMU's tools opens a snapshot of the image. Returns `None` for a
+/// file or an image in another pool, since a copy often has the name of its source.
+fn is_snapshot(word: &str, image: &Spec) -> Option<bool> {
+    if let Some(rest) = word.strip_prefix("rbd:") {
+        let name = rest.split(':').next()?;
+        return (name.split('/').next()? == image.pool).then(|| name.contains('@'));
+    }
+    if !word.contains([':', '=']) {
+        return None;
+    }
+    // `--image-opts driver=rbd,pool=vms,image=vm-100-disk-0,snapshot=nightly`
+    let has = |prefix: &str| word.split(',').filter(|part| part.starts_with(prefix)).count() == 1;
+    Some(has("driver=rbd") && has("image=") && has("snapshot="))
+}
+
+/// Whether a process has `/dev/rbdN` open, and only for reading.
+pub fn only_reads_device(root: &Root, pid: u32, device: u32) -> bool {
+    let is_device = |fd: &&String| {
+        let target = std::fs::read_link(root.path(format!("/proc/{pid}/fd/{fd}")));
+        target.is_ok_and(|target| target.ends_with(format!("dev/rbd{device}")))
+    };
+    let mode = |fd: &String| {
+        let info = root.read_text(format!("/proc/{pid}/fdinfo/{fd}")).ok()??;
+        let flags = info.lines().find_map(|line| line.strip_prefix("flags:"))?;
+        Some(i32::from_str_radix(flags.trim(), 8).ok()? & libc::O_ACCMODE)
+    };
+    let fds = root.names(format!("/proc/{pid}/fd")).unwrap_or_default();
+    only_reads(fds.iter().filter(is_device).map(|fd| mode(fd) == Some(libc::O_RDONLY))).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use OpenPurpose::{Flatten, Migration, Read};
+
+    fn image() -> Spec {
+        Spec { pool: "vms".into(), namespace: None, image: "disk-0".into() }
+    }
+
+    #[test]
+    fn a_command_line_counts_only_if_it_rules_out_writes() {
+        for (line, expected) in [
+            ("/usr/bin/qemu-img convert rbd:vms/disk-0@s:id=admin /backup/disk-0", Some(Read)),
+            ("qemu-img convert rbd:vms/disk-0@s rbd:copies/disk-0", Some(Read)),
+            ("qemu-img map --image-opts driver=rbd,pool=vms,image=disk-0,snapshot=s", Some(Read)),
+            ("qemu-nbd -r rbd:vms/disk-0", Some(Read)),
+            ("rbd-nbd map vms/disk-0@s", Some(Read)),
+            ("rbd -p vms --id=admin flatten disk-0", Some(Flatten)),
+            ("rbd migration execute vms/disk-0", Some(Migration)),
+            ("qemu-img convert -n rbd:vms/disk-0@s rbd:vms/disk-0", None),
+            ("qemu-img convert -n rbd:copies/disk-0@s rbd:vms/disk-0", None),
+            ("qemu-img convert -n /backup/disk-0@s rbd:vms/disk-0:conf=/a@b", None),
+            ("qemu-img convert rbd:vms/disk-01@s /backup/disk-0", None),
+            ("qemu-img check -r all rbd:vms/disk-0", None),
+            ("qemu-img bench -w --image-opts driver=rbd,pool=vms,image=disk-0", None),
+            ("qemu-nbd rbd:vms/disk-0", None),
+            ("rbd-nbd map vms/disk-0", None),
+            ("rbd snap rollback vms/disk-0@s", None),
+            ("rbd -p flatten import-diff - disk-0", None),
+            ("rbd import-diff flatten vms/disk-0", None),
+            ("rbd migration abort vms/disk-0", None),
+            ("rbd flatten vms/disk-1", None),
+            ("python3 restore.py rbd:vms/disk-0@s", None),
+        ] {
+            let words = Vec::from_iter(line.split(' ').map(str::to_owned));
+            assert_eq!(by_command_line(&words, &image()), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_vm_is_a_reader_only_if_each_of_its_opens_is_read_only() {
+        let node =
+            |name: &str, ro| json!({ "drv": "rbd", "file": format!("vms/{name}"), "ro": ro });
+        let purpose = |nodes: &[Value]| by_block_nodes(nodes, &image());
+        assert_eq!(purpose(&[node("disk-0", true), node("disk-1", false)]), Some(Read));
+        assert_eq!(purpose(&[node("disk-0", true), node("disk-0", false)]), None);
+        assert_eq!(purpose(&[node("disk-1", true)]), None);
+    }
+}
