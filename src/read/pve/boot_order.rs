@@ -5,7 +5,7 @@ use crate::facts::pve::guest::BootOrder;
 use crate::facts::pve::perl::lossy;
 use crate::facts::pve::volume::is_cloudinit;
 use crate::read::pve::config::GuestSection;
-use crate::read::pve::drive::{self, Bus, DriveOption, vm_key};
+use crate::read::pve::drive::{self, DriveOption, vm_key};
 
 /// Returns the boot order if it keeps the VM from booting from any disk. `boot` is the value of the
 /// `boot` setting, or empty if it is not set.
@@ -67,7 +67,7 @@ fn by_kind(boot: &str, main: &GuestSection) -> Option<Vec<String>> {
 }
 
 fn is_disk_slot(key: &str) -> bool {
-    matches!(vm_key(key), DriveOption::Volume(Bus::Ide | Bus::Scsi | Bus::Virtio | Bus::Sata, _))
+    matches!(vm_key(key), DriveOption::Volume(bus, _) if bus.is_bootable())
 }
 
 /// Returns the key if it names a usable disk that is not a CD drive.

@@ -21,6 +21,18 @@ pub(crate) enum Bus {
     Mountpoint,
 }
 
+impl Bus {
+    /// Whether a VM sees a volume on this bus as a disk or CD, and so can boot from it.
+    pub fn is_bootable(self) -> bool {
+        match self {
+            Self::Ide | Self::Scsi | Self::Virtio | Self::Sata => true,
+            Self::Efidisk | Self::Tpmstate | Self::Vmstate | Self::Rootfs | Self::Mountpoint => {
+                false
+            }
+        }
+    }
+}
+
 /// A VM's buses with their slot counts, in the order in which Proxmox VE iterates over them.
 const VM_BUSES: [(Bus, &str, u32); 6] = [
     (Bus::Ide, "ide", 4),

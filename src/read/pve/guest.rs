@@ -129,10 +129,8 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
 /// Returns a VM's unused disks if it has no attached disk to boot from. A VM that boots from the
 /// network, an ISO image or a passed-through device needs none.
 fn detached(main: &GuestSection, lines: &[VolumeLine<'_>]) -> Vec<String> {
-    let boots = |line: &VolumeLine<'_>| {
-        let is_disk = matches!(line.bus, Bus::Ide | Bus::Scsi | Bus::Virtio | Bus::Sata);
-        is_disk && !line.drive.cdrom || line.iso().is_some()
-    };
+    let boots =
+        |line: &VolumeLine<'_>| line.bus.is_bootable() && !line.drive.cdrom || line.iso().is_some();
     let boots_without = |entry: &KeyValue| match entry.key.as_str() {
         "boot" => entry.value.starts_with(b"order=net") || entry.value.starts_with(b"order=usb"),
         key => key.starts_with("hostpci") || key == "args",
