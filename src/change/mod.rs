@@ -10,6 +10,7 @@ pub mod ha_hand_back;
 pub mod hook;
 pub mod image_meta;
 mod image_meta_writer;
+pub mod invalidate_map;
 pub mod last_start;
 pub mod mail;
 pub mod map_options;

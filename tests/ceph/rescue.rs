@@ -2,10 +2,11 @@
 //! it writes numbered, checksummed records, flushes them, and logs every I/O error it sees.
 
 mod caches;
+mod object_map;
 
 use super::advice::{guard_of, line_within, paste, paste_too_late, steps_of};
 use super::watch::Watcher;
-use crate::common::guest::{Started, TOOLS, USUAL};
+use crate::common::guest::{READ_BACK, Started, TOOLS, USUAL};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use crate::common::permit::{ForQemu, with_permit};
 use crate::common::{HANG, Lab, succeed, unique, wait_until};
@@ -242,20 +243,28 @@ impl Guest {
 
     /// Returns a line for each error that the guest has seen, and each record that is missing.
     fn faulty_records(&self) -> Vec<String> {
+        self.faulty_records_by(&[])
+    }
+
+    /// Runs records.py on a copy of a disk.
+    fn verify_records(&self, file: &Path, flushed: u32) -> Ran {
         let log = self.log();
         let boots: Vec<&str> = log.lines().filter_map(|line| line.strip_prefix("boot ")).collect();
         assert_eq!(boots.len(), 1, "{log}");
+        let mut records = Command::new("python3");
+        records.arg(format!("{TOOLS}/records.py")).arg(file).args([boots[0], &flushed.to_string()]);
+        Ran::of(records)
+    }
+
+    /// Like `faulty_records`, with options for tests/lab/read-back.
+    fn faulty_records_by(&self, options: &[&str]) -> Vec<String> {
+        let log = self.log();
         let mut faults: Vec<String> =
             log.lines().filter(|line| line.contains("error")).map(str::to_owned).collect();
         for (image, flushed) in self.images.iter().zip(self.flushed()) {
             let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(unique("records"));
-            self.node.lab.rbd(&["export", "--no-progress", image, file.to_str().unwrap()]);
-            let mut records = Command::new("python3");
-            records
-                .arg(format!("{TOOLS}/records.py"))
-                .arg(&file)
-                .args([boots[0], &flushed.to_string()]);
-            let ran = Ran::of(records);
+            succeed(self.node.lab.command(READ_BACK).args(options).arg(image).arg(&file));
+            let ran = self.verify_records(&file, flushed);
             if ran.code != 0 {
                 faults.push(format!("{image}: {}{}", ran.stdout.replace('\n', "; "), ran.stderr));
             }
@@ -349,12 +358,12 @@ fn a_guest_whose_variables_alone_are_fenced_is_paused_and_saved() {
     guest.assert_whole();
 }
 
-/// `rescue` is killed at each of the eight journal records that it writes, and is run again each
+/// `rescue` is killed at each of the 14 journal records that it writes, and is run again each
 /// time.
 #[test]
 fn a_killed_rescue_leaves_the_guest_whole_for_the_next() {
     let guest = Guest::start(2, USUAL);
-    for records in 1..=8 {
+    for records in 1..=14 {
         guest.fence_until_paused();
         let wanted = guest.node.journal().len() + records;
         let mut rescue =

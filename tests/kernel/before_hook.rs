@@ -1,6 +1,7 @@
 //! Disks that Proxmox VE maps before it calls the hook, while a neighbour runs on the node's dead
 //! kernel client. tests/lab/qm and tests/lab/pct map them when Proxmox VE does.
 
+use crate::common::guest::READ_BACK;
 use crate::common::kernel::{Disk, KRBD, Kernel, KernelNode, disk, on_the_kernel};
 use crate::common::node::{DEFAULT, Ran};
 use crate::{assert_documented, documented, lines_of};
@@ -74,7 +75,7 @@ impl<'a> Vm<'a> {
                     iflag=fullblock && dd if={device} {place} skip=512 iflag=direct"
             ));
             assert_eq!(read.trim(), text);
-            let export = format!("rbd export --no-progress {} - | grep -ac '{text}'", disk.spec());
+            let export = format!("{READ_BACK} --leave-lock {} - | grep -ac '{text}'", disk.spec());
             assert_eq!(self.kernel.host("sh", &["-c", &export]).trim(), "1");
             assert_eq!(map_options(self.kernel, disk), "", "{ran:#?}");
         }

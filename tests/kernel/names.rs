@@ -2,6 +2,7 @@
 //! devices that look unused but are about to be opened.
 
 use crate::assert_said;
+use crate::common::guest::READ_BACK;
 use crate::common::kernel::{Disk, KRBD, Kernel, KernelNode, disk, on_the_kernel};
 use crate::common::node::{DEFAULT, finding};
 use crate::common::wait_until;
@@ -10,7 +11,15 @@ use std::time::Duration;
 
 /// Returns a checksum of the image's content.
 fn content(kernel: &Kernel, disk: &Disk) -> String {
-    kernel.host("sh", &["-c", &format!("rbd export --no-progress {} - | sha256sum", disk.spec())])
+    kernel.host(
+        "bash",
+        &[
+            "-o",
+            "pipefail",
+            "-c",
+            &format!("{READ_BACK} --leave-lock {} - | sha256sum", disk.spec()),
+        ],
+    )
 }
 
 /// Returns the ID of the image that the disk's link points to, according to the kernel.

@@ -1,7 +1,9 @@
 //! Tests `rescue`, which gives a running guest new devices. The guest is tests/lab/guest: it writes
 //! numbered, checksummed records, flushes them, and logs every I/O error that it gets.
 
-use crate::common::guest::{Started, TOOLS, USUAL};
+use crate::common::guest::{
+    READ_BACK, SMALL_OBJECTS, Started, TOOLS, USUAL, stop_before_new_object,
+};
 use crate::common::kernel::{
     Disk, KRBD, Kernel, KernelNode, LIBRBD, POOR, Storage, disk, on_the_kernel, say,
 };
@@ -230,7 +232,7 @@ impl<'a> Guest<'a> {
         assert!(!log.contains("error"), "{log}");
         for (disk, flushed) in self.disks.iter().zip(self.flushed()) {
             let file: PathBuf = Path::new(env!("CARGO_TARGET_TMPDIR")).join(unique("records"));
-            self.kernel.rbd(&["export", "--no-progress", &disk.spec(), file.to_str().unwrap()]);
+            self.kernel.host(READ_BACK, &[&disk.spec(), file.to_str().unwrap()]);
             let mut records = Command::new("python3");
             records
                 .arg(format!("{TOOLS}/records.py"))
@@ -492,6 +494,42 @@ fn is_saved(
         guest.assert_whole()
     }
     ran.code == 0
+}
+
+/// Unlike librbd, krbd repeats an update of the object map that has timed out.
+#[test]
+#[ignore = "nightly: tests/run kernel"]
+fn after_a_timeout_the_object_map_of_a_krbd_disk_is_valid_and_complete() {
+    on_the_kernel(|kernel| {
+        let guest = Guest::start_prepared(kernel, &[KRBD], USUAL, |disk| {
+            let image = disk.spec();
+            kernel.rbd(&["rm", "--no-progress", &image]);
+            kernel.rbd(
+                &[&["create", &image, "--image-feature", DEFAULT], &SMALL_OBJECTS[..]].concat(),
+            );
+            let option = ["conf_rbd_default_map_options", "osd_request_timeout=20"];
+            kernel.rbd(&["image-meta", "set", &image, option[0], option[1]]);
+        });
+        stop_before_new_object(|command| guest.tell(command, &json!({})));
+        kernel.ceph(&["osd", "set", "pause"]);
+        wait_until("the kernel to see the pause", SOON, || {
+            let read = format!(
+                "dd if={} of=/dev/null bs=4k count=1 iflag=direct",
+                guest.node.device(&guest.disks[0])
+            );
+            guest.node.run(&read).code != 0
+        });
+        guest.tell("cont", &json!({}));
+        wait_until("the write to time out", SOON, || guest.status() == "io-error");
+        assert!(guest.node.must("dmesg").contains("pre object map update failed: -110"));
+        kernel.ceph(&["osd", "unset", "pause"]);
+        wait_until("the client to watch again", SOON, || !guest.clients().is_empty());
+        let ran = guest.rescue();
+        assert_eq!(ran.code, 0, "{ran:#?}");
+        guest.assert_saved();
+        assert_eq!(kernel.rbd_json(&["info", &guest.disks[0].spec()])["flags"], json!([]));
+        guest.assert_whole();
+    });
 }
 
 /// Every cache mode but two puts the host's page cache above the device.

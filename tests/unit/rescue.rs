@@ -23,11 +23,12 @@ const OWN: u64 = 0x7f21_0000_1000;
 const OTHER: u64 = 0x7f99_0000_1000;
 
 /// A guest on pve1 whose scsi1 is mapped as /dev/rbd0 by a blocklisted kernel client. QEMU opens
-/// scsi0 through librbd.
+/// scsi0 through librbd, and the rescue has flagged its object map invalid already.
 struct Case {
     survey: Value,
     machine: QemuBlockGraph,
     earlier: Vec<NewClient>,
+    invalidated: Vec<String>,
 }
 
 fn mapping(device: u32, client: &str) -> Value {
@@ -115,7 +116,7 @@ impl Case {
             memory: std::iter::once(OWN - 16..OWN + 16).collect(),
             ..QemuBlockGraph::default()
         };
-        Self { survey, machine, earlier: Vec::new() }
+        Self { survey, machine, earlier: Vec::new(), invalidated: vec!["scsi0".to_owned()] }
     }
 
     /// The librbd client of scsi0 is blocklisted, and the kernel client is not.
@@ -163,6 +164,7 @@ impl Case {
             machine: &self.machine,
             policy: &policy,
             earlier: &self.earlier,
+            invalidated: &self.invalidated,
         })
     }
 
@@ -623,4 +625,18 @@ fn an_rbd_disk_that_only_qemu_shows_counts_too() {
     assert_eq!(with(|drive| drive.uncached = Some(true)).words(), [RESUME]);
     assert_eq!(with(|drive| drive.key = "efidisk0".to_owned()).words(), [RESUME]);
     assert_eq!(with(|drive| drive.file = Some("/dev/pve/disk".to_owned())).words(), [RESUME]);
+}
+
+#[test]
+fn the_object_map_of_a_librbd_disk_is_flagged_first_and_only_for_a_resume() {
+    for mut case in [timed_out(), Case::of_librbd(), Case::new(), Case::new().mapped(false, true)] {
+        let rest = case.words();
+        case.invalidated.clear();
+        assert_eq!(case.words()[0], "flag the object map of vms/vm-516-disk-0 invalid");
+        assert_eq!(case.words()[1..], rest);
+    }
+    let mut case = Case::new().mapped(false, true);
+    case.invalidated.clear();
+    case.machine.status = "running".to_owned();
+    assert_eq!(case.words(), [UNMAP]);
 }

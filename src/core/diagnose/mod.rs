@@ -63,6 +63,7 @@ mod running;
 pub mod safety;
 pub mod second_writer;
 mod silent_osds;
+pub mod stale_object_map;
 mod start_requirements;
 pub mod start_verdict;
 #[cfg(test)]

@@ -5,12 +5,13 @@
 //! `rbd/librbd.h`, and are the same from Ceph 16.2 to 20.2. An [`Errno`] is Ceph's return value,
 //! negated. Calling C needs `unsafe`, which only this file and the system call wrappers may use.
 //!
-//! The few calls that write, to break a lock or to set image metadata, take a permit.
+//! The few calls that write, to break a lock or to change an image's header, take a permit.
 #![allow(unsafe_code)]
 
 use crate::base::reading::{Errno, Failure, OrFailure, Origin};
 use crate::facts::ceph::image::Trashed;
 use crate::facts::ceph::image_meta::{self, ImageMetaKey};
+use crate::facts::ceph::map_invalidation::InvalidateMap;
 use crate::facts::ceph::map_options::{self, MapOptionsNote};
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::MarkChange;
@@ -121,6 +122,9 @@ functions!(Rados, "librados.so.2", "librados2", {
         *mut c_char, usize, *mut usize,
         *mut c_int);
     rados_read_op_operate(Handle, Handle, *const c_char, c_int) -> c_int;
+    rados_notify2(
+        Handle, *const c_char, *const c_char, c_int, u64, *mut *mut c_char, *mut usize
+    ) -> c_int;
     rados_create_write_op() -> Handle;
     rados_release_write_op(Handle);
     rados_write_op_assert_exists(Handle);
@@ -860,6 +864,33 @@ impl Pool {
             let result = (rados.rados_write_op_operate)(all, self.io, object.as_ptr(), time, 0);
             (rados.rados_release_write_op)(all);
             result
+        })
+        .map(drop)
+    }
+
+    /// Sets the flags that the permit names, and waits until the image's clients know that its
+    /// header has changed. They would otherwise go on trusting the stored map.
+    pub fn invalidate_object_map(&self, permit: &Permit<InvalidateMap>) -> Result<(), Errno> {
+        /// librbd waits as long for its own notifications.
+        const NOTIFY_MILLISECONDS: u64 = 5000;
+        let InvalidateMap { target, flags, .. } = permit.change();
+        let header = format!("rbd_header.{}", target.id.as_ref().ok_or(EINVAL)?);
+        let bits = u64::from(flags.object_map_invalid) | (u64::from(flags.fast_diff_invalid) << 1);
+        // The method takes the flags and a mask.
+        self.call_method(c"rbd", &header, "set_flags", &[bits.to_le_bytes(); 2].concat())?;
+        let header = c_text(&header)?;
+        // librbd and krbd take an empty notification for an update of the header.
+        // SAFETY: the io context is live; the message is empty; no place for replies is given.
+        check(unsafe {
+            (self.cluster.rados.rados_notify2)(
+                self.io,
+                header.as_ptr(),
+                std::ptr::null(),
+                0,
+                NOTIFY_MILLISECONDS,
+                std::ptr::null_mut(),
+                std::ptr::null_mut(),
+            )
         })
         .map(drop)
     }

@@ -9,10 +9,12 @@
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::reading::Failure;
 use crate::change::guest_lock::{GuestLock, WorkLength};
+use crate::change::invalidate_map::invalidate_map;
 use crate::change::permitted::{RbdRunner, ResumeGuest};
 use crate::change::run_rbd::{failed, run_rbd, still_there, unless_busy};
 use crate::change::session::{GuestSession, intent};
 use crate::change::steps::disk_swap::{Reopen, Swap};
+use crate::facts::ceph::map_invalidation::InvalidateMap;
 use crate::facts::krbd::holders;
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::{LockHolder, RunId};
@@ -59,6 +61,7 @@ pub struct RescueScene {
     pub survey: Survey,
     pub machine: QemuBlockGraph,
     earlier: Vec<NewClient>,
+    invalidated: Vec<String>,
 }
 
 impl RescueScene {
@@ -86,7 +89,7 @@ impl RescueScene {
             false => QemuBlockGraph::default(),
         };
         let earlier = earlier(&Journal::open(&session.root), session.guest.vmid)?;
-        Ok(Self { survey, machine, earlier })
+        Ok(Self { survey, machine, earlier, invalidated: Vec::new() })
     }
 
     /// What is left to do, or why nothing may be done.
@@ -94,8 +97,8 @@ impl RescueScene {
     /// # Errors
     /// No step is safe.
     pub fn steps(&self, session: &GuestSession) -> Result<Vec<RescueStep>, RescueRefusal> {
-        let Self { survey, machine, earlier } = self;
-        steps(&Scene { survey, machine, policy: &session.policy, earlier })
+        let Self { survey, machine, earlier, invalidated } = self;
+        steps(&Scene { survey, machine, policy: &session.policy, earlier, invalidated })
     }
 }
 
@@ -121,7 +124,7 @@ fn earlier(journal: &Journal, vmid: u32) -> Result<Vec<NewClient>> {
 pub enum RescueOutcome {
     /// Nothing is left to do.
     Done,
-    /// A recheck ruled out the remaining steps. The guest stays as the last step left it.
+    /// The remaining steps are not safe. The guest stays as the last step left it.
     Refused(RescueRefusal),
 }
 
@@ -167,17 +170,38 @@ pub fn rescue(
         if finished_steps.iter().filter(|other| *other == step).count() >= TRIES {
             bail!("{}: tried {TRIES} times without effect", step.describe());
         }
-        work.make(step, &scene)?;
+        let made = work.make(step, &scene);
+        let mut invalidated = std::mem::take(&mut scene.invalidated);
+        match (step, made) {
+            (RescueStep::Invalidate(map), Ok(())) => invalidated.push(map.key.clone()),
+            (RescueStep::Invalidate(map), Err(error)) => {
+                return Ok(RescueOutcome::Refused(RescueRefusal {
+                    disk: Some(map.key.clone()),
+                    why: format!(
+                        "the guest stays paused, because the disk's object map may lack some of \
+                            its writes ({error})"
+                    ),
+                    instead: Instead::Again,
+                }));
+            }
+            (_, made) => made?,
+        }
         finished_steps.push(step.clone());
         // Ask Ceph again after a reopen, to see QEMU's new client, and after a map, to see whether
         // the new device still has the lock (QEMU reads from it next, which takes the lock back).
-        // Also confirm before resuming that no other client uses the images.
-        let by_ceph = matches!(step, RescueStep::Reopen(_) | RescueStep::Map { .. });
+        // An invalidation may have waited for seconds. Also confirm before resuming that no other
+        // client uses the images.
+        let by_ceph =
+            !matches!(step, RescueStep::Swap(_) | RescueStep::Resume | RescueStep::Unmap(_));
         scene = if by_ceph || matches!(left.get(1), Some(RescueStep::Resume)) {
             RescueScene::take(session)?
         } else {
             scene.again(session)?
         };
+        // A guest that pauses again has had a new error.
+        if *step != RescueStep::Resume {
+            scene.invalidated = invalidated;
+        }
     }
 }
 
@@ -226,6 +250,12 @@ impl ChangeGuard<Reopen> for Turn<'_> {
     }
 }
 
+impl ChangeGuard<InvalidateMap> for Turn<'_> {
+    fn covers(&self, map: &InvalidateMap) -> bool {
+        has_image(self.images, map.target.identity())
+    }
+}
+
 impl ChangeGuard<Swap> for Turn<'_> {
     fn covers(&self, swap: &Swap) -> bool {
         self.has_disk(|disk| disk.disk.key == swap.key)
@@ -244,6 +274,18 @@ impl RescueRun<'_> {
     fn make(&self, step: &RescueStep, look: &RescueScene) -> Result<()> {
         let turn = Turn { images: &self.images, step, look };
         let result = match step {
+            RescueStep::Invalidate(map) => {
+                let InvalidateMap { key, target, .. } = map;
+                let action =
+                    json!({ "change": "invalidate-object-map", "disk": key, "target": target });
+                let disk = look.survey.disks.iter().find(|disk| disk.disk.key == *key);
+                let flags = disk.and_then(|disk| disk.facts()?.flags.known());
+                let intent =
+                    self.intent(step, look, action, Some(target), json!({ "flags": flags }));
+                self.change(turn, intent, map, |permit| {
+                    to_action_result(self.invalidate(permit, look))
+                })
+            }
             RescueStep::Map { action, dead } => {
                 let image = Some(&action.target);
                 let intent = self.intent(step, look, json!(action), image, json!({ DEAD: dead }));
@@ -331,6 +373,13 @@ impl RescueRun<'_> {
         let limit = self.session.policy.settings.command_timeout;
         let time = TimeLimit { limit, cut: false };
         run_rbd(permit, RbdRunner::SYSTEM, &self.session.root, time, &|_| ())
+    }
+
+    fn invalidate(&self, permit: Permit<InvalidateMap>, look: &RescueScene) -> Result<(), Failure> {
+        let Some(storage) = look.survey.storages.get(&permit.change().target.storage) else {
+            return Err(Failure::new("reach the image", "its storage is unknown"));
+        };
+        invalidate_map(permit, &storage.connection, self.session.policy.settings.command_timeout)
     }
 
     /// Unmaps a dead device once udev has closed it, and waits until its link leads to the new one.
@@ -571,7 +620,12 @@ mod tests {
             _guest: GuestLock::take(&root, 516, WorkLength::Rescue).unwrap(),
             tell: &|_| (),
         };
-        let look = RescueScene { survey, machine: QemuBlockGraph::default(), earlier: Vec::new() };
+        let look = RescueScene {
+            survey,
+            machine: QemuBlockGraph::default(),
+            earlier: Vec::new(),
+            invalidated: Vec::new(),
+        };
         let refusal = run.make(step, &look).unwrap_err().to_string();
         assert_eq!(Journal::open(&root).read_all().unwrap().0.len(), 0, "{refusal}");
         refusal
@@ -604,7 +658,12 @@ mod tests {
         .unwrap();
         let unmap = crate::diagnose::unmapping::unmap(&device);
         survey.node.kernel.mappings = Reading::Known(vec![device].into());
-        let look = RescueScene { survey, machine: QemuBlockGraph::default(), earlier: Vec::new() };
+        let look = RescueScene {
+            survey,
+            machine: QemuBlockGraph::default(),
+            earlier: Vec::new(),
+            invalidated: Vec::new(),
+        };
         let turn = Turn { images: &images.unwrap(), step: &RescueStep::Resume, look: &look };
         assert!(turn.covers(&unmap));
         let is_locked = |key: &str| turn.has_disk(|disk| disk.disk.key == key);

@@ -85,7 +85,7 @@ fn refused(vmid: u32, refusal: &RescueRefusal) -> anyhow::Error {
 }
 
 /// For `watch --resume`: resumes a guest that was paused by an I/O error, if `rescue` considers
-/// that safe, and takes no other step. Runs in its own thread and logs the result.
+/// that safe, but replaces no client. Runs in its own thread and logs the result.
 pub fn begin_resume(root: &Root, vmid: u32) {
     let root = root.clone();
     std::thread::spawn(move || match resume(&root, vmid) {
@@ -110,7 +110,8 @@ fn resume(root: &Root, vmid: u32) -> Result<bool> {
     let allow = |disk: &Disk| session.policy.allow(&disk.storage).map_err(Error::msg);
     session.guest.disks.iter().try_for_each(allow)?;
     let scene = RescueScene::take(&session)?;
-    let outcome = rescue(&session, &scene.survey, &|step| *step == RescueStep::Resume, &|_| ())?;
+    let may = |step: &RescueStep| matches!(step, RescueStep::Invalidate(_) | RescueStep::Resume);
+    let outcome = rescue(&session, &scene.survey, &may, &|_| ())?;
     Ok(matches!(outcome, RescueOutcome::Done))
 }
 

@@ -497,7 +497,8 @@ fn lost(vmid: u32) -> Result<Vec<String>> {
                     let file = here(&format!("guests/{vmid}/end{disk}"));
                     let Some(image) = images.get(disk) else { continue };
                     must(&mut ceph::client(&format!(
-                        "rbd export --no-progress {image} {}",
+                        "{} {image} {}",
+                        here("bin/read-back").display(),
                         file.display()
                     )))?;
                     file

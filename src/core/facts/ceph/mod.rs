@@ -7,6 +7,7 @@ pub mod image;
 pub mod image_meta;
 pub mod keyring;
 pub mod manager;
+pub mod map_invalidation;
 pub mod map_options;
 pub mod mon_probe;
 pub mod mon_reachability;

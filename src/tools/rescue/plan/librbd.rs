@@ -13,14 +13,13 @@ use crate::facts::ceph::image::ImageReading;
 use crate::facts::lock_owner::blocklist_of;
 use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::DiskFacts;
-use crate::rbd::action::Target;
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::{BlocklistEntry, entry_of};
 use crate::rbd::lock::Locker;
 use crate::read::pve::qemu_block_graph::{JOB, QemuDrive};
 use crate::tools::rescue::plan::{
     Instead, NewClient, RescueRefusal, RescueStep, Scene, lock_can_be_broken, replaced,
-    stays_fenced, usable,
+    stays_fenced, target_of, usable,
 };
 
 /// A disk whose client is on the blocklist. The image's lock is still the client's, or that of one
@@ -118,15 +117,7 @@ impl Fenced<'_> {
             let why = "QEMU has a different image open than the guest's config names";
             return Err(RescueRefusal::of(self.disk, why, Instead::Restart));
         }
-        let target = self.image(scene, |image| {
-            Ok(Target {
-                storage: self.disk.disk.storage.clone(),
-                fsid: image.fsid().to_owned(),
-                spec: image.spec.clone(),
-                id: Some(image.facts.id.clone()),
-                rbd_arguments: Vec::new(),
-            })
-        })?;
+        let target = self.image(scene, |image| Ok(target_of(image)))?;
         let key = self.disk.disk.key.clone();
         let dead = self.client.address.clone();
         let size = self.is_efi().then_some(drive.size);

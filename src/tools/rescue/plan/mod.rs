@@ -16,9 +16,11 @@ use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::diagnose::mapping::is_own_process;
 use crate::diagnose::paused::rescue_until;
 use crate::diagnose::safety::allow_guest;
+use crate::diagnose::stale_object_map::{MapUnread, flags_before_resume};
 use crate::diagnose::unmapping::unmap;
 use crate::diagnose::write_caches::{CacheDoubt, rule_out_caches};
 use crate::facts::ceph::caps::{caps_command, may_blocklist};
+use crate::facts::ceph::map_invalidation::InvalidateMap;
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::holders::Holder;
 use crate::facts::lock_owner::blocklist_of;
@@ -51,6 +53,9 @@ pub struct Scene<'a> {
     pub policy: &'a Policy,
     /// What earlier steps and runs have made or begun, as the journal has it.
     pub earlier: &'a [NewClient],
+    /// The disks whose object maps this run has flagged invalid. The flags themselves prove too
+    /// little: a killed run may have set them without notifying QEMU's client.
+    pub invalidated: &'a [String],
 }
 
 /// A new client for an image whose lock was the dead client's then: nobody had written since.
@@ -65,6 +70,8 @@ pub struct NewClient {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RescueStep {
+    /// Keeps a stale object map from hiding the guest's writes.
+    Invalidate(InvalidateMap),
     /// Maps the image with a kernel client of its own.
     Map { action: Action, dead: String },
     /// Puts the new device under the guest's disk.
@@ -109,14 +116,18 @@ impl RescueStep {
             Self::Reopen(Reopen { key, target, .. }) => {
                 format!("open {} with a new client for {key}", target.spec)
             }
+            Self::Invalidate(InvalidateMap { target, .. }) => {
+                format!("flag the object map of {} invalid", target.spec)
+            }
             Self::Resume => "resume the guest: QEMU repeats the failed requests".to_owned(),
         }
     }
 
-    /// A command for an administrator to paste, or a comment where QEMU is told by QMP.
+    /// A command for an administrator to paste, or a comment if no command does the same.
     pub fn command_line(&self) -> String {
         match self {
             Self::Map { action, .. } | Self::Unmap(action) => action.command_line(),
+            Self::Invalidate(_) => format!("# by librados: {}", self.describe()),
             _ => format!("# by QMP: {}", self.describe()),
         }
     }
@@ -200,6 +211,10 @@ pub fn steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
             _ => refusal,
         })?;
     }
+    if steps.contains(&RescueStep::Resume) {
+        // These come first, so that a new client never loads a stale map.
+        steps.splice(..0, invalidations(scene)?);
+    }
     steps.extend(
         dead.iter().flat_map(DeadDisk::left).map(|mapping| RescueStep::Unmap(unmap(mapping))),
     );
@@ -241,6 +256,35 @@ fn of_paused(
         steps.push(RescueStep::Resume);
     }
     Ok(steps)
+}
+
+/// Returns a step for each object map that could still hide the guest's writes.
+fn invalidations(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
+    let mut steps = Vec::new();
+    for disk in scene.survey.disks.iter().filter(|it| !scene.invalidated.contains(&it.disk.key)) {
+        let unread = || RescueRefusal::of(disk, "its image could not be read", Instead::Again);
+        if let Some(flags) = flags_before_resume(disk).map_err(|MapUnread| unread())? {
+            let image = ImageCase::of(scene.survey, scene.policy, disk).ok_or_else(unread)?;
+            let key = disk.disk.key.clone();
+            steps.push(RescueStep::Invalidate(InvalidateMap {
+                key,
+                target: target_of(&image),
+                flags,
+            }));
+        }
+    }
+    Ok(steps)
+}
+
+/// Returns the target of a step that does not run `rbd`.
+fn target_of(image: &ImageCase<'_>) -> Target {
+    Target {
+        storage: image.disk.disk.storage.clone(),
+        fsid: image.fsid().to_owned(),
+        spec: image.spec.clone(),
+        id: Some(image.facts.id.clone()),
+        rbd_arguments: Vec::new(),
+    }
 }
 
 /// Refuses a guest that may have lost writes in a cache.

@@ -122,13 +122,14 @@ pub fn launch(vmid: u32, config: &Config, first: First) -> Outcome {
     for (n, (key, volume)) in config.disks().into_iter().enumerate() {
         let image = image(volume)?;
         // What the boot before has flushed must be there. It is read with the cluster as it is, so
-        // it may be missing.
+        // it may be missing. Taking the lock would do the work of the QEMU that is under test.
         let before = format!("{log}.before{n}");
         let mut export = Command::new("timeout");
         export
             .args(["-s", "KILL", "3"])
-            .args(RBD)
-            .args(["export", "--no-progress", &image, &before])
+            .arg("read-back")
+            .args(&RBD[1..])
+            .args(["--leave-lock", &image, &before])
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         if !matches!(first, First::Listens(_)) {
