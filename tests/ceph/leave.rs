@@ -2,6 +2,8 @@
 //! them. When a host really goes down, exactly the guests that `leave` named must freeze.
 //! RBD_PREFLIGHT_LEAVE_LAYOUTS=N repeats this with N random layouts.
 
+mod beyond_ok_to_stop;
+
 use crate::common::node::{DEFAULT, Node, Ran};
 use crate::common::{HANG, Lab, executable, succeed, wait_until};
 use crate::examples::{assert_shown, faults};
@@ -74,6 +76,11 @@ impl Cluster {
         }
         let node = |name: &str| format!("  node {{\n    name: {name}\n    quorum_votes: 1\n  }}\n");
         one.write(COROSYNC, &format!("nodelist {{\n{}}}\n", HOSTS.map(node).concat()));
+        symlink(
+            format!("{LAB}/../fakes/corosync-quorumtool"),
+            one.path("/bin/corosync-quorumtool"),
+        )
+        .unwrap();
         one.write("/etc/pve/rbd-preflight/x", "");
         std::fs::create_dir_all(one.path("/etc/pve/priv/lock")).unwrap();
         // The boot ID, uptime and systemd state of a running node.
@@ -594,17 +601,11 @@ fn a_node_with_an_older_release_may_go_down() {
 fn a_node_is_needed_for_more_than_the_ceph_of_proxmox_ve() {
     let mut cluster = three_nodes("pve1=mon,osd,mds pve2=mon,osd,mds pve3=mon,osd");
     // A fourth node without Ceph is offline, so only two of four votes would be left.
-    let read = |file| std::fs::read_to_string(cluster.one.path(file)).unwrap();
-    let (members, corosync) = (read("/etc/pve/.members"), read(COROSYNC));
-    let fourth = "  node {\n    name: pve4\n    quorum_votes: 1\n  }\n}\n";
-    cluster.one.write(COROSYNC, &corosync.replace("  }\n}\n", &format!("  }}\n{fourth}")));
+    let members = std::fs::read_to_string(cluster.one.path("/etc/pve/.members")).unwrap();
     let offline = r#""nodelist": {"pve4": {"id": 4, "online": 0, "ip": "10.77.0.5"},"#;
     cluster.one.write("/etc/pve/.members", &members.replace("\"nodelist\": {", offline));
     let said = cluster.leave("pve2");
     assert_eq!((said.1, reasons(&said)), (3, vec!["quorum-lost"]), "{:#}", said.0);
-    cluster.one.write(COROSYNC, "nodelist {\n");
-    assert_eq!(cluster.leave("pve2").1, 1);
-    cluster.one.write(COROSYNC, &corosync);
     cluster.one.write("/etc/pve/.members", &members);
     assert_eq!(cluster.leave("pve2").1, 0);
 

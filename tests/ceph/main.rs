@@ -13,6 +13,7 @@ mod caps;
 mod causes;
 mod ceph_facts;
 mod connecting;
+mod corosync;
 mod cost;
 mod dead_qemu;
 mod defaults;

@@ -464,8 +464,7 @@ fn a_letter_of_another_encoding_in_a_file_of_proxmox_ves_is_read_past() {
         let ran = pair.run(arguments);
         let said = (ran.stdout.clone() + &ran.stderr).to_lowercase();
         assert!(!said.contains("utf-8"), "{arguments:?}: {ran:?}");
-        // `leave` needs a corosync.conf, which this cluster does not have.
-        assert!(ran.code != 1 || arguments[0] == "leave", "{arguments:?}: {ran:?}");
+        assert!(ran.code != 1, "{arguments:?}: {ran:?}");
     }
     let told: Value = serde_json::from_str(&pair.run(["rehearse", "--json"]).stdout).unwrap();
     assert!(told.to_string().contains(&vmid.to_string()), "{told:#}");

@@ -23,7 +23,7 @@ pub struct CrushBucket {
     children: Vec<i64>,
     /// `ssd`; only an OSD has one.
     #[serde(default)]
-    device_class: Option<String>,
+    pub device_class: Option<String>,
     #[serde(default)]
     crush_weight: f64,
     /// 0 for an OSD that is out.

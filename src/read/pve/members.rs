@@ -27,6 +27,8 @@ pub struct ClusterState {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 pub struct Member {
+    /// Its node ID in corosync.
+    pub id: Option<u32>,
     /// 1 if corosync sees it: it is up and in the cluster.
     #[serde(default)]
     pub online: u8,

@@ -29,6 +29,7 @@ use crate::tools::leave::diagnose::{
     Asked, Away, LeaveDecision, LeaveReason, LeaveSurvey, QuorumVotes, StalledDisk, Why, away,
     decide,
 };
+use crate::tools::leave::ha_maintenance::read_maintenance;
 use crate::tools::leave::ok_to_stop::{self, OkToStop};
 use crate::tools::leave::reboot_reservation::{self, RebootReservation, RebootReservations};
 use crate::tools::leave::{quorum_votes, report};
@@ -216,6 +217,7 @@ fn survey_node(
         clusters,
         daemons: daemons.into(),
         quorum,
+        maintenance: read_maintenance(root).into(),
         disks,
         memory,
     };
@@ -229,22 +231,15 @@ fn quorum(
     away: &[Away],
     members: &BTreeMap<String, Member>,
 ) -> Result<QuorumVotes, Failure> {
-    let Some(votes) = quorum_votes::read_votes(root)? else {
-        return match members.keys().any(|other| other != node) {
-            true => {
-                Err(Failure::new("count the cluster's votes", "there is no /etc/pve/corosync.conf"))
-            }
-            false => Ok(QuorumVotes::NotNeeded),
-        };
-    };
+    if !root.exists("/etc/pve/corosync.conf")? && members.keys().all(|other| other == node) {
+        return Ok(QuorumVotes::NotNeeded);
+    }
     // Without quorum, /etc/pve may lack the other nodes' reservations.
     if quorate(root) != Reading::Known(true) {
         let why = "this node has no quorum, so it may be out of date";
         return Err(Failure::new("read /etc/pve", why));
     }
-    let has_device =
-        if votes.device > 0 { quorum_votes::device_votes() } else { Reading::Known(false) };
-    Ok(QuorumVotes::without(node, away, members, &votes, has_device))
+    Ok(QuorumVotes::without(node, away, members, &quorum_votes::read_votes()?))
 }
 
 /// Reads the node's role in the Ceph cluster managed by Proxmox VE, and in each external cluster

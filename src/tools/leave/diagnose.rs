@@ -9,13 +9,14 @@ use crate::diagnose::start_verdict::Verdict;
 use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::members::Member;
 use crate::tools::leave::ok_to_stop::Part;
-use crate::tools::leave::quorum_votes::Votes;
+use crate::tools::leave::osd_flags::BlockingFlag;
+use crate::tools::leave::quorum_votes::{Voter, Votes};
 use crate::tools::leave::reboot_reservation::RebootReservations;
 use crate::tools::rehearse::diagnose::{
     Cell, Column, ListedGuest, NodeReport, NodeSilence, RehearsalRow,
 };
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Clone)]
 pub struct LeaveSurvey {
@@ -31,6 +32,8 @@ pub struct LeaveSurvey {
     /// The Ceph daemons running on the node, as reported by the node itself.
     pub daemons: Reading<Daemons>,
     pub quorum: Reading<QuorumVotes>,
+    /// The nodes in HA's maintenance mode.
+    pub maintenance: Reading<BTreeSet<String>>,
     /// RBD disks of possibly running guests, in clusters where some I/O would stall.
     pub disks: Vec<StalledDisk>,
     /// The memory that each guest of the node is given, in bytes.
@@ -69,35 +72,35 @@ pub enum QuorumVotes {
     /// There is no other node that would need quorum.
     NotNeeded,
     Votes {
-        /// The votes of the remaining nodes.
+        /// The votes that each of the remaining nodes can count on.
         left: u32,
-        /// The votes of the QDevice, or 0 if there is none.
-        device: u32,
-        /// Whether the qdevice votes.
-        has_device: Reading<bool>,
         needed: u32,
     },
 }
 
 impl QuorumVotes {
-    /// Counts the votes of the nodes that are online, without `node` and those that are `away`.
+    /// Counts the votes that corosync has now, without `node` and those that are `away`.
     pub fn without(
         node: &str,
         away: &[Away],
         members: &BTreeMap<String, Member>,
         votes: &Votes,
-        has_device: Reading<bool>,
     ) -> Self {
-        if !votes.nodes.keys().any(|other| other != node) {
+        if members.keys().all(|other| other == node) && votes.nodes.len() == 1 {
             return Self::NotNeeded;
         }
-        let is_online = |other: &str| members.get(other).is_some_and(|member| member.online == 1);
-        let stays = |other: &str| {
-            other != node && is_online(other) && !away.iter().any(|away| away.node == other)
-        };
-        let staying = votes.nodes.iter().filter(|(other, _)| stays(other));
-        let left = staying.map(|(_, votes)| votes).sum();
-        Self::Votes { left, device: votes.device, has_device, needed: votes.needed }
+        let stays = |other: &str| other != node && !away.iter().any(|away| away.node == other);
+        let staying = members.iter().filter(|(other, _)| stays(other));
+        let staying: Vec<&Voter> =
+            staying.filter_map(|(_, member)| votes.nodes.get(&member.id?)).collect();
+        // `ffsplit` never votes for less than half of the nodes, however many votes those have.
+        let is_weighted_minority =
+            staying.len() * 2 < members.len() && staying.iter().any(|voter| voter.votes > 1);
+        // A node without the QDevice's vote loses its quorum, even if its neighbors keep theirs.
+        let has_device = !staying.is_empty() && staying.iter().all(|voter| voter.has_device);
+        let device = if has_device && !is_weighted_minority { votes.device } else { 0 };
+        let left = staying.iter().map(|voter| voter.votes).fold(device, u32::saturating_add);
+        Self::Votes { left, needed: votes.needed }
     }
 }
 
@@ -152,6 +155,8 @@ pub enum Why {
     ServersLost(String),
     /// Proxmox VE's cluster would have the first number of votes, and needs the second.
     QuorumLost(u32, u32),
+    /// One of Ceph's OSD flags would stall I/O.
+    Flag(BlockingFlag),
     /// Placement groups in these pools would become inactive. No guest is known to depend on them.
     PoolsStopped(Vec<String>),
     /// These disks of a running guest would freeze.
@@ -236,16 +241,8 @@ pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
 fn of_quorum(quorum: &Reading<QuorumVotes>) -> Option<Why> {
     match quorum {
         Reading::Unknown(failure) => Some(Why::Unknown(failure.to_string())),
-        Reading::Known(QuorumVotes::Votes { left, device, has_device, needed })
-            if left < needed =>
-        {
-            match has_device {
-                Reading::Known(true) if left + device >= *needed => None,
-                Reading::Unknown(failure) if left + device >= *needed => {
-                    Some(Why::Unknown(failure.to_string()))
-                }
-                _ => Some(Why::QuorumLost(*left, *needed)),
-            }
+        Reading::Known(QuorumVotes::Votes { left, needed }) if left < needed => {
+            Some(Why::QuorumLost(*left, *needed))
         }
         Reading::Known(_) => None,
     }
@@ -270,6 +267,7 @@ fn of_ceph(survey: &LeaveSurvey, names_guests: bool) -> Vec<Why> {
                 continue;
             }
         };
+        reasons.extend(outage.flags.iter().cloned().map(Why::Flag));
         reasons.extend(outage.servers_lost.clone().map(Why::ServersLost));
         if let Some(message) = &outage.majority_lost {
             reasons.push(Why::MajorityLost(message.clone()));
@@ -349,9 +347,14 @@ fn tied(survey: &LeaveSurvey) -> Vec<LeaveReason> {
         let ready = others.iter().filter(is_ready).map(|(column, _)| &column.node);
         let ready: Vec<&String> = ready.collect();
         let most = ready.iter().filter_map(|node| Some((*free.get(*node)?, *node))).max();
+        if let (true, Some(failure)) =
+            (row.guest.ha && !ready.is_empty(), survey.maintenance.failure())
+        {
+            return Some(about(row, Why::Unknown(format!("where HA could move it: {failure}"))));
+        }
         let why = match most {
             _ if row.running.is_none() => Why::Unknown("whether it runs".to_owned()),
-            _ if ready.is_empty() => nowhere(survey, &others),
+            _ if ready.is_empty() => nowhere(survey, row, &others),
             Some((bytes, node)) if bytes >= need(row) => {
                 free.insert(node.clone(), bytes - need(row));
                 return None;
@@ -370,6 +373,16 @@ impl LeaveSurvey {
         self.columns.iter().find(|column| column.node == node)?.answer.as_ref().ok()
     }
 
+    /// Whether a node is still up once this one is down.
+    fn keeps(&self, node: &str) -> bool {
+        node != self.node && !self.loses(node)
+    }
+
+    /// Whether a node's maintenance mode keeps HA from moving this guest there.
+    fn is_closed_to(&self, node: &str, row: &RehearsalRow) -> bool {
+        row.guest.ha && self.maintenance.known().is_some_and(|nodes| nodes.contains(node))
+    }
+
     /// Whether another node is down, or is known to go down.
     fn loses(&self, node: &str) -> bool {
         self.away.iter().any(|away| away.node == node && !matches!(away.why, Gone::Silent(_)))
@@ -378,12 +391,12 @@ impl LeaveSurvey {
 
 /// Returns the expected result of starting a guest on each remaining node.
 fn others<'a>(survey: &'a LeaveSurvey, row: &'a RehearsalRow) -> Vec<(&'a Column, &'a Cell)> {
-    let stays = |node: &str| node != survey.node && !survey.loses(node);
-    survey.columns.iter().zip(&row.cells).filter(|(column, _)| stays(&column.node)).collect()
+    let is_open = |node: &str| survey.keeps(node) && !survey.is_closed_to(node, row);
+    survey.columns.iter().zip(&row.cells).filter(|(column, _)| is_open(&column.node)).collect()
 }
 
 /// Returns the reason for a guest that is not known to be able to start on any of these nodes.
-fn nowhere(survey: &LeaveSurvey, others: &[(&Column, &Cell)]) -> Why {
+fn nowhere(survey: &LeaveSurvey, row: &RehearsalRow, others: &[(&Column, &Cell)]) -> Why {
     let unknown = others.iter().filter(|(_, cell)| cell.verdict == Verdict::Unknown);
     let unknown: Vec<&str> = unknown.map(|(column, _)| column.node.as_str()).collect();
     if !unknown.is_empty() {
@@ -394,7 +407,10 @@ fn nowhere(survey: &LeaveSurvey, others: &[(&Column, &Cell)]) -> Why {
     let away = survey.away.iter().filter(|away| survey.loses(&away.node));
     let away = away.map(|away| (away.node.clone(), "counts as down".to_owned()));
     let others = others.iter().map(|(column, cell)| (column.node.clone(), code(cell)));
-    Why::NoOtherNode(others.chain(away).collect())
+    let nodes = survey.columns.iter().map(|column| &column.node);
+    let closed = nodes.filter(|node| survey.keeps(node) && survey.is_closed_to(node, row));
+    let closed = closed.map(|node| (node.clone(), "in maintenance mode".to_owned()));
+    Why::NoOtherNode(others.chain(closed).chain(away).collect())
 }
 
 #[cfg(test)]
@@ -450,6 +466,7 @@ mod tests {
             clusters: Vec::new(),
             daemons: Reading::Known(Daemons::default()),
             quorum: Reading::Known(QuorumVotes::NotNeeded),
+            maintenance: Reading::Known(BTreeSet::new()),
             disks: Vec::new(),
             memory,
         }
@@ -607,35 +624,33 @@ mod tests {
 
     #[test]
     fn proxmox_ve_needs_more_than_half_of_the_votes() {
-        let member = |online| Member { online, ip: None };
-        let votes = |device| {
-            let nodes = ["pve1", "pve2", "pve3", "pve4"].map(|node| (node.to_owned(), 1));
-            Votes { nodes: nodes.into(), device, needed: 3 }
+        let member = |id| (format!("pve{id}"), Member { id: Some(id), online: 1, ip: None });
+        let members: BTreeMap<String, Member> = (1..=4).map(member).collect();
+        let [with, without] = [true, false].map(|has_device| Voter { votes: 1, has_device });
+        let votes = |voters: &[Voter]| Votes {
+            nodes: (1..).zip(voters.iter().copied()).collect(),
+            device: 1,
+            needed: 3,
         };
-        let unknown = || Reading::Unknown(Failure::new("ask corosync", "no answer"));
-        let [yes, no] = [true, false].map(Reading::Known);
-        let reserved = vec![gone("pve2", Gone::Reserved(None))];
-        for (online, away, device, has_device, answer) in [
-            ([1, 1, 1, 1], vec![], 0, no.clone(), Some(true)),
-            ([1, 1, 1, 0], vec![], 0, no.clone(), Some(false)),
-            ([1, 1, 1, 1], reserved, 0, no.clone(), Some(false)),
-            ([1, 1, 1, 0], vec![], 1, yes, Some(true)),
-            ([1, 1, 1, 0], vec![], 1, no, Some(false)),
-            ([1, 1, 1, 0], vec![], 1, unknown(), None),
-            ([1, 1, 1, 1], vec![], 1, unknown(), Some(true)),
-            ([1, 1, 0, 0], vec![], 1, unknown(), Some(false)),
+        let reserved = [gone("pve2", Gone::Reserved(None))];
+        for (voters, away, left) in [
+            (&[without; 4][..], &[][..], 3),
+            (&[without; 3], &[], 2),
+            (&[without; 4], &reserved, 2),
+            (&[with; 3], &[], 3),
+            (&[without, with, with], &[], 3),
+            (&[with, with, without], &[], 2),
+            (&[with, without, with, with], &reserved, 3),
+            (&[with, Voter { votes: 2, ..with }], &[], 2),
+            (&[with], &[], 0),
         ] {
-            let members =
-                (1..).zip(online).map(|(id, online)| (format!("pve{id}"), member(online)));
-            let members = members.collect();
-            let quorum = QuorumVotes::without("pve1", &away, &members, &votes(device), has_device);
+            let quorum = QuorumVotes::without("pve1", away, &members, &votes(voters));
+            assert_eq!(quorum, QuorumVotes::Votes { left, needed: 3 }, "{voters:?}");
             let look = LeaveSurvey { quorum: Reading::Known(quorum), ..look(Vec::new()) };
-            assert_eq!(decide(&look).may_go_down(), answer, "{:?}", look.quorum);
+            assert_eq!(decide(&look).may_go_down(), Some(left == 3), "{voters:?}");
         }
-        let alone = Votes { nodes: [("pve1".to_owned(), 1)].into(), device: 0, needed: 1 };
-        let quorum =
-            QuorumVotes::without("pve1", &[], &BTreeMap::new(), &alone, Reading::Known(false));
-        assert_eq!(quorum, QuorumVotes::NotNeeded);
+        let alone = QuorumVotes::without("pve1", &[], &[member(1)].into(), &votes(&[without]));
+        assert_eq!(alone, QuorumVotes::NotNeeded);
     }
 
     #[test]
@@ -656,8 +671,9 @@ mod tests {
             (1, reserved, Ok(None), Some(Gone::Reserved(Some(7)))),
             (1, Some(None), Ok(boot("a", Some(false))), Some(Gone::Reserved(None))),
         ] {
-            let members =
-                ["pve1", "pve2"].map(|node| (node.to_owned(), Member { online, ip: None })).into();
+            let members = ["pve1", "pve2"]
+                .map(|node| (node.to_owned(), Member { online, ..Member::default() }))
+                .into();
             let reservations = reservation
                 .into_iter()
                 .map(|reservation| ("pve2".to_owned(), reservation))

@@ -4,7 +4,9 @@
 pub mod change;
 pub mod command;
 pub mod diagnose;
+mod ha_maintenance;
 pub mod ok_to_stop;
+pub mod osd_flags;
 mod placement;
 pub mod quorum_votes;
 pub mod reboot_reservation;

@@ -7,12 +7,13 @@ use crate::facts::pve::connection::Connection;
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::side_by_side;
-use crate::read::ceph::crush_tree::NO_OSD;
+use crate::read::ceph::crush_tree::{CrushTree, NO_OSD};
 use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::objects::{HEAD, HeaderObject};
 use crate::read::ceph::{deadline, monitors, session};
 use crate::read::krbd::daemons::Daemons;
+use crate::tools::leave::osd_flags::{BlockingFlag, OsdFlags};
 use crate::tools::leave::placement::{RJENKINS, group_of};
 use crate::tools::leave::stretch::{Sites, StretchMode, StretchRequirement};
 use libc::{EAGAIN, EBUSY, EIO, ENOENT, ETIMEDOUT};
@@ -38,6 +39,7 @@ pub struct OkToStop {
     pub majority_lost: Option<String>,
     /// The monitors' message if a CephFS file system would lose its metadata server.
     pub servers_lost: Option<String>,
+    pub flags: BTreeSet<BlockingFlag>,
     /// The placement groups that would become inactive, by pool id.
     pub pools: BTreeMap<i64, Stopped>,
 }
@@ -76,6 +78,8 @@ struct OutageMap {
     osds: Vec<RawOsd>,
     #[serde(default)]
     stretch_mode: StretchMode,
+    #[serde(flatten)]
+    flags: OsdFlags,
 }
 
 #[derive(Deserialize)]
@@ -93,6 +97,8 @@ struct RawPool {
 struct RawOsd {
     osd: u32,
     up: u8,
+    /// Includes the flags that are set on this OSD alone.
+    state: Vec<String>,
 }
 
 /// What `osd ok-to-stop` says: placement groups by their ids, `2.1f`.
@@ -115,6 +121,20 @@ struct PlacementGroup {
     /// `2.1f`.
     pgid: String,
     acting: Vec<u32>,
+}
+
+/// What `pg ls degraded` says. It omits an empty list.
+#[derive(Deserialize)]
+struct DegradedGroups {
+    #[serde(default)]
+    pg_stats: Vec<DegradedGroup>,
+}
+
+#[derive(Deserialize)]
+struct DegradedGroup {
+    pgid: String,
+    /// The OSDs that lack no object: `4`, or with the shard of an erasure-coded pool, `4(1)`.
+    avail_no_missing: Vec<String>,
 }
 
 /// Reads which daemons run on `host`, and what stalls if they stop along with those on the `away`
@@ -215,10 +235,20 @@ fn judge(
     }
     let map: OutageMap = monitors::ask(cluster, "osd dump")?;
     let mut stopped = bad_groups(cluster, &osds)?;
+    let tree: CrushTree = monitors::ask(cluster, "osd tree")?;
+    // A flag stalls every group of these OSDs, however many copies it has.
+    let mut flagged = BTreeSet::new();
+    for RawOsd { osd, state, .. } in map.osds.iter().filter(|one| one.up != 0) {
+        if osds.contains(osd) || osds_away.contains(osd) {
+            let flags = map.flags.blocking(*osd, state, &tree);
+            flagged.extend((!flags.is_empty()).then_some(*osd));
+            outage.flags.extend(flags);
+        }
+    }
     let sites = match map.pools.iter().any(|pool| pool.sites.is_stretched()) {
         true => Some(Sites {
             mode: &map.stretch_mode,
-            tree: monitors::ask(cluster, "osd tree")?,
+            tree,
             monitors: monitors::ask(cluster, "mon dump")?,
             monitors_down,
         }),
@@ -230,6 +260,7 @@ fn judge(
     // quorum the monitors cannot mark OSDs down, so all of their groups stall.
     let is_down = |osd: &u32| map.osds.iter().any(|one| one.osd == *osd && one.up == 0);
     let gone = |osd: &u32| osds.contains(osd) || osds_away.contains(osd) || is_down(osd);
+    let complete = complete_copies(cluster)?;
     for PlacementGroup { pgid, acting } in groups(cluster)? {
         let pool =
             map.pools.iter().find(|pool| pgid.split('.').next() == Some(&pool.pool.to_string()));
@@ -239,9 +270,12 @@ fn judge(
             let met = |sites| pool.sites.is_met(&left, sites, gone);
             pool.sites.is_stretched() && !sites.as_ref().is_some_and(met)
         };
-        let is_too_few = |pool: &RawPool| left.len() < pool.min_size || spans_too_few(pool);
+        // An OSD that is still recovering cannot stand in for a complete copy.
+        let complete = complete.get(&pgid).filter(|complete| !complete.is_disjoint(&osds));
+        let copies = complete.map_or(left.len(), |complete| complete.intersection(&left).count());
+        let is_too_few = |pool: &RawPool| copies < pool.min_size || spans_too_few(pool);
         let too_few = outage.majority_lost.is_some() || pool.is_none_or(is_too_few);
-        if too_few && acting.iter().any(|osd| osds.contains(osd)) {
+        if acting.iter().any(|osd| flagged.contains(osd) || (too_few && osds.contains(osd))) {
             stopped.insert(pgid);
         }
     }
@@ -254,6 +288,18 @@ fn groups(cluster: &Cluster) -> Result<Vec<PlacementGroup>, Failure> {
     let command = json!({ "prefix": "pg dump", "dumpcontents": ["pgs_brief"], "format": "json" });
     let parse = |text: &[u8]| serde_json::from_slice::<GroupDump>(text).map(|dump| dump.pg_stats);
     monitors::request(cluster, "ask Ceph for `pg dump pgs_brief`", &command, parse)
+}
+
+/// Returns, for each degraded placement group, the OSDs that have all of its objects.
+fn complete_copies(cluster: &Cluster) -> Result<BTreeMap<String, BTreeSet<u32>>, Failure> {
+    let command = json!({ "prefix": "pg ls", "states": ["degraded"], "format": "json" });
+    let parse = |text: &[u8]| serde_json::from_slice::<DegradedGroups>(text);
+    let degraded = monitors::request(cluster, "ask Ceph for `pg ls degraded`", &command, parse)?;
+    let osd = |shard: &String| shard.split('(').next()?.parse().ok();
+    let copies = |group: DegradedGroup| {
+        (group.pgid, group.avail_no_missing.iter().filter_map(osd).collect())
+    };
+    Ok(degraded.pg_stats.into_iter().map(copies).collect())
 }
 
 /// The groups that `osd ok-to-stop` says would be inactive without these OSDs.
@@ -314,6 +360,10 @@ impl OkToStop {
     /// Whether any object that a running guest uses is in a group that would be inactive. A clone's
     /// parent counts even where the clone has overwritten its data.
     fn stalls(&self, cluster: &Arc<Cluster>, spec: &Spec) -> Result<bool, Errno> {
+        // The image cannot even be read then.
+        if self.flags.contains(&BlockingFlag::Pause) {
+            return Ok(true);
+        }
         let mut pool = cluster.pool(&spec.pool, spec.namespace.as_deref())?;
         let mut namespace = spec.namespace.clone().unwrap_or_default();
         let mut id = match pool.class_call(&format!("rbd_id.{}", spec.image), "get_id", &[]) {

@@ -1,179 +1,115 @@
-//! The quorum votes of the Proxmox VE cluster, from /etc/pve/corosync.conf. Without quorum,
-//! /etc/pve is read-only, no guest starts, and the HA watchdog resets nodes that run HA guests.
+//! The quorum votes of the Proxmox VE cluster, from the running corosync. Without quorum, /etc/pve
+//! is read-only, no guest starts, and the HA watchdog resets nodes that run HA guests.
+//!
+//! corosync.conf is no substitute: corosync overrides some of its values, `pvecm expected` changes
+//! others, and it does not show for which nodes a QDevice votes.
 
 use crate::base::command::Command;
-use crate::base::reading::{Failure, Reading};
-use crate::sys::process::{self, Outcome};
-use crate::sys::root::Root;
+use crate::base::reading::Failure;
+use crate::sys::process;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const FILE: &str = "/etc/pve/corosync.conf";
 /// Time limit for corosync's answer.
 const LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Votes {
-    /// By node.
-    pub nodes: BTreeMap<String, u32>,
-    /// The qdevice's votes, or 0 if there is none.
+    /// The nodes that corosync sees now, by node ID.
+    pub nodes: BTreeMap<u32, Voter>,
+    /// The QDevice's votes, or 0 if there is none.
     pub device: u32,
-    /// The votes needed for quorum.
+    /// The votes needed for quorum. `last_man_standing` and `auto_tie_breaker` may make do with
+    /// fewer, which is not relied on.
     pub needed: u32,
 }
 
-/// Reads the file; `None` on a node without a cluster.
-pub fn read_votes(root: &Root) -> Result<Option<Votes>, Failure> {
-    let Some(text) = root.read_text(FILE)? else { return Ok(None) };
-    let failure = |why| Failure::new(format!("read {FILE}"), why);
-    parse(&text).map(Some).map_err(failure)
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Voter {
+    pub votes: u32,
+    /// Whether the QDevice votes for this node. Each node has its own connection to it.
+    pub has_device: bool,
 }
 
-/// A number in a section of the file.
-fn number(settings: &BTreeMap<&str, &str>, key: &str) -> Result<Option<u32>, String> {
-    let value = settings.get(key);
-    value.map(|value| value.parse().map_err(|_| format!("{key} is no number: {value}"))).transpose()
+/// Asks this node's corosync.
+pub fn read_votes() -> Result<Votes, Failure> {
+    // `-i` avoids name lookups.
+    let ask = Command::new("corosync-quorumtool").args(["-s", "-i"]).deadline(LIMIT);
+    let what = "ask corosync for the cluster's votes";
+    let answer = process::ask(&ask).map_err(|error| Failure::new(what, format!("{error:#}")))?;
+    // The exit code is not 0 without quorum either, so go by the output.
+    parse(&String::from_utf8_lossy(&answer.stdout))
+        .ok_or_else(|| Failure::new(what, answer.with_stderr(answer.status)))
 }
 
-/// Parses the file like corosync (`exec/coroparse.c`, votequorum(5)): each line is a setting, or
-/// opens or closes a section. A lower quorum through `last_man_standing` is not relied on.
-fn parse(text: &str) -> Result<Votes, String> {
-    let mut votes = Votes::default();
-    let mut total = 0_u32;
-    let mut expected = None;
-    let mut two_nodes = false;
-    // The sections that are open: their names and settings.
-    let mut open: Vec<(&str, BTreeMap<&str, &str>)> = Vec::new();
-    let lines = text.lines().map(str::trim);
-    for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        if let Some((name, _)) = line.split_once('{') {
-            open.push((name.trim(), BTreeMap::new()));
-        } else if line.starts_with('}') {
-            let (name, settings) = open.pop().ok_or("a section ends that has not begun")?;
-            let parent = open.last().map_or("", |(name, _)| *name);
-            match (parent, name) {
-                ("nodelist", "node") => {
-                    let name = settings.get("name").or(settings.get("ring0_addr"));
-                    let name = name.ok_or("a node has no name")?;
-                    let own = number(&settings, "quorum_votes")?.unwrap_or(1);
-                    total = total.saturating_add(own);
-                    votes.nodes.insert((*name).to_owned(), own);
-                }
-                ("quorum", "device") => {
-                    votes.device = number(&settings, "votes")?.unwrap_or(1);
-                    total = total.saturating_add(votes.device);
-                }
-                ("", "quorum") => {
-                    expected = number(&settings, "expected_votes")?;
-                    two_nodes = number(&settings, "two_node")? == Some(1);
-                }
-                _ => {}
+/// Parses the output of `corosync-quorumtool -s` (`display_quorum_data` in its source).
+fn parse(text: &str) -> Option<Votes> {
+    let (summary, members) = text.split_once("Membership information")?;
+    // The tool goes on after this error, and prints arbitrary votes for the node.
+    if summary.contains("Unable to get") {
+        return None;
+    }
+    let number = |label: &str| {
+        let value = summary.lines().find_map(|line| line.strip_prefix(label))?;
+        value.split_whitespace().next()?.parse::<u32>().ok()
+    };
+    let mut votes = Votes { needed: number("Quorum:")?, ..Votes::default() };
+    for line in members.lines().skip_while(|line| !line.contains("Nodeid")).skip(1) {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            // The first form is that of a QDevice that does not vote for the node that is asked.
+            ["0", .., "(votes", count] | ["0", count, ..] => {
+                votes.device = count.trim_end_matches(')').parse().ok()?;
             }
-        } else if let (Some((key, value)), Some((_, settings))) =
-            (line.split_once(':'), open.last_mut())
-        {
-            settings.insert(key.trim(), value.trim());
+            [id, count, state, ..] => {
+                // The device is alive and casts its vote.
+                let has_device = state.starts_with("A,V,");
+                votes
+                    .nodes
+                    .insert(id.parse().ok()?, Voter { votes: count.parse().ok()?, has_device });
+            }
+            _ => {}
         }
     }
-    if !open.is_empty() || votes.nodes.is_empty() {
-        return Err("it has no whole list of nodes".to_owned());
-    }
-    votes.needed = if two_nodes { 1 } else { expected.unwrap_or(total) / 2 + 1 };
-    Ok(votes)
-}
-
-/// Whether the qdevice is currently voting, according to corosync on this node.
-pub fn device_votes() -> Reading<bool> {
-    let ask = Command::new("corosync-quorumtool").args(["-s"]).deadline(LIMIT);
-    let what = "ask corosync whether the qdevice is there";
-    let answer = process::ask(&ask).map_err(|error| Failure::new(what, format!("{error:#}")));
-    // The exit code only indicates quorum, so parse the output.
-    let understood = |answer: Outcome| {
-        let odd = || Failure::new(what, answer.with_stderr(answer.status));
-        has_device(&String::from_utf8_lossy(&answer.stdout)).ok_or_else(odd)
-    };
-    answer.and_then(understood).into()
-}
-
-/// The qdevice is the member with ID 0, and shows 0 votes while it is not voting
-/// (`tools/corosync-quorumtool.c`, `display_nodes_data`).
-fn has_device(text: &str) -> Option<bool> {
-    let mut members = text.lines().skip_while(|line| !line.starts_with("Membership information"));
-    members.next()?;
-    let words = |line: &str| {
-        let mut words = line.split_whitespace();
-        Some((words.next()?.parse::<u32>().ok()?, words.next()?.parse::<u32>().ok()?))
-    };
-    let members: Vec<(u32, u32)> = members.filter_map(words).collect();
-    (!members.is_empty()).then(|| members.iter().any(|(id, votes)| *id == 0 && *votes > 0))
+    (usize::try_from(number("Nodes:")?) == Ok(votes.nodes.len())).then_some(votes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::tree;
 
-    /// Returns a corosync.conf as `pvecm` writes it, with extra settings in its `quorum` section.
-    fn conf(votes: &[u32], quorum: &str) -> String {
-        let node = |(number, votes): (usize, &u32)| {
-            format!(
-                "  node {{\n    name: pve{0}\n    nodeid: {0}\n    quorum_votes: {votes}\n    \
-                    ring0_addr: 10.0.0.{0}\n  }}\n",
-                number + 1
-            )
-        };
-        let nodes: String = votes.iter().enumerate().map(node).collect();
+    fn status(rows: &str) -> String {
         format!(
-            "logging {{\n  to_syslog: yes\n}}\n\nnodelist {{\n{nodes}}}\n\nquorum \
-                {{\n  provider: corosync_votequorum\n{quorum}}}\n\n\
-             totem {{\n  interface {{\n    linknumber: 0\n  }}\n  version: 2\n}}\n"
+            "Quorum provider:  corosync_votequorum\nNodes:            2\nQuorum:           3  \n\n\
+             Membership information\n----------------------\n    Nodeid      Votes Name\n{rows}"
         )
     }
 
     #[test]
-    fn a_quorum_is_more_than_half_of_all_votes() {
-        let device = "  device {\n    model: net\n    net {\n      host: 10.0.0.9\n    }\n    \
-            votes: 1\n  }\n";
-        for (votes, quorum, device, needed) in [
-            (&[1, 1, 1][..], "", 0, 2),
-            (&[1, 1, 1, 1], "", 0, 3),
-            (&[2, 1, 1], "", 0, 3),
-            (&[1, 1, 1, 1], device, 1, 3),
-            (&[1, 1], "  two_node: 1\n", 0, 1),
-            (&[1, 1], "  expected_votes: 1\n", 0, 1),
+    fn a_qdevice_votes_for_each_node_separately() {
+        for (rows, device, has_device) in [
+            ("1 1 127.0.0.2 (local)\n7 2 127.0.0.3\n", 0, [false, false]),
+            ("1 1 A,V,NMW a (local)\n7 2 NR b\n0 1 Qdevice\n", 1, [true, false]),
+            ("1 1 A,NV,NMW a (local)\n7 2 A,V,NMW b\n0 0 Qdevice (votes 2)\n", 2, [false, true]),
+            ("1 1 NR a (local)\n7 2 NA,V,NMW b\n0 0 (votes 1)\n", 1, [false, false]),
         ] {
-            let read = parse(&conf(votes, quorum)).unwrap();
-            assert_eq!((read.device, read.needed), (device, needed), "{votes:?} {quorum}");
-            assert_eq!(read.nodes.values().copied().collect::<Vec<_>>(), votes);
-            assert_eq!(read.nodes.keys().next().map(String::as_str), Some("pve1"));
+            let voter = |votes, has_device| Voter { votes, has_device };
+            let nodes = [(1, voter(1, has_device[0])), (7, voter(2, has_device[1]))].into();
+            assert_eq!(parse(&status(rows)), Some(Votes { nodes, device, needed: 3 }), "{rows}");
         }
     }
 
     #[test]
-    fn a_file_that_is_not_whole_is_not_understood() {
-        let whole = conf(&[1, 1, 1], "");
-        assert!(parse(&whole[..whole.len() / 2]).is_err());
-        assert!(parse("").is_err());
-        assert!(parse(&whole.replace("quorum_votes: 1", "quorum_votes: x")).is_err());
-        assert_eq!(read_votes(&tree::<&str>(&[]).1), Ok(None), "a node without a cluster");
-        assert!(read_votes(&tree(&[("/etc/pve/corosync.conf", "")]).1).is_err());
-    }
-
-    #[test]
-    fn a_qdevice_is_there_where_it_votes() {
-        let members = "Quorum information\n------------------\n\
-            Nodes:            2\nQuorate:          Yes\n\n\
-            Membership information\n----------------------\n\
-            \x20   Nodeid      Votes    Qdevice Name\n\
-            \x20        1          1    A,V,NMW pve1 (local)\n\
-            \x20        2          1    A,V,NMW pve2\n";
-        for (device, votes) in [
-            ("         0          1            Qdevice\n", true),
-            ("         0          0            Qdevice (votes 1)\n", false),
-            ("", false),
+    fn an_incomplete_answer_is_not_understood() {
+        let whole = status("1 1 a\n2 1 b\n");
+        assert!(parse(&whole).is_some());
+        for text in [
+            String::new(),
+            status("1 1 a\n"),
+            status("1 1 a\n2 x b\n"),
+            whole.replace("Quorum:", "Other:"),
+            format!("Unable to get node 2 info\n{whole}"),
         ] {
-            assert_eq!(has_device(&format!("{members}{device}")), Some(votes), "{device}");
+            assert_eq!(parse(&text), None, "{text}");
         }
-        assert_eq!(has_device("Cannot initialize CMAP service\n"), None);
     }
 }

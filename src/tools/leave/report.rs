@@ -7,6 +7,7 @@ use crate::report::json::SCHEMA;
 use crate::report::layout::{lines, listed};
 use crate::report::text::{self, count};
 use crate::tools::leave::diagnose::{Away, Gone, LeaveDecision, LeaveReason, Why};
+use crate::tools::leave::osd_flags::BlockingFlag;
 use serde_json::{Value, json};
 
 /// Formats the decision on one line, followed by the reasons.
@@ -42,6 +43,8 @@ fn summary(reasons: &[LeaveReason]) -> String {
         "Proxmox VE's cluster would lose its quorum".to_owned()
     } else if number(|why| matches!(why, Why::ServersLost(_))) > 0 {
         "CephFS would have no metadata server".to_owned()
+    } else if number(|why| matches!(why, Why::Flag(_))) > 0 {
+        "one of Ceph's OSD flags would stall I/O".to_owned()
     } else if immovable > 0 {
         format!("{} could not run anywhere else", count(immovable, "guest"))
     } else {
@@ -80,6 +83,14 @@ fn sentence(LeaveReason { guest, why }: &LeaveReason) -> (&'static str, String) 
         Why::QuorumLost(left, needed) => {
             let votes = format!("it needs {needed} votes, and {left} would be left");
             ("quorum-lost", format!("Proxmox VE's cluster would lose its quorum: {votes}"))
+        }
+        Why::Flag(BlockingFlag::Pause) => {
+            ("osd-flag", "Ceph's flag `pause` is set, which stops all I/O".to_owned())
+        }
+        Why::Flag(BlockingFlag::NoDown(place)) => {
+            let place = place.as_ref().map_or(String::new(), |place| format!(" on {place}"));
+            let effect = "so clients would keep waiting for the stopped OSDs";
+            ("osd-flag", format!("Ceph's flag `nodown` is set{place}, {effect}"))
         }
         Why::PoolsStopped(pools) => {
             let pools = pools.join(", ");

@@ -69,6 +69,7 @@ pub fn prepare(program: &Path) -> Result<()> {
     )?;
     std::fs::set_permissions(here("bin/rbd-preflight"), std::fs::Permissions::from_mode(0o755))?;
     copy(repo.join("tests/lab/read-back"), here("bin/read-back"))?;
+    copy(repo.join("tests/fakes/corosync-quorumtool"), here("bin/corosync-quorumtool"))?;
     copy(repo.join("target/guest.rom"), here("bin/guest.rom"))?;
     copy(repo.join("target/storm/clock.so"), here("bin/clock.so"))?;
     Ok(())
