@@ -7,7 +7,7 @@ use crate::common::node::DEFAULT;
 use crate::common::{HANG, succeed, wait_until};
 use std::process::Command;
 
-const CONTAINER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/container");
+const PCT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/pct");
 const ROM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/guest.rom");
 const SETTINGS: &str = "/etc/rbd-preflight/config.yaml";
 
@@ -57,21 +57,20 @@ fn a_container_and_its_node_share_one_file_system() {
         let first = node.must(&map).trim().to_owned();
         node.must(&format!("mkdir -p /mnt/node && mount {first} /mnt/node"));
         assert_allowed(node, ctid);
-        node.must(&format!("{CONTAINER} start {ctid} 1 {device} {map}"));
+        node.must(&format!("{PCT} start {ctid}"));
         // Each sees the other's writes at once. A lock is never on the disk, so both must have the
         // same inode in memory.
-        let inside =
-            format!("/proc/$(cat /run/lab-container.{ctid}.first)/root/var/lib/lxc/{ctid}");
+        let init = node.must(&format!("lxc-info -n {ctid} -pH"));
+        let inside = format!("/proc/{}/root", init.trim());
         node.must(&format!(
             "test -s /mnt/node/records && echo hello >/mnt/node/note && \
-                grep -q hello {inside}/rootfs/note"
+                grep -q hello {inside}/note"
         ));
-        let locked =
-            node.run(&format!("flock /mnt/node/note flock -nE 9 {inside}/rootfs/note true"));
+        let locked = node.run(&format!("flock /mnt/node/note flock -nE 9 {inside}/note true"));
         assert_eq!(locked.code, 9, "{locked:?}");
-        node.must(&format!("{CONTAINER} stop {ctid}"));
-        let monitor = format!("kill -0 $(cat /run/lab-container.{ctid}.monitor)");
-        wait_until("the container to stop", HANG, || node.run(&monitor).code != 0);
+        node.must(&format!("{PCT} stop {ctid}"));
+        let unit = format!("kill -0 $(cat /run/lab-container.{ctid}.unit)");
+        wait_until("the container to stop", HANG, || node.run(&unit).code != 0);
 
         // Without its link, Proxmox VE would map a second device, with a file system of its own.
         node.must(&format!("udevadm settle && rm {device}"));
