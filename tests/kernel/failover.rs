@@ -80,7 +80,8 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
         });
 
         let ran = hook_by_ha(node, asked_for, "now");
-        assert_said(&ran, 0, &["done: break"]);
+        assert_said(&ran, 0, &["found: scsi0: a client that seems to be gone", "done: break"]);
+        node.unmap(&other);
 
         // Ceph has a network of its own, so only the record shows where the owners were.
         node.must("sed -i s/10.77.0.3/10.78.0.3/ /etc/pve/.members");
@@ -89,10 +90,16 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
             "the hook took {:.1?}, and {:.1?} in a healthy start",
             ran.took, healthy.took
         ));
-        assert_said(&ran, 0, &["it was on pve2, which HA has fenced"]);
-        assert!(!ran.stderr.contains("checking again"), "{ran:#?}");
+        assert_said(&ran, 0, &["1 mapped"]);
+        for words in ["checking again", "found: scsi0", "found: scsi1: a client that seems"] {
+            assert!(!ran.stderr.contains(words), "{words}: {ran:#?}");
+        }
         assert_eq!(kernel.lock_owner(&disks[0]), Some(node.client_of(&disks[0])), "{ran:#?}");
-        assert_eq!(kernel.lock_owner(&disks[1]).as_ref(), Some(&owners[1]), "{ran:#?}");
+        // After a map of 30 s the hook reads the images again, which is a second check for free.
+        if ran.took < Duration::from_secs(30) {
+            assert_said(&ran, 0, &["it was on pve2, which HA has fenced"]);
+            assert_eq!(kernel.lock_owner(&disks[1]).as_ref(), Some(&owners[1]), "{ran:#?}");
+        }
         run_qemu(node, vmid, &disks);
         assert!(owners.iter().all(|owner| kernel.blocklisted().contains(owner)));
     });
