@@ -3,7 +3,7 @@
 use crate::assert_said;
 use crate::common::guest::TOOLS;
 use crate::common::kernel::{KRBD, KernelNode, LIBRBD, disk, on_the_kernel, say};
-use crate::common::node::DEFAULT;
+use crate::common::node::{DEFAULT, PATIENT};
 use crate::common::{HANG, succeed, wait_until};
 use std::process::Command;
 
@@ -23,7 +23,7 @@ fn two_vms_share_a_cd_image_with_one_writer() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
         succeed(Command::new(format!("{TOOLS}/build")).arg(ROM));
-        node.put(SETTINGS, "watcher_grace: 0\n");
+        node.put(SETTINGS, &format!("{PATIENT}watcher_grace: 0\n"));
         let (owner, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
         let (device, volid) = (node.device(&disks[0]), format!("{}:{}", KRBD.id, disks[0].image));
         let cd = (format!("ide2: {volid},media=cdrom\n"), ",media=cdrom");
@@ -52,7 +52,7 @@ fn a_container_and_its_node_share_one_file_system() {
         let volume = disk(KRBD, format!("vm-{ctid}-disk-0"));
         kernel.image_with(&volume, DEFAULT, "ext4");
         node.container(ctid, &format!("rootfs: {}:{},size=8M\n", KRBD.id, volume.image));
-        node.put(SETTINGS, "watcher_grace: 0\n");
+        node.put(SETTINGS, &format!("{PATIENT}watcher_grace: 0\n"));
         let (map, device) = (volume.rbd("map"), node.device(&volume));
         let first = node.must(&map).trim().to_owned();
         node.must(&format!("mkdir -p /mnt/node && mount {first} /mnt/node"));
@@ -96,9 +96,9 @@ fn a_host_in_readers_is_admitted_until_it_writes() {
         wait_until("the image to be open", HANG, || !kernel.watchers(&disks[0]).is_empty());
 
         let setting = "readers: [10.77.0.1]";
-        node.put(SETTINGS, "watcher_grace: 0\n");
+        node.put(SETTINGS, &format!("{PATIENT}watcher_grace: 0\n"));
         assert_said(&node.hook(vmid), 4, &["in-use-elsewhere", setting]);
-        node.put(SETTINGS, &format!("watcher_grace: 0\n{setting}\n"));
+        node.put(SETTINGS, &format!("{PATIENT}watcher_grace: 0\n{setting}\n"));
         assert_allowed(node, vmid);
         let writer = kernel.live_writer(&disks[0]);
         assert_said(&node.hook(vmid), 4, &["in-use-elsewhere"]);
