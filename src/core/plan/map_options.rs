@@ -52,9 +52,8 @@ impl Restoration<'_> {
 
 impl ChangeSource for Restoration<'_> {
     fn wanted(&self, survey: &Survey) -> Vec<Action> {
-        let noted = survey.disks.iter().filter(|disk| disk.map_options_note().is_some());
         let mut actions: Vec<Action> = Vec::new();
-        for action in noted.filter_map(|disk| self.of_disk(survey, disk).ok()) {
+        for action in survey.disks.iter().filter_map(|disk| self.of_disk(survey, disk).ok()) {
             // Two disks may name one image.
             if !actions.contains(&action) {
                 actions.push(action);

@@ -3,6 +3,7 @@
 #[allow(dead_code)] // the main crate's tests use the rest
 #[path = "../../../tests/unit/cases.rs"]
 mod cases;
+mod conditions;
 mod dead_clients;
 mod deferred_starts;
 mod diagnosis;

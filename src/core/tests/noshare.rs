@@ -3,6 +3,7 @@
 use super::values::*;
 use crate::base::reading::Reading::Known;
 use crate::diagnose::diagnose;
+use crate::diagnose::maps_without_hook::is_left_over;
 use crate::diagnose::unmapping::unmap;
 use crate::facts::ceph::map_options::MapOptionLevels;
 use crate::facts::pve::config_types::Kind;
@@ -225,4 +226,15 @@ fn an_image_gets_its_old_value_back_once_unless_somebody_has_set_another() {
     levels(&mut survey).own = Some("share".into());
     assert_eq!(restored(&survey, "", RestoreReason::Boot), change("share", "share"));
     assert_eq!(detail(&survey), "its map options were changed since");
+}
+
+#[test]
+fn no_change_is_advised_where_this_node_cannot_tell_that_it_is_needed() {
+    let is_advised = |it: &Survey| {
+        let policy = policy("").on(Trigger::AfterStop);
+        diagnose(it, &policy).iter().any(|finding| finding.remedy.row == "NeedsNoshare")
+    };
+    holds_unless(beside_dead_client, is_advised, &[("it is mapped", |it| _ = map(it, KRBD))]);
+    let is_left = |it: &Survey| is_left_over(it, &it.disks[KRBD]);
+    holds_unless(left_over, is_left, &[("another node's", |it| it.guest.node = "pve2".into())]);
 }

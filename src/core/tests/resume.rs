@@ -39,14 +39,6 @@ fn paused() -> Survey {
     survey
 }
 
-fn paused_with(edit: fn(&mut Survey)) -> impl Fn() -> Survey + Copy {
-    move || {
-        let mut survey = paused();
-        edit(&mut survey);
-        survey
-    }
-}
-
 fn obstacle(survey: &Survey) -> Option<RescueObstacle> {
     rescue_obstacle(survey, qemu_of(survey))
 }
@@ -97,7 +89,7 @@ fn a_certain_cache_is_named_before_a_possible_one() {
 
 #[test]
 fn a_cache_counts_unless_the_disk_is_known_not_to_have_been_written() {
-    let cached = paused_with(|it| drive(it).uncached = Some(false));
+    let cached = with(paused, |it| drive(it).uncached = Some(false));
     assert_each(
         cached,
         may_resume,
@@ -131,7 +123,7 @@ fn a_cache_counts_unless_the_disk_is_known_not_to_have_been_written() {
 
 #[test]
 fn without_a_failed_request_only_the_cache_of_a_dead_disk_counts() {
-    let by_person = paused_with(|it| {
+    let by_person = with(paused, |it| {
         drive(it).uncached = Some(false);
         qemu(it).status = "paused".into();
         fence(it, KERNEL);
@@ -173,7 +165,7 @@ fn it_is_too_late_once_another_client_may_have_written() {
             ("the device is unknown", |it| it.node.kernel.mappings = unread()),
         ],
     );
-    let unlocked = paused_with(|it| known(&mut image(it, LIBRBD).lock).lockers.clear());
+    let unlocked = with(paused, |it| known(&mut image(it, LIBRBD).lock).lockers.clear());
     holds_unless(
         unlocked,
         needs_restart,
@@ -185,7 +177,7 @@ fn it_is_too_late_once_another_client_may_have_written() {
         ],
     );
     holds_unless(
-        paused_with(|it| lock(it, KRBD, AWAY)),
+        with(paused, |it| lock(it, KRBD, AWAY)),
         needs_restart,
         &[
             ("it is a CD", |it| it.disks[KRBD].disk.cdrom = true),
@@ -208,7 +200,7 @@ fn the_dead_client_must_stay_fenced_for_five_more_minutes() {
 
 #[test]
 fn a_guest_without_space_needs_a_rescue_only_if_a_disk_that_it_writes_to_is_fenced() {
-    let full = paused_with(|it| {
+    let full = with(paused, |it| {
         qemu(it).failed = parse("scsi1: nospace");
         fence(it, KERNEL);
     });
@@ -253,7 +245,7 @@ fn the_lock_of_a_running_guests_fenced_qemu_is_not_called_stale() {
         findings.iter().all(|finding| finding.code.name() != "lock-stale")
     };
     holds_unless(
-        paused_with(|it| fence(it, HERE)),
+        with(paused, |it| fence(it, HERE)),
         is_kept,
         &[
             ("the guest has stopped", |it| it.node.running = Known(false)),

@@ -138,3 +138,16 @@ pub fn map_neighbour(survey: &mut Survey) -> &mut Mapping {
 pub fn users(survey: &mut Survey) -> &mut MappingUsers {
     survey.node.mapping_users.get_mut(&0).unwrap()
 }
+
+/// Returns a function that makes the sample guest with this edit.
+pub fn sample_with(edit: fn(&mut Survey)) -> impl Fn() -> Survey + Copy {
+    with(crate::samples::sample_survey, edit)
+}
+
+pub fn with<T>(base: fn() -> T, edit: fn(&mut T)) -> impl Fn() -> T + Copy {
+    move || {
+        let mut value = base();
+        edit(&mut value);
+        value
+    }
+}

@@ -6,6 +6,7 @@ use crate::facts::boot::HaState::{Active, GaveUp};
 use crate::facts::boot::TaskStatus::{Done, Running};
 use crate::flow::deferred_starts::ledger::{DiskState, HookNote, WaitingGuest};
 use crate::flow::deferred_starts::round::{Round, RoundDecision, ServiceFacts};
+use crate::tests::values::{Edit, with};
 
 const AWAY: DiskState = DiskState::Away(String::new());
 const IN_USE: DiskState = DiskState::InUse(String::new());
@@ -75,14 +76,6 @@ fn tried() -> Inputs {
     with(asked, |it| it.node.add_start(101, failed()))()
 }
 
-fn with(base: fn() -> Inputs, edit: fn(&mut Inputs)) -> impl Fn() -> Inputs + Copy {
-    move || {
-        let mut inputs = base();
-        edit(&mut inputs);
-        inputs
-    }
-}
-
 fn note(inputs: &mut Inputs, at: u64) {
     inputs.node.notes.insert(VMID, HookNote { at: secs(at), ..HookNote::default() });
 }
@@ -150,7 +143,7 @@ fn only_a_ready_guest_that_ha_has_given_up_is_handed_back() {
 #[test]
 fn a_try_counts_as_failed_only_if_it_is_over_and_ceph_was_not_the_cause() {
     let counts = |it: &Inputs| waiting(&mut it.decide().node, VMID).failures == 1;
-    let excuses: &[crate::tests::values::Edit<Inputs>] = &[
+    let excuses: &[Edit<Inputs>] = &[
         ("the hook has deferred it again", |it| note(it, 102)),
         ("Ceph is away again", |it| it.set_disks(VMID, AWAY, 0)),
         ("it has failed during the check", |it| it.earlier = |node| node.tasks[0].status = Running),
@@ -374,4 +367,12 @@ fn the_ledger_remembers_that_the_boots_bulk_start_is_over() {
         (it.node.ledger.is_start_all_over, it.units.is_booting) = (was_over, is_booting);
         assert_eq!(it.decide().node.ledger.is_start_all_over, is_over);
     }
+}
+
+#[test]
+fn a_task_on_the_guest_does_not_cut_the_pause_between_two_tries_short() {
+    let mut it = ready();
+    it.set_disks(VMID, DiskState::Ready, 220);
+    it.node.guest().lock = Some(ConfigLock::Other);
+    assert_eq!(waiting(&mut it.decide().node, VMID).since, secs(220));
 }

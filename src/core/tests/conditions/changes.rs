@@ -1,0 +1,140 @@
+//! Which changes are planned, and the last check before each.
+
+use crate::base::lookup::Lookup;
+use crate::base::reading::Reading::Known;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::safety;
+use crate::facts::survey::Survey;
+use crate::plan::change_source::{ChangeSource, RepairFindings, allow_now};
+use crate::plan::order::plan;
+use crate::rbd::action::{ActionReport, ActionResult, Change};
+use crate::rbd::features::Features;
+use crate::rbd::findings::{Code, RemedyKind};
+use crate::samples::{action, of_example, sample_survey};
+use crate::settings::trigger::Trigger;
+use crate::tests::values::*;
+use std::time::Duration;
+
+const REBUILD: Change = Change::RebuildObjectMap { snapshot: None };
+const UNMAP: Change = Change::Unmap { device: 0 };
+const MAP: Change = Change::Map { noshare: false, rxbounce: false };
+const RESTORE: Change = Change::RestoreMapOptions { from: None, to: None };
+const ENABLE: Change = Change::EnableFeatures { features: Features::OBJECT_MAP };
+const DISABLE: Change = Change::DisableFeatures { features: Features::OBJECT_MAP };
+
+#[test]
+fn a_fact_that_is_unknown_forbids_a_change_but_only_for_now() {
+    let ask = |it: &Survey| {
+        let disk = &it.disks[KRBD];
+        let (spec, facts) = (disk.spec().unwrap(), disk.facts().unwrap());
+        let of_image = safety::allow_image(&spec, facts, &it.mapped(disk), &[]);
+        (safety::allow_guest(it).and(of_image).is_ok(), safety::may_allow_later(it, Some(disk)))
+    };
+    assert_eq!(ask(&sample_survey()), (true, false));
+    assert_each(
+        sample_survey,
+        ask,
+        (false, true),
+        &[
+            ("the quorum", |it| it.node.quorate = unread()),
+            ("whether it runs", |it| it.node.running = unread()),
+            ("the mappings", |it| it.node.kernel.mappings = unread()),
+            ("a migration", |it| image(it, KRBD).migration = unread()),
+            ("mirroring", |it| image(it, KRBD).mirroring = unread()),
+            ("the watchers", |it| image(it, KRBD).watchers = unread()),
+            ("the lock", |it| image(it, KRBD).lock = unread()),
+        ],
+    );
+}
+
+#[test]
+fn another_nodes_guest_is_refused_as_that_whatever_runs_here() {
+    let elsewhere = sample_with(|it| it.guest.node = "pve2".into());
+    assert_each(
+        elsewhere,
+        safety::allow_guest,
+        Err("the guest belongs to node pve2".into()),
+        &[
+            ("it runs", |it| it.node.running = Known(true)),
+            ("it may run", |it| it.node.running = unread()),
+        ],
+    );
+}
+
+#[test]
+fn the_last_check_allows_only_the_very_change_that_is_still_wanted() {
+    let policy = policy("");
+    let source = RepairFindings(&policy);
+    let survey = sample_with(|it| known(&mut image(it, LIBRBD).flags).object_map_invalid = true)();
+    let allows = |wanted: &[_]| allow_now(&source, wanted, &survey, &of_example(REBUILD)).is_ok();
+    assert!(allows(&source.wanted(&survey)));
+    assert!(!allows(&[of_example(ENABLE), action("another", REBUILD)]));
+    assert_eq!(source.undoes(), None);
+}
+
+#[test]
+fn the_last_check_asks_about_the_locks_owner_and_the_devices_watch() {
+    let allowed = |survey: Survey| {
+        [REBUILD, MAP, UNMAP, RESTORE].map(|change| {
+            let wanted = [of_example(change)];
+            allow_now(&RepairFindings(&policy("")), &wanted, &survey, &wanted[0]).is_ok()
+        })
+    };
+    assert_eq!(allowed(sample_with(|it| lock(it, LIBRBD, AWAY))()), [false, false, true, true]);
+    let unwatched = sample_with(|it| {
+        map(it, LIBRBD);
+        it.disks[LIBRBD].unwatched_for = Lookup::Found(1);
+    });
+    assert_eq!(allowed(unwatched()), [true, true, false, true]);
+}
+
+#[test]
+fn before_a_refused_start_only_our_own_changes_are_taken_back() {
+    for (code, change, refusal, is_planned) in [
+        (Code::FeatureReset, ENABLE, RemedyKind::Manual, true),
+        (Code::FeatureReset, DISABLE, RemedyKind::Manual, false),
+        (Code::NoshareAdded, RESTORE, RemedyKind::Manual, true),
+        (Code::ObjectMapInvalid, REBUILD, RemedyKind::Wait, false),
+        (Code::MappingLeftover, UNMAP, RemedyKind::Manual, false),
+        // The start may be waiting for this.
+        (Code::MappingLeftover, UNMAP, RemedyKind::Wait, true),
+    ] {
+        let mut repair = Finding::new(code, "").fixed_by(RemedyKind::Automatic);
+        repair.remedy.actions.push(action("a", change));
+        let findings = [repair, Finding::new(Code::InUseElsewhere, "").fixed_by(refusal)];
+        let is_planned_on = |trigger| !plan(&findings, &policy("").on(trigger)).is_empty();
+        assert_eq!(is_planned_on(Trigger::BeforeStart), is_planned, "{code}, {refusal:?}");
+        assert!(is_planned_on(Trigger::ByHand), "{code}");
+    }
+}
+
+#[test]
+fn each_change_is_of_its_own_kind() {
+    let kinds = |change| {
+        let it = action("a", change);
+        [it.is_map(), it.is_kernels(), it.is_of_map_options(), it.may_take_long()]
+    };
+    assert_eq!(kinds(MAP), [true, true, false, false]);
+    assert_eq!(kinds(UNMAP), [false, true, false, false]);
+    assert_eq!(kinds(RESTORE), [false, false, true, false]);
+    assert_eq!(kinds(REBUILD), [false, false, false, true]);
+}
+
+#[test]
+fn a_map_has_only_the_options_that_were_planned() {
+    let line = |noshare, rxbounce| action("a", Change::Map { noshare, rxbounce }).command_line();
+    assert_eq!(line(false, false), "rbd map a");
+    assert_eq!(line(true, false), "rbd map a --options noshare");
+    assert_eq!(line(true, true), "rbd map a --options noshare,rxbounce");
+}
+
+#[test]
+fn a_report_says_what_came_of_its_change() {
+    let report = |result| ActionReport::new(action("a", MAP), result);
+    let done = report(ActionResult::Done { duration_ms: 2000 });
+    let took = Some(Duration::from_secs(2));
+    assert_eq!((done.done(), done.duration(), done.failure()), (true, took, None));
+    let failed = report(ActionResult::Failed { errno: Some(5), message: "no".into() });
+    let error = Some((Some(5), "no"));
+    assert_eq!((failed.done(), failed.duration(), failed.failure()), (false, None, error));
+}
