@@ -2,7 +2,7 @@
 //! in `FAULT_AFTER` to stderr (`tests/ceph/ending.rs`). Without that variable, the fault begins
 //! after the program's first message to Ceph.
 //!
-//! - `sigterm`: the process gets that signal, and its main thread does nothing more.
+//! - `sigterm`, `sigkill`: the process gets that signal, and its main thread does nothing more.
 //! - `panic`: the main thread's next `SystemTime::now()` fails.
 //! - `stuck`: the main thread does nothing more.
 //! - `librbd`: no call of Ceph's libraries that needs the cluster returns any more.
@@ -30,9 +30,10 @@ fn begin_fault(fault: &str) {
     match fault {
         "panic" => CLOCK_FAILS.store(true, Ordering::SeqCst),
         "librbd" => SENDING_HANGS.store(true, Ordering::SeqCst),
-        "sigterm" => {
+        "sigterm" | "sigkill" => {
+            let signal = if fault == "sigterm" { libc::SIGTERM } else { libc::SIGKILL };
             // SAFETY: all arguments are integers.
-            unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
+            unsafe { libc::kill(libc::getpid(), signal) };
             hang()
         }
         _ => hang(),

@@ -62,7 +62,7 @@ fn why_it_cannot_run(root: &Root, command: &CliCommand) -> Option<String> {
         CliCommand::Check(options) => options.survey.is_some(),
         CliCommand::Repair(options) => options.wait_quorum,
         CliCommand::Start(options) => options.at_boot,
-        CliCommand::Attach(options) => options.update,
+        CliCommand::Attach(options) => options.update || options.wait_quorum,
         CliCommand::Doctor(_)
         | CliCommand::Hook(_)
         | CliCommand::Watch(_)

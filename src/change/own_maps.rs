@@ -153,11 +153,6 @@ fn name_of(Target { fsid, spec, .. }: &Target) -> String {
     file_name(&[RECORD_PREFIX, fsid, &spec.pool, namespace, &spec.image].map(str::to_owned))
 }
 
-/// Whether this process has mapped something for a start.
-pub fn any() -> bool {
-    !own().is_empty()
-}
-
 /// Leaves the mapped devices to Proxmox VE, because the start proceeds.
 pub fn keep_mapped() {
     own().clear();

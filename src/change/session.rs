@@ -2,9 +2,9 @@
 
 use crate::base::reading::{Reading, error_text};
 use crate::change::permitted::run_for_outcome;
+use crate::facts::pve::config_lock;
 use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::own_snippet::ours;
-use crate::facts::pve::{config_lock, snippet};
 use crate::facts::survey::Survey;
 use crate::flow::world::SurveyLimits;
 use crate::journal::Intent;
@@ -12,9 +12,9 @@ use crate::journal::permit::Permit;
 use crate::journal::unrecorded::DelegatedTask;
 use crate::rbd::spec::Spec;
 use crate::read::gather::{GuestSurveyOptions, resurvey_node, survey_guest};
-use crate::read::pve::cluster_tasks;
-use crate::read::pve::load::load;
+use crate::read::pve::load::{PinnedConfig, load};
 use crate::read::pve::storage::{self, StorageConfig};
+use crate::read::pve::{cluster_tasks, snippet};
 use crate::read::settings::{load_settings, warn_of};
 use crate::read::{exclusive_open, krbd};
 use crate::settings::policy::Policy;
@@ -38,6 +38,8 @@ pub struct GuestSession {
     pub settings_problems: Vec<Problem>,
     /// Whether the guest's images are about to be changed, so that the marks of all are read.
     pub changes: bool,
+    /// The config that a VM starts with, if its own hookscript may have changed the files since.
+    pub pinned: Option<PinnedConfig>,
     load_failure: OnceLock<Option<String>>,
 }
 
@@ -57,6 +59,7 @@ impl GuestSession {
             policy,
             settings_problems,
             changes: false,
+            pinned: None,
             load_failure: OnceLock::new(),
         }
     }
@@ -103,7 +106,7 @@ impl GuestSession {
 
     /// Reads the guest again, but not its images; `None` if its config has changed.
     pub fn resurvey_node(&self, seen: &Survey) -> Result<Option<Survey>> {
-        Ok(resurvey_node(&self.root, seen, self.policy.start)?
+        Ok(resurvey_node(&self.root, seen, self.policy.start, self.pinned.as_ref())?
             .map(|survey| self.in_situation(survey)))
     }
 
@@ -125,6 +128,7 @@ impl GuestSession {
         let off = |storage: &str| self.policy.skips_storage(storage);
         let options = GuestSurveyOptions {
             start: self.policy.start,
+            pinned: self.pinned.as_ref(),
             only,
             limit: limit.min(patience),
             search_limit: limit.min(patience.max(SEARCH)),
@@ -168,13 +172,10 @@ pub fn guest(root: &Root, vmid: u32) -> Result<Guest> {
 
 /// Returns Proxmox VE's error if this hookscript, or the one chained to it, cannot be run. Returns
 /// `None` if both can, or if only the storage plugin can tell.
-pub fn hookscript_refusal(root: &Root, storages: &StorageConfig, volid: &str) -> Option<String> {
-    let foreign = |volid: &str| {
-        snippet::parse(volid).is_some_and(|(of, _)| storages.foreign.contains_key(of))
-    };
-    let check = |volid: &str| match crate::read::pve::snippet::path(storages, volid) {
-        Err(_) if foreign(volid) => Ok(()),
-        path => crate::read::pve::snippet::check(root, &path?, volid),
+fn hookscript_refusal(root: &Root, storages: &StorageConfig, volid: &str) -> Option<String> {
+    let check = |volid: &str| match snippet::path(storages, volid) {
+        Err(_) if snippet::is_on_plugin(storages, volid) => Ok(()),
+        path => snippet::check(root, &path?, volid),
     };
     let chained = ours(volid).and_then(|ours| ours.chained);
     check(volid).and_then(|()| chained.map_or(Ok(()), |chained| check(&chained))).err()

@@ -2,7 +2,7 @@
 
 use crate::change::permitted::{run_for_outcome, write_own_file};
 use crate::journal::permit::Permit;
-use crate::journal::unrecorded::{DelegatedTask, OwnFile};
+use crate::journal::unrecorded::{DelegatedTask, OwnFile, SnippetFile};
 use crate::read::pve::own_snippet::SNIPPET;
 use crate::sys::process::Outcome;
 use crate::sys::root::Root;
@@ -26,13 +26,6 @@ pub fn install_snippet(root: &Root, storage: &str, file: &str) -> Result<()> {
     write().with_context(|| format!("cannot write the snippet {file}"))
 }
 
-/// A file of the snippet on another node.
-pub struct SnippetFile<'a> {
-    pub path: &'a str,
-    /// Whether to write it if it is missing.
-    pub writes: bool,
-}
-
 /// Asks another node, by `ssh`, whether it has the program and these files, and writes those that
 /// are to be written. `folders` are where the program may be.
 ///
@@ -43,14 +36,14 @@ pub fn check_snippet_on(
     node: &str,
     address: IpAddr,
     folders: &[&str],
-    files: &[SnippetFile<'_>],
+    files: &[SnippetFile],
     limit: Duration,
 ) -> Result<Outcome> {
     let task = DelegatedTask::SnippetOnNode {
         node: node.to_owned(),
         address,
         folders: folders.iter().map(|folder| (*folder).to_owned()).collect(),
-        files: files.iter().map(|file| (file.path.to_owned(), file.writes)).collect(),
+        files: files.to_vec(),
         limit,
     };
     run_for_outcome(root, &Permit::for_task(task))

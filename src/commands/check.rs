@@ -222,9 +222,9 @@ fn of_guest(
 /// Formats a guest's report as text, followed by the suggested next step.
 fn in_words(report: &GuestReport, verbose: bool) -> String {
     let detail = if verbose { Detail::Full } else { Detail::Short };
-    let next = text::next_step(report);
+    let next = text::hookscript_caveat(report).into_iter().chain(text::next_step(report));
     let next = next.map(|next| format!("\n{}\n", hanging("", &next, width())));
-    text::guest(report, detail, width()) + &next.unwrap_or_default()
+    text::guest(report, detail, width()) + &next.collect::<String>()
 }
 
 fn of_saved(file: &Path) -> Result<GuestReport> {

@@ -387,6 +387,11 @@ pub struct Attach {
     #[arg(long, conflicts_with_all = ["named", "all", "new", "update", "pause_on_error",
         "even_if_missing"])]
     pub snippet_only: bool,
+    /// With --snippet-only, for the boot: wait for quorum, then write only the copies that guests
+    /// name on local storages, within 5 seconds
+    #[arg(long, requires = "snippet_only", conflicts_with_all = ["named", "all", "update",
+        "storage", "json"])]
+    pub wait_quorum: bool,
     #[command(flatten)]
     pub manner: ChangeOptions,
 }

@@ -3,9 +3,10 @@
 //! Proxmox VE can neither start a guest on nor migrate it to a node that lacks its hookscript.
 
 use crate::base::quote::quoted;
-use crate::change::snippet::{SnippetFile, check_snippet_on};
+use crate::change::snippet::check_snippet_on;
 use crate::commands::snippet::{FOLDERS, SnippetPlace, program};
 use crate::facts::pve::own_snippet::{NAME, ours};
+use crate::journal::unrecorded::SnippetFile;
 use crate::rbd::findings::Advice;
 use crate::read::pve::members::{Member, Members};
 use crate::read::pve::node::{guests_of_node, is_clustered, node_name};
@@ -148,11 +149,15 @@ impl PeerSnippetQuery<'_> {
     }
 
     /// Lists the snippet files to check or write. Those on shared storage are written by this node.
-    fn files(&self) -> Vec<SnippetFile<'_>> {
+    fn files(&self) -> Vec<SnippetFile> {
         let mut files = Vec::new();
         for place in self.places {
             let writes = self.errand == SnippetRequest::Write && !place.shared;
-            files.push(SnippetFile { path: &place.path, writes });
+            files.push(SnippetFile {
+                path: place.path.clone(),
+                writes,
+                mount_point: place.mount_point.clone(),
+            });
         }
         files
     }

@@ -2,12 +2,13 @@
 
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::quote::quoted;
+use crate::facts::pve::guest::Guest;
 use crate::facts::pve::own_snippet::NAME;
 use crate::facts::pve::snippet::parse;
 use crate::rbd::findings::Advice;
 use crate::read::pve::own_snippet::{NOT_RELEASED, is_ours, is_released};
 use crate::read::pve::snippet;
-use crate::read::pve::storage::StorageConfig;
+use crate::read::pve::storage::{self, StorageConfig};
 use crate::sys::root::Root;
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
@@ -30,6 +31,8 @@ pub struct SnippetPlace {
     pub path: String,
     /// Whether the storage is shared, so that every node sees the same file.
     pub shared: bool,
+    /// The directory that has to be a mount point (`is_mountpoint`).
+    pub mount_point: Option<String>,
 }
 
 impl SnippetPlace {
@@ -59,7 +62,8 @@ impl SnippetPlace {
         let path = snippet::path(storages, volid).map_err(anyhow::Error::msg)?;
         let storage = parse(volid).map_or("", |(storage, _)| storage);
         let shared = storages.others.get(storage).is_some_and(|storage| storage.shared);
-        Ok(Self { storage: storage.to_owned(), volid: volid.to_owned(), path, shared })
+        let mount_point = storages.others.get(storage).and_then(|it| it.mount_point.clone());
+        Ok(Self { storage: storage.to_owned(), volid: volid.to_owned(), path, shared, mount_point })
     }
 
     pub fn placed(&self, text: String) -> Placed {
@@ -67,8 +71,16 @@ impl SnippetPlace {
     }
 
     /// Whether the current snippet is installed. If not, it is safe to write. Fails if a file of
-    /// this name exists that is not a released version of the snippet.
-    pub fn is_there(&self, root: &Root) -> Result<bool> {
+    /// this name exists that is not a released version of the snippet, or if the storage is not
+    /// mounted: mounting it would hide the file.
+    pub fn is_there(&self, root: &Root, storages: &StorageConfig) -> Result<bool> {
+        let is_mounted = match &self.mount_point {
+            Some(point) => snippet::is_mounted(root, point) == Some(true),
+            None => snippet::unmounted_storage(root, storages, &self.volid).is_none(),
+        };
+        if !is_mounted {
+            bail!("cannot write {}: mount the storage {} first", self.path, self.storage);
+        }
         let path = root.path(&self.path);
         match std::fs::symlink_metadata(&path) {
             Ok(_) => {}
@@ -111,6 +123,12 @@ pub fn program(root: &Root) -> Option<String> {
         let meta = std::fs::metadata(root.path(path));
         meta.is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
     })
+}
+
+/// Whether the guest's hookscript is an unedited snippet of ours that finds the program.
+pub fn calls_program(root: &Root, guest: &Guest) -> bool {
+    let path = || snippet::path(&storage::load(root).ok()?, guest.hookscript.as_deref()?).ok();
+    path().is_some_and(|path| is_released(&root.path(path))) && program(root).is_some()
 }
 
 /// If the snippet cannot find this program, returns the reason and a command that fixes it.

@@ -11,8 +11,10 @@ use crate::change::{ha_hand_back, own_maps};
 use crate::commands::cli::Start;
 use crate::commands::confirm::confirm;
 use crate::commands::lost_guest::refuse_lost_guest;
+use crate::commands::snippet::calls_program;
 use crate::commands::{deferred_starts, guests, print_meanwhile, say, stderr_width};
 use crate::diagnose::diagnose;
+use crate::diagnose::own_hookscript::is_followed_by_hook;
 use crate::diagnose::start_verdict::Needs;
 use crate::facts::krbd::messages::each_once;
 use crate::facts::pve::own_snippet::ours;
@@ -81,11 +83,14 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     if is_owner_away {
         return refuse(&session, options, &first, Exit::Refused);
     }
-    if start_verdict.refused_by_pve().next().is_some() {
+    let hook_decides =
+        is_followed_by_hook(&session.guest, &session.policy) && calls_program(root, &session.guest);
+    let caveat = text::hookscript_caveat(&first).filter(|_| hook_decides);
+    if caveat.is_none() && start_verdict.refused_by_pve().next().is_some() {
         return refuse(&session, options, &first, Exit::Stopped);
     }
     // Do not prompt for a start that cannot succeed. With `--yes`, the first attempt reports it.
-    if !options.yes && start_verdict.needs() == Needs::Administrator {
+    if caveat.is_none() && !options.yes && start_verdict.needs() == Needs::Administrator {
         return refuse(&session, options, &first, start_verdict.exit());
     }
     // Make no changes if the start is certain to be refused.
@@ -99,6 +104,10 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     if let Some(skipped) = text::not_checked(&first.findings) {
         tell(options, &format!("{title}: {skipped}"));
     }
+    if let Some(caveat) = caveat {
+        let why = text::first_reason(&first);
+        tell(options, &format!("{title}: {why}. {caveat} The hook decides after it."));
+    }
     confirm(options.yes, || question(&first, options.tries))?;
     let session = session.with_trigger(Trigger::Start { reset: false });
     let world = RealGuest::new(&session, |event: RunEvent<'_>| {
@@ -111,7 +120,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         last: RefCell::default(),
         cause: RefCell::default(),
     };
-    let try_options = TryOptions { tries: options.tries, limit: limit(options) };
+    let try_options = TryOptions { tries: options.tries, limit: limit(options), hook_decides };
     let (tries, end) = start_with_tries(&world, &pve, &session.policy, try_options)?;
     if options.json {
         outln!("{}", json::printed(&to_json(vmid, &tries, end)));
@@ -286,6 +295,8 @@ impl StartWorld for RealStart<'_> {
                 self.cause.replace(Some(why.to_owned()));
             }
             StartEvent::NotStarted(failure) => {
+                // The start has run, so what the check had found before is not why it failed.
+                self.last.take();
                 let cause = cause_of(failure);
                 tell(options, &format!("{}, it said: {cause}", failure.ended));
                 for line in each_once(&failure.kernel) {

@@ -26,14 +26,24 @@ pub enum DelegatedTask {
     /// Hands a mail with its headers to this node's mail transfer agent.
     SendMail { text: String },
     /// Asks another node whether it has the program, in one of `folders`, and the snippet's
-    /// `files`. A missing file is written if its flag is set.
+    /// `files`.
     SnippetOnNode {
         node: String,
         address: IpAddr,
         folders: Vec<String>,
-        files: Vec<(String, bool)>,
+        files: Vec<SnippetFile>,
         limit: Duration,
     },
+}
+
+/// A file of the snippet on another node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnippetFile {
+    pub path: String,
+    /// Whether to write it if it is missing.
+    pub writes: bool,
+    /// The directory that has to be mounted for that.
+    pub mount_point: Option<String>,
 }
 
 /// A file that this tool keeps for itself outside its own directories.

@@ -2,9 +2,9 @@
 //! `check` and `rehearse` use this: Proxmox VE refuses such starts itself, so the hook skips it.
 
 use crate::base::reading::Failure;
+use crate::diagnose::own_hookscript::own_hookscript;
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
-use crate::facts::pve::own_snippet::ours;
 use crate::facts::pve::start_requirements::MissingResource;
 use crate::facts::survey::BeyondDisks;
 use crate::rbd::findings::Severity;
@@ -48,7 +48,7 @@ impl<'a> NodeResources<'a> {
     pub fn for_check(&self, guest: &Guest, file: &GuestFile, tasks: &Tasks) -> BeyondDisks {
         let mut facts = self.for_rehearsal(guest, file);
         facts.lacks.retain(|lack| lack.severity != Severity::Unknown);
-        if has_foreign_hookscript(guest) {
+        if own_hookscript(guest).is_some() {
             facts.lacks.iter_mut().for_each(MissingResource::allow_for_hookscript);
         }
         facts.failed_start = failed_start_task(self.root, tasks, file);
@@ -65,9 +65,4 @@ impl<'a> NodeResources<'a> {
         let there = |path: &str| snippet::exists(self.root, path);
         Ok(local_resources::lacks(&needs, file.vmid, &file.node, &self.equipment, &there))
     }
-}
-
-fn has_foreign_hookscript(guest: &Guest) -> bool {
-    let is_foreign = |volid: &str| ours(volid).is_none_or(|ours| ours.chained.is_some());
-    guest.hookscript.as_deref().is_some_and(is_foreign)
 }

@@ -5,6 +5,7 @@ use crate::base::bytes::shown_size;
 use crate::base::plain::plain;
 use crate::base::reading::{Reading, error_text};
 use crate::diagnose::finding::Finding;
+use crate::diagnose::own_hookscript::{may_change_verdict, own_hookscript};
 use crate::diagnose::start_verdict::{NextStep, Verdict};
 use crate::facts::ceph::image::{ImageFacts, ImageReading};
 use crate::facts::pve::config_types::Kind;
@@ -189,6 +190,17 @@ pub fn title_on(guest: &Guest, node: &str) -> String {
 pub fn name(kind: Kind, vmid: u32, name: Option<&str>) -> String {
     let name = name.map(|name| format!(" \"{}\"", shown(name))).unwrap_or_default();
     format!("{} {vmid}{name}", kind.label())
+}
+
+/// Says that the guest's own hookscript may remove what blocks the start, if that is so.
+pub fn hookscript_caveat(report: &GuestReport) -> Option<String> {
+    let script = plain(&own_hookscript(&report.survey.guest)?);
+    may_change_verdict(&report.survey, &report.findings).then(|| {
+        format!(
+            "A start first runs the guest's own hookscript, {script}, which may change this \
+                verdict."
+        )
+    })
 }
 
 /// What to do after a check, in a sentence.

@@ -5,7 +5,7 @@
 //! interrupted by SIGKILL.
 
 use crate::sys::retry::until;
-use crate::sys::{process, syscalls};
+use crate::sys::syscalls;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -58,8 +58,7 @@ pub fn claim() {
 }
 
 /// Registers `clean_up` to run before a signal terminates the process. Only the first call has an
-/// effect. If a chained hookscript is running, the signal is forwarded to it, and we exit with its
-/// status. An ignored signal stays ignored.
+/// effect. An ignored signal stays ignored.
 pub fn on_signal(clean_up: fn()) {
     static HEARD: OnceLock<()> = OnceLock::new();
     HEARD.get_or_init(|| {
@@ -71,7 +70,6 @@ pub fn on_signal(clean_up: fn()) {
         let end = move || {
             let Some(signal) = signals.forever().next() else { return };
             begin();
-            process::forward_signal(signal);
             claim();
             clean_up();
             syscalls::die_of(signal)

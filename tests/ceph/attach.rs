@@ -1,6 +1,9 @@
 //! Tests `attach`, `detach` and chained hookscripts with the real binary and fakes of Proxmox VE's
 //! programs (`tests/fakes`).
 
+mod move_and_restore;
+mod own_script;
+
 use super::advice::{guard_of, steps_of};
 use super::rescue::Guest;
 use crate::common::guest::USUAL;
@@ -40,7 +43,7 @@ fn on_node(root: &Path, program: &str, arguments: &[&str]) -> Command {
         .args(arguments)
         .env("PATH", format!("{FAKES}:{}", std::env::var("PATH").unwrap()))
         .env("RBD_PREFLIGHT_ROOT", root)
-        .env("RBD_PREFLIGHT", env!("CARGO_BIN_EXE_rbd-preflight"))
+        .env("RBD_PREFLIGHT", &ours)
         .env("FAKE_PEERS", root.join("peers"))
         .env_remove("PVE_MIGRATED_FROM")
         .stdin(Stdio::null());
@@ -1238,17 +1241,13 @@ fn in_hooks(log: &str) -> Vec<&str> {
 }
 
 #[test]
-fn the_hook_fixes_then_calls_the_chained_script_and_runs_nothing_that_takes_the_configs_lock() {
+fn the_hook_calls_the_chained_script_then_fixes_and_runs_nothing_that_takes_the_configs_lock() {
     let (node, vmid, spec) = chained_on_ceph("layering,exclusive-lock,journaling");
     let number = vmid.to_string();
     let ran = Ran::of(on_node(&node.path("/"), "qm", &["start", &number]));
     assert_eq!(ran.code, 0, "{ran:?}");
     let at = |text: &str| ran.stdout.find(text).unwrap_or_else(|| panic!("no {text}: {ran:?}"));
-    assert!(
-        at("done: disable journaling") < at("running the guest's earlier hookscript"),
-        "{ran:?}"
-    );
-    assert!(at("continuing with the start") < at("err-of-old"), "{ran:?}");
+    assert!(at("err-of-old") < at("done: disable journaling"), "{ran:?}");
     assert!(!node.features(&spec).contains(&"journaling".to_owned()));
     assert_eq!(Ran::of(on_node(&node.path("/"), "qm", &["stop", &number])).code, 0);
     let calls = std::fs::read_to_string(node.path("/calls")).unwrap();
@@ -1259,15 +1258,15 @@ fn the_hook_fixes_then_calls_the_chained_script_and_runs_nothing_that_takes_the_
 }
 
 #[test]
-fn where_our_part_stops_the_start_the_chained_script_is_not_run() {
+fn where_our_part_stops_the_start_the_chained_script_has_run_once() {
     let (node, vmid, spec) = chained_on_ceph(DEFAULT);
     node.lab.rbd(&["rm", &spec, "--no-progress"]);
     let ran = Ran::of(on_node(&node.path("/"), "qm", &["start", &vmid.to_string()]));
     assert!(ran.code == 255 && ran.stdout.contains("image-missing"), "{ran:?}");
-    assert!(!node.path("/calls").exists());
+    assert_eq!(std::fs::read_to_string(node.path("/calls")).unwrap().lines().count(), 1);
 }
 
-/// If our hook is stuck past its deadline, the start continues with the chained script, unless a
+/// If our hook is stuck past its deadline, the start continues after the chained script, unless a
 /// finding made so far blocks it.
 #[test]
 fn the_chained_script_has_its_turn_when_our_part_is_given_up() {

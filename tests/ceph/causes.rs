@@ -241,11 +241,12 @@ fn a_hookscript_that_was_saved_on_windows_is_mended_by_the_command_that_is_shown
         &format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"),
         "hookscript: local:snippets/own.sh\n",
     );
-    let report = node.check(vmid);
-    let found = finding(&report, "hookscript-missing");
-    assert!(found["detail"].as_str().unwrap().contains(r"`sed -i 's/\r$//'`"), "{report:#}");
+    let number = vmid.to_string();
+    let hook = || node.run(["hook", "--earlier", "local:snippets/own.sh", &number, "pre-start"]);
+    let ran = hook();
+    assert!(ran.code == 1 && ran.stderr.contains(r"`sed -i 's/\r$//'`"), "{ran:?}");
     succeed(Command::new("sed").args(["-i", r"s/\r$//"]).arg(node.path(script)));
-    node.assert_healthy(vmid);
+    assert_eq!(hook().code, 0);
 }
 
 #[test]

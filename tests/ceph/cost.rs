@@ -137,6 +137,7 @@ fn a_look_at_the_node_alone() {
     let root = Root::new(node.path("/"));
     let limit = Duration::from_secs(10);
     let options = GuestSurveyOptions {
+        pinned: None,
         start: WhichStart::Next,
         only: None,
         limit,
@@ -146,11 +147,11 @@ fn a_look_at_the_node_alone() {
     };
     let seen = survey_guest(&root, vmid, &options).unwrap();
     let before = answered(&node.lab);
-    let again = resurvey_node(&root, &seen, WhichStart::Next).unwrap().unwrap();
+    let again = resurvey_node(&root, &seen, WhichStart::Next, None).unwrap().unwrap();
     assert_eq!(answered(&node.lab), before);
     assert_eq!(Survey { taken_at: seen.taken_at, ..again }, seen);
     node.vm(vmid, &format!("{config}scsi1: ceph-librbd:vm-{vmid}-disk-1,size=8M\n"));
-    assert!(resurvey_node(&root, &seen, WhichStart::Next).unwrap().is_none());
+    assert!(resurvey_node(&root, &seen, WhichStart::Next, None).unwrap().is_none());
 }
 
 /// Counts the connections to Ceph daemons during one check of a guest, including those of child

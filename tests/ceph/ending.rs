@@ -78,7 +78,7 @@ fn assert_goes_on(end: &End, words: &str) {
 
 fn assert_refuses(end: &End, code: i32, words: &str) {
     assert_eq!(end.status.code(), Some(code), "{end:#?}");
-    assert!(end.is_meant && !end.has_run_chained && end.stderr.contains(words), "{end:#?}");
+    assert!(end.is_meant && end.has_run_chained && end.stderr.contains(words), "{end:#?}");
 }
 
 #[test]
@@ -106,10 +106,14 @@ fn a_hang_in_librbd_counts_as_a_failed_reading_and_lifts_no_refusal() {
 }
 
 #[test]
-fn a_signal_ends_the_hook_without_a_verdict() {
-    for end in [before_a_reason("sigterm", ""), after_a_reason("sigterm", "")] {
-        assert_eq!(end.status.signal(), Some(libc::SIGTERM), "{end:#?}");
-        assert!(!end.is_meant && !end.has_run_chained, "{end:#?}");
+fn a_signal_ends_the_hook_without_a_verdict_unless_data_is_at_risk() {
+    let ends = [(before_a_reason("sigterm", ""), false), (after_a_reason("sigterm", ""), true)];
+    for (end, is_meant) in ends {
+        assert_eq!(
+            (end.status.signal(), end.is_meant),
+            (Some(libc::SIGTERM), is_meant),
+            "{end:#?}"
+        );
     }
 }
 

@@ -140,8 +140,10 @@ class Tool:
             if early:
                 self.activate(vmid)
             pve.check_cicustom(conf, vmid)
+            storages = pve.storages()
             pve.exec_hookscript(conf, vmid, "pre-start", stop_on_error=True)
             if not early:
+                pve.check_storages_enabled(conf, storages)
                 pve.activate_isos(conf)
                 self.activate(vmid)
             self.launch(vmid)
@@ -173,6 +175,11 @@ class Tool:
             raise Died((words if dies else message).strip())
 
     def launch(self, vmid):
+        """Runs ROOT/fakes.qemu/VMID, which starts a real QEMU, or else a process that sleeps."""
+        if os.path.exists(qemu := pve.at(f"/fakes.qemu/{vmid}")):
+            subprocess.run([qemu], check=True)
+            pve.link_process(self.pid(vmid))
+            return
         dummy = [sys.executable, "-c", "import time; time.sleep(600)", "-id", str(vmid)]
         quiet = subprocess.DEVNULL
         child = subprocess.Popen(dummy, stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True)

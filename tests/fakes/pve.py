@@ -149,6 +149,15 @@ def check_cicustom(conf, vmid):
             raise Died(f"volume '{volid}' does not exist")
 
 
+def check_storages_enabled(conf: dict[str, str], known: dict[str, dict[str, str]]) -> None:
+    """Like PVE::Storage::activate_storage, with storage.cfg as it was before the hookscript."""
+    for key, value in conf.items():
+        storage = value.partition(":")[0]
+        is_disk = key.rstrip("0123456789") in ("scsi", "virtio", "sata", "ide")
+        if is_disk and known.get(storage, {}).get("disable", "0") != "0":
+            raise Died(f"storage '{storage}' is disabled")
+
+
 def activate_isos(conf):
     """Requires the VM's ISO images to exist, like PVE::Storage::Plugin::activate_volume."""
     for value in conf.values():

@@ -200,6 +200,13 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("UnmountContainer", Test("ceph/advice", "a_mounted_container_is_unmounted")),
     ("UnlockIfLeftBehind", Test("ceph/advice", "a_lock_of_the_config_is_taken_off")),
     ("UnlockLeftBehind", Test("ceph/advice", "a_lock_of_the_config_is_taken_off")),
+    (
+        "CalledHookscriptMissing",
+        Test(
+            "ceph/attach/move_and_restore",
+            "the_advice_for_a_deleted_script_leads_to_a_guest_that_starts",
+        ),
+    ),
     ("HookscriptFileMissing", Test("ceph/advice", "a_hookscript_is_taken_out")),
     ("WriteCacheElsewhere", Test("ceph/advice", "a_persistent_cache_elsewhere_is_named")),
     ("WriteCacheOfKernelDisk", Test("ceph/advice", "a_persistent_cache_elsewhere_is_named")),

@@ -471,6 +471,9 @@ fn with_a_disk_that_stops_the_start(survey: &Survey, how: &str) -> Survey {
             disk.reading = images().remove(0).survey(&[]).disks.remove(0).reading;
         }
         kind => {
+            // Only a refusal for an RBD storage stops the hook.
+            disk.disk.storage = "x".into();
+            survey.guest.disks.push(disk.disk);
             survey.guest.refusals.push(serde_json::from_value(refusal(kind)).unwrap());
             return survey;
         }

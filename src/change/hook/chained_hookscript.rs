@@ -16,7 +16,6 @@
 use crate::base::plain::plain;
 use crate::change::hook::phase::HookPhase;
 use crate::change::hook::verdict_fd;
-use crate::change::session::hookscript_refusal;
 use crate::facts::pve::own_snippet::innermost;
 use crate::legacy::hookscript_chain;
 use crate::read::pve::own_snippet::is_ours;
@@ -24,7 +23,7 @@ use crate::read::pve::start_trigger::{DEFERRED, above};
 use crate::read::pve::{snippet, storage};
 use crate::sys::process::{exec_program, pass_through};
 use crate::sys::root::Root;
-use anyhow::{Context, Error, Result, ensure};
+use anyhow::{Error, Result, ensure};
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
@@ -55,13 +54,26 @@ pub struct Script {
 impl Script {
     /// Replaces this process with the script. Returns only if that fails.
     pub fn exec(&self) -> Error {
-        let error = exec_program(&self.path, &self.arguments, &self.environment());
-        Error::new(error).context(format!("cannot run {}", self.volid))
+        self.explain(exec_program(&self.path, &self.arguments, &self.environment()))
     }
 
     pub fn run(&self) -> Result<ExitStatus> {
-        pass_through(&self.path, &self.arguments, &self.environment())
-            .with_context(|| format!("cannot run {}", self.volid))
+        let status = pass_through(&self.path, &self.arguments, &self.environment())
+            .map_err(|error| self.explain(error))?;
+        // `env` and the shells exit with 127 if they cannot find a program.
+        if let Some(cause) = (status.code() == Some(127)).then(|| self.likely_cause()).flatten() {
+            say(&cause);
+        }
+        Ok(status)
+    }
+
+    fn likely_cause(&self) -> Option<String> {
+        Some(format!("{} {}", self.volid, snippet::why_it_failed(&self.path)?))
+    }
+
+    fn explain(&self, error: std::io::Error) -> Error {
+        self.likely_cause().iter().for_each(|cause| say(cause));
+        Error::new(error).context(format!("cannot run {}", self.volid))
     }
 
     pub fn run_to_success(&self) -> Result<()> {
@@ -83,15 +95,6 @@ impl ChainedHookscript {
         // A snippet name from an older release may chain our snippet to itself.
         let chained = chained.and_then(|volid| innermost(&volid));
         Self { root: root.clone(), vmid, phase, chained }
-    }
-
-    /// Returns why the script cannot be run, if that is certain to fail a start.
-    pub fn fails_start(&self) -> Option<Error> {
-        let volid = self.chained.as_deref().filter(|_| self.phase == HookPhase::PreStart)?;
-        // A recursive call does not run the script again.
-        self.calls()?;
-        let storages = storage::load(&self.root).ok()?;
-        hookscript_refusal(&self.root, &storages, volid).map(Error::msg)
     }
 
     /// Returns the script that release 0.1.0 recorded, if it belongs to this guest.
@@ -121,7 +124,7 @@ impl ChainedHookscript {
             say(&format!("{volid} called this hook itself, so it is not run again"));
             return Ok(None);
         };
-        let path = snippet::path(&storage::load(&self.root)?, &volid).map_err(Error::msg)?;
+        let path = snippet::locate(&self.root, &storage::load(&self.root)?, &volid)?;
         snippet::check(&self.root, &path, &volid).map_err(Error::msg)?;
         let path = self.root.path(path);
         if is_ours(&path) {

@@ -1,7 +1,14 @@
 //! Tells the snippet that the hook's exit status is deliberate. The snippet (`hooks/rbd-preflight`)
 //! lets the guest start however the tool exits, unless it reads a confirmation from the file
 //! descriptor in `RBD_PREFLIGHT_VERDICT`. So a crash, signal, resource limit or missing library
-//! never blocks a start.
+//! does not block a start by itself.
+//!
+//! Earlier snippets, by their place in `hooks/released.sha256`, differ after a crash:
+//!
+//! - The first reads nothing, so every crash fails the start.
+//! - The second and third take any word for a confirmation. The start fails if the chained
+//!   hookscript has run, or if a risk to data was found, even one that is gone.
+//! - The fourth to seventh run the chained hookscript a second time, and do not repeat the risks.
 
 use std::fs::File;
 use std::io::Write;
@@ -30,7 +37,17 @@ impl VerdictFd {
         self.send(b"meant\n");
     }
 
-    /// Takes that back. The snippet goes by the last word.
+    /// The same because data is at risk. The snippet names these codes if the process dies.
+    pub fn confirm_for_risks(&self, codes: &str) {
+        self.send(format!("[{codes}] meant\n").as_bytes());
+    }
+
+    /// Says that the chained hookscript has succeeded, which also takes a confirmation back.
+    pub fn report_chained_done(&self) {
+        self.send(b"earlier-done\n");
+    }
+
+    /// Takes a confirmation back. The snippet goes by the last word.
     pub fn withdraw(&self) {
         self.send(b"withdrawn\n");
     }

@@ -32,11 +32,13 @@ is_ours() {
         [ "$1" -ef "$tool" ]
 }
 
-# file ask|write PATH: prints the state of this copy of the snippet. With `write`, it creates the
-# copy if it is missing. An executable copy from another release is left alone.
+# file ask|write PATH [MOUNT_POINT]: prints the state of this copy of the snippet. With `write`, it
+# creates the copy if it is missing. An executable copy from another release is left alone.
 file() {
     local path=$root$2 why
-    if [ -e "$path" ] && ! is_ours "$path"; then
+    if [ -n "${3-}" ] && ! findmnt -F "$root/proc/self/mountinfo" -M "$3" >/dev/null 2>&1; then
+        echo "failed $3 is not mounted"
+    elif [ -e "$path" ] && ! is_ours "$path"; then
         if [ -f "$path" ] && [ -x "$path" ]; then echo foreign runs; else echo foreign; fi
     elif [ -f "$path" ] && [ -x "$path" ]; then
         echo there

@@ -8,7 +8,7 @@ use crate::change::steps::new_default::NewDefault;
 use crate::facts::pve::config_types::Kind;
 use crate::journal::deferred_starts::UNIT;
 use crate::journal::permit::{ChangeGuard, LockedByCommand, Permit};
-use crate::journal::unrecorded::DelegatedTask;
+use crate::journal::unrecorded::{DelegatedTask, SnippetFile};
 use crate::rbd::action::Action;
 use crate::read::pve::own_snippet::{RELEASED, SNIPPET};
 use crate::read::pve::peer_ssh;
@@ -206,7 +206,7 @@ fn bulk_start(vmids: &[u32]) -> Command {
 }
 
 /// What bash runs on the other node. Every value in it is quoted.
-fn snippet_script(folders: &[String], files: &[(String, bool)]) -> String {
+fn snippet_script(folders: &[String], files: &[SnippetFile]) -> String {
     const SCRIPT: &str = include_str!("other_node.sh");
     /// The here-document delimiter. It must not occur as a line of the snippet.
     const END: &str = "END-OF-SNIPPET";
@@ -214,9 +214,10 @@ fn snippet_script(folders: &[String], files: &[(String, bool)]) -> String {
     let mut script = printing("snippet", SNIPPET) + &printing("released", RELEASED) + SCRIPT;
     let folders: Vec<String> = folders.iter().map(quoted).collect();
     script.push_str(&format!("program {}\n", folders.join(" ")));
-    for (path, writes) in files {
+    for SnippetFile { path, writes, mount_point } in files {
         let word = if *writes { "write" } else { "ask" };
-        script.push_str(&format!("file {word} {}\n", quoted(path)));
+        let point = mount_point.as_ref().map(quoted).unwrap_or_default();
+        script.push_str(&format!("file {word} {} {point}\n", quoted(path)));
     }
     script
 }

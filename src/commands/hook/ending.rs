@@ -1,8 +1,11 @@
 //! How the hook ends: when the chained hookscript runs, what is cleaned up, and with which code the
 //! process exits.
 //!
-//! Before a start, it matters whether a check has found a reason to refuse it, which no later check
-//! has seen gone ([`Ending::set_verdict`]).
+//! The chained hookscript runs first in pre-start, pre-stop and post-stop, and last otherwise. It
+//! has no time limit. If it fails in pre-start, the hook ends the same way and checks nothing.
+//!
+//! After that, it matters whether a check has found a reason to refuse the start, which no later
+//! check has seen gone ([`Ending::set_reasons`]).
 //!
 //! | the hook's own work | no reason to refuse | a reason to refuse |
 //! |---|---|---|
@@ -11,20 +14,17 @@
 //! | is stuck at the deadline | exit 0; with `on_error: block`, 124 | exit 3 or 4 |
 //! | gets SIGTERM, SIGINT or SIGHUP | dies of the signal | dies of the signal |
 //!
-//! - **Exit 0:** the chained hookscript runs next, and its exit code counts. The devices that the
-//!   hook has mapped stay for Proxmox VE, unless that script fails.
+//! - **Exit 0:** the devices that the hook has mapped stay for Proxmox VE.
 //! - **Any other code:** changes that must not be interrupted get 8 s to finish, and the hook's own
-//!   devices are unmapped. The chained hookscript does not run, because Proxmox VE would not call
-//!   it for a later phase in which it could clean up.
+//!   devices are unmapped.
 //! - **A signal** kills the process at once if it has not begun a change. Otherwise changes get 2 s
 //!   to finish, the hook's own devices are unmapped, and the changes get more time
-//!   ([`own_maps::end`]). A chained hookscript that runs after the hook's own work gets the signal
-//!   instead, and its status counts. Proxmox VE signals the whole task, so no start follows, and a
-//!   script that runs first (pre-stop, post-stop) gets its own signal. If only this process gets
-//!   the signal, the snippet takes that for a crash.
+//!   ([`own_maps::end`]). Proxmox VE signals the whole task, so no start follows, and the chained
+//!   hookscript gets its own signal. If only this process gets the signal, the snippet takes that
+//!   for a crash.
 //! - **A crash or SIGKILL:** the next run on the node with `mode: repair` cleans up. The snippet
-//!   lets the start go on, unless the hook has already refused it or begun the chained hookscript,
-//!   or `on_error` is `block` ([`VerdictFd`]).
+//!   lets the start go on, unless the hook has already refused it, a reason puts data at risk, the
+//!   chained hookscript is still running, or `on_error` is `block` ([`VerdictFd`]).
 //!
 //! A call into librbd runs on a thread that is abandoned at its time limit, and the process exits
 //! without waiting for it. The hook takes that for a failed reading, like a panic within a reading,
@@ -32,7 +32,7 @@
 //! reason to refuse a person's start.
 //!
 //! "Stuck" means that the main thread itself hangs. A watchdog then ends the process, 2 s after the
-//! time to answer ([`crate::flow::deadlines`]). It needs /etc/pve to find the chained hookscript.
+//! time to answer ([`crate::flow::deadlines`]).
 //!
 //! `on_error` counts once the settings are read, and never for a migration, for disks with
 //! `mode: report`, or in the other phases ([`Fallback`]). `tests/ceph/ending.rs` tests the table,
@@ -47,7 +47,11 @@ use crate::change::own_maps;
 use crate::commands::cli::Hook;
 use crate::commands::hook::messages::{say, tell_no_forecast};
 use crate::commands::hook::unfinished::UnfinishedWork;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::start_verdict::StartVerdict;
 use crate::flow::deadlines::UNTIL_SETTINGS;
+use crate::rbd::findings::Code;
+use crate::report::layout::listed;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use crate::settings::{Mode, OnError};
@@ -58,6 +62,7 @@ use crate::sys::shutdown;
 use crate::sys::time::since_boot;
 use crate::sys::watchdog::Watchdog;
 use anyhow::{Error, Result, anyhow};
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -94,7 +99,6 @@ impl Fallback {
 pub struct Ending {
     vmid: u32,
     phase: HookPhase,
-    begun: Duration,
     chained: ChainedHookscript,
     verdict_fd: Arc<VerdictFd>,
     state: Arc<Mutex<State>>,
@@ -105,7 +109,18 @@ struct State {
     fallback: Fallback,
     /// The exit code for the reasons to refuse the start that are known.
     refusal: Option<Exit>,
+    /// The codes of those reasons that put data at risk.
+    risks: BTreeSet<Code>,
+    /// When the hook's own work began.
+    begun: Duration,
     watchdog: Option<Watchdog>,
+}
+
+impl State {
+    /// Whether a crash has to fail the start.
+    fn outlasts_crash(&self) -> bool {
+        !self.risks.is_empty() || self.fallback == Fallback::Start(OnError::Block)
+    }
 }
 
 impl Ending {
@@ -118,47 +133,78 @@ impl Ending {
         Self {
             vmid: *vmid,
             phase: phase.clone(),
-            begun: since_boot(),
             chained: ChainedHookscript::new(root, *vmid, phase.clone(), chained.clone()),
             verdict_fd: Arc::new(VerdictFd::take_over()),
-            state: Arc::new(Mutex::new(State { fallback, refusal: None, watchdog: None })),
+            state: Arc::new(Mutex::new(State {
+                fallback,
+                refusal: None,
+                risks: BTreeSet::new(),
+                begun: since_boot(),
+                watchdog: None,
+            })),
             unfinished: UnfinishedWork::new(root, *vmid, phase),
         }
     }
 
-    /// Runs the hook's own work and the chained hookscript, and returns the exit code.
+    /// Runs the pre-start phase, and returns the exit code. If there is a chained hookscript,
+    /// `own_work` gets what `read_first` has read before it.
+    pub fn run_pre_start<T>(
+        &self,
+        read_first: impl FnOnce() -> Option<T>,
+        own_work: impl FnOnce(Option<T>) -> Result<Exit>,
+    ) -> Exit {
+        let run = |script: Script| {
+            let read = read_first();
+            self.run_before_start(&script).map(|()| read)
+        };
+        match self.chained.script().and_then(|script| script.map_or(Ok(None), run)) {
+            Ok(read) => self.finish(self.supervise(|| own_work(read))),
+            Err(error) => self.fail_for_chained(&error),
+        }
+    }
+
+    /// Runs the hook's own work and the chained hookscript in any other phase.
     pub fn run(&self, own_work: impl FnOnce() -> Result<Exit>) -> Exit {
-        if self.is_chained_first() {
-            let exit = self.run_chained_first();
+        if self.is_of_stop() {
+            let exit = self.with_chained(Script::run_to_success);
             self.supervise(own_work);
             return exit;
-        }
-        // A chained hookscript that cannot run fails the start, so there is no point in repairing.
-        if let Some(error) = self.chained.fails_start() {
-            return self.fail_for_chained(&error);
         }
         self.finish(self.supervise(own_work))
     }
 
     pub fn set_fallback(&self, fallback: Fallback) {
-        let previous = std::mem::replace(&mut self.state().fallback, fallback);
-        if fallback == Fallback::Start(OnError::Block) {
-            self.verdict_fd.confirm_exit_code();
-        } else if previous == Fallback::Start(OnError::Block) {
-            self.verdict_fd.withdraw();
-        }
+        self.update(|state| state.fallback = fallback);
     }
 
-    /// Records what the hook would answer by the reasons that are known now.
-    pub fn set_verdict(&self, exit: Exit) {
-        self.state().refusal = matches!(exit, Exit::Stopped | Exit::Refused).then_some(exit);
+    /// Records the reasons to refuse the start that are known now.
+    pub fn set_reasons(&self, reasons: &[Finding], policy: &Policy) {
+        let verdict = StartVerdict::of(reasons);
+        let exit = verdict.exit_of_hook(policy);
+        self.update(|state| {
+            state.refusal = matches!(exit, Exit::Stopped | Exit::Refused).then_some(exit);
+            state.risks = verdict.risks_to_data();
+        });
     }
 
     /// Records the final refusal, which from now on even a crash does not lift.
     pub fn refuse(&self, exit: Exit) -> Exit {
-        self.set_verdict(exit);
+        self.state().refusal = matches!(exit, Exit::Stopped | Exit::Refused).then_some(exit);
         self.verdict_fd.confirm_exit_code();
         exit
+    }
+
+    /// Changes the state, and tells the snippet if a crash now means something else.
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        let before = (state.outlasts_crash(), state.risks.clone());
+        change(&mut state);
+        match state.outlasts_crash() {
+            now if now == before.0 && state.risks == before.1 => {}
+            false => self.verdict_fd.withdraw(),
+            true if state.risks.is_empty() => self.verdict_fd.confirm_exit_code(),
+            true => self.verdict_fd.confirm_for_risks(&listed(&state.risks)),
+        }
     }
 
     /// Moves the time since the boot at which the hook's own work counts as stuck.
@@ -206,6 +252,7 @@ impl Ending {
 
     /// Runs the hook's own work, and turns an error or a panic into an exit code.
     fn supervise(&self, own_work: impl FnOnce() -> Result<Exit>) -> Exit {
+        self.state().begun = since_boot();
         self.set_deadline(since_boot() + UNTIL_SETTINGS);
         let result = catch_unwind(AssertUnwindSafe(own_work)).unwrap_or_else(|_| {
             Err(anyhow!("rbd-preflight itself failed, see the lines above; please report them"))
@@ -217,17 +264,17 @@ impl Ending {
     fn give_up(&self) -> ! {
         // This never returns if the work has just finished, or the chained hookscript is running.
         shutdown::claim();
-        let fallback = self.state().fallback;
+        let State { fallback, begun, .. } = *self.state();
         match fallback {
             Fallback::NoStart => self.unfinished.tell(),
             Fallback::Report => tell_no_forecast(self.vmid, "the check ran out of time"),
-            _ => say(&format!("gave up after {} s", (since_boot() - self.begun).as_secs())),
+            _ => say(&format!("gave up after {} s", (since_boot() - begun).as_secs())),
         }
         let blocks = fallback == Fallback::Start(OnError::Block);
         let exit = if blocks { Exit::Deadline } else { Exit::Ready };
         let exit = self.standing_refusal().unwrap_or(exit);
         shutdown::begin();
-        exit_process(if self.is_chained_first() { exit } else { self.finish(exit) })
+        exit_process(if self.is_of_stop() { exit } else { self.finish(exit) })
     }
 
     fn standing_refusal(&self) -> Option<Exit> {
@@ -236,14 +283,16 @@ impl Ending {
         Some(self.refuse(exit))
     }
 
-    /// Runs the chained hookscript unless the hook has refused the start. If either one refuses,
-    /// the devices that this process has mapped are unmapped.
-    fn finish(&self, own: Exit) -> Exit {
+    /// Keeps the devices that this process has mapped, or unmaps them after a refusal. After a
+    /// start, it execs the chained hookscript, so that Proxmox VE sees how that ends.
+    fn finish(&self, exit: Exit) -> Exit {
         shutdown::claim();
-        let exit = match own {
-            Exit::Ready => self.with_chained(|script| self.run_chained_last(script)),
-            refusal => refusal,
-        };
+        if self.phase != HookPhase::PreStart {
+            return self.with_chained(|script| {
+                announce(script);
+                Err(script.exec())
+            });
+        }
         if exit == Exit::Ready {
             own_maps::keep_mapped();
         } else {
@@ -253,26 +302,20 @@ impl Ending {
         exit
     }
 
-    fn is_chained_first(&self) -> bool {
+    fn is_of_stop(&self) -> bool {
         matches!(self.phase, HookPhase::PreStop | HookPhase::PostStop)
     }
 
-    fn run_chained_first(&self) -> Exit {
-        self.with_chained(Script::run_to_success)
-    }
-
-    /// Execs the script, so that Proxmox VE sees its exit status, signals and output. If this
-    /// process has mapped devices, it runs as a child, so that they can be unmapped if it fails.
-    fn run_chained_last(&self, script: &Script) -> Result<()> {
-        say(&format!("running the guest's earlier hookscript {}", script.volid));
-        if !own_maps::any() {
-            return Err(script.exec());
-        }
+    /// If the script fails, this process ends the same way, so that Proxmox VE sees its status.
+    fn run_before_start(&self, script: &Script) -> Result<()> {
+        announce(script);
+        // The guest must not start before the script has agreed, even if this process is killed.
+        self.verdict_fd.confirm_exit_code();
         let status = script.run()?;
         if !status.success() {
-            own_maps::unmap_all();
             end_as(status)
         }
+        self.verdict_fd.report_chained_done();
         Ok(())
     }
 
@@ -296,4 +339,8 @@ impl Ending {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn announce(script: &Script) {
+    say(&format!("running the guest's earlier hookscript {}", script.volid));
 }

@@ -27,6 +27,7 @@ pub fn reported_disks(whole: &GuestSession, settings: &Settings) -> Option<Guest
     let GuestSession { root, guest, policy, .. } = whole;
     guest.disks.iter().find(|disk| policy.disk(&disk.storage).mode == Mode::Report)?;
     let mut session = GuestSession::with(root, guest.clone(), settings);
+    session.pinned.clone_from(&whole.pinned);
     let only_report = |mode| if mode == Mode::Report { mode } else { Mode::Off };
     session.policy = policy.clone().with_disk_modes(only_report);
     Some(session.with_trigger(policy.trigger.clone()))

@@ -21,7 +21,7 @@ use crate::commands::cli::Hook;
 use crate::commands::hook::ending::{Ending, Fallback};
 use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::rbd::findings::Code;
-use crate::read::pve::load::load_for;
+use crate::read::pve::load::{PinnedConfig, load_pinned};
 use crate::read::pve::node::find_guest;
 use crate::read::pve::start_trigger::{above, starter, task_of_hook};
 use crate::read::settings::load_readable_settings;
@@ -37,20 +37,77 @@ use std::time::Duration;
 
 pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     let ending = Ending::new(root, options);
-    ending.run(|| match options.phase {
-        HookPhase::PreStart | HookPhase::PostStop => check_guest(root, options, &ending),
-        HookPhase::PostStart | HookPhase::PreStop => {
+    let call = HookCall::read(root, options);
+    match options.phase {
+        HookPhase::PreStart => {
+            let patience = wait_for_pmxcfs(root, &call);
+            ending.run_pre_start(
+                || PinnedConfig::of_vm(root, options.vmid, call.start()),
+                |pinned| check_guest(root, &HookCall { patience, pinned, ..call.clone() }, &ending),
+            )
+        }
+        HookPhase::PostStop => ending.run(|| check_guest(root, &call, &ending)),
+        HookPhase::PostStart | HookPhase::PreStop => ending.run(|| {
             other_phases::note_clients(root, options, &ending);
             Ok(Exit::Ready)
+        }),
+        HookPhase::Other(_) => ending.run(|| Ok(Exit::Ready)),
+    }
+}
+
+/// The circumstances in which Proxmox VE has called the hook.
+#[derive(Clone)]
+struct HookCall<'a> {
+    options: &'a Hook,
+    /// The type of the calling task.
+    task: Option<String>,
+    migrated_from: Option<String>,
+    /// How long the hook's own work may wait for /etc/pve.
+    patience: Duration,
+    pinned: Option<PinnedConfig>,
+}
+
+impl<'a> HookCall<'a> {
+    fn read(root: &Root, options: &'a Hook) -> Self {
+        let migrated_from = std::env::var("PVE_MIGRATED_FROM").ok();
+        let task = task_of_hook(root);
+        Self { options, task, migrated_from, patience: Duration::ZERO, pinned: None }
+    }
+
+    fn trigger(&self, lock: Option<&str>) -> Option<Trigger> {
+        self.options.phase.trigger(self.task.as_deref(), self.migrated_from.as_deref(), lock)
+    }
+
+    fn start(&self) -> WhichStart {
+        match self.options.phase {
+            HookPhase::PreStart => WhichStart::of_task(self.task.as_deref()),
+            _ => WhichStart::Next,
         }
-        HookPhase::Other(_) => Ok(Exit::Ready),
-    })
+    }
+
+    /// Waiting for /etc/pve delays the start, which `mode: report` forbids.
+    fn may_wait(&self, root: &Root) -> bool {
+        load_readable_settings(root).0.may_act_on(self.options.vmid)
+    }
+}
+
+/// Waits while `pve-cluster` restarts, and returns how much longer the check may wait for it. A
+/// chained hookscript is worth the wait in any mode, since the start fails if it is not found.
+fn wait_for_pmxcfs(root: &Root, call: &HookCall<'_>) -> Duration {
+    let end = since_boot() + PMXCFS_WAIT;
+    let is_ordinary = call.trigger(None) == Some(Trigger::BeforeStart);
+    let is_needed = || call.options.chained.is_some() || is_ordinary && call.may_wait(root);
+    if !root.has_pmxcfs() && is_needed() {
+        let _ = until_ok(PMXCFS_WAIT, || root.has_pmxcfs().then_some(()).ok_or(()));
+    }
+    if is_ordinary { end.saturating_sub(since_boot()) } else { Duration::ZERO }
 }
 
 /// Handles the pre-start or post-stop phase.
-fn check_guest(root: &Root, options: &Hook, ending: &Ending) -> Result<Exit> {
+fn check_guest(root: &Root, call: &HookCall<'_>, ending: &Ending) -> Result<Exit> {
+    let options = call.options;
     let begun = since_boot();
-    let Some((mut session, settings)) = open_session(root, options, ending)? else {
+    let Some((mut session, settings)) = open_session(root, call, ending)? else {
         return Ok(Exit::Ready);
     };
     let acts = session.policy.settings.mode.acts();
@@ -92,23 +149,15 @@ fn check_guest(root: &Root, options: &Hook, ending: &Ending) -> Result<Exit> {
 /// if the guest has no RBD disks, or has `mode: off`.
 fn open_session(
     root: &Root,
-    options: &Hook,
+    call: &HookCall<'_>,
     ending: &Ending,
 ) -> Result<Option<(GuestSession, Settings)>> {
-    let migrated_from = std::env::var("PVE_MIGRATED_FROM").ok();
-    let task = task_of_hook(root);
-    let trigger_for = |lock| options.phase.trigger(task.as_deref(), migrated_from.as_deref(), lock);
-    let Some(trigger) = trigger_for(None) else { return Ok(None) };
-    let patience = if trigger == Trigger::BeforeStart { PMXCFS_WAIT } else { Duration::ZERO };
-    let start = match options.phase {
-        HookPhase::PreStart => WhichStart::of_task(task.as_deref()),
-        _ => WhichStart::Next,
-    };
+    let &HookCall { options, patience, .. } = call;
+    let Some(trigger) = call.trigger(None) else { return Ok(None) };
+    let start = call.start();
 
-    let load = || load_for(root, options.vmid, start);
-    // Waiting for /etc/pve delays the start, which `mode: report` forbids.
-    let may_wait = || load_readable_settings(root).0.may_act_on(options.vmid);
-    let retry = |error| if may_wait() { until_ok(patience, load) } else { Err(error) };
+    let load = || load_pinned(root, options.vmid, start, call.pinned.as_ref());
+    let retry = |error| if call.may_wait(root) { until_ok(patience, load) } else { Err(error) };
     let guest = match load().or_else(retry) {
         Ok((guest, _)) if guest.disks.is_empty() => return Ok(None),
         Ok((guest, _)) => guest,
@@ -122,11 +171,12 @@ fn open_session(
             return Err(error);
         }
     };
-    let Some(trigger) = trigger_for(guest.locked()) else { return Ok(None) };
+    let Some(trigger) = call.trigger(guest.locked()) else { return Ok(None) };
 
     let (settings, settings_error) = load_settings_beside_guest(root, options.vmid, patience);
     let mut session = GuestSession::with(root, guest, &settings).with_trigger(trigger);
     session.policy.start = start;
+    session.pinned.clone_from(&call.pinned);
     // This includes `mode: off` in the last valid version of a file that is now unreadable.
     let is_off = session.policy.settings.mode == Mode::Off;
     if !is_off {

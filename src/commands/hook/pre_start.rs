@@ -8,7 +8,6 @@ use crate::change::last_start::note_start;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::Ending;
 use crate::commands::hook::messages::{describe_stoppers, event_printer, say, tell, tell_decision};
-use crate::diagnose::start_verdict::StartVerdict;
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
@@ -21,7 +20,7 @@ use crate::node::world::{RealWorld, disk_state};
 use crate::report::deferred_starts::{starts_later, why_not_started};
 use crate::report::text;
 use crate::settings::Mode;
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use std::cell::RefCell;
 use std::time::Duration;
 
@@ -41,9 +40,7 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     let printed = RefCell::new(String::new());
     let mut print = event_printer();
     let guest = RealGuest::new(session, |event| match event {
-        RunEvent::Reasons(reasons) => {
-            ending.set_verdict(StartVerdict::of(reasons).exit_of_hook(policy))
-        }
+        RunEvent::Reasons(reasons) => ending.set_reasons(reasons, policy),
         RunEvent::Waits(report, longest) => {
             printed.replace(describe_stoppers(report));
             tell(&printed.borrow());
@@ -54,16 +51,17 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     let mut run = RepairRun::new(&guest, policy, deadlines);
 
     let world = RealWorld::new(&session.root, say);
-    let mut last = Err(anyhow!("the disks were not checked; this is a bug in rbd-preflight"));
     let answer = decide_start(&world, vmid, starter, &mut |patience| {
-        last = run.repair(patience);
-        last.as_ref().map_or(DiskState::Ready, disk_state)
+        let report = run.repair(patience);
+        (report.as_ref().map_or(DiskState::Ready, disk_state), report)
     });
     let refusal = match answer {
-        HookAnswer::ByDisks => {
-            let report = last?;
+        HookAnswer::ByDisks(report) => {
+            let report = report?;
             let exit = report.start_verdict().exit_of_hook(policy);
-            if exit != Exit::Ready {
+            if exit == Exit::Ready {
+                ending.set_reasons(&[], policy);
+            } else {
                 ending.refuse(exit);
             }
             let answer = if exit == Exit::Ready { "the start goes on" } else { "start refused" };

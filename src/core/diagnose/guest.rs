@@ -17,10 +17,17 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, Severity, Variant};
 use crate::settings::policy::Policy;
+use crate::settings::trigger::Trigger;
 
 pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
-    let mut findings: Vec<Finding> =
-        survey.guest.refusals.iter().map(|refused| refusal(&survey.guest, refused)).collect();
+    let of_refusal = |refused| {
+        let finding = refusal(&survey.guest, refused);
+        match is_left_to_pve(&survey.guest, policy, refused) {
+            true => finding.severity(Severity::Warning),
+            false => finding,
+        }
+    };
+    let mut findings: Vec<Finding> = survey.guest.refusals.iter().map(of_refusal).collect();
     if let Some(note) = &survey.guest.parser_dies {
         findings.push(Finding::new(Code::ConfigUnreadable, at(note)));
     }
@@ -37,6 +44,20 @@ pub fn findings(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         findings.extend(survey.disks.iter().filter_map(without_base_snapshot));
     }
     findings
+}
+
+/// Whether the hook only warns of a refusal, because it is not about an RBD storage. Proxmox VE
+/// checks that itself a moment later.
+fn is_left_to_pve(guest: &Guest, policy: &Policy, refusal: &Refusal) -> bool {
+    policy.trigger == Trigger::BeforeStart
+        && refusal.foreign_type.is_none()
+        && !guest.disks.iter().any(|disk| disk.storage == refusal.storage)
+}
+
+/// Whether Proxmox VE is expected to fail a start that the hook lets through. A device that was
+/// mapped for it would keep the guest from starting on another node.
+pub(super) fn fails_after_hook(guest: &Guest, policy: &Policy) -> bool {
+    guest.refusals.iter().any(|refusal| is_left_to_pve(guest, policy, refusal))
 }
 
 fn noted(survey: &Survey, policy: &Policy, note: &Note) -> Finding {
@@ -320,16 +341,14 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
     let tool = guest.tool().to_owned();
     let vmid = guest.vmid.to_string();
     match code {
-        Code::HookscriptMissing if is_chained => {
-            finding.told_as(Variant::CalledHookscriptMissing { vmid })
-        }
-        Code::HookscriptMissing if ours(&facts.volid).is_some() => {
-            finding.told_as(Variant::OwnSnippetMissing { vmid })
-        }
         Code::HookscriptMissing => {
             let delete = format!("{tool} set {vmid} --delete hookscript");
             let remove = rechecked(&format!("check {vmid}"), [delete]);
-            finding.told_as(Variant::HookscriptFileMissing { remove })
+            finding.told_as(match ours(&facts.volid) {
+                Some(own) => Variant::OwnSnippetMissing { storage: quoted(&own.storage), vmid },
+                None if is_chained => Variant::CalledHookscriptMissing { remove, vmid },
+                None => Variant::HookscriptFileMissing { remove },
+            })
         }
         Code::IsoMissing => {
             let empty = format!("{tool} set {vmid} --{} none,media=cdrom", quoted(&facts.option));
@@ -367,5 +386,39 @@ fn is_same(survey: &Survey, first: &DiskFacts, second: &DiskFacts) -> bool {
     match (survey.identity(first), survey.identity(second)) {
         (Some(first), Some(second)) => first.may_be(second),
         _ => first.disk.storage == second.disk.storage && first.spec() == second.spec(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnose::diagnose;
+    use crate::plan::order::plan;
+    use crate::samples::sample_survey;
+
+    #[test]
+    fn the_hook_neither_refuses_nor_maps_for_a_storage_that_is_not_rbd() {
+        let rbd = sample_survey().guest.disks[0].storage.clone();
+        for (storage, plugin, trigger, expected) in [
+            ("nas", None, Trigger::BeforeStart, (Severity::Warning, false)),
+            ("nas", Some("linstor"), Trigger::BeforeStart, (Severity::Note, true)),
+            ("nas", None, Trigger::ByHand, (Severity::Blocker, false)),
+            (&rbd, None, Trigger::BeforeStart, (Severity::Blocker, false)),
+        ] {
+            let mut survey = sample_survey();
+            survey.guest.refusals.push(Refusal {
+                key: "scsi5".to_owned(),
+                volid: format!("{storage}:vm-516-disk-5"),
+                storage: storage.to_owned(),
+                kind: RefusalKind::StorageUnknown,
+                message: String::new(),
+                foreign_type: plugin.map(str::to_owned),
+            });
+            let policy = Policy::default().on(trigger);
+            let findings = diagnose(&survey, &policy);
+            let found = findings.iter().find(|it| it.code == Code::StorageUnknown).unwrap();
+            let maps = plan(&findings, &policy).iter().any(|action| action.is_map());
+            assert_eq!((found.severity, maps), expected, "{storage} {:?}", policy.trigger);
+        }
     }
 }

@@ -53,6 +53,7 @@ mod mode_off;
 pub mod object_map;
 pub mod objection;
 pub mod orphans;
+pub mod own_hookscript;
 mod parents;
 pub mod paused;
 mod plugin;
@@ -176,9 +177,10 @@ fn of_disk(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
         findings.extend(object_map::findings(&image));
         findings.extend(parents::findings(&image));
         findings.extend(lock::findings(&image));
-        findings.extend(mapping::findings(&image, policy.maps()));
+        let maps = policy.maps() && !guest::fails_after_hook(&survey.guest, policy);
+        findings.extend(mapping::findings(&image, maps));
         findings.extend(maps_without_hook::findings(&image, policy));
-        findings.extend(protocol::finding(&image, policy.maps()));
+        findings.extend(protocol::finding(&image, maps));
     }
     findings.extend(before_hook(survey, policy, disk, &findings));
     for finding in &mut findings {

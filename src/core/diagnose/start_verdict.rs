@@ -203,6 +203,11 @@ impl<'a> StartVerdict<'a> {
         self.stops().then_some(exit)
     }
 
+    /// Returns the codes of the blockers that put data at risk. They outlast a crash of the hook.
+    pub fn risks_to_data(self) -> BTreeSet<Code> {
+        self.stopping().map(|reason| reason.code).filter(|code| code.risks_data()).collect()
+    }
+
     /// The reasons against the start in one line: `scsi0: in-use-elsewhere`.
     pub fn reasons_in_short(self) -> String {
         let place = |reason: &Finding| reason.disk.clone().unwrap_or_else(|| "guest".to_owned());
@@ -378,6 +383,17 @@ mod tests {
             assert_eq!(offered(&[old, other], OnError::Block), None, "{other}");
         }
         assert_eq!(offered(&[], OnError::Block), None);
+    }
+
+    #[test]
+    fn only_a_blocker_that_risks_data_outlasts_a_crash() {
+        let findings = [
+            Finding::new(Code::InUseElsewhere, ""),
+            Finding::new(Code::MappingBusy, "").severity(Severity::Warning),
+            Finding::new(Code::InUseUnknown, ""),
+            Finding::new(Code::ClusterUnreachable, ""),
+        ];
+        assert_eq!(StartVerdict::of(&findings).risks_to_data(), [Code::InUseElsewhere].into());
     }
 
     #[test]

@@ -51,7 +51,7 @@
 //!
 //! With `on_error: block`, only a check that has succeeded lets the start go on. A hook that cannot
 //! even read its settings within 30 s lets the start go on. A hookscript that the guest had before
-//! runs after all this, and has no time limit.
+//! runs before all this, and has no time limit.
 //!
 //! # After a stop, and after a start
 //!

@@ -1,6 +1,7 @@
 //! The retry loop of `start`. Each attempt is a [`RepairRun`] followed by a start by Proxmox VE.
 
 use crate::base::exit::Exit;
+use crate::diagnose::own_hookscript::may_change_verdict;
 use crate::diagnose::start_verdict::Needs;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::deadlines::Deadlines;
@@ -20,6 +21,8 @@ pub struct TryOptions {
     pub tries: u32,
     /// No further try begins after this time.
     pub limit: Duration,
+    /// Whether our hook runs the guest's own hookscript, and then checks the disks itself.
+    pub hook_decides: bool,
 }
 
 #[derive(Debug)]
@@ -75,7 +78,17 @@ fn try_until_it_runs(
         let mut run =
             RepairRun::new(world, &policy, Deadlines::within(now, end.saturating_sub(now)));
         run.reasons = reasons;
-        let report = run.repair(Patience::Deadline)?;
+        // Waiting is pointless for a client that only the guest's hookscript will stop.
+        let patience = if options.hook_decides { Patience::Brief } else { Patience::Deadline };
+        let mut report = run.repair(patience)?;
+        let is_left_to_hook =
+            options.hook_decides && may_change_verdict(&report.survey, &report.findings);
+        if options.hook_decides && !is_left_to_hook && report.start_verdict().stops() {
+            let mut actions = report.actions;
+            report = run.repair(Patience::Deadline)?;
+            actions.append(&mut report.actions);
+            report.actions = actions;
+        }
         reasons = run.reasons;
         pve.report(StartEvent::Checked(&report));
 
@@ -83,7 +96,7 @@ fn try_until_it_runs(
             tries.push(Try { number, stage, actions: report.actions.clone(), failure, by_a_disk });
         };
         let start_verdict = report.start_verdict();
-        if let Some(refusal) = start_verdict.exit_by_reasons() {
+        if let Some(refusal) = start_verdict.exit_by_reasons().filter(|_| !is_left_to_hook) {
             record(Some(start_verdict.reasons_in_short()), None);
             // Waiting has not helped, or would not.
             if start_verdict.needs() > Needs::Repair {
@@ -110,6 +123,10 @@ fn try_until_it_runs(
         by_a_disk = failure.by_a_disk(&report.survey);
         pve.report(StartEvent::NotStarted(&failure));
         record(Some(failure.told()), by_a_disk.clone());
+        let expected = start_verdict.exit_by_reasons();
+        if let Some(refusal) = expected.and_then(|expected| failure.refusal_by_hook(expected)) {
+            return Ok(refusal);
+        }
         if by_a_disk.is_none() && last_failure.is_some_and(|last| failure.is_final(&last)) {
             pve.report(StartEvent::SameFailure);
             return Ok(Exit::Stopped);

@@ -9,6 +9,7 @@
 //! has the output of the hookscript and QEMU. Its stderr has only the task's final error. The exit
 //! code adds nothing: 255 for most refusals, 2 for some.
 
+use crate::base::exit::Exit;
 use crate::facts::krbd::messages::{LogSubject, parse};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::spec::Spec;
@@ -87,6 +88,14 @@ impl StartOutput {
             lines => format!("; the kernel said: {}", lines.join(" | ")),
         };
         format!("{}, it said: {said}{kernel}", self.ended)
+    }
+
+    /// Returns our hook's exit code if a hookscript has stopped the start, or `otherwise` if that
+    /// script has ended in another way.
+    pub fn refusal_by_hook(&self, otherwise: Exit) -> Option<Exit> {
+        let line = lines(&self.error).find(|line| line.contains(HOOKSCRIPT))?;
+        let is_named = |exit: &Exit| line.ends_with(&format!("exit code {}", *exit as u8));
+        Some([Exit::Stopped, Exit::Refused].into_iter().find(is_named).unwrap_or(otherwise))
     }
 
     /// Whether another try is useless: both starts failed for the same reason, and it is not one
@@ -404,6 +413,14 @@ mod tests {
             assert!(!twice(error), "{error}");
         }
         assert!(!failure("", BRIDGE, &[]).is_final(&failure("", CORES, &[])));
+    }
+
+    #[test]
+    fn the_hooks_refusal_keeps_its_exit_code() {
+        let exit = |error: &str| failure("", error, &[]).refusal_by_hook(Exit::Error);
+        let by_hook = |code| exit(&format!("{HOOKSCRIPT}516 on pre-start: exit code {code}\n"));
+        assert_eq!([3, 4, 44].map(by_hook), [Exit::Stopped, Exit::Refused, Exit::Error].map(Some));
+        assert_eq!(exit("command 'ip link' failed: exit code 4"), None);
     }
 
     #[test]

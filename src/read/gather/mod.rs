@@ -19,7 +19,7 @@ use crate::read::ceph::session;
 use crate::read::fsids::Fsids;
 use crate::read::gather::image_users::ImageUsers;
 use crate::read::krbd;
-use crate::read::pve::load::{Index, load_for};
+use crate::read::pve::load::{Index, PinnedConfig, load_pinned};
 use crate::read::pve::node::quorate;
 use crate::read::pve::storage::StorageConfig;
 use crate::read::{
@@ -52,6 +52,7 @@ pub struct SurveyOptions<'a> {
 /// Options for surveying one guest.
 pub struct GuestSurveyOptions<'a> {
     pub start: WhichStart,
+    pub pinned: Option<&'a PinnedConfig>,
     /// The only image to read, or `None` for all.
     pub only: Option<&'a Spec>,
     /// How long Ceph has to answer. Anything that it has not answered by then is unknown.
@@ -65,8 +66,8 @@ pub struct GuestSurveyOptions<'a> {
 }
 
 pub fn survey_guest(root: &Root, vmid: u32, options: &GuestSurveyOptions<'_>) -> Result<Survey> {
-    let &GuestSurveyOptions { start, only, limit, search_limit, changes, off } = options;
-    let (guest, config) = load_for(root, vmid, start)?;
+    let &GuestSurveyOptions { start, pinned, only, limit, search_limit, changes, off } = options;
+    let (guest, config) = load_pinned(root, vmid, start, pinned)?;
     let index = if only.is_none() { Index::read(root, &config)? } else { Index::default() };
     let options = SurveyOptions {
         config: &config,
@@ -128,8 +129,13 @@ fn gather(
 
 /// Refreshes an earlier survey from Proxmox VE's files and the kernel, without querying Ceph.
 /// Returns `None` if the guest's config has changed.
-pub fn resurvey_node(root: &Root, previous: &Survey, start: WhichStart) -> Result<Option<Survey>> {
-    let (guest, config) = load_for(root, previous.guest.vmid, start)?;
+pub fn resurvey_node(
+    root: &Root,
+    previous: &Survey,
+    start: WhichStart,
+    pinned: Option<&PinnedConfig>,
+) -> Result<Option<Survey>> {
+    let (guest, config) = load_pinned(root, previous.guest.vmid, start, pinned)?;
     if guest != previous.guest {
         return Ok(None);
     }

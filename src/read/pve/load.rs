@@ -1,6 +1,7 @@
 //! Loads a guest and the storage configuration, and indexes which guests use which RBD images.
 
 use crate::base::reading::Failure;
+use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::volume::rbd_name;
 use crate::rbd::spec::Spec;
@@ -28,6 +29,35 @@ pub fn load_for(root: &Root, vmid: u32, start: WhichStart) -> Result<(Guest, Sto
     let storages = storage::load(root)?;
     let guest = guest::load_for(root, &file, &storages, start)?;
     Ok((guest, storages))
+}
+
+/// A VM's config and storage.cfg from before its hookscript ran. QEMU gets these, whatever the
+/// script has changed since (`PVE::QemuServer::vm_start_nolock`).
+#[derive(Debug, Clone)]
+pub struct PinnedConfig {
+    guest: Guest,
+    storages: StorageConfig,
+}
+
+impl PinnedConfig {
+    /// Returns `None` if they cannot be read, and for a container, whose start reads both again.
+    pub fn of_vm(root: &Root, vmid: u32, start: WhichStart) -> Option<Self> {
+        let (guest, storages) = load_for(root, vmid, start).ok()?;
+        (guest.kind == Kind::Qemu).then_some(Self { guest, storages })
+    }
+}
+
+/// Like [`load_for`], but prefers what is `pinned`. What can forbid a change is always read anew.
+pub fn load_pinned(
+    root: &Root,
+    vmid: u32,
+    start: WhichStart,
+    pinned: Option<&PinnedConfig>,
+) -> Result<(Guest, StorageConfig)> {
+    let current = load_for(root, vmid, start)?;
+    let Some(PinnedConfig { guest, storages }) = pinned.cloned() else { return Ok(current) };
+    let Guest { node, lock, template, .. } = current.0;
+    Ok((Guest { node, lock, template, ..guest }, storages))
 }
 
 /// Maps each image to the guests that reference it and the storage they use. Two storages may point

@@ -61,7 +61,7 @@ pub fn check_snippets(
 }
 
 /// Returns the kind of a volume's storage if that is known not to be mounted.
-fn unmounted_storage(
+pub fn unmounted_storage(
     root: &Root,
     storages: &StorageConfig,
     volid: &str,
@@ -96,25 +96,22 @@ fn missing_firmware(root: &Root, path: &str) -> Option<SnippetFacts> {
 fn hookscript(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), Reading<String>> {
     let path = file(storages, volid)?;
     let why = match stat(root, &path).map_err(Reading::Unknown)? {
-        Some(FoundFile { file: true, not_called: None }) => return Ok(()),
-        Some(FoundFile { file: true, not_called: Some(why) }) => why,
-        _ => "does not exist".to_owned(),
+        Some(FoundFile { file: true, executable: true }) => return Ok(()),
+        Some(FoundFile { file: true, .. }) => "is not executable",
+        _ => "does not exist",
     };
     Err(Reading::Known(format!("script '{}' {why} ({path})", excerpt(volid.as_bytes()))))
 }
 
-/// Returns why Proxmox VE cannot execute a file. For root, any execute bit is enough.
-fn not_called(file: &Path, meta: &Metadata) -> Option<String> {
-    if !meta.is_file() {
-        return None;
-    }
-    let executable = meta.permissions().mode() & 0o111 != 0;
-    if executable { cannot_run(file) } else { Some("is not executable".to_owned()) }
+/// For root, any execute bit is enough.
+fn is_executable(meta: &Metadata) -> bool {
+    meta.permissions().mode() & 0o111 != 0
 }
 
-/// Returns why the kernel cannot run a script that exists and is executable. Proxmox VE only
-/// reports "No such file or directory" or "Permission denied" in these cases.
-fn cannot_run(script: &Path) -> Option<String> {
+/// Returns the likely reason why an executable script has failed to run, where the error is only
+/// "No such file or directory" or "Permission denied". It is no forecast: `#!/usr/bin/perl -w`
+/// works with Windows line endings.
+pub fn why_it_failed(script: &Path) -> Option<String> {
     let mut first = Vec::new();
     let file = std::fs::File::open(script).ok()?;
     BufReader::new(file.take(LONGEST_FIRST_LINE)).read_until(b'\n', &mut first).ok()?;
@@ -124,8 +121,7 @@ fn cannot_run(script: &Path) -> Option<String> {
     }
     let line = first.strip_prefix(b"#!")?.strip_suffix(b"\n")?;
     if line.ends_with(b"\r") {
-        let why = "has Windows line endings, so its interpreter is not found: `sed -i 's/\\r$//'` \
-            fixes that";
+        let why = r"has Windows line endings: `sed -i 's/\r$//'` fixes that";
         return Some(why.to_owned());
     }
     let interpreter = line.split(|&byte| is_blank(byte)).find(|word| !word.is_empty())?;
@@ -210,7 +206,7 @@ fn is_there(
         return Ok(());
     }
     let storage = volid.split_once(':').and_then(|(storage, _)| storages.others.get(storage));
-    let is_mounted = || Mounts::read(root).is_some_and(|mounts| mounts.is_remote(path));
+    let is_mounted = || is_remote(root, path);
     // While the storage is not mounted, the directory says nothing about its contents.
     if storage.is_some_and(OtherStorage::is_mounted_by_pve) && !is_mounted() {
         let why = "the storage is not mounted; Proxmox VE mounts it at the start";
@@ -222,18 +218,17 @@ fn is_there(
 /// Returns the snippet's file, or the error from [`path`]. The result is unknown for a third-party
 /// plugin's storage.
 fn file(storages: &StorageConfig, volid: &str) -> Result<String, Reading<String>> {
-    path(storages, volid).map_err(|why| match parse(volid) {
-        Some((storage, _)) if storages.foreign.contains_key(storage) => {
+    path(storages, volid).map_err(|why| match is_on_plugin(storages, volid) {
+        true => {
             Reading::Unknown(Failure::new(format!("look for {}", excerpt(volid.as_bytes())), why))
         }
-        _ => Reading::Known(why),
+        false => Reading::Known(why),
     })
 }
 
 struct FoundFile {
     file: bool,
-    /// Why Proxmox VE cannot execute it even though it exists.
-    not_called: Option<String>,
+    executable: bool,
 }
 
 /// Whether a path exists. Unknown if its file server does not respond.
@@ -256,16 +251,14 @@ fn ask_server(root: &Root, path: &str) -> Result<(), Failure> {
 
 /// Stats a path, with [`STAT_TIMEOUT`] as the timeout. Returns `None` if it does not exist.
 fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
-    if Mounts::read(root).is_some_and(|mounts| mounts.is_remote(path)) {
+    if is_remote(root, path) {
         ask_server(root, path)?;
     }
     let (sender, receiver) = mpsc::channel();
     let real = root.path(path);
     let look = move || {
-        let found = |meta: Metadata| FoundFile {
-            file: meta.is_file(),
-            not_called: not_called(&real, &meta),
-        };
+        let found =
+            |meta: Metadata| FoundFile { file: meta.is_file(), executable: is_executable(&meta) };
         let _ = sender.send(std::fs::metadata(&real).map(found));
     };
     let what = || format!("look at {path}");
@@ -301,15 +294,37 @@ pub fn path(storages: &StorageConfig, volid: &str) -> Result<String, String> {
     })
 }
 
+/// Whether a snippet is on the storage of a third-party plugin, which alone knows its path.
+pub fn is_on_plugin(storages: &StorageConfig, volid: &str) -> bool {
+    parse(volid).is_some_and(|(storage, _)| storages.foreign.contains_key(storage))
+}
+
+/// Like [`path`], but asks Proxmox VE about a plugin's storage, which takes a second.
+pub fn locate(root: &Root, storages: &StorageConfig, volid: &str) -> anyhow::Result<String> {
+    if !is_on_plugin(storages, volid) {
+        return path(storages, volid).map_err(anyhow::Error::msg);
+    }
+    let pvesm = Command::new("pvesm").args(["path", volid]).deadline(Duration::from_secs(60));
+    let outcome = process::ask(&pvesm)?.check()?;
+    let printed = String::from_utf8_lossy(&outcome.stdout);
+    // `pvesm` prints the real path, which includes `--root`.
+    let real = Path::new(printed.lines().last().unwrap_or_default());
+    let within = real.strip_prefix(root.path("/")).unwrap_or(real);
+    Ok(Path::new("/").join(within).display().to_string())
+}
+
+/// Whether a path is known to be on a file system that depends on a server or a daemon.
+pub fn is_remote(root: &Root, path: &str) -> bool {
+    Mounts::read(root).is_some_and(|mounts| mounts.is_remote(path))
+}
+
 /// Runs Proxmox VE's checks on a hookscript's file, with the same error messages.
 pub fn check(root: &Root, path: &str, volid: &str) -> Result<(), String> {
     let file = root.path(path);
     let why = match std::fs::metadata(&file) {
         Ok(meta) if !meta.is_file() => format!("does not exist ({path} is not a file)"),
-        Ok(meta) => match not_called(&file, &meta) {
-            Some(why) => format!("{why} ({path})"),
-            None => return Ok(()),
-        },
+        Ok(meta) if is_executable(&meta) => return Ok(()),
+        Ok(_) => format!("is not executable ({path})"),
         Err(error) => format!("does not exist ({path}: {})", cause_text(&error)),
     };
     Err(format!("script '{}' {why}", excerpt(volid.as_bytes())))
@@ -329,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_checked_as_pve_and_the_kernel_do() {
+    fn a_file_is_checked_as_pve_does_and_a_failure_is_explained() {
         let (_directory, root) = tree::<&str>(&[]);
         let refused = || check(&root, "/x", "local:snippets/x").err().unwrap_or_default();
         assert!(refused().starts_with("script 'local:snippets/x' does not exist ("));
@@ -344,7 +359,8 @@ mod tests {
         ] {
             put(&root, "/x", text);
             set_mode(&root, "/x", mode);
-            let refused = refused();
+            assert_eq!(refused().is_empty(), mode != 0o644, "{text}");
+            let refused = refused() + &why_it_failed(&root.path("/x")).unwrap_or_default();
             assert!(refused.contains(why), "{text}: {refused}");
             assert_eq!(refused.is_empty(), why.is_empty(), "{text}: {refused}");
         }

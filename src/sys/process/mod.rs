@@ -9,7 +9,7 @@ mod read_only;
 mod secret;
 mod system;
 
-pub use passthrough::{end_as, exec_program, forward_signal, pass_through};
+pub use passthrough::{end_as, exec_program, pass_through};
 pub use read_only::ask;
 pub use secret::masked;
 pub use system::{System, find};

@@ -4,29 +4,19 @@
 use crate::sys::stdout;
 use crate::sys::syscalls::{die_of, end_process};
 use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Command, ExitStatus};
-use std::sync::atomic::{AtomicI32, Ordering};
-
-/// The PID of the chained hookscript while it runs, otherwise 0.
-static CHAINED_PID: AtomicI32 = AtomicI32::new(0);
 
 /// Environment variables to set, or with `None` to remove.
 type EnvChanges<'a> = [(&'a str, Option<&'a str>)];
 
 /// Runs a program to completion without capturing its input or output.
 pub fn pass_through(program: &Path, args: &[OsString], env: &EnvChanges) -> io::Result<ExitStatus> {
-    let mut child = as_perl_runs(program, args, env, Command::spawn)?;
-    CHAINED_PID.store(i32::try_from(child.id()).unwrap_or_default(), Ordering::SeqCst);
-    let status = child.wait();
-    CHAINED_PID.store(0, Ordering::SeqCst);
-    status
+    as_perl_runs(program, args, env, Command::status)
 }
 
 /// Exits with the exit code of the chained hookscript, or dies of the same signal.
@@ -35,15 +25,6 @@ pub fn end_as(status: ExitStatus) -> ! {
     match (status.code(), status.signal()) {
         (Some(code), _) => end_process(code),
         (None, signal) => die_of(signal.unwrap_or_default()),
-    }
-}
-
-/// Forwards a signal to the chained hookscript, if one is running.
-pub fn forward_signal(signal: i32) {
-    let program = CHAINED_PID.load(Ordering::SeqCst);
-    if let (Ok(signal), 1..) = (Signal::try_from(signal), program) {
-        // This fails only if the program has just exited, which is the goal anyway.
-        let _ = kill(Pid::from_raw(program), signal);
     }
 }
 

@@ -6,7 +6,7 @@ use crate::sys::process::{Outcome, Runner};
 use anyhow::{Result, bail};
 
 /// The leading words of each read-only command, not counting connection options.
-const READ_ONLY_COMMANDS: [&str; 17] = [
+const READ_ONLY_COMMANDS: [&str; 18] = [
     "ceph-conf --lookup",
     "corosync-quorumtool -s",
     "ip -j route get",
@@ -14,6 +14,7 @@ const READ_ONLY_COMMANDS: [&str; 17] = [
     "modprobe --dry-run",
     "ping -n -q",
     "pvesh get",
+    "pvesm path",
     "rados listomapvals",
     "rados listwatchers",
     "rbd --version",

@@ -9,7 +9,7 @@ use crate::change::steps::attach_step::AttachStep;
 use crate::commands::cli::{Attach, ChangeOptions, Detach, GuestArguments};
 use crate::commands::confirm::confirm;
 use crate::commands::other_nodes::{self, SnippetRequest};
-use crate::commands::snippet::{Placed, SnippetPlace, not_found};
+use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show, stderr_width};
 use crate::diagnose::write_caches;
 use crate::facts::pve::guest::{Guest, RefusalKind};
@@ -35,10 +35,13 @@ use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::tools::attach::change::set_hookscript;
 use crate::tools::attach::journaled::JournaledGuests;
-use crate::tools::attach::local_copies::{missing_copies, write_copies};
+use crate::tools::attach::local_copies::{
+    copy_at_boot, copy_unattended, missing_copies, write_copies,
+};
 use crate::tools::attach::map_options::DueRestorations;
 use crate::tools::attach::plan::{
-    self, AttachDecision, AttachFacts, AttachScope, Hookscript, with_chained, with_pause,
+    self, AttachDecision, AttachFacts, AttachScope, Hookscript, ScriptTrouble, with_chained,
+    with_pause,
 };
 use crate::tools::attach::record::{AttachRecord, RecordedGuest};
 use crate::tools::attach::report::{AttachOutcome, AttachReport, AttachRow, OWN_COMMAND};
@@ -50,16 +53,25 @@ use std::collections::BTreeSet;
 /// The number of guests changed in parallel. `qm set` takes 1 to 2 s, mostly to start Perl.
 const AT_ONCE: usize = 4;
 
+/// What any `hookscript:` line costs a guest.
+const LIMITS: &str = "A hookscript limits a guest in two ways, in every mode. Proxmox VE cannot \
+    migrate it to another cluster until you detach it. And its backups do not start on a host that \
+    lacks the snippet, until root writes that or removes the hookscript. The steps are in the \
+    manual (docs/move-and-restore.md).";
+
 /// Sets our snippet as the hookscript of the selected guests, and prints the result for each.
 pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     if options.update {
         return update(root, options);
     }
+    if options.wait_quorum {
+        return copy_at_boot(root, &options.manner);
+    }
     if options.snippet_only {
         return place_snippets(root, options);
     }
     // This comes first, because guests need their copies even while nothing can be attached.
-    let copied = if options.new { copy_for_timer(root, &options.manner)? } else { Exit::Ready };
+    let copied = if options.new { copy_unattended(root, &options.manner)? } else { Exit::Ready };
     let attached = attach_guests(root, options)?;
     Ok(if attached == Exit::Ready { copied } else { attached })
 }
@@ -121,9 +133,9 @@ fn place_snippets(root: &Root, options: &Attach) -> Result<Exit> {
     let is_there = match place.is_dangling_link(root) {
         // The link may point to a storage that is not mounted at the moment.
         true => Err(anyhow!("{} is a broken link; it is left as it is", place.path)),
-        false => place.is_there(root),
+        false => place.is_there(root, &storages),
     };
-    let copies = missing_copies(root, &storages);
+    let copies = missing_copies(root, &storages, Some(&options.storage));
     let own = matches!(is_there, Ok(false)).then_some(&place);
     let others = copies.iter().flatten().filter(|copy| **copy != place);
     let missing: Vec<SnippetPlace> = own.into_iter().chain(others).cloned().collect();
@@ -138,16 +150,6 @@ fn place_snippets(root: &Root, options: &Attach) -> Result<Exit> {
         ..AttachReport::default()
     };
     show(options.manner.json, || report.json(), |width| report.text(width));
-    Ok(exit)
-}
-
-/// Writes the copies of the snippet that this node lacks, and names them on stderr.
-fn copy_for_timer(root: &Root, manner: &ChangeOptions) -> Result<Exit> {
-    let missing = missing_copies(root, &storage::load(root)?)?;
-    let (copies, exit) = write_copies(root, &missing, manner)?;
-    for Placed { volid, text, .. } in copies {
-        errln!("rbd-preflight: {}", plain(&format!("the snippet {volid} {text}")));
-    }
     Ok(exit)
 }
 
@@ -212,7 +214,7 @@ fn update_snippets(root: &Root, options: &Attach) -> Result<Exit> {
         // `doctor` reports a hookscript on a storage that no longer exists.
         let Ok(place) = SnippetPlace::of(&here.storages, &volid) else { continue };
         // One edited file must not keep the others from being updated.
-        match place.is_there(root) {
+        match place.is_there(root, &here.storages) {
             Ok(_) => drop(plan.asked.insert(volid)),
             Err(error) => plan.report.notes.push(error_text(&error)),
         }
@@ -337,9 +339,22 @@ impl<'a> AttachContext<'a> {
         let named = ours(&volid);
         let is_ours =
             named.is_some() || path.as_ref().is_ok_and(|path| is_ours(&self.root.path(path)));
-        let trouble = path.and_then(|path| snippet::check(self.root, &path, &volid)).err();
         let chained = named.and_then(|ours| ours.chained);
+        let own = if is_ours { chained.as_ref() } else { Some(&volid) };
+        let trouble = own.and_then(|own| self.trouble_of(own));
         Some(Hookscript { volid, ours: is_ours, chained, trouble })
+    }
+
+    fn trouble_of(&self, volid: &str) -> Option<ScriptTrouble> {
+        let path = snippet::path(&self.storages, volid);
+        let why = path.and_then(|path| snippet::check(self.root, &path, volid)).err()?;
+        Some(if snippet::is_on_plugin(&self.storages, volid) {
+            ScriptTrouble::NotLocated(why)
+        } else if snippet::unmounted_storage(self.root, &self.storages, volid).is_some() {
+            ScriptTrouble::NotLocated("its storage is not mounted".to_owned())
+        } else {
+            ScriptTrouble::Rejected(why)
+        })
     }
 }
 
@@ -384,15 +399,16 @@ impl AttachPlan {
         Ok(Self { guests, asked: BTreeSet::new(), attached, only_new: false, report })
     }
 
+    /// Returns the guests that get the hook by this plan.
+    fn newcomers(&self) -> impl Iterator<Item = &AttachFacts> {
+        let changed = self.guests.iter().filter(|it| matches!(it.1, AttachDecision::Change(_)));
+        changed.map(|(facts, _)| facts).filter(|facts| !facts.is_attached())
+    }
+
     /// Returns a warning if the plan attaches any templates.
     fn template_warning(&self) -> Option<String> {
-        let is_to_attach = |(facts, decision): &&(AttachFacts, AttachDecision)| {
-            facts.is_template
-                && !facts.is_attached()
-                && matches!(decision, AttachDecision::Change(_))
-        };
-        let templates = self.guests.iter().filter(is_to_attach).map(|(facts, _)| facts.vmid);
-        let templates: Vec<u32> = templates.collect();
+        let templates = self.newcomers().filter(|facts| facts.is_template);
+        let templates: Vec<u32> = templates.map(|facts| facts.vmid).collect();
         let is = if templates.len() == 1 { "is a template" } else { "are templates" };
         let guests = listed(&templates);
         (!templates.is_empty()).then(|| {
@@ -452,7 +468,7 @@ impl AttachPlan {
         let places = self.places(&here.storages)?;
         let mut missing = Vec::new();
         for place in &places {
-            missing.extend((!place.is_there(root)?).then(|| place.clone()));
+            missing.extend((!place.is_there(root, &here.storages)?).then(|| place.clone()));
         }
         let placed = |text: &str| {
             let describe = |place: &SnippetPlace| {
@@ -463,12 +479,14 @@ impl AttachPlan {
         };
         self.report.snippets = placed("will be written to");
         self.describe_plan("attached");
-        match self.template_warning() {
+        let names_limits = !self.only_new && self.newcomers().next().is_some();
+        let mut warnings = Vec::from_iter(names_limits.then(|| LIMITS.to_owned()));
+        warnings.extend(self.template_warning());
+        if manner.yes && !manner.dry_run && !manner.json {
             // With --yes, the report comes only after the change.
-            Some(warning) if manner.yes && !manner.dry_run && !manner.json => {
-                errln!("{}", hanging("", &warning, stderr_width()));
-            }
-            warning => self.report.notes.extend(warning),
+            warnings.iter().for_each(|text| errln!("{}", hanging("", text, stderr_width())));
+        } else {
+            self.report.notes.extend(warnings);
         }
         if manner.dry_run {
             self.keep_snippets_first(&missing, options);
@@ -484,6 +502,10 @@ impl AttachPlan {
             self.report.nodes.iter().any(|node| node.volid == place.volid && node.is_writable)
         });
         self.confirm(manner, on_others || !missing.is_empty())?;
+        if !manner.json {
+            // The question has shown them.
+            self.report.notes.retain(|note| note != LIMITS);
+        }
         for place in &missing {
             install_snippet(root, &place.storage, &place.path)?;
         }

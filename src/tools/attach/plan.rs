@@ -61,8 +61,16 @@ pub struct Hookscript {
     pub ours: bool,
     /// The chained hookscript, if this is our snippet.
     pub chained: Option<String>,
-    /// Why it could not be run.
-    pub trouble: Option<String>,
+    /// What is wrong with the guest's own script, which is the chained one if this is our snippet.
+    pub trouble: Option<ScriptTrouble>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ScriptTrouble {
+    /// Its file cannot be looked at, so it may well work.
+    NotLocated(String),
+    /// Proxmox VE rejects it with this error.
+    Rejected(String),
 }
 
 /// The scope of an `attach` or `detach` command.
@@ -100,12 +108,13 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
     }
     let chained = match &facts.hookscript {
         Some(script) if script.ours => kept(facts, script, extent),
-        Some(Hookscript { volid, trouble: Some(why), .. }) => {
-            let delete = AttachStep::Delete.line(facts.kind, facts.vmid);
-            Err(AttachDecision::Refuse(format!(
-                "Proxmox VE cannot run its present hookscript, {volid}: {why}; fix that, or remove \
-                    it: {delete}"
-            )))
+        Some(Hookscript { volid, trouble: Some(ScriptTrouble::NotLocated(why)), .. }) => {
+            let why =
+                format!("its hookscript {volid} cannot be located, and stays as it is: {why}");
+            Err(if extent.all { AttachDecision::Skip(why) } else { AttachDecision::Refuse(why) })
+        }
+        Some(Hookscript { trouble: Some(ScriptTrouble::Rejected(why)), .. }) => {
+            Err(rejected(facts, why))
         }
         script => Ok((script.as_ref().map(|script| script.volid.clone()), forget(facts))),
     };
@@ -202,6 +211,9 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
         return elsewhere(facts, "detach");
     }
     let (chained, cleanup) = match &facts.hookscript {
+        Some(Hookscript { ours: true, trouble: Some(ScriptTrouble::Rejected(why)), .. }) => {
+            return rejected(facts, why);
+        }
         Some(script) if script.ours => match kept(facts, script, extent) {
             Ok(kept) => kept,
             Err(decision) => return decision,
@@ -221,6 +233,14 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
             .chain(cleanup)
             .collect(),
     )
+}
+
+fn rejected(facts: &AttachFacts, why: &str) -> AttachDecision {
+    let delete = AttachStep::Delete.line(facts.kind, facts.vmid);
+    AttachDecision::Refuse(format!(
+        "Proxmox VE cannot run the guest's own hookscript: {why}; fix that, or, only if nobody \
+            needs the script, remove it: {delete}"
+    ))
 }
 
 fn left_to_root(facts: &AttachFacts, script: &str) -> AttachDecision {
@@ -383,7 +403,8 @@ mod tests {
             |hookscript| AttachFacts { lock: Some("backup".to_owned()), ..facts(hookscript) };
         let unread = AttachFacts { noted: Err("EIO".to_owned()), ..facts(Some(OURS)) };
         let mut broken = facts(Some(OLD));
-        broken.hookscript.as_mut().unwrap().trouble = Some("it does not exist".to_owned());
+        broken.hookscript.as_mut().unwrap().trouble =
+            Some(ScriptTrouble::Rejected("it does not exist".to_owned()));
         for (facts, expected) in [
             (AttachFacts { node: "pve2".to_owned(), ..facts(None) }, "skip skip skip skip"),
             // One named by its number is meant.

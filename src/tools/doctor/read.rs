@@ -453,6 +453,9 @@ fn chained(
     let named = hookscripts(guests).filter_map(|(vmid, volid)| {
         Some((vmid, crate::facts::pve::own_snippet::ours(volid)?.chained?))
     });
+    let is_on_plugin =
+        |volid: &str| config.as_ref().is_ok_and(|it| snippet::is_on_plugin(it, volid));
+    let named = named.filter(|(_, chained)| !is_on_plugin(chained));
     named.map(|(vmid, chained)| (vmid, chained.clone(), runs(&chained))).collect()
 }
 

@@ -164,7 +164,7 @@ impl Machine {
         &mut self,
         vmid: u32,
         starter: Starter,
-        answer: &HookAnswer,
+        answer: &HookAnswer<()>,
         disks: &DiskState,
         now: Duration,
     ) {

@@ -162,13 +162,13 @@ pub fn run_hook(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
             Patience::Deadline => check_until(p, vmid, starter, deadline),
         };
         p.machine().record_check(vmid, starter, &disks, p.time());
-        disks.clone()
+        (disks.clone(), ())
     });
     trace!(p, "the hook answers {answer:?}");
     p.machine().record_answer(vmid, starter, &answer, &disks, p.time());
     match (answer, disks) {
-        (HookAnswer::ByDisks, DiskState::Ready) => Ok(()),
-        (HookAnswer::ByDisks, DiskState::Away(_)) if starter != Starter::Person => Ok(()),
+        (HookAnswer::ByDisks(()), DiskState::Ready) => Ok(()),
+        (HookAnswer::ByDisks(()), DiskState::Away(_)) if starter != Starter::Person => Ok(()),
         _ => Err(Cause::Refused),
     }
 }

@@ -181,7 +181,7 @@ pub fn start(caller: &Process, node: HostId, vmid: u32, tries: u32) {
         if first.is_ok_and(|survey| begin(&survey) == Begin::Go) {
             let limit = p.machine().scenario.start_limit;
             p.machine().note_deadline(p.pid, p.time() + limit);
-            let options = TryOptions { tries, limit };
+            let options = TryOptions { tries, limit, hook_decides: false };
             let end = start_with_tries(&tool, &tool, &tool.policy, options);
             let exit = end.map(|(_, exit)| exit).ok();
             trace!(p, "ends: {exit:?}");

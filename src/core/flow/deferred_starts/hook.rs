@@ -12,9 +12,9 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HookAnswer {
+pub enum HookAnswer<R> {
     /// The last check of the disks decides, as in any start.
-    ByDisks,
+    ByDisks(R),
     /// The start is refused for this reason, and the service starts the guest later.
     Deferred(String),
     CalledOff(Closure),
@@ -22,46 +22,48 @@ pub enum HookAnswer {
     ServiceStopped,
 }
 
-/// Decides on a start. `check` checks and repairs the guest's disks.
-pub fn decide_start(
+/// Decides on a start. `check` checks and repairs the guest's disks, and returns their state with
+/// its report.
+pub fn decide_start<R>(
     world: &impl World,
     vmid: u32,
     starter: Starter,
-    check: &mut impl FnMut(Patience) -> DiskState,
-) -> HookAnswer {
+    check: &mut impl FnMut(Patience) -> (DiskState, R),
+) -> HookAnswer<R> {
     let answer = match starter {
         Starter::Boot => start_at_boot(world, vmid, check),
         Starter::Deferred => deferred_start(world, vmid, check),
         Starter::Person | Starter::Program => None,
     };
     answer.unwrap_or_else(|| {
-        if let (DiskState::Away(reason), Starter::Program) = (check(Patience::Deadline), starter) {
+        let (disks, report) = check(Patience::Deadline);
+        if let (DiskState::Away(reason), Starter::Program) = (disks, starter) {
             open_ha_episode(world, vmid, reason);
         }
-        HookAnswer::ByDisks
+        HookAnswer::ByDisks(report)
     })
 }
 
 /// Defers a start at boot if the disks are not ready, since waiting for Ceph would hold up all
 /// later guests. Returns `None` if a later start cannot be guaranteed.
-fn start_at_boot(
+fn start_at_boot<R>(
     world: &impl World,
     vmid: u32,
-    check: &mut impl FnMut(Patience) -> DiskState,
-) -> Option<HookAnswer> {
+    check: &mut impl FnMut(Patience) -> (DiskState, R),
+) -> Option<HookAnswer<R>> {
     // A boot with a healthy Ceph reads nothing but the notes.
     let has_notes = world.node().notes().is_ok_and(|notes| !notes.is_empty());
     let node = has_notes.then(|| read_node(world).ok()).flatten();
     if let Some((first, note)) = node.as_ref().and_then(|node| guest_to_follow(node, vmid)) {
         wait_for_service(world).then_some(())?;
         // The note repeats the first guest's reason, since that is what all of them wait for.
-        defer(world, vmid, note.reason.clone())?;
+        defer::<R>(world, vmid, note.reason.clone())?;
         let why = format!("guest {first} comes first, and had to wait for Ceph ({})", note.reason);
         return Some(HookAnswer::Deferred(why));
     }
-    let disks = check(Patience::Brief);
+    let (disks, report) = check(Patience::Brief);
     let (DiskState::Away(reason) | DiskState::InUse(reason)) = &disks else {
-        return Some(HookAnswer::ByDisks);
+        return Some(HookAnswer::ByDisks(report));
     };
     wait_for_service(world).then_some(())?;
     let node = read_node(world).ok().filter(|node| !node.ledger.is_past_boot)?;
@@ -73,9 +75,9 @@ fn start_at_boot(
         // Without the hook, Proxmox VE would try this start and give Ceph 30 s, so do the same.
         Some(objection @ (Closure::SharesDisk(_) | Closure::Mapped(_))) => {
             world.report(FlowEvent::NotDeferred(vmid, &objection));
-            matches!(check(Patience::OneCheck), DiskState::Away(_)).then_some(())?;
+            matches!(check(Patience::OneCheck).0, DiskState::Away(_)).then_some(())?;
             // The service finds the same objection and notifies root.
-            defer(world, vmid, reason.clone()).map(|_| HookAnswer::CalledOff(objection))
+            defer::<R>(world, vmid, reason.clone()).map(|_| HookAnswer::CalledOff(objection))
         }
         Some(_) => None,
     }
@@ -96,11 +98,11 @@ fn guest_to_follow(node: &NodeReading, vmid: u32) -> Option<(u32, &HookNote)> {
 
 /// Handles a start that the service requested. An administrator may have intervened since then, or
 /// may do so during the check, so objections are looked for both before and after it.
-fn deferred_start(
+fn deferred_start<R>(
     world: &impl World,
     vmid: u32,
-    check: &mut impl FnMut(Patience) -> DiskState,
-) -> Option<HookAnswer> {
+    check: &mut impl FnMut(Patience) -> (DiskState, R),
+) -> Option<HookAnswer<R>> {
     // Another guest's hookscript may start this one, and pass the service's environment on.
     let ledger = world.node().ledger();
     if ledger.is_ok_and(|ledger| !ledger.entries.contains_key(&vmid)) {
@@ -115,8 +117,8 @@ fn deferred_start(
         Some(Err(error)) => defer_again(format!("cannot tell whether it is still wanted: {error}")),
     };
     refusal().or_else(|| match check(Patience::OneCheck) {
-        DiskState::Away(reason) | DiskState::InUse(reason) => defer_again(reason),
-        DiskState::Ready => refusal().or(Some(HookAnswer::ByDisks)),
+        (DiskState::Away(reason) | DiskState::InUse(reason), _) => defer_again(reason),
+        (DiskState::Ready, report) => refusal().or(Some(HookAnswer::ByDisks(report))),
     })
 }
 
@@ -139,7 +141,7 @@ fn open_ha_episode(world: &impl World, vmid: u32, reason: String) {
     served.unwrap_or_else(|error| world.report(FlowEvent::Error(&error)));
 }
 
-fn defer(world: &impl World, vmid: u32, reason: String) -> Option<HookAnswer> {
+fn defer<R>(world: &impl World, vmid: u32, reason: String) -> Option<HookAnswer<R>> {
     let note = HookNote { episode: Duration::ZERO, at: world.now(), reason };
     let written = world.write_note(vmid, &note);
     written.inspect_err(|error| world.report(FlowEvent::Error(error))).ok()?;

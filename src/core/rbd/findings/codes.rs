@@ -176,19 +176,19 @@ codes! { findings {
         Anytime
         "set a replicated pool as the storage's `pool`, and the erasure-coded one as its \
             `data-pool`";
-    StorageUnknown "storage-unknown" Blocker/Note
+    StorageUnknown "storage-unknown" Blocker/Warning/Note
         "the disk's storage is not in storage.cfg"
         Anytime
         "add the storage, or correct the disk's line in the guest's config";
-    StorageDisabled "storage-disabled" Blocker/Note
+    StorageDisabled "storage-disabled" Blocker/Warning/Note
         "the disk's storage is disabled"
         MadeSure
         "Find out whether the storage was disabled on purpose. If not, enable it";
-    StorageNotOnNode "storage-not-on-node" Blocker/Note
+    StorageNotOnNode "storage-not-on-node" Blocker/Warning/Note
         "the disk's storage is not available on this node"
         Anytime
         "add this node to the storage's `nodes`, or start the guest on a node that has the storage";
-    StorageContent "storage-content" Blocker/Note
+    StorageContent "storage-content" Blocker/Warning/Note
         "the disk's storage is not configured for this type of volume"
         Anytime
         "add the type to the storage's `content`";
@@ -196,7 +196,7 @@ codes! { findings {
         "Proxmox VE cannot read the guest's config: its parser fails on a line"
         Anytime
         "correct the line";
-    VolumeNameInvalid "volume-name-invalid" Blocker/Note
+    VolumeNameInvalid "volume-name-invalid" Blocker/Warning/Note
         "Proxmox VE cannot parse the volume's name and refuses the start"
         Anytime
         "correct the volume's name in the guest's config";

@@ -482,13 +482,14 @@ variants! {
         HookscriptUnread Anytime as Note by None
             summary "it is not known whether the guest's hookscript exists"
             remedy "nothing to do";
-        CalledHookscriptMissing { vmid } MadeSure
+        CalledHookscriptMissing { remove, vmid } MadeSure
             remedy "The guest's hookscript calls this file: copy it back to this node. Only if \
-                nobody needs it, run `rbd-preflight detach {vmid}` and remove the script from the \
-                guest's config";
-        OwnSnippetMissing { vmid } Anytime
-            remedy "this is rbd-preflight's own snippet: `rbd-preflight attach {vmid}` restores \
-                it, `rbd-preflight detach {vmid}` removes it from the guest's config";
+                nobody needs it, remove the hookscript from the guest's config: `{remove}`. Then \
+                `rbd-preflight attach {vmid}` attaches the guest without it";
+        OwnSnippetMissing { storage, vmid } Anytime
+            remedy "This is rbd-preflight's own snippet, which this command writes: \
+                `rbd-preflight attach --snippet-only --storage {storage} --yes`. If that storage \
+                no longer exists, run `rbd-preflight attach {vmid}` instead";
         HookscriptFileMissing { remove } MadeSure
             remedy "Copy the file back to this node; another node may have it. Only if nobody \
                 needs the hookscript, remove it from the guest's config: `{remove}`";

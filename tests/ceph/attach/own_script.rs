@@ -1,0 +1,222 @@
+//! The guest's own hookscript runs first, and the hook checks what it leaves. The VMs are real.
+
+use super::{on_node, with_second_node};
+use crate::ceph_facts::example;
+use crate::common::guest::TOOLS;
+use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
+use crate::common::{HANG, executable, succeed, wait_until};
+use std::process::Command;
+
+const SETTINGS: &str = "/etc/rbd-preflight/config.yaml";
+
+/// A node with one image, which each of its VMs has as scsi0.
+struct Host {
+    node: Node,
+    image: String,
+}
+
+impl Host {
+    fn new(features: &str) -> Self {
+        let (node, image) = (Node::new(), format!("vm-{}-data", new_vmid()));
+        node.image(&image, features);
+        with_second_node(&node.path("/"));
+        node.write(SETTINGS, "watcher_grace: 2\n");
+        succeed(Command::new(format!("{TOOLS}/build")).arg(node.path("/guest.rom")));
+        Self { node, image }
+    }
+
+    /// Adds a VM. `pre_start` is what its own hookscript does, in the node's root.
+    fn vm(&self, pre_start: Option<&str>) -> u32 {
+        let (Self { node, image }, vmid) = (self, new_vmid());
+        node.vm(vmid, &format!("scsi0: ceph-librbd:{image}\n"));
+        let (conf, keyring) = (node.lab.conf(), node.lab.keyring("admin"));
+        let qemu = format!(
+            "#!/bin/sh\ncd $RBD_PREFLIGHT_ROOT\nexec unshare --mount sh -ec 'mount --bind run /run
+            {TOOLS}/run {vmid} $PWD/guest.rom drive none default \
+            rbd:rbd/{image}:conf={conf}:id=admin:keyring={keyring}' >qemu.log 2>&1\n"
+        );
+        executable(&node.path(&format!("/fakes.qemu/{vmid}")), &qemu);
+        if let Some(commands) = pre_start {
+            let script = format!(
+                "#!/bin/sh -e\n[ $2 = pre-start ] || exit 0\ncd $RBD_PREFLIGHT_ROOT\n\
+                echo $1 >>calls\n{commands}\n"
+            );
+            executable(&node.path(&format!("/var/lib/vz/snippets/{vmid}.sh")), &script);
+            node.append(&config(vmid), &format!("hookscript: local:snippets/{vmid}.sh\n"));
+        }
+        vmid
+    }
+
+    fn attached(&self, pre_start: &str) -> u32 {
+        let vmid = self.vm(Some(pre_start));
+        self.expect(0, &format!("rbd-preflight attach {vmid} --yes"));
+        vmid
+    }
+
+    /// Runs a command, asserts its exit code, and returns all of its output.
+    #[track_caller]
+    fn expect(&self, code: i32, line: &str) -> String {
+        let words: Vec<&str> = line.split(' ').collect();
+        let ran = Ran::of(on_node(&self.node.path("/"), words[0], &words[1..]));
+        assert_eq!(ran.code, code, "{line}: {ran:#?}");
+        eprintln!("{line}: {:.1?}", ran.took);
+        ran.stdout + &ran.stderr
+    }
+
+    fn read(&self, file: &str) -> String {
+        std::fs::read_to_string(self.node.path(file)).unwrap_or_default()
+    }
+
+    /// Returns how often the own hookscripts have run since the last call.
+    fn take_calls(&self) -> usize {
+        let calls = self.read("/calls").lines().count();
+        self.node.write("/calls", "");
+        calls
+    }
+
+    fn assert_writes(&self, vmid: u32) {
+        let log = || self.read(&format!("/run/lab-guest.{vmid}"));
+        let before = log().lines().count();
+        wait_until("the guest to write", HANG, || log().lines().count() > before + 3);
+        assert!(!log().contains("error"), "{}", log());
+    }
+
+    /// Runs `qm start`. The hook gets SIGKILL once it has printed this text.
+    fn start_and_kill_hook(&self, vmid: u32, after: &str) -> Ran {
+        let mut qm = on_node(&self.node.path("/"), "qm", &["start", &vmid.to_string()]);
+        let wrapper = self.node.path("/killed");
+        executable(&wrapper, "#!/bin/sh\nLD_PRELOAD=$LIBRARY exec \"$PROGRAM\" \"$@\"\n");
+        qm.env("RBD_PREFLIGHT", wrapper).env("PROGRAM", crate::common::node::program());
+        qm.env("LIBRARY", example("libfault_after_line.so")).env("RBD_PREFLIGHT_LOG", "info");
+        qm.env("FAULT", "sigkill").env("FAULT_AFTER", after);
+        Ran::of(qm)
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        let mut stop = Command::new("sh");
+        let _ = stop.args(["-c", SHUT_DOWN_ALL]).current_dir(self.node.path("/")).output();
+    }
+}
+
+/// QEMU closes its disks on SIGTERM, and then removes its PID file.
+const SHUT_DOWN_ALL: &str = "for file in run/qemu-server/*.pid; do
+    [ -e $file ] && pid=$(cat $file) && kill $pid || continue
+    while grep -qs . /proc/$pid/cmdline; do sleep 0.1; done
+done";
+
+fn config(vmid: u32) -> String {
+    format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf")
+}
+
+#[test]
+fn two_vms_take_turns_with_a_disk() {
+    let host = Host::new(DEFAULT);
+    let [one, two] = [(); 2].map(|()| host.attached(SHUT_DOWN_ALL));
+    for vmid in [one, two] {
+        let said = host.expect(0, &format!("qm start {vmid}"));
+        assert!(said.contains("1 RBD disk checked") && !said.contains("checking again"), "{said}");
+        assert_eq!(host.take_calls(), 1);
+        host.assert_writes(vmid);
+    }
+    let said = host.expect(4, &format!("rbd-preflight check {one}"));
+    assert!(said.contains("may change this verdict"), "{said}");
+    let said = host.expect(0, &format!("rbd-preflight start {one} --yes"));
+    assert!(!said.contains("checking again") && host.take_calls() == 1, "{said}");
+    host.assert_writes(one);
+}
+
+#[test]
+fn a_second_writer_that_the_script_has_not_stopped_is_refused() {
+    let host = Host::new(DEFAULT);
+    let (first, second) = (host.vm(None), host.attached("true"));
+    // QEMU gets the disk even though the script has taken it out of the config.
+    let editing = host.attached("sed -i /^scsi0/d etc/pve/local/qemu-server/$1.conf");
+    host.expect(0, &format!("qm start {first}"));
+    for vmid in [second, editing] {
+        let said = host.expect(255, &format!("qm start {vmid}"));
+        assert!(said.contains("refused (in-use-elsewhere)") && host.take_calls() == 1, "{said}");
+    }
+    host.expect(4, &format!("rbd-preflight start {second} --yes"));
+    assert_eq!(host.take_calls(), 1);
+
+    // `start` decides by itself unless it is sure that the hook will.
+    let snippet = format!("/var/lib/vz/snippets/rbd-preflight+local+{second}.sh");
+    executable(&host.node.path(&snippet), "#!/bin/sh\n");
+    for vmid in [second, host.vm(Some("true"))] {
+        host.expect(4, &format!("rbd-preflight start {vmid} --yes"));
+        assert_eq!(host.take_calls(), 0);
+    }
+    host.assert_writes(first);
+}
+
+#[test]
+fn a_script_that_enables_another_storage_starts_its_vm_at_the_second_try() {
+    let host = Host::new(DEFAULT);
+    let vmid = host.attached("pvesm set nas --disable 0");
+    let nas = "\ndir: nas\n\tpath /mnt/nas\n\tcontent images\n\tdisable\n";
+    host.node.append("/etc/pve/storage.cfg", nas);
+    host.node.append(&config(vmid), &format!("scsi1: nas:{vmid}/vm-{vmid}-disk-1.raw\n"));
+    assert!(codes(&host.node.check(vmid)).contains(&"storage-disabled".to_owned()));
+    let said = host.expect(255, &format!("qm start {vmid}"));
+    assert!(said.ends_with("storage 'nas' is disabled\n") && !said.contains("refused"), "{said}");
+    host.expect(0, &format!("qm start {vmid}"));
+    host.assert_writes(vmid);
+}
+
+#[test]
+fn a_containers_config_is_read_after_the_script_and_the_time_limit_begins_then() {
+    let host = Host::new(DEFAULT);
+    host.node.write(SETTINGS, "deadline: 5\n");
+    let vmid = host
+        .vm(Some("sleep 7; echo mp0: ceph-librbd:vm-$1-gone,mp=/a >>etc/pve/local/lxc/$1.conf"));
+    std::fs::remove_file(host.node.path(&config(vmid))).unwrap();
+    host.node.write(&format!("/etc/pve/nodes/pve1/lxc/{vmid}.conf"), "arch: amd64\n");
+    let hook = format!("rbd-preflight hook --earlier local:snippets/{vmid}.sh {vmid} pre-start");
+    assert!(host.expect(3, &hook).contains("image-missing"));
+}
+
+#[test]
+fn a_killed_hook_keeps_a_second_writer_out_until_it_has_seen_the_first_gone() {
+    let host = Host::new(DEFAULT);
+    let vmid = host.attached("true");
+    let writer = host.node.lab.writer(&format!("rbd/{}", host.image));
+    host.node.write(SETTINGS, "");
+    let ran = host.start_and_kill_hook(vmid, "checking again for");
+    let why = "(exit 137). Start refused: it had found that data is at risk (in-use-elsewhere)";
+    assert!(ran.code == 255 && ran.stdout.contains(why) && writer.alive(), "{ran:#?}");
+
+    // The fake `qm` holds the hook's output back, so the snippet is called directly.
+    let snippet = format!("var/lib/vz/snippets/rbd-preflight+local+{vmid}.sh");
+    let call = format!("cd $RBD_PREFLIGHT_ROOT; {snippet} {vmid} pre-start 2>said");
+    let mut hook = on_node(&host.node.path("/"), "sh", &["-c", &call]);
+    hook.env("LD_PRELOAD", example("libfault_after_line.so")).env("RBD_PREFLIGHT_LOG", "info");
+    let mut hook = hook.env("FAULT", "sigkill").env("FAULT_AFTER", "check ends").spawn().unwrap();
+    wait_until("the hook to wait", HANG, || host.read("/said").contains("checking again for"));
+    writer.stop();
+    let (status, said) = (hook.wait().unwrap(), host.read("/said"));
+    assert!(status.success() && said.contains("itself failed (exit 137)"), "{said}");
+}
+
+#[test]
+fn a_hook_that_is_killed_while_it_waits_for_ceph_lets_the_guest_start() {
+    let host = Host::new(DEFAULT);
+    let vmid = host.attached("true");
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    host.node.storage("far", &format!("monhost {}", silent.local_addr().unwrap()));
+    host.node.append(&config(vmid), &format!("scsi1: far:vm-{vmid}-disk-1\n"));
+    host.node.write(SETTINGS, "connect_timeout: 1\n");
+    std::fs::remove_file(host.node.path(&format!("/fakes.qemu/{vmid}"))).unwrap();
+    let snippet = host.node.path(&format!("/var/lib/vz/snippets/rbd-preflight+local+{vmid}.sh"));
+    let released = include_str!(
+        "../../fixtures/released/0.2.0-e8a6390e/node/var/lib/vz/snippets/rbd-preflight"
+    );
+    for (text, calls) in [(super::SHIPPED, 1), (released, 2)] {
+        executable(&snippet, text);
+        let ran = host.start_and_kill_hook(vmid, "checking again for");
+        assert!(ran.code == 0 && ran.stdout.contains("itself failed (exit 137)"), "{ran:#?}");
+        assert_eq!(host.take_calls(), calls);
+        host.expect(0, &format!("qm stop {vmid}"));
+    }
+}
