@@ -29,6 +29,7 @@
 
 mod activating;
 mod advice;
+pub mod after_attach;
 mod blocklisted_clients;
 pub mod caps;
 mod cluster;

@@ -39,6 +39,7 @@ use crate::tools::attach::local_copies::{
     copy_at_boot, copy_unattended, missing_copies, write_copies,
 };
 use crate::tools::attach::map_options::DueRestorations;
+use crate::tools::attach::next_starts::foreseen_refusals;
 use crate::tools::attach::plan::{
     self, AttachDecision, AttachFacts, AttachScope, Hookscript, ScriptTrouble, with_chained,
     with_pause,
@@ -405,6 +406,27 @@ impl AttachPlan {
         changed.map(|(facts, _)| facts).filter(|facts| !facts.is_attached())
     }
 
+    /// Returns a warning for each guest whose next start the hook would refuse. The timer skips
+    /// such guests instead, since its warnings go unread.
+    fn foresee_refusals(&mut self, root: &Root) -> Vec<String> {
+        let starting = self.newcomers().filter(|facts| facts.has_rbd && !facts.is_template);
+        let vmids: Vec<u32> = starting.map(|facts| facts.vmid).collect();
+        let mut refusals = match foreseen_refusals(root, &vmids) {
+            Ok(refusals) => refusals,
+            Err(error) => {
+                return vec![format!("The disks were not checked: {}", error_text(&error))];
+            }
+        };
+        if self.only_new {
+            for (facts, decision) in &mut self.guests {
+                if let Some(why) = refusals.remove(&facts.vmid) {
+                    *decision = AttachDecision::Skip(why);
+                }
+            }
+        }
+        refusals.iter().map(|(vmid, why)| plain(&format!("Warning: guest {vmid}: {why}"))).collect()
+    }
+
     /// Returns a warning if the plan attaches any templates.
     fn template_warning(&self) -> Option<String> {
         let templates = self.newcomers().filter(|facts| facts.is_template);
@@ -453,6 +475,7 @@ impl AttachPlan {
     fn attach(mut self, here: &AttachContext<'_>, options: &Attach) -> Result<Exit> {
         let root = here.root;
         let manner = &options.manner;
+        let refusals = self.foresee_refusals(root);
         self.report.nodes =
             other_nodes::ask(root, &self.places(&here.storages)?, SnippetRequest::Ask);
         if self.only_new {
@@ -481,7 +504,7 @@ impl AttachPlan {
         self.describe_plan("attached");
         let names_limits = !self.only_new && self.newcomers().next().is_some();
         let mut warnings = Vec::from_iter(names_limits.then(|| LIMITS.to_owned()));
-        warnings.extend(self.template_warning());
+        warnings.extend(self.template_warning().into_iter().chain(refusals));
         if manner.yes && !manner.dry_run && !manner.json {
             // With --yes, the report comes only after the change.
             warnings.iter().for_each(|text| errln!("{}", hanging("", text, stderr_width())));

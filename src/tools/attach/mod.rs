@@ -5,6 +5,7 @@ pub mod command;
 mod journaled;
 mod local_copies;
 pub mod map_options;
+mod next_starts;
 pub mod plan;
 pub mod record;
 pub mod report;

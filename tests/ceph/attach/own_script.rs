@@ -220,3 +220,31 @@ fn a_hook_that_is_killed_while_it_waits_for_ceph_lets_the_guest_start() {
         host.expect(0, &format!("qm stop {vmid}"));
     }
 }
+
+#[test]
+fn attach_foresees_the_refusal_of_guests_that_write_to_one_disk() {
+    let host = Host::new("layering");
+    let [one, two, stopped] = [(); 3].map(|()| host.vm(None));
+    let warnings = |command: &str| {
+        let said = host.expect(0, &format!("rbd-preflight attach {command}"));
+        eprintln!("{said}");
+        said.matches("would refuse its next start").count()
+    };
+    let is_attached = |vmid| host.read(&config(vmid)).contains("hookscript");
+    host.expect(0, &format!("qm start {one}"));
+    assert_eq!(warnings(&format!("{one} --dry-run")), 0);
+    host.expect(0, &format!("qm start {two}"));
+    assert_eq!(warnings("--all --dry-run"), 3);
+    host.node.write(SETTINGS, "mode: report\n");
+    assert_eq!(warnings("--all --dry-run"), 0);
+
+    let listed = format!("watcher_grace: 1\nguests:\n  {one}:\n    shared_disks: [scsi0]\n");
+    host.node.write(SETTINGS, &listed);
+    assert_eq!(warnings("--all --new --yes"), 2);
+    assert_eq!([one, two, stopped].map(is_attached), [true, false, false]);
+    assert_eq!(warnings(&format!("{two} --yes")), 1);
+    for (vmid, code) in [(one, 0), (two, 255)] {
+        host.expect(0, &format!("qm stop {vmid}"));
+        host.expect(code, &format!("qm start {vmid}"));
+    }
+}
