@@ -5,7 +5,9 @@
 use crate::base::reading::error_text;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::{Ending, Fallback};
-use crate::commands::hook::messages::{described, log_would_act, say, tell, tell_no_forecast};
+use crate::commands::hook::messages::{
+    described, log_would_act, say, say_unwrapped, tell_no_forecast,
+};
 use crate::diagnose::finding::Finding;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
@@ -150,7 +152,7 @@ fn tell_step(Forecast { step, report }: &Forecast, limit: Duration, took: Durati
     }
     let is_serious = |finding: &&Finding| finding.severity > Severity::Note;
     let problems: Vec<&Finding> = report.findings.iter().filter(is_serious).collect();
-    tell(&described(problems.iter().copied()));
+    say_unwrapped(&described(problems.iter().copied()));
     if *step != FirstStep::Nothing {
         let reasons = problems.iter().map(|it| format!("; {}", text::finding_line(it)));
         let line = format!("{title}: {would}{}", reasons.collect::<String>());

@@ -27,13 +27,13 @@ pub fn say(line: &str) {
 
 /// The same for a message that the system's journal gets too, since the output of a container's
 /// post-stop hook is in no task log.
-pub fn warn(line: &str) {
+pub fn say_and_log(line: &str) {
     log::warn!("{}", plain(line));
     say(line);
 }
 
 /// Prints formatted findings on stderr without wrapping them again, so commands stay intact.
-pub fn tell(findings: &str) {
+pub fn say_unwrapped(findings: &str) {
     findings.lines().for_each(|line| errln!("{PREFIX}{line}"));
 }
 
@@ -89,7 +89,7 @@ pub fn tell_decision(
     if is_stopped || report.start_verdict().stops() {
         let blockers = describe_stoppers(report);
         if blockers != printed {
-            tell(&blockers);
+            say_unwrapped(&blockers);
         }
     }
     if is_stopped {
@@ -128,7 +128,7 @@ fn tell_start(report: &GuestReport, took: Duration) {
     for finding in unread {
         say(&text::finding_line(finding));
     }
-    tell(&described(others));
+    say_unwrapped(&described(others));
     let title = text::title(&report.survey.guest);
     let disks = text::count(report.survey.disks.len(), "RBD disk");
     let checked = match report.verdict() {

@@ -10,7 +10,7 @@ use crate::change::session::{self, GuestSession};
 use crate::commands::cli::Hook;
 use crate::commands::hook::ending::Ending;
 use crate::commands::hook::load_settings_beside_guest;
-use crate::commands::hook::messages::{described, event_printer, say, tell};
+use crate::commands::hook::messages::{described, event_printer, say, say_unwrapped};
 use crate::commands::map_options::restore;
 use crate::diagnose::finding::Finding;
 use crate::facts::krbd::Mapping;
@@ -104,6 +104,6 @@ pub fn warn_of_living_guest(
     let report = assess(session.survey_within(left / 2)?, &session.policy);
     // The clients that have the disks open belong to the migration source, so they are expected.
     let is_relevant = |f: &&Finding| f.severity > Severity::Note && f.code != Code::InUseElsewhere;
-    tell(&described(report.findings.iter().filter(is_relevant)));
+    say_unwrapped(&described(report.findings.iter().filter(is_relevant)));
     Ok(Exit::Ready)
 }

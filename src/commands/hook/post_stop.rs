@@ -3,7 +3,7 @@
 use crate::base::reading::error_text;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::Ending;
-use crate::commands::hook::messages::{event_printer, say, warn};
+use crate::commands::hook::messages::{event_printer, say, say_and_log};
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::maps_without_hook::start_by_hand;
@@ -62,7 +62,7 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
     });
     match RepairRun::new(&world, policy, deadlines).repair(Patience::Brief) {
         Ok(report) => tell_outcome(&report, policy, work),
-        Err(error) => warn(&format!(
+        Err(error) => say_and_log(&format!(
             "the stop itself succeeded, but the guest could not be checked: {}",
             error_text(&error)
         )),
@@ -79,16 +79,18 @@ fn tell_outcome(report: &GuestReport, policy: &Policy, work: &UnfinishedWork) {
     let obstacles = &obstacles(&report.survey, &report.findings, policy);
     if !obstacles.is_empty() {
         let is = if obstacles.iter().any(Finding::stops) { "is" } else { "may be" };
-        warn(&format!("{title}: the stop itself succeeded, but the next start {is} blocked"));
+        say_and_log(&format!(
+            "{title}: the stop itself succeeded, but the next start {is} blocked"
+        ));
         for obstacle in obstacles {
             let unrepaired = obstacle.remedy.unrepaired.as_ref();
             let why = unrepaired.map(|why| format!("; not repaired: {why}")).unwrap_or_default();
-            warn(&(text::finding_line(obstacle) + &why));
+            say_and_log(&(text::finding_line(obstacle) + &why));
         }
         let by_hand = start_by_hand(&report.survey.guest, policy);
-        warn(&by_hand.unwrap_or(Advice::StartByTool { vmid }).text());
+        say_and_log(&by_hand.unwrap_or(Advice::StartByTool { vmid }).text());
     } else if let Some(failure) = report.survey.node.running.failure() {
-        warn(&format!(
+        say_and_log(&format!(
             "{title}: nothing was repaired, since it is not known whether it has stopped: {failure}"
         ));
     } else if !needed.changes.is_empty() || report.survey.is_unanswered() {

@@ -7,7 +7,9 @@ use crate::change::image_meta;
 use crate::change::last_start::note_start;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::Ending;
-use crate::commands::hook::messages::{describe_stoppers, event_printer, say, tell, tell_decision};
+use crate::commands::hook::messages::{
+    describe_stoppers, event_printer, say, say_unwrapped, tell_decision,
+};
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::deferred_starts::hook::{HookAnswer, decide_start};
@@ -43,7 +45,7 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
         RunEvent::Reasons(reasons) => ending.set_reasons(reasons, policy),
         RunEvent::Waits(report, longest) => {
             printed.replace(describe_stoppers(report));
-            tell(&printed.borrow());
+            say_unwrapped(&printed.borrow());
             say(&format!("checking again for up to {} s", longest.as_secs()));
         }
         event => print(event),

@@ -2,7 +2,7 @@
 //! that, so that the start or the stop itself is not taken for failed.
 
 use crate::change::hook::phase::HookPhase;
-use crate::commands::hook::messages::warn;
+use crate::commands::hook::messages::say_and_log;
 use crate::flow::world::RunEvent;
 use crate::plan::next_start::NeededChanges;
 use crate::rbd::action::Action;
@@ -93,9 +93,11 @@ impl UnfinishedWork {
         };
         let changes: Vec<String> = needed.changes.iter().map(Action::describe).collect();
         let undone = if changes.is_empty() { usual_work.to_owned() } else { changes.join("; ") };
-        warn(&format!("guest {vmid}: {outcome}, but the hook ran out of time. Not done: {undone}"));
+        say_and_log(&format!(
+            "guest {vmid}: {outcome}, but the hook ran out of time. Not done: {undone}"
+        ));
         if let Some(advice) = &self.left().advice {
-            warn(&advice.text());
+            say_and_log(&advice.text());
         }
     }
 
