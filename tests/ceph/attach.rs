@@ -1379,7 +1379,9 @@ fn while_one_of_two_nodes_is_upgraded_neither_starts_a_guest_that_is_in_use_else
             );
         }
     }
-    assert!(!node.path("/calls").exists());
+    // Only the upgraded node runs the script before it refuses.
+    assert_eq!(std::fs::read_to_string(node.path("/calls")).unwrap().lines().count(), 1);
+    node.write("/calls", "");
     writer.stop();
     let ran = start(false);
     assert_eq!(ran.code, 0, "{ran:?}");
