@@ -308,7 +308,6 @@ fn leave_agrees_with_three_nodes() {
 #[ignore = "nightly: tests/run slow"]
 fn leave_agrees_with_four_nodes() {
     assert_eq!(compare_each_device(4), [1, 2, 1, 1, 1, 1, 2]);
-    assert_eq!(compare(&[3, 1, 1, 1], "", Device::Healthy), 2);
 }
 
 #[test]

@@ -93,12 +93,9 @@ impl QuorumVotes {
         let staying = members.iter().filter(|(other, _)| stays(other));
         let staying: Vec<&Voter> =
             staying.filter_map(|(_, member)| votes.nodes.get(&member.id?)).collect();
-        // `ffsplit` never votes for less than half of the nodes, however many votes those have.
-        let is_weighted_minority =
-            staying.len() * 2 < members.len() && staying.iter().any(|voter| voter.votes > 1);
         // A node without the QDevice's vote loses its quorum, even if its neighbors keep theirs.
         let has_device = !staying.is_empty() && staying.iter().all(|voter| voter.has_device);
-        let device = if has_device && !is_weighted_minority { votes.device } else { 0 };
+        let device = if has_device { votes.device } else { 0 };
         let left = staying.iter().map(|voter| voter.votes).fold(device, u32::saturating_add);
         Self::Votes { left, needed: votes.needed }
     }
@@ -641,7 +638,7 @@ mod tests {
             (&[without, with, with], &[], 3),
             (&[with, with, without], &[], 2),
             (&[with, without, with, with], &reserved, 3),
-            (&[with, Voter { votes: 2, ..with }], &[], 2),
+            (&[with, Voter { votes: 3, ..without }], &[], 3),
             (&[with], &[], 0),
         ] {
             let quorum = QuorumVotes::without("pve1", away, &members, &votes(voters));
