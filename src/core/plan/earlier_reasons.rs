@@ -129,3 +129,6 @@ fn has_same_subject(one: &Finding, other: &Finding) -> bool {
     let shares_storage = one.storages.iter().any(|storage| other.storages.contains(storage));
     one.disk == other.disk && (shares_storage || one.storages == other.storages)
 }
+
+#[cfg(test)]
+mod tests;

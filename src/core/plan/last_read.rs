@@ -373,3 +373,6 @@ fn fill_image(image: &mut ImageFacts, last: &ImageFacts, has_caps: bool) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,19 +1,19 @@
 //! Tests the pure core, which turns a survey into findings, actions and a verdict, without Ceph or
 //! Proxmox VE.
 
-use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::lock_takeover::allow_now;
-use rbd_preflight::diagnose::start_verdict::{StartVerdict, Verdict};
-use rbd_preflight::facts::failover_survey::as_if_stopped_here;
-use rbd_preflight::facts::survey::Survey;
-use rbd_preflight::plan::change_source::{ChangeSource, RepairFindings};
-use rbd_preflight::plan::order::plan;
-use rbd_preflight::rbd::action::{Action, Change};
-use rbd_preflight::rbd::findings::{RemedyKind, Severity};
-use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Trigger;
+use crate::diagnose::diagnose;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::lock_takeover::allow_now;
+use crate::diagnose::start_verdict::{StartVerdict, Verdict};
+use crate::facts::failover_survey::as_if_stopped_here;
+use crate::facts::survey::Survey;
+use crate::plan::change_source::{ChangeSource, RepairFindings};
+use crate::plan::order::plan;
+use crate::rbd::action::{Action, Change};
+use crate::rbd::findings::{RemedyKind, Severity};
+use crate::settings::Settings;
+use crate::settings::policy::Policy;
+use crate::settings::trigger::Trigger;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -2,13 +2,13 @@
 //! code that can stop a start is produced by its cases in `tests/golden/cases.yaml`.
 
 use super::cases::{Case, base, cases};
-use rbd_preflight::base::reading::Reading;
-use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::facts::survey::Survey;
-use rbd_preflight::plan::earlier_reasons::EarlierReasons;
-use rbd_preflight::plan::order::plan;
-use rbd_preflight::rbd::findings::{Code, Severity};
-use rbd_preflight::settings::policy::Policy;
+use crate::base::reading::Reading;
+use crate::diagnose::diagnose;
+use crate::facts::survey::Survey;
+use crate::plan::earlier_reasons::EarlierReasons;
+use crate::plan::order::plan;
+use crate::rbd::findings::{Code, Severity};
+use crate::settings::policy::Policy;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

@@ -1,16 +1,16 @@
 //! Whether a start is tried, what it waits for, and what the hook decides afterwards. These tests
 //! work on plain values, without Ceph.
 
-use rbd_preflight::base::exit::Exit;
-use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::start_verdict::{StartVerdict, WaitReason};
-use rbd_preflight::facts::boot::Starter;
-use rbd_preflight::facts::survey::Survey;
-use rbd_preflight::flow::deadlines::longest_wait;
-use rbd_preflight::plan::tries::{Begin, begin};
-use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
-use rbd_preflight::settings::OnError;
-use rbd_preflight::settings::policy::Policy;
+use crate::base::exit::Exit;
+use crate::diagnose::finding::Finding;
+use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
+use crate::facts::boot::Starter;
+use crate::facts::survey::Survey;
+use crate::flow::deadlines::longest_wait;
+use crate::plan::tries::{Begin, begin};
+use crate::rbd::findings::{Code, RemedyKind, Severity};
+use crate::settings::OnError;
+use crate::settings::policy::Policy;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -2,23 +2,23 @@
 //! reasons to refuse a start still apply. These tests work on plain values; tests/ceph and
 //! tests/kernel test reading those values from a real cluster and kernel.
 
+use crate::diagnose::finding::Finding;
+use crate::diagnose::start_verdict::{StartVerdict, WaitReason};
+use crate::diagnose::{device, diagnose, lock_takeover};
+use crate::facts::run_id::RunId;
+use crate::facts::survey::Survey;
+use crate::flow::deadlines::Deadlines;
+use crate::flow::repair::{Patience, RepairRun};
+use crate::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits};
+use crate::plan::earlier_reasons::EarlierReasons;
+use crate::plan::order::plan;
+use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
+use crate::rbd::findings::{Code, RemedyKind, Severity};
+use crate::rbd::spec::Spec;
+use crate::settings::Settings;
+use crate::settings::policy::Policy;
+use crate::settings::trigger::Trigger;
 use anyhow::{Context, Result};
-use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::diagnose::start_verdict::{StartVerdict, WaitReason};
-use rbd_preflight::diagnose::{device, diagnose, lock_takeover};
-use rbd_preflight::facts::run_id::RunId;
-use rbd_preflight::facts::survey::Survey;
-use rbd_preflight::flow::deadlines::Deadlines;
-use rbd_preflight::flow::repair::{Patience, RepairRun};
-use rbd_preflight::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits};
-use rbd_preflight::plan::earlier_reasons::EarlierReasons;
-use rbd_preflight::plan::order::plan;
-use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
-use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
-use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Trigger;
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;

@@ -4,14 +4,18 @@ use crate::base::reading::Reading::Known;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::lock::findings;
+use crate::diagnose::second_writer::excuse_holder;
 use crate::diagnose::watch_of_failed_start::{left_by_failed_start, start_note};
 use crate::diagnose::watchers::{ImageClients, WatcherKind};
 use crate::facts::ceph::manager::Manager;
 use crate::facts::client_evidence::WatchesOfLastStart;
+use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::Survey;
-use crate::rbd::findings::{Code, Variant};
+use crate::plan::locks_left_to_start::leave_locks;
+use crate::rbd::action::Change;
+use crate::rbd::findings::{Code, RemedyKind, Variant};
 use crate::rbd::lock::Watcher;
-use crate::samples::sample_survey;
+use crate::samples::{of_example, sample_survey};
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use crate::tests::values::*;
@@ -108,4 +112,68 @@ fn a_watch_is_a_failed_starts_only_if_it_is_new_and_has_no_process() {
     assert_eq!(are_left(&survey), [false, false, true]);
     survey.guest.node = "pve2".into();
     assert_eq!(are_left(&survey), [false; 3]);
+}
+
+/// Whether the lock of scsi0 is left to the start, beside this other finding.
+fn is_left_to_start(survey: &Survey, other: Option<Finding>) -> bool {
+    let of_disk = |it| Finding { disk: Some("scsi0".into()), ..it };
+    let mut all: Vec<_> =
+        found(survey, &policy("")).into_iter().map(of_disk).chain(other).collect();
+    leave_locks(survey, &mut all);
+    all[0].remedy.kind == RemedyKind::Hint
+}
+
+fn blocker(disk: &str, change: Change) -> Option<Finding> {
+    let mut finding = Finding::new(Code::JournalingOnKrbd, "");
+    (finding.disk, finding.remedy.actions) = (Some(disk.into()), vec![of_example(change)]);
+    Some(finding)
+}
+
+#[test]
+fn a_dead_qemus_lock_is_left_to_the_next_once_its_watch_is_gone() {
+    let killed = sample_with(|it| {
+        lock(it, LIBRBD, HERE);
+        image(it, LIBRBD).lost_client =
+            parse(&format!("{{ client: 4, address: '{HERE}', watches: false }}"));
+    });
+    holds_unless(
+        killed,
+        |it| is_left_to_start(it, None),
+        &[
+            ("Ceph has the watch", |it| {
+                image(it, LIBRBD).lost_client.as_mut().unwrap().watches = true
+            }),
+            ("the kernel opens it", |it| it.disks[LIBRBD].disk.access = RbdDriver::Krbd),
+        ],
+    );
+    let rebuild = |disk| blocker(disk, Change::RebuildObjectMap { snapshot: None });
+    assert!(is_left_to_start(&killed(), rebuild("scsi1")));
+    assert!(!is_left_to_start(&killed(), rebuild("scsi0")));
+}
+
+#[test]
+fn after_a_failover_the_kernel_breaks_even_a_lock_that_we_may_not() {
+    let mut survey = stale_lock();
+    survey.node.client_evidence.ha_start = parse(&format!(
+        "{{ requested_ago: 900, owner_nodes: {{ '{AWAY}': pve2 }}, nodes: {{ pve2: {{
+            state: unknown,
+            is_online: false, lrm_state: active, lrm_mode: active, silent_for: 130 }} }} }}"
+    ));
+    let restore = Change::RestoreMapOptions { from: None, to: None };
+    assert!(is_left_to_start(&survey, blocker("scsi0", restore)), "that takes no lock");
+    image(&mut survey, LIBRBD).mirroring = unread();
+    assert!(!is_left_to_start(&survey, None));
+    survey.disks[LIBRBD].disk.access = RbdDriver::Krbd;
+    assert!(is_left_to_start(&survey, None));
+}
+
+#[test]
+fn a_reader_leaves_a_lock_alone_and_keeps_the_warning_about_a_stacked_device() {
+    let mut survey = stale_lock();
+    survey.disks[LIBRBD].disk.read_only = true;
+    let policy = policy("").on(Trigger::BeforeStart);
+    assert_eq!(found(&survey, &policy)[0].remedy.row, Variant::LockLeftByReader.row().name);
+    let mapping = map(&mut survey, LIBRBD).clone();
+    let (disk, holder) = (&survey.disks[LIBRBD], parse("block: { device: dm-0 }"));
+    assert_eq!(excuse_holder(&survey, &policy.settings, disk, &mapping, &holder), None);
 }

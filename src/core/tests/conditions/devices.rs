@@ -40,6 +40,7 @@ fn a_device_is_sound_only_if_the_guest_can_find_and_use_it() {
         &[
             ("the disk is read-only too", |it| it.disks[KRBD].disk.read_only = true),
             ("it is a CD", |it| it.disks[KRBD].disk.role = Role::Cdrom),
+            ("its writes go to an overlay", |it| it.disks[KRBD].disk.overlay = true),
         ],
     );
     let renamed = with(mapped, |it| mappings(it)[0].image = "old".into());
