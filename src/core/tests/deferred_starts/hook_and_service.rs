@@ -56,8 +56,8 @@ impl FakeNode {
         Ok(())
     }
 
-    fn hook(&self, starter: Starter) -> HookAnswer {
-        decide_start(self, VMID, starter, &mut |_| self.check())
+    fn hook(&self, starter: Starter) -> HookAnswer<()> {
+        decide_start(self, VMID, starter, &mut |_| (self.check(), ()))
     }
 
     fn defers_at_boot(&self) -> bool {
@@ -217,14 +217,14 @@ fn a_start_that_cannot_be_deferred_is_called_off_only_for_a_stop_or_while_ceph_i
     node.state().guest().mapped = Some(0);
     assert_eq!(node.hook(Starter::Boot), HookAnswer::CalledOff(Closure::Mapped(0)));
     node.disks = DiskState::InUse(String::new());
-    assert_eq!(node.hook(Starter::Boot), HookAnswer::ByDisks);
+    assert_eq!(node.hook(Starter::Boot), HookAnswer::ByDisks(()));
     node.state().add_stop();
     assert_eq!(node.hook(Starter::Boot), HookAnswer::CalledOff(Closure::GuestStopped));
 }
 
 #[test]
 fn a_deferred_start_looks_for_objections_before_and_after_its_repairs() {
-    let goes_on = |it: &FakeNode| it.hook(Starter::Deferred) == HookAnswer::ByDisks;
+    let goes_on = |it: &FakeNode| it.hook(Starter::Deferred) == HookAnswer::ByDisks(());
     holds_unless(
         FakeNode::new,
         goes_on,
@@ -257,7 +257,7 @@ fn the_service_is_called_only_for_a_start_by_ha_while_ceph_is_away() {
         node
     };
     let calls = |it: &FakeNode| {
-        assert_eq!(it.hook(Starter::Program), HookAnswer::ByDisks);
+        assert_eq!(it.hook(Starter::Program), HookAnswer::ByDisks(()));
         !it.requests.take().is_empty()
     };
     holds_unless(
