@@ -4,29 +4,32 @@
 # Within one file, `guests` takes precedence over `storages`, and both over the rest. Times are in seconds, or written
 # as `90s` or `2m`.
 #
-# `check`, `doctor` and the task log of each start name every mistake with its file and line. A setting
-# that cannot be understood has no effect. But if it may be meant to forbid changes (a word such as `off`, `no`,
-# `disable`, `exclude`, `skip` or `read_only`, or a wrong value of `mode` or `change`), the tool changes nothing until you
-# correct it. That applies to the guest or storage whose section it is in, or else to all guests. Any other unknown key,
-# an empty value and a number out of range are only warnings. Non-ASCII text may mean "off" too, except in a remark
-# (`note`, `comment`, `description`, `owner`, `reason`), where only the English words count. A remark has no other
-# effect: to forbid changes, write `mode: check`.
-# While a file is not valid YAML, the tool changes nothing for any guest, and the file's last valid version applies.
+# `check`, `doctor` and the task log of each start name every mistake with its file and line.
+# - A setting that cannot be understood has no effect. An unknown key, an empty value and a number out of range are
+# usually only warnings.
+# - If it may be meant to forbid changes (a word such as `off`, `no`, `disable`, `exclude`, `skip` or `read_only`, or a
+# wrong value of `mode` or `change`), the tool changes nothing until you correct it. That applies to the guest or
+# storage whose section it is in, or else to all guests.
+# - Non-ASCII text may mean "off" too, except in a remark (`note`, `comment`, `description`, `owner`, `reason`), where
+# only the English words count. A remark has no other effect: to forbid changes, write `mode: check`.
+# - While a file is not valid YAML, the tool changes nothing for any guest, and the file's last valid version applies.
 # A `mode: off` in the broken file also counts, for its own section, and so do the codes of an `ignore`. If there is no
-# last valid version, the file is read line by line. A file with more than 128 brackets open at once, or whose aliases
-# expand to more than 2 MiB, counts as not valid. A file larger than 1 MiB is not read at all (see `on_error`).
+# last valid version, the file is read line by line.
+# - A file with more than 128 brackets open at once, or whose aliases expand to more than 2 MiB, counts as not valid.
+# A file larger than 1 MiB is not read at all (see `on_error`).
 
-# off: do nothing.
-# report: check once, for at most 5 seconds, say what `repair` would have done, and let the start go on, whatever
-# `on_error` says. Nothing is changed, mapped or deferred. A guest's disks on storages with another mode keep that mode.
-# Earlier releases take `report` for a mistake, and act as in `check`.
-# check: change no disk, but refuse a start that would fail or put data at risk. Starts are still deferred at boot and
-# made later, and guests are handed back to HA.
-# repair: also fix what is safe to fix.
+# What the hook and the services may do:
+# - `off`: nothing.
+# - `report`: check once, for at most 5 seconds, say what `repair` would have done, and let the start go on, whatever
+# `on_error` says. No disk is changed or mapped, and no start is deferred. Disks on storages with another mode keep it.
+# - `check`: change no disk, but refuse a start that would fail or put data at risk. Starts are still deferred at boot
+# and made later, and guests are handed back to HA.
+# - `repair`: also fix what is safe to fix.
 #mode: repair
 
 # What happens if the tool cannot finish its check (unreadable settings, no librbd, still busy after the deadline):
-# allow: the guest starts as it would without the tool.  block: it does not start.
+# - `allow`: the guest starts as it would without the tool.
+# - `block`: it does not start.
 #on_error: allow
 
 # Time limit for the whole hook. If the cluster is still not available by then, a start by HA continues, and one by hand
@@ -66,8 +69,8 @@
 #features:
 #  krbd: pve
 
-# What may be changed at all if `mode` is `repair`. With `locks: false`, the tool does not break a
-# dead client's lock for its own sake. `rbd map`, QEMU and other changes to the image still take the lock over.
+# What may be changed at all if `mode` is `repair`. With `locks: false`, the tool does not break stale locks
+# as a separate repair. `rbd map`, QEMU and other changes to the image still take the lock over.
 #change:
 #  features: true
 #  journaling: true
@@ -76,7 +79,8 @@
 
 # Codes of findings that should not stop a start, such as `kernel-too-old`. They are still shown, as warnings, and
 # every safety rule still applies: an image that somebody uses is never changed. Do not list `in-use-elsewhere`, or
-# another code whose severity is `unsafe`: the start would then put data at risk. A code also covers those that later
+# any other code that `start --ignore` refuses (findings.md lists them), because the start would put data at risk.
+# A code also covers those that later
 # releases split off from it: `cluster-auth-failed` covers `keyring-missing`, `cluster-unreachable` covers
 # `monitor-name-unresolved`. A code that only a newer release knows is skipped with a warning.
 # The most specific list applies alone: one for a guest replaces the general one, and one in the node's file replaces
@@ -91,8 +95,6 @@
 # IP addresses of hosts whose clients only read, such as a backup server. Their clients do not stop a start, even one
 # that is about to write. This counts only for an image with exclusive-lock, and never for the lock's owner, a kernel
 # client, a guest's recorded client, or a known address of a cluster node.
-# Release 0.1.0 rejects a file with `readers` or `shared_disks`: its commands fail, and its hook lets guests start
-# unchecked. Upgrade every node before you put them in the cluster's file. Later releases that lack them only warn.
 #readers: []
 
 # Settings for the disks of one storage only. Possible here: mode, features, change, ignore.

@@ -300,7 +300,11 @@ fn monitor(node: &Node) -> String {
 fn forms() -> &'static [&'static str] {
     let version = succeed(Command::new("qemu-system-x86_64").arg("--version"));
     let major: u32 = version.split(' ').nth(3).unwrap().split('.').next().unwrap().parse().unwrap();
-    if major >= 10 { &["drive", "blockdev"] } else { &["drive"] }
+    if major >= 10 {
+        return &["drive", "blockdev"];
+    }
+    crate::common::not_tested("disks that are given with -blockdev need QEMU 10");
+    &["drive"]
 }
 
 #[test]
@@ -489,7 +493,6 @@ fn no_task_gets_the_guest_before_a_long_rescue_is_over() {
 #[test]
 fn a_disk_that_was_moved_while_the_guest_ran_gives_its_dead_client_up() {
     if !forms().contains(&"blockdev") {
-        println!("this QEMU is too old for disks in the new form");
         return;
     }
     let mut guest = Guest::start(1, Started { form: "blockdev", ..USUAL });

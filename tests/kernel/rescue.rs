@@ -255,7 +255,11 @@ pub fn forms(kernel: &Kernel) -> &'static [&'static str] {
     let version = kernel.node(1).must("qemu-system-x86_64 --version");
     let major = version.split(' ').nth(3).and_then(|version| version.split('.').next());
     let is_new = major.unwrap().parse::<u32>().unwrap() >= 10;
-    if is_new { &["drive", "blockdev"] } else { &["drive"] }
+    if is_new {
+        return &["drive", "blockdev"];
+    }
+    crate::common::not_tested("disks that are given with -blockdev need QEMU 10");
+    &["drive"]
 }
 
 /// The two disks get their new clients in different ways, and the guest resumes once both have one.

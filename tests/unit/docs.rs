@@ -5,7 +5,7 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use rbd_preflight::commands::cli::Cli;
 use rbd_preflight::facts::krbd::messages;
-use rbd_preflight::rbd::findings::{Code, SafeWhen, Severity, Variant};
+use rbd_preflight::rbd::findings::{Code, SafeWhen, Severity};
 use rbd_preflight::settings::{self, Settings};
 use regex::Regex;
 use std::collections::BTreeSet;
@@ -68,7 +68,8 @@ fn the_findings_are_the_codes() {
             severity; others that it can\n\
          have are in brackets. `repair` does what the column \"what fixes it\" says if that is \
          safe; the rest is up to you,\n\
-         and `check` says why. The column \"safe\" says when you can follow the advice without \
+         and `check` says why. It gives more specific advice where it can. \
+         The column \"safe\" says when you can follow the advice without \
          losing data or stopping a\n\
          healthy guest; empty means at any time. \
          If a condition is not met yet, `check` puts it first and leaves out the \
@@ -122,42 +123,7 @@ fn the_findings_are_the_codes() {
     for code in Code::all().filter(|code| code.risks_data()) {
         let _ = writeln!(text, "- `{code}`");
     }
-    text.push_str(
-        "\n## Particular cases\n\n`check` is more specific where it can be. These are some of its \
-            texts; words in capitals\n\
-         stand for a name or a number. An empty cell has the code's usual text.\n\n\
-         | code | meaning | what fixes it | safe \
-            |\n|---|---|---|---|\n",
-    );
-    for row in Variant::ROWS {
-        let summary = with_places_in_capitals(row.summary.unwrap_or_default());
-        let remedy = with_places_in_capitals(row.remedy.unwrap_or_default());
-        if let (Some(summary), Some(remedy)) = (summary, remedy) {
-            let safe = safe_cell(row.safe);
-            let _ = writeln!(
-                text,
-                "| `{}` | {} | {} | {safe} |",
-                row.code,
-                cell(&summary),
-                cell(&remedy)
-            );
-        }
-    }
     assert_generated("docs/findings.md", &text);
-}
-
-/// Returns a variant's text with its placeholders in capitals. Returns `None` if a placeholder
-/// stands for more than a name or a number, since the text then makes no sense without its value.
-fn with_places_in_capitals(text: &str) -> Option<String> {
-    const PLAIN: [&str; 12] = [
-        "file", "host", "keyring", "network", "node", "number", "osd", "owner", "pool", "seconds",
-        "section", "vmid",
-    ];
-    let place = Regex::new(r"\{(\w+)\}").unwrap();
-    let is_plain = place.captures_iter(text).all(|found| PLAIN.contains(&&found[1]));
-    let text = place.replace_all(text, |found: &regex::Captures| found[1].to_uppercase());
-    // The table's texts are format strings.
-    is_plain.then(|| text.replace("{{", "{").replace("}}", "}"))
 }
 
 /// Most advice is safe at any time, so the tables only show the exceptions.
