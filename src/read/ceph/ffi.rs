@@ -418,10 +418,11 @@ impl Cluster {
         };
         let name = c_text(&format!("client.{user}")).map_err(failure)?;
         let mut handle = std::ptr::null_mut();
+        // Without a cluster name, `$cluster` is the name of the ceph.conf, as for QEMU and `rbd`.
         // SAFETY: the strings are NUL-terminated and outlive the call; `handle` is a place for the
         // result.
         let result =
-            unsafe { (rados.rados_create2)(&raw mut handle, c"ceph".as_ptr(), name.as_ptr(), 0) };
+            unsafe { (rados.rados_create2)(&raw mut handle, c"".as_ptr(), name.as_ptr(), 0) };
         check(result).map_err(failure)?;
         Ok(Self { handle, rados })
     }

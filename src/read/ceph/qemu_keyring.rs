@@ -6,8 +6,10 @@
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::conf::{effective_setting, settings};
 use crate::facts::ceph::keyring::{ADMIN, KeyType, has_same_key, read_key};
+use crate::facts::ceph::keyring_paths::keyring_paths;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::pve::connection::Connection;
+use crate::read::ceph::connect::DEFAULT_CONF;
 use crate::read::ceph::deadline;
 use crate::read::ceph::session::open_own;
 use crate::sys::limited_read::{read_config, read_config_text};
@@ -22,23 +24,19 @@ pub enum KeySetting {
     Conf,
     /// The key is in the first of these files that is there.
     Files(Vec<String>),
+    /// The ceph.conf cannot be read, or its paths cannot be predicted.
+    Unknown,
 }
 
 /// Ceph's default keyring paths (`src/common/options/global.yaml.in`).
 const USUAL: &str = "/etc/ceph/$cluster.$name.keyring,/etc/ceph/$cluster.keyring,\
     /etc/ceph/keyring,/etc/ceph/keyring.bin";
 
-/// Where QEMU looks for the user's key. `None`: it needs none, or that is not known.
+/// Where QEMU looks for the user's key. `None` if it needs none.
 pub fn source(connection: &Connection) -> Option<KeySetting> {
     connection.keyring.as_ref()?;
     let user = &connection.user;
-    let text = match &connection.conf {
-        Some(path) => read_config_text(path).ok()?,
-        None => match read_config_text("/etc/ceph/ceph.conf") {
-            Err(error) if error.kind() == ErrorKind::FileTooLarge => return None,
-            text => text.unwrap_or_default(),
-        },
-    };
+    let (conf, Ok(text)) = read_conf(connection) else { return Some(KeySetting::Unknown) };
     let value = |option: &str| {
         let all = settings(&text, option);
         effective_setting(&all, user).map(|setting| setting.value.clone())
@@ -52,15 +50,18 @@ pub fn source(connection: &Connection) -> Option<KeySetting> {
         return Some(KeySetting::Conf);
     }
     let named = value("keyring").unwrap_or_else(|| USUAL.to_owned());
-    let name = format!("client.{user}");
-    let named = named
-        .replace("$cluster", "ceph")
-        .replace("$name", &name)
-        .replace("$type", "client")
-        .replace("$id", user);
-    let paths =
-        named.split([',', ';', ' ']).filter(|path| !path.is_empty()).map(str::to_owned).collect();
-    (!named.contains('$')).then_some(KeySetting::Files(paths))
+    Some(keyring_paths(&named, conf, user).map_or(KeySetting::Unknown, KeySetting::Files))
+}
+
+/// Returns the path and the text of the ceph.conf that QEMU reads. Ceph's default may be missing.
+pub fn read_conf(connection: &Connection) -> (&str, std::io::Result<String>) {
+    let path = connection.conf.as_deref().unwrap_or(DEFAULT_CONF);
+    match read_config_text(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound && connection.conf.is_none() => {
+            (path, Ok(String::new()))
+        }
+        text => (path, text),
+    }
 }
 
 /// The file that QEMU reads the user's key in; `None` where there is none, or that is not known.

@@ -6,6 +6,7 @@ pub mod conf;
 pub mod image;
 pub mod image_meta;
 pub mod keyring;
+pub mod keyring_paths;
 pub mod manager;
 pub mod map_invalidation;
 pub mod map_options;
