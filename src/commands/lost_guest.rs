@@ -1,5 +1,6 @@
 //! Detects a guest whose config is gone but whose disks are still in a pool or in the RBD trash.
 
+use crate::base::command::Command;
 use crate::base::dates;
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::facts::pve::volume::owner;
@@ -11,7 +12,7 @@ use crate::read::pve::storage;
 use crate::report::layout::listed;
 use crate::sys::root::Root;
 use anyhow::Result;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a storage may take to list its images.
@@ -29,8 +30,9 @@ pub fn refuse_lost_guest(root: &Root, vmid: u32) -> Result<()> {
         places.push(format!("still there: {}", listed(disks)));
     }
     if !trashed.is_empty() {
-        places.push(format!("in the trash: {}", listed(trashed)));
-        advice.push(Advice::RestoreFromTrash.text());
+        places.push(format!("in the trash: {}", listed(trashed.iter().map(|it| &it.text))));
+        let programs: BTreeSet<String> = trashed.into_iter().map(|it| it.rbd).collect();
+        advice.extend(programs.into_iter().map(|rbd| Advice::RestoreFromTrash { rbd }.text()));
     }
     if places.is_empty() {
         return Ok(());
@@ -51,8 +53,14 @@ fn is_disk_of(image: &str, vmid: u32) -> bool {
     owner(image) == Some(vmid) && !is_other
 }
 
+struct TrashedDisk {
+    text: String,
+    /// `rbd`, with the options that reach the disk's cluster.
+    rbd: String,
+}
+
 /// Returns the guest's volumes in the pools and in the trash. Skips storages that do not answer.
-fn find_disks(root: &Root, vmid: u32) -> Result<(Vec<String>, Vec<String>)> {
+fn find_disks(root: &Root, vmid: u32) -> Result<(Vec<String>, Vec<TrashedDisk>)> {
     let config = storage::load(root)?;
     let node = node_name(root)?;
     // Keyed by name and ID, because several storages may refer to the same image.
@@ -60,6 +68,8 @@ fn find_disks(root: &Root, vmid: u32) -> Result<(Vec<String>, Vec<String>)> {
     let mut trashed = BTreeMap::new();
     for section in config.rbd.iter().filter(|section| section.is_on(&node)) {
         let Ok(connection) = connection(root, section) else { continue };
+        let options = connection.mon_host.as_ref().map(|_| connection.options());
+        let rbd = Command::new("rbd").args(options.unwrap_or_default()).display();
         let place = ConnectedPool {
             connection,
             pool: section.pool.clone(),
@@ -76,7 +86,7 @@ fn find_disks(root: &Root, vmid: u32) -> Result<(Vec<String>, Vec<String>)> {
             let pool = format!("{}{}", section.pool, namespace.collect::<String>());
             let since = dates::shown(entry.deleted);
             let text = format!("{}:{name} (as {pool}/{}, since {since})", section.id, entry.id);
-            trashed.entry((name, entry.id)).or_insert(text);
+            trashed.entry((name, entry.id)).or_insert(TrashedDisk { text, rbd: rbd.clone() });
         }
     }
     Ok((disks.into_values().collect(), trashed.into_values().collect()))

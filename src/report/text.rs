@@ -13,8 +13,8 @@ use crate::facts::pve::guest::{Disk, Guest, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::world::RunEvent;
 use crate::plan::assessment::GuestReport;
-use crate::rbd::action::ActionReport;
-use crate::rbd::findings::guard::rechecked_script;
+use crate::rbd::action::{ActionReport, Change};
+use crate::rbd::findings::guard::{own_script, rechecked_script};
 use crate::rbd::findings::inspection::shows;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Trait};
 use crate::report::coloured;
@@ -62,10 +62,22 @@ pub fn outcome(report: &GuestReport, detail: Detail, width: Option<usize>) -> St
 pub fn plan(report: &GuestReport, width: Option<usize>) -> String {
     let inner = width.map(|width| width.saturating_sub(2));
     let commands = report.actions.iter().map(|planned| plain(&planned.action.command_line()));
-    let commands = rechecked_script(&format!("repair {}", report.survey.guest.vmid), commands);
+    let source = format!("repair {}", report.survey.guest.vmid);
+    let commands = match rbd_would_break_lock(&report.actions) {
+        true => own_script(&source, commands),
+        false => rechecked_script(&source, commands),
+    };
     let is_left = |f: &Finding| f.severity > Severity::Note && f.remedy.actions.is_empty();
     let left = problems(report, true, is_left, inner).concat();
     comments(&heading(report, inner), None) + &commands + &comments(&left, None)
+}
+
+/// Whether a step runs `rbd` on an image whose lock has to be broken first. If it were pasted, it
+/// would break the lock itself, without the second check that the owner is dead.
+fn rbd_would_break_lock(planned: &[ActionReport]) -> bool {
+    let actions = || planned.iter().map(|planned| &planned.action);
+    let mut breaks = actions().filter(|action| matches!(action.change, Change::BreakLock { .. }));
+    breaks.any(|lock| actions().any(|it| it.target == lock.target && it.command().is_some()))
 }
 
 /// `VM 516 "web" on pve1: blocked: scsi1: the image does not exist in its pool (and 1 more)`

@@ -150,7 +150,15 @@ fn commands(found: &Value) -> Vec<String> {
         .map(|line| line.as_str().unwrap().to_owned());
     let in_text = Regex::new(WHOLE_COMMAND).unwrap();
     let text = found["remedy"]["text"].as_str().unwrap();
-    shown.chain(in_text.captures_iter(text).map(|found| found[1].to_owned())).collect()
+    let named = in_text.captures_iter(text).map(|found| found[1].to_owned());
+    let is_whole = |line: &String| in_text.is_match(&format!("`{}`", without_connection(line)));
+    shown.chain(named.filter(is_whole)).collect()
+}
+
+/// Removes the options that direct `ceph` commands to an external cluster.
+fn without_connection(text: &str) -> String {
+    let options = Regex::new(r"\bceph( (-[cmn]|--keyring|--auth_client_required) \S+)+").unwrap();
+    options.replace_all(text, "ceph").into_owned()
 }
 
 /// Runs all commands of a finding and returns their standard output.

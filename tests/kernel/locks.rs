@@ -114,7 +114,7 @@ fn a_user_that_may_not_blocklist() {
         kernel.ceph(&["auth", "caps", "client.poor", "mon", "allow r", "osd", "profile rbd"]);
         assert_said(&permitted, 0, &[]);
         node.assert_ready(&disks);
-        let line = "ceph auth caps client.poor mon 'profile rbd' osd 'profile rbd'";
+        let line = " auth caps client.poor mon 'profile rbd' osd 'profile rbd'";
         assert_said(&ran, 3, &[line]);
     });
 }

@@ -38,6 +38,8 @@ const HOSTILE: [&str; 2] = [
     "\u{1b}';>marker;#\n>marker #",
 ];
 
+const OWN_REPAIR: &str = "&& rbd-preflight repair 516 --yes";
+
 /// The names in the golden cases that come from outside.
 const NAMES: &str = "vm-516-disk-[01]|base-516-disk-1|5e2c74b0dc51|61aa74b0dc51|\
     \\b(vms|admin|ceph-krbd|ceph-vm|pve2|mpatha|secret|data-home|daily|vzdump)\\b";
@@ -153,6 +155,7 @@ fn printed(ending: &str) -> Printed {
         let steps = report.actions.iter().filter(|it| it.action.command().is_some()).count();
         let script = text::plan(&report, None);
         let lines = script.lines().filter(|line| !line.starts_with('#'));
+        let steps = if script.contains(OWN_REPAIR) { 1 } else { steps };
         printed.dry_runs.extend(lines.map(|line| (line.to_owned(), steps)));
     }
     printed
@@ -220,6 +223,52 @@ fn a_guard_that_fails_stops_all_steps() {
             assert!(is_stopped, "{way:?}: {line}: {calls:?}");
         }
     }
+}
+
+#[test]
+fn no_pasted_step_breaks_a_lock_in_passing() {
+    let case = cases().into_iter().find(|it| it.name == "lock-stale-before-the-second-look");
+    let case = case.unwrap();
+    let mut survey = json!(case.survey(&base()));
+    let flags = &mut survey["disks"][1]["reading"]["found"]["flags"]["known"];
+    flags["object_map_invalid"] = json!(true);
+    let survey: Survey = serde_json::from_value(survey).unwrap();
+    let policy = case.policy(&survey);
+    let script = text::plan(&assess(survey, &policy), None);
+    assert!(script.contains("break the lock") && script.contains("object-map rebuild"), "{script}");
+    let calls = Sandbox::new().run(&script, WAYS[2]).calls;
+    assert!(script.contains(OWN_REPAIR) && calls.iter().all(|call| call[0] != "rbd"), "{script}");
+}
+
+#[test]
+fn every_command_about_an_external_cluster_names_its_monitors() {
+    const MONITOR: &str = "127.0.0.9";
+    let (base, sandbox, mut count) = (base(), Sandbox::new(), 0);
+    for case in cases() {
+        let mut survey = case.survey(&base);
+        for storage in survey.storages.values_mut() {
+            storage.section.monhost = Some(MONITOR.to_owned());
+            storage.connection.mon_host = Some(MONITOR.to_owned());
+            storage.reached_by_default = false;
+        }
+        for finding in diagnose(&survey, &case.policy(&survey)) {
+            let remedy = &finding.remedy;
+            let calls = remedy.commands.iter().flat_map(|line| sandbox.run(line, WAYS[2]).calls);
+            let texts = [&remedy.text, &finding.detail].into_iter().chain(&remedy.unrepaired);
+            let named = texts.flat_map(|text| text.split('`').skip(1).step_by(2));
+            let named = named.filter(|it| it.starts_with("ceph ")).map(str::to_owned);
+            for line in calls.map(|call| call.join(" ")).chain(named) {
+                let begins = |all: &[&str]| all.iter().any(|it| line.starts_with(it));
+                let is_for_there = begins(&["ceph mon dump", "ceph daemon"])
+                    && remedy.text.contains("on one of that cluster's nodes");
+                if begins(&["ceph ", "rbd ", "rados "]) && !begins(&["rbd unmap", "ceph fs"]) {
+                    assert!(line.contains(MONITOR) || is_for_there, "{}: {line}", case.name);
+                    count += 1;
+                }
+            }
+        }
+    }
+    assert!(count > 100, "{count}");
 }
 
 /// Here the guard is the real program.

@@ -36,6 +36,7 @@ mod cluster;
 mod condition;
 pub mod connection_failure;
 pub mod device;
+pub mod external_cluster;
 pub mod failover;
 pub(crate) mod features;
 pub mod finding;
@@ -124,6 +125,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     }
     condition::put_first(survey, &mut findings);
     findings.iter_mut().for_each(|finding| finding.remedy.name_guest(survey.guest.vmid));
+    findings.iter_mut().for_each(|finding| external_cluster::direct_advice(survey, finding));
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     findings
 }

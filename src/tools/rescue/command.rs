@@ -9,7 +9,7 @@ use crate::commands::confirm::confirm;
 use crate::commands::guests;
 use crate::facts::pve::guest::Disk;
 use crate::rbd::findings::Advice;
-use crate::rbd::findings::guard::{rechecked, rechecked_script};
+use crate::rbd::findings::guard::{own_script, rechecked};
 use crate::report::text;
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
@@ -35,7 +35,7 @@ pub fn rescue_guest(root: &Root, options: &Rescue) -> Result<Exit> {
     if options.dry_run {
         outln!("# {title}");
         let lines = steps.iter().map(|step| plain(&step.command_line()));
-        out!("{}", rechecked_script(&format!("rescue {vmid}"), lines));
+        out!("{}", own_script(&format!("rescue {vmid}"), lines));
         return Ok(Exit::Ready);
     }
     confirm(options.yes, || question(&title, &scene.machine.status, &steps))?;

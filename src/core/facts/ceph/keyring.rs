@@ -128,6 +128,12 @@ pub fn has_same_key(one: &[u8], other: &[u8], user: &str) -> Option<bool> {
     Some(coded_key(one, user)? == coded_key(other, user)?)
 }
 
+/// The users that a keyring has a key of, without `client.`.
+pub fn holders(text: &[u8]) -> Vec<String> {
+    let keys = settings(&String::from_utf8_lossy(text), "key").into_iter();
+    keys.filter_map(|key| Some(key.section.strip_prefix("client.")?.to_owned())).collect()
+}
+
 /// The user's key in base64, without padding.
 fn coded_key(text: &[u8], user: &str) -> Option<String> {
     let section = format!("client.{user}");

@@ -25,6 +25,18 @@ impl Connection {
         let user = storage.username.clone().unwrap_or_else(|| "admin".to_owned());
         Self { conf: None, mon_host: None, user, keyring: None }
     }
+
+    /// Returns the options with which `ceph`, `rbd` and `rados` make this connection.
+    pub fn options(&self) -> Vec<String> {
+        let authentication = if self.keyring.is_some() { "cephx" } else { "none" };
+        given(&[
+            ("-c", self.conf.as_deref()),
+            ("-m", self.mon_host.as_deref()),
+            ("--auth_client_required", Some(authentication)),
+            ("-n", Some(&format!("client.{}", self.user))),
+            ("--keyring", self.keyring.as_deref()),
+        ])
+    }
 }
 
 /// The arguments that PVE gives to `rbd` before the subcommand (`PVE::Storage::RBDPlugin`'s
@@ -35,17 +47,11 @@ pub fn rbd_arguments(storage: &RbdStorage, connection: &Connection) -> Vec<Strin
 
 /// Returns the connection arguments for any pool and namespace. `rados` accepts them too.
 pub fn arguments(pool: &str, namespace: Option<&str>, connection: &Connection) -> Vec<String> {
-    let authentication = if connection.keyring.is_some() { "cephx" } else { "none" };
-    let user = format!("client.{}", connection.user);
-    let options = [
-        ("-p", Some(pool)),
-        ("--namespace", namespace),
-        ("-c", connection.conf.as_deref()),
-        ("-m", connection.mon_host.as_deref()),
-        ("--auth_client_required", Some(authentication)),
-        ("-n", Some(&user)),
-        ("--keyring", connection.keyring.as_deref()),
-    ];
-    let given = options.into_iter().filter_map(|(option, value)| Some([option, value?]));
+    [given(&[("-p", Some(pool)), ("--namespace", namespace)]), connection.options()].concat()
+}
+
+/// Returns the options that have a value, as arguments.
+fn given(options: &[(&str, Option<&str>)]) -> Vec<String> {
+    let given = options.iter().filter_map(|&(option, value)| Some([option, value?]));
     given.flatten().map(str::to_owned).collect()
 }

@@ -87,6 +87,16 @@ advice! {
         "rbd-preflight does not know the cause (ruled out: {ruled_out}). Please file an issue with \
             the file that `rbd-preflight check {vmid} --save-survey {vmid}.json` writes and the \
             output of `rbd-preflight doctor --json`: they contain names and addresses, but no keys";
+    // Added to advice about a storage with a `monhost`.
+    AdministerExternalCluster Anytime
+        "The cluster is external, and `ceph` needs its admin key: run `ceph` on one of that \
+            cluster's nodes, or add `--keyring FILE`";
+    RunInExternalCluster Anytime
+        "The cluster is external: run `ceph` on one of that cluster's nodes";
+    ReachExternalCluster { options } Anytime
+        "To reach the external cluster, `rbd` needs the options `{options}`";
+    ChooseCluster Anytime
+        "The guest has disks in several clusters: run `ceph` on a node of the one in question";
     // By the result of connecting to a monitor's address.
     MonitorNotListening { addresses } Anytime
         "Connections to {addresses} are refused: start the monitor there (`systemctl start \
@@ -189,8 +199,8 @@ advice! {
         "Guests that run on the dead client cannot write. Run `rbd-preflight rescue VMID` for \
             those that are paused, and shut down and restart the others";
     StartMetadataServer Anytime
-        "Start a metadata server of the CephFS (`ceph fs status` shows them). Proxmox VE then \
-            mounts the storage by itself";
+        "Start a metadata server of the CephFS (`ceph fs status` in its cluster shows them). \
+            Proxmox VE then mounts the storage by itself";
     BringStorageBack Anytime
         "Bring the storage back (`pvesm status` shows its state). The file is probably still on it";
     StartGuestsThatAreDown Anytime
@@ -239,8 +249,8 @@ advice! {
     RescueAgain Anytime
         "Run this command again once that is fixed";
     // Shown instead of a report if the guest's config is gone.
-    RestoreFromTrash Anytime
-        "`rbd trash restore POOL/ID` brings an image back, until the trash is purged";
+    RestoreFromTrash { rbd } Anytime
+        "`{rbd} trash restore POOL/ID` brings an image back, until the trash is purged";
     RecreateLostGuest { vmid } MadeSure
         "If another cluster uses this pool too, they may be its guest's. Otherwise restore the \
             guest's config, or create guest {vmid} anew without disks and run `qm disk rescan \
@@ -327,9 +337,9 @@ advice! {
         "{command}";
     CompareAndReplaceCaps { command, compare } MadeSure
         "{compare}: {command}";
-    RemoveBlocklistExpiry Anytime
+    RemoveBlocklistExpiry { conf } Anytime
         "ceph config rm client rbd_blocklist_expire_seconds; grep -n rbd_blocklist_expire_seconds \
-            /etc/pve/ceph.conf";
+            {conf}";
     ShowHealth Anytime
         "ceph health detail";
     RepairQemuKey { command } Anytime
@@ -447,6 +457,16 @@ advice! {
         "Run there: `{create}`; copy the file here, and run: `{add} && {renew}`";
     WriteStorageConf { keyring, storage } Anytime
         "write `[global]` and `keyring = {keyring}` into /etc/pve/priv/ceph/{storage}.conf first";
+    SeparateKeyring { keyring, user, conf } Anytime
+        "Set `keyring = {keyring}` under `[client.{user}]` in {conf} first";
+    CopyUserOptions { old, new, conf } Anytime
+        "Give `[client.{new}]` in {conf} the same values as `[client.{old}]`, and run this \
+            command again";
+    CopyMonitorOptions { dump, set } Anytime
+        "`{dump}` shows them. Give the new user the same values with `{set}`, and run this command \
+            again";
+    InitializePool { command } Anytime
+        "Create a disk on the storage, or run `{command}`. Then run this command again";
     // QEMU may find no key between the two steps.
     RemoveKeyLine MadeSure
         "if nothing else needs that line, remove it, and run this command again immediately: until \

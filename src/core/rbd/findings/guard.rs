@@ -3,6 +3,7 @@
 
 use crate::base::command::Command;
 use crate::base::one_command::one_command;
+use crate::base::plain::plain;
 use crate::base::quote::quoted;
 use crate::rbd::action::{Action, Target};
 use sha2::{Digest, Sha256};
@@ -16,6 +17,24 @@ pub const STILL_ADVISED: &str = "--still-advised";
 pub fn rechecked(source: &str, steps: impl IntoIterator<Item = String>) -> String {
     let steps = steps.into_iter().collect::<Vec<_>>().join(" && ");
     format!("{} && {steps}", recheck(source, &steps))
+}
+
+/// Rewrites the steps of a line. If [`rechecked`] made it, its guard is then for the new steps.
+pub fn with_steps(line: &str, rewrite: impl Fn(&str) -> String) -> String {
+    let guarded = || {
+        let command = line.strip_prefix("rbd-preflight ")?;
+        let (source, rest) = command.split_once(&format!(" {STILL_ADVISED} "))?;
+        Some(rechecked(source, [rewrite(rest.split_once(" && ")?.1)]))
+    };
+    guarded().unwrap_or_else(|| rewrite(line))
+}
+
+/// Returns the output of `--dry-run` for steps that only our own command makes safely: the steps as
+/// comments, then that command, which runs if it would still make exactly these steps.
+pub fn own_script(source: &str, steps: impl IntoIterator<Item = String>) -> String {
+    let comment = |step: String| format!("# {}", plain(step.trim_start_matches("# ")));
+    let own = format!("rbd-preflight {source} --yes");
+    rechecked_script(source, steps.into_iter().map(comment).chain([own]))
 }
 
 /// Like `rechecked`, but for the output of `--dry-run`: the comments, then the guard and all steps

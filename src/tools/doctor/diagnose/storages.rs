@@ -2,8 +2,10 @@
 //! required caps.
 
 use crate::base::command::Command;
+use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::diagnose::connection_failure::Attempt;
+use crate::diagnose::external_cluster::ExternalCluster;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::caps::{ALL, caps_command, caps_template, may_blocklist, template_remark};
 use crate::facts::ceph::cluster::ClusterFacts;
@@ -16,7 +18,7 @@ use crate::read::ceph::pool_images::Unlisted;
 use crate::tools::doctor::diagnose::keys::{self, user_of};
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, in_one_line};
 use crate::tools::doctor::facts::{DoctorFacts, StorageCheck};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn checks(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     let dropped = facts.dropped.iter().map(|note| {
@@ -48,11 +50,32 @@ fn of_storages(facts: &DoctorFacts) -> Vec<DoctorCheck> {
             keys::of_qemu(storage),
             user(storage),
         ]
+        .map(|check| Some(directed(storage, check?)))
     };
     let mut checks: Vec<DoctorCheck> = storages.iter().flat_map(of_storage).flatten().collect();
     checks.extend(expiry(storages));
     checks.extend(health(storages));
     checks
+}
+
+fn external(storage: &StorageCheck) -> Option<ExternalCluster<'_>> {
+    ExternalCluster::of(storage.connection.as_ref()?, storage.cluster.known().is_some())
+}
+
+/// Returns a shell line whose `ceph` commands reach the storage's cluster.
+fn directed_line(storage: &StorageCheck, line: String) -> String {
+    external(storage).map(|cluster| cluster.line(&line)).unwrap_or(line)
+}
+
+/// Directs a remedy to the storage's cluster. It may be a line to paste, so remarks go elsewhere.
+fn directed(storage: &StorageCheck, mut check: DoctorCheck) -> DoctorCheck {
+    let Some((cluster, remedy)) = external(storage).zip(check.remedy.as_ref()) else {
+        return check;
+    };
+    let remedy = if remedy.contains('`') { cluster.text(remedy) } else { cluster.line(remedy) };
+    let remarks = cluster.remarks(&remedy, std::slice::from_ref(&remedy));
+    check.detail.extend(remarks.iter().map(|remark| format!(". {remark}")));
+    check.remedy_text(remedy)
 }
 
 /// Checks that images can be looked up in the storage's pool.
@@ -64,7 +87,7 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
     let fail = |detail: String| DoctorCheck::fail(&name, detail);
     let list = Advice::ListImages { command: rbd(storage, &["ls"]) };
     let template = Advice::CompareAndReplaceCaps {
-        command: caps_template(user_of(storage), [&storage.section]),
+        command: directed_line(storage, caps_template(user_of(storage), [&storage.section])),
         compare: template_remark(user_of(storage)),
     };
     let reading = match &storage.cluster {
@@ -216,13 +239,22 @@ fn user(storage: &StorageCheck) -> Option<DoctorCheck> {
 fn expiry(storages: &[StorageCheck]) -> Option<DoctorCheck> {
     let name = "blocklist-expiry";
     let mut set = Vec::new();
+    let mut removals = BTreeSet::new();
     let mut unknown = None;
     let mut known = clusters(storages).peekable();
     known.peek()?;
     for (storage, facts) in known {
         match &facts.blocklist_expire_seconds {
             Reading::Known(0) => {}
-            Reading::Known(seconds) => set.push(format!("{} ({seconds})", storage.section.id)),
+            Reading::Known(seconds) => {
+                set.push(format!("{} ({seconds})", storage.section.id));
+                let conf = match storage.connection.as_ref().filter(|it| it.mon_host.is_some()) {
+                    Some(external) => external.conf.as_deref().unwrap_or("/etc/ceph/ceph.conf"),
+                    None => "/etc/pve/ceph.conf",
+                };
+                let remove = Advice::RemoveBlocklistExpiry { conf: quoted(conf) };
+                removals.insert(directed_line(storage, remove.text()));
+            }
             Reading::Unknown(failure) => unknown = Some(failure.to_string()),
         }
     }
@@ -233,7 +265,7 @@ fn expiry(storages: &[StorageCheck]) -> Option<DoctorCheck> {
                     tracker 54613)",
                 set.join(", ")
             );
-            DoctorCheck::fail(name, detail).remedy(&Advice::RemoveBlocklistExpiry)
+            DoctorCheck::fail(name, detail).remedy_text(Vec::from_iter(removals).join("; "))
         }
         (true, Some(failure)) => DoctorCheck::unknown(name, failure),
         (true, None) => DoctorCheck::ok(name, "rbd_blocklist_expire_seconds is not set"),
@@ -246,11 +278,13 @@ fn clusters(storages: &[StorageCheck]) -> impl Iterator<Item = (&StorageCheck, &
 
 /// Reports each cluster's health status once.
 fn health(storages: &[StorageCheck]) -> Vec<DoctorCheck> {
-    let mut by_cluster: BTreeMap<&str, (Vec<&str>, &ClusterFacts)> = BTreeMap::new();
+    let mut by_cluster = BTreeMap::new();
     for (storage, facts) in clusters(storages) {
-        by_cluster.entry(&facts.fsid).or_insert((Vec::new(), facts)).0.push(&storage.section.id);
+        let (ids, ..) = by_cluster.entry(&facts.fsid).or_insert((Vec::new(), storage, facts));
+        ids.push(storage.section.id.as_str());
     }
-    by_cluster.into_values().map(|(ids, facts)| of_cluster(&ids.join(", "), facts)).collect()
+    let all = by_cluster.into_values();
+    all.map(|(ids, first, facts)| directed(first, of_cluster(&ids.join(", "), facts))).collect()
 }
 
 fn of_cluster(ids: &str, facts: &ClusterFacts) -> DoctorCheck {

@@ -10,6 +10,7 @@ mod librbd;
 
 use crate::base::reading::Reading;
 use crate::change::steps::disk_swap::{Reopen, Swap};
+use crate::diagnose::external_cluster::directed;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::rxbounce;
 use crate::diagnose::last_writer::{self, WriterDoubt};
@@ -533,7 +534,7 @@ fn lock_can_be_broken(
         Some((Some(false), caps)) => format!(
             "client.{user} is not allowed to put clients on the blocklist, so its new client could \
                 not take over the image's lock; `{}` grants it",
-            caps_command(user, caps)
+            directed(&caps_command(user, caps), &storage.connection)
         ),
         // At worst the guest is paused again, or the firmware's variables stay as they are.
         _ if disk.disk.role == Role::Efi || drive.is_some_and(|drive| drive.pauses) => {
