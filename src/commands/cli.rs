@@ -79,7 +79,7 @@ pub enum CliCommand {
     Detach(Detach),
     /// Show what was changed, when, and with what result
     History(History),
-    /// Restore the image features that a run changed
+    /// Revert a run: restore image features, a storage's Ceph user, or a key that it replaced
     Undo(UndoOptions),
     /// List a guest's RBD disks and how each is opened; does not need Ceph
     Disks(DisksOptions),
@@ -455,8 +455,8 @@ pub enum KeysChange {
     /// Give a storage its own user with a new key; guests use it from their next start or live
     /// migration
     Renew(Renew),
-    /// Make QEMU read the storage's own keyring instead of another copy of the key; changes neither
-    /// key nor user
+    /// Make QEMU read the storage's own keyring instead of another copy of the key; changes nothing
+    /// in Ceph
     Repair(Renew),
 }
 

@@ -59,6 +59,7 @@ mod rights;
 mod running;
 mod sequences;
 mod start;
+mod two_clusters;
 mod undo;
 mod unfinished;
 mod watch;

@@ -21,7 +21,7 @@ const STORAGES: &str = "rbd: ceph-vm\n\tcontent images\n\tpool rbd\n\nrbd: shop\
     images\n\tpool rbd\n\tusername vms\n";
 
 /// Returns a node with these storages. pve1 is the only node of its cluster.
-fn node(lab: Lab) -> Node {
+pub fn node(lab: Lab) -> Node {
     let node = Node::on(lab);
     let private = node.path("/etc/pve/priv").display().to_string();
     node.write("/etc/pve/storage.cfg", STORAGES);
@@ -46,7 +46,7 @@ fn node(lab: Lab) -> Node {
 }
 
 /// Creates a guest with a disk on this storage, and returns the disk's image spec.
-fn guest(node: &Node, vmid: u32, storage: &str) -> String {
+pub fn guest(node: &Node, vmid: u32, storage: &str) -> String {
     let spec = format!("rbd/vm-{vmid}-disk-0");
     node.image(&spec, DEFAULT);
     node.vm(vmid, &format!("name: web\nscsi0: {storage}:vm-{vmid}-disk-0,size=8M\n"));
@@ -65,13 +65,12 @@ fn with_pve(node: &Node, arguments: &[&str]) -> Command {
 }
 
 /// Runs the real binary, and asserts that no key appears in its output or in the journal.
-fn run(node: &Node, arguments: &[&str]) -> Ran {
+pub fn run(node: &Node, arguments: &[&str]) -> Ran {
     let ran = Ran::of(with_pve(node, arguments));
     let journal = std::fs::read_to_string(node.path("/var/lib/rbd-preflight/journal.jsonl"))
         .unwrap_or_default();
-    for storage in ["ceph-vm", "shop"] {
-        let keyring = node.path(&format!("/etc/pve/priv/ceph/{storage}.keyring"));
-        let keyring = std::fs::read_to_string(keyring).unwrap();
+    for file in std::fs::read_dir(node.path("/etc/pve/priv/ceph")).unwrap() {
+        let keyring = std::fs::read_to_string(file.unwrap().path()).unwrap();
         for key in keyring.lines().filter_map(|line| line.trim().strip_prefix("key = ")) {
             let said = [&ran.stdout, &ran.stderr, &journal];
             assert!(!said.iter().any(|text| text.contains(&key[..24])), "a key is shown: {ran:?}");
@@ -81,7 +80,7 @@ fn run(node: &Node, arguments: &[&str]) -> Ran {
 }
 
 /// Returns the JSON output of a run, after validating it against the schema.
-fn json(node: &Node, definition: &str, arguments: &[&str]) -> Value {
+pub fn json(node: &Node, definition: &str, arguments: &[&str]) -> Value {
     let ran = run(node, &[arguments, &["--json"]].concat());
     let value: Value =
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"));
@@ -99,11 +98,15 @@ fn user(node: &Node) -> Option<String> {
 /// Whether a real QEMU can open the disk of a guest on `shop`, with the options that Proxmox VE
 /// passes from machine version 10.0 on.
 fn starts(node: &Node, vmid: u32) -> bool {
-    let disk = json!({
+    opens(&json!({
         "driver": "rbd", "pool": "rbd", "image": format!("vm-{vmid}-disk-0"),
         "node-name": "drive-scsi0",
         "conf": node.path("/etc/pve/ceph.conf"), "user": user(node),
-    });
+    }))
+}
+
+/// Whether a real QEMU can open this `-blockdev`.
+pub fn opens(disk: &Value) -> bool {
     let mut qemu = Command::new("timeout");
     qemu.args(["60", "qemu-system-x86_64", "-M", "none", "-nodefaults", "-display", "none", "-S"]);
     qemu.args(["-qmp", "stdio", "-blockdev", &disk.to_string()]);
@@ -406,6 +409,8 @@ fn a_user_that_was_made_elsewhere_is_tried_before_the_switch() {
     for (osd, refusal) in [("", "read"), (", profile rbd-read-only pool=hot", "write to")] {
         set_caps(osd);
         let ran = paste(&node, &here);
+        let script = run(&node, &["keys", "renew", "shop", "--dry-run"]).stdout;
+        assert_ne!(paste(&node, &script).code, 0, "a pasted dry run tries the user too: {script}");
         assert_eq!(user(&node).as_deref(), Some("vms"), "{ran:?}");
         let why = format!("not allowed to {refusal} the pool pool2, whose cache tier is hot");
         assert!(ran.code != 0 && ran.stderr.contains(&why), "{ran:?}");
@@ -488,7 +493,7 @@ fn what_stands_in_the_way_is_said_and_changes_nothing() {
     refused(&["itself: cannot read /etc/pve/priv/cephx-key-migration.json", program]);
     node.write(record, r#"{"staged":{},"done":{"client.admin":1}}"#);
     let script = run(&node, &["keys", "renew", "shop", "--dry-run"]).stdout;
-    let lines: Vec<&str> = script.lines().collect();
+    let lines: Vec<&str> = script.lines().filter(|line| !line.starts_with('#')).collect();
     let [line] = lines[..] else { panic!("{script}") };
     let guard = guard_of(line);
     let test: Vec<&str> = guard.split(' ').skip(1).collect();

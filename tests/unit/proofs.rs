@@ -572,6 +572,26 @@ pub const PROOFS: &[(&str, Proof)] = &[
         Test("ceph/renew", "a_user_that_was_made_elsewhere_is_tried_before_the_switch"),
     ),
     ("WriteStorageConf", Nowhere("the file is for a storage whose nodes have a ceph.conf each")),
+    ("SeparateKeyring", Test("ceph/two_clusters", "a_replaced_key_is_kept_and_comes_back_by_undo")),
+    (
+        "CopyUserOptions",
+        Test("ceph/two_clusters", "new_disks_are_created_after_a_renewal_as_before"),
+    ),
+    (
+        "CopyMonitorOptions",
+        Test("ceph/two_clusters", "new_disks_are_created_after_a_renewal_as_before"),
+    ),
+    (
+        "InitializePool",
+        Test("ceph/two_clusters", "new_disks_are_created_after_a_renewal_as_before"),
+    ),
+    (
+        "AdministerExternalCluster",
+        Test("ceph/two_clusters", "advice_changes_only_the_cluster_that_it_is_about"),
+    ),
+    ("ReachExternalCluster", Nowhere(ONLY_SHOWS)),
+    ("RunInExternalCluster", Nowhere(ONLY_SHOWS)),
+    ("ChooseCluster", Nowhere(ONLY_SHOWS)),
     ("RemoveKeyLine", Nowhere("an administrator edits the file")),
     ("RemoveStrongerLine", Nowhere("an administrator edits the file")),
     ("OneNodeAtATime", Nowhere(ONLY_SHOWS)),

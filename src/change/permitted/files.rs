@@ -131,6 +131,15 @@ pub fn back_up_config(permit: &Permit<NewDefault>, backup: &Path) -> Result<()> 
     kept.sync_all()
 }
 
+/// Keeps the text of a keyring in the new file that the permit names, which only root can read.
+pub fn back_up_keyring(permit: &Permit<KeyStep>, text: &str) -> Result<()> {
+    let KeyStep::AddKey { kept: Some(path), .. } = permit.change() else { return Err(no_file()) };
+    let mut kept = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    kept.write_all(text.as_bytes())?;
+    kept.sync_all()?;
+    File::open(Path::new(path).parent().ok_or_else(no_file)?)?.sync_all()
+}
+
 fn still_says(file: &Path, old: &str) -> Result<()> {
     if read_config(file)? == old.as_bytes() {
         return Ok(());

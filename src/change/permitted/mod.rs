@@ -64,6 +64,6 @@ mod files;
 mod programs;
 mod requests;
 
-pub use files::{back_up_config, remove_own_file, write_config, write_own_file};
+pub use files::{back_up_config, back_up_keyring, remove_own_file, write_config, write_own_file};
 pub use programs::{GuestSetting, HaRequest, RbdRunner, SENDMAIL, run_command, run_for_outcome};
 pub use requests::ResumeGuest;

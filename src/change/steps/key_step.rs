@@ -19,7 +19,17 @@ pub enum KeyStep {
         key_type: Option<String>,
     },
     /// Puts the user's key into a keyring, beside what is there.
-    AddKey { storage: String, user: String, file: String },
+    AddKey {
+        storage: String,
+        user: String,
+        file: String,
+        /// Where the file is copied first. Without it, no other key of the user is replaced.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        kept: Option<String>,
+        /// The keyring that the key comes from, instead of the monitors.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        from: Option<String>,
+    },
     /// Makes QEMU read the user's key in the storage's own keyring, by a section of the ceph.conf
     /// that it reads.
     LeadQemu {
@@ -54,6 +64,13 @@ impl KeyStep {
                     key_type.iter().map(|name| format!(" of type {name}")).collect::<String>();
                 format!("create the user client.{user} with a new key{of_type} (osd '{osd}')")
             }
+            Self::AddKey { user, file, kept: Some(kept), from, .. } => {
+                let source = from.as_deref().unwrap_or("Ceph");
+                format!(
+                    "copy {file} to {kept}, then replace its key of client.{user} with the one \
+                        from {source}"
+                )
+            }
             Self::AddKey { user, file, .. } => {
                 format!("add the key of client.{user} to {file}, and keep what is there")
             }
@@ -69,7 +86,7 @@ impl KeyStep {
         }
     }
 
-    /// The same as a line for a shell. It shows no key.
+    /// The same as a line for a shell, if the cluster is the node's own. It shows no key.
     pub fn command(&self) -> String {
         match self {
             Self::CreateUser { user, caps, key_type, .. } => {
@@ -78,10 +95,16 @@ impl KeyStep {
                 let create = format!("auth get-or-create{key_type}");
                 format!("{} >/dev/null", caps_command(user, caps).replacen("auth caps", &create, 1))
             }
-            Self::AddKey { user, file, .. } => {
-                let user = quoted(format!("client.{user}"));
+            Self::AddKey { user, file, kept, from, .. } => {
+                let file = quoted(file);
+                let copy = |kept| format!("cp --backup=numbered {file} {} && ", quoted(kept));
+                let keep = kept.as_ref().map(copy).unwrap_or_default();
+                let print = match from {
+                    Some(from) => format!("cat {}", quoted(from)),
+                    None => format!("ceph auth get-or-create {}", quoted(format!("client.{user}"))),
+                };
                 // The file's last line may lack its end.
-                format!("(umask 077; (echo; ceph auth get-or-create {user}) >>{})", quoted(file))
+                format!("(umask 077; {keep}(echo; {print}) >>{file})")
             }
             // Of several equal names in a section the last one holds.
             Self::LeadQemu { user, conf, keyring, .. } => {
@@ -125,7 +148,10 @@ mod tests {
             r#"{"caps":{"mon":"profile rbd"},"change":"create-user","storage":"s","user":"pve-s"}"#;
         assert!(matches!(read(create), KeyStep::CreateUser { key_type: None, .. }));
         let add = r#"{"change":"add-key","file":"/etc/pve/priv/k","storage":"s","user":"pve-s"}"#;
-        assert_eq!(read(add), KeyStep::AddKey { storage: storage.clone(), user, file });
+        assert_eq!(
+            read(add),
+            KeyStep::AddKey { storage: storage.clone(), user, file, kept: None, from: None }
+        );
         let use_user = r#"{"change":"use-user","storage":"s","user":null}"#;
         assert_eq!(read(use_user), KeyStep::UseUser { storage, user: None });
     }

@@ -6,6 +6,7 @@
 
 use crate::base::reading::{Failure, OrFailure, Reading};
 use crate::facts::ceph::caps::{Caps, grants, words};
+use crate::facts::ceph::keyring::holders;
 use crate::facts::pve::connection::Connection;
 use crate::rbd::address::same_client;
 use crate::read::ceph::caps::{self, admin};
@@ -14,6 +15,7 @@ use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{MonitorAddress, read_own_addresses};
 use crate::read::ceph::session::{ask, open, open_own};
+use crate::sys::limited_read::read_config;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use libc::ENOENT;
@@ -89,36 +91,49 @@ pub fn read_users(
     limit: Duration,
 ) -> Vec<Reading<ClusterUsers>> {
     let all = connections.to_vec();
-    let admin = admin(root);
+    let others: Vec<Connection> =
+        admin(root).into_iter().chain(connections.iter().flat_map(earlier_users)).collect();
     let late = |connection| {
         Reading::Unknown(Failure::late(format!("ask {}", describe_connection(connection))))
     };
-    let ask = move |_: &StillWanted| Ok(ask_all(&all, admin.as_ref(), limit));
+    let ask = move |_: &StillWanted| Ok(ask_all(&all, &others, limit));
     deadline::answer(limit * CALLS, Failure::late("ask the monitors"), ask)
         .unwrap_or_else(|_| connections.iter().map(late).collect())
+}
+
+/// Returns connections as the other users in an external storage's keyring. After a renewal, the
+/// admin key of its cluster is only there.
+fn earlier_users(connection: &Connection) -> Vec<Connection> {
+    let keyring = connection.keyring.as_ref().filter(|_| connection.mon_host.is_some());
+    let text = keyring.and_then(|path| read_config(path).ok()).unwrap_or_default();
+    let others = holders(&text).into_iter().filter(|user| *user != connection.user);
+    others.map(|user| Connection { user, ..connection.clone() }).collect()
 }
 
 /// The overall deadline of a query, as a multiple of the limit for one call.
 pub const CALLS: u32 = 4;
 
+/// `others` may have more rights than a connection's own user, each in its own cluster.
 fn ask_all(
     connections: &[Connection],
-    admin: Option<&Connection>,
+    others: &[Connection],
     limit: Duration,
 ) -> Vec<Reading<ClusterUsers>> {
     // Open all connections first, so that none of ours is mistaken for another client.
-    let all = connections.iter().chain(admin);
+    let all = connections.iter().chain(others);
     let sessions = for_each(all, usize::MAX, |connection| open_own(connection, limit));
     let mut sessions: Vec<_> = sessions.into_iter().map(|session| session?).collect();
-    let admin = admin.and_then(|admin| Some((admin, sessions.pop()?.ok()?)));
-    let every = sessions.iter().flatten().chain(admin.as_ref().map(|(_, session)| session));
+    let others = others.iter().zip(sessions.split_off(connections.len()));
+    let others: Vec<_> =
+        others.filter_map(|(other, session)| Some((other, session.ok()?))).collect();
+    let every = sessions.iter().flatten().chain(others.iter().map(|(_, session)| session));
     let own: Vec<String> = every.flat_map(|session| read_own_addresses(session)).collect();
     let of = |(connection, session): (&Connection, Result<Arc<Cluster>, Failure>)| {
         let session = session?;
         let fsid = session.fsid()?;
-        let as_admin = admin.as_ref().map(|(admin, other)| (*admin, other));
-        let as_admin = as_admin.filter(|(_, other)| other.fsid().is_ok_and(|other| other == fsid));
-        let mut candidates = [Some((connection, &session)), as_admin].into_iter().flatten();
+        let others = others.iter().map(|(other, session)| (*other, session));
+        let others = others.filter(|(_, other)| other.fsid().is_ok_and(|other| other == fsid));
+        let mut candidates = [(connection, &session)].into_iter().chain(others);
         let administrator =
             candidates.find(|(connection, session)| has_all_rights(session, &connection.user));
         let monitors: MonitorMap = request(&session, json!({ "prefix": "mon dump" }))?;
@@ -137,7 +152,7 @@ fn ask_all(
     connections.iter().zip(sessions).map(|pair| of(pair).into()).collect()
 }
 
-fn request<T: DeserializeOwned>(cluster: &Cluster, command: Value) -> Result<T, Failure> {
+pub fn request<T: DeserializeOwned>(cluster: &Cluster, command: Value) -> Result<T, Failure> {
     let what = format!("ask the monitors for `{}`", command["prefix"].as_str().unwrap_or_default());
     let answer = cluster.mon_command(&in_json(command)).or_failure(&what)?;
     // Drop the parser's error, because it could quote the reply, which may contain a key.
@@ -206,7 +221,7 @@ fn clients(
     let mut clients = Vec::new();
     let in_quorum = monitors.mons.iter().filter(|monitor| monitors.quorum.contains(&monitor.rank));
     for MonitorRank { name, .. } in in_quorum {
-        let what = format!("run `ceph tell mon.{name} sessions`");
+        let what = format!("ask mon.{name} for its sessions");
         let answer = cluster.tell_monitor(name, &in_json(json!({ "prefix": "sessions" })));
         let sessions = parse_sessions(&answer.or_failure(&what)?);
         clients.extend(sessions.ok_or_else(|| Failure::new(what, "answer not understood"))?);

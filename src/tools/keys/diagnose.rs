@@ -5,7 +5,9 @@
 //! 20.2.4). A storage therefore gets a new user, whose key is added next to the old one in its
 //! keyring, so that a program that has just read storage.cfg still finds the old key.
 
+use crate::base::quote::quoted;
 use crate::base::reading::Reading;
+use crate::diagnose::external_cluster::directed_as_administrator;
 use crate::facts::ceph::keyring::{ADMIN, AES256K, KeyType};
 use crate::rbd::address::host_of;
 use crate::rbd::findings::guard::rechecked;
@@ -144,7 +146,9 @@ impl KeyFacts {
 
     fn key_of(&self, storage: &StorageKeyFacts, client: &ConnectedClient) -> Option<HeldKey> {
         let keys = storage.keys.get(&client.user)?;
-        held_key(client, keys.as_ref(), self.connected_before.get(&client.user))
+        // Proxmox VE only records the clients of its own cluster.
+        let before = self.connected_before.get(&client.user);
+        held_key(client, keys.as_ref(), before.filter(|_| storage.section.monhost.is_none()))
     }
 
     /// Returns the progress of a key rotation, or `None` if the user has no pending key.
@@ -193,6 +197,10 @@ impl KeyFacts {
         if user == ADMIN {
             return UserState::Kept { why: "Ceph's own programs need it".to_owned() };
         }
+        let administrator = storage.users.known().and_then(|users| users.administrator.as_ref());
+        if administrator.is_some_and(|administrator| administrator.user == user) {
+            return UserState::Kept { why: "this node administers the cluster with it".to_owned() };
+        }
         if !shared.is_empty() {
             return UserState::Kept { why: format!("it is also for {}", shared.join(", ")) };
         }
@@ -203,9 +211,7 @@ impl KeyFacts {
             ));
         }
         match doubts {
-            [] => UserState::Unused {
-                command: rechecked("keys", [format!("ceph auth rm client.{user}")]),
-            },
+            [] => UserState::Unused { command: removal(storage, user) },
             [first, ..] => unknown(first.why.clone()),
         }
     }
@@ -268,10 +274,21 @@ impl KeyFacts {
         let others = self.storages.iter().filter(|other| {
             other.section.id != storage.section.id && other.user == user && is_same(storage, other)
         });
-        let files =
-            self.files.iter().filter(|(_, known)| known == user).map(|(file, _)| file.clone());
+        let is_foreign = |file: &(String, String)| {
+            let mut foreign = self.storages.iter().filter(|other| !is_same(storage, other));
+            !storage.copies.contains(file) && foreign.any(|other| other.copies.contains(file))
+        };
+        let files = self.files.iter().filter(|file| file.1 == user && !is_foreign(file));
+        let files = files.map(|(file, _)| file.clone());
         others.map(|other| format!("storage {}", other.section.id)).chain(files).collect()
     }
+}
+
+/// Returns the line that removes a user, through the connection that has listed its clients.
+fn removal(storage: &StorageKeyFacts, user: &str) -> String {
+    let line = rechecked("keys", [format!("ceph auth rm {}", quoted(format!("client.{user}")))]);
+    let administrator = storage.users.known().and_then(|users| users.administrator.as_ref());
+    administrator.map(|it| directed_as_administrator(&line, it)).unwrap_or(line)
 }
 
 /// The clients that have a disk open.
@@ -357,6 +374,7 @@ mod tests {
             others: if section.id == "aa" { vec!["vms".to_owned()] } else { Vec::new() },
             users: Reading::Known(users.clone()),
             keys: BTreeMap::new(),
+            copies: Vec::new(),
             section,
         };
         let config =

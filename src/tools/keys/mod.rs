@@ -10,3 +10,4 @@ pub mod pools;
 pub mod pve_key_migration;
 pub mod read;
 pub mod report;
+pub mod user_options;

@@ -34,7 +34,7 @@ pub fn with_key(keyring: &str, user: &str, key: &str) -> String {
     let mut inside = false;
     for line in keyring.lines() {
         if line.trim_start().starts_with('[') {
-            inside = line.trim() == own;
+            inside = line.trim_start().starts_with(&own);
         }
         if !inside {
             text.push_str(line);

@@ -11,7 +11,7 @@ use crate::read::ceph::encoding::Decoder;
 use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::image_names::images;
 use crate::read::ceph::monitors::read_cache_tiers;
-use crate::read::ceph::objects::{HeaderObject, exists};
+use crate::read::ceph::objects::{HeaderObject, exists, own_value};
 use crate::read::ceph::session::open_own;
 use crate::tools::keys::ceph_users::CALLS;
 use libc::{EIO, ENOENT};
@@ -22,13 +22,66 @@ use std::time::Duration;
 /// What the names of the objects that hold an image's data begin with.
 const DATA: &str = "rbd_data";
 
+/// The object outside of all namespaces in which librbd keeps a pool's options. Before the pool's
+/// first image, it writes [`VALIDATED`] there (`librbd/image/ValidatePoolRequest.cc`).
+const INFO: &str = "rbd_info";
+const VALIDATED: &[u8] = b"overwrite validated";
+
+/// Where a user's new images on a storage keep their data and journals.
+pub struct NewImagePools {
+    pub pools: Vec<String>,
+    /// The pool for their data, if a user that is limited to the storage's namespace cannot create
+    /// images there yet.
+    pub uninitialized: Option<String>,
+}
+
+impl NewImagePools {
+    pub fn read(
+        connection: &Connection,
+        storage: &RbdStorage,
+        limit: Duration,
+    ) -> Result<Self, Failure> {
+        let (own, section) = (connection.clone(), storage.clone());
+        let late = Failure::late(format!("look for the pools of new images on {}", storage.id));
+        deadline::answer(limit * CALLS, late, move |_| Self::of(&open_own(&own, limit)?, &section))
+    }
+
+    fn of(cluster: &Arc<Cluster>, storage: &RbdStorage) -> Result<Self, Failure> {
+        let option = |name: &str| {
+            let pool = cluster.pool(&storage.pool, None);
+            let value = match pool.and_then(|pool| own_value(&pool, INFO, name)) {
+                Ok(Some(value)) => Ok(value),
+                Err(errno) if !is_not_permitted(errno) => Err(errno),
+                _ => cluster.option(name),
+            };
+            let value = value.or_failure(format_args!("read {name} for the pool {}", storage.pool));
+            value.map(|value| Some(value).filter(|value| !value.is_empty()))
+        };
+        let data = storage.data_pool.clone().or(option("rbd_default_data_pool")?);
+        let data = data.unwrap_or_else(|| storage.pool.clone());
+        let is_ready = storage.namespace.is_none()
+            || option("rbd_validate_pool")?.as_deref() == Some("false")
+            || match cluster.pool(&data, None).and_then(|pool| pool.read(INFO)) {
+                Err(ENOENT) => false,
+                // This user creates no image there either.
+                Err(errno) if is_not_permitted(errno) => true,
+                info => info.or_failure(format_args!("read {INFO} of {data}"))? == VALIDATED,
+            };
+        Ok(Self {
+            uninitialized: (!is_ready).then(|| data.clone()),
+            pools: [data].into_iter().chain(option("rbd_journal_pool")?).collect(),
+        })
+    }
+}
+
 /// Builds the caps that a storage's user needs: for its pool, its data pool, the pools of its
 /// images' data, journals and parents, and the cache tiers of all these. The mon and osd caps cover
 /// everything that Proxmox VE does with an image (verified on 20.2.4). The mgr caps allow `ceph rbd
-/// task` as well.
+/// task` as well. `for_new_images` are the [`NewImagePools`] of the present user.
 pub fn rights(
     connection: &Connection,
     storage: &RbdStorage,
+    for_new_images: Vec<String>,
     limit: Duration,
 ) -> Result<Caps, Failure> {
     let own = connection.clone();
@@ -37,6 +90,7 @@ pub fn rights(
     let places = deadline::answer(limit * CALLS, late, move |_| {
         let cluster = open_own(&own, limit)?;
         let mut places = Places::of(&cluster, &section, None)?;
+        places.add_for_new_images(for_new_images, &section);
         // The OSDs check a request against the caps for the cache tier that gets it.
         let tiers = read_cache_tiers(&cluster)?;
         for (pool, namespace) in places.found.clone() {
@@ -67,7 +121,11 @@ pub fn find_refusal(
     deadline::answer(limit * CALLS, late, move |_| {
         let cluster = open_own(&own, limit)?;
         // A pool that the user cannot discover lies behind one that it may not read.
-        let Places { found, written, .. } = Places::of(&cluster, &section, only.as_ref())?;
+        let mut places = Places::of(&cluster, &section, only.as_ref())?;
+        if only.is_none() {
+            places.add_for_new_images(NewImagePools::of(&cluster, &section)?.pools, &section);
+        }
+        let Places { found, written, .. } = places;
         let tiers = read_cache_tiers(&cluster)?;
         for place in &found {
             let (name, namespace) = place;
@@ -136,6 +194,10 @@ impl Places {
         if !self.found.contains(&place) && !self.found.contains(&whole) {
             self.found.push(place);
         }
+    }
+
+    fn add_for_new_images(&mut self, pools: Vec<String>, storage: &RbdStorage) {
+        pools.into_iter().for_each(|pool| self.add_written((pool, storage.namespace.clone())));
     }
 
     fn add_written(&mut self, place: PoolName) {

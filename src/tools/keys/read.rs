@@ -1,8 +1,7 @@
 //! Collects which cephx keys exist and which clients use them. Read-only.
 
 use crate::base::reading::{Failure, Reading};
-use crate::facts::ceph::conf::settings;
-use crate::facts::ceph::keyring::{ADMIN, read_key};
+use crate::facts::ceph::keyring::{ADMIN, has_same_key, holders, read_key};
 use crate::facts::krbd::key_types;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
@@ -43,6 +42,7 @@ pub fn gather(root: &Root, limit: Duration) -> Result<KeyFacts> {
     // Do this first, or this run's other connections would show up among the clients.
     let mut users = read_users(root, &known, limit).into_iter();
     let mut storages = Vec::new();
+    let files = files(root);
     for (section, connection) in config.rbd.iter().zip(connections) {
         let (user, keyring, users) = match connection {
             Ok(connection) => {
@@ -56,7 +56,12 @@ pub fn gather(root: &Root, limit: Duration) -> Result<KeyFacts> {
         let text = keyring.map(|path| read_keyring(&path)).transpose()?;
         let held = text.iter().flat_map(|text| holders(text)).collect::<BTreeSet<_>>();
         let keys = users.known().map(|users| keys(users, held.iter().chain([&user]), limit));
+        let is_copy = |(file, user): &&(String, String)| {
+            let texts = text.as_ref().zip(read_config(root.path(file)).ok());
+            texts.is_some_and(|(own, copy)| has_same_key(own, &copy, user) == Some(true))
+        };
         storages.push(StorageKeyFacts {
+            copies: files.iter().filter(is_copy).cloned().collect(),
             section: section.clone(),
             key: text.as_ref().map(|text| read_key(text, &user).key),
             others: held.into_iter().filter(|other| *other != user).collect(),
@@ -75,7 +80,7 @@ pub fn gather(root: &Root, limit: Duration) -> Result<KeyFacts> {
     let record = read_config(root.path(RECORD)).unwrap_or_default();
     let connected_before = connected_before(&record);
     let nodes = nodes.unwrap_or_default();
-    Ok(KeyFacts { storages, disks, silent, nodes, connected_before, files: files(root) })
+    Ok(KeyFacts { storages, disks, silent, nodes, connected_before, files })
 }
 
 /// Returns the key fingerprints of these users and of all connected users. The map is empty without
@@ -150,12 +155,6 @@ fn open(survey: &Survey) -> impl Iterator<Item = OpenDisk> {
             key: None,
         })
     })
-}
-
-/// The users that a keyring has a key of, without `client.`.
-pub fn holders(text: &[u8]) -> Vec<String> {
-    let keys = settings(&String::from_utf8_lossy(text), "key").into_iter();
-    keys.filter_map(|key| Some(key.section.strip_prefix("client.")?.to_owned())).collect()
 }
 
 /// Lists the other keyrings and the CephFS storages, each with its user. Skips the keyring that

@@ -266,8 +266,13 @@ pub fn json(storages: &[StorageKeys]) -> Value {
 }
 
 /// `{"schema": 1, "storage": …, "state": …, "steps": [...]}`.
-pub fn steps_json(state: &str, run: Option<&str>, steps: &[KeyStep]) -> Value {
-    let step = |step: &KeyStep| json!({ "text": step.describe(), "command": step.command() });
+pub fn steps_json(
+    state: &str,
+    run: Option<&str>,
+    steps: &[KeyStep],
+    command: impl Fn(&KeyStep) -> String,
+) -> Value {
+    let step = |step: &KeyStep| json!({ "text": step.describe(), "command": command(step) });
     json!({
         "schema": SCHEMA,
         "storage": steps.first().map(KeyStep::storage),

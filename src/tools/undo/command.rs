@@ -1,4 +1,4 @@
-//! `undo`: restores the image features that a journaled run changed.
+//! `undo`: restores the image features that a journaled run changed. `keys` undoes its own runs.
 
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::plain::plain;

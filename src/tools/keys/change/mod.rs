@@ -1,15 +1,17 @@
 //! Changes the user, the keyring or the ceph.conf that a storage connects with, a step at a time.
 
 mod create_user;
+mod readers;
 pub mod storage;
 
 use crate::base::reading::Reading;
 use crate::change::ceph_conf;
-use crate::change::permitted::{run_command, write_config};
+use crate::change::permitted::{back_up_keyring, run_command, write_config};
 use crate::change::quorum::has_quorum;
 use crate::change::steps::key_step::KeyStep;
-use crate::facts::ceph::conf::with_setting;
-use crate::facts::ceph::keyring::{ADMIN, has_same_key};
+use crate::diagnose::external_cluster::directed_as_administrator;
+use crate::facts::ceph::conf::{settings, with_setting};
+use crate::facts::ceph::keyring::{ADMIN, has_same_key, holders};
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::RunId;
 use crate::journal::permit::{ChangeGuard, Permit, Request};
@@ -17,10 +19,9 @@ use crate::journal::run_lock::RunLock;
 use crate::journal::{Intent, Journal};
 use crate::read::ceph::qemu_keyring::{self, is_accepted};
 use crate::sys::limited_read::{read_config, read_config_text};
-use crate::tools::keys::ceph_users::key_of;
+use crate::tools::keys::ceph_users::{Secret, key_of};
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::plan::with_key;
-use crate::tools::keys::read::holders;
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
@@ -68,7 +69,8 @@ fn judge(storage: &KeyStorage<'_>, step: &KeyStep, is_undo: bool) -> Result<()> 
             let user = user.as_deref().unwrap_or(ADMIN);
             storage.try_out(user, is_undo).context("the storage keeps its present user")?;
         }
-        KeyStep::CreateUser { .. } | KeyStep::AddKey { .. } | KeyStep::LeadQemu { .. } => {}
+        KeyStep::AddKey { user, file, .. } => readers::refuse_if_shared(storage, user, file)?,
+        KeyStep::CreateUser { .. } | KeyStep::LeadQemu { .. } => {}
     }
     Ok(())
 }
@@ -78,28 +80,32 @@ fn make_step(
     storage: &KeyStorage<'_>,
     administrator: Option<&Connection>,
 ) -> Result<()> {
-    let administrator =
-        || administrator.context("no user on this node may read keys from the monitors");
     match permit.change() {
         KeyStep::CreateUser { key_type, .. } => {
-            create_user::create_user(permit, administrator()?, storage.limit).with_context(|| {
+            let administrator = administrator.context(NO_ADMINISTRATOR)?;
+            let ceph = |line| directed_as_administrator(line, administrator);
+            create_user::create_user(permit, administrator, storage.limit).with_context(|| {
                 match key_type {
-                    Some(_) => {
-                        "the monitors may not allow keys of this type; `ceph mon set \
-                            auth_allowed_ciphers aes,aes256k` and `ceph config set mon \
-                            mon_auth_allow_insecure_key true` let them"
-                    }
-                    None => "the monitors did not create the user",
+                    Some(_) => format!(
+                        "the monitors may not allow keys of this type; `{}` and `{}` let them",
+                        ceph("ceph mon set auth_allowed_ciphers aes,aes256k"),
+                        ceph("ceph config set mon mon_auth_allow_insecure_key true")
+                    ),
+                    None => "the monitors did not create the user".to_owned(),
                 }
             })
         }
-        KeyStep::AddKey { user, file, .. } => {
-            let key = key_of(administrator()?, user, storage.limit)?;
-            let key = key.with_context(|| format!("client.{user} no longer exists"))?;
-            let old = match read_config_text(file) {
-                Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-                read => read.with_context(|| format!("cannot read {file}"))?,
-            };
+        KeyStep::AddKey { user, file, kept, from, .. } => {
+            let key = new_key(storage, administrator, user, from.as_deref())?;
+            let old = keyring_text(file)?;
+            match kept {
+                Some(kept) => back_up_keyring(permit, &old)
+                    .with_context(|| format!("cannot copy {file} to {kept}"))?,
+                None => ensure!(
+                    key_in_text(&old, user).is_none_or(|old| old.0 == key.0),
+                    "{file} has another key of client.{user}, so it stays as it is"
+                ),
+            }
             write_config(permit, &old, &with_key(&old, user, &key.0))
                 .with_context(|| format!("cannot write {file}"))
         }
@@ -115,6 +121,68 @@ fn make_step(
             ensure!(now == user, "{other} client.{now}");
             Ok(())
         }
+    }
+}
+
+/// Returns the step that puts the user's key into a keyring, from the keyring `from` or else
+/// from the monitors. If that may replace a key, the step keeps a copy in /root.
+pub fn plan_key(
+    storage: &KeyStorage<'_>,
+    user: &str,
+    file: &str,
+    from: Option<String>,
+) -> Result<KeyStep> {
+    readers::refuse_if_shared(storage, user, file)?;
+    // An interrupted renewal has already added the same key.
+    let is_repeated = || {
+        from.is_none()
+            && file == storage.keyring
+            && is_accepted(&storage.by(user), file, storage.limit) == Reading::Known(true)
+    };
+    let name = file.rsplit('/').next().unwrap_or_default();
+    let mut places = (1..).map(|number| storage.root.path(format!("/root/{name}.old-{number}")));
+    let replaced = key_in(file, user)?.filter(|_| !is_repeated());
+    let kept = replaced.and_then(|_| places.find(|path| path.symlink_metadata().is_err()));
+    Ok(KeyStep::AddKey {
+        storage: storage.section.id.clone(),
+        user: user.to_owned(),
+        file: file.to_owned(),
+        kept: kept.map(|path| path.display().to_string()),
+        from,
+    })
+}
+
+const NO_ADMINISTRATOR: &str = "no user on this node may read keys from the monitors";
+
+/// Returns the key that a step writes: the one in the keyring `from`, or else the monitors'.
+pub fn new_key(
+    storage: &KeyStorage<'_>,
+    administrator: Option<&Connection>,
+    user: &str,
+    from: Option<&str>,
+) -> Result<Secret> {
+    if let Some(from) = from {
+        return key_in(from, user)?.with_context(|| format!("{from} has no key of client.{user}"));
+    }
+    let key = key_of(administrator.context(NO_ADMINISTRATOR)?, user, storage.limit)?;
+    key.with_context(|| format!("client.{user} no longer exists"))
+}
+
+/// Returns the user's key in a keyring; `None` if there is no such key or file.
+pub fn key_in(file: &str, user: &str) -> Result<Option<Secret>> {
+    Ok(key_in_text(&keyring_text(file)?, user))
+}
+
+fn key_in_text(keyring: &str, user: &str) -> Option<Secret> {
+    let section = format!("client.{user}");
+    let key = settings(keyring, "key").into_iter().rfind(|key| key.section == section)?;
+    Some(Secret(key.value))
+}
+
+fn keyring_text(file: &str) -> Result<String> {
+    match read_config_text(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        read => read.with_context(|| format!("cannot read {file}")),
     }
 }
 
@@ -156,14 +224,13 @@ fn lead_qemu(
     Ok(())
 }
 
-/// Whether a copy of the user's key can be moved away: QEMU does not read it, or an earlier step
-/// points QEMU at the storage's own keyring.
+/// Whether a copy of the user's key can be moved away: nothing reads it, at least once an earlier
+/// step has pointed the storage's ceph.conf at the storage's own keyring (`is_led_away`).
 pub fn may_put_away(storage: &KeyStorage<'_>, user: &str, copy: &str, is_led_away: bool) -> bool {
-    let reads_another = || {
-        let read = qemu_keyring::file(&storage.by(user));
-        read.is_some_and(|read| read != copy)
-    };
-    (is_led_away || reads_another()) && is_spare(storage, user, copy)
+    // Proxmox VE reads client.admin's keyring whatever a ceph.conf says.
+    user != ADMIN
+        && !readers::may_be_read(storage, user, copy, is_led_away)
+        && is_spare(storage, user, copy)
 }
 
 /// Whether a copy of the user's key that QEMU does not read is redundant: it holds no other user's
@@ -175,6 +242,8 @@ fn is_spare(storage: &KeyStorage<'_>, user: &str, copy: &str) -> bool {
     holders(&text) == [user]
         && match has_same_key(&own, &text, user) {
             Some(true) => true,
+            // A key that an external cluster rejects may be that of the node's own.
+            Some(false) if storage.is_external() => false,
             Some(false) => {
                 is_accepted(&storage.by(user), copy, storage.limit) == Reading::Known(false)
             }

@@ -5,7 +5,7 @@ use crate::base::reading::Reading;
 use crate::change::quorum::{has_quorum, refuse};
 use crate::change::steps::key_step::KeyStep;
 use crate::facts::ceph::image::ImageReading;
-use crate::facts::ceph::keyring::{ADMIN, has_same_key};
+use crate::facts::ceph::keyring::{ADMIN, has_same_key, holders};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::Disk;
 use crate::facts::pve::storage::RbdStorage;
@@ -21,7 +21,6 @@ use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use crate::tools::keys::ceph_users::{ClusterUsers, read_users};
 use crate::tools::keys::pools::find_refusal;
-use crate::tools::keys::read::holders;
 use anyhow::{Context, Result, bail, ensure};
 use std::time::Duration;
 
@@ -59,6 +58,15 @@ impl<'a> KeyStorage<'a> {
         Connection { user: user.to_owned(), ..self.own.clone() }
     }
 
+    pub fn is_external(&self) -> bool {
+        self.section.monhost.is_some()
+    }
+
+    /// Whether this is client.admin of the node's own cluster, whose keyring Proxmox VE maintains.
+    pub fn is_own_admin(&self, user: &str) -> bool {
+        user == ADMIN && !self.is_external()
+    }
+
     /// Returns the guest disks on this storage.
     ///
     /// # Errors
@@ -86,15 +94,17 @@ impl<'a> KeyStorage<'a> {
         if file(&by_user).as_ref() == Some(&self.keyring) {
             return Ok(None);
         }
-        let Some(conf) = self.conf_of_qemu() else {
-            // Without a conf of its own QEMU finds no key of this storage now either.
-            if lacking(&self.own).is_some() {
+        let Some(conf) = self.own.conf.clone() else {
+            // Another user loses nothing if QEMU finds no key of this storage now either.
+            if user != self.own.user && lacking(&self.own).is_some() {
                 return Ok(None);
             }
             let keyring = self.keyring.to_string();
             let storage = self.section.id.clone();
             return refuse(format!(
-                "QEMU would look for the key in files that are separate on each node; {}",
+                "{} has no ceph.conf of its own, and /etc/ceph/ceph.conf may be another cluster's \
+                    or differ between nodes; {}",
+                self.section.id,
                 Advice::WriteStorageConf { keyring, storage }.text()
             ));
         };
@@ -105,15 +115,6 @@ impl<'a> KeyStorage<'a> {
             keyring: self.keyrings(user)?.join(","),
         };
         Ok(Some(step))
-    }
-
-    /// The ceph.conf that QEMU reads on every node; `None` where each node has its own.
-    fn conf_of_qemu(&self) -> Option<String> {
-        if let Some(conf) = &self.own.conf {
-            return Some(conf.clone());
-        }
-        let conf = std::fs::canonicalize("/etc/ceph/ceph.conf").ok()?;
-        conf.starts_with(self.root.path("/etc/pve")).then(|| conf.to_string_lossy().into_owned())
     }
 
     /// Returns this storage's keyring, then those of other storages with the same ceph.conf and

@@ -3,8 +3,9 @@
 mod renew;
 mod repair;
 mod steps;
+mod undo;
 
-pub use renew::undo;
+pub use undo::undo;
 
 use crate::base::exit::Exit;
 use crate::base::reading::Reading;

@@ -1,37 +1,42 @@
-//! `keys renew` and its undo: gives a storage its own Ceph user, with a new key that is stored only
-//! in the storage's keyring.
+//! `keys renew`: gives a storage its own Ceph user, with a new key that is stored only in the
+//! storage's keyring.
 
+use crate::base::command::Command;
 use crate::base::exit::Exit;
 use crate::base::quote::quoted;
 use crate::base::reading::error_text;
 use crate::change::quorum::refuse;
 use crate::change::steps::key_step::KeyStep;
-use crate::commands::cli::{self, ChangeOptions};
+use crate::commands::cli;
 use crate::commands::history;
+use crate::diagnose::external_cluster::{directed, directed_as_administrator};
 use crate::facts::ceph::caps::Caps;
-use crate::facts::ceph::keyring::{ADMIN, AES, AES256K, KeyType, read_key, type_of};
+use crate::facts::ceph::keyring::{AES, AES256K, KeyType, read_key, type_of};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::run_id::RunId;
 use crate::journal::runs::{JournaledChange, JournaledRun};
 use crate::rbd::findings::Advice;
-use crate::read::ceph::qemu_keyring::{lacking, second_key};
+use crate::read::ceph::qemu_keyring::read_conf;
 use crate::read::keyring::read_keyring;
 use crate::read::pve::members::Members;
 use crate::read::pve::node::{node_name, nodes};
 use crate::read::pve::peer_ssh;
 use crate::read::pve::storage::allows;
+use crate::report::layout::listed;
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::process;
 use crate::sys::root::Root;
 use crate::tools::keys::ceph_users::{ClusterUsers, caps_of, key_of};
+use crate::tools::keys::change::plan_key;
 use crate::tools::keys::change::storage::KeyStorage;
 use crate::tools::keys::command::steps::PlannedKeySteps;
 use crate::tools::keys::command::{not_during_migration, read_storage};
 use crate::tools::keys::plan::{names, next_name, own_name};
-use crate::tools::keys::pools::rights;
+use crate::tools::keys::pools::{NewImagePools, rights};
 use crate::tools::keys::read::KeyTypeSupport;
+use crate::tools::keys::user_options::{differing_in_conf, differing_in_monitors};
 use anyhow::{Context, Result};
 use std::time::Duration;
 
@@ -44,7 +49,16 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     let id = &storage.section.id;
     let users = storage.users()?;
     let connection = users.administrator.as_ref().unwrap_or(&storage.own);
-    let caps = rights(connection, &storage.section, storage.limit)?;
+    let new_images = NewImagePools::read(&storage.own, &storage.section, storage.limit)?;
+    if let Some(pool) = &new_images.uninitialized {
+        let init = Command::new("rbd").args(connection.options()).args(["pool", "init", pool]);
+        return refuse(format!(
+            "the pool {pool} has never had an image, and a user that is limited to a namespace \
+                cannot create the first one. {}",
+            Advice::InitializePool { command: init.display() }.text()
+        ));
+    }
+    let caps = rights(connection, &storage.section, new_images.pools, storage.limit)?;
     let key_type = choose_type(&storage, &users)?;
     let create = |user: &str| KeyStep::CreateUser {
         storage: id.clone(),
@@ -55,7 +69,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     let (user, mut steps) = match &users.administrator {
         Some(administrator) => {
             let user = user(&storage, administrator, &caps, key_type.as_deref())?;
-            let steps = vec![create(&user), add_key(&storage, &user)];
+            let steps = vec![create(&user), plan_key(&storage, &user, &storage.keyring, None)?];
             (user, steps)
         }
         None => {
@@ -68,6 +82,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
             (user, Vec::new())
         }
     };
+    refuse_other_options(&storage, users.administrator.as_ref(), &user)?;
     steps.extend(storage.lead_qemu(&user)?);
     steps.push(KeyStep::UseUser { storage: id.clone(), user: Some(user) });
     let plan = PlannedKeySteps {
@@ -79,7 +94,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         meaning: meaning(&storage) + ".",
     };
     if let Some(run) = plan.carry_out(&options.manner)? {
-        print_follow_up(&storage, &run);
+        print_follow_up(&storage, &run, users.administrator.is_some());
     }
     Ok(Exit::Ready)
 }
@@ -88,7 +103,7 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
 fn how_to_create(storage: &KeyStorage<'_>, user: &str, step: &KeyStep) -> String {
     let id = &storage.section.id;
     let file = quoted(format!("{user}.keyring"));
-    let create = step.command().replace("/dev/null", &file);
+    let create = directed(&step.command().replace("/dev/null", &file), &storage.own);
     // The keyring's last line may lack its end.
     let add = format!("(echo; cat {file}) >>{}", quoted(&storage.keyring));
     let renew = format!("rbd-preflight keys renew {}", quoted(id));
@@ -96,25 +111,52 @@ fn how_to_create(storage: &KeyStorage<'_>, user: &str, step: &KeyStep) -> String
     format!("no user on this node may create users in the cluster of {id}. {how}")
 }
 
-/// Returns the step that adds a user's key to the storage's own keyring.
-pub fn add_key(storage: &KeyStorage<'_>, user: &str) -> KeyStep {
-    KeyStep::AddKey {
-        storage: storage.section.id.clone(),
-        user: user.to_owned(),
-        file: storage.keyring.clone(),
+/// Refuses if Ceph would give the new user other options than the present one.
+fn refuse_other_options(
+    storage: &KeyStorage<'_>,
+    administrator: Option<&Connection>,
+    new: &str,
+) -> Result<()> {
+    let old = &storage.own.user;
+    let (conf, text) = read_conf(&storage.own);
+    let text = text.with_context(|| format!("cannot read {conf}"))?;
+    let mut names = differing_in_conf(&text, [old, new]);
+    let mut advice =
+        Advice::CopyUserOptions { old: old.into(), new: new.into(), conf: conf.into() };
+    if names.is_empty() {
+        let connection = administrator.unwrap_or(&storage.own);
+        let direct = if administrator.is_some() { directed_as_administrator } else { directed };
+        let set = format!("ceph config set client.{new} OPTION VALUE");
+        names = differing_in_monitors(connection, [old, new], storage.limit)?;
+        advice = Advice::CopyMonitorOptions {
+            dump: direct("ceph config dump", connection),
+            set: direct(&set, connection),
+        };
     }
+    if names.is_empty() {
+        return Ok(());
+    }
+    refuse(format!(
+        "these Ceph options differ between client.{old} and the new user client.{new}: {}. {}",
+        listed(names),
+        advice.text()
+    ))
 }
 
 /// Describes how a change of the storage's user affects running guests.
-fn meaning(storage: &KeyStorage<'_>) -> String {
+pub fn meaning(storage: &KeyStorage<'_>) -> String {
     let user = &storage.own.user;
     format!("Running guests keep client.{user} until their next start or live migration")
 }
 
-/// Prints the follow-up advice after the storage's user has changed.
-fn print_follow_up(storage: &KeyStorage<'_>, run: &RunId) {
+/// Prints the follow-up advice after the storage's user has changed. `keys` can only list the
+/// clients of a cluster that this node administers.
+pub fn print_follow_up(storage: &KeyStorage<'_>, run: &RunId, is_administered: bool) {
     outln!("{}", Advice::LeaveKeyAsItIs { why: meaning(storage) }.text());
-    outln!("{}", Advice::UndoRenewal { run: run.to_string() }.text());
+    let run = run.to_string();
+    let advice =
+        if is_administered { Advice::UndoRenewal { run } } else { Advice::UndoThis { run } };
+    outln!("{}", advice.text());
 }
 
 /// Picks the new user: the one that an interrupted run began to create, or the first free name.
@@ -142,7 +184,7 @@ fn user(
     None.context("every user name that the tool would choose for this storage is already taken")
 }
 
-fn step_of(change: &JournaledChange) -> Option<KeyStep> {
+pub fn step_of(change: &JournaledChange) -> Option<KeyStep> {
     serde_json::from_value(change.recorded.clone()).ok()
 }
 
@@ -153,7 +195,7 @@ fn unfinished(runs: &[JournaledRun], storage: &KeyStorage<'_>) -> Option<String>
     // Steps of `keys repair` concern the storage's current user, and do not count.
     let is_renewal = |step: &KeyStep| match step {
         KeyStep::LeadQemu { user, .. } => *user != storage.own.user,
-        KeyStep::MoveCopy { .. } => false,
+        KeyStep::MoveCopy { .. } | KeyStep::AddKey { from: Some(_), .. } => false,
         _ => true,
     };
     let mut own =
@@ -225,55 +267,4 @@ fn unfit(
     };
     let reasons = for_each(&nodes, AT_ONCE, why).into_iter();
     Ok(reasons.filter_map(|why| why.unwrap_or_else(|failure| Some(failure.to_string()))).collect())
-}
-
-/// Restores the user that a storage had before a run. Returns `None` if the run changed no keys.
-pub fn undo(root: &Root, run: &JournaledRun, options: &cli::UndoOptions) -> Result<Option<Exit>> {
-    let steps: Vec<(&JournaledChange, KeyStep)> =
-        run.changes.iter().filter_map(|change| Some((change, step_of(change)?))).collect();
-    let Some((change, last)) = steps.last() else { return Ok(None) };
-    let id = last.storage();
-    let storage = read_storage(root, id)?;
-    let KeyStep::UseUser { user, .. } = last else {
-        outln!("nothing to undo: that run did not change the user of {id}");
-        return Ok(Some(Exit::Ready));
-    };
-    let current = &storage.own.user;
-    let before: Option<String> = serde_json::from_value(change.before["username"].clone())?;
-    let old = before.as_deref().unwrap_or(ADMIN);
-    if current == old {
-        outln!("nothing to undo: {id} connects as client.{current}");
-        return Ok(Some(Exit::Ready));
-    }
-    if user.as_deref().unwrap_or(ADMIN) != current {
-        return refuse(format!("changed since that run: {id} connects as client.{current}"));
-    }
-    not_during_migration(root)?;
-    // Admin access is only needed if the old user's key is no longer in the keyring.
-    let missing = !storage.has_key(old);
-    let administrator = if missing { storage.users()?.administrator } else { None };
-    let mut steps: Vec<KeyStep> = missing.then(|| add_key(&storage, old)).into_iter().collect();
-    if old != ADMIN && qemu_needs(&storage, old) {
-        steps.extend(storage.lead_qemu(old)?);
-    }
-    steps.push(KeyStep::UseUser { storage: id.to_owned(), user: before.clone() });
-    let plan = PlannedKeySteps {
-        storage: &storage,
-        steps,
-        administrator: administrator.as_ref(),
-        source: format!("undo {}", quoted(&run.run.0)),
-        undoes: Some(&run.run),
-        meaning: meaning(&storage) + ".",
-    };
-    let manner = ChangeOptions { dry_run: options.dry_run, yes: options.yes, json: false };
-    if let Some(run) = plan.carry_out(&manner)? {
-        print_follow_up(&storage, &run);
-    }
-    Ok(Some(Exit::Ready))
-}
-
-/// Whether QEMU would find no key for the user, or one that differs from the storage's keyring.
-fn qemu_needs(storage: &KeyStorage<'_>, user: &str) -> bool {
-    let by_user = storage.by(user);
-    lacking(&by_user).is_some() || second_key(&by_user).is_some_and(|second| !second.same)
 }

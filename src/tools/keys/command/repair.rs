@@ -1,5 +1,5 @@
 //! `keys repair`: makes QEMU read the storage's own keyring instead of another copy of the key. No
-//! key is changed, so this also works during Proxmox VE's key migration.
+//! key changes in Ceph, so this also works during Proxmox VE's key migration.
 
 use crate::base::exit::Exit;
 use crate::base::quote::quoted;
@@ -9,11 +9,10 @@ use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli;
 use crate::facts::ceph::keyring::ADMIN;
 use crate::rbd::findings::Advice;
-use crate::read::ceph::qemu_keyring::{by_name, is_accepted, lacking, second_key};
+use crate::read::ceph::qemu_keyring::{by_name, file, is_accepted, lacking, second_key};
 use crate::sys::root::Root;
-use crate::tools::keys::change::may_put_away;
 use crate::tools::keys::change::storage::KeyStorage;
-use crate::tools::keys::command::renew::add_key;
+use crate::tools::keys::change::{may_put_away, plan_key};
 use crate::tools::keys::command::steps::PlannedKeySteps;
 use crate::tools::keys::command::{not_during_migration, read_storage};
 use crate::tools::keys::pve_key_migration::is_under_way;
@@ -37,7 +36,7 @@ pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
             return refuse(format!("{why}: {failure}"));
         }
     }
-    let steps = if user == ADMIN { of_admin(&storage)? } else { of_user(&storage)? };
+    let steps = if storage.is_own_admin(user) { of_admin(&storage)? } else { of_user(&storage)? };
     if steps.is_empty() {
         outln!("nothing to repair: QEMU finds the key that {id} has");
         return Ok(Exit::Ready);
@@ -48,10 +47,11 @@ pub fn repair_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
         administrator: Some(&storage.own),
         source: format!("keys repair {}", quoted(&storage.section.id)),
         undoes: None,
-        meaning: "No key changes, and running guests are not affected.".to_owned(),
+        meaning: "Nothing changes in Ceph, and running guests are not affected.".to_owned(),
     };
     if plan.carry_out(&options.manner)?.is_some() {
-        outln!("QEMU now reads the key of client.{user} from {}.", storage.keyring);
+        let file = file(&storage.own).unwrap_or_else(|| storage.keyring.clone());
+        outln!("QEMU now reads the key of client.{user} from {file}.");
     }
     Ok(Exit::Ready)
 }
@@ -78,7 +78,7 @@ fn of_user(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
     Ok(lead.into_iter().chain(put_away).collect())
 }
 
-/// Plans correcting or creating client.admin's keyring in place, because Ceph's tools read it too.
+/// Plans correcting or creating the own cluster's admin keyring, because Ceph's tools read it too.
 fn of_admin(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
     let missing =
         || lacking(&storage.own).and_then(|none| none.found.or(none.paths.into_iter().next()));
@@ -90,8 +90,5 @@ fn of_admin(storage: &KeyStorage<'_>) -> Result<Vec<KeyStep>> {
         let why = "belongs to this node only: put client.admin's key into it by hand";
         return refuse(format!("{file} {why}"));
     }
-    let KeyStep::AddKey { storage, user, .. } = add_key(storage, ADMIN) else {
-        return Ok(Vec::new());
-    };
-    Ok(vec![KeyStep::AddKey { storage, user, file }])
+    Ok(vec![plan_key(storage, ADMIN, &file, None)?])
 }

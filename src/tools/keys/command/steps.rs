@@ -3,18 +3,23 @@
 use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli::ChangeOptions;
 use crate::commands::confirm::confirm;
+use crate::diagnose::external_cluster::{directed, directed_as_administrator};
 use crate::facts::ceph::conf::settings;
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::RunId;
 use crate::journal::{Intent, new_run_id};
-use crate::rbd::findings::guard::rechecked_script;
+use crate::rbd::findings::guard::own_script;
 use crate::report::json::printed;
 use crate::sys::limited_read::read_config_text;
-use crate::tools::keys::change::change_keys;
+use crate::tools::keys::ceph_users::fingerprint;
 use crate::tools::keys::change::storage::KeyStorage;
+use crate::tools::keys::change::{change_keys, new_key};
 use crate::tools::keys::report::steps_json;
 use anyhow::Result;
 use serde_json::{Value, json};
+
+/// The journal's field for the fingerprint of the key that replaced another.
+pub const REPLACED_BY: &str = "replaced_by";
 
 /// The planned key changes for one storage.
 pub struct PlannedKeySteps<'a> {
@@ -34,11 +39,15 @@ impl PlannedKeySteps<'_> {
     /// Shows the steps, asks for confirmation and runs them. Returns the run's ID, or `None` with
     /// `--dry-run` or `--json`, where the caller must print nothing more.
     pub fn carry_out(&self, manner: &ChangeOptions) -> Result<Option<RunId>> {
+        let command = |step: &KeyStep| match self.administrator {
+            Some(administrator) => directed_as_administrator(&step.command(), administrator),
+            None => directed(&step.command(), &self.storage.own),
+        };
         if manner.dry_run {
             if manner.json {
-                outln!("{}", printed(&steps_json("planned", None, &self.steps)));
+                outln!("{}", printed(&steps_json("planned", None, &self.steps, command)));
             } else {
-                out!("{}", rechecked_script(&self.source, self.steps.iter().map(KeyStep::command)));
+                out!("{}", own_script(&self.source, self.steps.iter().map(KeyStep::describe)));
             }
             return Ok(None);
         }
@@ -51,8 +60,8 @@ impl PlannedKeySteps<'_> {
         for step in &self.steps {
             let intent = Intent {
                 action: serde_json::to_value(step)?,
-                before: self.before(step),
-                command: Some(step.command()),
+                before: self.before(step)?,
+                command: Some(command(step)),
                 undoes: self.undoes.cloned(),
                 ..Intent::default()
             };
@@ -62,7 +71,7 @@ impl PlannedKeySteps<'_> {
             }
         }
         if manner.json {
-            outln!("{}", printed(&steps_json("done", Some(&run.0), &self.steps)));
+            outln!("{}", printed(&steps_json("done", Some(&run.0), &self.steps, command)));
             return Ok(None);
         }
         outln!();
@@ -70,7 +79,7 @@ impl PlannedKeySteps<'_> {
     }
 
     /// Returns the state before a step, for the journal.
-    fn before(&self, step: &KeyStep) -> Value {
+    fn before(&self, step: &KeyStep) -> Result<Value> {
         let mut before = json!({ "username": self.storage.section.username });
         if let KeyStep::LeadQemu { user, conf, .. } = step {
             let section = format!("client.{user}");
@@ -78,6 +87,10 @@ impl PlannedKeySteps<'_> {
             let own = set.into_iter().rfind(|setting| setting.section == section);
             before["keyring"] = json!(own.map(|setting| setting.value));
         }
-        before
+        if let KeyStep::AddKey { user, kept: Some(_), from, .. } = step {
+            let key = new_key(self.storage, self.administrator, user, from.as_deref())?;
+            before[REPLACED_BY] = json!(fingerprint(&key.0));
+        }
+        Ok(before)
     }
 }

@@ -42,6 +42,8 @@ pub struct StorageKeyFacts {
     pub key: Option<KeyType>,
     /// The other users that its keyring has a key of.
     pub others: Vec<String>,
+    /// Those of [`KeyFacts::files`] that have the same key as its keyring.
+    pub copies: Vec<(String, String)>,
     pub users: Reading<ClusterUsers>,
     /// The keys of its users and of all that are connected; `None` for a user that does not exist
     /// any more.

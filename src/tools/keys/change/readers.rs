@@ -1,0 +1,126 @@
+//! Finds what else reads a keyring, before a key in it is written or the file is moved.
+
+use crate::change::ceph_conf::CONF;
+use crate::change::quorum::refuse;
+use crate::facts::ceph::conf::{effective_setting, settings};
+use crate::facts::ceph::keyring::has_same_key;
+use crate::facts::pve::connection::Connection;
+use crate::rbd::findings::Advice;
+use crate::read::ceph::qemu_keyring::{self, KeySetting};
+use crate::read::pve::connection::connection;
+use crate::read::pve::storage;
+use crate::sys::limited_read::{read_config, read_config_text};
+use crate::tools::keys::change::storage::KeyStorage;
+use anyhow::{Context, Result};
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+/// Something that finds its keyring through a ceph.conf.
+struct KeyringReader {
+    /// The storage whose QEMUs these are; `None` for Ceph's own programs.
+    storage: Option<String>,
+    connection: Connection,
+}
+
+impl KeyringReader {
+    /// Whether it reads the file, or would if the file existed. `None` if that is unknown.
+    fn reads(&self, file: &str) -> Option<bool> {
+        let paths = match qemu_keyring::source(&self.connection) {
+            Some(KeySetting::Files(paths)) => paths,
+            Some(KeySetting::Unknown) => return None,
+            Some(KeySetting::Conf) | None => return Some(false),
+        };
+        let first = paths.iter().find(|path| *path == file || Path::new(path).exists());
+        Some(first.is_some_and(|path| is_same_file(path, file)))
+    }
+
+    fn has_conf_of(&self, storage: &KeyStorage<'_>) -> bool {
+        let confs = self.connection.conf.as_ref().zip(storage.own.conf.as_ref());
+        confs.is_some_and(|(one, other)| is_same_file(one, other))
+    }
+
+    /// Whether it is known to connect to the storage's cluster.
+    fn is_in_cluster_of(&self, storage: &KeyStorage<'_>) -> bool {
+        let (one, other) = (&self.connection, &storage.own);
+        let keyring = |of: &Connection| read_config(of.keyring.as_ref()?).ok();
+        // A storage's `monhost` overrides its ceph.conf, so the fsid there proves nothing.
+        let is_same = || match self.storage {
+            Some(_) => has_same_key(&keyring(one)?, &keyring(other)?, &one.user),
+            None => Some(fsid(one)? == fsid(other)?),
+        };
+        self.has_conf_of(storage) || is_same() == Some(true)
+    }
+}
+
+fn fsid(connection: &Connection) -> Option<String> {
+    let all = settings(&read_config_text(connection.conf.as_ref()?).ok()?, "fsid");
+    Some(effective_setting(&all, &connection.user)?.value.clone())
+}
+
+fn is_same_file(one: &str, other: &str) -> bool {
+    let real = |path: &str| fs::canonicalize(path).unwrap_or_else(|_| path.into());
+    real(one) == real(other)
+}
+
+/// Returns the QEMUs of all RBD storages, and Ceph's programs as `user` with each ceph.conf here.
+fn readers(storage: &KeyStorage<'_>, user: &str) -> Result<Vec<KeyringReader>> {
+    let root = storage.root;
+    let mut all = Vec::new();
+    for section in storage::load(root)?.rbd {
+        let connection = connection(root, &section)?;
+        all.push(KeyringReader { storage: Some(section.id), connection });
+    }
+    let mut confs = vec![root.path(CONF)];
+    match fs::read_dir(root.path("/etc/ceph")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        entries => {
+            for entry in entries.context("cannot list /etc/ceph")? {
+                confs.push(entry?.path());
+            }
+        }
+    }
+    confs.retain(|path| path.extension().is_some_and(|it| it == "conf") && path.exists());
+    all.extend(confs.iter().map(|conf| KeyringReader {
+        storage: None,
+        connection: Connection { conf: Some(conf.display().to_string()), ..storage.by(user) },
+    }));
+    Ok(all)
+}
+
+/// Whether anything may read the user's key in the file. With `is_led_away`, those that have the
+/// storage's ceph.conf are about to get another keyring.
+pub fn may_be_read(storage: &KeyStorage<'_>, user: &str, file: &str, is_led_away: bool) -> bool {
+    let Ok(all) = readers(storage, user) else { return true };
+    let mut left = all.iter().filter(|reader| !(is_led_away && reader.has_conf_of(storage)));
+    left.any(|reader| reader.connection.user == user && reader.reads(file) != Some(false))
+}
+
+/// Refuses to write the user's key into a file in which something else looks for another key.
+pub fn refuse_if_shared(storage: &KeyStorage<'_>, user: &str, file: &str) -> Result<()> {
+    let is_affected = |reader: &KeyringReader| {
+        let reads = reader.reads(file);
+        if reader.connection.user != user {
+            // A new file would hide the one that follows it in the reader's list.
+            let present = qemu_keyring::file(&reader.connection);
+            return reads == Some(true) && present.is_some() && !Path::new(file).exists();
+        }
+        // A ceph.conf that names the storage's own keyring is meant for the storage's cluster.
+        let counts = match file == storage.keyring {
+            true => reader.storage.is_some() && reads == Some(true),
+            false => reads != Some(false),
+        };
+        counts && !reader.is_in_cluster_of(storage)
+    };
+    let Some(reader) = readers(storage, user)?.into_iter().find(is_affected) else { return Ok(()) };
+    let Connection { conf, user, keyring, .. } = reader.connection;
+    let (who, conf, keyring) = match reader.storage {
+        Some(id) => {
+            let conf = conf.unwrap_or_else(|| format!("/etc/pve/priv/ceph/{id}.conf"));
+            (format!("the VMs on {id}"), conf, keyring.unwrap_or_default())
+        }
+        None => ("Ceph's programs".into(), conf.unwrap_or_default(), "ANOTHER_FILE".into()),
+    };
+    let advice = Advice::SeparateKeyring { keyring, user, conf }.text();
+    refuse(format!("{who} may look in {file} for the key of another cluster or user. {advice}"))
+}
