@@ -291,7 +291,7 @@ fn qemu_reads_the_keyring_that_is_predicted_for_each_metavariable() {
         ("PRIV/$cluster.$name.keyring", "far.client.vms.keyring"),
         ("PRIV/$type-$id-$num", "client-vms-vms"),
         ("PRIV/${cluster}_${name}x${type}${id}${num}", "far_client.vmsxclientvmsvms"),
-        ("PRIV/a,PRIV/b=PRIV/$id2\tPRIV/c, PRIV/d", "vms2"),
+        ("PRIV/a,PRIV/$id2,PRIV/b", "vms2"),
     ] {
         both.set_far_keyring(value);
         assert!(!both.starts("far"), "{value}");

@@ -25,8 +25,10 @@ pub fn keyring_paths(value: &str, conf: &str, user: &str) -> Option<Vec<String>>
         };
         expanded += rest;
     }
-    let paths = expanded.split([',', ';', '=', ' ', '\t']).filter(|path| !path.is_empty());
-    let is_plain = |path: &str| path.starts_with('/') && !path.contains(['\\', '"', '\'']);
+    let paths = expanded.split(',').filter(|path| !path.is_empty());
+    // These may separate or quote paths, or be part of one.
+    let unsure = [';', '=', ' ', '\t', '\\', '"', '\''];
+    let is_plain = |path: &str| path.starts_with('/') && !path.contains(unsure);
     let paths: Option<Vec<_>> = paths.map(|path| is_plain(path).then(|| path.to_owned())).collect();
     paths.filter(|paths| !paths.is_empty())
 }
@@ -38,9 +40,10 @@ mod tests {
     #[test]
     fn only_what_is_sure_is_expanded() {
         let paths = |value| keyring_paths(value, "/etc/a.b.conf", "vms").map(|all| all.join(" "));
-        let expanded = paths("/$cluster.$name, /${type}_$id-$num");
+        let expanded = paths("/$cluster.$name,/${type}_$id-$num");
         assert_eq!(expanded.as_deref(), Some("/a.b.client.vms /client_vms-vms"));
-        for value in ["/$host", "/$cluster_network", "/$idx", "/${id", "/a,b", r"/a\#", ""] {
+        for value in ["/$host", "/$cluster_network", "/$idx", "/${id", "/a,b", "/a /b", r"/a\#", ""]
+        {
             assert_eq!(paths(value), None, "{value}");
         }
     }
