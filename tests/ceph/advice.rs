@@ -382,6 +382,7 @@ fn a_keyring_that_proxmox_refuses_is_written_anew() {
 /// releases cannot create keys of this type.
 fn a_storage_gets_a_user_with_a_key_of_another_type() {
     if !Lab::shared().ceph(&["auth", "get-key", "client.vms"]).starts_with("Ag") {
+        crate::common::not_tested("the advice for a key of type aes256k needs Ceph 20");
         return;
     }
     let lab = Lab::own(&[]);

@@ -610,6 +610,7 @@ fn a_renewal_closes_the_hole_on_a_cluster_that_prefers_the_older_type() {
     let node = node(Lab::own(&[]));
     let lab = &node.lab;
     if !lab.ceph(&["mon", "dump", "--format", "json"]).contains("auth_allowed_ciphers") {
+        crate::common::not_tested("it needs a Ceph that has keys of type aes256k");
         return;
     }
     lab.ceph(&["mon", "set", "auth_allowed_ciphers", "aes,aes256k"]);
