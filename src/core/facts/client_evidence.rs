@@ -4,9 +4,9 @@
 //! nothing.
 
 use crate::base::reading::Reading;
-use crate::facts::ha_recovery::HaStart;
 use crate::facts::last_start::StartNote;
 use crate::facts::process::{ProcessIdentity, ProcessStat};
+use crate::facts::pve::ha::HaStart;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -6,10 +6,9 @@
 //! the node's watchdog is armed (`PVE::HA::LRM`, `PVE::HA::NodeStatus`).
 
 use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness, owner_without_watch};
+use crate::facts::pve::ha::{HaNode, HaStart};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::{host_of, same_client};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// The watchdog resets a node about 70 s after its last status, and HA recovers its guests after
 /// 110 s at the earliest. This lies in between, since the nodes' clocks may differ.
@@ -17,36 +16,6 @@ const FENCED_AFTER_SECS: u64 = 100;
 /// A later start is not taken for the recovery. By then, the node may run without its cluster, and
 /// an LRM that has started guests since its boot may be idle again.
 const RECOVERED_WITHIN_SECS: u64 = 600;
-
-/// The state of HA during a start that this node's LRM makes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct HaStart {
-    /// The seconds since HA's resources were last written, as they are by each `qm start`.
-    pub requested_ago: u64,
-    /// The other nodes whose status could be read.
-    pub nodes: BTreeMap<String, HaNode>,
-    /// The node of each lock owner's address, where the cluster's files name one.
-    pub owner_nodes: BTreeMap<String, String>,
-}
-
-/// A node as HA sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct HaNode {
-    /// Corosync sees it.
-    pub is_online: bool,
-    /// Its state for the HA manager. That is `fence` until fencing has succeeded, then `unknown`.
-    pub state: String,
-    /// The state in its LRM's last status: `active`, `wait_for_agent_lock`.
-    pub lrm_state: String,
-    /// The mode in that status: `active`, `shutdown`, `restart`.
-    pub lrm_mode: String,
-    /// The age of that status in seconds.
-    pub silent_for: u64,
-    /// The seconds since its boot, if it has reported them.
-    pub uptime: Option<u64>,
-}
 
 impl HaStart {
     /// Whether this start follows from a node's failure so many seconds ago, and not from a request

@@ -1,6 +1,6 @@
 //! Reads what the cluster's files say about the other nodes during a start by HA.
 
-use crate::facts::ha_recovery::{HaNode, HaStart};
+use crate::facts::pve::ha::{HaNode, HaStart};
 use crate::read::pve::ha::{RESOURCES, STATUS};
 use crate::read::pve::members::{Member, Members};
 use crate::sys::root::Root;
