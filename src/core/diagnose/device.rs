@@ -29,8 +29,7 @@ pub enum DeviceState<'a> {
 
 /// The state of a device on which a disk's image is mapped.
 pub fn state<'a>(survey: &'a Survey, disk: &DiskFacts, mapping: &Mapping) -> DeviceState<'a> {
-    let fenced = survey.dead_mappings().find(|(dead, _)| dead.id == mapping.id);
-    if let Some((_, entry)) = fenced {
+    if let Some(entry) = survey.entry_of_device(mapping.id) {
         return DeviceState::Fenced(entry);
     }
     let writes = !disk.disk.read_only
@@ -65,7 +64,7 @@ pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), Objection> {
     // The second check only spares a device that may recover, and a blocklisted one does not, even
     // if its entry expires in a moment. The unmap is harmless then too: a closed device has nothing
     // left to write, and its client can release no lock but its own.
-    if survey.dead_mappings().any(|(dead, _)| dead.id == device) {
+    if survey.entry_of_device(device).is_some() {
         return Ok(());
     }
     let is_on_device = |disk: &&DiskFacts| {

@@ -8,7 +8,6 @@ use crate::base::dates::{When, shown};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::diagnose::write_caches::rule_out_caches;
-use crate::facts::krbd::Mapping;
 use crate::facts::lock_owner::{blocklist_of, owner_without_watch};
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::QemuFacts;
@@ -131,9 +130,7 @@ fn entries<'a>(survey: &'a Survey, disk: &'a DiskFacts) -> Vec<&'a BlocklistEntr
     match disk.disk.access {
         RbdDriver::Krbd => {
             let mapped = survey.mapped(disk).known().cloned().unwrap_or_default();
-            let is_its = |dead: &Mapping| mapped.iter().any(|mapping| mapping.id == dead.id);
-            let dead = survey.dead_mappings().filter(|(mapping, _)| is_its(mapping));
-            dead.map(|(_, entry)| entry).collect()
+            mapped.iter().filter_map(|mapping| survey.entry_of_device(mapping.id)).collect()
         }
         RbdDriver::Librbd => {
             fenced_owner(survey, disk).map(|(_, entry)| entry).into_iter().collect()

@@ -429,6 +429,11 @@ impl Survey {
         })
     }
 
+    /// Returns the blocklist entry of a device's kernel client, if the device is dead.
+    pub fn entry_of_device(&self, device: u32) -> Option<&BlocklistEntry> {
+        self.dead_mappings().find(|(dead, _)| dead.id == device).map(|(_, entry)| entry)
+    }
+
     /// Whether the address is that of a kernel client of this node.
     pub fn is_kernels(&self, address: &str) -> bool {
         self.mappings().any(|mapping| same_client(&mapping.client_address, address))

@@ -388,8 +388,8 @@ fn dead_disks<'a>(scene: &Scene<'a>) -> Result<Vec<DeadDisk<'a>>, RescueRefusal>
         for mapping in mapped {
             let open = is_open(survey, &mapping)
                 .map_err(|why| RescueRefusal::of(disk, why, Instead::Again))?;
-            match survey.dead_mappings().find(|(dead, _)| dead.id == mapping.id) {
-                Some((_, entry)) => devices.push((mapping, entry, open)),
+            match survey.entry_of_device(mapping.id) {
+                Some(entry) => devices.push((mapping, entry, open)),
                 None => fresh.push((mapping, open)),
             }
         }
