@@ -44,6 +44,7 @@ jobs:
           - tests/run storm
           - tests/run package
           - tests/first-steps
+          - tests/scripts/mutants
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
