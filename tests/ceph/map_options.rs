@@ -216,7 +216,11 @@ fn mode_report_lists_the_stop_in_the_journal_and_changes_nothing() {
     ] {
         assert!(listed.contains(words), "`{words}` is not in {listed}");
     }
-    assert!(!guest.run("check", "--json").stdout.contains("rbd-preflight start"));
+    let offers_map = || guest.run("check", "--json").stdout.contains("--options noshare");
+    assert!(offers_map());
+    let writer = guest.node.lab.writer(&guest.image);
+    assert!(!offers_map(), "a map would take the lock from a live client");
+    writer.stop();
     assert_eq!((guest.metadata(), guest.node.journal()), (BTreeMap::new(), Vec::new()));
 }
 
@@ -236,7 +240,9 @@ fn a_stop_that_leaves_the_next_start_blocked_says_so() {
     let check = format!("the commands that `rbd-preflight check {vmid}` shows");
     let assert_blocked = |why: &str| {
         let said = guest.hook("post-stop").stderr;
-        for words in ["stop itself succeeded, but the next start is blocked", "108", why, &check] {
+        for words in
+            ["stop itself succeeded, but the next start is blocked", "108", why, &check, &start]
+        {
             assert!(said.contains(words), "`{words}` is not in {said}");
         }
         assert_eq!(guest.metadata(), BTreeMap::new());

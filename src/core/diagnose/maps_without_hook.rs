@@ -9,8 +9,8 @@ use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::{KernelClientUse, clients, takes, takes_with};
-use crate::diagnose::safety;
 use crate::diagnose::unmapping::{allow_unmap, gave_up, unmap};
+use crate::diagnose::{diagnose, safety};
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::client::Sharing;
 use crate::facts::pve::config_types::Kind;
@@ -188,11 +188,29 @@ pub fn hook_too_late(survey: &Survey, disk: &DiskFacts) -> Option<Finding> {
 }
 
 /// Returns the advice that replaces `rbd-preflight start` or `repair` if the guest's mode does not
-/// let them repair one of its disks.
+/// let them repair a disk that is opened without the hook.
 pub fn start_by_hand(guest: &Guest, policy: &Policy) -> Option<Advice> {
-    let modes = guest.disks.iter().map(|disk| policy.disk(&disk.storage).mode);
+    let early = guest.disks.iter().filter(|disk| disk.is_opened_without_hook());
+    let modes = early.map(|disk| policy.disk(&disk.storage).mode);
     let mode = modes.chain([policy.settings.mode]).min().filter(|mode| *mode != Mode::Repair)?;
     Some(Advice::StartByHand { vmid: guest.vmid.to_string(), mode: mode.to_string() })
+}
+
+/// With `mode: report`, no run maps a disk past a dead client. So `check` shows the maps that
+/// `mode: repair` would allow, for an administrator to make.
+pub(super) fn offer_maps(survey: &Survey, policy: &Policy, findings: &mut [Finding]) {
+    let needs_map = |finding: &Finding| finding.code == Code::NotMapped && finding.stops();
+    let has_report = survey.storages.keys().any(|id| policy.disk(id).mode == Mode::Report);
+    if !has_report || policy.trigger != Trigger::ByHand || !findings.iter().any(needs_map) {
+        return;
+    }
+    let allowed = diagnose(survey, &policy.as_if_acting());
+    for finding in findings.iter_mut().filter(|it| needs_map(it) && it.remedy.commands.is_empty()) {
+        let same = allowed.iter().find(|it| needs_map(it) && it.disk == finding.disk);
+        for map in same.into_iter().flat_map(|it| &it.remedy.actions) {
+            *finding = finding.clone().steps(survey.guest.vmid, [map.command_line()]);
+        }
+    }
 }
 
 /// Whether a finding is one of [`hook_too_late`]. Its code is otherwise only a note.

@@ -123,6 +123,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
             finding.remedy.leave_unrepaired("not needed until the guest can start".to_owned());
         }
     }
+    maps_without_hook::offer_maps(survey, policy, &mut findings);
     condition::put_first(survey, &mut findings);
     findings.iter_mut().for_each(|finding| finding.remedy.name_guest(survey.guest.vmid));
     findings.iter_mut().for_each(|finding| external_cluster::direct_advice(survey, finding));

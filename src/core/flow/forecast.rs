@@ -15,7 +15,6 @@ use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::next_start::obstacles;
 use crate::plan::order::plan;
 use crate::rbd::action::{Action, Change};
-use crate::settings::Mode;
 use crate::settings::policy::Policy;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +41,7 @@ pub struct Forecast {
 impl Forecast {
     /// `service_runs` is whether the service for deferred starts could make this start later.
     pub fn of(survey: Survey, policy: &Policy, service_runs: bool) -> Self {
-        let policy = &as_repair(policy);
+        let policy = &policy.as_if_acting();
         let mut findings = diagnose(&survey, policy);
         leave_locks(&survey, &mut findings);
         let report = GuestReport { survey, findings, actions: Vec::new() };
@@ -66,7 +65,7 @@ pub struct StopForecast {
 impl StopForecast {
     /// Returns `None` if the hook would neither change nor say anything.
     pub fn of(survey: &Survey, policy: &Policy) -> Option<Self> {
-        let policy = &as_repair(policy);
+        let policy = &policy.as_if_acting();
         let findings = diagnose(survey, policy);
         let repairs = plan(&findings, policy);
         let obstacles = obstacles(survey, &findings, policy);
@@ -82,10 +81,6 @@ impl StopForecast {
         }
         Some(Self { repairs, obstacles, reasons })
     }
-}
-
-fn as_repair(policy: &Policy) -> Policy {
-    policy.clone().with_disk_modes(|mode| if mode == Mode::Report { Mode::Repair } else { mode })
 }
 
 fn first_step(report: &GuestReport, policy: &Policy, can_defer: bool) -> FirstStep {

@@ -77,6 +77,13 @@ impl Policy {
         Self { is_acting: true, ..self }
     }
 
+    /// Returns the same policy with `mode: repair` in place of `mode: report`. It is for finding
+    /// out what the tool would do, never for doing it.
+    #[must_use]
+    pub fn as_if_acting(&self) -> Self {
+        self.clone().with_disk_modes(|mode| if mode == Mode::Report { Mode::Repair } else { mode })
+    }
+
     /// Whether this run leaves out a guest or a disk that has this mode.
     pub fn skips(&self, mode: Mode) -> bool {
         mode == Mode::Off || mode == Mode::Report && self.is_acting

@@ -217,7 +217,8 @@ advice! {
         "If its next start fails, use `rbd-preflight start {vmid}`";
     StartByHand { vmid, mode } Anytime
         "With `mode: {mode}`, rbd-preflight repairs nothing. If the guest does not start, run the \
-            commands that `rbd-preflight check {vmid}` shows, and start it again";
+            commands that `rbd-preflight check {vmid}` shows and start it again, or give it \
+            `mode: repair` and use `rbd-preflight start {vmid}`";
     StartBesideDeadClient Anytime
         "while the client is dead, start these guests with `rbd-preflight start VMID`, or without \
             `mode: repair`, as `rbd-preflight check VMID` says";
