@@ -14,8 +14,8 @@ use crate::commands::hook::messages::{described, event_printer, say, say_unwrapp
 use crate::commands::map_options::restore;
 use crate::diagnose::finding::Finding;
 use crate::facts::krbd::Mapping;
-use crate::facts::pve::guest::{Disk, Guest};
-use crate::flow::deadlines::{AFTER_START, Deadlines};
+use crate::facts::pve::guest::Guest;
+use crate::flow::deadlines::Deadlines;
 use crate::flow::world::RunEvent;
 use crate::plan::assessment::assess;
 use crate::plan::change_source::ChangeSource;
@@ -37,18 +37,13 @@ pub fn note_clients(root: &Root, options: &Hook, ending: &Ending) {
     forget_start(root, options.vmid);
     let Some(session) = session_to_note(root, options) else { return };
     let begun = since_boot();
-    let settings = &session.policy.settings;
     let is_after_start = options.phase == HookPhase::PostStart;
-    // Without the record before a stop, the guest would read zeros after its next start.
-    let mut limit = if is_after_start { AFTER_START } else { settings.check_deadline };
-    let end = Deadlines::within(begun, limit).watchdog;
-    let mut latest = end;
-    if is_after_start && session.guest.disks.iter().any(Disk::is_mapped_without_hook) {
-        latest = latest.max(begun + settings.deadline);
-        limit = limit.max(settings.check_deadline);
-    }
-    ending.set_deadline_or_later(end, latest);
-    match session.survey_within(limit) {
+    let (deadlines, latest) = match is_after_start {
+        true => Deadlines::after_start(begun, &session.policy, &session.guest),
+        false => Deadlines::before_stop(begun, &session.policy),
+    };
+    ending.set_deadline_or_later(deadlines.watchdog, latest);
+    match session.survey_within(deadlines.end_of_survey(false) - begun) {
         Ok(survey) => {
             let restoration =
                 Restoration { policy: &session.policy, reason: RestoreReason::Started };

@@ -8,7 +8,6 @@ use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::maps_without_hook::start_by_hand;
 use crate::facts::pve::config_types::Kind;
-use crate::facts::pve::guest::Disk;
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
 use crate::flow::world::RunEvent;
@@ -39,12 +38,7 @@ pub fn take_for_stopped(session: &mut GuestSession) {
 pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Ending) {
     let policy = &session.policy;
     let work = &ending.unfinished;
-    let mut deadlines = Deadlines::of_hook(begun, policy);
-    let mut latest = deadlines.watchdog;
-    if session.guest.disks.iter().any(Disk::is_mapped_without_hook) {
-        latest = latest.max(begun + policy.settings.deadline);
-        deadlines = deadlines.with_surveys_until(latest);
-    }
+    let (deadlines, latest) = Deadlines::after_stop(begun, policy, &session.guest);
     ending.set_deadline_or_later(deadlines.watchdog, latest);
 
     let vmid = session.guest.vmid.to_string();

@@ -63,6 +63,7 @@
 use crate::diagnose::rebuild_budget;
 use crate::diagnose::start_verdict::WaitReason;
 use crate::facts::boot::Starter;
+use crate::facts::pve::guest::{Disk, Guest};
 use crate::plan::urgency::Urgency;
 use crate::rbd::action::{Action, ActionReport};
 use crate::settings::GuestSettings;
@@ -79,7 +80,7 @@ pub const RUN_LOCK_WAIT: Duration = Duration::from_secs(20);
 /// The hook's time limit until it has read `deadline` from the settings.
 pub const UNTIL_SETTINGS: Duration = Duration::from_secs(30);
 /// The time limit in post-start for finding the Ceph clients that the guest uses.
-pub const AFTER_START: Duration = Duration::from_secs(5);
+const AFTER_START: Duration = Duration::from_secs(5);
 /// The time limit for checking the disks with `mode: report`. The rest of the 5 s that are promised
 /// is for the process to start and to exit.
 pub const FORECAST: Duration = Duration::from_millis(4500);
@@ -187,6 +188,44 @@ impl Deadlines {
                 Self { answer: longer.answer, watchdog: longer.watchdog, ..usual }
             }
         }
+    }
+
+    /// Returns the deadlines after a stop, and how long the watchdog may wait on a node with a dead
+    /// kernel client.
+    pub fn after_stop(begun: Duration, policy: &Policy, guest: &Guest) -> (Self, Duration) {
+        let usual = Self::of_hook(begun, policy);
+        match usual.beside_dead_client(begun, policy, guest) {
+            Some(latest) => (usual.with_surveys_until(latest), latest),
+            None => (usual, usual.watchdog),
+        }
+    }
+
+    /// The same after a start.
+    pub fn after_start(begun: Duration, policy: &Policy, guest: &Guest) -> (Self, Duration) {
+        let usual = Self::within(begun, AFTER_START);
+        let longer = begun + AFTER_START.max(policy.settings.check_deadline);
+        match usual.beside_dead_client(begun, policy, guest) {
+            Some(latest) => (usual.with_surveys_until(longer), latest),
+            None => (usual, usual.watchdog),
+        }
+    }
+
+    /// The same before a stop. Without the record that the hook writes then, the guest would read
+    /// zeros after its next start, so it has as long as a check.
+    pub fn before_stop(begun: Duration, policy: &Policy) -> (Self, Duration) {
+        let usual = Self::within(begun, policy.settings.check_deadline);
+        (usual, usual.watchdog)
+    }
+
+    /// Returns the longer deadline, if the guest has a disk that is mapped without the hook.
+    fn beside_dead_client(
+        &self,
+        begun: Duration,
+        policy: &Policy,
+        guest: &Guest,
+    ) -> Option<Duration> {
+        let has_such_disk = guest.disks.iter().any(Disk::is_mapped_without_hook);
+        has_such_disk.then(|| self.watchdog.max(begun + policy.settings.deadline))
     }
 
     /// Lets surveys go on until `end`. Changes and the watchdog keep their times.
@@ -303,6 +342,22 @@ mod tests {
                 assert_eq!(deadlines.watchdog, seconds(1005), "{trigger:?}");
             }
         }
+    }
+
+    #[test]
+    fn only_a_disk_that_is_mapped_without_the_hook_is_worth_a_longer_wait() {
+        let (begun, policy) = (seconds(1000), before_start().on(Trigger::AfterStop));
+        let survey = crate::samples::sample_survey();
+        let ends = |before_hook| {
+            let disks = vec![Disk { before_hook, ..survey.disks[1].disk.clone() }];
+            let guest = Guest { disks, ..survey.guest.clone() };
+            [Deadlines::after_stop, Deadlines::after_start].map(|phase| {
+                let (usual, latest) = phase(begun, &policy, &guest);
+                [usual.surveys, usual.watchdog, latest].map(|end| (end - begun).as_secs())
+            })
+        };
+        assert_eq!(ends(false), [[4, 5, 5], [5, 7, 7]]);
+        assert_eq!(ends(true), [[100, 5, 100], [30, 7, 100]]);
     }
 
     #[test]
