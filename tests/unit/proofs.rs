@@ -426,7 +426,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("InstallPackage", Nowhere("apt installs a package")),
     ("ReinstallPackage", Nowhere("apt installs a package again")),
     ("KernelLogAsRoot", Nowhere(ONLY_SHOWS)),
-    ("ListForecasts", Test("ceph/report_mode", "the_journal_lists_the_starts_that_matter")),
+    ("ListWouldAct", Test("ceph/report_mode", "the_journal_lists_the_starts_that_matter")),
     ("ShowFolder", Nowhere(ONLY_SHOWS)),
     ("EnableService", Nowhere("systemd starts a unit of the package")),
     ("EnableBootUnit", Nowhere("systemd enables a unit of the package")),

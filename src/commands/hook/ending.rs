@@ -45,7 +45,7 @@ use crate::change::hook::phase::HookPhase;
 use crate::change::hook::verdict_fd::VerdictFd;
 use crate::change::own_maps;
 use crate::commands::cli::Hook;
-use crate::commands::hook::messages::{say, tell_no_forecast};
+use crate::commands::hook::messages::{say, tell_would_act_unknown};
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
@@ -244,7 +244,7 @@ impl Ending {
             Fallback::Migration => {
                 say("the guest is migrating to this node; its start is not delayed");
             }
-            Fallback::Report => tell_no_forecast(self.vmid, "the check failed"),
+            Fallback::Report => tell_would_act_unknown(self.vmid, "the check failed"),
             Fallback::NoStart => {}
         }
         Exit::Ready
@@ -267,7 +267,7 @@ impl Ending {
         let State { fallback, begun, .. } = *self.state();
         match fallback {
             Fallback::NoStart => self.unfinished.tell(),
-            Fallback::Report => tell_no_forecast(self.vmid, "the check ran out of time"),
+            Fallback::Report => tell_would_act_unknown(self.vmid, "the check ran out of time"),
             _ => say(&format!("gave up after {} s", (since_boot() - begun).as_secs())),
         }
         let blocks = fallback == Fallback::Start(OnError::Block);

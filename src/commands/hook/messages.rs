@@ -157,9 +157,9 @@ fn count_changes(report: &GuestReport) -> String {
     text
 }
 
-/// Says that there is no forecast. The journal lists such a start too, so that an empty list means
-/// that all starts were checked.
-pub fn tell_no_forecast(vmid: u32, why: &str) {
+/// Says that it is not known whether the hook would act. The journal lists such a start too, so
+/// that an empty list means that all starts were checked.
+pub fn tell_would_act_unknown(vmid: u32, why: &str) {
     let line = format!("guest {vmid}: it is not known what the hook would have done: {why}");
     log_would_act(vmid, &line);
     say(&format!("{line}; continuing with the start (`mode: report`)"));

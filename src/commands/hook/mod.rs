@@ -2,17 +2,17 @@
 //! stops. All output goes to stderr, and from there to the task log.
 //!
 //! [`open_session`] loads the guest and its settings, and [`pre_start`] decides on a start. For
-//! disks with `mode: report`, [`forecast`] only says what it would have decided. [`ending`] says
+//! disks with `mode: report`, [`would_act`] only says what it would have decided. [`ending`] says
 //! how the hook ends in each case, and [`crate::flow::deadlines`] defines all time limits.
 
 mod container_lock;
 mod ending;
-mod forecast;
 mod messages;
 mod other_phases;
 mod post_stop;
 mod pre_start;
 mod unfinished;
+mod would_act;
 
 use crate::base::exit::Exit;
 use crate::change::hook::phase::HookPhase;
@@ -114,13 +114,13 @@ fn check_guest(root: &Root, call: &HookCall<'_>, ending: &Ending) -> Result<Exit
     match session.policy.trigger {
         Trigger::AfterStop => {
             post_stop::take_for_stopped(&mut session);
-            let reported = forecast::reported_disks(&session, &settings);
+            let report_only = would_act::session_of(&session, &settings);
             if acts {
-                post_stop::repair_after_stop(&session.acting(), begun, ending);
+                post_stop::repair_after_stop(&session, begun, ending);
             }
-            if let Some(reported) = reported {
+            if let Some(report_only) = report_only {
                 let begun = if acts { since_boot() } else { begun };
-                forecast::tell_stop_forecast(reported, begun, ending);
+                would_act::tell_after_stop(report_only, begun, ending);
             }
             Ok(Exit::Ready)
         }
@@ -129,16 +129,16 @@ fn check_guest(root: &Root, call: &HookCall<'_>, ending: &Ending) -> Result<Exit
             let parent = std::os::unix::process::parent_id();
             session.policy.starter = starter(root, options.vmid, parent);
             session.policy.ignore_once = ignored_once(options.vmid);
-            let reported = forecast::reported_disks(&session, &settings);
+            let report_only = would_act::session_of(&session, &settings);
             let mut exit = Exit::Ready;
             if acts {
                 let _lock = container_lock::hold_for_start(&session);
-                let result = pre_start::decide_on_start(&session.acting(), begun, ending);
+                let result = pre_start::decide_on_start(&session, begun, ending);
                 exit = result.unwrap_or_else(|error| ending.after_fault(&error));
             }
-            if let Some(reported) = reported.filter(|_| exit == Exit::Ready) {
+            if let Some(report_only) = report_only.filter(|_| exit == Exit::Ready) {
                 let begun = if acts { since_boot() } else { begun };
-                forecast::tell_forecast(reported, begun, ending);
+                would_act::tell_before_start(report_only, begun, ending);
             }
             Ok(exit)
         }
@@ -177,6 +177,7 @@ fn open_session(
     let mut session = GuestSession::with(root, guest, &settings).with_trigger(trigger);
     session.policy.start = start;
     session.pinned.clone_from(&call.pinned);
+    session.policy.is_acting = session.policy.trigger.is_by_pve();
     // This includes `mode: off` in the last valid version of a file that is now unreadable.
     let is_off = session.policy.settings.mode == Mode::Off;
     if !is_off {

@@ -6,7 +6,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::safety::HARMLESS_LOCKS;
 use crate::diagnose::second_writer::is_shared_on_purpose;
-use crate::diagnose::{mode_off, paused, unmounted};
+use crate::diagnose::{modes, paused, unmounted};
 use crate::facts::pve::config_lock;
 use crate::facts::pve::config_types::{Kind, Note};
 use crate::facts::pve::guest::{Guest, Refusal, RefusalKind, Role};
@@ -74,7 +74,7 @@ fn noted(survey: &Survey, policy: &Policy, note: &Note) -> Finding {
     let is_to_start = policy.trigger.foresees_pve()
         && !survey.guest.template
         && may_run(survey) != Some(true)
-        && !mode_off::skips_guest(survey, policy);
+        && !modes::skips_guest(survey, policy);
     let finding = finding.told_as(Variant::RootfsUnread);
     if is_to_start { finding.severity(Severity::Blocker) } else { finding }
 }
@@ -214,7 +214,7 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let offline = &node.beyond_disks.offline_files;
     let snippets =
         node.snippets.iter().filter(|it| !offline.iter().any(|file| file.volid == it.volid));
-    let is_checked = to_start && !mode_off::skips_guest(survey, policy);
+    let is_checked = to_start && !modes::skips_guest(survey, policy);
     findings.extend(snippets.map(|facts| {
         match hidden_by_bom(guest, &facts.option, &facts.volid) {
             Some(finding) if is_checked => finding,

@@ -51,7 +51,7 @@ pub mod lock_takeover;
 mod map_failure;
 pub mod mapping;
 pub mod maps_without_hook;
-mod mode_off;
+mod modes;
 pub mod object_map;
 pub mod objection;
 pub mod orphans;
@@ -90,7 +90,7 @@ use std::borrow::Cow;
 /// Returns the findings for a survey, most severe first, then in the order of the guest's disks.
 pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let mut findings = start_requirements::findings(survey);
-    findings.extend(mode_off::findings(survey, policy));
+    findings.extend(modes::findings(survey, policy));
     let survey = &*looked_at(survey, policy);
     findings.extend(guest::findings(survey, policy));
     findings.extend(guest_settings::findings(survey));
@@ -133,7 +133,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
 
 /// Returns the survey without skipped storages and without disks that a start does not need.
 fn looked_at<'a>(survey: &'a Survey, policy: &Policy) -> Cow<'a, Survey> {
-    let off = |storage: &str| mode_off::skips_storage(survey, policy, storage);
+    let off = |storage: &str| modes::skips_storage(survey, policy, storage);
     let needed = |disk: &DiskFacts| disk.disk.is_needed_at_start();
     let named = survey.disks.iter().map(|disk| &disk.disk.storage);
     let refused = survey.guest.refusals.iter().map(|refusal| &refusal.storage);

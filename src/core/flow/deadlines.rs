@@ -37,7 +37,7 @@
 //! Until `deadline` after the hook began. If it is not a person who starts the guest (HA, the boot,
 //! a backup), the four middle rows may go on for `watcher_grace` after that: 160 s in all. The
 //! target of a migration gets 5 s, changes nothing and always goes on ([`Deadlines::of_hook`]). The
-//! same holds for disks with `mode: report` ([`FORECAST`]).
+//! same holds for disks with `mode: report` ([`WOULD_ACT`]).
 //!
 //! # What happens at the deadline
 //!
@@ -83,9 +83,9 @@ pub const UNTIL_SETTINGS: Duration = Duration::from_secs(30);
 const AFTER_START: Duration = Duration::from_secs(5);
 /// The time limit for checking the disks with `mode: report`. The rest of the 5 s that are promised
 /// is for the process to start and to exit.
-pub const FORECAST: Duration = Duration::from_millis(4500);
+pub const WOULD_ACT: Duration = Duration::from_millis(4500);
 /// The part of that time which is kept for reading the node and for the answer.
-pub const AFTER_FORECAST_SURVEY: Duration = Duration::from_millis(1200);
+pub const WOULD_ACT_ANSWER: Duration = Duration::from_millis(1200);
 /// How long the hook waits for the service for deferred starts while systemd restarts it.
 pub const SERVICE_RESTART: Duration = Duration::from_secs(10);
 /// The time that is reserved for the last survey, or a quarter of the time if that is less.

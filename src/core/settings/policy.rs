@@ -1,4 +1,18 @@
 //! The context of a run: its settings, and everything about why it runs.
+//!
+//! # `mode: report`
+//!
+//! To *act* is to affect a start, or to change a disk without being asked to. The modes `check` and
+//! `repair` allow that ([`Mode::acts`]). With `report`, the tool only says that it *would act*. One
+//! guest can have disks in several modes, so a run sees them in one of three ways:
+//!
+//! | the run | its policy | disks with `mode: report` are |
+//! |---|---|---|
+//! | acts: the hook, `start`, the boot | [`Policy::acting`] | not even read |
+//! | says what the hook would do | [`Policy::would_act`] | the only ones that are read |
+//! | is any other command | as it is | read, and never changed |
+//!
+//! The second judges its survey with [`Policy::as_if_acting`].
 
 use crate::facts::boot::Starter;
 use crate::facts::pve::config_types::Kind;
@@ -75,6 +89,13 @@ impl Policy {
     #[must_use]
     pub fn acting(self) -> Self {
         Self { is_acting: true, ..self }
+    }
+
+    /// Returns the same policy for a run that reads only the disks with `mode: report`.
+    #[must_use]
+    pub fn would_act(&self) -> Self {
+        let only_report = |mode| if mode == Mode::Report { mode } else { Mode::Off };
+        Self { is_acting: false, ..self.clone() }.with_disk_modes(only_report)
     }
 
     /// Returns the same policy with `mode: repair` in place of `mode: report`. It is for finding

@@ -12,7 +12,7 @@ use crate::scheduler::Scheduler;
 use crate::seeds::play_all;
 use anyhow::Result;
 use rbd_preflight::facts::boot::{GuestFacts, Starter, TaskFacts, Units};
-use rbd_preflight::flow::deadlines::FORECAST;
+use rbd_preflight::flow::deadlines::WOULD_ACT;
 use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
 use rbd_preflight::flow::deferred_starts::node_reading::apply_settings;
 use rbd_preflight::flow::deferred_starts::service::Service;
@@ -31,7 +31,7 @@ static SETTINGS: LazyLock<GuestSettings> =
 fn only_wait(p: &Process, vmid: u32, _: Starter) -> Result<(), Cause> {
     let latency = p.machine().scenario.ceph_latency;
     let answered = p.machine().next_up(vmid, p.time()) + latency;
-    p.pause_until(answered.min(p.time() + FORECAST));
+    p.pause_until(answered.min(p.time() + WOULD_ACT));
     Ok(())
 }
 

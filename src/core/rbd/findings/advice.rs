@@ -270,7 +270,7 @@ advice! {
         "apt install --reinstall {package}";
     KernelLogAsRoot Anytime
         "run rbd-preflight as root, outside of a container";
-    ListForecasts Anytime
+    ListWouldAct Anytime
         "`journalctl -t rbd-preflight CODE=would-act` lists the starts and stops at which it would \
             have done something";
     ShowFolder { folder } Anytime

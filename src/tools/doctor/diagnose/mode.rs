@@ -41,7 +41,7 @@ pub fn check(settings: &Settings) -> DoctorCheck {
         detail += &format!("; `doctor --settings` shows {} more", exceptions.len() - NAMED);
     }
     match has_report(settings) {
-        true => DoctorCheck::warn(NAME, detail).remedy(&Advice::ListForecasts),
+        true => DoctorCheck::warn(NAME, detail).remedy(&Advice::ListWouldAct),
         false => DoctorCheck::ok(NAME, detail),
     }
 }

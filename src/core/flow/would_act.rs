@@ -1,6 +1,6 @@
 //! What the hook would do first if the disks with `mode: report` had `mode: repair`. No I/O.
 //!
-//! This has to agree with the first check of [`super::repair`]. `tests/unit/forecast.rs` compares
+//! This has to agree with the first check of [`super::repair`]. `tests/unit/would_act.rs` compares
 //! the two for every golden case.
 
 use crate::base::exit::Exit;
@@ -32,13 +32,13 @@ pub enum FirstStep {
 }
 
 #[derive(Debug, Clone)]
-pub struct Forecast {
+pub struct WouldAct {
     pub step: FirstStep,
     /// The findings as `mode: repair` has them.
     pub report: GuestReport,
 }
 
-impl Forecast {
+impl WouldAct {
     /// `service_runs` is whether the service for deferred starts could make this start later.
     pub fn of(survey: Survey, policy: &Policy, service_runs: bool) -> Self {
         let policy = &policy.as_if_acting();
@@ -54,7 +54,7 @@ impl Forecast {
 
 /// What the hook would do after a stop.
 #[derive(Debug, Clone)]
-pub struct StopForecast {
+pub struct WouldActAfterStop {
     pub repairs: Vec<Action>,
     /// What is in the way of the next start without those repairs.
     pub obstacles: Vec<Finding>,
@@ -62,7 +62,7 @@ pub struct StopForecast {
     pub reasons: Vec<Finding>,
 }
 
-impl StopForecast {
+impl WouldActAfterStop {
     /// Returns `None` if the hook would neither change nor say anything.
     pub fn of(survey: &Survey, policy: &Policy) -> Option<Self> {
         let policy = &policy.as_if_acting();

@@ -1,18 +1,18 @@
 //! The hook's work for disks with `mode: report`, before a start and after a stop: checks them
-//! once, and says what it would have done ([`crate::flow::forecast`]). It changes nothing, and a
+//! once, and says what it would have done ([`crate::flow::would_act`]). It changes nothing, and a
 //! start always goes on.
 
 use crate::base::reading::error_text;
 use crate::change::session::GuestSession;
 use crate::commands::hook::ending::{Ending, Fallback};
 use crate::commands::hook::messages::{
-    described, log_would_act, say, say_unwrapped, tell_no_forecast,
+    described, log_would_act, say, say_unwrapped, tell_would_act_unknown,
 };
 use crate::diagnose::finding::Finding;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::Survey;
-use crate::flow::deadlines::{AFTER_FORECAST_SURVEY, FORECAST};
-use crate::flow::forecast::{FirstStep, Forecast, StopForecast};
+use crate::flow::deadlines::{WOULD_ACT, WOULD_ACT_ANSWER};
+use crate::flow::would_act::{FirstStep, WouldAct, WouldActAfterStop};
 use crate::journal::deferred_starts::service_runs;
 use crate::rbd::action::Action;
 use crate::rbd::findings::{Advice, Severity};
@@ -25,32 +25,31 @@ use anyhow::Result;
 use std::time::Duration;
 
 /// Returns a session that reads only the guest's disks with `mode: report`, if it has any.
-pub fn reported_disks(whole: &GuestSession, settings: &Settings) -> Option<GuestSession> {
+pub fn session_of(whole: &GuestSession, settings: &Settings) -> Option<GuestSession> {
     let GuestSession { root, guest, policy, .. } = whole;
     guest.disks.iter().find(|disk| policy.disk(&disk.storage).mode == Mode::Report)?;
     let mut session = GuestSession::with(root, guest.clone(), settings);
     session.pinned.clone_from(&whole.pinned);
-    let only_report = |mode| if mode == Mode::Report { mode } else { Mode::Off };
-    session.policy = policy.clone().with_disk_modes(only_report);
+    session.policy = policy.would_act();
     Some(session.with_trigger(policy.trigger.clone()))
 }
 
-/// Checks the disks and prints the forecast, within [`FORECAST`] of `begun`.
-pub fn tell_forecast(mut session: GuestSession, begun: Duration, ending: &Ending) {
+/// Checks the disks and prints what the hook would do, within [`WOULD_ACT`] of `begun`.
+pub fn tell_before_start(mut session: GuestSession, begun: Duration, ending: &Ending) {
     // The other disks have let the start through, and nothing may refuse it from here on.
     ending.set_fallback(Fallback::Report);
     let policy = session.policy.clone();
     match survey_once(&mut session, begun, ending) {
         Ok((survey, limit)) => {
-            let forecast = Forecast::of(survey, &policy, service_runs(&session.root));
-            tell_step(&forecast, limit, since_boot() - begun);
+            let would_act = WouldAct::of(survey, &policy, service_runs(&session.root));
+            tell_step(&would_act, limit, since_boot() - begun);
         }
-        Err(error) => tell_no_forecast(session.guest.vmid, &error_text(&error)),
+        Err(error) => tell_would_act_unknown(session.guest.vmid, &error_text(&error)),
     }
 }
 
 /// The same after a stop. It prints nothing if the hook would have had nothing to do or say.
-pub fn tell_stop_forecast(mut session: GuestSession, begun: Duration, ending: &Ending) {
+pub fn tell_after_stop(mut session: GuestSession, begun: Duration, ending: &Ending) {
     let unchecked = UncheckedStop::of(&session);
     let on_timeout = unchecked.clone();
     ending.unfinished.tell_instead(move || on_timeout.tell("the check ran out of time"));
@@ -59,8 +58,8 @@ pub fn tell_stop_forecast(mut session: GuestSession, begun: Duration, ending: &E
         Ok((survey, _)) => survey,
         Err(error) => return unchecked.tell(&error_text(&error)),
     };
-    match (StopForecast::of(&survey, &policy), survey.node.running.failure()) {
-        (Some(forecast), _) => tell_stop(&session.guest, forecast),
+    match (WouldActAfterStop::of(&survey, &policy), survey.node.running.failure()) {
+        (Some(would_act), _) => tell_stop(&session.guest, would_act),
         (None, Some(failure)) => unchecked.tell(&failure.to_string()),
         (None, None) if survey.is_unanswered() => unchecked.tell("the check ran out of time"),
         (None, None) => {}
@@ -73,17 +72,17 @@ fn survey_once(
     begun: Duration,
     ending: &Ending,
 ) -> Result<(Survey, Duration)> {
-    ending.set_deadline(begun + FORECAST);
+    ending.set_deadline(begun + WOULD_ACT);
     log::debug!("guest {}: checking the disks in `mode: report`", session.guest.vmid);
-    let left = (begun + FORECAST).saturating_sub(since_boot());
+    let left = (begun + WOULD_ACT).saturating_sub(since_boot());
     let settings = &mut session.policy.settings;
-    let limit = left.saturating_sub(AFTER_FORECAST_SURVEY).min(settings.connect_timeout);
+    let limit = left.saturating_sub(WOULD_ACT_ANSWER).min(settings.connect_timeout);
     // Otherwise a cluster that is down would only count as not asked for long enough.
     settings.connect_timeout = limit;
     Ok((session.survey_within(limit)?, limit))
 }
 
-fn tell_stop(guest: &Guest, StopForecast { repairs, obstacles, reasons }: StopForecast) {
+fn tell_stop(guest: &Guest, WouldActAfterStop { repairs, obstacles, reasons }: WouldActAfterStop) {
     let is = if obstacles.iter().any(Finding::stops) { "is" } else { "may be" };
     let blocked = format!("the next start {is} blocked");
     let would = match (repairs.is_empty(), obstacles.is_empty()) {
@@ -95,11 +94,11 @@ fn tell_stop(guest: &Guest, StopForecast { repairs, obstacles, reasons }: StopFo
     };
     let mut lines = vec![format!("{}: after this stop, would have {would}", text::title(guest))];
     lines.extend(reasons.iter().map(text::finding_line));
-    tell_after_stop(guest.vmid, &lines, !obstacles.is_empty());
+    tell_and_log(guest.vmid, &lines, !obstacles.is_empty());
 }
 
 /// Prints the lines, and logs them as one entry.
-fn tell_after_stop(vmid: u32, lines: &[String], needs_advice: bool) {
+fn tell_and_log(vmid: u32, lines: &[String], needs_advice: bool) {
     let advice = Advice::StartByHand { vmid: vmid.to_string(), mode: Mode::Report.to_string() };
     let advice = needs_advice.then(|| advice.text());
     let ending = advice.as_ref().map(|text| format!(". {text}")).unwrap_or_default();
@@ -139,12 +138,12 @@ impl UncheckedStop {
                 self.early_disks.join(", ")
             ));
         }
-        tell_after_stop(vmid, &lines, may_fail);
+        tell_and_log(vmid, &lines, may_fail);
     }
 }
 
 /// `limit` is that of the survey. One that ended long before it has not waited for Ceph in vain.
-fn tell_step(Forecast { step, report }: &Forecast, limit: Duration, took: Duration) {
+fn tell_step(WouldAct { step, report }: &WouldAct, limit: Duration, took: Duration) {
     let title = text::title(&report.survey.guest);
     let mut would = format!("would have {}", in_words(step));
     if report.survey.is_unanswered() && took > limit / 2 {

@@ -8,9 +8,9 @@ use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::deadlines::Deadlines;
 use rbd_preflight::flow::deferred_starts::ledger::DiskState;
-use rbd_preflight::flow::forecast::{FirstStep, Forecast};
 use rbd_preflight::flow::repair::{Patience, RepairRun};
 use rbd_preflight::flow::world::{ChangeBatch, Clock, GuestWorld, RunEvent, SurveyLimits};
+use rbd_preflight::flow::would_act::{FirstStep, WouldAct};
 use rbd_preflight::node::world::disk_state;
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
 use rbd_preflight::rbd::spec::Spec;
@@ -135,7 +135,7 @@ fn for_every_golden_case_it_agrees_with_mode_repair() {
                 policy.settings.on_error = on_error;
                 policy.settings.watcher_grace = Duration::from_secs(grace);
             }
-            let said = Forecast::of(survey.clone(), &reporting, true).step;
+            let said = WouldAct::of(survey.clone(), &reporting, true).step;
             let done = first_step_of_repair(&survey, &repairing);
             assert_eq!(said, done, "{}, started by {starter}, {on_error}", case.name);
             kinds.insert(discriminant(&said));
