@@ -56,6 +56,8 @@ pub struct Client {
     /// As Ceph sees it, which need not be its host's own.
     pub address: String,
     pub is_alive: bool,
+    /// Whether it has opened its image read-only. It watches that all the same.
+    pub only_reads: bool,
     /// Whether it is on the blocklist. No history is long enough for an entry to expire.
     pub is_fenced: bool,
 }
@@ -197,6 +199,7 @@ impl Process<'_> {
             process: (program != Program::Kernel).then_some(self.pid),
             address: format!("{}:0/{}", machine.scenario.addresses[host], id + 1),
             is_alive: true,
+            only_reads: false,
             is_fenced: false,
         });
         id

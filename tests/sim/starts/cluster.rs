@@ -4,6 +4,7 @@ use super::Process;
 use super::ceph::{Ceph, ClientId, Handle, Image, Program};
 use super::invariants::{Outcome, Witness};
 use super::scenario::{Event, FIRST, Fact, GuestPlan, HOSTS, HostId, ImageId, ImagePlan, Scenario};
+use super::survey::date;
 use crate::model;
 use crate::scheduler::{Name, Pid};
 use fastrand::Rng;
@@ -50,6 +51,8 @@ pub struct Cluster {
     pub witnesses: BTreeMap<Pid, Witness>,
     /// The images whose last `rbd map` by the tool on a node has not ended by itself.
     pub maps_in_doubt: BTreeSet<(HostId, ImageId)>,
+    /// When a person last asked HA for a start.
+    pub ha_requested_at: Option<Duration>,
     pub outcome: Outcome,
 }
 
@@ -59,6 +62,9 @@ pub struct Host {
     pub is_down: bool,
     pub boot: u32,
     pub booted_at: Duration,
+    pub offline: Option<Offline>,
+    /// Whether it has begun to start a guest since its boot, so that its LRM is active.
+    pub has_guests: bool,
     /// It cannot reach Ceph until then.
     pub cut_until: Duration,
     /// What the tool cannot read, of which image or of all, and until when.
@@ -77,6 +83,14 @@ pub struct Host {
     pub run_locks: BTreeMap<ImageId, RunLock>,
     pub map_records: BTreeMap<ImageId, (Flock, MapRecord)>,
     pub unwatched: BTreeMap<String, UnwatchedSince>,
+}
+
+/// A node that has left the cluster.
+#[derive(Clone, Copy)]
+pub struct Offline {
+    /// When it wrote its last status, in seconds since 1970.
+    pub since: u64,
+    pub has_watchdog: bool,
 }
 
 /// A lock on a file. It is held until its [`Held`] is dropped, as it is when a process is killed.
@@ -129,6 +143,10 @@ pub struct Guest {
     pub started_with: [Vec<ImageId>; 2],
     /// `lock: migrate` in its config.
     pub migration: Flock,
+    /// `lock: backup` in its config.
+    pub backup: Flock,
+    /// When HA last took it from a fenced node.
+    pub recovered_at: Option<Duration>,
     /// What QEMU says in each of the next starts, before it exits.
     pub failures: Vec<&'static str>,
 }
@@ -145,12 +163,14 @@ impl Cluster {
                 features_off_by: None,
             }
         };
-        let guest = |GuestPlan { node, disks }: &GuestPlan| Guest {
+        let guest = |GuestPlan { node, disks, .. }: &GuestPlan| Guest {
             node: *node,
             disks: disks.clone(),
             qemu: [None; 2],
             started_with: Default::default(),
             migration: Flock::default(),
+            backup: Flock::default(),
+            recovered_at: None,
             failures: Vec::new(),
         };
         let mut ceph = Ceph::default();
@@ -169,6 +189,7 @@ impl Cluster {
             is_calm: false,
             witnesses: BTreeMap::new(),
             maps_in_doubt: BTreeSet::new(),
+            ha_requested_at: None,
             outcome: Outcome::default(),
         }
     }
@@ -203,6 +224,29 @@ impl Cluster {
     /// The guests whose configs name an image.
     pub fn naming(&self, image: ImageId) -> impl Iterator<Item = u32> {
         self.vmids().filter(move |vmid| self.guest(*vmid).disks.contains(&image))
+    }
+
+    /// Whether the user of an image is a guest that has it with `ro=1`.
+    pub fn only_reads(&self, guest: Option<u32>, image: ImageId) -> bool {
+        guest.is_some_and(|it| {
+            self.scenario.guests[(it - FIRST) as usize].read_only.contains(&image)
+        })
+    }
+
+    pub fn is_backed_up(&self, vmid: u32) -> bool {
+        self.guest(vmid).backup.holder().is_some()
+    }
+
+    /// Whether a start of the guest would now write to the image.
+    pub fn writes(&self, vmid: u32, image: ImageId) -> bool {
+        !self.only_reads(Some(vmid), image) && !self.is_backed_up(vmid)
+    }
+
+    /// Whether that start takes the image's lock. librbd needs it even to read a journaled image.
+    pub fn takes_lock(&self, vmid: u32, image: ImageId) -> bool {
+        !self.only_reads(Some(vmid), image)
+            || self.scenario.images[image].by_kernel
+            || self.ceph.images[image].model.features.contains(Features::JOURNALING)
     }
 
     pub fn runs(&self, vmid: u32, node: HostId) -> bool {
@@ -302,7 +346,8 @@ impl Cluster {
 impl Process<'_> {
     /// Pauses for a random number of milliseconds.
     pub fn pause_between(&self, least: u64, most: u64) {
-        let time = self.machine().rng.u64(least..=most);
+        let is_quiet = self.machine().scenario.is_quiet;
+        let time = if is_quiet { (least + most) / 2 } else { self.machine().rng.u64(least..=most) };
         self.pause(Duration::from_millis(time));
     }
 
@@ -364,7 +409,9 @@ impl Process<'_> {
     pub fn cut_power(&self, host: HostId) {
         self.machine().ceph.kill(self.time(), |_, client| client.host == host);
         let Host { boot, cut_until, .. } = self.machine().hosts[host];
-        self.machine().hosts[host] = Host { is_down: true, boot, cut_until, ..Host::default() };
+        let offline = Some(Offline { since: date(self.time()), has_watchdog: true });
+        self.machine().hosts[host] =
+            Host { is_down: true, offline, boot, cut_until, ..Host::default() };
         let mut here = self.machine().processes.clone();
         here.retain(|_, of| *of == host);
         here.into_keys().for_each(|pid| self.sigkill(pid));

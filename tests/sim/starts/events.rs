@@ -1,7 +1,9 @@
 //! The course of a history: trouble and people, then the calm, in which every guest has to start.
 
 use super::ceph::{Handle, Program, WATCH_TIMEOUT};
+use super::cluster::Offline;
 use super::scenario::{Event, Fact, HostId, ImageId, OUTSIDER};
+use super::survey::date;
 use super::{Process, pve, tool};
 use crate::chance::{NEVER, seconds};
 use rbd_preflight::facts::boot::Starter;
@@ -34,7 +36,9 @@ pub fn play(p: &Process) {
     trace!(p, "--- The trouble is over.");
     p.machine().guests.iter_mut().for_each(|guest| guest.failures.clear());
     let vmids = p.machine().vmids();
-    vmids.for_each(|vmid| start_in_calm(p, vmid));
+    if !p.machine().scenario.is_quiet {
+        vmids.for_each(|vmid| start_in_calm(p, vmid));
+    }
     p.machine().outcome.is_finished = true;
     let left = p.machine().processes.clone();
     left.into_keys().for_each(|pid| p.kill(pid));
@@ -105,9 +109,49 @@ fn happen(p: &Process, event: Event) {
             let _ = pve::stop(p, home(vmid), vmid, false);
         }
     }
+    let is_listed = p.machine().scenario.lists_outsider();
     match event {
+        Event::Script { host: OUTSIDER, image, lasts, .. }
+        | Event::Backup { host: OUTSIDER, image, lasts }
+        | Event::QuietOwner { host: OUTSIDER, by_kernel: false, image, lasts, .. }
+        | Event::Twin { image, lasts, .. }
+            if is_listed =>
+        {
+            happen(p, Event::Reader { host: OUTSIDER, image, lasts })
+        }
+        Event::Reader { host, image, lasts } => {
+            p.run_on(host, ("qemu-img", 0), move |p| {
+                let handle = p.open((host, image), Program::Script, NEVER)?;
+                p.machine().ceph.clients[handle.client].only_reads = true;
+                p.pause(lasts);
+                p.close(handle, NEVER)
+            });
+        }
+        Event::BackUpStopped { vmid, is_resumed } => {
+            happen(p, Event::Stop(vmid));
+            let _ = pve::back_up(p, home(vmid), vmid, is_resumed);
+        }
+        Event::Failover { host, lasts, recovery } => power_cut(p, host, lasts, recovery, true),
+        Event::StartBesideOfflineNode { vmid, image, has_watchdog } => {
+            happen(p, Event::Stop(vmid));
+            let host = 1 - home(vmid);
+            let since = date(p.time()) - if has_watchdog { 0 } else { 200 };
+            p.machine().hosts[host].offline.get_or_insert(Offline { since, has_watchdog });
+            p.spawn_on(host, ("corosync", 0), move |p| {
+                p.pause(seconds(55));
+                p.machine().hosts[host].offline = None;
+            });
+            p.spawn_on(host, ("script", 0), move |p| {
+                let _ = own_quietly(p, host, image, None, seconds(50));
+            });
+            p.pause_between(1000, 8000);
+            pve::start_by_ha(p, vmid);
+        }
         Event::Start(vmid) => drop(pve::start(p, home(vmid), vmid, Starter::Person)),
-        Event::StartByHa(vmid) => pve::start_by_ha(p, vmid),
+        Event::StartByHa(vmid) => {
+            p.machine().ha_requested_at = Some(p.time());
+            pve::start_by_ha(p, vmid);
+        }
         Event::StartWithTries { vmid, tries, failures } => {
             p.machine().guest_mut(vmid).failures = vec![pve::CANNOT_OPEN; failures as usize];
             tool::start(p, home(vmid), vmid, tries);
@@ -161,7 +205,7 @@ fn happen(p: &Process, event: Event) {
             });
         }
         Event::Migrate { vmid, fails } => drop(pve::migrate(p, vmid, fails)),
-        Event::PowerCut { host, lasts, recovery } => power_cut(p, host, lasts, recovery),
+        Event::PowerCut { host, lasts, recovery } => power_cut(p, host, lasts, recovery, false),
         Event::Hitch { host, lasts } => hitch(p, host, lasts),
         Event::WatchesLost { image, for_good } => {
             let ceph = &mut p.machine().ceph;
@@ -288,21 +332,31 @@ fn renew_watches(p: &Process, is_meant: impl Fn(Handle, HostId) -> bool) {
 }
 
 /// The guests that ran start again: on the other node, or after the repair at boot.
-fn power_cut(p: &Process, host: HostId, lasts: Duration, recovery: Duration) {
+fn power_cut(p: &Process, host: HostId, lasts: Duration, recovery: Duration, is_fenced: bool) {
     if p.machine().hosts[host].is_down {
         return;
     }
     let vmids = p.machine().vmids();
     let is_here = |vmid: &u32| p.machine().guest(*vmid).node == host;
-    let ran: Vec<u32> = vmids.filter(is_here).filter(|it| p.machine().runs(*it, host)).collect();
+    let mut ran: Vec<u32> =
+        vmids.filter(is_here).filter(|it| p.machine().runs(*it, host)).collect();
     p.cut_power(host);
     let boot = p.spawn(("", 0), move |p| {
         p.pause(lasts);
         trace!(p, "--- Host {host} boots.");
         let host = &mut p.machine().hosts[host];
         (host.is_down, host.boot, host.booted_at) = (false, host.boot + 1, p.time());
+        host.offline = None;
     });
-    if p.wait_for(boot, p.time() + recovery) {
+    if is_fenced {
+        p.pause(recovery);
+        // A person may have started a guest again on a node that is back.
+        ran.retain(|vmid| is_here(vmid) && !p.machine().hosts[host].has_guests);
+        for &vmid in &ran {
+            p.machine().guest_mut(vmid).node = 1 - host;
+            p.machine().guest_mut(vmid).recovered_at = Some(p.time());
+        }
+    } else if p.wait_for(boot, p.time() + recovery) {
         ran.iter().for_each(|vmid| tool::repair(p, host, *vmid, true));
     } else {
         ran.iter().for_each(|vmid| p.machine().guest_mut(*vmid).node = 1 - host);

@@ -4,16 +4,24 @@
 use super::ceph::{Handle, WATCH_TIMEOUT};
 use super::cluster::Cluster;
 use super::scenario::{Difference, Fact, HOSTS, HostId, OUTSIDER};
-use super::survey::image_of;
+use super::survey::{date, image_of};
 use super::tool::Tool;
+use crate::chance::NEVER;
 use crate::scheduler::Pid;
 use rbd_preflight::base::reading::Reading;
+use rbd_preflight::facts::boot::Starter;
 use rbd_preflight::facts::ceph::image_meta::GuestClient;
-use rbd_preflight::facts::client_evidence::{ClientEvidence, QemuProcess, WatchesOfLastStart};
+use rbd_preflight::facts::client_evidence::{
+    ClientEvidence, OpenPurpose, QemuProcess, WatchOwner, WatchesOfLastStart,
+};
+use rbd_preflight::facts::ha_recovery::{HaNode, HaStart};
+use rbd_preflight::facts::lock_owner::owner_without_watch;
 use rbd_preflight::facts::process::{ProcessIdentity, ProcessStat};
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
 use rbd_preflight::plan::guest_clients::ThisBoot;
 use rbd_preflight::rbd::lock::Watcher;
+use rbd_preflight::settings::trigger::Trigger;
+use std::collections::{BTreeMap, BTreeSet};
 
 fn boot_id(node: HostId, boot: u32) -> String {
     format!("boot {boot} of {}", HOSTS[node])
@@ -81,8 +89,87 @@ impl Tool<'_> {
             processes: survey.disks.iter().filter_map(recorded).collect(),
             qemu: self.read_qemu(cluster, survey),
             failed_start: self.read_failed_start(cluster, survey),
+            unowned_locks: self.read_unowned_locks(cluster, survey),
+            ha_start: self.read_ha_start(cluster, survey),
+            watch_owners: self.read_watch_owners(cluster, survey),
+            device_readers: self.read_device_readers(cluster),
+            is_backup_of_stopped_vm: self.is_hook() && cluster.is_backed_up(self.vmid),
             ..ClientEvidence::default()
         }
+    }
+
+    fn is_hook(&self) -> bool {
+        self.policy.trigger == Trigger::BeforeStart
+    }
+
+    /// Whether the run is the hook in a start that HA makes.
+    pub fn is_below_ha(&self, cluster: &Cluster) -> bool {
+        self.policy.starter == Starter::Program && !cluster.is_backed_up(self.vmid)
+    }
+
+    fn read_unowned_locks(&self, cluster: &Cluster, survey: &Survey) -> BTreeSet<u64> {
+        let is_here =
+            |cookie: &u64| cluster.processes.get(&((cookie >> 32) as Pid)) == Some(&self.node);
+        let cookies = survey.disks.iter().filter_map(|disk| owner_without_watch(disk)?.watch());
+        cookies.filter(|it| self.can_read(cluster, Fact::Processes, None) && !is_here(it)).collect()
+    }
+
+    fn read_ha_start(&self, cluster: &Cluster, survey: &Survey) -> Option<HaStart> {
+        let (now, other) = (self.p.time(), 1 - self.node);
+        let (host, name) = (&cluster.hosts[other], HOSTS[other].to_owned());
+        let is_active = host.offline.map_or(host.has_guests, |offline| offline.has_watchdog);
+        let node = HaNode {
+            is_online: host.offline.is_none(),
+            state: if host.offline.is_some() { "unknown" } else { "online" }.to_owned(),
+            lrm_state: if is_active { "active" } else { "wait_for_agent_lock" }.to_owned(),
+            lrm_mode: "active".to_owned(),
+            silent_for: host.offline.map_or(0, |offline| date(now) - offline.since),
+            uptime: Some(if host.boot == 0 { NEVER } else { now - host.booted_at }.as_secs()),
+        };
+        let scenario = &cluster.scenario;
+        let owners = survey.disks.iter().filter_map(owner_without_watch);
+        let known = owners.filter(|owner| {
+            !scenario.has_ceph_network && owner.address.starts_with(scenario.addresses[other])
+        });
+        self.is_below_ha(cluster).then(|| HaStart {
+            requested_ago: cluster.ha_requested_at.map_or(NEVER, |at| now - at).as_secs(),
+            owner_nodes: known.map(|owner| (owner.address.clone(), name.clone())).collect(),
+            nodes: [(name, node)].into(),
+        })
+    }
+
+    /// While the guest runs, only its own QEMU is asked.
+    fn read_watch_owners(&self, cluster: &Cluster, survey: &Survey) -> Vec<WatchOwner> {
+        let qemu = cluster.guest(self.vmid).qemu[self.node];
+        let is_asked = |pid: &Pid| {
+            cluster.processes.get(pid) == Some(&self.node)
+                && qemu.is_none_or(|qemu| qemu == *pid)
+                && self.can_read(cluster, Fact::Processes, None)
+        };
+        let mut owners = BTreeMap::new();
+        for disk in &survey.disks {
+            for watcher in watchers(disk) {
+                let Some(pid) = cluster.process_of(watcher).filter(is_asked) else { continue };
+                let (cookies, purposes) = Default::default();
+                let owner =
+                    owners.entry(pid).or_insert(WatchOwner { pid: pid as u32, cookies, purposes });
+                owner.cookies.insert(watcher.cookie);
+                if cluster.ceph.clients[watcher.client as usize].only_reads {
+                    owner.purposes.insert(disk.disk.key.clone(), OpenPurpose::Read);
+                }
+            }
+        }
+        owners.into_values().collect()
+    }
+
+    fn read_device_readers(&self, cluster: &Cluster) -> BTreeSet<(u32, u32)> {
+        let readers = cluster.devices(self.node).flat_map(|device| {
+            let holders = device.holders.iter();
+            let readers =
+                holders.filter(|(_, guest)| cluster.only_reads(*guest, device.handle.image));
+            readers.map(|(pid, _)| (device.id, *pid as u32))
+        });
+        readers.filter(|_| self.can_read(cluster, Fact::Processes, None)).collect()
     }
 
     /// Every other cookie of another process lies in QEMU's memory too, far more often than in

@@ -11,9 +11,15 @@
 //!     `start` pauses beyond its deadline, or waits for a second look that follows no first one.
 //! 11. In all histories together, no more living clients are fenced with the tool than without it
 //!     ([`super::no_history_breaks_an_invariant`]). That counts the fences of QEMU and Proxmox VE.
+//! 12. A guest that starts safely without the tool starts with it, and every delay is one that the
+//!     manual names ([`super::comparison`]).
 //!
 //! No tool can hold these without the following exceptions.
 //!
+//! - **Two kinds of second writer get in, as without the tool:** one on a disk in `shared_disks`
+//!   whose image has no `exclusive-lock`, and the QEMU of a backup that a person resumes.
+//! - **A machine with the address or the name of a fenced node is taken for that node.** In a start
+//!   by HA, its client gets only one look if it has no watch on any image.
 //! - **Ceph has no way to look and act at once.** A client that opens an image after a run's last
 //!   look at it is excused. That look must be from this run, and for a change of the image from
 //!   under the run's locks. While that change lasts, other runs of the node may take such a client
@@ -27,8 +33,9 @@
 //!   excuses no change and no fence.
 //! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like. But the
 //!   hook must not let a start take the lock of a client that it has last seen alive. If it has the
-//!   time and nothing fails, it also looks twice at a lock's owner that has another address,
-//!   unless a device that was mapped here seconds ago has lost its watch at the same time.
+//!   time and nothing fails, a start that writes also looks twice at a lock's owner that is a
+//!   process of this node or has another address, unless a device that was mapped here seconds ago
+//!   has lost its watch at the same time.
 //! - **A start does not wait for the tool's own rebuild,** and its map fences that client if it
 //!   falls silent. So the tool's own clients may be fenced.
 //! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
@@ -42,8 +49,9 @@
 use super::Process;
 use super::ceph::{ClientId, Handle, Program, WATCH_TIMEOUT};
 use super::cluster::Cluster;
+use super::comparison::Start;
 use super::pve::{self, TaskResult};
-use super::scenario::{Fact, HostId, ImageId};
+use super::scenario::{Fact, HOSTS, HostId, ImageId, OUTSIDER};
 use super::survey::image_named;
 use super::tool::Tool;
 use crate::chance::{NEVER, seconds};
@@ -78,6 +86,7 @@ pub struct Outcome {
     pub is_finished: bool,
     /// The living clients that were fenced, by whom.
     pub fenced: BTreeMap<&'static str, u64>,
+    pub starts: Vec<Start>,
 }
 
 impl Outcome {
@@ -386,7 +395,8 @@ impl Tool<'_> {
                 ceph.clients[*client].can_write()
                     && own.any(|it| now < it.lapses_at + WATCH_TIMEOUT)
             };
-            let living_owner = owner.map(|owner| owner.client).filter(was_heard);
+            let living_owner = owner.filter(|owner| !self.passes_for_fenced_node(cluster, *owner));
+            let living_owner = living_owner.map(|owner| owner.client).filter(was_heard);
             let is_owner_silent = owner.is_some_and(|owner| !watchers.contains(&owner));
             let features = ceph.images[image].model.features;
             let last_start = cluster.hosts[self.node].last_starts.get(&self.vmid);
@@ -404,7 +414,10 @@ impl Tool<'_> {
                     && client.program != Program::Kernel
                     && has_just_failed
                     && has_free_lock;
-                client.program != Program::Tool && !is_own_kernel && !is_excused
+                client.program != Program::Tool
+                    && !client.only_reads
+                    && !is_own_kernel
+                    && !is_excused
             };
             let writers = users.iter().filter(is_writer).copied().collect();
             let look =
@@ -418,6 +431,17 @@ impl Tool<'_> {
             }
             witness.looks.insert(image, look);
         }
+    }
+
+    fn passes_for_fenced_node(&self, cluster: &Cluster, owner: Handle) -> bool {
+        let (other, addresses) = (1 - self.node, cluster.scenario.addresses);
+        let mut records = cluster.ceph.images.iter().filter_map(|it| it.marks.client.as_ref());
+        let has_name = records
+            .any(|it| it.node == HOSTS[other] && it.address.starts_with(addresses[OUTSIDER]));
+        self.is_below_ha(cluster)
+            && cluster.ceph.clients[owner.client].host == OUTSIDER
+            && (cluster.hosts[other].is_down || cluster.hosts[other].boot > 0)
+            && (has_name || addresses[OUTSIDER] == addresses[other])
     }
 
     /// The run has just searched all images for these clients.
@@ -493,12 +517,20 @@ impl Tool<'_> {
             let mut devices = cluster.devices(self.node).filter(|it| it.handle.image == image);
             let is_held = devices.any(|device| {
                 cluster.ceph.is_open(device.handle)
-                    && device.holders.iter().any(|(pid, _)| seen.contains(pid))
+                    && device.holders.iter().any(|(pid, guest)| {
+                        seen.contains(pid) && !cluster.only_reads(*guest, image)
+                    })
             });
-            if is_held || writers.any(|writer| cluster.ceph.is_open(*writer)) {
+            let writes = cluster.writes(self.vmid, image);
+            let has_no_lock = |look: &Look| !look.features.contains(Features::EXCLUSIVE_LOCK);
+            let is_shared = cluster.scenario.shares(image)
+                && witness.looks.get(&image).is_some_and(has_no_lock);
+            let has_writer = is_held || writers.any(|writer| cluster.ceph.is_open(*writer));
+            if has_writer && writes && !is_shared {
                 violations.push("7: a start goes on beside another writer".to_owned());
             }
-            let owner = cluster.ceph.images[image].owner;
+            let owner =
+                cluster.ceph.images[image].owner.filter(|_| cluster.takes_lock(self.vmid, image));
             let owner = owner.filter(|owner| witness.known.owners.get(&image) == Some(owner));
             if owner.is_some_and(|owner| cluster.watches_only_elsewhere(owner, p.time())) {
                 violations.push("7: a start goes on that will fence a living client".to_owned());
@@ -507,6 +539,7 @@ impl Tool<'_> {
             // It changes nothing for a guest whose migration has not ended.
             let is_locked = cluster.guest(self.vmid).migration.holder().is_some();
             let is_excused = is_locked
+                || !writes
                 || witness.has_looked_twice
                 || witness.was_blind
                 || witness.has_failed_change;
@@ -535,6 +568,10 @@ impl Tool<'_> {
                 counts.push("refusals for a lock's owner that watches other images");
             }
             let of_reason = reason.image.as_deref().map(image_named);
+            let is_only_read = of_reason.is_some_and(|image| !cluster.writes(self.vmid, image));
+            if is_only_read && Cause::of(reason.code) == Some(Cause::Watched) {
+                violations.push("12: a start that only reads is refused for a client".to_owned());
+            }
             let is_meant = |(image, cause): &(ImageId, Cause)| {
                 of_reason.is_none_or(|it| it == *image) && Cause::of(reason.code) == Some(*cause)
             };
@@ -575,8 +612,8 @@ impl Tool<'_> {
         is_repairable && !is_used && may_wait && !witness.was_thwarted
     }
 
-    /// Whether the last look found nobody at an image but the owner of its lock, which lives at
-    /// another address and has only just lost its watch.
+    /// Whether the last look found nobody at an image but the owner of its lock, which lives on
+    /// this node or at another address, and has only just lost its watch.
     fn has_quiet_stranger(&self, cluster: &Cluster, image: ImageId) -> bool {
         let look = cluster.witnesses[&self.p.pid].looks.get(&image);
         let is_unused =
@@ -584,7 +621,11 @@ impl Tool<'_> {
         let owner = look.filter(is_unused).and_then(|look| look.living_owner);
         let addresses = cluster.scenario.addresses;
         owner.is_some_and(|owner| {
-            addresses[cluster.ceph.clients[owner].host] != addresses[self.node]
+            let host = cluster.ceph.clients[owner].host;
+            let is_process_here = host == self.node
+                && cluster.ceph.clients[owner].process.is_some()
+                && cluster.ceph.clients[owner].is_alive;
+            is_process_here || addresses[host] != addresses[self.node]
         })
     }
 

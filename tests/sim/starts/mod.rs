@@ -8,6 +8,7 @@
 mod ceph;
 mod changes;
 mod cluster;
+mod comparison;
 mod events;
 mod evidence;
 mod invariants;
@@ -40,6 +41,7 @@ const EXPECTED: &[(&str, u64)] = &[
     ("reasons that could not be read again", 500),
     ("second looks", 15),
     ("stalls before a change", 3),
+    ("stalls in which a dead device ceases to be new", 80),
     ("locks broken", 15),
     ("features disabled", 12),
     ("features enabled", 7),
@@ -55,6 +57,26 @@ const EXPECTED: &[(&str, u64)] = &[
     ("QEMUs that were stuck", 80),
     ("disks added later", 80),
 ];
+
+/// The same for the starts that are compared.
+const COMPARED: &[(&str, u64)] = &[
+    ("starts", 1),
+    ("failovers", 15),
+    ("locks of a dead QEMU or boot", 60),
+    ("read-only disks in use", 10),
+    ("backups of a disk in use", 15),
+    ("readers on the same node", 15),
+    ("recorded readers", 200),
+    ("listed readers", 100),
+    ("shared disks", 200),
+];
+
+fn assert_frequent(expected: &[(&str, u64)], counts: &Counts, histories: u64) {
+    for (what, one_in) in expected.iter().filter(|_| histories >= USUAL_SEEDS.end) {
+        let count = counts.get(what).copied().unwrap_or_default();
+        assert!(count >= histories / one_in, "only {count} {what} in {histories} histories");
+    }
+}
 
 fn add(sums: &mut Counts, counts: &Counts) {
     counts.iter().for_each(|(what, count)| *sums.entry(what).or_default() += count);
@@ -98,10 +120,24 @@ fn no_history_breaks_an_invariant() {
         );
     }
     // The invariants also hold for a tool that does nothing, or a simulation without trouble.
-    for (what, one_in) in EXPECTED.iter().filter(|_| histories >= USUAL_SEEDS.end) {
-        let count = counts.get(what).copied().unwrap_or_default();
-        assert!(count >= histories / one_in, "only {count} {what} in {histories} histories");
-    }
+    assert_frequent(EXPECTED, &counts, histories);
+}
+
+#[test]
+fn no_safe_start_is_refused_or_delayed_without_a_reason() {
+    let (mut scheduler, mut counts) = (Scheduler::default(), Counts::new());
+    let histories = play_all("starts::no_safe_start", USUAL_SEEDS, |seed, is_traced| {
+        let cluster = Cluster::new(Scenario::draw(seed).quiet(seed), seed);
+        if is_traced {
+            println!("seed {seed}, without the tool and with it\n{}", cluster.scenario);
+        }
+        let [alone, mut outcome] = [cluster.without_tool(seed), cluster]
+            .map(|cluster| scheduler.run(cluster, HORIZON, is_traced, ("", events::play)).outcome);
+        outcome.violations.extend(comparison::compare(&outcome.starts, &alone.starts, &mut counts));
+        outcome.violations
+    });
+    counts.iter().for_each(|(what, count)| println!("{count:8} {what} compared"));
+    assert_frequent(COMPARED, &counts, histories);
 }
 
 /// Random histories seldom have all of this at once.
@@ -119,9 +155,11 @@ fn a_search_that_fails_while_the_hook_waits_lets_no_start_fence_a_living_client(
     let image = || ImagePlan { by_kernel: false, features: Features::PVE, objects: 500 };
     let scenario = Scenario {
         images: vec![image(), image()],
-        guests: vec![GuestPlan { node: 0, disks: vec![0] }],
+        guests: vec![GuestPlan { node: 0, disks: vec![0], read_only: Vec::new() }],
         events: events.map(|event| (seconds(10), event)).into(),
         addresses: ["10.0.0.11", "10.0.0.12", "10.0.0.99"],
+        has_ceph_network: false,
+        is_quiet: false,
         settings: GuestSettings::default(),
         start_limit: seconds(600),
         latency: 50,

@@ -60,18 +60,35 @@ fn lock_config(p: &Process, node: HostId, vmid: u32) -> Result<Held, &'static st
 
 /// `qm start`.
 pub fn start(caller: &Process, node: HostId, vmid: u32, starter: Starter) -> TaskResult {
+    run_task(caller, node, (START, vmid), move |p| start_locked(p, node, vmid, starter))
+}
+
+fn start_locked(p: &Process, node: HostId, vmid: u32, starter: Starter) -> TaskResult {
+    if p.machine().runs(vmid, node) {
+        return Err("the guest is already running");
+    }
+    p.machine().hosts[node].has_guests = true;
+    p.machine().note_start(node, vmid, p.time());
+    if !tool::pre_start(p, node, vmid, starter) {
+        return Err("hookscript error for pre-start");
+    }
+    launch(p, node, vmid).inspect_err(|_| {
+        if let Some((_, failed_at)) = p.machine().hosts[node].last_starts.get_mut(&vmid) {
+            failed_at.get_or_insert(p.time());
+        }
+    })
+}
+
+/// vzdump of a stopped guest. It stops its QEMU again, unless a person has resumed that.
+pub fn back_up(caller: &Process, node: HostId, vmid: u32, is_resumed: bool) -> TaskResult {
     run_task(caller, node, (START, vmid), move |p| {
-        if p.machine().runs(vmid, node) {
-            return Err("the guest is already running");
+        let _lock = p.machine().guest_mut(vmid).backup.try_lock(p.pid);
+        start_locked(p, node, vmid, Starter::Program)?;
+        p.pause_between(5000, 20_000);
+        if !is_resumed {
+            clean_up(p, node, vmid);
         }
-        if !tool::pre_start(p, node, vmid, starter) {
-            return Err("hookscript error for pre-start");
-        }
-        launch(p, node, vmid).inspect_err(|_| {
-            if let Some((_, failed_at)) = p.machine().hosts[node].last_starts.get_mut(&vmid) {
-                failed_at.get_or_insert(p.time());
-            }
-        })
+        Ok(())
     })
 }
 
@@ -91,6 +108,7 @@ pub fn start_by_ha(p: &Process, vmid: u32) {
 
 /// The part of a start after the hook.
 fn launch(p: &Process, node: HostId, vmid: u32) -> TaskResult {
+    p.machine().hosts[node].has_guests = true;
     let disks = p.machine().guest(vmid).disks.clone();
     let activated = disks.iter().try_for_each(|image| activate(p, node, *image));
     let started = activated.and_then(|()| start_qemu(p, node, vmid));
@@ -156,8 +174,11 @@ fn start_qemu(task: &Process, node: HostId, vmid: u32) -> TaskResult {
         let (Ok(handles), None) = (handles, failure) else { return };
         p.pause_between(500, 5000);
         for handle in handles.into_iter().flatten() {
-            let _ = p.acquire(handle, NEVER);
+            if p.machine().takes_lock(vmid, handle.image) {
+                let _ = p.acquire(handle, NEVER);
+            }
         }
+        p.machine().note_running(vmid, p.time());
         p.pause_until(NEVER);
     });
     task.machine().guest_mut(vmid).qemu[node] = qemu;
@@ -175,7 +196,10 @@ fn open_disk(
     until: std::time::Duration,
 ) -> Result<Option<Handle>, i32> {
     if !p.machine().scenario.images[image].by_kernel {
-        return p.open((node, image), Program::Qemu(vmid), until).map(Some);
+        let handle = p.open((node, image), Program::Qemu(vmid), until)?;
+        let cluster = &mut *p.machine();
+        cluster.ceph.clients[handle.client].only_reads = cluster.only_reads(Some(vmid), image);
+        return Ok(Some(handle));
     }
     let cluster = &mut *p.machine();
     let id = cluster.linked(node, image).map(|device| device.id);

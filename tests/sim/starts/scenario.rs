@@ -15,7 +15,7 @@ pub const HOSTS: [&str; 3] = ["pve1", "pve2", "outsider"];
 pub const OUTSIDER: HostId = 2;
 
 /// The number of kinds of events. The first four are runs of the tool.
-const KINDS: u32 = 34;
+const KINDS: u32 = 40;
 
 /// An index into [`HOSTS`].
 pub type HostId = usize;
@@ -33,6 +33,10 @@ pub struct Scenario {
     pub start_limit: Duration,
     /// The address by which Ceph knows each host. Hosts behind the same NAT share one.
     pub addresses: [&'static str; 3],
+    /// Whether those addresses are in none of the cluster's files.
+    pub has_ceph_network: bool,
+    /// Whether every step takes its average time, and no calm follows ([`super::comparison`]).
+    pub is_quiet: bool,
     /// How long Ceph takes for a request at most, in milliseconds.
     pub latency: u64,
     /// One run of the tool in so many may be killed at any step; 0 is none.
@@ -60,6 +64,8 @@ pub struct ImagePlan {
 pub struct GuestPlan {
     pub node: HostId,
     pub disks: Vec<ImageId>,
+    /// The disks with `ro=1`.
+    pub read_only: Vec<ImageId>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -104,6 +110,31 @@ pub enum Event {
         host: HostId,
         image: ImageId,
         lasts: Duration,
+    },
+    /// `qemu-img` reads a snapshot of the image.
+    Reader {
+        host: HostId,
+        image: ImageId,
+        lasts: Duration,
+    },
+    /// vzdump starts the QEMU of a stopped guest, paused. A `qm start` resumes it without the hook.
+    BackUpStopped {
+        vmid: u32,
+        is_resumed: bool,
+    },
+    /// The node's watchdog resets it. After `recovery`, HA starts its guests on the other node,
+    /// even if it is back by then.
+    Failover {
+        host: HostId,
+        lasts: Duration,
+        recovery: Duration,
+    },
+    /// The other node has left the cluster, but lives on: it had no watchdog, or that has not fired
+    /// yet. One of its clients owns the image's lock without a watch, and HA starts the guest.
+    StartBesideOfflineNode {
+        vmid: u32,
+        image: ImageId,
+        has_watchdog: bool,
     },
     /// A live migration if the guest runs.
     Migrate {
@@ -268,13 +299,22 @@ impl Scenario {
             }
             // A config that was copied by hand names another guest's image.
             disks.extend((!guests.is_empty() && rng.u32(0..4) == 0).then_some(0));
-            guests.push(GuestPlan { node: pick(rng, &[0, 0, 1]), disks });
+            let mut read_only =
+                Vec::from_iter(disks.iter().copied().filter(|_| rng.u32(0..6) == 0));
+            // Two guests use one image on purpose, and at least one of them only reads it.
+            if !disks.contains(&0) && rng.u32(0..3) == 0 {
+                disks.push(0);
+                read_only.push(0);
+            }
+            guests.push(GuestPlan { node: pick(rng, &[0, 0, 1]), disks, read_only });
         }
         images.push(ImagePlan { features: Features::PVE, ..ImagePlan::draw(rng, drivers) });
         let [one, two, three] = ["10.0.0.11", "10.0.0.12", "10.0.0.99"];
         let usual = [one, two, three];
         let mut scenario = Self {
             addresses: pick(rng, &[usual, usual, usual, [one, two, one], [three; 3]]),
+            has_ceph_network: rng.bool(),
+            is_quiet: false,
             settings: draw_settings(rng),
             start_limit: seconds(pick(rng, &[600, 600, 30])),
             latency: pick(rng, &[50, 50, 500, 3000]),
@@ -287,6 +327,11 @@ impl Scenario {
             images,
             guests,
         };
+        if rng.u32(0..4) == 0 {
+            let outsider = scenario.addresses[OUTSIDER].parse().expect("it is an address");
+            scenario.settings.readers.push(outsider);
+        }
+        scenario.settings.shared_disks.extend((rng.u32(0..3) == 0).then(|| "scsi0".to_owned()));
         for vmid in (FIRST..).take(scenario.guests.len()) {
             scenario.events.extend(rng.bool().then_some((Duration::ZERO, Event::Start(vmid))));
         }
@@ -303,6 +348,16 @@ impl Scenario {
             scenario.events.push((time(rng, &[1, 5, 15, 45]), run));
         }
         scenario
+    }
+
+    /// Whether `readers` lists the outsider. Its librbd clients then really only read.
+    pub fn lists_outsider(&self) -> bool {
+        !self.settings.readers.is_empty()
+    }
+
+    /// Whether `shared_disks` lists the image.
+    pub fn shares(&self, image: ImageId) -> bool {
+        self.settings.shared_disks.contains(&format!("scsi{image}"))
     }
 
     /// Something that most likely concerns this guest and its node.
@@ -372,6 +427,13 @@ impl Scenario {
                 };
                 Event::Twin { of: home, difference, image: own, lasts: lasts + seconds(30) }
             }
+            34 | 35 => Event::Reader { host, image, lasts },
+            36 => Event::BackUpStopped { vmid, is_resumed: rng.bool() },
+            37 => {
+                let (lasts, recovery) = (lasts + seconds(90), between(rng, 120, 150));
+                Event::Failover { host: home, lasts, recovery }
+            }
+            38 | 39 => Event::StartBesideOfflineNode { vmid, image: own, has_watchdog: rng.bool() },
             31..=33 => {
                 let (is_fenced, age) = (rng.u32(0..3) > 0, time(rng, &[5, 12]));
                 Event::StartOnDeadDevice { vmid, image: own, is_fenced, age }
@@ -403,8 +465,12 @@ impl fmt::Display for Scenario {
             let driver = if *by_kernel { "krbd" } else { "librbd" };
             writeln!(f, "disk-{id}: {driver}, {objects} objects, {features}")?;
         }
-        for (vmid, GuestPlan { node, disks }) in (FIRST..).zip(&self.guests) {
-            writeln!(f, "guest {vmid}: on {}, with the disks {disks:?}", HOSTS[*node])?;
+        for (vmid, GuestPlan { node, disks, read_only }) in (FIRST..).zip(&self.guests) {
+            writeln!(
+                f,
+                "guest {vmid}: on {}, with the disks {disks:?}, {read_only:?} read-only",
+                HOSTS[*node]
+            )?;
         }
         writeln!(f, "{:?}; `start` has {:?}", self.settings, self.start_limit)?;
         let Self { addresses, latency, .. } = self;

@@ -102,6 +102,7 @@ impl Cluster {
     fn guest_config(&self, vmid: u32) -> Guest {
         let guest = self.guest(vmid);
         let lock = guest.migration.holder().map(|_| "migrate".to_owned());
+        let lock = lock.or(guest.backup.holder().map(|_| "backup".to_owned()));
         Guest { vmid, node: HOSTS[guest.node].to_owned(), lock, ..BASE.guest.clone() }
     }
 
@@ -228,7 +229,8 @@ impl Tool<'_> {
                 .entry(storage.clone())
                 .or_insert_with(|| BASE.storages[storage].clone());
             let (key, volid) = (format!("scsi{image}"), format!("{storage}:{name}"));
-            let disk = Disk { key, volid, image: Some(name), ..base.disk.clone() };
+            let read_only = cluster.only_reads(Some(self.vmid), image);
+            let disk = Disk { key, volid, read_only, image: Some(name), ..base.disk.clone() };
             let facts = || self.read_image(cluster, image, base.facts().expect("it was read"));
             let reading = match is_answered && self.can_read(cluster, Fact::Answer, Some(image)) {
                 true => self.read(cluster, (Fact::Image, Some(image)), facts).take(),

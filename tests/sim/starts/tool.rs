@@ -24,7 +24,7 @@ use rbd_preflight::flow::start::{TryOptions, start_with_tries};
 use rbd_preflight::flow::world::{
     ChangeBatch, Clock, GuestWorld, RunEvent, StartEvent, StartWorld, SurveyLimits,
 };
-use rbd_preflight::plan::guest_clients::missing_notes;
+use rbd_preflight::plan::guest_clients::{missing_notes, missing_readers};
 use rbd_preflight::plan::image_meta::outdated;
 use rbd_preflight::plan::start_output::StartOutput;
 use rbd_preflight::plan::tries::{Begin, begin};
@@ -224,6 +224,10 @@ impl<'a> Tool<'a> {
             trace!(self.p, "notes client.{} on disk-{image}", client.client);
             let _ = self.mark(image, |marks| marks.client = Some(client));
         }
+        for (disk, readers) in missing_readers(survey) {
+            let image = image_of(&disk.spec().expect("its name is valid"));
+            let _ = self.mark(image, |marks| marks.readers = readers);
+        }
     }
 
     /// Now and then lets time pass between the plan and the fresh survey, as on a loaded node.
@@ -233,8 +237,21 @@ impl<'a> Tool<'a> {
             let threshold = pick(&mut self.p.machine().rng, &THRESHOLDS);
             trace!(self.p, "stalls for about {threshold} s");
             self.p.machine().outcome.count("stalls before a change");
+            let was_new = self.has_new_dead_device();
             self.p.pause_between(threshold * 500, threshold * 1000 + 2000);
+            if was_new && !self.has_new_dead_device() {
+                self.p.machine().outcome.count("stalls in which a dead device ceases to be new");
+            }
         }
+    }
+
+    /// Whether a device without a watch is too new for the tool to miss that watch.
+    fn has_new_dead_device(&self) -> bool {
+        let (cluster, now) = (self.p.machine(), self.p.time());
+        cluster.devices(self.node).any(|device| {
+            cluster.ceph.lapses_at(device.handle) <= now
+                && device.made_at.is_some_and(|at| now < at + seconds(6))
+        })
     }
 
     fn set_kill_odds(&self, one_in: u32) {
