@@ -9,6 +9,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::diagnose::watch_of_failed_start::left_by_failed_start;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::krbd::Mapping;
+use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
@@ -61,7 +62,12 @@ pub fn may_allow_later(survey: &Survey, disk: Option<&DiskFacts>) -> bool {
     let node = &survey.node;
     let unread = |disk: &DiskFacts| {
         let facts = disk.facts();
+        let devices = survey.mappings().filter(|mapping| survey.is_mapping_of(disk, mapping));
+        let mut users = devices.filter_map(|mapping| node.mapping_users.get(&mapping.id));
+        let owner = disk.lock_owner.as_ref().and(lock_owner_liveness(survey, disk));
         survey.mapped(disk).failure().is_some()
+            || matches!(owner, Some(LockOwnerLiveness::Unknown(_)))
+            || users.any(|users| users.holders.failure().is_some())
             || facts.is_some_and(|facts| {
                 facts.migration.failure().is_some()
                     || facts.mirroring.failure().is_some()
