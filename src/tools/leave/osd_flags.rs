@@ -6,7 +6,7 @@
 //! | `nodown` | a stopped OSD is still listed as up, and clients wait for it |
 //! | `pauserd`, `pausewr` | stopped, with the node or without it |
 //! | `noup`, `noin` | none; they matter when the node comes back |
-//! | `noout`, `norebalance`, `nobackfill`, `norecover` | none; an object in use is recovered anyway |
+//! | `noout`, `norebalance`, `nobackfill`, `norecover` | none; they only delay copying |
 //! | `noscrub`, `nodeep-scrub`, `nosnaptrim`, `notieragent` | none; they stop background work |
 
 use crate::read::ceph::crush_tree::CrushTree;
