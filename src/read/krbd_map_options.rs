@@ -14,7 +14,7 @@ use std::time::Duration;
 /// For each survey with an affected disk, reads the `rbd` release and the default map options of
 /// each krbd image. Each cluster has `limit` to answer.
 pub fn add_map_options(surveys: &mut [Survey], limit: Duration) {
-    let release = LazyCell::new(read_release);
+    let release = LazyCell::new(|| read_release(limit));
     let mut wanted: HashMap<Connection, BTreeSet<(Spec, String)>> = HashMap::new();
     for survey in surveys.iter_mut() {
         let disks = concerned(survey);

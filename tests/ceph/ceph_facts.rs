@@ -575,7 +575,7 @@ fn a_map_asks_for_what_was_said() {
     let tenant = Spec { pool: "pool2".into(), namespace: Some("tenant".into()), image: "c".into() };
     lab.rbd(&["create", "--size", "8M", &tenant.to_string()]);
     let (pool, pool2) = (a.pool.clone(), "pool2");
-    let release = read_release();
+    let release = read_release(Duration::from_secs(60));
     println!("rbd is {release:?}");
     let steps: [&[&str]; 7] = [
         &[],

@@ -19,7 +19,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The timeout for `rbd --version`, which does not contact the cluster.
+/// The shortest timeout for `rbd --version`, which does not contact the cluster.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the option for each image, in their order; each comes with its id, empty for format 1.
@@ -66,10 +66,11 @@ fn of_image(
 }
 
 /// The release of the `rbd` that maps on this node, `16.2.15`.
-pub fn read_release() -> Reading<String> {
+pub fn read_release(limit: Duration) -> Reading<String> {
     let failure = |message: String| Failure::new("ask rbd for its release", message);
-    let asked = process::ask(&Command::new("rbd").arg("--version").deadline(READ_TIMEOUT))
-        .and_then(Outcome::check);
+    let asked =
+        process::ask(&Command::new("rbd").arg("--version").deadline(limit.max(READ_TIMEOUT)))
+            .and_then(Outcome::check);
     let version = asked.map_err(|error| failure(error_text(&error))).and_then(|outcome| {
         let text = String::from_utf8_lossy(&outcome.stdout).into_owned();
         release(&text).ok_or_else(|| failure(format!("answer not understood: {}", text.trim())))
