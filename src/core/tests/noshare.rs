@@ -94,6 +94,10 @@ fn it_is_added_only_to_an_image_that_may_be_changed() {
         is_added,
         &[
             ("a client watches it", |it| watch(it, KRBD, AWAY)),
+            ("a client that stops no start watches it", |it| {
+                watch(it, KRBD, AWAY);
+                it.disks[KRBD].mirror_daemons = Some(image(it, KRBD).watchers.clone());
+            }),
             ("its watchers are unknown", |it| image(it, KRBD).watchers = unread()),
             ("it is mapped", |it| _ = map(it, KRBD)),
             ("the guest runs", |it| it.node.running = Known(true)),

@@ -3,6 +3,7 @@
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading::Known;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::image::ImageCase;
 use crate::diagnose::safety;
 use crate::facts::survey::Survey;
 use crate::plan::change_source::{ChangeSource, RepairFindings, allow_now};
@@ -137,4 +138,52 @@ fn a_report_says_what_came_of_its_change() {
     let failed = report(ActionResult::Failed { errno: Some(5), message: "no".into() });
     let error = Some((Some(5), "no"));
     assert_eq!((failed.done(), failed.duration(), failed.failure()), (false, None, error));
+}
+
+#[test]
+fn after_a_stop_only_rebuilds_and_what_the_next_hook_cannot_reach_are_repaired() {
+    let policy = policy("").on(Trigger::AfterStop);
+    for (change, before_hook, is_made) in
+        [(ENABLE, false, false), (ENABLE, true, true), (REBUILD, false, true)]
+    {
+        let mut survey = sample_survey();
+        survey.disks[KRBD].disk.before_hook = before_hook;
+        let image = ImageCase::of(&survey, &policy, &survey.disks[KRBD]).unwrap();
+        let finding = image.fix(Finding::new(Code::ObjectMapInvalid, ""), true, vec![change]);
+        assert_eq!(!finding.remedy.actions.is_empty(), is_made, "{finding:?}");
+    }
+}
+
+#[test]
+fn a_device_stays_if_the_start_uses_it_or_the_guest_may_not_be_changed() {
+    let unmaps = |it: &Survey| {
+        let policy = policy("").on(Trigger::BeforeStart);
+        RepairFindings(&policy).wanted(it).iter().any(|action| action.change == UNMAP)
+    };
+    holds_unless(
+        sample_with(|it| map(it, KRBD).read_only = Some(true)),
+        unmaps,
+        &[
+            ("it is sound", |it| mappings(it)[0].read_only = Some(false)),
+            ("Proxmox VE has mapped it", |it| it.disks[KRBD].disk.before_hook = true),
+            ("this run has mapped it", |it| {
+                let action = ImageCase::of(it, &policy(""), &it.disks[KRBD]).unwrap().action(MAP);
+                it.history.push(ActionReport::new(action, ActionResult::done()));
+            }),
+            ("no quorum", |it| it.node.quorate = Known(false)),
+        ],
+    );
+}
+
+#[test]
+fn a_dead_clients_leftover_stays_if_the_guest_may_not_be_changed() {
+    let unmaps = |it: &Survey, settings| {
+        RepairFindings(&policy(settings)).wanted(it).iter().any(|action| action.change == UNMAP)
+    };
+    let dead = sample_with(|it| {
+        map_neighbour(it);
+        fence(it, KERNEL);
+    });
+    holds_unless(dead, |it| unmaps(it, ""), &[("no quorum", |it| it.node.quorate = Known(false))]);
+    assert!(!unmaps(&dead(), "mode: check"));
 }

@@ -273,3 +273,28 @@ fn the_service_is_called_only_for_a_start_by_ha_while_ceph_is_away() {
         ],
     );
 }
+
+#[test]
+fn a_failed_start_is_blamed_on_ceph_only_if_ceph_was_away_or_slow() {
+    let unnoted = || {
+        let mut node = FakeNode::new();
+        node.state().ledger.entries.clear();
+        node.state().add_start(90, failed());
+        node
+    };
+    let is_left_alone = |it: &FakeNode| {
+        it.serve();
+        let ledger = it.ledger().unwrap();
+        assert!(ledger.is_past_boot && !ledger.is_open);
+        ledger.entries.is_empty()
+    };
+    holds_unless(
+        unnoted,
+        is_left_alone,
+        &[
+            ("Ceph is away", |it| it.disks = DiskState::Away(String::new())),
+            ("Ceph is slow", |it| it.during_check = |it| it.sleep(secs(4))),
+            ("an earlier service was killed", |it| it.state().ledger.is_open = true),
+        ],
+    );
+}
