@@ -14,9 +14,9 @@ use rbd_preflight::facts::ceph::image_meta::GuestClient;
 use rbd_preflight::facts::client_evidence::{
     ClientEvidence, OpenPurpose, QemuProcess, WatchOwner, WatchesOfLastStart,
 };
-use rbd_preflight::facts::ha_recovery::{HaNode, HaStart};
 use rbd_preflight::facts::lock_owner::owner_without_watch;
 use rbd_preflight::facts::process::{ProcessIdentity, ProcessStat};
+use rbd_preflight::facts::pve::ha::{HaNode, HaStart};
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
 use rbd_preflight::plan::guest_clients::ThisBoot;
 use rbd_preflight::rbd::lock::Watcher;
