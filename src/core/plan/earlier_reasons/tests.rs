@@ -100,3 +100,12 @@ fn a_reason_that_was_not_checked_again_stands_once_and_without_its_repair() {
     let [reason] = &all.reasons()[..] else { panic!("{:?}", all.reasons()) };
     assert_eq!(reason.remedy.actions, []);
 }
+
+#[test]
+fn a_reason_ends_once_it_is_only_a_warning() {
+    let survey = sample_with(|it| watch(it, KRBD, AWAY))();
+    let mut all = EarlierReasons::default();
+    all.judge(&survey, &policy(""));
+    all.judge(&survey, &policy("ignore: [in-use-elsewhere]"));
+    assert_eq!(all.reasons(), []);
+}

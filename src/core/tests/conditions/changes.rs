@@ -12,6 +12,7 @@ use crate::rbd::action::{ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, RemedyKind};
 use crate::samples::{action, of_example, sample_survey};
+use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
 use crate::tests::values::*;
 use std::time::Duration;
@@ -161,7 +162,10 @@ fn a_device_stays_if_the_start_uses_it_or_the_guest_may_not_be_changed() {
         RepairFindings(&policy).wanted(it).iter().any(|action| action.change == UNMAP)
     };
     holds_unless(
-        sample_with(|it| map(it, KRBD).read_only = Some(true)),
+        sample_with(|it| {
+            map(it, KRBD).read_only = Some(true);
+            it.disks[KRBD].linked_device = Some("rbd0".into());
+        }),
         unmaps,
         &[
             ("it is sound", |it| mappings(it)[0].read_only = Some(false)),
@@ -186,4 +190,24 @@ fn a_dead_clients_leftover_stays_if_the_guest_may_not_be_changed() {
     });
     holds_unless(dead, |it| unmaps(it, ""), &[("no quorum", |it| it.node.quorate = Known(false))]);
     assert!(!unmaps(&dead(), "mode: check"));
+}
+
+#[test]
+fn the_policy_allows_no_change_in_a_run_that_only_looks_or_after_a_doubtful_setting() {
+    holds_unless(
+        Policy::default,
+        |it| it.allow("other").is_ok(),
+        &[
+            ("it only looks", |it| it.trigger = Trigger::LookOnly(String::new())),
+            ("a mistake", |it| it.settings.general.forbidden_by = Some("line 1".into())),
+        ],
+    );
+}
+
+#[test]
+fn a_leftover_of_a_disk_that_proxmox_ve_maps_first_is_unmapped_after_a_stop() {
+    let mut survey = sample_with(|it| _ = map(it, KRBD))();
+    survey.disks[KRBD].disk.before_hook = true;
+    let wanted = RepairFindings(&policy("").on(Trigger::AfterStop)).wanted(&survey);
+    assert_eq!(wanted[0].change, UNMAP);
 }
