@@ -11,6 +11,13 @@ pub fn sample_survey() -> Survey {
     serde_json::from_str(include_str!("../../tests/golden/base.json")).unwrap()
 }
 
+/// The same, with the disks also in the guest's config.
+pub fn configured_survey() -> Survey {
+    let mut survey = sample_survey();
+    survey.guest.disks = survey.disks.iter().map(|it| it.disk.clone()).collect();
+    survey
+}
+
 /// A change of an image that has its name as its id.
 pub fn action(image: &str, change: Change) -> Action {
     let spec = Spec { pool: "rbd".into(), namespace: None, image: image.into() };

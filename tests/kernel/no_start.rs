@@ -65,7 +65,8 @@ fn after_a_deadline() {
     });
 }
 
-/// The chained hookscript runs before anything is mapped. Proxmox VE sees its output and its exit code.
+/// The chained hookscript runs before anything is mapped. Proxmox VE sees its output and its exit
+/// code.
 #[test]
 #[ignore = "nightly: tests/run kernel"]
 fn after_an_earlier_hookscript_that_fails() {

@@ -35,7 +35,13 @@ const TESTS: &str = r#"
     tests! {
         hook::quick rescue::in_ci fleet::nightly space::slow #[ignore] ignored::slow
         starts::no_history keys::on_trixie
-        before_hook::the_incidents_vm locks::live_writers_are_not_disturbed
+        locks::live_writers_are_not_disturbed
+    }
+    mod before_hook {
+        #[test]
+        fn the_incidents_vm() {}
+        #[test]
+        fn a_container_is_cured_by_pct_stop() {}
     }
     mod incident {
         #[test]
@@ -207,8 +213,8 @@ fn ci_and_the_nightly_jobs_together_run_every_test() {
         }
     }
     let distinct = project.assert_green("cut -f 2 target/times/*.tsv | sort -u | wc -l");
-    // Each of the five programs has eleven tests.
-    assert_eq!(distinct, "55\n");
+    // Each of the five programs has twelve tests.
+    assert_eq!(distinct, "60\n");
     let needed = &workflow("release")["jobs"]["publish"]["needs"];
     assert_eq!(*needed, serde_json::json!(["tests", "nightly", "all-tested", "package"]));
 }

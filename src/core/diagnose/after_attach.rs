@@ -85,13 +85,13 @@ fn other_writer(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::samples::sample_survey;
+    use crate::samples::configured_survey;
     use serde_json::json;
 
     /// The running guest shares scsi0 with guest 600, and that many clients watch it.
     fn shared(clients: u64) -> Survey {
         let watcher = |n| json!({ "address": format!("10.0.0.{n}:0/1"), "client": n, "cookie": n });
-        let mut survey = json!(sample_survey());
+        let mut survey = json!(configured_survey());
         survey["node"]["running"] = json!({ "known": true });
         survey["disks"][0]["shared_with"] = json!([600]);
         survey["disks"][0]["reading"]["found"]["watchers"] =
@@ -107,7 +107,7 @@ mod tests {
         assert!(!is_refused(&shared(1), &[]), "the other guest is stopped");
         assert!(is_refused(&shared(2), &[]), "it runs on another node");
 
-        let mut other = [Guest { vmid: 600, ..sample_survey().guest }];
+        let mut other = [Guest { vmid: 600, ..configured_survey().guest }];
         assert!(is_refused(&shared(2), &other));
         let mut ignoring = Policy::default();
         ignoring.settings.general.ignore = vec![Code::InUseElsewhere];

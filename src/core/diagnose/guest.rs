@@ -394,18 +394,18 @@ mod tests {
     use super::*;
     use crate::diagnose::diagnose;
     use crate::plan::order::plan;
-    use crate::samples::sample_survey;
+    use crate::samples::configured_survey;
 
     #[test]
     fn the_hook_neither_refuses_nor_maps_for_a_storage_that_is_not_rbd() {
-        let rbd = sample_survey().guest.disks[0].storage.clone();
+        let rbd = configured_survey().guest.disks[0].storage.clone();
         for (storage, plugin, trigger, expected) in [
             ("nas", None, Trigger::BeforeStart, (Severity::Warning, false)),
             ("nas", Some("linstor"), Trigger::BeforeStart, (Severity::Note, true)),
             ("nas", None, Trigger::ByHand, (Severity::Blocker, false)),
             (&rbd, None, Trigger::BeforeStart, (Severity::Blocker, false)),
         ] {
-            let mut survey = sample_survey();
+            let mut survey = configured_survey();
             survey.guest.refusals.push(Refusal {
                 key: "scsi5".to_owned(),
                 volid: format!("{storage}:vm-516-disk-5"),

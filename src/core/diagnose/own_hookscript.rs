@@ -52,13 +52,13 @@ pub fn is_followed_by_hook(guest: &Guest, policy: &Policy) -> bool {
 mod tests {
     use super::*;
     use crate::rbd::findings::RemedyKind;
-    use crate::samples::sample_survey;
+    use crate::samples::configured_survey;
     use crate::settings::Mode;
 
     const CHAINED: &str = "rbd-preflight+local+own.sh";
 
     fn with_script(name: &str) -> Survey {
-        let mut survey = sample_survey();
+        let mut survey = configured_survey();
         survey.guest.hookscript = Some(format!("local:snippets/{name}"));
         survey
     }
