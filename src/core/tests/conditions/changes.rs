@@ -211,3 +211,19 @@ fn a_leftover_of_a_disk_that_proxmox_ve_maps_first_is_unmapped_after_a_stop() {
     let wanted = RepairFindings(&policy("").on(Trigger::AfterStop)).wanted(&survey);
     assert_eq!(wanted[0].change, UNMAP);
 }
+
+#[test]
+fn a_start_waits_for_a_failed_search_and_for_the_holders_of_its_own_device() {
+    let waits = |it: &Survey| safety::may_allow_later(it, Some(&it.disks[KRBD]));
+    let holders = sample_with(|it| {
+        map(it, KRBD);
+        users(it).holders = unread();
+    });
+    holds_unless(holders, waits, &[("another image", |it| mappings(it)[0].fsid = "other".into())]);
+    let search = sample_with(|it| {
+        lock(it, KRBD, AWAY);
+        searched(it, KRBD, 0);
+        it.disks[KRBD].lock_owner.as_mut().unwrap().unread.push("a pool".into());
+    });
+    holds_unless(search, waits, &[("there was no search", |it| it.disks[KRBD].lock_owner = None)]);
+}
