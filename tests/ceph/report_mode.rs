@@ -195,11 +195,14 @@ fn a_fault_refuses_nothing_and_a_chained_hookscript_decides_as_always() {
     assert!(said.contains("it is not known what the hook would have done"), "{said}");
 
     let missing = vm(&node, "ceph-librbd", None);
-    executable(&node.path("/var/lib/vz/snippets/own"), "#!/bin/sh\nexit 7\n");
     let vmid = missing.vmid.to_string();
-    let ran = node.run(["hook", "--earlier", "local:snippets/own", &vmid, "pre-start"]);
-    assert_ne!(ran.code, 0, "{ran:?}");
-    assert!(ran.stderr.contains("continuing with the start (`mode: report`"), "{ran:?}");
+    for code in [7, 0] {
+        executable(&node.path("/var/lib/vz/snippets/own"), &format!("#!/bin/sh\nexit {code}\n"));
+        let ran = node.run(["hook", "--earlier", "local:snippets/own", &vmid, "pre-start"]);
+        // The script runs first, so the disks are only checked if it succeeds.
+        let continues = ran.stderr.contains("continuing with the start (`mode: report`");
+        assert_eq!((ran.code, continues), (code, code == 0), "{ran:?}");
+    }
 }
 
 #[test]
