@@ -115,7 +115,10 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     rebuild_budget::share_out(&mut findings, survey, policy);
     for finding in findings.iter_mut().filter(|finding| finding.remedy.unrepaired.is_some()) {
         let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
-        finding.remedy.unrepaired_for_now = safety::may_allow_later(survey, disk);
+        // A client that does not stop the start still forbids its repairs, and may be dead.
+        let is_watched = |disk| second_writer::has_excused_watch(survey, &policy.settings, disk);
+        finding.remedy.unrepaired_for_now =
+            safety::may_allow_later(survey, disk) || disk.is_some_and(is_watched);
     }
     if StartVerdict::of(&findings).needs() > Needs::Repair {
         // A guest that will not start needs no disk mapped.

@@ -105,6 +105,12 @@ pub fn excuse(
     excuse_for_all(survey, settings, disk)
 }
 
+/// Whether the disk's image has a watch that does not stop the start.
+pub fn has_excused_watch(survey: &Survey, settings: &GuestSettings, disk: &DiskFacts) -> bool {
+    let mut watchers = disk.facts().and_then(|it| it.watchers.known()).into_iter().flatten();
+    watchers.any(|watcher| excuse(survey, settings, disk, watcher).is_some())
+}
+
 /// Returns what a process of this node has opened the image for, if the watch is certainly that
 /// process's. A cookie can lie in a process's memory by chance, so it must fit no other process,
 /// and no other client of the image may fit this one.

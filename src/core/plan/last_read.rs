@@ -13,7 +13,7 @@ use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::{ImageFacts, ImageReading};
 use crate::facts::lock_owner::owner_without_watch;
 use crate::facts::survey::{DiskFacts, NodeFacts, StorageFacts, Survey};
-use crate::rbd::action::ActionReport;
+use crate::rbd::action::{ActionReport, ActionResult};
 
 /// Returns the new survey with each fact that it could not read taken from the last one.
 pub(super) fn as_last_read(new: &Survey, last: &Survey) -> Survey {
@@ -33,8 +33,10 @@ pub(super) fn as_last_read(new: &Survey, last: &Survey) -> Survey {
         let Some(earlier) = last.disks.iter().find(is_same) else { continue };
         if disk.failure().is_some() {
             // A change that failed cannot be tried again on an image that cannot be read.
+            // One that was never tried has not failed, so a start waits for it.
             let is_missing = |report: &&ActionReport| {
                 Some(&report.action.target.spec) == disk.spec().as_ref()
+                    && !matches!(report.result, ActionResult::Withheld { .. })
                     && !survey.history.contains(report)
             };
             let missing: Vec<_> = last.history.iter().filter(is_missing).cloned().collect();

@@ -227,3 +227,22 @@ fn a_start_waits_for_a_failed_search_and_for_the_holders_of_its_own_device() {
     });
     holds_unless(search, waits, &[("there was no search", |it| it.disks[KRBD].lock_owner = None)]);
 }
+
+#[test]
+fn a_repair_waits_for_a_client_that_does_not_stop_the_start() {
+    let waits = |it: &Survey| {
+        let findings = crate::diagnose::diagnose(it, &policy("").on(Trigger::BeforeStart));
+        let journaling = findings.iter().find(|it| it.code == Code::JournalingOnKrbd);
+        journaling.unwrap().remedy.unrepaired_for_now
+    };
+    let read_beside_a_client = sample_with(|it| {
+        image(it, KRBD).features = parse("[layering, exclusive-lock, journaling]");
+        it.disks[KRBD].disk.read_only = true;
+        watch(it, KRBD, AWAY);
+    });
+    holds_unless(
+        read_beside_a_client,
+        waits,
+        &[("the client is a reason itself", |it| it.disks[KRBD].disk.read_only = false)],
+    );
+}
