@@ -92,7 +92,13 @@ fn no_history_breaks_an_invariant() {
     let (mut fenced, mut fenced_alone) = (Counts::new(), Counts::new());
     let (mut more, mut fewer) = (0, 0);
     let histories = play_all("starts", USUAL_SEEDS, |seed, is_traced| {
-        let scenario = Scenario::draw(seed);
+        let mut scenario = Scenario::draw(seed);
+        // Among so many kinds of events, chance alone rarely restarts a killed QEMU in time.
+        if seed % 25 == 0 {
+            use scenario::Event::{KillQemu, Start};
+            let restart = [(0, Start(101)), (60, KillQemu(101)), (2, Start(101))];
+            scenario.events.splice(..0, restart.map(|(delay, event)| (seconds(delay), event)));
+        }
         if is_traced {
             println!("seed {seed}\n{scenario}");
         }
