@@ -15,7 +15,7 @@ fn hook_begins(node: &Node, vmid: u32) -> Child {
 /// Makes this process, which is the hook's parent, look like a Proxmox VE task of this kind.
 fn is_started_by(node: &Node, kind: &str) {
     let parent = format!("/proc/{}", std::process::id());
-    node.write(&format!("{parent}/stat"), "1 (worker) S 0 1 1 0");
+    node.write(&format!("{parent}/stat"), &format!("1 (worker) S 0{}", " 1".repeat(48)));
     let title = format!("task UPID:pve1:0000ABCD:00000001:67000000:{kind}:root@pam:");
     node.write(&format!("{parent}/cmdline"), &title);
 }

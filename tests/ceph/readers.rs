@@ -56,10 +56,8 @@ impl<'a> Vm<'a> {
     }
 
     fn run_qemu(&mut self, open: Open) {
-        let rom = self.node.path("/guest.rom");
-        if !rom.exists() {
-            succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
-        }
+        let rom = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
+        succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
         let url = url(self.node, &self.image);
         let (pool, name) = self.image.split_once('/').unwrap();
         let node = json!({ "driver": "raw", "node-name": "drive-scsi0", "read-only": true, "file":

@@ -396,7 +396,18 @@ fn each_of_five_pauses_in_an_hour_is_mailed() {
     // The guest is rescued and fenced again between two checks.
     guest.fence_until_paused();
     wait_until("mail 6", HANG, || mails.begun().len() >= 6);
-    watcher.signal(Signal::SIGSTOP);
+    // QEMU serves one client at a time, so the watcher must not be frozen while it is that one.
+    wait_until("the watcher to be frozen between two questions", HANG, || {
+        watcher.signal(Signal::SIGSTOP);
+        let path = guest.node.path(&format!("/var/run/qemu-server/{}.qmp", guest.vmid));
+        let mut socket = std::os::unix::net::UnixStream::connect(path).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+        let is_greeted = std::io::Read::read_exact(&mut socket, &mut [0]).is_ok();
+        if !is_greeted {
+            watcher.signal(Signal::SIGCONT);
+        }
+        is_greeted
+    });
     guest.assert_rescued();
     guest.fence_until_paused();
     watcher.signal(Signal::SIGCONT);

@@ -147,6 +147,9 @@ class Tool:
                 pve.activate_isos(conf)
                 self.activate(vmid)
             self.launch(vmid)
+            # A resume from hibernation ends the lock.
+            if conf.get("lock") == "suspended":
+                self.unlock(vmid)
             pve.exec_hookscript(conf, vmid, "post-start")
 
     def apply_pending(self, vmid: int) -> dict[str, str]:

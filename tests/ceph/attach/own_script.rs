@@ -21,7 +21,10 @@ impl Host {
         node.image(&image, features);
         with_second_node(&node.path("/"));
         node.write(SETTINGS, "watcher_grace: 2\n");
-        succeed(Command::new(format!("{TOOLS}/build")).arg(node.path("/guest.rom")));
+        // Roots of other releases have no compiler, so `tests/run` has built it.
+        let rom = concat!(env!("CARGO_MANIFEST_DIR"), "/target/guest.rom");
+        succeed(Command::new(format!("{TOOLS}/build")).arg(rom));
+        std::fs::copy(rom, node.path("/guest.rom")).unwrap();
         Self { node, image }
     }
 
