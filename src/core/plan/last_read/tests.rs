@@ -44,7 +44,8 @@ fn last() -> Survey {
     disk.unwatched_for = Lookup::Found(60);
     disk.disabled_features = parse("{ run: r, features: [object-map] }");
     let action = of_example(Change::Unmap { device: 0 });
-    it.history.push(ActionReport::new(action, ActionResult::withheld("no")));
+    let failed = ActionResult::Failed { errno: None, message: "no".into() };
+    it.history.push(ActionReport::new(action, failed));
     it
 }
 
@@ -127,4 +128,13 @@ fn only_a_failure_that_says_more_replaces_an_earlier_one() {
     let ours = Failure { origin: Origin::Own, ..refusal.clone() };
     assert!(supersedes(&refusal, &silence) && supersedes(&silence, &ours));
     assert!(!supersedes(&silence, &refusal) && !supersedes(&ours, &refusal));
+}
+
+#[test]
+fn a_change_that_was_never_tried_is_not_remembered_as_failed() {
+    let (mut last, mut new) = (sample_survey(), sample_survey());
+    let action = of_example(Change::Unmap { device: 0 });
+    last.history.push(ActionReport::new(action, ActionResult::withheld("no")));
+    lose_image(&mut new, LIBRBD);
+    assert!(as_last_read(&new, &last).history.is_empty());
 }
