@@ -3,7 +3,9 @@
 //! does what `rbd image-meta set` does.
 
 use crate::base::reading::{Failure, error_text};
-use crate::change::image_meta_writer::{ImageMetaWriter, OpenImageMetaWriter, write_all};
+use crate::change::image_meta_writer::{
+    ImageMetaWriter, OpenImageMetaWriter, mark_text, write_all,
+};
 use crate::change::session::GuestSession;
 use crate::facts::ceph::image_meta::{ImageMetaKey, Rebuild};
 use crate::facts::run_id::{LockHolder, RunId};
@@ -20,7 +22,6 @@ use crate::settings::policy::Policy;
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use crate::sys::{boot, children};
-use serde::Serialize;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
@@ -110,10 +111,10 @@ pub fn try_record_guest_clients(
     limit: Duration,
 ) -> anyhow::Result<()> {
     let writers = record_writers(session, survey, limit);
-    let readers = missing_readers(survey).into_iter().filter_map(|(disk, readers)| {
-        Some((writer_for_disk(survey, disk)?, Some(mark_text(&readers))))
-    });
-    let readers = write_all(ImageMetaKey::Readers, readers.collect(), limit);
+    let readers = missing_readers(survey)
+        .into_iter()
+        .filter_map(|(disk, reader)| Some((writer_for_disk(survey, disk)?, reader)));
+    let readers = write_all(readers.collect(), limit, OpenImageMetaWriter::add_reader);
     writers?;
     Ok(readers?)
 }
@@ -123,10 +124,12 @@ fn record_writers(session: &GuestSession, survey: &Survey, limit: Duration) -> a
     if notes.is_empty() {
         return Ok(());
     }
-    let values = notes.iter().filter_map(|(disk, client)| {
-        Some((writer_for_disk(survey, disk)?, Some(mark_text(client))))
+    let values = notes
+        .iter()
+        .filter_map(|(disk, client)| Some((writer_for_disk(survey, disk)?, mark_text(client))));
+    let written = write_all(values.collect(), limit, |image, text: String| {
+        image.write(ImageMetaKey::Client, Some(&text))
     });
-    let written = write_all(ImageMetaKey::Client, values.collect(), limit);
     // This comes second because it waits for the disk, and the notes matter more.
     let listed = add_this_boot(&session.root);
     written?;
@@ -231,10 +234,6 @@ fn client(image: &OpenImageMetaWriter, id: &str, node: &str) -> Result<Option<Re
         client: watcher.client,
         address: watcher.address,
     }))
-}
-
-fn mark_text(mark: &impl Serialize) -> String {
-    serde_json::to_string(mark).unwrap_or_default()
 }
 
 fn writer_for_disk(survey: &Survey, disk: &DiskFacts) -> Option<ImageMetaWriter> {

@@ -2,22 +2,31 @@
 //! object class, because `rbd image-meta` would take the exclusive lock away from its owner.
 
 use crate::base::reading::{Failure, OrFailure};
-use crate::facts::ceph::image_meta::ImageMetaKey;
+use crate::facts::ceph::image_meta::{GuestReader, ImageMetaKey};
 use crate::facts::pve::connection::Connection;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::MarkChange;
+use crate::plan::guest_clients::add_reader;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline;
 use crate::read::ceph::ffi::{Cluster, Pool};
-use crate::read::ceph::objects::header;
+use crate::read::ceph::objects::{header, metadata};
 use crate::read::ceph::session::open_own;
 use crate::sys::parallel::for_each;
-use libc::ETIMEDOUT;
+use libc::{ECANCELED, ETIMEDOUT};
+use serde::Serialize;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// How often another run may be first to write the list of readers.
+const MOST_RIVALS: u32 = 100;
+
+pub fn mark_text(mark: &impl Serialize) -> String {
+    serde_json::to_string(mark).unwrap_or_default()
+}
 
 /// An image, and how to reach it.
 #[derive(Debug, Clone)]
@@ -36,7 +45,9 @@ impl ImageMetaWriter {
         value: Option<String>,
         limit: Duration,
     ) -> Result<(), Failure> {
-        write_all(key, vec![(self.clone(), value)], limit)
+        write_all(vec![(self.clone(), value)], limit, move |image, value| {
+            image.write(key, value.as_deref())
+        })
     }
 
     /// Connects to the image's pool, with each call of Ceph's bounded by `limit`.
@@ -53,12 +64,12 @@ impl ImageMetaWriter {
     }
 }
 
-/// Sets or removes a key on several images at once, with one connection for those that are reached
+/// Writes a value to each of several images at once, with one connection for those that are reached
 /// in the same way. Returns the first failure once all were tried, at most a second after `limit`.
-pub fn write_all(
-    key: ImageMetaKey,
-    values: Vec<(ImageMetaWriter, Option<String>)>,
+pub fn write_all<T: Send + 'static>(
+    values: Vec<(ImageMetaWriter, T)>,
     limit: Duration,
+    write: impl Fn(&OpenImageMetaWriter, T) -> Result<(), Failure> + Copy + Send + Sync + 'static,
 ) -> Result<(), Failure> {
     let mut groups: HashMap<Connection, Vec<_>> = HashMap::new();
     for (writer, value) in values {
@@ -71,7 +82,7 @@ pub fn write_all(
         deadline::answer(limit, Failure::errno(operation, ETIMEDOUT), move |_| {
             let cluster = open_own(&connection, limit)?;
             let results = for_each(values, usize::MAX, |(writer, value)| {
-                writer.open_in(&cluster)?.write(key, value.as_deref())
+                write(&writer.open_in(&cluster)?, value)
             });
             results.into_iter().try_for_each(|result| result?)
         })
@@ -90,8 +101,29 @@ impl OpenImageMetaWriter {
     pub fn write(&self, key: ImageMetaKey, value: Option<&str>) -> Result<(), Failure> {
         let object = header(&self.marked.id);
         let value = value.map(str::to_owned);
-        let permit = Permit::for_mark(MarkChange { object, key: key.name(), value });
+        let permit =
+            Permit::for_mark(MarkChange { object, key: key.name(), value, replaces: None });
         self.pool.change_metadata(&permit).or_failure(format_args!("mark {}", self.marked.spec))
+    }
+
+    /// Adds a reader to the image's list. VMs that share an image often start together, so the OSD
+    /// accepts the new list only if nobody has written another meanwhile.
+    pub fn add_reader(&self, reader: GuestReader) -> Result<(), Failure> {
+        let (object, key) = (header(&self.marked.id), ImageMetaKey::Readers.name());
+        let operation = format!("mark {}", self.marked.spec);
+        for _ in 0..MOST_RIVALS {
+            let stored = metadata(&self.pool, &object, key).or_failure(&operation)?;
+            let stored = stored.unwrap_or_default();
+            let mut readers = serde_json::from_str(&stored).unwrap_or_default();
+            add_reader(&mut readers, &self.watchers()?, reader.clone());
+            let (value, replaces) = (Some(mark_text(&readers)), Some(stored));
+            let change = MarkChange { object: object.clone(), key, value, replaces };
+            match self.pool.change_metadata(&Permit::for_mark(change)) {
+                Err(ECANCELED) => {}
+                result => return result.or_failure(&operation),
+            }
+        }
+        Err(Failure::errno(operation, ECANCELED))
     }
 
     pub fn watchers(&self) -> Result<Vec<Watcher>, Failure> {

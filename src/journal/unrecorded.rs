@@ -72,6 +72,8 @@ pub struct MarkChange {
     pub key: &'static str,
     /// `None` removes the key.
     pub value: Option<String>,
+    /// The value that the key must still have, if that matters. A missing key counts as empty.
+    pub replaces: Option<String>,
 }
 
 /// Where `attach` records which guests it has attached or detached before.

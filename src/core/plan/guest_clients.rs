@@ -50,24 +50,27 @@ fn has_other_writer(facts: &ImageFacts, own: &GuestClient) -> bool {
 }
 
 /// The disks that the running VM has opened read-only and whose image does not say so yet, each
-/// with the image's new list of readers. If two nodes write the list at once, one entry is lost,
-/// and that VM counts as a writer on other nodes until it is recorded again.
-pub fn missing_readers(survey: &Survey) -> Vec<(&DiskFacts, Vec<GuestReader>)> {
+/// with its record.
+pub fn missing_readers(survey: &Survey) -> Vec<(&DiskFacts, GuestReader)> {
     let runs = survey.node.running == Reading::Known(true);
     let disks = survey.disks.iter().filter(|disk| runs && disk.disk.is_only_read());
-    disks.filter_map(|disk| Some((disk, with_own_reader(survey, disk)?))).collect()
+    disks.filter_map(|disk| Some((disk, missing_reader(survey, disk)?))).collect()
 }
 
-fn with_own_reader(survey: &Survey, disk: &DiskFacts) -> Option<Vec<GuestReader>> {
+fn missing_reader(survey: &Survey, disk: &DiskFacts) -> Option<GuestReader> {
     // The metadata of a non-primary image belongs to rbd-mirror.
     let facts = disk.facts().filter(|facts| !facts.is_copy())?;
     let watchers = facts.watchers.known()?;
     let reads = |watcher: &&Watcher| purpose_of(survey, disk, watcher) == Some(OpenPurpose::Read);
     let watch = watchers.iter().find(reads).filter(|own| !facts.is_recorded_reader(own))?.clone();
-    let mut readers = facts.marks()?.readers.clone();
-    readers.retain(|reader| watchers.contains(&reader.watch));
-    readers.push(GuestReader { image: facts.id.clone(), node: survey.node.name.clone(), watch });
-    Some(readers)
+    Some(GuestReader { image: facts.id.clone(), node: survey.node.name.clone(), watch })
+}
+
+/// Adds a reader to an image's list, and drops those whose watch is gone. `watchers` has to be read
+/// after the list, or it may lack a reader that has just started.
+pub fn add_reader(readers: &mut Vec<GuestReader>, watchers: &[Watcher], new: GuestReader) {
+    readers.retain(|reader| reader.watch != new.watch && watchers.contains(&reader.watch));
+    readers.push(new);
 }
 
 /// The kernel says which client a device has, and with which features it was mapped.

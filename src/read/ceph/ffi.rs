@@ -808,20 +808,21 @@ impl Pool {
     /// Sets or removes the key that the permit names in an image's metadata. Errno 1 for a key that
     /// is not this tool's: others, such as `conf_rbd_cache`, change how the image is used.
     pub fn change_metadata(&self, permit: &Permit<MarkChange>) -> Result<(), Errno> {
-        let MarkChange { object, key, value } = permit.change();
+        let MarkChange { object, key, value, replaces } = permit.change();
         if !key.starts_with(image_meta::PREFIX) {
             return Err(EPERM);
         }
         let (method, input) = metadata_call(key, value.as_deref());
-        self.call_method(c"rbd", object, &method.to_string_lossy(), &input).map(drop)
+        match replaces {
+            Some(from) => self.call_if_unchanged(object, (key, from), &[(method, input)]),
+            None => self.call_method(c"rbd", object, &method.to_string_lossy(), &input).map(drop),
+        }
     }
 
     /// Writes the map options that the permit names, together with our note on them, in one
     /// transaction of the OSD. Errno 125 (ECANCELED) if the image's value is no longer the one that
     /// the permit replaces, and 1 for a permit of another change.
     pub fn change_map_options(&self, permit: &Permit<Action>) -> Result<(), Errno> {
-        /// `LIBRADOS_CMPXATTR_OP_EQ`. A key that does not exist equals the empty string.
-        const EQUALS: u8 = 1;
         let Action { target, change } = permit.change();
         let (from, to, note) = match change {
             Change::AddNoshare { from, to } => {
@@ -834,10 +835,23 @@ impl Pool {
         let key = format!("conf_{}", map_options::OPTION);
         let mut calls = vec![metadata_call(ImageMetaKey::MapOptions.name(), note.as_deref())];
         calls.extend((from.as_ref() != to).then(|| metadata_call(&key, to.map(String::as_str))));
-        let object = c_text(&format!("rbd_header.{}", target.id.as_ref().ok_or(EINVAL)?))?;
+        let object = format!("rbd_header.{}", target.id.as_ref().ok_or(EINVAL)?);
+        self.call_if_unchanged(&object, (&key, from.as_deref().unwrap_or("")), &calls)
+    }
+
+    /// Calls methods of the class `rbd` in one transaction. Errno 125 (ECANCELED) if the metadata
+    /// `key` no longer has the value `from`.
+    fn call_if_unchanged(
+        &self,
+        object: &str,
+        (key, from): (&str, &str),
+        calls: &[(&CStr, Vec<u8>)],
+    ) -> Result<(), Errno> {
+        /// `LIBRADOS_CMPXATTR_OP_EQ`. A key that does not exist equals the empty string.
+        const EQUALS: u8 = 1;
+        let object = c_text(object)?;
         // The class stores metadata in the header's omap (`RBD_METADATA_KEY_PREFIX`).
         let stored = c_text(&format!("metadata_{key}"))?;
-        let from = from.as_deref().unwrap_or("");
         // SAFETY: the io context is live; names and inputs outlive the operation, which is released
         // once; inputs are given with their lengths; no time and no places for results are given.
         check(unsafe {
@@ -848,7 +862,7 @@ impl Pool {
             let value = from.as_ptr().cast();
             let length = from.len();
             (rados.rados_write_op_omap_cmp)(all, stored.as_ptr(), EQUALS, value, length, no_result);
-            for (method, input) in &calls {
+            for (method, input) in calls {
                 let class = c"rbd".as_ptr();
                 let method = method.as_ptr();
                 let bytes = input.as_ptr();

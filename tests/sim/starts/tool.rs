@@ -224,9 +224,9 @@ impl<'a> Tool<'a> {
             trace!(self.p, "notes client.{} on disk-{image}", client.client);
             let _ = self.mark(image, |marks| marks.client = Some(client));
         }
-        for (disk, readers) in missing_readers(survey) {
+        for (disk, reader) in missing_readers(survey) {
             let image = image_of(&disk.spec().expect("its name is valid"));
-            let _ = self.mark(image, |marks| marks.readers = readers);
+            let _ = self.mark(image, |marks| marks.readers.push(reader));
         }
     }
 

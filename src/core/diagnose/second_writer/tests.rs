@@ -4,7 +4,9 @@ use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::facts::survey::Survey;
-use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes, missing_readers};
+use crate::plan::guest_clients::{
+    ThisBoot, add_reader, before_unmap, missing_notes, missing_readers,
+};
 use crate::plan::order::plan;
 use crate::rbd::findings::{Code, Severity};
 use crate::samples::sample_survey;
@@ -365,8 +367,14 @@ fn a_container_shares_only_a_mount_of_the_device_that_it_gets() {
 #[test]
 fn a_reader_is_recorded_beside_the_other_live_readers_if_qemu_confirms_it() {
     let recorded = |case: Case| {
-        let lists = missing_readers(&case.survey()).pop().map(|(_, readers)| readers);
-        Vec::from_iter(lists.into_iter().flatten().map(|reader| reader.watch.client))
+        let survey = case.survey();
+        let Some((disk, own)) = missing_readers(&survey).pop() else { return Vec::new() };
+        let facts = disk.facts().unwrap();
+        let mut readers = facts.marks().unwrap().readers.clone();
+        for _twice in 0..2 {
+            add_reader(&mut readers, facts.watchers.known().unwrap(), own.clone());
+        }
+        Vec::from_iter(readers.iter().map(|reader| reader.watch.client))
     };
     let mut case = Case::read_only().with(Case::read_here);
     assert!(recorded(case.clone()).is_empty(), "the guest does not run");
