@@ -26,7 +26,7 @@ use crate::flow::deadlines::{
 use crate::flow::world::{ChangeBatch, GuestWorld, RunEvent, SurveyLimits};
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::{ChangeSource, RepairFindings, allow_now};
-use crate::plan::earlier_reasons::EarlierReasons;
+use crate::plan::earlier_reasons::{EarlierReasons, postpone_repair};
 use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::order::plan;
 use crate::plan::urgency::{Urgency, put_back, urgency};
@@ -304,11 +304,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         };
         self.world.report(RunEvent::NotChecked(&error));
         let mut reasons = self.reasons.reasons();
-        // A repair that is still to be made is worth waiting for.
-        for reason in reasons.iter_mut().filter(|it| it.remedy.kind == RemedyKind::Automatic) {
-            reason.remedy.leave_unrepaired("it could not be checked again".to_owned());
-            reason.remedy.unrepaired_for_now = true;
-        }
+        reasons.iter_mut().for_each(postpone_repair);
         Ok(last.with_reasons(reasons))
     }
 

@@ -69,6 +69,14 @@ impl EarlierReasons {
     }
 }
 
+/// Withholds the repair of a reason that could not be checked again. It is still worth waiting for.
+pub fn postpone_repair(reason: &mut Finding) {
+    if reason.remedy.kind == RemedyKind::Automatic {
+        reason.remedy.leave_unrepaired("it could not be checked again".to_owned());
+        reason.remedy.unrepaired_for_now = true;
+    }
+}
+
 impl EarlierReason {
     /// Returns the reason as it is after a survey that does not find it; `None` if it is gone.
     fn recheck(self, survey: &Survey, policy: &Policy) -> Option<Self> {
@@ -85,10 +93,7 @@ impl EarlierReason {
             let mut findings = diagnose(&seen, policy).into_iter();
             finding = findings.find(|found| found.stops() && succeeds(found, &finding))?;
         }
-        if finding.remedy.kind == RemedyKind::Automatic {
-            finding.remedy.leave_unrepaired("it could not be checked again".to_owned());
-            finding.remedy.unrepaired_for_now = true;
-        }
+        postpone_repair(&mut finding);
         Some(Self { finding, seen })
     }
 
