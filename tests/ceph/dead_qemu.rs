@@ -2,7 +2,7 @@
 //! must never be mistaken for one of them. The test node's /proc shows only the processes that are
 //! linked into it, so any other client looks as if it ran on a machine behind the same NAT.
 
-use crate::common::guest::TOOLS;
+use crate::common::guest::{TOOLS, rom};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{HANG, Lab, executable, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
@@ -44,14 +44,12 @@ impl<'a> Vm<'a> {
 
     /// Runs QEMU with further options; returns whether it has started.
     fn run_qemu(&self, options: &str) -> bool {
-        let rom = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
-        succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
         let (conf, keyring) = (self.node.lab.conf(), self.node.lab.keyring("admin"));
         let url = |image| format!("rbd:{image}:conf={conf}:id=admin:keyring={keyring}");
         let mut qemu = Command::new("unshare");
         qemu.args(["--mount", "sh", "-euc", "mount --bind \"$0\" /run; exec \"$@\""])
             .arg(self.node.path("/run"))
-            .args([&format!("{TOOLS}/run"), &self.vmid.to_string(), rom.to_str().unwrap()])
+            .args([&format!("{TOOLS}/run"), &self.vmid.to_string(), rom()])
             .args(["drive", "none", "default"])
             .args(self.images.iter().map(url))
             .env("LAB_QEMU", format!("qemu-system-x86_64 {options}"));

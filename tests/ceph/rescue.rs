@@ -6,7 +6,7 @@ mod object_map;
 
 use super::advice::{guard_of, line_within, paste, paste_too_late, steps_of};
 use super::watch::Watcher;
-use crate::common::guest::{READ_BACK, Started, TOOLS, USUAL};
+use crate::common::guest::{READ_BACK, Started, TOOLS, USUAL, rom};
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
 use crate::common::permit::{ForQemu, with_permit};
 use crate::common::{HANG, Lab, succeed, unique, wait_until};
@@ -73,8 +73,6 @@ impl Guest {
     /// Starts QEMU, and waits until the guest writes.
     fn boot(&self, storage: &str, how: Started) {
         let Self { node, vmid, images, efi } = self;
-        let rom = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
-        succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
         // Build the image path the way Proxmox VE passes it to QEMU
         // (`PVE::Storage::RBDPlugin::path`).
         let file = |path: &str| node.path(path).display().to_string();
@@ -94,7 +92,7 @@ impl Guest {
             .arg(node.path("/run"));
         qemu.arg(format!("{TOOLS}/run"))
             .arg(vmid.to_string())
-            .arg(&rom)
+            .arg(rom())
             .args([form, cache, errors]);
         qemu.arg(format!("efidisk0={}", url(efi))).args(images.iter().map(url));
         succeed(&mut qemu);

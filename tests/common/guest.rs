@@ -1,9 +1,18 @@
 //! Options for starting tests/lab/guest, a guest that writes numbered, checksummed records.
 
+use super::succeed;
 use serde_json::Value;
+use std::process::Command;
 
 /// The directory with the guest's scripts.
 pub const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/guest");
+
+/// Builds the guest's firmware unless it is up to date, and returns its path.
+pub fn rom() -> &'static str {
+    let rom = concat!(env!("CARGO_MANIFEST_DIR"), "/target/guest.rom");
+    succeed(Command::new(format!("{TOOLS}/build")).arg(rom));
+    rom
+}
 
 /// How the guest is started.
 #[derive(Clone, Copy)]

@@ -2,21 +2,20 @@
 //! leaves after it has fenced a node.
 
 use crate::assert_said;
-use crate::common::guest::TOOLS;
+use crate::common::guest::{TOOLS, rom};
 use crate::common::kernel::{Disk, KRBD, KernelNode, LIBRBD, on_the_kernel, say};
 use crate::common::node::{DEFAULT, Ran};
-use crate::common::{succeed, wait_until};
-use std::process::Command;
-use std::time::Duration;
+use crate::common::{not_tested, wait_until};
+use std::time::{Duration, Instant};
 
-const ROM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/guest.rom");
 /// The timeout for an emulated guest in an emulated node.
 const SOON: Duration = Duration::from_secs(240);
 
 /// Starts QEMU on a krbd and a librbd disk, and waits until the guest has written to both.
 fn run_qemu(node: KernelNode, vmid: u32, disks: &[Disk]) {
+    let rom = rom();
     node.must(&format!(
-        "{TOOLS}/run {vmid} {ROM} drive none stop {} \
+        "{TOOLS}/run {vmid} {rom} drive none stop {} \
             rbd:{}:conf=/etc/pve/ceph.conf:id=admin:\
             keyring=/etc/pve/priv/ceph/ceph-librbd.keyring &&
          cat /var/run/qemu-server/{vmid}.pid >>/run/lab-holders",
@@ -50,7 +49,6 @@ fn hook_by_ha(node: KernelNode, vmid: u32, requested: &str) -> Ran {
 #[test]
 fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
     on_the_kernel(|kernel| {
-        succeed(Command::new(format!("{TOOLS}/build")).arg(ROM));
         let (node, lost) = (kernel.node(1), kernel.node(2));
         for each in [node, lost] {
             // The long timeouts let even a slow machine read the images.
@@ -59,10 +57,12 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
         }
         let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT), (LIBRBD, DEFAULT)]);
         let (asked_for, other) = node.guest_with(&[(KRBD, DEFAULT)]);
-        lost.must(&format!("{} --options noshare", other[0].rbd("map")));
+        let (_, unattached) = node.guest_with(&[(KRBD, DEFAULT)]);
+        for disk in [&other[0], &unattached[0]] {
+            lost.must(&format!("{} --options noshare", disk.rbd("map")));
+        }
         lost.guest(vmid, &node.must(&format!("cat /etc/pve/qemu-server/{vmid}.conf")));
-        let healthy = lost.hook(vmid);
-        assert_said(&healthy, 0, &[]);
+        assert_said(&lost.hook(vmid), 0, &[]);
         wait_until("the guest's client is recorded", SOON, || {
             let is_recorded =
                 kernel.rbd(&["image-meta", "list", &disks[0].spec()]).contains("pve2");
@@ -76,20 +76,28 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
         kernel.is_dead(&owners[1]);
         lost.crash();
         wait_until("the watches are gone", SOON, || {
-            disks.iter().chain(&other).all(|disk| kernel.watchers(disk).is_empty())
+            disks
+                .iter()
+                .chain(&other)
+                .chain(&unattached)
+                .all(|disk| kernel.watchers(disk).is_empty())
         });
 
         let ran = hook_by_ha(node, asked_for, "now");
         assert_said(&ran, 0, &["found: scsi0: a client that seems to be gone", "done: break"]);
         node.unmap(&other);
 
+        let owner = kernel.lock_owner(&unattached[0]).unwrap();
+        let begun = Instant::now();
+        assert_eq!(node.pve_start(&unattached), [0]);
+        let alone = begun.elapsed();
+        assert!(kernel.blocklisted().contains(&owner), "a map without the hook fences it too");
+        node.unmap(&unattached);
+
         // Ceph has a network of its own, so only the record shows where the owners were.
         node.must("sed -i s/10.77.0.3/10.78.0.3/ /etc/pve/.members");
         let ran = hook_by_ha(node, vmid, "yesterday");
-        say(&format!(
-            "the hook took {:.1?}, and {:.1?} in a healthy start",
-            ran.took, healthy.took
-        ));
+        say(&format!("the hook took {:.1?}, and the map without it {alone:.1?}", ran.took));
         assert_said(&ran, 0, &["1 mapped"]);
         for words in ["checking again", "found: scsi0", "found: scsi1: a client that seems"] {
             assert!(!ran.stderr.contains(words), "{words}: {ran:#?}");
@@ -99,6 +107,8 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
         if ran.took < Duration::from_secs(30) {
             assert_said(&ran, 0, &["it was on pve2, which HA has fenced"]);
             assert_eq!(kernel.lock_owner(&disks[1]).as_ref(), Some(&owners[1]), "{ran:#?}");
+        } else {
+            not_tested("the node is too slow to show that the librbd disk's lock is left to QEMU");
         }
         run_qemu(node, vmid, &disks);
         assert!(owners.iter().all(|owner| kernel.blocklisted().contains(owner)));

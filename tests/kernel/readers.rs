@@ -1,14 +1,12 @@
 //! Starts beside other users of a disk that need a real kernel, or a host that is not a node.
 
 use crate::assert_said;
-use crate::common::guest::TOOLS;
+use crate::common::guest::{TOOLS, rom};
 use crate::common::kernel::{KRBD, KernelNode, LIBRBD, disk, on_the_kernel, say};
 use crate::common::node::{DEFAULT, PATIENT};
-use crate::common::{HANG, succeed, wait_until};
-use std::process::Command;
+use crate::common::{HANG, wait_until};
 
 const PCT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/pct");
-const ROM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/guest.rom");
 const SETTINGS: &str = "/etc/rbd-preflight/config.yaml";
 
 fn assert_allowed(node: KernelNode, vmid: u32) {
@@ -21,8 +19,7 @@ fn assert_allowed(node: KernelNode, vmid: u32) {
 #[ignore = "nightly: tests/run kernel"]
 fn two_vms_share_a_cd_image_with_one_writer() {
     on_the_kernel(|kernel| {
-        let node = kernel.node(1);
-        succeed(Command::new(format!("{TOOLS}/build")).arg(ROM));
+        let (node, rom) = (kernel.node(1), rom());
         node.put(SETTINGS, &format!("{PATIENT}watcher_grace: 0\n"));
         let (owner, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
         let (device, volid) = (node.device(&disks[0]), format!("{}:{}", KRBD.id, disks[0].image));
@@ -35,7 +32,7 @@ fn two_vms_share_a_cd_image_with_one_writer() {
             assert_eq!(node.pve_start(&disks), [0]);
             // Proxmox VE's QEMU does not lock its files.
             node.must(&format!(
-                "LAB_QEMU='qemu-system-x86_64 -S' {TOOLS}/run {vmid} {ROM} drive none default \
+                "LAB_QEMU='qemu-system-x86_64 -S' {TOOLS}/run {vmid} {rom} drive none default \
                     {device}{option},file.locking=off && \
                     cat /var/run/qemu-server/{vmid}.pid >>/run/lab-holders"
             ));

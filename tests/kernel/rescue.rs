@@ -2,7 +2,7 @@
 //! numbered, checksummed records, flushes them, and logs every I/O error that it gets.
 
 use crate::common::guest::{
-    READ_BACK, SMALL_OBJECTS, Started, TOOLS, USUAL, stop_before_new_object,
+    READ_BACK, SMALL_OBJECTS, Started, TOOLS, USUAL, rom, stop_before_new_object,
 };
 use crate::common::kernel::{
     Disk, KRBD, Kernel, KernelNode, LIBRBD, POOR, Storage, disk, on_the_kernel, say,
@@ -48,8 +48,6 @@ impl<'a> Guest<'a> {
         prepare: impl Fn(&Disk),
     ) -> Self {
         let node = kernel.node(1);
-        let rom = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/guest.rom");
-        succeed(Command::new(format!("{TOOLS}/build")).arg(&rom));
         let (vmid, disks) = node
             .guest_with(&storages.iter().map(|storage| (*storage, DEFAULT)).collect::<Vec<_>>());
         disks.iter().for_each(prepare);
@@ -67,7 +65,7 @@ impl<'a> Guest<'a> {
         node.must(&format!(
             "{TOOLS}/run {vmid} {} {form} {cache} {errors} {} && cat \
                 /var/run/qemu-server/{vmid}.pid >>/run/lab-holders",
-            rom.display(),
+            rom(),
             devices.join(" ")
         ));
         let guest = Self { kernel, node, vmid, disks, form, moves: 0 };
@@ -250,7 +248,7 @@ fn is_mapped(disk: &Disk) -> bool {
 }
 
 /// Returns the disk option forms that the nodes' QEMU supports. Older versions hang with `blockdev`
-/// ([`rbd_preflight::tools::rescue::plan`]), and Proxmox VE never uses it with them.
+/// ([`rbd_preflight::plan::rescue`]), and Proxmox VE never uses it with them.
 pub fn forms(kernel: &Kernel) -> &'static [&'static str] {
     let version = kernel.node(1).must("qemu-system-x86_64 --version");
     let major = version.split(' ').nth(3).and_then(|version| version.split('.').next());

@@ -2,7 +2,7 @@
 
 use super::{on_node, with_second_node};
 use crate::ceph_facts::example;
-use crate::common::guest::TOOLS;
+use crate::common::guest::{TOOLS, rom};
 use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
 use crate::common::{HANG, executable, succeed, wait_until};
 use std::process::Command;
@@ -22,9 +22,7 @@ impl Host {
         with_second_node(&node.path("/"));
         node.write(SETTINGS, "watcher_grace: 2\n");
         // Roots of other releases have no compiler, so `tests/run` has built it.
-        let rom = concat!(env!("CARGO_MANIFEST_DIR"), "/target/guest.rom");
-        succeed(Command::new(format!("{TOOLS}/build")).arg(rom));
-        std::fs::copy(rom, node.path("/guest.rom")).unwrap();
+        std::fs::copy(rom(), node.path("/guest.rom")).unwrap();
         Self { node, image }
     }
 
