@@ -16,14 +16,12 @@ mod metrics;
 #[path = "../common/model.rs"]
 mod model;
 mod next_start;
-mod object_map;
 mod output;
 mod platform;
 mod printed_commands;
 mod proofs;
 mod recording;
 mod released;
-mod rescue;
 mod scripts;
 mod security;
 mod settings;

@@ -1,7 +1,7 @@
 //! The QMP and Ceph monitor commands that make changes, for each type of permit.
 
-use crate::change::steps::disk_swap::{Reopen, Swap};
 use crate::change::steps::key_step::KeyStep;
+use crate::plan::rescue::disk_swap::{Reopen, Swap};
 use crate::rbd::action::{Action, Change};
 use crate::read::ceph::ffi::ByMonitors;
 use crate::read::pve::qmp::ByQemu;

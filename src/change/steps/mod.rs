@@ -2,6 +2,5 @@
 //! [`super::permitted`] can list every change without naming a tool.
 
 pub mod attach_step;
-pub mod disk_swap;
 pub mod key_step;
 pub mod new_default;

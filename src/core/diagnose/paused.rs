@@ -2,7 +2,7 @@
 //! when. Pure.
 //!
 //! This is only advice. `rescue` queries QEMU further and makes the decision
-//! (`tools::rescue::plan`).
+//! (`plan::rescue`).
 
 use crate::base::dates::{When, shown};
 use crate::diagnose::finding::Finding;

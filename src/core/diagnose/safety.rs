@@ -3,7 +3,7 @@
 //!
 //! `diagnose` checks both before it proposes a change, and `change` checks them again on a fresh
 //! survey just before it makes one. `rescue` works on running guests and has its own rules
-//! (`tools::rescue::plan`).
+//! (`plan::rescue`).
 
 use crate::base::reading::{Failure, Reading};
 use crate::diagnose::watch_of_failed_start::left_by_failed_start;

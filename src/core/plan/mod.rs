@@ -10,6 +10,7 @@ pub mod locks_left_to_start;
 pub mod map_options;
 pub mod next_start;
 pub mod order;
+pub mod rescue;
 pub mod start_output;
 pub mod tries;
 pub mod urgency;

@@ -9,6 +9,8 @@ mod deferred_starts;
 mod diagnosis;
 mod earlier_reasons;
 mod noshare;
+mod object_map;
+mod rescue;
 mod resume;
 mod second_looks;
 mod start_verdict;

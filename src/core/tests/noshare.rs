@@ -242,3 +242,27 @@ fn no_change_is_advised_where_this_node_cannot_tell_that_it_is_needed() {
     let is_left = |it: &Survey| is_left_over(it, &it.disks[KRBD]);
     holds_unless(left_over, is_left, &[("another node's", |it| it.guest.node = "pve2".into())]);
 }
+
+#[test]
+fn in_report_mode_check_offers_only_the_map_that_a_repair_would_make() {
+    let offered = |survey: &Survey, settings, trigger| {
+        let findings = diagnose(survey, &policy(settings).on(trigger)).into_iter();
+        let commands = findings.flat_map(|finding| finding.remedy.commands);
+        commands.filter(|line| line.contains("noshare")).count()
+    };
+    let plain_disk = with(beside_dead_client, |survey| {
+        let disk = &mut survey.disks[KRBD].disk;
+        (disk.role, disk.before_hook) = (Role::Disk, false);
+    });
+    holds_unless(
+        plain_disk,
+        |survey| offered(survey, "mode: report", Trigger::ByHand) == 1,
+        &[
+            ("another client watches", |it| watch(it, KRBD, AWAY)),
+            ("no quorum", |it| it.node.quorate = Known(false)),
+            ("no dead client", |it| cluster(it).blocklist = Known(Vec::new())),
+        ],
+    );
+    assert_eq!(offered(&plain_disk(), "mode: check", Trigger::ByHand), 0);
+    assert_eq!(offered(&plain_disk(), "mode: report", Trigger::BeforeStart), 0);
+}

@@ -1,9 +1,7 @@
 //! Reads a running VM's status and block graph from QEMU over QMP. Read-only.
 
 use crate::base::reading::Failure;
-use crate::facts::krbd::holders;
-use crate::facts::pve::guest::RbdDriver;
-use crate::facts::pve::qemu::DriveState;
+use crate::facts::pve::block_graph::{BlockJob, JOB, QemuBlockGraph, QemuDrive, Unused};
 use crate::rbd::spec::Spec;
 use crate::read::pve::io_error_status::{ask_disks, device_of, has_written, key_of, stats_of};
 use crate::read::pve::node::{qemu_command, qemu_file};
@@ -12,145 +10,35 @@ use crate::read::pve::werror::pausing_drives;
 use crate::sys::procfs::own_memory;
 use crate::sys::root::Root;
 use serde_json::{Value, json};
-use std::ops::Range;
 use std::time::Duration;
 
-/// The name prefix of this tool's block jobs and nodes in QEMU.
-pub const JOB: &str = "rescue-";
-
-/// A running VM as reported by QEMU.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct QemuBlockGraph {
-    /// QEMU's version, major and minor.
-    pub version: (u64, u64),
-    /// QEMU's run state: `running`, `paused`, `io-error`.
-    pub status: String,
-    /// Its drives, by Proxmox VE's names.
-    pub drives: Vec<QemuDrive>,
-    /// The block jobs under way, by their ids: a backup, a move of a disk.
-    pub jobs: Vec<BlockJob>,
-    /// The names of all block nodes.
-    pub nodes: Vec<String>,
-    /// The block nodes that nothing uses: QEMU keeps their files open all the same.
-    pub unused: Vec<Unused>,
-    /// The memory of QEMU's process, without the guest's.
-    pub memory: Vec<Range<u64>>,
-}
-
-/// A drive of a VM and its backing storage.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct QemuDrive {
-    /// Proxmox VE's key for it: `scsi0`.
-    pub key: String,
-    /// The block node attached to the guest's device.
-    pub top: String,
-    /// The node below the throttle filter; `None` for machine versions before 10.0, which have
-    /// none.
-    pub below: Option<String>,
-    /// The file at the bottom of the chain; `None` if there is no single file, as with librbd.
-    pub file: Option<String>,
-    /// The image that QEMU opens itself, through librbd.
-    pub image: Option<Spec>,
-    /// QEMU asks for no cache of the host or of librbd (`cache=none`, `directsync`), and does not
-    /// ignore flushes (`unsafe`). `None` is not known.
-    pub uncached: Option<bool>,
-    /// How much of the image the guest sees, in bytes.
-    pub size: u64,
-    /// `off`, `on` or `unmap`.
-    pub detect_zeroes: String,
-    /// The guest cannot write to it.
-    pub read_only: bool,
-    /// Every failed request pauses the guest and is retried (`werror=stop,rerror=stop`), so the
-    /// guest sees no errors.
-    pub pauses: bool,
-    /// The number of failed requests since QEMU started, whether or not the guest saw them.
-    pub errors: u64,
-    /// Whether QEMU has written or tried to write to it since it started; `None` if unknown.
-    pub has_written: Option<bool>,
-    /// A request has failed, and QEMU will repeat it when the guest is resumed.
-    pub has_failed: bool,
-}
-
-impl QemuDrive {
-    /// `N` of the `/dev/rbdN` that it was given by that name. Proxmox VE gives a disk by its link,
-    /// which leads to the image's newest device by now.
-    pub fn device(&self) -> Option<u32> {
-        holders::device_number_of(self.file.as_deref()?.strip_prefix("/dev/")?)
-    }
-
-    fn state(&self) -> DriveState {
-        let is_mapped = self.file.as_ref().is_some_and(|file| file.starts_with("/dev/rbd"));
-        let by_qemu = self.image.as_ref().map(|_| RbdDriver::Librbd);
-        DriveState {
-            key: self.key.clone(),
-            driver: by_qemu.or(is_mapped.then_some(RbdDriver::Krbd)),
-            uncached: self.uncached,
-            has_written: self.has_written,
-            has_failed: self.has_failed,
+/// Queries a running VM's QEMU, within `limit`.
+pub fn read(root: &Root, vmid: u32, limit: Duration) -> Result<QemuBlockGraph, Failure> {
+    let qmp = &mut Qmp::connect(root, vmid, limit)?;
+    let mut answers = QemuAnswers::ask(|command| match command {
+        "query-block" => ask_disks(qmp),
+        _ => qmp.ask(command, json!({})),
+    })?;
+    let command = qemu_command(root, vmid)?;
+    answers.pausing = pausing_drives(&command).collect();
+    answers.started_with = blockdevs(&command);
+    for device in answers.block.as_array().into_iter().flatten().filter_map(device_of) {
+        let mut stops = |property: &str| {
+            let path = format!("/machine/peripheral/{device}");
+            // Not every device has these properties.
+            qmp.ask("qom-get", json!({ "path": path, "property": property }))
+                .is_ok_and(|value| value == "stop")
+        };
+        if stops("werror") && stops("rerror") {
+            answers.pausing.push(device.to_owned());
         }
     }
-}
-
-/// A block node that nothing in QEMU uses.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unused {
-    pub name: String,
-    /// The file that it leads to, as in [`QemuDrive::file`].
-    pub file: Option<String>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BlockJob {
-    pub id: String,
-    /// `running`, `ready`, `concluded`.
-    pub status: String,
-    pub error: Option<String>,
-}
-
-impl QemuBlockGraph {
-    /// Queries a running VM's QEMU, within `limit`.
-    pub fn read(root: &Root, vmid: u32, limit: Duration) -> Result<Self, Failure> {
-        let qmp = &mut Qmp::connect(root, vmid, limit)?;
-        let mut answers = QemuAnswers::ask(|command| match command {
-            "query-block" => ask_disks(qmp),
-            _ => qmp.ask(command, json!({})),
-        })?;
-        let command = qemu_command(root, vmid)?;
-        answers.pausing = pausing_drives(&command).collect();
-        answers.started_with = blockdevs(&command);
-        for device in answers.block.as_array().into_iter().flatten().filter_map(device_of) {
-            let mut stops = |property: &str| {
-                let path = format!("/machine/peripheral/{device}");
-                // Not every device has these properties.
-                qmp.ask("qom-get", json!({ "path": path, "property": property }))
-                    .is_ok_and(|value| value == "stop")
-            };
-            if stops("werror") && stops("rerror") {
-                answers.pausing.push(device.to_owned());
-            }
-        }
-        let machine = answers.understood().ok_or_else(|| {
-            Failure::new("ask QEMU for its disks", "the answer is not understood")
-        })?;
-        // Without the memory map, no Ceph client can be attributed to this QEMU.
-        let maps = qemu_file(root, vmid, "smaps").unwrap_or_default();
-        Ok(Self { memory: own_memory(&String::from_utf8_lossy(&maps)), ..machine })
-    }
-
-    /// Whether a client of Ceph is this QEMU's own, by the cookie of its watch: librbd's is an
-    /// address in its process.
-    pub fn has_client(&self, cookie: u64) -> bool {
-        self.memory.iter().any(|piece| piece.contains(&cookie))
-    }
-
-    pub fn drive(&self, key: &str) -> Option<&QemuDrive> {
-        self.drives.iter().find(|drive| drive.key == key)
-    }
-
-    /// Returns the drives as [`crate::diagnose::write_caches`] needs them.
-    pub fn drive_states(&self) -> Vec<DriveState> {
-        self.drives.iter().map(QemuDrive::state).collect()
-    }
+    let machine = answers
+        .understood()
+        .ok_or_else(|| Failure::new("ask QEMU for its disks", "the answer is not understood"))?;
+    // Without the memory map, no Ceph client can be attributed to this QEMU.
+    let maps = qemu_file(root, vmid, "smaps").unwrap_or_default();
+    Ok(QemuBlockGraph { memory: own_memory(&String::from_utf8_lossy(&maps)), ..machine })
 }
 
 /// The block nodes on QEMU's command line, each with those below it. Proxmox VE gives them there

@@ -1,7 +1,7 @@
 //! Executes `rescue`: replaces the dead Ceph clients of a running guest's disks, one step at a
 //! time, rereading the state before each.
 //!
-//! [`crate::tools::rescue::plan`] plans the steps. The guest stays paused until every disk has its
+//! [`crate::plan::rescue`] plans the steps. The guest stays paused until every disk has its
 //! new client. QEMU then retries the failed requests, so the guest never sees an error. The
 //! progress of a killed run is visible in QEMU and the kernel, and the next run continues from
 //! there.
@@ -13,9 +13,9 @@ use crate::change::invalidate_map::invalidate_map;
 use crate::change::permitted::{RbdRunner, ResumeGuest};
 use crate::change::run_rbd::{failed, run_rbd, still_there, unless_busy};
 use crate::change::session::{GuestSession, intent};
-use crate::change::steps::disk_swap::{Reopen, Swap};
 use crate::facts::ceph::map_invalidation::InvalidateMap;
 use crate::facts::krbd::holders;
+use crate::facts::pve::block_graph::{JOB, QemuBlockGraph, QemuDrive, Unused};
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
@@ -23,14 +23,15 @@ use crate::flow::deadlines::TimeLimit;
 use crate::journal::permit::{ChangeGuard, Permit, Request};
 use crate::journal::run_lock::{LockName, RunLock, has_image, or_busy};
 use crate::journal::{Intent, Journal, JournalRecord, new_run_id};
+use crate::plan::rescue::disk_swap::{Reopen, Swap};
+use crate::plan::rescue::{Instead, NewClient, RescueRefusal, RescueStep, Scene, steps};
 use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::read::krbd::{device, sysfs};
 use crate::read::pve::guest::drive_option;
 use crate::read::pve::node::find_guest;
-use crate::read::pve::qemu_block_graph::{JOB, QemuBlockGraph, QemuDrive, Unused};
+use crate::read::pve::qemu_block_graph;
 use crate::read::pve::qmp::{ByQemu, Qmp};
 use crate::sys::retry::until;
-use crate::tools::rescue::plan::{Instead, NewClient, RescueRefusal, RescueStep, Scene, steps};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -85,7 +86,7 @@ impl RescueScene {
     fn of(session: &GuestSession, survey: Survey) -> Result<Self> {
         let runs = survey.node.running.known() == Some(&true);
         let machine = match runs {
-            true => QemuBlockGraph::read(&session.root, session.guest.vmid, ANSWER)?,
+            true => qemu_block_graph::read(&session.root, session.guest.vmid, ANSWER)?,
             false => QemuBlockGraph::default(),
         };
         let earlier = earlier(&Journal::open(&session.root), session.guest.vmid)?;

@@ -8,13 +8,13 @@ use crate::commands::cli::Rescue;
 use crate::commands::confirm::confirm;
 use crate::commands::guests;
 use crate::facts::pve::guest::Disk;
+use crate::plan::rescue::{Instead, RescueRefusal, RescueStep, unlocked};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::{own_script, rechecked};
 use crate::report::text;
 use crate::settings::trigger::WhichStart;
 use crate::sys::root::Root;
 use crate::tools::rescue::change::{RescueOutcome, RescueScene, rescue};
-use crate::tools::rescue::plan::{Instead, RescueRefusal, RescueStep, unlocked};
 use anyhow::{Error, Result};
 use std::io::Write as _;
 

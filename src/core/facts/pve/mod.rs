@@ -1,5 +1,6 @@
 //! Facts from Proxmox VE: a guest's config, its storages and their connections.
 
+pub mod block_graph;
 pub mod config_lock;
 pub mod config_types;
 pub mod connection;

@@ -6,10 +6,10 @@
 //! The state is reread before each step and alone determines the steps, so the next run can resume
 //! one that was killed.
 
+pub mod disk_swap;
 mod librbd;
 
 use crate::base::reading::Reading;
-use crate::change::steps::disk_swap::{Reopen, Swap};
 use crate::diagnose::external_cluster::directed;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::rxbounce;
@@ -25,17 +25,18 @@ use crate::facts::ceph::map_invalidation::InvalidateMap;
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::holders::Holder;
 use crate::facts::lock_owner::blocklist_of;
+use crate::facts::pve::block_graph::{JOB, QemuBlockGraph, QemuDrive};
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, Survey};
+use crate::plan::rescue::disk_swap::{Reopen, Swap};
+use crate::plan::rescue::librbd::{Fenced, fenced_disks};
 use crate::rbd::action::{Action, Change, Target};
 use crate::rbd::address::same_client;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::identity::Same;
 use crate::rbd::lock::{LOST_AFTER, Locker, Watcher};
-use crate::read::pve::qemu_block_graph::{JOB, QemuBlockGraph, QemuDrive};
 use crate::settings::policy::Policy;
-use crate::tools::rescue::plan::librbd::{Fenced, fenced_disks};
 
 /// The oldest QEMU with which a device swap has been tested.
 const OLDEST: (u64, u64) = (7, 2);

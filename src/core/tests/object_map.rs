@@ -1,17 +1,18 @@
 //! Writes through krbd that bypass the image's object map are detected while the guest runs, and
 //! the map is repaired before the guest starts again.
 
-use rbd_preflight::diagnose::diagnose;
-use rbd_preflight::diagnose::finding::Finding;
-use rbd_preflight::facts::survey::Survey;
-use rbd_preflight::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
-use rbd_preflight::plan::order::plan;
-use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
-use rbd_preflight::rbd::features::Features;
-use rbd_preflight::rbd::findings::{Code, RemedyKind, Severity};
-use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::settings::trigger::Trigger;
+use crate::diagnose::diagnose;
+use crate::diagnose::finding::Finding;
+use crate::facts::survey::Survey;
+use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
+use crate::plan::order::plan;
+use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
+use crate::rbd::features::Features;
+use crate::rbd::findings::{Code, RemedyKind, Severity};
+use crate::samples::sample_survey;
+use crate::settings::Settings;
+use crate::settings::policy::Policy;
+use crate::settings::trigger::Trigger;
 use serde_json::{Value, json};
 
 const PLAIN: [&str; 1] = ["layering"];
@@ -20,7 +21,7 @@ const SWITCH_OFF: Change = Change::DisableFeatures { features: Features::MAPS };
 
 /// A stopped VM whose disk scsi1 uses krbd.
 fn healthy() -> Value {
-    serde_json::from_str(include_str!("../golden/base.json")).unwrap()
+    json!(sample_survey())
 }
 
 fn image(survey: &mut Value) -> &mut Value {

@@ -1,7 +1,7 @@
 //! A step of `rescue`: a disk of a paused VM gets a new device or a new librbd client.
 
+use crate::facts::pve::block_graph::QemuDrive;
 use crate::rbd::action::Target;
-use crate::read::pve::qemu_block_graph::QemuDrive;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Swap {

@@ -1,16 +1,15 @@
 //! Which steps a rescue takes and when it refuses, given a survey and QEMU's block graph. These
 //! tests need neither Ceph nor QEMU.
 
-use rbd_preflight::change::steps::disk_swap::Reopen;
-use rbd_preflight::facts::survey::Survey;
-use rbd_preflight::rbd::action::{Action, Change};
-use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::read::pve::qemu_block_graph::{BlockJob, QemuBlockGraph, QemuDrive};
-use rbd_preflight::settings::Settings;
-use rbd_preflight::settings::policy::Policy;
-use rbd_preflight::tools::rescue::plan::{
-    Instead, NewClient, RescueRefusal, RescueStep, Scene, steps, unlocked,
-};
+use crate::facts::pve::block_graph::{BlockJob, QemuBlockGraph, QemuDrive};
+use crate::facts::survey::Survey;
+use crate::plan::rescue::disk_swap::Reopen;
+use crate::plan::rescue::{Instead, NewClient, RescueRefusal, RescueStep, Scene, steps, unlocked};
+use crate::rbd::action::{Action, Change};
+use crate::rbd::spec::Spec;
+use crate::samples::sample_survey;
+use crate::settings::Settings;
+use crate::settings::policy::Policy;
 use serde_json::{Value, json};
 
 const DEAD: &str = "10.0.0.11:0/492268007";
@@ -68,7 +67,7 @@ fn watchers(clients: &[(&str, u64)]) -> Value {
 
 impl Case {
     fn new() -> Self {
-        let mut survey: Value = serde_json::from_str(include_str!("../golden/base.json")).unwrap();
+        let mut survey = json!(sample_survey());
         survey["node"]["running"] = json!({ "known": true });
         survey["node"]["kernel"]["mappings"] = json!({ "known": [mapping(0, DEAD)] });
         survey["node"]["mapping_users"] = json!({ "0": users(true) });

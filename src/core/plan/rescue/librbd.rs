@@ -6,21 +6,21 @@
 //! written.
 
 use crate::base::reading::Reading;
-use crate::change::steps::disk_swap::Reopen;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::facts::ceph::image::ImageReading;
 use crate::facts::lock_owner::blocklist_of;
+use crate::facts::pve::block_graph::{JOB, QemuDrive};
 use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::DiskFacts;
-use crate::rbd::address::same_client;
-use crate::rbd::blocklist::{BlocklistEntry, entry_of};
-use crate::rbd::lock::Locker;
-use crate::read::pve::qemu_block_graph::{JOB, QemuDrive};
-use crate::tools::rescue::plan::{
+use crate::plan::rescue::disk_swap::Reopen;
+use crate::plan::rescue::{
     Instead, NewClient, RescueRefusal, RescueStep, Scene, lock_can_be_broken, replaced,
     stays_fenced, target_of, usable,
 };
+use crate::rbd::address::same_client;
+use crate::rbd::blocklist::{BlocklistEntry, entry_of};
+use crate::rbd::lock::Locker;
 
 /// A disk whose client is on the blocklist. The image's lock is still the client's, or that of one
 /// before it.
