@@ -4,7 +4,7 @@
 
 use crate::common::guest::{TOOLS, rom};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
-use crate::common::{HANG, Lab, executable, succeed, wait_until};
+use crate::common::{HANG, Lab, executable, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rbd_preflight::facts::process::ProcessStat;
@@ -12,7 +12,6 @@ use rbd_preflight::sys::procfs::read_process_stat;
 use rbd_preflight::sys::root::Root;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 /// A VM whose disks QEMU opens itself. The guest writes to each.

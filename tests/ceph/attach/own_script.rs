@@ -4,7 +4,7 @@ use super::{on_node, with_second_node};
 use crate::ceph_facts::example;
 use crate::common::guest::{TOOLS, rom};
 use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
-use crate::common::{HANG, executable, succeed, wait_until};
+use crate::common::{HANG, executable, wait_until};
 use std::process::Command;
 
 const SETTINGS: &str = "/etc/rbd-preflight/config.yaml";
