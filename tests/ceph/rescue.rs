@@ -322,6 +322,19 @@ fn a_fenced_guest_goes_on_without_an_error() {
     }
 }
 
+#[test]
+fn the_output_of_a_dry_run_rescues_the_guest_when_it_is_pasted_in_time() {
+    let guest = Guest::start(1, USUAL);
+    guest.fence_until_paused();
+    let script = guest.node.run(["rescue", &guest.vmid.to_string(), "--dry-run"]).stdout;
+    assert_eq!(guest.status(), "io-error");
+    let ran = paste(&guest.node, &script);
+    assert_eq!(ran.code, 0, "{script}{ran:?}");
+    guest.writes_on();
+    paste_too_late(&guest.node, script.lines().last().unwrap());
+    guest.assert_whole();
+}
+
 /// QEMU runs without `werror` and `rerror` options here.
 #[test]
 fn a_guest_that_was_paused_before_the_fence_goes_on() {

@@ -21,6 +21,7 @@ use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
 use crate::settings::Mode;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
+use std::cell::LazyCell;
 
 pub(super) fn findings(image: &ImageCase, policy: &Policy) -> Vec<Finding> {
     match image.trigger {
@@ -199,12 +200,12 @@ pub fn start_by_hand(guest: &Guest, policy: &Policy) -> Option<Advice> {
 /// With `mode: report`, no run maps a disk past a dead client. So `check` shows the maps that
 /// `mode: repair` would allow, for an administrator to make.
 pub(super) fn offer_maps(survey: &Survey, policy: &Policy, findings: &mut [Finding]) {
-    let needs_map = |finding: &Finding| finding.code == Code::NotMapped && finding.stops();
     let has_report = survey.storages.keys().any(|id| policy.disk(id).mode == Mode::Report);
-    if !has_report || policy.trigger != Trigger::ByHand || !findings.iter().any(needs_map) {
+    if !has_report || policy.trigger != Trigger::ByHand {
         return;
     }
-    let allowed = diagnose(survey, &policy.as_if_acting());
+    let allowed = LazyCell::new(|| diagnose(survey, &policy.as_if_acting()));
+    let needs_map = |finding: &Finding| finding.code == Code::NotMapped && finding.stops();
     for finding in findings.iter_mut().filter(|it| needs_map(it) && it.remedy.commands.is_empty()) {
         let same = allowed.iter().find(|it| needs_map(it) && it.disk == finding.disk);
         for map in same.into_iter().flat_map(|it| &it.remedy.actions) {

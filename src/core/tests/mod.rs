@@ -8,6 +8,7 @@ mod dead_clients;
 mod deferred_starts;
 mod diagnosis;
 mod earlier_reasons;
+mod guest_clients;
 mod noshare;
 mod object_map;
 mod rescue;

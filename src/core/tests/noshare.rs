@@ -7,12 +7,14 @@ use crate::diagnose::maps_without_hook::is_left_over;
 use crate::diagnose::unmapping::unmap;
 use crate::facts::ceph::map_options::MapOptionLevels;
 use crate::facts::pve::config_types::Kind;
-use crate::facts::pve::guest::Role;
+use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::Survey;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::map_options::{Restoration, RestoreReason};
 use crate::plan::order::plan;
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
+use crate::rbd::features::Features;
+use crate::rbd::findings::Code;
 use crate::samples::sample_survey;
 use crate::settings::trigger::Trigger;
 
@@ -243,26 +245,49 @@ fn no_change_is_advised_where_this_node_cannot_tell_that_it_is_needed() {
     holds_unless(left_over, is_left, &[("another node's", |it| it.guest.node = "pve2".into())]);
 }
 
+/// Both disks are ordinary krbd disks, and would share the dead client.
+fn two_disks_beside_dead_client() -> Survey {
+    let mut survey = beside_dead_client();
+    let disk = &mut survey.disks[KRBD].disk;
+    (disk.role, disk.before_hook) = (Role::Disk, false);
+    survey.disks[LIBRBD].disk.access = RbdDriver::Krbd;
+    survey.disks[LIBRBD].map_options = survey.disks[KRBD].map_options.clone();
+    survey
+}
+
+/// The findings that offer a map, with their commands.
+fn offered(survey: &Survey, settings: &str, trigger: Trigger) -> Vec<(Code, Vec<String>)> {
+    let findings = diagnose(survey, &policy(settings).on(trigger)).into_iter();
+    let all = findings.map(|finding| (finding.code, finding.remedy.commands));
+    all.filter(|(_, commands)| commands.iter().any(|line| line.contains("noshare"))).collect()
+}
+
 #[test]
-fn in_report_mode_check_offers_only_the_map_that_a_repair_would_make() {
-    let offered = |survey: &Survey, settings, trigger| {
-        let findings = diagnose(survey, &policy(settings).on(trigger)).into_iter();
-        let commands = findings.flat_map(|finding| finding.remedy.commands);
-        commands.filter(|line| line.contains("noshare")).count()
+fn in_report_mode_check_offers_only_the_maps_that_a_repair_would_make() {
+    let offers = |survey: &Survey, image: &str| {
+        let all = offered(survey, "mode: report", Trigger::ByHand);
+        assert!(all.iter().all(|(code, _)| *code == Code::NotMapped), "{all:?}");
+        all.iter().any(|(_, commands)| commands.concat().contains(image))
     };
-    let plain_disk = with(beside_dead_client, |survey| {
-        let disk = &mut survey.disks[KRBD].disk;
-        (disk.role, disk.before_hook) = (Role::Disk, false);
-    });
     holds_unless(
-        plain_disk,
-        |survey| offered(survey, "mode: report", Trigger::ByHand) == 1,
+        two_disks_beside_dead_client,
+        |survey| offers(survey, "vm-516-disk-1"),
         &[
             ("another client watches", |it| watch(it, KRBD, AWAY)),
             ("no quorum", |it| it.node.quorate = Known(false)),
             ("no dead client", |it| cluster(it).blocklist = Known(Vec::new())),
         ],
     );
-    assert_eq!(offered(&plain_disk(), "mode: check", Trigger::ByHand), 0);
-    assert_eq!(offered(&plain_disk(), "mode: report", Trigger::BeforeStart), 0);
+    let mut survey = two_disks_beside_dead_client();
+    let first = offered(&survey, "mode: report", Trigger::ByHand).remove(0).1.concat();
+    assert!(first.contains("vm-516-disk-0"), "{first}");
+    assert_eq!(offered(&survey, "mode: check", Trigger::ByHand), []);
+    assert_eq!(offered(&survey, "mode: report", Trigger::BeforeStart), []);
+    let mixed = offered(&survey, "storages: { ceph-vm: { mode: report } }", Trigger::ByHand);
+    assert_eq!(mixed[1], offered(&survey, "", Trigger::ByHand)[1], "the other disk is repaired");
+
+    image(&mut survey, KRBD).features = Features::PVE | Features::JOURNALING;
+    let findings = diagnose(&survey, &policy("mode: report"));
+    let other = findings.iter().find(|finding| finding.code == Code::JournalingOnKrbd).unwrap();
+    assert_eq!(other.remedy.commands, [""; 0], "only maps are offered");
 }

@@ -1,6 +1,8 @@
 //! Which steps a rescue takes and when it refuses, given a survey and QEMU's block graph. These
 //! tests need neither Ceph nor QEMU.
 
+mod conditions;
+
 use crate::facts::pve::block_graph::{BlockJob, QemuBlockGraph, QemuDrive};
 use crate::facts::survey::Survey;
 use crate::plan::rescue::disk_swap::Reopen;
