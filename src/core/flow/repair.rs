@@ -420,10 +420,10 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         let are_maps = actions.iter().all(Action::is_map);
         // The OSD itself checks that the map options are still as they were read.
         let needs_images = !are_maps && !actions.iter().all(Action::is_of_map_options);
-        let last = self.last_survey.take().filter(|_| !needs_images);
+        let mut last = self.last_survey.take().filter(|_| !needs_images);
         let reports = match world.lock(actions, RUN_LOCK_WAIT.min(batch.time.limit)) {
             Err(refusal) => report_all(actions, &refusal),
-            Ok(locks) => match self.survey_for(batch, last.as_ref()) {
+            Ok(locks) => match self.survey_for(batch, &mut last) {
                 Err(error) => {
                     check.has_untried_change = true;
                     report_all(actions, &ActionResult::withheld(error_text(&error)))
@@ -459,11 +459,20 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     }
 
     /// The fresh survey that each change needs. It may use the time reserved for the last survey.
-    fn survey_for(&self, batch: &ChangeBatch<'_>, last: Option<&TimedSurvey>) -> Result<Survey> {
-        match self.survey_node(last, BEFORE_MAPS)? {
-            Some(survey) => Ok(survey),
-            None => self.world.survey(batch.only_image(), batch.recheck),
+    /// If it reads the images, it replaces `last`, so that no verdict goes by an older reading.
+    fn survey_for(
+        &self,
+        batch: &ChangeBatch<'_>,
+        last: &mut Option<TimedSurvey>,
+    ) -> Result<Survey> {
+        if let Some(survey) = self.survey_node(last.as_ref(), BEFORE_MAPS)? {
+            return Ok(survey);
         }
+        let survey = self.world.survey(batch.only_image(), batch.recheck)?;
+        if let Some(last) = last {
+            (last.at, last.survey) = (self.world.now(), survey.clone());
+        }
+        Ok(survey)
     }
 
     /// Decides whether to wait or finish after a check, and reports the start of a new wait.
