@@ -13,6 +13,7 @@ use crate::facts::ceph::image_meta::{GuestClient, GuestReader};
 use crate::facts::client_evidence::OpenPurpose;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
+use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::address::same_client;
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
@@ -109,9 +110,14 @@ fn qemu_client(
     let qemu = qemu.filter(|qemu| qemu.disks.contains(&disk.disk.key));
     let is_in_qemu = |it: &&Watcher| qemu.is_some_and(|qemu| qemu.cookies.contains(&it.cookie));
     let in_qemu: Vec<&Watcher> = watchers.iter().filter(is_in_qemu).collect();
+    // Another machine can have this node's address, and would not die with this boot.
+    let is_here = |watcher: &Watcher| {
+        let location = survey.node.watcher_locations.get(&watcher.address);
+        matches!(location, Some(WatcherLocation::ThisNode(_)))
+    };
     let (watcher, process) = match (&in_qemu[..], &watchers[..]) {
         ([watcher], _) => (*watcher, qemu.map(|qemu| qemu.identity.clone())),
-        (_, [watcher]) => (watcher, None),
+        (_, [watcher]) if is_here(watcher) => (watcher, None),
         _ => return None,
     };
     let runs = survey.node.running == Reading::Known(true);

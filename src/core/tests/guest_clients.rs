@@ -114,3 +114,14 @@ fn an_unmap_records_its_device_once_and_keeps_no_record_of_a_clones_parent() {
     *recorded(&mut survey, KRBD) = Some(GuestClient { image: "parent".into(), ..own.clone() });
     assert_eq!(before_unmap(&survey, 0, &boot()), Some(own));
 }
+
+#[test]
+fn the_only_watcher_is_not_taken_for_the_guests_if_it_may_be_on_another_machine() {
+    for location in [WatcherLocation::BehindNat, WatcherLocation::Lost { by_reboot: false }] {
+        let mut survey = running();
+        survey.node.watcher_locations.insert(HERE.into(), location);
+        assert!(missing(&survey).is_some(), "its cookie is in QEMU's memory");
+        qemu(&mut survey).cookies.clear();
+        assert_eq!(missing(&survey), None);
+    }
+}
