@@ -119,7 +119,7 @@ impl LockedGuests {
     }
 }
 
-/// The stopped guests of this node that name the image of a device; none for any other change.
+/// The guests that name a device's image and do not run here; none for any other change.
 fn named<'a>(survey: &'a Survey, action: &Action) -> impl Iterator<Item = u32> + use<'a> {
     let users = match action.change {
         Change::Unmap { device } => survey.node.mapping_users.get(&device),

@@ -2,6 +2,7 @@
 
 use crate::common::node::{DEFAULT, Node, PATIENT, codes, finding, new_vmid};
 use crate::common::{HANG, Lab, wait_until};
+use nix::fcntl::{Flock, FlockArg};
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use serde_json::Value;
@@ -212,6 +213,22 @@ fn live_writer_then_dead_writer() {
     let stale = || codes(&node.check(vmid)).contains(&"lock-stale".to_owned());
     wait_until("the dead writer's watch is dropped", HANG, stale);
     assert_found(&node, vmid, "lock-stale", "warning", 0);
+}
+
+/// The target of a migration holds the guest's lock, but does not have its config yet.
+#[test]
+fn a_device_is_left_to_another_guest_that_is_migrating_here() {
+    let (node, vmid, spec) = Node::with_vm(&format!("{DEFAULT},journaling"));
+    node.mapped(&spec);
+    let config =
+        format!("lock: migrate\nscsi0: ceph-krbd:{},ro=1\n", spec.trim_start_matches("rbd/"));
+    node.write("/etc/pve/nodes/pve2/qemu-server/100.conf", &config);
+    let is_left = || node.check(vmid).to_string().contains("another task is working on guest 100");
+    assert!(!is_left());
+    let lock = "/var/lock/qemu-server/lock-100.conf";
+    node.write(lock, "");
+    let _task = Flock::lock(File::open(node.path(lock)).unwrap(), FlockArg::LockExclusive).unwrap();
+    assert!(is_left(), "{:#}", node.check(vmid));
 }
 
 /// Like the hook, a manual `check` waits for a process that has the device open only briefly.

@@ -163,9 +163,10 @@ pub struct MappingUsers {
     pub holders: Reading<Vec<holders::Holder>>,
     /// Guests of this node whose configs name the image, and whether each runs.
     pub guests: BTreeMap<u32, Reading<bool>>,
-    /// For each of these guests that is stopped: whether a task holds its lock, and so may be about
-    /// to open the device (`read::pve::guest_flock`). The guest whose hook this is does not count,
-    /// because the task that called the hook holds its lock.
+    /// For each guest that names the image and is stopped or on another node: whether a task of
+    /// this node holds its lock, and so may be about to open the device (`read::pve::guest_flock`).
+    /// The guest whose hook this is does not count, because the task that called the hook holds its
+    /// lock.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub locked: BTreeMap<u32, Reading<bool>>,
     /// udev is probing the device: it cannot be unmapped for a moment.

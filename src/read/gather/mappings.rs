@@ -65,9 +65,11 @@ pub fn add_mapping_users(root: &Root, image_users: &ImageUsers, surveys: &mut [S
                 image_users.by(&mapping.fsid, &spec).filter(|guest| guest.node == survey.node.name);
             let guests: BTreeMap<u32, Reading<bool>> =
                 here.map(|guest| (guest.vmid, running(root, guest.kind, guest.vmid))).collect();
-            let stopped = guests.iter().filter(|(_, running)| **running == Reading::Known(false));
-            let locked =
-                stopped.map(|(vmid, _)| (*vmid, guest_flock::is_held(root, *vmid))).collect();
+            // An incoming migration maps the image while the guest is still another node's.
+            let all = image_users.by(&mapping.fsid, &spec).map(|guest| guest.vmid);
+            let idle =
+                all.filter(|vmid| guests.get(vmid).is_none_or(|it| *it == Reading::Known(false)));
+            let locked = idle.map(|vmid| (vmid, guest_flock::is_held(root, vmid))).collect();
             let users = holders.map(|all| all.get(&id).cloned().unwrap_or_default());
             let udev = users.known().is_some_and(|users| users.udev);
             let holders = users.map(|users| users.holders.clone());

@@ -324,10 +324,11 @@ impl Tool<'_> {
             let lock = cluster.hosts[node].guest_locks.get(&vmid);
             (vmid, Reading::Known(lock.is_some_and(|lock| lock.file.holder().is_some())))
         };
+        let is_idle = |it: &u32| cluster.guest(*it).node != node || !cluster.runs(*it, node);
         MappingUsers {
             holders: self.read(cluster, (Fact::Holders, None), holders),
             guests: here().map(|vmid| (vmid, Reading::Known(cluster.runs(vmid, node)))).collect(),
-            locked: here().filter(|vmid| !cluster.runs(*vmid, node)).map(is_locked).collect(),
+            locked: cluster.naming(device.handle.image).filter(is_idle).map(is_locked).collect(),
             udev: false,
         }
     }
