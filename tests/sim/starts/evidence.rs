@@ -174,7 +174,7 @@ impl Tool<'_> {
 
     /// Every other cookie of another process lies in QEMU's memory too, far more often than in
     /// reality. The exception is an image on its command line at which QEMU has lost its own watch:
-    /// there nothing would show the mistake.
+    /// there nothing would show the mistake. A quiet history has no such chance.
     fn read_qemu(&self, cluster: &Cluster, survey: &Survey) -> Option<QemuProcess> {
         let qemu = cluster.guest(self.vmid).qemu[self.node]?;
         self.can_read(cluster, Fact::Processes, None).then_some(())?;
@@ -184,7 +184,8 @@ impl Tool<'_> {
             |disk: &&DiskFacts| disk.spec().is_some_and(|it| named.contains(&image_of(&it)));
         let is_own = |watcher: &Watcher| cluster.process_of(watcher) == Some(qemu);
         let cookies = survey.disks.iter().flat_map(|disk| {
-            let has_chance = !is_named(&disk) || watchers(disk).iter().any(is_own);
+            let has_chance = !cluster.scenario.is_quiet
+                && (!is_named(&disk) || watchers(disk).iter().any(is_own));
             let by_chance = move |it: &Watcher| {
                 has_chance && it.cookie % 2 == 0 && cluster.process_of(it).is_some()
             };

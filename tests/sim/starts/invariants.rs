@@ -40,7 +40,8 @@
 //!   falls silent. So the tool's own clients may be fenced.
 //! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
 //!   leave an object map invalid, and so unused, or not add features that the image never had. The
-//!   mark of a killed run may stay on a mapped image, where it means nothing.
+//!   mark of a killed run may stay on a mapped image, where it means nothing. On a disk that is
+//!   only read, such a start may also leave features off, as long as their mark stays.
 //! - **A map may outlive its killed program,** so another device of that image may be taken for it.
 //! - A device of a refused start may stay if it cannot be unmapped: it is open, Ceph does not
 //!   answer, sysfs cannot be read, or another task has the guest. That of a killed run stays until
@@ -546,7 +547,8 @@ impl Tool<'_> {
             if has_time && !is_excused && self.has_quiet_stranger(&cluster, image) {
                 violations.push("7: a start goes on after one look at a lock's owner".to_owned());
             }
-            if !witness.looks.contains_key(&image) && !witness.has_failed_reading {
+            let is_cut_off = cluster.hosts[self.node].cut_until > p.time();
+            if !witness.looks.contains_key(&image) && !witness.has_failed_reading && !is_cut_off {
                 violations.push("7: a start goes on without a look at its disk".to_owned());
             }
         }
@@ -784,6 +786,10 @@ impl Process<'_> {
                 (plan.features, ceph.watchers(id, self.time()).find(is_own))
             };
             let least = if has_time { wanted } else { wanted & plan.features };
+            // A reader does not wait for the watch of a killed run. The mark keeps what is owed.
+            let is_owed = !has_time && cluster.only_reads(Some(vmid), id);
+            let owed = image.marks.features.as_ref().filter(|_| is_owed);
+            let least = owed.map_or(least, |off| least - off.features);
             let is_sound = own.is_some_and(|own| ceph.lapses_at(own) == NEVER);
             let violation = match () {
                 () if !wanted.contains(image.model.features)
@@ -792,7 +798,7 @@ impl Process<'_> {
                     "8: an image has the wrong features"
                 }
                 () if !is_sound => "8: a guest runs on a client that is fenced or has no watch",
-                () if image.marks.features.is_some() && !plan.by_kernel => {
+                () if image.marks.features.is_some() && !plan.by_kernel && !is_owed => {
                     "8: features stay marked as taken off"
                 }
                 () if image.model.map_invalid && plan.objects <= 500 && has_time => {

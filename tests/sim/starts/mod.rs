@@ -146,6 +146,21 @@ fn no_safe_start_is_refused_or_delayed_without_a_reason() {
     assert_frequent(COMPARED, &counts, histories);
 }
 
+/// These histories have races that only one in tens of thousands has. A change to what is drawn
+/// needs new seeds: undo the rule, and play until one fails.
+#[test]
+fn rare_races_break_no_invariant() {
+    for (seed, race) in [
+        (16_052, "an incoming migration maps an image that the starting guest shares"),
+        (58_260, "another disk changes while the hook waits to map"),
+        (60_955, "a machine behind the same NAT uses a disk that QEMU has not opened"),
+    ] {
+        let cluster = Cluster::new(Scenario::draw(seed), seed);
+        let outcome = Scheduler::default().run(cluster, HORIZON, true, ("", events::play)).outcome;
+        assert_eq!(outcome.violations, [].into(), "{race}");
+    }
+}
+
 /// Random histories seldom have all of this at once.
 #[test]
 fn a_search_that_fails_while_the_hook_waits_lets_no_start_fence_a_living_client() {

@@ -82,6 +82,9 @@ fn start_locked(p: &Process, node: HostId, vmid: u32, starter: Starter) -> TaskR
 /// vzdump of a stopped guest. It stops its QEMU again, unless a person has resumed that.
 pub fn back_up(caller: &Process, node: HostId, vmid: u32, is_resumed: bool) -> TaskResult {
     run_task(caller, node, (START, vmid), move |p| {
+        if p.machine().guest(vmid).migration.holder().is_some() {
+            return Err("VM is locked (migrate)");
+        }
         let _lock = p.machine().guest_mut(vmid).backup.try_lock(p.pid);
         start_locked(p, node, vmid, Starter::Program)?;
         p.pause_between(5000, 20_000);
