@@ -223,6 +223,10 @@ impl<'a> Guest<'a> {
     /// Kills the guest and verifies what it wrote: no gap, no torn record, no error in its log, and
     /// only one boot.
     pub fn assert_whole(self) {
+        // The reader takes the locks that QEMU leaves, and so fences its present clients.
+        let opened_by_qemu = self.disks.iter().filter(|disk| !is_mapped(disk));
+        let clients = opened_by_qemu.flat_map(|disk| self.kernel.watchers(disk));
+        clients.for_each(|client| self.kernel.is_dead(&client));
         self.end();
         let log = self.log();
         let boots: Vec<&str> = log.lines().filter_map(|line| line.strip_prefix("boot ")).collect();
