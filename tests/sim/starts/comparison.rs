@@ -186,7 +186,12 @@ impl Cluster {
         let (client, addresses) = (&self.ceph.clients[owner.client], self.scenario.addresses);
         self.guest(vmid).recovered_at.is_some_and(|at| now < at + SPACING)
             && client.host == 1 - node
-            && client.program != Program::Script
+            && match client.program {
+                Program::Script => false,
+                // Once the node is back, another guest's client may be from its new boot.
+                Program::Qemu(other) if other != vmid => self.hosts[client.host].is_down,
+                _ => true,
+            }
             && addresses[client.host] != addresses[node]
     }
 }

@@ -122,6 +122,8 @@ pub struct Witness {
     was_thwarted: bool,
     /// Whether any reading of the run has failed.
     was_blind: bool,
+    /// Whether a migration had locked the config when the run last read it.
+    saw_migration: bool,
     /// Whether it has searched all images for a lock's owner, and has waited for a second look.
     has_searched: bool,
     has_looked_twice: bool,
@@ -297,6 +299,10 @@ impl Cluster {
 
     pub fn note_aside(&mut self, pid: Pid, is_aside: bool) {
         self.witness(pid).is_aside = is_aside;
+    }
+
+    pub fn note_config(&mut self, pid: Pid, vmid: u32) {
+        self.witness(pid).saw_migration = self.guest(vmid).migration.holder().is_some();
     }
 
     pub fn note_failure(&mut self, pid: Pid) {
@@ -538,8 +544,7 @@ impl Tool<'_> {
             }
             let has_time = p.time() + watcher_grace + TIME_TO_BREAK_LOCK < witness.begun + deadline;
             // It changes nothing for a guest whose migration has not ended.
-            let is_locked = cluster.guest(self.vmid).migration.holder().is_some();
-            let is_excused = is_locked
+            let is_excused = witness.saw_migration
                 || !writes
                 || witness.has_looked_twice
                 || witness.was_blind

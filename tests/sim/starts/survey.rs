@@ -149,6 +149,7 @@ impl Tool<'_> {
             self.p.machine().note_failure(self.p.pid);
         }
         ensure!(is_readable, "/etc/pve is empty");
+        self.p.machine().note_config(self.p.pid, self.vmid);
         Ok(self.p.machine().guest_config(self.vmid))
     }
 
