@@ -34,7 +34,7 @@ const TESTS: &str = r#"
     }
     tests! {
         hook::quick rescue::in_ci fleet::nightly space::slow #[ignore] ignored::slow
-        starts::no_history keys::on_trixie
+        starts::no_history keys::a_key_that_the_kernel_does_not_take
         locks::live_writers_are_not_disturbed
     }
     mod before_hook {
