@@ -1,6 +1,8 @@
 //! Tests starts beside other clients of a disk, with real QEMUs: readers must get through, and a
 //! second writer must not. A test node's /proc shows only the processes that are linked into it.
 
+mod failover;
+
 use crate::common::guest::{TOOLS, rom};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::{HANG, Lab, succeed, wait_until};
@@ -9,17 +11,13 @@ use nix::unistd::Pid;
 use serde_json::json;
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const SETTINGS: &str = "/etc/rbd-preflight/config.yaml";
-const PVE2: &str = "127.0.0.2";
 
 /// How QEMU uses the disk.
 #[derive(Clone, Copy, PartialEq)]
 enum Open {
     Writing,
-    /// The same from the address [`PVE2`].
-    WritingOnPve2,
     /// It is writable, and QEMU stays paused, as in a backup.
     Idle,
     ReadOnly,
@@ -60,6 +58,10 @@ impl<'a> Vm<'a> {
     }
 
     fn run_qemu(&mut self, open: Open) {
+        self.run_qemu_by(open, |qemu| qemu);
+    }
+
+    fn run_qemu_by(&mut self, open: Open, wrap: impl Fn(Command) -> Command) {
         let url = url(self.node, &self.image);
         let (pool, name) = self.image.split_once('/').unwrap();
         let node = json!({ "driver": "raw", "node-name": "drive-scsi0", "read-only": true, "file":
@@ -67,10 +69,6 @@ impl<'a> Vm<'a> {
         // The guest can only write, so it stays paused on a read-only disk.
         let (options, disk) = match open {
             Open::Writing => (String::new(), Some(url)),
-            Open::WritingOnPve2 => (
-                String::new(),
-                Some(format!("{url}:public_addr={PVE2}:ms_bind_before_connect=true")),
-            ),
             Open::Overlay => (String::new(), Some(url + ",snapshot=on")),
             Open::Idle => ("-S".to_owned(), Some(url)),
             Open::ReadOnly => ("-S".to_owned(), Some(url + ",readonly=on")),
@@ -78,7 +76,8 @@ impl<'a> Vm<'a> {
         };
         let mut qemu = self.tool("run");
         qemu.arg(rom()).args(["drive", "none", "default"]).args(disk);
-        succeed(qemu.env("LAB_QEMU", format!("qemu-system-x86_64 {options}")));
+        qemu.env("LAB_QEMU", format!("qemu-system-x86_64 {options}"));
+        succeed(&mut wrap(qemu));
         let pid = self.read(&format!("/run/qemu-server/{}.pid", self.vmid)).trim().parse().unwrap();
         self.qemu = Some(pid);
         show_process(self.node, pid);
@@ -399,53 +398,4 @@ fn a_shared_disk_needs_the_setting_that_the_refusal_names() {
     node.append(SETTINGS, &format!("guests:\n  {}:\n    {setting}\n", second.vmid));
     node.assert_healthy(second.vmid);
     second.start(Open::Writing);
-}
-
-/// Writes the files that pve-ha-manager leaves once it has fenced pve2.
-fn fence_pve2(node: &Node, vmid: u32) {
-    let failed = SystemTime::now() - Duration::from_secs(130);
-    let members = json!({ "nodename": "pve1", "cluster": { "quorate": 1 }, "nodelist": {
-        "pve1": { "id": 1, "online": 1, "ip": "127.0.0.1" },
-        "pve2": { "id": 2, "online": 0, "ip": PVE2 } } });
-    let manager = json!({ "node_status": { "pve1": "online", "pve2": "unknown" } });
-    let lrm = json!({ "state": "active", "mode": "active", "results": {},
-        "timestamp": failed.duration_since(UNIX_EPOCH).unwrap().as_secs() });
-    node.write("/etc/pve/.members", &members.to_string());
-    node.write("/etc/pve/ha/manager_status", &manager.to_string());
-    node.write("/etc/pve/nodes/pve2/lrm_status", &lrm.to_string());
-    node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n"));
-    let resources = std::fs::File::open(node.path("/etc/pve/ha/resources.cfg")).unwrap();
-    resources.set_modified(failed - Duration::from_secs(3600)).unwrap();
-}
-
-#[test]
-fn after_a_failover_the_lock_is_left_to_qemu_but_a_person_waits_for_the_second_check() {
-    let (node, lost) = (node_on(Lab::shared()), node_on(Lab::shared()));
-    let images = [(); 3].map(|()| new_name());
-    for image in &images {
-        node.image(image, DEFAULT);
-        let mut vm = Vm::new(&lost, image, "");
-        vm.run_qemu(Open::WritingOnPve2);
-        vm.writes();
-        signal(vm.qemu.take().unwrap(), Signal::SIGKILL);
-    }
-    let is_watched = |image: &String| node.lab.rbd(&["status", image]).contains("watcher=");
-    wait_until("the watches to end", HANG, || !images.iter().any(is_watched));
-
-    for (image, has_hook) in images.iter().zip([false, true]) {
-        let mut vm = Vm::new(&node, image, "");
-        fence_pve2(&node, vm.vmid);
-        let begun = Instant::now();
-        if has_hook {
-            let hook = Ran::of(node.hook_in_task(vm.vmid, "qmstart", Some("pve-ha-lrm")));
-            vm.assert_allowed(&hook);
-            assert!(hook.stderr.contains("it was on pve2, which HA has fenced"), "{hook:?}");
-        }
-        vm.run_qemu(Open::Writing);
-        vm.writes();
-        println!("with the hook: {has_hook}; the guest wrote after {:.2?}", begun.elapsed());
-    }
-    let vm = Vm::new(&node, &images[2], "");
-    let hook = Ran::of(node.hook_in_task(vm.vmid, "qmstart", Some("pvedaemon worker")));
-    assert!(hook.code == 0 && hook.stderr.contains("one check is not enough"), "{hook:?}");
 }

@@ -31,16 +31,27 @@ impl Link {
     /// Wraps `command` so that it runs in the link's network namespace.
     pub fn within(&self, command: &Command) -> Command {
         let mut inside = Command::new("ip");
-        let network = &self.network;
-        inside.args(["netns", "exec", network]).arg(command.get_program()).args(command.get_args());
-        for (name, value) in command.get_envs() {
-            match value {
-                Some(value) => inside.env(name, value),
-                None => inside.env_remove(name),
-            };
-        }
-        inside
+        inside.args(["netns", "exec", &self.network]);
+        wrapped(inside, command)
     }
+}
+
+/// Wraps `command` so that it runs in Ceph's own network namespace.
+pub fn beside_ceph(lab: &Lab, command: &Command) -> Command {
+    let mut inside = tool("ceph");
+    inside.arg("exec").arg(lab.directory());
+    wrapped(inside, command)
+}
+
+fn wrapped(mut wrapper: Command, command: &Command) -> Command {
+    wrapper.arg(command.get_program()).args(command.get_args());
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => wrapper.env(name, value),
+            None => wrapper.env_remove(name),
+        };
+    }
+    wrapper
 }
 
 impl Drop for Link {
