@@ -165,12 +165,15 @@ impl Cluster {
             client.host == node && client.program == Program::Qemu(start.vmid)
         };
         let owner = image.owner.filter(is_dead);
-        if owner.is_some_and(|it| self.is_failover(start.vmid, node, it, start.begun)) {
-            start.traits.insert("failovers");
-            return;
-        }
         let needs_repair =
             image.model.map_invalid || by_kernel && !image.model.features.contains(Features::PVE);
+        if owner.is_some_and(|it| self.is_failover(start.vmid, node, it, start.begun)) {
+            start.traits.insert("failovers");
+            // Only a repair that would need a second check is postponed.
+            let is_fenced = owner.is_some_and(|it| ceph.clients[it.client].is_fenced);
+            start.delays.extend((needs_repair && is_fenced).then_some(Delay::Repair));
+            return;
+        }
         start.delays.extend(needs_repair.then_some(Delay::Repair));
         if self.writes(start.vmid, id) {
             let mut dead = ceph.watchers(id, start.begun).filter(is_dead);
