@@ -37,7 +37,7 @@ pid_of() {
     [ -s "$1" ] || return 1
     pid=$(tr -d '[:space:]' <"$1")
     [ -n "$pid" ] && [ -r "/proc/$pid/cmdline" ] || return 1
-    tr '\0' ' ' <"/proc/$pid/cmdline" 2>/dev/null | grep -qF -- "$2" || return 1
+    tr '\0' ' ' 2>/dev/null <"/proc/$pid/cmdline" | grep -qF -- "$2" || return 1
     printf '%s\n' "$pid"
 }
 
