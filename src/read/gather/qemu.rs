@@ -8,7 +8,7 @@ use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::read::ceph::qemu_keyring;
 use crate::read::guest_caches::add_librbd_caches;
-use crate::read::pve::qemu_block_graph;
+use crate::read::pve::qemu_block_graph::read_block_graph;
 use crate::read::pve::{io_error_status, qemu};
 use crate::read::qemu_ports;
 use crate::sys::parallel::{AT_ONCE, for_each};
@@ -89,7 +89,7 @@ fn add_caches(root: &Root, surveys: &mut [Survey], limit: Duration) {
         let Some(Reading::Known(qemu)) = &mut survey.node.qemu else { return };
         if qemu.is_paused_by_error() || has_dead_disk {
             // Without an answer the list stays empty, and no disk's cache mode is known.
-            match qemu_block_graph::read(root, vmid, limit.min(DRIVES_TIMEOUT)) {
+            match read_block_graph(root, vmid, limit.min(DRIVES_TIMEOUT)) {
                 Ok(graph) => qemu.drives = graph.drive_states(),
                 Err(failure) => log::debug!("{failure}"),
             }

@@ -13,7 +13,11 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Queries a running VM's QEMU, within `limit`.
-pub fn read(root: &Root, vmid: u32, limit: Duration) -> Result<QemuBlockGraph, Failure> {
+pub fn read_block_graph(
+    root: &Root,
+    vmid: u32,
+    limit: Duration,
+) -> Result<QemuBlockGraph, Failure> {
     let qmp = &mut Qmp::connect(root, vmid, limit)?;
     let mut answers = QemuAnswers::ask(|command| match command {
         "query-block" => ask_disks(qmp),

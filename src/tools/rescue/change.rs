@@ -29,7 +29,7 @@ use crate::rbd::action::{Action, ActionResult, Change, Target};
 use crate::read::krbd::{device, sysfs};
 use crate::read::pve::guest::drive_option;
 use crate::read::pve::node::find_guest;
-use crate::read::pve::qemu_block_graph;
+use crate::read::pve::qemu_block_graph::read_block_graph;
 use crate::read::pve::qmp::{ByQemu, Qmp};
 use crate::sys::retry::until;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -86,7 +86,7 @@ impl RescueScene {
     fn of(session: &GuestSession, survey: Survey) -> Result<Self> {
         let runs = survey.node.running.known() == Some(&true);
         let machine = match runs {
-            true => qemu_block_graph::read(&session.root, session.guest.vmid, ANSWER)?,
+            true => read_block_graph(&session.root, session.guest.vmid, ANSWER)?,
             false => QemuBlockGraph::default(),
         };
         let earlier = earlier(&Journal::open(&session.root), session.guest.vmid)?;
