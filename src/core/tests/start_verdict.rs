@@ -307,3 +307,12 @@ fn start_tries_only_a_stopped_guest_of_this_node() {
         assert!(matches!(tries(part, key, value), Begin::No(_)), "{key}");
     }
 }
+
+#[test]
+fn what_a_repair_fixes_is_a_reason_only_if_there_is_no_other() {
+    let reasons =
+        |all: &[Finding]| Vec::from_iter(StartVerdict::of(all).reasons().map(|it| it.code));
+    let both = [repaired(Code::MappingDead), waits(Code::InUseElsewhere)];
+    assert_eq!(reasons(&both[..1]), [Code::MappingDead]);
+    assert_eq!(reasons(&both), [Code::InUseElsewhere]);
+}
