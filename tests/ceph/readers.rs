@@ -9,6 +9,7 @@ use crate::common::{HANG, Lab, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
+use std::cell::RefCell;
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
 
@@ -79,6 +80,10 @@ impl<'a> Vm<'a> {
         qemu.env("LAB_QEMU", format!("qemu-system-x86_64 {options}"));
         succeed(&mut wrap(qemu));
         let pid = self.read(&format!("/run/qemu-server/{}.pid", self.vmid)).trim().parse().unwrap();
+        if !has_own_addresses(pid) {
+            stop(pid);
+            return self.run_qemu_by(open, wrap);
+        }
         self.qemu = Some(pid);
         show_process(self.node, pid);
     }
@@ -155,10 +160,29 @@ impl Drop for Vm<'_> {
         if std::thread::panicking() {
             return signal(pid, Signal::SIGKILL);
         }
-        signal(pid, Signal::SIGTERM);
-        let maps = || std::fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
-        wait_until("QEMU to exit", HANG, || maps().is_empty());
+        stop(pid);
     }
+}
+
+fn stop(qemu: u32) {
+    signal(qemu, Signal::SIGTERM);
+    let maps = || std::fs::read(format!("/proc/{qemu}/maps")).unwrap_or_default();
+    wait_until("QEMU to exit", HANG, || maps().is_empty());
+}
+
+/// Whether Linux has placed the process far from the test's earlier QEMUs. Otherwise a watch's
+/// cookie may fit both, and the hook rightly takes neither for a reader.
+fn has_own_addresses(qemu: u32) -> bool {
+    thread_local!(static TAKEN: RefCell<Vec<u64>> = const { RefCell::new(Vec::new()) });
+    let maps = std::fs::read_to_string(format!("/proc/{qemu}/maps")).unwrap();
+    let libc = maps.lines().find(|line| line.contains("/libc.so")).unwrap();
+    let start = u64::from_str_radix(libc.split('-').next().unwrap(), 16).unwrap();
+    TAKEN.with_borrow_mut(|taken| {
+        let is_far = taken.iter().all(|other| other.abs_diff(start) > 16 << 30);
+        taken.push(start);
+        assert!(taken.len() < 30, "this machine does not randomize addresses");
+        is_far
+    })
 }
 
 /// A program on the node, which is killed at the end of the test.
