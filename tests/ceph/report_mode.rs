@@ -61,8 +61,12 @@ fn forecast(hook: impl Fn() -> Command) -> String {
 /// All that the tool could change of an image.
 fn state(lab: &Lab, image: &str) -> Value {
     let info = lab.rbd_json(&["info", image]);
-    let (metadata, lock) = (["image-meta", "list", image], ["lock", "ls", image]);
-    json!([info["features"], info["flags"], lab.rbd(&metadata), lab.rbd(&lock)])
+    json!({
+        "features": info["features"],
+        "flags": info["flags"],
+        "metadata": lab.rbd(&["image-meta", "list", image]),
+        "lockers": lab.rbd_json(&["lock", "ls", image]),
+    })
 }
 
 #[test]
@@ -80,7 +84,8 @@ fn the_hook_says_what_it_would_have_done_and_changes_nothing() {
     wait_until("the dead client's watch is dropped", Duration::from_secs(120), is_stale);
     let everything = || {
         let images = [&healthy, &written, &journaled, &locked].map(|vm| state(lab, &vm.image));
-        json!([images, lab.rbd(&["ls", "rbd"]), lab.ceph(&["osd", "blocklist", "ls"])])
+        let (pool, blocklist) = (lab.rbd(&["ls", "rbd"]), lab.ceph(&["osd", "blocklist", "ls"]));
+        json!({ "images": images, "pool": pool, "blocklist": blocklist })
     };
     let before = everything();
 
@@ -112,6 +117,7 @@ fn the_hook_says_what_it_would_have_done_and_changes_nothing() {
     }
     assert_ne!(node.run(["repair", &journaled.vmid.to_string(), "--yes"]).code, 0);
     assert!(writer.alive());
+    assert_eq!(everything(), before);
 
     lab.ceph(&["osd", "pause"]);
     let mut said = String::new();
@@ -132,7 +138,14 @@ fn the_hook_says_what_it_would_have_done_and_changes_nothing() {
         assert!(TOO_SLOW.iter().any(|words| said.contains(words)), "{said}");
     }
 
-    assert_eq!(everything(), before);
+    // The writer may have lost its watch in an outage. librbd then registers a new one, and
+    // renames its own lock after it.
+    assert!(writer.alive());
+    let [before, after] = [before, everything()].map(|mut all| {
+        assert!(all["images"][1]["lockers"][0]["id"].take().is_string(), "{all}");
+        all
+    });
+    assert_eq!(after, before);
     assert_eq!(node.journal(), Vec::<Value>::new());
 }
 
