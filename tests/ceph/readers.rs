@@ -286,6 +286,25 @@ fn readers_that_start_together_are_all_recorded() {
 }
 
 #[test]
+fn a_reader_that_has_renewed_its_watch_still_lets_a_writer_start() {
+    let ((node, image), other) = (node_with_image(DEFAULT), node_on(Lab::shared()));
+    let watches = || node.lab.rbd_json(&["status", &image])["watchers"].clone();
+    let reader = Vm::new(&other, &image, ",ro=1").start(Open::ReadOnly);
+    let first = watches();
+    // A cookie is an address in QEMU's memory, and about every other time it is reused.
+    wait_until("a watch with another cookie", 3 * HANG, || {
+        signal(reader.qemu.unwrap(), Signal::SIGSTOP);
+        wait_until("Ceph to drop the watch", HANG, || watches() == json!([]));
+        signal(reader.qemu.unwrap(), Signal::SIGCONT);
+        wait_until("librbd to watch again", HANG, || watches() != json!([]));
+        watches() != first
+    });
+    let _later = Vm::new(&other, &image, ",ro=1").start(Open::ReadOnly);
+    let _writer = Vm::new(&node, &image, "").start(Open::Writing);
+    Vm::new(&node, &image, "").assert_refused("in-use-elsewhere");
+}
+
+#[test]
 fn the_same_guest_on_another_node_is_refused_whatever_it_does() {
     let ((node, image), other) = (node_with_image(DEFAULT), node_on(Lab::shared()));
     node.append(SETTINGS, "readers: [127.0.0.1]\n");

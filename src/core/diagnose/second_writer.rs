@@ -7,6 +7,7 @@
 //! image ([`super::safety`]), so mapping it is left to Proxmox VE.
 
 use crate::diagnose::device::{self, DeviceState};
+use crate::facts::ceph::image::ImageFacts;
 use crate::facts::client_evidence::OpenPurpose;
 use crate::facts::krbd::Mapping;
 use crate::facts::krbd::holders::{Holder, device_number_of};
@@ -93,7 +94,7 @@ pub fn excuse(
     disk: &DiskFacts,
     watcher: &Watcher,
 ) -> Option<Excuse> {
-    if disk.facts()?.is_recorded_reader(watcher) {
+    if is_recorded_reader(disk.facts()?, watcher) {
         return Some(Excuse::Opened(OpenPurpose::Read));
     }
     if let Some(purpose) = purpose_of(survey, disk, watcher) {
@@ -103,6 +104,15 @@ pub fn excuse(
         return Some(Excuse::ListedHost);
     }
     excuse_for_all(survey, settings, disk)
+}
+
+/// Whether the watch belongs to a recorded read-only open. QEMU uses a new client for each open, so
+/// that client's only watch is the recorded one, even if librbd has renewed it.
+pub fn is_recorded_reader(facts: &ImageFacts, watcher: &Watcher) -> bool {
+    let mut readers = facts.marks().into_iter().flat_map(|marks| &marks.readers);
+    let watchers = facts.watchers.known().into_iter().flatten();
+    readers.any(|reader| reader.image == facts.id && reader.watch.has_same_client(watcher))
+        && watchers.filter(|other| other.has_same_client(watcher)).count() == 1
 }
 
 /// Whether the disk's image has a watch that does not stop the start.

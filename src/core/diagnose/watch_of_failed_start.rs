@@ -59,8 +59,10 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
         return None;
     }
     let before = start.note.images.get(&image_key(survey, disk)?)?;
-    let earlier = |watch: &Watcher| before.iter().find(|earlier| earlier.watcher == *watch);
+    let earlier = |watch: &Watcher| before.iter().find(|it| it.watcher.has_same_client(watch));
     let failed_at = match earlier(watch) {
+        // Only a living client renews its watch.
+        Some(earlier) if earlier.watcher.cookie != watch.cookie => return None,
         // Two starts in a row failed. The second does not extend the first watch's timeout.
         Some(earlier) => earlier.left_at?,
         None => {
@@ -241,6 +243,17 @@ mod tests {
         *start(&mut survey) = Value::Null;
         fail(&mut survey, 111, SECOND);
         assert!(is_in_use(&survey), "nothing explained the first watch");
+    }
+
+    #[test]
+    fn a_client_that_has_renewed_its_watch_is_alive() {
+        let mut survey = after_failure();
+        let mut note = start_note(&parsed(&survey), Duration::from_secs(105));
+        start(&mut survey)["note"] = json!(note);
+        assert!(!is_in_use(&survey));
+        note.images.values_mut().flatten().for_each(|earlier| earlier.watcher.cookie += 16);
+        start(&mut survey)["note"] = json!(note);
+        assert!(is_in_use(&survey));
     }
 
     #[test]

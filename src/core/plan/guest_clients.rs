@@ -7,7 +7,7 @@
 
 use crate::base::reading::Reading;
 use crate::diagnose::object_map::bypasses_object_map;
-use crate::diagnose::second_writer::purpose_of;
+use crate::diagnose::second_writer::{is_recorded_reader, purpose_of};
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::{GuestClient, GuestReader};
 use crate::facts::client_evidence::OpenPurpose;
@@ -63,14 +63,16 @@ fn missing_reader(survey: &Survey, disk: &DiskFacts) -> Option<GuestReader> {
     let facts = disk.facts().filter(|facts| !facts.is_copy())?;
     let watchers = facts.watchers.known()?;
     let reads = |watcher: &&Watcher| purpose_of(survey, disk, watcher) == Some(OpenPurpose::Read);
-    let watch = watchers.iter().find(reads).filter(|own| !facts.is_recorded_reader(own))?.clone();
+    let watch = watchers.iter().find(reads).filter(|own| !is_recorded_reader(facts, own))?.clone();
     Some(GuestReader { image: facts.id.clone(), node: survey.node.name.clone(), watch })
 }
 
 /// Adds a reader to an image's list, and drops those whose watch is gone. `watchers` has to be read
 /// after the list, or it may lack a reader that has just started.
 pub fn add_reader(readers: &mut Vec<GuestReader>, watchers: &[Watcher], new: GuestReader) {
-    readers.retain(|reader| reader.watch != new.watch && watchers.contains(&reader.watch));
+    readers.retain(|GuestReader { watch, .. }| {
+        !watch.has_same_client(&new.watch) && watchers.iter().any(|it| it.has_same_client(watch))
+    });
     readers.push(new);
 }
 

@@ -74,6 +74,12 @@ pub struct Watcher {
 }
 
 impl Watcher {
+    /// Whether both watches belong to one client. A client that has lost its watch in an outage
+    /// registers a new one, often with another cookie.
+    pub fn has_same_client(&self, other: &Self) -> bool {
+        (self.client, &self.address) == (other.client, &other.address)
+    }
+
     /// Whether the client is krbd, on any host.
     pub fn is_kernels(&self) -> bool {
         self.cookie >= FIRST_KERNEL_COOKIE

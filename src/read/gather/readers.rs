@@ -2,6 +2,7 @@
 //! ([`crate::diagnose::second_writer`]). Whatever cannot be read is left out, and so excuses no
 //! client.
 
+use crate::diagnose::second_writer::is_recorded_reader;
 use crate::facts::client_evidence::WatchOwner;
 use crate::facts::krbd::holders::{Holder, Process};
 use crate::facts::lock_owner::is_expected_open;
@@ -35,7 +36,7 @@ pub fn add_readers(root: &Root, programs: &impl Deref<Target = Programs>, survey
 fn unexplained(disk: &DiskFacts) -> impl Iterator<Item = &Watcher> {
     disk.facts().into_iter().flat_map(|facts| {
         let watchers = facts.watchers.known().into_iter().flatten();
-        watchers.filter(|watcher| !watcher.is_kernels() && !facts.is_recorded_reader(watcher))
+        watchers.filter(|watcher| !watcher.is_kernels() && !is_recorded_reader(facts, watcher))
     })
 }
 

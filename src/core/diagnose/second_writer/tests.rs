@@ -271,11 +271,17 @@ fn a_process_explains_only_the_watch_that_is_certainly_its_own() {
 }
 
 #[test]
-fn a_readers_record_explains_only_that_very_watch() {
+fn a_readers_record_explains_only_that_very_open() {
     let case = Case::new().with(Case::locked).with(|it| it.record_readers(&[7]));
+    case.with(|it| it.watched_by(&[7, 8])).with(|it| it.record_readers(&[7, 8])).starts();
+    // librbd has renewed the watch since.
+    case.with(|it| it.marks()["readers"][0]["watch"]["cookie"] = json!(71)).starts();
     let edits: [Edit; 6] = [
         |it| it.marks()["readers"][0]["image"] = json!("parent"),
-        |it| it.marks()["readers"][0]["watch"]["cookie"] = json!(71),
+        |it| {
+            it.watched_by(&[7, 7]);
+            it.image()["watchers"]["known"][1]["cookie"] = json!(71);
+        },
         |it| it.marks()["readers"][0]["watch"]["client"] = json!(8),
         |it| it.marks()["readers"][0]["watch"]["address"] = json!("10.0.0.50:0/8"),
         |it| it.image()["marks"] = unread(),
@@ -382,6 +388,8 @@ fn a_reader_is_recorded_beside_the_other_live_readers_if_qemu_confirms_it() {
     case.watched_by(&[5, 7, 8]);
     case.record_readers(&[4, 5]);
     assert_eq!(recorded(case.clone()), [5, 7]);
+    case.marks()["readers"][1]["watch"]["cookie"] = json!(51);
+    assert_eq!(recorded(case.clone()), [5, 7], "client 5 has renewed its watch");
     let edits: [Edit; 4] = [
         Case::writable,
         Case::non_primary,

@@ -198,12 +198,6 @@ impl ImageFacts {
         self.features.contains(Features::NON_PRIMARY) || mirroring.is_some_and(|m| !m.primary)
     }
 
-    /// Whether this very watch is recorded as a VM's read-only open.
-    pub fn is_recorded_reader(&self, watcher: &Watcher) -> bool {
-        let mut readers = self.marks().into_iter().flat_map(|marks| &marks.readers);
-        readers.any(|reader| reader.image == self.id && reader.watch == *watcher)
-    }
-
     /// The marks on the image; `None` if they were not read.
     pub fn marks(&self) -> Option<&ImageMeta> {
         self.marks.as_ref()?.known()
