@@ -36,7 +36,7 @@ fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
     let facts = disk.facts()?;
     let evidence = &survey.node.client_evidence;
     let recorded = facts.marks()?.client_of(&facts.id)?;
-    if !is_of_this_machine(survey, recorded) || is_address_in_use(survey, recorded) {
+    if !is_of_this_machine(survey, disk, recorded) || is_address_in_use(survey, recorded) {
         return None;
     }
     let qemu = if recorded.boot == *evidence.boot.as_ref()? {
@@ -58,12 +58,14 @@ fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
     Some(LostClient { client: recorded.client, address: recorded.address.clone(), watches, qemu })
 }
 
-fn is_of_this_machine(survey: &Survey, recorded: &GuestClient) -> bool {
+fn is_of_this_machine(survey: &Survey, disk: &DiskFacts, recorded: &GuestClient) -> bool {
     let evidence = &survey.node.client_evidence;
-    // Behind NAT, the cluster knows this node by the address of the tool's own client.
+    // Behind NAT, the cluster knows this node by the address of the tool's own client. Other
+    // machines have that address too, so the client must have been found in QEMU or in the kernel.
+    let was_found_here = recorded.process.is_some() || disk.disk.access == RbdDriver::Krbd;
     let mut clusters = survey.clusters.iter().filter_map(Reading::known);
     let is_here = evidence.own_addresses.contains(&recorded.address)
-        || clusters.any(|cluster| cluster.is_of_this_node(&recorded.address));
+        || (was_found_here && clusters.any(|cluster| cluster.is_of_this_node(&recorded.address)));
     let is_same_machine = recorded.machine.is_some() && recorded.machine == evidence.machine;
     recorded.node == survey.node.name && is_same_machine && is_here
 }

@@ -83,6 +83,25 @@ fn a_record_proves_a_death_only_for_this_very_machine_and_client() {
 }
 
 #[test]
+fn behind_nat_only_a_client_of_qemu_or_of_the_kernel_dies_with_the_node() {
+    let only_watcher = || {
+        let mut survey = after_a_reboot();
+        record(&mut survey).process = None;
+        survey
+    };
+    assert!(!is_dead(&only_watcher()));
+    assert_each(
+        only_watcher,
+        is_dead,
+        true,
+        &[
+            ("no NAT", |it| _ = it.node.client_evidence.own_addresses.insert(HERE.into())),
+            ("a kernel client", |it| it.disks[LIBRBD].disk.access = RbdDriver::Krbd),
+        ],
+    );
+}
+
+#[test]
 fn a_client_of_this_boot_is_dead_only_once_its_whole_process_is_gone() {
     holds_unless(
         after_a_kill,

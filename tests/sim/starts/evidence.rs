@@ -82,8 +82,15 @@ impl Tool<'_> {
             let id = disk.facts()?.marks()?.client.as_ref()?.process.as_ref()?.pid;
             Some((id, self.read(cluster, (Fact::Processes, None), || cluster.stat(self.node, id))))
         };
+        let addresses = cluster.scenario.addresses;
+        let is_behind_nat = addresses[0] == addresses[1];
+        let own_address = |disk: &DiskFacts| {
+            let address = &disk.facts()?.marks()?.client.as_ref()?.address;
+            (!is_behind_nat && address.starts_with(addresses[self.node])).then(|| address.clone())
+        };
         ClientEvidence {
             machine,
+            own_addresses: survey.disks.iter().filter_map(own_address).collect(),
             boot: Some(id),
             own_boots: own_boots.collect(),
             processes: survey.disks.iter().filter_map(recorded).collect(),
