@@ -24,7 +24,7 @@ use rbd_preflight::flow::start::{TryOptions, start_with_tries};
 use rbd_preflight::flow::world::{
     ChangeBatch, Clock, GuestWorld, RunEvent, StartEvent, StartWorld, SurveyLimits,
 };
-use rbd_preflight::plan::guest_clients::{missing_notes, missing_readers};
+use rbd_preflight::plan::guest_clients::{add_reader, missing_notes, missing_readers};
 use rbd_preflight::plan::image_meta::outdated;
 use rbd_preflight::plan::start_output::StartOutput;
 use rbd_preflight::plan::tries::{Begin, begin};
@@ -226,7 +226,13 @@ impl<'a> Tool<'a> {
         }
         for (disk, reader) in missing_readers(survey) {
             let image = image_of(&disk.spec().expect("its name is valid"));
-            let _ = self.mark(image, |marks| marks.readers.push(reader));
+            // The real write is a compare-and-swap, so it sees the watches of its own moment.
+            if self.mark(image, |_| ()).is_ok() {
+                let (now, mut cluster) = (self.p.time(), self.p.machine());
+                let watchers = cluster.ceph.watchers(image, now).map(|it| cluster.watcher(it));
+                let watchers = Vec::from_iter(watchers);
+                add_reader(&mut cluster.ceph.images[image].marks.readers, &watchers, reader);
+            }
         }
     }
 
