@@ -182,6 +182,17 @@ impl Case {
 const RESUME: &str = "resume the guest: QEMU repeats the failed requests";
 const UNMAP: &str = "unmap /dev/rbd0 (vms/vm-516-disk-1)";
 
+/// A rescue has given scsi0 a new client, and was killed before it resumed the guest.
+fn reopened() -> Case {
+    let mut case = Case::of_librbd();
+    let RescueStep::Reopen(Reopen { target, dead, .. }) = case.steps().unwrap().remove(0) else {
+        panic!()
+    };
+    case.earlier = vec![NewClient { target, dead, resumed: false }];
+    case.own_disk()["watchers"] = watchers(&[(FRESH, OWN)]);
+    case
+}
+
 #[test]
 fn the_steps_follow_from_what_is_seen_wherever_the_last_run_ended() {
     let case = Case::new();
@@ -279,12 +290,7 @@ fn a_guest_whose_disk_others_may_have_changed_is_not_resumed() {
     let mut case = Case::new().mapped(true, false);
     case.disk()["lock"] = unlocked.clone();
     refused(&case);
-    let mut case = Case::of_librbd();
-    let RescueStep::Reopen(Reopen { target, dead, .. }) = case.steps().unwrap().remove(0) else {
-        panic!()
-    };
-    case.earlier = vec![NewClient { target, dead, resumed: false }];
-    case.own_disk()["watchers"] = watchers(&[(FRESH, OWN)]);
+    let mut case = reopened();
     assert_eq!(case.words(), [RESUME]);
     case.own_disk()["lock"] = unlocked;
     case.machine.drives[1].has_written = Some(false);
@@ -418,14 +424,9 @@ const OPEN: &str = "open vms/vm-516-disk-0 with a new client for scsi0";
 
 #[test]
 fn a_disk_that_qemu_opens_itself_is_opened_anew() {
-    let mut case = Case::of_librbd();
-    assert_eq!(case.words(), [OPEN, RESUME]);
-    let RescueStep::Reopen(Reopen { target, dead, .. }) = case.steps().unwrap().remove(0) else {
-        panic!()
-    };
+    assert_eq!(Case::of_librbd().words(), [OPEN, RESUME]);
     // The mirror of a killed run has the image open, and the guest still uses the old client.
-    case.earlier = vec![NewClient { target, dead, resumed: false }];
-    case.own_disk()["watchers"] = watchers(&[(FRESH, OWN)]);
+    let mut case = reopened();
     case.machine.jobs =
         vec![BlockJob { id: "rescue-scsi0".to_owned(), status: "ready".to_owned(), error: None }];
     assert_eq!(case.words(), [OPEN, RESUME]);

@@ -6,17 +6,6 @@ fn unread() -> Value {
     json!(crate::tests::values::unread::<()>())
 }
 
-/// A rescue has given scsi0 a new client, and was killed before it resumed the guest.
-fn reopened() -> Case {
-    let mut case = Case::of_librbd();
-    let RescueStep::Reopen(Reopen { target, dead, .. }) = case.steps().unwrap().remove(0) else {
-        panic!()
-    };
-    case.earlier = vec![NewClient { target, dead, resumed: false }];
-    case.own_disk()["watchers"] = watchers(&[(FRESH, OWN)]);
-    case
-}
-
 #[test]
 fn a_mere_resume_needs_a_vm_that_may_be_changed_and_known_devices() {
     for (pointer, value, words) in [
