@@ -7,6 +7,7 @@
 pub mod boots;
 pub mod deferred_starts;
 pub mod last_start;
+pub mod own_script;
 pub mod permit;
 pub mod run_files;
 pub mod run_lock;

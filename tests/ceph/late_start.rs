@@ -3,6 +3,8 @@
 //! show that reading and changing a real node works as `flow` assumes. `tests/sim` covers the
 //! timing.
 
+mod own_script;
+
 use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
 use crate::common::{HANG, Lab, executable, succeed, tool};

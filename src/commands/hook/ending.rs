@@ -3,6 +3,7 @@
 //!
 //! The chained hookscript runs first in pre-start, pre-stop and post-stop, and last otherwise. It
 //! has no time limit. If it fails in pre-start, the hook ends the same way and checks nothing.
+//! If it has succeeded there, our own retries of that start skip it ([`own_script`]).
 //!
 //! After that, it matters whether a check has found a reason to refuse the start, which no later
 //! check has seen gone ([`Ending::set_reasons`]).
@@ -46,6 +47,7 @@ use crate::change::hook::verdict_fd::VerdictFd;
 use crate::change::own_maps;
 use crate::commands::cli::Hook;
 use crate::commands::hook::messages::{say, tell_would_act_unknown};
+use crate::commands::hook::own_script;
 use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
@@ -97,6 +99,7 @@ impl Fallback {
 /// One call of the hook. Clones share their state, so that the watchdog can end the process.
 #[derive(Clone)]
 pub struct Ending {
+    root: Root,
     vmid: u32,
     phase: HookPhase,
     chained: ChainedHookscript,
@@ -131,6 +134,7 @@ impl Ending {
             _ => Fallback::NoStart,
         };
         Self {
+            root: root.clone(),
             vmid: *vmid,
             phase: phase.clone(),
             chained: ChainedHookscript::new(root, *vmid, phase.clone(), chained.clone()),
@@ -159,7 +163,12 @@ impl Ending {
         };
         match self.chained.script().and_then(|script| script.map_or(Ok(None), run)) {
             Ok(read) => self.finish(self.supervise(|| own_work(read))),
-            Err(error) => self.fail_for_chained(&error),
+            Err(error) => {
+                let exit = self.fail_for_chained(&error);
+                let advice = own_script::advice_if_missing(&self.root, self.vmid);
+                advice.iter().for_each(|advice| say(&advice.text()));
+                exit
+            }
         }
     }
 
@@ -288,10 +297,7 @@ impl Ending {
     fn finish(&self, exit: Exit) -> Exit {
         shutdown::claim();
         if self.phase != HookPhase::PreStart {
-            return self.with_chained(|script| {
-                announce(script);
-                Err(script.exec())
-            });
+            return self.with_chained(|script| Err(script.exec()));
         }
         if exit == Exit::Ready {
             own_maps::keep_mapped();
@@ -308,14 +314,21 @@ impl Ending {
 
     /// If the script fails, this process ends the same way, so that Proxmox VE sees its status.
     fn run_before_start(&self, script: &Script) -> Result<()> {
-        announce(script);
-        // The guest must not start before the script has agreed, even if this process is killed.
-        self.verdict_fd.confirm_exit_code();
-        let status = script.run()?;
-        if !status.success() {
-            end_as(status)
+        let volid = &script.volid;
+        if own_script::has_succeeded(&self.root, self.vmid, volid) {
+            say(&format!("{volid} is not run again: its pre-start has succeeded for this start"));
+        } else {
+            say(&format!("running the guest's earlier hookscript {volid} (pre-start)"));
+            // The guest must not start before the script has agreed, even if this process is
+            // killed.
+            self.verdict_fd.confirm_exit_code();
+            let status = script.run()?;
+            if !status.success() {
+                end_as(status)
+            }
         }
         self.verdict_fd.report_chained_done();
+        own_script::note_success(&self.root, self.vmid, volid);
         Ok(())
     }
 
@@ -339,8 +352,4 @@ impl Ending {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn announce(script: &Script) {
-    say(&format!("running the guest's earlier hookscript {}", script.volid));
 }

@@ -9,6 +9,7 @@ mod container_lock;
 mod ending;
 mod messages;
 mod other_phases;
+mod own_script;
 mod post_stop;
 mod pre_start;
 mod unfinished;
@@ -38,6 +39,10 @@ use std::time::Duration;
 pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     let ending = Ending::new(root, options);
     let call = HookCall::read(root, options);
+    // This comes before the guest's own script, which may start the guest again from post-stop.
+    if matches!(options.phase, HookPhase::PostStart | HookPhase::PostStop) {
+        own_script::forget_success(root, options.vmid);
+    }
     match options.phase {
         HookPhase::PreStart => {
             let patience = wait_for_pmxcfs(root, &call);

@@ -10,6 +10,7 @@ use crate::read::pve::guest_flock::title;
 use crate::read::pve::ha;
 use crate::sys::procfs::read_process_stat;
 use crate::sys::root::Root;
+use std::time::Duration;
 
 /// The transient unit in which our service has Proxmox VE start guests.
 pub const BULK_START: &str = "rbd-preflight-bulk-start.service";
@@ -42,6 +43,20 @@ pub fn starter(root: &Root, vmid: u32, parent: u32) -> Starter {
 pub fn is_below_ha(root: &Root, pid: u32) -> bool {
     let mut titles = above(root, pid).map_while(|pid| title(root, pid));
     titles.any(|title| title.split([' ', '/']).any(|word| word == "pve-ha-lrm"))
+}
+
+/// If `rbd-preflight start VMID` is among a process's ancestors, returns when it began, as a time
+/// since the boot.
+pub fn start_command_began(root: &Root, pid: u32) -> Option<Duration> {
+    let is_start = |title: String| {
+        let words: Vec<&str> = title.split(' ').collect();
+        words[0].rsplit('/').next() == Some("rbd-preflight")
+            && words.contains(&"start")
+            && !words.contains(&"--all")
+    };
+    let command = above(root, pid).find(|pid| title(root, *pid).is_some_and(is_start))?;
+    let started = read_process_stat(root, command).ok()??.started;
+    Some(Duration::from_millis(started.checked_mul(10)?))
 }
 
 /// Whether the nearest task above a process is the child of a command such as `qm start`. One that

@@ -35,8 +35,8 @@ pub fn act(p: &Process, event: Event) {
             if by_ha(vmid) {
                 p.machine().guest(vmid).should_run = false;
             }
-            if lock_config(p, vmid) {
-                p.machine().guest(vmid).has_process = false;
+            if lock_config(p, vmid) && std::mem::take(&mut p.machine().guest(vmid).has_process) {
+                p.machine().guest(vmid).post_stop();
             }
             end_task(p, p.pid, TaskStatus::Done);
         }
@@ -105,6 +105,7 @@ fn power_off_inside(p: &Process, vmid: u32) {
             return;
         }
         guest.has_process = false;
+        guest.post_stop();
         guest.plan.by_ha
     };
     if by_ha {

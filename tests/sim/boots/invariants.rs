@@ -14,6 +14,7 @@
 //!    for a living client.
 //! 6. Every guest that Proxmox VE alone starts safely also starts with the tool, unless a person
 //!    objected.
+//! 7. A guest's own script is skipped only while its pre-start is in effect, and only in a retry.
 
 use super::machine::{Guest, Machine, Task};
 use super::scenario::{FIRST, LONG_LATE_START, OtherConfig};
@@ -57,6 +58,8 @@ pub enum Cause {
     },
     QemuExited,
     Refused,
+    /// The guest's own script has failed at its second pre-start in a row.
+    ScriptRanTwice,
     /// No quorum, a lock, or a guest that already runs.
     Other,
 }
@@ -66,7 +69,7 @@ impl Cause {
         match self {
             Self::CephAway { .. } => "got timeout",
             Self::QemuExited => "QEMU exited with code 1",
-            Self::Refused => "hookscript error",
+            Self::Refused | Self::ScriptRanTwice => "hookscript error",
             Self::Other => "locked, running, or no quorum",
         }
     }
@@ -91,6 +94,8 @@ pub struct History {
     /// Somebody has started it by hand or backed it up, which takes it out of the order.
     pub is_disturbed: bool,
     episode: Duration,
+    /// Whether a person has opened the episode, and the guest's script has not succeeded in it.
+    owes_script: bool,
     wishes: Vec<(Wish, Duration)>,
     /// Whether a person has ever objected, in any episode.
     was_objected_to: bool,
@@ -187,7 +192,11 @@ impl Machine {
     }
 
     pub fn record_person_episode(&mut self, vmids: &[u32], at: Duration) {
-        vmids.iter().for_each(|vmid| self.guest(*vmid).history.begin_episode(at));
+        for vmid in vmids {
+            let Guest { history, script_success, .. } = self.guest(*vmid);
+            history.begin_episode(at);
+            history.owes_script = script_success.as_ref().is_none_or(|it| it.at < at);
+        }
         // The command is a service too, so it goes on with what a stopped one has left.
         for guest in &mut self.guests {
             guest.history.wishes.retain(|(wish, _)| *wish != Wish::StopService);
@@ -199,7 +208,12 @@ impl Machine {
         let two_checks = self.scenario.settings.check_deadline * 2;
         let history = &mut self.guest(vmid).history;
         history.other_failures += u32::from(cause == Cause::Other);
-        let mut counts = cause != Cause::Refused;
+        // A script that cannot run twice is no excuse, unless a person has asked for that.
+        let mut counts = match cause {
+            Cause::Refused => false,
+            Cause::ScriptRanTwice => history.owes_script,
+            _ => true,
+        };
         if let (Cause::CephAway { from, until }, true) = (cause, starter != Starter::Person) {
             let is_long = until >= from + SHORT_OUTAGE;
             // After HA has run it once, nobody looks after a start that fails before the hook.
@@ -329,6 +343,21 @@ impl Machine {
         }
     }
 
+    pub fn record_script_success(&mut self, vmid: u32) {
+        let guest = self.guest(vmid);
+        (guest.is_set_up, guest.history.owes_script) = (true, false);
+    }
+
+    pub fn check_skipped_script(&mut self, vmid: u32, starter: Starter) {
+        let Guest { is_set_up, history, .. } = self.guest(vmid);
+        let is_retry = starter == Starter::Deferred || starter == Starter::Program;
+        if !*is_set_up {
+            self.violation("7: a script is skipped whose pre-start is not in effect");
+        } else if !is_retry || history.owes_script {
+            self.violation("7: a script is skipped in a start that is no retry of ours");
+        }
+    }
+
     pub fn check_ceph_was_late(&mut self) {
         // A restarted service cannot know that Ceph was healthy, and repeats failed starts.
         let is_quiet =
@@ -441,9 +470,9 @@ impl Machine {
     /// Judges a boot that is over, beside the same boot without the tool.
     pub fn judge(mut self, without_tool: &Self) -> Outcome {
         for (vmid, alone) in self.vmids().zip(&without_tool.guests) {
-            let is_pool_dead = self.next_up(vmid, Duration::ZERO) >= NEVER;
-            let Guest { plan, history, .. } = self.guest(vmid);
-            let (plan, history) = (*plan, history.clone());
+            let is_pool_dead = self.outages(vmid).iter().any(|outage| outage.end >= NEVER);
+            let Guest { plan, history, has_route, .. } = self.guest(vmid);
+            let (plan, history, has_route) = (*plan, history.clone(), *has_route);
             let is_owed = history.deferred_at.is_some() || history.has_missed_ceph;
             let is_down = !history.has_run && history.wishes.is_empty() && !history.was_objected_to;
             if is_down && is_owed && history.said.is_none() && history.deferred_at.is_some() {
@@ -472,7 +501,7 @@ impl Machine {
             }
             if history.deferred_at.is_some() {
                 self.violation("1: promised, and never started");
-            } else if history.has_missed_ceph {
+            } else if history.has_missed_ceph && has_route {
                 self.violation("1: failed for want of Ceph, and never started");
             } else if alone.history.has_started_safely && !history.has_ever_run {
                 // A start that comes a second later may meet a lock or the loss of quorum.

@@ -3,11 +3,13 @@
 use super::Process;
 use super::invariants::{History, Outcome};
 use super::scenario::{FIRST, GuestPlan, OtherConfig, Scenario};
-use crate::chance::seconds;
+use super::scripts::Script;
+use crate::chance::{NEVER, seconds};
 use crate::scheduler::Pid;
 use fastrand::Rng;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
+use rbd_preflight::flow::deferred_starts::own_script::ScriptSuccess;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -60,6 +62,12 @@ pub struct Guest {
     pub shared_since: Option<Duration>,
     /// Until when Ceph has the watch of a dead client; `None` before the image was touched.
     pub watched_until: Option<Duration>,
+    /// Whether its own script's pre-start has succeeded, with no post-stop since.
+    pub is_set_up: bool,
+    /// Whether this node can reach its storage.
+    pub has_route: bool,
+    /// The hook's record in /run.
+    pub script_success: Option<ScriptSuccess>,
     pub history: History,
 }
 
@@ -88,6 +96,9 @@ impl Machine {
             shared_since: (plan.other_config == Some(OtherConfig::OfUnknownAge))
                 .then_some(Duration::ZERO),
             watched_until: (!plan.dead_client).then_some(Duration::ZERO),
+            is_set_up: false,
+            has_route: plan.script != Some(Script::OpensStorage),
+            script_success: None,
             history: History::default(),
         };
         Self {
@@ -133,8 +144,9 @@ impl Machine {
 
     /// When Ceph next serves a guest's disks.
     pub fn next_up(&self, vmid: u32, time: Duration) -> Duration {
-        let pool = self.guests[(vmid - FIRST) as usize].plan.pool;
-        pool.map_or(time, |pool| self.scenario.pools[pool].next_up(time))
+        let guest = &self.guests[(vmid - FIRST) as usize];
+        let time = if guest.has_route { time } else { time.max(NEVER) };
+        guest.plan.pool.map_or(time, |pool| self.scenario.pools[pool].next_up(time))
     }
 
     /// Opens a guest's image, and returns whether a client has a watch on it.

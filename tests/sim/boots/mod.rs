@@ -7,6 +7,7 @@ mod machine;
 mod pve;
 mod report_mode;
 mod scenario;
+mod scripts;
 mod systemd;
 mod world;
 

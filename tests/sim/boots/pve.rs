@@ -3,6 +3,7 @@
 use super::Process;
 use super::invariants::Cause;
 use super::machine::{Task, WATCH_TIMEOUT};
+use super::scripts;
 use super::systemd::await_quorum;
 use crate::chance::seconds;
 use crate::scheduler::Pid;
@@ -121,6 +122,7 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
         open_disks(p, vmid, timeout)?;
     }
     let is_hooked = plan.has_hook && p.machine().has_tool;
+    scripts::pre_start(p, vmid, starter, is_hooked)?;
     if is_hooked {
         run_hook(p, vmid, starter)?;
     }
@@ -142,10 +144,15 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
         let guest = machine.guest(vmid);
         guest.has_process = false;
         guest.plan.own_failures -= 1;
+        // Only a QEMU that has come up far enough is followed by a post-stop.
+        if guest.plan.own_failures % 2 == 0 {
+            guest.post_stop();
+        }
         guest.watched_until = Some(p.time() + WATCH_TIMEOUT);
         return Err(Cause::QemuExited);
     }
     trace!(p, "the guest runs");
+    p.machine().guest(vmid).post_start();
     p.machine().record_start(vmid, starter, p.time());
     Ok(())
 }
@@ -212,7 +219,7 @@ pub fn lock_config(p: &Process, vmid: u32) -> bool {
     })
 }
 
-fn open_disks(p: &Process, vmid: u32, timeout: Duration) -> Result<(), Cause> {
+pub fn open_disks(p: &Process, vmid: u32, timeout: Duration) -> Result<(), Cause> {
     let (served, end) = (p.machine().next_up(vmid, p.time()), p.time() + timeout);
     p.pause_until(served.min(end));
     if served <= end { Ok(()) } else { Err(Cause::CephAway { from: end - timeout, until: served }) }

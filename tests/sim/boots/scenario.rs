@@ -1,6 +1,7 @@
 //! One boot, drawn from a seed. Each kind of trouble is off in most boots, so that none hides the
 //! others. Nothing here aims at a known bug.
 
+use super::scripts::Script;
 use crate::chance::{NEVER, between, pick, rng_of, seconds};
 use fastrand::Rng;
 use rbd_preflight::settings::GuestSettings;
@@ -39,6 +40,8 @@ pub struct GuestPlan {
     pub up: Duration,
     pub by_ha: bool,
     pub has_hook: bool,
+    /// Its own hookscript.
+    pub script: Option<Script>,
     /// How long Proxmox VE waits for Ceph before it calls the hook, as for a container on krbd.
     pub maps_first: Option<Duration>,
     /// Whether QEMU stays, and goes on once Ceph is back, if its start times out.
@@ -134,6 +137,7 @@ impl Scenario {
                 up: seconds(pick(rng, &[3, 3, 0, 15])),
                 by_ha,
                 has_hook: !no_hook && !local,
+                script: None,
                 maps_first: (maps_first && !local).then(|| seconds(pick(rng, &[5, 300]))),
                 outlives_timeout,
                 other_config: (shares && !local).then_some(other_config),
@@ -186,7 +190,7 @@ impl Scenario {
         let events = (0..pick(rng, &[0, 0, 1, 1, 2, 4])).map(|_| event(rng)).collect();
         let ceph_latency =
             if slow { between(rng, 5, 15) } else { Duration::from_millis(rng.u64(50..=1000)) };
-        Self {
+        let mut scenario = Self {
             settings: draw_settings(rng),
             max_workers: pick(rng, &[1, 4]),
             stall_one_in: pick(rng, &[20, 500, 5000]),
@@ -197,13 +201,23 @@ impl Scenario {
             no_quorum,
             no_etc_pve,
             events,
+        };
+        if rng.u32(0..3) == 0 {
+            for plan in scenario.guests.iter_mut().filter(|plan| plan.has_hook) {
+                // A script comes too late for a disk that Proxmox VE maps first.
+                let opens = plan.maps_first.is_none().then_some(Script::OpensStorage);
+                let scripts = [None, Some(Script::CannotRunTwice), Some(Script::NeedsCeph), opens];
+                plan.script = pick(rng, &scripts);
+            }
         }
+        scenario
     }
 
     /// Whether Ceph serves every image at once, all the time, and nobody else has one open.
     pub fn is_ceph_healthy(&self) -> bool {
         self.pools.iter().flat_map(|pool| &pool.0).all(Range::is_empty)
             && self.ceph_latency <= seconds(1)
+            && self.guests.iter().all(|plan| plan.script != Some(Script::OpensStorage))
             && self.guests.iter().all(|plan| !plan.dead_client && plan.in_use_until.is_zero())
     }
 }

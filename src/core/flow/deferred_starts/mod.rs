@@ -11,9 +11,12 @@
 //!    [`node_reading::NodeReading::objection`].
 //! 4. **The hook does not wait for Ceph in a deferred start.** If it refuses, the service asks
 //!    again.
+//!
+//! To the guest's own hookscript, all attempts are one start ([`own_script`]).
 
 pub mod hook;
 pub mod ledger;
 pub mod node_reading;
+pub mod own_script;
 pub mod round;
 pub mod service;

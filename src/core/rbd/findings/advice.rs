@@ -208,6 +208,15 @@ advice! {
             start them";
     FixAndStartAgain { vmid } Anytime
         "Fix that, and run `rbd-preflight start {vmid}` again";
+    ClearHaError { command } Anytime
+        "`{command}` clears that state and starts it. Fix the cause before you run that";
+    StartByScript { script, command } MadeSure
+        "HA was not asked. Only if the guest's own hookscript, {script}, stops that client: \
+            `{command}` runs the script, and the hook checks again after it. If the client is \
+            still there, HA tries other nodes, and leaves the guest in the state `error`";
+    StartWithoutScript { command } MadeSure
+        "Put the script back, and make it executable. Only if nobody needs it, this starts the \
+            guest without it, and keeps rbd-preflight's hook: `{command}`";
     AskRescue Anytime
         "`rbd-preflight rescue VMID --dry-run` says whether a guest can go on";
     StartByTool { vmid } Anytime

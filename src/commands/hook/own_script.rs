@@ -1,0 +1,67 @@
+//! Whether the guest's own hookscript has to run in this pre-start
+//! ([`crate::flow::deferred_starts::own_script`]), and what to do if it is missing.
+
+use crate::base::quote::quoted;
+use crate::base::reading::error_text;
+use crate::facts::pve::own_snippet::ours;
+use crate::flow::deferred_starts::own_script::{ScriptSuccess, episode_of_attempt};
+use crate::journal::own_script::{read_success, remove_success, write_success};
+use crate::node::files::NodeFiles;
+use crate::rbd::findings::Advice;
+use crate::rbd::findings::guard::rechecked;
+use crate::read::pve::load::load;
+use crate::read::pve::node::node_name;
+use crate::read::pve::start_trigger::{start_command_began, starter};
+use crate::read::pve::{snippet, storage};
+use crate::sys::root::Root;
+use crate::sys::time::since_boot;
+
+/// Whether this is a retry of ours, and the script has succeeded in an earlier attempt.
+pub fn has_succeeded(root: &Root, vmid: u32, script: &str) -> bool {
+    read_success(root, vmid).is_some_and(|success| {
+        let parent = std::os::unix::process::parent_id();
+        let by_service =
+            || episode_of_attempt(&NodeFiles::new(root), vmid, starter(root, vmid, parent));
+        // Process ancestry comes from the real /proc, whatever `--root` says.
+        success.covers(script, start_command_began(&Root::new("/"), parent).or_else(by_service))
+    })
+}
+
+/// Without the record, a retry runs the script again.
+pub fn note_success(root: &Root, vmid: u32, script: &str) {
+    let success = ScriptSuccess { script: script.to_owned(), at: since_boot() };
+    if let Err(error) = write_success(root, vmid, &success) {
+        log::warn!("the success of {script} was not recorded: {}", error_text(&error));
+    }
+}
+
+/// Ends the start that the script's success belongs to.
+pub fn forget_success(root: &Root, vmid: u32) {
+    if let Err(error) = remove_success(root, vmid) {
+        log::warn!("the record of the last pre-start was not removed: {}", error_text(&error));
+    }
+}
+
+/// Returns how to start the guest without its own script, if that is gone. A script whose storage
+/// is not mounted is probably still there.
+pub fn advice_if_missing(root: &Root, vmid: u32) -> Option<Advice> {
+    let guest = load(root, vmid).ok()?.0;
+    let snippet = ours(guest.hookscript.as_deref()?)?;
+    let (script, storages) = (snippet.chained?, storage::load(root).ok()?);
+    let may_be_there = snippet::is_on_plugin(&storages, &script)
+        || snippet::unmounted_storage(root, &storages, &script).is_some()
+        || snippet::path(&storages, &script)
+            .and_then(|it| snippet::check(root, &it, &script))
+            .is_ok();
+    if may_be_there || node_name(root).ok()? != guest.node {
+        return None;
+    }
+    let (tool, storage) = (guest.tool(), quoted(&snippet.storage));
+    // The guard confirms this step only as long as `check` advises it in the same words.
+    let remove =
+        rechecked(&format!("check {vmid}"), [format!("{tool} set {vmid} --delete hookscript")]);
+    let attach = format!("rbd-preflight attach {vmid} --storage {storage} --yes");
+    Some(Advice::StartWithoutScript {
+        command: format!("{remove} && {attach} && {tool} start {vmid}"),
+    })
+}
