@@ -14,8 +14,11 @@ use crate::commands::lost_guest::refuse_lost_guest;
 use crate::commands::snippet::calls_program;
 use crate::commands::{deferred_starts, guests, print_meanwhile, say, stderr_width};
 use crate::diagnose::diagnose;
-use crate::diagnose::own_hookscript::is_followed_by_hook;
+use crate::diagnose::own_hookscript::{
+    is_followed_by_hook, is_worth_a_start, may_change_verdict, own_hookscript,
+};
 use crate::diagnose::start_verdict::Needs;
+use crate::facts::boot::{TaskKind, TaskStatus};
 use crate::facts::krbd::messages::each_once;
 use crate::facts::pve::own_snippet::ours;
 use crate::facts::survey::Survey;
@@ -29,7 +32,7 @@ use crate::plan::tries::{Begin, RetryStage, begin};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::read::krbd::kmsg;
 use crate::read::pve::ha::{self, StartMethod};
-use crate::read::pve::node::running;
+use crate::read::pve::node::{find_guest, running};
 use crate::read::pve::task_log::Tasks;
 use crate::read::pve::task_status::{TaskLog, quotable};
 use crate::report::deferred_starts::starts_later;
@@ -48,6 +51,7 @@ use std::time::Duration;
 
 /// The default deadline, after which no new attempt begins.
 const LIMIT: Duration = Duration::from_secs(600);
+const POLL: Duration = Duration::from_millis(500);
 
 /// Repairs and starts a guest, and retries as long as another attempt could succeed.
 pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
@@ -83,9 +87,11 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     if is_owner_away {
         return refuse(&session, options, &first, Exit::Refused);
     }
-    let hook_decides =
-        is_followed_by_hook(&session.guest, &session.policy) && calls_program(root, &session.guest);
-    let caveat = text::hookscript_caveat(&first).filter(|_| hook_decides);
+    let hook_decides = hook_decides(&session);
+    let is_by_ha = start_method(&session).is_ok_and(|method| method == StartMethod::Manager);
+    let is_left_to_hook =
+        hook_decides && is_worth_a_start(&first.survey, &first.findings, is_by_ha);
+    let caveat = text::hookscript_caveat(&first).filter(|_| is_left_to_hook);
     if caveat.is_none() && start_verdict.refused_by_pve().next().is_some() {
         return refuse(&session, options, &first, Exit::Stopped);
     }
@@ -116,24 +122,40 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let pve = RealStart {
         session: &session,
         options,
+        is_by_ha,
         tasks: Tasks::from_now(root),
         last: RefCell::default(),
         cause: RefCell::default(),
     };
     let try_options = TryOptions { tries: options.tries, limit: limit(options), hook_decides };
-    let (tries, end) = start_with_tries(&world, &pve, &session.policy, try_options)?;
+    let deadline = since_boot().saturating_add(try_options.limit);
+    let (tries, mut end) = start_with_tries(&world, &pve, &session.policy, try_options)?;
+    if end != Exit::Ready && pve.has_come_up(deadline) {
+        end = Exit::Ready;
+    }
     if options.json {
         outln!("{}", json::printed(&to_json(vmid, &tries, end)));
     }
     let tried =
         if tries.len() == 1 { "1 try".to_owned() } else { format!("{} tries", tries.len()) };
-    match pve.last.take().filter(|report| report.start_verdict().stops()) {
-        _ if end == Exit::Ready => tell(options, &format!("{title} is running, after {tried}.")),
-        Some(report) => {
-            tell(options, &answer(&session, &text::first_reason(&report)));
-            ignore_hint(&session, &report).iter().for_each(|hint| tell(options, hint));
+    let last = pve.last.take().filter(|report| report.start_verdict().stops());
+    let way_out = (end != Exit::Ready && !options.json).then(|| way_out_of_error(&session));
+    match (last, way_out.flatten()) {
+        _ if end == Exit::Ready => {
+            let node = node_elsewhere(&session).unwrap_or_else(|| session.guest.node.clone());
+            let title = text::title_on(&session.guest, &node);
+            tell(options, &format!("{title} is running, after {tried}."));
         }
-        None => {
+        (last, Some(way_out)) => {
+            let why = pve.cause.take().or_else(|| last.as_ref().map(text::first_reason));
+            tell(options, &answer(&session, &why.unwrap_or_else(|| "HA gave up".to_owned())));
+            tell(options, &way_out);
+        }
+        (Some(report), None) => {
+            tell(options, &answer(&session, &text::first_reason(&report)));
+            hints(&session, &report).iter().for_each(|hint| tell(options, hint));
+        }
+        (None, None) => {
             let ended = if end == Exit::Deadline { "the time was up" } else { "gave up" };
             let why = match pve.cause.take() {
                 None => format!("{ended} after {tried}"),
@@ -154,6 +176,24 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
 
 fn limit(options: &Start) -> Duration {
     options.deadline.map_or(LIMIT, Duration::from_secs)
+}
+
+/// Whether our hook is sure to check the disks after the guest's own hookscript.
+fn hook_decides(GuestSession { root, guest, policy, .. }: &GuestSession) -> bool {
+    is_followed_by_hook(guest, policy) && calls_program(root, guest)
+}
+
+/// If HA has given up on the guest, returns how to clear that state. Any other advice would fail.
+fn way_out_of_error(session: &GuestSession) -> Option<String> {
+    let GuestSession { root, guest, policy, .. } = session;
+    ha::is_in_error_state(root, guest.kind, guest.vmid).then_some(())?;
+    let findings = diagnose(&session.survey_within(policy.settings.check_deadline).ok()?, policy);
+    let error = findings.into_iter().find(|finding| finding.code == Code::HaError)?;
+    // If HA has moved the guest, only its new node may be able to name the command.
+    let command = error.remedy.commands.into_iter().next();
+    let way_out =
+        command.map_or(error.remedy.text, |command| Advice::ClearHaError { command }.text());
+    Some(format!("HA now has it in the state `error`, and refuses every start: {way_out}"))
 }
 
 /// Why `--ignore` cannot be used for this start.
@@ -218,7 +258,7 @@ fn refuse(
         return Err(not_started(session, exit, &why));
     }
     errln!("{}\n\n{}", hanging("", &plain(&answer(session, &why)), width), findings.trim_end());
-    if let Some(hint) = ignore_hint(session, report) {
+    for hint in hints(session, report) {
         errln!("\n{}", hanging("", &hint, width));
     }
     if NodeFiles::new(&session.root).starts_later(session.guest.vmid) {
@@ -227,21 +267,51 @@ fn refuse(
     Ok(exit)
 }
 
-fn ignore_hint(session: &GuestSession, report: &GuestReport) -> Option<String> {
+/// Returns the ways to start the guest despite a refusal.
+fn hints(session: &GuestSession, report: &GuestReport) -> Vec<String> {
+    let GuestReport { survey, findings, .. } = report;
     let is_managed = start_method(session).is_ok_and(|method| method != StartMethod::Direct);
-    text::override_advice(report, session.policy.settings.on_error, is_managed)
+    let is_kept_from_ha = may_change_verdict(survey, findings)
+        && !is_worth_a_start(survey, findings, is_managed)
+        && hook_decides(session);
+    let by_script = own_hookscript(&survey.guest).filter(|_| is_kept_from_ha).map(|script| {
+        let command = format!("{} start {}", survey.guest.tool(), survey.guest.vmid);
+        Advice::StartByScript { script: plain(&script), command }.text()
+    });
+    let ignoring = text::override_advice(report, session.policy.settings.on_error, is_managed);
+    by_script.into_iter().chain(ignoring).collect()
 }
 
 /// The [`StartWorld`] of a real node.
 struct RealStart<'a> {
     session: &'a GuestSession,
     options: &'a Start,
+    is_by_ha: bool,
     /// The Proxmox VE tasks since the first attempt began.
     tasks: Tasks,
     /// The report of the latest attempt.
     last: RefCell<Option<GuestReport>>,
     /// Why the latest attempt has failed, in one line.
     cause: RefCell<Option<String>>,
+}
+
+impl RealStart<'_> {
+    /// Whether the guest runs although no attempt has succeeded: its own hookscript, a person or
+    /// the service has started it meanwhile. Waits until `end` for a start that is under way. A
+    /// process alone proves nothing, since a backup or a start that has timed out has one too.
+    fn has_come_up(&self, end: Duration) -> bool {
+        let GuestSession { root, guest, .. } = self.session;
+        loop {
+            let mut starts = self.tasks.facts();
+            starts.retain(|task| task.kind == TaskKind::Start(guest.vmid));
+            let has = |status| starts.iter().any(|task| task.status == status);
+            if !has(TaskStatus::Running) || since_boot() >= end {
+                let runs = running(root, guest.kind, guest.vmid) == Reading::Known(true);
+                return has(TaskStatus::Done) && runs || node_elsewhere(self.session).is_some();
+            }
+            std::thread::sleep(POLL);
+        }
+    }
 }
 
 impl StartWorld for RealStart<'_> {
@@ -256,7 +326,20 @@ impl StartWorld for RealStart<'_> {
     }
 
     fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartOutput>> {
-        start(self.session, survey, end)
+        if self.has_come_up(end) {
+            return Ok(None);
+        }
+        // A start that was under way before ours has succeeded. After a try that has failed, the
+        // process may be a leftover of that try.
+        let was_second = |failure: &StartOutput| {
+            self.cause.borrow().is_none() && failure.error.trim_end().ends_with(" already running")
+        };
+        let failure = start(self.session, survey, end)?;
+        Ok(failure.filter(|failure| !was_second(failure) && !self.has_come_up(end)))
+    }
+
+    fn is_by_ha(&self) -> bool {
+        self.is_by_ha
     }
 
     fn hand_over_maps(&self) {
@@ -382,14 +465,20 @@ fn await_running(session: &GuestSession, until: Duration, managed: bool) -> bool
     let kind = session.guest.kind;
     let vmid = session.guest.vmid;
     loop {
-        if running(root, kind, vmid) == Reading::Known(true) {
+        if running(root, kind, vmid) == Reading::Known(true) || node_elsewhere(session).is_some() {
             return true;
         }
         if since_boot() >= until || managed && ha::is_in_error_state(root, kind, vmid) {
             return false;
         }
-        std::thread::sleep(Duration::from_millis(500));
+        std::thread::sleep(POLL);
     }
+}
+
+/// Returns the other node on which HA has started the guest, if it has.
+fn node_elsewhere(GuestSession { root, guest, .. }: &GuestSession) -> Option<String> {
+    let node = ha::node_of_running(root, guest.kind, guest.vmid).filter(|it| *it != guest.node)?;
+    (find_guest(root, guest.vmid).ok()??.node == node).then_some(node)
 }
 
 fn tell(options: &Start, line: &str) {

@@ -285,7 +285,7 @@ fn refused_by_a_prediction() -> (Node, u32, String) {
 
 /// Runs a command line in a shell that has the fakes and rbd-preflight in its `PATH`.
 fn in_shell(node: &Node, line: &str) -> Ran {
-    let program = env!("CARGO_BIN_EXE_rbd-preflight");
+    let program = &crate::common::node::program();
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
     let ours = program.trim_end_matches("/rbd-preflight");
     let mut command = std::process::Command::new("bash");
@@ -366,4 +366,63 @@ fn a_guest_of_the_ha_manager_is_sent_to_the_settings() {
     assert_eq!(setting, quoted(&ran, "guests:"));
     node.write("/etc/pve/rbd-preflight.yaml", &setting);
     assert_eq!(hook().code, 0);
+}
+
+#[test]
+fn a_guest_that_ha_gives_up_is_led_out_of_that_state() {
+    for tries in [1, 3] {
+        let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+        node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate stopped\n"));
+        fails(&node, vmid, 1, "", "MAX 2 vcpus allowed per VM on this node");
+        let ran = in_shell(&node, &format!("rbd-preflight start {vmid} --yes --tries {tries}"));
+        println!("{}", ran.stdout);
+        let (_, end) = ran.stdout.split_once(" was not started: ").unwrap();
+        assert!(ran.code == 3 && end.contains("MAX 2 vcpus"), "{ran:?}");
+        let first_command = end.split('`').find(|part| part.contains(&vmid.to_string())).unwrap();
+        assert_eq!(in_shell(&node, first_command).code, 0, "{end}");
+        let status = || in_shell(&node, "ha-manager status").stdout;
+        wait_until("HA to start the guest", HANG, || status().contains("started"));
+        stop(&node, vmid);
+    }
+}
+
+#[test]
+fn a_guest_that_somebody_else_has_started_meanwhile_is_running() {
+    let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    let script = "#!/bin/sh\ncd $RBD_PREFLIGHT_ROOT; touch begun\n\
+        until [ -e asked ]; do sleep 0.1; done\n";
+    executable(&node.path("/var/lib/vz/snippets/slow.sh"), script);
+    let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+    node.append(&config, "hookscript: local:snippets/slow.sh\n");
+    let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
+    let qm = format!("#!/bin/sh\ntouch $RBD_PREFLIGHT_ROOT/asked\nexec {fakes}/qm \"$@\"\n");
+    executable(&node.path("/tools/qm"), &qm);
+    let line = format!(
+        "cd $RBD_PREFLIGHT_ROOT; qm start {vmid} & until [ -e begun ]; do sleep 0.1; done
+        PATH=$PWD/tools:$PATH rbd-preflight start {vmid} --yes; code=$?; touch asked; exit $code"
+    );
+    let ran = in_shell(&node, &line);
+    stop(&node, vmid);
+    assert!(ran.code == 0 && ran.stdout.contains("is running"), "{ran:?}");
+}
+
+/// The stand-in does what the manager does when it places a guest on another node.
+#[test]
+fn a_guest_that_ha_has_started_on_another_node_is_running() {
+    for (running, code, said) in
+        [(r#","running":1"#, 0, "on pve2 is running"), ("", 3, "not started")]
+    {
+        let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+        node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate stopped\n"));
+        let service = format!(r#"{{"node":"pve2","state":"started"{running}}}"#);
+        let manager = format!(
+            "#!/bin/sh\ncd $RBD_PREFLIGHT_ROOT/etc/pve\n\
+            mv nodes/pve1/qemu-server/{vmid}.conf nodes/pve2/qemu-server\n\
+            echo '{{\"service_status\":{{\"vm:{vmid}\":{service}}}}}' >ha/manager_status\n"
+        );
+        executable(&node.path("/tools/ha-manager"), &manager);
+        let start = format!("rbd-preflight start {vmid} --yes --tries 1 --deadline 10");
+        let ran = in_shell(&node, &format!("PATH=$RBD_PREFLIGHT_ROOT/tools:$PATH {start}"));
+        assert!(ran.code == code && ran.stdout.contains(said), "{ran:?}");
+    }
 }

@@ -42,6 +42,19 @@ pub fn may_change_verdict(survey: &Survey, findings: &[Finding]) -> bool {
         && !verdict.reasons().any(|it| SETTLED.contains(&it.code) || is_of_cloudinit(it))
 }
 
+/// Whether another client that may be alive blocks the start.
+pub fn is_blocked_by_client(findings: &[Finding]) -> bool {
+    let codes = [Code::InUseElsewhere, Code::LockOwnerAlive, Code::MappingBusy];
+    StartVerdict::of(findings).reasons().any(|reason| codes.contains(&reason.code))
+}
+
+/// Whether `start` asks for a start that is blocked now, so that the hook decides after the script.
+/// HA is not asked beside another client: after a refusal it would move the guest to another node,
+/// and then leave it in the state `error`.
+pub fn is_worth_a_start(survey: &Survey, findings: &[Finding], is_by_ha: bool) -> bool {
+    may_change_verdict(survey, findings) && !(is_by_ha && is_blocked_by_client(findings))
+}
+
 /// Whether, by the config and the settings, our hook runs the script and then decides on the start.
 pub fn is_followed_by_hook(guest: &Guest, policy: &Policy) -> bool {
     let snippet = guest.hookscript.as_deref().and_then(ours);
@@ -78,6 +91,20 @@ mod tests {
             let guest = with_script(name).guest;
             assert_eq!(is_followed_by_hook(&guest, &policy), expected, "{name} {mode}");
         }
+    }
+
+    #[test]
+    fn ha_is_not_asked_beside_another_client() {
+        let survey = with_script(CHAINED);
+        let is_asked = |codes: &[Code], is_by_ha| {
+            let findings = Vec::from_iter(codes.iter().map(|code| Finding::new(*code, "")));
+            is_worth_a_start(&survey, &findings, is_by_ha)
+        };
+        for client in [Code::InUseElsewhere, Code::LockOwnerAlive, Code::MappingBusy] {
+            assert!(is_asked(&[client], false) && !is_asked(&[client], true), "{client}");
+            assert!(!is_asked(&[Code::StorageDisabled, client], true), "{client}");
+        }
+        assert!(is_asked(&[Code::StorageDisabled], true));
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! The retry loop of `start`. Each attempt is a [`RepairRun`] followed by a start by Proxmox VE.
 
 use crate::base::exit::Exit;
-use crate::diagnose::own_hookscript::may_change_verdict;
+use crate::diagnose::own_hookscript::is_worth_a_start;
 use crate::diagnose::start_verdict::Needs;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::{Patience, RepairRun};
 use crate::flow::world::{GuestWorld, StartEvent, StartWorld};
+use crate::plan::assessment::GuestReport;
 use crate::plan::earlier_reasons::EarlierReasons;
 use crate::plan::start_output::StartOutput;
 use crate::plan::tries::{RetryStage, pause_before, retry_stage};
@@ -81,9 +82,10 @@ fn try_until_it_runs(
         // Waiting is pointless for a client that only the guest's hookscript will stop.
         let patience = if options.hook_decides { Patience::Brief } else { Patience::Deadline };
         let mut report = run.repair(patience)?;
-        let is_left_to_hook =
-            options.hook_decides && may_change_verdict(&report.survey, &report.findings);
-        if options.hook_decides && !is_left_to_hook && report.start_verdict().stops() {
+        let is_left_to_hook = |it: &GuestReport| {
+            options.hook_decides && is_worth_a_start(&it.survey, &it.findings, pve.is_by_ha())
+        };
+        if options.hook_decides && !is_left_to_hook(&report) && report.start_verdict().stops() {
             let mut actions = report.actions;
             report = run.repair(Patience::Deadline)?;
             actions.append(&mut report.actions);
@@ -96,7 +98,8 @@ fn try_until_it_runs(
             tries.push(Try { number, stage, actions: report.actions.clone(), failure, by_a_disk });
         };
         let start_verdict = report.start_verdict();
-        if let Some(refusal) = start_verdict.exit_by_reasons().filter(|_| !is_left_to_hook) {
+        if let Some(refusal) = start_verdict.exit_by_reasons().filter(|_| !is_left_to_hook(&report))
+        {
             record(Some(start_verdict.reasons_in_short()), None);
             // Waiting has not helped, or would not.
             if start_verdict.needs() > Needs::Repair {

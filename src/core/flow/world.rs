@@ -102,6 +102,10 @@ pub trait StartWorld {
     /// Asks Proxmox VE or HA for the start, and waits for it until `end`. `None` if the guest runs.
     /// `survey` is the last one before it.
     fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartOutput>>;
+    /// Whether HA makes the start. It takes a refusal by the hook for a failure of the node.
+    fn is_by_ha(&self) -> bool {
+        false
+    }
     /// Leaves the devices that this process mapped to Proxmox VE, once the guest is running.
     fn hand_over_maps(&self);
     fn unmap_own_maps(&self);

@@ -66,9 +66,21 @@ pub fn disarm(root: &Root) -> Reading<Option<Disarm>> {
 /// Whether the guest is in HA's `error` state, in which the manager does not start it until the
 /// error is cleared. An unreadable status counts as `false`.
 pub fn is_in_error_state(root: &Root, kind: Kind, vmid: u32) -> bool {
-    let Ok(bytes) = read_config(root.path(STATUS)) else { return false };
+    service_status(root, kind, vmid)["state"] == "error"
+}
+
+/// Returns the node on which HA has started the guest. The state is already `started` while HA
+/// still tries, and `running` is set once a start has succeeded (`PVE::HA::Manager`).
+pub fn node_of_running(root: &Root, kind: Kind, vmid: u32) -> Option<String> {
+    let status = service_status(root, kind, vmid);
+    let is_running = status["state"] == "started" && status["running"] == 1;
+    status["node"].as_str().filter(|_| is_running).map(str::to_owned)
+}
+
+fn service_status(root: &Root, kind: Kind, vmid: u32) -> serde_json::Value {
+    let bytes = read_config(root.path(STATUS)).unwrap_or_default();
     let status: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
-    status["service_status"][kind.service(vmid)]["state"] == "error"
+    status["service_status"][kind.service(vmid)].clone()
 }
 
 /// How a guest is started.

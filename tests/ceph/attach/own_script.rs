@@ -249,3 +249,65 @@ fn attach_foresees_the_refusal_of_guests_that_write_to_one_disk() {
         host.expect(code, &format!("qm start {vmid}"));
     }
 }
+
+#[test]
+fn ha_is_not_asked_beside_a_living_client() {
+    let host = Host::new(DEFAULT);
+    let (first, second) = (host.vm(None), host.attached(SHUT_DOWN_ALL));
+    let resources = format!("vm: {second}\n\tstate stopped\n");
+    host.node.write("/etc/pve/ha/resources.cfg", &resources);
+    host.expect(0, &format!("qm start {first}"));
+    let offered = format!("qm start {second}");
+    let said = host.expect(4, &format!("rbd-preflight start {second} --yes"));
+    println!("{said}");
+    assert_eq!((host.read("/etc/pve/ha/resources.cfg"), host.take_calls()), (resources, 0));
+    assert!(said.contains(&format!("`{offered}`")), "{said}");
+    host.assert_writes(first);
+    host.expect(0, &offered);
+    wait_until("HA to start it", HANG, || {
+        host.read("/etc/pve/ha/manager_status").contains("started")
+    });
+    host.assert_writes(second);
+}
+
+#[test]
+fn the_tries_of_start_are_one_start_to_the_script() {
+    let host = Host::new(DEFAULT);
+    let vmid = host.attached("mkdir set-up");
+    let fail =
+        |often| host.node.write(&format!("/fakes.fail/{vmid}"), &format!("{often}\ngot timeout\n"));
+    fail(1);
+    host.expect(3, &format!("rbd-preflight start {vmid} --yes --tries 1"));
+    assert_eq!(host.take_calls(), 1);
+    // Each new command is a person's start, in which the script has not succeeded yet.
+    host.expect(3, &format!("rbd-preflight start {vmid} --yes --tries 2"));
+    assert_eq!(host.take_calls(), 2);
+
+    std::fs::remove_dir(host.node.path("/set-up")).unwrap();
+    fail(1);
+    let said = host.expect(0, &format!("rbd-preflight start {vmid} --yes"));
+    assert!(said.contains("after 2 tries") && host.take_calls() == 1, "{said}");
+    host.assert_writes(vmid);
+}
+
+/// Scripts for the first boot of Fedora CoreOS do this.
+#[test]
+fn a_vm_that_its_script_has_started_itself_is_running() {
+    let host = Host::new(DEFAULT);
+    let restart = "[ -e once ] && exit; touch once
+        rm var/lock/qemu-server/lock-$1.conf; qm start $1; exit 1";
+    for vmid in [host.attached(restart), host.vm(Some(restart))] {
+        let said = host.expect(0, &format!("rbd-preflight start {vmid} --yes"));
+        assert!(said.contains("is running, after 1 try"), "{said}");
+        host.assert_writes(vmid);
+        assert!(
+            Command::new("sh")
+                .args(["-c", SHUT_DOWN_ALL])
+                .current_dir(host.node.path("/"))
+                .status()
+                .unwrap()
+                .success()
+        );
+        std::fs::remove_file(host.node.path("/once")).unwrap();
+    }
+}
