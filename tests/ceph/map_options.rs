@@ -273,11 +273,27 @@ fn a_stop_that_leaves_the_next_start_blocked_says_so() {
 }
 
 #[test]
-fn a_stop_that_runs_out_of_time_says_what_was_not_done() {
-    let guest = Stopped::vm_on(Node::on(Lab::own(&[])));
-    guest.node.lab.pause("osd");
-    let ran = guest.hook("post-stop");
-    guest.node.lab.resume("osd");
+fn a_stop_that_runs_out_of_time_says_so_only_if_the_next_start_may_fail() {
+    let guest = Stopped::vm_on(Node::on(Lab::own(&[]))).beside_a_dead_client();
+    let (node, librbd) = (&guest.node, new_vmid());
+    node.image(&format!("rbd/vm-{librbd}-disk-0"), DEFAULT);
+    node.vm(librbd, &format!("scsi0: ceph-librbd:vm-{librbd}-disk-0\n"));
+    node.write("/etc/rbd-preflight/config.yaml", "deadline: 6\n");
+    node.lab.pause("osd");
+    // A slow Ceph alone is no reason for an alarm.
+    assert_eq!(guest.hook("post-stop").stderr, "");
+    node.write("/dev/kmsg", "4,1,1000,-;rbd: rbd0: write result -108\n");
+    let checked = guest.hook("post-stop");
+    let mut stuck = node.command(["hook", &guest.vmid.to_string(), "post-stop"]);
+    stuck.env("LD_PRELOAD", crate::ceph_facts::example("libfault_after_line.so"));
+    stuck.env("FAULT", "stuck");
+    let ran = Ran::of(stuck);
+    // The next hook is in time for this guest, whatever it finds.
+    for phase in ["post-start", "post-stop"] {
+        assert_eq!(node.run(["hook", &librbd.to_string(), phase]).stderr, "", "{phase}");
+    }
+    node.lab.resume("osd");
+    assert!(checked.stderr.contains("the next start may"), "{checked:?}");
     let said = "the stop itself succeeded, but the hook ran out of time. Not done: check its disks";
     assert!(ran.stderr.contains(said) && ran.stderr.contains("rbd-preflight start"), "{ran:?}");
 }

@@ -43,7 +43,7 @@ pub fn repair_after_stop(session: &GuestSession, begun: Duration, ending: &Endin
 
     let vmid = session.guest.vmid.to_string();
     let by_hand = start_by_hand(&session.guest, policy);
-    work.set_advice(by_hand.unwrap_or(Advice::StartByToolIfItFails { vmid }));
+    work.set_stopped(&session.guest, by_hand.unwrap_or(Advice::StartByToolIfItFails { vmid }));
     let mut print = event_printer();
     let world = RealGuest::new(session, |event| {
         work.follow(event, policy);

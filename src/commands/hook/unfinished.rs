@@ -3,6 +3,7 @@
 
 use crate::change::hook::phase::HookPhase;
 use crate::commands::hook::messages::say_and_log;
+use crate::facts::pve::guest::{Disk, Guest};
 use crate::flow::world::RunEvent;
 use crate::plan::next_start::NeededChanges;
 use crate::rbd::action::Action;
@@ -31,6 +32,10 @@ struct WorkLeft {
     tell_instead: Option<Box<dyn Fn() + Send>>,
     /// Whether map options had to be written, which is worth a longer wait.
     has_map_options: bool,
+    /// Whether Ceph has answered a check.
+    is_checked: bool,
+    /// Whether the guest has a disk that is mapped without the hook.
+    has_early_disk: bool,
 }
 
 impl UnfinishedWork {
@@ -42,7 +47,10 @@ impl UnfinishedWork {
     pub fn follow(&self, event: RunEvent<'_>, policy: &Policy) {
         let mut left = self.left();
         match event {
-            RunEvent::Diagnosed(survey, findings) => left.needed.update(survey, findings, policy),
+            RunEvent::Diagnosed(survey, findings) => {
+                left.is_checked |= !survey.is_unanswered();
+                left.needed.update(survey, findings, policy);
+            }
             RunEvent::Planned(changes) => {
                 left.has_map_options |= changes.iter().any(Action::is_of_map_options);
                 if self.phase != HookPhase::PostStop {
@@ -60,8 +68,11 @@ impl UnfinishedWork {
         self.left().needed.clone()
     }
 
-    pub fn set_advice(&self, advice: Advice) {
-        self.left().advice = Some(advice);
+    /// Sets the guest that has stopped, and what to do if its next start fails.
+    pub fn set_stopped(&self, guest: &Guest, advice: Advice) {
+        let mut left = self.left();
+        left.has_early_disk = guest.disks.iter().any(Disk::is_mapped_without_hook);
+        left.advice = Some(advice);
     }
 
     /// Replaces what [`Self::tell`] says.
@@ -86,6 +97,9 @@ impl UnfinishedWork {
         if needed.are_done() {
             return;
         }
+        if self.phase == HookPhase::PostStop && !self.has_reason_to_doubt() {
+            return log::info!("guest {vmid}: its disks were not checked in time after the stop");
+        }
         let (outcome, usual_work) = match self.phase {
             HookPhase::PostStop => ("the stop itself succeeded", "check its disks"),
             HookPhase::PreStop => ("the stop goes on", "record its Ceph clients"),
@@ -99,6 +113,13 @@ impl UnfinishedWork {
         if let Some(advice) = &self.left().advice {
             say_and_log(&advice.text());
         }
+    }
+
+    /// Whether anything suggests that the next start depends on work that is left. A slow answer
+    /// alone does not: one dead monitor can cause it, and the next hook checks the disks anyway.
+    fn has_reason_to_doubt(&self) -> bool {
+        let WorkLeft { is_checked, has_early_disk, .. } = *self.left();
+        is_checked || has_early_disk && dead_client::is_in_kernel_log(&self.root)
     }
 
     fn left(&self) -> MutexGuard<'_, WorkLeft> {
