@@ -603,6 +603,15 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("AttachAfterTask", Nowhere(ONLY_SHOWS)),
     ("StartGuestsThatAreDown", Test("ceph/late_start", "a_stopped_bulk_start_stays_stopped")),
     ("FixAndStartAgain", Test("ceph/misleading", "the_last_line_of_start_names_the_cause")),
+    ("ClearHaError", Test("ceph/start", "a_guest_that_ha_gives_up_is_led_out_of_that_state")),
+    ("StartByScript", Test("ceph/attach/own_script", "ha_is_not_asked_beside_a_living_client")),
+    (
+        "StartWithoutScript",
+        Test(
+            "ceph/attach/move_and_restore",
+            "the_task_log_says_how_to_start_without_a_deleted_script",
+        ),
+    ),
     ("AskRescue", Nowhere(ONLY_SHOWS)),
     ("GroupsUnreported", Nowhere(ONLY_SHOWS)),
     ("NodeInBlocklistedRange", Test("ceph/misleading", "a_range_on_the_blocklist_is_named_as_one")),

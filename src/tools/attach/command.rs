@@ -60,6 +60,11 @@ const LIMITS: &str = "A hookscript limits a guest in two ways, in every mode. Pr
     lacks the snippet, until root writes that or removes the hookscript. The steps are in the \
     manual (docs/move-and-restore.md).";
 
+/// What changes for a guest that has a hookscript already.
+const RENAMED: &str = "A guest's own hookscript still runs, but its config now names our snippet. \
+    If another tool has set that script, its uninstaller no longer finds the line, and the guest \
+    does not start once the file is gone. So detach the guest before you uninstall that tool.";
+
 /// Sets our snippet as the hookscript of the selected guests, and prints the result for each.
 pub fn attach(root: &Root, options: &Attach) -> Result<Exit> {
     if options.update {
@@ -504,6 +509,8 @@ impl AttachPlan {
         self.describe_plan("attached");
         let names_limits = !self.only_new && self.newcomers().next().is_some();
         let mut warnings = Vec::from_iter(names_limits.then(|| LIMITS.to_owned()));
+        let has_script = self.newcomers().any(|facts| facts.hookscript.is_some());
+        warnings.extend(has_script.then(|| RENAMED.to_owned()));
         warnings.extend(self.template_warning().into_iter().chain(refusals));
         if manner.yes && !manner.dry_run && !manner.json {
             // With --yes, the report comes only after the change.
@@ -527,7 +534,7 @@ impl AttachPlan {
         self.confirm(manner, on_others || !missing.is_empty())?;
         if !manner.json {
             // The question has shown them.
-            self.report.notes.retain(|note| note != LIMITS);
+            self.report.notes.retain(|note| note != LIMITS && note != RENAMED);
         }
         for place in &missing {
             install_snippet(root, &place.storage, &place.path)?;

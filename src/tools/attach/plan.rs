@@ -111,7 +111,7 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
         Some(Hookscript { volid, trouble: Some(ScriptTrouble::NotLocated(why)), .. }) => {
             let why =
                 format!("its hookscript {volid} cannot be located, and stays as it is: {why}");
-            Err(if extent.all { AttachDecision::Skip(why) } else { AttachDecision::Refuse(why) })
+            Err(AttachDecision::Refuse(why))
         }
         Some(Hookscript { trouble: Some(ScriptTrouble::Rejected(why)), .. }) => {
             Err(rejected(facts, why))

@@ -133,6 +133,84 @@ fn the_advice_for_a_deleted_script_leads_to_a_guest_that_starts() {
 }
 
 #[test]
+fn the_task_log_says_how_to_start_without_a_deleted_script() {
+    for (tool, vmid) in [("qm", 517), ("pct", 520)] {
+        let (tree, id) = (Tree::new(), vmid.to_string());
+        write(&tree.path("/proc/net/unix"), "");
+        write(&tree.path("/etc/rbd-preflight/config.yaml"), "mode: report\n");
+        let attached = tree.good("rbd-preflight", &["attach", &id, "--yes"]);
+        assert!(attached.stderr.contains("its uninstaller no longer finds"), "{attached:?}");
+        remove_file(tree.path(OLD)).unwrap();
+        let log = tree.run(tool, &["start", &id]).stdout;
+        let command = log.split('`').nth(1).unwrap_or_else(|| panic!("{log}"));
+        println!("{log}");
+
+        // Once the script is back, the command leaves it alone.
+        executable(&tree.path(OLD), "#!/bin/sh\n");
+        tree.paste(&format!("{command} || true"));
+        assert!(tree.config(vmid).contains(WITH_OLD));
+        remove_file(tree.path(OLD)).unwrap();
+        tree.paste(command);
+        assert!(tree.config(vmid).contains(&format!("{OURS}\n")));
+        assert!(tree.good(tool, &["status", &id]).stdout.contains("running"));
+        tree.good(tool, &["stop", &id]);
+    }
+
+    let tree = Tree::new();
+    tree.add_storage("dir: disk\n\tpath /d\n\tis_mountpoint 1\n");
+    write(&tree.path("/proc/self/mountinfo"), ONLY_ROOT_MOUNTED);
+    executable(&tree.path("/var/lib/vz/snippets/rbd-preflight+disk+own.sh"), SHIPPED);
+    tree.guest("pve1/qemu-server/517", &format!("hookscript: {OURS}+disk+own.sh\n"));
+    let ran = tree.run("qm", &["start", "517"]);
+    assert!(ran.code != 0 && !ran.stdout.contains("--delete"), "it is only not mounted: {ran:?}");
+}
+
+#[test]
+fn the_advice_at_the_removal_of_the_package_keeps_a_guests_own_script() {
+    let tree = Tree::new();
+    tree.good("rbd-preflight", &["attach", "516", "517", "--yes"]);
+    let prerm = include_str!("../../../packaging/debian/rbd-preflight.prerm");
+    let prerm =
+        prerm.replace("/etc/pve/local", &tree.path("/etc/pve/nodes/pve1").to_string_lossy());
+    let said = tree.good("sh", &["-c", &prerm, "prerm", "remove"]).stdout;
+    assert!(said.contains("guests 516 517") && !said.contains("--delete"), "{said}");
+    let command = said.lines().find_map(|line| line.split_once("run: ")).unwrap().1;
+    tree.paste(&format!("{command} --yes"));
+    assert!(!tree.config(516).contains("hookscript"));
+    assert!(tree.config(517).contains("hookscript: local:snippets/old.sh\n"));
+}
+
+#[test]
+fn the_manuals_step_after_a_downgrade_lets_attach_work_again() {
+    let tree = Tree::new();
+    tree.good("rbd-preflight", &["attach", "517", "--yes"]);
+    for name in ["rbd-preflight", "rbd-preflight+local+old.sh"] {
+        let later = format!("{SHIPPED}# A later release.\n");
+        executable(&tree.path(&format!("/var/lib/vz/snippets/{name}")), &later);
+    }
+    assert_eq!(life(&tree, "qm", 517).0.len(), 4, "guests still start");
+    assert_eq!(tree.run("rbd-preflight", &["attach", "516", "--yes"]).code, 1);
+    let guide = include_str!("../../../docs/when-a-guest-does-not-start.md");
+    let step = guide.lines().find(|line| line.starts_with("find /var/lib/vz/snippets")).unwrap();
+    let step = step.replace("/var/lib/vz", &tree.path("/var/lib/vz").to_string_lossy());
+    tree.paste(&step.replace("/usr/share/rbd-preflight", env!("CARGO_MANIFEST_DIR")));
+    tree.good("rbd-preflight", &["attach", "516", "517", "520", "--yes"]);
+    assert_eq!(life(&tree, "qm", 517).0.len(), 4);
+}
+
+#[test]
+fn the_task_log_names_a_guests_own_script_once_and_with_its_phase() {
+    let tree = Tree::new();
+    tree.good("rbd-preflight", &["attach", "517", "--yes"]);
+    let (calls, log) = life(&tree, "qm", 517);
+    let ours = Vec::from_iter(log.lines().filter(|line| line.starts_with("rbd-preflight: ")));
+    assert!(
+        calls.len() == 4 && ours.len() == 1 && ours[0].ends_with("old.sh (pre-start)"),
+        "{log}"
+    );
+}
+
+#[test]
 fn a_script_that_cannot_be_located_is_left_alone_but_runs_if_it_is_chained() {
     let tree = Tree::new();
     tree.add_storage("moosefs: moose\n\tpath /moose\n\ndir: disk\n\tpath /d\n\tis_mountpoint 1\n");
@@ -140,12 +218,16 @@ fn a_script_that_cannot_be_located_is_left_alone_but_runs_if_it_is_chained() {
     for storage in ["moose", "disk"] {
         let config = format!("hookscript: {storage}:snippets/own.sh\n{DISK}");
         tree.guest("pve1/qemu-server/517", &config);
-        for (guests, code) in [("517", 4), ("--all", 0)] {
-            let ran = tree.run("rbd-preflight", &["attach", guests, "--yes"]);
-            assert!(ran.code == code && ran.stdout.contains("cannot be located"), "{ran:?}");
+        for command in
+            [&["attach", "517", "--yes"][..], &["attach", "--all", "--yes"], &timer_command()[..]]
+        {
+            let ran = tree.run("rbd-preflight", command);
+            assert!(ran.code == 4 && ran.stdout.contains("cannot be located"), "{ran:?}");
             assert!(!ran.stdout.contains("--delete") && tree.config(517) == config, "{ran:?}");
         }
     }
+    let unit = include_str!("../../../packaging/rbd-preflight-attach.service");
+    assert!(unit.lines().any(|line| line == "SuccessExitStatus=4"), "the timer's unit would fail");
     executable(&tree.path("/moose/snippets/own.sh"), &noting(tree.0.path()));
     executable(&tree.path("/var/lib/vz/snippets/rbd-preflight+moose+own.sh"), SHIPPED);
     tree.guest("pve1/qemu-server/517", &format!("hookscript: {OURS}+moose+own.sh\n"));
