@@ -72,6 +72,7 @@ impl Boot {
 #[test]
 fn a_deferred_start_is_one_start_to_the_script() {
     let mut boot = Boot::new();
+    boot.node.append("/etc/rbd-preflight/config.yaml", "check_deadline: 12\n");
     let first = boot.guest_with_script("order=1,up=0");
     let others = ["order=2,up=0"; 4].map(|startup| boot.guest_with_script(startup));
     let [follower, by_person, replaced, undone] = others;
@@ -88,6 +89,7 @@ fn a_deferred_start_is_one_start_to_the_script() {
     assert_eq!(boot.run(snippet, &[&undone.to_string(), "post-stop"]).code, 0);
 
     // The snippet does not run the script either if the hook dies after it has skipped it.
+    boot.wait_for("the service to take the guests over", |boot| boot.said().contains("5 wait"));
     let mut killed = boot.command(snippet, &[&first.to_string(), "pre-start"]);
     killed.env("RBD_PREFLIGHT_DEFERRED_START", "1").env("RBD_PREFLIGHT_LOG", "info");
     killed.env("LD_PRELOAD", example("libfault_after_line.so"));
