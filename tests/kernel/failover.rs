@@ -1,11 +1,10 @@
-//! HA recovers a guest from a node that has lost power. The files are those that pve-ha-manager
-//! leaves after it has fenced a node.
+//! HA recovers a guest from a node that has lost power.
 
 use crate::assert_said;
 use crate::common::guest::{TOOLS, rom};
 use crate::common::kernel::{Disk, KRBD, KernelNode, LIBRBD, on_the_kernel, say};
 use crate::common::node::{DEFAULT, Ran};
-use crate::common::{not_tested, wait_until};
+use crate::common::wait_until;
 use std::time::{Duration, Instant};
 
 /// The timeout for an emulated guest in an emulated node.
@@ -30,24 +29,15 @@ fn run_qemu(node: KernelNode, vmid: u32, disks: &[Disk]) {
     node.must(&format!("{TOOLS}/ask {vmid} stop"));
 }
 
-/// Runs the hook below HA's resource manager, 130 s after pve2 has failed. HA was last asked for
-/// anything at the time `requested`.
-fn hook_by_ha(node: KernelNode, vmid: u32, requested: &str) -> Ran {
-    node.must(&format!(
-        r#"cd /etc/pve && mkdir -p ha nodes/pve2 &&
-        printf 'vm: {vmid}\n\tstate started\n' >ha/resources.cfg && touch -d {requested} ha/resources.cfg &&
-        echo '{{"node_status":{{"pve1":"online","pve2":"unknown"}}}}' >ha/manager_status &&
-        printf '{{"state":"active","mode":"active","results":{{}},"timestamp":%d}}' \
-            $(($(date +%s) - 130)) >nodes/pve2/lrm_status &&
-        sed -i '/"pve2"/s/"online": 1/"online": 0/' .members"#
-    ));
+/// Runs the hook below HA's resource manager.
+fn hook_by_ha(node: KernelNode, vmid: u32) -> Ran {
     node.run(&format!(
         "bash -c 'exec -a pve-ha-lrm sh -c \"rbd-preflight hook {vmid} pre-start; exit\"'"
     ))
 }
 
 #[test]
-fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
+fn only_a_start_by_ha_skips_the_second_check() {
     on_the_kernel(|kernel| {
         let (node, lost) = (kernel.node(1), kernel.node(2));
         for each in [node, lost] {
@@ -62,15 +52,7 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
             lost.must(&format!("{} --options noshare", disk.rbd("map")));
         }
         lost.guest(vmid, &node.must(&format!("cat /etc/pve/qemu-server/{vmid}.conf")));
-        assert_said(&lost.hook(vmid), 0, &[]);
-        wait_until("the guest's client is recorded", SOON, || {
-            let is_recorded =
-                kernel.rbd(&["image-meta", "list", &disks[0].spec()]).contains("pve2");
-            if !is_recorded {
-                lost.hook(vmid);
-            }
-            is_recorded
-        });
+        assert_eq!(lost.pve_start(&disks[..1]), [0]);
         run_qemu(lost, vmid, &disks);
         let owners = Vec::from_iter(disks.iter().map(|disk| kernel.lock_owner(disk).unwrap()));
         kernel.is_dead(&owners[1]);
@@ -83,7 +65,7 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
                 .all(|disk| kernel.watchers(disk).is_empty())
         });
 
-        let ran = hook_by_ha(node, asked_for, "now");
+        let ran = node.hook(asked_for);
         assert_said(&ran, 0, &["found: scsi0: a client that seems to be gone", "done: break"]);
         node.unmap(&other);
 
@@ -94,23 +76,17 @@ fn only_a_recovery_from_a_fenced_node_skips_the_second_check() {
         assert!(kernel.blocklisted().contains(&owner), "a map without the hook fences it too");
         node.unmap(&unattached);
 
-        // Ceph has a network of its own, so only the record shows where the owners were.
+        // Ceph has a network of its own, and no image has a record.
         node.must("sed -i s/10.77.0.3/10.78.0.3/ /etc/pve/.members");
-        let ran = hook_by_ha(node, vmid, "yesterday");
+        let ran = hook_by_ha(node, vmid);
         say(&format!("the hook took {:.1?}, and the map without it {alone:.1?}", ran.took));
         assert_said(&ran, 0, &["1 mapped"]);
-        for words in ["checking again", "found: scsi0", "found: scsi1: a client that seems"] {
+        for words in ["checking again", "second check", "a client that seems"] {
             assert!(!ran.stderr.contains(words), "{words}: {ran:#?}");
         }
         assert_eq!(kernel.lock_owner(&disks[0]), Some(node.client_of(&disks[0])), "{ran:#?}");
-        // After a map of 30 s the hook reads the images again, which is a second check for free.
-        if ran.took < Duration::from_secs(30) {
-            assert_said(&ran, 0, &["it was on pve2, which HA has fenced"]);
-            assert_eq!(kernel.lock_owner(&disks[1]).as_ref(), Some(&owners[1]), "{ran:#?}");
-        } else {
-            not_tested("the node is too slow to show that the librbd disk's lock is left to QEMU");
-        }
-        run_qemu(node, vmid, &disks);
+        assert_eq!(kernel.lock_owner(&disks[1]), None, "{ran:#?}");
         assert!(owners.iter().all(|owner| kernel.blocklisted().contains(owner)));
+        run_qemu(node, vmid, &disks);
     });
 }

@@ -387,7 +387,7 @@ fn a_tool_that_needs_another_says_so() {
 
 /// The files that decide that a client is dead or that a guest may go on, and others that no search
 /// finds.
-const ALSO_TO_AUDIT: [&str; 19] = [
+const ALSO_TO_AUDIT: [&str; 18] = [
     "journal::permit",
     "facts::lock_owner",
     "facts::previous_boot_clients",
@@ -404,7 +404,6 @@ const ALSO_TO_AUDIT: [&str; 19] = [
     "commands::hook::ending",
     "change::image_meta_writer",
     "diagnose::write_caches",
-    "facts::ha_recovery",
     "plan::rescue",
     "plan::rescue::librbd",
 ];

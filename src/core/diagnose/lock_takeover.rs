@@ -6,7 +6,6 @@
 //! Ceph's `src/librbd/managed_lock`, `rbd_try_lock` in the kernel).
 
 use crate::diagnose::objection::Objection;
-use crate::facts::ha_recovery::fenced_node_of_owner;
 use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness, owner_without_watch};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, Change};
@@ -49,10 +48,6 @@ pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), Objection> {
         return Err(Objection::No("a fresh check does not find the image".to_owned()));
     };
     allow(survey, disk).map_err(Objection::No)?;
-    if action.is_map() && fenced_node_of_owner(survey, disk).is_some() {
-        // The kernel breaks the lock, as it would in Proxmox VE's own map a moment later.
-        return Ok(());
-    }
     match lock_owner_liveness(survey, disk) {
         Some(LockOwnerLiveness::NotYet(seconds)) => {
             let question = "whether the owner of the image's lock is dead".to_owned();

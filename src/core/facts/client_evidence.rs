@@ -6,7 +6,6 @@
 use crate::base::reading::Reading;
 use crate::facts::last_start::StartNote;
 use crate::facts::process::{ProcessIdentity, ProcessStat};
-use crate::facts::pve::ha::HaStart;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,9 +30,9 @@ pub struct ClientEvidence {
     /// The cookies of this node's silent lock owners that point into the memory of no process.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unowned_locks: BTreeSet<u64>,
-    /// Only read in a start by HA, if a lock's owner on another host has no watch.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ha_start: Option<HaStart>,
+    /// The survey was taken by the hook before a start that HA's local resource manager makes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_start_by_ha: bool,
     /// The guest's QEMU, if it runs here.
     pub qemu: Option<QemuProcess>,
     /// The guest's last start, if it has failed.

@@ -2,9 +2,11 @@
 //! would put it on the OSD blocklist ([`crate::diagnose::lock_takeover`]). Does no I/O.
 //!
 //! A client counts as dead only if two readings show no sign of life. They must be at least the
-//! OSD's watch timeout apart: after a brief network outage, the watch is back by then.
+//! OSD's watch timeout apart: after a brief network outage, the watch is back by then. In a start
+//! by HA, one reading is enough for an owner on another host ([`needs_only_one_check`]).
 
 use crate::base::reading::Reading;
+use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::LostClient;
 use crate::facts::krbd::Mapping;
 use crate::facts::survey::{DiskFacts, OwnerLook, Survey};
@@ -18,7 +20,7 @@ pub enum LockOwnerLiveness {
     Fenced,
     /// The owner is alive; holds the evidence.
     Alive(Vec<String>),
-    /// Two readings far enough apart show no sign of life, or the owner died with its QEMU or node.
+    /// Enough readings show no sign of life, or the owner died with its QEMU or node.
     Dead,
     /// One reading shows no sign of life. The second is due in this many seconds.
     NotYet(u64),
@@ -83,11 +85,27 @@ pub fn lock_owner_liveness(survey: &Survey, disk: &DiskFacts) -> Option<LockOwne
                 "{open}; it is not known whether it is on the blocklist"
             ))
         }
-        (true, _, Some(look)) => by_other_images(look),
+        (true, _, Some(look)) => match (by_other_images(look), survey.cluster_facts(disk)) {
+            (LockOwnerLiveness::NotYet(_), Some(cluster))
+                if needs_only_one_check(survey, cluster, owner) =>
+            {
+                LockOwnerLiveness::Dead
+            }
+            (liveness, _) => liveness,
+        },
         (true, _, None) => {
             LockOwnerLiveness::Unknown("its other images were not checked".to_owned())
         }
     })
+}
+
+/// Whether HA makes this start, and the owner is known to be on another host. HA starts only a few
+/// guests at a time, so each wait would delay all later ones. The owner has been silent for the
+/// OSD's watch timeout already, and QEMU's first write or `rbd map` would fence it anyway.
+pub fn needs_only_one_check(survey: &Survey, cluster: &ClusterFacts, owner: &Locker) -> bool {
+    survey.node.client_evidence.is_start_by_ha
+        && !cluster.own_addresses.is_empty()
+        && !cluster.is_of_this_node(&owner.address)
 }
 
 /// Decides liveness from the search of other guests' images.

@@ -6,7 +6,6 @@ pub mod ceph;
 pub mod client_evidence;
 pub mod failover_survey;
 pub mod guest_identity;
-pub mod ha_recovery;
 pub mod krbd;
 pub mod last_start;
 pub mod lock_owner;

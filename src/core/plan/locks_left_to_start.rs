@@ -1,64 +1,114 @@
-//! Selects the stale locks that are left for the start itself to break. No I/O.
+//! Selects the stale locks that are left for QEMU to break, and the repairs that a failover does
+//! without. No I/O.
 //!
 //! After a power failure or QEMU's death, every disk that was open has a stale lock, which the next
-//! QEMU takes over on its first write, and the kernel with its map. This tool would first have to
-//! recheck the owner, so the guest would start 30 s later than without it.
+//! QEMU takes over on its first write. This tool would first have to recheck an owner on this node,
+//! so the guest would start 30 s later than without it.
 
 use crate::diagnose::finding::Finding;
-use crate::facts::ha_recovery::fenced_node_of_owner;
-use crate::facts::lock_owner::{LockOwnerLiveness, lock_owner_liveness, lost_owner};
+use crate::diagnose::lock::needs_lock;
+use crate::facts::lock_owner::{
+    LockOwnerLiveness, lock_owner_liveness, lost_owner, needs_only_one_check, owner_without_watch,
+};
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::rbd::action::{Action, Change};
+use crate::plan::urgency::is_owed;
+use crate::rbd::action::{Action, ActionReport, Change};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Variant};
+use std::mem::discriminant;
 
 const AFTER_FAILOVER: &str = "HA is recovering the guest, which does not need this to start";
 
-/// Leaves a stale lock alone if its owner was a process of this node that is gone, or was on a node
-/// that HA has fenced. Any other client may be alive, so it is worth rechecking.
+/// Leaves a stale lock alone if its owner was a process of this node that is gone. In a failover,
+/// it also leaves those that the start does not need broken, and postpones optional repairs.
 pub fn leave_locks(survey: &Survey, findings: &mut [Finding]) {
+    let is_failover = survey.disks.iter().any(|disk| has_failover_lock(survey, disk))
+        || survey.history.iter().any(|report| is_of_failover_lock(survey, report));
     for disk in &survey.disks {
         let is_of_disk = |finding: &&mut Finding| finding.disk.as_ref() == Some(&disk.disk.key);
         let (mut locks, mut others): (Vec<_>, Vec<_>) =
             findings.iter_mut().filter(is_of_disk).partition(|it| it.code == Code::LockStale);
-        let Some(lock) = locks.pop() else { continue };
-        if let Some(node) = fenced_node_of_owner(survey, disk) {
-            // Any change of the image takes the lock over, and so needs the second check.
-            others.retain(|finding| finding.remedy.actions.iter().any(changes_image));
-            let will_break = disk.disk.access == RbdDriver::Krbd || !lock.remedy.actions.is_empty();
-            if will_break && !others.iter().any(|finding| finding.stops()) {
-                others.iter_mut().for_each(|it| it.remedy.leave_unrepaired(AFTER_FAILOVER.into()));
-                lock.detail += &format!("; it was on {node}, which HA has fenced");
-                leave(disk, lock);
+        if is_failover {
+            postpone_repairs(survey, &mut others);
+        }
+        let Some(lock) = locks.pop().filter(|it| !it.remedy.actions.is_empty()) else { continue };
+        let mut other_changes = others.iter().flat_map(|finding| &finding.remedy.actions);
+        if !has_failover_lock(survey, disk) {
+            if other_changes.next().is_none() && has_exited_here(survey, disk, lock) {
+                leave_to_qemu(lock);
             }
-        } else if others.iter().all(|finding| finding.remedy.actions.is_empty())
-            && has_exited_here(survey, disk, lock)
+        } else if other_changes.any(takes_lock) {
+            // That repair would fence the owner anyway.
+        } else if !needs_lock(survey, disk) {
+            *lock = without_changes(lock).told_as(Variant::LockLeftByReader);
+        } else if disk.disk.access == RbdDriver::Librbd
+            && owner_without_watch(disk).is_some_and(|owner| owner.is_kernels())
         {
-            leave(disk, lock);
+            // A fence costs a kernel client all of its images, and the guest may never write.
+            leave_to_qemu(lock);
         }
     }
 }
 
-fn changes_image(action: &Action) -> bool {
-    !action.is_kernels() && !action.is_of_map_options()
+/// Whether HA makes the start, and the lock's owner is on another host and shows no sign of life.
+fn has_failover_lock(survey: &Survey, disk: &DiskFacts) -> bool {
+    let liveness = lock_owner_liveness(survey, disk);
+    let owner = owner_without_watch(disk).zip(survey.cluster_facts(disk));
+    matches!(liveness, Some(LockOwnerLiveness::Dead | LockOwnerLiveness::Fenced))
+        && owner.is_some_and(|(owner, cluster)| needs_only_one_check(survey, cluster, owner))
 }
 
-fn leave(disk: &DiskFacts, lock: &mut Finding) {
+/// Whether this change has broken such a lock, or has tried to.
+fn is_of_failover_lock(survey: &Survey, ActionReport { action, .. }: &ActionReport) -> bool {
+    let Change::BreakLock { owner, .. } = &action.change else { return false };
+    let mut clusters = survey.clusters.iter().filter_map(|cluster| cluster.known());
+    clusters.any(|it| it.fsid == action.target.fsid && needs_only_one_check(survey, it, owner))
+}
+
+/// Drops the changes of one image that the start does not need. Changes of one kind are made
+/// together or not at all: features are changed in one command, and object maps in one order.
+fn postpone_repairs(survey: &Survey, findings: &mut [&mut Finding]) {
+    let required = findings.iter().filter(|it| it.stops()).flat_map(|it| &it.remedy.actions);
+    let required: Vec<_> = required.map(|action| discriminant(&action.change)).collect();
+    let is_kept = |action: &Action| {
+        !takes_lock(action)
+            || is_owed(survey, action)
+            || required.contains(&discriminant(&action.change))
+    };
+    for remedy in findings.iter_mut().map(|finding| &mut finding.remedy) {
+        if remedy.actions.iter().any(is_kept) {
+            remedy.actions.retain(is_kept);
+        } else {
+            remedy.leave_unrepaired(AFTER_FAILOVER.into());
+        }
+    }
+}
+
+/// Whether this is a repair for which `rbd` takes the image's lock.
+fn takes_lock(action: &Action) -> bool {
+    matches!(
+        action.change,
+        Change::DisableFeatures { .. }
+            | Change::EnableFeatures { .. }
+            | Change::RebuildObjectMap { .. }
+    )
+}
+
+fn without_changes(lock: &Finding) -> Finding {
+    let mut lock = lock.clone();
     lock.remedy.actions.clear();
     lock.remedy.commands.clear();
-    (lock.remedy.unrepaired, lock.remedy.refused) = (None, false);
-    *lock = match disk.disk.access {
-        RbdDriver::Krbd => lock.clone().told_as(Variant::LockBrokenByKernel),
-        RbdDriver::Librbd => {
-            lock.clone().fixed_by(RemedyKind::Hint).advised(&Advice::QemuBreaksLock)
-        }
-    };
+    lock
+}
+
+fn leave_to_qemu(lock: &mut Finding) {
+    *lock = without_changes(lock).fixed_by(RemedyKind::Hint).advised(&Advice::QemuBreaksLock);
 }
 
 /// Whether the owner was on this node, is gone, and will not keep QEMU waiting.
 fn has_exited_here(survey: &Survey, disk: &DiskFacts, finding: &Finding) -> bool {
     let [action] = &finding.remedy.actions[..] else { return false };
-    let Change::BreakLock { owner } = &action.change else { return false };
+    let Change::BreakLock { owner, .. } = &action.change else { return false };
     let unowned = &survey.node.client_evidence.unowned_locks;
     let is_gone = match lock_owner_liveness(survey, disk) {
         // A frozen process that thaws before QEMU's first write would take turns with it.

@@ -59,6 +59,11 @@ impl Locker {
     pub fn watch(&self) -> Option<u64> {
         self.cookie.strip_prefix(INTERNAL_COOKIE)?.parse().ok()
     }
+
+    /// Whether the owner is a kernel client, which all of its node's mapped images may share.
+    pub fn is_kernels(&self) -> bool {
+        self.watch().is_some_and(|cookie| cookie >= FIRST_KERNEL_COOKIE)
+    }
 }
 
 /// One client that watches the image's header.

@@ -14,7 +14,6 @@ pub mod firmware;
 pub mod guest;
 pub mod guest_flock;
 pub mod ha;
-pub mod ha_nodes;
 pub mod ha_rules;
 pub(crate) mod hosts;
 pub mod io_error_status;

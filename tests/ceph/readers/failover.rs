@@ -1,59 +1,194 @@
-//! HA recovers a VM from pve2, whose clients reach Ceph from another address.
+//! A VM starts while a silent client of pve2 owns its disk's lock. pve2 reaches Ceph from another
+//! address. `RBD_PREFLIGHT_IDLE=1` says that the machine is idle, so that times can be compared.
 
 use super::*;
 use crate::common::link::{self, Link, beside_ceph};
+use crate::common::unique;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Writes the files that pve-ha-manager leaves once it has fenced pve2.
-fn fence_pve2(node: &Node, vmid: u32) {
-    let failed = SystemTime::now() - Duration::from_secs(130);
-    let members = json!({ "nodename": "pve1", "cluster": { "quorate": 1 }, "nodelist": {
-        "pve1": { "id": 1, "online": 1, "ip": "10.77.0.1" },
-        "pve2": { "id": 2, "online": 0, "ip": "10.79.0.2" } } });
-    let manager = json!({ "node_status": { "pve1": "online", "pve2": "unknown" } });
-    let lrm = json!({ "state": "active", "mode": "active", "results": {},
-        "timestamp": failed.duration_since(UNIX_EPOCH).unwrap().as_secs() });
-    node.write("/etc/pve/.members", &members.to_string());
-    node.write("/etc/pve/ha/manager_status", &manager.to_string());
-    node.write("/etc/pve/nodes/pve2/lrm_status", &lrm.to_string());
-    node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n"));
-    let resources = std::fs::File::open(node.path("/etc/pve/ha/resources.cfg")).unwrap();
-    resources.set_modified(failed - Duration::from_secs(3600)).unwrap();
+const HA: &str = "pve-ha-lrm";
+/// How much later a guest may write with the hook than without it.
+const LONGEST_DELAY: Duration = Duration::from_secs(3);
+
+/// pve1, and pve2 behind a link. The fields are dropped in this order.
+struct TwoNodes {
+    link: Link,
+    lost: Node,
+    node: Node,
+}
+
+/// What HA's files say when it starts a guest of pve2.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Recovery {
+    /// pve2 is back, and the guest has no record.
+    BackWithoutRecord,
+    /// Somebody has started another HA guest during the outage.
+    AfterAnotherStart,
+    /// pve2 has rejoined corosync, but its LRM has not begun.
+    BeforeItsLrm,
+    /// None of the cluster's files has pve2's address on Ceph's network, and there is no record.
+    OwnNetwork,
+}
+
+impl TwoNodes {
+    fn new() -> Self {
+        let network = unique("rbd-preflight-ceph");
+        let node = node_on(Lab::own(&["--netns", &network, "--watch-timeout", "10"]));
+        Self { link: Link::to(&node.lab, &["0"]), lost: node_on(node.lab.borrowed()), node }
+    }
+
+    fn here(&self, command: Command) -> Command {
+        beside_ceph(&self.node.lab, &command)
+    }
+
+    fn rbd(&self, arguments: &[&str]) -> String {
+        succeed(self.here(self.node.lab.command("rbd")).args(arguments))
+    }
+
+    fn hook_below(&self, parent: &str, vm: &Vm) -> Ran {
+        Ran::of(self.here(self.node.hook_in_task(vm.vmid, "qmstart", Some(parent))))
+    }
+
+    /// Starts a VM on pve2 that writes to a new image.
+    fn old_owner(&self) -> Vm<'_> {
+        let image = new_name();
+        link::image(&self.node.lab, &image);
+        let mut vm = Vm::new(&self.lost, &image, "");
+        vm.run_qemu_by(Open::Writing, |qemu| self.link.within(&qemu));
+        vm.writes();
+        vm
+    }
+
+    fn frozen_owner(&self) -> Frozen<'_> {
+        Frozen::new(self.old_owner())
+    }
+
+    fn wait_for_silence(&self, owner: &Frozen) {
+        let lock = self.rbd(&["lock", "ls", &owner.0.image, "--format=json"]);
+        let lock: serde_json::Value = serde_json::from_str(&lock).unwrap();
+        let address = lock[0]["address"].as_str().unwrap();
+        wait_until("the owner's watch to end", HANG, || {
+            !self.rbd(&["status", &owner.0.image]).contains(address)
+        });
+    }
+
+    /// Writes the files that pve-ha-manager and pmxcfs have 130 s after pve2 has failed.
+    fn write_ha_files(&self, vmid: u32, recovery: Recovery) {
+        let (node, now) = (&self.node, SystemTime::now());
+        let failed = now - Duration::from_secs(130);
+        let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap().as_secs();
+        let is_back = recovery == Recovery::BackWithoutRecord;
+        let is_online = is_back || recovery == Recovery::BeforeItsLrm;
+        let address = if recovery == Recovery::OwnNetwork { "10.77.0.2" } else { "10.79.0.2" };
+        let members = json!({ "nodename": "pve1", "cluster": { "quorate": 1 }, "nodelist": {
+            "pve1": { "id": 1, "online": 1, "ip": "10.77.0.1" },
+            "pve2": { "id": 2, "online": u8::from(is_online), "ip": address } } });
+        let state = if is_online { "online" } else { "unknown" };
+        let manager = json!({ "node_status": { "pve1": "online", "pve2": state } });
+        let (state, at) = if is_back { ("wait_for_agent_lock", now) } else { ("active", failed) };
+        let lrm =
+            json!({ "state": state, "mode": "active", "results": {}, "timestamp": seconds(at) });
+        node.write("/etc/pve/.members", &members.to_string());
+        node.write("/etc/pve/ha/manager_status", &manager.to_string());
+        node.write("/etc/pve/nodes/pve2/lrm_status", &lrm.to_string());
+        node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate started\n"));
+        if recovery != Recovery::AfterAnotherStart {
+            let resources = std::fs::File::open(node.path("/etc/pve/ha/resources.cfg")).unwrap();
+            resources.set_modified(failed - Duration::from_secs(3600)).unwrap();
+        }
+    }
+
+    /// Starts the new guest paused, thaws the old one, and checks that this never writes again.
+    fn assert_fenced(&self, old: &Frozen, mut new: Vm) {
+        let content = || {
+            let mut export = self.here(self.node.lab.command("rbd"));
+            let export = export.args(["export", "--no-progress", &old.0.image, "-"]);
+            let output = export.output().unwrap();
+            assert!(output.status.success() && !output.stdout.is_empty());
+            output.stdout
+        };
+        let log = || old.0.read(&format!("/run/lab-guest.{}", old.0.vmid));
+        new.run_qemu_by(Open::Idle, |qemu| self.here(qemu));
+        let (before, lines) = (content(), log().lines().count());
+        signal(old.0.qemu.unwrap(), Signal::SIGCONT);
+        wait_until("the old guest to try to write", HANG, || log().lines().count() > lines + 8);
+        assert!(content() == before && log().contains("error"), "the old guest has written");
+        succeed(new.tool("ask").arg("cont"));
+        new.writes();
+    }
+}
+
+/// A VM whose QEMU has been stopped with a signal, as if its node hung.
+struct Frozen<'a>(Vm<'a>);
+
+impl<'a> Frozen<'a> {
+    fn new(vm: Vm<'a>) -> Self {
+        signal(vm.qemu.unwrap(), Signal::SIGSTOP);
+        Self(vm)
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        signal(self.0.qemu.take().unwrap(), Signal::SIGKILL);
+    }
+}
+
+#[track_caller]
+fn assert_broken(hook: &Ran, has_waited: bool) {
+    println!("the hook took {:.2?}:\n{}", hook.took, hook.stderr);
+    assert!(hook.code == 0 && hook.stderr.contains("done: break the lock"), "{hook:?}");
+    assert_eq!(hook.stderr.contains("one check is not enough"), has_waited, "{hook:?}");
 }
 
 #[test]
-fn after_a_failover_the_lock_is_left_to_qemu_but_a_person_waits_for_the_second_check() {
-    let node = node_on(Link::lab());
-    let (lost, link) = (node_on(node.lab.borrowed()), Link::to(&node.lab, &["0"]));
-    let here = |command: Command| beside_ceph(&node.lab, &command);
-    let hook_below = |parent, vmid| Ran::of(here(node.hook_in_task(vmid, "qmstart", Some(parent))));
-    let images = [(); 3].map(|()| new_name());
-    for image in &images {
-        link::image(&node.lab, image);
-        let mut vm = Vm::new(&lost, image, "");
-        vm.run_qemu_by(Open::Writing, |qemu| link.within(&qemu));
-        vm.writes();
-        signal(vm.qemu.take().unwrap(), Signal::SIGKILL);
-    }
-    let is_watched = |image: &String| {
-        succeed(here(node.lab.command("rbd")).args(["status", image])).contains("watcher=")
-    };
-    wait_until("the watches to end", HANG, || !images.iter().any(is_watched));
-
-    for (image, has_hook) in images.iter().zip([false, true]) {
-        let mut vm = Vm::new(&node, image, "");
-        fence_pve2(&node, vm.vmid);
+fn no_start_by_ha_waits_for_a_second_check_whatever_has_files_say() {
+    use Recovery::{AfterAnotherStart, BackWithoutRecord, BeforeItsLrm, OwnNetwork};
+    let nodes = TwoNodes::new();
+    let recoveries = [BackWithoutRecord, AfterAnotherStart, BeforeItsLrm, OwnNetwork];
+    let owners = recoveries.map(|_| nodes.frozen_owner());
+    let twin = nodes.frozen_owner();
+    let time_to_write = |old: &Frozen, recovery: Option<Recovery>| {
+        nodes.wait_for_silence(old);
+        let mut vm = Vm::new(&nodes.node, &old.0.image, "");
         let begun = Instant::now();
-        if has_hook {
-            let hook = hook_below("pve-ha-lrm", vm.vmid);
-            vm.assert_allowed(&hook);
-            assert!(hook.stderr.contains("it was on pve2, which HA has fenced"), "{hook:?}");
+        if let Some(recovery) = recovery {
+            nodes.write_ha_files(vm.vmid, recovery);
+            assert_broken(&nodes.hook_below(HA, &vm), false);
         }
-        vm.run_qemu_by(Open::Writing, here);
+        vm.run_qemu_by(Open::Writing, |qemu| nodes.here(qemu));
         vm.writes();
-        println!("with the hook: {has_hook}; the guest wrote after {:.2?}", begun.elapsed());
+        begun.elapsed()
+    };
+    let alone = time_to_write(&twin, None);
+    for (old, recovery) in owners.iter().zip(recoveries) {
+        let took = time_to_write(old, Some(recovery));
+        println!(
+            "{recovery:?}: the guest wrote after {took:.2?}, without the hook after {alone:.2?}"
+        );
+        assert!(std::env::var_os("RBD_PREFLIGHT_IDLE").is_none() || took <= alone + LONGEST_DELAY);
     }
-    let vm = Vm::new(&node, &images[2], "");
-    let hook = hook_below("pvedaemon worker", vm.vmid);
-    assert!(hook.code == 0 && hook.stderr.contains("one check is not enough"), "{hook:?}");
+}
+
+#[test]
+fn an_owner_that_thaws_after_the_hook_never_writes_again() {
+    let nodes = TwoNodes::new();
+    let owners = [(); 2].map(|()| nodes.frozen_owner());
+    let alive = nodes.old_owner();
+    let vm = Vm::new(&nodes.node, &alive.image, "");
+    nodes.write_ha_files(vm.vmid, Recovery::OwnNetwork);
+    assert_refused(&nodes.hook_below(HA, &vm), "in-use-elsewhere");
+    alive.writes();
+    drop(alive);
+
+    for (old, parent) in owners.iter().zip([HA, "pvedaemon worker"]) {
+        nodes.wait_for_silence(old);
+        if parent == HA {
+            let reader = Vm::new(&nodes.node, &old.0.image, ",ro=1");
+            reader.assert_allowed(&nodes.hook_below(HA, &reader));
+        }
+        let new = Vm::new(&nodes.node, &old.0.image, "");
+        assert_broken(&nodes.hook_below(parent, &new), parent != HA);
+        nodes.assert_fenced(old, new);
+    }
 }

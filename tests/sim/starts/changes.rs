@@ -231,6 +231,9 @@ impl Tool<'_> {
         if lost.is_some_and(|lost| lost.qemu.is_some()) {
             p.machine().outcome.count("locks of a killed QEMU broken at once");
         }
+        if survey.node.client_evidence.is_start_by_ha && lost.is_none() {
+            p.machine().outcome.count("starts by HA that have fenced a silent owner");
+        }
         p.check_change(image, false);
         match owner.filter(|_| !of_lost.is_empty()) {
             Some(owner) => p.fence(owner),

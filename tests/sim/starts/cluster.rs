@@ -4,7 +4,6 @@ use super::Process;
 use super::ceph::{Ceph, ClientId, Handle, Image, Program};
 use super::invariants::{Outcome, Witness};
 use super::scenario::{Event, FIRST, Fact, GuestPlan, HOSTS, HostId, ImageId, ImagePlan, Scenario};
-use super::survey::date;
 use crate::model;
 use crate::scheduler::{Name, Pid};
 use fastrand::Rng;
@@ -51,8 +50,6 @@ pub struct Cluster {
     pub witnesses: BTreeMap<Pid, Witness>,
     /// The images whose last `rbd map` by the tool on a node has not ended by itself.
     pub maps_in_doubt: BTreeSet<(HostId, ImageId)>,
-    /// When a person last asked HA for a start.
-    pub ha_requested_at: Option<Duration>,
     pub outcome: Outcome,
 }
 
@@ -62,7 +59,6 @@ pub struct Host {
     pub is_down: bool,
     pub boot: u32,
     pub booted_at: Duration,
-    pub offline: Option<Offline>,
     /// Whether it has begun to start a guest since its boot, so that its LRM is active.
     pub has_guests: bool,
     /// It cannot reach Ceph until then.
@@ -83,14 +79,6 @@ pub struct Host {
     pub run_locks: BTreeMap<ImageId, RunLock>,
     pub map_records: BTreeMap<ImageId, (Flock, MapRecord)>,
     pub unwatched: BTreeMap<String, UnwatchedSince>,
-}
-
-/// A node that has left the cluster.
-#[derive(Clone, Copy)]
-pub struct Offline {
-    /// When it wrote its last status, in seconds since 1970.
-    pub since: u64,
-    pub has_watchdog: bool,
 }
 
 /// A lock on a file. It is held until its [`Held`] is dropped, as it is when a process is killed.
@@ -189,7 +177,6 @@ impl Cluster {
             is_calm: false,
             witnesses: BTreeMap::new(),
             maps_in_doubt: BTreeSet::new(),
-            ha_requested_at: None,
             outcome: Outcome::default(),
         }
     }
@@ -409,9 +396,7 @@ impl Process<'_> {
     pub fn cut_power(&self, host: HostId) {
         self.machine().ceph.kill(self.time(), |_, client| client.host == host);
         let Host { boot, cut_until, .. } = self.machine().hosts[host];
-        let offline = Some(Offline { since: date(self.time()), has_watchdog: true });
-        self.machine().hosts[host] =
-            Host { is_down: true, offline, boot, cut_until, ..Host::default() };
+        self.machine().hosts[host] = Host { is_down: true, boot, cut_until, ..Host::default() };
         let mut here = self.machine().processes.clone();
         here.retain(|_, of| *of == host);
         here.into_keys().for_each(|pid| self.sigkill(pid));

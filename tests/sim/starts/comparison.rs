@@ -169,9 +169,6 @@ impl Cluster {
             image.model.map_invalid || by_kernel && !image.model.features.contains(Features::PVE);
         if owner.is_some_and(|it| self.is_failover(start.vmid, node, it, start.begun)) {
             start.traits.insert("failovers");
-            // Only a repair that would need a second check is postponed.
-            let is_fenced = owner.is_some_and(|it| ceph.clients[it.client].is_fenced);
-            start.delays.extend((needs_repair && is_fenced).then_some(Delay::Repair));
             return;
         }
         start.delays.extend(needs_repair.then_some(Delay::Repair));
@@ -184,17 +181,10 @@ impl Cluster {
         }
     }
 
-    /// Whether HA recovers the guest from the node on which it owned this lock.
+    /// Whether HA recovers the guest, and the lock's owner has another address than the node.
     fn is_failover(&self, vmid: u32, node: HostId, owner: Handle, now: Duration) -> bool {
         let (client, addresses) = (&self.ceph.clients[owner.client], self.scenario.addresses);
         self.guest(vmid).recovered_at.is_some_and(|at| now < at + SPACING)
-            && client.host == 1 - node
-            && match client.program {
-                Program::Script => false,
-                // Once the node is back, another guest's client may be from its new boot.
-                Program::Qemu(other) if other != vmid => self.hosts[client.host].is_down,
-                _ => true,
-            }
             && addresses[client.host] != addresses[node]
     }
 }

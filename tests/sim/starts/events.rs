@@ -1,9 +1,7 @@
 //! The course of a history: trouble and people, then the calm, in which every guest has to start.
 
 use super::ceph::{Handle, Program, WATCH_TIMEOUT};
-use super::cluster::Offline;
 use super::scenario::{Event, Fact, HostId, ImageId, OUTSIDER};
-use super::survey::date;
 use super::{Process, pve, tool};
 use crate::chance::{NEVER, seconds};
 use rbd_preflight::facts::boot::Starter;
@@ -132,26 +130,20 @@ fn happen(p: &Process, event: Event) {
             let _ = pve::back_up(p, home(vmid), vmid, is_resumed);
         }
         Event::Failover { host, lasts, recovery } => power_cut(p, host, lasts, recovery, true),
-        Event::StartBesideOfflineNode { vmid, image, has_watchdog } => {
+        Event::StartBesideQuietNode { vmid, image, is_by_ha } => {
             happen(p, Event::Stop(vmid));
             let host = 1 - home(vmid);
-            let since = date(p.time()) - if has_watchdog { 0 } else { 200 };
-            p.machine().hosts[host].offline.get_or_insert(Offline { since, has_watchdog });
-            p.spawn_on(host, ("corosync", 0), move |p| {
-                p.pause(seconds(55));
-                p.machine().hosts[host].offline = None;
-            });
             p.spawn_on(host, ("script", 0), move |p| {
                 let _ = own_quietly(p, host, image, None, seconds(50));
             });
             p.pause_between(1000, 8000);
-            pve::start_by_ha(p, vmid);
+            match is_by_ha {
+                true => pve::start_by_ha(p, vmid),
+                false => drop(pve::start(p, home(vmid), vmid, Starter::Person)),
+            }
         }
         Event::Start(vmid) => drop(pve::start(p, home(vmid), vmid, Starter::Person)),
-        Event::StartByHa(vmid) => {
-            p.machine().ha_requested_at = Some(p.time());
-            pve::start_by_ha(p, vmid);
-        }
+        Event::StartByHa(vmid) => pve::start_by_ha(p, vmid),
         Event::StartWithTries { vmid, tries, failures } => {
             p.machine().guest_mut(vmid).failures = vec![pve::CANNOT_OPEN; failures as usize];
             tool::start(p, home(vmid), vmid, tries);
@@ -346,7 +338,6 @@ fn power_cut(p: &Process, host: HostId, lasts: Duration, recovery: Duration, is_
         trace!(p, "--- Host {host} boots.");
         let host = &mut p.machine().hosts[host];
         (host.is_down, host.boot, host.booted_at) = (false, host.boot + 1, p.time());
-        host.offline = None;
     });
     if is_fenced {
         p.pause(recovery);

@@ -4,9 +4,8 @@
 use super::ceph::{Handle, WATCH_TIMEOUT};
 use super::cluster::Cluster;
 use super::scenario::{Difference, Fact, HOSTS, HostId, OUTSIDER};
-use super::survey::{date, image_of};
+use super::survey::image_of;
 use super::tool::Tool;
-use crate::chance::NEVER;
 use crate::scheduler::Pid;
 use rbd_preflight::base::reading::Reading;
 use rbd_preflight::facts::boot::Starter;
@@ -16,7 +15,6 @@ use rbd_preflight::facts::client_evidence::{
 };
 use rbd_preflight::facts::lock_owner::owner_without_watch;
 use rbd_preflight::facts::process::{ProcessIdentity, ProcessStat};
-use rbd_preflight::facts::pve::ha::{HaNode, HaStart};
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
 use rbd_preflight::plan::guest_clients::ThisBoot;
 use rbd_preflight::rbd::lock::Watcher;
@@ -97,7 +95,7 @@ impl Tool<'_> {
             qemu: self.read_qemu(cluster, survey),
             failed_start: self.read_failed_start(cluster, survey),
             unowned_locks: self.read_unowned_locks(cluster, survey),
-            ha_start: self.read_ha_start(cluster, survey),
+            is_start_by_ha: self.is_below_ha(cluster),
             watch_owners: self.read_watch_owners(cluster, survey),
             device_readers: self.read_device_readers(cluster),
             is_backup_of_stopped_vm: self.is_hook() && cluster.is_backed_up(self.vmid),
@@ -111,7 +109,9 @@ impl Tool<'_> {
 
     /// Whether the run is the hook in a start that HA makes.
     pub fn is_below_ha(&self, cluster: &Cluster) -> bool {
-        self.policy.starter == Starter::Program && !cluster.is_backed_up(self.vmid)
+        self.is_hook()
+            && self.policy.starter == Starter::Program
+            && !cluster.is_backed_up(self.vmid)
     }
 
     fn read_unowned_locks(&self, cluster: &Cluster, survey: &Survey) -> BTreeSet<u64> {
@@ -119,30 +119,6 @@ impl Tool<'_> {
             |cookie: &u64| cluster.processes.get(&((cookie >> 32) as Pid)) == Some(&self.node);
         let cookies = survey.disks.iter().filter_map(|disk| owner_without_watch(disk)?.watch());
         cookies.filter(|it| self.can_read(cluster, Fact::Processes, None) && !is_here(it)).collect()
-    }
-
-    fn read_ha_start(&self, cluster: &Cluster, survey: &Survey) -> Option<HaStart> {
-        let (now, other) = (self.p.time(), 1 - self.node);
-        let (host, name) = (&cluster.hosts[other], HOSTS[other].to_owned());
-        let is_active = host.offline.map_or(host.has_guests, |offline| offline.has_watchdog);
-        let node = HaNode {
-            is_online: host.offline.is_none(),
-            state: if host.offline.is_some() { "unknown" } else { "online" }.to_owned(),
-            lrm_state: if is_active { "active" } else { "wait_for_agent_lock" }.to_owned(),
-            lrm_mode: "active".to_owned(),
-            silent_for: host.offline.map_or(0, |offline| date(now) - offline.since),
-            uptime: Some(if host.boot == 0 { NEVER } else { now - host.booted_at }.as_secs()),
-        };
-        let scenario = &cluster.scenario;
-        let owners = survey.disks.iter().filter_map(owner_without_watch);
-        let known = owners.filter(|owner| {
-            !scenario.has_ceph_network && owner.address.starts_with(scenario.addresses[other])
-        });
-        self.is_below_ha(cluster).then(|| HaStart {
-            requested_ago: cluster.ha_requested_at.map_or(NEVER, |at| now - at).as_secs(),
-            owner_nodes: known.map(|owner| (owner.address.clone(), name.clone())).collect(),
-            nodes: [(name, node)].into(),
-        })
     }
 
     /// While the guest runs, only its own QEMU is asked.

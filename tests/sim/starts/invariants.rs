@@ -18,8 +18,8 @@
 //!
 //! - **Two kinds of second writer get in, as without the tool:** one on a disk in `shared_disks`
 //!   whose image has no `exclusive-lock`, and the QEMU of a backup that a person resumes.
-//! - **A machine with the address or the name of a fenced node is taken for that node.** In a start
-//!   by HA, its client gets only one look if it has no watch on any image.
+//! - **In a start by HA, a lock's owner with another address gets only one look.** It may be fenced
+//!   if it has no watch on any image.
 //! - **Ceph has no way to look and act at once.** A client that opens an image after a run's last
 //!   look at it is excused. That look must be from this run, and for a change of the image from
 //!   under the run's locks. While that change lasts, other runs of the node may take such a client
@@ -52,7 +52,7 @@ use super::ceph::{ClientId, Handle, Program, WATCH_TIMEOUT};
 use super::cluster::Cluster;
 use super::comparison::Start;
 use super::pve::{self, TaskResult};
-use super::scenario::{Fact, HOSTS, HostId, ImageId, OUTSIDER};
+use super::scenario::{Fact, HostId, ImageId};
 use super::survey::image_named;
 use super::tool::Tool;
 use crate::chance::{NEVER, seconds};
@@ -402,7 +402,7 @@ impl Tool<'_> {
                 ceph.clients[*client].can_write()
                     && own.any(|it| now < it.lapses_at + WATCH_TIMEOUT)
             };
-            let living_owner = owner.filter(|owner| !self.passes_for_fenced_node(cluster, *owner));
+            let living_owner = owner.filter(|owner| !self.gets_one_look(cluster, *owner));
             let living_owner = living_owner.map(|owner| owner.client).filter(was_heard);
             let is_owner_silent = owner.is_some_and(|owner| !watchers.contains(&owner));
             let features = ceph.images[image].model.features;
@@ -440,15 +440,13 @@ impl Tool<'_> {
         }
     }
 
-    fn passes_for_fenced_node(&self, cluster: &Cluster, owner: Handle) -> bool {
-        let (other, addresses) = (1 - self.node, cluster.scenario.addresses);
-        let mut records = cluster.ceph.images.iter().filter_map(|it| it.marks.client.as_ref());
-        let has_name = records
-            .any(|it| it.node == HOSTS[other] && it.address.starts_with(addresses[OUTSIDER]));
+    fn gets_one_look(&self, cluster: &Cluster, owner: Handle) -> bool {
+        let (addresses, host) =
+            (cluster.scenario.addresses, cluster.ceph.clients[owner.client].host);
         self.is_below_ha(cluster)
-            && cluster.ceph.clients[owner.client].host == OUTSIDER
-            && (cluster.hosts[other].is_down || cluster.hosts[other].boot > 0)
-            && (has_name || addresses[OUTSIDER] == addresses[other])
+            && addresses[host] != addresses[self.node]
+            && !cluster.watches_only_elsewhere(owner, self.p.time())
+            && cluster.ceph.watchers(owner.image, self.p.time()).all(|it| it != owner)
     }
 
     /// The run has just searched all images for these clients.

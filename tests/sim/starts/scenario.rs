@@ -33,8 +33,6 @@ pub struct Scenario {
     pub start_limit: Duration,
     /// The address by which Ceph knows each host. Hosts behind the same NAT share one.
     pub addresses: [&'static str; 3],
-    /// Whether those addresses are in none of the cluster's files.
-    pub has_ceph_network: bool,
     /// Whether every step takes its average time, and no calm follows ([`super::comparison`]).
     pub is_quiet: bool,
     /// How long Ceph takes for a request at most, in milliseconds.
@@ -129,12 +127,12 @@ pub enum Event {
         lasts: Duration,
         recovery: Duration,
     },
-    /// The other node has left the cluster, but lives on: it had no watchdog, or that has not fired
-    /// yet. One of its clients owns the image's lock without a watch, and HA starts the guest.
-    StartBesideOfflineNode {
+    /// A living client of the other node owns the image's lock without a watch, and the guest is
+    /// started.
+    StartBesideQuietNode {
         vmid: u32,
         image: ImageId,
-        has_watchdog: bool,
+        is_by_ha: bool,
     },
     /// A live migration if the guest runs.
     Migrate {
@@ -311,9 +309,11 @@ impl Scenario {
         images.push(ImagePlan { features: Features::PVE, ..ImagePlan::draw(rng, drivers) });
         let [one, two, three] = ["10.0.0.11", "10.0.0.12", "10.0.0.99"];
         let usual = [one, two, three];
+        let addresses = pick(rng, &[usual, usual, usual, [one, two, one], [three; 3]]);
+        // The seeds of the rare races depend on the number of draws.
+        rng.bool();
         let mut scenario = Self {
-            addresses: pick(rng, &[usual, usual, usual, [one, two, one], [three; 3]]),
-            has_ceph_network: rng.bool(),
+            addresses,
             is_quiet: false,
             settings: draw_settings(rng),
             start_limit: seconds(pick(rng, &[600, 600, 30])),
@@ -433,7 +433,7 @@ impl Scenario {
                 let (lasts, recovery) = (lasts + seconds(90), between(rng, 120, 150));
                 Event::Failover { host: home, lasts, recovery }
             }
-            38 | 39 => Event::StartBesideOfflineNode { vmid, image: own, has_watchdog: rng.bool() },
+            38 | 39 => Event::StartBesideQuietNode { vmid, image: own, is_by_ha: rng.bool() },
             31..=33 => {
                 let (is_fenced, age) = (rng.u32(0..3) > 0, time(rng, &[5, 12]));
                 Event::StartOnDeadDevice { vmid, image: own, is_fenced, age }

@@ -6,7 +6,6 @@ pub mod config_types;
 pub mod connection;
 pub mod container;
 pub mod guest;
-pub mod ha;
 pub mod keyring;
 pub mod members;
 pub mod own_snippet;

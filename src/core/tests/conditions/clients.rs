@@ -152,22 +152,6 @@ fn a_dead_qemus_lock_is_left_to_the_next_once_its_watch_is_gone() {
 }
 
 #[test]
-fn after_a_failover_the_kernel_breaks_even_a_lock_that_we_may_not() {
-    let mut survey = stale_lock();
-    survey.node.client_evidence.ha_start = parse(&format!(
-        "{{ requested_ago: 900, owner_nodes: {{ '{AWAY}': pve2 }}, nodes: {{ pve2: {{
-            state: unknown,
-            is_online: false, lrm_state: active, lrm_mode: active, silent_for: 130 }} }} }}"
-    ));
-    let restore = Change::RestoreMapOptions { from: None, to: None };
-    assert!(is_left_to_start(&survey, blocker("scsi0", restore)), "that takes no lock");
-    image(&mut survey, LIBRBD).mirroring = unread();
-    assert!(!is_left_to_start(&survey, None));
-    survey.disks[LIBRBD].disk.access = RbdDriver::Krbd;
-    assert!(is_left_to_start(&survey, None));
-}
-
-#[test]
 fn a_reader_leaves_a_lock_alone_and_keeps_the_warning_about_a_stacked_device() {
     let mut survey = stale_lock();
     survey.disks[LIBRBD].disk.read_only = true;
