@@ -3,6 +3,7 @@
 //! RBD_PREFLIGHT_LEAVE_LAYOUTS=N repeats this with N random layouts.
 
 mod beyond_ok_to_stop;
+mod leaving;
 
 use crate::common::node::{DEFAULT, Node, Ran};
 use crate::common::{HANG, Lab, executable, succeed, wait_until};
@@ -489,7 +490,8 @@ fn exactly_the_guests_freeze_that_are_named() {
     assert_eq!(told.next().as_deref(), no.stdout.lines().next());
     cluster.online("pve2", true);
     recover(&cluster, running, &["pve2"]);
-    assert_eq!(told.last().as_deref(), Some("pve3 may go down now"));
+    let last = told.filter(|line| line.starts_with("pve3 may")).last();
+    assert_eq!(last.as_deref(), Some("pve3 may go down now"));
     assert!(wait.wait().unwrap().success());
     assert_eq!(Ran::of(cluster.on("pve3", ["leave", "--cancel"])).code, 0);
 

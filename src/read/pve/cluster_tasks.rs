@@ -8,6 +8,7 @@ use crate::read::pve::members::Members;
 use crate::sys::process;
 use crate::sys::root::Root;
 use serde::Deserialize;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(10);
@@ -36,14 +37,26 @@ impl ListedTask {
 /// Describes the running task that may have set a guest's lock, or returns `None` if there is none
 /// on any node.
 pub fn find_lock_task(root: &Root, vmid: u32, lock: &str) -> Reading<Option<String>> {
-    let what = "list the cluster's tasks";
+    let members = Members::read(root).map(Option::unwrap_or_default);
+    list_tasks().and_then(|tasks| judge(&tasks, &members?, vmid, lock)).into()
+}
+
+/// Returns the guests that a running task is migrating away from a node.
+pub fn find_migrations(node: &str) -> Result<BTreeSet<u32>, Failure> {
+    let is_migration = |task: &ListedTask| {
+        ["qmigrate", "vzmigrate"].contains(&task.kind.as_str())
+            && task.node == node
+            && task.endtime.is_none()
+    };
+    Ok(list_tasks()?.into_iter().filter(is_migration).filter_map(|it| it.id.parse().ok()).collect())
+}
+
+fn list_tasks() -> Result<Vec<ListedTask>, Failure> {
     let ask = Command::new("pvesh")
         .args(["get", "/cluster/tasks", "--output-format", "json"])
         .deadline(LIMIT);
-    let answer = process::ask(&ask).and_then(|outcome| outcome.json::<Vec<ListedTask>>());
-    let tasks = answer.map_err(|error| Failure::new(what, format!("{error:#}")));
-    let members = Members::read(root).map(Option::unwrap_or_default);
-    tasks.and_then(|tasks| judge(&tasks, &members?, vmid, lock)).into()
+    let answer = process::ask(&ask).and_then(|outcome| outcome.json());
+    answer.map_err(|error| Failure::new("list the cluster's tasks", format!("{error:#}")))
 }
 
 fn judge(

@@ -29,7 +29,8 @@ use crate::tools::leave::diagnose::{
     Asked, Away, LeaveDecision, LeaveReason, LeaveSurvey, QuorumVotes, StalledDisk, Why, away,
     decide,
 };
-use crate::tools::leave::ha_maintenance::read_maintenance;
+use crate::tools::leave::ha_maintenance::read_ha_plans;
+use crate::tools::leave::leaving_guests::read_fates;
 use crate::tools::leave::ok_to_stop::{self, OkToStop};
 use crate::tools::leave::reboot_reservation::{self, RebootReservation, RebootReservations};
 use crate::tools::leave::{quorum_votes, report};
@@ -111,8 +112,7 @@ fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<Leav
         Err(error) => {
             let node = node.to_owned();
             let reasons = vec![unknown(error_text(&error))];
-            let (away, unchecked) = Default::default();
-            return Some(LeaveDecision { node, reasons, away, is_reserved: false, unchecked });
+            return Some(LeaveDecision { node, reasons, ..LeaveDecision::default() });
         }
     };
     let mut decision = decide(&survey);
@@ -209,7 +209,17 @@ fn survey_node(
         Failure::new(format!("ask {node} which Ceph daemons run on it"), why)
     });
     let quorum = quorum(root, node, &away, &members).into();
+    let has_ha_guest = rows.iter().any(|row| row.guest.ha && row.guest.node == node);
+    let ha = read_ha_plans(root, has_ha_guest.then_some(node));
+    let is_migrated = |file: &GuestFile| {
+        guest::load(root, file, &storages).is_ok_and(|guest| guest.locked() == Some("migrate"))
+    };
+    let is_locked = files.values().filter(|file| file.node == node).any(is_migrated);
+    // If HA's state cannot be read, that is reported for each of its guests.
+    let fates =
+        read_fates(root, node, (&rows, &members), &ha.clone().unwrap_or_default(), is_locked);
     let survey = LeaveSurvey {
+        fates: fates.into(),
         node: node.to_owned(),
         rows,
         columns,
@@ -217,7 +227,7 @@ fn survey_node(
         clusters,
         daemons: daemons.into(),
         quorum,
-        maintenance: read_maintenance(root).into(),
+        maintenance: ha.map(|ha| ha.maintenance).into(),
         disks,
         memory,
     };

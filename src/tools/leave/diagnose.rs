@@ -8,6 +8,7 @@ use crate::base::reading::Reading;
 use crate::diagnose::start_verdict::Verdict;
 use crate::read::krbd::daemons::Daemons;
 use crate::read::pve::members::Member;
+use crate::tools::leave::leaving_guests::GuestFate;
 use crate::tools::leave::ok_to_stop::Part;
 use crate::tools::leave::osd_flags::BlockingFlag;
 use crate::tools::leave::quorum_votes::{Voter, Votes};
@@ -34,6 +35,8 @@ pub struct LeaveSurvey {
     pub quorum: Reading<QuorumVotes>,
     /// The nodes in HA's maintenance mode.
     pub maintenance: Reading<BTreeSet<String>>,
+    /// What becomes of each guest that runs on the node or is leaving it.
+    pub fates: Reading<BTreeMap<u32, GuestFate>>,
     /// RBD disks of possibly running guests, in clusters where some I/O would stall.
     pub disks: Vec<StalledDisk>,
     /// The memory that each guest of the node is given, in bytes.
@@ -162,6 +165,8 @@ pub enum Why {
     NoOtherNode(Vec<(String, String)>),
     /// No node that could start a running guest has this many bytes of free memory.
     NoMemory(u64),
+    /// A guest is on its way off the node, with this fate.
+    Leaving(GuestFate),
     /// Something could not be determined. Holds the explanation.
     Unknown(String),
 }
@@ -177,7 +182,7 @@ pub struct LeaveReason {
 pub type GuestTitle = (ListedGuest, Option<String>);
 
 /// The decision on shutting a node down now, with every reason against it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaveDecision {
     pub node: String,
     pub reasons: Vec<LeaveReason>,
@@ -186,12 +191,17 @@ pub struct LeaveDecision {
     pub is_reserved: bool,
     /// The node's running guests whose start elsewhere was not checked (`mode: off`).
     pub unchecked: Vec<GuestTitle>,
+    /// The guests that run on the node and are not leaving it.
+    pub staying: Vec<(GuestTitle, GuestFate)>,
 }
 
 impl Why {
     /// Whether it may be a reason only because other nodes count as down.
     fn depends_on_others(&self) -> bool {
-        !matches!(self, Self::Unknown(_) | Self::NoOtherNode(_) | Self::NoMemory(_))
+        !matches!(
+            self,
+            Self::Unknown(_) | Self::NoOtherNode(_) | Self::NoMemory(_) | Self::Leaving(_)
+        )
     }
 }
 
@@ -224,7 +234,22 @@ pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
     let names_guests = frozen.iter().any(|reason| matches!(reason.why, Why::DisksFreeze(_)));
     let of_clusters = of_quorum(&survey.quorum).into_iter().chain(of_ceph(survey, names_guests));
     let of_clusters = of_clusters.map(|why| LeaveReason { guest: None, why });
-    let reasons = of_clusters.chain(frozen).chain(tied(survey)).collect();
+    let mut reasons: Vec<_> = of_clusters.chain(frozen).chain(tied(survey)).collect();
+    let unread = survey.fates.failure().map(|it| format!("which guests are leaving: {it}"));
+    reasons.extend(unread.map(|what| LeaveReason { guest: None, why: Why::Unknown(what) }));
+    let mut staying = Vec::new();
+    for (vmid, fate) in survey.fates.known().into_iter().flatten() {
+        let Some(row) = survey.rows.iter().find(|row| row.guest.vmid == *vmid) else { continue };
+        // The config of a guest that is leaving may have moved already.
+        let guest = ListedGuest { node: survey.node.clone(), ..row.guest.clone() };
+        let title = (guest, row.name.clone());
+        match fate {
+            GuestFate::Migrating | GuestFate::AwaitsHa => {
+                reasons.push(LeaveReason { guest: Some(title), why: Why::Leaving(fate.clone()) });
+            }
+            _ => staying.push((title, fate.clone())),
+        }
+    }
     let is_unchecked = |row: &&RehearsalRow| {
         row.guest.node == survey.node && row.running != Some(false) && row.is_unchecked
     };
@@ -232,7 +257,7 @@ pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
     let unchecked = unchecked.map(|row| (row.guest.clone(), row.name.clone())).collect();
     let node = survey.node.clone();
     let away = survey.away.clone();
-    LeaveDecision { node, reasons, away, is_reserved: false, unchecked }
+    LeaveDecision { node, reasons, away, is_reserved: false, unchecked, staying }
 }
 
 fn of_quorum(quorum: &Reading<QuorumVotes>) -> Option<Why> {
@@ -464,6 +489,7 @@ mod tests {
             daemons: Reading::Known(Daemons::default()),
             quorum: Reading::Known(QuorumVotes::NotNeeded),
             maintenance: Reading::Known(BTreeSet::new()),
+            fates: Reading::Known(BTreeMap::new()),
             disks: Vec::new(),
             memory,
         }

@@ -1,18 +1,42 @@
-//! The nodes in HA's maintenance mode. The manager moves no guest to them
-//! (`PVE::HA::NodeStatus::list_online_nodes`).
+//! What the HA manager is doing or has been asked to do: maintenance modes and moves. It moves no
+//! guest to a node in maintenance mode (`PVE::HA::NodeStatus::list_online_nodes`).
+//!
+//! `ha-manager` only appends a line to the command queue. Every 10 s the manager empties the queue,
+//! works through a round, and writes its status (`update_crm_commands` in `PVE::HA::Manager`).
 
 use crate::base::reading::Failure;
+use crate::read::pve::ha::{Disarm, STATUS};
 use crate::sys::root::Root;
 use serde::Deserialize;
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
-const STATUS: &str = "/etc/pve/ha/manager_status";
+const QUEUE: &str = "/etc/pve/ha/crm_commands";
+const DATACENTER: &str = "/etc/pve/datacenter.cfg";
+/// How long to wait for the end of the manager's round.
+const ROUND: Duration = Duration::from_secs(10);
+
+/// HA's state once the manager has taken the commands in its queue.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HaPlans {
+    /// The nodes that are in maintenance mode, or have been asked to enter it.
+    pub maintenance: BTreeSet<String>,
+    pub is_disarmed: bool,
+    /// The resources (`vm:100`) in the state `error`.
+    pub failed: BTreeSet<String>,
+    /// The resources that HA moves or has been asked to move, with the node that each leaves.
+    pub moving: BTreeMap<String, String>,
+}
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct HaNodes {
+struct ManagerStatus {
     node_status: BTreeMap<String, String>,
     node_request: Option<BTreeMap<String, HaNodeRequest>>,
+    service_status: Option<BTreeMap<String, ServiceStatus>>,
+    disarm: Option<Disarm>,
 }
 
 #[derive(Deserialize)]
@@ -21,14 +45,142 @@ struct HaNodeRequest {
     maintenance: u8,
 }
 
-/// Returns the nodes that are in maintenance mode, or have been asked to enter it.
-pub fn read_maintenance(root: &Root) -> Result<BTreeSet<String>, Failure> {
-    let nodes = match root.read(STATUS)?.unwrap_or_default().trim_ascii() {
-        b"" => HaNodes::default(),
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct ServiceStatus {
+    node: Option<String>,
+    state: String,
+    /// A command that the manager has taken and not begun: `["migrate", "pve2"]`.
+    cmd: Option<Vec<Value>>,
+}
+
+/// Reads HA's state. During a round, a request is in neither the queue nor the status. So if
+/// `node` is given and no maintenance of it is in sight, this waits for the round to end.
+pub fn read_ha_plans(root: &Root, node: Option<&str>) -> Result<HaPlans, Failure> {
+    let modified = |file| root.path(file).metadata().and_then(|it| it.modified()).ok();
+    let begun = Instant::now();
+    loop {
+        // The order matters: a request moves from the queue to the status.
+        let queue = root.read_text(QUEUE)?.unwrap_or_default();
+        let is_in_round = modified(QUEUE) > modified(STATUS);
+        let state = parse(&root.read(STATUS)?.unwrap_or_default(), &queue)?;
+        let may_miss = node.is_some_and(|node| is_in_round && !state.maintenance.contains(node));
+        if !may_miss || begun.elapsed() >= ROUND {
+            return Ok(state);
+        }
+        sleep(Duration::from_millis(200));
+    }
+}
+
+fn parse(status: &[u8], queue: &str) -> Result<HaPlans, Failure> {
+    let status = match status.trim_ascii() {
+        b"" => ManagerStatus::default(),
         status => serde_json::from_slice(status)
             .map_err(|error| Failure::new(format!("read {STATUS}"), error.to_string()))?,
     };
-    let entered = nodes.node_status.into_iter().filter(|(_, state)| state == "maintenance");
-    let asked = nodes.node_request.into_iter().flatten().filter(|(_, it)| it.maintenance != 0);
-    Ok(entered.map(|(node, _)| node).chain(asked.map(|(node, _)| node)).collect())
+    let entered = status.node_status.into_iter().filter(|(_, state)| state == "maintenance");
+    let asked = status.node_request.into_iter().flatten().filter(|(_, it)| it.maintenance != 0);
+    let mut maintenance: BTreeSet<String> =
+        entered.map(|(node, _)| node).chain(asked.map(|(node, _)| node)).collect();
+    let mut is_disarmed = status.disarm.is_some();
+    let mut queued_moves = BTreeMap::new();
+    for line in queue.lines() {
+        match Vec::from_iter(line.split_whitespace())[..] {
+            ["enable-node-maintenance", node] if !is_disarmed => {
+                maintenance.extend([node.to_owned()])
+            }
+            ["disarm-ha", _] => is_disarmed = true,
+            ["arm-ha"] => is_disarmed = false,
+            ["migrate" | "relocate", resource, target] => queued_moves.extend([(resource, target)]),
+            // A node that is to leave maintenance mode counts as in it until it has.
+            _ => {}
+        }
+    }
+    let services = status.service_status.unwrap_or_default();
+    let is_move = |word: &str| ["migrate", "relocate"].contains(&word);
+    let moving = |(resource, service): (&String, &ServiceStatus)| {
+        let node = service.node.clone()?;
+        let command = service.cmd.iter().flatten().next().and_then(Value::as_str);
+        let is_asked = command.is_some_and(is_move)
+            || queued_moves.get(resource.as_str()).is_some_and(|target| *target != node);
+        let is_due = is_asked && !is_disarmed && service.state == "started";
+        (is_due || is_move(&service.state)).then(|| (resource.clone(), node))
+    };
+    let failed = services.iter().filter(|(_, service)| service.state == "error");
+    Ok(HaPlans {
+        maintenance,
+        is_disarmed,
+        failed: failed.map(|(resource, _)| resource.clone()).collect(),
+        moving: services.iter().filter_map(moving).collect(),
+    })
+}
+
+/// What a node's reboot does to its HA guests (`shutdown_request` in `PVE::HA::LRM`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShutdownPolicy {
+    Conditional,
+    Freeze,
+    Failover,
+    Migrate,
+}
+
+/// Reads `ha: shutdown_policy=…`. Like HA, it takes any other value for `conditional`.
+pub fn read_shutdown_policy(root: &Root) -> Result<ShutdownPolicy, Failure> {
+    let text = root.read_text(DATACENTER)?.unwrap_or_default();
+    let options = text.lines().filter_map(|line| line.strip_prefix("ha:")).next_back();
+    let mut options = options.unwrap_or_default().split(',');
+    Ok(match options.find_map(|option| option.trim().strip_prefix("shutdown_policy=")) {
+        Some("freeze") => ShutdownPolicy::Freeze,
+        Some("failover") => ShutdownPolicy::Failover,
+        Some("migrate") => ShutdownPolicy::Migrate,
+        _ => ShutdownPolicy::Conditional,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::tree;
+
+    #[test]
+    fn the_queue_counts_as_the_manager_will_take_it() {
+        let (enable, disarmed) = ("enable-node-maintenance a\n", r#"{"disarm":{"mode":"freeze"}}"#);
+        for (status, queue, is_requested) in [
+            ("", enable.to_owned(), true),
+            ("", format!("disarm-ha freeze\n{enable}"), false),
+            (disarmed, enable.to_owned(), false),
+            (disarmed, format!("arm-ha\n{enable}"), true),
+            ("", "enable-node-maintenance ab\n".to_owned(), false),
+        ] {
+            let state = parse(status.as_bytes(), &queue).unwrap();
+            assert_eq!(state.maintenance.contains("a"), is_requested, "{status} {queue}");
+        }
+    }
+
+    #[test]
+    fn a_move_counts_from_its_request_to_its_end() {
+        let status = br#"{"service_status":{
+            "vm:1":{"node":"a","state":"started"},
+            "vm:2":{"node":"a","state":"started","cmd":["migrate","b"]},
+            "ct:3":{"node":"a","state":"relocate","target":"b"},
+            "vm:4":{"node":"a","state":"started","cmd":["stop",60]},
+            "vm:5":{"node":"a","state":"error"},
+            "vm:6":{"node":"a","state":"started"}}}"#;
+        let state = parse(status, "migrate vm:1 b\nmigrate vm:5 b\nmigrate vm:6 a\n").unwrap();
+        assert_eq!(Vec::from_iter(state.moving.keys()), ["ct:3", "vm:1", "vm:2"]);
+        assert_eq!(Vec::from_iter(state.failed), ["vm:5"]);
+    }
+
+    #[test]
+    fn the_shutdown_policy_is_conditional_unless_it_is_set() {
+        for (text, policy) in [
+            ("keyboard: de\n", ShutdownPolicy::Conditional),
+            ("#ha: shutdown_policy=freeze\n", ShutdownPolicy::Conditional),
+            ("keyboard: de\nha: shutdown_policy=migrate\n", ShutdownPolicy::Migrate),
+            ("ha: shutdown_policy=failover\n", ShutdownPolicy::Failover),
+            ("ha: shutdown_policy=freeze\n", ShutdownPolicy::Freeze),
+        ] {
+            assert_eq!(read_shutdown_policy(&tree(&[(DATACENTER, text)]).1), Ok(policy));
+        }
+    }
 }

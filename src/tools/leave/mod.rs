@@ -4,7 +4,8 @@
 pub mod change;
 pub mod command;
 pub mod diagnose;
-mod ha_maintenance;
+pub mod ha_maintenance;
+pub mod leaving_guests;
 pub mod ok_to_stop;
 pub mod osd_flags;
 mod placement;

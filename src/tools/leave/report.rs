@@ -2,18 +2,32 @@
 
 use crate::base::dates::shown;
 use crate::base::plain::plain;
+use crate::base::reading::Reading;
 use crate::rbd::findings::Code;
 use crate::report::json::SCHEMA;
 use crate::report::layout::{lines, listed};
 use crate::report::text::{self, count};
-use crate::tools::leave::diagnose::{Away, Gone, LeaveDecision, LeaveReason, Why};
+use crate::tools::leave::diagnose::{Away, Gone, GuestTitle, LeaveDecision, LeaveReason, Why};
+use crate::tools::leave::ha_maintenance::ShutdownPolicy;
+use crate::tools::leave::leaving_guests::{GuestFate, StayReason};
 use crate::tools::leave::osd_flags::BlockingFlag;
 use serde_json::{Value, json};
 
 /// Formats the decision on one line, followed by the reasons.
 pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
     let node = plain(&decision.node);
+    let is_leaving = |reason: &LeaveReason| matches!(reason.why, Why::Leaving(_));
+    let leaving = decision.reasons.iter().filter(|reason| is_leaving(reason)).count();
+    let only_waits =
+        decision.reasons.iter().all(|it| is_leaving(it) || matches!(it.why, Why::Unknown(_)));
     let mut out = match decision.may_go_down() {
+        Some(false) if only_waits => {
+            let verb = if leaving == 1 { "is" } else { "are" };
+            format!(
+                "{node} may not go down yet: {} {verb} still leaving\n",
+                count(leaving, "guest")
+            )
+        }
         Some(true) => format!("{node} may go down now\n"),
         Some(false) => format!("{node} may not go down now: {}\n", summary(&decision.reasons)),
         None => format!("it is not known whether {node} may go down now\n"),
@@ -23,11 +37,72 @@ pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
         decision.away.iter().for_each(|away| out += &(counted(away).1 + "\n"));
     }
     out += &decision.reasons.iter().map(|reason| sentence(reason).1 + "\n").collect::<String>();
+    for (title, fate) in &decision.staying {
+        if decision.reasons.is_empty() || matches!(fate, GuestFate::Stays(_)) {
+            out += &(of_guest(title, &fate_text(fate)) + "\n");
+        }
+    }
     for (guest, title) in &decision.unchecked {
         let title = text::name(guest.kind, guest.vmid, title.as_deref());
         out += &format!("{title} on {node}: {}\n", Code::NotChecked.summary());
     }
     lines(&out, width)
+}
+
+/// Says what becomes of a guest, in words that follow its name.
+fn fate_text(fate: &GuestFate) -> String {
+    let by_policy = |policy| match policy {
+        ShutdownPolicy::Conditional => {
+            "the reboot shuts it down, and HA starts it here again afterwards (shutdown policy \
+                `conditional`)"
+        }
+        ShutdownPolicy::Freeze => {
+            "the reboot shuts it down, and HA starts it here again afterwards (shutdown policy \
+                `freeze`)"
+        }
+        ShutdownPolicy::Failover => {
+            "the reboot shuts it down, and HA starts it on another node unless this one is back \
+                soon (shutdown policy `failover`)"
+        }
+        ShutdownPolicy::Migrate => "HA migrates it before the reboot (shutdown policy `migrate`)",
+    };
+    match fate {
+        GuestFate::Migrating => "is being migrated".to_owned(),
+        GuestFate::AwaitsHa => "is waiting for HA to move it".to_owned(),
+        GuestFate::Unmanaged => "is still running: the reboot shuts it down".to_owned(),
+        GuestFate::ByPolicy(Reading::Known(policy)) => {
+            format!("is still running: {}", by_policy(*policy))
+        }
+        GuestFate::ByPolicy(Reading::Unknown(failure)) => {
+            format!("is still running, and the reboot may shut it down: {failure}")
+        }
+        GuestFate::Stays(reason) => {
+            let stops = "the reboot stops it";
+            let (why, effect) = match reason {
+                StayReason::Ignored => ("HA ignores it".to_owned(), "the reboot shuts it down"),
+                StayReason::InError => ("it is in HA's state `error`".to_owned(), stops),
+                StayReason::Disarmed => ("HA is disarmed".to_owned(), stops),
+                StayReason::Requested(state) => {
+                    (format!("its HA state is set to `{state}`"), stops)
+                }
+                StayReason::NoEligibleNode => (
+                    "HA has no other node for it".to_owned(),
+                    "the reboot shuts it down, or waits for it under the shutdown policy `migrate`",
+                ),
+            };
+            format!("stays, because {why}: {effect}")
+        }
+    }
+}
+
+/// `VM 101 "web" on pve1 would freeze: scsi0`
+fn of_guest((guest, name): &GuestTitle, message: &str) -> String {
+    let title = text::name(guest.kind, guest.vmid, name.as_deref());
+    format!("{title} on {} {}", plain(&guest.node), plain(message))
+}
+
+fn guest_json((guest, name): &GuestTitle) -> Value {
+    json!({ "vmid": guest.vmid, "kind": guest.kind, "name": name, "node": guest.node })
 }
 
 /// Summarizes the most serious reason in a few words.
@@ -113,27 +188,20 @@ fn sentence(LeaveReason { guest, why }: &LeaveReason) -> (&'static str, String) 
             let left = format!("no other node has {} MiB of memory left", bytes >> 20);
             ("no-memory", format!("could not run anywhere else: {left}"))
         }
+        Why::Leaving(fate) => ("guest-leaving", fate_text(fate)),
         Why::Unknown(what) => ("unknown", format!("not known: {what}")),
     };
-    let message = plain(&message);
-    let message = match guest {
-        Some((guest, title)) => {
-            let title = text::name(guest.kind, guest.vmid, title.as_deref());
-            format!("{title} on {} {message}", plain(&guest.node))
-        }
-        None => message,
-    };
-    (name, message)
+    (name, guest.as_ref().map_or_else(|| plain(&message), |title| of_guest(title, &message)))
 }
 
 /// `{"schema":1,"node":"pve2","may_go_down":false,"promised":false,"reasons":[…],"away":[…]}`.
 pub fn json(decision: &LeaveDecision) -> Value {
     let reasons = decision.reasons.iter().map(|reason| {
         let (code, text) = sentence(reason);
-        let guest = reason.guest.as_ref().map(|(guest, name)| {
-            json!({ "vmid": guest.vmid, "kind": guest.kind, "name": name, "node": guest.node })
-        });
-        json!({ "code": code, "guest": guest, "text": text })
+        json!({ "code": code, "guest": reason.guest.as_ref().map(guest_json), "text": text })
+    });
+    let staying = decision.staying.iter().map(|(title, fate)| {
+        json!({ "guest": guest_json(title), "text": of_guest(title, &fate_text(fate)) })
     });
     let away = decision.away.iter().map(|away| {
         let (why, text) = counted(away);
@@ -146,6 +214,7 @@ pub fn json(decision: &LeaveDecision) -> Value {
         "promised": decision.is_reserved,
         "reasons": reasons.collect::<Vec<_>>(),
         "away": away.collect::<Vec<_>>(),
+        "staying": staying.collect::<Vec<_>>(),
         "not_checked": decision.unchecked.iter().map(|(guest, _)| guest.vmid).collect::<Vec<_>>(),
     })
 }

@@ -156,7 +156,7 @@ fn a_node_in_maintenance_mode_takes_no_ha_guest() {
     };
     let own =
         r#"{"node_status":{"pve2":"maintenance","pve3":"online"},"node_request":{"pve3":{}}}"#;
-    assert_eq!(answer(own).1, 0);
+    assert_eq!(reasons(&answer(own)), ["guest-leaving"]);
     let entered = r#"{"node_status":{"pve3":"maintenance"}}"#;
     for status in [entered, r#"{"node_request":{"pve3":{"maintenance":1}}}"#] {
         let said = answer(status);
