@@ -4,4 +4,5 @@ pub mod files;
 pub mod guest;
 pub mod mail;
 pub mod many_guests;
+pub mod unrecorded_guests;
 pub mod world;

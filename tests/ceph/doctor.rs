@@ -587,3 +587,29 @@ fn a_slow_storage_does_not_fail() {
         assert_eq!(check(&checks, name).0, "ok", "{checks:#?}");
     }
 }
+
+/// Steps 5 and 7 of docs/first-hour.md.
+#[test]
+fn a_guest_that_ran_before_repairs_were_turned_on_is_named_until_it_has_its_record() {
+    let (node, vmid, spec) = Node::with_vm(crate::common::node::DEFAULT);
+    node.write("/proc/sys/kernel/random/boot_id", "first\n");
+    assert_eq!(node.qm("start", vmid).code, 0);
+    node.mapped(&spec);
+    node.write("/sys/bus/rbd/devices/0/features", "0x3d\n");
+    let name = "guests-without-record";
+    let is_named = || doctor(&node).1.iter().any(|check| check["name"] == name);
+    assert!(!is_named(), "it is not attached");
+    node.write("/etc/pve/rbd-preflight.yaml", "mode: report\n");
+    executable(&node.path(SNIPPET), OURS);
+    let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+    node.append(&config, "hookscript: local:snippets/rbd-preflight\n");
+    assert!(!is_named(), "`attach --update` would record nothing");
+
+    node.write("/etc/pve/rbd-preflight.yaml", "");
+    let (state, detail, remedy) = check(&doctor(&node).1, name);
+    assert!(state == "warn" && detail.ends_with(&format!(": {vmid}")), "{detail}");
+    assert_eq!(remedy, "rbd-preflight attach --update");
+    let ran = node.run(["attach", "--update"]);
+    assert!(ran.code == 0 && ran.stdout.contains("Recorded"), "{ran:?}");
+    assert!(!is_named());
+}

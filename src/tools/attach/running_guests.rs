@@ -4,20 +4,17 @@
 use crate::base::plain::plain;
 use crate::base::reading::{Failure, Reading, error_text};
 use crate::change::guest_lock::{GuestLock, WorkLength};
-use crate::change::image_meta::{self, may_record};
+use crate::change::image_meta;
 use crate::change::session::{self, GuestSession};
 use crate::commands::stderr_width;
-use crate::facts::pve::guest::Guest;
-use crate::facts::pve::own_snippet::ours;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::boots::add_this_boot;
 use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
+use crate::node::unrecorded_guests::{lacks_record, should_have_records};
 use crate::plan::assessment::GuestReport;
-use crate::plan::guest_clients::{missing_notes, missing_readers};
 use crate::rbd::findings::Advice;
-use crate::read::pve::node::{GuestFile, guests_of_node, node_name, running};
-use crate::read::pve::own_snippet::is_ours;
-use crate::read::pve::{snippet, storage};
+use crate::read::pve::node::{GuestFile, guests_of_node, node_name};
+use crate::read::pve::storage;
 use crate::read::settings::load_settings;
 use crate::report::layout::hanging;
 use crate::settings::Settings;
@@ -42,19 +39,10 @@ pub fn record_running_guests(root: &Root, wanted: impl Fn(u32) -> bool) -> usize
 fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<usize> {
     let storages = storage::load(root)?;
     let settings = load_settings(root)?;
-    let is_attached = |guest: &Guest| {
-        guest.hookscript.as_ref().is_some_and(|volid| {
-            let path = snippet::path(&storages, volid);
-            ours(volid).is_some() || path.is_ok_and(|path| is_ours(&root.path(path)))
-        })
-    };
     let is_due = |file: &GuestFile| {
         wanted(file.vmid)
-            && running(root, file.kind, file.vmid) == Reading::Known(true)
-            && session::guest(root, file.vmid).is_ok_and(|guest| {
-                let is_allowed = may_record(&Policy::of(&settings, &guest).0);
-                is_attached(&guest) && !guest.disks.is_empty() && is_allowed
-            })
+            && session::guest(root, file.vmid)
+                .is_ok_and(|guest| should_have_records(root, &storages, &settings, &guest))
     };
     let mut files = guests_of_node(root, &node_name(root)?)?;
     files.retain(is_due);
@@ -73,8 +61,7 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<usize> {
     let boot = image_meta::this_boot(root);
     let recorded = for_each(&reports, AT_ONCE, |GuestReport { survey, .. }| {
         let vmid = survey.guest.vmid;
-        let is_due =
-            !missing_notes(survey, &boot).is_empty() || !missing_readers(survey).is_empty();
+        let is_due = lacks_record(survey, &boot);
         let result =
             if is_due { record_under_lock(root, vmid, &settings) } else { all_read(survey) };
         if let Err(error) = &result {

@@ -33,7 +33,7 @@ pub fn run_doctor(root: &Root, options: &Doctor) -> Result<Exit> {
     let not_found = not_found(root).map(|(why, command)| format!("{why}: {command}"));
     let settings = load_settings(root);
     let general = settings.as_ref().map(Settings::general).unwrap_or_default();
-    let facts = gather(root, not_found, &elsewhere, &general)?;
+    let facts = gather(root, not_found, &elsewhere, &general, settings.as_ref().ok())?;
     let files = [CLUSTER_FILE, NODE_FILE].into_iter().filter(|file| root.path(file).exists());
     let switched_off = settings.as_ref().ok().and_then(Settings::switched_off);
     let mode = settings.as_ref().ok().map(mode::check);

@@ -70,6 +70,9 @@ pub struct DoctorFacts {
     /// The surveys of those guests with a disk that is opened without the hook, as far as their
     /// clusters answer.
     pub without_hook: Reading<Vec<Survey>>,
+    /// The running, attached guests whose images lack the record of their Ceph client, as far as
+    /// their clusters answer.
+    pub unrecorded: Reading<Vec<u32>>,
     /// The state of our snippet under each name that this node's guests reference. Never empty.
     pub snippets: Vec<SnippetState>,
     /// Each guest with a chained hookscript, that script, and whether it can be run.

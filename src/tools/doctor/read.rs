@@ -3,6 +3,7 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Origin, Reading, error_text};
+use crate::change::image_meta::this_boot;
 use crate::diagnose::write_caches::CachedDisk;
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::image::ImageReading;
@@ -14,6 +15,7 @@ use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::Survey;
 use crate::journal::{Journal, deferred_starts};
 use crate::legacy::hookscript_chain;
+use crate::node::unrecorded_guests::{lacks_record, should_have_records};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::caps::find_caps;
 use crate::read::ceph::cluster::{ClusterReading, read_cluster};
@@ -34,7 +36,8 @@ use crate::read::pve::own_snippet::{ON_LOCAL, OtherNode, is_released};
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::{WerrorSetting, started_drives};
 use crate::read::pve::{guest, ha_rules, qemu, snippet};
-use crate::settings::GuestSettings;
+use crate::settings::policy::Policy;
+use crate::settings::{GuestSettings, Settings};
 use crate::sys::parallel::{beside, for_each};
 use crate::sys::process::{self, Outcome, find};
 use crate::sys::root::Root;
@@ -72,6 +75,7 @@ pub fn gather(
     not_found: Option<String>,
     elsewhere: &Elsewhere<'_>,
     settings: &GuestSettings,
+    all_settings: Option<&Settings>,
 ) -> Result<DoctorFacts> {
     let limit = settings.connect_timeout;
     let node = node_name(root)?;
@@ -95,9 +99,27 @@ pub fn gather(
     let ask = || beside(cached, ask);
     let (elsewhere, (clock, (cached, storages))) =
         beside(elsewhere, || beside(|| clock(root), ask));
-    let without_hook = survey_guests_without_hook(root, &config, &guests, &storages, limit).into();
+    let is_early = |_: &Guest, disk: &Disk| disk.is_opened_without_hook();
+    let without_hook = survey_guests_with(root, &config, &guests, &storages, limit, &is_early);
+    let is_recorded = |guest: &Guest, disk: &Disk| {
+        config.as_ref().ok().zip(all_settings).is_some_and(|(config, settings)| {
+            should_have_records(root, config, settings, guest)
+                && !Policy::of(settings, guest).0.acting().skips_storage(&disk.storage)
+        })
+    };
+    let recorded = survey_guests_with(root, &config, &guests, &storages, limit, &is_recorded);
+    let boot = this_boot(root);
+    let unrecorded = recorded.map(|surveys| {
+        let lacks = |mut survey: Survey| {
+            let guest = survey.guest.clone();
+            survey.disks.retain(|disk| is_recorded(&guest, &disk.disk));
+            lacks_record(&survey, &boot).then_some(guest.vmid)
+        };
+        surveys.into_iter().filter_map(lacks).collect()
+    });
     Ok(DoctorFacts {
-        without_hook,
+        without_hook: without_hook.into(),
+        unrecorded: unrecorded.into(),
         is_pve: root.is_pve().unwrap_or(true),
         has_pmxcfs: root.has_pmxcfs(),
         why_no_pmxcfs: if root.has_pmxcfs() { None } else { root.why_no_pmxcfs() },
@@ -354,22 +376,24 @@ fn look_for_unlisted_images(storages: &mut [StorageCheck], limit: Duration) {
     }
 }
 
-/// Surveys the guests that have a disk that is opened without the hook. It leaves out storages that
-/// have just failed, since those have a check of their own and would cost another timeout.
-fn survey_guests_without_hook(
+/// Surveys the guests that have a wanted disk. It leaves out storages that have just failed, since
+/// those have a check of their own and would cost another timeout.
+fn survey_guests_with(
     root: &Root,
     config: &Result<StorageConfig, Failure>,
     guests: &LoadedGuests,
     storages: &Reading<Vec<StorageCheck>>,
     limit: Duration,
+    is_wanted: &dyn Fn(&Guest, &Disk) -> bool,
 ) -> Result<Vec<Survey>, Failure> {
     let all = storages.known().into_iter().flatten();
     let answering: BTreeSet<&str> =
         all.filter(|it| it.cluster.known().is_some()).map(|it| it.section.id.as_str()).collect();
-    let is_wanted =
-        |disk: &Disk| disk.is_opened_without_hook() && answering.contains(&*disk.storage);
+    let has_wanted = |guest: &&Guest| {
+        guest.disks.iter().any(|disk| answering.contains(&*disk.storage) && is_wanted(guest, disk))
+    };
     let read = guests.known().into_iter().flatten().filter_map(|guest| guest.as_ref().ok());
-    let guests: Vec<Guest> = read.filter(|it| it.disks.iter().any(is_wanted)).cloned().collect();
+    let guests: Vec<Guest> = read.filter(has_wanted).cloned().collect();
     let Some(config) = config.as_ref().ok().filter(|_| !guests.is_empty()) else {
         return Ok(Vec::new());
     };

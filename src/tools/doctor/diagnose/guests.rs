@@ -27,6 +27,7 @@ pub(super) fn checks(facts: &DoctorFacts) -> Vec<DoctorCheck> {
         Reading::Known(all) => {
             checks.extend(unread(all));
             checks.push(without_hook(facts));
+            checks.extend(without_record(&facts.unrecorded));
             checks.push(before_hook(facts));
             checks.extend(pausing(facts));
             checks.extend(qemu(&facts.qemu));
@@ -50,6 +51,21 @@ fn without_hook(facts: &DoctorFacts) -> DoctorCheck {
     }
     DoctorCheck::warn(name, format!("these start without the hook: {}", unhooked.join(", ")))
         .remedy(&Advice::AttachGuests { guests: unhooked.join(" ") })
+}
+
+/// A guest that was started before repairs were turned on has no record until its next start.
+fn without_record(unrecorded: &Reading<Vec<u32>>) -> Option<DoctorCheck> {
+    let name = "guests-without-record";
+    let guests = match unrecorded {
+        Reading::Known(guests) => Vec::from_iter(guests.iter().map(u32::to_string)),
+        Reading::Unknown(failure) => return Some(DoctorCheck::unknown(name, failure.to_string())),
+    };
+    let detail = format!(
+        "the Ceph clients of these running guests are not recorded, so a start after a crash may \
+            have to wait for them: {}",
+        guests.join(", ")
+    );
+    (!guests.is_empty()).then(|| DoctorCheck::warn(name, detail).remedy(&Advice::UpdateSnippets))
 }
 
 fn number(guest: &Guest) -> String {

@@ -1,0 +1,38 @@
+//! Finds the running guests whose Ceph clients the hook would have recorded at their start
+//! ([`crate::plan::guest_clients`]).
+
+use crate::base::reading::Reading;
+use crate::change::image_meta::may_record;
+use crate::facts::pve::guest::Guest;
+use crate::facts::pve::own_snippet::ours;
+use crate::facts::survey::Survey;
+use crate::plan::guest_clients::{ThisBoot, missing_notes, missing_readers};
+use crate::read::pve::node::running;
+use crate::read::pve::own_snippet::is_ours;
+use crate::read::pve::snippet;
+use crate::read::pve::storage::StorageConfig;
+use crate::settings::Settings;
+use crate::settings::policy::Policy;
+use crate::sys::root::Root;
+
+/// Whether a guest of this node runs, is attached, and has settings that allow records.
+pub fn should_have_records(
+    root: &Root,
+    storages: &StorageConfig,
+    settings: &Settings,
+    guest: &Guest,
+) -> bool {
+    let is_attached = guest.hookscript.as_ref().is_some_and(|volid| {
+        let path = snippet::path(storages, volid);
+        ours(volid).is_some() || path.is_ok_and(|path| is_ours(&root.path(path)))
+    });
+    is_attached
+        && !guest.disks.is_empty()
+        && may_record(&Policy::of(settings, guest).0)
+        && running(root, guest.kind, guest.vmid) == Reading::Known(true)
+}
+
+/// Whether one of the guest's images lacks a record that could be written now.
+pub fn lacks_record(survey: &Survey, boot: &ThisBoot) -> bool {
+    !missing_notes(survey, boot).is_empty() || !missing_readers(survey).is_empty()
+}
