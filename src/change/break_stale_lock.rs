@@ -76,9 +76,10 @@ impl std::fmt::Display for NotBroken {
 impl std::error::Error for NotBroken {}
 
 /// Breaks the lock of the dead owner named in the permit. Rereads the lock and the watchers, and
-/// refuses unless that owner is the only locker and this call the only watcher. Then acquires and
-/// releases the exclusive lock, which leaves the image unlocked and the owner blocklisted. `lost`
-/// is the owner if it died with its QEMU process or its node, in which case its watcher is ignored.
+/// refuses unless that owner is the only locker, and only this call and the permit's readers watch
+/// the image. Then acquires and releases the exclusive lock, which leaves the image unlocked and
+/// the owner blocklisted. `lost` is the owner if it died with its QEMU process or its node, in
+/// which case its watcher is ignored.
 ///
 /// Returns at most a second after `deadline`. The lock is acquired only in the first half of that
 /// time, and each Ceph call gets less than the other half, so Ceph's result arrives before the
@@ -89,7 +90,7 @@ pub fn break_stale_lock(
     lost: Option<LostClient>,
     deadline: Duration,
 ) -> Result<(), NotBroken> {
-    let Change::BreakLock { owner: expected } = permit.change().change.clone() else {
+    let Change::BreakLock { owner: expected, readers } = permit.change().change.clone() else {
         let failure = Failure::new("break a lock", "the permit is for another change");
         return Err(NotBroken::Failed(failure));
     };
@@ -100,6 +101,7 @@ pub fn break_stale_lock(
         connection: connection.clone(),
         lost: lost.filter(|lost| lost.owns(&expected)),
         expected,
+        readers,
         each: deadline / 2,
         begins_until: Instant::now() + deadline / 2,
     };
@@ -120,6 +122,7 @@ struct LockBreaker {
     permit: Permit<Action>,
     connection: Connection,
     expected: Locker,
+    readers: Vec<Watcher>,
     lost: Option<LostClient>,
     /// Time limit of each of Ceph's calls.
     each: Duration,
@@ -164,7 +167,7 @@ impl LockBreaker {
             watchers.retain(|watcher| !lost.is(watcher.client, &watcher.address));
         }
         let is_watched = watchers.len() < watcher_count;
-        verdict(Features(features), lock, watchers, &self.expected, own_id)?;
+        verdict(Features(features), lock, watchers, &self.expected, &self.readers, own_id)?;
         Ok(is_watched)
     }
 
@@ -183,15 +186,18 @@ impl LockBreaker {
     }
 }
 
-/// Checks that the expected owner still holds the lock, and that only `own_id` watches the image.
+/// Checks that the expected owner still holds the lock, and that only `own_id` and the `readers`
+/// watch the image.
 pub fn verdict(
     features: Features,
     lock: Lock,
     watchers: Vec<Watcher>,
     expected: &Locker,
+    readers: &[Watcher],
     own_id: u64,
 ) -> Result<(), NotBroken> {
-    let others: Vec<_> = watchers.into_iter().filter(|watcher| watcher.client != own_id).collect();
+    let is_other = |watcher: &Watcher| watcher.client != own_id && !readers.contains(watcher);
+    let others: Vec<_> = watchers.into_iter().filter(is_other).collect();
     if !others.is_empty() {
         return Err(NotBroken::Watched(others));
     }
@@ -246,9 +252,27 @@ mod tests {
             (shared, owner(), Some(NotBroken::External)),
             (held_by(std::slice::from_ref(&by_hand)), by_hand, Some(NotBroken::External)),
         ] {
-            let found =
-                verdict(Features::EXCLUSIVE_LOCK, lock.clone(), vec![watcher(OWN)], &expected, OWN);
+            let found = verdict(
+                Features::EXCLUSIVE_LOCK,
+                lock.clone(),
+                vec![watcher(OWN)],
+                &expected,
+                &[],
+                OWN,
+            );
             assert_eq!(found.err(), refusal.map(|refusal| refusal(lock)));
+        }
+    }
+
+    #[test]
+    fn only_the_readers_in_the_permit_are_excused() {
+        let beside = |other: Watcher| {
+            let (lock, watchers) = (held_by(&[owner()]), vec![watcher(OWN), watcher(5), other]);
+            verdict(Features::EXCLUSIVE_LOCK, lock, watchers, &owner(), &[5, 6].map(watcher), OWN)
+        };
+        assert_eq!(beside(watcher(6)), Ok(()));
+        for other in [watcher(4), watcher(7), Watcher { cookie: 8, ..watcher(5) }] {
+            assert_eq!(beside(other.clone()), Err(NotBroken::Watched(vec![other])));
         }
     }
 
@@ -256,11 +280,17 @@ mod tests {
     fn any_watcher_but_ourselves_and_an_image_without_exclusive_lock_forbid_it() {
         for other in [4, 5] {
             let watchers = vec![watcher(OWN), watcher(other)];
-            let found =
-                verdict(Features::EXCLUSIVE_LOCK, held_by(&[owner()]), watchers, &owner(), OWN);
+            let found = verdict(
+                Features::EXCLUSIVE_LOCK,
+                held_by(&[owner()]),
+                watchers,
+                &owner(),
+                &[],
+                OWN,
+            );
             assert_eq!(found, Err(NotBroken::Watched(vec![watcher(other)])));
         }
-        let found = verdict(Features::LAYERING, held_by(&[owner()]), vec![], &owner(), OWN);
+        let found = verdict(Features::LAYERING, held_by(&[owner()]), vec![], &owner(), &[], OWN);
         assert_eq!(found, Err(NotBroken::NoExclusiveLock));
     }
 }

@@ -313,7 +313,7 @@ pub fn took_effect_despite_error(
     match &action.change {
         Change::DisableFeatures { features } => !facts.features.intersects(*features),
         Change::EnableFeatures { features } => facts.features.contains(*features),
-        Change::BreakLock { owner } => {
+        Change::BreakLock { owner, .. } => {
             facts.lock.known().is_some_and(|lock| !lock.lockers.contains(owner))
         }
         _ => false,

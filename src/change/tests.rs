@@ -182,7 +182,7 @@ fn what_the_kernel_says_of_another_guests_disk_is_not_this_maps() {
 
 #[test]
 fn a_lock_is_broken_if_its_owner_is_gone_whatever_the_time_said() {
-    let action = of_example(Change::BreakLock { owner: owner() });
+    let action = of_example(Change::BreakLock { owner: owner(), readers: Vec::new() });
     let broken = |errno: i32, lockers: &[Locker]| {
         let mut survey = json!(sample_survey());
         survey["disks"][0]["reading"]["found"]["lock"]["known"]["lockers"] = json!(lockers);

@@ -263,7 +263,7 @@ mod tests {
             let policy = Policy::new(Settings::default().for_guest(516, ["ceph-vm", "ceph-krbd"]));
             let findings = diagnose(&read(&self.root, &self.survey), &policy);
             plan(&findings, &policy).into_iter().find_map(|action| match action.change {
-                Change::BreakLock { owner } => Some(owner.address),
+                Change::BreakLock { owner, .. } => Some(owner.address),
                 _ => None,
             })
         }

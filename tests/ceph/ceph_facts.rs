@@ -33,7 +33,7 @@ fn lock_break(image: &Spec, owner: &Locker) -> Action {
         id: None,
         rbd_arguments: Vec::new(),
     };
-    Action { target, change: Change::BreakLock { owner: owner.clone() } }
+    Action { target, change: Change::BreakLock { owner: owner.clone(), readers: Vec::new() } }
 }
 
 fn break_lock(

@@ -127,6 +127,12 @@ impl<'a> ImageCase<'a> {
         judge(&ImageCase { facts: &facts, mapped, may_change, ..self.clone() })
     }
 
+    /// Returns the same case as if these watchers forbade no change. Only use it to break a lock.
+    pub fn beside(&self, readers: &[Watcher]) -> Self {
+        let allow = |()| allow_image(self.survey, self.disk, self.facts, &self.mapped, readers);
+        Self { may_change: self.may_change_guest.clone().and_then(allow), ..self.clone() }
+    }
+
     /// Whether this start resets the image's features by disabling and re-enabling them.
     pub fn is_reset(&self) -> bool {
         *self.trigger == Trigger::Start { reset: true }

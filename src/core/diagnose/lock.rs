@@ -11,6 +11,7 @@ use crate::diagnose::second_writer::{
 use crate::diagnose::watchers::{ClientDoubt, User, WatcherKind};
 use crate::facts::ceph::caps::{Caps, caps_command, caps_template, may_blocklist, template_remark};
 use crate::facts::ceph::image::{ImageFacts, LostClient};
+use crate::facts::client_evidence::OpenPurpose;
 use crate::facts::lock_owner::{
     LockOwnerLiveness, blocklist_of, is_expected_open, lock_owner_liveness, lost_owner,
     owner_without_watch,
@@ -275,18 +276,25 @@ fn stale(image: &ImageCase) -> Option<Finding> {
     if let Some(LockOwnerLiveness::Alive(open)) = &life {
         let finding =
             Finding::new(Code::LockOwnerAlive, format!("{detail}, but {}", open.join(", ")));
-        // A backup asks what is allocated, for which librbd takes the lock and fences its owner.
-        if !needs_lock && image.survey.guest.locked() != Some("backup") {
+        // A backup, and QEMU with `snapshot=1`, ask what is allocated. For that, librbd takes the
+        // lock and fences its owner.
+        let asks = image.survey.guest.locked() == Some("backup") || image.disk.disk.overlay;
+        if !needs_lock && !asks {
             return Some(finding.severity(Severity::Warning).commands(lock_ls()));
         }
         return Some(finding.fixed_by(RemedyKind::Wait).commands(lock_ls()));
     }
-    let change = Change::BreakLock { owner: owner.clone() };
+    let readers = readers_beside_start(image);
+    let image = &image.beside(&readers);
+    let has_readers = !readers.is_empty();
+    let change = Change::BreakLock { owner: owner.clone(), readers };
     let gave_up = image.gave_up(&image.action(change.clone()));
     let may_not = caps_of(image).and_then(may_blocklist) == Some(false);
     if may_not || gave_up.is_some_and(|(errno, _)| errno.is_some_and(is_not_permitted)) {
         let finding = not_permitted(image, &detail);
-        return Some(if needs_lock { finding } else { finding.severity(Severity::Warning) });
+        // Beside a reader, a failed attempt leaves the start as it would be without the attempt.
+        let stops = needs_lock && (may_not || !has_readers);
+        return Some(if stops { finding } else { finding.severity(Severity::Warning) });
     }
     let finding = Finding::new(Code::LockStale, detail);
     if let Some(LockOwnerLiveness::Unknown(why)) = life {
@@ -315,6 +323,22 @@ fn stale(image: &ImageCase) -> Option<Finding> {
     }
     let finding = finding.told_as(stale_lock_variant(owner, life.as_ref()));
     Some(image.fix(finding, image.settings.change.locks, vec![change]))
+}
+
+/// Returns the watchers that are known only to read, if a start that writes follows. They must not
+/// shield a silent writer, which could come back and write beside the guest.
+fn readers_beside_start(image: &ImageCase) -> Vec<Watcher> {
+    if !image.trigger.starts() || !image.is_written() {
+        return Vec::new();
+    }
+    let reads = |user: &&User| {
+        matches!(excuse(image, user), Some(Excuse::Opened(OpenPurpose::Read) | Excuse::ListedHost))
+    };
+    let mut readers =
+        Vec::from_iter(image.users.in_the_way().filter(reads).map(|user| user.watcher.clone()));
+    // The change is compared with that of a fresh survey.
+    readers.sort();
+    readers
 }
 
 fn stale_lock_variant(owner: &Locker, life: Option<&LockOwnerLiveness>) -> Variant {

@@ -3,8 +3,9 @@
 //!
 //! The lock neither proves nor excludes a writer. A read-only QEMU takes it to find out what is
 //! allocated, and a writable one not before its first write. So a client counts as a writer unless
-//! there is evidence about its very watch. An excused client still forbids every change to the
-//! image ([`super::safety`]), so mapping it is left to Proxmox VE.
+//! there is evidence about its very watch. An excused client still forbids changes to the image
+//! ([`super::safety`]), so mapping it is left to Proxmox VE. The one exception is a silent writer's
+//! lock, which a start breaks beside readers ([`super::lock`]).
 
 use crate::diagnose::device::{self, DeviceState};
 use crate::facts::ceph::image::ImageFacts;

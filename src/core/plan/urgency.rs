@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn what_removes_a_reason_against_the_start_is_required_with_all_before_it() {
-        let lock = action("a", Change::BreakLock { owner: owner() });
+        let lock = action("a", Change::BreakLock { owner: owner(), readers: Vec::new() });
         let journaling = off("a", Features::JOURNALING);
         let rebuild = action("a", Change::RebuildObjectMap { snapshot: None });
         let other = off("b", Features::JOURNALING);

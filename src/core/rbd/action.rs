@@ -4,7 +4,7 @@
 use crate::base::command::Command;
 use crate::rbd::features::Features;
 use crate::rbd::identity::ImageIdentity;
-use crate::rbd::lock::Locker;
+use crate::rbd::lock::{Locker, Watcher};
 use crate::rbd::spec::Spec;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -67,6 +67,9 @@ pub enum Change {
     BreakLock {
         /// The owner that is gone.
         owner: Locker,
+        /// The watchers that are known only to read. Any other watcher cancels the change.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        readers: Vec<Watcher>,
     },
     /// Disables features (`rbd feature disable`).
     DisableFeatures {
@@ -118,7 +121,7 @@ impl Action {
                 format!("remove the outdated note on the map options of {spec}")
             }
             Change::RestoreMapOptions { .. } => format!("restore the map options of {spec}"),
-            Change::BreakLock { owner } => {
+            Change::BreakLock { owner, .. } => {
                 format!("break the lock of {spec}, left by {} at {}", owner.client, owner.address)
             }
             Change::DisableFeatures { features } => format!("disable {features} on {spec}"),

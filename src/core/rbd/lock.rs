@@ -67,7 +67,7 @@ impl Locker {
 }
 
 /// One client that watches the image's header.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Watcher {
     /// `10.0.0.1:0/492268007`, no `v1:` or `v2:` before it.

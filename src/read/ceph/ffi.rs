@@ -1338,7 +1338,7 @@ fn metadata_call(key: &str, value: Option<&str>) -> (&'static CStr, Vec<u8>) {
 /// The owner whose lock a permit allows to break; errno 1 if it is for another change.
 fn dead_owner(permit: &Permit<Action>) -> Result<&Locker, Errno> {
     match &permit.change().change {
-        Change::BreakLock { owner } => Ok(owner),
+        Change::BreakLock { owner, .. } => Ok(owner),
         _ => Err(EPERM),
     }
 }

@@ -173,7 +173,17 @@ fn no_start_by_ha_waits_for_a_second_check_whatever_has_files_say() {
 #[test]
 fn an_owner_that_thaws_after_the_hook_never_writes_again() {
     let nodes = TwoNodes::new();
-    let owners = [(); 2].map(|()| nodes.frozen_owner());
+    let cases = [(HA, false), (HA, true), ("pvedaemon worker", true)];
+    let pairs = cases.map(|(_, has_reader)| {
+        let old = nodes.old_owner();
+        let mut reader = Vm::new(&nodes.node, &old.image, ",ro=1");
+        if has_reader {
+            reader.run_qemu_by(Open::ReadOnly, |qemu| nodes.here(qemu));
+            let post_start = nodes.node.command(["hook", &reader.vmid.to_string(), "post-start"]);
+            assert_eq!(Ran::of(nodes.here(post_start)).code, 0);
+        }
+        (Frozen::new(old), reader)
+    });
     let alive = nodes.old_owner();
     let vm = Vm::new(&nodes.node, &alive.image, "");
     nodes.write_ha_files(vm.vmid, Recovery::OwnNetwork);
@@ -181,14 +191,17 @@ fn an_owner_that_thaws_after_the_hook_never_writes_again() {
     alive.writes();
     drop(alive);
 
-    for (old, parent) in owners.iter().zip([HA, "pvedaemon worker"]) {
+    for ((old, reader), (parent, has_reader)) in pairs.iter().zip(cases) {
         nodes.wait_for_silence(old);
-        if parent == HA {
-            let reader = Vm::new(&nodes.node, &old.0.image, ",ro=1");
-            reader.assert_allowed(&nodes.hook_below(HA, &reader));
+        if !has_reader {
+            // A start that does not need the lock leaves it alone.
+            reader.assert_allowed(&nodes.hook_below(HA, reader));
         }
         let new = Vm::new(&nodes.node, &old.0.image, "");
         assert_broken(&nodes.hook_below(parent, &new), parent != HA);
         nodes.assert_fenced(old, new);
+        if has_reader {
+            reader.reads();
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! change does to an image is in `tests/common/model.rs`.
 
 use super::Process;
+use super::invariants::Work;
 use super::scenario::{HostId, ImageId};
 use crate::chance::{NEVER, seconds};
 use crate::model::{self, EBUSY, Locker, OK, Step};
@@ -259,7 +260,7 @@ impl Process<'_> {
         if features.contains(Features::JOURNALING) {
             return Err(libc::ENXIO);
         }
-        self.check_change(image, true);
+        self.check_change(image, Work::Map);
         let client = shared.unwrap_or_else(|| self.connect(host, Program::Kernel));
         let handle = self.machine().ceph.open(client, image);
         let id = self.machine().add_device(handle, noshare, self.pid);

@@ -3,6 +3,7 @@
 
 use super::ceph::{Handle, Program, TIMED_OUT};
 use super::cluster::{Flock, Held};
+use super::invariants::Work;
 use super::scenario::{Fact, ImageId};
 use super::survey::{date, image_of};
 use super::tool::Tool;
@@ -22,7 +23,7 @@ use rbd_preflight::plan::guest_clients::before_unmap;
 use rbd_preflight::plan::image_meta::{features_off, settled_by};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult, Change};
 use rbd_preflight::rbd::features::Features;
-use rbd_preflight::rbd::lock::Locker;
+use rbd_preflight::rbd::lock::{Locker, Watcher};
 use std::time::Duration;
 
 /// How many objects a rebuild reads in a second.
@@ -126,9 +127,9 @@ impl Tool<'_> {
         let made = match &action.change {
             Change::Unmap { device } => self.unmap(*device, image, survey, until),
             Change::Map { noshare, .. } => self.map(action, *noshare, (batch, survey), until),
-            Change::BreakLock { owner } => {
-                self.with_image(image, until, |it| self.break_lock(it, owner, survey, until))
-            }
+            Change::BreakLock { owner, readers } => self.with_image(image, until, |it| {
+                self.break_lock(it, (owner, readers), survey, until)
+            }),
             Change::DisableFeatures { features } => rbd(Step::Disable(*features)),
             Change::EnableFeatures { features } => rbd(Step::Enable(*features)),
             Change::RebuildObjectMap { .. } => rbd(Step::Rebuild(None)),
@@ -177,7 +178,7 @@ impl Tool<'_> {
     fn rbd(&self, handle: Handle, step: Step, until: Duration) -> Result<(), Refusal> {
         let (p, image) = (self.p, handle.image);
         p.acquire(handle, until).map_err(failed)?;
-        p.check_change(image, false);
+        p.check_change(image, Work::Repair);
         if step == Step::Rebuild(None) {
             let takes = seconds(p.machine().scenario.images[image].objects) / REBUILD_RATE as u32;
             let (end, own) = (until.min(p.time() + takes), p.machine().watcher(handle));
@@ -212,7 +213,7 @@ impl Tool<'_> {
     fn break_lock(
         &self,
         handle: Handle,
-        expected: &Locker,
+        (expected, readers): (&Locker, &[Watcher]),
         survey: &Survey,
         until: Duration,
     ) -> Result<(), Refusal> {
@@ -225,7 +226,7 @@ impl Tool<'_> {
             watchers.partition(|it| lost.is_some_and(|lost| lost.is(it.client, &it.address)));
         let (features, owner) =
             (cluster.ceph.images[image].model.features, cluster.ceph.images[image].owner);
-        verdict(features, cluster.lock(image), others, expected, handle.client as u64)
+        verdict(features, cluster.lock(image), others, expected, readers, handle.client as u64)
             .map_err(|refusal| ActionResult::withheld(refusal.to_string()))?;
         drop(cluster);
         if lost.is_some_and(|lost| lost.qemu.is_some()) {
@@ -234,7 +235,10 @@ impl Tool<'_> {
         if survey.node.client_evidence.is_start_by_ha && lost.is_none() {
             p.machine().outcome.count("starts by HA that have fenced a silent owner");
         }
-        p.check_change(image, false);
+        if !readers.is_empty() {
+            p.machine().outcome.count("locks broken beside a reader");
+        }
+        p.check_change(image, Work::BreakLock);
         match owner.filter(|_| !of_lost.is_empty()) {
             Some(owner) => p.fence(owner),
             None => p.acquire(handle, until).map_err(failed)?,

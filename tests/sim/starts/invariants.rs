@@ -20,6 +20,7 @@
 //!   whose image has no `exclusive-lock`, and the QEMU of a backup that a person resumes.
 //! - **In a start by HA, a lock's owner with another address gets only one look.** It may be fenced
 //!   if it has no watch on any image.
+//! - **A lock may be broken beside clients that only read.** They permit no other change.
 //! - **Ceph has no way to look and act at once.** A client that opens an image after a run's last
 //!   look at it is excused. That look must be from this run, and for a change of the image from
 //!   under the run's locks. While that change lasts, other runs of the node may take such a client
@@ -78,6 +79,14 @@ const PAUSE_FOR_SECOND_LOOK: Duration = seconds(32);
 const PAUSE_FOR_DEVICE: Duration = seconds(12);
 /// What the hook needs besides `watcher_grace` to look at a lock's owner twice, and break the lock.
 const TIME_TO_BREAK_LOCK: Duration = seconds(60);
+
+/// What a run is about to do to an image.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    Map,
+    BreakLock,
+    Repair,
+}
 
 #[derive(Default)]
 pub struct Outcome {
@@ -696,13 +705,15 @@ impl Process<'_> {
     }
 
     /// Invariant 7, when this process is about to change or map an image.
-    pub fn check_change(&self, image: ImageId, is_map: bool) {
-        let cluster = self.machine();
+    pub fn check_change(&self, image: ImageId, work: Work) {
+        let (cluster, is_map) = (self.machine(), work == Work::Map);
         let Some(witness) = cluster.witnesses.get(&self.pid) else { return };
         // Another run of the tool hands the lock over to a map.
         let is_in_the_way = |user: &Handle| {
             let is_tool = cluster.ceph.clients[user.client].program == Program::Tool;
-            cluster.ceph.is_open(*user) && !(is_map && is_tool)
+            let is_excused =
+                work == Work::BreakLock && cluster.ceph.clients[user.client].only_reads;
+            cluster.ceph.is_open(*user) && !(is_map && is_tool) && !is_excused
         };
         let look = witness.looks.get(&image).filter(|look| is_map || look.at >= witness.locked_at);
         let violation = match look {

@@ -1,8 +1,8 @@
 //! Each test begins with a start that is allowed, and takes away one condition at a time.
 
-use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
+use crate::diagnose::{diagnose, lock_takeover};
 use crate::facts::survey::Survey;
 use crate::plan::guest_clients::{
     ThisBoot, add_reader, before_unmap, missing_notes, missing_readers,
@@ -234,7 +234,64 @@ fn a_reader_is_stopped_only_if_its_open_would_fail_or_fence_a_live_client() {
     powerless.starts().but_not_if(Code::LockBreakNotPermitted, &needs_lock);
     let alive = stale.with(|it| it.disk()["lock_owner"]["open"] = json!(["vms/other"]));
     alive.starts().but_not_if(Code::LockOwnerAlive, &needs_lock);
-    alive.but_not_if(Code::LockOwnerAlive, &[Case::backed_up]);
+    let overlay: Edit =
+        |it| (it.disk()["read_only"], it.disk()["overlay"]) = (json!(false), json!(true));
+    alive.but_not_if(Code::LockOwnerAlive, &[Case::backed_up, overlay]);
+    stale.with(overlay).starts();
+}
+
+#[test]
+fn a_reader_shields_no_silent_writer_and_permits_no_other_change() {
+    let case = Case::new().with(|it| {
+        it.locked();
+        it.watched_by(&[9, 8]);
+        it.record_readers(&[8, 9]);
+        it.image()["flags"]["known"]["object_map_invalid"] = json!(true);
+        it.disk()["lock_owner"] = json!({ "open": [], "looked_at": 9, "unread": [],
+            "unwatched_for": 0, "watch_timeout": 30 });
+    });
+    let planned = |case: &Case| plan(&case.findings(), &case.policy());
+    for case in [case.clone(), case.with(Case::on_krbd)] {
+        let [action] = &planned(&case)[..] else { panic!("{:#?}", case.findings()) };
+        assert_eq!(json!(action)["readers"], json!([watch(8), watch(9)]));
+        let now = |case: &Case| lock_takeover::allow_now(&case.survey(), action);
+        assert_eq!(now(&case).unwrap_err().due_in(), Some(30));
+        assert_eq!(
+            now(&case.with(|it| it.disk()["lock_owner"]["unwatched_for"] = json!(30))),
+            Ok(())
+        );
+        let by_ha = case.with(|it| {
+            it.evidence()["is_start_by_ha"] = json!(true);
+            it.survey["clusters"][0]["known"]["own_addresses"] = json!(["10.0.0.11:0/1"]);
+        });
+        assert_eq!((planned(&by_ha), now(&by_ha)), (vec![action.clone()], Ok(())));
+    }
+    let by_hand = case.policy().on(Trigger::ByHand);
+    assert_eq!(plan(&diagnose(&case.survey(), &by_hand), &by_hand), []);
+    let unbroken: [Edit; 5] = [
+        |it| it.settings = "change: { locks: false }",
+        |it| it.settings = "mode: check",
+        |it| it.disk()["lock_owner"]["unread"] = json!(["vms/other"]),
+        |it| it.disk()["read_only"] = json!(true),
+        |it| {
+            it.watched_by(&[8]);
+            it.record_readers(&[]);
+            it.survey["node"]["whereabouts"] = json!({ "10.0.0.50:0/8": "this node" });
+            it.evidence()["watch_owners"] =
+                json!([{ "pid": 40, "cookies": [80], "purposes": { "scsi0": "flatten" } }]);
+        },
+    ];
+    for edit in unbroken {
+        assert_eq!(
+            case.with(edit).starts().finding(Code::LockStale).unwrap().severity,
+            Severity::Warning
+        );
+    }
+    assert_eq!(planned(&case.with(|it| it.record_readers(&[8]))), []);
+    case.but_not_if(
+        Code::LockOwnerAlive,
+        &[|it| it.disk()["lock_owner"]["open"] = json!(["vms/a"])],
+    );
 }
 
 #[test]

@@ -76,7 +76,7 @@ impl ImageHistory {
         let (features, on) = match action.change {
             Change::EnableFeatures { features } => (features, true),
             Change::DisableFeatures { features } => (features, false),
-            Change::BreakLock { owner } => {
+            Change::BreakLock { owner, .. } => {
                 return self.remark(format!(
                     "the lock that {} left behind was broken: its owner is gone, so there is \
                         nothing to give back",
