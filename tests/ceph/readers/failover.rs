@@ -142,7 +142,7 @@ fn assert_broken(hook: &Ran, has_waited: bool) {
 }
 
 #[test]
-fn no_start_by_ha_waits_for_a_second_check_whatever_has_files_say() {
+fn no_start_by_ha_waits_for_a_second_check_whatever_its_files_say() {
     use Recovery::{AfterAnotherStart, BackWithoutRecord, BeforeItsLrm, OwnNetwork};
     let nodes = TwoNodes::new();
     let recoveries = [BackWithoutRecord, AfterAnotherStart, BeforeItsLrm, OwnNetwork];

@@ -230,7 +230,7 @@ fn a_failover_makes_the_repairs_that_the_start_needs_or_that_are_owed() {
 }
 
 #[test]
-fn a_saved_survey_with_the_state_of_has_nodes_still_opens() {
+fn a_saved_survey_with_the_states_of_the_ha_nodes_still_opens() {
     let mut case = Case::locked(LIBRBD, THERE);
     case.0["node"]["client_evidence"]["ha_start"] =
         json!({ "requested_ago": 9000, "nodes": {}, "owner_nodes": { THERE: "pve2" } });
