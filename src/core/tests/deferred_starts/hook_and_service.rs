@@ -298,3 +298,27 @@ fn a_failed_start_is_blamed_on_ceph_only_if_ceph_was_away_or_slow() {
         ],
     );
 }
+
+#[test]
+fn only_an_attempt_of_the_service_skips_a_script_that_has_succeeded_in_the_episode() {
+    use crate::flow::deferred_starts::own_script::{ScriptSuccess, episode_of_attempt};
+    let success = ScriptSuccess { script: "own.sh".to_owned(), at: secs(50) };
+    let skips = |node: &FakeNode, starter| {
+        success.covers("own.sh", episode_of_attempt(node, VMID, starter))
+    };
+    let mut node = FakeNode::new();
+    node.state().add_start(70, TaskStatus::Running);
+    assert!(skips(&node, Starter::Deferred) && !success.covers("other.sh", Some(Duration::ZERO)));
+    for starter in [Starter::Person, Starter::Boot, Starter::Program] {
+        assert!(!skips(&node, starter), "{starter}");
+    }
+    let EntryState::Waiting(waiting) = &mut node.state().entry().state else { unreachable!() };
+    waiting.asked = Some(secs(60));
+    assert!(skips(&node, Starter::Program), "it is handed back to HA");
+    node.state().add_start(65, TaskStatus::Done);
+    assert!(!skips(&node, Starter::Program), "it has run since");
+    node.state().tasks.clear();
+    assert!(!skips(&node, Starter::Program), "a backup");
+    node.state().ledger.open_episodes(&[VMID], secs(51));
+    assert!(!skips(&node, Starter::Deferred), "a person has asked for it since");
+}
