@@ -354,7 +354,10 @@ fn tied(survey: &LeaveSurvey) -> Vec<LeaveReason> {
         None => row.guest.node == survey.node,
         Some(false) => false,
     };
-    let own = survey.rows.iter().filter(is_own);
+    // A guest that is being migrated has its place, and its lock would forbid a start anywhere.
+    let fate = |row: &RehearsalRow| survey.fates.known()?.get(&row.guest.vmid);
+    let own =
+        survey.rows.iter().filter(|row| is_own(row) && fate(row) != Some(&GuestFate::Migrating));
     let mut own: Vec<(&RehearsalRow, Vec<(&Column, &Cell)>)> =
         own.map(|row| (row, others(survey, row))).collect();
     let need = |row: &RehearsalRow| survey.memory.get(&row.guest.vmid).copied().unwrap_or(0);

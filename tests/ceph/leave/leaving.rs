@@ -22,6 +22,8 @@ impl<'a> Manager<'a> {
     fn new(cluster: &'a Cluster) -> Self {
         [102, 103, 104].into_iter().for_each(|vmid| cluster.running(vmid, "pve2", "memory: 16\n"));
         cluster.one.write(RESOURCES, "vm: 102\n\nvm: 103\n");
+        let pvesh = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes/pvesh");
+        std::os::unix::fs::symlink(pvesh, cluster.one.path("/bin/pvesh")).unwrap();
         let started = json!({ "node": "pve2", "state": "started", "running": 1 });
         let status = json!({ "master_node": "pve1",
             "node_status": { "pve1": "online", "pve2": "online", "pve3": "online" },
@@ -90,16 +92,18 @@ impl<'a> Manager<'a> {
         one.write("/etc/pve/datacenter.cfg", "");
 
         self.round(|it| it["node_status"]["pve2"] = json!("maintenance"));
-        self.round(|it| it["service_status"]["vm:102"]["state"] = json!("error"));
-        assert_eq!(self.awaited(), [103]);
         one.write(RESOURCES, "vm: 102\n\nvm: 103\n\tstate ignored\n");
-        self.assert_says(0, "VM 102 on pve2 stays, because it is in HA's state `error`");
-        self.assert_says(0, "VM 103 on pve2 stays, because HA ignores it");
+        assert_eq!(self.awaited(), [102]);
+        self.round(|it| it["service_status"]["vm:102"]["state"] = json!("error"));
+        self.assert_says(3, "VM 102 on pve2 stays, because it is in HA's state `error`");
+        self.assert_says(3, "VM 103 on pve2 stays, because HA ignores it");
+        assert_eq!(reasons(&self.cluster.leave("pve2")), ["no-other-node"]);
+        self.round(|it| it["service_status"]["vm:102"]["state"] = json!("started"));
         one.write(RESOURCES, "vm: 102\n\nvm: 103\n");
         let rule = "node-affinity: here\n\tresources vm:103\n\tnodes pve2\n\tstrict 1\n";
         one.write("/etc/pve/ha/rules.cfg", rule);
         self.assert_says(3, "VM 103 on pve2 stays, because HA has no other node for it");
-        assert_eq!(reasons(&self.cluster.leave("pve2")), ["no-other-node"]);
+        assert_eq!(reasons(&self.cluster.leave("pve2")), ["no-other-node", "guest-leaving"]);
         one.write("/etc/pve/ha/rules.cfg", "");
         self.round(|it| it["disarm"] = json!({ "mode": "freeze", "state": "disarmed" }));
         self.assert_says(0, "VM 103 on pve2 stays, because HA is disarmed");
