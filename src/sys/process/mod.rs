@@ -33,6 +33,8 @@ pub enum Status {
     Signal(i32),
     /// Its deadline passed and it was killed with its group.
     TimedOut,
+    /// It was killed with its group because this process is shutting down, as after Ctrl-C.
+    Interrupted,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,6 +141,7 @@ impl fmt::Display for Status {
         match self {
             Self::Exit(code) => write!(f, "exit {code}"),
             Self::Signal(signal) => write!(f, "killed by signal {signal}"),
+            Self::Interrupted => f.write_str("interrupted"),
             Self::TimedOut => f.write_str("killed at its deadline"),
         }
     }

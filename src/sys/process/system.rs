@@ -53,6 +53,7 @@ impl Runner for System {
         let cut_off = || command.can_be_cut_off && shutdown::has_begun();
         let mut ended = group.collect(&events, &mut output, watch, (deadline, &cut_off))?;
         let timed_out = ended.is_none();
+        let is_interrupted = cut_off() && Instant::now() < deadline;
         if timed_out {
             group.kill();
             ended =
@@ -66,6 +67,7 @@ impl Runner for System {
                 Some(end) if !timed_out || end.signal() != Some(Signal::SIGKILL as i32) => {
                     status(end)
                 }
+                _ if is_interrupted => Status::Interrupted,
                 _ => Status::TimedOut,
             },
             stdout: output.stdout,
