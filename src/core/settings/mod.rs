@@ -748,7 +748,11 @@ mod tests {
                 "node.yaml:4: `mode: x` is not understood (possible: `off`, `report`, `check`, \
                     `repair`); until",
             ),
-            ("deadline: 5\ndeadline: 6", "node.yaml:2: `deadline` is set twice"),
+            (
+                "deadline: 5\ndeadline: 6",
+                "node.yaml:2: `deadline` is set twice; the last one counts",
+            ),
+            ("mode: check\nmode: repair", "`mode` is set twice; the more cautious one counts"),
             (
                 "ignore:\n- image-missing\n- later-code",
                 "node.yaml:1: this release does not know the finding `later-code`",

@@ -222,7 +222,7 @@ impl<'d> Reader<'d> {
                 continue;
             };
             if !seen.insert(name) {
-                self.report(key, format!("`{name}` is set twice"), false);
+                self.report(key, format!("`{name}` is set twice; {}", which_counts(name)), false);
             }
             found.push((*name, key, value));
         }
@@ -516,6 +516,19 @@ fn set_word(keys: &mut GuestKeys, name: &'static str, word: &str) -> Option<bool
         }
     }
     Some(true)
+}
+
+/// Says what comes of a setting that a section has twice.
+fn which_counts(name: &str) -> &'static str {
+    match name {
+        "mode" | "map" => "the more cautious one counts",
+        _ if name == "on_error" || TIMES.iter().any(|(time, ..)| *time == name) => {
+            "the last one counts"
+        }
+        _ if CHANGES.contains(&name) => "the more cautious one counts",
+        "ignore" | "storages" | "guests" | "change" => "both count",
+        _ => "keep only one",
+    }
 }
 
 /// Sets a value unless a stricter one is already set, since a file may have two sections for one
