@@ -11,8 +11,8 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::boots::own_boots;
 use crate::journal::last_start::read_start_note;
 use crate::read::ceph::watches::read_watch_timeout;
-use crate::read::krbd::programs::names_image;
 use crate::read::node_addresses::NodeAddresses;
+use crate::read::open_purpose::{OpenImages, names_image};
 use crate::read::pve::node::qemu_pid;
 use crate::read::pve::task_log::Tasks;
 use crate::sys::procfs::{self, read_process_stat};
@@ -72,12 +72,20 @@ fn qemu_process(root: &Root, survey: &Survey, cookies: &[u64]) -> Option<QemuPro
     let started = read_process_stat(root, pid).ok()??.started;
     let command = root.read(format!("/proc/{pid}/cmdline")).ok()??;
     let command = String::from_utf8_lossy(&command);
-    let is_named =
-        |disk: &&DiskFacts| disk.spec().is_some_and(|it| names_image(command.split('\0'), &it));
+    let cookies = BTreeSet::from_iter(procfs::in_memory(root, pid, cookies).ok()?);
+    let open_images = LazyCell::new(|| OpenImages::read(root, pid));
+    let is_open = |disk: &&DiskFacts| {
+        let Some(image) = disk.spec() else { return false };
+        let mut watchers = disk.facts().and_then(|it| it.watchers.known()).into_iter().flatten();
+        // A disk that was hot-plugged is not on the command line.
+        names_image(command.split('\0'), &image)
+            || watchers.any(|watcher| cookies.contains(&watcher.cookie))
+                && open_images.as_ref().is_some_and(|open| open.has(&image))
+    };
     Some(QemuProcess {
         identity: ProcessIdentity { pid, started, namespace: procfs::pid_namespace(root) },
-        disks: by_librbd(survey).filter(is_named).map(|disk| disk.disk.key.clone()).collect(),
-        cookies: procfs::in_memory(root, pid, cookies).ok()?.into_iter().collect(),
+        disks: by_librbd(survey).filter(is_open).map(|disk| disk.disk.key.clone()).collect(),
+        cookies,
     })
 }
 

@@ -4,6 +4,7 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::Reading;
+use crate::diagnose::paused::fenced_owner;
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
@@ -40,7 +41,13 @@ fn of_disk(records: &impl UnwatchedRecords, survey: &Survey, disk: &DiskFacts) -
     let runs = survey.node.running == Reading::Known(true) && survey.guest.locked().is_none();
     let watched = match disk.disk.access {
         RbdDriver::Librbd if runs && disk.disk.is_written() => {
-            watchers.iter().any(|watcher| survey.node.has_client(&watcher.address))
+            // Another program of this node, such as a backup, must not hide a fenced disk.
+            let qemu = survey.node.client_evidence.qemu.as_ref();
+            let qemu = qemu.filter(|_| fenced_owner(survey, disk).is_some());
+            watchers.iter().any(|watcher| {
+                survey.node.has_client(&watcher.address)
+                    && qemu.is_none_or(|qemu| qemu.cookies.contains(&watcher.cookie))
+            })
         }
         _ => {
             let Reading::Known(mapped) = survey.mapped(disk) else { return Lookup::Unknown };

@@ -4,7 +4,6 @@
 
 use crate::facts::client_evidence::OpenPurpose;
 use crate::rbd::spec::Spec;
-use crate::read::krbd::programs::holds_name;
 use crate::read::pve::node::qemu_pid;
 use crate::read::pve::qmp::Qmp;
 use crate::sys::root::Root;
@@ -17,6 +16,14 @@ const QMP_TIMEOUT: Duration = Duration::from_secs(2);
 const RBD_OPTIONS: &str = "-c --conf --cluster --id --user -n --name -m --mon_host --mon-host -k \
     --keyring --keyfile -p --pool --namespace --auth_supported --auth_client_required";
 
+/// The options of `qemu-img convert` without a value, and those with one (qemu-img(1)).
+const CONVERT_FLAGS: [char; 7] = ['c', 'C', 'n', 'p', 'q', 'U', 'W'];
+const CONVERT_OPTIONS: [char; 11] = ['B', 'f', 'F', 'l', 'm', 'o', 'O', 'r', 'S', 't', 'T'];
+/// The same for its long options, without their first dash.
+const CONVERT_LONG_FLAGS: &str = "-image-opts -target-image-opts -target-is-zero -force-share \
+    -salvage -bitmaps -skip-broken-bitmaps";
+const CONVERT_LONG_OPTIONS: &str = "-object";
+
 /// What a process says about the images that it has open. It may hold a key, and is never shown.
 pub enum OpenImages {
     /// QEMU's answer to `query-named-block-nodes`.
@@ -27,18 +34,25 @@ pub enum OpenImages {
 impl OpenImages {
     /// Returns `None` if the process is gone or does not answer.
     pub fn read(root: &Root, pid: u32) -> Option<Self> {
-        let line = root.read(format!("/proc/{pid}/cmdline")).ok()??;
-        let words = Vec::from_iter(String::from_utf8_lossy(&line).split('\0').map(str::to_owned));
-        let vmid = words.iter().find_map(|word| {
-            word.rsplit_once("/run/qemu-server/")?.1.strip_suffix(".pid")?.parse().ok()
-        });
-        let Some(vmid) = vmid else { return Some(Self::CommandLine(words)) };
+        let words = command_line(root, pid)?;
+        let Some(vmid) = vm_of(&words) else { return Some(Self::CommandLine(words)) };
         // Otherwise another process answers at the VM's socket.
         qemu_pid(root, vmid).ok().filter(|current| *current == pid)?;
         let nodes = Qmp::connect(root, vmid, QMP_TIMEOUT)
             .and_then(|mut qmp| qmp.ask("query-named-block-nodes", json!({ "flat": true })));
         let nodes = nodes.inspect_err(|failure| log::debug!("{failure}")).ok()?;
         serde_json::from_value(nodes).ok().map(Self::BlockNodes)
+    }
+
+    /// Whether the process has the image open through librbd.
+    pub fn has(&self, image: &Spec) -> bool {
+        match self {
+            Self::BlockNodes(nodes) => {
+                let nodes = nodes.iter().filter(|node| node["drv"] == "rbd");
+                names_image(nodes.filter_map(|node| node["file"].as_str()), image)
+            }
+            Self::CommandLine(words) => names_image(words.iter().map(String::as_str), image),
+        }
     }
 
     /// Returns `None` if the process may write to the image, or does not name it.
@@ -48,6 +62,26 @@ impl OpenImages {
             Self::CommandLine(words) => by_command_line(words, image),
         }
     }
+}
+
+/// Returns a process's command line, which may hold a key.
+pub fn command_line(root: &Root, pid: u32) -> Option<Vec<String>> {
+    let line = root.read(format!("/proc/{pid}/cmdline")).ok()??;
+    Some(String::from_utf8_lossy(&line).split('\0').map(str::to_owned).collect())
+}
+
+/// Whether a command copies the image itself, which unlike a snapshot changes when a guest writes.
+pub fn copies_head(words: &[String], image: &Spec) -> bool {
+    let mut naming = words.iter().filter(|word| holds_name(word, &image.image));
+    is_only_converted(words.get(1..).unwrap_or_default(), image)
+        && naming.any(|word| is_snapshot(word, image) == Some(false))
+}
+
+/// Returns the VM whose QEMU has this command line.
+pub fn vm_of(words: &[String]) -> Option<u32> {
+    words.iter().find_map(|word| {
+        word.rsplit_once("/run/qemu-server/")?.1.strip_suffix(".pid")?.parse().ok()
+    })
 }
 
 /// Only the lowest nodes count: `snapshot=1` puts a writable overlay on top of them.
@@ -72,9 +106,55 @@ fn by_command_line(words: &[String], image: &Spec) -> Option<OpenPurpose> {
         "rbd" => naming.next().and_then(|_| rbd_job(arguments)),
         "rbd-nbd" => only_reads(naming.map(|word| word.contains(&format!("{}@", image.image)))),
         "qemu-nbd" if is_read_only => naming.next().map(|_| OpenPurpose::Read),
+        "qemu-img" if is_only_converted(arguments, image) => Some(OpenPurpose::Read),
         "qemu-img" | "qemu-nbd" => only_reads(naming.filter_map(|word| is_snapshot(word, image))),
         _ => None,
     }
+}
+
+/// Whether `qemu-img convert` has the image as a source, and certainly not as its target.
+fn is_only_converted(arguments: &[String], image: &Spec) -> bool {
+    let Some(files) = files_of_convert(arguments) else { return false };
+    let Some((target, sources)) = files.split_last() else { return false };
+    let opens = |word: &&str| holds_name(word, &image.image) && is_snapshot(word, image).is_some();
+    // The target may spell the image's name with escapes, or lead to it through a device.
+    let may_be_target = opens(target) || target.contains('\\') || target.starts_with("/dev/rbd");
+    sources.iter().any(opens) && !may_be_target
+}
+
+/// Returns the files of `qemu-img convert`, whose last one is the target. Options may come before,
+/// between and after them. Returns `None` for any other command, and for an unknown option, since
+/// the next word may be its value.
+fn files_of_convert(arguments: &[String]) -> Option<Vec<&str>> {
+    let mut words = arguments.iter().map(String::as_str);
+    words.next().filter(|command| *command == "convert")?;
+    let is_in = |list: &str, word: &str| list.split(' ').any(|option| option == word);
+    let mut files = Vec::new();
+    while let Some(word) = words.next() {
+        let takes_value = match word.strip_prefix('-') {
+            Some("-") => break,
+            Some(long) if long.starts_with('-') => match long.split_once('=') {
+                Some((name, _)) => is_in(CONVERT_LONG_OPTIONS, name).then_some(false)?,
+                None if is_in(CONVERT_LONG_FLAGS, long) => false,
+                None => is_in(CONVERT_LONG_OPTIONS, long).then_some(true)?,
+            },
+            Some(short) => match short.trim_start_matches(CONVERT_FLAGS) {
+                "" => (!short.is_empty()).then_some(false)?,
+                rest => rest.strip_prefix(CONVERT_OPTIONS)?.is_empty(),
+            },
+            None => {
+                files.push(word);
+                false
+            }
+        };
+        if takes_value {
+            words.next()?;
+        }
+    }
+    files.extend(words);
+    // The command line ends with a NUL, which leaves an empty word.
+    files.retain(|file| !file.is_empty());
+    Some(files)
 }
 
 fn rbd_job(arguments: &[String]) -> Option<OpenPurpose> {
@@ -103,6 +183,32 @@ fn is_snapshot(word: &str, image: &Spec) -> Option<bool> {
     // `--image-opts driver=rbd,pool=vms,image=vm-100-disk-0,snapshot=nightly`
     let has = |prefix: &str| word.split(',').filter(|part| part.starts_with(prefix)).count() == 1;
     Some(has("driver=rbd") && has("image=") && has("snapshot="))
+}
+
+/// Whether a command line names the image. Paths of krbd devices do not count, since the kernel has
+/// its own client.
+pub fn names_image<'a>(mut arguments: impl Iterator<Item = &'a str>, image: &Spec) -> bool {
+    arguments.any(|word| {
+        !word.contains("/dev/rbd")
+            && holds_name(word, &image.image)
+            && !is_of_another_pool(word, &image.pool)
+    })
+}
+
+/// Whether a word of QEMU's command line (`"pool":"vms"`) is about an image of another pool.
+fn is_of_another_pool(word: &str, pool: &str) -> bool {
+    let named = word.split_once("\"pool\":").and_then(|(_, rest)| rest.split('"').nth(1));
+    named.is_some_and(|named| named != pool)
+}
+
+/// Whether `word` contains `name`, other than as part of a longer name.
+pub fn holds_name(word: &str, name: &str) -> bool {
+    let part = |c: char| c.is_alphanumeric() || ['-', '_', '.'].contains(&c);
+    word.match_indices(name).any(|(at, _)| {
+        let before = word[..at].chars().next_back();
+        let after = word[at + name.len()..].chars().next();
+        !before.is_some_and(part) && !after.is_some_and(part)
+    })
 }
 
 /// Whether a process has `/dev/rbdN` open, and only for reading.
@@ -135,6 +241,24 @@ mod tests {
             ("/usr/bin/qemu-img convert rbd:vms/disk-0@s:id=admin /backup/disk-0", Some(Read)),
             ("qemu-img convert rbd:vms/disk-0@s rbd:copies/disk-0", Some(Read)),
             ("qemu-img map --image-opts driver=rbd,pool=vms,image=disk-0,snapshot=s", Some(Read)),
+            ("qemu-img convert rbd:vms/disk-0 out.vmdk ", Some(Read)),
+            ("qemu-img convert -pn -Ovmdk rbd:vms/disk-0 -f raw /backup/disk-0 -m 8", Some(Read)),
+            ("qemu-img convert --object=secret,id=s -- rbd:vms/disk-0 rbd:vms/disk-1", Some(Read)),
+            ("qemu-img convert --image-opts driver=rbd,pool=vms,image=disk-0 out", Some(Read)),
+            ("qemu-img convert -n in.raw rbd:vms/disk-0", None),
+            ("qemu-img convert in.raw rbd:vms/disk-0 -n -O raw", None),
+            ("qemu-img convert in.raw rbd:vms/disk-0 -nO raw", None),
+            ("qemu-img convert in.raw rbd:vms/disk-0 --object secret,id=s", None),
+            ("qemu-img convert in.raw rbd:vms/disk-0 --target-format raw", None),
+            ("qemu-img convert in.raw rbd:vms/disk-0 -X raw", None),
+            ("qemu-img convert -n rbd:vms/disk-0 rbd:vms/disk-0", None),
+            (r"qemu-img convert -n rbd:vms/disk-0 rbd:vms/disk\-0", None),
+            (
+                "qemu-img convert -n rbd:vms/disk-0 --target-image-opts driver=rbd,image=disk-0",
+                None,
+            ),
+            ("qemu-img convert rbd:copies/disk-0 out.vmdk", None),
+            ("qemu-img commit rbd:vms/disk-0 out", None),
             ("qemu-nbd -r rbd:vms/disk-0", Some(Read)),
             ("rbd-nbd map vms/disk-0@s", Some(Read)),
             ("rbd -p vms --id=admin flatten disk-0", Some(Flatten)),

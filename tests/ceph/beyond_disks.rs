@@ -114,7 +114,10 @@ fn each_shape_of_a_task_log_gives_the_cause() {
             bridge,
         ),
         (timeout, "start failed: command '/usr/bin/kvm …' failed: got timeout"),
-        (format!("no licence\nrbd-preflight: 1 RBD disk checked\n{hook}"), "no licence"),
+        (
+            format!("no licence\nrbd-preflight: 1 RBD disk checked\n{hook}"),
+            "a hookscript failed, and its last output was: no licence",
+        ),
         (
             format!(
                 "{lxc}\n__lxc_start: 2034 Failed to initialize container \"5\"\n\

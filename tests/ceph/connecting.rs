@@ -110,6 +110,38 @@ fn a_line_of_ceph_conf_that_is_none_is_named() {
     stops_at_once(&node, vmid, "ceph-conf-invalid");
 }
 
+/// Releases differ in what they accept, so the real `rbd` says what the answer must be.
+#[test]
+fn a_value_at_which_librados_aborts_is_named_and_any_other_is_used() {
+    let (node, vmid) = node();
+    let (conf, own) = (std::fs::read_to_string(node.path(CONF)).unwrap(), mon_host(&node.lab));
+    let first = own.trim_start_matches("[v2:").split(',').next().unwrap();
+    let many = Vec::from_iter((1..=257).map(|_| format!("v2:{first}"))).join(",");
+    for (line, words) in [
+        (format!("mon_host = {own},{own}"), format!("`mon_host` names {first} twice")),
+        (format!("mon_host = v2:{first} {own}"), format!("`mon_host` names {first} twice")),
+        (format!("mon_host_override = {own} {own}"), "`mon_host_override` names".to_owned()),
+        (format!("mon_host = {many},{own}"), "more than 256 entries".to_owned()),
+        ("ms_type = simple".to_owned(), "`ms_type = simple`".to_owned()),
+        // These two only look suspicious.
+        (format!("mon_host = {own},v2:{first}"), "cannot abort".to_owned()),
+        ("ms_type = async".to_owned(), "cannot abort".to_owned()),
+    ] {
+        node.write(CONF, &format!("{conf}\n[client.admin]\n{line}\n"));
+        if rbd_of_pve(&node, Some(KEYRING)).status.code().is_some() {
+            node.assert_healthy(vmid);
+            continue;
+        }
+        let detail = stopper(&node.check(vmid), "ceph-conf-invalid");
+        let place = format!("ceph.conf: line {}: ", conf.lines().count() + 3);
+        assert!(detail.contains(&place) && detail.contains(&words), "{detail}");
+        stops_at_once(&node, vmid, "ceph-conf-invalid");
+        for ran in [node.run(["doctor"]), node.run(["check", "--all"])] {
+            assert!(ran.code > 0, "{ran:?}");
+        }
+    }
+}
+
 #[test]
 fn monitors_that_nobody_names_were_not_asked() {
     let (node, vmid) = node();

@@ -192,7 +192,7 @@ fn a_start_waits_for_no_client_of_a_dead_qemu_and_fences_no_other() {
     close(script);
     vm.fail_to_start();
     let said = vm.start();
-    assert!(said.contains("the guest's own QEMU, whose start failed"), "{said}");
+    assert_eq!(said.lines().count(), 1, "a healthy start prints no alarm: {said}");
     assert_eq!((vm.clients().len(), blocklist(&node).len(), node.journal().len()), (3, 0, 0));
     let record = node.lab.rbd(&["image-meta", "get", &vm.images[0], "rbd-preflight.client"]);
     assert!(record.contains(&format!(r#""pid":{},"#, vm.qemu.unwrap())), "{record}");

@@ -2,7 +2,10 @@
 //! must name that.
 
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid};
-use crate::common::{Lab, succeed, tool, wait_until};
+use crate::common::{Lab, executable, succeed, tool, wait_until};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::process::Stdio;
 use std::time::Duration;
 
 /// Only guards against a hang.
@@ -39,6 +42,44 @@ fn the_last_line_of_start_names_the_cause() {
     assert!(!ran.stdout.contains("warning"), "{ran:?}");
     assert_eq!(start().code, 0);
     assert_eq!(node.qm("stop", vmid).code, 0);
+}
+
+#[test]
+fn a_hookscript_without_its_interpreter_is_named_before_the_start() {
+    let (node, vmid) = vm_on(Lab::shared());
+    let config = format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf");
+    node.append(&config, "hookscript: local:snippets/old.py\n");
+    for (line, missing) in [
+        ("/usr/bin/python1.5 -u", Some("needs /usr/bin/python1.5,")),
+        ("/bin/sh\r", Some(r"needs /bin/sh\r,")),
+        ("/usr/bin/perl -w\r", None),
+        (" /bin/sh -e", None),
+    ] {
+        executable(&node.path("/var/lib/vz/snippets/old.py"), &format!("#!{line}\n"));
+        let ran = check(&node, vmid);
+        assert_eq!(ran.code, if missing.is_some() { 3 } else { 0 }, "{ran:?}");
+        assert!(ran.stdout.contains(missing.unwrap_or_default()), "{ran:?}");
+        assert_eq!(node.run(["hook", &vmid.to_string(), "pre-start"]).code, 0);
+    }
+}
+
+#[test]
+fn a_repair_that_is_interrupted_has_met_no_deadline() {
+    let (node, vmid, _) = Node::with_vm("layering,exclusive-lock");
+    let begun = node.path("/begun");
+    let slow = format!(
+        "#!/bin/sh\ncase $* in *rebuild*) touch {}; exec sleep 300;; esac\n\
+            exec /usr/bin/rbd \"$@\"\n",
+        begun.display()
+    );
+    executable(&node.path("/bin/rbd"), &slow);
+    let mut repair = node.command(["repair", &vmid.to_string(), "--yes"]);
+    let mut repair = repair.stdout(Stdio::null()).spawn().unwrap();
+    wait_until("the rebuild to begin", LONG, || begun.exists());
+    kill(Pid::from_raw(repair.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
+    repair.wait().unwrap();
+    let history = node.run(["history"]).stdout;
+    assert!(history.contains("interrupted after") && !history.contains("deadline"), "{history}");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! second writer must not. A test node's /proc shows only the processes that are linked into it.
 
 mod failover;
+mod open_disks;
 
 use crate::common::guest::{TOOLS, rom};
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};

@@ -98,7 +98,7 @@ impl Watcher {
     }
 
     /// Returns the events reported so far with this code.
-    fn told(&self, code: &str) -> Vec<Value> {
+    pub fn told(&self, code: &str) -> Vec<Value> {
         let text = std::fs::read_to_string(&self.out).unwrap();
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
         let events = whole.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());

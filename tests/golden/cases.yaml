@@ -70,6 +70,18 @@ cases:
   # ------------------------------------------------------------------------------------------- what is not there
   - name: image-missing
     survey: { disks: { scsi1: { reading: image_missing } } }
+  - name: image-missing-of-an-efi-disk
+    finds: image-missing
+    survey: { disks: { scsi0: { key: efidisk0, role: efi, reading: image_missing } } }
+  - name: image-missing-of-a-tpm
+    finds: image-missing
+    survey: { disks: { scsi1: { key: tpmstate0, role: tpm, reading: image_missing } } }
+  - name: image-missing-of-a-containers-root
+    finds: image-missing
+    survey: { guest: { kind: lxc }, disks: { scsi0: { key: rootfs, role: rootfs, access: krbd, reading: image_missing }, scsi1: { key: mp0, role: mountpoint } } }
+  - name: image-missing-of-a-kubernetes-volume
+    finds: image-missing
+    survey: { disks: { scsi0: { volid: "ceph-vm:vm-9999-pvc-4f2a61c0", image: vm-9999-pvc-4f2a61c0, reading: image_missing } } }
   - name: image-missing-of-one-that-was-renamed
     finds: image-missing
     survey: { disks: { scsi1: { reading: image_missing, namesakes: [ { image: base-516-disk-1, unused: true } ] } } }
@@ -471,6 +483,24 @@ cases:
     survey:
       node: { whereabouts: { "10.0.0.12:0/1794231507": "node pve2, with guest 516" } }
       disks: { scsi1: { reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: in-use-elsewhere-by-another-vm-here
+    finds: in-use-elsewhere
+    survey:
+      node: { whereabouts: { "10.0.0.12:0/1794231507": "this node: process 4711 (kvm, guest 515)" } }
+      disks: { scsi0: { shared_with: [515], reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: in-use-elsewhere-by-another-nodes-vm
+    finds: in-use-elsewhere
+    survey:
+      node: { whereabouts: { "10.0.0.12:0/1794231507": "node pve2, with guest 515" } }
+      disks: { scsi0: { shared_with: [515], reading: { found: { watchers: { known: [*watcher] }, lock: *lock } } } }
+  - name: in-use-allowed-during-a-copy
+    finds: in-use-allowed
+    survey:
+      node:
+        whereabouts: { "10.0.0.12:0/1794231507": "this node: process 4711 (qemu-img)" }
+        copied_disks: [scsi0]
+        client_evidence: { watch_owners: [ { pid: 4711, cookies: [94560938201088], purposes: { scsi0: read } } ] }
+      disks: { scsi0: { reading: { found: { watchers: { known: [*watcher] } } } } }
   - name: in-use-elsewhere-perhaps-on-purpose
     finds: in-use-elsewhere
     survey: { disks: { scsi0: { shared_with: [517], reading: { found: { features: [layering, deep-flatten], watchers: { known: [*watcher] } } } } } }
@@ -580,6 +610,9 @@ cases:
       disks: { scsi0: { reading: { found: { features: [layering, deep-flatten], lock: { known: { tag: "", exclusive: true, lockers: [ { client: client.804512, cookie: backup-2026-11-23, address: "10.0.0.21:0/2288" } ] } } } } } }
   - name: image-shared
     survey: { disks: { scsi1: { shared_with: [517] } } }
+  - name: image-shared-within-the-guest
+    finds: image-shared
+    survey: { disks: { scsi0: { image: vm-516-disk-1, volid: "ceph-vm:vm-516-disk-1", reading: { found: { id: 5e2c74b0dc51 } } } } }
 
   # -------------------------------------------------------------------------------------------- the kernel and its mappings
   - name: node-client-blocklisted
@@ -635,6 +668,19 @@ cases:
       clusters: { "0": { known: { blocklist: { known: [*fenced] } } } }
       node: { kernel: { mappings: { known: [*mapping] } }, mapping_users: { "0": *unused } }
       disks: { scsi1: { linked_device: rbd0 } }
+  - name: mapping-dead-of-a-container-that-is-stopping
+    finds: mapping-dead
+    when: hook
+    survey:
+      guest: { kind: lxc }
+      clusters: { "0": { known: { blocklist: { known: [*fenced] } } } }
+      node:
+        kernel: { mappings: { known: [*mapping] } }
+        mapping_users: { "0": { holders: { known: [ { mount: { device: rbd0, at: /var/lib/lxc/516/rootfs, seen_by: { pid: 4711, command: lxc-start, guest: 516 } } } ] }, guests: { "516": { known: false } } } }
+      disks: { scsi1: { key: rootfs, role: rootfs, before_hook: true, linked_device: rbd0 } }
+  - name: disk-dropped-that-qemu-has-not-opened
+    finds: disk-dropped
+    survey: { node: { running: { known: true }, qemu: { known: { status: running, unopened: [scsi0] } } } }
   - name: ha-error
     survey: { node: { ha_error: true } }
   - name: ha-error-of-another-nodes-guest-whose-disk-is-open
@@ -741,6 +787,13 @@ cases:
         kernel: { mappings: { known: [*mapping] } }
         mapping_users: { "0": { holders: { known: [ { mount: { device: rbd0p1, at: /mnt/rescue, seen_by: null } } ] }, guests: { "516": { known: false } } } }
       disks: { scsi1: { linked_device: rbd0 } }
+  - name: mapping-busy-in-another-vm
+    finds: mapping-busy
+    survey:
+      node:
+        kernel: { mappings: { known: [*mapping] } }
+        mapping_users: { "0": { holders: { known: [ { process: { device: rbd0, process: { pid: 4711, command: kvm, guest: 515 } } } ] }, guests: { "515": { known: true }, "516": { known: false } } } }
+      disks: { scsi1: { linked_device: rbd0, shared_with: [515] } }
   - name: mapping-busy-for-a-moment
     finds: mapping-busy
     survey:
@@ -1092,6 +1145,10 @@ cases:
       storages:
         ceph-vm: { way: &junk { conf: { known: { path: /etc/pve/ceph.conf, junk: 7 } }, named: null } }
         ceph-krbd: { way: *junk }
+  - name: ceph-conf-invalid-with-a-monitor-twice
+    finds: ceph-conf-invalid
+    survey:
+      clusters: { "0": { known: null, unknown: { origin: conf, what: use /etc/pve/ceph.conf, message: "line 4: `mon_host` names 10.0.0.11:3300 twice; Ceph's programs on this node abort there" } } }
   - name: monitors-not-named
     survey:
       clusters: { "0": { known: null, unknown: { what: connect to Ceph as client.admin, errno: 2, message: No such file or directory } } }
@@ -1331,6 +1388,20 @@ cases:
     survey: { guest: { unfinished_snapshots: [daily] } }
   - name: hookscript-missing
     survey: { guest: { hookscript: "local:snippets/mine.pl" }, node: { snippets: [ { option: hookscript, volid: "local:snippets/mine.pl", refused: { known: "script 'local:snippets/mine.pl' does not exist (/var/lib/vz/snippets/mine.pl: No such file or directory)" } } ] } }
+  - name: hookscript-missing-its-interpreter
+    finds: hookscript-missing
+    survey: { node: { snippets: [ { option: hookscript, volid: "local:snippets/mine.py", missing_interpreter: /usr/bin/python2.7, refused: { known: "/var/lib/vz/snippets/mine.py begins with `#!/usr/bin/python2.7`" } } ] } }
+  - name: last-start-failed-in-a-hookscript
+    finds: last-start-failed
+    survey:
+      node:
+        beyond_disks:
+          failed_start:
+            age: 200
+            error: "hookscript error for 516 on pre-start: command '/var/lib/vz/snippets/mine.pl 516 pre-start' failed: exit code 1"
+            cause: binding the GPU
+            log: "/var/log/pve/tasks/0/UPID:pve1:0000ABCD:00012345:6B03C850:qmstart:516:root@pam:"
+            config_changed: false
   - name: hookscript-missing-that-another-calls
     finds: hookscript-missing
     survey: { node: { snippets: [ { option: earlier hookscript, volid: "local:snippets/mine.pl", refused: { known: "script 'local:snippets/mine.pl' does not exist" } } ] } }

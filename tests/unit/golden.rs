@@ -65,7 +65,9 @@ fn orphaned() -> Vec<Finding> {
     let names = [ListedPool {
         fsid: Some("c0c55799-7178-41aa-804e-6e900331f900".to_owned()),
         pool: ("vms".to_owned(), None),
-        names: Reading::Known(vec!["vm-516-disk-0".to_owned(), "vm-517-disk-0".to_owned()]),
+        names: Reading::Known(
+            ["vm-516-disk-0", "vm-517-disk-0", "vm-9999-pvc-4f2a61c0"].map(str::to_owned).into(),
+        ),
     }];
     orphans::findings(&names.into(), &BTreeSet::from([516]), &|_, _| false)
 }

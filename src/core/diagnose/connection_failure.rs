@@ -111,7 +111,10 @@ impl Attempt<'_> {
                 self.found(Code::CephConfInvalid, detail)
             }
             // Without an errno the failure itself names the line.
-            (_, None) | (None, _) => self.found(Code::CephConfInvalid, self.failure),
+            (_, None) => {
+                self.found(Code::CephConfInvalid, self.failure).told_as(Variant::ConfAborts)
+            }
+            (None, _) => self.found(Code::CephConfInvalid, self.failure),
         })
     }
 

@@ -6,7 +6,7 @@ use crate::base::reading::{Failure, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::safety::HARMLESS_LOCKS;
 use crate::diagnose::second_writer::is_shared_on_purpose;
-use crate::diagnose::{modes, paused, unmounted};
+use crate::diagnose::{disk_role, modes, paused, unmounted};
 use crate::facts::pve::config_lock;
 use crate::facts::pve::config_types::{Kind, Note};
 use crate::facts::pve::guest::{Guest, Refusal, RefusalKind, Role};
@@ -338,6 +338,9 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
     if !to_start {
         return finding.severity(Severity::Note).needs_nothing();
     }
+    if let Some(interpreter) = facts.missing_interpreter.clone() {
+        return finding.told_as(Variant::InterpreterMissing { interpreter });
+    }
     let tool = guest.tool().to_owned();
     let vmid = guest.vmid.to_string();
     match code {
@@ -353,6 +356,11 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
         Code::IsoMissing => {
             let empty = format!("{tool} set {vmid} --{} none,media=cdrom", quoted(&facts.option));
             finding.steps(guest.vmid, [empty])
+        }
+        Code::VolumeMissing if facts.option == "tpmstate0" => {
+            let mut finding = finding;
+            disk_role::append(&mut finding, &Advice::NewTpmLocksOut);
+            finding
         }
         Code::VolumeMissing => finding,
         Code::FirmwareMissing => {
@@ -377,6 +385,10 @@ fn shared(survey: &Survey, policy: &Policy) -> impl Iterator<Item = Finding> {
         let image = Some(disk.spec()?.to_string());
         let finding =
             Finding::new(Code::ImageShared, format!("also used by {}", named_by.join(", ")));
+        let finding = match disk.shared_with.is_empty() {
+            true => finding.told_as(Variant::ImageTwiceInGuest),
+            false => finding,
+        };
         Some(Finding { disk: key, image, ..finding })
     })
 }

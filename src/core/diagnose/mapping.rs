@@ -111,10 +111,26 @@ fn of_mapping(image: &ImageCase, mapping: &Mapping, map: bool) -> Finding {
         }
     };
     let finding = match finding.code {
+        Code::MappingDead if is_container_stopping(image.survey, mapping) => {
+            return finding.told_as(Variant::ContainerStillStopping);
+        }
         Code::MappingBusy => with_holder_advice(image, mapping, finding),
         _ => finding,
     };
     finding.commands([unmap_by_hand(image.survey, mapping)])
+}
+
+/// Whether only what is left of the container's last run holds the device. LXC's post-stop hook
+/// unmounts its volumes after the container counts as stopped, which is slow on a dead client.
+fn is_container_stopping(survey: &Survey, mapping: &Mapping) -> bool {
+    let is_left = |holder: &Holder| {
+        holder.guest() == Some(survey.guest.vmid)
+            || holder.may_pass()
+            || matches!(holder, Holder::Kernel { .. })
+    };
+    survey.guest.kind == Kind::Lxc
+        && survey.node.running == Reading::Known(false)
+        && holders(survey, mapping).is_some_and(|all| !all.is_empty() && all.iter().all(is_left))
 }
 
 /// An unused device of another node's guest. To that node it is a second client of the image.

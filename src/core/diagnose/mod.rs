@@ -36,6 +36,7 @@ mod cluster;
 mod condition;
 pub mod connection_failure;
 pub mod device;
+mod disk_role;
 pub mod external_cluster;
 pub mod failover;
 pub(crate) mod features;
@@ -55,6 +56,7 @@ mod modes;
 pub mod object_map;
 pub mod objection;
 pub mod orphans;
+mod other_user;
 pub mod own_hookscript;
 mod parents;
 pub mod paused;
@@ -127,6 +129,8 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
         }
     }
     maps_without_hook::offer_maps(survey, policy, &mut findings);
+    findings.iter_mut().for_each(|finding| disk_role::fit_advice(survey, finding));
+    findings.iter_mut().for_each(|finding| other_user::fit_advice(survey, finding));
     condition::put_first(survey, &mut findings);
     findings.iter_mut().for_each(|finding| finding.remedy.name_guest(survey.guest.vmid));
     findings.iter_mut().for_each(|finding| external_cluster::direct_advice(survey, finding));
@@ -211,10 +215,7 @@ fn before_hook(
     disk: &DiskFacts,
     findings: &[Finding],
 ) -> Option<Finding> {
-    // No repair removes a dead client's watch.
-    let needs_repair = |finding: &Finding| {
-        finding.severity > Severity::Note && (finding.stops() || finding.code != Code::LockDying)
-    };
+    let needs_repair = |finding: &Finding| finding.severity > Severity::Note;
     let is_forecast = matches!(policy.trigger, Trigger::ByHand | Trigger::AfterStop);
     let by_dead_client = is_forecast.then(|| maps_without_hook::hook_too_late(survey, disk));
     let finding = by_dead_client.flatten().or_else(|| {

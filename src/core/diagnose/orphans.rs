@@ -1,10 +1,11 @@
 //! Finds orphaned images, which are named after guests that no longer exist.
 
 use crate::base::reading::Reading;
+use crate::diagnose::disk_role::is_kubernetes_volume;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::pools::{ListedPool, ListedPools};
 use crate::facts::pve::volume::owner;
-use crate::rbd::findings::Code;
+use crate::rbd::findings::{Code, Variant};
 use crate::rbd::spec::Spec;
 use std::collections::BTreeSet;
 
@@ -35,6 +36,9 @@ pub fn findings(
         let place = place.map(|fsid| format!("in the cluster {fsid}: ")).unwrap_or_default();
         let mut finding =
             Finding::new(Code::ImageOrphaned, format!("{place}there is no guest {vmid}"));
+        if is_kubernetes_volume(&spec.image) {
+            finding = finding.told_as(Variant::IdleKubernetesVolume);
+        }
         finding.image = Some(spec.to_string());
         finding
     };

@@ -5,6 +5,7 @@
 //! (`plan::rescue`).
 
 use crate::base::dates::{When, shown};
+use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::diagnose::write_caches::rule_out_caches;
@@ -27,6 +28,13 @@ const FENCED_FOR: u64 = 300;
 pub fn rescue_until(entry: &BlocklistEntry) -> Option<u64> {
     let end = When::parse(&entry.until.replace("+0000", "Z")).ok()?;
     Some(end.seconds(Duration::ZERO).saturating_sub(FENCED_FOR))
+}
+
+/// Whether the running guest has the disk open: its config says so, and QEMU has not denied it.
+pub fn is_open_in_guest(survey: &Survey, disk: &DiskFacts) -> bool {
+    let qemu = survey.node.qemu.as_ref().and_then(Reading::known);
+    disk.disk.is_open_while_running()
+        && !qemu.is_some_and(|qemu| qemu.unopened.contains(&disk.disk.key))
 }
 
 /// What keeps `rescue` from saving a guest, with the disk and the reason.
@@ -84,8 +92,7 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
 
 /// Why a disk of a paused guest cannot get a new client any more, as far as the survey shows it.
 fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<String> {
-    let is_written =
-        disk.disk.is_written() && disk.disk.is_open_while_running() && !disk.disk.cdrom;
+    let is_written = disk.disk.is_written() && is_open_in_guest(survey, disk) && !disk.disk.cdrom;
     let facts = disk.facts().filter(|_| is_written)?;
     let mapped = survey.mapped(disk).known().cloned().unwrap_or_default();
     let by_kernel = disk.disk.access == RbdDriver::Krbd;
@@ -124,7 +131,7 @@ fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<Strin
 
 /// The entries of the blocklist that shut out a disk's client.
 fn entries<'a>(survey: &'a Survey, disk: &'a DiskFacts) -> Vec<&'a BlocklistEntry> {
-    if disk.disk.cdrom || !disk.disk.is_open_while_running() {
+    if disk.disk.cdrom || !is_open_in_guest(survey, disk) {
         return Vec::new();
     }
     match disk.disk.access {

@@ -4,16 +4,20 @@ use crate::base::reading::Reading;
 use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::paused::{RescueObstacle, fenced_owner, rescue_obstacle};
+use crate::diagnose::paused::{RescueObstacle, fenced_owner, is_open_in_guest, rescue_obstacle};
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::Role;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::findings::{Code, Variant};
 
-/// The disk of a guest that runs here, if it is dead.
+/// The disk of a guest that runs here, if it is dead or QEMU does not have it.
 pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
     if !image.disk.disk.is_open_while_running() {
         return None;
+    }
+    if !is_open_in_guest(image.survey, image.disk) {
+        let detail = format!("none of QEMU's drives leads to {}", image.spec);
+        return Some(Finding::of(Variant::NotOpenInQemu, detail));
     }
     let fenced =
         mapped.iter().find_map(|mapping| match device::state(image.survey, image.disk, mapping) {
@@ -31,7 +35,7 @@ pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
     let seconds = *image.disk.unwatched_for.found()?;
     if let Some((owner, entry)) = fenced_owner(image.survey, image.disk) {
         let detail = format!(
-            "no client of this node watches the image, and the owner of its lock, {owner}, is on \
+            "QEMU no longer watches the image, and the owner of its lock, {owner}, is on \
                 the OSD blocklist until {}",
             entry.until
         );

@@ -27,7 +27,13 @@ fn failed_start(start: &FailedStartTask) -> Finding {
     evidence.push(format!("the task log is {log}"));
     evidence.extend(config_changed.then(|| "the guest's config has changed since".to_owned()));
     let age = shown_age(*age);
-    let why = plain(cause.as_ref().unwrap_or(error));
+    let why = plain(&match cause {
+        // A script's last words need not be about its failure.
+        Some(output) if error.starts_with("hookscript error") => {
+            format!("a hookscript failed, and its last output was: {output}")
+        }
+        _ => cause.as_ref().unwrap_or(error).clone(),
+    });
     Finding::of(Variant::StartFailedWith { age, why }, evidence.join("; "))
 }
 

@@ -146,6 +146,9 @@ pub struct NodeFacts {
     /// The process of a QEMU that does not answer because a signal has stopped it (state T).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_qemu: Option<u32>,
+    /// The disks whose images a `qemu-img convert` on this node is copying, rather than a snapshot.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub copied_disks: BTreeSet<String>,
     /// What shows whether clients of this node are alive. Only read if an image of the guest is
     /// watched or locked.
     #[serde(default, skip_serializing_if = "ClientEvidence::is_empty")]

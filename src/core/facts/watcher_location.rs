@@ -38,6 +38,15 @@ const BEHIND_NAT: &str = "this node, or another host behind the same NAT";
 const NODE: &str = "node ";
 const GUESTS: &str = ", with guest ";
 
+impl WatcherLocation {
+    /// Returns the guest of this node that owns the client, if a single process is named.
+    pub fn guest_here(&self) -> Option<u32> {
+        let Self::ThisNode(Some(process)) = self else { return None };
+        let (name, vmid) = process.strip_suffix(')')?.rsplit_once(", guest ")?;
+        vmid.parse().ok().filter(|_| !name.contains("), process "))
+    }
+}
+
 impl From<String> for WatcherLocation {
     fn from(text: String) -> Self {
         if [LOST, LOST_BY_REBOOT, BEFORE_REBOOT].contains(&text.as_str()) {

@@ -108,6 +108,7 @@ fn fill_node(node: &mut NodeFacts, last: &NodeFacts) {
         ha_error: _,
         // It only changes the words of a reason.
         stopped_qemu: _,
+        copied_disks: _,
         // It can only remove a reason, and a process or a start of the past must not do that.
         client_evidence: _,
         // Never read before a start.

@@ -2,13 +2,13 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, OrFailure, Origin};
-use crate::facts::ceph::conf::{effective_setting, first_odd_character, settings};
+use crate::facts::ceph::conf::first_odd_character;
 use crate::facts::pve::connection::Connection;
+use crate::read::ceph::fatal_options::refuse_fatal_options;
 use crate::read::ceph::ffi::Cluster;
-use crate::sys::limited_read::{read_config, read_config_text};
+use crate::sys::limited_read::read_config;
 use crate::sys::process::{self, Status};
 use libc::{EACCES, EINVAL, ENOENT, ENOTDIR};
-use std::fs;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub fn connect(connection: &Connection, deadline: Duration) -> Result<Arc<Cluste
     }
     let cluster = Cluster::create(&connection.user)?;
     configure(&cluster, connection, deadline)?;
-    refuse_rdma_without_device(&cluster, connection)?;
+    refuse_fatal_options(&cluster, connection, connection.conf.as_deref().unwrap_or(DEFAULT_CONF))?;
     // ceph.conf and Ceph's defaults can name further files with keys.
     for option in ["keyring", "keyfile"] {
         refuse_too_large(&cluster.option(option).unwrap_or_default())?;
@@ -119,32 +119,6 @@ fn refuse_fatal_text(path: &str, origin: Origin) -> Result<(), Failure> {
             refused("; `ceph-conf` cannot be run to see whether Ceph reads that", Origin::Own)
         }
     }
-}
-
-/// Where the kernel lists its RDMA devices.
-const RDMA_DEVICES: &str = "/sys/class/infiniband";
-
-/// Rejects a ceph.conf that asks for RDMA on a node without it, where librados would abort. The
-/// origin is `Origin::Own`, which stops no start: the device may appear a moment later.
-fn refuse_rdma_without_device(cluster: &Cluster, connection: &Connection) -> Result<(), Failure> {
-    // A client uses the first of these that is set.
-    let is_set = |option| Some((option, cluster.option(option).ok().filter(|it| !it.is_empty())?));
-    let Some((option, kind)) = is_set("ms_public_type").or_else(|| is_set("ms_type")) else {
-        return Ok(());
-    };
-    let has_device = || fs::read_dir(RDMA_DEVICES).is_ok_and(|mut all| all.next().is_some());
-    if !kind.contains("rdma") || has_device() {
-        return Ok(());
-    }
-    let path = connection.conf.as_deref().unwrap_or(DEFAULT_CONF);
-    let lines = settings(&read_config_text(path).unwrap_or_default(), option);
-    let line = effective_setting(&lines, &connection.user).map(|it| format!("line {}: ", it.line));
-    let why = format!(
-        "{}`{option} = {kind}` needs an RDMA device, and this node has none: Ceph's programs and \
-            QEMU abort when they connect",
-        line.unwrap_or_default()
-    );
-    Err(Failure::new(format!("use {path}"), why).on(Origin::Own))
 }
 
 /// Describes a connection for messages: user, ceph.conf, monitors and keyring.

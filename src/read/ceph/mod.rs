@@ -13,6 +13,7 @@ pub(crate) mod deadline;
 pub mod default_client;
 pub(crate) mod encoding;
 mod enoent_cause;
+mod fatal_options;
 pub mod ffi;
 mod header_placement;
 pub(crate) mod image;

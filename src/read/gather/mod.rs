@@ -145,6 +145,7 @@ pub fn resurvey_node(
         rbd_release: previous.node.rbd_release.clone(),
         qemu: previous.node.qemu.clone(),
         stopped_qemu: previous.node.stopped_qemu,
+        copied_disks: previous.node.copied_disks.clone(),
         client_evidence: previous.node.client_evidence.clone(),
         ..node::node_facts(
             root,

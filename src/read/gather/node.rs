@@ -13,7 +13,7 @@ use crate::read::pve::node::running;
 use crate::read::pve::storage::StorageConfig;
 use crate::read::pve::{ha, snippet};
 use crate::sys::root::Root;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Collects the facts about this node, except for the users of its mappings.
 pub fn node_facts(
@@ -51,6 +51,7 @@ pub fn node_facts(
         rbd_release: None,
         qemu: None,
         stopped_qemu: None,
+        copied_disks: BTreeSet::new(),
         client_evidence: ClientEvidence::default(),
         beyond_disks: BeyondDisks::default(),
     }

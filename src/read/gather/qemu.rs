@@ -1,20 +1,22 @@
 //! Adds how QEMU would connect to Ceph, the status of the VMs that run, and the write caches
 //! of those that are in trouble.
 
+use crate::base::lookup::Lookup;
 use crate::base::reading::Reading;
+use crate::diagnose::paused::fenced_owner;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::pve::config_types::Kind;
-use crate::facts::pve::guest::RbdDriver;
+use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::read::ceph::qemu_keyring;
 use crate::read::guest_caches::add_librbd_caches;
-use crate::read::pve::qemu_block_graph::read_block_graph;
+use crate::read::pve::qemu_block_graph::{OpenDrives, read_block_graph};
 use crate::read::pve::{io_error_status, qemu};
 use crate::read::qemu_ports;
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::root::Root;
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The timeout for all queries about one VM's drives.
@@ -24,6 +26,7 @@ pub fn add_qemu_facts(root: &Root, surveys: &mut [Survey], limit: Duration) {
     qemu_ports::add_qemu_ports(root, surveys);
     add_keyrings(root, surveys, limit);
     add_statuses(root, surveys);
+    add_unopened_disks(root, surveys, limit);
     add_caches(root, surveys, limit);
 }
 
@@ -72,6 +75,40 @@ fn add_statuses(root: &Root, surveys: &mut [Survey]) {
     }
 }
 
+/// Asks QEMU whether it has the disks at all that look dead. Without an answer, they count as dead.
+fn add_unopened_disks(root: &Root, surveys: &mut [Survey], limit: Duration) {
+    let is_due = |survey: &&mut Survey| {
+        matches!(survey.node.qemu, Some(Reading::Known(_))) && has_dead_disk(survey)
+    };
+    let surveys: Vec<&mut Survey> = surveys.iter_mut().filter(is_due).collect();
+    for_each(surveys, AT_ONCE, |survey| {
+        let drives = OpenDrives::read(root, survey.guest.vmid, limit.min(DRIVES_TIMEOUT));
+        let Some(drives) = drives else { return };
+        let disks = survey.disks.iter().filter(|disk| looks_dead(survey, disk));
+        let disks = disks.filter(|disk| is_unopened(survey, disk, &drives));
+        let unopened: BTreeSet<String> = disks.map(|disk| disk.disk.key.clone()).collect();
+        for disk in survey.disks.iter_mut().filter(|disk| unopened.contains(&disk.disk.key)) {
+            disk.unwatched_for = Lookup::Absent;
+        }
+        if let Some(Reading::Known(qemu)) = &mut survey.node.qemu {
+            qemu.unopened = unopened;
+        }
+    });
+}
+
+fn is_unopened(survey: &Survey, disk: &DiskFacts, drives: &OpenDrives) -> bool {
+    // A TPM's state is open in swtpm.
+    let Some(image) = disk.spec().filter(|_| disk.disk.role != Role::Tpm) else { return false };
+    let key = &disk.disk.key;
+    // After a rescue, QEMU knows a device only by its number.
+    let mut devices = survey.mappings().filter(|mapping| survey.is_mapping_of(disk, mapping));
+    let has_device = devices.any(|mapping| drives.mentions(&format!("rbd{}", mapping.id)));
+    // QEMU keeps the old name of an image that was renamed, so a fenced owner may be its client.
+    let has_other_image = drives.image_of(key).is_some_and(|open| open.image != image.image)
+        && fenced_owner(survey, disk).is_none();
+    !drives.mentions(&image.image) && !has_device && (!drives.has_drive(key) || has_other_image)
+}
+
 /// Adds the write caches of the VMs that may have to be resumed. A healthy VM costs nothing.
 fn add_caches(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let may_be_paused = |survey: &&mut Survey| match &survey.node.qemu {
@@ -90,7 +127,12 @@ fn add_caches(root: &Root, surveys: &mut [Survey], limit: Duration) {
         if qemu.is_paused_by_error() || has_dead_disk {
             // Without an answer the list stays empty, and no disk's cache mode is known.
             match read_block_graph(root, vmid, limit.min(DRIVES_TIMEOUT)) {
-                Ok(graph) => qemu.drives = graph.drive_states(),
+                Ok(graph) => {
+                    qemu.drives = graph.drive_states();
+                    // The command line knows nothing of disks that were hot-plugged.
+                    let pausing = graph.drives.into_iter().filter(|drive| drive.pauses);
+                    qemu.pausing.extend(pausing.map(|drive| drive.key));
+                }
                 Err(failure) => log::debug!("{failure}"),
             }
         }
@@ -98,9 +140,10 @@ fn add_caches(root: &Root, surveys: &mut [Survey], limit: Duration) {
 }
 
 fn has_dead_disk(survey: &Survey) -> bool {
-    let is_dead = |disk: &DiskFacts| {
-        disk.unwatched_for.found().is_some()
-            || survey.dead_mappings().any(|(mapping, _)| survey.is_mapping_of(disk, mapping))
-    };
-    survey.disks.iter().any(is_dead)
+    survey.disks.iter().any(|disk| looks_dead(survey, disk))
+}
+
+fn looks_dead(survey: &Survey, disk: &DiskFacts) -> bool {
+    disk.unwatched_for.found().is_some()
+        || survey.dead_mappings().any(|(mapping, _)| survey.is_mapping_of(disk, mapping))
 }

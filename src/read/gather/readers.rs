@@ -9,10 +9,9 @@ use crate::facts::lock_owner::is_expected_open;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::lock::Watcher;
 use crate::read::krbd::programs::Programs;
-use crate::read::open_purpose::{OpenImages, only_reads_device};
+use crate::read::open_purpose::{OpenImages, command_line, copies_head, only_reads_device};
 use crate::read::pve::backup_task::is_backup_of_stopped_vm;
 use crate::sys::parallel::{AT_ONCE, for_each};
-use crate::sys::procfs::in_memory;
 use crate::sys::root::Root;
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -25,6 +24,7 @@ pub fn add_readers(root: &Root, programs: &impl Deref<Target = Programs>, survey
     }
     let watch_owners = watch_owners(root, programs, survey).unwrap_or_default();
     let device_readers = device_readers(root, survey);
+    survey.node.copied_disks = copied_disks(root, survey, &watch_owners);
     let evidence = &mut survey.node.client_evidence;
     evidence.watch_owners = watch_owners;
     evidence.device_readers = device_readers;
@@ -49,7 +49,8 @@ fn own_qemu(root: &Root, survey: &Survey) -> Option<WatchOwner> {
     let qemu = survey.node.client_evidence.qemu.as_ref()?;
     let disks = survey.disks.iter().filter(|disk| disk.disk.is_only_read());
     let is_due = disks.flat_map(unexplained).any(|watcher| qemu.cookies.contains(&watcher.cookie));
-    is_due.then(|| ask(root, survey, qemu.identity.pid, qemu.cookies.clone()))
+    let pid = qemu.identity.pid;
+    is_due.then(|| owner(survey, pid, qemu.cookies.clone(), OpenImages::read(root, pid).as_ref()))
 }
 
 /// Returns `None` if there is no local watch to explain, or if a process that might own one cannot
@@ -63,19 +64,28 @@ fn watch_owners(
     watches.find(|watcher| survey.node.has_client(&watcher.address))?;
     let watchers = written_disks(survey).filter_map(|disk| disk.facts()?.watchers.known());
     let cookies: Vec<u64> = watchers.flatten().map(|watcher| watcher.cookie).collect();
-    let mut owners = Vec::new();
-    for pid in programs.pids() {
-        let own = BTreeSet::from_iter(in_memory(root, pid, &cookies).ok()?);
-        owners.extend((!own.is_empty()).then_some((pid, own)));
-    }
-    let answers = for_each(owners, AT_ONCE, |(pid, cookies)| ask(root, survey, pid, cookies));
+    let answers = for_each(programs.owners(root, &cookies).ok()?, AT_ONCE, |(program, cookies)| {
+        owner(survey, program.process.pid, cookies, program.open_images(root))
+    });
     answers.into_iter().map(Result::ok).collect()
 }
 
-fn ask(root: &Root, survey: &Survey, pid: u32, cookies: BTreeSet<u64>) -> WatchOwner {
-    let images = OpenImages::read(root, pid);
-    let purpose =
-        |disk: &DiskFacts| Some((disk.disk.key.clone(), images.as_ref()?.purpose(&disk.spec()?)?));
+fn copied_disks(root: &Root, survey: &Survey, owners: &[WatchOwner]) -> BTreeSet<String> {
+    let is_copied = |disk: &&DiskFacts| {
+        let readers = owners.iter().filter(|owner| owner.purposes.contains_key(&disk.disk.key));
+        let mut lines = readers.filter_map(|owner| command_line(root, owner.pid));
+        disk.spec().is_some_and(|image| lines.any(|words| copies_head(&words, &image)))
+    };
+    written_disks(survey).filter(is_copied).map(|disk| disk.disk.key.clone()).collect()
+}
+
+fn owner(
+    survey: &Survey,
+    pid: u32,
+    cookies: BTreeSet<u64>,
+    images: Option<&OpenImages>,
+) -> WatchOwner {
+    let purpose = |disk: &DiskFacts| Some((disk.disk.key.clone(), images?.purpose(&disk.spec()?)?));
     WatchOwner { pid, cookies, purposes: survey.disks.iter().filter_map(purpose).collect() }
 }
 

@@ -1,6 +1,7 @@
 //! Adds where an image's watchers are, which guests may be behind them, and whose watch is missing.
 
 use crate::base::reading::Reading;
+use crate::facts::lock_owner::is_expected_open;
 use crate::facts::survey::Survey;
 use crate::facts::watcher_location::{ITS_KERNEL, WatcherLocation};
 use crate::journal::run_lock;
@@ -21,7 +22,7 @@ pub fn add_watcher_facts(root: &Root, image_users: &ImageUsers, surveys: &mut [S
     for survey in surveys.iter_mut() {
         add_sharing_guests(image_users, survey);
         survey.node.watcher_locations =
-            watcher_locations(&addresses, &programs, image_users, survey);
+            watcher_locations(root, &addresses, &programs, image_users, survey);
         add_readers(root, &programs, survey);
     }
     // A watch is lost if no watcher was located on this node.
@@ -47,11 +48,17 @@ fn add_sharing_guests(image_users: &ImageUsers, survey: &mut Survey) {
 
 /// Locates the clients that have the guest's images open, keyed by client address.
 fn watcher_locations(
+    root: &Root,
     addresses: &impl Deref<Target = NodeAddresses>,
     programs: &impl Deref<Target = Programs>,
     image_users: &ImageUsers,
     survey: &Survey,
 ) -> BTreeMap<String, WatcherLocation> {
+    let may_ask = !is_expected_open(survey);
+    let cookie_of = |address: &str| {
+        let watchers = survey.disks.iter().filter_map(|disk| disk.facts()?.watchers.known());
+        watchers.flatten().find(|watcher| watcher.address == address).map_or(0, |it| it.cookie)
+    };
     let watchers = owner_search::watchers(std::slice::from_ref(survey));
     let found = watchers.filter_map(|(fsid, spec, address)| {
         if is_here(survey, addresses, fsid, address) {
@@ -60,7 +67,7 @@ fn watcher_locations(
                 false => {
                     let guests: Vec<u32> =
                         image_users.by(fsid, &spec).map(|guest| guest.vmid).collect();
-                    match programs.place_of(&spec, &guests) {
+                    match programs.locate(root, &spec, cookie_of(address), &guests, may_ask) {
                         named @ WatcherLocation::ThisNode(Some(_)) => named,
                         _ if addresses.is_foreign(address) => WatcherLocation::BehindNat,
                         place => place,

@@ -1,16 +1,22 @@
-//! Finds the librados clients on this node: QEMU, `rbd`, `rbd-nbd`, backups. Nothing maps a client
-//! address to a process, because a client has no port and the library picks the address's nonce
-//! (`Messenger::create_client_messenger` in Ceph's `src/msg/Messenger.cc`). The only evidence is
-//! which processes have the library loaded, and their command lines.
+//! Finds the librados clients on this node (QEMU, `rbd`, `rbd-nbd`, backups), and which of them
+//! owns a watch. Nothing maps a client address to a process, because a client has no port and the
+//! library picks the address's nonce (`Messenger::create_client_messenger` in Ceph's
+//! `src/msg/Messenger.cc`). But a watch's cookie is an address in the memory of its process.
 
+use crate::base::reading::Failure;
 use crate::facts::krbd::holders::Process;
 use crate::facts::pve::own_snippet::NAME;
 use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::spec::Spec;
 use crate::read::krbd::holders::{process, processes};
+use crate::read::open_purpose::{OpenImages, names_image, vm_of};
+use crate::sys::procfs::{in_memory, own_memory};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 use libc::{ENOENT, ESRCH};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::OnceLock;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -21,20 +27,21 @@ const MAX_LISTED: usize = 4;
 const AFTER_BOOT: Duration = Duration::from_secs(600);
 
 /// The programs of this node that have librados loaded.
-#[derive(Debug)]
 pub struct Programs {
     found: Vec<Program>,
     /// Every process of the node could be read.
     complete: bool,
 }
 
-#[derive(Debug)]
-struct Program {
-    process: Process,
+pub struct Program {
+    pub process: Process,
     /// This tool runs it.
     is_own: bool,
     /// Its command line, which may hold a key: it is never shown.
     arguments: Vec<String>,
+    /// Its writable memory, including a guest's RAM.
+    memory: Vec<Range<u64>>,
+    open_images: OnceLock<Option<OpenImages>>,
 }
 
 /// Finds all of them, except this tool's own processes.
@@ -61,16 +68,20 @@ fn read_process(root: &Root, pid: u32) -> io::Result<Option<Program>> {
         return Ok(None);
     }
     let maps = fs::read(directory.join("maps"))?;
-    if !String::from_utf8_lossy(&maps).contains("/librados.so") {
+    let maps = String::from_utf8_lossy(&maps);
+    if !maps.contains("/librados.so") {
         return Ok(None);
     }
     let line = fs::read(directory.join("cmdline"))?;
     let words = line.split(|byte| *byte == 0);
-    let arguments = words.map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+    let arguments: Vec<_> = words.map(|word| String::from_utf8_lossy(word).into_owned()).collect();
     let status = fs::read_to_string(directory.join("status")).unwrap_or_default();
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
     let is_own = parent.is_some_and(|parent| is_this_tool(root, parent));
-    Ok(Some(Program { process: process(pid, &directory), is_own, arguments }))
+    let mut process = process(pid, &directory);
+    process.guest = process.guest.or_else(|| vm_of(&arguments));
+    let memory = own_memory(&maps);
+    Ok(Some(Program { process, is_own, arguments, memory, open_images: OnceLock::new() }))
 }
 
 fn is_this_tool(root: &Root, pid: u32) -> bool {
@@ -79,23 +90,58 @@ fn is_this_tool(root: &Root, pid: u32) -> bool {
 }
 
 impl Programs {
-    pub fn pids(&self) -> impl Iterator<Item = u32> {
-        self.found.iter().map(|program| program.process.pid)
+    /// Returns the programs into whose memory any of these watch cookies points, each with those
+    /// cookies. A cookie may also fit a program by chance.
+    pub fn owners(
+        &self,
+        root: &Root,
+        cookies: &[u64],
+    ) -> Result<Vec<(&Program, BTreeSet<u64>)>, Failure> {
+        let mut owners = Vec::new();
+        for program in self.found.iter().filter(|it| cookies.iter().any(|at| it.may_hold(*at))) {
+            let own = BTreeSet::from_iter(in_memory(root, program.process.pid, cookies)?);
+            owners.extend((!own.is_empty()).then_some((program, own)));
+        }
+        Ok(owners)
     }
 
-    /// Locates a client of this node that has an image open. A process is named only if its command
-    /// line contains the image, because administrators may kill it. `guests` are the guests whose
-    /// configs reference the image.
-    pub fn place_of(&self, image: &Spec, guests: &[u32]) -> WatcherLocation {
-        let naming = |program: &&Program| !program.is_own && program.names(image);
-        let naming: Vec<&Program> = self.found.iter().filter(naming).collect();
-        if !naming.is_empty() {
-            return WatcherLocation::ThisNode(Some(list(&naming)));
+    /// Locates a watch of this node on an image. A process is named only if it has the image open,
+    /// because administrators may kill it. `guests` are the guests whose configs reference the
+    /// image. Unless `may_ask`, no QEMU is queried.
+    pub fn locate(
+        &self,
+        root: &Root,
+        image: &Spec,
+        cookie: u64,
+        guests: &[u32],
+        may_ask: bool,
+    ) -> WatcherLocation {
+        let is_in_config =
+            |program: &Program| program.process.guest.is_some_and(|vmid| guests.contains(&vmid));
+        let has_image = |program: &Program, is_owner: bool| {
+            let is_vm = may_ask && vm_of(&program.arguments).is_some();
+            match is_vm.then(|| program.open_images(root)).flatten() {
+                Some(open) => open.has(image),
+                None => program.names(image) || is_owner && is_in_config(program),
+            }
+        };
+        let owners: Vec<&Program> = match may_ask {
+            true => self.owners(root, &[cookie]).into_iter().flatten().map(|it| it.0).collect(),
+            false => self.found.iter().filter(|program| program.may_hold(cookie)).collect(),
+        };
+        let mut named = owners.clone();
+        named.retain(|program| !program.is_own && has_image(program, true));
+        if owners.is_empty() {
+            let all = self.found.iter().filter(|program| !program.is_own && program.names(image));
+            named = all.filter(|program| has_image(program, false)).collect();
+        }
+        if !named.is_empty() {
+            return WatcherLocation::ThisNode(Some(list(&named)));
         }
         let may_have_it = |program: &Program| match program.process.guest {
             _ if program.is_own => program.names(image),
             // A disk that was added while the VM runs is not on its command line.
-            Some(guest) => guests.contains(&guest),
+            Some(_) => is_in_config(program) || program.may_hold(cookie),
             None => true,
         };
         if !self.complete || self.found.iter().any(may_have_it) {
@@ -115,35 +161,18 @@ fn list(programs: &[&Program]) -> String {
 }
 
 impl Program {
+    /// Asks the process what it has open, at most once. Returns `None` if it does not answer.
+    pub fn open_images(&self, root: &Root) -> Option<&OpenImages> {
+        self.open_images.get_or_init(|| OpenImages::read(root, self.process.pid)).as_ref()
+    }
+
+    fn may_hold(&self, cookie: u64) -> bool {
+        self.memory.iter().any(|piece| piece.contains(&cookie))
+    }
+
     fn names(&self, image: &Spec) -> bool {
         names_image(self.arguments.iter().map(String::as_str), image)
     }
-}
-
-/// Whether a command line names the image. Paths of krbd devices do not count, since the kernel has
-/// its own client.
-pub fn names_image<'a>(mut arguments: impl Iterator<Item = &'a str>, image: &Spec) -> bool {
-    arguments.any(|word| {
-        !word.contains("/dev/rbd")
-            && holds_name(word, &image.image)
-            && !is_of_another_pool(word, &image.pool)
-    })
-}
-
-/// Whether a word of QEMU's command line (`"pool":"vms"`) is about an image of another pool.
-fn is_of_another_pool(word: &str, pool: &str) -> bool {
-    let named = word.split_once("\"pool\":\"").and_then(|(_, rest)| rest.split('"').next());
-    named.is_some_and(|named| named != pool)
-}
-
-/// Whether `word` contains `name`, other than as part of a longer name.
-pub fn holds_name(word: &str, name: &str) -> bool {
-    let part = |c: char| c.is_alphanumeric() || ['-', '_', '.'].contains(&c);
-    word.match_indices(name).any(|(at, _)| {
-        let before = word[..at].chars().next_back();
-        let after = word[at + name.len()..].chars().next();
-        !before.is_some_and(part) && !after.is_some_and(part)
-    })
 }
 
 #[cfg(test)]
@@ -152,6 +181,8 @@ mod tests {
 
     const LIBRARY: &str = "7f0000000000-7f0000001000 r-xp 00000000 08:01 5 \
         /usr/lib/x86_64-linux-gnu/librados.so.2.0.0\n";
+
+    const COOKIE: u64 = 0x7e00_0000_1000;
 
     /// A node with these processes: number, name, command line, whether it uses Ceph's library.
     fn node(processes: &[(u32, &str, &str, bool)]) -> (tempfile::TempDir, Root) {
@@ -173,7 +204,19 @@ mod tests {
 
     fn seen(processes: &[(u32, &str, &str, bool)]) -> WatcherLocation {
         let (_directory, root) = node(processes);
-        of_ceph(&root).place_of(&image(), &[100])
+        of_ceph(&root).locate(&root, &image(), COOKIE, &[100], true)
+    }
+
+    /// Neither QEMU answers. Both were started with the image, and one has given it back.
+    #[test]
+    fn the_cookie_tells_which_process_owns_a_watch() {
+        let line = |vmid| format!("kvm -id {vmid} -drive file=rbd:rbd/vm-100-disk-0");
+        let (_directory, root) =
+            node(&[(7, "kvm", &line(105), true), (8, "kvm", &line(106), true)]);
+        let heap = "7e0000000000-7e0000021000 rw-p 00000000 00:00 0\n";
+        fs::write(root.path("/proc/8/maps"), format!("{heap}{LIBRARY}")).unwrap();
+        let named = WatcherLocation::ThisNode(Some("process 8 (kvm, guest 106)".to_owned()));
+        assert_eq!(of_ceph(&root).locate(&root, &image(), COOKIE, &[100], true), named);
     }
 
     fn is_lost(place: &WatcherLocation) -> bool {
@@ -222,6 +265,7 @@ mod tests {
         let rebuild = (184, "rbd", "rbd object-map rebuild rbd/vm-100-disk-0", true);
         let (_directory, root) = node(&[service, rebuild]);
         fs::write(root.path("/proc/184/status"), "Name:\trbd\nPPid:\t183\n").unwrap();
-        assert_eq!(of_ceph(&root).place_of(&image(), &[100]), WatcherLocation::ThisNode(None));
+        let place = of_ceph(&root).locate(&root, &image(), COOKIE, &[100], true);
+        assert_eq!(place, WatcherLocation::ThisNode(None));
     }
 }

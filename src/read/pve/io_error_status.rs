@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The timeout for QEMU's reply. A QEMU that is blocked on a disk does not reply at all.
-const QMP_TIMEOUT: Duration = Duration::from_secs(1);
+pub const QMP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks a VM's QEMU.
 pub fn read_io_status(root: &Root, vmid: u32) -> Result<QemuFacts, Failure> {
@@ -34,7 +34,7 @@ pub fn read_io_status(root: &Root, vmid: u32) -> Result<QemuFacts, Failure> {
         pausing,
         written,
         succeeded,
-        drives: Vec::new(),
+        ..QemuFacts::default()
     })
 }
 

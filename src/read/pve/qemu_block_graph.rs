@@ -3,6 +3,7 @@
 use crate::base::reading::Failure;
 use crate::facts::pve::block_graph::{BlockJob, JOB, QemuBlockGraph, QemuDrive, Unused};
 use crate::rbd::spec::Spec;
+use crate::read::open_purpose::holds_name;
 use crate::read::pve::io_error_status::{ask_disks, device_of, has_written, key_of, stats_of};
 use crate::read::pve::node::{qemu_command, qemu_file};
 use crate::read::pve::qmp::Qmp;
@@ -43,6 +44,34 @@ pub fn read_block_graph(
     // Without the memory map, no Ceph client can be attributed to this QEMU.
     let maps = qemu_file(root, vmid, "smaps").unwrap_or_default();
     Ok(QemuBlockGraph { memory: own_memory(&String::from_utf8_lossy(&maps)), ..machine })
+}
+
+/// The drives of a running VM that hold a disk: the entries of `query-block`. They differ from the
+/// VM's config after an edit or a failed hot-plug.
+pub struct OpenDrives(Vec<Value>);
+
+impl OpenDrives {
+    /// Returns `None` if QEMU does not answer within `limit`.
+    pub fn read(root: &Root, vmid: u32, limit: Duration) -> Option<Self> {
+        let drives = Qmp::connect(root, vmid, limit).and_then(|mut qmp| ask_disks(&mut qmp));
+        let drives = drives.inspect_err(|failure| log::debug!("{failure}")).ok()?;
+        let drives = drives.as_array()?.iter().filter(|entry| entry.get("inserted").is_some());
+        Some(Self(drives.cloned().collect()))
+    }
+
+    /// Whether any drive leads to an image or a device of this name.
+    pub fn mentions(&self, name: &str) -> bool {
+        self.0.iter().any(|entry| holds_name(&entry["inserted"].to_string(), name))
+    }
+
+    pub fn has_drive(&self, key: &str) -> bool {
+        self.0.iter().any(|entry| key_of(entry) == Some(key))
+    }
+
+    /// Returns the image that a drive has open through librbd.
+    pub fn image_of(&self, key: &str) -> Option<Spec> {
+        image_of(&self.0.iter().find(|entry| key_of(entry) == Some(key))?["inserted"]["file"])
+    }
 }
 
 /// The block nodes on QEMU's command line, each with those below it. Proxmox VE gives them there

@@ -7,7 +7,7 @@
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, cause_text, error_text};
 use crate::facts::pve::guest::Guest;
-use crate::facts::pve::perl::{excerpt, is_blank};
+use crate::facts::pve::perl::excerpt;
 use crate::facts::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts, UnmountedStorage, parse};
 use crate::facts::pve::volume::own_file;
 use crate::read::pve::firmware;
@@ -44,10 +44,14 @@ pub fn check_snippets(
             volid: volid.to_owned(),
             refused,
             unmounted,
+            missing_interpreter: None,
         })
     };
-    let own = guest.hookscript.iter().filter_map(|id| refused("hookscript", id, hookscript));
-    let chained = chained.and_then(|volid| refused(EARLIER, volid, hookscript));
+    let script = |option: &str, volid: &str| {
+        refused(option, volid, hookscript).or_else(|| unrunnable(root, storages, option, volid))
+    };
+    let own = guest.hookscript.iter().filter_map(|volid| script("hookscript", volid));
+    let chained = chained.and_then(|volid| script(EARLIER, volid));
     let parts = guest.cicustom.iter();
     let parts = parts.filter_map(|(part, id)| refused(&format!("cicustom {part}"), id, cicustom));
     let isos = guest.isos.iter().filter_map(|(key, volid)| refused(key, volid, iso));
@@ -89,6 +93,7 @@ fn missing_firmware(root: &Root, path: &str) -> Option<SnippetFacts> {
         volid: path.to_owned(),
         refused,
         unmounted: None,
+        missing_interpreter: None,
     })
 }
 
@@ -103,6 +108,44 @@ fn hookscript(root: &Root, storages: &StorageConfig, volid: &str) -> Result<(), 
     Err(Reading::Known(format!("script '{}' {why} ({path})", excerpt(volid.as_bytes()))))
 }
 
+/// Reports an executable script whose interpreter is missing.
+fn unrunnable(
+    root: &Root,
+    storages: &StorageConfig,
+    option: &str,
+    volid: &str,
+) -> Option<SnippetFacts> {
+    let path = path(storages, volid).ok()?;
+    let real = root.path(&path);
+    let look = move || missing_interpreter(&first_line(&real)?);
+    let interpreter = in_time(&path, look).ok()??;
+    Some(SnippetFacts {
+        option: option.to_owned(),
+        volid: volid.to_owned(),
+        refused: Reading::Known(format!("{path} begins with `#!{interpreter}`")),
+        unmounted: None,
+        missing_interpreter: Some(interpreter),
+    })
+}
+
+/// Returns what follows `#!` in a script's first line.
+fn first_line(script: &Path) -> Option<Vec<u8>> {
+    let mut first = Vec::new();
+    let file = std::fs::File::open(script).ok()?;
+    BufReader::new(file.take(LONGEST_FIRST_LINE)).read_until(b'\n', &mut first).ok()?;
+    Some(first.strip_prefix(b"#!")?.strip_suffix(b"\n")?.to_vec())
+}
+
+/// Returns the interpreter of a [`first_line`] if it certainly does not exist. To the kernel, a
+/// carriage return is part of the name.
+fn missing_interpreter(line: &[u8]) -> Option<String> {
+    let name = line.split(|byte| b" \t\0".contains(byte)).find(|word| !word.is_empty())?;
+    let path = Path::new(OsStr::from_bytes(name));
+    let is_missing =
+        std::fs::metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    (path.is_absolute() && is_missing).then(|| name.escape_ascii().to_string())
+}
+
 /// For root, any execute bit is enough.
 fn is_executable(meta: &Metadata) -> bool {
     meta.permissions().mode() & 0o111 != 0
@@ -112,23 +155,16 @@ fn is_executable(meta: &Metadata) -> bool {
 /// "No such file or directory" or "Permission denied". It is no forecast: `#!/usr/bin/perl -w`
 /// works with Windows line endings.
 pub fn why_it_failed(script: &Path) -> Option<String> {
-    let mut first = Vec::new();
-    let file = std::fs::File::open(script).ok()?;
-    BufReader::new(file.take(LONGEST_FIRST_LINE)).read_until(b'\n', &mut first).ok()?;
     let mounted = nix::sys::statvfs::statvfs(script).ok()?;
     if mounted.flags().contains(nix::sys::statvfs::FsFlags::ST_NOEXEC) {
         return Some("is on a file system that is mounted with noexec".to_owned());
     }
-    let line = first.strip_prefix(b"#!")?.strip_suffix(b"\n")?;
+    let line = first_line(script)?;
     if line.ends_with(b"\r") {
         let why = r"has Windows line endings: `sed -i 's/\r$//'` fixes that";
         return Some(why.to_owned());
     }
-    let interpreter = line.split(|&byte| is_blank(byte)).find(|word| !word.is_empty())?;
-    let interpreter = Path::new(OsStr::from_bytes(interpreter));
-    let missing =
-        matches!(std::fs::metadata(interpreter), Err(error) if error.kind() == ErrorKind::NotFound);
-    missing.then(|| format!("needs {}, which is not there", interpreter.display()))
+    Some(format!("needs {}, which is not there", missing_interpreter(&line)?))
 }
 
 /// The kernel reads no more of a script's first line (`BINPRM_BUF_SIZE`).
@@ -254,25 +290,28 @@ fn stat(root: &Root, path: &str) -> Result<Option<FoundFile>, Failure> {
     if is_remote(root, path) {
         ask_server(root, path)?;
     }
-    let (sender, receiver) = mpsc::channel();
     let real = root.path(path);
-    let look = move || {
-        let found =
-            |meta: Metadata| FoundFile { file: meta.is_file(), executable: is_executable(&meta) };
-        let _ = sender.send(std::fs::metadata(&real).map(found));
-    };
-    let what = || format!("look at {path}");
-    std::thread::Builder::new().spawn(look).map_err(|error| Failure::io(what(), &error))?;
-    match receiver.recv_timeout(STAT_TIMEOUT) {
-        Ok(Ok(found)) => Ok(Some(found)),
-        Ok(Err(error)) => match error.kind() {
+    match in_time(path, move || std::fs::metadata(real))? {
+        Ok(meta) => Ok(Some(FoundFile { file: meta.is_file(), executable: is_executable(&meta) })),
+        Err(error) => match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(None),
-            _ => Err(Failure::io(what(), &error)),
+            _ => Err(Failure::io(format!("look at {path}"), &error)),
         },
-        Err(_) => {
-            Err(Failure::new(what(), "no answer within 2 s; is it on a file server that is gone?"))
-        }
     }
+}
+
+/// Looks at a path on a thread that is abandoned after [`STAT_TIMEOUT`].
+fn in_time<T: Send + 'static>(
+    path: &str,
+    look: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let (sender, receiver) = mpsc::channel();
+    let what = || format!("look at {path}");
+    let thread = std::thread::Builder::new().spawn(move || _ = sender.send(look()));
+    thread.map_err(|error| Failure::io(what(), &error))?;
+    receiver.recv_timeout(STAT_TIMEOUT).map_err(|_| {
+        Failure::new(what(), "no answer within 2 s; is it on a file server that is gone?")
+    })
 }
 
 /// Returns a snippet's path as Proxmox VE resolves it, or why it has none. Proxmox VE does not

@@ -7,20 +7,21 @@ use crate::base::reading::{Failure, Origin, Reading};
 use crate::commands::cli::WatchOptions as Options;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest};
-use crate::read::pve::io_error_status;
+use crate::read::pve::io_error_status::{self, QMP_TIMEOUT};
 use crate::read::pve::node::node_name;
+use crate::read::pve::qemu_block_graph::OpenDrives;
 use crate::read::settings::load_settings;
 use crate::report::json;
 use crate::settings::{Mode, Settings};
 use crate::sys::exit::exit_process;
-use crate::sys::parallel::for_each;
+use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::root::Root;
 use crate::sys::stdout::width;
 use crate::sys::time;
 use crate::tools::rescue::command;
 use crate::tools::watch::diagnose::Watch;
 use crate::tools::watch::diagnose::trouble::TroubleEvent;
-use crate::tools::watch::facts::ClusterLook;
+use crate::tools::watch::facts::{ClusterLook, RunningDisk};
 use crate::tools::watch::follow_kmsg::{Follower, KernelLogEvent};
 use crate::tools::watch::mailer::{MailClock, Mailer};
 use crate::tools::watch::metrics_file::MetricsFile;
@@ -29,7 +30,7 @@ use crate::tools::watch::read::{self, Running};
 use crate::tools::watch::report;
 use anyhow::{Context, Result};
 use nix::sys::signal::{SigSet, Signal};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -150,7 +151,7 @@ impl WatchService {
     /// Handles kernel log lines. Rereads the mappings first, since a device may be newer than the
     /// last poll.
     fn hear(&mut self, heard: &[KernelLogEvent]) {
-        self.look_at_node();
+        self.look_at_node(&[]);
         let now = time::since_boot();
         for entry in heard {
             let events = match entry {
@@ -169,7 +170,7 @@ impl WatchService {
     }
 
     fn look(&mut self) {
-        self.look_at_node();
+        self.look_at_node(&self.unopened_disks());
         let looks = self.ask_clusters();
         let events = self.watch.clusters(time::since_boot(), looks);
         self.tell(&events);
@@ -191,7 +192,7 @@ impl WatchService {
         }
     }
 
-    fn look_at_node(&mut self) {
+    fn look_at_node(&mut self, unopened: &[RunningDisk]) {
         let settings = self.read_settings();
         let mode_of = |guest: &Guest, disk: &Disk| {
             settings.known().map_or(Mode::Check, |settings| {
@@ -199,13 +200,31 @@ impl WatchService {
                 settings.for_guest(guest.vmid, storages).disk(&disk.storage).mode
             })
         };
-        let Running { look, clusters } =
+        let Running { mut look, clusters } =
             read::look_at_running_guests(&self.root, settings.failure(), &mode_of);
         if let Some(clusters) = clusters {
             self.keep(clusters);
         }
+        if let Reading::Known(guests) = &mut look.guests {
+            guests.disks.retain(|disk| !unopened.contains(disk));
+        }
         let events = self.watch.node(time::since_boot(), look);
         self.tell(&events);
+    }
+
+    /// Returns the disks without a watch that are only in their VM's config, and not in its QEMU.
+    /// Leaving them out for one poll makes the watcher forget the client that it took for QEMU's.
+    fn unopened_disks(&self) -> Vec<RunningDisk> {
+        let disks: Vec<&RunningDisk> = self.watch.unwatched_disks().collect();
+        let vmids: BTreeSet<u32> = disks.iter().map(|disk| disk.vmid).collect();
+        let ask = |vmid: u32| Some((vmid, OpenDrives::read(&self.root, vmid, QMP_TIMEOUT)?));
+        let answers: BTreeMap<u32, OpenDrives> =
+            for_each(vmids, AT_ONCE, ask).into_iter().flatten().flatten().collect();
+        let is_unopened = |disk: &&RunningDisk| {
+            let drives = answers.get(&disk.vmid);
+            drives.is_some_and(|it| !it.has_drive(&disk.key) && !it.mentions(&disk.image.image))
+        };
+        disks.into_iter().filter(is_unopened).cloned().collect()
     }
 
     fn read_settings(&mut self) -> Reading<Settings> {

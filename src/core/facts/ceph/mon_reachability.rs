@@ -106,8 +106,28 @@ pub fn addresses(text: &str) -> Option<Vec<Host>> {
     Some(all?.into_iter().flatten().collect())
 }
 
+/// Returns an address in a bracketed group that an earlier entry may name too. Ceph skips a
+/// repeated address that stands alone, but asserts that those of a group are new (`MonMap::add`).
+pub fn repeated_address(text: &str) -> Option<String> {
+    let mut earlier: Vec<Host> = Vec::new();
+    for entry in entries(text).into_iter().filter_map(address_entry) {
+        let is_repeated = |host: &&Host| {
+            let same_port = |other: &Host| host.port.zip(other.port).is_none_or(|(a, b)| a == b);
+            earlier.iter().any(|other| other.name == host.name && same_port(other))
+        };
+        if let Some(Host { name, port, .. }) =
+            entry.iter().find(is_repeated).filter(|_| entry.len() > 1)
+        {
+            let address = name.parse().ok().zip(*port).map(|(ip, port)| SocketAddr::new(ip, port));
+            return Some(address.map_or_else(|| name.clone(), |address| address.to_string()));
+        }
+        earlier.extend(entry);
+    }
+    None
+}
+
 /// Splits a list into entries. A bracketed group is one entry.
-fn entries(text: &str) -> Vec<&str> {
+pub fn entries(text: &str) -> Vec<&str> {
     let mut depth = 0_usize;
     let separates = |c: char| {
         match c {

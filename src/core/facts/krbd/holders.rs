@@ -120,6 +120,16 @@ impl DeviceMaker {
 }
 
 impl Holder {
+    /// The guest whose process has the device open, or sees it mounted.
+    pub fn guest(&self) -> Option<u32> {
+        match self {
+            Self::Process { process, .. } | Self::Mount { seen_by: Some(process), .. } => {
+                process.guest
+            }
+            _ => None,
+        }
+    }
+
     /// Whether the holder is probably short-lived: a process that belongs to no guest (`blkid`,
     /// `lsblk`, `pvscan`, `qemu-img`). Mounts, swap, stacked devices and guests' processes persist.
     pub fn may_pass(&self) -> bool {

@@ -33,6 +33,10 @@ pub struct QemuFacts {
     /// QEMU's drives. Only queried if the VM is paused on an I/O error or has a dead disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drives: Vec<DriveState>,
+    /// The disks in the VM's config that QEMU does not have open. Only queried for disks that look
+    /// dead.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unopened: BTreeSet<String>,
     /// The number of successful disk requests since QEMU started, if the VM is paused on an I/O
     /// error. An increase means that the VM ran in between.
     #[serde(skip)]

@@ -27,6 +27,9 @@ pub struct SnippetFacts {
     /// The kind of its storage, if that is not mounted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unmounted: Option<UnmountedStorage>,
+    /// The interpreter in a script's first line, if this node does not have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_interpreter: Option<String>,
 }
 
 /// A storage for files that is not mounted.

@@ -15,6 +15,7 @@ use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::rxbounce;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::diagnose::mapping::is_own_process;
+use crate::diagnose::paused::is_open_in_guest;
 use crate::diagnose::paused::rescue_until;
 use crate::diagnose::safety::allow_guest;
 use crate::diagnose::stale_object_map::{MapUnread, flags_before_resume};
@@ -182,7 +183,7 @@ pub fn steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
     // A paused guest uses its disks as little as a stopped one, so the rules for that one hold.
     let mut survey = scene.survey.clone();
     survey.node.running = Reading::Known(false);
-    survey.disks.retain(|disk| disk.disk.is_open_while_running());
+    survey.disks.retain(|disk| is_open_in_guest(scene.survey, disk));
     let (scene, machine) = (&Scene { survey: &survey, ..*scene }, scene.machine);
     allow_guest(&survey).map_err(again)?;
     let dead = dead_disks(scene)?;

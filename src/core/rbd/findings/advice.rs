@@ -136,6 +136,20 @@ advice! {
         "Was the pool renamed? The image that was found may also be an old copy, or belong to \
             another cluster's guest, so check its size and date. If it is the disk, rename the \
             pool back, or set its new name as `pool` in storage.cfg and in the user's caps";
+    // For a disk whose content may be lost, by what it holds.
+    NewTpmLocksOut Anytime
+        "A new TPM state has none of the old keys: a guest that encrypts its disks with them, as \
+            BitLocker does, is locked out unless you have its recovery key";
+    NewEfiDisk Anytime
+        "A new EFI disk loses only the VM's boot entries and Secure Boot keys, but BitLocker may \
+            then ask for its recovery key";
+    NewCloudInitImage Anytime
+        "This image needs no backup: if you remove the cloud-init drive and add it again, Proxmox \
+            VE generates it anew from the config";
+    UsedByOtherGuest { owner, vmid, key } MadeSure
+        "{owner} is using the disk. If the disk belongs there, as after a hot-plug, the line \
+            `{key}` in the config of guest {vmid} is stale: remove that line, and do not delete \
+            the disk. Otherwise detach the disk from the other guest, or shut that guest down";
     // For a client that has the image open. A process is named only if it is known to be that
     // client.
     UsedByThisKernel Anytime

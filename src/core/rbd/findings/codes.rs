@@ -497,7 +497,7 @@ codes! { findings {
         MadeSure
         "If that client has just crashed, Ceph drops it within 30 s. If it is alive, stop it where \
             it runs, then start the guest";
-    InUseAllowed "in-use-allowed" Note {NeedsNothing}
+    InUseAllowed "in-use-allowed" Note/Warning {NeedsNothing}
         "something else has the image open, which does not stop this start; the image is not \
             changed in the meantime"
         Anytime
@@ -527,8 +527,9 @@ codes! { findings {
         "the image is named after a guest that does not exist in this cluster"
         MadeSure
         "before you remove it, find out whether it belongs to another cluster that uses the pool, \
-            to a backup, or to a guest that is being restored";
-    LockDying "lock-dying" Blocker/Warning {RisksData}
+            to a backup, to a guest that is being restored, or to a program that attaches \
+            volumes only while it needs them";
+    LockDying "lock-dying" Blocker/Note {RisksData}
         "a client that is on the OSD blocklist still has the image open; Ceph will drop it soon"
         Anytime
         "Ceph drops a dead client within 30 s, or a little more";

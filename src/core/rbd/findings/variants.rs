@@ -95,6 +95,29 @@ variants! {
                 disks, as after a power cut";
         CloudInitImageMissing Anytime as Note by None
             remedy "nothing to do: Proxmox VE creates it when the guest starts";
+        EfiDiskMissing MadeSure
+            summary "the image of the EFI disk does not exist in its pool"
+            remedy "Find out whether the image is in another pool, or in a backup; some backup \
+                programs skip it. It holds the VM's boot entries and Secure Boot keys, and none of \
+                its files. If it is gone, remove the line `efidisk0` from the config, and add a \
+                new EFI disk with the same `efitype` and `pre-enrolled-keys`. You may then have to \
+                add the boot entry again in the firmware's menu, and BitLocker may ask for its \
+                recovery key";
+        TpmStateMissing { warning } MadeSure
+            summary "the image with the TPM's state does not exist in its pool"
+            remedy "Find out whether the image is in another pool, or in a backup; some backup \
+                programs skip it. If a backup has it, restore that to a new VMID, and move only \
+                this disk from there. {warning}. To start with an empty TPM all the same, remove \
+                the line `tpmstate0` from the config, and add a new TPM state of the same version";
+        RootfsMissing MadeSure
+            remedy "Find out where the image is: in another pool, under another name, or in a \
+                restore that is still running. The container cannot start without its root file \
+                system. If it is gone, restore a backup to a new VMID: restoring over this \
+                container can delete its mount points, even those that the backup does not have";
+        KubernetesVolumeMissing { key } MadeSure
+            remedy "Find out in Kubernetes whether this persistent volume still exists. If it was \
+                deleted there, the line `{key}` is stale: remove it from the config. Otherwise \
+                look for the image in other pools; backups of this VM may not have it";
         // An hour later a guest may be using the image under its new name.
         ImageRenamed JustChecked
             summary "the image no longer has the name that the guest's config uses"
@@ -112,6 +135,28 @@ variants! {
             summary "the image's header is missing, so it cannot be opened; its data may still be \
                 in the pool"
             remedy "{advice}";
+    }
+    ImageShared {
+        ImageTwiceInGuest Anytime
+            summary "the guest's config has this image twice"
+            remedy "remove one of the two lines from the config, or correct it if it should name \
+                another image; do not delete the disk";
+    }
+    ImageOrphaned {
+        IdleKubernetesVolume Anytime
+            summary "the image is a Kubernetes volume, which is in no guest's config while no pod \
+                uses it"
+            remedy "do not remove it here: it is deleted with its persistent volume in Kubernetes";
+    }
+    CephConfInvalid {
+        ConfAborts Anytime
+            summary "the storage's ceph.conf has a line at which QEMU and rbd abort"
+            remedy "correct that line";
+    }
+    MappingDead {
+        ContainerStillStopping Anytime by Wait
+            remedy "Try again in a moment: the container has stopped, and its volume is still \
+                being unmounted. If this lasts for minutes, find out what keeps the device open";
     }
     ImageInTrash {
         SeveralInTrash MadeSure
@@ -443,6 +488,12 @@ variants! {
             summary "this node may lack something that the guest needs: {what}";
     }
     DiskDropped {
+        NotOpenInQemu Anytime
+            summary "the guest is running without this disk: it is in the config, but QEMU has not \
+                opened it"
+            remedy "The config was edited, or a hot-plug has failed; nothing is wrong with the \
+                image. The guest gets the disk at its next start. If it should not, remove the \
+                line from the config";
         RootfsUnread Anytime
             summary "Proxmox VE cannot read the container's `rootfs` line, and refuses to start it";
     }
@@ -493,6 +544,11 @@ variants! {
         HookscriptFileMissing { remove } MadeSure
             remedy "Copy the file back to this node; another node may have it. Only if nobody \
                 needs the hookscript, remove it from the guest's config: `{remove}`";
+        InterpreterMissing { interpreter } Anytime
+            summary "the guest's hookscript needs {interpreter}, which this node does not have, so \
+                the start fails"
+            remedy "install that interpreter, or correct the script's first line; a `\\r` at its \
+                end is a Windows line ending";
         HookscriptUnmounted { storage, advice } Anytime
             summary "the guest's hookscript is on the storage {storage}, which is not mounted; \
                 Proxmox VE refuses to start the guest"
@@ -614,6 +670,12 @@ variants! {
                 guest on {owner}"
             remedy "unmap it here; nothing on this node has the device open";
     }
+    InUseAllowed {
+        CopyWillBeInconsistent Anytime as Warning by Hint
+            summary "the disk is being copied; the guest can start, but the copy will be \
+                inconsistent once it writes"
+            remedy "make the copy again from a snapshot, or while the guest is stopped";
+    }
     InUseUnknown {
         UnreadUsers { advice } Anytime
             remedy "{advice}";
@@ -651,7 +713,7 @@ variants! {
             remedy "nothing to do";
     }
     LockDying {
-        WatchOfExitedQemu Anytime as Warning by Hint
+        WatchOfExitedQemu Anytime as Note by Hint
             summary "Ceph still lists the client of a QEMU that has exited"
             remedy "this does not stop a start; Ceph drops a dead client within 30 s";
     }

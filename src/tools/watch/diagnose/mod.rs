@@ -120,6 +120,14 @@ impl Watch {
         ready.into_iter().filter(|vmid| self.resumes.begin(now, *vmid)).collect()
     }
 
+    /// The librbd disks that have lost the watch that they had. It may have been another program's.
+    pub fn unwatched_disks(&self) -> impl Iterator<Item = &RunningDisk> {
+        self.memory.disks.iter().filter(|disk| {
+            let image = self.memory.image(disk).filter(|_| disk.access == RbdDriver::Librbd);
+            image.is_some_and(|it| it.watched_by.is_some() && it.missing_since.is_some())
+        })
+    }
+
     /// The guests with disks that are watched.
     pub fn guests(&self) -> Vec<u32> {
         let guests: BTreeSet<u32> = self.memory.disks.iter().map(|disk| disk.vmid).collect();

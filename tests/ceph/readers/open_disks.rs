@@ -1,0 +1,133 @@
+//! What a process has open may differ from its guest's config and from its own command line.
+
+use super::{Job, Open, Vm, new_name, node_with_image, signal, url};
+use crate::common::node::{DEFAULT, alarms, finding};
+use crate::common::{HANG, succeed, wait_until};
+use crate::watch::{Watcher, watchers};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use std::process::Command;
+
+impl Vm<'_> {
+    fn ask(&self, command: &str, arguments: &Value) {
+        succeed(self.tool("ask").args([command, &arguments.to_string()]));
+    }
+
+    fn add_line(&self, image: &str) {
+        let config = format!("/etc/pve/nodes/pve1/qemu-server/{}.conf", self.vmid);
+        let name = image.trim_start_matches("rbd/");
+        self.node.append(&config, &format!("scsi1: ceph-librbd:{name}\n"));
+    }
+
+    /// Adds scsi1 to the config and to the running QEMU.
+    fn hot_plug(&self, image: &str) {
+        let name = image.trim_start_matches("rbd/");
+        let file =
+            json!({ "driver": "rbd", "pool": "rbd", "image": name, "conf": self.node.lab.conf() });
+        let node = json!({ "driver": "raw", "node-name": "drive-scsi1", "file": file });
+        self.ask("blockdev-add", &node);
+        let device = json!({ "driver": "scsi-hd", "bus": "virtioscsi0.0", "scsi-id": 1,
+            "drive": "drive-scsi1", "id": "scsi1", "werror": "stop", "rerror": "stop" });
+        self.ask("device_add", &device);
+        self.add_line(image);
+    }
+
+    /// Starts a slow copy of an image, and waits until it has opened the image.
+    fn convert(&self, image: &str, arguments: &[&str]) -> Job {
+        let before = watchers(self.node, image).len();
+        let mut convert = Command::new("qemu-img");
+        let job = Job::start(self.node, convert.args(["convert", "-r", "1k"]).args(arguments));
+        wait_until("the copy to begin", HANG, || watchers(self.node, image).len() > before);
+        job
+    }
+
+    /// Starts a slow export of an image.
+    fn export(&self, image: &str) -> Job {
+        let out = self.node.path("/out.vmdk");
+        self.convert(image, &[&url(self.node, image), "-O", "vmdk", out.to_str().unwrap()])
+    }
+
+    fn filled_image(&self) -> String {
+        let image = new_name();
+        self.node.image(&image, DEFAULT);
+        self.node.lab.rbd(&["bench", "--io-type=write", "--io-size=4M", "--io-total=8M", &image]);
+        image
+    }
+}
+
+#[test]
+fn the_source_of_a_copy_is_a_reader_and_its_target_is_not() {
+    let (node, target) = node_with_image(DEFAULT);
+    let restored = Vm::new(&node, &target, "");
+    let source = restored.filled_image();
+    let (from, to) = (url(&node, &source), url(&node, &target));
+    let mut copy = restored.convert(&target, &["-S", "0", &from, &to, "-n", "-O", "raw"]);
+    restored.assert_refused("in-use-elsewhere");
+
+    let mut exported = Vm::new(&node, &source, "");
+    let hook = exported.hook("pre-start");
+    exported.assert_allowed(&hook);
+    assert!(hook.stderr.contains("will be inconsistent"), "{hook:?}");
+    exported.run_and_use(Open::Writing);
+    assert_eq!(copy.0.try_wait().unwrap(), None);
+}
+
+#[test]
+fn a_disk_that_qemu_has_never_opened_is_not_dead() {
+    let (node, image) = node_with_image(DEFAULT);
+    let vm = Vm::new(&node, &image, "").start(Open::Writing);
+    let added = vm.filled_image();
+    vm.add_line(&added);
+    let report = node.check(vm.vmid);
+    assert_eq!(alarms(&report), ["disk-dropped"], "{report:#}");
+    assert_eq!(finding(&report, "disk-dropped")["disk"], "scsi1");
+    assert_eq!(node.run(["check", &vm.vmid.to_string()]).code, 0);
+
+    // The watcher takes another program's client for QEMU's, and then that client is fenced.
+    let copy = vm.export(&added);
+    let watcher = Watcher::with(&node, "1", &[]);
+    watcher.looks(2);
+    let client = watchers(&node, &added).remove(0);
+    drop(copy);
+    wait_until("Ceph to drop the watch", HANG, || watchers(&node, &added).is_empty());
+    watcher.looks(3);
+    node.lab.ceph(&["osd", "blocklist", "add", &client, "60"]);
+    watcher.looks(3);
+    assert_eq!(watcher.told("disk-dead"), Vec::<Value>::new());
+
+    // The line of a disk that QEMU has open now names another image.
+    let other = new_name();
+    node.image(&other, DEFAULT);
+    node.vm(vm.vmid, &format!("scsi0: ceph-librbd:{}\n", other.trim_start_matches("rbd/")));
+    assert_eq!(alarms(&node.check(vm.vmid)), ["disk-dropped"]);
+
+    signal(vm.qemu.unwrap(), Signal::SIGSTOP);
+    let silent = node.check(vm.vmid);
+    signal(vm.qemu.unwrap(), Signal::SIGCONT);
+    finding(&silent, "disk-dead");
+}
+
+#[test]
+fn a_hot_plugged_disk_has_an_owner_and_can_be_dead() {
+    let (node, image) = node_with_image(DEFAULT);
+    let mut owner = Vm::new(&node, &image, "");
+    owner.run_qemu(Open::Idle);
+    let volume = owner.filled_image();
+    owner.hot_plug(&volume);
+    let stale = Vm::new(&node, &volume, "");
+    stale.assert_refused(&format!("Guest {} on this node is using the disk", owner.vmid));
+    stale.assert_refused(&format!("`scsi0` in the config of guest {} is stale", stale.vmid));
+
+    let write = json!({ "command-line": "qemu-io -d scsi1 \"write -P 1 0 4k\"" });
+    owner.ask("human-monitor-command", &write);
+    node.lab.ceph(&["osd", "blocklist", "add", &watchers(&node, &volume)[0], "600"]);
+    wait_until("Ceph to drop the watch", HANG, || watchers(&node, &volume).is_empty());
+    assert_eq!(finding(&node.check(owner.vmid), "disk-dead")["disk"], "scsi1");
+
+    // Another program's watch does not hide that.
+    let mut nbd = Command::new("qemu-nbd");
+    nbd.args(["-r", "-f", "raw", "-k"]).arg(node.path("/nbd")).arg(url(&node, &volume));
+    let _reader = Job::start(&node, &mut nbd);
+    wait_until("the reader to open the image", HANG, || !watchers(&node, &volume).is_empty());
+    finding(&node.check(owner.vmid), "disk-dead");
+}
