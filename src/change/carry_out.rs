@@ -5,6 +5,7 @@ use crate::base::reading::error_text;
 use crate::change::break_stale_lock::{NotBroken, break_stale_lock};
 use crate::change::guest_lock::{GuestLock, WorkLength};
 use crate::change::image_meta::{self, RebuildMark};
+use crate::change::invalidate_map::invalidate_unused_map;
 use crate::change::map_options::write_map_options;
 use crate::change::own_maps;
 use crate::change::permitted::RbdRunner;
@@ -214,6 +215,7 @@ impl Executor<'_> {
             }
         }
         let result = match &action.change {
+            Change::InvalidateObjectMap { .. } => self.invalidate_map(permit),
             Change::BreakLock { .. } => self.break_lock(permit, state),
             Change::AddNoshare { .. } | Change::RestoreMapOptions { .. } => {
                 self.change_map_options(permit)
@@ -250,6 +252,16 @@ impl Executor<'_> {
         };
         let limit = self.batch.time.limit.min(self.batch.recheck.connect_timeout);
         write_map_options(permit, &storage.connection, limit)
+            .map_or_else(|failure| failed(&failure), |()| ActionResult::done())
+    }
+
+    fn invalidate_map(&self, permit: Permit<Action>) -> ActionResult {
+        let target = &permit.change().target;
+        let storage = self.survey.storages.get(&target.storage);
+        let Some((storage, facts)) = storage.zip(self.survey.image(target.identity())) else {
+            return ActionResult::withheld(STORAGE_GONE);
+        };
+        invalidate_unused_map(permit, facts.clone(), &storage.connection, self.batch.time.limit)
             .map_or_else(|failure| failed(&failure), |()| ActionResult::done())
     }
 

@@ -63,7 +63,7 @@ pub fn plan(report: &GuestReport, width: Option<usize>) -> String {
     let inner = width.map(|width| width.saturating_sub(2));
     let commands = report.actions.iter().map(|planned| plain(&planned.action.command_line()));
     let source = format!("repair {}", report.survey.guest.vmid);
-    let commands = match rbd_would_break_lock(&report.actions) {
+    let commands = match needs_own_steps(&report.actions) {
         true => own_script(&source, commands),
         false => rechecked_script(&source, commands),
     };
@@ -72,12 +72,14 @@ pub fn plan(report: &GuestReport, width: Option<usize>) -> String {
     comments(&heading(report, inner), None) + &commands + &comments(&left, None)
 }
 
-/// Whether a step runs `rbd` on an image whose lock has to be broken first. If it were pasted, it
-/// would break the lock itself, without the second check that the owner is dead.
-fn rbd_would_break_lock(planned: &[ActionReport]) -> bool {
+/// Whether a step runs `rbd` on an image that first needs a change which `rbd` cannot make. If it
+/// were pasted, it would break the lock without the second check that the owner is dead, or clear
+/// the flag that shows other object maps to be suspect.
+fn needs_own_steps(planned: &[ActionReport]) -> bool {
     let actions = || planned.iter().map(|planned| &planned.action);
-    let mut breaks = actions().filter(|action| matches!(action.change, Change::BreakLock { .. }));
-    breaks.any(|lock| actions().any(|it| it.target == lock.target && it.command().is_some()))
+    let mut own = actions()
+        .filter(|it| it.is_invalidation() || matches!(it.change, Change::BreakLock { .. }));
+    own.any(|own| actions().any(|it| it.target == own.target && it.command().is_some()))
 }
 
 /// `VM 516 "web" on pve1: blocked: scsi1: the image does not exist in its pool (and 1 more)`

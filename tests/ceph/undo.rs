@@ -60,8 +60,8 @@ fn a_repair_is_told_undone_and_the_undoing_undone() {
         [
             json!({ "change": "disable-features", "features": ["journaling"] }),
             json!({ "change": "enable-features", "features": ["object-map", "fast-diff"] }),
-            json!({ "change": "rebuild-object-map", "snapshot": null }),
             json!({ "change": "rebuild-object-map", "snapshot": "a" }),
+            json!({ "change": "rebuild-object-map", "snapshot": null }),
         ]
     );
     let change = &run["changes"][0];

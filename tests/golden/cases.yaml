@@ -355,6 +355,22 @@ cases:
     survey: { disks: { scsi1: { reading: { found: { features: [layering, deep-flatten] } } } } }
   - name: object-map-invalid
     survey: { disks: { scsi0: { reading: { found: { flags: { known: { object_map_invalid: true, fast_diff_invalid: true } } } } } } }
+  - name: object-map-invalid-in-an-older-snapshot
+    finds: object-map-invalid
+    survey: &older-snapshot-invalid
+      disks:
+        scsi0:
+          reading:
+            found:
+              snapshots:
+                known:
+                  - { id: 4, name: monday, namespace: user, protected: false, flags: { known: { object_map_invalid: true, fast_diff_invalid: true } } }
+                  - { id: 9, name: friday, namespace: user, protected: false, flags: { known: { object_map_invalid: false, fast_diff_invalid: false } } }
+  - name: object-map-invalid-in-an-older-snapshot-and-only-checked
+    finds: object-map-invalid
+    when: hook
+    settings: { mode: check }
+    survey: *older-snapshot-invalid
   - name: object-map-invalid-not-allowed
     finds: object-map-invalid
     settings: { change: { object_map: false } }

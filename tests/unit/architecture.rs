@@ -387,7 +387,8 @@ fn a_tool_that_needs_another_says_so() {
 
 /// The files that decide that a client is dead or that a guest may go on, and others that no search
 /// finds.
-const ALSO_TO_AUDIT: [&str; 18] = [
+const ALSO_TO_AUDIT: [&str; 19] = [
+    "facts::ceph::object_maps",
     "journal::permit",
     "facts::lock_owner",
     "facts::previous_boot_clients",

@@ -60,6 +60,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("cluster-health", Test("ceph/advice", "what_concerns_the_whole_cluster")),
     ("lock-features-missing", Test("ceph/advice", "features_and_object_maps_are_changed_by_hand")),
     ("object-map-invalid", Test("ceph/advice", "features_and_object_maps_are_changed_by_hand")),
+    ("SuspectMaps", Test("ceph/rollback", "the_printed_commands_cure_it_too")),
     (
         "object-map-incomplete",
         Test("kernel/object_map", "the_command_that_check_prints_helps_while_the_guest_runs"),

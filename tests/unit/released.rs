@@ -84,19 +84,39 @@ impl Release {
 
     /// Asserts that the current program's JSON output contains everything that the release printed.
     fn assert_holds(&self, file: &str, arguments: &[&str]) {
-        let mut lost = Vec::new();
-        compare(
-            "",
-            &self.json(file),
-            &serde_json::from_str(&self.prints(arguments)).unwrap(),
-            &mut lost,
-        );
+        let (mut lost, mut then) = (Vec::new(), self.json(file));
+        if arguments[0] == "check" {
+            put_rebuilds_in_order(&mut then);
+        }
+        compare("", &then, &serde_json::from_str(&self.prints(arguments)).unwrap(), &mut lost);
         assert!(
             lost.is_empty(),
             "{}/{file}: {arguments:?}:\n{}",
             self.data.display(),
             lost.join("\n")
         );
+    }
+}
+
+/// Releases before 0.3.0 planned to rebuild an image's object map before its snapshot's, which
+/// makes a rollback unsafe.
+fn put_rebuilds_in_order(value: &mut Value) {
+    let rebuilds = |entry: &Value, of_snapshot: bool| {
+        let action = &entry["change"];
+        action["change"] == "rebuild-object-map" && action["snapshot"].is_string() == of_snapshot
+    };
+    match value {
+        Value::Object(fields) => fields.values_mut().for_each(put_rebuilds_in_order),
+        Value::Array(list) => {
+            for at in 1..list.len() {
+                let is_same_image = list[at - 1]["image"] == list[at]["image"];
+                if is_same_image && rebuilds(&list[at - 1], false) && rebuilds(&list[at], true) {
+                    list.swap(at - 1, at);
+                }
+            }
+            list.iter_mut().for_each(put_rebuilds_in_order);
+        }
+        _ => {}
     }
 }
 

@@ -786,6 +786,7 @@ impl State {
             Change::EnableFeatures { features } => {
                 done(self.changed(|image| image.enable(*features)))
             }
+            Change::InvalidateObjectMap { .. } => done(Self { map: Map::Invalid, ..self }),
             Change::RebuildObjectMap { .. } => done(self.changed(|image| image.rebuild(None))),
             Change::AddNoshare { .. } => done(Self { has_noshare: true, ..self }),
             Change::RestoreMapOptions { .. } => done(Self { has_noshare: false, ..self }),

@@ -3,7 +3,7 @@
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::object_map::rebuilds;
+use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::rbd::action::Change;
 use crate::rbd::features::{Changeable, Features};
 use crate::rbd::findings::{Code, Variant};
@@ -107,7 +107,7 @@ fn missing(image: &ImageCase) -> Option<Finding> {
     }
     let mut changes = vec![Change::EnableFeatures { features: missing }];
     if missing.contains(Features::OBJECT_MAP) {
-        changes.extend(rebuilds(image, |_| true));
+        changes.extend(ObjectMaps::of(image.facts).all_rebuilds());
     }
     Some(image.fix(finding, image.settings.change.features, changes))
 }
@@ -128,7 +128,7 @@ fn reset(image: &ImageCase) -> Option<Finding> {
         changes.push(Change::DisableFeatures { features: set });
     }
     if set.contains(Features::OBJECT_MAP) {
-        changes.extend(rebuilds(image, |_| true));
+        changes.extend(ObjectMaps::of(image.facts).all_rebuilds());
     }
     let finding = Finding::new(Code::FeatureReset, set.to_string());
     Some(image.fix(finding, image.settings.change.features, changes))

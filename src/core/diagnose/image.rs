@@ -167,6 +167,7 @@ impl<'a> ImageCase<'a> {
             |change: &Change| matches!(change, Change::Map { noshare: true, .. });
         let is_needed = finding.stops() || changes.iter().any(needs_own_client);
         let actions: Vec<Action> = changes.into_iter().map(|change| self.action(change)).collect();
+        let is_needed = is_needed || actions.iter().any(Action::is_invalidation);
         let mut permission = self.allow(&actions, allowed);
         if !is_needed && !self.is_reset() && self.would_delay_reader() {
             permission = permission.and(Err(ONLY_READ.to_owned()));
@@ -191,9 +192,9 @@ impl<'a> ImageCase<'a> {
         if !by_settings {
             return Err("the settings do not allow it (`change:`)".to_owned());
         }
-        let is_rebuild = |action: &Action| matches!(action.change, Change::RebuildObjectMap { .. });
+        let is_of_object_map = |action: &Action| action.may_take_long() || action.is_invalidation();
         let stopped = *self.trigger == Trigger::AfterStop;
-        if stopped && !self.disk.disk.before_hook && !actions.iter().all(is_rebuild) {
+        if stopped && !self.disk.disk.before_hook && !actions.iter().all(is_of_object_map) {
             return Err("the next start does it".to_owned());
         }
         if self.is_for_the_hook(actions) {

@@ -39,7 +39,7 @@ pub fn allow(survey: &Survey, disk: &DiskFacts) -> Result<(), String> {
 /// # Errors
 /// Why a change may not take a lock over now, or at all.
 pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), Objection> {
-    if matches!(action.change, Change::Unmap { .. }) || action.is_of_map_options() {
+    if matches!(action.change, Change::Unmap { .. }) || action.only_writes_header() {
         // These take no lock over.
         return Ok(());
     }

@@ -7,6 +7,7 @@ use crate::diagnose::image::ImageCase;
 use crate::diagnose::{advice, lock};
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::keyring::KeyType;
+use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::krbd::messages::{KernelMessage, each_once, parse};
 use crate::rbd::action::{ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
@@ -175,7 +176,13 @@ fn broken_object_map(image: &ImageCase, detail: String) -> Finding {
     if image.survey.history.iter().any(|report| report.action == action) {
         return finding;
     }
-    image.fix(finding, image.settings.change.object_map, vec![rebuild])
+    // Rebuilding the snapshots' maps first could take long. Without the feature the kernel needs no
+    // map, and enabling it again creates new ones.
+    let change = match ObjectMaps::of(image.facts).allow_rebuild(None) {
+        Ok(()) => rebuild,
+        Err(_) => Change::DisableFeatures { features: Features::MAPS & image.facts.features },
+    };
+    image.fix(finding, image.settings.change.object_map, vec![change])
 }
 
 /// What to do about a map that failed for an unknown cause.

@@ -4,32 +4,36 @@
 //! rebuilt while a guest has the image mapped, the map is valid, but krbd never records later
 //! writes in it. Any client that trusts the map then reads zeros there: the guest after its next
 //! start, and every backup, clone and export.
+//!
+//! A map that may be wrong is first flagged invalid, which is quick and stops all clients from
+//! trusting it. [`crate::facts::ceph::object_maps`] has the order of the rebuilds.
 
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::watchers::WatcherKind;
-use crate::facts::ceph::image::{Flags, ImageFacts};
+use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::GuestClient;
+use crate::facts::ceph::object_maps::{ObjectMap, ObjectMaps, invalidations};
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::guest::Role;
-use crate::facts::survey::Survey;
 use crate::rbd::action::{Action, ActionReport, Change, is_same_image};
 use crate::rbd::features::Features;
 use crate::rbd::findings::guard::{device_has, has_same_id, only_if};
 use crate::rbd::findings::{Code, RemedyKind, Severity, Variant};
+use crate::settings::trigger::Trigger;
+
+const ONLY_FLAGGED: &str = "this start has flagged the maps, so that no client trusts them. \
+    Fast-diff is off until they are rebuilt, after a stop or by `rbd-preflight repair`";
 
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
     if !image.facts.features.contains(Features::OBJECT_MAP) {
         return Vec::new();
     }
-    // A map that is flagged invalid is not used, so nothing that it lacks does harm.
-    let is_used = image.facts.flags.known().is_some_and(|flags| !flags.object_map_invalid);
-    let incomplete = is_used.then(|| incomplete_map(image)).flatten();
-    incomplete.or_else(|| invalid_map(image)).into_iter().collect()
+    incomplete_map(image).or_else(|| invalid_map(image)).into_iter().collect()
 }
 
-/// A valid object map that lacks what a guest has written through krbd.
+/// Valid object maps that lack what a guest has written through krbd.
 fn incomplete_map(image: &ImageCase) -> Option<Finding> {
     let mapped = image.mapped.known().map_or(&[][..], Vec::as_slice);
     let device = mapped.iter().find(|mapping| bypasses_object_map(image.facts, mapping));
@@ -46,7 +50,10 @@ fn incomplete_map(image: &ImageCase) -> Option<Finding> {
     };
     let finding = Finding::new(Code::ObjectMapIncomplete, detail);
     if image.survey.node.running == Reading::Known(false) && !is_used_elsewhere(image) {
-        return repaired_before_start(image, finding, device.is_some());
+        return repaired_before_start(image, finding);
+    }
+    if !is_trusted(image.facts) {
+        return None;
     }
     let is_here = !mapped.is_empty() || image.survey.node.running == Reading::Known(true);
     Some(match (device, earlier) {
@@ -84,10 +91,19 @@ fn switch_map_off(image: &ImageCase, device: &Mapping) -> String {
     only_if(&conditions, &[switch_off], &otherwise)
 }
 
-fn repaired_before_start(image: &ImageCase, finding: Finding, is_mapped: bool) -> Option<Finding> {
-    let changes = if is_mapped { rebuilds(image, |_| true) } else { repairs_left(image) };
+/// Whether clients rely on the image's own map.
+fn is_trusted(facts: &ImageFacts) -> bool {
+    facts.flags.known().is_some_and(|flags| !flags.object_map_invalid)
+}
+
+fn repaired_before_start(image: &ImageCase, finding: Finding) -> Option<Finding> {
+    let mut changes = invalidations(&maps_with_gaps(image));
     if changes.is_empty() {
         return None;
+    }
+    // A start needs only the flags. The rebuilds follow in its next plan, if there is time.
+    if !image.trigger.starts() {
+        changes.extend(ObjectMaps::of(image.facts).all_rebuilds());
     }
     let finding = finding.told_as(Variant::IncompleteMapBeforeStart);
     let finding = image.fix(finding, image.settings.change.object_map, changes);
@@ -98,7 +114,8 @@ fn repaired_before_start(image: &ImageCase, finding: Finding, is_mapped: bool) -
     };
     // Proxmox VE writes the whole image of cloud-init before each start.
     let is_written_anew = image.disk.disk.role == Role::Cloudinit;
-    Some(if is_written_anew { finding.severity(Severity::Warning) } else { finding })
+    let is_harmless = is_written_anew || !is_trusted(image.facts);
+    Some(if is_harmless { finding.severity(Severity::Warning) } else { finding })
 }
 
 /// Whether writes through this device bypass the image's object map.
@@ -114,52 +131,105 @@ fn earlier_client(facts: &ImageFacts) -> Option<&GuestClient> {
     facts.marks()?.client_of(&facts.id).filter(|client| client.keeps_no_object_map())
 }
 
-/// Returns the remaining changes for an incomplete object map: rebuilding it and those of the
-/// snapshots, or disabling the feature if a rebuild has failed.
-fn repairs_left(image: &ImageCase) -> Vec<Change> {
-    let gave_up = |change: &Change| image.gave_up(&image.action(change.clone())).is_some();
-    let mut rebuilds = rebuilds(image, |_| true);
-    if rebuilds.iter().any(gave_up) {
-        return vec![Change::DisableFeatures { features: Features::MAPS & image.facts.features }];
-    }
-    rebuilds.retain(|change| !is_done(image.survey, &image.action(change.clone())));
-    rebuilds
+/// Returns the valid maps that may lack an earlier client's writes. Snapshots inherit the gaps.
+fn maps_with_gaps<'a>(image: &ImageCase<'a>) -> Vec<ObjectMap<'a>> {
+    let has_gaps =
+        |map: &ObjectMap| map.is_valid() && map.can_be_named() && !is_done(image, map.rebuild());
+    ObjectMaps::of(image.facts).iter().filter(has_gaps).collect()
 }
 
-fn is_done(survey: &Survey, action: &Action) -> bool {
+fn is_done(image: &ImageCase, change: Change) -> bool {
+    let action = image.action(change);
     let same = |report: &ActionReport| {
         report.done()
             && report.action.change == action.change
-            && is_same_image(&report.action, action)
+            && is_same_image(&report.action, &action)
     };
-    survey.history.iter().any(same)
+    image.survey.history.iter().any(same)
 }
 
-/// Whether this change completes the repair, so that no object map in use misses an earlier
-/// client's writes.
+/// Whether no valid object map lacks an earlier client's writes after this change.
 pub fn is_last_repair(image: &ImageCase, change: &Change) -> bool {
     match change {
         Change::DisableFeatures { features } => features.contains(Features::OBJECT_MAP),
-        Change::RebuildObjectMap { .. } => repairs_left(image).iter().all(|left| left == change),
+        Change::InvalidateObjectMap { snapshot } | Change::RebuildObjectMap { snapshot } => {
+            earlier_client(image.facts).is_some()
+                && ObjectMaps::of(image.facts).is_read()
+                && maps_with_gaps(image).iter().all(|map| map.snapshot == snapshot.as_deref())
+        }
         _ => false,
     }
 }
 
 fn invalid_map(image: &ImageCase) -> Option<Finding> {
-    let changes = rebuilds(image, |flags| flags.known().is_some_and(|flags| flags.any()));
-    if changes.is_empty() {
+    let maps = ObjectMaps::of(image.facts);
+    let flagged = Vec::from_iter(maps.iter().filter(ObjectMap::is_flagged));
+    if maps.rebuilds().is_empty() && maps.nameless().is_none() {
         return None;
     }
-    let names = changes.iter().map(|change| match change {
-        Change::RebuildObjectMap { snapshot: Some(name) } => format!("snapshot {name}"),
-        _ => "the image".to_owned(),
-    });
-    let detail = format!("flagged invalid: {}", names.collect::<Vec<_>>().join(", "));
+    let detail = format!("flagged invalid: {}", names(&flagged));
+    if !maps.suspects().is_empty() {
+        return Some(suspect_maps(image, &maps, &detail));
+    }
     if let Some(finding) = rebuilt_now(image, &detail) {
         return Some(finding);
     }
     let finding = Finding::new(Code::ObjectMapInvalid, detail);
-    Some(image.fix(finding, image.settings.change.object_map, changes))
+    if let Err(why) = maps.allow_rebuilds() {
+        return Some(finding.fixed_by(RemedyKind::Manual).unrepaired(why));
+    }
+    let mut finding = image.fix(finding, image.settings.change.object_map, maps.rebuilds());
+    if *image.trigger == Trigger::BeforeStart && has_flagged_suspects(image, &flagged) {
+        finding.remedy.leave_unrepaired(ONLY_FLAGGED.to_owned());
+        finding.remedy.commands.clear();
+    }
+    Some(finding)
+}
+
+fn names(maps: &[ObjectMap]) -> String {
+    Vec::from_iter(maps.iter().map(ObjectMap::name)).join(", ")
+}
+
+/// Whether this run has flagged maps because an older one was flagged before.
+fn has_flagged_suspects(image: &ImageCase, flagged: &[ObjectMap]) -> bool {
+    let is_by_this_run = |map: &ObjectMap| is_done(image, map.invalidate());
+    flagged.iter().skip_while(|map| is_by_this_run(map)).any(is_by_this_run)
+}
+
+/// Valid maps that a rollback may have replaced with an invalid one, or may yet.
+fn suspect_maps(image: &ImageCase, maps: &ObjectMaps, detail: &str) -> Finding {
+    let vmid = image.survey.guest.vmid.to_string();
+    let detail = format!("{detail}; newer and not flagged: {}", names(&maps.suspects()));
+    let finding = Finding::of(Variant::SuspectMaps { vmid }, detail);
+    match flag_and_rebuild(image) {
+        Ok(changes) => image.fix(finding, image.settings.change.object_map, changes),
+        Err(why) => finding.fixed_by(RemedyKind::Manual).unrepaired(why),
+    }
+}
+
+/// Returns the changes that flag the suspect maps and then, unless a start is waiting, rebuild all
+/// flagged ones.
+///
+/// # Errors
+/// Why none of that may be done.
+pub fn flag_and_rebuild(image: &ImageCase) -> Result<Vec<Change>, String> {
+    let maps = ObjectMaps::of(image.facts);
+    let mut changes = invalidations(&maps.suspects_to_flag());
+    if !changes.is_empty() && is_parent(image.facts) {
+        return Err("the image is a parent of clones".to_owned());
+    }
+    match maps.allow_rebuilds() {
+        Err(why) if changes.is_empty() => return Err(why),
+        Ok(()) if !image.trigger.starts() => changes.extend(maps.rebuilds()),
+        _ => {}
+    }
+    Ok(changes)
+}
+
+/// Whether the image has clones, or a snapshot that is protected for them.
+fn is_parent(facts: &ImageFacts) -> bool {
+    facts.op_features.known().into_iter().flatten().any(|name| name == "clone-parent")
+        || facts.snapshots.known().into_iter().flatten().any(|snapshot| snapshot.protected)
 }
 
 /// A run of this tool, on whichever node, rebuilds the object map at this moment.
@@ -171,21 +241,4 @@ fn rebuilt_now(image: &ImageCase, detail: &str) -> Option<Finding> {
     })?;
     let detail = format!("{detail}; client.{} at {}", watcher.client, watcher.address);
     Some(Finding::of(Variant::RebuiltNow { node: node.to_string() }, detail))
-}
-
-/// Whether `IMAGE@SNAPSHOT` means this snapshot. librbd allows any name, and `rbd` takes
-/// `image@a/b` for the image `b` in a pool `image@a`.
-fn can_be_named(snapshot: &str) -> bool {
-    !snapshot.is_empty() && !snapshot.contains(['/', '@', char::REPLACEMENT_CHARACTER])
-}
-
-/// Returns rebuilds for the object maps whose flags match `fits`: the image's, and those of
-/// snapshots that `rbd` can name.
-pub fn rebuilds(image: &ImageCase, fits: impl Fn(&Reading<Flags>) -> bool) -> Vec<Change> {
-    let head = fits(&image.facts.flags).then_some(None);
-    let snapshots = image.facts.snapshots.known().into_iter().flatten();
-    let named = snapshots
-        .filter(|s| s.namespace == "user" && can_be_named(&s.name) && fits(&s.flags))
-        .map(|s| Some(s.name.clone()));
-    head.into_iter().chain(named).map(|snapshot| Change::RebuildObjectMap { snapshot }).collect()
 }

@@ -5,8 +5,6 @@
 use crate::diagnose::finding::Finding;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, ActionReport, Change};
-use crate::rbd::features::Features;
-use crate::rbd::findings::Code;
 use crate::settings::policy::Policy;
 use std::time::Duration;
 
@@ -39,20 +37,11 @@ pub fn share_out(findings: &mut [Finding], survey: &Survey, policy: &Policy) {
             left -= needed;
             continue;
         }
-        match finding.code {
-            // Features are useful without a valid map too.
-            Code::LockFeaturesMissing => {
-                finding.remedy.actions.retain(|action| !action.may_take_long());
-            }
-            // The guest must not trust this object map, so disable the feature instead.
-            Code::ObjectMapIncomplete => {
-                let actions = &mut finding.remedy.actions;
-                actions.truncate(1);
-                actions[0].change = Change::DisableFeatures { features: Features::MAPS };
-                // Keep the manual commands, since a manual rebuild has no time limit.
-            }
-            _ => finding.remedy.leave_unrepaired(TOO_LONG.to_owned()),
+        // Features are useful without a valid map too, and a flag keeps clients off a wrong one.
+        if finding.remedy.actions.iter().all(Action::may_take_long) {
+            finding.remedy.leave_unrepaired(TOO_LONG.to_owned());
         }
+        finding.remedy.actions.retain(|action| !action.may_take_long());
     }
 }
 

@@ -34,8 +34,7 @@ pub fn flags_before_resume(disk: &DiskFacts) -> Result<Option<Flags>, MapUnread>
     }
     // A client takes the lock before it first updates the map.
     let is_locked = !image.lock.known().ok_or(MapUnread)?.lockers.is_empty();
-    let fast_diff_invalid = image.features.contains(Features::FAST_DIFF);
-    Ok(is_locked.then_some(Flags { object_map_invalid: true, fast_diff_invalid }))
+    Ok(is_locked.then_some(Flags::invalid(image.features)))
 }
 
 #[cfg(test)]

@@ -4,10 +4,11 @@
 use crate::diagnose::objection::Objection;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::diagnose::{device, diagnose, lock_takeover};
+use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::plan::order::plan;
-use crate::rbd::action::{Action, is_same_image};
+use crate::rbd::action::{Action, Change, is_same_image};
 use crate::settings::policy::Policy;
 
 pub trait ChangeSource: Sync {
@@ -37,6 +38,11 @@ pub fn allow_now(
     if !wanted.iter().any(|it| is_same_image(it, action) && it.change == action.change) {
         let gone = || "a fresh check of the image shows that it is no longer needed".to_owned();
         return Err(Objection::No(source.why_not(survey, action).unwrap_or_else(gone)));
+    }
+    if let Change::RebuildObjectMap { snapshot } = &action.change {
+        let unread = || Objection::No("a fresh check does not find the image".to_owned());
+        let facts = survey.image(action.target.identity()).ok_or_else(unread)?;
+        ObjectMaps::of(facts).allow_rebuild(snapshot.as_deref()).map_err(Objection::No)?;
     }
     lock_takeover::allow_now(survey, action)?;
     device::allow_now(survey, action)

@@ -10,6 +10,7 @@ use crate::diagnose::object_map::bypasses_object_map;
 use crate::diagnose::second_writer::{is_recorded_reader, purpose_of};
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::{GuestClient, GuestReader};
+use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::client_evidence::OpenPurpose;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
@@ -141,11 +142,12 @@ fn used_since_rebuild(facts: &ImageFacts, now: Features) -> Features {
     without_object_map(facts).map_or(now, |earlier| earlier & now)
 }
 
-/// The features of an earlier client that kept no object map, while the image has one in use.
+/// The features of an earlier client that kept no object map, while the image or one of its
+/// snapshots has one in use.
 fn without_object_map(facts: &ImageFacts) -> Option<Features> {
     let earlier = facts.marks()?.client_of(&facts.id)?;
     let is_in_use = facts.features.contains(Features::OBJECT_MAP)
-        && !facts.flags.known().is_some_and(|flags| flags.object_map_invalid);
+        && !ObjectMaps::of(facts).iter().all(|map| map.is_invalid());
     earlier.features.filter(|_| is_in_use && earlier.keeps_no_object_map())
 }
 

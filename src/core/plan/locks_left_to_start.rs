@@ -34,7 +34,7 @@ pub fn leave_locks(survey: &Survey, findings: &mut [Finding]) {
         let Some(lock) = locks.pop().filter(|it| !it.remedy.actions.is_empty()) else { continue };
         let mut other_changes = others.iter().flat_map(|finding| &finding.remedy.actions);
         if !has_failover_lock(survey, disk) {
-            if other_changes.next().is_none() && has_exited_here(survey, disk, lock) {
+            if other_changes.all(Action::is_invalidation) && has_exited_here(survey, disk, lock) {
                 leave_to_qemu(lock);
             }
         } else if other_changes.any(takes_lock) {

@@ -36,7 +36,7 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     }
     for image in &mut images {
         drop_needless_rebuilds(image);
-        image.sort_by(|a, b| a.change.cmp(&b.change));
+        image.sort_by(|a, b| a.change.order(&b.change));
     }
     images.sort_by(|a, b| a[0].target.spec.cmp(&b[0].target.spec));
     images.into_iter().flatten().collect()
@@ -63,6 +63,10 @@ fn drop_needless_rebuilds(image: &mut Vec<Action>) {
 
 /// Adds a change to those of its image; feature changes of one direction become one command.
 fn add(image: &mut Vec<Action>, action: &Action) {
+    // Each finding lists its rebuilds in order, and a later one may name older snapshots too.
+    if action.may_take_long() {
+        image.retain(|known| known.change != action.change);
+    }
     for known in image.iter_mut() {
         match (&mut known.change, &action.change) {
             (Change::DisableFeatures { features: all }, Change::DisableFeatures { features })
@@ -114,6 +118,18 @@ mod tests {
         let both = enable(Features::OBJECT_MAP | Features::FAST_DIFF);
         let expected = [("a", disable), ("a", both), ("a", rebuild.clone()), ("b", rebuild)];
         assert_eq!(planned, expected.map(|(image, change)| (image.to_owned(), change)));
+    }
+
+    #[test]
+    fn rebuilds_keep_their_order_if_two_findings_ask_for_them() {
+        let rebuild =
+            |name: Option<&str>| Change::RebuildObjectMap { snapshot: name.map(Into::into) };
+        let all = [Some("old"), Some("new"), None].map(rebuild);
+        let (whole, rest) = (finding("a", all.to_vec()), finding("a", all[1..].to_vec()));
+        for findings in [[whole.clone(), rest.clone()], [rest, whole]] {
+            let planned = plan(&findings, &Policy::default());
+            assert_eq!(Vec::from_iter(planned.into_iter().map(|action| action.change)), all);
+        }
     }
 
     #[test]

@@ -16,8 +16,9 @@ const MIN_FEATURE_RESET_TIME: Duration = Duration::from_secs(20);
 pub enum Urgency {
     /// The start does not need it. It is made only if there is this much time to spare.
     Optional(Duration),
-    /// Without it the start would be refused, or features that an earlier run disabled would stay
-    /// off. It may use all remaining time, provided that at least this much is left.
+    /// Without it the start would be refused, the guest would trust a suspect object map, or
+    /// features that an earlier run disabled would stay off. It may use all remaining time,
+    /// provided that at least this much is left.
     Required(Duration),
     /// It is made regardless of the deadline: it re-enables features that this run disabled, or it
     /// adds `noshare`, for which no later hook comes in time.
@@ -37,7 +38,7 @@ pub fn urgency(
     if put_back(planned, action).is_some() {
         return Urgency::Required(MIN_FEATURE_RESET_TIME);
     }
-    if is_owed(survey, action) {
+    if is_owed(survey, action) || action.is_invalidation() {
         return Urgency::Required(Duration::ZERO);
     }
     let is_required =

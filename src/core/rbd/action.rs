@@ -7,6 +7,7 @@ use crate::rbd::identity::ImageIdentity;
 use crate::rbd::lock::{Locker, Watcher};
 use crate::rbd::spec::Spec;
 use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
 use std::time::Duration;
 
 /// The image to change and how to reach it. Which image it is, its [`Target::identity`] says: a
@@ -34,7 +35,7 @@ impl Target {
     }
 }
 
-/// What is changed. The order is the order in which changes of one image are made.
+/// What is changed. Changes of one image are made in this order ([`Change::order`]).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "change", rename_all = "kebab-case")]
@@ -62,6 +63,11 @@ pub enum Change {
         /// The new value, or `None` to remove it. It equals `from` if that is no longer ours.
         #[serde(rename = "options_after")]
         to: Option<String>,
+    },
+    /// Flags an object map invalid, so that no client trusts it. This takes no lock.
+    InvalidateObjectMap {
+        /// A snapshot's map; `None` is the head's.
+        snapshot: Option<String>,
     },
     /// librbd takes the exclusive lock from an owner that is gone, and releases it.
     BreakLock {
@@ -95,6 +101,18 @@ pub enum Change {
     },
 }
 
+impl Change {
+    /// Compares changes of one image for a stable sort. Object maps keep the order that they were
+    /// given ([`crate::facts::ceph::object_maps`]), because a name does not show an age.
+    pub fn order(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::InvalidateObjectMap { .. }, Self::InvalidateObjectMap { .. })
+            | (Self::RebuildObjectMap { .. }, Self::RebuildObjectMap { .. }) => Ordering::Equal,
+            _ => self.cmp(other),
+        }
+    }
+}
+
 /// One change of one image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -126,9 +144,11 @@ impl Action {
             }
             Change::DisableFeatures { features } => format!("disable {features} on {spec}"),
             Change::EnableFeatures { features } => format!("enable {features} on {spec}"),
+            Change::InvalidateObjectMap { snapshot } => {
+                format!("flag the object map of {spec}{} as invalid", at(snapshot.as_deref()))
+            }
             Change::RebuildObjectMap { snapshot } => {
-                let snapshot = snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
-                format!("rebuild the object map of {spec}{snapshot}")
+                format!("rebuild the object map of {spec}{}", at(snapshot.as_deref()))
             }
         }
     }
@@ -138,7 +158,7 @@ impl Action {
     pub fn command_line(&self) -> String {
         match self.command() {
             Some(command) => command.display(),
-            None if self.is_of_map_options() => format!("# by librados: {}", self.describe()),
+            None if self.only_writes_header() => format!("# by librados: {}", self.describe()),
             None => format!("# by librbd: {}", self.describe()),
         }
     }
@@ -151,6 +171,15 @@ impl Action {
     /// takes its lock.
     pub fn is_of_map_options(&self) -> bool {
         matches!(self.change, Change::AddNoshare { .. } | Change::RestoreMapOptions { .. })
+    }
+
+    pub fn is_invalidation(&self) -> bool {
+        matches!(self.change, Change::InvalidateObjectMap { .. })
+    }
+
+    /// Whether the change is written straight to the image's header, without the lock.
+    pub fn only_writes_header(&self) -> bool {
+        self.is_of_map_options() || self.is_invalidation()
     }
 
     /// Whether the change affects this node's kernel mappings rather than the image.
@@ -176,7 +205,7 @@ impl Action {
         let tail: Vec<String> = match &self.change {
             // `rbd config image` would take the exclusive lock.
             Change::AddNoshare { .. } | Change::RestoreMapOptions { .. } => return None,
-            Change::BreakLock { .. } => return None,
+            Change::InvalidateObjectMap { .. } | Change::BreakLock { .. } => return None,
             Change::Unmap { device } => {
                 // A device needs no pool, and Proxmox VE omits the namespace too.
                 return Some(
@@ -196,7 +225,7 @@ impl Action {
             Change::DisableFeatures { features } => feature("disable", *features),
             Change::EnableFeatures { features } => feature("enable", *features),
             Change::RebuildObjectMap { snapshot } => {
-                let snapshot = snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
+                let snapshot = at(snapshot.as_deref());
                 vec!["object-map".into(), "rebuild".into(), format!("{image}{snapshot}")]
             }
         };
@@ -306,6 +335,11 @@ impl ActionReport {
 /// Whether both actions may affect the same image. This includes equal names with an unknown ID.
 pub fn is_same_image(a: &Action, b: &Action) -> bool {
     a.target.identity().may_be(b.target.identity())
+}
+
+/// Returns what follows an image's name to name one of its snapshots.
+fn at(snapshot: Option<&str>) -> String {
+    snapshot.map(|name| format!("@{name}")).unwrap_or_default()
 }
 
 /// Joins feature names with commas, dependents before their dependencies, as Proxmox VE does.

@@ -836,7 +836,7 @@ fn journaling_stays_under_librbd_and_where_mirrored() {
 }
 
 #[test]
-fn a_flagged_object_map_is_rebuilt_head_and_named_snapshots() {
+fn no_object_map_is_rebuilt_behind_a_flagged_snapshot_that_rbd_cannot_name() {
     let mut survey = healthy();
     let invalid = json!({ "known": { "object_map_invalid": true, "fast_diff_invalid": true } });
     facts(&mut survey)["flags"] = invalid.clone();
@@ -851,14 +851,17 @@ fn a_flagged_object_map_is_rebuilt_head_and_named_snapshots() {
           "flags": { "known": { "object_map_invalid": false, "fast_diff_invalid": false } } },
     ] });
     let seen = see(&survey);
-    assert_eq!(
-        seen.changes(),
-        [
-            &Change::RebuildObjectMap { snapshot: None },
-            &Change::RebuildObjectMap { snapshot: Some("before-upgrade".into()) }
-        ]
-    );
+    assert_eq!(seen.changes(), [&Change::InvalidateObjectMap { snapshot: Some("fine".into()) }]);
     assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0, "it does not stop a start");
+
+    facts(&mut survey)["snapshots"]["known"][4]["flags"] = invalid;
+    let seen = see(&survey);
+    assert!(seen.actions.is_empty());
+    assert_eq!(seen.severity("object-map-invalid"), Some(Severity::Warning));
+
+    facts(&mut survey)["snapshots"]["known"].as_array_mut().unwrap().truncate(2);
+    let rebuild = |name: Option<&str>| Change::RebuildObjectMap { snapshot: name.map(Into::into) };
+    assert_eq!(see(&survey).changes(), [&rebuild(Some("before-upgrade")), &rebuild(None)]);
 }
 
 #[test]

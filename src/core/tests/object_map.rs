@@ -1,10 +1,13 @@
 //! Writes through krbd that bypass the image's object map are detected while the guest runs, and
 //! the map is repaired before the guest starts again.
 
+mod rollback;
+
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
 use crate::facts::survey::Survey;
 use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
+use crate::plan::image_meta::settled_by;
 use crate::plan::order::plan;
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
@@ -13,11 +16,12 @@ use crate::samples::sample_survey;
 use crate::settings::Settings;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
+use rollback::{flags, short, with_maps};
 use serde_json::{Value, json};
 
 const PLAIN: [&str; 1] = ["layering"];
 const REBUILD: Change = Change::RebuildObjectMap { snapshot: None };
-const SWITCH_OFF: Change = Change::DisableFeatures { features: Features::MAPS };
+const FLAG: Change = Change::InvalidateObjectMap { snapshot: None };
 
 /// A stopped VM whose disk scsi1 uses krbd.
 fn healthy() -> Value {
@@ -80,11 +84,11 @@ fn planned(value: &Value) -> Vec<Change> {
 }
 
 #[test]
-fn a_map_is_rebuilt_before_the_start_of_a_guest_that_wrote_past_it() {
+fn a_map_is_flagged_before_the_start_of_a_guest_that_wrote_past_it() {
     let mut value = healthy();
     assert_eq!(planned(&value), []);
     note(&mut value, &PLAIN);
-    assert_eq!(planned(&value), [REBUILD]);
+    assert_eq!(planned(&value), [FLAG]);
     let found = incomplete(&value, Trigger::BeforeStart).unwrap();
     assert_eq!((found.severity, found.remedy.kind), (Severity::Unsafe, RemedyKind::Automatic));
 
@@ -100,18 +104,51 @@ fn a_map_is_rebuilt_before_the_start_of_a_guest_that_wrote_past_it() {
 }
 
 #[test]
-fn a_map_that_cannot_be_rebuilt_in_time_is_switched_off() {
+fn a_map_that_cannot_be_rebuilt_in_time_stays_flagged_and_the_guest_starts() {
     let mut value = healthy();
     note(&mut value, &PLAIN);
     image(&mut value)["objects"] = json!(50_000_000);
-    assert_eq!(planned(&value), [SWITCH_OFF]);
+    assert_eq!(planned(&value), [FLAG]);
+    image(&mut value)["flags"] = flags('x');
+    assert_eq!(planned(&value), []);
+    let findings = diagnose(&survey(&value), &policy(Trigger::BeforeStart));
+    assert!(!findings.iter().any(Finding::stops), "{findings:?}");
     image(&mut value)["objects"] = json!(8);
+    assert_eq!(planned(&value), [REBUILD]);
+}
+
+#[test]
+fn a_guest_whose_map_cannot_be_flagged_does_not_start() {
+    let mut value = healthy();
+    note(&mut value, &PLAIN);
     let mut tried = survey(&value);
     let action = changes(&tried, Trigger::BeforeStart).remove(0);
     let failed = ActionResult::Failed { errno: Some(5), message: "Input/output error".into() };
     tried.history = vec![ActionReport::new(action, failed)];
-    let next = changes(&tried, Trigger::BeforeStart);
-    assert_eq!(next[0].change, SWITCH_OFF, "{next:?}");
+    assert_eq!(changes(&tried, Trigger::BeforeStart), []);
+    assert!(diagnose(&tried, &policy(Trigger::BeforeStart)).iter().any(Finding::stops));
+}
+
+#[test]
+fn the_record_stays_until_the_snapshots_are_flagged_too() {
+    let settles = |states: &str| {
+        let mut value = with_maps(states);
+        note(&mut value, &PLAIN);
+        let survey = survey(&value);
+        let first = &changes(&survey, Trigger::ByHand)[0];
+        (short(&first.change), settled_by(&survey, &policy(Trigger::ByHand), first).is_some())
+    };
+    let steps = ["...", "..x", "x.x", "xxx"].map(settles);
+    let expected = [("!", false), ("!z", false), ("!y", true), ("z", true)];
+    assert_eq!(steps, expected.map(|(change, settles)| (change.to_owned(), settles)));
+
+    let mut value = with_maps("..x");
+    note(&mut value, &PLAIN);
+    assert_eq!(incomplete(&value, Trigger::BeforeStart).unwrap().severity, Severity::Warning);
+    map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
+    let started = survey(&value);
+    let notes = missing_notes(&started, &this_boot());
+    assert!(notes[0].1.keeps_no_object_map(), "a start forgets the snapshots' gaps");
 }
 
 #[test]

@@ -9,13 +9,13 @@
 #![allow(unsafe_code)]
 
 use crate::base::reading::{Errno, Failure, OrFailure, Origin};
-use crate::facts::ceph::image::Trashed;
+use crate::facts::ceph::image::{Flags, ImageFacts, Trashed};
 use crate::facts::ceph::image_meta::{self, ImageMetaKey};
 use crate::facts::ceph::map_invalidation::InvalidateMap;
 use crate::facts::ceph::map_options::{self, MapOptionsNote};
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::MarkChange;
-use crate::rbd::action::{Action, Change};
+use crate::rbd::action::{Action, Change, Target};
 use crate::rbd::address::bare_address;
 use crate::rbd::lock::{Lock, Locker, Watcher};
 use crate::rbd::spec::Spec;
@@ -889,10 +889,7 @@ impl Pool {
         /// librbd waits as long for its own notifications.
         const NOTIFY_MILLISECONDS: u64 = 5000;
         let InvalidateMap { target, flags, .. } = permit.change();
-        let header = format!("rbd_header.{}", target.id.as_ref().ok_or(EINVAL)?);
-        let bits = u64::from(flags.object_map_invalid) | (u64::from(flags.fast_diff_invalid) << 1);
-        // The method takes the flags and a mask.
-        self.call_method(c"rbd", &header, "set_flags", &[bits.to_le_bytes(); 2].concat())?;
+        let header = self.set_flags(target, *flags, None)?;
         let header = c_text(&header)?;
         // librbd and krbd take an empty notification for an update of the header.
         // SAFETY: the io context is live; the message is empty; no place for replies is given.
@@ -908,6 +905,36 @@ impl Pool {
             )
         })
         .map(drop)
+    }
+
+    /// Flags the object map that the permit names, going by the `facts` of its image. No client is
+    /// notified, because the change is only made while none has the image open.
+    pub fn invalidate_unused_map(
+        &self,
+        permit: &Permit<Action>,
+        facts: &ImageFacts,
+    ) -> Result<(), Errno> {
+        let Action { target, change: Change::InvalidateObjectMap { snapshot } } = permit.change()
+        else {
+            return Err(EINVAL);
+        };
+        let id = snapshot.as_ref().map(|name| facts.snapshot_id(name).ok_or(libc::ENOENT));
+        self.set_flags(target, Flags::invalid(facts.features), id.transpose()?).map(drop)
+    }
+
+    /// Sets flags of an image or a snapshot, and returns the name of the header object.
+    fn set_flags(
+        &self,
+        target: &Target,
+        flags: Flags,
+        snapshot: Option<u64>,
+    ) -> Result<String, Errno> {
+        let header = format!("rbd_header.{}", target.id.as_ref().ok_or(EINVAL)?);
+        let bits = u64::from(flags.object_map_invalid) | (u64::from(flags.fast_diff_invalid) << 1);
+        // The method takes the flags, a mask, and optionally a snapshot's ID.
+        let input = [bits, bits].into_iter().chain(snapshot).flat_map(u64::to_le_bytes);
+        self.call_method(c"rbd", &header, "set_flags", &Vec::from_iter(input))?;
+        Ok(header)
     }
 
     fn call_method(

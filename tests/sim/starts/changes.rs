@@ -132,6 +132,11 @@ impl Tool<'_> {
             }),
             Change::DisableFeatures { features } => rbd(Step::Disable(*features)),
             Change::EnableFeatures { features } => rbd(Step::Enable(*features)),
+            Change::InvalidateObjectMap { .. } => self.may_fail(|| {
+                self.p.request(self.node, until).map_err(failed)?;
+                self.p.machine().ceph.images[image].model.map_invalid = true;
+                Ok(())
+            }),
             Change::RebuildObjectMap { .. } => rbd(Step::Rebuild(None)),
             Change::AddNoshare { .. } | Change::RestoreMapOptions { .. } => {
                 unreachable!("the hook comes in time for every disk here")

@@ -348,6 +348,7 @@ impl Cluster {
                 Change::BreakLock { .. } => "locks broken",
                 Change::DisableFeatures { .. } => "features disabled",
                 Change::EnableFeatures { .. } => "features enabled",
+                Change::InvalidateObjectMap { .. } => "object maps flagged",
                 Change::RebuildObjectMap { .. } => "object maps rebuilt",
                 Change::Map { noshare: true, .. } => "maps beside a fenced kernel client",
                 Change::Map { .. } => "other maps",

@@ -18,6 +18,11 @@ pub struct Flags {
 }
 
 impl Flags {
+    /// Returns the flags of an invalid object map on an image with these features.
+    pub fn invalid(features: Features) -> Self {
+        Self { object_map_invalid: true, fast_diff_invalid: features.contains(Features::FAST_DIFF) }
+    }
+
     /// Whether either flag is set. Only a rebuild clears them.
     pub fn any(self) -> bool {
         self.object_map_invalid || self.fast_diff_invalid
@@ -190,6 +195,12 @@ impl ImageFacts {
     /// Whether this watcher owns the image's lock. False if the lock could not be read.
     pub fn is_locked_by(&self, watcher: &Watcher) -> bool {
         self.lock.known().is_some_and(|lock| lock.is_owned_by(watcher))
+    }
+
+    /// Returns the ID of the user's snapshot with this name.
+    pub fn snapshot_id(&self, name: &str) -> Option<u64> {
+        let mut snapshots = self.snapshots.known()?.iter();
+        snapshots.find(|it| it.namespace == "user" && it.name == name).map(|it| it.id)
     }
 
     /// Whether it is a non-primary mirror image, which only rbd-mirror may write to.

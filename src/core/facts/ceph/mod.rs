@@ -12,6 +12,7 @@ pub mod map_invalidation;
 pub mod map_options;
 pub mod mon_probe;
 pub mod mon_reachability;
+pub mod object_maps;
 pub mod open_failure_cause;
 pub mod osd_caps;
 pub mod pools;

@@ -141,6 +141,20 @@ fn a_start_by_ha_breaks_the_lock_of_another_host_after_one_check() {
 }
 
 #[test]
+fn flagging_an_object_map_is_never_postponed_and_waits_for_no_lock() {
+    let suspect = |it: &mut Case| {
+        let flags = json!({ "known": { "object_map_invalid": true, "fast_diff_invalid": true } });
+        it.image()["snapshots"] = json!({ "known": [{ "id": 1, "name": "a", "namespace": "user",
+            "flags": flags, "protected": false }] });
+    };
+    let steps = ["invalidate-object-map break-lock", "invalidate-object-map break-lock map"];
+    assert_steps(&[("after a failover", suspect)], steps);
+    let mut exited = Case::locked(LIBRBD, HERE).with(suspect);
+    exited.0["node"]["client_evidence"]["unowned_locks"] = json!([77]);
+    assert_eq!(exited.steps(), "invalidate-object-map");
+}
+
+#[test]
 fn every_other_start_keeps_its_second_check() {
     let edits: &[Edit] = &[
         ("HA does not make this start", |it| *it.is_by_ha() = json!(false)),

@@ -395,11 +395,11 @@ codes! { findings {
     LockFeaturesMissing "lock-features-missing" Warning
         "the image lacks features that Proxmox VE sets on krbd disks"
         ImageClosed
-        "enable them, then rebuild the object map";
+        "enable them, then rebuild the object maps, oldest snapshot first and the image last";
     ObjectMapInvalid "object-map-invalid" Warning
         "the object map is flagged invalid and therefore not used; only a rebuild fixes that"
         ImageClosed
-        "rebuild the object map";
+        "rebuild the object map, after those of any flagged snapshots, oldest first";
     ObjectMapIncomplete "object-map-incomplete" Unsafe/Warning {RisksData}
         "the image's object map lacks data that the guest has written: after the next start, and \
             in snapshots, backups and clones, that data reads as zeros"
@@ -642,7 +642,7 @@ codes! { findings {
         "the image's object map is missing or has the wrong size, so the kernel cannot map the \
             image"
         ImageClosed
-        "rebuild the object map";
+        "rebuild the object map, or disable the feature if a snapshot's map is invalid too";
     KernelModuleMissing "kernel-module-missing" Blocker
         "the kernel's rbd module cannot be loaded on this node"
         Anytime

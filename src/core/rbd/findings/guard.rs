@@ -62,7 +62,7 @@ pub fn only_if(conditions: &[String], steps: &[String], otherwise: &str) -> Stri
 /// Returns the shell lines that an administrator can paste to make these changes to an image.
 pub fn lines_for(target: &Target, actions: &[Action]) -> Vec<String> {
     let mut actions: Vec<&Action> = actions.iter().collect();
-    actions.sort_by_key(|action| &action.change);
+    actions.sort_by(|a, b| a.change.order(&b.change));
     let lines = actions.into_iter().map(Action::command_line);
     let (mut comments, steps): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with('#'));
     comments.extend((!steps.is_empty()).then(|| while_closed(target, &steps)));

@@ -203,7 +203,7 @@ variants! {
             remedy "run `rbd-preflight check {vmid}` on node {node}: it prints what helps while \
                 the guest runs there";
         IncompleteMapBeforeStart GuestStopped
-            remedy "rebuild the object map before the guest starts";
+            remedy "flag the object maps invalid before the guest starts, then rebuild them";
     }
     ImageMirrored {
         MirroredByJournal Anytime as Blocker by Manual
@@ -649,6 +649,13 @@ variants! {
         RebuiltNow { node } Anytime by Wait
             summary "rbd-preflight on node {node} is rebuilding the object map"
             remedy "nothing: the guest can start in the meantime";
+        SuspectMaps { vmid } GuestStopped
+            summary "a snapshot's object map is invalid while newer ones are still trusted: after \
+                a rollback, even an earlier one, the disk may read zeros instead of its data"
+            remedy "Run `rbd-preflight repair {vmid}` before you roll back, or after a rollback \
+                before the guest starts. If that may not change the image, unmap it and rebuild \
+                the maps of all snapshots yourself, oldest first, and the image's last. Fast-diff \
+                is off until all maps are rebuilt";
     }
     InUseElsewhere {
         InUseElsewhereBy { advice } MadeSure by Wait

@@ -83,6 +83,9 @@ impl ImageHistory {
                     owner.client
                 ));
             }
+            Change::InvalidateObjectMap { .. } => {
+                return self.remark("its object map was flagged invalid; only a rebuild ends that");
+            }
             Change::RebuildObjectMap { .. } => {
                 return self.remark("its object map was rebuilt, which needs no undoing");
             }

@@ -10,8 +10,9 @@ mod tests;
 
 use crate::base::reading::Reading;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::object_map::rebuilds;
+use crate::diagnose::object_map::flag_and_rebuild;
 use crate::facts::ceph::image::ImageReading;
+use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::run_id::RunId;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::runs::{JournaledChange, JournaledRun};
@@ -273,10 +274,10 @@ fn changes(image: &ImageCase, past: &ImageHistory, target: Features) -> Vec<Chan
         changes.push(Change::EnableFeatures { features: to_enable });
     }
     if to_enable.contains(Features::OBJECT_MAP) {
-        changes.extend(rebuilds(image, |_| true));
+        changes.extend(ObjectMaps::of(image.facts).all_rebuilds());
     } else if (past.touched & target & present).contains(Features::OBJECT_MAP) {
         // The undo that enabled it was interrupted before the rebuild.
-        changes.extend(rebuilds(image, |flags| flags.known().is_some_and(|flags| flags.any())));
+        changes.extend(flag_and_rebuild(image).unwrap_or_default());
     }
     changes
 }
