@@ -57,7 +57,8 @@ impl Plan {
         };
         let mut case = Case::new(node, &features);
         if self == Self::Undo {
-            assert_eq!(node.run(["repair", &case.vmid.to_string(), "--yes"]).code, 0);
+            let ran = node.run(["repair", &case.vmid.to_string(), "--yes"]);
+            assert_eq!(ran.code, 0, "{ran:?}");
             case.undoes = Some(case.last_run(node)["run"].as_str().unwrap().to_owned());
         }
         case

@@ -201,3 +201,44 @@ fn a_container_does_not_start_on_an_object_map_without_its_data() {
         assert_eq!(guest.read(), "written");
     });
 }
+
+/// A repair that ends after its first rebuild, and then the usual rebuild by hand. Each is followed
+/// by a rollback to a snapshot whose map is still invalid.
+#[test]
+fn a_guest_reads_its_data_after_a_rollback() {
+    on_the_kernel(|kernel| {
+        let guest = Guest::start(kernel, false);
+        let (node, spec) = (&guest.node, guest.disk.spec());
+        let disks = std::slice::from_ref(&guest.disk);
+        let snap =
+            |verb, name| kernel.rbd(&["snap", verb, "--no-progress", &format!("{spec}@{name}")]);
+        guest.write("written");
+        guest.stop(false);
+        snap("create", "old");
+        snap("create", "new");
+        guest.enable_features();
+        node.must("mkdir -p /tmp/once");
+        node.put(
+            "/tmp/once/rbd",
+            "#!/bin/sh\nmkdir /tmp/once/used || exit 5\nexec /usr/bin/rbd \"$@\"\n",
+        );
+        let repair = format!("rbd-preflight repair {} --yes", guest.vmid);
+        let ran = node.run(&format!("chmod 755 /tmp/once/rbd && PATH=/tmp/once:$PATH {repair}"));
+        assert!(format!("{ran:?}").contains("FAILED: rebuild"), "{ran:#?}");
+        snap("rollback", "new");
+        assert_eq!(node.pve_start(disks), [0]);
+        assert_eq!(guest.read(), "written");
+        node.unmap(disks);
+
+        guest.rebuild();
+        snap("rollback", "new");
+        assert_eq!(node.pve_start(disks), [0]);
+        assert_eq!(guest.read(), "", "librbd no longer has this fault");
+        // This device has loaded the wrong map, so the guest must not get it.
+        node.put(SETTINGS, &format!("{PATIENT}rebuild_deadline: 0\n"));
+        guest.hook("pre-start", 0, &["done: unmap", "done: flag the object map"]);
+        assert_eq!(node.pve_start(disks), [0]);
+        assert_eq!(guest.read(), "written");
+        node.unmap(disks);
+    });
+}
