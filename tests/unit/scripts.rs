@@ -184,12 +184,75 @@ fn a_test_that_cannot_run_is_named_and_fails_a_release_unless_another_job_runs_i
 fn a_run_is_repeatable_and_installs_and_names_what_it_uses() {
     let project = Project::new();
     assert!(project.assert_green("tests/run sid").contains("Ceph 20.2.4, QEMU "));
-    project.assert_red("SIDS_CEPH=21.2.0 tests/run sid", "claim that it tests Ceph 20");
+    project.assert_red("SIDS_CEPH=19.2.3 tests/run sid", "claim that it tests Ceph 20");
     let is_fixed = |script| project.assert_green(script).contains("from seed 1 (");
     assert!(is_fixed("tests/run simulation") && is_fixed("tests/run storm"));
     assert!(!is_fixed("RBD_PREFLIGHT_NEW_SEEDS=true tests/run simulation"));
     let on_host = ". /etc/os-release; tests/run $VERSION_CODENAME kernel; cat calls";
     assert!(project.assert_green(on_host).contains("tests/lab/install ceph kernel\n"));
+}
+
+#[test]
+fn a_newer_ceph_in_sid_fails_a_release_but_no_change() {
+    let project = Project::new();
+    let on_newer = "export SIDS_CEPH=21.2.0 FAILING='root run sid tests/lab/on-ceph'";
+    let said = project.assert_green(&format!("{on_newer}; .ci/run"));
+    assert!(said.contains("sid has a newer one"), "{said}");
+    // The same tests run on this machine's Ceph instead, and the night tries the newer one.
+    project.assert_red(&format!("{on_newer}; PLANTED='ceph rescue fails' .ci/run"), "FAILED: ceph");
+    project.assert_red(&format!("{on_newer}; tests/run sid"), "Ceph 21.2.0");
+    project.assert_green("export SIDS_CEPH=21.2.0; tests/run sid; tests/run sid kernel");
+    project.assert_red("tests/lab/never-tested target/times", "sid has a newer one");
+}
+
+#[test]
+fn the_demo_and_the_tests_stop_on_a_node_before_they_install_anything() {
+    let project = Project::new();
+    let on_node = format!(
+        "for name in tests/{{demo,lab/install,lab/spare-machine}} Cargo.toml; do
+            install '{REPOSITORY}'/$name $name
+        done
+        for name in apt-get dpkg-query pveversion; do install stub bin/$name; done; rm -f calls"
+    );
+    project.assert_green(&on_node);
+    for command in ["tests/demo", "tests/run quick", "tests/run", ".ci/run", "tests/lab/install"] {
+        project.assert_red(command, "dpkg -x rbd-preflight_*.deb");
+        project.assert_green("[ ! -e calls ]");
+    }
+    // Building the package is harmless, and the trial needs it.
+    project.assert_green("tests/lab/install rust build || true; grep dpkg-query calls");
+}
+
+#[test]
+fn only_the_labs_own_ceph_daemons_leave_a_machine_spare() {
+    let project = Project::new();
+    let ask = |set_up: &str| {
+        format!(
+            r#"rm -rf root; mkdir -p root/{{tmp/lab,var/lib/ceph/{{mon,osd}}}}; : >root/tmp/lab/.lab
+            process() {{
+                mkdir -p root/proc/$1; echo $3 >root/proc/$1/comm
+                printf 'PPid:\t%s\n' $2 >root/proc/$1/status
+                printf '%s\0' "${{@:3}}" >root/proc/$1/cmdline
+            }}
+            process 1 0 init; process 2 1 storm; process 3 2 unshare; process 4 3 ceph-osd -i 0
+            process 5 1 ceph-mon -i a -c /tmp/lab/ceph.conf
+            process 6 1 rbd-mirror --pid-file /tmp/lab/run/mirror.pid
+            process 7 1 ceph-osd; : >root/proc/7/cmdline
+            {set_up}
+            '{REPOSITORY}'/tests/lab/spare-machine "$PWD/root""#
+        )
+    };
+    project.assert_green(&ask(""));
+    for (set_up, words) in [
+        ("process 8 1 ceph-osd -f --cluster ceph --id 3", "(ceph-osd, process 8)"),
+        ("process 8 1 ceph-mon -c /tmp/other/ceph.conf", "(ceph-mon, process 8)"),
+        ("mkdir root/var/lib/ceph/osd/ceph-3", "(/var/lib/ceph/osd/ceph-3)"),
+        ("mkdir -p root/var/lib/ceph/4ed1cbc9/mon.a", "(/var/lib/ceph/4ed1cbc9/mon.a)"),
+        ("install -D stub root/usr/bin/pveversion", "has Proxmox VE"),
+        ("mkdir root/var/lib/pve-cluster", "has Proxmox VE"),
+    ] {
+        project.assert_red(&ask(set_up), words);
+    }
 }
 
 fn read(name: &str) -> String {
