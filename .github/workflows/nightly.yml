@@ -44,7 +44,11 @@ jobs:
           - tests/run storm
           - tests/run package
           - tests/first-steps
-          - tests/scripts/mutants
+          - tests/scripts/mutants --shard 0/4
+          - tests/scripts/mutants --shard 1/4
+          - tests/scripts/mutants --shard 2/4
+          - tests/scripts/mutants --shard 3/4
+          - tests/scripts/deny
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:

@@ -1,4 +1,4 @@
-# A tag such as `v0.2.0` makes a release: the package, its checksum, and its part of CHANGELOG.md.
+# A tag such as `v0.3.0` makes a release: the package, its checksum, and its part of CHANGELOG.md.
 # Nothing is published unless all tests pass, the nightly ones too.
 name: release
 
