@@ -152,7 +152,7 @@ fn left_disabled(change: &JournaledChange) -> bool {
             is_done || change.state == ChangeState::Interrupted
         }
         Value::String(_) => !is_done && change.state != ChangeState::UnderWay,
-        // An earlier build recorded both commands as one change.
+        // Release 0.2.0 may have recorded both commands as one change.
         _ => change.state == ChangeState::Interrupted,
     }
 }

@@ -584,7 +584,7 @@ fn a_service_whose_program_is_gone_still_has_the_guests_started() {
     boot.recover(&[vmid]);
 }
 
-/// The state files are in an earlier build's format. One guest has a deferral record without
+/// The state files are in a format of 0.2.0. One guest has a deferral record without
 /// details. A container that failed before its hook was called has no record at all.
 #[test]
 fn an_upgrade_loses_no_guest_that_waits() {
