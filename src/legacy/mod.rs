@@ -5,4 +5,4 @@ pub mod hookscript_chain;
 pub mod hookscript_migration;
 pub mod lock_files;
 pub mod rbd_id_mtime;
-pub mod time_units;
+pub mod unknown_settings;

@@ -132,15 +132,34 @@ fn settings_that_an_older_node_does_not_understand_are_named() {
     // `doctor` queries other nodes to check what this node's guests need there.
     let vmid = new_vmid();
     node.vm(vmid, "hookscript: local:snippets/rbd-preflight\n");
-    older("0.1.0");
+    older("0.1.0 without-report");
     let (code, found) = told("mode: repair\nguests:\n  516:\n    deadline: 2m\n");
     let (state, detail, remedy) = found.unwrap();
     assert_eq!((code, state.as_str()), (1, "fail"));
     assert!(detail.contains("on pve2") && detail.contains("rbd-preflight.yaml:4"), "{detail}");
     assert!(remedy.starts_with("write `deadline: 120`"), "{remedy}");
+    let (_, detail, remedy) = told("late_start: 2h\nmap: true\nreaders: [10.0.0.9]\n").1.unwrap();
+    assert_eq!(
+        detail,
+        "guests on pve2 start without a check or a repair: release 0.1.0 there does not \
+            understand `late_start` (/etc/pve/rbd-preflight.yaml:1), \
+            `readers` (/etc/pve/rbd-preflight.yaml:3)"
+    );
+    assert_eq!(remedy, "install this release on pve2");
+    for (text, named) in [
+        ("guests: {516: {shared_disks: [scsi1]}}", "`shared_disks`"),
+        ("storages: {ceph: {mode: report}}", "`mode: report`"),
+        ("ignore: [lock-stale, lock-owner-alive]", "`ignore: [lock-owner-alive]`"),
+    ] {
+        let (code, found) = told(text);
+        assert!(code == 1 && found.unwrap().1.contains(named), "{text}");
+    }
+    // It refuses no start because of `mode: report`, since it checks none.
+    told("mode: report\n");
+    assert!(doctor(&node).1.iter().all(|check| check["name"] != "mode-elsewhere"));
     assert_eq!(told("deadline: 120\n"), (0, None));
-    older("0.2.0");
-    assert_eq!(told("deadline: 2m\n"), (0, None));
+    older("0.2.0 without-report");
+    assert_eq!(told("deadline: 2m\nlate_start: 0\n"), (0, None));
 }
 
 #[test]

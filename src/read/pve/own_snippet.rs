@@ -131,6 +131,10 @@ pub struct OtherNode {
 }
 
 impl OtherNode {
+    pub fn has_first_release(&self) -> bool {
+        self.release.as_deref() == Some("0.1.0")
+    }
+
     /// Whether the node is online and may lack something that `attach` cannot install.
     pub fn is_unprepared(&self) -> bool {
         let snippet = self.snippet == Presence::Present || self.is_writable;

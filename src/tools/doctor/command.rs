@@ -6,7 +6,7 @@ use crate::commands::cli::{Doctor, GuestName};
 use crate::commands::other_nodes::{self, SnippetRequest};
 use crate::commands::snippet::{SnippetPlace, not_found};
 use crate::commands::{guests, show};
-use crate::legacy::time_units::unknown_to_0_1_0;
+use crate::legacy::unknown_settings::unknown_to_0_1_0;
 use crate::read::pve::load::load;
 use crate::read::pve::node::node_name;
 use crate::read::pve::storage::StorageConfig;

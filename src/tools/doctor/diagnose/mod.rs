@@ -8,6 +8,7 @@ pub mod mode;
 mod node;
 mod storages;
 
+use crate::legacy::unknown_settings::UnknownSetting;
 use crate::rbd::findings::{Advice, Code, Severity};
 use crate::settings::Problem;
 use crate::settings::origin::SwitchedOff;
@@ -109,9 +110,8 @@ pub struct OwnSettings {
     pub switched_off: Option<SwitchedOff>,
     /// The mode that is in force; `None` if the settings cannot be read.
     pub mode: Option<DoctorCheck>,
-    /// An entry in the cluster-wide file that release 0.1.0 does not understand: its location, its
-    /// text, and the replacement.
-    pub unknown_to_0_1_0: Option<(String, String, String)>,
+    /// The entries in the cluster-wide file that release 0.1.0 does not understand.
+    pub unknown_to_0_1_0: Vec<UnknownSetting>,
     /// Whether the cluster-wide file has `mode: report` anywhere.
     pub cluster_has_report: bool,
     /// Whether starts that came before Ceph was ready are deferred and retried.

@@ -55,9 +55,11 @@ pub fn has_report(settings: &Settings) -> bool {
         })
 }
 
-/// Names the nodes that do not understand the `mode: report` in the cluster's settings.
+/// Names the nodes that do not understand the `mode: report` in the cluster's settings. Release
+/// 0.1.0 then refuses nothing, and has its own check.
 pub(super) fn on_older_nodes(others: &[OtherNode]) -> Option<DoctorCheck> {
-    let older = others.iter().filter(|it| it.lacks_report_mode).map(|it| it.node.as_str());
+    let older = others.iter().filter(|it| it.lacks_report_mode && !it.has_first_release());
+    let older = older.map(|it| it.node.as_str());
     let nodes = Vec::from_iter(older.collect::<BTreeSet<_>>()).join(", ");
     let detail = format!(
         "rbd-preflight on {nodes} does not know `mode: report`, and may refuse starts there"

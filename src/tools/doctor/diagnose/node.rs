@@ -4,10 +4,10 @@
 use crate::base::reading::Reading;
 use crate::journal;
 use crate::journal::deferred_starts::UNIT;
+use crate::legacy::unknown_settings::UnknownSetting;
 use crate::rbd::findings::{Advice, Severity};
-use crate::read::pve::own_snippet::OtherNode;
 use crate::settings::origin::SwitchedOff;
-use crate::settings::{Concerns, NODE_FILE};
+use crate::settings::{CLUSTER_FILE, Concerns, NODE_FILE};
 use crate::tools::doctor::diagnose::guests::is_hooked;
 use crate::tools::doctor::diagnose::{DoctorCheck, OwnSettings, blocks_if};
 use crate::tools::doctor::facts::{DoctorFacts, PROGRAMS};
@@ -179,17 +179,27 @@ fn switched_off(SwitchedOff { origin, overrides }: &SwitchedOff) -> DoctorCheck 
 
 /// Nodes that are not upgraded yet read the cluster's settings too.
 fn settings_of_older_nodes(facts: &DoctorFacts, own: &OwnSettings) -> Option<DoctorCheck> {
-    let (place, written, plain) = own.unknown_to_0_1_0.as_ref()?;
-    let is_older = |node: &&OtherNode| node.release.as_deref() == Some("0.1.0");
-    let older: BTreeSet<&str> =
-        facts.elsewhere.iter().filter(is_older).map(|node| node.node.as_str()).collect();
-    let nodes = older.into_iter().collect::<Vec<_>>().join(", ");
+    let older = facts.elsewhere.iter().filter(|node| node.has_first_release());
+    let nodes =
+        Vec::from_iter(older.map(|it| it.node.as_str()).collect::<BTreeSet<_>>()).join(", ");
+    let unknown = &own.unknown_to_0_1_0;
+    if nodes.is_empty() || unknown.is_empty() {
+        return None;
+    }
+    let named = unknown.iter().map(|UnknownSetting { written, line, .. }| {
+        let line = line.map(|line| format!(":{line}")).unwrap_or_default();
+        format!("`{written}` ({CLUSTER_FILE}{line})")
+    });
     let detail = format!(
-        "no guest is checked or repaired on {nodes}: release 0.1.0 there does not understand \
-            `{written}` ({place})"
+        "guests on {nodes} start without a check or a repair: release 0.1.0 there does not \
+            understand {}",
+        Vec::from_iter(named).join(", ")
     );
-    let remedy = Advice::WriteForOlderNodes { plain: plain.clone(), nodes: nodes.clone() };
-    (!nodes.is_empty()).then(|| DoctorCheck::fail("settings-elsewhere", detail).remedy(&remedy))
+    let remedy = match unknown.iter().map(|it| it.plain.clone()).collect::<Option<Vec<_>>>() {
+        Some(plain) => Advice::WriteForOlderNodes { plain: plain.join("` and `"), nodes },
+        None => Advice::UpgradeNodes { nodes },
+    };
+    Some(DoctorCheck::fail("settings-elsewhere", detail).remedy(&remedy))
 }
 
 fn settings(facts: &DoctorFacts, own: &OwnSettings) -> DoctorCheck {
