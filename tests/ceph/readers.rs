@@ -5,8 +5,9 @@ mod failover;
 mod open_disks;
 
 use crate::common::guest::{TOOLS, rom};
+use crate::common::link::wrapped;
 use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
-use crate::common::{HANG, Lab, succeed, wait_until};
+use crate::common::{HANG, Lab, not_tested, succeed, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
@@ -64,6 +65,16 @@ impl<'a> Vm<'a> {
     }
 
     fn run_qemu_by(&mut self, open: Open, wrap: impl Fn(Command) -> Command) {
+        self.run_qemu_until(open, wrap, has_own_addresses);
+    }
+
+    /// Starts QEMU again until its process `is_placed` in memory as the test needs it.
+    fn run_qemu_until(
+        &mut self,
+        open: Open,
+        wrap: impl Fn(Command) -> Command,
+        mut is_placed: impl FnMut(u32) -> bool,
+    ) {
         let url = url(self.node, &self.image);
         let (pool, name) = self.image.split_once('/').unwrap();
         let node = json!({ "driver": "raw", "node-name": "drive-scsi0", "read-only": true, "file":
@@ -81,9 +92,9 @@ impl<'a> Vm<'a> {
         qemu.env("LAB_QEMU", format!("qemu-system-x86_64 {options}"));
         succeed(&mut wrap(qemu));
         let pid = self.read(&format!("/run/qemu-server/{}.pid", self.vmid)).trim().parse().unwrap();
-        if !has_own_addresses(pid) {
+        if !is_placed(pid) {
             stop(pid);
-            return self.run_qemu_by(open, wrap);
+            return self.run_qemu_until(open, wrap, is_placed);
         }
         self.qemu = Some(pid);
         show_process(self.node, pid);
@@ -172,7 +183,7 @@ fn stop(qemu: u32) {
 }
 
 /// Whether Linux has placed the process far from the test's earlier QEMUs. Otherwise a watch's
-/// cookie may fit both, and the hook rightly takes neither for a reader.
+/// cookie may fit both: [`a_reader_whose_memory_fits_another_watch_counts_as_a_writer`].
 fn has_own_addresses(qemu: u32) -> bool {
     thread_local!(static TAKEN: RefCell<Vec<u64>> = const { RefCell::new(Vec::new()) });
     let maps = std::fs::read_to_string(format!("/proc/{qemu}/maps")).unwrap();
@@ -183,6 +194,14 @@ fn has_own_addresses(qemu: u32) -> bool {
         taken.push(start);
         assert!(taken.len() < 30, "this machine does not randomize addresses");
         is_far
+    })
+}
+
+fn is_in_memory(pid: u32, address: u64) -> bool {
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
+    maps.lines().filter_map(|line| line.split_once(" rw")?.0.split_once('-')).any(|(start, end)| {
+        let [start, end] = [start, end].map(|hex| u64::from_str_radix(hex, 16).unwrap());
+        (start..end).contains(&address)
     })
 }
 
@@ -284,6 +303,49 @@ fn readers_that_start_together_are_all_recorded() {
         }
     });
     Vm::new(&node, &image, "").start(Open::Writing);
+}
+
+/// Without address randomization, two QEMUs collide as they otherwise do by chance. All test nodes
+/// have the same IP address, so nothing else tells their watches apart.
+#[test]
+fn a_reader_whose_memory_fits_another_watch_counts_as_a_writer() {
+    let unrandomized = |command: Command| {
+        let mut setarch = Command::new("setarch");
+        setarch.arg("--addr-no-randomize");
+        wrapped(setarch, &command)
+    };
+    if !unrandomized(Command::new("true")).status().unwrap().success() {
+        return not_tested("this machine does not let a process turn off address randomization");
+    }
+    for (open, rest) in [(Open::Idle, ""), (Open::ReadOnly, ",ro=1")] {
+        let ((node, image), other) = (node_with_image(DEFAULT), node_on(Lab::shared()));
+        let records = || node.lab.rbd(&["image-meta", "list", &image]);
+        let mut first = Vm::new(&other, &image, rest);
+        first.run_qemu_until(open, unrandomized, |_| true);
+        // The call notes its place, and so keeps the restarted reader away from it.
+        has_own_addresses(first.qemu.unwrap());
+        assert_eq!(first.hook("post-start").code, 0);
+        let before = records();
+        let cookie = node.lab.rbd_json(&["status", &image])["watchers"][0]["cookie"].as_u64();
+
+        let (mut reader, mut tries) = (Vm::new(&node, &image, ",ro=1"), 0);
+        reader.run_qemu_until(Open::ReadOnly, unrandomized, |pid| {
+            tries += 1;
+            assert!(tries < 30, "the two QEMUs never collide");
+            is_in_memory(pid, cookie.unwrap())
+        });
+        assert_eq!(reader.hook("post-start").code, 0);
+        assert_eq!(records(), before);
+        let writer = Vm::new(&node, &image, "");
+        writer.assert_refused("in-use-elsewhere");
+
+        drop(reader);
+        let _restarted = Vm::new(&node, &image, ",ro=1").start(Open::ReadOnly);
+        match open {
+            Open::ReadOnly => drop(writer.start(Open::Writing)),
+            _ => writer.assert_refused("in-use-elsewhere"),
+        }
+    }
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub fn beside_ceph(lab: &Lab, command: &Command) -> Command {
     wrapped(inside, command)
 }
 
-fn wrapped(mut wrapper: Command, command: &Command) -> Command {
+pub fn wrapped(mut wrapper: Command, command: &Command) -> Command {
     wrapper.arg(command.get_program()).args(command.get_args());
     for (name, value) in command.get_envs() {
         match value {
