@@ -385,64 +385,74 @@ fn a_tool_that_needs_another_says_so() {
     }
 }
 
-/// The files that decide that a client is dead or that a guest may go on, and others that no search
-/// finds.
-const ALSO_TO_AUDIT: [&str; 19] = [
-    "facts::ceph::object_maps",
-    "journal::permit",
-    "facts::lock_owner",
-    "facts::previous_boot_clients",
-    "read::owner_search",
-    "read::unwatched_since",
-    "read::client_evidence",
-    "diagnose::watchers",
-    "diagnose::watch_of_failed_start",
-    "diagnose::lock",
-    "plan::locks_left_to_start",
-    "plan::earlier_reasons",
-    "plan::last_read",
-    JUDGE,
-    "commands::hook::ending",
-    "change::image_meta_writer",
-    "diagnose::write_caches",
-    "plan::rescue",
-    "plan::rescue::librbd",
-];
+fn text_of(file: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
+    std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{file}: {error}"))
+}
 
-/// SECURITY.md lists every file that decides on or makes a change to a disk, and both README.md and
-/// SECURITY.md state how many lines of code these files have.
+/// The files in SECURITY.md's table, which is the only list of the code that decides on safety.
+/// `tests/scripts/mutants` reads it too.
+fn part_to_audit() -> BTreeSet<String> {
+    let page = text_of("SECURITY.md");
+    let part = page.split("\n## ").find(|part| part.starts_with("The part to audit")).unwrap();
+    let cells = part.lines().filter(|line| line.starts_with('|')).flat_map(|row| row.split('`'));
+    cells.filter(|cell| cell.starts_with("src/")).map(str::to_owned).collect()
+}
+
+/// Whether a path is a file of tests, or a directory that has nothing else.
+fn is_only_tests(path: &Path) -> bool {
+    let has_only_tests =
+        |mut entries: std::fs::ReadDir| entries.all(|it| is_only_tests(&it.unwrap().path()));
+    path.file_stem().is_some_and(|name| name == "tests")
+        || std::fs::read_dir(path).is_ok_and(has_only_tests)
+}
+
 #[test]
-fn the_part_to_audit_is_complete() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let security = std::fs::read_to_string(root.join("SECURITY.md")).unwrap();
-    let named: BTreeSet<&str> = security
-        .lines()
-        .filter_map(|line| line.strip_prefix("| `src/")?.split_once(".rs` |"))
-        .map(|(file, _)| file.trim_start_matches("core/").trim_end_matches("/mod"))
+fn each_file_beside_the_part_to_audit_is_sorted_in_or_out() {
+    let (root, audited) = (Path::new(env!("CARGO_MANIFEST_DIR")), part_to_audit());
+    let folders: BTreeSet<&str> = audited.iter().map(|it| it.rsplit_once('/').unwrap().0).collect();
+    let entries = folders.iter().flat_map(|folder| std::fs::read_dir(root.join(folder)).unwrap());
+    let paths = entries.map(|entry| entry.unwrap().path()).filter(|path| !is_only_tests(path));
+    let others: BTreeSet<String> = paths
+        .map(|path| path.strip_prefix(root).unwrap().display().to_string())
+        .filter(|path| !audited.contains(path) && !folders.contains(path.as_str()))
         .collect();
+    let list = "tests/fixtures/not-to-audit.txt";
+    let sorted_out: BTreeSet<String> =
+        text_of(list).lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect();
+    let new = Vec::from_iter(others.difference(&sorted_out));
+    assert!(new.is_empty(), "add these to SECURITY.md's part to audit, or to {list}: {new:?}");
+    let gone = Vec::from_iter(sorted_out.difference(&others));
+    assert!(gone.is_empty(), "remove these from {list}: {gone:?}");
+}
+
+#[test]
+fn no_file_that_changes_an_image_is_sorted_out() {
+    let module = |file: &String| {
+        let path = file.trim_start_matches("src/").trim_start_matches("core/");
+        path.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::")
+    };
+    let audited: BTreeSet<String> = part_to_audit().iter().map(module).collect();
     let decides_or_changes = Regex::new(
         r"Permit<Action>|\brun_rbd\(|\bpub fn (allow_image|allow_now|allow_unmap)\(|\bplan\(findings: |\benum Change\b",
     )
     .unwrap();
-    let house = house();
-    let found: BTreeMap<String, usize> = house
-        .iter()
-        .filter(|(module, text)| {
-            let is_named = ALSO_TO_AUDIT.contains(&module.as_str());
-            // The binding to Ceph's libraries decides nothing.
-            let is_binding = module.as_str() == "read::ceph::ffi";
-            is_named || decides_or_changes.is_match(text) && !is_binding
-        })
-        .map(|(module, text)| {
-            let lines = text.lines().filter(|line| !line.trim().is_empty()).count();
-            (module.replace("::", "/"), lines)
-        })
-        .collect();
-    assert_eq!(found.keys().map(String::as_str).collect::<BTreeSet<_>>(), named);
-    let lines: usize = found.values().sum();
-    let rounded = format!("{},{}00 lines", lines / 1000, lines % 1000 / 100);
-    let readme = std::fs::read_to_string(root.join("README.md")).unwrap();
-    assert!(security.contains(&rounded) && readme.contains(&rounded), "{rounded}");
+    let mut left_out = house();
+    left_out.retain(|module, text| decides_or_changes.is_match(text) && !audited.contains(module));
+    // The binding to Ceph's libraries decides nothing.
+    assert_eq!(Vec::from_iter(left_out.keys()), ["read::ceph::ffi"]);
+}
+
+#[test]
+fn the_size_of_the_part_to_audit_is_stated() {
+    let count = |file: &String| code(&text_of(file)).lines().filter(|it| !it.is_empty()).count();
+    let lines: usize = part_to_audit().iter().map(count).sum();
+    let rounded = format!("{},{}00", lines / 1000, lines % 1000 / 100);
+    for (page, unit) in
+        [("SECURITY.md", "lines"), ("README.md", "lines"), ("README.zh-CN.md", "行")]
+    {
+        assert!(text_of(page).contains(&format!("{rounded} {unit}")), "{page}: {rounded} {unit}");
+    }
 }
 
 /// A search for a type finds one type, and a function's name says what it reads, runs or prints.
@@ -523,11 +533,8 @@ fn code_and_comments_are_written_as_agreed() {
 
 #[test]
 fn the_map_and_the_guide_name_every_room() {
-    let read = |file: &str| {
-        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
-    };
-    let (map, guide) =
-        (read("src/lib.rs") + &read("src/core/lib.rs"), read("docs/how-it-works.md"));
+    let map = text_of("src/lib.rs") + &text_of("src/core/lib.rs");
+    let guide = text_of("docs/how-it-works.md");
     for room in
         house().keys().map(|module| room(module)).filter(|room| !["lib", "main"].contains(room))
     {
