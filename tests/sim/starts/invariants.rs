@@ -14,45 +14,55 @@
 //! 12. A guest that starts safely without the tool starts with it, and every delay is one that the
 //!     manual names ([`super::comparison`]).
 //!
-//! No tool can hold these without the following exceptions.
+//! # Exceptions that no tool can avoid
 //!
-//! - **Two kinds of second writer get in, as without the tool:** one on a disk in `shared_disks`
-//!   whose image has no `exclusive-lock`, and the QEMU of a backup that a person resumes.
-//! - **In a start by HA, a lock's owner with another address gets only one look.** It may be fenced
-//!   if it has no watch on any image.
-//! - **A lock may be broken beside clients that only read.** They permit no other change.
 //! - **Ceph has no way to look and act at once.** A client that opens an image after a run's last
 //!   look at it is excused. That look must be from this run, and for a change of the image from
 //!   under the run's locks. While that change lasts, other runs of the node may take such a client
 //!   for the one that makes it.
 //! - **A client without a watch cannot be seen.** It is no second writer. If it has had no watch on
 //!   any image for 30 s, it may be fenced: nothing tells it from a dead one.
-//! - **A failed reading stops no start.** A writer that the hook has never been able to see is
-//!   excused, and so is any start whose hook was killed. A failed reading excuses no change.
+//! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like. But the
+//!   hook must not let a start take the lock of a client that it has last seen alive.
+//! - **A map may outlive its killed program,** so another device of that image may be taken for it.
+//! - **A device of a refused start may stay** if it cannot be unmapped: it is open, Ceph does not
+//!   answer, sysfs cannot be read, or another task has the guest. That of a killed run stays until
+//!   the next run on its own node.
+//!
+//! # Exceptions that we have chosen
+//!
+//! A stricter tool could do without these. It would refuse or delay healthy starts instead.
+//!
+//! - **A failed reading or a kill stops no start.** A writer is excused if the hook has never been
+//!   able to see it, or was killed before it had finished a survey that shows it. A failed reading
+//!   excuses no change.
+//! - **Two kinds of second writer get in, as without the tool:** one on a disk in `shared_disks`
+//!   whose image has no `exclusive-lock`, and the QEMU of a backup that a person resumes.
+//! - **In a start by HA, a lock's owner with another address gets only one look.** It may be fenced
+//!   if it has no watch on any image.
+//! - **Any other start may leave a silent owner to QEMU or the kernel after one look** if it only
+//!   reads, is short of time, meets a failure or a migration, or finds the image watched or mapped
+//!   here. The same goes for an owner with this node's address that is no living process of it.
+//! - **A lock may be broken beside clients that only read.** They permit no other change.
 //! - **A machine behind the same NAT looks like a QEMU that has exited.** For 30 s after a failed
 //!   start, the next one may go on beside its librbd client, while the image's lock is free. That
 //!   excuses no change and no fence.
-//! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like. But the
-//!   hook must not let a start take the lock of a client that it has last seen alive. If it has the
-//!   time and nothing fails, a start that writes also looks twice at a lock's owner that is a
-//!   process of this node or has another address, unless a device that was mapped here seconds ago
-//!   has lost its watch at the same time.
 //! - **A start does not wait for the tool's own rebuild,** and its map fences that client if it
 //!   falls silent. So the tool's own clients may be fenced.
 //! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
 //!   leave an object map invalid, and so unused, or not add features that the image never had. The
 //!   mark of a killed run may stay on a mapped image, where it means nothing. On a disk that is
 //!   only read, such a start may also leave features off, as long as their mark stays.
-//! - **A map may outlive its killed program,** so another device of that image may be taken for it.
-//! - A device of a refused start may stay if it cannot be unmapped: it is open, Ceph does not
-//!   answer, sysfs cannot be read, or another task has the guest. That of a killed run stays until
-//!   the next run on its own node.
+//!
+//! One choice goes the other way: **a reader on another host counts as a writer** unless it is a
+//! recorded QEMU or `readers` lists it, so a safe start may be refused ([`super::comparison`]).
 
 use super::Process;
 use super::ceph::{ClientId, Handle, Program, WATCH_TIMEOUT};
 use super::cluster::Cluster;
 use super::comparison::Start;
 use super::pve::{self, TaskResult};
+use super::races;
 use super::scenario::{Fact, HostId, ImageId};
 use super::survey::image_named;
 use super::tool::Tool;
@@ -108,6 +118,7 @@ impl Outcome {
 /// What was true whenever one run of the tool looked.
 #[derive(Default)]
 pub struct Witness {
+    node: HostId,
     vmid: u32,
     begun: Duration,
     /// Who starts the guest, if the run is the hook before a start.
@@ -118,9 +129,9 @@ pub struct Witness {
     is_changing: bool,
     /// Whether it is taking a survey only to remove marks.
     is_aside: bool,
-    pub was_killed: bool,
     looks: BTreeMap<ImageId, Look>,
-    /// By now, and by the last survey that came to its end. The watchdog goes by the latter.
+    /// By now, and by the last survey that came to its end. The watchdog and the snippet go by the
+    /// latter.
     known: Knowledge,
     surveyed: Knowledge,
     /// Whether a reading has failed since the run last paused, and whether a change has.
@@ -256,14 +267,46 @@ impl Cause {
 }
 
 impl Witness {
-    pub fn new(vmid: u32, begun: Duration) -> Self {
-        Self { vmid, begun, ..Self::default() }
+    pub fn new(node: HostId, vmid: u32, begun: Duration) -> Self {
+        Self { node, vmid, begun, ..Self::default() }
     }
 
     /// Whether the run's answer rests on the survey that it is taking. That after a failed change
     /// only asks whether the change was made all the same.
     fn is_judged(&self) -> bool {
         !self.is_changing && !self.is_aside
+    }
+
+    /// Invariant 7: the harm that a start does at an image although the hook knew enough.
+    fn harm_of_start(
+        &self,
+        known: &Knowledge,
+        cluster: &Cluster,
+        image: ImageId,
+        now: Duration,
+    ) -> Option<String> {
+        let mut writers = known.writers.get(&image).into_iter().flatten();
+        let seen = known.holders.get(&image).map_or(&[][..], Vec::as_slice);
+        let mut devices = cluster.devices(self.node).filter(|it| it.handle.image == image);
+        let is_held = devices.any(|device| {
+            cluster.ceph.is_open(device.handle)
+                && device
+                    .holders
+                    .iter()
+                    .any(|(pid, guest)| seen.contains(pid) && !cluster.only_reads(*guest, image))
+        });
+        let has_no_lock = |look: &Look| !look.features.contains(Features::EXCLUSIVE_LOCK);
+        let is_shared =
+            cluster.scenario.shares(image) && self.looks.get(&image).is_some_and(has_no_lock);
+        let has_writer = is_held || writers.any(|writer| cluster.ceph.is_open(*writer));
+        if has_writer && cluster.writes(self.vmid, image) && !is_shared {
+            return Some("7: a start goes on beside another writer".to_owned());
+        }
+        let owner = cluster.ceph.images[image].owner?;
+        let is_fenced = cluster.takes_lock(self.vmid, image)
+            && known.owners.get(&image) == Some(&owner)
+            && cluster.watches_only_elsewhere(owner, now);
+        is_fenced.then(|| "7: a start goes on that will fence a living client".to_owned())
     }
 }
 
@@ -320,7 +363,6 @@ impl Cluster {
     }
 
     pub fn note_kill(&mut self, pid: Pid) {
-        self.witness(pid).was_killed = true;
         let is_changing = self.witness(pid).is_changing;
         self.outcome.count(if is_changing { "kills during a change" } else { "other kills" });
         if self.has_features_off(pid) {
@@ -446,7 +488,16 @@ impl Tool<'_> {
                     witness.known.owners.remove(&image);
                 }
             }
-            witness.looks.insert(image, look);
+            let is_before_map = witness.starter.is_some() && !witness.is_changing;
+            let has_quiet_owner = look.is_owner_silent && look.living_owner.is_some();
+            let locked_at = witness.locked_at;
+            let was_free = |last: Look| {
+                last.at < locked_at && last.watchers.is_empty() && !last.is_owner_silent
+            };
+            let was_free = witness.looks.insert(image, look).is_some_and(was_free);
+            if is_before_map && was_free && has_quiet_owner {
+                cluster.outcome.count(races::OWNER_BEFORE_MAP);
+            }
         }
     }
 
@@ -488,6 +539,22 @@ impl Tool<'_> {
         look.is_some_and(|look| !look.watchers.contains(&user))
     }
 
+    /// The run is about to record its guest's clients.
+    pub fn count_lookalikes(&self) {
+        let (cluster, now) = (&mut *self.p.machine(), self.p.time());
+        let addresses = cluster.scenario.addresses;
+        let has_only_lookalike = |image: &ImageId| {
+            let hosts =
+                cluster.ceph.watchers(*image, now).map(|it| cluster.ceph.clients[it.client].host);
+            matches!(Vec::from_iter(hosts)[..], [host]
+                if host != self.node && addresses[host] == addresses[self.node])
+        };
+        let disks = &cluster.guest(self.vmid).disks;
+        if cluster.runs(self.vmid, self.node) && disks.iter().any(has_only_lookalike) {
+            cluster.outcome.count(races::WATCHER_BEHIND_NAT);
+        }
+    }
+
     /// The run has just read its node, for a survey of these images.
     pub fn note_devices(&self, images: impl Iterator<Item = ImageId>) {
         let cluster = &mut *self.p.machine();
@@ -506,6 +573,16 @@ impl Tool<'_> {
                 } else if look.has_read(cause.facts()) && is_judged {
                     witness.known.causes.remove(&(image, cause));
                 }
+            }
+            let is_incoming = |vmid: u32| {
+                let guest = cluster.guest(vmid);
+                guest.node != self.node && guest.migration.holder().is_some()
+            };
+            let is_unopened = cluster.devices(self.node).any(|it| {
+                it.handle.image == image && it.activated_by.is_some() && it.holders.is_empty()
+            });
+            if witness.starter.is_some() && is_unopened && cluster.naming(image).any(is_incoming) {
+                cluster.outcome.count(races::DEVICE_OF_MIGRATION);
             }
             if look.has_read(Cause::DeviceOpen.facts()) && is_judged {
                 let devices = cluster.devices(self.node).filter(|it| it.handle.image == image);
@@ -527,33 +604,11 @@ impl Tool<'_> {
         }
         let mut counts = vec![if goes_on { "starts that go on" } else { "refusals" }];
         for &image in disks.iter().filter(|_| goes_on) {
-            let mut writers = witness.known.writers.get(&image).into_iter().flatten();
-            let seen = witness.known.holders.get(&image).map_or(&[][..], Vec::as_slice);
-            let mut devices = cluster.devices(self.node).filter(|it| it.handle.image == image);
-            let is_held = devices.any(|device| {
-                cluster.ceph.is_open(device.handle)
-                    && device.holders.iter().any(|(pid, guest)| {
-                        seen.contains(pid) && !cluster.only_reads(*guest, image)
-                    })
-            });
-            let writes = cluster.writes(self.vmid, image);
-            let has_no_lock = |look: &Look| !look.features.contains(Features::EXCLUSIVE_LOCK);
-            let is_shared = cluster.scenario.shares(image)
-                && witness.looks.get(&image).is_some_and(has_no_lock);
-            let has_writer = is_held || writers.any(|writer| cluster.ceph.is_open(*writer));
-            if has_writer && writes && !is_shared {
-                violations.push("7: a start goes on beside another writer".to_owned());
-            }
-            let owner =
-                cluster.ceph.images[image].owner.filter(|_| cluster.takes_lock(self.vmid, image));
-            let owner = owner.filter(|owner| witness.known.owners.get(&image) == Some(owner));
-            if owner.is_some_and(|owner| cluster.watches_only_elsewhere(owner, p.time())) {
-                violations.push("7: a start goes on that will fence a living client".to_owned());
-            }
+            violations.extend(witness.harm_of_start(&witness.known, &cluster, image, p.time()));
             let has_time = p.time() + watcher_grace + TIME_TO_BREAK_LOCK < witness.begun + deadline;
             // It changes nothing for a guest whose migration has not ended.
             let is_excused = witness.saw_migration
-                || !writes
+                || !cluster.writes(self.vmid, image)
                 || witness.has_looked_twice
                 || witness.was_blind
                 || witness.has_failed_change;
@@ -703,6 +758,21 @@ impl Process<'_> {
     fn violate(&self, what: &str) {
         trace!(self, "VIOLATES {what}");
         self.machine().outcome.violations.insert(what.to_owned());
+    }
+
+    /// Invariant 7, when the snippet answers for a hook that was killed.
+    pub fn check_killed_hook(&self, hook: Pid, goes_on: bool) {
+        let mut cluster = self.machine();
+        if !goes_on {
+            return cluster.outcome.count("refusals of a killed hook");
+        }
+        cluster.outcome.count("starts that go on after a killed hook");
+        let witness = &cluster.witnesses[&hook];
+        let harm =
+            |it: &ImageId| witness.harm_of_start(&witness.surveyed, &cluster, *it, self.time());
+        let harm = cluster.guest(witness.vmid).disks.iter().find_map(harm);
+        drop(cluster);
+        harm.inspect(|harm| self.violate(&format!("{harm}, after its hook was killed")));
     }
 
     /// Invariant 7, when this process is about to change or map an image.

@@ -3,7 +3,8 @@
 //!
 //! [`scenario`] draws a history and [`events`] plays it. [`ceph`], [`cluster`] and [`pve`] are the
 //! truth. [`tool`], [`survey`] and [`changes`] stand in for what the product reads and changes.
-//! Each history is played twice: with the tool and without.
+//! Each history is played twice: with the tool and without. [`races`] has those that are too rare
+//! to be drawn.
 
 mod ceph;
 mod changes;
@@ -13,6 +14,7 @@ mod events;
 mod evidence;
 mod invariants;
 mod pve;
+mod races;
 mod scenario;
 mod survey;
 mod tool;
@@ -21,9 +23,7 @@ use crate::chance::seconds;
 use crate::scheduler::{self, Scheduler};
 use crate::seeds::play_all;
 use cluster::Cluster;
-use rbd_preflight::rbd::features::Features;
-use rbd_preflight::settings::GuestSettings;
-use scenario::{Event, FIRST, Fact, GuestPlan, ImagePlan, Scenario};
+use scenario::Scenario;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -52,6 +52,8 @@ const EXPECTED: &[(&str, u64)] = &[
     ("changes that failed or were withheld", 3),
     ("kills during a change", 15),
     ("kills while features were off", 5000),
+    ("refusals of a killed hook", 20),
+    ("starts that go on after a killed hook", 15),
     ("live migrations", 30),
     ("locks of a killed QEMU broken at once", 100),
     ("starts beside the watch of a QEMU that has exited", 15),
@@ -145,53 +147,4 @@ fn no_safe_start_is_refused_or_delayed_without_a_reason() {
     });
     counts.iter().for_each(|(what, count)| println!("{count:8} {what} compared"));
     assert_frequent(COMPARED, &counts, histories);
-}
-
-/// These histories have races that only one in tens of thousands has. A change to what is drawn
-/// needs new seeds: undo the rule, and play until one fails.
-#[test]
-fn rare_races_break_no_invariant() {
-    for (seed, race) in [
-        (16_052, "an incoming migration maps an image that the starting guest shares"),
-        (58_260, "another disk changes while the hook waits to map"),
-        (60_955, "a machine behind the same NAT uses a disk that QEMU has not opened"),
-    ] {
-        let cluster = Cluster::new(Scenario::draw(seed), seed);
-        let outcome = Scheduler::default().run(cluster, HORIZON, true, ("", events::play)).outcome;
-        assert_eq!(outcome.violations, [].into(), "{race}");
-    }
-}
-
-/// Random histories seldom have all of this at once.
-#[test]
-fn a_search_that_fails_while_the_hook_waits_lets_no_start_fence_a_living_client() {
-    let map = |image| Event::MapByHand { host: 2, image, lasts: seconds(200), opens: true };
-    let fact = Fact::OtherImages;
-    let events = [
-        map(0),
-        map(1),
-        Event::WatchesLost { image: 0, for_good: true },
-        Event::Start(FIRST),
-        Event::Unreadable { host: 0, fact, image: None, lasts: seconds(100) },
-    ];
-    let image = || ImagePlan { by_kernel: false, features: Features::PVE, objects: 500 };
-    let scenario = Scenario {
-        images: vec![image(), image()],
-        guests: vec![GuestPlan { node: 0, disks: vec![0], read_only: Vec::new() }],
-        events: events.map(|event| (seconds(10), event)).into(),
-        addresses: ["10.0.0.11", "10.0.0.12", "10.0.0.99"],
-        is_quiet: false,
-        settings: GuestSettings::default(),
-        start_limit: seconds(600),
-        latency: 50,
-        kills_one_in: 0,
-        failures_one_in: 0,
-        meddles_one_in: 0,
-        stalls_one_in: 0,
-        kinds: vec![0],
-    };
-    let cluster = Cluster::new(scenario, 0);
-    let outcome = Scheduler::default().run(cluster, HORIZON, true, ("", events::play)).outcome;
-    assert_eq!(outcome.violations, [].into());
-    assert_eq!(outcome.counts.get("reasons that could not be read again"), Some(&1));
 }

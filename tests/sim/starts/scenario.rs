@@ -310,8 +310,6 @@ impl Scenario {
         let [one, two, three] = ["10.0.0.11", "10.0.0.12", "10.0.0.99"];
         let usual = [one, two, three];
         let addresses = pick(rng, &[usual, usual, usual, [one, two, one], [three; 3]]);
-        // The seeds of the rare races depend on the number of draws.
-        rng.bool();
         let mut scenario = Self {
             addresses,
             is_quiet: false,

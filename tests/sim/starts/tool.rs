@@ -133,9 +133,12 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
         };
         task.wait_for(last, NEVER);
     }
-    let was_killed = task.machine().witnesses.get(&hook).is_some_and(|it| it.was_killed);
-    // The snippet lets the start go on if the tool is killed, unless the whole task is.
-    answer.get().filter(|_| !was_killed).unwrap_or_else(|| task.machine().rng.bool())
+    answer.get().unwrap_or_else(|| {
+        // The hook was killed. It has told the snippet whether its last reasons put data at risk.
+        let goes_on = StartVerdict::of(&reasons.borrow()).risks_to_data().is_empty();
+        task.check_killed_hook(hook, goes_on);
+        goes_on
+    })
 }
 
 pub fn post_start(task: &Process, node: HostId, vmid: u32) {
@@ -199,7 +202,7 @@ impl<'a> Tool<'a> {
         if cluster.happens(cluster.scenario.kills_one_in) {
             cluster.doomed.insert(p.pid, KILL_ODDS.0);
         }
-        cluster.witnesses.insert(p.pid, Witness::new(vmid, p.time()));
+        cluster.witnesses.insert(p.pid, Witness::new(node, vmid, p.time()));
         Self { p, node, vmid, policy, own_maps: Rc::default(), reasons: Rc::default() }
     }
 
@@ -218,6 +221,7 @@ impl<'a> Tool<'a> {
 
     /// `image_meta::record_guest_clients`.
     fn note_clients(&self, survey: &Survey) {
+        self.count_lookalikes();
         let boot = self.p.machine().this_boot(self.node);
         for (disk, client) in missing_notes(survey, &boot) {
             let image = image_of(&disk.spec().expect("its name is valid"));
