@@ -8,6 +8,7 @@ use crate::chance::seconds;
 use crate::scheduler::Scheduler;
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::settings::GuestSettings;
+use std::time::Duration;
 
 /// The moments that the races are about, as the invariants count them.
 pub const DEVICE_OF_MIGRATION: &str =
@@ -60,11 +61,13 @@ fn play(scenario: &Scenario, race: &str) -> Counts {
 #[test]
 fn a_start_leaves_the_device_alone_that_an_incoming_migration_has_just_mapped() {
     let migrate = Event::Migrate { vmid: FIRST, fails: false };
-    let events = [(0, Event::Start(FIRST)), (30, migrate), (1, Event::Start(FIRST + 1))];
+    let events = [(0, Event::Start(FIRST)), (30, migrate), (0, Event::Start(FIRST + 1))];
     let mut scenario = history(&[true, true], &events);
     scenario.guests.push(GuestPlan { node: 1, disks: vec![0], read_only: vec![0] });
     // The hook then unmaps any device that it takes for a leftover.
     scenario.settings.map = false;
+    // The hook begins just after the map, and is fast enough to unmap before QEMU opens the device.
+    (scenario.events[2].0, scenario.latency) = (Duration::from_millis(700), 5);
     play(&scenario, DEVICE_OF_MIGRATION);
 }
 
