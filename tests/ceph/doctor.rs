@@ -157,7 +157,12 @@ fn settings_that_an_older_node_does_not_understand_are_named() {
     // It refuses no start because of `mode: report`, since it checks none.
     told("mode: report\n");
     assert!(doctor(&node).1.iter().all(|check| check["name"] != "mode-elsewhere"));
-    assert_eq!(told("deadline: 120\n"), (0, None));
+    let understood = format!(
+        "deadline: 120\non_error: block\nmap: false\nchange:\nfeatures: {{krbd: pve}}\n\
+            storages: {{ceph: {{change: {{locks: false}}, ignore: [lock-stale]}}}}\n\
+            guests: {{{vmid}: {{mode: off, watcher_grace: 0}}}}\n"
+    );
+    assert_eq!(told(&understood), (0, None));
     older("0.2.0 without-report");
     assert_eq!(told("deadline: 2m\nlate_start: 0\n"), (0, None));
 }
