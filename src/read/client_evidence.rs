@@ -41,7 +41,8 @@ pub fn add_client_evidence(root: &Root, surveys: &mut [Survey], limit: Duration)
         let mut evidence = node.clone();
         for GuestClient { boot, address, process, .. } in records {
             evidence.own_boots.extend(boots.contains(boot).then(|| boot.clone()));
-            evidence.own_addresses.extend(places.is_own(address).then(|| address.clone()));
+            let is_own = places.is_on_interface(address) == Some(true);
+            evidence.own_addresses.extend(is_own.then(|| address.clone()));
             if let Some(ProcessIdentity { pid, .. }) = *process {
                 evidence.processes.insert(pid, read_process_stat(root, pid).into());
             }
@@ -190,6 +191,7 @@ mod tests {
         let left: Vec<u64> =
             lost.watchers.known().unwrap().iter().map(|watcher| watcher.client).collect();
         assert_eq!(left, [8], "the other one may be alive");
+        assert!(seen(&node, "before", "this", "127.0.0.1:0/7").lost_client.is_some());
         for (node, boot, machine, address) in [
             (node.as_str(), "now", "this", HERE),
             (node.as_str(), "", "this", HERE),

@@ -75,10 +75,11 @@ impl NodeAddresses {
         self.nodes.get(&host_of(address)?).cloned()
     }
 
-    /// Whether it is certain that no interface of this node has the address.
-    pub fn is_foreign(&self, address: &str) -> bool {
-        let host = host_of(address).filter(|host| !host.is_loopback());
-        self.own.known().zip(host).is_some_and(|(own, host)| !own.contains(&host))
+    /// Whether an interface of this node has the address, the loopback included; `None` if that is
+    /// unknown. If Ceph sees this node at an address that none has, the node is behind NAT.
+    pub fn is_on_interface(&self, address: &str) -> Option<bool> {
+        let host = host_of(address)?;
+        Some(host.is_loopback() || self.own.known()?.contains(&host))
     }
 
     /// Whether the address is known to be one of this node's own.
@@ -285,6 +286,8 @@ mod tests {
         let (_directory, root) = tree::<&str>(&[]);
         let places = NodeAddresses::read(&root);
         assert_eq!(places.node_of("10.0.0.1:0/1"), None);
+        assert_eq!(places.is_on_interface("10.0.0.1:0/1"), None);
+        assert_eq!(places.is_on_interface("127.0.0.1:0/1"), Some(true));
         assert_eq!(places.own.failure().unwrap().errno, Some(2));
     }
 }

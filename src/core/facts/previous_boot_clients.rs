@@ -17,7 +17,7 @@ use crate::facts::client_evidence::ClientEvidence;
 use crate::facts::process::ProcessIdentity;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
-use crate::rbd::address::{host_of, same_client};
+use crate::rbd::address::same_client;
 use crate::rbd::lock::Watcher;
 
 /// Moves provably dead clients out of the watcher lists. Any remaining watcher may be alive.
@@ -62,10 +62,7 @@ fn is_of_this_machine(survey: &Survey, disk: &DiskFacts, recorded: &GuestClient)
     let evidence = &survey.node.client_evidence;
     // Behind NAT, the cluster knows this node by the address of the tool's own client. Other
     // machines have that address too, so the client must have been found in QEMU or in the kernel.
-    // There is no NAT on the loopback.
-    let is_certain = recorded.process.is_some()
-        || disk.disk.access == RbdDriver::Krbd
-        || host_of(&recorded.address).is_some_and(|host| host.is_loopback());
+    let is_certain = recorded.process.is_some() || disk.disk.access == RbdDriver::Krbd;
     let mut clusters = survey.clusters.iter().filter_map(Reading::known);
     let is_here = evidence.own_addresses.contains(&recorded.address)
         || (is_certain && clusters.any(|cluster| cluster.is_of_this_node(&recorded.address)));

@@ -95,11 +95,6 @@ fn behind_nat_only_a_client_of_qemu_or_of_the_kernel_dies_with_the_node() {
         is_dead,
         true,
         &[
-            ("the loopback", |it| {
-                cluster(it).own_addresses = vec!["127.0.0.1:0/1".into()];
-                record(it).address = "127.0.0.1:0/7".into();
-                lock(it, LIBRBD, "127.0.0.1:0/7");
-            }),
             ("no NAT", |it| _ = it.node.client_evidence.own_addresses.insert(HERE.into())),
             ("a kernel client", |it| it.disks[LIBRBD].disk.access = RbdDriver::Krbd),
         ],

@@ -67,9 +67,10 @@ fn watcher_locations(
                 false => {
                     let guests: Vec<u32> =
                         image_users.by(fsid, &spec).map(|guest| guest.vmid).collect();
+                    let is_behind_nat = addresses.is_on_interface(address) == Some(false);
                     match programs.locate(root, &spec, cookie_of(address), &guests, may_ask) {
                         named @ WatcherLocation::ThisNode(Some(_)) => named,
-                        _ if addresses.is_foreign(address) => WatcherLocation::BehindNat,
+                        _ if is_behind_nat => WatcherLocation::BehindNat,
                         place => place,
                     }
                 }
