@@ -238,7 +238,7 @@ pub fn ceph_json(data: &[u8]) {
     let _ = parse_health(data);
     if let Some(caps) = caps::parse(data) {
         let _ = may_blocklist(&caps);
-        is_plain(&caps_command("vms", &caps));
+        is_plain(&caps_command("vms", &caps).display());
     }
     let text = String::from_utf8_lossy(data);
     if let Some(features) = parse_features(&text) {

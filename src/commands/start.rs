@@ -190,7 +190,7 @@ fn way_out_of_error(session: &GuestSession) -> Option<String> {
     let findings = diagnose(&session.survey_within(policy.settings.check_deadline).ok()?, policy);
     let error = findings.into_iter().find(|finding| finding.code == Code::HaError)?;
     // If HA has moved the guest, only its new node may be able to name the command.
-    let command = error.remedy.commands.into_iter().next();
+    let command = error.remedy.commands.first().map(ToString::to_string);
     let way_out =
         command.map_or(error.remedy.text, |command| Advice::ClearHaError { command }.text());
     Some(format!("HA now has it in the state `error`, and refuses every start: {way_out}"))

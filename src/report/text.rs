@@ -16,7 +16,7 @@ use crate::plan::assessment::GuestReport;
 use crate::rbd::action::{ActionReport, Change};
 use crate::rbd::findings::guard::{own_script, rechecked_script};
 use crate::rbd::findings::inspection::shows;
-use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Trait};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, ShellLine, Trait};
 use crate::report::coloured;
 use crate::report::json::word;
 use crate::report::layout::{columns, comments, group_similar, hanging, listed, steps};
@@ -226,9 +226,7 @@ pub fn next_step(report: &GuestReport) -> Option<String> {
             let repair = Advice::RepairMarked { vmid }.text();
             format!("{repair} The other problems need an administrator.")
         }
-        NextStep::Administrator => {
-            Advice::SaveWhilePaused { command: rescue(report)?.clone() }.text()
-        }
+        NextStep::Administrator => Advice::SaveWhilePaused { command: rescue(report)? }.text(),
         NextStep::Unknown => {
             "It is not known whether the guest can start; the hook lets it start, unless the \
                 settings say `on_error: block`."
@@ -264,10 +262,11 @@ pub fn override_advice(
 }
 
 /// Returns the `rescue` command for a paused guest, if it can be rescued.
-fn rescue(report: &GuestReport) -> Option<&String> {
+fn rescue(report: &GuestReport) -> Option<String> {
     let paused =
         report.start_verdict().reasons().find(|reason| reason.code == Code::GuestPaused)?;
-    paused.remedy.commands.iter().find(|command| command.starts_with("rbd-preflight rescue"))
+    let rescue = format!("rbd-preflight rescue {}", report.survey.guest.vmid);
+    paused.remedy.commands.contains(&rescue.clone().into()).then_some(rescue)
 }
 
 /// Formats findings with their disks, details and remedies, sanitized for a terminal. The commands
@@ -323,7 +322,7 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
         line("not done automatically:", why);
     }
     if remedy.kind != RemedyKind::Automatic {
-        let mut commands: Vec<&String> =
+        let mut commands: Vec<_> =
             group.iter().flat_map(|finding| &finding.remedy.commands).collect();
         commands.dedup();
         commands.retain(|command| !remedy.text.contains(&format!("`{command}`")));
@@ -333,7 +332,7 @@ fn problem(group: &[&Finding], images: bool, summary: bool, width: Option<usize>
 }
 
 /// Formats the commands of the remedy, then the read-only ones under a line saying what they show.
-fn command_lines(commands: &[&String], width: Option<usize>) -> String {
+fn command_lines(commands: &[&ShellLine], width: Option<usize>) -> String {
     let mut groups = group_similar(commands, |one, other| shows(one) == shows(other));
     groups.sort_by_key(|group| shows(group[0]).is_some());
     let mut out = String::new();
@@ -341,7 +340,7 @@ fn command_lines(commands: &[&String], width: Option<usize>) -> String {
         if let Some(shown) = shows(group[0]) {
             let _ = writeln!(out, "{}", hanging("         to see ", &format!("{shown}:"), width));
         }
-        group.iter().for_each(|line| out += &format!("           {}\n", plain(line)));
+        group.iter().for_each(|line| out += &format!("           {}\n", plain(&line.to_string())));
     }
     out
 }

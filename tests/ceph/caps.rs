@@ -175,7 +175,7 @@ fn the_line_lets_a_user_blocklist_and_takes_nothing_from_it() {
         let before = before.known().unwrap_or_else(|| panic!("{before:?}")).clone();
         assert_eq!(before, as_ceph_says(&lab, &user));
         assert!(may_blocklist(&before) == Some(false) && !blocklists(&lab, &user));
-        let line = caps_command(&user, &before);
+        let line = caps_command(&user, &before).display();
         let ran =
             Command::new("bash").args(["-c", &line]).env("CEPH_CONF", lab.conf()).output().unwrap();
         assert!(ran.status.success(), "{line}: {ran:?}");
@@ -189,7 +189,11 @@ fn the_line_lets_a_user_blocklist_and_takes_nothing_from_it() {
         );
         after.0.insert("mon".to_owned(), caps[0].1.to_owned());
         assert_eq!(after, before, "{line}");
-        assert_eq!(caps_command(&user, &as_ceph_says(&lab, &user)), line, "nothing more to change");
+        assert_eq!(
+            caps_command(&user, &as_ceph_says(&lab, &user)).display(),
+            line,
+            "nothing more to change"
+        );
     }
 }
 

@@ -163,13 +163,13 @@ fn a_terminal_shows_the_same_words_in_lines_that_fit_and_breaks_no_command() {
                 case.name
             );
         }
-        let commands: Vec<&String> =
+        let commands: Vec<_> =
             report.findings.iter().flat_map(|finding| &finding.remedy.commands).collect();
         for line in wrapped.lines().filter(|line| line.chars().count() > 80) {
             let is_path = line.split_whitespace().any(|word| word.chars().count() > 60);
             let is_whole = is_path
                 || line.contains('`')
-                || commands.iter().any(|command| line.trim() == **command);
+                || commands.iter().any(|command| line.trim() == command.to_string());
             assert!(is_whole, "{}: {line}", case.name);
         }
     }
@@ -237,7 +237,7 @@ fn a_command_that_could_do_harm_later_checks_its_own_condition() {
     let mut unguarded = BTreeSet::new();
     for Finding { remedy, .. } in all_findings() {
         let named = in_text.captures_iter(&remedy.text).map(|found| found[1].to_owned());
-        let lines = remedy.commands.iter().cloned().chain(named);
+        let lines = remedy.commands.iter().map(ToString::to_string).chain(named);
         let lines = lines.filter(|line| !line.starts_with('#') && !always_safe.is_match(line));
         let lines = lines.filter(|line| !guarded.is_match(line));
         if !LEFT_TO_A_PERSON.contains(&remedy.row) {
@@ -251,7 +251,8 @@ fn a_command_that_could_do_harm_later_checks_its_own_condition() {
 fn a_command_that_only_shows_something_says_what() {
     let only_shows = regex::RegexSet::new(&ALWAYS_SAFE[..2]).unwrap();
     for line in all_findings().iter().flat_map(|finding| &finding.remedy.commands) {
-        let is_explained = !only_shows.is_match(line) || inspection::shows(line).is_some();
+        let is_explained =
+            !only_shows.is_match(&line.to_string()) || inspection::shows(line).is_some();
         assert!(is_explained, "add a row for `{line}` to src/core/rbd/findings/inspection.rs");
     }
 }
@@ -269,8 +270,9 @@ fn a_test_runs_the_commands_of_every_row_that_prints_one() {
     let findings = all_findings();
     let prints = |finding: &&Finding| {
         // Changes that are made through librbd appear as comments.
-        let is_run = |line: &String| !line.starts_with('#');
-        finding.remedy.commands.iter().any(is_run) || in_text.is_match(&finding.remedy.text)
+        let is_run = |line: String| !line.starts_with('#');
+        finding.remedy.commands.iter().map(ToString::to_string).any(is_run)
+            || in_text.is_match(&finding.remedy.text)
     };
     let printing: BTreeSet<&str> =
         findings.iter().filter(prints).map(|finding| finding.remedy.row).collect();

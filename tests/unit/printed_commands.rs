@@ -149,7 +149,9 @@ fn printed(ending: &str) -> Printed {
             let entries: Vec<String> =
                 serde_json::from_value(json!(finding)["remedy"]["commands"].take()).unwrap();
             assert_eq!(entries.len(), finding.remedy.commands.len());
-            printed.entries.extend(entries.into_iter().zip(finding.remedy.commands));
+            printed.entries.extend(
+                entries.into_iter().zip(finding.remedy.commands.iter().map(ToString::to_string)),
+            );
         }
         let report = assess(survey, &policy);
         let steps = report.actions.iter().filter(|it| it.action.command().is_some()).count();
@@ -253,7 +255,10 @@ fn every_command_about_an_external_cluster_names_its_monitors() {
         }
         for finding in diagnose(&survey, &case.policy(&survey)) {
             let remedy = &finding.remedy;
-            let calls = remedy.commands.iter().flat_map(|line| sandbox.run(line, WAYS[2]).calls);
+            let calls = remedy
+                .commands
+                .iter()
+                .flat_map(|line| sandbox.run(&line.to_string(), WAYS[2]).calls);
             let texts = [&remedy.text, &finding.detail].into_iter().chain(&remedy.unrepaired);
             let named = texts.flat_map(|text| text.split('`').skip(1).step_by(2));
             let named = named.filter(|it| it.starts_with("ceph ")).map(str::to_owned);

@@ -475,11 +475,10 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ),
     ("RenewQemu", Nowhere("there is no other QEMU here")),
     ("UpgradeQemu", Nowhere("there is no other QEMU here")),
-    ("ListImages", Nowhere(ONLY_SHOWS)),
+    ("Inspect", Nowhere(ONLY_SHOWS)),
     ("CreateNamespace", Nowhere("it creates an empty namespace")),
     ("EndRemoval", Test("ceph/doctor", "an_image_that_hides_all_others_of_its_storage_is_named")),
     ("CheckGuestOfImage", Nowhere(ONLY_SHOWS)),
-    ("ShowCaps", Nowhere(ONLY_SHOWS)),
     ("ReplaceCaps", Test("ceph/caps", "the_line_lets_a_user_blocklist_and_takes_nothing_from_it")),
     (
         "CompareAndReplaceCaps",
@@ -492,7 +491,6 @@ pub const PROOFS: &[(&str, Proof)] = &[
         "RemoveBlocklistExpiry",
         Test("ceph/running", "advice_for_a_running_guest_costs_it_no_record"),
     ),
-    ("ShowHealth", Nowhere(ONLY_SHOWS)),
     (
         "RepairQemuKey",
         Test("ceph/renew", "a_key_that_proxmox_ve_changes_afterwards_is_found_by_qemu"),

@@ -2,8 +2,11 @@
 
 use crate::base::command::Command;
 use crate::base::quote::quoted;
-use crate::facts::ceph::caps::{Caps, caps_command};
+use crate::diagnose::external_cluster::ClusterRoute;
+use crate::facts::ceph::caps::{Caps, with_caps};
 use serde::{Deserialize, Serialize};
+
+const GET_OR_CREATE: &str = "ceph auth get-or-create";
 
 /// A step, as the journal has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,14 +89,11 @@ impl KeyStep {
         }
     }
 
-    /// The same as a line for a shell, if the cluster is the node's own. It shows no key.
-    pub fn command(&self) -> String {
+    /// The same as a line for a shell. It shows no key.
+    pub fn command(&self, route: ClusterRoute<'_>) -> String {
         match self {
             Self::CreateUser { user, caps, key_type, .. } => {
-                let key_type =
-                    key_type.iter().map(|name| format!(" --key_type {name}")).collect::<String>();
-                let create = format!("auth get-or-create{key_type}");
-                format!("{} >/dev/null", caps_command(user, caps).replacen("auth caps", &create, 1))
+                format!("{} >/dev/null", route.display(creation(user, caps, key_type.as_deref())))
             }
             Self::AddKey { user, file, kept, from, .. } => {
                 let file = quoted(file);
@@ -101,7 +101,9 @@ impl KeyStep {
                 let keep = kept.as_ref().map(copy).unwrap_or_default();
                 let print = match from {
                     Some(from) => format!("cat {}", quoted(from)),
-                    None => format!("ceph auth get-or-create {}", quoted(format!("client.{user}"))),
+                    None => {
+                        route.display(Command::words(GET_OR_CREATE).arg(format!("client.{user}")))
+                    }
                 };
                 // The file's last line may lack its end.
                 format!("(umask 077; {keep}(echo; {print}) >>{file})")
@@ -133,6 +135,12 @@ impl KeyStep {
             None => set.args(["--delete", "username"]),
         })
     }
+}
+
+/// Returns the command that creates a user and prints its keyring.
+pub fn creation(user: &str, caps: &Caps, key_type: Option<&str>) -> Command {
+    let of_type = key_type.into_iter().flat_map(|name| ["--key_type", name]);
+    with_caps(Command::words(GET_OR_CREATE).args(of_type), user, caps)
 }
 
 #[cfg(test)]

@@ -29,6 +29,13 @@ impl Command {
         }
     }
 
+    /// A program and its first arguments, separated by spaces: `ceph osd tree`. Values from outside
+    /// are added with [`Self::arg`].
+    pub fn words(words: &'static str) -> Self {
+        let mut words = words.split(' ');
+        Self::new(words.next().unwrap_or_default()).args(words)
+    }
+
     #[must_use]
     pub fn arg(self, arg: impl AsRef<OsStr>) -> Self {
         self.args([arg])

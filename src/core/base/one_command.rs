@@ -17,8 +17,8 @@ pub fn one_command(line: &str) -> String {
 }
 
 /// Serializes each line as one command.
-pub fn serialize_commands<S: Serializer>(lines: &[String], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(lines.iter().map(|line| one_command(line)))
+pub fn serialize_commands<S: Serializer>(all: &[impl ToString], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(all.iter().map(|line| one_command(&line.to_string())))
 }
 
 /// Whether splitting the line at spaces and removing its quotes is all that a shell would do.

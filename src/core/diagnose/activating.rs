@@ -4,6 +4,7 @@
 //! `osd_max_pg_per_osd_hard_ratio` of them, and the group's other OSDs wait for it indefinitely.
 //! That happens when an OSD is out and the others have to take its groups. No restart helps.
 
+use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{ClusterFacts, GroupsPerOsd, is_activating};
@@ -50,7 +51,7 @@ pub(super) fn explain(
     );
     // Groups are not spread evenly, so the new limit is twice the average.
     let raised = average.saturating_mul(2).saturating_mul(warning).div_ceil(limit);
-    let raise = format!("ceph config set global mon_max_pg_per_osd {raised}");
+    let raise = Command::words("ceph config set global mon_max_pg_per_osd").arg(raised.to_string());
     let variant = Variant::GroupsRefused { now: warning.to_string(), raised: raised.to_string() };
     let finding = Finding { detail, ..finding }.told_as(variant);
     if is_local { finding.steps(vmid, [raise]) } else { finding }

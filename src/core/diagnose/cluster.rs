@@ -1,5 +1,6 @@
 //! Findings about the Ceph clusters: connection, health checks and blocklist.
 
+use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::lock::needs_lock;
@@ -81,8 +82,8 @@ fn shut_out(facts: &ClusterFacts) -> Option<Finding> {
     let BlocklistEntry { address, until, range } = facts.node_entry()?;
     let own = facts.own_addresses.join(", ");
     let detail = format!("{address} until {until}; this node's clients use that address ({own})");
-    let finding =
-        Finding::new(Code::NodeBlocklisted, detail).commands(["ceph osd blocklist ls".to_owned()]);
+    let finding = Finding::new(Code::NodeBlocklisted, detail)
+        .commands([Command::words("ceph osd blocklist ls")]);
     Some(if *range { finding.told_as(Variant::NodeInBlocklistedRange) } else { finding })
 }
 
@@ -112,8 +113,9 @@ fn answers(
     if let Reading::Known(seconds @ 1..) = facts.blocklist_expire_seconds {
         let severity =
             if lock_to_break(survey, storages) { Severity::Blocker } else { Severity::Warning };
-        let detail = format!("rbd_blocklist_expire_seconds = {seconds}");
-        let remove = |section| format!("ceph config rm {section} rbd_blocklist_expire_seconds");
+        let option = "rbd_blocklist_expire_seconds";
+        let detail = format!("{option} = {seconds}");
+        let remove = |section| Command::words("ceph config rm").args([section, option]);
         let finding = Finding::new(Code::BlocklistExpireSet, detail).severity(severity);
         findings.push(finding.commands(["global", "client"].map(remove)));
     }
@@ -149,7 +151,7 @@ fn unhealthy(health: &Health, elsewhere: &[&str], is_spared: bool) -> Option<Fin
     let is_note = stopping.is_empty() || health.only_keys();
     let shown = if stopping.is_empty() { list(&mut checks.iter()) } else { stopping };
     let finding = Finding::new(Code::ClusterHealth, format!("{}: {shown}", health.status))
-        .commands(["ceph health detail".to_owned()]);
+        .commands([Command::words("ceph health detail")]);
     let finding = match slow {
         Some(variant) => finding.told_as(variant),
         None => finding,

@@ -16,7 +16,7 @@ use crate::facts::pve::keyring::{KeyringFacts, move_away, repair_command, rewrit
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::StorageFacts;
 use crate::rbd::findings::guard::rechecked;
-use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, ShellLine, Variant};
 use std::fmt::Display;
 
 /// A connection that failed, and all that is known of its steps.
@@ -158,7 +158,7 @@ impl Attempt<'_> {
         let all = lost.iter().map(words).collect::<Vec<_>>().join(", ");
         let detail =
             format!("monitors: {text} ({by}); {all}; no monitor was contacted: {}", self.failure);
-        let getent = Command::new("getent").args(["ahosts", &first.name]).display();
+        let getent = Command::new("getent").args(["ahosts", &first.name]);
         let finding = self.found(Code::MonitorNameUnresolved, detail).commands([getent]);
         // A resolver that fails now may answer in a moment, and then PVE's own start succeeds.
         let for_good = lost.iter().any(|host| matches!(host.found, ResolvedHost::Unknown(_)));
@@ -215,13 +215,9 @@ impl Attempt<'_> {
 
     /// Returns the commands that install the user's key for the storage, preserving any existing
     /// keyring.
-    fn key_commands(&self) -> Vec<String> {
-        rewrite_command(
-            self.source,
-            self.section,
-            &self.connection.user,
-            self.connection.keyring.is_some(),
-        )
+    fn key_commands(&self) -> Vec<ShellLine> {
+        let Connection { user, keyring, .. } = self.connection;
+        rewrite_command(self.source, self.section, user, keyring.is_some())
     }
 
     fn network(&self) -> Option<Finding> {
@@ -346,8 +342,9 @@ pub(super) fn packets_lost(reachability: &MonReachability, detail: &str) -> Opti
     let size = reachability.lost?;
     let detail =
         format!("{detail}; packets of {size} bytes do not reach {host}, but small ones do");
+    let payload = size.saturating_sub(packet_header_size(host));
     let ping =
-        format!("ping -c 3 -W 1 -M do -s {} {host}", size.saturating_sub(packet_header_size(host)));
+        Command::words("ping -c 3 -W 1 -M do -s").args([payload.to_string(), host.to_string()]);
     // A firewall that drops large pings looks the same, and then the cluster is merely slow.
     Some(Finding::new(Code::PacketsLost, detail).fixed_by(RemedyKind::Wait).commands([ping]))
 }
@@ -438,7 +435,7 @@ pub fn monhost_dropped(vmid: u32, section: &RbdStorage) -> Option<Finding> {
     let set = |list: String| Command::new("pvesm").args(["set", &section.id, "--monhost", &list]);
     let finding = Finding::new(Code::MonhostDropped, detail);
     let Some(list) = as_pve_takes(&dropped.text) else { return Some(finding) };
-    Some(finding.steps(vmid, [set(list).display()]))
+    Some(finding.steps(vmid, [set(list)]))
 }
 
 #[cfg(test)]
@@ -550,7 +547,10 @@ mod tests {
         reachability["lost"] = json!(9000);
         let lost = why(110, reachability);
         assert_eq!((lost.code, lost.remedy.kind), (Code::PacketsLost, RemedyKind::Wait));
-        assert_eq!(lost.remedy.commands, ["ping -c 3 -W 1 -M do -s 8972 10.0.0.1"]);
+        assert_eq!(
+            lost.remedy.commands,
+            [Command::words("ping -c 3 -W 1 -M do -s 8972 10.0.0.1").into()]
+        );
         assert_eq!(
             StartVerdict::of(&[lost]).wait_reason(&sample_survey()),
             Some(WaitReason::Answer)

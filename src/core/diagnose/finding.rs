@@ -4,8 +4,7 @@ pub use crate::rbd::findings::RemedyKind;
 
 use crate::base::one_command::serialize_commands;
 use crate::rbd::action::Action;
-use crate::rbd::findings::guard::rechecked;
-use crate::rbd::findings::{Advice, Code, SafeWhen, Severity, Trait, Variant};
+use crate::rbd::findings::{Advice, Code, SafeWhen, Severity, ShellLine, Trait, Variant};
 use serde::Serialize;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -25,7 +24,7 @@ pub struct Remedy {
     pub condition: Option<String>,
     /// Commands that do it, ready to paste into bash. In JSON, each also runs without a shell.
     #[serde(serialize_with = "serialize_commands")]
-    pub commands: Vec<String>,
+    pub commands: Vec<ShellLine>,
     /// Why `repair` skips a fix that it would normally make.
     #[serde(rename = "withheld", skip_serializing_if = "Option::is_none")]
     pub unrepaired: Option<String>,
@@ -152,15 +151,15 @@ impl Finding {
     }
 
     /// Adds commands that are safe to run at any time and in any order.
-    pub fn commands(mut self, commands: impl IntoIterator<Item = String>) -> Self {
-        self.remedy.commands.extend(commands);
+    pub fn commands(mut self, commands: impl IntoIterator<Item = impl Into<ShellLine>>) -> Self {
+        self.remedy.commands.extend(commands.into_iter().map(Into::into));
         self
     }
 
     /// Adds steps that change something, as one command line that runs them only if `check` still
     /// advises them for this guest.
-    pub fn steps(self, vmid: u32, steps: impl IntoIterator<Item = String>) -> Self {
-        self.commands([rechecked(&format!("check {vmid}"), steps)])
+    pub fn steps(self, vmid: u32, steps: impl IntoIterator<Item = impl Into<ShellLine>>) -> Self {
+        self.commands([ShellLine::rechecked(&format!("check {vmid}"), steps)])
     }
 
     /// Replaces the code's remedy with advice that several findings share.

@@ -182,7 +182,7 @@ fn state(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     if node.quorate == Reading::Known(false) {
         let detail = format!("node {} is not quorate", node.name);
         let finding =
-            Finding::new(Code::QuorumMissing, detail).commands(["pvecm status".to_owned()]);
+            Finding::new(Code::QuorumMissing, detail).commands([Command::words("pvecm status")]);
         findings.push(if to_start { finding } else { finding.severity(Severity::Warning) });
     }
     if node.ha_error && runs != Some(true) {
@@ -260,7 +260,7 @@ fn owner_away(survey: &Survey, why: OwnerAway) -> Finding {
         Kind::Lxc => format!("/etc/pve/nodes/{node}/lxc/"),
     };
     let from = format!("{}{vmid}.conf", directory(&owner));
-    let mv = Command::new("mv").args([from, directory(&survey.node.name)]).display();
+    let mv = Command::new("mv").args([from, directory(&survey.node.name)]);
     let detail = format!("{detail}; no client has the guest's disks open");
     let variant = Variant::OwnerAway { owner, state, certain };
     Finding::of(variant, detail).steps(survey.guest.vmid, [mv])
@@ -367,7 +367,7 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
             let package = snippet::firmware_package(&facts.volid).to_owned();
             finding.commands([Advice::ReinstallPackage { package }.text()])
         }
-        _ => finding.commands([format!("{tool} config {vmid}")]),
+        _ => finding.commands([Command::new(tool).args(["config", &vmid.to_string()])]),
     }
 }
 

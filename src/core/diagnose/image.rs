@@ -23,7 +23,7 @@ use crate::facts::pve::guest::{Guest, RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, StorageFacts, Survey};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, Target};
 use crate::rbd::features::Features;
-use crate::rbd::findings::guard::{lines_for, while_closed};
+use crate::rbd::findings::guard::while_closed;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity, Variant};
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
@@ -175,7 +175,7 @@ impl<'a> ImageCase<'a> {
         finding.remedy.refused = permission.is_err() && self.may_change.is_err();
         // What a safety rule forbids is not offered as a command either.
         if !finding.remedy.refused {
-            finding.remedy.commands.extend(self.lines_for(&actions));
+            finding = finding.commands(self.lines_for(&actions));
         }
         if let Err(why) = permission {
             return finding.fixed_by(RemedyKind::Manual).unrepaired(why);
@@ -289,18 +289,16 @@ impl<'a> ImageCase<'a> {
     fn lines_for(&self, actions: &[Action]) -> Vec<String> {
         let target = self.target_by_hand();
         let by_hand = |action: &Action| Action { target: target.clone(), ..action.clone() };
-        lines_for(&target, &actions.iter().map(by_hand).collect::<Vec<_>>())
+        let mut actions: Vec<Action> = actions.iter().map(by_hand).collect();
+        actions.sort_by(|a, b| a.change.order(&b.change));
+        let steps: Vec<_> = actions.iter().filter_map(|it| Some(it.command()?.display())).collect();
+        let comments = actions.iter().filter(|it| it.command().is_none()).map(Action::command_line);
+        comments.chain((!steps.is_empty()).then(|| while_closed(&target, &steps))).collect()
     }
 
     /// A command line for an administrator on this node.
-    pub fn rbd(&self, arguments: &[&str]) -> String {
-        Command::new("rbd").args(self.target_by_hand().rbd_arguments).args(arguments).display()
-    }
-
-    /// Like `rbd`, but with all of Proxmox VE's arguments, for another host whose defaults are
-    /// unknown.
-    fn rbd_anywhere(&self, arguments: &[&str]) -> String {
-        Command::new("rbd").args(&self.target.rbd_arguments).args(arguments).display()
+    pub fn rbd(&self, arguments: &[&str]) -> Command {
+        self.target_by_hand().rbd(arguments)
     }
 
     /// The same as [`Self::rbd`] for a subcommand that takes the pool as an argument.
@@ -443,9 +441,8 @@ fn without_overwrites(survey: &Survey, disk: &DiskFacts, pool: &str) -> Finding 
     if survey.storage_of(disk).is_none_or(|storage| storage.section.monhost.is_some()) {
         return finding;
     }
-    let set =
-        Command::new("ceph").args(["osd", "pool", "set", pool, "allow_ec_overwrites", "true"]);
-    finding.steps(survey.guest.vmid, [set.display()])
+    let set = Command::words("ceph osd pool set").args([pool, "allow_ec_overwrites", "true"]);
+    finding.steps(survey.guest.vmid, [set])
 }
 
 /// Adds images of the same name in other pools. Only an administrator can tell whether one of them
@@ -502,8 +499,8 @@ fn missing(survey: &Survey, disk: &DiskFacts, spec: &str) -> Finding {
 }
 
 /// A command line for an administrator on this node, for a storage.
-pub fn command(program: &str, storage: &StorageFacts, arguments: &[&str]) -> String {
-    Command::new(program).args(storage.arguments_by_hand()).args(arguments).display()
+pub fn command(program: &str, storage: &StorageFacts, arguments: &[&str]) -> Command {
+    Command::new(program).args(storage.arguments_by_hand()).args(arguments)
 }
 
 /// Whether `other` is `name` with a prefix or suffix, or with `vm-` and `base-` swapped.
@@ -524,8 +521,8 @@ fn no_memory(survey: &Survey, spec: &str) -> Finding {
     let config = format!("/etc/pve/nodes/{node}/qemu-server/{vmid}.conf");
     // Snapshots have a `vmstate:` of their own, below their headings.
     let lines = r"0,/^\[/{/^vmstate:/d;/^lock: suspended$/d}";
-    let copy = Command::new("cp").args(["--backup=numbered", &config, "/root/"]).display();
-    let remove = Command::new("sed").args(["-i", lines, &config]).display();
+    let copy = Command::new("cp").args(["--backup=numbered", &config, "/root/"]);
+    let remove = Command::new("sed").args(["-i", lines, &config]);
     Finding::of(Variant::SavedMemoryMissing, format!("no image {spec}"))
         .steps(*vmid, [copy, remove])
 }
@@ -541,7 +538,7 @@ fn name_lost(survey: &Survey, disk: &DiskFacts, spec: &str, id: &str) -> Finding
     let format = format!(r"\{:03o}\000\000\000%s", id.len());
     let print = Command::new("printf").args([format.as_str(), id]).display();
     let object = format!("rbd_id.{name}");
-    let put = command("rados", storage, &["put", &object, "-"]);
+    let put = command("rados", storage, &["put", &object, "-"]).display();
     finding.steps(survey.guest.vmid, [format!("{print} | {put}")])
 }
 
@@ -566,8 +563,7 @@ fn in_trash(survey: &Survey, disk: &DiskFacts, spec: &str, trashed: &[Trashed]) 
     }
     let Some(storage) = survey.storage_of(disk) else { return finding };
     let restore = |trashed: &Trashed| command("rbd", storage, &["trash", "restore", &trashed.id]);
-    let commands: Vec<String> =
-        trashed.iter().filter(|it| it.can_be_restored()).map(restore).collect();
+    let commands: Vec<_> = trashed.iter().filter(|it| it.can_be_restored()).map(restore).collect();
     let finding =
         if commands.len() > 1 { finding.told_as(Variant::SeveralInTrash) } else { finding };
     finding.commands(commands)
@@ -646,11 +642,10 @@ fn unwritten(image: &ImageCase) -> Option<Finding> {
     };
     let WriteCache { host, path } = cache;
     let detail = format!("on {host}, in {path}");
-    let status = image.rbd_anywhere(&["status", &image.spec.image]);
-    let flush = while_closed(
-        &image.target,
-        &[image.rbd_anywhere(&["persistent-cache", "flush", &image.spec.image])],
-    );
+    // That host's defaults are unknown, so these have all of Proxmox VE's arguments.
+    let status = image.target.rbd(&["status", &image.spec.image]).display();
+    let flush = image.target.rbd(&["persistent-cache", "flush", &image.spec.image]).display();
+    let flush = while_closed(&image.target, &[flush]);
     let host = host.clone();
     let variant = if image.by_kernel() {
         Variant::WriteCacheOfKernelDisk { host, flush, status }

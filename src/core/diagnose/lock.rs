@@ -242,7 +242,8 @@ fn external(image: &ImageCase, locker: &Locker) -> Finding {
     let detail = format!("{} at {}, id \"{}\"", locker.client, locker.address, locker.cookie);
     let command = image.rbd(&["lock", "ls", &image.spec.image]);
     let remove = image.rbd(&["lock", "rm", &image.spec.image, &locker.cookie, &locker.client]);
-    let finding = Finding::of(Variant::LockSetByHand { remove }, detail).commands([command]);
+    let finding = Finding::of(Variant::LockSetByHand { remove: remove.display() }, detail)
+        .commands([command]);
     if needs_lock(image.survey, image.disk) { finding } else { finding.severity(Severity::Warning) }
 }
 

@@ -36,7 +36,7 @@ fn fsid_wrong(image: &ImageCase) -> Option<Finding> {
     };
     let detail = format!("/etc/pve/ceph.conf has {configured}; the cluster's is {own}");
     let sed = Command::new("sed").args(["-i", &edit, "/etc/pve/ceph.conf"]);
-    Some(Finding::new(Code::FsidWrong, detail).steps(image.survey.guest.vmid, [sed.display()]))
+    Some(Finding::new(Code::FsidWrong, detail).steps(image.survey.guest.vmid, [sed]))
 }
 
 pub fn findings(image: &ImageCase, map: bool) -> Vec<Finding> {
@@ -86,7 +86,7 @@ fn lacks_link(image: &ImageCase, mapped: &[Mapping]) -> bool {
 fn file_at_link(image: &ImageCase, size: u64) -> Finding {
     let path = format!("/dev/rbd-pve/{}/{}", image.fsid(), image.spec);
     let aside = format!("/var/tmp/{}.from-dev", image.spec.image);
-    let command = Command::new("mv").args(["-n", path.as_str(), aside.as_str()]).display();
+    let command = Command::new("mv").args(["-n", path.as_str(), aside.as_str()]);
     Finding::new(Code::DevicePathTaken, format!("{path} is a regular file of {size} bytes"))
         .steps(image.survey.guest.vmid, [command])
 }
@@ -275,7 +275,7 @@ fn released(vmid: u32, mut finding: Finding, holders: &[Holder]) -> Finding {
             // Not `vgchange`: a volume group of the node itself may have the same name.
             DeviceMaker::Lvm => ("dmsetup", "remove"),
         };
-        Command::new(program).args([action, name]).display()
+        Command::new(program).args([action, name])
     };
     if built.is_empty() { finding } else { finding.steps(vmid, built.into_iter().map(release)) }
 }

@@ -60,6 +60,6 @@ fn crowded(image: &ImageCase, parent: &Parent) -> Option<Finding> {
 }
 
 fn flattened(image: &ImageCase, finding: Finding) -> Finding {
-    let command = image.rbd(&["flatten", &image.spec.image]);
+    let command = image.rbd(&["flatten", &image.spec.image]).display();
     finding.commands([while_closed(&image.target_by_hand(), &[command])])
 }

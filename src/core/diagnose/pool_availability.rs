@@ -1,5 +1,6 @@
 //! Pool availability: findings about a paused cluster, full pools and inactive placement groups.
 
+use crate::base::command::Command;
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::{activating, silent_osds};
@@ -26,10 +27,10 @@ pub(super) fn paused(facts: &ClusterFacts) -> Option<Finding> {
     let finding =
         Finding::new(Code::ClusterPaused, format!("{operations} paused for the whole cluster"));
     if health.has_flag("nodown") {
-        let commands = ["ceph osd unset nodown", "ceph osd unpause"].map(str::to_owned);
+        let commands = ["ceph osd unset nodown", "ceph osd unpause"].map(Command::words);
         return Some(finding.told_as(Variant::PausedWithNodown).commands(commands));
     }
-    Some(finding.commands(["ceph osd unpause".to_owned()]))
+    Some(finding.commands([Command::words("ceph osd unpause")]))
 }
 
 /// Whether a cluster is surely paused.
@@ -64,7 +65,7 @@ pub(super) fn full(survey: &Survey, facts: &ClusterFacts, storages: &[String]) -
         let keys: Vec<&str> = hanging.iter().map(|disk| disk.disk.key.as_str()).collect();
         detail.push_str(&format!("; opened for writing there: {}", keys.join(", ")));
     }
-    let commands = ["ceph health detail", "ceph df", "ceph osd df"].map(str::to_owned);
+    let commands = ["ceph health detail", "ceph df", "ceph osd df"].map(Command::words);
     let finding = Finding::new(Code::ClusterFull, detail).commands(commands);
     Some(if hanging.is_empty() {
         finding.told_as(Variant::PoolFullAfterStart)
@@ -132,7 +133,7 @@ pub(super) fn inactive(
         ),
     };
     let detail = ours.iter().map(describe).collect::<Vec<_>>().join("; ");
-    let commands = ["ceph health detail", "ceph osd tree"].map(str::to_owned);
+    let commands = ["ceph health detail", "ceph osd tree"].map(Command::words);
     let finding = Finding::new(Code::PlacementGroupsInactive, detail).commands(commands);
     let mut finding = finding.fixed_by(RemedyKind::Wait);
     let mut disks = survey.disks.iter().filter(|disk| storages.contains(&disk.disk.storage));

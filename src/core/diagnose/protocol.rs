@@ -43,7 +43,7 @@ pub(super) fn finding(image: &ImageCase, map: bool) -> Option<Finding> {
         if map || image.trigger.is_by_pve() { Severity::Warning } else { Severity::Blocker };
     let finding = Finding::new(Code::MsModeMismatch, detail).severity(severity);
     if only == "v1" {
-        return Some(finding.commands(["ceph mon enable-msgr2".to_owned()]));
+        return Some(finding.commands([Command::words("ceph mon enable-msgr2")]));
     }
     if !options.is_empty() {
         // They may be set for the pool, the image or in ceph.conf, and the others must stay.
@@ -75,7 +75,7 @@ pub(super) fn of_qemu(survey: &Survey, trigger: &Trigger) -> Vec<Finding> {
             format!("storage {id}: `monhost {monhost}`; the monitors have {only} addresses only");
         let set = Command::new("pvesm").args(["set", id, "--monhost", with_msgr1]);
         let finding = Finding::of(Variant::QemuAsksMsgr2, detail).severity(severity);
-        let finding = finding.steps(survey.guest.vmid, [set.display()]);
+        let finding = finding.steps(survey.guest.vmid, [set]);
         Some(Finding { storages: vec![id.clone()], ..finding })
     };
     survey.storages.values().filter_map(of_storage).collect()

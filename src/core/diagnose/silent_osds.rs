@@ -70,19 +70,19 @@ fn too_few_osds(
     let pool = pool.to_owned();
     if *osds == 0 && device_class.is_some() {
         let finding = Finding::of(Variant::NoOsdForPool { pool, class }, detail);
-        return finding.commands(["ceph osd tree".to_owned()]);
+        return finding.commands([Command::words("ceph osd tree")]);
     }
     if *left_out > 0 {
         let found = format!("its CRUSH rule can use {buckets} of {}", buckets + left_out);
         let finding = Finding::of(Variant::OsdsLeftOut { pool, wanted, found }, detail);
-        return finding.commands(["ceph osd tree".to_owned()]);
+        return finding.commands([Command::words("ceph osd tree")]);
     }
     if bucket == "host" && *buckets == 1 && osds >= min_size {
-        let rule = ["osd", "crush", "rule", "create-replicated", "per-osd", root, "osd"];
-        let create = Command::new("ceph").args(rule).args(device_class);
+        let create = Command::words("ceph osd crush rule create-replicated per-osd");
+        let create = create.args([root, "osd"]).args(device_class);
         let set = Command::new("ceph").args(["osd", "pool", "set", &pool, "crush_rule", "per-osd"]);
         let finding = Finding::of(Variant::SingleHostForPool { pool, wanted }, detail);
-        return finding.steps(vmid, [create.display(), set.display()]);
+        return finding.steps(vmid, [create, set]);
     }
     let found = match buckets {
         _ if are_osds => format!("its rule finds {buckets}"),
@@ -150,7 +150,7 @@ fn unfound_object(
     new_finding: &dyn Fn(&str) -> Finding,
 ) -> Option<Finding> {
     let HeaderPlacement { group, .. } = placement.filter(|placement| placement.unfound)?;
-    let commands = ["ceph health detail", "ceph osd tree"].map(str::to_owned);
+    let commands = ["ceph health detail", "ceph osd tree"].map(Command::words);
     let missing = match osds.down.as_slice() {
         [] => {
             let evidence =
@@ -182,10 +182,10 @@ fn osds_down(
     let finding =
         new_finding(&format!("{} of {all} OSDs are down: {}", down.len(), down.join(", ")));
     if *noup {
-        let commands = ["ceph osd unset noup", "ceph osd tree"].map(str::to_owned);
+        let commands = ["ceph osd unset noup", "ceph osd tree"].map(Command::words);
         return Some(finding.told_as(Variant::OsdsKeptDown).commands(commands));
     }
-    Some(finding.commands(["ceph osd tree".to_owned()]))
+    Some(finding.commands([Command::words("ceph osd tree")]))
 }
 
 /// Reports OSDs that the monitors list as up, but that do not answer this node. `is_of_group`: all
@@ -208,7 +208,7 @@ fn failed_probes(
     let number = number.to_owned();
     Some(match knock.answer {
         ProbeAnswer::Silence if all.len() == 1 => {
-            let ask = format!("ceph osd ok-to-stop {number}");
+            let ask = Command::words("ceph osd ok-to-stop").arg(&number);
             finding.told_as(Variant::WaitsForOsd { osd, number }).commands([ask])
         }
         ProbeAnswer::Silence => finding.told_as(Variant::OsdsOutOfReach),
@@ -228,7 +228,9 @@ fn with_nodown(finding: Finding, facts: &ClusterFacts) -> Finding {
         return finding;
     }
     let advice = finding.remedy.text.clone();
-    finding.told_as(Variant::OsdsKeptUp { advice }).commands(["ceph osd unset nodown".to_owned()])
+    finding
+        .told_as(Variant::OsdsKeptUp { advice })
+        .commands([Command::words("ceph osd unset nodown")])
 }
 
 fn osds_offer_no_mode(osds: &Osds, new_finding: &dyn Fn(&str) -> Finding) -> Option<Finding> {

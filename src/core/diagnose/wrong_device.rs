@@ -4,6 +4,7 @@
 //! at the time of the map. After `rbd rename A B; rbd create A`, the link leads to B's data, and a
 //! guest with disk A would write there.
 
+use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::command;
@@ -90,7 +91,7 @@ fn told(id: Option<&str>) -> String {
 
 /// Returns the command that shows the other image's current name, if the disk's storage can reach
 /// it.
-fn present_name(survey: &Survey, disk: &DiskFacts, mapping: &Mapping) -> Option<String> {
+fn present_name(survey: &Survey, disk: &DiskFacts, mapping: &Mapping) -> Option<Command> {
     let storage = survey.storage_of(disk)?;
     let own = survey.identity(disk)?;
     let theirs = mapping.identity();

@@ -33,6 +33,11 @@ impl Target {
     pub fn identity(&self) -> ImageIdentity<'_> {
         ImageIdentity::new(&self.fsid, &self.spec, self.id.as_deref())
     }
+
+    /// Returns `rbd` with the storage's arguments, followed by these.
+    pub fn rbd(&self, arguments: &[&str]) -> Command {
+        Command::new("rbd").args(&self.rbd_arguments).args(arguments)
+    }
 }
 
 /// What is changed. Changes of one image are made in this order ([`Change::order`]).
@@ -208,9 +213,7 @@ impl Action {
             Change::InvalidateObjectMap { .. } | Change::BreakLock { .. } => return None,
             Change::Unmap { device } => {
                 // A device needs no pool, and Proxmox VE omits the namespace too.
-                return Some(
-                    Command::new("rbd").args(["unmap".to_owned(), format!("/dev/rbd{device}")]),
-                );
+                return Some(Command::words("rbd unmap").arg(format!("/dev/rbd{device}")));
             }
             Change::Map { noshare, rxbounce } => {
                 let options = [("noshare", *noshare), ("rxbounce", *rxbounce)];

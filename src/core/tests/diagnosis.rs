@@ -537,7 +537,11 @@ fn how_a_client_of_a_dead_host_is_shut_out_is_told_and_never_among_the_commands(
         let finding =
             see(survey).findings.into_iter().find(|f| f.code.name() == "in-use-elsewhere").unwrap();
         assert!(
-            !finding.remedy.commands.iter().any(|command| command.contains("blocklist")),
+            !finding
+                .remedy
+                .commands
+                .iter()
+                .any(|command| command.to_string().contains("blocklist")),
             "{finding:?}"
         );
         finding.remedy.text
@@ -568,7 +572,7 @@ fn a_copy_that_rbd_mirror_has_open_is_to_be_promoted_and_not_freed_of_a_writer()
     assert_eq!((codes, seen.verdict()), (vec!["image-non-primary"], Verdict::Blocked));
     let finding = &seen.findings[0];
     assert!(finding.detail.contains("client.4242 at 10.0.0.2:0/77 has it open"), "{finding:?}");
-    assert!(finding.remedy.commands[0].contains("mirror image promote"), "{finding:?}");
+    assert!(finding.remedy.commands[0].to_string().contains("mirror image promote"), "{finding:?}");
 }
 
 #[test]
@@ -1795,7 +1799,7 @@ fn a_device_that_is_another_image_is_unsafe_and_unmapped_where_nothing_holds_it(
         assert!(finding.detail.contains(words), "{finding:#?}");
     }
     assert!(
-        finding.remedy.commands.iter().any(|c| c.ends_with("info --image-id 12ab")),
+        finding.remedy.commands.iter().any(|c| c.to_string().ends_with("info --image-id 12ab")),
         "{finding:#?}"
     );
     assert!(StartVerdict::of(&see(&survey).findings).exit() as u8 == 3, "by hand it can be fixed");

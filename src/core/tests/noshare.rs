@@ -258,7 +258,9 @@ fn two_disks_beside_dead_client() -> Survey {
 /// The findings that offer a map, with their commands.
 fn offered(survey: &Survey, settings: &str, trigger: Trigger) -> Vec<(Code, Vec<String>)> {
     let findings = diagnose(survey, &policy(settings).on(trigger)).into_iter();
-    let all = findings.map(|finding| (finding.code, finding.remedy.commands));
+    let all = findings.map(|finding| {
+        (finding.code, Vec::from_iter(finding.remedy.commands.iter().map(ToString::to_string)))
+    });
     all.filter(|(_, commands)| commands.iter().any(|line| line.contains("noshare"))).collect()
 }
 
@@ -289,5 +291,5 @@ fn in_report_mode_check_offers_only_the_maps_that_a_repair_would_make() {
     image(&mut survey, KRBD).features = Features::PVE | Features::JOURNALING;
     let findings = diagnose(&survey, &policy("mode: report"));
     let other = findings.iter().find(|finding| finding.code == Code::JournalingOnKrbd).unwrap();
-    assert_eq!(other.remedy.commands, [""; 0], "only maps are offered");
+    assert_eq!(other.remedy.commands, [], "only maps are offered");
 }

@@ -160,7 +160,10 @@ fn under_a_running_guest_only_the_command_is_printed() {
     let found = incomplete(&value, Trigger::ByHand).unwrap();
     assert_eq!(found.remedy.kind, RemedyKind::Manual);
     let [command] = found.remedy.commands.as_slice() else { panic!("{found:?}") };
-    assert!(command.contains("feature disable vm-516-disk-1 fast-diff,object-map"), "{command}");
+    assert!(
+        command.to_string().contains("feature disable vm-516-disk-1 fast-diff,object-map"),
+        "{command}"
+    );
 }
 
 /// After a live migration the guest's device updates the object map, so it must not be disabled.
@@ -171,7 +174,7 @@ fn a_map_that_the_guest_uses_again_stays() {
     value["node"]["running"] = json!({ "known": true });
     note(&mut value, &PLAIN);
     let found = incomplete(&value, Trigger::ByHand).unwrap();
-    assert_eq!(found.remedy.commands, [""; 0]);
+    assert_eq!(found.remedy.commands, []);
     assert!(found.remedy.text.contains("Shut the guest down"), "{found:?}");
 }
 

@@ -226,7 +226,8 @@ fn a_guest_without_space_needs_a_rescue_only_if_a_disk_that_it_writes_to_is_fenc
 #[test]
 fn a_rescue_is_not_advised_past_an_obstacle() {
     let is_advised = |it: &Survey| {
-        paused::finding(it, qemu_of(it)).remedy.commands == ["rbd-preflight rescue 516"]
+        paused::finding(it, qemu_of(it)).remedy.commands
+            == ["rbd-preflight rescue 516".to_owned().into()]
     };
     holds_unless(
         paused,

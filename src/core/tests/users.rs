@@ -390,7 +390,7 @@ fn a_file_in_the_devices_place_is_named_and_kept() {
         "{found:?}"
     );
     assert!(
-        found.remedy.commands.iter().all(|command| command.contains(" && mv -n ")),
+        found.remedy.commands.iter().all(|command| command.to_string().contains(" && mv -n ")),
         "{found:?}"
     );
     assert!(actions.is_empty(), "nothing is changed for a start that is refused: {actions:?}");

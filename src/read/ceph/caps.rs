@@ -129,7 +129,7 @@ mod tests {
         let storages = storage::parse("storage.cfg", text).rbd;
         let expected = "ceph auth caps client.v mon 'profile rbd' osd 'profile rbd pool=p, profile \
             rbd pool=d, profile rbd pool=q namespace=n'";
-        assert_eq!(caps_template("v", &storages), expected);
+        assert_eq!(caps_template("v", &storages).display(), expected);
         assert_eq!(pool_grant("a b", Some("c,d")), r#"profile rbd pool="a b" namespace="c,d""#);
         assert!(template_remark("v").contains("`ceph auth get client.v`"));
     }

@@ -5,12 +5,12 @@
 //! 20.2.4). A storage therefore gets a new user, whose key is added next to the old one in its
 //! keyring, so that a program that has just read storage.cfg still finds the old key.
 
-use crate::base::quote::quoted;
+use crate::base::command::Command;
 use crate::base::reading::Reading;
-use crate::diagnose::external_cluster::directed_as_administrator;
+use crate::diagnose::external_cluster::ClusterRoute;
 use crate::facts::ceph::keyring::{ADMIN, AES256K, KeyType};
 use crate::rbd::address::host_of;
-use crate::rbd::findings::guard::rechecked;
+use crate::rbd::findings::ShellLine;
 use crate::tools::keys::ceph_users::ConnectedClient;
 use crate::tools::keys::facts::nodes::{Mapped, UnreachableNode};
 use crate::tools::keys::facts::pending::{HeldKey, KeyChange, held_key};
@@ -286,9 +286,9 @@ impl KeyFacts {
 
 /// Returns the line that removes a user, through the connection that has listed its clients.
 fn removal(storage: &StorageKeyFacts, user: &str) -> String {
-    let line = rechecked("keys", [format!("ceph auth rm {}", quoted(format!("client.{user}")))]);
+    let remove = Command::words("ceph auth rm").arg(format!("client.{user}"));
     let administrator = storage.users.known().and_then(|users| users.administrator.as_ref());
-    administrator.map(|it| directed_as_administrator(&line, it)).unwrap_or(line)
+    ClusterRoute::for_keys(administrator, None).display(ShellLine::rechecked("keys", [remove]))
 }
 
 /// The clients that have a disk open.
@@ -347,6 +347,7 @@ mod tests {
     use crate::facts::pve::config_types::Kind;
     use crate::facts::pve::guest::RbdDriver;
     use crate::facts::pve::storage::RbdStorage;
+    use crate::rbd::findings::guard::rechecked;
     use crate::read::pve::storage;
     use crate::tools::keys::ceph_users::{ClusterUsers, Fingerprints};
     use crate::tools::keys::facts::nodes::{Answers, NodeUse};

@@ -8,6 +8,7 @@
 //! `doc/rados/operations/user-management`). A user can rarely read its own caps, so a denied query
 //! is repeated as client.admin.
 
+use crate::base::command::Command;
 use crate::base::quote::quoted;
 use crate::facts::ceph::conf::is_outside;
 use crate::facts::ceph::keyring::ADMIN;
@@ -66,7 +67,12 @@ fn parsable(caps: &Caps) -> Caps {
 
 /// Builds the `ceph auth caps` command that lets the user break locks and keeps its current rights.
 /// The command replaces all caps, so it lists them all except [`broken_grants`].
-pub fn caps_command(user: &str, caps: &Caps) -> String {
+pub fn caps_command(user: &str, caps: &Caps) -> Command {
+    with_caps(Command::words("ceph auth caps"), user, caps)
+}
+
+/// Adds the arguments of [`caps_command`] to another `ceph auth` command.
+pub fn with_caps(command: Command, user: &str, caps: &Caps) -> Command {
     let mut caps = parsable(caps);
     if may_blocklist(&caps) != Some(true) {
         let mon = caps.0.remove("mon").unwrap_or_default();
@@ -76,10 +82,9 @@ pub fn caps_command(user: &str, caps: &Caps) -> String {
     let order = |service: &str| {
         SERVICES.iter().position(|known| *known == service).unwrap_or(SERVICES.len())
     };
-    let mut all: Vec<_> =
-        caps.0.iter().map(|(service, caps)| (service.as_str(), caps.as_str())).collect();
+    let mut all = Vec::from_iter(caps.0);
     all.sort_by_key(|(service, _)| order(service));
-    line(user, &all)
+    command.arg(format!("client.{user}")).args(all.into_iter().flat_map(<[String; 2]>::from))
 }
 
 /// Returns the caps with `profile rbd` added for each pool and namespace.
@@ -97,9 +102,13 @@ pub fn with_pools(caps: &Caps, pools: &[(&str, Option<&str>)]) -> Caps {
 /// Builds the command for a user whose caps are unknown, with the caps that Ceph's documentation
 /// recommends for these storages. For client.admin it only shows the caps. Always show it with
 /// [`template_remark`].
-pub fn caps_template<'a>(user: &str, storages: impl IntoIterator<Item = &'a RbdStorage>) -> String {
+pub fn caps_template<'a>(
+    user: &str,
+    storages: impl IntoIterator<Item = &'a RbdStorage>,
+) -> Command {
+    let entity = format!("client.{user}");
     if user == ADMIN {
-        return format!("ceph auth get client.{ADMIN}");
+        return Command::words("ceph auth get").arg(entity);
     }
     let mut osd: Vec<String> = Vec::new();
     for storage in storages {
@@ -110,7 +119,7 @@ pub fn caps_template<'a>(user: &str, storages: impl IntoIterator<Item = &'a RbdS
             }
         }
     }
-    line(user, &[("mon", "profile rbd"), ("osd", &osd.join(", "))])
+    Command::words("ceph auth caps").args([&entity, "mon", "profile rbd", "osd", &osd.join(", ")])
 }
 
 /// The warning to show with a [`caps_template`].
@@ -126,12 +135,6 @@ pub fn template_remark(user: &str) -> String {
             auth get {}` first, and add what else it has (pools of clones' parents, mgr, mds)",
         quoted(&who)
     )
-}
-
-fn line(user: &str, caps: &[(&str, &str)]) -> String {
-    let words: Vec<String> =
-        caps.iter().flat_map(|(service, caps)| [quoted(service), quoted(caps)]).collect();
-    format!("ceph auth caps {} {}", quoted(format!("client.{user}")), words.join(" "))
 }
 
 pub fn pool_grant(pool: &str, namespace: Option<&str>) -> String {
@@ -250,6 +253,10 @@ pub fn words(grant: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
+    fn caps_line(user: &str, caps: &Caps) -> String {
+        caps_command(user, caps).display()
+    }
+
     fn caps(all: &[(&str, &str)]) -> Caps {
         Caps(
             all.iter().map(|(service, caps)| ((*service).to_owned(), (*caps).to_owned())).collect(),
@@ -295,14 +302,14 @@ mod tests {
 
     #[test]
     fn no_line_takes_rights_from_the_one_that_has_all() {
-        assert_eq!(caps_template("admin", &[]), "ceph auth get client.admin");
+        assert_eq!(caps_template("admin", &[]).display(), "ceph auth get client.admin");
         assert!(!template_remark("admin").contains("replaces"));
     }
 
     #[test]
     fn the_line_keeps_all_and_puts_the_profile_in_place_of_reading() {
         let command =
-            |mon: &str| caps_command("vms", &caps(&[("mon", mon), ("osd", "profile rbd pool=p")]));
+            |mon: &str| caps_line("vms", &caps(&[("mon", mon), ("osd", "profile rbd pool=p")]));
         let table = [
             ("allow r", "'profile rbd'"),
             (
@@ -328,10 +335,10 @@ mod tests {
         let all = caps(&[("mon", "profile rbd"), ("osd", "profile rbd pool=rbd, osd blacklist")]);
         assert_eq!(broken_grants(&all), ["osd 'osd blacklist'"]);
         let line = "ceph auth caps client.v mon 'profile rbd' osd 'profile rbd pool=rbd'";
-        assert_eq!(caps_command("v", &all), line);
+        assert_eq!(caps_line("v", &all), line);
         let further = with_pools(&all, &[("data", None)]);
         assert_eq!(
-            caps_command("v", &further),
+            caps_line("v", &further),
             "ceph auth caps client.v mon 'profile rbd' osd 'profile rbd pool=rbd, profile rbd \
                 pool=data'"
         );
@@ -349,15 +356,15 @@ mod tests {
             ("x", "y"),
         ]);
         let expected = r"ceph auth caps 'client.a b' mon 'allow r, profile rbd' osd 'allow rw pool=it'\''s' mgr 'profile rbd' mds 'allow r' x y";
-        assert_eq!(caps_command("a b", &all), expected);
-        assert_eq!(caps_command("v", &caps(&[])), "ceph auth caps client.v mon 'profile rbd'");
+        assert_eq!(caps_line("a b", &all), expected);
+        assert_eq!(caps_line("v", &caps(&[])), "ceph auth caps client.v mon 'profile rbd'");
     }
 
     #[test]
     fn further_pools_are_added_to_what_is_there() {
         let with = |osd: &str| {
             let all = caps(&[("mon", "profile rbd"), ("osd", osd)]);
-            let line = caps_command("v", &with_pools(&all, &[("d", Some("n"))]));
+            let line = caps_line("v", &with_pools(&all, &[("d", Some("n"))]));
             line.split_once(" osd ").unwrap().1.to_owned()
         };
         let expected = "'profile rbd pool=p, profile rbd pool=d namespace=n'";

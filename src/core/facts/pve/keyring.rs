@@ -5,7 +5,7 @@ use crate::base::quote::quoted;
 use crate::base::reading::Reading;
 use crate::facts::ceph::keyring::Keyring;
 use crate::facts::pve::storage::RbdStorage;
-use crate::rbd::findings::guard::rechecked;
+use crate::rbd::findings::ShellLine;
 use serde::{Deserialize, Serialize};
 
 /// What is known of a storage's keyring. Nothing of its content but the key's type.
@@ -25,27 +25,29 @@ pub struct KeyringFacts {
 /// The commands run on a Proxmox VE node, except that for an external cluster (`monhost`) the first
 /// runs on a node of that cluster. With `keep`, the existing keyring, which may still be valid, is
 /// backed up first. `source` is the command that gives this advice.
-pub fn rewrite_command(source: &str, storage: &RbdStorage, user: &str, keep: bool) -> Vec<String> {
-    let entity = quoted(format!("client.{user}"));
+pub fn rewrite_command(
+    source: &str,
+    storage: &RbdStorage,
+    user: &str,
+    keep: bool,
+) -> Vec<ShellLine> {
+    let entity = format!("client.{user}");
     let path = path(storage);
-    let own = quoted(&path);
-    let copy = keep.then(|| {
-        Command::new("cp").args(["--backup=numbered", &path, KEYRING_BACKUP_DIR]).display()
-    });
+    let copy =
+        keep.then(|| Command::new("cp").args(["--backup=numbered", &path, KEYRING_BACKUP_DIR]));
     let write = |file: &str| {
         let format = quoted("[%s]\n\tkey = %s\n");
         // If the cluster does not respond, the keyring stays unchanged.
-        format!(
-            "key=$(ceph auth get-key {entity}) && (umask 077; printf {format} {entity} \"$key\" \
-                >{file})"
-        )
+        let print =
+            format!(") && (umask 077; printf {format} {} \"$key\" >{file})", quoted(&entity));
+        ShellLine::Within("key=$(", Command::words("ceph auth get-key").arg(&entity), print)
     };
+    let after_copy =
+        |step| ShellLine::rechecked(source, copy.map(Into::into).into_iter().chain([step]));
+    let set = Command::new("pvesm").args(["set", &storage.id, "--keyring", "FILE"]);
     match storage.monhost {
-        None => vec![rechecked(source, copy.into_iter().chain([write(&own)]))],
-        Some(_) => {
-            let set = Command::new("pvesm").args(["set", &storage.id, "--keyring", "FILE"]);
-            vec![write("FILE"), rechecked(source, copy.into_iter().chain([set.display()]))]
-        }
+        None => vec![after_copy(write(&quoted(&path)))],
+        Some(_) => vec![write("FILE"), after_copy(set.into())],
     }
 }
 

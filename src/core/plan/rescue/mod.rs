@@ -10,7 +10,7 @@ pub mod disk_swap;
 mod librbd;
 
 use crate::base::reading::Reading;
-use crate::diagnose::external_cluster::directed;
+use crate::diagnose::external_cluster::ClusterRoute;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::krbd_client_sharing::rxbounce;
 use crate::diagnose::last_writer::{self, WriterDoubt};
@@ -536,7 +536,7 @@ fn lock_can_be_broken(
         Some((Some(false), caps)) => format!(
             "client.{user} is not allowed to put clients on the blocklist, so its new client could \
                 not take over the image's lock; `{}` grants it",
-            directed(&caps_command(user, caps), &storage.connection)
+            ClusterRoute::of(Some(&storage.connection), true).display(caps_command(user, caps))
         ),
         // At worst the guest is paused again, or the firmware's variables stay as they are.
         _ if disk.disk.role == Role::Efi || drive.is_some_and(|drive| drive.pauses) => {

@@ -344,7 +344,7 @@ advice! {
         "upgrade pve-qemu-kvm to {release} or later on each node; then stop and start the guests, \
             or migrate them live; a reboot inside the guest does not help";
     // `doctor`: storage checks.
-    ListImages { command } Anytime
+    Inspect { command } Anytime
         "{command}";
     CheckAllGuests Anytime
         "`rbd-preflight check --all` looks for the cause";
@@ -354,18 +354,13 @@ advice! {
         "once no task is removing {name} and nobody needs its data, finish the removal: {command}";
     CheckGuestOfImage Anytime
         "`rbd-preflight check` of the image's guest says what helps";
-    ShowCaps { command } Anytime
-        "{command}";
     // `ceph auth caps` overwrites all caps of the user, based on those read during the check.
     ReplaceCaps { command } JustChecked
         "{command}";
     CompareAndReplaceCaps { command, compare } MadeSure
         "{compare}: {command}";
-    RemoveBlocklistExpiry { conf } Anytime
-        "ceph config rm client rbd_blocklist_expire_seconds; grep -n rbd_blocklist_expire_seconds \
-            {conf}";
-    ShowHealth Anytime
-        "ceph health detail";
+    RemoveBlocklistExpiry { command, conf } Anytime
+        "{command}; grep -n rbd_blocklist_expire_seconds {conf}";
     RepairQemuKey { command } Anytime
         "{command}";
     // Hints that a command prints when it finishes or cannot continue. They may be read much later,

@@ -1,11 +1,10 @@
 //! Builds shell commands that are safe to paste at any time. Each checks its precondition first,
 //! stops at the first step that fails, and reports if it did nothing.
 
-use crate::base::command::Command;
 use crate::base::one_command::one_command;
 use crate::base::plain::plain;
 use crate::base::quote::quoted;
-use crate::rbd::action::{Action, Target};
+use crate::rbd::action::Target;
 use sha2::{Digest, Sha256};
 
 /// The option that turns a read-only command into a test: it exits with 0 if the command would
@@ -17,16 +16,6 @@ pub const STILL_ADVISED: &str = "--still-advised";
 pub fn rechecked(source: &str, steps: impl IntoIterator<Item = String>) -> String {
     let steps = steps.into_iter().collect::<Vec<_>>().join(" && ");
     format!("{} && {steps}", recheck(source, &steps))
-}
-
-/// Rewrites the steps of a line. If [`rechecked`] made it, its guard is then for the new steps.
-pub fn with_steps(line: &str, rewrite: impl Fn(&str) -> String) -> String {
-    let guarded = || {
-        let command = line.strip_prefix("rbd-preflight ")?;
-        let (source, rest) = command.split_once(&format!(" {STILL_ADVISED} "))?;
-        Some(rechecked(source, [rewrite(rest.split_once(" && ")?.1)]))
-    };
-    guarded().unwrap_or_else(|| rewrite(line))
 }
 
 /// Returns the output of `--dry-run` for steps that only our own command makes safely: the steps as
@@ -59,20 +48,11 @@ pub fn only_if(conditions: &[String], steps: &[String], otherwise: &str) -> Stri
     format!("if {conditions}; then {steps}; else echo {message} >&2; false; fi")
 }
 
-/// Returns the shell lines that an administrator can paste to make these changes to an image.
-pub fn lines_for(target: &Target, actions: &[Action]) -> Vec<String> {
-    let mut actions: Vec<&Action> = actions.iter().collect();
-    actions.sort_by(|a, b| a.change.order(&b.change));
-    let lines = actions.into_iter().map(Action::command_line);
-    let (mut comments, steps): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with('#'));
-    comments.extend((!steps.is_empty()).then(|| while_closed(target, &steps)));
-    comments
-}
-
 /// Returns one line that runs the steps only if the image is still the same and no client has it
 /// open.
 pub fn while_closed(target: &Target, steps: &[String]) -> String {
-    let is_closed = format!("{} | grep -qx 'Watchers: none'", rbd(target, "status"));
+    let status = target.rbd(&["status", &target.spec.image]).display();
+    let is_closed = format!("{status} | grep -qx 'Watchers: none'");
     let conditions: Vec<String> = has_same_id(target).into_iter().chain([is_closed]).collect();
     only_if(&conditions, steps, "the image is in use, was replaced, or cannot be read")
 }
@@ -81,11 +61,8 @@ pub fn while_closed(target: &Target, steps: &[String]) -> String {
 /// or the image has none (format 1).
 pub fn has_same_id(target: &Target) -> Option<String> {
     let id = target.id.as_ref().filter(|id| !id.is_empty())?;
-    Some(format!("{} | grep -qwF {}", rbd(target, "info"), quoted(format!("id: {id}"))))
-}
-
-fn rbd(target: &Target, subcommand: &str) -> String {
-    Command::new("rbd").args(&target.rbd_arguments).args([subcommand, &target.spec.image]).display()
+    let info = target.rbd(&["info", &target.spec.image]).display();
+    Some(format!("{info} | grep -qwF {}", quoted(format!("id: {id}"))))
 }
 
 /// Returns a shell test that a sysfs attribute of `/dev/rbdN` has this value.

@@ -1,6 +1,9 @@
 //! Descriptions of read-only diagnostic commands. A report prints one above each such command,
 //! because a bare command below the steps is easily mistaken for the fix.
 
+use crate::base::command::Command;
+use crate::rbd::findings::ShellLine;
+
 /// The leading words of each command, without `rbd`'s options, and what it shows.
 const SHOWS: &[(&str, &str)] = &[
     ("ceph df", "how full the pools are"),
@@ -20,26 +23,14 @@ const SHOWS: &[(&str, &str)] = &[
     ("rbd status", "which clients have the image open"),
 ];
 
-/// Returns what a command line shows; `None` if it may change something.
-pub fn shows(line: &str) -> Option<&'static str> {
-    if line.contains(['&', ';', '|', '>']) {
-        return None;
-    }
-    let words: Vec<&str> = line.split(' ').collect();
-    let (program, mut rest) = words.split_first()?;
+/// Returns what a line shows; `None` if it may change something.
+pub fn shows(line: &ShellLine) -> Option<&'static str> {
+    let ShellLine::Command(Command { program, args, .. }) = line else { return None };
     // Each option before the subcommand has a value.
-    while let [
-        "-p" | "-c" | "-m" | "-n" | "--namespace" | "--keyring" | "--auth_client_required",
-        _,
-        after @ ..,
-    ] = rest
-    {
-        rest = after;
-    }
-    let command = format!("{program} {} ", rest.join(" "));
-    let begins =
-        |words: &str| command.strip_prefix(words).is_some_and(|rest| rest.starts_with(' '));
-    SHOWS.iter().find(|(words, _)| begins(words)).map(|(_, shown)| *shown)
+    let options = args.chunks(2).take_while(|pair| pair[0].as_encoded_bytes().starts_with(b"-"));
+    let subcommand = &args[options.flatten().count()..];
+    let is_it = |known: Command| known.program == *program && subcommand.starts_with(&known.args);
+    SHOWS.iter().find(|(words, _)| is_it(Command::words(words))).map(|(_, shown)| *shown)
 }
 
 #[cfg(test)]
@@ -48,15 +39,16 @@ mod tests {
 
     #[test]
     fn only_a_line_that_changes_nothing_shows_something() {
+        let line = |words| ShellLine::from(Command::words(words));
         let open = Some("which clients have the image open");
-        assert_eq!(shows("rbd -p vms -n client.vms status vm-516-disk-0"), open);
+        assert_eq!(shows(&line("rbd -p vms -n client.vms status vm-516-disk-0")), open);
         for line in [
-            "rbd -p status trash restore 5e2c",
-            "rbd -p vms lock rm status 1 client.4",
-            "rbd -p vms status a && rbd -p vms flatten a",
-            "ceph osd unpause",
+            line("rbd -p status trash restore 5e2c"),
+            line("rbd -p vms lock rm status 1 client.4"),
+            "rbd -p vms status a && rbd -p vms flatten a".to_owned().into(),
+            line("ceph osd unpause"),
         ] {
-            assert_eq!(shows(line), None, "{line}");
+            assert_eq!(shows(&line), None, "{line}");
         }
     }
 }

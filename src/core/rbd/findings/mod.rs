@@ -8,6 +8,7 @@ pub mod inspection;
 mod remedy_kind;
 mod safe_when;
 mod severity;
+mod shell_line;
 mod variants;
 
 pub use advice::{Advice, AdviceRow};
@@ -15,4 +16,5 @@ pub use codes::{Alarm, Code, RETIRED, Trait};
 pub use remedy_kind::RemedyKind;
 pub use safe_when::SafeWhen;
 pub use severity::Severity;
+pub use shell_line::ShellLine;
 pub use variants::{Variant, VariantRow};

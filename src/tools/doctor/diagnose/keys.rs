@@ -7,8 +7,11 @@ use crate::facts::krbd::key_types;
 use crate::facts::pve::guest::{Disk, RbdDriver};
 use crate::facts::pve::keyring::{repair_command, rewrite_command};
 use crate::rbd::findings::{Advice, Code, Severity};
-use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if, in_one_line, rank};
+use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if, rank};
 use crate::tools::doctor::facts::{DoctorFacts, StorageCheck};
+
+/// The result for one consumer of a key: the severity, the detail, and the code of the remedy.
+type KeyUse = (Option<Severity>, String, Option<Code>);
 
 /// Checks a storage's key against Ceph's libraries, the kernel and Proxmox VE's own validation, in
 /// one line. Returns `None` if the storage's connection settings are unknown.
@@ -23,36 +26,28 @@ pub(super) fn check(facts: &DoctorFacts, storage: &StorageCheck) -> Option<Docto
     let content = match &keyring.content {
         Reading::Known(content) => content,
         Reading::Unknown(failure) => {
-            return Some(DoctorCheck::unknown(
-                name,
-                format!("the keyring was not read: {failure}"),
-            ));
+            let detail = format!("the keyring was not read: {failure}");
+            return Some(DoctorCheck::unknown(name, detail));
         }
     };
     let user = user_of(storage);
     let mut parts = vec![
-        DoctorCheck::ok("", format!("client.{user} has {}", content.key)),
+        (None, format!("client.{user} has {}", content.key), None),
         libraries(facts, storage, content),
     ];
-    if content.key == KeyType::Aes256k {
-        parts.push(kernel(facts, storage));
-    }
-    parts.push(match &keyring.accepted {
-        Reading::Known(true) => DoctorCheck::ok("", "Proxmox VE's own check accepts the keyring"),
-        Reading::Known(false) => DoctorCheck::fail(
-            "",
-            "Proxmox VE's own check rejects the keyring (\"Not a proper rbd authentication file\")",
-        )
-        .remedy_text(with_commands(Code::KeyringRefusedByPve, storage)),
-        Reading::Unknown(failure) => DoctorCheck::unknown(
-            "",
-            format!(
-                "the result of Proxmox VE's own check is not known: \
-                {failure}"
-            ),
-        ),
-    });
-    Some(joined(name, parts))
+    parts.extend((content.key == KeyType::Aes256k).then(|| kernel(facts, storage)));
+    parts.push(proxmox(&keyring.accepted));
+    let worst = parts.iter().map(|(gravity, ..)| *gravity).max_by_key(|gravity| rank(*gravity));
+    let details: Vec<&str> = parts.iter().map(|(_, detail, _)| detail.as_str()).collect();
+    let check = DoctorCheck::new(name, worst.flatten(), details.join("; "));
+    Some(match parts.iter().find_map(|(.., code)| *code) {
+        None => check,
+        Some(code @ Code::KeyTypeUnsupported) => check.remedy_of(code),
+        Some(code) => {
+            let rewrite = rewrite_command(SOURCE, &storage.section, user, true);
+            check.remedy_lines(storage, rewrite, |line| format!("{}: {line}", code.remedy()))
+        }
+    })
 }
 
 /// Checks that QEMU finds the storage's key, and not a second copy of it.
@@ -75,55 +70,54 @@ pub(super) fn of_qemu(storage: &StorageCheck) -> Option<DoctorCheck> {
     )
 }
 
-/// Merges the results for each consumer of a key into one check.
-fn joined(name: String, parts: Vec<DoctorCheck>) -> DoctorCheck {
-    let worst = parts.iter().map(|part| part.gravity).max_by_key(|gravity| rank(*gravity));
-    let details: Vec<&str> = parts.iter().map(|part| part.detail.as_str()).collect();
-    let check =
-        DoctorCheck::new(name, worst.unwrap_or(Some(Severity::Unknown)), details.join("; "));
-    match parts.into_iter().find(|part| part.remedy.is_some()) {
-        Some(DoctorCheck { remedy, .. }) => DoctorCheck { remedy, ..check },
-        None => check,
+/// Checks that Proxmox VE's own validation accepts the keyring.
+fn proxmox(accepted: &Reading<bool>) -> KeyUse {
+    const CHECK: &str = "Proxmox VE's own check";
+    match accepted {
+        Reading::Known(true) => (None, format!("{CHECK} accepts the keyring"), None),
+        Reading::Known(false) => {
+            let detail =
+                format!("{CHECK} rejects the keyring (\"Not a proper rbd authentication file\")");
+            (Some(Severity::Blocker), detail, Some(Code::KeyringRefusedByPve))
+        }
+        Reading::Unknown(failure) => {
+            let detail = format!("the result of {CHECK} is not known: {failure}");
+            (Some(Severity::Unknown), detail, None)
+        }
     }
 }
 
-fn with_commands(code: Code, storage: &StorageCheck) -> String {
-    let commands = in_one_line(&rewrite_command(SOURCE, &storage.section, user_of(storage), true));
-    format!("{}: {commands}", code.remedy())
-}
-
 /// Checks that Ceph's libraries can use the key, judging by the connection attempt.
-fn libraries(facts: &DoctorFacts, storage: &StorageCheck, content: &Keyring) -> DoctorCheck {
+fn libraries(facts: &DoctorFacts, storage: &StorageCheck, content: &Keyring) -> KeyUse {
     let release = facts.release.as_ref().map(|release| format!("Ceph {release}"));
     let release = release.unwrap_or_else(|| "Ceph of unknown release".to_owned());
-    match &storage.cluster {
-        Reading::Known(_) => DoctorCheck::ok("", format!("{release} can use it")),
-        Reading::Unknown(failure) => match content.why_unread(failure) {
-            Some(why) => DoctorCheck::fail("", format!("{release} cannot read the keyring: {why}"))
-                .remedy_text(with_commands(Code::KeyringUnreadable, storage)),
-            None if content.key == KeyType::Aes => DoctorCheck::ok(
-                "",
-                format!(
-                    "{release} supports that \
-                type"
-                ),
-            ),
-            None => DoctorCheck::unknown(
-                "",
-                format!("it is not known whether {release} can use it, because it did not connect"),
-            ),
-        },
+    let Reading::Unknown(failure) = &storage.cluster else {
+        return (None, format!("{release} can use it"), None);
+    };
+    match content.why_unread(failure) {
+        Some(why) => {
+            let detail = format!("{release} cannot read the keyring: {why}");
+            (Some(Severity::Blocker), detail, Some(Code::KeyringUnreadable))
+        }
+        None if content.key == KeyType::Aes => {
+            (None, format!("{release} supports that type"), None)
+        }
+        None => {
+            let detail =
+                format!("it is not known whether {release} can use it, because it did not connect");
+            (Some(Severity::Unknown), detail, None)
+        }
     }
 }
 
 /// Checks that the kernel accepts an aes256k key. That matters only if the storage has krbd disks.
-fn kernel(facts: &DoctorFacts, storage: &StorageCheck) -> DoctorCheck {
+fn kernel(facts: &DoctorFacts, storage: &StorageCheck) -> KeyUse {
     let kernel = &facts.kernel;
     let linux = format!("Linux {}", kernel.release);
     let on_it = |disk: &Disk| disk.storage == storage.section.id && disk.access == RbdDriver::Krbd;
     let used = storage.section.krbd || facts.guests().flat_map(|guest| &guest.disks).any(on_it);
     let (state, detail) = match &kernel.takes_aes256k {
-        Reading::Known(true) => return DoctorCheck::ok("", format!("{linux} accepts it")),
+        Reading::Known(true) => return (None, format!("{linux} accepts it"), None),
         Reading::Known(false) => (Some(Severity::Blocker), format!("{linux} rejects such a key")),
         Reading::Unknown(_) if kernel.version == (0, 0) => {
             (Some(Severity::Unknown), format!("it is not known whether {linux} accepts it"))
@@ -133,22 +127,14 @@ fn kernel(facts: &DoctorFacts, storage: &StorageCheck) -> DoctorCheck {
                 true => ("most likely rejects", Some(Severity::Warning)),
                 false => ("most likely accepts", None),
             };
-            (
-                state,
-                format!(
-                    "judging by its version, {linux} {verdict} such a key \
-                ({})",
-                    failure.message
-                ),
-            )
+            let why = &failure.message;
+            (state, format!("judging by its version, {linux} {verdict} such a key ({why})"))
         }
     };
     match (used, state) {
-        (false, _) => {
-            DoctorCheck::ok("", format!("{detail}, but no disk of this storage needs that"))
-        }
-        (true, None | Some(Severity::Unknown)) => DoctorCheck::new("", state, detail),
-        (true, _) => DoctorCheck::new("", state, detail).remedy_of(Code::KeyTypeUnsupported),
+        (false, _) => (None, format!("{detail}, but no disk of this storage needs that"), None),
+        (true, None | Some(Severity::Unknown)) => (state, detail, None),
+        (true, _) => (state, detail, Some(Code::KeyTypeUnsupported)),
     }
 }
 

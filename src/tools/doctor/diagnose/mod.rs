@@ -8,11 +8,12 @@ pub mod mode;
 mod node;
 mod storages;
 
+use crate::diagnose::external_cluster::ClusterRoute;
 use crate::legacy::unknown_settings::UnknownSetting;
-use crate::rbd::findings::{Advice, Code, Severity};
+use crate::rbd::findings::{Advice, Code, Severity, ShellLine};
 use crate::settings::Problem;
 use crate::settings::origin::SwitchedOff;
-use crate::tools::doctor::facts::DoctorFacts;
+use crate::tools::doctor::facts::{DoctorFacts, StorageCheck};
 use serde::{Serialize, Serializer};
 
 /// Returns a check's result as a word. No severity means `ok`.
@@ -38,13 +39,8 @@ fn blocks_if(is_grave: bool) -> Option<Severity> {
 /// The command that prints this advice, and that a pasted line runs again to confirm it.
 const SOURCE: &str = "doctor";
 
-/// A finding's commands in one line. Of two, the first is for a node of the storage's own cluster
-/// ([`crate::facts::pve::keyring::rewrite_command`]).
-fn in_one_line(commands: &[String]) -> String {
-    match commands {
-        [there, here] => format!("`{there}` on that cluster, then here `{here}`"),
-        commands => commands.join(" && "),
-    }
+fn route(storage: &StorageCheck) -> ClusterRoute<'_> {
+    ClusterRoute::of(storage.connection.as_ref(), storage.cluster.known().is_some())
 }
 
 /// Returns a sort key for a severity. A warning ranks above an unknown result.
@@ -92,6 +88,21 @@ impl DoctorCheck {
     /// With the code's own remedy, as `check` shows it.
     fn remedy_of(self, code: Code) -> Self {
         self.remedy_text(code.remedy())
+    }
+
+    /// With commands for the storage's cluster, which `wording` gets in one line. Of two, the first
+    /// is for a node of that cluster ([`crate::facts::pve::keyring::rewrite_command`]).
+    fn remedy_lines(
+        mut self,
+        storage: &StorageCheck,
+        mut lines: Vec<ShellLine>,
+        wording: impl FnOnce(String) -> String,
+    ) -> Self {
+        self.detail += &route(storage).direct(&mut String::new(), &mut lines);
+        self.remedy_text(wording(match lines.as_slice() {
+            [there, here] => format!("`{there}` on that cluster, then here `{here}`"),
+            lines => lines.iter().map(ToString::to_string).collect::<Vec<_>>().join(" && "),
+        }))
     }
 
     fn remedy_text(mut self, text: impl Into<String>) -> Self {

@@ -5,7 +5,6 @@ use crate::base::command::Command;
 use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::diagnose::connection_failure::Attempt;
-use crate::diagnose::external_cluster::ExternalCluster;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::caps::{ALL, caps_command, caps_template, may_blocklist, template_remark};
 use crate::facts::ceph::cluster::ClusterFacts;
@@ -13,10 +12,10 @@ use crate::facts::ceph::image::ImageReading;
 use crate::facts::ceph::osd_caps::{PoolAndNamespace, may};
 use crate::facts::pve::connection::rbd_arguments;
 use crate::rbd::findings::guard::rechecked;
-use crate::rbd::findings::{Advice, Code, Severity};
+use crate::rbd::findings::{Advice, Code, Severity, ShellLine};
 use crate::read::ceph::pool_images::Unlisted;
 use crate::tools::doctor::diagnose::keys::{self, user_of};
-use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, in_one_line};
+use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, route};
 use crate::tools::doctor::facts::{DoctorFacts, StorageCheck};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,24 +57,13 @@ fn of_storages(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     checks
 }
 
-fn external(storage: &StorageCheck) -> Option<ExternalCluster<'_>> {
-    ExternalCluster::of(storage.connection.as_ref()?, storage.cluster.known().is_some())
-}
-
-/// Returns a shell line whose `ceph` commands reach the storage's cluster.
-fn directed_line(storage: &StorageCheck, line: String) -> String {
-    external(storage).map(|cluster| cluster.line(&line)).unwrap_or(line)
-}
-
-/// Directs a remedy to the storage's cluster. It may be a line to paste, so remarks go elsewhere.
+/// Directs the commands that a remedy names between backticks to the storage's cluster. A remedy
+/// may be a line to paste, so remarks go to the detail.
 fn directed(storage: &StorageCheck, mut check: DoctorCheck) -> DoctorCheck {
-    let Some((cluster, remedy)) = external(storage).zip(check.remedy.as_ref()) else {
-        return check;
-    };
-    let remedy = if remedy.contains('`') { cluster.text(remedy) } else { cluster.line(remedy) };
-    let remarks = cluster.remarks(&remedy, std::slice::from_ref(&remedy));
-    check.detail.extend(remarks.iter().map(|remark| format!(". {remark}")));
-    check.remedy_text(remedy)
+    if let Some(remedy) = &mut check.remedy {
+        check.detail += &route(storage).direct(remedy, &mut []);
+    }
+    check
 }
 
 /// Checks that images can be looked up in the storage's pool.
@@ -85,9 +73,9 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
     let who = format!("client.{}", user_of(storage));
     let pool = &storage.section.pool;
     let fail = |detail: String| DoctorCheck::fail(&name, detail);
-    let list = Advice::ListImages { command: rbd(storage, &["ls"]) };
+    let list = Advice::Inspect { command: rbd(storage, &["ls"]) };
     let template = Advice::CompareAndReplaceCaps {
-        command: directed_line(storage, caps_template(user_of(storage), [&storage.section])),
+        command: route(storage).display(caps_template(user_of(storage), [&storage.section])),
         compare: template_remark(user_of(storage)),
     };
     let reading = match &storage.cluster {
@@ -190,12 +178,11 @@ fn unreached(storage: &StorageCheck, name: String, failure: &Failure) -> DoctorC
     };
     let Finding { severity, summary, detail, remedy, .. } = attempt.why();
     let state = Some(if severity == Severity::Unknown { severity } else { Severity::Blocker });
-    let text = match remedy.commands.as_slice() {
-        [] => remedy.text,
-        commands => in_one_line(commands),
-    };
     let check = DoctorCheck::new(&name, state, format!("{summary}: {detail}"));
-    check.remedy_text(text)
+    match remedy.commands.is_empty() {
+        true => check.remedy_text(remedy.text),
+        false => check.remedy_lines(storage, remedy.commands, |line| line),
+    }
 }
 
 /// Checks that the storage's user may blocklist a dead client, which breaking its lock requires.
@@ -209,7 +196,8 @@ fn user(storage: &StorageCheck) -> Option<DoctorCheck> {
             locks: {why}"
         );
         let get = Command::new("ceph").args(["auth", "get", &format!("client.{user}")]);
-        DoctorCheck::unknown(&name, detail).remedy(&Advice::ShowCaps { command: get.display() })
+        let advice = |command| Advice::Inspect { command }.text();
+        DoctorCheck::unknown(&name, detail).remedy_lines(storage, vec![get.into()], advice)
     };
     let caps = match &storage.caps {
         Reading::Known(caps) => caps,
@@ -224,8 +212,9 @@ fn user(storage: &StorageCheck) -> Option<DoctorCheck> {
                 "client.{user} is not allowed to break the locks that a crashed node leaves \
                     behind: guests of that node will not start"
             );
-            let command = rechecked(SOURCE, [caps_command(user, caps)]);
-            DoctorCheck::fail(&name, detail).remedy(&Advice::ReplaceCaps { command })
+            let replace = ShellLine::rechecked(SOURCE, [caps_command(user, caps)]);
+            let advice = |command| Advice::ReplaceCaps { command }.text();
+            DoctorCheck::fail(&name, detail).remedy_lines(storage, vec![replace], advice)
         }
         None => unknown(
             "one of its mon caps is limited to a network, or has a form that rbd-preflight does \
@@ -252,8 +241,9 @@ fn expiry(storages: &[StorageCheck]) -> Option<DoctorCheck> {
                     Some(external) => external.conf.as_deref().unwrap_or("/etc/ceph/ceph.conf"),
                     None => "/etc/pve/ceph.conf",
                 };
-                let remove = Advice::RemoveBlocklistExpiry { conf: quoted(conf) };
-                removals.insert(directed_line(storage, remove.text()));
+                let remove = Command::words("ceph config rm client rbd_blocklist_expire_seconds");
+                let (command, conf) = (route(storage).display(remove), quoted(conf));
+                removals.insert(Advice::RemoveBlocklistExpiry { command, conf }.text());
             }
             Reading::Unknown(failure) => unknown = Some(failure.to_string()),
         }
@@ -284,10 +274,10 @@ fn health(storages: &[StorageCheck]) -> Vec<DoctorCheck> {
         ids.push(storage.section.id.as_str());
     }
     let all = by_cluster.into_values();
-    all.map(|(ids, first, facts)| directed(first, of_cluster(&ids.join(", "), facts))).collect()
+    all.map(|(ids, first, facts)| of_cluster(&ids.join(", "), first, facts)).collect()
 }
 
-fn of_cluster(ids: &str, facts: &ClusterFacts) -> DoctorCheck {
+fn of_cluster(ids: &str, first: &StorageCheck, facts: &ClusterFacts) -> DoctorCheck {
     let name = format!("health:{}", facts.fsid);
     let health = match &facts.health {
         Reading::Known(health) => health,
@@ -298,10 +288,12 @@ fn of_cluster(ids: &str, facts: &ClusterFacts) -> DoctorCheck {
     let summaries: Vec<String> =
         health.checks.iter().map(|(code, summary)| format!("; {code}: {summary}")).collect();
     let detail = format!("{} (storage {ids}){}", health.status, summaries.concat());
+    let show =
+        Advice::Inspect { command: route(first).display(Command::words("ceph health detail")) };
     match health.status.as_str() {
         "HEALTH_OK" => DoctorCheck::ok(name, detail),
-        _ if health.is_error() => DoctorCheck::fail(name, detail).remedy(&Advice::ShowHealth),
-        _ => DoctorCheck::warn(name, detail).remedy(&Advice::ShowHealth),
+        _ if health.is_error() => DoctorCheck::fail(name, detail).remedy(&show),
+        _ => DoctorCheck::warn(name, detail).remedy(&show),
     }
 }
 

@@ -4,12 +4,13 @@ mod create_user;
 mod readers;
 pub mod storage;
 
+use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::change::ceph_conf;
 use crate::change::permitted::{back_up_keyring, run_command, write_config};
 use crate::change::quorum::has_quorum;
 use crate::change::steps::key_step::KeyStep;
-use crate::diagnose::external_cluster::directed_as_administrator;
+use crate::diagnose::external_cluster::ClusterRoute;
 use crate::facts::ceph::conf::{settings, with_setting};
 use crate::facts::ceph::keyring::{ADMIN, has_same_key, holders};
 use crate::facts::pve::connection::Connection;
@@ -83,7 +84,8 @@ fn make_step(
     match permit.change() {
         KeyStep::CreateUser { key_type, .. } => {
             let administrator = administrator.context(NO_ADMINISTRATOR)?;
-            let ceph = |line| directed_as_administrator(line, administrator);
+            let route = ClusterRoute::for_keys(Some(administrator), None);
+            let ceph = |words| route.display(Command::words(words));
             create_user::create_user(permit, administrator, storage.limit).with_context(|| {
                 match key_type {
                     Some(_) => format!(

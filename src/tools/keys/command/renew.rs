@@ -6,10 +6,10 @@ use crate::base::exit::Exit;
 use crate::base::quote::quoted;
 use crate::base::reading::error_text;
 use crate::change::quorum::refuse;
-use crate::change::steps::key_step::KeyStep;
+use crate::change::steps::key_step::{KeyStep, creation};
 use crate::commands::cli;
 use crate::commands::history;
-use crate::diagnose::external_cluster::{directed, directed_as_administrator};
+use crate::diagnose::external_cluster::ClusterRoute;
 use crate::facts::ceph::caps::Caps;
 use crate::facts::ceph::keyring::{AES, AES256K, KeyType, read_key, type_of};
 use crate::facts::pve::connection::Connection;
@@ -60,16 +60,12 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
     }
     let caps = rights(connection, &storage.section, new_images.pools, storage.limit)?;
     let key_type = choose_type(&storage, &users)?;
-    let create = |user: &str| KeyStep::CreateUser {
-        storage: id.clone(),
-        user: user.to_owned(),
-        caps: caps.clone(),
-        key_type: key_type.clone(),
-    };
     let (user, mut steps) = match &users.administrator {
         Some(administrator) => {
             let user = user(&storage, administrator, &caps, key_type.as_deref())?;
-            let steps = vec![create(&user), plan_key(&storage, &user, &storage.keyring, None)?];
+            let create =
+                KeyStep::CreateUser { storage: id.clone(), user: user.clone(), caps, key_type };
+            let steps = vec![create, plan_key(&storage, &user, &storage.keyring, None)?];
             (user, steps)
         }
         None => {
@@ -77,7 +73,8 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
             if !storage.has_key(&user) {
                 // What keeps QEMU from the key is said before anybody creates a user.
                 storage.lead_qemu(&user)?;
-                return refuse(how_to_create(&storage, &user, &create(&user)));
+                let create = creation(&user, &caps, key_type.as_deref());
+                return refuse(how_to_create(&storage, &user, create));
             }
             (user, Vec::new())
         }
@@ -100,10 +97,10 @@ pub fn renew_key(root: &Root, options: &cli::Renew) -> Result<Exit> {
 }
 
 /// Says how to create the user in a cluster that this node does not administer.
-fn how_to_create(storage: &KeyStorage<'_>, user: &str, step: &KeyStep) -> String {
+fn how_to_create(storage: &KeyStorage<'_>, user: &str, create: Command) -> String {
     let id = &storage.section.id;
     let file = quoted(format!("{user}.keyring"));
-    let create = directed(&step.command().replace("/dev/null", &file), &storage.own);
+    let create = format!("{} >{file}", ClusterRoute::of(Some(&storage.own), true).display(create));
     // The keyring's last line may lack its end.
     let add = format!("(echo; cat {file}) >>{}", quoted(&storage.keyring));
     let renew = format!("rbd-preflight keys renew {}", quoted(id));
@@ -125,12 +122,13 @@ fn refuse_other_options(
         Advice::CopyUserOptions { old: old.into(), new: new.into(), conf: conf.into() };
     if names.is_empty() {
         let connection = administrator.unwrap_or(&storage.own);
-        let direct = if administrator.is_some() { directed_as_administrator } else { directed };
-        let set = format!("ceph config set client.{new} OPTION VALUE");
+        let route = ClusterRoute::for_keys(administrator, Some(connection));
+        let set =
+            Command::words("ceph config set").args([&format!("client.{new}"), "OPTION", "VALUE"]);
         names = differing_in_monitors(connection, [old, new], storage.limit)?;
         advice = Advice::CopyMonitorOptions {
-            dump: direct("ceph config dump", connection),
-            set: direct(&set, connection),
+            dump: route.display(Command::words("ceph config dump")),
+            set: route.display(set),
         };
     }
     if names.is_empty() {

@@ -3,7 +3,7 @@
 use crate::change::steps::key_step::KeyStep;
 use crate::commands::cli::ChangeOptions;
 use crate::commands::confirm::confirm;
-use crate::diagnose::external_cluster::{directed, directed_as_administrator};
+use crate::diagnose::external_cluster::ClusterRoute;
 use crate::facts::ceph::conf::settings;
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::RunId;
@@ -39,10 +39,8 @@ impl PlannedKeySteps<'_> {
     /// Shows the steps, asks for confirmation and runs them. Returns the run's ID, or `None` with
     /// `--dry-run` or `--json`, where the caller must print nothing more.
     pub fn carry_out(&self, manner: &ChangeOptions) -> Result<Option<RunId>> {
-        let command = |step: &KeyStep| match self.administrator {
-            Some(administrator) => directed_as_administrator(&step.command(), administrator),
-            None => directed(&step.command(), &self.storage.own),
-        };
+        let route = ClusterRoute::for_keys(self.administrator, Some(&self.storage.own));
+        let command = |step: &KeyStep| step.command(route);
         if manner.dry_run {
             if manner.json {
                 outln!("{}", printed(&steps_json("planned", None, &self.steps, command)));
