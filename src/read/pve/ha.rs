@@ -1,12 +1,12 @@
 //! The guests that the HA manager controls, and whether it is armed: `/etc/pve/ha/resources.cfg`
 //! and `manager_status` (`PVE::HA::Config`).
 
-use crate::base::reading::{Failure, Reading};
+use crate::base::reading::Failure;
 use crate::facts::pve::config_types::Kind;
 use crate::read::pve::sections::{Section, sections};
-use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use serde::Deserialize;
+use serde_json::Value;
 use std::collections::BTreeMap;
 
 pub const RESOURCES: &str = "/etc/pve/ha/resources.cfg";
@@ -29,9 +29,35 @@ pub fn resources(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
 /// mode.
 pub fn managed(root: &Root) -> Result<BTreeMap<u32, Resource>, Failure> {
     let managed = resources(root)?;
-    let disarm = disarm(root);
-    let is_ignored = start_method(true, &disarm) == StartMethod::Direct;
+    let is_ignored = start_method(true, &disarm(root)) == StartMethod::Direct;
     Ok(if is_ignored { BTreeMap::new() } else { managed })
+}
+
+/// What the manager writes after each of its rounds (`PVE::HA::Manager`).
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub struct ManagerStatus {
+    pub node_status: BTreeMap<String, String>,
+    pub node_request: Option<BTreeMap<String, HaNodeRequest>>,
+    pub service_status: Option<BTreeMap<String, ServiceStatus>>,
+    pub disarm: Option<Disarm>,
+}
+
+#[derive(Deserialize)]
+pub struct HaNodeRequest {
+    #[serde(default)]
+    pub maintenance: u8,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub struct ServiceStatus {
+    pub node: Option<String>,
+    pub state: String,
+    /// 1 once a start has succeeded. The state is already `started` while HA still tries.
+    running: Value,
+    /// A command that the manager has taken and not begun: `["migrate", "pve2"]`.
+    pub cmd: Option<Vec<Value>>,
 }
 
 /// How a cluster's HA stack was disarmed (`ha-manager crm-command disarm-ha MODE`, pve-ha-manager
@@ -45,42 +71,33 @@ pub struct Disarm {
     pub state: String,
 }
 
-/// Returns how the HA stack is disarmed, if it is. A missing status, as before the manager's first
-/// run, counts as armed.
-pub fn disarm(root: &Root) -> Reading<Option<Disarm>> {
-    #[derive(Deserialize)]
-    struct HaStatus {
-        #[serde(default)]
-        disarm: Option<Disarm>,
+/// Reads the manager's status. It is empty before the manager's first run.
+pub fn read_status(root: &Root) -> Result<ManagerStatus, Failure> {
+    match root.read(STATUS)?.unwrap_or_default().trim_ascii() {
+        b"" => Ok(ManagerStatus::default()),
+        status => serde_json::from_slice(status)
+            .map_err(|error| Failure::new(format!("read {STATUS}"), error.to_string())),
     }
-    let error =
-        |error| Failure::new(format!("read {STATUS}"), format!("not pmxcfs's JSON: {error}"));
-    let status = root.read(STATUS).map(Option::unwrap_or_default);
-    let disarm = status.and_then(|status| match status.trim_ascii() {
-        b"" => Ok(None),
-        status => serde_json::from_slice(status).map(|HaStatus { disarm }| disarm).map_err(error),
-    });
-    disarm.into()
+}
+
+/// Returns how the HA stack is disarmed, if it is. An unreadable status counts as armed.
+pub fn disarm(root: &Root) -> Option<Disarm> {
+    read_status(root).ok()?.disarm
 }
 
 /// Whether the guest is in HA's `error` state, in which the manager does not start it until the
 /// error is cleared. An unreadable status counts as `false`.
 pub fn is_in_error_state(root: &Root, kind: Kind, vmid: u32) -> bool {
-    service_status(root, kind, vmid)["state"] == "error"
+    service_status(root, kind, vmid).is_some_and(|service| service.state == "error")
 }
 
-/// Returns the node on which HA has started the guest. The state is already `started` while HA
-/// still tries, and `running` is set once a start has succeeded (`PVE::HA::Manager`).
+/// Returns the node on which HA has started the guest.
 pub fn node_of_running(root: &Root, kind: Kind, vmid: u32) -> Option<String> {
-    let status = service_status(root, kind, vmid);
-    let is_running = status["state"] == "started" && status["running"] == 1;
-    status["node"].as_str().filter(|_| is_running).map(str::to_owned)
+    service_status(root, kind, vmid).filter(|it| it.state == "started" && it.running == 1)?.node
 }
 
-fn service_status(root: &Root, kind: Kind, vmid: u32) -> serde_json::Value {
-    let bytes = read_config(root.path(STATUS)).unwrap_or_default();
-    let status: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
-    status["service_status"][kind.service(vmid)].clone()
+fn service_status(root: &Root, kind: Kind, vmid: u32) -> Option<ServiceStatus> {
+    read_status(root).ok()?.service_status?.remove(&kind.service(vmid))
 }
 
 /// How a guest is started.
@@ -95,9 +112,9 @@ pub enum StartMethod {
     Nobody(String),
 }
 
-/// Returns how to start a guest. An unreadable HA status counts as armed.
-pub fn start_method(managed: bool, disarm: &Reading<Option<Disarm>>) -> StartMethod {
-    match disarm.known().and_then(Option::as_ref) {
+/// Returns how to start a guest.
+pub fn start_method(managed: bool, disarm: &Option<Disarm>) -> StartMethod {
+    match disarm {
         _ if !managed => StartMethod::Direct,
         Some(disarm) if disarm.mode == "ignore" => StartMethod::Direct,
         Some(Disarm { mode, state }) => StartMethod::Nobody(format!(
@@ -146,6 +163,19 @@ mod tests {
             panic!("a frozen guest is not started")
         };
         assert!(why.contains("freeze, disarmed") && why.contains("arm-ha"), "{why}");
+    }
+
+    #[test]
+    fn a_guest_runs_once_its_start_has_succeeded() {
+        let status = r#"{"node_status":{"a":"online"},"node_request":{"a":{}},"service_status":{
+            "vm:1":{"node":"a","state":"started","uid":"x"},
+            "vm:2":{"node":"a","state":"started","running":1,"failed_nodes":[]},
+            "vm:3":{"node":"a","state":"error","running":1}}}"#;
+        let (_directory, root) = tree(&[(STATUS, status)]);
+        let nodes = [1, 2, 3, 4].map(|vmid| node_of_running(&root, Kind::Qemu, vmid));
+        assert_eq!(nodes, [None, Some("a".to_owned()), None, None]);
+        let failed = [1, 2, 3, 4].map(|vmid| is_in_error_state(&root, Kind::Qemu, vmid));
+        assert_eq!(failed, [false, false, true, false]);
     }
 
     #[test]

@@ -5,9 +5,8 @@
 //! works through a round, and writes its status (`update_crm_commands` in `PVE::HA::Manager`).
 
 use crate::base::reading::Failure;
-use crate::read::pve::ha::{Disarm, STATUS};
+use crate::read::pve::ha::{ManagerStatus, STATUS, ServiceStatus, read_status};
 use crate::sys::root::Root;
-use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -30,30 +29,6 @@ pub struct HaPlans {
     pub moving: BTreeMap<String, String>,
 }
 
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct ManagerStatus {
-    node_status: BTreeMap<String, String>,
-    node_request: Option<BTreeMap<String, HaNodeRequest>>,
-    service_status: Option<BTreeMap<String, ServiceStatus>>,
-    disarm: Option<Disarm>,
-}
-
-#[derive(Deserialize)]
-struct HaNodeRequest {
-    #[serde(default)]
-    maintenance: u8,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct ServiceStatus {
-    node: Option<String>,
-    state: String,
-    /// A command that the manager has taken and not begun: `["migrate", "pve2"]`.
-    cmd: Option<Vec<Value>>,
-}
-
 /// Reads HA's state. During a round, a request is in neither the queue nor the status. So if
 /// `node` is given and no maintenance of it is in sight, this waits for the round to end.
 pub fn read_ha_plans(root: &Root, node: Option<&str>) -> Result<HaPlans, Failure> {
@@ -63,7 +38,7 @@ pub fn read_ha_plans(root: &Root, node: Option<&str>) -> Result<HaPlans, Failure
         // The order matters: a request moves from the queue to the status.
         let queue = root.read_text(QUEUE)?.unwrap_or_default();
         let is_in_round = modified(QUEUE) > modified(STATUS);
-        let state = parse(&root.read(STATUS)?.unwrap_or_default(), &queue)?;
+        let state = plans(read_status(root)?, &queue);
         let may_miss = node.is_some_and(|node| is_in_round && !state.maintenance.contains(node));
         if !may_miss || begun.elapsed() >= ROUND {
             return Ok(state);
@@ -72,12 +47,7 @@ pub fn read_ha_plans(root: &Root, node: Option<&str>) -> Result<HaPlans, Failure
     }
 }
 
-fn parse(status: &[u8], queue: &str) -> Result<HaPlans, Failure> {
-    let status = match status.trim_ascii() {
-        b"" => ManagerStatus::default(),
-        status => serde_json::from_slice(status)
-            .map_err(|error| Failure::new(format!("read {STATUS}"), error.to_string()))?,
-    };
+fn plans(status: ManagerStatus, queue: &str) -> HaPlans {
     let entered = status.node_status.into_iter().filter(|(_, state)| state == "maintenance");
     let asked = status.node_request.into_iter().flatten().filter(|(_, it)| it.maintenance != 0);
     let mut maintenance: BTreeSet<String> =
@@ -107,12 +77,12 @@ fn parse(status: &[u8], queue: &str) -> Result<HaPlans, Failure> {
         (is_due || is_move(&service.state)).then(|| (resource.clone(), node))
     };
     let failed = services.iter().filter(|(_, service)| service.state == "error");
-    Ok(HaPlans {
+    HaPlans {
         maintenance,
         is_disarmed,
         failed: failed.map(|(resource, _)| resource.clone()).collect(),
         moving: services.iter().filter_map(moving).collect(),
-    })
+    }
 }
 
 /// What a node's reboot does to its HA guests (`shutdown_request` in `PVE::HA::LRM`).
@@ -142,6 +112,10 @@ mod tests {
     use super::*;
     use crate::testing::tree;
 
+    fn read(status: &str, queue: &str) -> HaPlans {
+        read_ha_plans(&tree(&[(STATUS, status), (QUEUE, queue)]).1, None).unwrap()
+    }
+
     #[test]
     fn the_queue_counts_as_the_manager_will_take_it() {
         let (enable, disarmed) = ("enable-node-maintenance a\n", r#"{"disarm":{"mode":"freeze"}}"#);
@@ -152,21 +126,21 @@ mod tests {
             (disarmed, format!("arm-ha\n{enable}"), true),
             ("", "enable-node-maintenance ab\n".to_owned(), false),
         ] {
-            let state = parse(status.as_bytes(), &queue).unwrap();
+            let state = read(status, &queue);
             assert_eq!(state.maintenance.contains("a"), is_requested, "{status} {queue}");
         }
     }
 
     #[test]
     fn a_move_counts_from_its_request_to_its_end() {
-        let status = br#"{"service_status":{
+        let status = r#"{"service_status":{
             "vm:1":{"node":"a","state":"started"},
             "vm:2":{"node":"a","state":"started","cmd":["migrate","b"]},
             "ct:3":{"node":"a","state":"relocate","target":"b"},
             "vm:4":{"node":"a","state":"started","cmd":["stop",60]},
             "vm:5":{"node":"a","state":"error"},
             "vm:6":{"node":"a","state":"started"}}}"#;
-        let state = parse(status, "migrate vm:1 b\nmigrate vm:5 b\nmigrate vm:6 a\n").unwrap();
+        let state = read(status, "migrate vm:1 b\nmigrate vm:5 b\nmigrate vm:6 a\n");
         assert_eq!(Vec::from_iter(state.moving.keys()), ["ct:3", "vm:1", "vm:2"]);
         assert_eq!(Vec::from_iter(state.failed), ["vm:5"]);
     }
