@@ -15,8 +15,8 @@ pub fn lets_start(kind: Kind, lock: &str) -> bool {
 }
 
 /// Returns what sets a lock, and what is needed besides `qm unlock` (`pct unlock`) if it is stale.
-fn meaning(lock: &str) -> (&'static str, UnlockCaveat) {
-    match lock {
+fn meaning(lock: &str) -> Option<(&'static str, UnlockCaveat)> {
+    Some(match lock {
         "backup" => (
             "A backup (vzdump) sets this lock, and leaves it behind if it was killed or its node \
                 went down",
@@ -70,15 +70,11 @@ fn meaning(lock: &str) -> (&'static str, UnlockCaveat) {
                 gone",
             UnlockCaveat::Then("Then destroy the container once more"),
         ),
-        _ => (
-            "This is not a lock that rbd-preflight knows",
-            UnlockCaveat::If("whatever set it has ended"),
-        ),
-    }
+        _ => return None,
+    })
 }
 
 /// An extra condition or follow-up step for the unlock command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum UnlockCaveat {
     Nothing,
     /// One more condition.
@@ -92,7 +88,7 @@ const MOUNTED: &str = "mounted";
 /// Whether Proxmox VE holds this lock only while a task runs. Some commands lock a container
 /// without starting a task.
 pub fn is_of_task(lock: &str) -> bool {
-    meaning(lock) != meaning("") && !["suspended", "fstrim"].contains(&lock)
+    meaning(lock).is_some() && !["suspended", "fstrim"].contains(&lock)
 }
 
 /// Returns advice on a lock, including the unlock command, for an administrator to decide on.
@@ -107,7 +103,10 @@ pub fn lock_advice(
     if lock == MOUNTED {
         return Advice::UnmountContainer { vmid: vmid.to_string() };
     }
-    let (what, besides) = meaning(lock);
+    let (what, besides) = meaning(lock).unwrap_or((
+        "This is not a lock that rbd-preflight knows",
+        UnlockCaveat::If("whatever set it has ended"),
+    ));
     let what = what.to_owned();
     let (condition, after) = match besides {
         UnlockCaveat::Nothing => (String::new(), String::new()),
@@ -123,10 +122,7 @@ pub fn lock_advice(
             let unlock = rechecked(&format!("check {vmid}"), [unlock]);
             return Advice::UnlockLeftBehind { what, condition, unlock, after };
         }
-        Some(Reading::Unknown(failure)) => format!(
-            " (it is not known whether one is running: \
-            {failure})"
-        ),
+        Some(Reading::Unknown(why)) => format!(" (it is not known whether one is running: {why})"),
         None => String::new(),
     };
     Advice::UnlockIfLeftBehind { what, unknown, condition, unlock, after }
@@ -145,10 +141,9 @@ mod tests {
 
     #[test]
     fn every_lock_of_proxmox_ve_is_explained() {
-        let other = meaning("something else");
         let known = VM.split(' ').chain(CONTAINER.split(' ')).filter(|lock| *lock != MOUNTED);
         for lock in known {
-            assert_ne!(meaning(lock), other, "{lock}");
+            assert!(meaning(lock).is_some(), "{lock}");
         }
     }
 
