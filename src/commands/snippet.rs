@@ -66,7 +66,9 @@ impl SnippetPlace {
         Ok(Self { storage: storage.to_owned(), volid: volid.to_owned(), path, shared, mount_point })
     }
 
-    pub fn placed(&self, text: String) -> Placed {
+    /// `state` is what the report says before the path, such as "is at".
+    pub fn placed(&self, state: &str) -> Placed {
+        let text = format!("{state} {}", self.path);
         Placed { volid: self.volid.clone(), path: self.path.clone(), text }
     }
 

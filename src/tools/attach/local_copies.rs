@@ -5,7 +5,7 @@
 use crate::base::exit::Exit;
 use crate::base::plain::plain;
 use crate::change::snippet::install_snippet;
-use crate::commands::cli::ChangeOptions;
+use crate::commands::cli::{Attach, ChangeOptions};
 use crate::commands::complain;
 use crate::commands::confirm::confirm;
 use crate::commands::snippet::{Placed, SnippetPlace};
@@ -16,11 +16,40 @@ use crate::read::pve::storage::{self, StorageConfig};
 use crate::sys::exit::exit_process;
 use crate::sys::root::Root;
 use crate::sys::watchdog::Watchdog;
-use anyhow::Result;
+use crate::tools::attach::report::AttachReport;
+use anyhow::{Result, anyhow};
 use std::time::Duration;
 
 /// How long the copies may hold up a boot. Writing them takes milliseconds.
 const BOOT_LIMIT: Duration = Duration::from_secs(5);
+
+/// Installs the snippet on this node's storage, and the copies of it that guests name. This runs
+/// during package installation, so it needs neither quorum nor the other nodes.
+pub fn place_snippets(root: &Root, options: &Attach) -> Result<Exit> {
+    let storages = storage::load(root)?;
+    let (place, storage_warning) = SnippetPlace::on(&storages, &options.storage)?;
+    let is_there = match place.is_dangling_link(root) {
+        // The link may point to a storage that is not mounted at the moment.
+        true => Err(anyhow!("{} is a broken link; it is left as it is", place.path)),
+        false => place.is_there(root, &storages),
+    };
+    let copies = missing_copies(root, &storages, Some(&options.storage));
+    let own = matches!(is_there, Ok(false)).then_some(&place);
+    let others = copies.iter().flatten().filter(|copy| **copy != place);
+    let missing: Vec<SnippetPlace> = own.into_iter().chain(others).cloned().collect();
+    let (mut snippets, exit) = write_copies(root, &missing, &options.manner)?;
+    copies?;
+    if is_there? {
+        snippets.insert(0, place.placed("is at"));
+    }
+    let report = AttachReport {
+        snippets,
+        notes: storage_warning.into_iter().collect(),
+        ..AttachReport::default()
+    };
+    report.show(&options.manner);
+    Ok(exit)
+}
 
 /// Writes the missing copies once the node has quorum. Until then it sees the guests' configs as
 /// they were when it went down, and Proxmox VE starts no guest.
@@ -49,7 +78,7 @@ pub fn copy_unattended(root: &Root, manner: &ChangeOptions) -> Result<Exit> {
 /// ours to write, which `doctor` reports: edited files, links, and storages that no longer exist.
 ///
 /// A storage whose server may hang is left out too, unless it is the `chosen` one.
-pub fn missing_copies(
+fn missing_copies(
     root: &Root,
     storages: &StorageConfig,
     chosen: Option<&str>,
@@ -67,14 +96,13 @@ pub fn missing_copies(
 
 /// Writes the snippet to each place once that is confirmed. A failure is printed, makes the exit
 /// code an error, and does not stop the others.
-pub fn write_copies(
+fn write_copies(
     root: &Root,
     places: &[SnippetPlace],
     manner: &ChangeOptions,
 ) -> Result<(Vec<Placed>, Exit)> {
-    let placed = |place: &SnippetPlace, done: &str| place.placed(format!("{done} {}", place.path));
     if manner.dry_run || places.is_empty() {
-        let planned = places.iter().map(|place| placed(place, "will be written to"));
+        let planned = places.iter().map(|place| place.placed("will be written to"));
         return Ok((planned.collect(), Exit::Ready));
     }
     let line =
@@ -84,7 +112,7 @@ pub fn write_copies(
     let mut exit = Exit::Ready;
     for place in places {
         match install_snippet(root, &place.storage, &place.path) {
-            Ok(()) => written.push(placed(place, "was written to")),
+            Ok(()) => written.push(place.placed("was written to")),
             Err(error) => {
                 complain(&error);
                 exit = Exit::Error;

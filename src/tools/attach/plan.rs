@@ -106,21 +106,20 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
     if extent.all && facts.off {
         return AttachDecision::Skip("the settings say `mode: off`".to_owned());
     }
-    let chained = match &facts.hookscript {
-        Some(script) if script.ours => kept(facts, script, extent),
+    let (chained, cleanup) = match &facts.hookscript {
+        Some(script) if script.ours => match kept(facts, script, extent) {
+            Ok(kept) => kept,
+            Err(decision) => return decision,
+        },
         Some(Hookscript { volid, trouble: Some(ScriptTrouble::NotLocated(why)), .. }) => {
             let why =
                 format!("its hookscript {volid} cannot be located, and stays as it is: {why}");
-            Err(AttachDecision::Refuse(why))
+            return AttachDecision::Refuse(why);
         }
         Some(Hookscript { trouble: Some(ScriptTrouble::Rejected(why)), .. }) => {
-            Err(rejected(facts, why))
+            return rejected(facts, why);
         }
-        script => Ok((script.as_ref().map(|script| script.volid.clone()), forget(facts))),
-    };
-    let (chained, cleanup) = match chained {
-        Ok(kept) => kept,
-        Err(decision) => return decision,
+        script => (script.as_ref().map(|script| script.volid.clone()), forget(facts)),
     };
     let volid = match crate::read::pve::own_snippet::snippet_for(storage, chained.as_deref()) {
         Ok(volid) => volid,
@@ -227,12 +226,8 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
             };
         }
     };
-    change(
-        facts,
-        std::iter::once(chained.map_or(AttachStep::Delete, AttachStep::Set))
-            .chain(cleanup)
-            .collect(),
-    )
+    let step = chained.map_or(AttachStep::Delete, AttachStep::Set);
+    change(facts, std::iter::once(step).chain(cleanup).collect())
 }
 
 fn rejected(facts: &AttachFacts, why: &str) -> AttachDecision {
@@ -244,9 +239,8 @@ fn rejected(facts: &AttachFacts, why: &str) -> AttachDecision {
 }
 
 fn left_to_root(facts: &AttachFacts, script: &str) -> AttachDecision {
-    let vmid = facts.vmid;
     let file = hookscript_chain::file(facts.vmid);
-    let how = Advice::KeepOrForgetHookscript { vmid: vmid.to_string(), file: file.to_string() };
+    let how = Advice::KeepOrForgetHookscript { vmid: facts.vmid.to_string(), file };
     AttachDecision::Refuse(format!(
         "the hookscript {script} was recorded for this VMID, for this guest or for an earlier one: \
             {}",
@@ -264,8 +258,7 @@ fn elsewhere(facts: &AttachFacts, command: &str) -> AttachDecision {
 }
 
 fn unknown(facts: &AttachFacts, why: &str) -> AttachDecision {
-    let how =
-        Advice::WriteHookscriptDown { file: hookscript_chain::file(facts.vmid).to_string() }.text();
+    let how = Advice::WriteHookscriptDown { file: hookscript_chain::file(facts.vmid) }.text();
     AttachDecision::Refuse(format!("its earlier hookscript is not known: {why}; {how}"))
 }
 

@@ -3,13 +3,16 @@
 use crate::base::exit::Exit;
 use crate::base::one_command::{one_command, serialize_commands};
 use crate::base::plain::plain;
+use crate::change::steps::attach_step::AttachStep;
+use crate::commands::cli::ChangeOptions;
+use crate::commands::show;
 use crate::commands::snippet::Placed;
 use crate::rbd::findings::guard::rechecked_script;
 use crate::read::pve::own_snippet::{OtherNode, Presence};
 use crate::report::json::{self, SCHEMA};
 use crate::report::layout::{comments, group_similar, hanging, listed};
 use crate::report::text::{name, table};
-use crate::tools::attach::plan::AttachFacts;
+use crate::tools::attach::plan::{AttachDecision, AttachFacts};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -42,6 +45,27 @@ pub struct AttachRow {
     pub commands: Vec<String>,
 }
 
+impl AttachRow {
+    pub fn planned(facts: &AttachFacts, decision: &AttachDecision, done: &str) -> Self {
+        let (outcome, text, steps) = match decision {
+            AttachDecision::Change(steps) => {
+                let pause = "it will pause on an I/O error of a disk";
+                let text = match steps.as_slice() {
+                    [AttachStep::Pause(_)] => pause.to_owned(),
+                    [AttachStep::Pause(_), ..] => format!("will be {done}; {pause}"),
+                    _ => format!("will be {done}"),
+                };
+                (AttachOutcome::Planned, text, steps.as_slice())
+            }
+            AttachDecision::Nothing(why) => (AttachOutcome::Unchanged, why.clone(), &[][..]),
+            AttachDecision::Skip(why) => (AttachOutcome::Skipped, why.clone(), &[][..]),
+            AttachDecision::Refuse(why) => (AttachOutcome::Refused, why.clone(), &[][..]),
+        };
+        let commands = steps.iter().map(|step| step.line(facts.kind, facts.vmid)).collect();
+        Self { guest: facts.clone(), outcome, text, commands }
+    }
+}
+
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct AttachReport {
     /// The snippet, if it was needed, under each volume ID that guests use.
@@ -52,27 +76,38 @@ pub struct AttachReport {
 }
 
 impl AttachReport {
+    pub fn has(&self, outcome: AttachOutcome) -> bool {
+        self.guests.iter().any(|row| row.outcome == outcome)
+    }
+
     pub fn exit(&self) -> Exit {
-        let had = |outcome| self.guests.iter().any(|row| row.outcome == outcome);
         match () {
-            () if had(AttachOutcome::Failed) => Exit::Error,
-            () if had(AttachOutcome::Busy) => Exit::Busy,
-            () if had(AttachOutcome::Refused) => Exit::Refused,
+            () if self.has(AttachOutcome::Failed) => Exit::Error,
+            () if self.has(AttachOutcome::Busy) => Exit::Busy,
+            () if self.has(AttachOutcome::Refused) => Exit::Refused,
             () => Exit::Ready,
         }
     }
 
-    pub fn json(&self) -> Value {
+    /// Prints the report, and returns its exit code.
+    pub fn show(&self, manner: &ChangeOptions) -> Exit {
+        let none = if self.guests.is_empty() { "No guests to change.\n" } else { "" };
+        show(manner.json, || self.json(), |width| none.to_owned() + &self.details(width));
+        self.exit()
+    }
+
+    /// Prints the [`script`](Self::script) of a dry run, which always succeeds.
+    pub fn show_script(&self, manner: &ChangeOptions, source: &dyn Fn(u32) -> String) -> Exit {
+        show(manner.json, || self.json(), |width| self.script(Some(source), width));
+        Exit::Ready
+    }
+
+    fn json(&self) -> Value {
         let mut value = json!(self);
         value["schema"] = json!(SCHEMA);
         // Kept for compatibility with the first release, which had only one snippet.
         value["snippet"] = json!(self.snippets.first());
         value
-    }
-
-    pub fn text(&self, width: Option<usize>) -> String {
-        let none = if self.guests.is_empty() { "No guests to change.\n" } else { "" };
-        none.to_owned() + &self.details(width)
     }
 
     /// Formats the report for a package's upgrade, which is silent if it is empty.

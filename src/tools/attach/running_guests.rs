@@ -11,14 +11,12 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::journal::boots::add_this_boot;
 use crate::node::many_guests::{BulkSurveyOptions, look_at_guests};
 use crate::node::unrecorded_guests::{lacks_record, should_have_records};
-use crate::plan::assessment::GuestReport;
 use crate::rbd::findings::Advice;
 use crate::read::pve::node::{GuestFile, guests_of_node, node_name};
 use crate::read::pve::storage;
 use crate::read::settings::load_settings;
 use crate::report::layout::hanging;
 use crate::settings::Settings;
-use crate::settings::policy::Policy;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
 use anyhow::{Result, bail};
@@ -55,11 +53,9 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<usize> {
     // Survey all guests together first. An unresponsive cluster then costs only one timeout, and
     // guests that already have their records are not locked.
     let survey_options = BulkSurveyOptions { quiet: true, is_acting: true, ..Default::default() };
-    let unjudged =
-        |survey, _: &Policy| GuestReport { survey, findings: Vec::new(), actions: Vec::new() };
-    let reports = look_at_guests(root, &files, survey_options, &unjudged)?.reports;
+    let surveys = look_at_guests(root, &files, survey_options, &|survey, _| survey)?.reports;
     let boot = image_meta::this_boot(root);
-    let recorded = for_each(&reports, AT_ONCE, |GuestReport { survey, .. }| {
+    let recorded = for_each(&surveys, AT_ONCE, |survey| {
         let vmid = survey.guest.vmid;
         let is_due = lacks_record(survey, &boot);
         let result =

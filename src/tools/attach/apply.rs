@@ -1,0 +1,88 @@
+//! Carries out the steps for one guest, and says how that went.
+
+use crate::base::reading::error_text;
+use crate::change::steps::attach_step::AttachStep;
+use crate::facts::pve::own_snippet::ours;
+use crate::journal::new_run_id;
+use crate::rbd::findings::Advice;
+use crate::read::pve::load::load;
+use crate::sys::process::Failed;
+use crate::sys::root::Root;
+use crate::tools::attach::change::set_hookscript;
+use crate::tools::attach::plan::{AttachFacts, with_chained};
+use crate::tools::attach::read::read_pausing;
+use crate::tools::attach::report::{AttachOutcome, AttachRow};
+use anyhow::{Result, bail};
+
+/// Changes a guest, verifies its config, and puts the result into its `row`.
+pub fn apply_steps(root: &Root, steps: &[AttachStep], done: &str, row: &mut AttachRow) {
+    let (facts, run) = (&row.guest, new_run_id());
+    let result = steps.iter().try_for_each(|step| set_hookscript(root, facts, step, &run));
+    match result.and_then(|()| verify(root, facts, steps)) {
+        Ok(chained) => {
+            row.outcome = AttachOutcome::Done;
+            row.text = describe(done, steps, chained.as_deref());
+        }
+        Err(error) => (row.outcome, row.text) = failure(&error),
+    }
+}
+
+/// Checks that the config was changed as planned, and returns the chained hookscript, if any.
+fn verify(root: &Root, facts: &AttachFacts, steps: &[AttachStep]) -> Result<Option<String>> {
+    let guest = load(root, facts.vmid)?.0;
+    let found = &guest.hookscript;
+    let wanted = steps.iter().find_map(|step| match step {
+        AttachStep::Set(volid) => Some(Some(volid)),
+        AttachStep::Delete => Some(None),
+        AttachStep::Pause(_) | AttachStep::Forget | AttachStep::Moved => None,
+    });
+    if wanted.is_some_and(|wanted| found.as_ref() != wanted) {
+        let found = found.as_deref().unwrap_or("none");
+        bail!("Proxmox VE reported success, but its config names the hookscript {found}");
+    }
+    if steps.iter().any(|step| matches!(step, AttachStep::Pause(_)))
+        && !read_pausing(root, &guest)?.missing.is_empty()
+    {
+        bail!(
+            "Proxmox VE reported success, but its config does not have the options that pause the \
+                guest"
+        );
+    }
+    Ok(guest.hookscript.and_then(|volid| ours(&volid)?.chained))
+}
+
+fn describe(done: &str, steps: &[AttachStep], chained: Option<&str>) -> String {
+    match steps {
+        [AttachStep::Pause(_), rest @ ..] => {
+            let attached = match rest {
+                [] => with_chained("already attached", chained),
+                _ => describe(done, rest, chained),
+            };
+            format!("{attached}; it pauses on an I/O error of a disk")
+        }
+        [AttachStep::Forget] => format!(
+            "the record of an earlier hookscript for its VMID was deleted; {}",
+            with_chained("nothing else was changed", chained)
+        ),
+        [AttachStep::Set(volid), ..] if ours(volid).is_none() => {
+            format!("{done}; its hookscript is {volid} again")
+        }
+        _ => with_chained(done, chained),
+    }
+}
+
+/// Classifies an error. "can't lock file" is the lock timeout of `PVE::Tools::lock_file_full`.
+fn failure(error: &anyhow::Error) -> (AttachOutcome, String) {
+    match error.downcast_ref::<Failed>() {
+        Some(failed) if failed.stderr.contains("can't lock file") => (
+            AttachOutcome::Busy,
+            format!(
+                "another task is using its config (Proxmox VE waited 10 s for the lock); {}. \
+                    Proxmox VE said: {}",
+                Advice::AttachAfterTask.text(),
+                failed.stderr.trim_end().lines().last().unwrap_or_default()
+            ),
+        ),
+        _ => (AttachOutcome::Failed, error_text(error)),
+    }
+}

@@ -1,0 +1,128 @@
+//! Reads what `attach` and `detach` decide on: the node, and each selected guest.
+
+use crate::base::exit::{Exit, ExitCodeError};
+use crate::base::reading::{Reading, error_text};
+use crate::commands::cli::GuestArguments;
+use crate::commands::guests;
+use crate::facts::pve::guest::{Guest, RefusalKind};
+use crate::facts::pve::own_snippet::ours;
+use crate::legacy::hookscript_chain;
+use crate::rbd::identity::Same;
+use crate::read::pve::load::load;
+use crate::read::pve::node::{all_guests, find_guest, node_name, quorate};
+use crate::read::pve::own_snippet::is_ours;
+use crate::read::pve::snippet;
+use crate::read::pve::storage::{self, StorageConfig};
+use crate::read::pve::werror::WerrorSetting;
+use crate::read::settings::load_settings;
+use crate::settings::{Mode, Problem, Settings};
+use crate::sys::root::Root;
+use crate::tools::attach::journaled::JournaledGuests;
+use crate::tools::attach::plan::{AttachFacts, AttachScope, Hookscript, ScriptTrouble};
+use crate::tools::attach::record::{AttachRecord, RecordedGuest};
+use anyhow::Result;
+use std::collections::BTreeSet;
+
+/// The node's state and the selected guests, read once before planning.
+pub struct AttachContext<'a> {
+    pub root: &'a Root,
+    pub vmids: BTreeSet<u32>,
+    pub others: usize,
+    pub storages: StorageConfig,
+    pub settings: Settings,
+    pub extent: AttachScope,
+    pub journaled: JournaledGuests,
+}
+
+impl<'a> AttachContext<'a> {
+    pub fn read(root: &'a Root, guests: &GuestArguments) -> Result<Self> {
+        let node = node_name(root)?;
+        if quorate(root) == Reading::Known(false) {
+            let why =
+                "the cluster has no quorum: /etc/pve cannot be written, so nothing was changed";
+            return Err(ExitCodeError::error(Exit::Refused, why));
+        }
+        let vmids: BTreeSet<u32> = guests::vmids(root, guests)?.into_iter().collect();
+        let others =
+            if guests.all { all_guests(root)?.len().saturating_sub(vmids.len()) } else { 0 };
+        let storages = storage::load(root)?;
+        let settings = load_settings(root)?;
+        let extent = AttachScope { node, all: guests.all };
+        let journaled = JournaledGuests::NONE;
+        Ok(Self { root, vmids, others, storages, settings, extent, journaled })
+    }
+
+    pub fn facts(&self, vmid: u32) -> Result<AttachFacts> {
+        let guest = load(self.root, vmid)?.0;
+        let storages: Vec<&str> = guest.disks.iter().map(|disk| disk.storage.as_str()).collect();
+        let off = self.settings.for_guest(vmid, &storages).mode == Mode::Off;
+        let problems = self.settings.problems_of(vmid, &storages);
+        let identity = RecordedGuest::of(&guest);
+        Ok(AttachFacts {
+            pausing: read_pausing(self.root, &guest)?,
+            vmid,
+            kind: guest.kind,
+            lock: guest.locked().map(str::to_owned),
+            has_rbd: !guest.disks.is_empty(),
+            unseen_disks: unseen_disks(&guest),
+            is_template: guest.template,
+            off,
+            forbidden_by: problems.iter().find(|it| it.forbids).map(Problem::place),
+            recorded: match is_recorded(self.root, vmid, &identity) {
+                Ok(Same::No) => self.journaled.has(vmid, &identity),
+                recorded => recorded,
+            },
+            identity,
+            hookscript: self.hookscript(&guest),
+            noted: hookscript_chain::read_chained_script(self.root, vmid)
+                .map_err(|error| error_text(&error)),
+            node: guest.node,
+            name: guest.name,
+        })
+    }
+
+    fn hookscript(&self, guest: &Guest) -> Option<Hookscript> {
+        let volid = guest.hookscript.clone()?;
+        let path = snippet::path(&self.storages, &volid);
+        let named = ours(&volid);
+        let is_ours =
+            named.is_some() || path.as_ref().is_ok_and(|path| is_ours(&self.root.path(path)));
+        let chained = named.and_then(|ours| ours.chained);
+        let own = if is_ours { chained.as_ref() } else { Some(&volid) };
+        let trouble = own.and_then(|own| self.trouble_of(own));
+        Some(Hookscript { volid, ours: is_ours, chained, trouble })
+    }
+
+    fn trouble_of(&self, volid: &str) -> Option<ScriptTrouble> {
+        let path = snippet::path(&self.storages, volid);
+        let why = path.and_then(|path| snippet::check(self.root, &path, volid)).err()?;
+        Some(if snippet::is_on_plugin(&self.storages, volid) {
+            ScriptTrouble::NotLocated(why)
+        } else if snippet::unmounted_storage(self.root, &self.storages, volid).is_some() {
+            ScriptTrouble::NotLocated("its storage is not mounted".to_owned())
+        } else {
+            ScriptTrouble::Rejected(why)
+        })
+    }
+}
+
+pub fn is_recorded(root: &Root, vmid: u32, guest: &RecordedGuest) -> Result<Same, String> {
+    AttachRecord::read(root, vmid).map(|record| record.has(guest)).map_err(|why| why.to_string())
+}
+
+/// Returns why the guest's config may have RBD disks that are missing from `guest.disks`.
+fn unseen_disks(guest: &Guest) -> Option<String> {
+    if guest.parser_dies.is_some() {
+        return Some("Proxmox VE cannot read its config".to_owned());
+    }
+    let mut refusals = guest.refusals.iter();
+    let missing =
+        refusals.find(|it| it.kind == RefusalKind::StorageUnknown && it.foreign_type.is_none())?;
+    Some(format!("the storage `{}` of {} is missing in storage.cfg", missing.storage, missing.key))
+}
+
+/// Reads which of a guest's disks pause it at an I/O error.
+pub fn read_pausing(root: &Root, guest: &Guest) -> Result<WerrorSetting> {
+    let config = find_guest(root, guest.vmid)?.map(|file| file.read(root)).transpose()?;
+    Ok(config.map(|config| WerrorSetting::read(guest, &config)).unwrap_or_default())
+}
