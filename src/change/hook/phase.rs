@@ -38,11 +38,6 @@ impl HookPhase {
         }
     }
 
-    /// Whether the guest runs and its clients of Ceph can be noted for the next start.
-    pub fn has_running_guest(&self) -> bool {
-        matches!(self, Self::PostStart | Self::PreStop)
-    }
-
     /// The trigger, by the type of the calling task, `PVE_MIGRATED_FROM` and the guest's `lock:`;
     /// `None` if nothing is to do.
     pub fn trigger(

@@ -12,13 +12,13 @@ use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::{Cluster, Image, libraries};
 use crate::read::ceph::header_placement::read_header_placements;
 use crate::read::ceph::image::{ImagePool, read_facts};
-use crate::read::ceph::session::open;
+use crate::read::ceph::session::{lock, open};
 use crate::read::ceph::{enoent_cause, image_names, monitors, osds};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -224,10 +224,6 @@ fn read_and_send(
         open
     });
     Some((open, cluster))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn ask_monitors(cluster: &Cluster, sender: &Sender<ClusterReadUpdate>) {

@@ -27,7 +27,7 @@ struct SharedSession {
 /// The number of live `SharedSessions` guards, and the shared connections.
 static OPEN: Mutex<(usize, Vec<SharedSession>)> = Mutex::new((0, Vec::new()));
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

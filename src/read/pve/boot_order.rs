@@ -5,7 +5,7 @@ use crate::facts::pve::guest::BootOrder;
 use crate::facts::pve::perl::lossy;
 use crate::facts::pve::volume::is_cloudinit;
 use crate::read::pve::config::GuestSection;
-use crate::read::pve::drive::{self, DriveOption, vm_key};
+use crate::read::pve::drive::{DriveLine, DriveOption, read_drive, vm_key};
 
 /// Returns the boot order if it keeps the VM from booting from any disk. `boot` is the value of the
 /// `boot` setting, or empty if it is not set.
@@ -48,13 +48,8 @@ fn by_kind(boot: &str, main: &GuestSection) -> Option<Vec<String>> {
         return None;
     }
     let keys = || main.entries.iter().map(|entry| entry.key.clone());
-    let is_cdrom = |key: &String| {
-        let DriveOption::Volume(bus, _) = vm_key(key) else { return false };
-        main.last(key).is_some_and(|entry| {
-            let drive = drive::read_drive(bus, &entry.value);
-            drive.cdrom && !is_cloudinit(drive.file)
-        })
-    };
+    let is_cdrom =
+        |key: &String| drive(key, main).is_some_and(|it| it.cdrom && !is_cloudinit(it.file));
     let of_kind = |kind: char| -> Vec<String> {
         match kind {
             'c' => vec![disk.clone()],
@@ -70,10 +65,15 @@ fn is_disk_slot(key: &str) -> bool {
     matches!(vm_key(key), DriveOption::Volume(bus, _) if bus.is_bootable())
 }
 
+/// Returns the drive that the config has under this key.
+fn drive<'a>(key: &str, main: &'a GuestSection) -> Option<DriveLine<'a>> {
+    let DriveOption::Volume(bus, _) = vm_key(key) else { return None };
+    Some(read_drive(bus, &main.last(key)?.value))
+}
+
 /// Returns the key if it names a usable disk that is not a CD drive.
 fn disk(key: &str, main: &GuestSection) -> Option<String> {
-    let DriveOption::Volume(bus, _) = vm_key(key) else { return None };
-    let drive = drive::read_drive(bus, &main.last(key)?.value);
+    let drive = drive(key, main)?;
     let is_usable = drive.rejected.is_none() && drive.unusable.is_none() && !drive.cdrom;
     (is_disk_slot(key) && is_usable).then(|| key.to_owned())
 }
@@ -81,14 +81,8 @@ fn disk(key: &str, main: &GuestSection) -> Option<String> {
 /// Whether a device is a network card, or a CD drive that is empty or holds the cloud-init image. A
 /// VM can boot from the network, but the card is often in the boot order only by default.
 fn boots_nothing(key: &str, main: &GuestSection) -> bool {
-    if key.starts_with("net") {
-        return true;
-    }
-    let DriveOption::Volume(bus, _) = vm_key(key) else { return false };
-    main.last(key).is_some_and(|entry| {
-        let drive = drive::read_drive(bus, &entry.value);
-        drive.cdrom && (drive.file == b"none" || is_cloudinit(drive.file))
-    })
+    let is_empty = |it: DriveLine| it.cdrom && (it.file == b"none" || is_cloudinit(it.file));
+    key.starts_with("net") || drive(key, main).is_some_and(is_empty)
 }
 
 #[cfg(test)]

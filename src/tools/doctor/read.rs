@@ -11,6 +11,7 @@ use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::ceph::qemu_keyring::SecondKey;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest, RbdDriver};
+use crate::facts::pve::own_snippet::{innermost, ours};
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::Survey;
 use crate::journal::{Journal, deferred_starts};
@@ -432,7 +433,7 @@ fn hookscripts(guests: &LoadedGuests) -> impl Iterator<Item = (u32, &String)> {
 /// Returns the volume IDs under which guests reference our snippet.
 fn asked(guests: &LoadedGuests) -> BTreeSet<String> {
     let all = hookscripts(guests).map(|(_, volid)| volid.clone());
-    all.filter(|volid| crate::facts::pve::own_snippet::ours(volid).is_some()).collect()
+    all.filter(|volid| ours(volid).is_some()).collect()
 }
 
 /// Checks the snippet under each name that guests reference, or under its plain name if none does.
@@ -474,9 +475,7 @@ fn chained(
         let config = config.as_ref().map_err(Failure::to_string)?;
         snippet::path(config, volid).and_then(|path| snippet::check(root, &path, volid))
     };
-    let named = hookscripts(guests).filter_map(|(vmid, volid)| {
-        Some((vmid, crate::facts::pve::own_snippet::ours(volid)?.chained?))
-    });
+    let named = hookscripts(guests).filter_map(|(vmid, volid)| Some((vmid, ours(volid)?.chained?)));
     let is_on_plugin =
         |volid: &str| config.as_ref().is_ok_and(|it| snippet::is_on_plugin(it, volid));
     let named = named.filter(|(_, chained)| !is_on_plugin(chained));
@@ -495,9 +494,7 @@ fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {
 /// Returns attached guests without a chained hookscript whose snapshots reference another
 /// hookscript.
 fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec<String>)> {
-    let plain = |volid: &str| {
-        crate::facts::pve::own_snippet::ours(volid).is_some_and(|ours| ours.chained.is_none())
-    };
+    let plain = |volid: &str| ours(volid).is_some_and(|ours| ours.chained.is_none());
     let attached: BTreeSet<u32> =
         hookscripts(guests).filter(|(_, volid)| plain(volid)).map(|(vmid, _)| vmid).collect();
     let files = guests_of_node(root, node).unwrap_or_default().into_iter();
@@ -506,12 +503,7 @@ fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec
         let text = String::from_utf8_lossy(&text);
         let snapshots = text.lines().skip_while(|line| !line.starts_with('['));
         let named = snapshots.filter_map(|line| line.strip_prefix("hookscript:")).map(str::trim);
-        let others: BTreeSet<String> = named
-            .filter_map(|volid| match crate::facts::pve::own_snippet::ours(volid) {
-                Some(ours) => ours.chained,
-                None => Some(volid.to_owned()),
-            })
-            .collect();
+        let others: BTreeSet<String> = named.filter_map(innermost).collect();
         (!others.is_empty()).then(|| (file.vmid, others.into_iter().collect()))
     });
     read.collect()
