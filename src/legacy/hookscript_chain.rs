@@ -10,7 +10,7 @@
 //! name of each such snapshot.
 
 use crate::base::command::Command;
-use crate::base::dates::When;
+use crate::base::dates::from_ctime;
 use crate::base::reading::error_text;
 use crate::facts::pve::connection::rbd_arguments;
 use crate::facts::pve::guest::Disk;
@@ -168,7 +168,7 @@ fn has_older_image(root: &Root, file: &GuestFile, written: i64) -> Result<bool> 
             .env("TZ", "UTC")
             .deadline(IMAGE_LIMIT);
         let info: Info = process::ask(&command)?.json()?;
-        if seconds(&info.create_timestamp).is_some_and(|created| created < written) {
+        if from_ctime(&info.create_timestamp).is_some_and(|created| created < written) {
             return Ok(true);
         }
     }
@@ -178,18 +178,6 @@ fn has_older_image(root: &Root, file: &GuestFile, written: i64) -> Result<bool> 
 #[derive(Deserialize)]
 struct Info {
     create_timestamp: String,
-}
-
-/// `Fri Dec  4 17:41:42 2026` (C's `ctime`) in seconds since 1970.
-fn seconds(text: &str) -> Option<i64> {
-    const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
-    let [_, month, day, time, year] =
-        text.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
-    let month = MONTHS.find(month)? / 3 + 1;
-    match When::parse(&format!("{year}-{month:02}-{day:0>2}T{time}Z")) {
-        Ok(When::At(seconds)) => i64::try_from(seconds).ok(),
-        _ => None,
-    }
 }
 
 /// What a guest's config says of its past.
@@ -367,8 +355,8 @@ mod tests {
 
     #[test]
     fn rbds_times_are_read() {
-        assert_eq!(seconds("Sat Jan  1 00:00:05 2000"), Some(946_684_805));
-        assert_eq!(seconds("Fri Dec 18 17:41:42 2026"), Some(1_797_615_702));
-        assert_eq!(seconds("now"), None);
+        assert_eq!(from_ctime("Sat Jan  1 00:00:05 2000"), Some(946_684_805));
+        assert_eq!(from_ctime("Fri Dec 18 17:41:42 2026"), Some(1_797_615_702));
+        assert_eq!(from_ctime("now"), None);
     }
 }

@@ -1,31 +1,15 @@
 //! Formatting and parsing of dates and times, in UTC.
 
+use jiff::civil::DateTime;
 use regex::Regex;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-/// Year, month and day of a day since 1970 (Howard Hinnant's `civil_from_days`: years begin in
-/// March).
-fn date(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let era = days / 146_097;
-    let day_of_era = days % 146_097;
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
-}
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// Formats a Unix timestamp as `2026-11-23 05:00:00 UTC`.
+/// Formats a Unix timestamp as `2026-11-23 05:00:00 UTC`. The calendar ends with the year 9999.
 pub fn shown(seconds: u64) -> String {
-    let (year, month, day) = date(seconds / 86_400);
-    let hour = seconds / 3600 % 24;
-    let minute = seconds / 60 % 60;
-    let second = seconds % 60;
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+    EPOCH.saturating_add(Duration::from_secs(seconds)).strftime("%F %T UTC").to_string()
 }
 
 /// A relative or absolute time given by the user.
@@ -75,25 +59,28 @@ fn at(text: &str) -> Option<u64> {
     static FORM: LazyLock<Option<Regex>> = LazyLock::new(|| {
         let clock = r"([0-9]{2}):([0-9]{2})(?::([0-9]{2})(?:\.[0-9]{1,9})?)?";
         let time = format!("[Tt ]{clock}(?:[Zz]|([+-]){clock})?");
-        Regex::new(&format!("^([0-9]{{4}})-([0-9]{{2}})-([0-9]{{2}})(?:{time})?$")).ok()
+        Regex::new(&format!("^([0-9]{{4}}-[0-9]{{2}}-[0-9]{{2}})(?:{time})?$")).ok()
     });
     let parts = FORM.as_ref()?.captures(text)?;
     let number = |index, below| {
         let number = parts.get(index).map_or(Some(0), |part| part.as_str().parse::<u64>().ok());
         number.filter(|number| *number < below)
     };
-    let day = (number(1, 10_000)?, number(2, 13)?, number(3, 32)?);
-    let years = day.0.checked_sub(1970)?;
-    let days = (years * 365..(years + 1) * 366).find(|days| date(*days) == day)?;
+    let midnight: DateTime = parts[1].parse().ok()?;
     let clock =
         |hour| Some(number(hour, 24)? * 3600 + number(hour + 1, 60)? * 60 + number(hour + 2, 61)?);
-    let seconds = days * 86_400 + clock(4)?;
-    let east = clock(8)?;
-    if parts.get(7).is_some_and(|sign| sign.as_str() == "-") {
+    let seconds = u64::try_from(midnight.duration_since(EPOCH).as_secs()).ok()? + clock(2)?;
+    let east = clock(6)?;
+    if parts.get(5).is_some_and(|sign| sign.as_str() == "-") {
         Some(seconds + east)
     } else {
         seconds.checked_sub(east)
     }
+}
+
+/// Parses what C's `ctime` prints in UTC, `Fri Dec  4 17:41:42 2026`, into a Unix timestamp.
+pub fn from_ctime(text: &str) -> Option<i64> {
+    Some(DateTime::strptime("%a %b %e %T %Y", text.trim()).ok()?.duration_since(EPOCH).as_secs())
 }
 
 #[cfg(test)]
@@ -103,10 +90,10 @@ mod tests {
     #[test]
     fn dates_go_there_and_back() {
         for days in [0, 58, 59, 789, 11_016, 18_321, 20_780, 47_541, 84_005] {
-            let (year, month, day) = date(days);
-            assert_eq!(at(&format!("{year:04}-{month:02}-{day:02}")), Some(days * 86_400));
+            assert_eq!(at(&shown(days * 86_400)[..10]), Some(days * 86_400));
         }
         assert_eq!(shown(1_795_410_000), "2026-11-23 05:00:00 UTC");
+        assert_eq!(at("9999-12-31T23:59:59Z").map(shown), Some(shown(u64::MAX)));
     }
 
     #[test]
