@@ -131,7 +131,8 @@ fn licences_are_allowed_and_sources_known() {
         assert!(is_met(licence, &allowed), "{name} is {licence:?}, which deny.toml does not allow");
         let source = text(package, "source");
         assert!(
-            ["rbd-preflight", "rbd-preflight-core", "rbd-preflight-sim"].contains(&name)
+            ["rbd-preflight", "rbd-preflight-commit", "rbd-preflight-core", "rbd-preflight-sim"]
+                .contains(&name)
                 || source.starts_with("registry+"),
             "{name} comes from {source:?}"
         );
