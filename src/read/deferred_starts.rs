@@ -4,7 +4,7 @@ use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::facts::boot::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
 use crate::facts::krbd::Mapping;
-use crate::facts::pve::guest::{Disk, Guest};
+use crate::facts::pve::guest::{Disk, DiskUsage, Guest};
 use crate::read::krbd::sysfs;
 use crate::read::pve::config::parse_config;
 use crate::read::pve::ha::{self, StartMethod};
@@ -63,7 +63,7 @@ pub fn read_guests(
             );
             continue;
         };
-        let written = guest.disks.iter().filter(|disk| disk.is_written() && !disk.is_only_read());
+        let written = guest.disks.iter().filter(|disk| disk.usage() == DiskUsage::ReadWrite);
         let specs: Vec<_> = written.filter_map(Disk::spec).collect();
         // While a guest is down, only its tasks and backups leave devices behind.
         let is_foreign = |mapping: &&Mapping| {

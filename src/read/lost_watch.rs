@@ -40,7 +40,7 @@ fn of_disk(records: &impl UnwatchedRecords, survey: &Survey, disk: &DiskFacts) -
     let Reading::Known(watchers) = &facts.watchers else { return Lookup::Unknown };
     let runs = survey.node.running == Reading::Known(true) && survey.guest.locked().is_none();
     let watched = match disk.disk.access {
-        RbdDriver::Librbd if runs && disk.disk.is_written() => {
+        RbdDriver::Librbd if runs && disk.usage().is_open_for_writing() => {
             // Another program of this node, such as a backup, must not hide a fenced disk.
             let qemu = survey.node.client_evidence.qemu.as_ref();
             let qemu = qemu.filter(|_| fenced_owner(survey, disk).is_some());

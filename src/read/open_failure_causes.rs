@@ -81,7 +81,7 @@ fn find_cause(
 fn seems_to_lack_rights(survey: &Survey, disk: &DiskFacts) -> bool {
     let Some(storage) = survey.storage_of(disk) else { return false };
     let Some(facts) = disk.facts() else { return disk.failure().is_some_and(Failure::is_refusal) };
-    let writes = disk.disk.is_written();
+    let writes = disk.usage().is_open_for_writing();
     let no = Reading::Known(false);
     let lacks = |pool: &str, rights| {
         let place = PoolAndNamespace { pool, namespace: disk.disk.namespace.as_deref() };

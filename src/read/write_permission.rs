@@ -49,7 +49,8 @@ fn to_be_asked(survey: &Survey, disk: &DiskFacts) -> Option<(ConnectedPool, Stri
     let are_caps_known = matches!(caps, Some(Reading::Known(_)));
     let waits = health.is_full() || health.paused().is_some() || health.has_inactive_groups();
     let id = &disk.facts()?.id;
-    let is_needed = disk.disk.is_written() && !are_caps_known && !waits && !id.is_empty();
+    let is_needed =
+        disk.usage().is_open_for_writing() && !are_caps_known && !waits && !id.is_empty();
     let place = ConnectedPool::of_disk(survey, disk)?;
     is_needed.then(|| (place, id.clone()))
 }

@@ -62,7 +62,7 @@ fn other_writer(
                 librbd_clients += 1;
                 Code::InUseElsewhere
             };
-            if !other.is_only_read() && !ignored.contains(&code) {
+            if other.usage().may_change_data() && !ignored.contains(&code) {
                 writer = Some(format!("guest {} also writes to this disk", guest.vmid));
             }
         }

@@ -278,7 +278,8 @@ pub(super) fn may_run(survey: &Survey) -> Option<bool> {
     if survey.guest.node == survey.node.name {
         return survey.node.running.known().copied();
     }
-    let is_open = |disk: &&DiskFacts| disk.disk.is_written() && disk.disk.is_open_while_running();
+    let is_open =
+        |disk: &&DiskFacts| disk.usage().is_open_for_writing() && disk.disk.is_open_while_running();
     let watched = survey.disks.iter().filter(is_open);
     let watched = watched.map(|disk| Some(!disk.facts()?.watchers.known()?.is_empty()));
     let watched: Vec<Option<bool>> = watched.collect();
@@ -377,7 +378,8 @@ fn shared(survey: &Survey, policy: &Policy) -> impl Iterator<Item = Finding> {
         let twin = twin.map(|twin| format!("{} of this guest", twin.disk.key));
         let others = disk.shared_with.iter().map(|vmid| format!("guest {vmid}"));
         let named_by: Vec<String> = twin.into_iter().chain(others).collect();
-        let is_meant = disk.disk.is_only_read() || is_shared_on_purpose(&policy.settings, disk);
+        let is_meant =
+            !disk.usage().may_change_data() || is_shared_on_purpose(&policy.settings, disk);
         if named_by.is_empty() || is_meant {
             return None;
         }

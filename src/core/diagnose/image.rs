@@ -143,7 +143,7 @@ impl<'a> ImageCase<'a> {
     }
 
     /// Whether this start may write to the image.
-    pub fn is_written(&self) -> bool {
+    pub fn start_may_write(&self) -> bool {
         why_not_written(self.survey, self.disk).is_none()
     }
 
@@ -152,7 +152,7 @@ impl<'a> ImageCase<'a> {
     pub fn would_delay_reader(&self) -> bool {
         let liveness = || lock_owner::lock_owner_liveness(self.survey, self.disk);
         self.trigger.comes_before_a_start()
-            && !self.is_written()
+            && !self.start_may_write()
             && matches!(liveness(), Some(LockOwnerLiveness::NotYet(_)))
     }
 
@@ -668,7 +668,7 @@ fn mirroring(image: &ImageCase) -> Option<Finding> {
             );
         }
         // Proxmox VE maps every image for writing, which the kernel refuses for this one.
-        if !image.is_written() && !image.by_kernel() {
+        if !image.start_may_write() && !image.by_kernel() {
             return Some(Finding::new(Code::ImageMirrored, detail));
         }
         let command = image.rbd(&["mirror", "image", "promote", &image.spec.image]);

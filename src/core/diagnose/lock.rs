@@ -329,7 +329,7 @@ fn stale(image: &ImageCase) -> Option<Finding> {
 /// Returns the watchers that are known only to read, if a start that writes follows. They must not
 /// shield a silent writer, which could come back and write beside the guest.
 fn readers_beside_start(image: &ImageCase) -> Vec<Watcher> {
-    if !image.trigger.starts() || !image.is_written() {
+    if !image.trigger.starts() || !image.start_may_write() {
         return Vec::new();
     }
     let reads = |user: &&User| {

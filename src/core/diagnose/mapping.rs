@@ -164,8 +164,9 @@ fn worst_device_problem(
 ) -> Finding {
     let by_kernel = image.by_kernel();
     let name = format!("/dev/rbd{}, client at {}", mapping.id, mapping.client_address);
-    let busy = busy(image, mapping)
-        .or_else(|| unidentified_holder(image, mapping, action).filter(|_| image.is_written()));
+    let busy = busy(image, mapping).or_else(|| {
+        unidentified_holder(image, mapping, action).filter(|_| image.start_may_write())
+    });
     let busy = busy.map(|(severity, holders)| {
         // A read-only mapping of a disk that QEMU writes to can only harm its own reader.
         let reads = !by_kernel && mapping.read_only == Some(true);

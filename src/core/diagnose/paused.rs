@@ -92,7 +92,8 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
 
 /// Why a disk of a paused guest cannot get a new client any more, as far as the survey shows it.
 fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<String> {
-    let is_written = disk.disk.is_written() && is_open_in_guest(survey, disk) && !disk.disk.cdrom;
+    let is_written =
+        disk.usage().is_open_for_writing() && is_open_in_guest(survey, disk) && !disk.disk.cdrom;
     let facts = disk.facts().filter(|_| is_written)?;
     let mapped = survey.mapped(disk).known().cloned().unwrap_or_default();
     let by_kernel = disk.disk.access == RbdDriver::Krbd;

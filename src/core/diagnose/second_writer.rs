@@ -58,7 +58,7 @@ impl fmt::Display for Excuse {
 
 /// Returns why this start does not write to the disk, or `None` if it may.
 pub fn why_not_written(survey: &Survey, disk: &DiskFacts) -> Option<Excuse> {
-    if disk.disk.is_only_read() {
+    if !disk.usage().may_change_data() {
         return Some(Excuse::ReadOnlyDisk);
     }
     let is_backup = survey.node.client_evidence.is_backup_of_stopped_vm

@@ -25,7 +25,7 @@ pub struct MapUnread;
 /// # Errors
 /// That is not known, so the guest may not be resumed.
 pub fn flags_before_resume(disk: &DiskFacts) -> Result<Option<Flags>, MapUnread> {
-    if disk.disk.access == RbdDriver::Krbd || !disk.disk.is_written() {
+    if disk.disk.access == RbdDriver::Krbd || !disk.usage().is_open_for_writing() {
         return Ok(None);
     }
     let image = disk.facts().ok_or(MapUnread)?;

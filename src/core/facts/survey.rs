@@ -16,7 +16,7 @@ use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
 use crate::facts::client_evidence::ClientEvidence;
 use crate::facts::krbd::{KernelFacts, Mapping, holders};
 use crate::facts::pve::connection::{Connection, rbd_arguments};
-use crate::facts::pve::guest::{Disk, Guest};
+use crate::facts::pve::guest::{Disk, DiskUsage, Guest};
 use crate::facts::pve::keyring::KeyringFacts;
 use crate::facts::pve::members::OwnerAway;
 use crate::facts::pve::qemu::{QemuFacts, QemuPorts};
@@ -516,6 +516,10 @@ impl NodeFacts {
 }
 
 impl DiskFacts {
+    pub fn usage(&self) -> DiskUsage {
+        self.disk.usage()
+    }
+
     /// `N` of the `/dev/rbdN` that PVE's link to the image leads to.
     pub fn linked_number(&self) -> Option<u32> {
         holders::device_number_of(self.linked_device.as_ref()?)

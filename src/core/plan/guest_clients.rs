@@ -38,7 +38,7 @@ pub fn missing_notes<'a>(survey: &'a Survey, boot: &ThisBoot) -> Vec<(&'a DiskFa
         let yields = survey.guest.locked() == Some("backup") && has_other_writer(facts, &client);
         (!is_noted && !yields).then_some((disk, client))
     };
-    survey.disks.iter().filter(|disk| !disk.disk.is_only_read()).filter_map(note).collect()
+    survey.disks.iter().filter(|disk| disk.usage().may_change_data()).filter_map(note).collect()
 }
 
 /// Whether the recorded client is another one, and still watches the image or owns its lock.
@@ -55,7 +55,7 @@ fn has_other_writer(facts: &ImageFacts, own: &GuestClient) -> bool {
 /// with its record.
 pub fn missing_readers(survey: &Survey) -> Vec<(&DiskFacts, GuestReader)> {
     let runs = survey.node.running == Reading::Known(true);
-    let disks = survey.disks.iter().filter(|disk| runs && disk.disk.is_only_read());
+    let disks = survey.disks.iter().filter(|disk| runs && !disk.usage().may_change_data());
     disks.filter_map(|disk| Some((disk, missing_reader(survey, disk)?))).collect()
 }
 
@@ -159,7 +159,8 @@ pub fn before_unmap(survey: &Survey, device: u32, boot: &ThisBoot) -> Option<Gue
     let noted = facts.marks().and_then(|marks| marks.client.as_ref());
     let mut note = kernel_client(survey, disk, facts, boot)?;
     // A reader keeps the writer's record, but something else may have written through its device.
-    if let Some(writer) = noted.filter(|it| disk.disk.is_only_read() && it.image == facts.id) {
+    if let Some(writer) = noted.filter(|it| !disk.usage().may_change_data() && it.image == facts.id)
+    {
         note = GuestClient { features: note.features, ..writer.clone() };
     }
     (bypasses_object_map(facts, mapping) && noted != Some(&note)).then_some(note)

@@ -151,3 +151,28 @@ pub fn with<T>(base: fn() -> T, edit: fn(&mut T)) -> impl Fn() -> T + Copy {
         value
     }
 }
+
+#[test]
+fn changing_a_disks_data_and_opening_it_for_writing_are_two_questions() {
+    use crate::facts::pve::guest::Disk;
+    for (role, access, option, changes_data, is_open_for_writing) in [
+        ("disk", "librbd", "krbd_storage", true, true),
+        ("disk", "librbd", "read_only", false, false),
+        ("disk", "librbd", "cdrom", false, false),
+        ("disk", "librbd", "overlay", false, true),
+        ("disk", "krbd", "read_only", false, true),
+        ("cdrom", "librbd", "cdrom", false, false),
+        ("cloudinit", "librbd", "cdrom", true, false),
+        ("cloudinit", "krbd", "cdrom", true, true),
+        ("vmstate", "librbd", "krbd_storage", true, false),
+        ("efi", "librbd", "unopened", true, false),
+        ("mountpoint", "krbd", "read_only", true, true),
+    ] {
+        let mut disk = serde_json::json!({ "key": "k", "volid": "s:v", "storage": "s", "pool": "p",
+            "krbd_storage": false, "access": access, "role": role });
+        disk[option] = true.into();
+        let usage = serde_json::from_value::<Disk>(disk).unwrap().usage();
+        let found = (usage.may_change_data(), usage.is_open_for_writing());
+        assert_eq!(found, (changes_data, is_open_for_writing), "{role} {access} {option}");
+    }
+}

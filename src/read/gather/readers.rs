@@ -41,13 +41,13 @@ fn unexplained(disk: &DiskFacts) -> impl Iterator<Item = &Watcher> {
 }
 
 fn written_disks(survey: &Survey) -> impl Iterator<Item = &DiskFacts> {
-    survey.disks.iter().filter(|disk| !disk.disk.is_only_read())
+    survey.disks.iter().filter(|disk| disk.usage().may_change_data())
 }
 
 /// Asks the running guest's QEMU, if it has a read-only disk that is not recorded yet.
 fn own_qemu(root: &Root, survey: &Survey) -> Option<WatchOwner> {
     let qemu = survey.node.client_evidence.qemu.as_ref()?;
-    let disks = survey.disks.iter().filter(|disk| disk.disk.is_only_read());
+    let disks = survey.disks.iter().filter(|disk| !disk.usage().may_change_data());
     let is_due = disks.flat_map(unexplained).any(|watcher| qemu.cookies.contains(&watcher.cookie));
     let pid = qemu.identity.pid;
     is_due.then(|| owner(survey, pid, qemu.cookies.clone(), OpenImages::read(root, pid).as_ref()))

@@ -137,7 +137,7 @@ fn seen_disk(
     if !disk.is_open_while_running() {
         return None;
     }
-    let writes = disk.is_written();
+    let writes = disk.usage().is_open_for_writing();
     let Disk { key, storage, access, .. } = disk;
     Some(facts::RunningDisk { vmid, key, storage, cluster, image, access, writes })
 }

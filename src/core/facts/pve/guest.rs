@@ -94,6 +94,30 @@ pub struct Disk {
     pub pve_drops: Option<Dropped>,
 }
 
+/// Whether a disk's data may change, and how its image is opened. Neither follows from the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskUsage {
+    ReadWrite,
+    /// Such as a cloud-init image on librbd, which Proxmox VE writes and QEMU only reads.
+    WrittenOutsideGuest,
+    /// A read-only disk on krbd, or one with `snapshot=1`.
+    ReadOnlyButOpenForWriting,
+    /// QEMU watches such an image all the same.
+    ReadOnly,
+}
+
+impl DiskUsage {
+    /// Whether the guest or its start can write to the image.
+    pub fn may_change_data(self) -> bool {
+        matches!(self, Self::ReadWrite | Self::WrittenOutsideGuest)
+    }
+
+    /// Whether a running guest's client may have the image open for writing.
+    pub fn is_open_for_writing(self) -> bool {
+        matches!(self, Self::ReadWrite | Self::ReadOnlyButOpenForWriting)
+    }
+}
+
 impl Disk {
     /// The disk's image; `None` where PVE cannot parse the volume's name.
     pub fn spec(&self) -> Option<Spec> {
@@ -101,22 +125,23 @@ impl Disk {
         Some(Spec { pool: pool.clone(), namespace: namespace.clone(), image: image.clone()? })
     }
 
-    /// Whether neither the guest nor its start can write to the image. Proxmox VE writes a
-    /// cloud-init image, and mounting a container's volume replays its journal even with `ro=1`.
-    pub fn is_only_read(&self) -> bool {
-        matches!(self.role, Role::Disk | Role::Cdrom)
+    pub fn usage(&self) -> DiskUsage {
+        // Proxmox VE writes a cloud-init image, and mounting a container's volume replays its
+        // journal even with `ro=1`.
+        let keeps_data = matches!(self.role, Role::Disk | Role::Cdrom)
             && !self.before_hook
-            && (self.read_only || self.cdrom || self.overlay)
-    }
-
-    /// Whether a running guest's client may have the image open for writing. krbd always maps
-    /// read-write, however the guest uses the disk. QEMU also watches images that it only reads.
-    pub fn is_written(&self) -> bool {
-        let only_read = self.cdrom
+            && (self.read_only || self.cdrom || self.overlay);
+        let qemu_only_reads = self.cdrom
             || self.read_only
             || self.unopened
             || matches!(self.role, Role::Cdrom | Role::Cloudinit | Role::Vmstate);
-        !only_read || self.access == RbdDriver::Krbd
+        // krbd always maps read-write, however the guest uses the disk.
+        match (keeps_data, !qemu_only_reads || self.access == RbdDriver::Krbd) {
+            (false, true) => DiskUsage::ReadWrite,
+            (false, false) => DiskUsage::WrittenOutsideGuest,
+            (true, true) => DiskUsage::ReadOnlyButOpenForWriting,
+            (true, false) => DiskUsage::ReadOnly,
+        }
     }
 
     /// Whether the guest keeps it open while running. A hibernation state is only read once.

@@ -467,8 +467,11 @@ fn allowed(scene: &Scene<'_>, dead: &DeadDisk) -> Result<(), RescueRefusal> {
 /// # Errors
 /// A disk's client is gone, or others may have written, or that is not known.
 fn may_repeat(scene: &Scene<'_>, judged: &[&String]) -> Result<(), RescueRefusal> {
-    let written =
-        scene.survey.disks.iter().filter(|disk| disk.disk.is_written() && !disk.disk.cdrom);
+    let written = scene
+        .survey
+        .disks
+        .iter()
+        .filter(|disk| disk.usage().is_open_for_writing() && !disk.disk.cdrom);
     let mut others = written.filter(|disk| !judged.contains(&&disk.disk.key));
     others.try_for_each(|disk| is_unchanged(scene, disk))
 }

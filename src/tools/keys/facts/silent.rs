@@ -115,7 +115,7 @@ fn by_image(
             ));
         }
     };
-    if !disk.disk.is_written() {
+    if !disk.usage().is_open_for_writing() {
         return None;
     }
     let why = match found.guests.get(&vmid) {
