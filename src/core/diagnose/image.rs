@@ -659,7 +659,7 @@ fn unwritten(image: &ImageCase) -> Option<Finding> {
 
 fn mirroring(image: &ImageCase) -> Option<Finding> {
     let mirroring = image.facts.mirroring.known().and_then(Option::as_ref);
-    if image.facts.is_copy() {
+    if image.facts.is_non_primary() {
         let mode = mirroring.map_or("unknown mode", |m| m.mode.as_str());
         let mut detail = format!("mirrored by {mode}, non-primary here");
         for Watcher { client, address, .. } in image.facts.watchers.known().into_iter().flatten() {

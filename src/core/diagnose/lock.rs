@@ -40,7 +40,7 @@ pub fn findings(image: &ImageCase) -> Vec<Finding> {
 
 fn in_use(image: &ImageCase) -> Option<Finding> {
     // A non-primary image is reported as `image-non-primary`. Only rbd-mirror writes to it.
-    if is_expected_open(image.survey) || image.facts.is_copy() {
+    if is_expected_open(image.survey) || image.facts.is_non_primary() {
         return None;
     }
     if excuse_for_all(image.survey, image.guest_settings, image.disk).is_some() {
@@ -88,7 +88,7 @@ fn excuse(image: &ImageCase, user: &User) -> Option<Excuse> {
 
 /// Reports the clients, and the users of this node's devices, that do not stop the start.
 fn excused(image: &ImageCase) -> Option<Finding> {
-    if is_expected_open(image.survey) || image.facts.is_copy() {
+    if is_expected_open(image.survey) || image.facts.is_non_primary() {
         return None;
     }
     let of_user = |user: &User| Some((client(image, user.watcher), excuse(image, user)?));
@@ -119,9 +119,9 @@ fn excused_holders(image: &ImageCase) -> Vec<(String, Excuse)> {
 /// librbd needs it even to read a journaled image.
 pub fn needs_lock(survey: &Survey, disk: &DiskFacts) -> bool {
     let has = |feature| disk.facts().is_some_and(|facts| facts.features.contains(feature));
-    let is_copy = disk.facts().is_some_and(ImageFacts::is_copy);
+    let is_non_primary = disk.facts().is_some_and(ImageFacts::is_non_primary);
     disk.disk.access == RbdDriver::Krbd
-        || has(Features::JOURNALING) && !is_copy
+        || has(Features::JOURNALING) && !is_non_primary
         || has(Features::EXCLUSIVE_LOCK) && why_not_written(survey, disk).is_none()
 }
 

@@ -61,7 +61,7 @@ pub fn missing_readers(survey: &Survey) -> Vec<(&DiskFacts, GuestReader)> {
 
 fn missing_reader(survey: &Survey, disk: &DiskFacts) -> Option<GuestReader> {
     // The metadata of a non-primary image belongs to rbd-mirror.
-    let facts = disk.facts().filter(|facts| !facts.is_copy())?;
+    let facts = disk.facts().filter(|facts| !facts.is_non_primary())?;
     let watchers = facts.watchers.known()?;
     let reads = |watcher: &&Watcher| purpose_of(survey, disk, watcher) == Some(OpenPurpose::Read);
     let watch = watchers.iter().find(reads).filter(|own| !is_recorded_reader(facts, own))?.clone();

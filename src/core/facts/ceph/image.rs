@@ -204,7 +204,7 @@ impl ImageFacts {
     }
 
     /// Whether it is a non-primary mirror image, which only rbd-mirror may write to.
-    pub fn is_copy(&self) -> bool {
+    pub fn is_non_primary(&self) -> bool {
         let mirroring = self.mirroring.known().and_then(Option::as_ref);
         self.features.contains(Features::NON_PRIMARY) || mirroring.is_some_and(|m| !m.primary)
     }
