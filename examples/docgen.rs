@@ -8,7 +8,7 @@ use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
 use rbd_preflight::commands::cli::Cli;
 use rbd_preflight::journal::{self, unrecorded};
-use rbd_preflight::legacy::hookscript_chain;
+use rbd_preflight::legacy::own_script_files;
 use rbd_preflight::settings;
 use rbd_preflight::sys::private_dir;
 use std::path::Path;
@@ -118,7 +118,7 @@ fn files(roff: &mut Roff) {
                 leaves alone.",
         ),
         (
-            hookscript_chain::DIRECTORY,
+            own_script_files::DIRECTORY,
             "Hookscripts that guests had before release 0.1.0 was attached, by VMID. They are run \
                 if the guest is known to be the same one.",
         ),

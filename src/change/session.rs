@@ -4,7 +4,7 @@ use crate::base::reading::{Reading, error_text};
 use crate::change::permitted::run_for_outcome;
 use crate::facts::pve::config_lock;
 use crate::facts::pve::guest::{Guest, RbdDriver};
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::Survey;
 use crate::flow::world::SurveyLimits;
 use crate::journal::Intent;
@@ -174,15 +174,15 @@ pub fn guest(root: &Root, vmid: u32) -> Result<Guest> {
     Ok(load(root, vmid)?.0)
 }
 
-/// Returns Proxmox VE's error if this hookscript, or the one chained to it, cannot be run. Returns
+/// Returns Proxmox VE's error if this hookscript, or the one that it calls, cannot be run. Returns
 /// `None` if both can, or if only the storage plugin can tell.
 fn hookscript_refusal(root: &Root, storages: &StorageConfig, volid: &str) -> Option<String> {
     let check = |volid: &str| match snippet::path(storages, volid) {
         Err(_) if snippet::is_on_plugin(storages, volid) => Ok(()),
         path => snippet::check(root, &path?, volid),
     };
-    let chained = ours(volid).and_then(|ours| ours.chained);
-    check(volid).and_then(|()| chained.map_or(Ok(()), |chained| check(&chained))).err()
+    let own_script = ours(volid).and_then(|ours| ours.own_script);
+    check(volid).and_then(|()| own_script.map_or(Ok(()), |own_script| check(&own_script))).err()
 }
 
 /// The journal's record of a change that is about to be made for a guest.

@@ -3,7 +3,7 @@
 use crate::change::permitted::{run_for_outcome, write_own_file};
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::{DelegatedTask, OwnFile, SnippetFile};
-use crate::read::pve::own_snippet::SNIPPET;
+use crate::read::pve::our_snippet::SNIPPET;
 use crate::sys::process::Outcome;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};

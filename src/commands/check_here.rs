@@ -5,7 +5,7 @@ use crate::base::reading::{Failure, error_text};
 use crate::diagnose::failover::as_rehearsed;
 use crate::diagnose::finding::Finding;
 use crate::facts::failover_survey::as_if_stopped_here;
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::Survey;
 use crate::node::many_guests::{self, BulkSurveyOptions};
 use crate::plan::assessment::{GuestReport, assess};

@@ -519,7 +519,7 @@ pub struct WatchOptions {
 pub struct Hook {
     /// The hookscript that the guest had before, which is called too; the snippet's name says it
     #[arg(long = "earlier", value_name = "VOLID", hide = true)]
-    pub chained: Option<String>,
+    pub own_script: Option<String>,
     /// The number of the guest (VMID)
     #[arg(value_name = "VMID", value_parser = vmid)]
     pub vmid: u32,

@@ -5,12 +5,12 @@
 use crate::base::quote::quoted;
 use crate::change::snippet::check_snippet_on;
 use crate::commands::snippet::{FOLDERS, SnippetPlace, program};
-use crate::facts::pve::own_snippet::{NAME, ours};
+use crate::facts::pve::our_snippet::{NAME, ours};
 use crate::journal::unrecorded::SnippetFile;
 use crate::rbd::findings::Advice;
 use crate::read::pve::members::{Member, Members};
 use crate::read::pve::node::{guests_of_node, is_clustered, node_name};
-use crate::read::pve::own_snippet::{NOT_RELEASED, OtherNode, Presence};
+use crate::read::pve::our_snippet::{NOT_RELEASED, OtherNode, Presence};
 use crate::read::pve::{guest, peer_ssh, storage};
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::process::{Outcome, Status};

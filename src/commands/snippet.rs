@@ -3,10 +3,10 @@
 use crate::base::exit::{Exit, ExitCodeError};
 use crate::base::quote::quoted;
 use crate::facts::pve::guest::Guest;
-use crate::facts::pve::own_snippet::NAME;
+use crate::facts::pve::our_snippet::NAME;
 use crate::facts::pve::snippet::parse;
 use crate::rbd::findings::Advice;
-use crate::read::pve::own_snippet::{NOT_RELEASED, is_ours, is_released};
+use crate::read::pve::our_snippet::{NOT_RELEASED, is_ours, is_released};
 use crate::read::pve::snippet;
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::sys::root::Root;
@@ -150,7 +150,7 @@ pub fn not_found(root: &Root) -> Option<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::pve::own_snippet::SNIPPET;
+    use crate::read::pve::our_snippet::SNIPPET;
 
     #[test]
     fn the_snippet_looks_for_the_program_where_attach_does() {

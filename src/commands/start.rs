@@ -20,7 +20,7 @@ use crate::diagnose::own_hookscript::{
 use crate::diagnose::start_verdict::Needs;
 use crate::facts::boot::{TaskKind, TaskStatus};
 use crate::facts::krbd::messages::each_once;
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::Survey;
 use crate::flow::start::{Try, TryOptions, start_with_tries};
 use crate::flow::world::{RunEvent, StartEvent, StartWorld};

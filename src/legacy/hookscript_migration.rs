@@ -1,11 +1,11 @@
-//! Migrates the first release's record of a chained hookscript
-//! ([`crate::legacy::hookscript_chain`]) into the guest's config, or removes it.
+//! Migrates the first release's record of a guest's own script
+//! ([`crate::legacy::own_script_files`]) into the guest's config, or removes it.
 
 use crate::change::permitted::{remove_own_file, write_own_file};
-use crate::facts::pve::own_snippet;
+use crate::facts::pve::our_snippet;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::OwnFile;
-use crate::legacy::hookscript_chain::{GuestPast, NotedSnapshot, SNAPSHOTS, file, read_noted};
+use crate::legacy::own_script_files::{GuestPast, NotedSnapshot, SNAPSHOTS, file, read_noted};
 use crate::read::pve::node::find_guest;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
@@ -41,7 +41,7 @@ pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
         Some(format!("{time} {}\n", snapshot.name))
     };
     let lines: String = plain_snapshots.filter_map(line).collect();
-    if let (Some(script), false) = (own_snippet::innermost(&volid), lines.is_empty()) {
+    if let (Some(script), false) = (our_snippet::innermost(&volid), lines.is_empty()) {
         let permit = Permit::for_own_file(OwnFile::NotedSnapshots { vmid });
         write_own_file(root, &permit, format!("{script}\n{lines}").as_bytes())
             .with_context(|| format!("cannot write {SNAPSHOTS}/{vmid}"))?;
@@ -52,7 +52,7 @@ pub fn moved_into_config(root: &Root, vmid: u32) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::legacy::hookscript_chain::read_chained_script;
+    use crate::legacy::own_script_files::read_own_script;
     use crate::testing::{put, tree};
 
     #[test]
@@ -60,8 +60,8 @@ mod tests {
         let (_directory, root) = tree(&[("/etc/pve/nodes/pve1/x", "")]);
         forget(&root, 516).unwrap();
         put(&root, &file(516), "local:snippets/a\n");
-        assert!(read_chained_script(&root, 516).unwrap().is_some());
+        assert!(read_own_script(&root, 516).unwrap().is_some());
         forget(&root, 516).unwrap();
-        assert_eq!(read_chained_script(&root, 516).unwrap(), None);
+        assert_eq!(read_own_script(&root, 516).unwrap(), None);
     }
 }

@@ -4,11 +4,11 @@
 use crate::base::reading::Reading;
 use crate::change::image_meta::may_record;
 use crate::facts::pve::guest::Guest;
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::Survey;
 use crate::plan::guest_clients::{ThisBoot, missing_notes, missing_readers};
 use crate::read::pve::node::running;
-use crate::read::pve::own_snippet::is_ours;
+use crate::read::pve::our_snippet::is_ours;
 use crate::read::pve::snippet;
 use crate::read::pve::storage::StorageConfig;
 use crate::settings::Settings;

@@ -4,7 +4,7 @@
 use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::Guest;
 use crate::plan::assessment::GuestReport;
-use crate::read::pve::own_snippet::{OtherNode, Presence};
+use crate::read::pve::our_snippet::{OtherNode, Presence};
 use crate::report::json;
 use crate::report::many_guests::{GuestReports, WORST_FIRST};
 use std::collections::BTreeMap;

@@ -52,7 +52,7 @@ pub fn width() -> Option<usize> {
     }
 }
 
-/// Returns the original stdout for a chained hookscript to inherit.
+/// Returns the original stdout for a guest's own script to inherit.
 pub fn inherit() -> Stdio {
     let copy = SAVED_STDOUT.get().and_then(|(out, _)| out.try_clone().ok());
     copy.map_or_else(Stdio::inherit, Stdio::from)

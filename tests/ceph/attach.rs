@@ -1,4 +1,4 @@
-//! Tests `attach`, `detach` and chained hookscripts with the real binary and fakes of Proxmox VE's
+//! Tests `attach`, `detach` and guests' own scripts with the real binary and fakes of Proxmox VE's
 //! programs (`tests/fakes`).
 
 mod move_and_restore;
@@ -171,7 +171,7 @@ impl Tree {
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
     }
 
-    /// Returns the calls of the chained script, and clears their log.
+    /// Returns the calls of the guest's own script, and clears their log.
     fn calls(&self) -> Vec<String> {
         let calls = self
             .read("/calls")
@@ -731,7 +731,7 @@ fn a_shared_storage_is_written_once() {
 }
 
 #[test]
-fn the_chained_scripts_failure_means_what_it_means_to_pve() {
+fn the_own_scripts_failure_means_what_it_means_to_pve() {
     let tree = Tree::new();
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     write(&tree.path("/code-pre-start"), "7\n");
@@ -753,7 +753,7 @@ fn the_chained_scripts_failure_means_what_it_means_to_pve() {
         assert!(ran.stdout.contains(&format!("hookscript error for 517 on {phase}")), "{ran:?}");
     }
     assert!(ran.stdout.contains("local:snippets/old.sh failed: exit code 7"), "{ran:?}");
-    // A missing chained script fails the start, as it would without rbd-preflight.
+    // A missing script of the guest fails the start, as it would without rbd-preflight.
     std::fs::remove_file(tree.path("/var/lib/vz/snippets/old.sh")).unwrap();
     let ran = tree.run("qm", &["start", "517"]);
     assert!(
@@ -774,12 +774,12 @@ fn a_script_that_calls_our_hook_is_called_once() {
     assert!(ran.stdout.contains("it is not run again"), "{ran:?}");
     tree.good("qm", &["stop", "517"]);
     assert_eq!(tree.calls().len(), 4);
-    // A copy of our snippet under another name is not chained as a foreign script.
+    // A copy of our snippet under another name is not taken for the guest's own script.
     tree.guest("pve1/qemu-server/518", "hookscript: local:snippets/copy\n");
     std::fs::copy(&again, tree.path("/var/lib/vz/snippets/copy")).unwrap();
     tree.good("rbd-preflight", &["attach", "518", "--yes"]);
     assert!(tree.config(518).contains(&format!("hookscript: {OURS}\n")));
-    // The hook does not run the copy even if it was chained by hand.
+    // The hook does not run the copy even if its name was put into the snippet's by hand.
     std::fs::copy(&again, tree.path("/var/lib/vz/snippets/rbd-preflight+local+copy")).unwrap();
     tree.guest("pve1/qemu-server/518", "hookscript: local:snippets/rbd-preflight+local+copy\n");
     let ran = tree.good("qm", &["start", "518"]);
@@ -788,7 +788,7 @@ fn a_script_that_calls_our_hook_is_called_once() {
 }
 
 #[test]
-fn a_watchdog_that_the_chained_script_has_begun_restarts_the_guest_with_that_script() {
+fn a_watchdog_that_the_own_script_has_begun_restarts_the_guest_with_that_script() {
     let tree = Tree::new();
     let root = tree.0.path().display();
     let watchdog = format!(
@@ -816,7 +816,7 @@ fn a_watchdog_that_the_chained_script_has_begun_restarts_the_guest_with_that_scr
 
 /// The snippet runs the earlier script even where the tool is not installed.
 #[test]
-fn without_the_tool_the_chained_script_is_still_called() {
+fn without_the_tool_the_own_script_is_still_called() {
     let tree = Tree::new();
     tree.good("rbd-preflight", &["attach", "516", "517", "--yes"]);
     for vmid in ["516", "517"] {
@@ -864,8 +864,8 @@ fn without_quorum_nothing_is_begun() {
     assert!(!tree.path("/var/lib/vz/snippets/rbd-preflight").exists());
 }
 
-/// Proxmox VE waits until every process has closed the hook's output. A child of the chained script
-/// may keep running if it does not hold that output open.
+/// Proxmox VE waits until every process has closed the hook's output. A child of the guest's own
+/// script may keep running if it does not hold that output open.
 #[test]
 fn nothing_of_ours_keeps_pve_waiting() {
     let tree = Tree::new();
@@ -889,7 +889,7 @@ fn nothing_of_ours_keeps_pve_waiting() {
 /// removed before the guest starts.
 const DISK: &str = "scsi0: ceph:vm-1-disk-0\n";
 
-/// Starts and stops a guest. Returns the chained script's calls and the output.
+/// Starts and stops a guest. Returns the guest's own script's calls and the output.
 fn life(tree: &Tree, tool: &str, vmid: u32) -> (Vec<String>, String) {
     let number = vmid.to_string();
     if tool == "qm" {
@@ -990,7 +990,7 @@ fn a_rollback_brings_back_what_the_guest_ran_then() {
     tree.good("qm", &["rollback", "517", "before"]);
     assert!(tree.config(517).starts_with("cores: 2\nhookscript: local:snippets/old.sh\n"));
     runs("from before the attach", &all_phases(517));
-    // A snapshot from a time when the guest had our snippet and no chained script.
+    // A snapshot from a time when the guest had our snippet and no script of its own.
     tree.good("qm", &["set", "517", "--delete", "hookscript"]);
     tree.good("rbd-preflight", &["attach", "517", "--yes"]);
     tree.good("qm", &["snapshot", "517", "alone"]);
@@ -1109,7 +1109,7 @@ fn a_hookscript_that_may_be_another_guests_waits_for_roots_word() {
     );
 
     // An invalid record does not block a start. The script is unknown, so it is neither run nor
-    // chained by `attach`.
+    // kept by `attach`.
     write(&tree.path(LEFT_BEHIND), "/bin/sh\n");
     let ran = tree.good("qm", &["start", "517"]);
     assert!(
@@ -1160,7 +1160,7 @@ fn a_rollback_to_the_first_releases_time_brings_back_the_hookscript_of_then() {
 }
 
 /// The guest is attached by this release, then by the first release, then by this one again. In
-/// between, our snippet is chained to itself.
+/// between, our snippet calls itself.
 #[test]
 fn a_downgrade_and_an_upgrade_keep_the_earlier_hookscript() {
     let tree = Tree::new();
@@ -1212,7 +1212,7 @@ fn an_upgrade_brings_the_snippet_up_to_date_and_attaches_nobody() {
 }
 
 /// A node on the lab's Ceph with a guest that has our snippet and `old.sh`.
-fn chained_on_ceph(features: &str) -> (Node, u32, String) {
+fn with_own_script_on_ceph(features: &str) -> (Node, u32, String) {
     let (node, vmid, spec) = Node::with_vm(features);
     node.append(
         &format!("/etc/pve/nodes/pve1/qemu-server/{vmid}.conf"),
@@ -1241,8 +1241,8 @@ fn in_hooks(log: &str) -> Vec<&str> {
 }
 
 #[test]
-fn the_hook_calls_the_chained_script_then_fixes_and_runs_nothing_that_takes_the_configs_lock() {
-    let (node, vmid, spec) = chained_on_ceph("layering,exclusive-lock,journaling");
+fn the_hook_calls_the_own_script_then_fixes_and_runs_nothing_that_takes_the_configs_lock() {
+    let (node, vmid, spec) = with_own_script_on_ceph("layering,exclusive-lock,journaling");
     let number = vmid.to_string();
     let ran = Ran::of(on_node(&node.path("/"), "qm", &["start", &number]));
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -1258,19 +1258,19 @@ fn the_hook_calls_the_chained_script_then_fixes_and_runs_nothing_that_takes_the_
 }
 
 #[test]
-fn where_our_part_stops_the_start_the_chained_script_has_run_once() {
-    let (node, vmid, spec) = chained_on_ceph(DEFAULT);
+fn where_our_part_stops_the_start_the_own_script_has_run_once() {
+    let (node, vmid, spec) = with_own_script_on_ceph(DEFAULT);
     node.lab.rbd(&["rm", &spec, "--no-progress"]);
     let ran = Ran::of(on_node(&node.path("/"), "qm", &["start", &vmid.to_string()]));
     assert!(ran.code == 255 && ran.stdout.contains("image-missing"), "{ran:?}");
     assert_eq!(std::fs::read_to_string(node.path("/calls")).unwrap().lines().count(), 1);
 }
 
-/// If our hook is stuck past its deadline, the start continues after the chained script, unless a
-/// finding made so far blocks it.
+/// If our hook is stuck past its deadline, the start continues after the guest's own script,
+/// unless a finding made so far blocks it.
 #[test]
-fn the_chained_script_has_its_turn_when_our_part_is_given_up() {
-    let (node, vmid, _) = chained_on_ceph("layering,exclusive-lock");
+fn the_own_script_has_its_turn_when_our_part_is_given_up() {
+    let (node, vmid, _) = with_own_script_on_ceph("layering,exclusive-lock");
     node.write("/etc/rbd-preflight/config.yaml", "deadline: 15\nwatcher_grace: 1\n");
     let vmid = vmid.to_string();
     let hook = ["hook", "--earlier", "local:snippets/old.sh", &vmid, "pre-start"];

@@ -190,7 +190,7 @@ fn one_name_that_does_not_resolve_is_named_and_json_stays_json() {
     );
 }
 
-/// A chained hookscript inherits our original standard output.
+/// A guest's own script inherits our original standard output.
 #[test]
 fn an_earlier_hookscript_writes_to_the_output_that_was_ours() {
     let (node, vmid) = node();

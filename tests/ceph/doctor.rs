@@ -402,10 +402,10 @@ fn a_snippet_of_another_version_is_told() {
     );
 }
 
-/// `doctor` checks each snippet name that a guest references, and the chained script encoded in
+/// `doctor` checks each snippet name that a guest references, and the guest's own script encoded in
 /// that name.
 #[test]
-fn a_chained_guest_needs_our_snippet_by_its_name_and_the_script_that_it_calls() {
+fn a_guest_with_a_script_needs_our_snippet_by_its_name_and_the_script_that_it_calls() {
     let (node, vmid) = (healthy(), new_vmid());
     let name = "local:snippets/rbd-preflight+local+old.sh";
     node.vm(vmid, &format!("hookscript: {name}\nscsi0: ceph-krbd:vm-{vmid}-disk-0\n"));

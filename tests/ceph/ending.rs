@@ -24,7 +24,7 @@ struct End {
     stderr: String,
     /// Whether the snippet was told that the status is deliberate.
     is_meant: bool,
-    has_run_chained: bool,
+    has_run_own_script: bool,
 }
 
 impl Guest {
@@ -34,8 +34,8 @@ impl Guest {
         node.image(&spec, DEFAULT);
         node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0\n"));
         node.write("/etc/rbd-preflight/config.yaml", settings);
-        let chained = format!("#!/bin/sh\ntouch '{}'\n", node.path("/chained").display());
-        executable(&node.path("/var/lib/vz/snippets/old.sh"), &chained);
+        let own_script = format!("#!/bin/sh\ntouch '{}'\n", node.path("/own-script-ran").display());
+        executable(&node.path("/var/lib/vz/snippets/old.sh"), &own_script);
         let _other_client = is_in_use.then(|| node.lab.writer(&spec));
         Self { node, vmid, _other_client }
     }
@@ -59,7 +59,7 @@ impl Guest {
             status: output.status,
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
             is_meant: std::fs::read(node.path("/verdict")).unwrap().ends_with(b"meant\n"),
-            has_run_chained: node.path("/chained").exists(),
+            has_run_own_script: node.path("/own-script-ran").exists(),
         }
     }
 }
@@ -73,12 +73,15 @@ fn after_a_reason(fault: &str, settings: &str) -> End {
 }
 
 fn assert_goes_on(end: &End, words: &str) {
-    assert!(end.status.success() && end.has_run_chained && end.stderr.contains(words), "{end:#?}");
+    assert!(
+        end.status.success() && end.has_run_own_script && end.stderr.contains(words),
+        "{end:#?}"
+    );
 }
 
 fn assert_refuses(end: &End, code: i32, words: &str) {
     assert_eq!(end.status.code(), Some(code), "{end:#?}");
-    assert!(end.is_meant && end.has_run_chained && end.stderr.contains(words), "{end:#?}");
+    assert!(end.is_meant && end.has_run_own_script && end.stderr.contains(words), "{end:#?}");
 }
 
 #[test]
@@ -140,7 +143,7 @@ fn a_crash_while_a_disk_in_mode_report_is_checked_blocks_no_start() {
 }
 
 #[test]
-fn the_chained_hookscript_runs_after_a_start_even_if_the_hook_is_stuck() {
+fn the_own_script_runs_after_a_start_even_if_the_hook_is_stuck() {
     let end = Guest::new(false, "").hook("post-start", "stuck", None);
     assert_goes_on(&end, "the start itself succeeded, but the hook ran out of time");
 }

@@ -286,7 +286,7 @@ fn the_snippet_lets_a_guest_start_when_the_tool_is_gone() {
     }
 }
 
-/// A crash, a signal or a missing library is not a refusal, and the chained hookscript still runs.
+/// A crash, a signal or a missing library is not a refusal, and the guest's own script still runs.
 #[test]
 fn whatever_becomes_of_the_tool_the_guest_starts_unless_a_refusal_was_meant() {
     let node = Node::new();
@@ -324,7 +324,7 @@ fn whatever_becomes_of_the_tool_the_guest_starts_unless_a_refusal_was_meant() {
 
 /// The nodes share the snippet's storage, and one of them still runs the first release. That
 /// release does not confirm its refusals and does not know `--earlier`. It exits with the code of
-/// the chained hookscript that it has recorded for the VMID.
+/// the guest's own script that it has recorded for the VMID.
 #[test]
 fn the_first_releases_refusal_stops_the_start_under_the_new_snippet() {
     let node = Node::new();

@@ -202,7 +202,7 @@ fn a_guests_other_disks_keep_their_own_mode() {
 }
 
 #[test]
-fn a_fault_refuses_nothing_and_a_chained_hookscript_decides_as_always() {
+fn a_fault_refuses_nothing_and_the_own_script_decides_as_always() {
     let node = reporting(Node::new());
     let said = goes_on(hook(&node, new_vmid(), "pre-start"));
     assert!(said.contains("it is not known what the hook would have done"), "{said}");

@@ -65,7 +65,7 @@ fn after_a_deadline() {
     });
 }
 
-/// The chained hookscript runs before anything is mapped. Proxmox VE sees its output and its exit
+/// The guest's own script runs before anything is mapped. Proxmox VE sees its output and its exit
 /// code.
 #[test]
 #[ignore = "nightly: tests/run kernel"]

@@ -19,7 +19,7 @@ const ROOMS: [&str; 16] = [
 const CALLS_LEGACY: [&str; 5] = [
     "journal::run_lock",
     "read::disabled_features",
-    "change::hook::chained_hookscript",
+    "change::hook::own_script",
     "change::permitted::files",
     "change::steps::attach_step",
 ];
@@ -127,8 +127,8 @@ const CHANGES: [(&str, &[&str], &str); 6] = [
     ),
     (
         r"\b(exec_program|pass_through)\b",
-        &["change::hook::chained_hookscript", "sys"],
-        "only a guest's chained hookscript is run without a permit",
+        &["change::hook::own_script", "sys"],
+        "only a guest's own script is run without a permit",
     ),
     (
         r"\b(ByMonitors|ByQemu) for\b|\b(ByMonitors|ByQemu) as\b",
@@ -635,7 +635,7 @@ fn every_rule_is_broken_by_what_it_is_for() {
         (
             "change::snippet",
             "fn f() { pass_through(program); }",
-            "change::snippet names pass_through: only a guest's chained hookscript",
+            "change::snippet names pass_through: only a guest's own script",
         ),
         (
             "change::snippet",

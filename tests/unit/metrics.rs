@@ -5,7 +5,7 @@ use rbd_preflight::diagnose::diagnose;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::plan::assessment::GuestReport;
 use rbd_preflight::rbd::findings::Code;
-use rbd_preflight::read::pve::own_snippet::{OtherNode, Presence};
+use rbd_preflight::read::pve::our_snippet::{OtherNode, Presence};
 use rbd_preflight::report::many_guests::GuestReports;
 use rbd_preflight::report::prometheus;
 use rbd_preflight::settings::Settings;

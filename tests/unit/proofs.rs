@@ -443,7 +443,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ),
     ("MakeExecutable", Nowhere("it is `chmod` of our own snippet")),
     (
-        "RestoreEarlierHookscript",
+        "RestoreOwnHookscript",
         Test("ceph/attach", "a_script_on_a_storage_that_was_renamed_stops_the_start_and_is_told"),
     ),
     (

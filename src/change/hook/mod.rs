@@ -1,5 +1,5 @@
-//! The hookscript protocol: phases, the chained hookscript, and the verdict sent to the snippet.
+//! The hookscript protocol: phases, the guest's own script, and the verdict sent to the snippet.
 
-pub mod chained_hookscript;
+pub mod own_script;
 pub mod phase;
 pub(crate) mod verdict_fd;

@@ -6,9 +6,9 @@
 //! Earlier snippets, by their place in `hooks/released.sha256`, differ after a crash:
 //!
 //! - The first reads nothing, so every crash fails the start.
-//! - The second and third take any word for a confirmation. The start fails if the chained
-//!   hookscript has run, or if a risk to data was found, even one that is gone.
-//! - The fourth to seventh run the chained hookscript a second time, and do not repeat the risks.
+//! - The second and third take any word for a confirmation. The start fails if the guest's own
+//!   script has run, or if a risk to data was found, even one that is gone.
+//! - The fourth to seventh run the guest's own script a second time, and do not repeat the risks.
 
 use std::fs::File;
 use std::io::Write;
@@ -31,8 +31,8 @@ impl VerdictFd {
         }))
     }
 
-    /// Confirms that any exit status from now on is deliberate: a refusal, the chained hookscript's
-    /// status, or any exit at all with `on_error: block`.
+    /// Confirms that any exit status from now on is deliberate: a refusal, the status of the
+    /// guest's own script, or any exit at all with `on_error: block`.
     pub fn confirm_exit_code(&self) {
         self.send(b"meant\n");
     }
@@ -42,8 +42,8 @@ impl VerdictFd {
         self.send(format!("[{codes}] meant\n").as_bytes());
     }
 
-    /// Says that the chained hookscript has succeeded, which also takes a confirmation back.
-    pub fn report_chained_done(&self) {
+    /// Says that the guest's own script has succeeded, which also takes a confirmation back.
+    pub fn report_own_script_done(&self) {
         self.send(b"earlier-done\n");
     }
 

@@ -5,7 +5,7 @@ use crate::change::steps::key_step::KeyStep;
 use crate::change::steps::new_default::NewDefault;
 use crate::journal::permit::Permit;
 use crate::journal::unrecorded::{self, OwnFile};
-use crate::legacy::hookscript_chain;
+use crate::legacy::own_script_files;
 use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use crate::sys::write::{unsynced, whole};
@@ -56,9 +56,9 @@ fn own_path(root: &Root, file: &OwnFile) -> Result<PathBuf> {
         OwnFile::RebootReservation { node } => {
             root.path(format!("{}/{node}", unrecorded::REBOOT_RESERVATIONS))
         }
-        OwnFile::NotedHookscript { vmid } => root.path(hookscript_chain::file(*vmid)),
+        OwnFile::NotedHookscript { vmid } => root.path(own_script_files::file(*vmid)),
         OwnFile::NotedSnapshots { vmid } => {
-            root.path(format!("{}/{vmid}", hookscript_chain::SNAPSHOTS))
+            root.path(format!("{}/{vmid}", own_script_files::SNAPSHOTS))
         }
         OwnFile::AttachRecord { vmid } => {
             root.path(format!("{}/{vmid}", unrecorded::ATTACH_RECORDS))

@@ -10,7 +10,7 @@ use crate::journal::deferred_starts::UNIT;
 use crate::journal::permit::{ChangeGuard, LockedByCommand, Permit};
 use crate::journal::unrecorded::{DelegatedTask, SnippetFile};
 use crate::rbd::action::Action;
-use crate::read::pve::own_snippet::{RELEASED, SNIPPET};
+use crate::read::pve::our_snippet::{RELEASED, SNIPPET};
 use crate::read::pve::peer_ssh;
 use crate::read::pve::start_trigger::{BULK_START, DEFERRED};
 use crate::settings::ignore_once;

@@ -2,7 +2,7 @@
 
 use crate::base::command::Command;
 use crate::facts::pve::config_types::Kind;
-use crate::legacy::hookscript_chain;
+use crate::legacy::own_script_files;
 use crate::read::pve::werror::WerrorSetting;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -15,7 +15,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 pub enum AttachStep {
     /// Make all disks pause the guest on an I/O error. Comes first, as it uses the config's digest.
     Pause(WerrorSetting),
-    /// Remove the first release's record of the chained hookscript.
+    /// Remove the first release's record of the guest's own script.
     Forget,
     /// Retire that record because the guest's config now names the script. A rollback to an old
     /// snapshot still finds it.
@@ -68,7 +68,7 @@ impl AttachStep {
     pub fn line(&self, kind: Kind, vmid: u32) -> String {
         match self.command(kind, vmid) {
             Some(command) => command.display(),
-            None => format!("rm {}", hookscript_chain::file(vmid)),
+            None => format!("rm {}", own_script_files::file(vmid)),
         }
     }
 }

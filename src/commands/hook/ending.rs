@@ -1,7 +1,7 @@
-//! How the hook ends: when the chained hookscript runs, what is cleaned up, and with which code the
+//! How the hook ends: when the guest's own script runs, what is cleaned up, and with which code the
 //! process exits.
 //!
-//! The chained hookscript runs first in pre-start, pre-stop and post-stop, and last otherwise. It
+//! The guest's own script runs first in pre-start, pre-stop and post-stop, and last otherwise. It
 //! has no time limit. If it fails in pre-start, the hook ends the same way and checks nothing.
 //! If it has succeeded there, our own retries of that start skip it ([`own_script`]).
 //!
@@ -20,12 +20,12 @@
 //!   devices are unmapped.
 //! - **A signal** kills the process at once if it has not begun a change. Otherwise changes get 2 s
 //!   to finish, the hook's own devices are unmapped, and the changes get more time
-//!   ([`own_maps::end`]). Proxmox VE signals the whole task, so no start follows, and the chained
-//!   hookscript gets its own signal. If only this process gets the signal, the snippet takes that
+//!   ([`own_maps::end`]). Proxmox VE signals the whole task, so no start follows, and the guest's
+//!   own script gets its own signal. If only this process gets the signal, the snippet takes that
 //!   for a crash.
 //! - **A crash or SIGKILL:** the next run on the node with `mode: repair` cleans up. The snippet
 //!   lets the start go on, unless the hook has already refused it, a reason puts data at risk, the
-//!   chained hookscript is still running, or `on_error` is `block` ([`VerdictFd`]).
+//!   guest's own script is still running, or `on_error` is `block` ([`VerdictFd`]).
 //!
 //! A call into librbd runs on a thread that is abandoned at its time limit, and the process exits
 //! without waiting for it. The hook takes that for a failed reading, like a panic within a reading,
@@ -41,7 +41,7 @@
 
 use crate::base::exit::Exit;
 use crate::base::reading::error_text;
-use crate::change::hook::chained_hookscript::{ChainedHookscript, Script};
+use crate::change::hook::own_script::{OwnScript, Script};
 use crate::change::hook::phase::HookPhase;
 use crate::change::hook::verdict_fd::VerdictFd;
 use crate::change::own_maps;
@@ -102,7 +102,7 @@ pub struct Ending {
     root: Root,
     vmid: u32,
     phase: HookPhase,
-    chained: ChainedHookscript,
+    own_script: OwnScript,
     verdict_fd: Arc<VerdictFd>,
     state: Arc<Mutex<State>>,
     pub unfinished: UnfinishedWork,
@@ -128,7 +128,7 @@ impl State {
 
 impl Ending {
     pub fn new(root: &Root, options: &Hook) -> Self {
-        let Hook { vmid, phase, chained, .. } = options;
+        let Hook { vmid, phase, own_script, .. } = options;
         let fallback = match phase {
             HookPhase::PreStart => Fallback::Start(OnError::Allow),
             _ => Fallback::NoStart,
@@ -137,7 +137,7 @@ impl Ending {
             root: root.clone(),
             vmid: *vmid,
             phase: phase.clone(),
-            chained: ChainedHookscript::new(root, *vmid, phase.clone(), chained.clone()),
+            own_script: OwnScript::new(root, *vmid, phase.clone(), own_script.clone()),
             verdict_fd: Arc::new(VerdictFd::take_over()),
             state: Arc::new(Mutex::new(State {
                 fallback,
@@ -150,7 +150,7 @@ impl Ending {
         }
     }
 
-    /// Runs the pre-start phase, and returns the exit code. If there is a chained hookscript,
+    /// Runs the pre-start phase, and returns the exit code. If the guest has its own script,
     /// `own_work` gets what `read_first` has read before it.
     pub fn run_pre_start<T>(
         &self,
@@ -161,10 +161,10 @@ impl Ending {
             let read = read_first();
             self.run_before_start(&script).map(|()| read)
         };
-        match self.chained.script().and_then(|script| script.map_or(Ok(None), run)) {
+        match self.own_script.script().and_then(|script| script.map_or(Ok(None), run)) {
             Ok(read) => self.finish(self.supervise(|| own_work(read))),
             Err(error) => {
-                let exit = self.fail_for_chained(&error);
+                let exit = self.fail_for_own_script(&error);
                 let advice = own_script::advice_if_missing(&self.root, self.vmid);
                 advice.iter().for_each(|advice| say(&advice.text()));
                 exit
@@ -172,10 +172,10 @@ impl Ending {
         }
     }
 
-    /// Runs the hook's own work and the chained hookscript in any other phase.
+    /// Runs the hook's own work and the guest's own script in any other phase.
     pub fn run(&self, own_work: impl FnOnce() -> Result<Exit>) -> Exit {
         if self.is_of_stop() {
-            let exit = self.with_chained(Script::run_to_success);
+            let exit = self.with_own_script(Script::run_to_success);
             self.supervise(own_work);
             return exit;
         }
@@ -271,7 +271,7 @@ impl Ending {
 
     /// Ends the process from the watchdog's thread, while the hook's own work is stuck.
     fn give_up(&self) -> ! {
-        // This never returns if the work has just finished, or the chained hookscript is running.
+        // This never returns if the work has just finished, or the guest's own script is running.
         shutdown::claim();
         let State { fallback, begun, .. } = *self.state();
         match fallback {
@@ -293,11 +293,11 @@ impl Ending {
     }
 
     /// Keeps the devices that this process has mapped, or unmaps them after a refusal. After a
-    /// start, it execs the chained hookscript, so that Proxmox VE sees how that ends.
+    /// start, it execs the guest's own script, so that Proxmox VE sees how that ends.
     fn finish(&self, exit: Exit) -> Exit {
         shutdown::claim();
         if self.phase != HookPhase::PreStart {
-            return self.with_chained(|script| Err(script.exec()));
+            return self.with_own_script(|script| Err(script.exec()));
         }
         if exit == Exit::Ready {
             own_maps::keep_mapped();
@@ -327,23 +327,23 @@ impl Ending {
                 end_as(status)
             }
         }
-        self.verdict_fd.report_chained_done();
+        self.verdict_fd.report_own_script_done();
         own_script::note_success(&self.root, self.vmid, volid);
         Ok(())
     }
 
-    fn with_chained(&self, run: impl FnOnce(&Script) -> Result<()>) -> Exit {
-        let result = self.chained.script().and_then(|script| {
+    fn with_own_script(&self, run: impl FnOnce(&Script) -> Result<()>) -> Exit {
+        let result = self.own_script.script().and_then(|script| {
             let Some(script) = script else { return Ok(()) };
             // From here on, the snippet must not run the script a second time.
             self.verdict_fd.confirm_exit_code();
             run(&script)
         });
-        result.map_or_else(|error| self.fail_for_chained(&error), |()| Exit::Ready)
+        result.map_or_else(|error| self.fail_for_own_script(&error), |()| Exit::Ready)
     }
 
     /// A hookscript that cannot run fails the task, as it would without us.
-    fn fail_for_chained(&self, error: &Error) -> Exit {
+    fn fail_for_own_script(&self, error: &Error) -> Exit {
         self.verdict_fd.confirm_exit_code();
         say(&format!("the earlier hookscript of guest {}: {}", self.vmid, error_text(error)));
         Exit::Error

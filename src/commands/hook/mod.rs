@@ -97,11 +97,11 @@ impl<'a> HookCall<'a> {
 }
 
 /// Waits while `pve-cluster` restarts, and returns how much longer the check may wait for it. A
-/// chained hookscript is worth the wait in any mode, since the start fails if it is not found.
+/// guest's own script is worth the wait in any mode, since the start fails if it is not found.
 fn wait_for_pmxcfs(root: &Root, call: &HookCall<'_>) -> Duration {
     let end = since_boot() + PMXCFS_WAIT;
     let is_ordinary = call.trigger(None) == Some(Trigger::BeforeStart);
-    let is_needed = || call.options.chained.is_some() || is_ordinary && call.may_wait(root);
+    let is_needed = || call.options.own_script.is_some() || is_ordinary && call.may_wait(root);
     if !root.has_pmxcfs() && is_needed() {
         let _ = until_ok(PMXCFS_WAIT, || root.has_pmxcfs().then_some(()).ok_or(()));
     }

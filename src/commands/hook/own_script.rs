@@ -3,7 +3,7 @@
 
 use crate::base::quote::quoted;
 use crate::base::reading::error_text;
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::flow::deferred_starts::own_script::{ScriptSuccess, episode_of_attempt};
 use crate::journal::own_script::{read_success, remove_success, write_success};
 use crate::node::files::NodeFiles;
@@ -47,7 +47,7 @@ pub fn forget_success(root: &Root, vmid: u32) {
 pub fn advice_if_missing(root: &Root, vmid: u32) -> Option<Advice> {
     let guest = load(root, vmid).ok()?.0;
     let snippet = ours(guest.hookscript.as_deref()?)?;
-    let (script, storages) = (snippet.chained?, storage::load(root).ok()?);
+    let (script, storages) = (snippet.own_script?, storage::load(root).ok()?);
     let may_be_there = snippet::is_on_plugin(&storages, &script)
         || snippet::unmounted_storage(root, &storages, &script).is_some()
         || snippet::path(&storages, &script)

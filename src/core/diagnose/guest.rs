@@ -11,8 +11,8 @@ use crate::facts::pve::config_lock;
 use crate::facts::pve::config_types::{Kind, Note};
 use crate::facts::pve::guest::{Guest, Refusal, RefusalKind, Role};
 use crate::facts::pve::members::{MEMBERS_FILE as MEMBERS, OwnerAway};
-use crate::facts::pve::own_snippet::ours;
-use crate::facts::pve::snippet::{self, EARLIER, FIRMWARE, SnippetFacts};
+use crate::facts::pve::our_snippet::ours;
+use crate::facts::pve::snippet::{self, FIRMWARE, OWN_SCRIPT, SnippetFacts};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::guard::rechecked;
 use crate::rbd::findings::{Advice, Code, Severity, Variant};
@@ -314,8 +314,8 @@ fn running(survey: &Survey) -> String {
 
 /// A hookscript or a cloud-init snippet that Proxmox VE refuses.
 fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
-    let is_chained = facts.option == EARLIER;
-    let hookscript = is_chained || facts.option == "hookscript";
+    let is_own_script = facts.option == OWN_SCRIPT;
+    let hookscript = is_own_script || facts.option == "hookscript";
     let code = match hookscript {
         true => Code::HookscriptMissing,
         false if facts.option == FIRMWARE => Code::FirmwareMissing,
@@ -350,7 +350,7 @@ fn snippet(guest: &Guest, facts: &SnippetFacts, to_start: bool) -> Finding {
             let remove = rechecked(&format!("check {vmid}"), [delete]);
             finding.told_as(match ours(&facts.volid) {
                 Some(own) => Variant::OwnSnippetMissing { storage: quoted(&own.storage), vmid },
-                None if is_chained => Variant::CalledHookscriptMissing { remove, vmid },
+                None if is_own_script => Variant::CalledHookscriptMissing { remove, vmid },
                 None => Variant::HookscriptFileMissing { remove },
             })
         }

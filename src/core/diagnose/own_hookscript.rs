@@ -5,7 +5,7 @@ use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::{Needs, StartVerdict};
 use crate::facts::pve::guest::{Guest, Role};
-use crate::facts::pve::own_snippet::{innermost, ours};
+use crate::facts::pve::our_snippet::{innermost, ours};
 use crate::facts::survey::Survey;
 use crate::rbd::findings::Code;
 use crate::settings::policy::Policy;
@@ -58,7 +58,7 @@ pub fn is_worth_a_start(survey: &Survey, findings: &[Finding], is_by_ha: bool) -
 /// Whether, by the config and the settings, our hook runs the script and then decides on the start.
 pub fn is_followed_by_hook(guest: &Guest, policy: &Policy) -> bool {
     let snippet = guest.hookscript.as_deref().and_then(ours);
-    snippet.is_some_and(|snippet| snippet.chained.is_some()) && policy.settings.mode.acts()
+    snippet.is_some_and(|snippet| snippet.own_script.is_some()) && policy.settings.mode.acts()
 }
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
     use crate::samples::configured_survey;
     use crate::settings::Mode;
 
-    const CHAINED: &str = "rbd-preflight+local+own.sh";
+    const WITH_OWN_SCRIPT: &str = "rbd-preflight+local+own.sh";
 
     fn with_script(name: &str) -> Survey {
         let mut survey = configured_survey();
@@ -79,10 +79,10 @@ mod tests {
     #[test]
     fn only_an_acting_hook_that_calls_the_script_decides() {
         for (name, mode, expected) in [
-            (CHAINED, Mode::Repair, true),
-            (CHAINED, Mode::Check, true),
-            (CHAINED, Mode::Report, false),
-            (CHAINED, Mode::Off, false),
+            (WITH_OWN_SCRIPT, Mode::Repair, true),
+            (WITH_OWN_SCRIPT, Mode::Check, true),
+            (WITH_OWN_SCRIPT, Mode::Report, false),
+            (WITH_OWN_SCRIPT, Mode::Off, false),
             ("rbd-preflight", Mode::Repair, false),
             ("own.sh", Mode::Repair, false),
         ] {
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn ha_is_not_asked_beside_another_client() {
-        let survey = with_script(CHAINED);
+        let survey = with_script(WITH_OWN_SCRIPT);
         let is_asked = |codes: &[Code], is_by_ha| {
             let findings = Vec::from_iter(codes.iter().map(|code| Finding::new(*code, "")));
             is_worth_a_start(&survey, &findings, is_by_ha)
@@ -114,7 +114,7 @@ mod tests {
         assert!(may_change_verdict(&with_script("own.sh"), &in_use));
         assert!(!may_change_verdict(&with_script("rbd-preflight"), &in_use));
 
-        let mut survey = with_script(CHAINED);
+        let mut survey = with_script(WITH_OWN_SCRIPT);
         let repairable = of(Code::JournalingOnKrbd).fixed_by(RemedyKind::Automatic);
         assert!(!may_change_verdict(&survey, &[repairable]));
         assert!(!may_change_verdict(&survey, &[of(Code::InUseElsewhere), of(Code::GuestLocked)]));
@@ -123,7 +123,7 @@ mod tests {
         survey.guest.disks[0].role = Role::Cloudinit;
         assert!(!may_change_verdict(&survey, &in_use));
 
-        let mut running = with_script(CHAINED);
+        let mut running = with_script(WITH_OWN_SCRIPT);
         running.node.running = Reading::Known(true);
         assert!(!may_change_verdict(&running, &in_use));
     }

@@ -5,7 +5,7 @@ use crate::facts::client_evidence::ClientEvidence;
 use crate::facts::krbd::KernelFacts;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::members::OwnerAway;
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::{BeyondDisks, NodeFacts};
 use crate::read::pve::local_resources::left_behind;
 use crate::read::pve::members::Members;
@@ -24,10 +24,10 @@ pub fn node_facts(
     quorate: Reading<bool>,
     kernel: KernelFacts,
 ) -> NodeFacts {
-    let chained = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.chained);
+    let own_script = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.own_script);
     let here = guest.node == name;
     let snippets = if here {
-        snippet::check_snippets(root, config, guest, chained.as_deref())
+        snippet::check_snippets(root, config, guest, own_script.as_deref())
     } else {
         Vec::new()
     };

@@ -5,7 +5,7 @@
 
 use crate::base::reading::Failure;
 use crate::facts::krbd::holders::Process;
-use crate::facts::pve::own_snippet::NAME;
+use crate::facts::pve::our_snippet::NAME;
 use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::spec::Spec;
 use crate::read::krbd::holders::{process, processes};

@@ -4,7 +4,7 @@
 
 use crate::base::reading::Failure;
 use crate::facts::pve::guest::Guest;
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::facts::pve::start_requirements::OfflineFile;
 use crate::read::pve::storage::{FileServer, StorageConfig};
 use crate::sys::parallel::{AT_ONCE, for_each};
@@ -26,8 +26,9 @@ pub struct FileServers(RefCell<BTreeMap<FileServer, Option<Failure>>>);
 impl FileServers {
     /// Returns the guest's files on servers that are offline. Each server is asked once.
     pub fn offline_files(&self, storages: &StorageConfig, guest: &Guest) -> Vec<OfflineFile> {
-        let chained = guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.chained);
-        let scripts = guest.hookscript.iter().chain(&chained);
+        let own_script =
+            guest.hookscript.as_deref().and_then(ours).and_then(|ours| ours.own_script);
+        let scripts = guest.hookscript.iter().chain(&own_script);
         let scripts = scripts.map(|volid| ("hookscript".to_owned(), volid));
         let parts = guest.cicustom.iter().map(|(part, volid)| (format!("cicustom {part}"), volid));
         let drives = guest.isos.iter().chain(&guest.files).map(|(key, volid)| (key.clone(), volid));

@@ -23,7 +23,7 @@ pub mod local_resources;
 pub mod members;
 mod mounts;
 pub mod node;
-pub mod own_snippet;
+pub mod our_snippet;
 pub mod peer_ssh;
 mod property;
 pub mod qemu;

@@ -8,7 +8,7 @@ use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading, cause_text, error_text};
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::excerpt;
-use crate::facts::pve::snippet::{EARLIER, FIRMWARE, SnippetFacts, UnmountedStorage, parse};
+use crate::facts::pve::snippet::{FIRMWARE, OWN_SCRIPT, SnippetFacts, UnmountedStorage, parse};
 use crate::facts::pve::volume::own_file;
 use crate::read::pve::firmware;
 use crate::read::pve::mounts::Mounts;
@@ -27,13 +27,13 @@ use std::time::Duration;
 /// The timeout for checking a file, which may be on an unreachable file server.
 const STAT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the files that make a guest's start fail, and those that cannot be checked. `earlier` is
-/// the chained hookscript.
+/// Returns the files that make a guest's start fail, and those that cannot be checked. `own_script`
+/// is the one that our snippet calls.
 pub fn check_snippets(
     root: &Root,
     storages: &StorageConfig,
     guest: &Guest,
-    chained: Option<&str>,
+    own_script: Option<&str>,
 ) -> Vec<SnippetFacts> {
     type Look = fn(&Root, &StorageConfig, &str) -> Result<(), Reading<String>>;
     let refused = |option: &str, volid: &str, look: Look| {
@@ -50,8 +50,8 @@ pub fn check_snippets(
     let script = |option: &str, volid: &str| {
         refused(option, volid, hookscript).or_else(|| unrunnable(root, storages, option, volid))
     };
-    let own = guest.hookscript.iter().filter_map(|volid| script("hookscript", volid));
-    let chained = chained.and_then(|volid| script(EARLIER, volid));
+    let named = guest.hookscript.iter().filter_map(|volid| script("hookscript", volid));
+    let own_script = own_script.and_then(|volid| script(OWN_SCRIPT, volid));
     let parts = guest.cicustom.iter();
     let parts = parts.filter_map(|(part, id)| refused(&format!("cicustom {part}"), id, cicustom));
     let isos = guest.isos.iter().filter_map(|(key, volid)| refused(key, volid, iso));
@@ -61,7 +61,7 @@ pub fn check_snippets(
     let files = files.filter_map(|(key, volid)| refused(key, volid, disk));
     let files = files.filter(|file| file.refused.known().is_some());
     let firmware = guest.firmware.iter().filter_map(|path| missing_firmware(root, path));
-    own.chain(chained).chain(parts).chain(isos).chain(files).chain(firmware).collect()
+    named.chain(own_script).chain(parts).chain(isos).chain(files).chain(firmware).collect()
 }
 
 /// Returns the kind of a volume's storage if that is known not to be mounted.

@@ -1,4 +1,4 @@
-//! Runs a chained hookscript the way Proxmox VE would: with our standard streams, in our process
+//! Runs a guest's own script the way Proxmox VE would: with our standard streams, in our process
 //! group, and without a deadline. Not for any other program.
 
 use crate::sys::stdout;
@@ -19,7 +19,7 @@ pub fn pass_through(program: &Path, args: &[OsString], env: &EnvChanges) -> io::
     as_perl_runs(program, args, env, Command::status)
 }
 
-/// Exits with the exit code of the chained hookscript, or dies of the same signal.
+/// Exits with the exit code of the guest's own script, or dies of the same signal.
 pub fn end_as(status: ExitStatus) -> ! {
     let _ = io::stderr().flush();
     match (status.code(), status.signal()) {

@@ -2,14 +2,14 @@
 
 use crate::base::reading::error_text;
 use crate::change::steps::attach_step::AttachStep;
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::journal::new_run_id;
 use crate::rbd::findings::Advice;
 use crate::read::pve::load::load;
 use crate::sys::process::Failed;
 use crate::sys::root::Root;
 use crate::tools::attach::change::set_hookscript;
-use crate::tools::attach::plan::{AttachFacts, with_chained};
+use crate::tools::attach::plan::{AttachFacts, with_own_script};
 use crate::tools::attach::read::read_pausing;
 use crate::tools::attach::report::{AttachOutcome, AttachRow};
 use anyhow::{Result, bail};
@@ -19,15 +19,15 @@ pub fn apply_steps(root: &Root, steps: &[AttachStep], done: &str, row: &mut Atta
     let (facts, run) = (&row.guest, new_run_id());
     let result = steps.iter().try_for_each(|step| set_hookscript(root, facts, step, &run));
     match result.and_then(|()| verify(root, facts, steps)) {
-        Ok(chained) => {
+        Ok(own_script) => {
             row.outcome = AttachOutcome::Done;
-            row.text = describe(done, steps, chained.as_deref());
+            row.text = describe(done, steps, own_script.as_deref());
         }
         Err(error) => (row.outcome, row.text) = failure(&error),
     }
 }
 
-/// Checks that the config was changed as planned, and returns the chained hookscript, if any.
+/// Checks that the config was changed as planned, and returns the guest's own script, if any.
 fn verify(root: &Root, facts: &AttachFacts, steps: &[AttachStep]) -> Result<Option<String>> {
     let guest = load(root, facts.vmid)?.0;
     let found = &guest.hookscript;
@@ -48,26 +48,26 @@ fn verify(root: &Root, facts: &AttachFacts, steps: &[AttachStep]) -> Result<Opti
                 guest"
         );
     }
-    Ok(guest.hookscript.and_then(|volid| ours(&volid)?.chained))
+    Ok(guest.hookscript.and_then(|volid| ours(&volid)?.own_script))
 }
 
-fn describe(done: &str, steps: &[AttachStep], chained: Option<&str>) -> String {
+fn describe(done: &str, steps: &[AttachStep], own_script: Option<&str>) -> String {
     match steps {
         [AttachStep::Pause(_), rest @ ..] => {
             let attached = match rest {
-                [] => with_chained("already attached", chained),
-                _ => describe(done, rest, chained),
+                [] => with_own_script("already attached", own_script),
+                _ => describe(done, rest, own_script),
             };
             format!("{attached}; it pauses on an I/O error of a disk")
         }
         [AttachStep::Forget] => format!(
             "the record of an earlier hookscript for its VMID was deleted; {}",
-            with_chained("nothing else was changed", chained)
+            with_own_script("nothing else was changed", own_script)
         ),
         [AttachStep::Set(volid), ..] if ours(volid).is_none() => {
             format!("{done}; its hookscript is {volid} again")
         }
-        _ => with_chained(done, chained),
+        _ => with_own_script(done, own_script),
     }
 }
 

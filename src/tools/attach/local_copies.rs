@@ -10,7 +10,7 @@ use crate::commands::complain;
 use crate::commands::confirm::confirm;
 use crate::commands::snippet::{Placed, SnippetPlace};
 use crate::read::pve::node::pve_has_quorum;
-use crate::read::pve::own_snippet::named_by_guests;
+use crate::read::pve::our_snippet::named_by_guests;
 use crate::read::pve::snippet::is_remote;
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::sys::exit::exit_process;

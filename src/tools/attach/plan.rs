@@ -3,7 +3,7 @@
 use crate::change::steps::attach_step::AttachStep;
 use crate::facts::pve::config_lock;
 use crate::facts::pve::config_types::Kind;
-use crate::legacy::hookscript_chain::{self, LegacyChainedScript, ScriptOwner};
+use crate::legacy::own_script_files::{self, LegacyOwnScript, ScriptOwner};
 use crate::rbd::findings::Advice;
 use crate::rbd::identity::Same;
 use crate::read::pve::werror::WerrorSetting;
@@ -39,9 +39,9 @@ pub struct AttachFacts {
     pub recorded: Result<Same, String>,
     #[serde(skip)]
     pub hookscript: Option<Hookscript>,
-    /// The chained hookscript that the first release recorded for this VMID, or why it is unknown.
+    /// The guest's own script that the first release recorded for this VMID, or why it is unknown.
     #[serde(skip)]
-    pub noted: Result<Option<LegacyChainedScript>, String>,
+    pub noted: Result<Option<LegacyOwnScript>, String>,
     /// Its disks that can pause it at an I/O error.
     #[serde(skip)]
     pub pausing: WerrorSetting,
@@ -59,9 +59,9 @@ pub struct Hookscript {
     pub volid: String,
     /// Whether it is this tool's snippet, on any storage.
     pub ours: bool,
-    /// The chained hookscript, if this is our snippet.
-    pub chained: Option<String>,
-    /// What is wrong with the guest's own script, which is the chained one if this is our snippet.
+    /// The guest's own script, if this is our snippet.
+    pub own_script: Option<String>,
+    /// What is wrong with the guest's own script, whether Proxmox VE or our snippet calls it.
     pub trouble: Option<ScriptTrouble>,
 }
 
@@ -106,7 +106,7 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
     if extent.all && facts.off {
         return AttachDecision::Skip("the settings say `mode: off`".to_owned());
     }
-    let (chained, cleanup) = match &facts.hookscript {
+    let (own_script, cleanup) = match &facts.hookscript {
         Some(script) if script.ours => match kept(facts, script, extent) {
             Ok(kept) => kept,
             Err(decision) => return decision,
@@ -121,7 +121,7 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
         }
         script => (script.as_ref().map(|script| script.volid.clone()), forget(facts)),
     };
-    let volid = match crate::read::pve::own_snippet::snippet_for(storage, chained.as_deref()) {
+    let volid = match crate::read::pve::our_snippet::snippet_for(storage, own_script.as_deref()) {
         Ok(volid) => volid,
         Err(why) => return AttachDecision::Refuse(why),
     };
@@ -131,7 +131,7 @@ pub fn attach(facts: &AttachFacts, storage: &str, extent: &AttachScope) -> Attac
     }
     match cleanup {
         Some(step) => AttachDecision::Change(vec![step]),
-        None => AttachDecision::Nothing(with_chained("already attached", chained.as_deref())),
+        None => AttachDecision::Nothing(with_own_script("already attached", own_script.as_deref())),
     }
 }
 
@@ -157,7 +157,7 @@ pub fn attach_if_new(facts: &AttachFacts, storage: &str, extent: &AttachScope) -
     })
 }
 
-/// Returns the chained hookscript of an attached guest, and the step that cleans up the first
+/// Returns an attached guest's own script, and the step that cleans up the first
 /// release's record. A script that may belong to a previous guest with this VMID is adopted only if
 /// root selects the guest explicitly.
 fn kept(
@@ -165,14 +165,14 @@ fn kept(
     script: &Hookscript,
     extent: &AttachScope,
 ) -> Result<(Option<String>, Option<AttachStep>), AttachDecision> {
-    if script.chained.is_some() {
-        return Ok((script.chained.clone(), forget(facts)));
+    if script.own_script.is_some() {
+        return Ok((script.own_script.clone(), forget(facts)));
     }
     match &facts.noted {
-        Ok(Some(LegacyChainedScript { owner: ScriptOwner::Unknown, script, .. })) if extent.all => {
+        Ok(Some(LegacyOwnScript { owner: ScriptOwner::Unknown, script, .. })) if extent.all => {
             Err(left_to_root(facts, script))
         }
-        Ok(Some(LegacyChainedScript {
+        Ok(Some(LegacyOwnScript {
             owner: ScriptOwner::ThisGuest | ScriptOwner::Unknown,
             script,
             from_snapshot,
@@ -209,7 +209,7 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
     if facts.node != extent.node {
         return elsewhere(facts, "detach");
     }
-    let (chained, cleanup) = match &facts.hookscript {
+    let (own_script, cleanup) = match &facts.hookscript {
         Some(Hookscript { ours: true, trouble: Some(ScriptTrouble::Rejected(why)), .. }) => {
             return rejected(facts, why);
         }
@@ -219,14 +219,14 @@ pub fn detach(facts: &AttachFacts, extent: &AttachScope) -> AttachDecision {
         },
         _ => {
             return match &facts.noted {
-                Ok(Some(LegacyChainedScript { from_snapshot: false, .. })) => {
+                Ok(Some(LegacyOwnScript { from_snapshot: false, .. })) => {
                     AttachDecision::Change(vec![AttachStep::Forget])
                 }
                 _ => AttachDecision::Nothing("not attached".to_owned()),
             };
         }
     };
-    let step = chained.map_or(AttachStep::Delete, AttachStep::Set);
+    let step = own_script.map_or(AttachStep::Delete, AttachStep::Set);
     change(facts, std::iter::once(step).chain(cleanup).collect())
 }
 
@@ -239,7 +239,7 @@ fn rejected(facts: &AttachFacts, why: &str) -> AttachDecision {
 }
 
 fn left_to_root(facts: &AttachFacts, script: &str) -> AttachDecision {
-    let file = hookscript_chain::file(facts.vmid);
+    let file = own_script_files::file(facts.vmid);
     let how = Advice::KeepOrForgetHookscript { vmid: facts.vmid.to_string(), file };
     AttachDecision::Refuse(format!(
         "the hookscript {script} was recorded for this VMID, for this guest or for an earlier one: \
@@ -258,7 +258,7 @@ fn elsewhere(facts: &AttachFacts, command: &str) -> AttachDecision {
 }
 
 fn unknown(facts: &AttachFacts, why: &str) -> AttachDecision {
-    let how = Advice::WriteHookscriptDown { file: hookscript_chain::file(facts.vmid) }.text();
+    let how = Advice::WriteHookscriptDown { file: own_script_files::file(facts.vmid) }.text();
     AttachDecision::Refuse(format!("its earlier hookscript is not known: {why}; {how}"))
 }
 
@@ -272,10 +272,10 @@ fn change(facts: &AttachFacts, steps: Vec<AttachStep>) -> AttachDecision {
     }
 }
 
-/// Appends the chained hookscript, if any, to a result message.
-pub fn with_chained(done: &str, chained: Option<&str>) -> String {
-    match chained {
-        Some(chained) => format!("{done}; it also calls {chained}"),
+/// Appends the guest's own script, if any, to a result message.
+pub fn with_own_script(done: &str, own_script: Option<&str>) -> String {
+    match own_script {
+        Some(own_script) => format!("{done}; it also calls {own_script}"),
         None => done.to_owned(),
     }
 }
@@ -295,9 +295,9 @@ mod tests {
     /// A guest with RBD disks on pve1, with this hookscript.
     fn facts(hookscript: Option<&str>) -> AttachFacts {
         let script = |volid: &str| {
-            let ours = crate::facts::pve::own_snippet::ours(volid);
-            let (is_ours, chained) = (ours.is_some(), ours.and_then(|ours| ours.chained));
-            Hookscript { volid: volid.to_owned(), ours: is_ours, chained, trouble: None }
+            let ours = crate::facts::pve::our_snippet::ours(volid);
+            let (is_ours, own_script) = (ours.is_some(), ours.and_then(|ours| ours.own_script));
+            Hookscript { volid: volid.to_owned(), ours: is_ours, own_script, trouble: None }
         };
         AttachFacts {
             pausing: WerrorSetting::default(),
@@ -320,7 +320,7 @@ mod tests {
 
     /// The same, with a hookscript that the first release noted down for its number.
     fn noted(hookscript: Option<&str>, script: &str, owner: ScriptOwner) -> AttachFacts {
-        let noted = LegacyChainedScript { script: script.to_owned(), owner, from_snapshot: false };
+        let noted = LegacyOwnScript { script: script.to_owned(), owner, from_snapshot: false };
         AttachFacts { noted: Ok(Some(noted)), ..facts(hookscript) }
     }
 
@@ -339,8 +339,7 @@ mod tests {
     fn attaching_keeps_what_was_there_and_detaching_brings_it_back() {
         let own = ScriptOwner::ThisGuest;
         let back = |hookscript| {
-            let noted =
-                LegacyChainedScript { script: OLD.to_owned(), owner: own, from_snapshot: true };
+            let noted = LegacyOwnScript { script: OLD.to_owned(), owner: own, from_snapshot: true };
             AttachFacts { noted: Ok(Some(noted)), ..facts(hookscript) }
         };
         for (facts, attached, detached) in [

@@ -5,12 +5,12 @@ use crate::base::reading::{Reading, error_text};
 use crate::commands::cli::GuestArguments;
 use crate::commands::guests;
 use crate::facts::pve::guest::{Guest, RefusalKind};
-use crate::facts::pve::own_snippet::ours;
-use crate::legacy::hookscript_chain;
+use crate::facts::pve::our_snippet::ours;
+use crate::legacy::own_script_files;
 use crate::rbd::identity::Same;
 use crate::read::pve::load::load;
 use crate::read::pve::node::{all_guests, find_guest, node_name, quorate};
-use crate::read::pve::own_snippet::is_ours;
+use crate::read::pve::our_snippet::is_ours;
 use crate::read::pve::snippet;
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::WerrorSetting;
@@ -74,7 +74,7 @@ impl<'a> AttachContext<'a> {
             },
             identity,
             hookscript: self.hookscript(&guest),
-            noted: hookscript_chain::read_chained_script(self.root, vmid)
+            noted: own_script_files::read_own_script(self.root, vmid)
                 .map_err(|error| error_text(&error)),
             node: guest.node,
             name: guest.name,
@@ -87,10 +87,10 @@ impl<'a> AttachContext<'a> {
         let named = ours(&volid);
         let is_ours =
             named.is_some() || path.as_ref().is_ok_and(|path| is_ours(&self.root.path(path)));
-        let chained = named.and_then(|ours| ours.chained);
-        let own = if is_ours { chained.as_ref() } else { Some(&volid) };
+        let own_script = named.and_then(|ours| ours.own_script);
+        let own = if is_ours { own_script.as_ref() } else { Some(&volid) };
         let trouble = own.and_then(|own| self.trouble_of(own));
-        Some(Hookscript { volid, ours: is_ours, chained, trouble })
+        Some(Hookscript { volid, ours: is_ours, own_script, trouble })
     }
 
     fn trouble_of(&self, volid: &str) -> Option<ScriptTrouble> {

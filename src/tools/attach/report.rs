@@ -8,7 +8,7 @@ use crate::commands::cli::ChangeOptions;
 use crate::commands::show;
 use crate::commands::snippet::Placed;
 use crate::rbd::findings::guard::rechecked_script;
-use crate::read::pve::own_snippet::{OtherNode, Presence};
+use crate::read::pve::our_snippet::{OtherNode, Presence};
 use crate::report::json::{self, SCHEMA};
 use crate::report::layout::{comments, group_similar, hanging, listed};
 use crate::report::text::{name, table};

@@ -14,10 +14,10 @@ use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::keyring::KeyringFacts;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::Survey;
-use crate::legacy::hookscript_chain::LegacyChainedScript;
+use crate::legacy::own_script_files::LegacyOwnScript;
 use crate::rbd::findings::Severity;
 use crate::read::ceph::pool_images::Unlisted;
-use crate::read::pve::own_snippet::OtherNode;
+use crate::read::pve::our_snippet::OtherNode;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -75,9 +75,9 @@ pub struct DoctorFacts {
     pub unrecorded: Reading<Vec<u32>>,
     /// The state of our snippet under each name that this node's guests reference. Never empty.
     pub snippets: Vec<SnippetState>,
-    /// Each guest with a chained hookscript, that script, and whether it can be run.
-    pub chained: Vec<(u32, String, CheckResult)>,
-    /// The chained hookscripts in the first release's legacy records, by VMID.
+    /// Each attached guest with its own script, that script, and whether it can be run.
+    pub own_scripts: Vec<(u32, String, CheckResult)>,
+    /// The guests' own scripts in the first release's legacy records, by VMID.
     pub noted: Result<Vec<NotedFacts>, String>,
     /// Why the snippet does not find the program on this node, and what helps.
     pub not_found: Option<String>,
@@ -131,13 +131,13 @@ pub struct SnippetState {
     pub there: Snippet,
 }
 
-/// A chained hookscript in a legacy record of the first release.
+/// A guest's own script in a legacy record of the first release.
 #[derive(Debug, Clone)]
 pub struct NotedFacts {
     pub vmid: u32,
     /// The hookscript and whose it is, or why that is not known; `None`: the file names our own
     /// snippet.
-    pub noted: Result<Option<LegacyChainedScript>, String>,
+    pub noted: Result<Option<LegacyOwnScript>, String>,
     /// The node that has a guest of that number; `None` where there is no such guest.
     pub node: Option<String>,
 }

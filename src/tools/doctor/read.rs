@@ -11,11 +11,11 @@ use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::ceph::qemu_keyring::SecondKey;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest, RbdDriver};
-use crate::facts::pve::own_snippet::{innermost, ours};
+use crate::facts::pve::our_snippet::{innermost, ours};
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::Survey;
 use crate::journal::{Journal, deferred_starts};
-use crate::legacy::hookscript_chain;
+use crate::legacy::own_script_files;
 use crate::node::unrecorded_guests::{lacks_record, should_have_records};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::caps::find_caps;
@@ -33,7 +33,7 @@ use crate::read::pve::connection::connection;
 use crate::read::pve::keyring;
 use crate::read::pve::load::Index;
 use crate::read::pve::node::{find_guest, guests_of_node, node_name, qemu_command, running};
-use crate::read::pve::own_snippet::{ON_LOCAL, OtherNode, is_released};
+use crate::read::pve::our_snippet::{ON_LOCAL, OtherNode, is_released};
 use crate::read::pve::storage::{self, StorageConfig};
 use crate::read::pve::werror::{WerrorSetting, started_drives};
 use crate::read::pve::{guest, ha_rules, qemu, snippet};
@@ -143,7 +143,7 @@ pub fn gather(
             .chain(ha_rules::unseen(root))
             .collect(),
         storages,
-        chained: chained(root, &config, &guests),
+        own_scripts: own_scripts(root, &config, &guests),
         noted: all_noted(root).map_err(|error| error_text(&error)),
         not_found,
         in_snapshots: in_snapshots(root, &node, &guests),
@@ -456,7 +456,7 @@ fn snippet(root: &Root, config: &Result<StorageConfig, Failure>, volid: String) 
     let path = config.as_ref().ok().and_then(|config| snippet::path(config, &volid).ok());
     let path = path.unwrap_or_else(usual);
     let there = match (snippet::check(root, &path, &volid), root.path(&path).is_file()) {
-        (Ok(()), _) if crate::read::pve::own_snippet::is_ours(&root.path(&path)) => Snippet::Runs,
+        (Ok(()), _) if crate::read::pve::our_snippet::is_ours(&root.path(&path)) => Snippet::Runs,
         (Ok(()), _) if is_released(&root.path(&path)) => Snippet::Other,
         (Ok(()), _) => Snippet::Foreign,
         (Err(_), true) => Snippet::NotExecutable,
@@ -465,8 +465,8 @@ fn snippet(root: &Root, config: &Result<StorageConfig, Failure>, volid: String) 
     SnippetState { volid, path, there }
 }
 
-/// Returns the chained hookscripts and whether each can be run.
-fn chained(
+/// Returns the guests' own scripts and whether each can be run.
+fn own_scripts(
     root: &Root,
     config: &Result<StorageConfig, Failure>,
     guests: &LoadedGuests,
@@ -475,26 +475,27 @@ fn chained(
         let config = config.as_ref().map_err(Failure::to_string)?;
         snippet::path(config, volid).and_then(|path| snippet::check(root, &path, volid))
     };
-    let named = hookscripts(guests).filter_map(|(vmid, volid)| Some((vmid, ours(volid)?.chained?)));
+    let named =
+        hookscripts(guests).filter_map(|(vmid, volid)| Some((vmid, ours(volid)?.own_script?)));
     let is_on_plugin =
         |volid: &str| config.as_ref().is_ok_and(|it| snippet::is_on_plugin(it, volid));
-    let named = named.filter(|(_, chained)| !is_on_plugin(chained));
-    named.map(|(vmid, chained)| (vmid, chained.clone(), runs(&chained))).collect()
+    let named = named.filter(|(_, own_script)| !is_on_plugin(own_script));
+    named.map(|(vmid, own_script)| (vmid, own_script.clone(), runs(&own_script))).collect()
 }
 
 fn all_noted(root: &Root) -> Result<Vec<NotedFacts>> {
     let found = |vmid| -> Result<NotedFacts> {
         let noted =
-            hookscript_chain::read_chained_script(root, vmid).map_err(|error| error_text(&error));
+            own_script_files::read_own_script(root, vmid).map_err(|error| error_text(&error));
         Ok(NotedFacts { vmid, noted, node: find_guest(root, vmid)?.map(|guest| guest.node) })
     };
-    hookscript_chain::all(root)?.into_iter().map(found).collect()
+    own_script_files::all(root)?.into_iter().map(found).collect()
 }
 
-/// Returns attached guests without a chained hookscript whose snapshots reference another
+/// Returns attached guests without their own script whose snapshots reference another
 /// hookscript.
 fn in_snapshots(root: &Root, node: &str, guests: &LoadedGuests) -> Vec<(u32, Vec<String>)> {
-    let plain = |volid: &str| ours(volid).is_some_and(|ours| ours.chained.is_none());
+    let plain = |volid: &str| ours(volid).is_some_and(|ours| ours.own_script.is_none());
     let attached: BTreeSet<u32> =
         hookscripts(guests).filter(|(_, volid)| plain(volid)).map(|(vmid, _)| vmid).collect();
     let files = guests_of_node(root, node).unwrap_or_default().into_iter();

@@ -8,7 +8,7 @@ use crate::change::start_guest::START_IGNORING;
 use crate::change::steps::attach_step::{PAUSE_ON_ERROR, SET_HOOKSCRIPT};
 use crate::commands::confirm::confirm;
 use crate::commands::{self, cli, history, stderr_width};
-use crate::facts::pve::own_snippet::ours;
+use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::deadlines::Deadlines;
 use crate::flow::repair::RepairRun;

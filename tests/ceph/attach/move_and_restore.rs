@@ -211,7 +211,7 @@ fn the_task_log_names_a_guests_own_script_once_and_with_its_phase() {
 }
 
 #[test]
-fn a_script_that_cannot_be_located_is_left_alone_but_runs_if_it_is_chained() {
+fn a_script_that_cannot_be_located_is_left_alone_but_runs_if_our_snippet_calls_it() {
     let tree = Tree::new();
     tree.add_storage("moosefs: moose\n\tpath /moose\n\ndir: disk\n\tpath /d\n\tis_mountpoint 1\n");
     write(&tree.path("/proc/self/mountinfo"), ONLY_ROOT_MOUNTED);

@@ -8,7 +8,7 @@ pub mod container;
 pub mod guest;
 pub mod keyring;
 pub mod members;
-pub mod own_snippet;
+pub mod our_snippet;
 pub mod perl;
 pub mod qemu;
 pub mod snippet;

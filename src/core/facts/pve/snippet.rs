@@ -43,8 +43,8 @@ pub enum UnmountedStorage {
     Other,
 }
 
-/// The value of [`SnippetFacts::option`] for a chained hookscript.
-pub const EARLIER: &str = "earlier hookscript";
+/// The value of [`SnippetFacts::option`] for the guest's own script behind our snippet.
+pub const OWN_SCRIPT: &str = "earlier hookscript";
 
 /// [`SnippetFacts::option`] of a firmware file.
 pub const FIRMWARE: &str = "bios";

@@ -319,7 +319,7 @@ advice! {
         "rbd-preflight attach --update";
     MakeExecutable { path } Anytime
         "chmod 755 {path}";
-    RestoreEarlierHookscript { vmid, ours } MadeSure
+    RestoreOwnHookscript { vmid, ours } MadeSure
         "put it back; or, if nobody needs it, use rbd-preflight's own snippet alone: qm set {vmid} \
             --hookscript {ours} (pct for a container)";
     // An hour later the VMID may belong to a new guest.
@@ -430,7 +430,7 @@ advice! {
             back";
     ShowLinesOfBefore Anytime
         "`rbd-preflight history --json` has their previous lines";
-    // `attach` and the hook: a chained hookscript that is recorded for this VMID.
+    // `attach` and the hook: a guest's own script that is recorded for this VMID.
     KeepOrForgetHookscript { vmid, file } MadeSure
         "if it is this guest's, `rbd-preflight attach {vmid}` keeps it; otherwise `rm {file}` \
             forgets it";

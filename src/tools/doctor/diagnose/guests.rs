@@ -5,11 +5,11 @@ use crate::base::quote::quoted;
 use crate::base::reading::Reading;
 use crate::diagnose::write_caches;
 use crate::facts::pve::guest::{Guest, Role};
-use crate::facts::pve::own_snippet::ours;
-use crate::legacy::hookscript_chain::{self, ScriptOwner};
+use crate::facts::pve::our_snippet::ours;
+use crate::legacy::own_script_files::{self, ScriptOwner};
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
-use crate::read::pve::own_snippet::{NOT_RELEASED, ON_LOCAL, OtherNode, Presence};
+use crate::read::pve::our_snippet::{NOT_RELEASED, ON_LOCAL, OtherNode, Presence};
 use crate::read::pve::qemu::{FIRST_FIXED_QEMU, may_crash};
 use crate::tools::doctor::diagnose::{DoctorCheck, SOURCE, blocks_if};
 use crate::tools::doctor::facts::{
@@ -20,7 +20,7 @@ pub(super) fn checks(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     let mut checks: Vec<DoctorCheck> = not_found(facts).into_iter().collect();
     checks.extend(facts.snippets.iter().map(|there| snippet(facts, there)));
     checks.extend(facts.elsewhere.iter().map(elsewhere));
-    checks.extend(facts.chained.iter().filter_map(chained));
+    checks.extend(facts.own_scripts.iter().filter_map(own_script));
     checks.extend(noted(facts));
     checks.extend(facts.in_snapshots.iter().map(in_snapshots));
     match &facts.guests {
@@ -119,15 +119,14 @@ fn snippet(facts: &DoctorFacts, snippet: &SnippetState) -> DoctorCheck {
     }
 }
 
-/// A chained hookscript that cannot run blocks the start, as it would without the snippet.
-fn chained((vmid, volid, runs): &(u32, String, CheckResult)) -> Option<DoctorCheck> {
+/// A guest's own script that cannot run blocks the start, as it would without the snippet.
+fn own_script((vmid, volid, runs): &(u32, String, CheckResult)) -> Option<DoctorCheck> {
     let why = runs.as_ref().err()?;
     let detail = format!(
         "guest {vmid} does not start: its snippet also calls {volid}, and Proxmox VE says: \
             {why}"
     );
-    let remedy =
-        Advice::RestoreEarlierHookscript { vmid: vmid.to_string(), ours: ON_LOCAL.to_owned() };
+    let remedy = Advice::RestoreOwnHookscript { vmid: vmid.to_string(), ours: ON_LOCAL.to_owned() };
     Some(DoctorCheck::fail(format!("earlier-hookscript:{vmid}"), detail).remedy(&remedy))
 }
 
@@ -141,7 +140,7 @@ fn not_found(facts: &DoctorFacts) -> Option<DoctorCheck> {
     Some(DoctorCheck::new("hook-program", state, detail).remedy(&remedy))
 }
 
-/// Checks the chained hookscripts that release 0.1.0 recorded for guests that are on this node or
+/// Checks the guests' own scripts that release 0.1.0 recorded for guests that are on this node or
 /// no longer exist.
 fn noted(facts: &DoctorFacts) -> Vec<DoctorCheck> {
     let all = match &facts.noted {
@@ -157,7 +156,7 @@ fn of_number(facts: &DoctorFacts, of: &NotedFacts) -> DoctorCheck {
     let vmid = of.vmid;
     let is_plain = |guest: &Guest| {
         let ours = guest.hookscript.as_deref().and_then(ours);
-        guest.vmid == vmid && ours.is_some_and(|ours| ours.chained.is_none())
+        guest.vmid == vmid && ours.is_some_and(|ours| ours.own_script.is_none())
     };
     let (script, owner) = match &of.noted {
         Ok(Some(noted)) => (noted.script.clone(), noted.owner),
@@ -165,7 +164,7 @@ fn of_number(facts: &DoctorFacts, of: &NotedFacts) -> DoctorCheck {
         Err(why) => (format!("an unknown script ({why})"), ScriptOwner::Unknown),
     };
     let evidence = format!("release 0.1.0 recorded {script} as the hookscript of guest {vmid}");
-    let file = hookscript_chain::file(vmid);
+    let file = own_script_files::file(vmid);
     let forget = Advice::ForgetHookscript { command: rechecked(SOURCE, [format!("rm {file}")]) };
     let (detail, remedy) = match (&of.node, owner) {
         (None, _) => (format!("{evidence}, but there is no such guest"), forget),

@@ -1,7 +1,7 @@
 //! Says which mode is in force on this node, and whether the other nodes know it.
 
 use crate::rbd::findings::Advice;
-use crate::read::pve::own_snippet::OtherNode;
+use crate::read::pve::our_snippet::OtherNode;
 use crate::settings::{Concerns, Mode, Settings};
 use crate::tools::doctor::diagnose::DoctorCheck;
 use std::collections::BTreeSet;

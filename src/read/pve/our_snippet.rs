@@ -1,12 +1,12 @@
 //! Our snippet, which Proxmox VE calls as the guest's hookscript: its text, its name, and how to
 //! recognize it.
 //!
-//! The name also encodes the chained hookscript, the one the guest had before:
+//! The name also encodes the guest's own script, the one that it had before:
 //! `rbd-preflight+STORAGE+NAME` for `STORAGE:snippets/NAME`
-//! ([`crate::change::hook::chained_hookscript`] explains why).
+//! ([`crate::change::hook::own_script`] explains why).
 
 use crate::base::reading::Failure;
-use crate::facts::pve::own_snippet::{MARK, NAME, innermost, ours};
+use crate::facts::pve::our_snippet::{MARK, NAME, innermost, ours};
 use crate::facts::pve::perl::lossy;
 use crate::facts::pve::snippet;
 use crate::read::pve::config::parse_config;
@@ -35,27 +35,28 @@ pub const NOT_RELEASED: &str =
 const LONGEST_SNIPPET: u64 = 1 << 16;
 
 /// Returns the volume ID of our snippet on `storage` for a guest whose previous hookscript is
-/// `earlier`.
+/// `own_script`.
 ///
 /// # Errors
-/// Returns a message if `earlier` is not a snippet or the file name would be too long.
-pub fn snippet_for(storage: &str, chained: Option<&str>) -> Result<String, String> {
-    let Some(chained) = chained.and_then(innermost) else {
+/// Returns a message if `own_script` is not a snippet or the file name would be too long.
+pub fn snippet_for(storage: &str, own_script: Option<&str>) -> Result<String, String> {
+    let Some(own_script) = own_script.and_then(innermost) else {
         return Ok(format!("{storage}:snippets/{NAME}"));
     };
-    let Some((chained_storage, name)) = snippet::parse(&chained) else {
-        return Err(format!("{chained} is not the volume ID of a snippet"));
+    let Some((own_storage, name)) = snippet::parse(&own_script) else {
+        return Err(format!("{own_script} is not the volume ID of a snippet"));
     };
-    let file = format!("{NAME}{MARK}{chained_storage}{MARK}{name}");
+    let file = format!("{NAME}{MARK}{own_storage}{MARK}{name}");
     if file.len() > LONGEST_NAME {
         return Err(format!(
-            "the name of {chained} is too long to be kept in our snippet's: give it a shorter one"
+            "the name of {own_script} is too long to be kept in our snippet's: give it a shorter \
+                one"
         ));
     }
     Ok(format!("{storage}:snippets/{file}"))
 }
 
-/// The snippet's volume ID on the default storage, with no chained hookscript.
+/// The snippet's volume ID on the default storage, for a guest without a script.
 pub const ON_LOCAL: &str = "local:snippets/rbd-preflight";
 
 /// Returns the volume IDs of our snippet that the cluster's guests name, also in a snapshot. Skips
@@ -145,14 +146,16 @@ impl OtherNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::pve::own_snippet::OwnSnippetName;
+    use crate::facts::pve::our_snippet::OurSnippetName;
 
     #[test]
     fn the_snippets_name_says_what_it_calls_too() {
-        for chained in [None, Some("local:snippets/old.sh"), Some("nas-1.x:snippets/a b+c.sh")] {
-            let volid = snippet_for("local", chained).unwrap();
-            let expected =
-                OwnSnippetName { storage: "local".to_owned(), chained: chained.map(str::to_owned) };
+        for own_script in [None, Some("local:snippets/old.sh"), Some("nas-1.x:snippets/a b+c.sh")] {
+            let volid = snippet_for("local", own_script).unwrap();
+            let expected = OurSnippetName {
+                storage: "local".to_owned(),
+                own_script: own_script.map(str::to_owned),
+            };
             assert_eq!(ours(&volid), Some(expected), "{volid}");
         }
         let volid = snippet_for("nas", Some("local:snippets/old.sh")).unwrap();
@@ -161,13 +164,13 @@ mod tests {
             assert_eq!(ours(&format!("local:snippets/rbd-preflight{more}")), None, "{more}");
         }
         assert_eq!(ours("local:snippets/old.sh"), None);
-        for (nested, chained) in [
+        for (nested, own_script) in [
             ("rbd-preflight+nas+rbd-preflight+local+old.sh", Some("local:snippets/old.sh")),
             ("rbd-preflight+nas+rbd-preflight+nas+rbd-preflight", None),
         ] {
             let nested = format!("local:snippets/{nested}");
-            assert_eq!(ours(&nested).unwrap().chained.as_deref(), chained, "{nested}");
-            assert_eq!(snippet_for("local", Some(&nested)), snippet_for("local", chained));
+            assert_eq!(ours(&nested).unwrap().own_script.as_deref(), own_script, "{nested}");
+            assert_eq!(snippet_for("local", Some(&nested)), snippet_for("local", own_script));
         }
         assert!(snippet_for("local", Some("local:iso/a")).is_err());
         let long = |length: usize| format!("local:snippets/{}", "x".repeat(length));

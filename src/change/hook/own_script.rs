@@ -1,8 +1,8 @@
-//! Runs the chained hookscript: the one that a guest had before ours. Proxmox VE allows one script
+//! Runs the guest's own script: the one that it had before ours. Proxmox VE allows one script
 //! per guest, so ours calls the other with the same arguments. `commands::hook::ending` decides
 //! when.
 //!
-//! The chained script is encoded in the snippet's name ([`crate::read::pve::own_snippet`]), and
+//! That script is encoded in the snippet's name ([`crate::read::pve::our_snippet`]), and
 //! so in the guest's `hookscript:`, which only root may set (`PVE::API2::Qemu`, `PVE::LXC`):
 //! * it belongs to the guest and not to its number: it goes when the guest is destroyed, and
 //!   Proxmox VE copies it with the config to a clone, a snapshot, a backup, another node, and
@@ -11,14 +11,14 @@
 //!   `vmgenid` is new after a rollback, and a container has neither;
 //! * the snippet needs no tool and no file to know it.
 //!
-//! The first release recorded it in a file per VMID instead ([`crate::legacy::hookscript_chain`]).
+//! The first release recorded it in a file per VMID instead ([`crate::legacy::own_script_files`]).
 
 use crate::base::plain::plain;
 use crate::change::hook::phase::HookPhase;
 use crate::change::hook::verdict_fd;
-use crate::facts::pve::own_snippet::innermost;
-use crate::legacy::hookscript_chain;
-use crate::read::pve::own_snippet::is_ours;
+use crate::facts::pve::our_snippet::innermost;
+use crate::legacy::own_script_files;
+use crate::read::pve::our_snippet::is_ours;
 use crate::read::pve::start_trigger::{DEFERRED, above};
 use crate::read::pve::{snippet, storage};
 use crate::sys::process::{exec_program, pass_through};
@@ -30,20 +30,20 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 
 /// The environment variable that lists the enclosing hook calls, to detect recursion through
-/// chained scripts: `516/pre-start/4242`, with the PID of the hook.
+/// guests' own scripts: `516/pre-start/4242`, with the PID of the hook.
 const CALLS: &str = "RBD_PREFLIGHT_CHAIN";
 
-/// The chained hookscript, if any, for one invocation of the hook.
+/// The guest's own script, if any, for one invocation of the hook.
 #[derive(Debug, Clone)]
-pub struct ChainedHookscript {
+pub struct OwnScript {
     root: Root,
     vmid: u32,
     phase: HookPhase,
-    /// The volume ID of the chained hookscript, from the snippet's name.
-    chained: Option<String>,
+    /// The volume ID of the guest's own script, from the snippet's name.
+    volid: Option<String>,
 }
 
-/// A chained hookscript that is ready to run.
+/// A guest's own script that is ready to run.
 pub struct Script {
     pub volid: String,
     path: PathBuf,
@@ -89,17 +89,17 @@ impl Script {
     }
 }
 
-impl ChainedHookscript {
-    /// `chained` is the volume ID of the chained hookscript, from the snippet's name.
-    pub fn new(root: &Root, vmid: u32, phase: HookPhase, chained: Option<String>) -> Self {
-        // A snippet name from an older release may chain our snippet to itself.
-        let chained = chained.and_then(|volid| innermost(&volid));
-        Self { root: root.clone(), vmid, phase, chained }
+impl OwnScript {
+    /// `volid` is the volume ID of the guest's own script, from the snippet's name.
+    pub fn new(root: &Root, vmid: u32, phase: HookPhase, volid: Option<String>) -> Self {
+        // A snippet name from an older release may make our snippet call itself.
+        let volid = volid.and_then(|volid| innermost(&volid));
+        Self { root: root.clone(), vmid, phase, volid }
     }
 
     /// Returns the script that release 0.1.0 recorded, if it belongs to this guest.
     fn legacy_script(&self) -> Option<String> {
-        hookscript_chain::script_to_run(&self.root, self.vmid).unwrap_or_else(|doubt| {
+        own_script_files::script_to_run(&self.root, self.vmid).unwrap_or_else(|doubt| {
             if self.phase == HookPhase::PreStart {
                 say(&doubt);
             }
@@ -112,12 +112,12 @@ impl ChainedHookscript {
         // Process ancestry comes from the real /proc, whatever `--root` says.
         let lineage: Vec<u32> = above(&Root::new("/"), std::process::id()).collect();
         let inherited = std::env::var(CALLS).unwrap_or_default();
-        extend_call_chain(&inherited, self.vmid, &self.phase, &lineage)
+        extend_calls(&inherited, self.vmid, &self.phase, &lineage)
     }
 
-    /// Returns the chained hookscript, unless there is none or this call is recursive.
+    /// Returns the guest's own script, unless there is none or this call is recursive.
     pub fn script(&self) -> Result<Option<Script>> {
-        let Some(volid) = self.chained.clone().or_else(|| self.legacy_script()) else {
+        let Some(volid) = self.volid.clone().or_else(|| self.legacy_script()) else {
             return Ok(None);
         };
         let Some(calls) = self.calls() else {
@@ -139,7 +139,7 @@ impl ChainedHookscript {
 /// Appends this call to the list of enclosing calls. Returns `None` if it is already listed.
 /// `lineage` is this process and its ancestors. The call of any other process is over, and was
 /// inherited from something that its script has left running.
-fn extend_call_chain(calls: &str, vmid: u32, phase: &HookPhase, lineage: &[u32]) -> Option<String> {
+fn extend_calls(calls: &str, vmid: u32, phase: &HookPhase, lineage: &[u32]) -> Option<String> {
     let this_call = format!("{vmid}/{}", phase.name());
     let mut enclosing = Vec::new();
     for (call, pid) in calls.split(' ').filter_map(|call| call.rsplit_once('/')) {
@@ -171,7 +171,7 @@ mod tests {
 
     /// Extends the list for a pre-start call below the process 42.
     fn extend(calls: &str, vmid: u32) -> Option<String> {
-        extend_call_chain(calls, vmid, &HookPhase::PreStart, &[std::process::id(), 42])
+        extend_calls(calls, vmid, &HookPhase::PreStart, &[std::process::id(), 42])
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! Reads the legacy records of chained hookscripts, which the first release stored by VMID in
+//! Reads the legacy records of guests' own scripts, which the first release stored by VMID in
 //! `/etc/pve/rbd-preflight/chain/VMID`.
 //!
 //! VMIDs are reused, and the script would run as root. It is therefore run only for a guest known
 //! to have had the VMID when the file was written ([`ScriptOwner`]). `attach` then moves it into
-//! the guest's config, encoded in the snippet's name ([`crate::read::pve::own_snippet`]).
+//! the guest's config, encoded in the snippet's name ([`crate::read::pve::our_snippet`]).
 //!
 //! Snapshots from that release still reference our plain snippet. What a rollback must restore is
 //! kept in `/etc/pve/rbd-preflight/snapshots/VMID`: the script, then one line with the time and
@@ -14,7 +14,7 @@ use crate::base::dates::from_ctime;
 use crate::base::reading::error_text;
 use crate::facts::pve::connection::rbd_arguments;
 use crate::facts::pve::guest::Disk;
-use crate::facts::pve::own_snippet;
+use crate::facts::pve::our_snippet;
 use crate::rbd::findings::Advice;
 use crate::read::pve::connection::connection;
 use crate::read::pve::node::{GuestFile, all_guests, find_guest};
@@ -28,7 +28,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 pub const DIRECTORY: &str = "/etc/pve/rbd-preflight/chain";
-/// The directory that records the chained hookscripts to restore after a rollback.
+/// The directory that records the guests' own scripts to restore after a rollback.
 pub const SNAPSHOTS: &str = "/etc/pve/rbd-preflight/snapshots";
 /// Longer than any volume id, in bytes.
 const MAX_FILE_BYTES: u64 = 4096;
@@ -51,9 +51,9 @@ pub enum ScriptOwner {
     Unknown,
 }
 
-/// A chained hookscript recorded for a VMID.
+/// A guest's own script recorded for a VMID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LegacyChainedScript {
+pub struct LegacyOwnScript {
     pub script: String,
     pub owner: ScriptOwner,
     /// The script comes from the snapshot that the guest was rolled back to, not from a legacy
@@ -70,14 +70,14 @@ pub fn file(vmid: u32) -> String {
 ///
 /// # Errors
 /// The file cannot be read or does not hold a snippet's volume ID.
-pub fn read_chained_script(root: &Root, vmid: u32) -> Result<Option<LegacyChainedScript>> {
+pub fn read_own_script(root: &Root, vmid: u32) -> Result<Option<LegacyOwnScript>> {
     let Some((volid, written)) = read_noted(root, vmid)? else { return rolled_back(root, vmid) };
-    let Some(script) = own_snippet::innermost(&volid) else { return Ok(None) };
+    let Some(script) = our_snippet::innermost(&volid) else { return Ok(None) };
     let owner = match find_guest(root, vmid)? {
         Some(guest) => owner(root, &guest, written)?,
         None => ScriptOwner::EarlierGuest,
     };
-    Ok(Some(LegacyChainedScript { script, owner, from_snapshot: false }))
+    Ok(Some(LegacyOwnScript { script, owner, from_snapshot: false }))
 }
 
 /// Returns the recorded script if it belongs to the guest that has the VMID now.
@@ -85,9 +85,9 @@ pub fn read_chained_script(root: &Root, vmid: u32) -> Result<Option<LegacyChaine
 /// # Errors
 /// It may belong to an earlier guest. The text tells the administrator what to do.
 pub fn script_to_run(root: &Root, vmid: u32) -> Result<Option<String>, String> {
-    let subject = match read_chained_script(root, vmid) {
+    let subject = match read_own_script(root, vmid) {
         Ok(None) => return Ok(None),
-        Ok(Some(LegacyChainedScript { owner, script, .. })) => match owner {
+        Ok(Some(LegacyOwnScript { owner, script, .. })) => match owner {
             ScriptOwner::ThisGuest => return Ok(Some(script)),
             ScriptOwner::EarlierGuest => return Ok(None),
             ScriptOwner::Unknown => format!("the hookscript {script}"),
@@ -189,7 +189,7 @@ pub struct GuestPast {
     created: Option<i64>,
     /// The last snapshot, or the one that the guest was rolled back to.
     parent: Option<String>,
-    /// Its hookscript is our snippet with a chained hookscript.
+    /// Its hookscript is our snippet, and calls the guest's own script.
     calls_another: bool,
     pub snapshots: Vec<NotedSnapshot>,
 }
@@ -199,7 +199,7 @@ pub struct NotedSnapshot {
     pub name: String,
     pub time: Option<i64>,
     parent: Option<String>,
-    /// Its hookscript is our snippet without a chained hookscript.
+    /// Its hookscript is our snippet, and calls no other.
     pub plain: bool,
 }
 
@@ -221,7 +221,7 @@ impl GuestPast {
             }
             let Some((key, value)) = line.split_once(':') else { continue };
             let value = value.trim();
-            let ours = || own_snippet::ours(value);
+            let ours = || our_snippet::ours(value);
             match (key, config.snapshots.last_mut()) {
                 ("meta", None) => {
                     let mut parts = value.split(',').map(str::trim);
@@ -229,13 +229,13 @@ impl GuestPast {
                     config.created = created.and_then(|seconds| seconds.parse().ok());
                 }
                 ("hookscript", None) => {
-                    config.calls_another = ours().is_some_and(|ours| ours.chained.is_some());
+                    config.calls_another = ours().is_some_and(|ours| ours.own_script.is_some());
                 }
                 ("parent", None) => config.parent = Some(value.to_owned()),
                 ("parent", Some(snapshot)) => snapshot.parent = Some(value.to_owned()),
                 ("snaptime", Some(snapshot)) => snapshot.time = value.parse().ok(),
                 ("hookscript", Some(snapshot)) => {
-                    snapshot.plain = ours().is_some_and(|ours| ours.chained.is_none());
+                    snapshot.plain = ours().is_some_and(|ours| ours.own_script.is_none());
                 }
                 _ => {}
             }
@@ -270,8 +270,8 @@ pub fn all(root: &Root) -> Result<Vec<u32>> {
     Ok(vmids)
 }
 
-/// Returns the chained hookscript that the guest had in the snapshot it was rolled back to.
-fn rolled_back(root: &Root, vmid: u32) -> Result<Option<LegacyChainedScript>> {
+/// Returns the guest's own script in the snapshot that it was rolled back to.
+fn rolled_back(root: &Root, vmid: u32) -> Result<Option<LegacyOwnScript>> {
     let Some(text) = root.read_text(format!("{SNAPSHOTS}/{vmid}"))? else { return Ok(None) };
     let Some(guest) = find_guest(root, vmid)? else { return Ok(None) };
     let mut lines = text.lines();
@@ -284,7 +284,7 @@ fn rolled_back(root: &Root, vmid: u32) -> Result<Option<LegacyChainedScript>> {
     let found = !config.calls_another
         && config.plain_ancestors().any(is_kept)
         && crate::facts::pve::snippet::parse(&script).is_some();
-    Ok(found.then_some(LegacyChainedScript {
+    Ok(found.then_some(LegacyOwnScript {
         script,
         owner: ScriptOwner::ThisGuest,
         from_snapshot: true,
@@ -328,9 +328,9 @@ mod tests {
             write(&root, "/etc/pve/nodes/pve2/qemu-server/516.conf", &meta(-5), later);
             write(&root, &file(517), "local:snippets/a b.sh\n", THEN);
             let script = "local:snippets/a b.sh".to_owned();
-            let expected = LegacyChainedScript { script, owner, from_snapshot: false };
+            let expected = LegacyOwnScript { script, owner, from_snapshot: false };
             assert_eq!(
-                read_chained_script(&root, 517).unwrap(),
+                read_own_script(&root, 517).unwrap(),
                 Some(expected),
                 "{config:?} {written}"
             );
@@ -340,16 +340,16 @@ mod tests {
     #[test]
     fn files_are_found() {
         let (_directory, root) = tree(&[("/etc/pve/nodes/pve1/x", "")]);
-        assert_eq!((read_chained_script(&root, 516).unwrap(), all(&root).unwrap()), (None, vec![]));
+        assert_eq!((read_own_script(&root, 516).unwrap(), all(&root).unwrap()), (None, vec![]));
         for name in ["517", "516", "new.x1"] {
             put(&root, &format!("{DIRECTORY}/{name}"), "local:snippets/a\n");
         }
-        let owner = read_chained_script(&root, 516).unwrap().unwrap().owner;
+        let owner = read_own_script(&root, 516).unwrap().unwrap().owner;
         assert_eq!(owner, ScriptOwner::EarlierGuest, "there is no such guest");
         assert_eq!(all(&root).unwrap(), [516, 517]);
         for text in ["", "/bin/sh\n", "local:snippets/a\nlocal:snippets/b\n", "local:iso/a\n"] {
             put(&root, &file(516), text);
-            assert!(read_chained_script(&root, 516).is_err(), "{text:?}");
+            assert!(read_own_script(&root, 516).is_err(), "{text:?}");
         }
     }
 
