@@ -4,7 +4,7 @@
 use crate::base::reading::error_text;
 use crate::change::break_stale_lock::{NotBroken, break_stale_lock};
 use crate::change::guest_lock::{GuestLock, WorkLength};
-use crate::change::image_meta::{self, RebuildMark};
+use crate::change::image_meta::{self, RebuildRecord};
 use crate::change::invalidate_map::invalidate_unused_map;
 use crate::change::map_options::write_map_options;
 use crate::change::own_maps;
@@ -208,9 +208,12 @@ impl Executor<'_> {
         run_lock::begin_change(&state.locks.images.locks, action.target.identity());
         if let Some(features_to_restore) = self.batch.puts_back {
             // Without this image metadata, other nodes would not know which features to restore.
-            if let Err(failure) =
-                image_meta::mark_features_off(survey, &self.batch.run, &action, features_to_restore)
-            {
+            if let Err(failure) = image_meta::record_features_off(
+                survey,
+                &self.batch.run,
+                &action,
+                features_to_restore,
+            ) {
                 return ActionResult::withheld(failure.to_string());
             }
         }
@@ -229,7 +232,7 @@ impl Executor<'_> {
                 }
             }
             Change::RebuildObjectMap { .. } => {
-                let _mark = RebuildMark::begin(survey, &action);
+                let _record = RebuildRecord::begin(survey, &action);
                 run_rbd(&permit, self.runner, root, self.batch.time, progress)
             }
             _ => run_rbd(&permit, self.runner, root, self.batch.time, progress),
@@ -242,7 +245,7 @@ impl Executor<'_> {
         if !is_done && !took_effect_despite_error(&action, &result, recheck) {
             return result;
         }
-        image_meta::remove_settled_mark(self.session, survey, &action);
+        image_meta::remove_settled_record(self.session, survey, &action);
         ActionResult::done()
     }
 

@@ -1,10 +1,10 @@
-//! Maintains the image metadata ("marks", [`crate::facts::ceph::image_meta`]) that tells other
+//! Maintains the records on images ([`crate::facts::ceph::image_meta`]) that tell other
 //! nodes what a run on this node is doing. This file decides when; [`super::image_meta_writer`]
 //! does what `rbd image-meta set` does.
 
 use crate::base::reading::{Failure, error_text};
 use crate::change::image_meta_writer::{
-    ImageMetaWriter, OpenImageMetaWriter, mark_text, write_all,
+    ImageMetaWriter, OpenImageMetaWriter, record_text, write_all,
 };
 use crate::change::session::GuestSession;
 use crate::facts::ceph::image_meta::{ImageMetaKey, Rebuild};
@@ -13,7 +13,7 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::flow::world::SurveyLimits;
 use crate::journal::boots::add_this_boot;
 use crate::journal::run_lock::{LockName, RunLock, has_image};
-use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes, missing_readers};
+use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_clients, missing_readers};
 use crate::plan::image_meta::{disk_of, features_off, outdated, settled_by};
 use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
@@ -30,20 +30,20 @@ pub fn may_record(policy: &Policy) -> bool {
     policy.settings.mode == Mode::Repair
 }
 
-/// How long writing one mark may take.
+/// How long writing one record may take.
 const LIMIT: Duration = Duration::from_secs(5);
 /// The shorter limit in post-start and pre-stop, where the task waits for the write.
-const NOTE_LIMIT: Duration = Duration::from_secs(2);
+const CLIENT_LIMIT: Duration = Duration::from_secs(2);
 /// How long to wait for a run that holds an image's lock only to test it.
 const LOCKING: Duration = Duration::from_millis(100);
 /// The pause between two tries, which doubles up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(300);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// How long the end of a rebuild may wait until its mark is removed.
+/// How long the end of a rebuild may wait until its record is removed.
 const REMOVAL: Duration = Duration::from_secs(2);
 
 /// Records on the image which features a change disables that must be re-enabled.
-pub fn mark_features_off(
+pub fn record_features_off(
     survey: &Survey,
     run: &RunId,
     action: &Action,
@@ -52,11 +52,11 @@ pub fn mark_features_off(
     let failure = || Failure::new("mark the image", "it was not read");
     let writer = writer_for_action(survey, action).ok_or_else(failure)?;
     let off = features_off(survey, run, action, back).ok_or_else(failure)?;
-    writer.write(ImageMetaKey::Features, Some(mark_text(&off)), LIMIT)
+    writer.write(ImageMetaKey::Features, Some(record_text(&off)), LIMIT)
 }
 
-/// Removes the mark that a change has made needless, if there is one.
-pub fn remove_settled_mark(session: &GuestSession, survey: &Survey, action: &Action) {
+/// Removes the record that a change has made needless, if there is one.
+pub fn remove_settled_record(session: &GuestSession, survey: &Survey, action: &Action) {
     let key = settled_by(survey, &session.policy, action);
     let Some((key, writer)) = key.zip(writer_for_action(survey, action)) else { return };
     if let Err(failure) = writer.write(key, None, LIMIT) {
@@ -64,14 +64,14 @@ pub fn remove_settled_mark(session: &GuestSession, survey: &Survey, action: &Act
     }
 }
 
-/// Removes obsolete marks from images that may be changed. As for a change, the images are locked
+/// Removes obsolete records from images that may be changed. As for a change, the images are locked
 /// and surveyed again first.
-pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey, limits: SurveyLimits) {
+pub fn remove_outdated_records(session: &GuestSession, survey: &Survey, limits: SurveyLimits) {
     let policy = &session.policy;
     if !policy.may_clean_up() {
         return;
     }
-    // A run marks an image before its change, and until then that mark looks outdated.
+    // A run writes its record before the change, and until then that record looks outdated.
     let images = outdated(survey, policy).into_iter().filter_map(|(disk, _)| survey.identity(disk));
     let names: Vec<LockName> = images.flat_map(LockName::image).collect();
     if names.is_empty() {
@@ -99,12 +99,12 @@ pub fn remove_outdated_marks(session: &GuestSession, survey: &Survey, limits: Su
 /// Records on each image of a running guest which Ceph client it uses, for the next start. Failures
 /// are only logged.
 pub fn record_guest_clients(session: &GuestSession, survey: &Survey) {
-    if let Err(error) = try_record_guest_clients(session, survey, NOTE_LIMIT) {
+    if let Err(error) = try_record_guest_clients(session, survey, CLIENT_LIMIT) {
         log::warn!("{}", error_text(&error));
     }
 }
 
-/// The same with a time limit for each note. Returns the first failure once all images were tried.
+/// The same with a time limit for each record. Returns the first failure once all were tried.
 pub fn try_record_guest_clients(
     session: &GuestSession,
     survey: &Survey,
@@ -120,17 +120,17 @@ pub fn try_record_guest_clients(
 }
 
 fn record_writers(session: &GuestSession, survey: &Survey, limit: Duration) -> anyhow::Result<()> {
-    let notes = missing_notes(survey, &this_boot(&session.root));
-    if notes.is_empty() {
+    let records = missing_clients(survey, &this_boot(&session.root));
+    if records.is_empty() {
         return Ok(());
     }
-    let values = notes
+    let values = records
         .iter()
-        .filter_map(|(disk, client)| Some((writer_for_disk(survey, disk)?, mark_text(client))));
+        .filter_map(|(disk, client)| Some((writer_for_disk(survey, disk)?, record_text(client))));
     let written = write_all(values.collect(), limit, |image, text: String| {
         image.write(ImageMetaKey::Client, Some(&text))
     });
-    // This comes second because it waits for the disk, and the notes matter more.
+    // This comes second because it waits for the disk, and the records matter more.
     let listed = add_this_boot(&session.root);
     written?;
     listed
@@ -143,7 +143,7 @@ pub fn record_before_unmap(root: &Root, survey: &Survey, action: &Action) -> Res
     let Some(client) = before_unmap(survey, device, &this_boot(root)) else { return Ok(()) };
     let writer = disk_of(survey, action).and_then(|disk| writer_for_disk(survey, disk));
     let writer = writer.ok_or_else(|| Failure::new("mark the image", "it was not read"))?;
-    writer.write(ImageMetaKey::Client, Some(mark_text(&client)), LIMIT)
+    writer.write(ImageMetaKey::Client, Some(record_text(&client)), LIMIT)
 }
 
 /// Identifies this machine and boot. Without a machine ID, a record cannot prove a client dead.
@@ -151,22 +151,22 @@ pub fn this_boot(root: &Root) -> ThisBoot {
     ThisBoot { machine: boot::machine(root), id: boot::id(root).unwrap_or_default() }
 }
 
-/// Marks an image while a child process rebuilds its object map. The mark names the child's Ceph
-/// client, so it is only valid while that client lives. Dropping this removes the mark.
-pub struct RebuildMark {
+/// The record on an image while a child process rebuilds its object map. It names the child's Ceph
+/// client, so it is only valid while that client lives. Dropping this removes it.
+pub struct RebuildRecord {
     over: Option<Sender<()>>,
     removed: Receiver<()>,
 }
 
-impl RebuildMark {
-    /// Returns `None` if the image cannot be marked. Other nodes then see an ordinary client.
+impl RebuildRecord {
+    /// Returns `None` if the image can have no record. Other nodes then see an ordinary client.
     pub fn begin(survey: &Survey, action: &Action) -> Option<Self> {
         let writer = writer_for_action(survey, action)?;
         let node = survey.node.name.clone();
         let (over, ended) = channel();
         let (done, removed) = channel::<()>();
         let work = move || {
-            if let Err(failure) = hold_rebuild_mark(writer, &node, &ended) {
+            if let Err(failure) = hold_rebuild_record(writer, &node, &ended) {
                 log::info!("the mark of the rebuild stays until a later run: {failure}");
             }
             drop(done);
@@ -176,44 +176,44 @@ impl RebuildMark {
     }
 }
 
-impl Drop for RebuildMark {
+impl Drop for RebuildRecord {
     fn drop(&mut self) {
         drop(self.over.take());
         let _ = self.removed.recv_timeout(REMOVAL);
     }
 }
 
-/// Looks for the client, writes the mark, and removes it when the rebuild has ended.
-fn hold_rebuild_mark(
+/// Looks for the client, writes the record, and removes it when the rebuild has ended.
+fn hold_rebuild_record(
     writer: ImageMetaWriter,
     node: &str,
     ended: &Receiver<()>,
 ) -> Result<(), Failure> {
     let is_over = |pause| ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
-    let mark = |image: &OpenImageMetaWriter| {
+    let record = |image: &OpenImageMetaWriter| {
         let Some(rebuild) = client(image, &writer.id, node)? else { return Ok(false) };
-        image.write(ImageMetaKey::Rebuild, Some(&mark_text(&rebuild)))?;
+        image.write(ImageMetaKey::Rebuild, Some(&record_text(&rebuild)))?;
         Ok(true)
     };
     let open = || writer.clone().open(LIMIT);
-    let Some(image) = mark_until_over(open, mark, is_over) else { return Ok(()) };
+    let Some(image) = record_until_over(open, record, is_over) else { return Ok(()) };
     let _ = ended.recv();
     image.write(ImageMetaKey::Rebuild, None)
 }
 
-/// Tries to `mark` until that succeeds or the rebuild is over, as most are after the first pause. A
-/// failure is tried again, on a new connection: a rebuild may take an hour, and it is what makes
-/// the cluster slow. Returns the connection through which the mark was written.
-fn mark_until_over<T>(
+/// Tries to `record` until that succeeds or the rebuild is over, as most are after the first pause.
+/// A failure is tried again, on a new connection: a rebuild may take an hour, and it is what makes
+/// the cluster slow. Returns the connection through which the record was written.
+fn record_until_over<T>(
     mut open: impl FnMut() -> Result<T, Failure>,
-    mut mark: impl FnMut(&T) -> Result<bool, Failure>,
+    mut record: impl FnMut(&T) -> Result<bool, Failure>,
     is_over: impl Fn(Duration) -> bool,
 ) -> Option<T> {
     let mut pause = FIRST_PAUSE;
     let mut kept = None;
     while !is_over(pause) {
         let image = kept.take().map_or_else(&mut open, Ok);
-        match image.and_then(|image| Ok((mark(&image)?, image))) {
+        match image.and_then(|image| Ok((record(&image)?, image))) {
             Ok((true, image)) => return Some(image),
             Ok((false, image)) => kept = Some(image),
             Err(failure) => log::info!("the rebuild is not marked yet: {failure}"),
@@ -258,21 +258,25 @@ mod tests {
     use super::*;
     use std::cell::Cell;
 
-    /// Returns the number of the connection that marks, given what each try answers.
-    fn marking_connection(answers: Vec<Result<bool, Failure>>) -> Option<u32> {
+    /// Returns the number of the connection that writes, given what each try answers.
+    fn recording_connection(answers: Vec<Result<bool, Failure>>) -> Option<u32> {
         let (mut connections, mut answers) = (1.., answers.into_iter());
-        mark_until_over(|| Ok(connections.next().unwrap()), |_| answers.next().unwrap(), |_| false)
+        record_until_over(
+            || Ok(connections.next().unwrap()),
+            |_| answers.next().unwrap(),
+            |_| false,
+        )
     }
 
     #[test]
-    fn a_rebuild_is_marked_although_ceph_did_not_answer_at_first() {
+    fn a_rebuild_is_recorded_although_ceph_did_not_answer_at_first() {
         let late = Err(Failure::late("read the watchers"));
-        assert_eq!(marking_connection(vec![late, Ok(false), Ok(true)]), Some(2));
+        assert_eq!(recording_connection(vec![late, Ok(false), Ok(true)]), Some(2));
     }
 
     #[test]
     fn one_connection_is_enough_to_wait_for_the_rebuilds_client() {
-        assert_eq!(marking_connection(vec![Ok(false), Ok(false), Ok(true)]), Some(1));
+        assert_eq!(recording_connection(vec![Ok(false), Ok(false), Ok(true)]), Some(1));
     }
 
     #[test]
@@ -282,7 +286,7 @@ mod tests {
             tries.set(tries.get() + 1);
             Err::<(), _>(Failure::late("connect"))
         };
-        assert_eq!(mark_until_over(open, |()| Ok(true), |_| tries.get() == 3), None);
+        assert_eq!(record_until_over(open, |()| Ok(true), |_| tries.get() == 3), None);
         assert_eq!(tries.get(), 3);
     }
 }

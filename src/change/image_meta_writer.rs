@@ -5,7 +5,7 @@ use crate::base::reading::{Failure, OrFailure};
 use crate::facts::ceph::image_meta::{GuestReader, ImageMetaKey};
 use crate::facts::pve::connection::Connection;
 use crate::journal::permit::Permit;
-use crate::journal::unrecorded::MarkChange;
+use crate::journal::unrecorded::RecordChange;
 use crate::plan::guest_clients::add_reader;
 use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
@@ -24,8 +24,8 @@ use std::time::Duration;
 /// How often another run may be first to write the list of readers.
 const MOST_RIVALS: u32 = 100;
 
-pub fn mark_text(mark: &impl Serialize) -> String {
-    serde_json::to_string(mark).unwrap_or_default()
+pub fn record_text(record: &impl Serialize) -> String {
+    serde_json::to_string(record).unwrap_or_default()
 }
 
 /// An image, and how to reach it.
@@ -60,7 +60,7 @@ impl ImageMetaWriter {
         let Spec { pool, namespace, .. } = &self.spec;
         let pool = cluster.pool(pool, namespace.as_deref());
         let pool = pool.or_failure(format_args!("reach the pool of {}", self.spec))?;
-        Ok(OpenImageMetaWriter { marked: self, pool })
+        Ok(OpenImageMetaWriter { writer: self, pool })
     }
 }
 
@@ -92,33 +92,33 @@ pub fn write_all<T: Send + 'static>(
 
 /// An image whose pool is connected.
 pub struct OpenImageMetaWriter {
-    marked: ImageMetaWriter,
+    writer: ImageMetaWriter,
     pool: Arc<Pool>,
 }
 
 impl OpenImageMetaWriter {
     /// Sets a metadata key, or removes it if `value` is `None`.
     pub fn write(&self, key: ImageMetaKey, value: Option<&str>) -> Result<(), Failure> {
-        let object = header(&self.marked.id);
+        let object = header(&self.writer.id);
         let value = value.map(str::to_owned);
         let permit =
-            Permit::for_mark(MarkChange { object, key: key.name(), value, replaces: None });
-        self.pool.change_metadata(&permit).or_failure(format_args!("mark {}", self.marked.spec))
+            Permit::for_record(RecordChange { object, key: key.name(), value, replaces: None });
+        self.pool.change_metadata(&permit).or_failure(format_args!("mark {}", self.writer.spec))
     }
 
     /// Adds a reader to the image's list. VMs that share an image often start together, so the OSD
     /// accepts the new list only if nobody has written another meanwhile.
     pub fn add_reader(&self, reader: GuestReader) -> Result<(), Failure> {
-        let (object, key) = (header(&self.marked.id), ImageMetaKey::Readers.name());
-        let operation = format!("mark {}", self.marked.spec);
+        let (object, key) = (header(&self.writer.id), ImageMetaKey::Readers.name());
+        let operation = format!("mark {}", self.writer.spec);
         for _ in 0..MOST_RIVALS {
             let stored = metadata(&self.pool, &object, key).or_failure(&operation)?;
             let stored = stored.unwrap_or_default();
             let mut readers = serde_json::from_str(&stored).unwrap_or_default();
             add_reader(&mut readers, &self.watchers()?, reader.clone());
-            let (value, replaces) = (Some(mark_text(&readers)), Some(stored));
-            let change = MarkChange { object: object.clone(), key, value, replaces };
-            match self.pool.change_metadata(&Permit::for_mark(change)) {
+            let (value, replaces) = (Some(record_text(&readers)), Some(stored));
+            let change = RecordChange { object: object.clone(), key, value, replaces };
+            match self.pool.change_metadata(&Permit::for_record(change)) {
                 Err(ECANCELED) => {}
                 result => return result.or_failure(&operation),
             }
@@ -127,7 +127,7 @@ impl OpenImageMetaWriter {
     }
 
     pub fn watchers(&self) -> Result<Vec<Watcher>, Failure> {
-        let watchers = self.pool.open_by_id(&self.marked.id)?.watchers();
-        watchers.or_failure(format_args!("read the watchers of {}", self.marked.spec))
+        let watchers = self.pool.open_by_id(&self.writer.id)?.watchers();
+        watchers.or_failure(format_args!("read the watchers of {}", self.writer.spec))
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Makes the change that the permit names. Returns at most a second after `limit`.
 ///
-/// The option and our note on it are written together, so a run that is killed leaves both or
+/// The option and our record of it are written together, so a run that is killed leaves both or
 /// neither. A write that arrives after its timeout does no harm for the same reason.
 pub fn write_map_options(
     permit: Permit<Action>,

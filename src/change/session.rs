@@ -37,7 +37,7 @@ pub struct GuestSession {
     pub guest: Guest,
     pub policy: Policy,
     pub settings_problems: Vec<Problem>,
-    /// Whether the guest's images are about to be changed, so that the marks of all are read.
+    /// Whether the guest's images are about to be changed, so that all their records are read.
     pub changes: bool,
     /// The config that a VM starts with, if its own hookscript may have changed the files since.
     pub pinned: Option<PinnedConfig>,

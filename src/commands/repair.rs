@@ -334,7 +334,7 @@ fn of_guest(
             let connect_timeout = session.policy.settings.connect_timeout;
             let end = since_boot() + limit.map_or(connect_timeout, |it| it.min(connect_timeout));
             let limits = SurveyLimits { end, connect_timeout };
-            image_meta::remove_outdated_marks(&session, &before.survey, limits);
+            image_meta::remove_outdated_records(&session, &before.survey, limits);
         }
         show(&before, options);
         tell_refusal(&before, &session.policy);

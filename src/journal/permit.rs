@@ -54,7 +54,7 @@
 
 use crate::base::reading::error_text;
 use crate::facts::run_id::RunId;
-use crate::journal::unrecorded::{DelegatedTask, MarkChange, OwnFile};
+use crate::journal::unrecorded::{DelegatedTask, OwnFile, RecordChange};
 use crate::journal::{ChangeResult, Intent, Journal};
 use crate::sys::time::now;
 use anyhow::{Result, anyhow};
@@ -85,8 +85,8 @@ impl Permit<OwnFile> {
     }
 }
 
-impl Permit<MarkChange> {
-    pub fn for_mark(change: MarkChange) -> Self {
+impl Permit<RecordChange> {
+    pub fn for_record(change: RecordChange) -> Self {
         Self { change }
     }
 }

@@ -65,7 +65,7 @@ pub enum OwnFile {
 
 /// Sets or removes one of this tool's keys in an image's metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MarkChange {
+pub struct RecordChange {
     /// The image's header object.
     pub object: String,
     /// The key. One that is not this tool's is refused.

@@ -22,9 +22,9 @@ pub fn left_disabled(
         match change {
             Change::DisableFeatures { features } if features.contains(Features::EXCLUSIVE_LOCK) => {
                 // `undo` disables features permanently, so nothing is to be restored.
-                let is_unmarked =
+                let is_only_here =
                     record.change.undoes.is_none() && record.change.puts_back.is_none();
-                last = is_unmarked.then_some((record, features));
+                last = is_only_here.then_some((record, features));
             }
             Change::EnableFeatures { features }
                 if features.contains(Features::EXCLUSIVE_LOCK)
@@ -95,8 +95,8 @@ mod tests {
         let mut undone = off(outcome);
         undone.change.undoes = Some(RunId("b".into()));
         assert_eq!(found(&[undone], "12ab", layering), None);
-        let mut marked = off(outcome);
-        marked.change.puts_back = Some(set);
-        assert_eq!(found(&[marked], "12ab", layering), None, "the image says it");
+        let mut on_image = off(outcome);
+        on_image.change.puts_back = Some(set);
+        assert_eq!(found(&[on_image], "12ab", layering), None, "the image says it");
     }
 }

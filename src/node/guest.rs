@@ -76,8 +76,8 @@ impl<P: FnMut(RunEvent<'_>)> GuestWorld for RealGuest<'_, P> {
         reports
     }
 
-    fn remove_outdated_marks(&self, survey: &Survey, limits: SurveyLimits) {
-        image_meta::remove_outdated_marks(self.session, survey, limits);
+    fn remove_outdated_records(&self, survey: &Survey, limits: SurveyLimits) {
+        image_meta::remove_outdated_records(self.session, survey, limits);
     }
 
     fn hold_signals(&self) -> impl Sized {

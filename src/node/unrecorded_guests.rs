@@ -6,7 +6,7 @@ use crate::change::image_meta::may_record;
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::Survey;
-use crate::plan::guest_clients::{ThisBoot, missing_notes, missing_readers};
+use crate::plan::guest_clients::{ThisBoot, missing_clients, missing_readers};
 use crate::read::pve::node::running;
 use crate::read::pve::our_snippet::is_ours;
 use crate::read::pve::snippet;
@@ -34,5 +34,5 @@ pub fn should_have_records(
 
 /// Whether one of the guest's images lacks a record that could be written now.
 pub fn lacks_record(survey: &Survey, boot: &ThisBoot) -> bool {
-    !missing_notes(survey, boot).is_empty() || !missing_readers(survey).is_empty()
+    !missing_clients(survey, boot).is_empty() || !missing_readers(survey).is_empty()
 }

@@ -37,7 +37,7 @@ pub fn add_client_evidence(root: &Root, surveys: &mut [Survey], limit: Duration)
         if images().next().is_none() {
             continue;
         }
-        let records = images().filter_map(|facts| facts.marks()?.client_of(&facts.id));
+        let records = images().filter_map(|facts| facts.records()?.client_of(&facts.id));
         let mut evidence = node.clone();
         for GuestClient { boot, address, process, .. } in records {
             evidence.own_boots.extend(boots.contains(boot).then(|| boot.clone()));
@@ -127,7 +127,7 @@ mod tests {
     use crate::diagnose::diagnose;
     use crate::facts::previous_boot_clients::add_dead_clients;
     use crate::journal::boots::add_this_boot;
-    use crate::plan::guest_clients::{ThisBoot, missing_notes};
+    use crate::plan::guest_clients::{ThisBoot, missing_clients};
     use crate::plan::order::plan;
     use crate::rbd::action::Change;
     use crate::samples::sample_survey;
@@ -149,7 +149,7 @@ mod tests {
         json!({ "client": client, "address": address, "cookie": cookie })
     }
 
-    /// What is left of a client that was noted on this node in this boot and still watches.
+    /// What is left of a client that was recorded on this node in this boot and still watches.
     fn seen(node: &str, boot: &str, machine: &str, address: &str) -> ImageFacts {
         let directory = tempfile::tempdir().unwrap();
         let root = Root::new(directory.path());
@@ -169,9 +169,9 @@ mod tests {
         let facts = &mut survey["disks"][0]["reading"]["found"];
         let client = 7;
         facts["watchers"] = json!({ "known": [watch(client, address, 1), watch(8, OTHER, 1)] });
-        let mark = json!({ "image": facts["id"], "node": node, "machine": noted, "boot": boot,
+        let record = json!({ "image": facts["id"], "node": node, "machine": noted, "boot": boot,
             "client": client, "address": address });
-        facts["marks"] = json!({ "known": { "client": mark } });
+        facts["marks"] = json!({ "known": { "client": record } });
         read(&root, &survey).disks[0].facts().unwrap().clone()
     }
 
@@ -251,7 +251,7 @@ mod tests {
         /// What the hook does after the start. Returns the client that is recorded with a process.
         fn record(&mut self) -> Option<u64> {
             let boot = ThisBoot { machine: boot::machine(&self.root), id: "now".to_owned() };
-            let (_, note) = missing_notes(&read(&self.root, &self.survey), &boot).pop()?;
+            let (_, note) = missing_clients(&read(&self.root, &self.survey), &boot).pop()?;
             self.image()["marks"]["known"]["client"] = json!(note);
             note.process.map(|_| note.client)
         }

@@ -27,15 +27,15 @@ pub fn add_disabled_features(root: &Root, surveys: &mut [Survey]) {
                 let (run, features) = left_disabled(&records, survey.identity(disk)?, features)?;
                 Some(DisabledFeatures { run: run.0, features, node: None })
             };
-            survey.disks[number].disabled_features = by_mark(disk).or_else(by_journal);
+            survey.disks[number].disabled_features = by_record(disk).or_else(by_journal);
         }
     }
 }
 
 /// Returns the disabled features recorded in the image metadata.
-pub fn by_mark(disk: &DiskFacts) -> Option<DisabledFeatures> {
+pub fn by_record(disk: &DiskFacts) -> Option<DisabledFeatures> {
     let facts = disk.facts()?;
-    let off = facts.marks()?.owed(&facts.id, without_lock(disk)?)?;
+    let off = facts.records()?.owed(&facts.id, without_lock(disk)?)?;
     Some(DisabledFeatures {
         run: off.run.clone(),
         features: off.features,

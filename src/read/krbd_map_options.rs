@@ -52,7 +52,7 @@ pub fn do_map_options_matter(survey: &Survey) -> bool {
 /// Returns the indices of the disks whose map options matter.
 fn concerned(survey: &Survey) -> Vec<usize> {
     let concerned =
-        |disk: &DiskFacts| is_map_in_doubt(survey, disk) || disk.map_options_note().is_some();
+        |disk: &DiskFacts| is_map_in_doubt(survey, disk) || disk.map_options_record().is_some();
     (0..survey.disks.len()).filter(|disk| concerned(&survey.disks[*disk])).collect()
 }
 

@@ -46,7 +46,7 @@ const NEVER: [(&[&str], &str, &str); 9] = [
         &["tools::watch", "node::mail", "change::mail"],
         concat!(
             r"\bcrate::change::(carry_out|session|run_rbd|own_maps|image_meta|start_guest|steps)",
-            r"|\bsys::process\b|\bbase::command\b|\bjournal::Journal\b|\bRequest\b|\bfor_mark\b",
+            r"|\bsys::process\b|\bbase::command\b|\bjournal::Journal\b|\bRequest\b|\bfor_record\b",
             r"|\bDelegatedTask::([^S]|S[^e])|\bOwnFile::[^M]|\btools::rescue::change\b",
         ),
         "`watch` only sends mails and writes its metrics, and resumes by the command `rescue`",
@@ -109,7 +109,7 @@ const ONCE: [(&[&str], &str, &str); 3] = [
 /// that may contain them, and the reason. A directory stands for all of its files.
 const CHANGES: [(&str, &[&str], &str); 6] = [
     (
-        r"\bjournal::permit::(Request|LockedByCommand|\*)|\bfor_(task|own_file|mark)\b|\bRequest \{",
+        r"\bjournal::permit::(Request|LockedByCommand|\*)|\bfor_(task|own_file|record)\b|\bRequest \{",
         &[
             "change",
             "journal::permit",

@@ -54,8 +54,8 @@ fn the_page_names_every_permit_and_no_other() {
     let changes = page.split("\n## ").find(|part| part.starts_with("What it changes")).unwrap();
     let first_cells = found(r"(?m)^\| (`[^|]+) \|", changes).into_iter().collect::<String>();
     let mut named = found(r"`([A-Z][\w:]+)`", &first_cells);
-    // The table for `MarkChange` has one row per metadata key, not one per variant.
-    named.extend(found("`(MarkChange)`", changes));
+    // The table for `RecordChange` has one row per metadata key, not one per variant.
+    named.extend(found("`(RecordChange)`", changes));
     let permits = permits(&read("src"));
     let differ: Vec<_> = permits.symmetric_difference(&named).collect();
     assert!(differ.is_empty(), "only in the code, or only in SECURITY.md: {differ:?}");

@@ -7,9 +7,9 @@ use rbd_preflight::base::lookup::Lookup;
 use rbd_preflight::base::reading::{Failure, Reading};
 use rbd_preflight::facts::ceph::caps::Caps as Granted;
 use rbd_preflight::facts::ceph::image::{Flags, ImageFacts, ImageReading, Mirroring};
-use rbd_preflight::facts::ceph::image_meta::{ImageMeta, Rebuild};
+use rbd_preflight::facts::ceph::image_meta::{ImageRecords, Rebuild};
 use rbd_preflight::facts::ceph::manager::Manager;
-use rbd_preflight::facts::ceph::map_options::{MapOptionLevels, MapOptionsNote};
+use rbd_preflight::facts::ceph::map_options::{MapOptionLevels, MapOptionsRecord};
 use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::krbd::holders::{Holder, Process};
 use rbd_preflight::facts::pve::guest::RbdDriver;
@@ -352,9 +352,9 @@ impl State {
         let Some(ImageReading::Found(facts)) = &mut survey.disks[0].reading else { panic!() };
         self.paint_image(facts);
         let own = self.has_noshare.then(|| "noshare".to_owned());
-        let mut marks = facts.marks().cloned().unwrap_or_default();
-        marks.map_options = own.clone().map(|wrote| MapOptionsNote { had: None, wrote });
-        facts.marks = Some(Reading::Known(marks));
+        let mut records = facts.records().cloned().unwrap_or_default();
+        records.map_options = own.clone().map(|wrote| MapOptionsRecord { had: None, wrote });
+        facts.records = Some(Reading::Known(records));
         let levels = MapOptionLevels { own, inherited: String::new() };
         survey.disks[0].map_options = Some(Reading::Known(levels.effective().to_owned()));
         survey.disks[0].map_option_levels = Some(Reading::Known(levels));
@@ -591,8 +591,10 @@ impl State {
         if matches!(self.watchers, Watchers::Rebuild | Watchers::RebuildAndOther) {
             let ((address, client), image, node) = (REBUILD, "1".to_owned(), "pve2".to_owned());
             let rebuild = Rebuild { image, node, client, address: address.to_owned() };
-            facts.marks =
-                Some(Reading::Known(ImageMeta { rebuild: Some(rebuild), ..ImageMeta::default() }));
+            facts.records = Some(Reading::Known(ImageRecords {
+                rebuild: Some(rebuild),
+                ..ImageRecords::default()
+            }));
         }
         let live = match self.watchers {
             Watchers::Own | Watchers::OwnAndOther => own,

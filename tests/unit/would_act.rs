@@ -91,7 +91,7 @@ impl GuestWorld for FrozenGuest<'_> {
 
     fn load_module(&self) {}
     fn unmap_leftovers(&self) {}
-    fn remove_outdated_marks(&self, _: &Survey, _: SurveyLimits) {}
+    fn remove_outdated_records(&self, _: &Survey, _: SurveyLimits) {}
     fn hold_signals(&self) -> impl Sized {}
 }
 

@@ -53,7 +53,7 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
         }
         HookPhase::PostStop => ending.run(|| check_guest(root, &call, &ending)),
         HookPhase::PostStart | HookPhase::PreStop => ending.run(|| {
-            other_phases::note_clients(root, options, &ending);
+            other_phases::record_clients(root, options, &ending);
             Ok(Exit::Ready)
         }),
         HookPhase::Other(_) => ending.run(|| Ok(Exit::Ready)),

@@ -33,9 +33,9 @@ use std::time::Duration;
 /// Records in the image metadata which Ceph clients the running guest uses, and after a start
 /// restores map options that have served their purpose. Proxmox VE waits for this, and a failure
 /// must not affect the guest.
-pub fn note_clients(root: &Root, options: &Hook, ending: &Ending) {
+pub fn record_clients(root: &Root, options: &Hook, ending: &Ending) {
     forget_start(root, options.vmid);
-    let Some(session) = session_to_note(root, options) else { return };
+    let Some(session) = session_to_record(root, options) else { return };
     let begun = since_boot();
     let is_after_start = options.phase == HookPhase::PostStart;
     let (deadlines, latest) = match is_after_start {
@@ -58,7 +58,7 @@ pub fn note_clients(root: &Root, options: &Hook, ending: &Ending) {
 
 /// Returns a session if the guest's clients should be recorded. In pre-stop that is only needed if
 /// the guest may have written data without updating an object map.
-fn session_to_note(root: &Root, options: &Hook) -> Option<GuestSession> {
+fn session_to_record(root: &Root, options: &Hook) -> Option<GuestSession> {
     let guest = session::guest(root, options.vmid).ok()?;
     let (settings, settings_error) = load_settings_beside_guest(root, options.vmid, Duration::ZERO);
     let is_needed = options.phase == HookPhase::PostStart || has_device_without_map(root, &guest);

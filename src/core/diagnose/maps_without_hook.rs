@@ -80,7 +80,7 @@ fn needs_noshare(image: &ImageCase) -> Option<Finding> {
 fn allow_noshare(image: &ImageCase) -> Result<(), String> {
     image.may_change_guest.clone()?;
     safety::allow_image(&image.spec, image.facts, &image.mapped, &[])?;
-    match &image.facts.marks {
+    match &image.facts.records {
         Some(Reading::Known(_)) => Ok(()),
         Some(Reading::Unknown(failure)) => Err(format!("its metadata is not known: {failure}")),
         None => Err("an image of format 1 has no configuration of its own".to_owned()),
@@ -102,13 +102,13 @@ fn with_change(mut finding: Finding, image: &ImageCase, action: Result<Action, S
     }
 }
 
-/// The finding about an image that has our note on its map options.
+/// The finding about an image that has our record of its map options.
 fn has_noshare(image: &ImageCase, policy: &Policy) -> Option<Finding> {
-    let note = image.disk.map_options_note()?;
+    let record = image.disk.map_options_record()?;
     let levels = image.disk.map_option_levels.as_ref().and_then(Reading::known);
     let detail = match levels {
-        Some(levels) if !levels.is_ours(note) => "its map options were changed since".to_owned(),
-        _ => format!("rbd_default_map_options = {}", note.wrote),
+        Some(levels) if !levels.is_ours(record) => "its map options were changed since".to_owned(),
+        _ => format!("rbd_default_map_options = {}", record.wrote),
     };
     if !is_left_over(image.survey, image.disk) {
         return Some(Finding::of(Variant::NoshareStillNeeded, detail));
@@ -118,18 +118,18 @@ fn has_noshare(image: &ImageCase, policy: &Policy) -> Option<Finding> {
     Some(with_change(Finding::new(Code::NoshareAdded, detail), image, action))
 }
 
-/// Whether the image has our note on its map options, and is known not to need `noshare` any more.
+/// Whether the image has our record of its map options, and certainly no longer needs `noshare`.
 /// Only the guest's own node can know that.
 pub fn is_left_over(survey: &Survey, disk: &DiskFacts) -> bool {
     let levels = disk.map_option_levels.as_ref().and_then(Reading::known);
-    let (Some(note), Some(levels)) = (disk.map_options_note(), levels) else { return false };
+    let (Some(record), Some(levels)) = (disk.map_options_record(), levels) else { return false };
     if survey.guest.node != survey.node.name {
         return false;
     }
-    if !levels.is_ours(note) || !disk.disk.is_mapped_without_hook() {
+    if !levels.is_ours(record) || !disk.disk.is_mapped_without_hook() {
         return true;
     }
-    let without = Reading::Known(levels.restored(note).effective().to_owned());
+    let without = Reading::Known(levels.restored(record).effective().to_owned());
     knows_dead_clients(survey, disk)
         && matches!(shares_dead_client(survey, disk, Some(&without)), Sharing::No(_))
 }
@@ -147,12 +147,12 @@ fn knows_dead_clients(survey: &Survey, disk: &DiskFacts) -> bool {
 /// # Errors
 /// Why there is none, or why it may not be made.
 pub fn restoration(image: &ImageCase) -> Result<Action, String> {
-    let note = image.disk.map_options_note().ok_or("it has no note on its map options")?;
+    let record = image.disk.map_options_record().ok_or("it has no note on its map options")?;
     let levels = image.disk.map_option_levels.as_ref().ok_or("its map options were not read")?;
     let levels = levels.get().map_err(|failure| failure.to_string())?;
     safety::allow_node(image.survey)?;
     safety::allow_header(image.facts)?;
-    let to = levels.restored(note).own;
+    let to = levels.restored(record).own;
     Ok(image.action(Change::RestoreMapOptions { from: levels.own.clone(), to }))
 }
 

@@ -128,7 +128,7 @@ pub fn bypasses_object_map(facts: &ImageFacts, mapping: &Mapping) -> bool {
 
 /// The client of the guest's last start, if it did not add to an object map.
 fn earlier_client(facts: &ImageFacts) -> Option<&GuestClient> {
-    facts.marks()?.client_of(&facts.id).filter(|client| client.keeps_no_object_map())
+    facts.records()?.client_of(&facts.id).filter(|client| client.keeps_no_object_map())
 }
 
 /// Returns the valid maps that may lack an earlier client's writes. Snapshots inherit the gaps.

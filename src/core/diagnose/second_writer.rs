@@ -110,7 +110,7 @@ pub fn excuse(
 /// Whether the watch belongs to a recorded read-only open. QEMU uses a new client for each open, so
 /// that client's only watch is the recorded one, even if librbd has renewed it.
 pub fn is_recorded_reader(facts: &ImageFacts, watcher: &Watcher) -> bool {
-    let mut readers = facts.marks().into_iter().flat_map(|marks| &marks.readers);
+    let mut readers = facts.records().into_iter().flat_map(|records| &records.readers);
     let watchers = facts.watchers.known().into_iter().flatten();
     readers.any(|reader| reader.image == facts.id && reader.watch.has_same_client(watcher))
         && watchers.filter(|other| other.has_same_client(watcher)).count() == 1
@@ -143,9 +143,9 @@ fn listable_host(survey: &Survey, disk: &DiskFacts, watcher: &Watcher) -> Option
     let mut lockers = facts.lock.known()?.lockers.iter();
     let owns_lock = lockers.any(|locker| same_client(&locker.address, &watcher.address));
     // A host on which a guest was recorded is a node, even if no config file has its address.
-    let marks = facts.marks()?;
-    let readers = marks.readers.iter().map(|reader| &reader.watch.address);
-    let mut recorded = marks.client.iter().map(|client| &client.address).chain(readers);
+    let records = facts.records()?;
+    let readers = records.readers.iter().map(|reader| &reader.watch.address);
+    let mut recorded = records.client.iter().map(|client| &client.address).chain(readers);
     let is_node = survey.node.watcher_locations.contains_key(&watcher.address)
         || recorded.any(|address| host_of(address) == Some(host));
     let may_write = lacks_exclusive_lock(disk) || owns_lock || watcher.is_kernels() || is_node;

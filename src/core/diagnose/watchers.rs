@@ -137,8 +137,10 @@ impl Evidence<'_, '_> {
             let blocklist = blocklist_of(self.survey, self.disk);
             blocklist.is_some_and(|list| entry_of(&watcher.address, list).is_some())
         };
-        let marks = self.facts.marks();
-        if let Some(rebuild) = marks.and_then(|marks| marks.rebuild_by(&self.facts.id, watcher)) {
+        let records = self.facts.records();
+        if let Some(rebuild) =
+            records.and_then(|records| records.rebuild_by(&self.facts.id, watcher))
+        {
             return WatcherKind::Rebuild(rebuild.node.clone());
         }
         match () {
@@ -205,12 +207,12 @@ mod tests {
     const BEHIND_NAT: &str = "10.0.0.99:0/80";
 
     /// What the clients of scsi0 are, by their addresses, while a run of this node works on it.
-    fn who(addresses: &[&str], marks: Value) -> Vec<WatcherKind> {
+    fn who(addresses: &[&str], records: Value) -> Vec<WatcherKind> {
         let mut survey = json!(sample_survey());
         let client = |address: &&str| json!({ "address": address, "client": 9, "cookie": 8 });
         let watchers: Vec<Value> = addresses.iter().map(client).collect();
         survey["disks"][0]["reading"]["found"]["watchers"] = json!({ "known": watchers });
-        survey["disks"][0]["reading"]["found"]["marks"] = json!({ "known": marks });
+        survey["disks"][0]["reading"]["found"]["marks"] = json!({ "known": records });
         survey["disks"][0]["own_run"] = json!({ "pid": 4711, "vmid": 516 });
         survey["node"]["whereabouts"] = json!({ HERE: "this node", "10.0.0.11:0/79": "this node",
             BEHIND_NAT: WatcherLocation::BehindNat });
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_explains_the_client_that_it_names_on_whichever_node() {
+    fn a_record_explains_the_client_that_it_names_on_whichever_node() {
         let id = sample_survey().disks[0].facts().unwrap().id.clone();
         let (there, here) =
             (WatcherKind::Rebuild("pve2".into()), WatcherKind::Rebuild("pve1".into()));

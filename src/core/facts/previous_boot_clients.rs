@@ -35,7 +35,7 @@ pub fn add_dead_clients(survey: &mut Survey) {
 fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
     let facts = disk.facts()?;
     let evidence = &survey.node.client_evidence;
-    let recorded = facts.marks()?.client_of(&facts.id)?;
+    let recorded = facts.records()?.client_of(&facts.id)?;
     if !is_of_this_machine(survey, disk, recorded) || is_address_in_use(survey, recorded) {
         return None;
     }

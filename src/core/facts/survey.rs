@@ -9,7 +9,7 @@ use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::{ImageElsewhere, ImageFacts, ImageReading, LibrbdCache, Namesake};
 use crate::facts::ceph::keyring::ADMIN;
 use crate::facts::ceph::manager::Manager;
-use crate::facts::ceph::map_options::{MapOptionLevels, MapOptionsNote};
+use crate::facts::ceph::map_options::{MapOptionLevels, MapOptionsRecord};
 use crate::facts::ceph::mon_reachability::MonReachability;
 use crate::facts::ceph::open_failure_cause::OpenFailureCause;
 use crate::facts::ceph::qemu_keyring::{NoKeyForQemu, SecondKey};
@@ -275,7 +275,7 @@ pub struct DiskFacts {
     /// kernel opens it and a kernel client of its cluster is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_options: Option<Reading<String>>,
-    /// Where those options come from. Read along with them, and if the image has our note on them.
+    /// Where those options come from. Read along with them, and if the image has a record of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_option_levels: Option<Reading<MapOptionLevels>>,
     /// The write cache that Ceph's settings give the disk; `Known(None)` is none. Only read if QEMU
@@ -531,9 +531,9 @@ impl DiskFacts {
         Some(facts)
     }
 
-    /// Our note on the image's map options; `None` if there is none, or it was not read.
-    pub fn map_options_note(&self) -> Option<&MapOptionsNote> {
-        self.facts()?.marks()?.map_options.as_ref()
+    /// Our record of the image's map options; `None` if there is none, or it was not read.
+    pub fn map_options_record(&self) -> Option<&MapOptionsRecord> {
+        self.facts()?.records()?.map_options.as_ref()
     }
 
     /// Why the image could not be read.

@@ -183,7 +183,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                 };
                 let has_time = self.may_change() || self.adds_noshare(&planned);
                 if planned.is_empty() || check.plans == MAX_PLANS || !has_time {
-                    self.remove_outdated_marks(&survey);
+                    self.remove_outdated_records(&survey);
                     break check.into_report(survey, findings, policy);
                 }
                 self.announce(&findings, &mut check);
@@ -228,12 +228,12 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
 
     /// Removes image metadata that ended runs have left. No start needs that, so it gets only the
     /// time that is left for changes.
-    fn remove_outdated_marks(&self, survey: &Survey) {
+    fn remove_outdated_records(&self, survey: &Survey) {
         if self.policy.may_clean_up() && self.may_change() {
             let now = self.world.now();
             let connect_timeout = self.policy.settings.connect_timeout;
             let end = now + connect_timeout.min(self.deadlines.left_for_changes(now));
-            self.world.remove_outdated_marks(survey, SurveyLimits { end, connect_timeout });
+            self.world.remove_outdated_records(survey, SurveyLimits { end, connect_timeout });
         }
     }
 
@@ -616,7 +616,7 @@ mod tests {
             Ok(serde_json::from_value(survey)?)
         }
 
-        fn remove_outdated_marks(&self, _: &Survey, limits: SurveyLimits) {
+        fn remove_outdated_records(&self, _: &Survey, limits: SurveyLimits) {
             self.cleanups.set(self.cleanups.get() + 1);
             self.now.set(limits.end);
         }
@@ -666,7 +666,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_outdated_marks_never_takes_a_run_past_its_deadline() {
+    fn removing_outdated_records_never_takes_a_run_past_its_deadline() {
         let (seconds, mut policy) =
             (Duration::from_secs, Policy::default().on(Trigger::BeforeStart));
         policy.settings.map = false;

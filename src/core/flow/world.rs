@@ -82,7 +82,7 @@ pub trait GuestWorld: Clock {
     ) -> Vec<ActionReport>;
     /// Removes the image metadata of runs that have ended. It surveys those images again under
     /// their locks, and is done by the end of `limits`.
-    fn remove_outdated_marks(&self, survey: &Survey, limits: SurveyLimits);
+    fn remove_outdated_records(&self, survey: &Survey, limits: SurveyLimits);
 
     /// Until the result is dropped, only SIGKILL ends the process.
     fn hold_signals(&self) -> impl Sized;

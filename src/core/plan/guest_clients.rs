@@ -26,24 +26,27 @@ pub struct ThisBoot {
     pub id: String,
 }
 
-/// The disks whose image does not have the right note yet, with that note.
-pub fn missing_notes<'a>(survey: &'a Survey, boot: &ThisBoot) -> Vec<(&'a DiskFacts, GuestClient)> {
-    let note = |disk: &'a DiskFacts| {
+/// The disks whose image does not have the right record yet, with that record.
+pub fn missing_clients<'a>(
+    survey: &'a Survey,
+    boot: &ThisBoot,
+) -> Vec<(&'a DiskFacts, GuestClient)> {
+    let record = |disk: &'a DiskFacts| {
         let facts = disk.facts()?;
         let client = match disk.disk.access {
             RbdDriver::Krbd => kernel_client(survey, disk, facts, boot),
             RbdDriver::Librbd => qemu_client(survey, disk, facts, boot),
         }?;
-        let is_noted = facts.marks()?.client.as_ref() == Some(&client);
+        let is_recorded = facts.records()?.client.as_ref() == Some(&client);
         let yields = survey.guest.locked() == Some("backup") && has_other_writer(facts, &client);
-        (!is_noted && !yields).then_some((disk, client))
+        (!is_recorded && !yields).then_some((disk, client))
     };
-    survey.disks.iter().filter(|disk| disk.usage().may_change_data()).filter_map(note).collect()
+    survey.disks.iter().filter(|disk| disk.usage().may_change_data()).filter_map(record).collect()
 }
 
 /// Whether the recorded client is another one, and still watches the image or owns its lock.
 fn has_other_writer(facts: &ImageFacts, own: &GuestClient) -> bool {
-    let recorded = facts.marks().and_then(|marks| marks.client_of(&facts.id));
+    let recorded = facts.records().and_then(|records| records.client_of(&facts.id));
     recorded.filter(|recorded| recorded.client != own.client).is_some_and(|recorded| {
         let mut lockers = facts.lock.known().into_iter().flat_map(|lock| &lock.lockers);
         facts.watchers.known().is_none_or(|all| all.iter().any(|watcher| recorded.is(watcher)))
@@ -145,7 +148,7 @@ fn used_since_rebuild(facts: &ImageFacts, now: Features) -> Features {
 /// The features of an earlier client that kept no object map, while the image or one of its
 /// snapshots has one in use.
 fn without_object_map(facts: &ImageFacts) -> Option<Features> {
-    let earlier = facts.marks()?.client_of(&facts.id)?;
+    let earlier = facts.records()?.client_of(&facts.id)?;
     let is_in_use = facts.features.contains(Features::OBJECT_MAP)
         && !ObjectMaps::of(facts).iter().all(|map| map.is_invalid());
     earlier.features.filter(|_| is_in_use && earlier.keeps_no_object_map())
@@ -156,12 +159,13 @@ pub fn before_unmap(survey: &Survey, device: u32, boot: &ThisBoot) -> Option<Gue
     let mapping = survey.mappings().find(|mapping| mapping.id == device)?;
     let facts = survey.image(mapping.identity())?;
     let disk = survey.disks.iter().find(|disk| survey.is_mapping_of(disk, mapping))?;
-    let noted = facts.marks().and_then(|marks| marks.client.as_ref());
-    let mut note = kernel_client(survey, disk, facts, boot)?;
+    let recorded = facts.records().and_then(|records| records.client.as_ref());
+    let mut record = kernel_client(survey, disk, facts, boot)?;
     // A reader keeps the writer's record, but something else may have written through its device.
-    if let Some(writer) = noted.filter(|it| !disk.usage().may_change_data() && it.image == facts.id)
+    if let Some(writer) =
+        recorded.filter(|it| !disk.usage().may_change_data() && it.image == facts.id)
     {
-        note = GuestClient { features: note.features, ..writer.clone() };
+        record = GuestClient { features: record.features, ..writer.clone() };
     }
-    (bypasses_object_map(facts, mapping) && noted != Some(&note)).then_some(note)
+    (bypasses_object_map(facts, mapping) && recorded != Some(&record)).then_some(record)
 }

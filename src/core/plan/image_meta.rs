@@ -1,4 +1,4 @@
-//! Decides which image metadata ("marks", [`crate::facts::ceph::image_meta`]) a run writes before a
+//! Decides which records ([`crate::facts::ceph::image_meta`]) a run writes on an image before a
 //! change, and which it removes. No I/O.
 
 use crate::diagnose::image::ImageCase;
@@ -11,7 +11,7 @@ use crate::rbd::features::Features;
 use crate::rbd::identity::Same;
 use crate::settings::policy::Policy;
 
-/// Returns the mark for a change that disables features, where `back` are those to re-enable.
+/// Returns the record for a change that disables features, where `back` are those to re-enable.
 /// Returns `None` for other changes, or if the image was not read.
 pub fn features_off(
     survey: &Survey,
@@ -30,25 +30,25 @@ pub fn features_off(
     })
 }
 
-/// Returns the mark that a change makes obsolete: the list of disabled features once they are
+/// Returns the record that a change makes obsolete: the list of disabled features once they are
 /// re-enabled, or the record of an earlier client once no active object map misses its writes.
 /// `survey` is from before the change.
 pub fn settled_by(survey: &Survey, policy: &Policy, action: &Action) -> Option<ImageMetaKey> {
     let disk = disk_of(survey, action)?;
-    let marks = disk.facts()?.marks()?;
+    let records = disk.facts()?.records()?;
     if matches!(action.change, Change::EnableFeatures { .. }) {
-        return marks.features.is_some().then_some(ImageMetaKey::Features);
+        return records.features.is_some().then_some(ImageMetaKey::Features);
     }
-    marks.client.as_ref()?;
+    records.client.as_ref()?;
     is_last_repair(&ImageCase::of(survey, policy, disk)?, &action.change)
         .then_some(ImageMetaKey::Client)
 }
 
-/// The marks that mean nothing any more, on images that may be changed.
+/// The records that mean nothing any more, on images that may be changed.
 pub fn outdated<'a>(survey: &'a Survey, policy: &Policy) -> Vec<(&'a DiskFacts, ImageMetaKey)> {
     let of_disk = |disk: &'a DiskFacts| {
         let facts = disk.facts()?;
-        let keys = facts.marks()?.outdated(&facts.id, facts.features, facts.watchers.known()?);
+        let keys = facts.records()?.outdated(&facts.id, facts.features, facts.watchers.known()?);
         let may_change =
             !keys.is_empty() && ImageCase::of(survey, policy, disk)?.may_change.is_ok();
         may_change.then(|| keys.into_iter().map(move |key| (disk, key)))

@@ -252,7 +252,7 @@ fn fill_cluster<'a>(
 
 fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
     let has_unread_users = has_unread_users(disk);
-    let lacks_marks = disk.facts().is_some_and(|facts| facts.marks().is_none());
+    let lacks_records = disk.facts().is_some_and(|facts| facts.records().is_none());
     let is_image_unread = is_unread(disk.failure(), last.failure());
     let DiskFacts {
         reading,
@@ -284,7 +284,7 @@ fn fill_disk(disk: &mut DiskFacts, last: &DiskFacts, has_caps: bool) {
     if has_unread_users {
         add(own_run, &last.own_run);
     }
-    if is_image_unread || lacks_marks {
+    if is_image_unread || lacks_records {
         add(disabled_features, &last.disabled_features);
     }
     if let (Some(ImageReading::Found(facts)), Some(last)) = (reading, last.facts()) {
@@ -337,7 +337,7 @@ fn fill_image(image: &mut ImageFacts, last: &ImageFacts, has_caps: bool) {
         migration,
         unwritten,
         data_pool,
-        marks,
+        records,
         lost_client,
         format: _,
         size: _,
@@ -362,7 +362,7 @@ fn fill_image(image: &mut ImageFacts, last: &ImageFacts, has_caps: bool) {
     fill(migration, &last.migration);
     fill_if_asked(unwritten, &last.unwritten);
     fill_if_asked(data_pool, &last.data_pool);
-    fill_if_asked(marks, &last.marks);
+    fill_if_asked(records, &last.records);
     if let (Reading::Known(parents), Reading::Known(last)) = (parents, &last.parents) {
         for (parent, last) in parents.iter_mut().zip(last).filter(|(new, old)| new.id == old.id) {
             fill(&mut parent.features, &last.features);

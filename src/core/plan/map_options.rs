@@ -31,7 +31,7 @@ pub struct Restoration<'a> {
 }
 
 impl Restoration<'_> {
-    /// Returns the change for a disk that has our note.
+    /// Returns the change for a disk that has our record.
     ///
     /// # Errors
     /// Why its map options stay as they are.

@@ -51,7 +51,7 @@ pub enum Change {
         device: u32,
     },
     /// Adds `noshare` to the image's own `rbd_default_map_options`, so that Proxmox VE's own
-    /// `rbd map` gets a new kernel client. A note on the image keeps both values.
+    /// `rbd map` gets a new kernel client. A record on the image keeps both values.
     AddNoshare {
         /// The image's own value; `None` if it has none. The change fails if it has another by now.
         #[serde(rename = "options_before")]
@@ -60,7 +60,7 @@ pub enum Change {
         #[serde(rename = "options_after")]
         to: String,
     },
-    /// Takes that change back, and removes its note.
+    /// Takes that change back, and removes its record.
     RestoreMapOptions {
         /// The image's own value; `None` if it has none. The change fails if it has another by now.
         #[serde(rename = "options_before")]

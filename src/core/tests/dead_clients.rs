@@ -13,7 +13,7 @@ use crate::facts::survey::Survey;
 use crate::samples::sample_survey;
 
 fn record(survey: &mut Survey) -> &mut GuestClient {
-    known(image(survey, LIBRBD).marks.as_mut().unwrap()).client.as_mut().unwrap()
+    known(image(survey, LIBRBD).records.as_mut().unwrap()).client.as_mut().unwrap()
 }
 
 fn process(survey: &mut Survey, state: char, threads: u32, started: u64) {
@@ -26,7 +26,7 @@ fn after_a_kill() -> Survey {
     let mut survey = sample_survey();
     watch(&mut survey, LIBRBD, HERE);
     lock(&mut survey, LIBRBD, HERE);
-    image(&mut survey, LIBRBD).marks = parse(&format!(
+    image(&mut survey, LIBRBD).records = parse(&format!(
         "known: {{ client: {{ image: 5e1b6b8b4567, node: pve1, machine: m, boot: now, client: 4,
             address: '{HERE}', process: {{ pid: 4711, started: 100, namespace: host }} }} }}"
     ));

@@ -7,7 +7,7 @@ use crate::facts::ceph::image_meta::GuestClient;
 use crate::facts::client_evidence::QemuProcess;
 use crate::facts::survey::Survey;
 use crate::facts::watcher_location::WatcherLocation;
-use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
+use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_clients};
 use crate::rbd::features::Features;
 use crate::samples::sample_survey;
 
@@ -16,7 +16,7 @@ fn boot() -> ThisBoot {
 }
 
 fn missing(survey: &Survey) -> Option<GuestClient> {
-    missing_notes(survey, &boot()).pop().map(|(_, client)| client)
+    missing_clients(survey, &boot()).pop().map(|(_, client)| client)
 }
 
 fn qemu(survey: &mut Survey) -> &mut QemuProcess {
@@ -24,7 +24,7 @@ fn qemu(survey: &mut Survey) -> &mut QemuProcess {
 }
 
 fn recorded(survey: &mut Survey, disk: usize) -> &mut Option<GuestClient> {
-    &mut known(image(survey, disk).marks.as_mut().unwrap()).client
+    &mut known(image(survey, disk).records.as_mut().unwrap()).client
 }
 
 /// The guest runs, and its QEMU watches the librbd disk.
@@ -35,7 +35,7 @@ fn running() -> Survey {
         parse("{ identity: { pid: 40, started: 1 }, disks: [scsi0], cookies: [7] }");
     survey.node.watcher_locations.insert(HERE.into(), WatcherLocation::ThisNode(None));
     watch(&mut survey, LIBRBD, HERE);
-    image(&mut survey, LIBRBD).marks = parse("known: {}");
+    image(&mut survey, LIBRBD).records = parse("known: {}");
     survey
 }
 
@@ -107,7 +107,7 @@ fn an_unmap_records_its_device_once_and_keeps_no_record_of_a_clones_parent() {
     let mut survey = sample_survey();
     survey.disks[KRBD].disk.read_only = true;
     map(&mut survey, KRBD).features = Some(Features::LAYERING);
-    image(&mut survey, KRBD).marks = parse("known: {}");
+    image(&mut survey, KRBD).records = parse("known: {}");
     let own = before_unmap(&survey, 0, &boot()).unwrap();
     *recorded(&mut survey, KRBD) = Some(own.clone());
     assert_eq!(before_unmap(&survey, 0, &boot()), None);

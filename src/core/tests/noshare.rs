@@ -28,7 +28,7 @@ fn beside_dead_client() -> Survey {
     let disk = &mut survey.disks[KRBD];
     (disk.disk.role, disk.disk.before_hook) = (Role::Cloudinit, true);
     disk.map_option_levels = parse("known: { inherited: '' }");
-    image(&mut survey, KRBD).marks = parse("known: {}");
+    image(&mut survey, KRBD).records = parse("known: {}");
     map_neighbour(&mut survey);
     users(&mut survey).guests.insert(515, Known(true));
     fence(&mut survey, KERNEL);
@@ -40,7 +40,7 @@ fn still_needed() -> Survey {
     let mut survey = beside_dead_client();
     levels(&mut survey).own = Some("noshare".into());
     survey.disks[KRBD].map_options = Some(Known("noshare".into()));
-    image(&mut survey, KRBD).marks = parse("known: { map_options: { wrote: noshare } }");
+    image(&mut survey, KRBD).records = parse("known: { map_options: { wrote: noshare } }");
     survey
 }
 
@@ -81,8 +81,8 @@ const NEVER: &[Edit<Survey>] = &[
     ("another node's guest", |it| it.guest.node = "pve2".into()),
     ("the image migrates", |it| image(it, KRBD).migration = Known(Some("prepared".into()))),
     ("its mirroring is unknown", |it| image(it, KRBD).mirroring = unread()),
-    ("its metadata is unknown", |it| image(it, KRBD).marks = Some(unread())),
-    ("it can have no metadata", |it| image(it, KRBD).marks = None),
+    ("its metadata is unknown", |it| image(it, KRBD).records = Some(unread())),
+    ("it can have no metadata", |it| image(it, KRBD).records = None),
     ("its options are unknown", |it| it.disks[KRBD].map_option_levels = Some(unread())),
     ("its options were not read", |it| it.disks[KRBD].map_option_levels = None),
 ];
@@ -164,7 +164,7 @@ fn they_are_restored_only_once_it_is_known_that_no_dead_client_would_be_shared()
         }),
         ("the blocklist is unknown", |it| cluster(it).blocklist = unread()),
         ("the mappings are unknown", |it| it.node.kernel.mappings = unread()),
-        ("there is no note", |it| image(it, KRBD).marks = parse("known: {}")),
+        ("there is no note", |it| image(it, KRBD).records = parse("known: {}")),
     ];
     holds_unless(left_over, restores(RestoreReason::Boot), doubts);
     holds_unless(left_over, |it| planned(it, "", Trigger::ByHand).is_some(), doubts);
@@ -223,7 +223,7 @@ fn an_image_gets_its_old_value_back_once_unless_somebody_has_set_another() {
         findings.find(|it| it.remedy.actions.iter().any(Action::is_of_map_options)).unwrap().detail
     };
     let mut survey = left_over();
-    image(&mut survey, KRBD).marks = parse("known: { map_options: { had: a, wrote: noshare } }");
+    image(&mut survey, KRBD).records = parse("known: { map_options: { had: a, wrote: noshare } }");
     survey.disks.push(survey.disks[KRBD].clone());
     assert_eq!(restored(&survey, "", RestoreReason::Boot), change("noshare", "a"));
     assert_eq!(detail(&survey), "rbd_default_map_options = noshare");

@@ -6,7 +6,7 @@ mod rollback;
 use crate::diagnose::diagnose;
 use crate::diagnose::finding::Finding;
 use crate::facts::survey::Survey;
-use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_notes};
+use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_clients};
 use crate::plan::image_meta::settled_by;
 use crate::plan::order::plan;
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
@@ -33,7 +33,7 @@ fn image(survey: &mut Value) -> &mut Value {
 }
 
 /// Adds the client record that the hook leaves in the image's metadata after a start on pve2.
-fn note(survey: &mut Value, features: &[&str]) {
+fn record(survey: &mut Value, features: &[&str]) {
     let id = image(survey)["id"].clone();
     image(survey)["marks"] = json!({ "known": { "client": { "image": id, "node": "pve2",
         "boot": "b", "client": 7, "address": "10.0.0.12:0/7", "features": features } } });
@@ -87,18 +87,18 @@ fn planned(value: &Value) -> Vec<Change> {
 fn a_map_is_flagged_before_the_start_of_a_guest_that_wrote_past_it() {
     let mut value = healthy();
     assert_eq!(planned(&value), []);
-    note(&mut value, &PLAIN);
+    record(&mut value, &PLAIN);
     assert_eq!(planned(&value), [FLAG]);
     let found = incomplete(&value, Trigger::BeforeStart).unwrap();
     assert_eq!((found.severity, found.remedy.kind), (Severity::Unsafe, RemedyKind::Automatic));
 
-    note(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
+    record(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
     assert_eq!(planned(&value), [], "that client kept the map");
-    note(&mut value, &PLAIN);
+    record(&mut value, &PLAIN);
     image(&mut value)["flags"]["known"]["object_map_invalid"] = json!(true);
     assert!(incomplete(&value, Trigger::BeforeStart).is_none(), "nothing trusts the map");
     let mut clone = healthy();
-    note(&mut clone, &PLAIN);
+    record(&mut clone, &PLAIN);
     image(&mut clone)["id"] = json!("another");
     assert_eq!(planned(&clone), [], "a clone has a copy of the note");
 }
@@ -106,7 +106,7 @@ fn a_map_is_flagged_before_the_start_of_a_guest_that_wrote_past_it() {
 #[test]
 fn a_map_that_cannot_be_rebuilt_in_time_stays_flagged_and_the_guest_starts() {
     let mut value = healthy();
-    note(&mut value, &PLAIN);
+    record(&mut value, &PLAIN);
     image(&mut value)["objects"] = json!(50_000_000);
     assert_eq!(planned(&value), [FLAG]);
     image(&mut value)["flags"] = flags('x');
@@ -120,7 +120,7 @@ fn a_map_that_cannot_be_rebuilt_in_time_stays_flagged_and_the_guest_starts() {
 #[test]
 fn a_guest_whose_map_cannot_be_flagged_does_not_start() {
     let mut value = healthy();
-    note(&mut value, &PLAIN);
+    record(&mut value, &PLAIN);
     let mut tried = survey(&value);
     let action = changes(&tried, Trigger::BeforeStart).remove(0);
     let failed = ActionResult::Failed { errno: Some(5), message: "Input/output error".into() };
@@ -133,7 +133,7 @@ fn a_guest_whose_map_cannot_be_flagged_does_not_start() {
 fn the_record_stays_until_the_snapshots_are_flagged_too() {
     let settles = |states: &str| {
         let mut value = with_maps(states);
-        note(&mut value, &PLAIN);
+        record(&mut value, &PLAIN);
         let survey = survey(&value);
         let first = &changes(&survey, Trigger::ByHand)[0];
         (short(&first.change), settled_by(&survey, &policy(Trigger::ByHand), first).is_some())
@@ -143,12 +143,12 @@ fn the_record_stays_until_the_snapshots_are_flagged_too() {
     assert_eq!(steps, expected.map(|(change, settles)| (change.to_owned(), settles)));
 
     let mut value = with_maps("..x");
-    note(&mut value, &PLAIN);
+    record(&mut value, &PLAIN);
     assert_eq!(incomplete(&value, Trigger::BeforeStart).unwrap().severity, Severity::Warning);
     map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
     let started = survey(&value);
-    let notes = missing_notes(&started, &this_boot());
-    assert!(notes[0].1.keeps_no_object_map(), "a start forgets the snapshots' gaps");
+    let records = missing_clients(&started, &this_boot());
+    assert!(records[0].1.keeps_no_object_map(), "a start forgets the snapshots' gaps");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn a_map_that_the_guest_uses_again_stays() {
     let mut value = healthy();
     map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
     value["node"]["running"] = json!({ "known": true });
-    note(&mut value, &PLAIN);
+    record(&mut value, &PLAIN);
     let found = incomplete(&value, Trigger::ByHand).unwrap();
     assert_eq!(found.remedy.commands, []);
     assert!(found.remedy.text.contains("Shut the guest down"), "{found:?}");
@@ -183,25 +183,28 @@ fn a_leftover_device_that_ignores_the_map_is_not_used_and_not_forgotten() {
     let mut value = healthy();
     map(&mut value, &PLAIN);
     assert_eq!(planned(&value), [Change::Unmap { device: 0 }]);
-    let noted = before_unmap(&survey(&value), 0, &this_boot()).unwrap();
-    assert!(noted.keeps_no_object_map() && noted.client == 5, "{noted:?}");
+    let recorded = before_unmap(&survey(&value), 0, &this_boot()).unwrap();
+    assert!(recorded.keeps_no_object_map() && recorded.client == 5, "{recorded:?}");
     map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
     assert_eq!(before_unmap(&survey(&value), 0, &this_boot()), None);
 }
 
 #[test]
-fn a_start_notes_the_guests_own_clients_and_forgets_nothing() {
+fn a_start_records_the_guests_own_clients_and_forgets_nothing() {
     let mut value = healthy();
     map(&mut value, &["layering", "exclusive-lock", "object-map", "fast-diff"]);
     let features = |value: &Value| {
         let survey = survey(value);
-        let notes = missing_notes(&survey, &this_boot());
-        notes.iter().map(|(disk, note)| (disk.disk.key.clone(), note.features)).collect::<Vec<_>>()
+        let records = missing_clients(&survey, &this_boot());
+        records
+            .iter()
+            .map(|(disk, record)| (disk.disk.key.clone(), record.features))
+            .collect::<Vec<_>>()
     };
     let all = Features::LAYERING | Features::EXCLUSIVE_LOCK | Features::MAPS;
     image(&mut value)["marks"] = json!({ "known": {} });
     assert_eq!(features(&value), [("scsi1".to_owned(), Some(all))]);
-    note(&mut value, &PLAIN);
+    record(&mut value, &PLAIN);
     let kept = features(&value);
     assert_eq!(kept, [("scsi1".to_owned(), Some(Features::LAYERING))], "the map lacks its writes");
 }

@@ -86,7 +86,7 @@ impl GuestWorld for LostWatch {
         Duration::ZERO
     }
 
-    fn remove_outdated_marks(&self, _: &Survey, _: SurveyLimits) {}
+    fn remove_outdated_records(&self, _: &Survey, _: SurveyLimits) {}
     fn load_module(&self) {}
     fn unmap_leftovers(&self) {}
     fn hold_signals(&self) -> impl Sized {}

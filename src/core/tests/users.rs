@@ -651,7 +651,7 @@ impl GuestWorld for FadingGuest {
     fn change(&self, (): (), batch: &ChangeBatch<'_>, _: &Survey) -> Vec<ActionReport> {
         batch.actions.iter().map(|it| ActionReport::new(it.clone(), ActionResult::done())).collect()
     }
-    fn remove_outdated_marks(&self, _: &Survey, _: SurveyLimits) {}
+    fn remove_outdated_records(&self, _: &Survey, _: SurveyLimits) {}
     fn hold_signals(&self) -> impl Sized {}
     fn is_ending(&self) -> bool {
         false

@@ -12,9 +12,9 @@ use crate::base::reading::{Errno, Failure, OrFailure, Origin};
 use crate::facts::ceph::image::{Flags, ImageFacts, Trashed};
 use crate::facts::ceph::image_meta::{self, ImageMetaKey};
 use crate::facts::ceph::map_invalidation::InvalidateMap;
-use crate::facts::ceph::map_options::{self, MapOptionsNote};
+use crate::facts::ceph::map_options::{self, MapOptionsRecord};
 use crate::journal::permit::Permit;
-use crate::journal::unrecorded::MarkChange;
+use crate::journal::unrecorded::RecordChange;
 use crate::rbd::action::{Action, Change, Target};
 use crate::rbd::address::bare_address;
 use crate::rbd::lock::{Lock, Locker, Watcher};
@@ -807,8 +807,8 @@ impl Pool {
 
     /// Sets or removes the key that the permit names in an image's metadata. Errno 1 for a key that
     /// is not this tool's: others, such as `conf_rbd_cache`, change how the image is used.
-    pub fn change_metadata(&self, permit: &Permit<MarkChange>) -> Result<(), Errno> {
-        let MarkChange { object, key, value, replaces } = permit.change();
+    pub fn change_metadata(&self, permit: &Permit<RecordChange>) -> Result<(), Errno> {
+        let RecordChange { object, key, value, replaces } = permit.change();
         if !key.starts_with(image_meta::PREFIX) {
             return Err(EPERM);
         }
@@ -819,21 +819,21 @@ impl Pool {
         }
     }
 
-    /// Writes the map options that the permit names, together with our note on them, in one
+    /// Writes the map options that the permit names, together with our record of them, in one
     /// transaction of the OSD. Errno 125 (ECANCELED) if the image's value is no longer the one that
     /// the permit replaces, and 1 for a permit of another change.
     pub fn change_map_options(&self, permit: &Permit<Action>) -> Result<(), Errno> {
         let Action { target, change } = permit.change();
-        let (from, to, note) = match change {
+        let (from, to, record) = match change {
             Change::AddNoshare { from, to } => {
-                let note = MapOptionsNote { had: from.clone(), wrote: to.clone() };
-                (from, Some(to), Some(serde_json::to_string(&note).map_err(|_| EINVAL)?))
+                let record = MapOptionsRecord { had: from.clone(), wrote: to.clone() };
+                (from, Some(to), Some(serde_json::to_string(&record).map_err(|_| EINVAL)?))
             }
             Change::RestoreMapOptions { from, to } => (from, to.as_ref(), None),
             _ => return Err(EPERM),
         };
         let key = format!("conf_{}", map_options::OPTION);
-        let mut calls = vec![metadata_call(ImageMetaKey::MapOptions.name(), note.as_deref())];
+        let mut calls = vec![metadata_call(ImageMetaKey::MapOptions.name(), record.as_deref())];
         calls.extend((from.as_ref() != to).then(|| metadata_call(&key, to.map(String::as_str))));
         let object = format!("rbd_header.{}", target.id.as_ref().ok_or(EINVAL)?);
         self.call_if_unchanged(&object, (&key, from.as_deref().unwrap_or("")), &calls)

@@ -43,7 +43,7 @@ pub fn read_facts(spec: &Spec, image: &Image, pool: &ImagePool) -> Result<ImageF
     let features = Features(features);
     let flags = reading(spec, "the flags", image.flags().map(flags));
     let snapshots = snapshots(spec, image, &id);
-    let read_marks = || image_meta::read_marks(&HeaderObject::of(image.pool(), &id));
+    let read_records = || image_meta::read_records(&HeaderObject::of(image.pool(), &id));
     Ok(ImageFacts {
         format: if old_format { 1 } else { 2 },
         size,
@@ -54,7 +54,7 @@ pub fn read_facts(spec: &Spec, image: &Image, pool: &ImagePool) -> Result<ImageF
         flags,
         snapshots,
         lost_client: None,
-        marks: (!old_format).then(|| reading(spec, "the marks", read_marks())),
+        records: (!old_format).then(|| reading(spec, "the marks", read_records())),
         lock: read_lock(spec, image).into(),
         watchers: read_watchers(spec, image).into(),
         parents: read_parents(spec, image).into(),

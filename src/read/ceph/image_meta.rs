@@ -1,17 +1,17 @@
-//! Reads the marks ([`ImageMeta`]) in an image's metadata through the OSD object class `rbd`.
+//! Reads the records ([`ImageRecords`]) in an image's metadata through the OSD object class `rbd`.
 
 use crate::base::reading::Errno;
-use crate::facts::ceph::image_meta::{ImageMeta, PREFIX};
+use crate::facts::ceph::image_meta::{ImageRecords, PREFIX};
 use crate::read::ceph::encoding::{Decoder, encoded_text};
 use crate::read::ceph::objects::HeaderObject;
 use libc::EIO;
 
-pub fn read_marks(header: &HeaderObject) -> Result<ImageMeta, Errno> {
+pub fn read_records(header: &HeaderObject) -> Result<ImageRecords, Errno> {
     // Keys are listed in sorted order, so ours come right after their common prefix.
     const MOST: u64 = 8;
     let input = [encoded_text(PREFIX), MOST.to_le_bytes().to_vec()].concat();
     let answer = header.pool().class_call(header.object(), "metadata_list", &input)?;
-    Ok(ImageMeta::of(&entries(&mut Decoder::new(&answer)).ok_or(EIO)?))
+    Ok(ImageRecords::of(&entries(&mut Decoder::new(&answer)).ok_or(EIO)?))
 }
 
 fn entries(answer: &mut Decoder<'_>) -> Option<Vec<(String, String)>> {

@@ -76,11 +76,11 @@ impl DueRestorations {
 fn problem(plan: &RestorationPlan) -> Option<String> {
     let survey = &plan.survey;
     let restoration = Restoration { policy: &Policy::default(), reason: RestoreReason::Detach };
-    let of_disk = |disk: &DiskFacts| match disk.map_options_note() {
+    let of_disk = |disk: &DiskFacts| match disk.map_options_record() {
         Some(_) => restoration.of_disk(survey, disk).err(),
         None => {
-            let marks = disk.facts().and_then(|facts| facts.marks.as_ref());
-            disk.failure().or(marks.and_then(Reading::failure)).map(Failure::to_string)
+            let records = disk.facts().and_then(|facts| facts.records.as_ref());
+            disk.failure().or(records.and_then(Reading::failure)).map(Failure::to_string)
         }
     };
     let why =

@@ -91,7 +91,7 @@ fn record_under_lock(root: &Root, vmid: u32, settings: &Settings) -> Result<()> 
 /// Fails if an image or its metadata could not be read, since its record may then be missing.
 fn all_read(survey: &Survey) -> Result<()> {
     fn unread(disk: &DiskFacts) -> Option<&Failure> {
-        disk.failure().or_else(|| disk.facts()?.marks.as_ref()?.failure())
+        disk.failure().or_else(|| disk.facts()?.records.as_ref()?.failure())
     }
     survey.disks.iter().find_map(unread).map_or(Ok(()), |failure| Err(failure.clone().into()))
 }

@@ -7,7 +7,7 @@ use super::scenario::{HostId, ImageId};
 use crate::chance::{NEVER, seconds};
 use crate::model::{self, EBUSY, Locker, OK, Step};
 use crate::scheduler::Pid;
-use rbd_preflight::facts::ceph::image_meta::ImageMeta;
+use rbd_preflight::facts::ceph::image_meta::ImageRecords;
 use rbd_preflight::rbd::features::Features;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub struct Image {
     /// Its `locker` only holds during a step.
     pub model: model::Image,
     pub owner: Option<Handle>,
-    pub marks: ImageMeta,
+    pub records: ImageRecords,
     /// Counts the writes to its header; each new watch is one.
     pub modified: u32,
     /// The last run of the tool that has turned its `exclusive-lock` off.

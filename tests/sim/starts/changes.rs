@@ -14,7 +14,7 @@ use rbd_preflight::base::reading::errno_text;
 use rbd_preflight::change::break_stale_lock::verdict;
 use rbd_preflight::change::carry_out::took_effect_despite_error;
 use rbd_preflight::change::own_maps::MapRecord;
-use rbd_preflight::facts::ceph::image_meta::{ImageMeta, ImageMetaKey, Rebuild};
+use rbd_preflight::facts::ceph::image_meta::{ImageMetaKey, ImageRecords, Rebuild};
 use rbd_preflight::facts::krbd::Mapping;
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::flow::world::ChangeBatch;
@@ -120,7 +120,7 @@ impl Tool<'_> {
         }
         if let Some(back) = batch.puts_back {
             let off = features_off(survey, &batch.run, action, back);
-            self.mark(image, |marks| marks.features = off)?;
+            self.write_record(image, |records| records.features = off)?;
         }
         let rbd =
             |step| self.may_fail(|| self.with_image(image, until, |it| self.rbd(it, step, until)));
@@ -147,7 +147,7 @@ impl Tool<'_> {
             return made;
         }
         if let Some(key) = settled_by(survey, &self.policy, action) {
-            self.remove_mark(image, key);
+            self.remove_record(image, key);
         }
         Ok(())
     }
@@ -188,9 +188,10 @@ impl Tool<'_> {
             let takes = seconds(p.machine().scenario.images[image].objects) / REBUILD_RATE as u32;
             let (end, own) = (until.min(p.time() + takes), p.machine().watcher(handle));
             let (id, node) = (image.to_string(), self.name().to_owned());
-            let mark = Rebuild { image: id, node, client: own.client, address: own.address };
+            let write_record =
+                Rebuild { image: id, node, client: own.client, address: own.address };
             // Without the mark, others take the rebuild for any client.
-            let _ = self.mark(image, |marks| marks.rebuild = Some(mark));
+            let _ = self.write_record(image, |records| records.rebuild = Some(write_record));
             p.pause_until(end);
         }
         p.request(self.node, until).map_err(failed)?;
@@ -201,7 +202,7 @@ impl Tool<'_> {
         }
         trace!(p, "has changed disk-{image}: {}", p.machine().ceph.images[image].model.features);
         if step == Step::Rebuild(None) {
-            self.remove_mark(image, ImageMetaKey::Rebuild);
+            self.remove_record(image, ImageMetaKey::Rebuild);
             return Ok(());
         }
         // `rbd` tells the watchers last, and waits in vain for one that is silent.
@@ -305,7 +306,7 @@ impl Tool<'_> {
             stopped.map(|vmid| self.lock_guest(*vmid, false)).collect::<Result<_, _>>()?;
         let boot = self.p.machine().this_boot(self.node);
         if let Some(client) = before_unmap(survey, id, &boot) {
-            self.mark(image, |marks| marks.client = Some(client))?;
+            self.write_record(image, |records| records.client = Some(client))?;
         }
         if !self.mappings()?.iter().any(|it| it.id == id && image_of(&it.spec()) == image) {
             return Err(ActionResult::withheld("the device is no longer that image"));
@@ -322,26 +323,30 @@ impl Tool<'_> {
         Ok(cluster.devices(self.node).map(|device| cluster.mapping(device)).collect())
     }
 
-    pub fn mark(&self, image: ImageId, write: impl FnOnce(&mut ImageMeta)) -> Result<(), Refusal> {
+    pub fn write_record(
+        &self,
+        image: ImageId,
+        write: impl FnOnce(&mut ImageRecords),
+    ) -> Result<(), Refusal> {
         if self.p.request(self.node, self.p.time() + seconds(5)).is_err() {
             self.p.machine().note_failure(self.p.pid);
             return Err(ActionResult::withheld("cannot mark the image"));
         }
         let image = &mut self.p.machine().ceph.images[image];
-        write(&mut image.marks);
+        write(&mut image.records);
         image.modified += 1;
         Ok(())
     }
 
     /// If that fails, a later run does it.
-    pub fn remove_mark(&self, image: ImageId, key: ImageMetaKey) {
+    pub fn remove_record(&self, image: ImageId, key: ImageMetaKey) {
         trace!(self.p, "removes the mark {} of disk-{image}", key.name());
-        let _ = self.mark(image, |marks| match key {
-            ImageMetaKey::Features => marks.features = None,
-            ImageMetaKey::Rebuild => marks.rebuild = None,
-            ImageMetaKey::Client => marks.client = None,
-            ImageMetaKey::Readers => marks.readers.clear(),
-            ImageMetaKey::MapOptions => marks.map_options = None,
+        let _ = self.write_record(image, |records| match key {
+            ImageMetaKey::Features => records.features = None,
+            ImageMetaKey::Rebuild => records.rebuild = None,
+            ImageMetaKey::Client => records.client = None,
+            ImageMetaKey::Readers => records.readers.clear(),
+            ImageMetaKey::MapOptions => records.map_options = None,
         });
     }
 

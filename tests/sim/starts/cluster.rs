@@ -8,7 +8,7 @@ use crate::model;
 use crate::scheduler::{Name, Pid};
 use fastrand::Rng;
 use rbd_preflight::change::own_maps::MapRecord;
-use rbd_preflight::facts::ceph::image_meta::ImageMeta;
+use rbd_preflight::facts::ceph::image_meta::ImageRecords;
 use rbd_preflight::facts::last_start::StartNote;
 use rbd_preflight::rbd::features::Features;
 use rbd_preflight::read::unwatched_since::UnwatchedSince;
@@ -146,7 +146,7 @@ impl Cluster {
             Image {
                 model,
                 owner: None,
-                marks: ImageMeta::default(),
+                records: ImageRecords::default(),
                 modified: 0,
                 features_off_by: None,
             }

@@ -44,9 +44,9 @@ impl Cluster {
         let mut ids = self.hosts[OUTSIDER].process_ids.iter();
         let (&pid, _) = ids.find(|it| *it.1 == qemu).expect("it runs on the outsider");
         let image = &mut self.ceph.images[handle.image];
-        let earlier = image.marks.client.take().filter(GuestClient::keeps_no_object_map);
+        let earlier = image.records.client.take().filter(GuestClient::keeps_no_object_map);
         image.modified += 1;
-        image.marks.client = Some(GuestClient {
+        image.records.client = Some(GuestClient {
             image: handle.image.to_string(),
             node: unless(Difference::Name, HOSTS[of].to_owned()),
             machine: machine.map(|id| unless(Difference::MachineId, id)),
@@ -77,13 +77,13 @@ impl Tool<'_> {
         let ThisBoot { machine, id } = cluster.this_boot(self.node);
         let own_boots = (0..=cluster.hosts[self.node].boot).map(|it| boot_id(self.node, it));
         let recorded = |disk: &DiskFacts| {
-            let id = disk.facts()?.marks()?.client.as_ref()?.process.as_ref()?.pid;
+            let id = disk.facts()?.records()?.client.as_ref()?.process.as_ref()?.pid;
             Some((id, self.read(cluster, (Fact::Processes, None), || cluster.stat(self.node, id))))
         };
         let addresses = cluster.scenario.addresses;
         let is_behind_nat = addresses[0] == addresses[1];
         let own_address = |disk: &DiskFacts| {
-            let address = &disk.facts()?.marks()?.client.as_ref()?.address;
+            let address = &disk.facts()?.records()?.client.as_ref()?.address;
             (!is_behind_nat && address.starts_with(addresses[self.node])).then(|| address.clone())
         };
         ClientEvidence {

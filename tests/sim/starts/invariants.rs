@@ -231,7 +231,7 @@ impl Cause {
             Self::OwnerElsewhere => {
                 &[Fact::Watchers, Fact::Lock, Fact::OtherImages, Fact::Mappings, Fact::Blocklist]
             }
-            Self::WrittenPastMap => &[Fact::Marks, Fact::Flags, Fact::Mappings],
+            Self::WrittenPastMap => &[Fact::Records, Fact::Flags, Fact::Mappings],
             Self::DeviceOpen => &[Fact::Mappings, Fact::Holders],
             Self::DeviceFenced | Self::SharedClientFenced => &[Fact::Mappings, Fact::Blocklist],
             Self::DeviceUnwatched => &[Fact::Mappings, Fact::Watchers],
@@ -253,7 +253,7 @@ impl Cause {
             Self::Journaling => look.features.contains(Features::JOURNALING),
             Self::WrittenPastMap => {
                 let is_noted =
-                    image.marks.client.as_ref().is_some_and(|it| it.keeps_no_object_map());
+                    image.records.client.as_ref().is_some_and(|it| it.keeps_no_object_map());
                 is_noted || devices.any(|it| !it.features.contains(Features::OBJECT_MAP))
             }
             Self::DeviceOpen => devices.any(|device| !device.holders.is_empty()),
@@ -873,7 +873,7 @@ impl Process<'_> {
             let least = if has_time { wanted } else { wanted & plan.features };
             // A reader does not wait for the watch of a killed run. The mark keeps what is owed.
             let is_owed = !has_time && cluster.only_reads(Some(vmid), id);
-            let owed = image.marks.features.as_ref().filter(|_| is_owed);
+            let owed = image.records.features.as_ref().filter(|_| is_owed);
             let least = owed.map_or(least, |off| least - off.features);
             let is_sound = own.is_some_and(|own| ceph.lapses_at(own) == NEVER);
             let violation = match () {
@@ -883,7 +883,7 @@ impl Process<'_> {
                     "8: an image has the wrong features"
                 }
                 () if !is_sound => "8: a guest runs on a client that is fenced or has no watch",
-                () if image.marks.features.is_some() && !plan.by_kernel && !is_owed => {
+                () if image.records.features.is_some() && !plan.by_kernel && !is_owed => {
                     "8: features stay marked as taken off"
                 }
                 () if image.model.map_invalid && plan.objects <= 500 && has_time => {

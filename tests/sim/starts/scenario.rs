@@ -232,7 +232,7 @@ pub enum Fact {
     Answer,
     Watchers,
     Lock,
-    Marks,
+    Records,
     Flags,
     Snapshots,
     /// The watchers of other images, in the search for a lock's owner.
@@ -251,7 +251,7 @@ impl Fact {
         Self::Answer,
         Self::Watchers,
         Self::Lock,
-        Self::Marks,
+        Self::Records,
         Self::Flags,
         Self::Snapshots,
         Self::OtherImages,

@@ -177,7 +177,7 @@ impl Tool<'_> {
         lost_watch::add_lost_watches(self, std::slice::from_mut(&mut survey));
         let cluster = p.machine();
         for (disk, image) in survey.disks.iter_mut().zip(images) {
-            disk.disabled_features = disabled_features::by_mark(disk);
+            disk.disabled_features = disabled_features::by_record(disk);
             let watchers = disk.facts().and_then(|facts| facts.watchers.known());
             let lock = cluster.hosts[self.node].run_locks.get(&image).filter(|it| it.is_changing);
             let run = lock.and_then(|lock| lock.file.holder());
@@ -284,7 +284,7 @@ impl Tool<'_> {
             snapshots: self.read(cluster, of(Fact::Snapshots), Vec::new),
             lock: self.read(cluster, of(Fact::Lock), || cluster.lock(id)),
             watchers: self.read(cluster, of(Fact::Watchers), || watchers.collect()),
-            marks: Some(self.read(cluster, of(Fact::Marks), || image.marks.clone())),
+            records: Some(self.read(cluster, of(Fact::Records), || image.records.clone())),
             ..base.clone()
         })
     }

@@ -24,7 +24,7 @@ use rbd_preflight::flow::start::{TryOptions, start_with_tries};
 use rbd_preflight::flow::world::{
     ChangeBatch, Clock, GuestWorld, RunEvent, StartEvent, StartWorld, SurveyLimits,
 };
-use rbd_preflight::plan::guest_clients::{add_reader, missing_notes, missing_readers};
+use rbd_preflight::plan::guest_clients::{add_reader, missing_clients, missing_readers};
 use rbd_preflight::plan::image_meta::outdated;
 use rbd_preflight::plan::start_output::StartOutput;
 use rbd_preflight::plan::tries::{Begin, begin};
@@ -110,7 +110,7 @@ pub fn pre_start(task: &Process, node: HostId, vmid: u32, starter: Starter) -> b
             match report {
                 _ if !goes_on => tool.unmap_own_maps(),
                 Some(report) => {
-                    tool.note_clients(&report.survey);
+                    tool.record_clients(&report.survey);
                     let note = start_note(&report.survey, tool.now());
                     p.machine().hosts[node].last_starts.insert(vmid, (note, None));
                 }
@@ -146,7 +146,7 @@ pub fn post_start(task: &Process, node: HostId, vmid: u32) {
         let tool = Tool::new(p, node, vmid, policy(p, Trigger::ByHand));
         p.machine().hosts[node].last_starts.remove(&vmid);
         if let Ok(survey) = tool.observe(seconds(5)) {
-            tool.note_clients(&survey);
+            tool.record_clients(&survey);
         }
     });
 }
@@ -220,22 +220,22 @@ impl<'a> Tool<'a> {
     }
 
     /// `image_meta::record_guest_clients`.
-    fn note_clients(&self, survey: &Survey) {
+    fn record_clients(&self, survey: &Survey) {
         self.count_lookalikes();
         let boot = self.p.machine().this_boot(self.node);
-        for (disk, client) in missing_notes(survey, &boot) {
+        for (disk, client) in missing_clients(survey, &boot) {
             let image = image_of(&disk.spec().expect("its name is valid"));
             trace!(self.p, "notes client.{} on disk-{image}", client.client);
-            let _ = self.mark(image, |marks| marks.client = Some(client));
+            let _ = self.write_record(image, |records| records.client = Some(client));
         }
         for (disk, reader) in missing_readers(survey) {
             let image = image_of(&disk.spec().expect("its name is valid"));
             // The real write is a compare-and-swap, so it sees the watches of its own moment.
-            if self.mark(image, |_| ()).is_ok() {
+            if self.write_record(image, |_| ()).is_ok() {
                 let (now, mut cluster) = (self.p.time(), self.p.machine());
                 let watchers = cluster.ceph.watchers(image, now).map(|it| cluster.watcher(it));
                 let watchers = Vec::from_iter(watchers);
-                add_reader(&mut cluster.ceph.images[image].marks.readers, &watchers, reader);
+                add_reader(&mut cluster.ceph.images[image].records.readers, &watchers, reader);
             }
         }
     }
@@ -313,7 +313,7 @@ impl GuestWorld for Tool<'_> {
         reports
     }
 
-    fn remove_outdated_marks(&self, survey: &Survey, limits: SurveyLimits) {
+    fn remove_outdated_records(&self, survey: &Survey, limits: SurveyLimits) {
         let image = |disk: &DiskFacts| image_of(&disk.spec().expect("its name is valid"));
         let images: BTreeSet<ImageId> =
             outdated(survey, &self.policy).into_iter().map(|(disk, _)| image(disk)).collect();
@@ -326,7 +326,7 @@ impl GuestWorld for Tool<'_> {
         self.p.machine().note_aside(self.p.pid, false);
         for (disk, key) in survey.iter().flat_map(|survey| outdated(survey, &self.policy)) {
             if images.contains(&image(disk)) {
-                self.remove_mark(image(disk), key);
+                self.remove_record(image(disk), key);
             }
         }
     }

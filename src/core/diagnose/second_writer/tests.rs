@@ -5,7 +5,7 @@ use crate::diagnose::start_verdict::StartVerdict;
 use crate::diagnose::{diagnose, lock_takeover};
 use crate::facts::survey::Survey;
 use crate::plan::guest_clients::{
-    ThisBoot, add_reader, before_unmap, missing_notes, missing_readers,
+    ThisBoot, add_reader, before_unmap, missing_clients, missing_readers,
 };
 use crate::plan::order::plan;
 use crate::rbd::findings::{Code, Severity};
@@ -81,7 +81,7 @@ impl Case {
         &mut self.disk()["reading"]["found"]
     }
 
-    fn marks(&mut self) -> &mut Value {
+    fn records(&mut self) -> &mut Value {
         &mut self.image()["marks"]["known"]
     }
 
@@ -139,13 +139,13 @@ impl Case {
     }
 
     fn record_writer(&mut self, client: u64) {
-        self.marks()["client"] = json!({ "image": "1a", "node": "pve2", "boot": "b",
+        self.records()["client"] = json!({ "image": "1a", "node": "pve2", "boot": "b",
             "client": client, "address": watch(client)["address"] });
     }
 
     fn record_readers(&mut self, clients: &[u64]) {
         let record = |it: &u64| json!({ "image": "1a", "node": "pve2", "watch": watch(*it) });
-        self.marks()["readers"] = clients.iter().map(record).collect();
+        self.records()["readers"] = clients.iter().map(record).collect();
     }
 
     fn survey(&self) -> Survey {
@@ -332,15 +332,15 @@ fn a_readers_record_explains_only_that_very_open() {
     let case = Case::new().with(Case::locked).with(|it| it.record_readers(&[7]));
     case.with(|it| it.watched_by(&[7, 8])).with(|it| it.record_readers(&[7, 8])).starts();
     // librbd has renewed the watch since.
-    case.with(|it| it.marks()["readers"][0]["watch"]["cookie"] = json!(71)).starts();
+    case.with(|it| it.records()["readers"][0]["watch"]["cookie"] = json!(71)).starts();
     let edits: [Edit; 6] = [
-        |it| it.marks()["readers"][0]["image"] = json!("parent"),
+        |it| it.records()["readers"][0]["image"] = json!("parent"),
         |it| {
             it.watched_by(&[7, 7]);
             it.image()["watchers"]["known"][1]["cookie"] = json!(71);
         },
-        |it| it.marks()["readers"][0]["watch"]["client"] = json!(8),
-        |it| it.marks()["readers"][0]["watch"]["address"] = json!("10.0.0.50:0/8"),
+        |it| it.records()["readers"][0]["watch"]["client"] = json!(8),
+        |it| it.records()["readers"][0]["watch"]["address"] = json!("10.0.0.50:0/8"),
         |it| it.image()["marks"] = unread(),
         |it| it.watched_by(&[7, 8]),
     ];
@@ -433,7 +433,7 @@ fn a_reader_is_recorded_beside_the_other_live_readers_if_qemu_confirms_it() {
         let survey = case.survey();
         let Some((disk, own)) = missing_readers(&survey).pop() else { return Vec::new() };
         let facts = disk.facts().unwrap();
-        let mut readers = facts.marks().unwrap().readers.clone();
+        let mut readers = facts.records().unwrap().readers.clone();
         for _twice in 0..2 {
             add_reader(&mut readers, facts.watchers.known().unwrap(), own.clone());
         }
@@ -445,7 +445,7 @@ fn a_reader_is_recorded_beside_the_other_live_readers_if_qemu_confirms_it() {
     case.watched_by(&[5, 7, 8]);
     case.record_readers(&[4, 5]);
     assert_eq!(recorded(case.clone()), [5, 7]);
-    case.marks()["readers"][1]["watch"]["cookie"] = json!(51);
+    case.records()["readers"][1]["watch"]["cookie"] = json!(51);
     assert_eq!(recorded(case.clone()), [5, 7], "client 5 has renewed its watch");
     let edits: [Edit; 4] = [
         Case::writable,
@@ -458,7 +458,7 @@ fn a_reader_is_recorded_beside_the_other_live_readers_if_qemu_confirms_it() {
 
 #[test]
 fn neither_a_reader_nor_a_backup_overwrites_a_writers_record() {
-    let overwrites = |case: &Case| !missing_notes(&case.survey(), &boot()).is_empty();
+    let overwrites = |case: &Case| !missing_clients(&case.survey(), &boot()).is_empty();
     let mut case = Case::held_by(&json!({ "swap": { "device": "rbd0" } }));
     case.survey["node"]["kernel"]["mappings"]["known"][0]["features"] = json!(["layering"]);
     case.record_writer(7);

@@ -1,7 +1,7 @@
 //! Types for the state of one RBD image: features, snapshots, lock, watchers, parents.
 
 use crate::base::reading::{Failure, Reading};
-use crate::facts::ceph::image_meta::ImageMeta;
+use crate::facts::ceph::image_meta::ImageRecords;
 use crate::rbd::features::Features;
 use crate::rbd::lock::{Lock, Locker, Watcher};
 use crate::rbd::spec::Spec;
@@ -118,10 +118,10 @@ pub struct ImageFacts {
     /// The other pool in which its data is; `None`: it is in the image's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_pool: Option<Reading<DataPool>>,
-    /// This tool's marks in the image metadata. `None` for a format 1 image, which has no metadata,
+    /// This tool's records in the image metadata. `None` for a format 1 image, which has none,
     /// or in a survey from an earlier release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub marks: Option<Reading<ImageMeta>>,
+    #[serde(rename = "marks", default, skip_serializing_if = "Option::is_none")]
+    pub records: Option<Reading<ImageRecords>>,
     /// The client that a guest on this node used for the image, if it is proven dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_client: Option<LostClient>,
@@ -209,9 +209,9 @@ impl ImageFacts {
         self.features.contains(Features::NON_PRIMARY) || mirroring.is_some_and(|m| !m.primary)
     }
 
-    /// The marks on the image; `None` if they were not read.
-    pub fn marks(&self) -> Option<&ImageMeta> {
-        self.marks.as_ref()?.known()
+    /// The records on the image; `None` if they were not read.
+    pub fn records(&self) -> Option<&ImageRecords> {
+        self.records.as_ref()?.known()
     }
 }
 

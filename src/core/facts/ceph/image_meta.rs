@@ -1,8 +1,7 @@
-//! Marks: records that rbd-preflight stores in image metadata (`rbd image-meta ls IMAGE`) for other
-//! nodes to read. A clone inherits the metadata, so a mark that is about one image includes that
-//! image's id. No I/O.
+//! The records that rbd-preflight stores in image metadata (`rbd image-meta ls IMAGE`) for other
+//! nodes to read. A clone inherits them, so one that is about a single image has its id. No I/O.
 
-use crate::facts::ceph::map_options::MapOptionsNote;
+use crate::facts::ceph::map_options::MapOptionsRecord;
 use crate::facts::process::ProcessIdentity;
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
@@ -12,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// All keys begin with this.
 pub const PREFIX: &str = "rbd-preflight";
 
-/// The metadata key of a mark.
+/// The metadata key of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImageMetaKey {
     Features,
@@ -34,10 +33,10 @@ impl ImageMetaKey {
     }
 }
 
-/// The marks on an image. Marks that this version cannot parse are omitted.
+/// The records on an image. Records that this version cannot parse are omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Marks"))]
-pub struct ImageMeta {
+pub struct ImageRecords {
     /// Features that a run has temporarily disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub features: Option<FeaturesOff>,
@@ -52,7 +51,7 @@ pub struct ImageMeta {
     pub readers: Vec<GuestReader>,
     /// What the image's map options were before `noshare` was added to them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub map_options: Option<MapOptionsNote>,
+    pub map_options: Option<MapOptionsRecord>,
 }
 
 /// Written before features are disabled, and removed once they are enabled again.
@@ -139,7 +138,7 @@ impl GuestClient {
     }
 }
 
-impl ImageMeta {
+impl ImageRecords {
     pub fn of(metadata: &[(String, String)]) -> Self {
         Self {
             features: parse(metadata, ImageMetaKey::Features),
@@ -152,7 +151,7 @@ impl ImageMeta {
 
     /// The client through which a guest has the image open, or had it when it last ran.
     pub fn client_of(&self, image: &str) -> Option<&GuestClient> {
-        self.client.as_ref().filter(|mark| mark.image == image)
+        self.client.as_ref().filter(|record| record.image == image)
     }
 
     /// The features that a finished run left disabled on the image, whose current features are
@@ -163,21 +162,21 @@ impl ImageMeta {
     }
 
     pub fn rebuild_by(&self, image: &str, watcher: &Watcher) -> Option<&Rebuild> {
-        let mark = self.rebuild.as_ref().filter(|mark| mark.image == image)?;
-        let is_its = (mark.client, &mark.address) == (watcher.client, &watcher.address);
-        is_its.then_some(mark)
+        let record = self.rebuild.as_ref().filter(|record| record.image == image)?;
+        let is_its = (record.client, &record.address) == (watcher.client, &watcher.address);
+        is_its.then_some(record)
     }
 
-    /// The stale marks: their work is done, their client is gone, or they belong to another image.
+    /// The stale records: their work is done, their client is gone, or they are of another image.
     pub fn outdated(&self, image: &str, now: Features, watchers: &[Watcher]) -> Vec<ImageMetaKey> {
         let features = self.features.is_some() && self.owed(image, now).is_none();
         let is_rebuilt = watchers.iter().any(|watcher| self.rebuild_by(image, watcher).is_some());
         let rebuild = self.rebuild.is_some() && !is_rebuilt;
-        let client = self.client.as_ref().is_some_and(|mark| {
-            let is_open = watchers.iter().any(|watcher| mark.is(watcher));
+        let client = self.client.as_ref().is_some_and(|record| {
+            let is_open = watchers.iter().any(|watcher| record.is(watcher));
             // An object map that is enabled later is built from all data written until then.
             let has_no_map = !now.contains(Features::OBJECT_MAP);
-            mark.image != image || !is_open && mark.keeps_no_object_map() && has_no_map
+            record.image != image || !is_open && record.keeps_no_object_map() && has_no_map
         });
         let all = [
             (ImageMetaKey::Features, features),
@@ -188,7 +187,7 @@ impl ImageMeta {
     }
 }
 
-/// The mark with this key; `None` if there is none, or none that this version understands.
+/// The record with this key; `None` if there is none, or none that this version understands.
 fn parse<T: DeserializeOwned>(metadata: &[(String, String)], key: ImageMetaKey) -> Option<T> {
     let (_, text) = metadata.iter().find(|(name, _)| name == key.name())?;
     serde_json::from_str(text).ok()
@@ -201,68 +200,76 @@ mod tests {
     const OFF: &str = r#"{"image":"12ab","node":"pve1","run":"r","features":["exclusive-lock"],"left":["layering"]}"#;
     const REBUILD: &str = r#"{"image":"12ab","node":"pve1","client":7,"address":"10.0.0.1:0/7"}"#;
 
-    fn marks(features: &str, rebuild: &str) -> ImageMeta {
+    fn records(features: &str, rebuild: &str) -> ImageRecords {
         let entry = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let [of_features, of_rebuild] =
             [ImageMetaKey::Features, ImageMetaKey::Rebuild].map(ImageMetaKey::name);
-        ImageMeta::of(&[entry(of_features, features), entry(of_rebuild, rebuild), entry("z", "1")])
+        ImageRecords::of(&[
+            entry(of_features, features),
+            entry(of_rebuild, rebuild),
+            entry("z", "1"),
+        ])
     }
 
     #[test]
-    fn features_are_owed_to_the_marked_image_while_nobody_has_changed_it() {
-        let marks = marks(OFF, REBUILD);
+    fn features_are_owed_to_the_recorded_image_while_nobody_has_changed_it() {
+        let records = records(OFF, REBUILD);
         let (left, lock) = (Features::LAYERING, Features::EXCLUSIVE_LOCK);
-        assert_eq!(marks.owed("12ab", left).map(|off| off.features), Some(lock));
-        assert!(marks.owed("12ab", left | Features::OPERATIONS).is_some(), "it was cloned");
-        assert_eq!(marks.owed("34cd", left), None, "a clone has a copy");
-        assert_eq!(marks.owed("12ab", left | lock), None, "they are back");
-        let found = marks.owed("12ab", left | Features::DEEP_FLATTEN);
+        assert_eq!(records.owed("12ab", left).map(|off| off.features), Some(lock));
+        assert!(records.owed("12ab", left | Features::OPERATIONS).is_some(), "it was cloned");
+        assert_eq!(records.owed("34cd", left), None, "a clone has a copy");
+        assert_eq!(records.owed("12ab", left | lock), None, "they are back");
+        let found = records.owed("12ab", left | Features::DEEP_FLATTEN);
         assert_eq!(found, None, "somebody has changed it");
     }
 
     #[test]
-    fn a_rebuild_is_that_of_the_marked_client_alone() {
-        let marks = marks(OFF, REBUILD);
+    fn a_rebuild_is_that_of_the_recorded_client_alone() {
+        let records = records(OFF, REBUILD);
         let client = |client, address: &str| Watcher { address: address.into(), client, cookie: 1 };
         let watcher = client(7, "10.0.0.1:0/7");
-        assert!(marks.rebuild_by("12ab", &watcher).is_some());
-        assert!(marks.rebuild_by("34cd", &watcher).is_none());
+        assert!(records.rebuild_by("12ab", &watcher).is_some());
+        assert!(records.rebuild_by("34cd", &watcher).is_none());
         let others = [client(8, "10.0.0.1:0/7"), client(7, "10.0.0.1:0/8")];
-        assert!(others.iter().all(|other| marks.rebuild_by("12ab", other).is_none()));
-        let outdated = |watchers: &[Watcher]| marks.outdated("12ab", Features::LAYERING, watchers);
+        assert!(others.iter().all(|other| records.rebuild_by("12ab", other).is_none()));
+        let outdated =
+            |watchers: &[Watcher]| records.outdated("12ab", Features::LAYERING, watchers);
         assert!(outdated(&[watcher]).is_empty());
         assert_eq!(outdated(&others), [ImageMetaKey::Rebuild]);
     }
 
     #[test]
-    fn only_a_mark_that_is_understood_can_be_outdated() {
+    fn only_a_record_that_is_understood_can_be_outdated() {
         let now = Features::LAYERING | Features::EXCLUSIVE_LOCK;
         let both = [ImageMetaKey::Features, ImageMetaKey::Rebuild];
-        assert_eq!(marks(OFF, REBUILD).outdated("12ab", now, &[]), both);
-        assert_eq!(marks(OFF, REBUILD).outdated("34cd", Features::LAYERING, &[]), both);
-        assert_eq!(marks("[]", "{\"node\":2}"), ImageMeta::default());
+        assert_eq!(records(OFF, REBUILD).outdated("12ab", now, &[]), both);
+        assert_eq!(records(OFF, REBUILD).outdated("34cd", Features::LAYERING, &[]), both);
+        assert_eq!(records("[]", "{\"node\":2}"), ImageRecords::default());
     }
 
     #[test]
     fn the_client_of_a_guest_counts_until_nothing_depends_on_it() {
-        let mark = |image: &str, features: &str| {
+        let record = |image: &str, features: &str| {
             let text = format!(
                 r#"{{"image":"{image}","node":"pve1","boot":"b","client":7,"address":"10.0.0.1:0/7"{features}}}"#
             );
-            ImageMeta::of(&[(ImageMetaKey::Client.name().to_owned(), text)])
+            ImageRecords::of(&[(ImageMetaKey::Client.name().to_owned(), text)])
         };
         let plain = r#","features":["layering"]"#;
         let with_map = Features::LAYERING | Features::EXCLUSIVE_LOCK | Features::OBJECT_MAP;
         let open = [Watcher { address: "10.0.0.1:0/7".into(), client: 7, cookie: 1 }];
-        let outdated = |marks: ImageMeta, now, watchers: &[Watcher]| {
-            !marks.outdated("12ab", now, watchers).is_empty()
+        let outdated = |records: ImageRecords, now, watchers: &[Watcher]| {
+            !records.outdated("12ab", now, watchers).is_empty()
         };
-        assert!(!outdated(mark("12ab", plain), Features::LAYERING, &open), "the guest runs");
-        assert!(outdated(mark("12ab", plain), Features::LAYERING, &[]), "no map lacks its writes");
-        assert!(!outdated(mark("12ab", plain), with_map, &[]), "the map may lack its writes");
-        assert!(!outdated(mark("12ab", ""), with_map, &[]), "it may have left a lock");
-        assert!(outdated(mark("34cd", plain), with_map, &open), "a clone has a copy");
-        assert!(mark("12ab", plain).client_of("12ab").unwrap().keeps_no_object_map());
-        assert!(!mark("12ab", "").client_of("12ab").unwrap().keeps_no_object_map());
+        assert!(!outdated(record("12ab", plain), Features::LAYERING, &open), "the guest runs");
+        assert!(
+            outdated(record("12ab", plain), Features::LAYERING, &[]),
+            "no map lacks its writes"
+        );
+        assert!(!outdated(record("12ab", plain), with_map, &[]), "the map may lack its writes");
+        assert!(!outdated(record("12ab", ""), with_map, &[]), "it may have left a lock");
+        assert!(outdated(record("34cd", plain), with_map, &open), "a clone has a copy");
+        assert!(record("12ab", plain).client_of("12ab").unwrap().keeps_no_object_map());
+        assert!(!record("12ab", "").client_of("12ab").unwrap().keeps_no_object_map());
     }
 }

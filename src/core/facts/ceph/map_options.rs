@@ -1,4 +1,4 @@
-//! An image's `rbd_default_map_options`, and the note that is kept while they have our `noshare`.
+//! An image's `rbd_default_map_options`, and the record that is kept while they have our `noshare`.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,8 +19,8 @@ pub struct MapOptionLevels {
 /// Written when `noshare` is added to the image's own `rbd_default_map_options`, and removed when
 /// they are restored. It names no image, because a clone inherits the option along with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct MapOptionsNote {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "MapOptionsNote"))]
+pub struct MapOptionsRecord {
     /// The image's own value before the change; `None` if it had none.
     pub had: Option<String>,
     /// The value that was written.
@@ -41,15 +41,15 @@ impl MapOptionLevels {
         }
     }
 
-    /// Whether the image still has the value that the note says we wrote.
-    pub fn is_ours(&self, note: &MapOptionsNote) -> bool {
-        self.own.as_ref() == Some(&note.wrote)
+    /// Whether the image still has the value that the record says we wrote.
+    pub fn is_ours(&self, record: &MapOptionsRecord) -> bool {
+        self.own.as_ref() == Some(&record.wrote)
     }
 
     /// Returns the values after a restoration. A value that is no longer ours stays.
     #[must_use]
-    pub fn restored(&self, note: &MapOptionsNote) -> Self {
-        let own = if self.is_ours(note) { &note.had } else { &self.own };
+    pub fn restored(&self, record: &MapOptionsRecord) -> Self {
+        let own = if self.is_ours(record) { &record.had } else { &self.own };
         Self { own: own.clone(), inherited: self.inherited.clone() }
     }
 }

@@ -30,7 +30,7 @@ fn last() -> Survey {
     cluster(&mut it).header_placements =
         parse("[{ image: { pool: vms, image: vm-516-disk-0 }, object: o, group: g, osds: [] }]");
     let facts = image(&mut it, LIBRBD);
-    facts.marks = parse("known: {}");
+    facts.records = parse("known: {}");
     facts.data_pool = parse("known: { name: ec, readable: { known: true } }");
     facts.parents = parse(
         "known: [{ spec: { pool: vms, image: base }, id: b, snapshot: s, trashed: false,
@@ -77,7 +77,7 @@ fn a_fact_that_could_not_be_read_counts_as_it_was() {
                 data_pool(it).writable = None;
             }),
             ("our metadata", |it| {
-                image(it, LIBRBD).marks = Some(unread());
+                image(it, LIBRBD).records = Some(unread());
                 it.disks[LIBRBD].disabled_features = None;
             }),
         ],
