@@ -11,7 +11,7 @@ fn main() -> ! {
     exit_process(dispatch::run_command_line(parsed.unwrap_or_else(|error| error.exit())))
 }
 
-/// Returns what `--version` prints after the program's name: `0.2.0 (1a2b3c4d5e6f)`, or `0.2.0` if
+/// Returns what `--version` prints after the program's name: `0.3.0 (1a2b3c4d5e6f)`, or `0.3.0` if
 /// built outside a git checkout. Other nodes parse the release up to the first space.
 ///
 /// Package builds pass the commit in `RBD_PREFLIGHT_COMMIT`.

@@ -227,7 +227,7 @@ fn parse_answer(outcome: &Outcome, files: usize) -> Result<ScriptAnswer> {
     // Skip any output of login scripts.
     let mut lines = text.lines().skip_while(|line| line.split(' ').next() != Some("program"));
     let program = lines.next().and_then(|line| line.strip_prefix("program "));
-    // `/usr/sbin/rbd-preflight rbd-preflight 0.2.0`
+    // `/usr/sbin/rbd-preflight rbd-preflight 0.3.0`
     let release = program.and_then(|program| program.split(' ').nth(2)).map(str::to_owned);
     let program = program.map(str::to_owned);
     let answers = lines.take(files).map(file).collect::<Result<Vec<File>>>()?;

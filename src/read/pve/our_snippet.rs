@@ -118,7 +118,7 @@ pub struct OtherNode {
     pub snippet: Presence,
     /// Whether the program is installed. Without it the snippet lets guests start unchecked.
     pub program: Presence,
-    /// The program's release, `0.2.0`; `None` where that is not known.
+    /// The program's release, `0.3.0`; `None` where that is not known.
     #[serde(skip)]
     pub release: Option<String>,
     /// Whether the program is known to take `mode: report` for a mistake.
