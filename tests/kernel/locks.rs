@@ -84,6 +84,7 @@ fn a_power_cut_of_everything() {
             assert_said(&ran, 0, &["continuing with the start"]);
             assert!(ran.took < Duration::from_secs(120), "guest {vmid}: {ran:#?}");
             if disks[0].storage.id == KRBD.id {
+                assert_said(&ran, 0, &["1 mapped"]);
                 node.assert_ready(disks);
             }
         }
