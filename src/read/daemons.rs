@@ -14,9 +14,13 @@ use crate::sys::root::Root;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
+/// The time limit for each `rados` command. It is short because a healthy start waits for these
+/// objects, which the guest itself does not need.
+const RADOS_LIMIT: Duration = Duration::from_secs(5);
+
 /// rbd-mirror comes first, because the manager is only looked for among the other watchers.
 pub fn add_daemons(root: &Root, surveys: &mut [Survey], limit: Duration) {
-    add_mirrors(surveys, limit);
+    add_mirrors(surveys, limit.min(RADOS_LIMIT));
     add_managers(root, surveys, limit);
 }
 
@@ -43,9 +47,6 @@ fn place(survey: &Survey, disk: &DiskFacts) -> Option<ConnectedPool> {
     ConnectedPool::of_disk(survey, disk).filter(|_| primary && watched)
 }
 
-/// The time limit for reading a pool's manager tasks with `rados`.
-const TASK_READ_LIMIT: Duration = Duration::from_secs(5);
-
 /// Checks whether the manager may be working on a watched image. Queries the monitors once per
 /// storage and the pool once per image. The total time may slightly exceed `limit`.
 fn add_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
@@ -69,7 +70,7 @@ fn add_managers(root: &Root, surveys: &mut [Survey], limit: Duration) {
                 &disk.disk.pool,
                 namespace,
                 id,
-                left().clamp(Duration::from_secs(1), TASK_READ_LIMIT),
+                left().clamp(Duration::from_secs(1), RADOS_LIMIT),
             );
             survey.disks[index].manager = Some(Manager { clients, task });
         }

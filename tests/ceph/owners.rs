@@ -158,3 +158,18 @@ fn an_owner_stays_alive_while_the_search_skips_an_image_that_it_has_open_without
         executable(&node.path("/bin/rados"), "#!/bin/sh\nexit 1\n");
     });
 }
+
+/// After a power cut, many hooks run at once on a busy node. If the search gave up early, the start
+/// would go on, and its QEMU would fence the owner.
+#[test]
+fn an_owner_is_found_alive_on_a_node_where_rados_is_slow() {
+    for features in [DEFAULT, "layering"] {
+        let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
+        let (spec, other) = (format!("rbd/vm-{vmid}-disk-0"), "pool2/other");
+        node.image(&spec, DEFAULT);
+        node.image(other, features);
+        node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
+        executable(&node.path("/bin/rados"), "#!/bin/sh\nsleep 6\nexec /usr/bin/rados \"$@\"\n");
+        assert_owner_is_left_alone(&node, vmid, &spec, other);
+    }
+}

@@ -14,7 +14,7 @@ use crate::read::ceph::watches::listed_by_rados;
 use std::time::Duration;
 
 /// Lists the rbd-mirror daemons that watch a pool and namespace. Uses `rados`, because the librados
-/// C API has no call for it. Times out after `limit`, and after a few seconds at most.
+/// C API has no call for it. Times out after `limit`.
 pub fn read_mirror_daemons(
     connection: &Connection,
     pool: &str,

@@ -31,9 +31,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-/// How long `rados` may take for one object at most.
-const RADOS_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The result of searching some pools for watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Watches {
@@ -66,7 +63,8 @@ pub struct Search {
     pub known: BTreeSet<Spec>,
     /// The clients' numbers: 4127 is `client.4127`.
     pub clients: Vec<u64>,
-    /// The time budget for images that none of the clients has locked. The rest are skipped.
+    /// How long to keep beginning reads of images that none of the clients has locked. The rest are
+    /// skipped.
     pub others: Duration,
 }
 
@@ -157,6 +155,7 @@ struct ListedImage {
 impl WatchSearch {
     /// Send errors are ignored: a closed channel means that the caller has stopped waiting.
     fn run(&self, sender: &Sender<WatchSearchUpdate>, wanted: &StillWanted) {
+        let end = Instant::now() + self.deadline;
         let session = match open(&self.connection, self.deadline) {
             Ok(session) => session,
             Err(failure) => return drop(sender.send(WatchSearchUpdate::Connected(Err(failure)))),
@@ -177,7 +176,7 @@ impl WatchSearch {
         let (theirs, mut others): (Vec<_>, Vec<_>) =
             locks.iter().filter(is_asked).partition(|(_, lock)| *lock == LockOwner::Theirs);
         side_by_side(&theirs, wanted, |_, (image, _)| {
-            let _ = sender.send(match watchers(&self.connection, image) {
+            let _ = sender.send(match watchers(&self.connection, image, end) {
                 Ok(watchers) => WatchSearchUpdate::Image(image.spec.clone(), watchers),
                 Err(failure) => WatchSearchUpdate::Unread(failure),
             });
@@ -190,7 +189,7 @@ impl WatchSearch {
         others.sort_by_key(|(_, lock)| *lock == LockOwner::Others);
         let until = Instant::now() + self.search.others;
         side_by_side(&others, wanted, |_, (image, _)| {
-            let watchers = (Instant::now() < until).then(|| watchers(&self.connection, image));
+            let watchers = (Instant::now() < until).then(|| watchers(&self.connection, image, end));
             if let Some(Ok(watchers)) = watchers {
                 let _ = sender.send(WatchSearchUpdate::Image(image.spec.clone(), watchers));
             }
@@ -340,9 +339,15 @@ fn listed(
     Ok(all.collect())
 }
 
-fn watchers(connection: &Connection, image: &ListedImage) -> Result<Vec<Watcher>, Failure> {
+/// `rados` may take until the `end` of the search, because it needs seconds to start on a busy node.
+fn watchers(
+    connection: &Connection,
+    image: &ListedImage,
+    end: Instant,
+) -> Result<Vec<Watcher>, Failure> {
+    let left = end.saturating_duration_since(Instant::now());
     let Spec { pool, namespace, .. } = &image.spec;
-    listed_by_rados(connection, pool, namespace.as_deref(), &header(&image.id), RADOS_TIMEOUT)
+    listed_by_rados(connection, pool, namespace.as_deref(), &header(&image.id), left)
 }
 
 /// Lists an object's watchers with `rados`, because the librados C API has no call for it. Empty if
@@ -356,8 +361,7 @@ pub(super) fn listed_by_rados(
 ) -> Result<Vec<Watcher>, Failure> {
     let failed =
         |message| Failure::new(format!("list the watchers of {object} in {pool}"), message);
-    let listed =
-        ask_rados(connection, pool, namespace, "listwatchers", object, RADOS_TIMEOUT.min(limit));
+    let listed = ask_rados(connection, pool, namespace, "listwatchers", object, limit);
     let one = |line| parse_watcher(line).ok_or_else(|| failed(format!("not understood: {line}")));
     listed.map_err(failed)?.lines().map(one).collect()
 }
