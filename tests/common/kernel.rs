@@ -1,14 +1,16 @@
 //! Two nodes with real kernels (tests/lab/node) that run the real binary against a real Ceph.
 //!
-//! `tests/run` starts them once and passes their location in RBD_PREFLIGHT_KERNEL_LAB. All tests
-//! share them. [`on_the_kernel`] runs one test at a time, checks that it harms no live client, and
-//! cleans up after it.
+//! `tests/run` starts a few such labs, and passes their locations in RBD_PREFLIGHT_KERNEL_LAB,
+//! separated by colons. [`on_the_kernel`] gives a test one that is free, checks that the test harms
+//! no live client, and cleans up after it.
 
 use super::node::{Ran, alarms};
 use super::{HANG, succeed, tool, wait_until};
+use nix::fcntl::{Flock, FlockArg};
 use serde_json::Value;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
@@ -149,7 +151,8 @@ impl Disk {
 pub fn on_the_kernel(test: impl FnOnce(&Kernel)) {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-    let kernel = Kernel::open();
+    let (directory, _lock) = take_free_lab();
+    let kernel = Kernel::open(directory);
     let result = catch_unwind(AssertUnwindSafe(|| {
         test(&kernel);
         kernel.assert_nobody_harmed();
@@ -158,6 +161,18 @@ pub fn on_the_kernel(test: impl FnOnce(&Kernel)) {
     if let Err(panic) = result {
         resume_unwind(panic);
     }
+}
+
+/// Returns a lab that no other process uses, with the lock that reserves it.
+fn take_free_lab() -> (PathBuf, Flock<File>) {
+    let labs = std::env::var_os("RBD_PREFLIGHT_KERNEL_LAB").expect(
+        "RBD_PREFLIGHT_KERNEL_LAB is not set: these tests need two nodes; run them with tests/run",
+    );
+    let take = |lab: PathBuf| {
+        let lock = Flock::lock(File::open(&lab).unwrap(), FlockArg::LockExclusiveNonblock).ok()?;
+        Some((lab, lock))
+    };
+    std::env::split_paths(&labs).find_map(take).expect("every lab is in use by another test")
 }
 
 /// Prints a line that is shown even if the test passes.
@@ -177,13 +192,7 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    fn open() -> Self {
-        let directory: PathBuf = std::env::var_os("RBD_PREFLIGHT_KERNEL_LAB")
-            .expect(
-                "RBD_PREFLIGHT_KERNEL_LAB is not set: these tests need two nodes; run them with \
-                    tests/run",
-            )
-            .into();
+    fn open(directory: PathBuf) -> Self {
         let environment = std::fs::read_to_string(directory.join("env")).unwrap();
         let fsid = environment.lines().find_map(|line| line.strip_prefix("export FSID="));
         let fsid = fsid.unwrap().trim_matches('\'').to_owned();
@@ -774,10 +783,10 @@ impl KernelNode<'_> {
         if self.run("cat /run/lab-prepared").stdout == wanted {
             return;
         }
-        // Without debug symbols, the binary copies four times as fast.
+        // Without its symbols, the binary is copied sooner.
         let stripped = self.kernel.directory.join(format!("rbd-preflight.{}", self.number));
-        succeed(Command::new("strip").arg("--strip-debug").arg("-o").arg(&stripped).arg(binary));
-        succeed(self.tool("put").arg(&stripped).arg("/usr/local/bin/rbd-preflight"));
+        succeed(Command::new("strip").arg("-o").arg(&stripped).arg(binary));
+        self.must(&format!("install {} /usr/local/bin/rbd-preflight", stripped.display()));
         self.put(HOLDER, include_str!("holder.py"));
         if self.run("grep -q krbd-poor /etc/pve/storage.cfg").code != 0 {
             let storages = self.must("cat /etc/pve/storage.cfg") + MORE_STORAGES;
