@@ -1,4 +1,4 @@
-"""Has a device open and writes to it ten times a second, as a running guest does. See kernel.rs.
+"""Has a device open and writes to it four times a second, as a running guest does. See kernel.rs.
 
 Usage: holder.py DEVICE [ARGUMENTS that only others look at]
 Counts its writes in /run/lab-holder.PID; what failed stands there too. It goes on, more slowly: QEMU does not end
@@ -16,7 +16,7 @@ fd = os.open(device, os.O_RDWR | os.O_DIRECT)
 count_file = f"/run/lab-holder.{os.getpid()}"
 count = 0
 while True:
-    pause = 0.1
+    pause = 0.25
     try:
         os.pwrite(fd, block, 4096 * (count % 16))
         count += 1

@@ -240,6 +240,14 @@ impl Kernel {
         tool("writer").arg(what).arg(pid_file).stderr(Stdio::null()).status().unwrap().success()
     }
 
+    /// At their usual rate, the writers would halve the speed of the emulated nodes beside them.
+    fn start_writer(&self, spec: &str, pid_file: &PathBuf) {
+        let mut writer = tool("writer");
+        succeed(
+            writer.arg("start").arg(&self.directory).arg(spec).arg(pid_file).args(["--rate", "2"]),
+        );
+    }
+
     /// The node pve1 or pve2.
     pub fn node(&self, number: u8) -> KernelNode<'_> {
         KernelNode { kernel: self, number }
@@ -356,7 +364,7 @@ impl Kernel {
     /// also stops it.
     pub fn live_writer(&self, disk: &Disk) -> LiveWriter<'_> {
         let pid_file = self.directory.join(format!("run/{}.pid", super::unique("writer")));
-        succeed(tool("writer").arg("start").arg(&self.directory).arg(disk.spec()).arg(&pid_file));
+        self.start_writer(&disk.spec(), &pid_file);
         LiveWriter { kernel: self, pid_file }
     }
 
@@ -413,7 +421,7 @@ impl Kernel {
         let owner = lockers.get(0).and_then(|locker| locker["address"].as_str());
         owner.into_iter().for_each(|address| self.is_dead(address));
         self.writer("kill", &self.witness());
-        succeed(tool("writer").arg("start").arg(&self.directory).arg(WITNESS).arg(self.witness()));
+        self.start_writer(WITNESS, &self.witness());
     }
 
     fn clean(&self) {
@@ -616,9 +624,10 @@ impl KernelNode<'_> {
     pub fn mapped(&self) -> Vec<Mapped> {
         let text = self.must(
             "cd /sys/bus/rbd/devices; for d in $(ls | sort -n); do
-               ns=$(cat $d/pool_ns 2>/dev/null)
-               echo \"$d $(cat $d/pool)${ns:+/$ns}/$(cat $d/name) $(cat $d/client_addr) $(cat \
-               $d/config_info)\"
+               for field in pool pool_ns name client_addr config_info; do
+                 unset $field; read -r $field <$d/$field
+               done
+               echo \"$d $pool${pool_ns:+/$pool_ns}/$name $client_addr $config_info\"
              done",
         );
         text.lines()

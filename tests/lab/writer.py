@@ -1,6 +1,6 @@
 """Writes to an image forever, and counts its writes in a file. See `writer`.
 
-Usage: writer.py CEPH_CONF USER IMAGE-SPEC COUNT-FILE
+Usage: writer.py CEPH_CONF USER IMAGE-SPEC COUNT-FILE WRITES-PER-SECOND
 """
 
 import os
@@ -11,7 +11,7 @@ import time
 import rados
 import rbd
 
-conf, user, spec, count_file = sys.argv[1:]
+conf, user, spec, count_file, rate = sys.argv[1:]
 *where, name = spec.split("/")
 pool = where[0] if where else "rbd"
 namespace = where[1] if len(where) > 1 else ""
@@ -42,4 +42,4 @@ with rados.Rados(conffile=conf, rados_id=user) as cluster, cluster.open_ioctx(po
             with open(count_file + ".new", "w") as file:
                 file.write(str(count))
             os.rename(count_file + ".new", count_file)
-            time.sleep(0.02)
+            time.sleep(1 / int(rate))
