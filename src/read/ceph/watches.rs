@@ -339,7 +339,7 @@ fn listed(
     Ok(all.collect())
 }
 
-/// `rados` may take until the `end` of the search, because it needs seconds to start on a busy node.
+/// `rados` may take until the `end` of the search: it needs seconds to start on a busy node.
 fn watchers(
     connection: &Connection,
     image: &ListedImage,
