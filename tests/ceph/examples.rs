@@ -2,7 +2,7 @@
 //! output conforms to `docs/*.schema.json`.
 
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid};
-use crate::common::{HANG, Lab, executable, wait_until};
+use crate::common::{HANG, Lab, executable, succeed, wait_until};
 use regex::Regex;
 use serde_json::{Value, json};
 use std::io::Write;
@@ -177,7 +177,6 @@ fn faults_by(mut schema: Value, definition: &str, instance: &Value) -> String {
     const VALIDATE: &str = "
 import json, sys, jsonschema
 given = json.load(sys.stdin)
-jsonschema.Draft202012Validator.check_schema(given['schema'])
 for error in jsonschema.Draft202012Validator(given['schema']).iter_errors(given['instance']):
     print('/'.join(map(str, error.absolute_path)), error.message[:1000])
 ";
@@ -249,6 +248,23 @@ fn eventful() -> (Node, u32) {
             .concat(),
     );
     (node, vmid)
+}
+
+/// The validator may ignore a malformed keyword, and then accepts too much.
+#[test]
+fn each_schema_is_well_formed() {
+    const CHECK: &str = "
+import json, sys, jsonschema
+for name in sys.argv[1:]:
+    jsonschema.Draft202012Validator.check_schema(json.load(open(name)))
+";
+    let releases = std::fs::read_dir(path("tests/fixtures/released")).unwrap();
+    let mut python = Command::new("/usr/bin/python3");
+    python.args(["-I", "-c", CHECK]);
+    python.args(["docs/report.schema.json", "docs/survey.schema.json"].map(path));
+    succeed(
+        python.args(releases.map(|release| release.unwrap().path().join("report.schema.json"))),
+    );
 }
 
 #[test]
