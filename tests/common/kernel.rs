@@ -4,7 +4,7 @@
 //! separated by colons. [`on_the_kernel`] gives a test one that is free, checks that the test harms
 //! no live client, and cleans up after it.
 
-use super::node::{Ran, alarms};
+use super::node::{Ran, alarms, program};
 use super::{HANG, succeed, tool, wait_until};
 use nix::fcntl::{Flock, FlockArg};
 use serde_json::Value;
@@ -784,9 +784,7 @@ impl KernelNode<'_> {
     pub fn come_up(&self) {
         self.boot_if_dead();
         succeed(&mut self.tool("wait"));
-        // The randomized test can supply an earlier release's binary.
-        let binary = std::env::var_os("RBD_PREFLIGHT_PROGRAM")
-            .map_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_rbd-preflight")), PathBuf::from);
+        let binary = PathBuf::from(program());
         let built = binary.metadata().unwrap().modified().unwrap();
         let wanted = format!("{built:?} {}", include_str!("holder.py").len());
         if self.run("cat /run/lab-prepared").stdout == wanted {

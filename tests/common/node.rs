@@ -15,7 +15,7 @@ pub const DEFAULT: &str = "layering,exclusive-lock,object-map,fast-diff,deep-fla
 /// Settings with which a run that waits for a silent cluster takes longer than [`super::HANG`].
 pub const PATIENT: &str = "connect_timeout: 300\ncheck_deadline: 3600\ndeadline: 3600\n";
 
-/// Returns the binary under test. `RBD_PREFLIGHT_PROGRAM` can select another release's binary.
+/// Returns the binary under test. `RBD_PREFLIGHT_PROGRAM` can select another build or release.
 pub fn program() -> String {
     let own = env!("CARGO_BIN_EXE_rbd-preflight");
     std::env::var("RBD_PREFLIGHT_PROGRAM").unwrap_or_else(|_| own.to_owned())

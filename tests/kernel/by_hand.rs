@@ -35,8 +35,7 @@ fn qm(node: &KernelNode<'_>, vmid: u32, disks: &[Disk], before: &str) {
 /// Runs `start` and returns its exit code and JSON report.
 fn start(node: &KernelNode<'_>, vmid: u32, arguments: &str) -> (i32, Value) {
     let ran = node.run(&format!(
-        "PATH=/run/lab-path:$PATH {} start {vmid} --yes --json {arguments}",
-        env!("CARGO_BIN_EXE_rbd-preflight")
+        "PATH=/run/lab-path:$PATH rbd-preflight start {vmid} --yes --json {arguments}"
     ));
     let told =
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:#?}"));
@@ -70,12 +69,8 @@ fn start_ends_the_incident() {
             (0, &true.into(), vec![None]),
             "{told:#}"
         );
-        let (code, _) = {
-            let ran =
-                node.run(&format!("{} start {vmid} --yes", env!("CARGO_BIN_EXE_rbd-preflight")));
-            (ran.code, assert!(ran.stdout.contains("is already running"), "{ran:#?}"))
-        };
-        assert_eq!(code, 0);
+        let ran = node.preflight(&format!("start {vmid} --yes"));
+        assert!(ran.code == 0 && ran.stdout.contains("is already running"), "{ran:#?}");
     });
 }
 

@@ -4,7 +4,7 @@
 //! ```sh
 //! cargo test --test sim -- --nocapture                             # the usual seeds
 //! RBD_PREFLIGHT_SIM=39 cargo test --test sim -- --nocapture starts # one, with its timeline
-//! RBD_PREFLIGHT_SIM=0..100000 cargo test --profile sim --test sim -- --nocapture # these, faster
+//! RBD_PREFLIGHT_SIM=0..100000 cargo test --profile fast --test sim -- --nocapture # these, faster
 //! ```
 //!
 //! `RBD_PREFLIGHT_SIM=500..` has no last seed. With `RBD_PREFLIGHT_SIM_SECONDS`, each kind ends
