@@ -137,6 +137,19 @@ impl<'a> Guest<'a> {
         self.node.preflight(&format!("rescue {} --yes", self.vmid))
     }
 
+    /// Runs `rescue`, and kills it once it has added this many records to the journal. Returns the
+    /// journal's last record.
+    fn kill_rescue_after(&self, records: u32) -> Value {
+        let last = self.node.must(&format!(
+            "journal=/var/lib/rbd-preflight/journal.jsonl; before=$(cat $journal | wc -l)
+             nice rbd-preflight rescue {} --yes >/run/lab-holder.rescue & rescue=$!
+             tail -F -s 0.1 --pid=$rescue -n +$((before + 1)) $journal |
+                {{ head -n {records} >/dev/null; kill -9 $rescue; }} && tail -n 1 $journal",
+            self.vmid
+        ));
+        serde_json::from_str(&last).unwrap()
+    }
+
     /// Asserts that the guest runs and that each krbd disk has exactly one device, which
     /// Proxmox VE's link points to.
     fn assert_saved(&self) {
@@ -346,17 +359,7 @@ fn a_killed_rescue_leaves_the_guest_whole_for_the_next() {
         let guest = Guest::start(kernel, 2, USUAL);
         for records in 1..=10 {
             guest.fence();
-            let vmid = guest.vmid;
-            let last = guest.node.must(&format!(
-                "journal=/var/lib/rbd-preflight/journal.jsonl; count() \
-                    {{ cat $journal 2>/dev/null | wc -l; }}
-                 before=$(count); rbd-preflight rescue {vmid} --yes >/run/lab-holder.rescue & \
-                 rescue=$!
-                 until [ $(count) -ge $((before + {records})) ]; do kill -0 $rescue || exit; sleep \
-                 0.02; done
-                 kill -9 $rescue; tail -n 1 $journal"
-            ));
-            let last: serde_json::Value = serde_json::from_str(&last).unwrap();
+            let last = guest.kill_rescue_after(records);
             let status = guest.status();
             say(&format!(
                 "killed at the {} of {}: {status}",
@@ -381,8 +384,11 @@ fn nobody_else_gets_the_guest_or_its_disk_unnoticed() {
         let vmid = guest.vmid;
         guest.fence();
         let lock = format!("/var/lock/qemu-server/lock-{vmid}.conf");
+        // On a fast node, the rescue would end before the task gives up.
+        let slow_map = "case \" $* \" in *' map '*) sleep 11;; esac\nexec /usr/bin/rbd \"$@\"";
+        guest.node.stand_in("rbd", slow_map);
         let said = guest.node.must(&format!(
-            "mkdir -p /var/lock/qemu-server; : >>{lock}
+            "mkdir -p /var/lock/qemu-server; : >>{lock}; PATH=/run/lab-path:$PATH
              rbd-preflight rescue {vmid} --yes >/run/lab-holder.rescue & rescue=$!
              while flock --nonblock {lock} true; do kill -0 $rescue || exit; sleep 0.1; done
              flock --timeout 10 {lock} true && echo got it || echo gave up
@@ -393,13 +399,7 @@ fn nobody_else_gets_the_guest_or_its_disk_unnoticed() {
         guest.assert_saved();
 
         guest.fence();
-        guest.node.must(&format!(
-            "journal=/var/lib/rbd-preflight/journal.jsonl; before=$(wc -l <$journal)
-             rbd-preflight rescue {vmid} --yes >/run/lab-holder.rescue & rescue=$!
-             until [ $(wc -l <$journal) -ge $((before + 2)) ]; do kill -0 $rescue || exit; sleep \
-             0.02; done
-             kill -9 $rescue"
-        ));
+        guest.kill_rescue_after(2);
         let image = guest.disks[0].spec();
         let owners = || kernel.rbd_json(&["lock", "ls", &image]);
         assert_ne!(owners(), serde_json::json!([]), "krbd takes the lock when it maps an image");
