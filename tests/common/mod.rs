@@ -44,9 +44,13 @@ pub fn spec(image: &str) -> Spec {
 /// Polls until `yes` returns true. After `limit`, it panics with a message that includes `what`.
 pub fn wait_until(what: &str, limit: Duration, mut yes: impl FnMut() -> bool) {
     let until = Instant::now() + limit;
+    let mut asked = Instant::now();
     while !yes() {
         assert!(Instant::now() < until, "not within {limit:?}: {what}");
-        std::thread::sleep(Duration::from_millis(200));
+        // An expensive question would otherwise take the processor from what it waits for.
+        let pause = 3 * asked.elapsed();
+        std::thread::sleep(pause.clamp(Duration::from_millis(200), Duration::from_millis(1500)));
+        asked = Instant::now();
     }
 }
 
