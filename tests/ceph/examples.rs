@@ -170,49 +170,57 @@ fn closed(mut schema: Value) -> Value {
 /// Validates an instance against a definition in a schema file, or against the whole file if
 /// `definition` is empty. Returns one line per error. Unknown properties are errors too.
 pub fn faults(file: &str, definition: &str, instance: &Value) -> String {
-    faults_by(closed(serde_json::from_str(&read(file)).unwrap()), definition, instance)
+    faults_by(&[(file.to_owned(), closed_schema(file))], definition, instance)
 }
 
-fn faults_by(mut schema: Value, definition: &str, instance: &Value) -> String {
+fn closed_schema(file: &str) -> Value {
+    closed(serde_json::from_str(&read(file)).unwrap())
+}
+
+/// The same for several schemas, each with its name, in one run of Python, which is slow to start.
+/// If there are several, each line begins with the name.
+fn faults_by(schemas: &[(String, Value)], definition: &str, instance: &Value) -> String {
     const VALIDATE: &str = "
 import json, sys, jsonschema
 given = json.load(sys.stdin)
-for error in jsonschema.Draft202012Validator(given['schema']).iter_errors(given['instance']):
-    print('/'.join(map(str, error.absolute_path)), error.message[:1000])
+for name, schema in given['schemas']:
+    names = [name] if len(given['schemas']) > 1 else []
+    for error in jsonschema.Draft202012Validator(schema).iter_errors(given['instance']):
+        print(*names, '/'.join(map(str, error.absolute_path)), error.message[:1000])
 ";
-    if !definition.is_empty() {
-        let of = format!("#/$defs/{definition}");
-        schema = json!({ "$schema": schema["$schema"], "$defs": schema["$defs"], "$ref": of });
-    }
+    let of = format!("#/$defs/{definition}");
+    let part = |schema: &Value| match definition {
+        "" => schema.clone(),
+        _ => json!({ "$schema": schema["$schema"], "$defs": schema["$defs"], "$ref": of }),
+    };
+    let schemas: Vec<_> = schemas.iter().map(|(name, schema)| (name, part(schema))).collect();
     // Use Debian's Python, which has Debian's jsonschema (tests/lab/install).
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-I", "-c", VALIDATE]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut python = python.spawn().unwrap();
-    let given = json!({ "schema": schema, "instance": instance }).to_string();
+    let given = json!({ "schemas": schemas, "instance": instance }).to_string();
     python.stdin.take().unwrap().write_all(given.as_bytes()).unwrap();
     let output = python.wait_with_output().unwrap();
     assert!(output.status.success(), "the validator failed on {definition}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Returns the JSON output of a run, and asserts that it conforms to the schema.
+/// Returns the JSON output of a run, and asserts that it conforms to today's schema, and to that of
+/// each release which has the definition.
 fn valid(definition: &str, ran: &Ran) -> Value {
     let value: Value =
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"));
-    let faults = faults("docs/report.schema.json", definition, &value);
-    assert!(faults.is_empty(), "not a `{definition}`:\n{faults}\n{value:#}");
+    let today = "docs/report.schema.json";
+    let mut schemas = vec![(today.to_owned(), closed_schema(today))];
     for release in std::fs::read_dir(path("tests/fixtures/released")).unwrap() {
         let file = release.unwrap().path().join("report.schema.json");
         let schema: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
         if !schema["$defs"][definition].is_null() {
-            let faults = faults_by(schema, definition, &value);
-            assert!(
-                faults.is_empty(),
-                "a reader that goes by {} stumbles:\n{faults}",
-                file.display()
-            );
+            schemas.push((file.display().to_string(), schema));
         }
     }
+    let faults = faults_by(&schemas, definition, &value);
+    assert!(faults.is_empty(), "not a `{definition}`:\n{faults}\n{value:#}");
     value
 }
 
