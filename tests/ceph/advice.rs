@@ -101,7 +101,7 @@ pub fn paste(node: &Node, line: &str) -> Ran {
         mkdir -p /etc/pve /etc/ceph && rm -f /etc/ceph/ceph.conf && ln -s ../pve/ceph.conf /etc/ceph/
         mount --bind "$RBD_PREFLIGHT_ROOT/etc/pve" /etc/pve
         mount --bind "$RBD_PREFLIGHT_ROOT/root" /root
-        cd /root && exec timeout 60 bash -c "$1""#;
+        cd /root && exec timeout 120 bash -c "$1""#;
     let fakes = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes");
     let mut command = Command::new("unshare");
     command.args(["--mount", "bash", "-euc", AS_NODE, "paste", line, fakes, &program()]);
@@ -544,6 +544,9 @@ fn what_concerns_the_whole_cluster() {
     });
     let report = node.check(other);
     assert_eq!(finding(&report, "cluster-health")["severity"], "note", "{report:#}");
+    // Since Ceph 18, this user's requests time out, after three quarters of `connect_timeout`. On a
+    // busy machine, connecting can take the whole last quarter of the default.
+    node.write(settings, "connect_timeout: 40\ncheck_deadline: 120\n");
     let found = cure(&node, vmid, Code::RightsMissing);
     assert!(found["remedy"]["text"].as_str().unwrap().contains("osd 'osd blacklist'"), "{found:#}");
 

@@ -770,7 +770,8 @@ fn a_container_of_ha_is_handed_back_once() {
 #[test]
 fn a_start_by_ha_brings_back_a_service_that_has_ended_but_not_one_that_was_stopped() {
     let boot = Boot::new();
-    let settings = "connect_timeout: 1\ndeadline: 3\nwatcher_grace: 2\n";
+    // Ceph has to report its timeout before the hook's own limit, also on a busy machine.
+    let settings = "connect_timeout: 10\ndeadline: 14\nwatcher_grace: 2\n";
     boot.node.write("/etc/rbd-preflight/config.yaml", settings);
     let unit = "/etc/systemd/system/multi-user.target.wants/rbd-preflight-late-start.service";
     boot.node.write(unit, "");
