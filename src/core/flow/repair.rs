@@ -28,7 +28,7 @@ use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::{ChangeSource, RepairFindings, allow_now};
 use crate::plan::earlier_reasons::{EarlierReasons, postpone_repair};
 use crate::plan::locks_left_to_start::leave_locks;
-use crate::plan::order::plan;
+use crate::plan::order::{plan, until_next_survey};
 use crate::plan::urgency::{Urgency, put_back, urgency};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, is_same_image};
 use crate::rbd::features::Features;
@@ -187,7 +187,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
                     break check.into_report(survey, findings, policy);
                 }
                 self.announce(&findings, &mut check);
-                self.carry_out(&planned, &RepairFindings(policy), urgency, &mut check);
+                let due = until_next_survey(&planned);
+                self.carry_out(&due, &RepairFindings(policy), urgency, &mut check);
                 // The survey before a change may have found a reason that is worth waiting for.
                 if policy.trigger.starts() {
                     last = Some(GuestReport { survey, findings, actions: check.changes.clone() });

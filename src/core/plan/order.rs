@@ -42,6 +42,15 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     images.into_iter().flatten().collect()
 }
 
+/// Returns the part of a plan that is made before the next survey. An image whose object map gets
+/// flagged is mapped by the next plan, after its rebuilds: a mapped image cannot be rebuilt.
+pub fn until_next_survey(planned: &[Action]) -> Vec<Action> {
+    let is_flagged = |action: &Action| {
+        planned.iter().any(|other| other.is_invalidation() && is_same_image(other, action))
+    };
+    planned.iter().filter(|action| !(action.is_map() && is_flagged(action))).cloned().collect()
+}
+
 /// Whether a finding only re-enables the features that this run disabled.
 fn puts_back(finding: &Finding) -> bool {
     let takes_off = |action: &Action| matches!(action.change, Change::DisableFeatures { .. });

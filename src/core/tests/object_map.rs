@@ -8,7 +8,7 @@ use crate::diagnose::finding::Finding;
 use crate::facts::survey::Survey;
 use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_clients};
 use crate::plan::image_meta::settled_by;
-use crate::plan::order::plan;
+use crate::plan::order::{plan, until_next_survey};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Code, RemedyKind, Severity};
@@ -101,6 +101,19 @@ fn a_map_is_flagged_before_the_start_of_a_guest_that_wrote_past_it() {
     record(&mut clone, &PLAIN);
     image(&mut clone)["id"] = json!("another");
     assert_eq!(planned(&clone), [], "a clone has a copy of the note");
+}
+
+#[test]
+fn a_start_rebuilds_the_map_that_it_has_flagged_before_it_maps_the_image() {
+    let due = |value: &Value| {
+        let planned = changes(&survey(value), Trigger::BeforeStart);
+        Vec::from_iter(until_next_survey(&planned).into_iter().map(|action| action.change))
+    };
+    let mut value = healthy();
+    record(&mut value, &PLAIN);
+    assert_eq!(due(&value), [FLAG]);
+    image(&mut value)["flags"] = flags('x');
+    assert_eq!(due(&value), [REBUILD, Change::Map { noshare: false, rxbounce: false }]);
 }
 
 #[test]
