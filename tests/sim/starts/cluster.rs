@@ -50,6 +50,8 @@ pub struct Cluster {
     pub witnesses: BTreeMap<Pid, Witness>,
     /// The images whose last `rbd map` by the tool on a node has not ended by itself.
     pub maps_in_doubt: BTreeSet<(HostId, ImageId)>,
+    /// The features whose record was removed while a run of the other node was turning them off.
+    pub lost_records: BTreeMap<ImageId, Features>,
     pub outcome: Outcome,
 }
 
@@ -177,6 +179,7 @@ impl Cluster {
             is_calm: false,
             witnesses: BTreeMap::new(),
             maps_in_doubt: BTreeSet::new(),
+            lost_records: BTreeMap::new(),
             outcome: Outcome::default(),
         }
     }

@@ -92,8 +92,11 @@ fn start_in_calm(p: &Process, vmid: u32) {
     let node = p.machine().guest(vmid).node;
     let starter = if p.machine().rng.bool() { Starter::Person } else { Starter::Program };
     let (begun, is_clear) = (p.time(), !p.machine().has_silent_client(&disks, p.time()));
+    // A killed run's device stays on its node if the guest moves, and forbids every change.
+    let is_mapped_elsewhere =
+        p.machine().devices(1 - node).any(|device| disks.contains(&device.handle.image));
     let started = pve::start(p, node, vmid, starter);
-    let has_time = is_clear && p.time() < begun + seconds(45);
+    let has_time = is_clear && !is_mapped_elsewhere && p.time() < begun + seconds(45);
     // QEMU may have to wait for a dead client before its first write.
     p.pause(WATCH_TIMEOUT * 2);
     p.check_start_in_calm(vmid, started, has_time);

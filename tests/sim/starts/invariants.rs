@@ -20,6 +20,9 @@
 //!   look at it is excused. That look must be from this run, and for a change of the image from
 //!   under the run's locks. While that change lasts, other runs of the node may take such a client
 //!   for the one that makes it.
+//! - **The runs' locks are those of one node.** If guests on two nodes share a disk, a run on one
+//!   may remove the record that a run on the other has just written, before that turns the features
+//!   off. If that run is then killed, they stay off.
 //! - **A client without a watch cannot be seen.** It is no second writer. If it has had no watch on
 //!   any image for 30 s, it may be fenced: nothing tells it from a dead one.
 //! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like. But the
@@ -642,8 +645,16 @@ impl Tool<'_> {
             if is_only_read && Cause::of(reason.code) == Some(Cause::Watched) {
                 violations.push("12: a start that only reads is refused for a client".to_owned());
             }
+            let look = of_reason.and_then(|image| witness.looks.get(&image));
+            // A device that was in the way and cannot be read again may have been fenced since.
+            let may_be_fenced = |cause: Cause| {
+                matches!(cause, Cause::DeviceOpen | Cause::DeviceUnwatched)
+                    && reason.code == Code::MappingDead
+                    && look.is_some_and(|look| look.unread.contains(&Fact::Mappings))
+            };
             let is_meant = |(image, cause): &(ImageId, Cause)| {
-                of_reason.is_none_or(|it| it == *image) && Cause::of(reason.code) == Some(*cause)
+                of_reason.is_none_or(|it| it == *image)
+                    && (Cause::of(reason.code) == Some(*cause) || may_be_fenced(*cause))
             };
             let is_of_map = matches!(
                 reason.code,
@@ -653,7 +664,6 @@ impl Tool<'_> {
                 violations
                     .push(format!("9: a start is refused for {}, which is not so", reason.code));
             }
-            let look = of_reason.and_then(|image| witness.looks.get(&image));
             let cause = Cause::of(reason.code).filter(|cause| *cause != Cause::NoAnswer);
             if cause.zip(look).is_some_and(|(cause, look)| !look.has_read(cause.facts())) {
                 counts.push("reasons that could not be read again");
@@ -676,7 +686,8 @@ impl Tool<'_> {
         };
         let is_used = has(Cause::DeviceOpen)
             || cluster.naming(image).count() > 1
-            || cluster.guest(self.vmid).migration.holder().is_some();
+            || cluster.guest(self.vmid).migration.holder().is_some()
+            || witness.saw_migration;
         // That setting limits the wait for whatever has held a repair up.
         let may_wait = self.p.time() + PAUSE < witness.begun + self.policy.settings.watcher_grace;
         is_repairable && !is_used && may_wait && !witness.was_thwarted
@@ -688,7 +699,11 @@ impl Tool<'_> {
         let look = cluster.witnesses[&self.p.pid].looks.get(&image);
         let is_unused =
             |look: &&Look| look.watchers.is_empty() && cluster.linked(self.node, image).is_none();
+        // Its last watch elsewhere may have ended between that look and the search.
+        let gets_one_look =
+            cluster.ceph.images[image].owner.is_some_and(|it| self.gets_one_look(cluster, it));
         let owner = look.filter(is_unused).and_then(|look| look.living_owner);
+        let owner = owner.filter(|_| !gets_one_look);
         let addresses = cluster.scenario.addresses;
         owner.is_some_and(|owner| {
             let host = cluster.ceph.clients[owner].host;
@@ -731,6 +746,18 @@ impl Tool<'_> {
         }
         if time > longest {
             self.p.violate("10: the hook waits for nothing, or pauses for too long");
+        }
+    }
+
+    /// The run is about to remove the record of features that it takes for outdated.
+    pub fn note_outdated_features(&self, image: ImageId) {
+        let cluster = &mut *self.p.machine();
+        let lock = cluster.hosts[1 - self.node].run_locks.get(&image);
+        let is_in_use = lock.is_some_and(|lock| lock.is_changing && lock.file.holder().is_some());
+        let is_shared = cluster.naming(image).count() > 1;
+        let record = cluster.ceph.images[image].records.features.as_ref();
+        if let Some(record) = record.filter(|_| is_in_use && is_shared) {
+            cluster.lost_records.insert(image, record.features);
         }
     }
 
@@ -875,6 +902,8 @@ impl Process<'_> {
             let is_owed = !has_time && cluster.only_reads(Some(vmid), id);
             let owed = image.records.features.as_ref().filter(|_| is_owed);
             let least = owed.map_or(least, |off| least - off.features);
+            let lost = cluster.lost_records.get(&id);
+            let least = lost.map_or(least, |features| least - *features);
             let is_sound = own.is_some_and(|own| ceph.lapses_at(own) == NEVER);
             let violation = match () {
                 () if !wanted.contains(image.model.features)

@@ -15,6 +15,7 @@ use rbd_preflight::diagnose::finding::Finding;
 use rbd_preflight::diagnose::start_verdict::StartVerdict;
 use rbd_preflight::diagnose::watch_of_failed_start::start_note;
 use rbd_preflight::facts::boot::Starter;
+use rbd_preflight::facts::ceph::image_meta::ImageMetaKey;
 use rbd_preflight::facts::pve::config_types::Kind;
 use rbd_preflight::facts::run_id::RunId;
 use rbd_preflight::facts::survey::{DiskFacts, Survey};
@@ -326,6 +327,9 @@ impl GuestWorld for Tool<'_> {
         self.p.machine().note_aside(self.p.pid, false);
         for (disk, key) in survey.iter().flat_map(|survey| outdated(survey, &self.policy)) {
             if images.contains(&image(disk)) {
+                if key == ImageMetaKey::Features {
+                    self.note_outdated_features(image(disk));
+                }
                 self.remove_record(image(disk), key);
             }
         }
