@@ -244,20 +244,28 @@ impl Scan<'_> {
 
     /// Adds a process's open files. A process that exits during the scan holds nothing.
     fn open_files(&mut self, pid: u32, directory: &Path) -> Result<(), Failure> {
+        if self.open_devices(directory)?.is_empty() {
+            return Ok(());
+        }
+        // A child of udev's worker has the worker's files until it runs its program and takes that
+        // name. So the files count as they are after the name was read.
+        let process = process(pid, directory);
+        let holder = |device| Holder::Process { device, process: process.clone() };
+        let devices = self.open_devices(directory)?;
+        self.found.extend(devices.into_iter().map(holder));
+        Ok(())
+    }
+
+    fn open_devices(&self, directory: &Path) -> Result<BTreeSet<String>, Failure> {
         let fds = directory.join("fd");
         let mut devices = BTreeSet::new();
         for entry in of_process(fs::read_dir(&fds), directory)?.into_iter().flatten() {
             let file = of_process(entry.map(|entry| entry.path()), directory)?;
-            let Some(file) = file else { return Ok(()) };
+            let Some(file) = file else { return Ok(BTreeSet::new()) };
             let Some(target) = of_process(fs::read_link(&file), directory)? else { continue };
             devices.extend(self.of_node(target.as_os_str().as_bytes(), &file).cloned());
         }
-        if !devices.is_empty() {
-            let process = process(pid, directory);
-            let holder = |device| Holder::Process { device, process: process.clone() };
-            self.found.extend(devices.into_iter().map(holder));
-        }
-        Ok(())
+        Ok(devices)
     }
 }
 
@@ -590,6 +598,24 @@ mod tests {
         assert_eq!(tree.told(1), ["process 75 (blkid)"]);
         let reading = holders_of(&tree.root(), &[0, 1]);
         assert_eq!([0, 1].map(|id| reading.known().unwrap()[&id].udev), [false, true]);
+    }
+
+    #[test]
+    fn a_child_of_udev_that_runs_its_program_during_the_scan_holds_nothing() {
+        let tree = Tree::new();
+        tree.process(73, "(udev-worker)", "mnt:[1]");
+        tree.link("/proc/73/fd/3", "/dev/rbd1");
+        let [comm, file] = ["/proc/73/comm", "/proc/73/fd/3"].map(|path| tree.root().path(path));
+        fs::remove_file(&comm).unwrap();
+        nix::unistd::mkfifo(&comm, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        // The pipe opens when the scan asks for the name.
+        let exec = std::thread::spawn(move || {
+            let mut name = fs::OpenOptions::new().write(true).open(comm).unwrap();
+            fs::remove_file(file).unwrap();
+            io::Write::write_all(&mut name, b"ceph-rbdnamer\n").unwrap();
+        });
+        assert_eq!(tree.told(1), [""; 0]);
+        exec.join().unwrap();
     }
 
     /// 13 (EACCES) of a process that has ended is no failure; of one that is there it is.
