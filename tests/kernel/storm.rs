@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// How many times HA tries a start before it gives up.
 const TRIES: usize = 4;
+/// The exit code of tests/lab/pct if it cannot read the config. It has called no hook then.
+const NO_CONFIG: i32 = 2;
 
 #[path = "../storm/src/advice.rs"]
 mod advice;
@@ -135,18 +137,22 @@ impl<'a> Guest<'a> {
     fn start(&mut self) {
         let mut tries = Vec::new();
         for _ in 0..TRIES {
-            // Proxmox VE does not begin a start without quorum and the guest's config.
-            self.node.must(&format!(
-                "until grep -q 'quorate\": 1' /etc/pve/.members && \
-                    test -e /etc/pve/local/*/{}.conf; do sleep 0.1; done",
-                self.vmid
-            ));
+            self.wait_for_pmxcfs();
             match self.try_start() {
                 Ok(()) => return,
                 Err(why) => tries.push(why),
             }
         }
         panic!("guest {} does not start: {tries:#?}\n{}", self.vmid, self.node.said());
+    }
+
+    /// Proxmox VE does not begin a start without quorum and the guest's config.
+    fn wait_for_pmxcfs(&self) {
+        self.node.must(&format!(
+            "until grep -q 'quorate\": 1' /etc/pve/.members && \
+                test -e /etc/pve/local/*/{}.conf; do sleep 0.1; done",
+            self.vmid
+        ));
     }
 
     fn try_start(&mut self) -> Result<(), (Ran, Vec<i32>)> {
@@ -210,7 +216,12 @@ impl<'a> Guest<'a> {
                     ));
                 }
             }
-            RunsAs::Container(_) => drop(self.in_container("stop")),
+            RunsAs::Container(_) => {
+                if self.in_container("stop").code == NO_CONFIG {
+                    self.wait_for_pmxcfs();
+                    self.in_container("stop");
+                }
+            }
         }
     }
 }
