@@ -282,6 +282,24 @@ impl Kernel {
         last + 1
     }
 
+    /// Takes the images of earlier scenarios out of their pools' lists, so that a search finds only
+    /// this scenario's and the witness. `rbd rm` would wait for their dead clients, and fence them.
+    pub fn hide_earlier_images(&self) {
+        const HIDE: &str = "
+import rados, rbd
+with rados.Rados(conffile='') as cluster:
+    for name, namespace in [('rbd', ''), ('mirror', ''), ('pool2', 'tenant')]:
+        with cluster.open_ioctx(name) as pool, rados.WriteOpCtx() as write:
+            pool.set_namespace(namespace)
+            images = list(rbd.RBD().list2(pool))
+            keys = [f'{field}_{image[field]}' for image in images for field in ('name', 'id')]
+            if keys:
+                pool.remove_omap_keys(write, tuple(keys))
+                pool.operate_write_op(write, 'rbd_directory')
+";
+        self.host("/usr/bin/python3", &["-I", "-c", HIDE]);
+    }
+
     /// Creates an 8 MiB image with realistic disk content, cycling through [`CONTENTS`].
     pub fn image(&self, disk: &Disk, features: &str) {
         let turn = self.images.get();

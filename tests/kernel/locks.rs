@@ -51,6 +51,8 @@ fn a_crashed_node_left_its_lock() {
 fn a_power_cut_of_everything() {
     on_the_kernel(|kernel| {
         let node = kernel.node(1);
+        // Each hook would run up to sixteen `rados` at once, on one emulated processor.
+        kernel.hide_earlier_images();
         // The second and third images get their object map after their data, so the map is invalid
         // until it is rebuilt.
         let few = "layering,exclusive-lock";
@@ -190,6 +192,8 @@ fn a_lock_that_this_nodes_living_client_could_not_give_back() {
         }
         node.assert_ready(&[disks[0].clone(), others[0].clone()]);
         let client = node.client_of(&others[0]);
+        // udev reads a device after each write, and would keep it open while the OSD is down.
+        node.must("udevadm settle");
         let (_, said) = node.hear(|| kernel.without_the_osd(|| node.run(&disks[0].rbd("unmap"))));
         assert!(said.contains("failed to unlock header: -110"), "{said}");
         wait_until("the watch has run out", Duration::from_secs(120), || {

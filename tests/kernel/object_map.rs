@@ -195,6 +195,8 @@ fn a_container_does_not_start_on_an_object_map_without_its_data() {
         guest.write("written");
         // No post-stop hook has run, so the next pre-start finds the incomplete object map.
         assert_said(&node.hook(ctid), 4, &["object-map-incomplete", "rbd-preflight repair"]);
+        // Wait until the mapping is too old to count as about to be opened.
+        node.must("sleep 11");
         assert_shown(&node.preflight(&format!("repair {ctid} --yes")), 0, &["done: rebuild"]);
         assert_eq!(node.pve_start(mapped), [0]);
         assert_said(&node.hook(ctid), 0, &["continuing with the start"]);
