@@ -305,7 +305,14 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         };
         self.world.report(RunEvent::NotChecked(&error));
         let mut reasons = self.reasons.reasons();
-        reasons.iter_mut().for_each(postpone_repair);
+        for reason in &mut reasons {
+            postpone_repair(reason);
+            // A repair that the last check could not try is still worth waiting for.
+            let is_same = |it: &&Finding| it.code == reason.code && it.disk == reason.disk;
+            let earlier = last.findings.iter().find(is_same);
+            reason.remedy.unrepaired_for_now |=
+                earlier.is_some_and(|it| it.remedy.unrepaired_for_now);
+        }
         Ok(last.with_reasons(reasons))
     }
 
@@ -664,6 +671,24 @@ mod tests {
             assert!(!report.unwrap().start_verdict().stops());
             assert!(world.now() - watched_until <= Duration::from_secs(1), "{:?}", world.now());
         }
+    }
+
+    #[test]
+    fn a_failed_check_does_not_end_the_wait_for_a_repair_that_was_never_tried() {
+        let (world, policy) = (SlowCeph::default(), Policy::default().on(Trigger::BeforeStart));
+        let deadlines = Deadlines::within(Duration::ZERO, policy.settings.deadline);
+        let mut run = RepairRun::new(&world, &policy, deadlines);
+        let mut survey = json!(sample_survey());
+        let features = &mut survey["disks"][1]["reading"]["found"]["features"];
+        features.as_array_mut().unwrap().push(json!("journaling"));
+        let mut survey: Survey = serde_json::from_value(survey).unwrap();
+        let planned = plan(&run.diagnose(&survey), &policy);
+        survey.history = report_all(&planned[..1], &ActionResult::withheld("it was not read"));
+        let findings = run.diagnose(&survey);
+        let check = CheckProgress { has_untried_change: true, ..CheckProgress::default() };
+        let last = check.into_report(survey, findings, &policy);
+        let report = run.keep_refusal(Some(last), anyhow::anyhow!("/etc/pve is gone")).unwrap();
+        assert_eq!(report.start_verdict().wait_reason(&report.survey), Some(WaitReason::Repair));
     }
 
     #[test]
