@@ -198,7 +198,9 @@ fn disturb(node: &Node, plan: Plan, at: usize, fault: Fault, (end, short): (&Val
     // already made.
     let fixed_at_once =
         plan != Plan::Undo && matches!(fault, Fault::Fails(22) | Fault::FailsAfter(22));
-    let deadline = if fixed_at_once { 60 } else { short };
+    // In any other run, a short deadline could end the command before its fault does.
+    let may_hang = matches!(fault, Fault::Hangs | Fault::HangsAfter);
+    let deadline = if may_hang { short } else { HANG.as_secs() };
     let ran = case.act(node, &rbd, &deadline.to_string());
     if let Fault::KillDuring { during: during @ 1.. } = fault {
         // On a fast machine, the command finished and was recorded before the kill. Retry with an
