@@ -20,9 +20,6 @@
 //!   look at it is excused. That look must be from this run, and for a change of the image from
 //!   under the run's locks. While that change lasts, other runs of the node may take such a client
 //!   for the one that makes it.
-//! - **The runs' locks are those of one node.** If guests on two nodes share a disk, a run on one
-//!   may remove the record that a run on the other has just written, before that turns the features
-//!   off. If that run is then killed, they stay off.
 //! - **A client without a watch cannot be seen.** It is no second writer. If it has had no watch on
 //!   any image for 30 s, it may be fenced: nothing tells it from a dead one.
 //! - **Only the tool is judged.** Proxmox VE, QEMU and people fence and unmap as they like. But the
@@ -52,6 +49,9 @@
 //!   excuses no change and no fence.
 //! - **A start does not wait for the tool's own rebuild,** and its map fences that client if it
 //!   falls silent. So the tool's own clients may be fenced.
+//! - **The runs' locks are those of one node.** If guests on two nodes share a disk, a run on one
+//!   may remove the record that a run on the other has just written, before that turns the features
+//!   off. If that run is then killed, they stay off.
 //! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
 //!   leave an object map invalid, and so unused, or not add features that the image never had. The
 //!   mark of a killed run may stay on a mapped image, where it means nothing. On a disk that is
