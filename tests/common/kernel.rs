@@ -282,8 +282,8 @@ impl Kernel {
         last + 1
     }
 
-    /// Takes the images of earlier scenarios out of their pools' lists, so that a search finds only
-    /// this scenario's and the witness. `rbd rm` would wait for their dead clients, and fence them.
+    /// Takes the images of earlier scenarios out of their pools' lists, so that a search is short.
+    /// `rbd rm` would wait for their dead clients, and fence them. The witness's namespace stays.
     pub fn hide_earlier_images(&self) {
         const HIDE: &str = "
 import rados, rbd

@@ -52,6 +52,7 @@
 //! - **The runs' locks are those of one node.** If guests on two nodes share a disk, a run on one
 //!   may remove the record that a run on the other has just written, before that turns the features
 //!   off. If that run is then killed, they stay off.
+//! - **A busy device that cannot be read again may be reported as dead.** It blocks either way.
 //! - **A start comes before what it does not need.** One that is slow, or meets a dead client, may
 //!   leave an object map invalid, and so unused, or not add features that the image never had. The
 //!   mark of a killed run may stay on a mapped image, where it means nothing. On a disk that is
