@@ -317,23 +317,23 @@ fn a_reader_whose_memory_fits_another_watch_counts_as_a_writer() {
     if !unrandomized(Command::new("true")).status().unwrap().success() {
         return not_tested("this machine does not let a process turn off address randomization");
     }
-    for (open, rest) in [(Open::Idle, ""), (Open::ReadOnly, ",ro=1")] {
+    // Returns false if the set-up has brought no collision about.
+    let play = |open: Open, rest: &str| {
         let ((node, image), other) = (node_with_image(DEFAULT), node_on(Lab::shared()));
         let records = || node.lab.rbd(&["image-meta", "list", &image]);
         let mut first = Vm::new(&other, &image, rest);
         first.run_qemu_until(open, unrandomized, |_| true);
-        // The call notes its place, and so keeps the restarted reader away from it.
-        has_own_addresses(first.qemu.unwrap());
         assert_eq!(first.hook("post-start").code, 0);
         let before = records();
         let cookie = node.lab.rbd_json(&["status", &image])["watchers"][0]["cookie"].as_u64();
 
-        let (mut reader, mut tries) = (Vm::new(&node, &image, ",ro=1"), 0);
-        reader.run_qemu_until(Open::ReadOnly, unrandomized, |pid| {
-            tries += 1;
-            assert!(tries < 30, "the two QEMUs never collide");
-            is_in_memory(pid, cookie.unwrap())
-        });
+        let mut reader = Vm::new(&node, &image, ",ro=1");
+        reader.run_qemu_until(Open::ReadOnly, unrandomized, |_| true);
+        if !is_in_memory(reader.qemu.unwrap(), cookie.unwrap()) {
+            return false;
+        }
+        // The call notes its place, and so keeps the restarted reader away from it.
+        has_own_addresses(first.qemu.unwrap());
         assert_eq!(reader.hook("post-start").code, 0);
         assert_eq!(records(), before);
         let writer = Vm::new(&node, &image, "");
@@ -345,6 +345,11 @@ fn a_reader_whose_memory_fits_another_watch_counts_as_a_writer() {
             Open::ReadOnly => drop(writer.start(Open::Writing)),
             _ => writer.assert_refused("in-use-elsewhere"),
         }
+        true
+    };
+    for (open, rest) in [(Open::Idle, ""), (Open::ReadOnly, ",ro=1")] {
+        // The threads' timing still moves a cookie, and the first QEMU's may be in a rare place.
+        assert!((0..30).any(|_| play(open, rest)), "the two QEMUs never collide");
     }
 }
 
