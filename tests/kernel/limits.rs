@@ -150,6 +150,63 @@ fn killed_at_ten_moments_of_a_repair() {
     });
 }
 
+/// The hook is ended while the kernel maps the disk and has just taken its lock. If `rbd` died of
+/// that, the lock would stay without a device, and a later map would fence the node's own client.
+#[test]
+fn a_hook_that_is_ended_during_a_map_leaves_no_lock_without_a_device() {
+    on_the_kernel(|kernel| {
+        let node = kernel.node(1);
+        let (_, others) = node.guest_with(&[(KRBD, DEFAULT)]);
+        assert_eq!(node.pve_start(&others), [0]);
+        node.must("test -d /sys/kernel/debug/ceph || mount -t debugfs none /sys/kernel/debug");
+        let delay = |what: &str, value: &str| {
+            let option = format!("osd_debug_inject_dispatch_delay_{what}");
+            kernel.ceph(&["config", "set", "osd", &option, value]);
+        };
+        // The lock's new owner goes on to the object map. A slow OSD makes that moment long.
+        delay("duration", "0.05");
+        for signal in ["KILL", "TERM"] {
+            let (vmid, disks) = node.guest_with(&[(KRBD, DEFAULT)]);
+            node.must("rm -f /run/lab-path/maps /run/lab-path/go");
+            node.stand_in(
+                "rbd",
+                &format!(
+                    "case \" $* \" in *' map '*)
+                         echo x >/run/lab-path/maps
+                         until test -e /run/lab-path/go; do sleep 0.1; done
+                         read hook </run/lab-hook
+                         requests=$(echo /sys/kernel/debug/ceph/*/osdc)
+                         while kill -0 $$; do
+                             while read -r request; do
+                                 case $request in *rbd_object_map*)
+                                     kill -{signal} $hook; exit
+                                 esac
+                             done <$requests
+                         done >/dev/null 2>&1 &
+                     esac
+                     exec /usr/bin/rbd \"$@\""
+                ),
+            );
+            let hook = node.spawn(&format!(
+                "{WITH_STAND_IN} rbd-preflight hook {vmid} pre-start & echo $! >/run/lab-hook
+                 wait $!"
+            ));
+            wait_until("it maps", HANG, || node.run("test -e /run/lab-path/maps").code == 0);
+            delay("probability", "1");
+            node.must("touch /run/lab-path/go");
+            let ended = hook.join().unwrap();
+            delay("probability", "0");
+            assert!(ended.code > 128, "{ended:#?}");
+            wait_until("its children died with it", HANG, || node.left_running().is_empty());
+            let is_mapped = node.mapped().iter().any(|mapping| mapping.spec == disks[0].spec());
+            assert_eq!(kernel.lock_owner(&disks[0]).is_some(), is_mapped, "{}", node.said());
+            assert_said(&node.hook(vmid), 0, &[]);
+            node.assert_ready(&disks);
+            node.assert_ready(&others);
+        }
+    });
+}
+
 /// Eight guests start at the same time on a node whose kernel client is dead, while a ninth keeps
 /// that client in use.
 #[test]

@@ -9,7 +9,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::journal::deferred_starts::UNIT;
 use crate::journal::permit::{ChangeGuard, LockedByCommand, Permit};
 use crate::journal::unrecorded::{DelegatedTask, SnippetFile};
-use crate::rbd::action::Action;
+use crate::rbd::action::{Action, Change};
 use crate::read::pve::our_snippet::{RELEASED, SNIPPET};
 use crate::read::pve::peer_ssh;
 use crate::read::pve::start_trigger::{BULK_START, DEFERRED};
@@ -73,6 +73,10 @@ impl RbdRunner<'_> {
         // map by its invalid flag.
         let can_be_cut_off = action.is_map() || action.may_take_long();
         let command = if can_be_cut_off { command.can_be_cut_off() } else { command };
+        // A kill cancels the kernel's requests, even the one that gives the image's lock back. The
+        // node's kernel client would keep that lock, and fence itself at the next map.
+        let is_in_kernel = matches!(action.change, Change::Map { .. } | Change::Unmap { .. });
+        let command = if is_in_kernel { command.finishes_system_call() } else { command };
         self.0.run_watched(&command, watch)
     }
 }

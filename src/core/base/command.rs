@@ -14,6 +14,7 @@ pub struct Command {
     pub deadline: Duration,
     pub stdin: Option<Vec<u8>>,
     pub can_be_cut_off: bool,
+    pub finishes_system_call: bool,
 }
 
 impl Command {
@@ -26,6 +27,7 @@ impl Command {
             deadline: DEFAULT_DEADLINE,
             stdin: None,
             can_be_cut_off: false,
+            finishes_system_call: false,
         }
     }
 
@@ -41,7 +43,7 @@ impl Command {
         self.args([arg])
     }
 
-    /// Adds arguments. No shell sees them.
+    /// Adds arguments. No shell interprets them.
     #[must_use]
     pub fn args(mut self, args: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Self {
         self.args.extend(args.into_iter().map(|arg| arg.as_ref().to_owned()));
@@ -65,6 +67,14 @@ impl Command {
     #[must_use]
     pub fn can_be_cut_off(mut self) -> Self {
         self.can_be_cut_off = true;
+        self
+    }
+
+    /// If this process ends first, the command is stopped, and only killed a little later. That
+    /// lets the kernel finish a system call, but lets no other begin. Not with [`Self::stdin`].
+    #[must_use]
+    pub fn finishes_system_call(mut self) -> Self {
+        self.finishes_system_call = true;
         self
     }
 

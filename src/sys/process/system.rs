@@ -24,6 +24,12 @@ const TICK: Duration = Duration::from_millis(20);
 const DRAIN: Duration = Duration::from_secs(1);
 /// How long to wait for a killed child to exit. In uninterruptible sleep it does not.
 const KILL: Duration = Duration::from_secs(5);
+/// Runs its arguments as a command that [`Command::finishes_system_call`]. When its input closes, a
+/// subshell stops the command, and kills the group 3 s later. A stop does not interrupt the
+/// kernel's waits for Ceph. The group keeps the command's PID from being reused.
+const STOP_THEN_KILL: &str = r#"exec 3<&0 </dev/null
+(trap '' HUP; read -r _ <&3; kill -STOP $$ || exit; command -p sleep 3; kill -KILL 0) >&- 2>&- &
+exec "$@" 3<&-"#;
 /// An upper bound for the length of a base64 key, in bytes.
 const LONGEST_KEY: usize = 256;
 /// Searched after `PATH`, which may lack the sbin directories under `su` or in a daemon.
@@ -33,7 +39,8 @@ const USUAL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 ///
 /// Each command gets its own process group, and `setpriv --pdeathsig` makes it die with this
 /// process, even on SIGKILL. The kernel sends that signal when the *thread* that spawned the child
-/// exits. `run` blocks that thread until the child is gone, so the signal never comes early.
+/// exits. `run` blocks that thread until the child is gone, so the signal never comes early. The
+/// exception is [`STOP_THEN_KILL`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct System;
 
@@ -55,7 +62,11 @@ impl Runner for System {
         let timed_out = ended.is_none();
         let is_interrupted = cut_off() && Instant::now() < deadline;
         if timed_out {
-            group.kill();
+            if is_interrupted && command.finishes_system_call {
+                drop(group.child.stdin.take());
+            } else {
+                group.kill();
+            }
             ended =
                 group.collect(&events, &mut output, watch, (Instant::now() + KILL, &|| false))?;
         }
@@ -105,7 +116,8 @@ impl ProcessGroup {
         let mut process = std::process::Command::new(program);
         process.args(args).process_group(0).env("LC_ALL", "C");
         process.envs(command.env.iter().map(|(name, value)| (name, value)));
-        process.stdin(if command.stdin.is_some() { Stdio::piped() } else { Stdio::null() });
+        let has_pipe = command.stdin.is_some() || command.finishes_system_call;
+        process.stdin(if has_pipe { Stdio::piped() } else { Stdio::null() });
         process.stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = process.spawn().with_context(|| format!("cannot run {}", command.display()))?;
         Ok(Self { child, reaped: false })
@@ -122,7 +134,8 @@ impl ProcessGroup {
         if let Some(pipe) = self.child.stderr.take() {
             thread::Builder::new().spawn(move || pump(Stream::Stderr, pipe, &sender))?;
         }
-        if let (Some(mut pipe), Some(input)) = (self.child.stdin.take(), input) {
+        let pipe = self.child.stdin.take_if(|_| input.is_some());
+        if let (Some(mut pipe), Some(input)) = (pipe, input) {
             // Ignore write errors: a child need not read its input, and reports any problem itself.
             thread::Builder::new().spawn(move || drop(pipe.write_all(&input)))?;
         }
@@ -247,14 +260,18 @@ fn printable(bytes: &[u8]) -> String {
     text.chars().map(|c| if c.is_control() && c != '\n' && c != '\t' { '?' } else { c }).collect()
 }
 
-/// Returns the executable and its arguments, wrapped in `setpriv` if that is installed.
+/// Returns the executable and its arguments, wrapped so that it ends with this process.
 fn command_line(command: &Command) -> Result<(PathBuf, Vec<OsString>)> {
     let program = find(&command.program).ok_or_else(|| anyhow!(not_found(&command.program)))?;
-    let Some(setpriv) = find("setpriv") else { return Ok((program, command.args.clone())) };
-    let mut args: Vec<OsString> = ["--pdeathsig", "KILL", "--"].map(OsString::from).into();
+    let (wrapper, words) = match command.finishes_system_call {
+        true => ("sh", ["-c", STOP_THEN_KILL, "sh"]),
+        false => ("setpriv", ["--pdeathsig", "KILL", "--"]),
+    };
+    let Some(wrapper) = find(wrapper) else { return Ok((program, command.args.clone())) };
+    let mut args: Vec<OsString> = words.map(OsString::from).into();
     args.push(program.into_os_string());
     args.extend_from_slice(&command.args);
-    Ok((setpriv, args))
+    Ok((wrapper, args))
 }
 
 /// Looks for a program in `PATH`, then in the standard directories.
@@ -290,6 +307,7 @@ fn package(program: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
     use crate::testing::{HANG, wait_until};
+    use nix::sys::signal::kill;
     use std::path::Path;
 
     fn sh(script: &str) -> Command {
@@ -433,28 +451,58 @@ mod tests {
         assert!(gone(&await_file(&file)));
     }
 
-    /// Not a test: the process that the next test kills.
+    /// Not a test: the process that the next tests end.
     #[test]
-    #[ignore = "run by a_child_dies_with_us_even_if_we_are_killed"]
-    fn parent_to_be_killed() {
+    #[ignore = "run by the tests that call child_of_ended_parent"]
+    fn parent_to_be_ended() {
         let Some(file) = std::env::var_os("RBD_PREFLIGHT_TEST_PID_FILE") else { return };
-        let script = format!("echo $$ >{}; exec sleep 1000", Path::new(&file).display());
-        run(&sh(&script));
+        let command = sh(&format!("echo $$ >{}; exec sleep 1000", Path::new(&file).display()));
+        let finishes = std::env::var("RBD_PREFLIGHT_TEST_FINISHES").unwrap() == "true";
+        let command = if finishes { command.finishes_system_call() } else { command };
+        let _work = shutdown::delay_shutdown();
+        shutdown::on_signal(|| shutdown::await_work(HANG));
+        assert_eq!(run(&command.can_be_cut_off()).status, Status::Interrupted);
     }
 
-    #[test]
-    fn a_child_dies_with_us_even_if_we_are_killed() {
+    /// Returns a process that has got the signal while it ran a command, and that command's PID.
+    fn child_of_ended_parent(signal: Signal, finishes: bool) -> (Child, String) {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
-        let mut parent = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "sys::process::system::tests::parent_to_be_killed", "--ignored"])
+        let parent = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "sys::process::system::tests::parent_to_be_ended", "--ignored"])
             .env("RBD_PREFLIGHT_TEST_PID_FILE", &file)
+            .env("RBD_PREFLIGHT_TEST_FINISHES", finishes.to_string())
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
         let pid = await_file(&file);
-        parent.kill().unwrap();
+        kill(Pid::from_raw(parent.id().try_into().unwrap()), signal).unwrap();
+        (parent, pid)
+    }
+
+    #[test]
+    fn a_child_dies_with_us_even_if_we_are_killed() {
+        let (mut parent, pid) = child_of_ended_parent(Signal::SIGKILL, false);
         parent.wait().unwrap();
         assert!(gone(&pid), "process {pid} outlived its parent");
+    }
+
+    #[test]
+    fn a_child_that_finishes_its_system_call_is_stopped_before_it_dies() {
+        for signal in [Signal::SIGKILL, Signal::SIGTERM] {
+            let (mut parent, pid) = child_of_ended_parent(signal, true);
+            let stat = || std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+            assert!(until(HANG, POLL, || stat().contains(") T ")), "{signal}");
+            assert!(gone(&pid), "process {pid} outlived its parent");
+            parent.wait().unwrap();
+        }
+    }
+
+    #[test]
+    fn a_child_that_finishes_its_system_call_keeps_its_status_and_deadline() {
+        let status = |command: Command| run(&command.finishes_system_call()).status;
+        assert_eq!(status(sh("cat; sleep 0.3; exit 108")), Status::Exit(108));
+        assert_eq!(status(sh("kill -TERM $$")), Status::Signal(15));
+        assert_eq!(status(sh("exec sleep 1000").deadline(POLL)), Status::TimedOut);
     }
 }
