@@ -37,10 +37,10 @@ const USUAL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Runs commands on this machine.
 ///
-/// Each command gets its own process group, and `setpriv --pdeathsig` makes it die with this
-/// process, even on SIGKILL. The kernel sends that signal when the *thread* that spawned the child
-/// exits. `run` blocks that thread until the child is gone, so the signal never comes early. The
-/// exception is [`STOP_THEN_KILL`].
+/// Each command gets its own process group, and dies with this process, even on SIGKILL: by
+/// [`STOP_THEN_KILL`], or else by `setpriv --pdeathsig`. The kernel sends the latter's signal when
+/// the *thread* that spawned the child exits. `run` blocks that thread until the child is gone, so
+/// the signal never comes early.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct System;
 
@@ -453,7 +453,7 @@ mod tests {
 
     /// Not a test: the process that the next tests end.
     #[test]
-    #[ignore = "run by the tests that call child_of_ended_parent"]
+    #[ignore = "run by the tests that call parent_and_child"]
     fn parent_to_be_ended() {
         let Some(file) = std::env::var_os("RBD_PREFLIGHT_TEST_PID_FILE") else { return };
         let command = sh(&format!("echo $$ >{}; exec sleep 1000", Path::new(&file).display()));
@@ -461,28 +461,28 @@ mod tests {
         let command = if finishes { command.finishes_system_call() } else { command };
         let _work = shutdown::delay_shutdown();
         shutdown::on_signal(|| shutdown::await_work(HANG));
-        assert_eq!(run(&command.can_be_cut_off()).status, Status::Interrupted);
+        let said = format!("ended as {:?}\n", run(&command.can_be_cut_off()).status);
+        std::io::stdout().write_all(said.as_bytes()).unwrap();
     }
 
-    /// Returns a process that has got the signal while it ran a command, and that command's PID.
-    fn child_of_ended_parent(signal: Signal, finishes: bool) -> (Child, String) {
+    /// Returns a process that runs a command, and that command's PID.
+    fn parent_and_child(finishes: bool) -> (Child, String) {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
         let parent = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "sys::process::system::tests::parent_to_be_ended", "--ignored"])
             .env("RBD_PREFLIGHT_TEST_PID_FILE", &file)
             .env("RBD_PREFLIGHT_TEST_FINISHES", finishes.to_string())
-            .stdout(Stdio::null())
+            .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let pid = await_file(&file);
-        kill(Pid::from_raw(parent.id().try_into().unwrap()), signal).unwrap();
-        (parent, pid)
+        (parent, await_file(&file))
     }
 
     #[test]
     fn a_child_dies_with_us_even_if_we_are_killed() {
-        let (mut parent, pid) = child_of_ended_parent(Signal::SIGKILL, false);
+        let (mut parent, pid) = parent_and_child(false);
+        parent.kill().unwrap();
         parent.wait().unwrap();
         assert!(gone(&pid), "process {pid} outlived its parent");
     }
@@ -490,11 +490,22 @@ mod tests {
     #[test]
     fn a_child_that_finishes_its_system_call_is_stopped_before_it_dies() {
         for signal in [Signal::SIGKILL, Signal::SIGTERM] {
-            let (mut parent, pid) = child_of_ended_parent(signal, true);
+            let (parent, pid) = parent_and_child(true);
+            // The kernel hangs up a group that becomes orphaned while a member is stopped. That is
+            // harmless, because a stopped process is in no system call, but it would hide the stop.
+            // With a child of ours in it, the group is not orphaned.
+            let mut member = std::process::Command::new("sleep")
+                .arg("1000")
+                .process_group(pid.parse().unwrap())
+                .spawn()
+                .unwrap();
+            kill(Pid::from_raw(parent.id().try_into().unwrap()), signal).unwrap();
             let stat = || std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
             assert!(until(HANG, POLL, || stat().contains(") T ")), "{signal}");
             assert!(gone(&pid), "process {pid} outlived its parent");
-            parent.wait().unwrap();
+            assert_eq!(member.wait().unwrap().signal(), Some(Signal::SIGKILL as i32));
+            let said = String::from_utf8(parent.wait_with_output().unwrap().stdout).unwrap();
+            assert_eq!(said.contains("ended as Interrupted"), signal == Signal::SIGTERM, "{said}");
         }
     }
 
