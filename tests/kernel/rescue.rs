@@ -460,9 +460,15 @@ fn is_saved(
     let guest = Guest::start_prepared(kernel, storages, Started { form, cache, ..USUAL }, prepare);
     let client = kernel.watchers(&guest.disks[0]).remove(0);
     let is_paused = || {
-        // With `unsafe` no write waits for the device, so only a read can fail.
-        if cache == "unsafe" {
-            guest.node.run(&format!("blockdev --flushbufs {}", guest.node.device(&guest.disks[0])));
+        // With `unsafe` no write waits for the device, so only a read can fail. The guest reads
+        // what it has just written, which stays in the cache unless it is frozen during the flush.
+        if cache == "unsafe" && guest.status() != "io-error" {
+            guest.node.must(&format!(
+                "qemu=$(cat /var/run/qemu-server/{}.pid)
+                 kill -STOP $qemu; blockdev --flushbufs {}; kill -CONT $qemu",
+                guest.vmid,
+                guest.node.device(&guest.disks[0])
+            ));
         }
         guest.status() == "io-error"
     };
