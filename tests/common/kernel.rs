@@ -157,6 +157,9 @@ pub fn on_the_kernel(test: impl FnOnce(&Kernel)) {
         test(&kernel);
         kernel.assert_nobody_harmed();
     }));
+    if result.is_err() {
+        kernel.end_faults();
+    }
     kernel.clean();
     if let Err(panic) = result {
         resume_unwind(panic);
@@ -206,6 +209,7 @@ impl Kernel {
         };
         if kernel.unclean().exists() {
             // The last run was killed.
+            kernel.end_faults();
             kernel.clean();
         }
         kernel.prepare();
@@ -440,6 +444,14 @@ with rados.Rados(conffile='') as cluster:
         owner.into_iter().for_each(|address| self.is_dead(address));
         self.writer("kill", &self.witness());
         self.start_writer(WITNESS, &self.witness());
+    }
+
+    /// Ends what a scenario that broke off may have left on, and for which the clean-up or the next
+    /// scenario would wait.
+    fn end_faults(&self) {
+        succeed(tool("ceph").arg("resume").arg(&self.directory).arg("all"));
+        self.ceph(&["osd", "unset", "pause"]);
+        self.ceph(&["config", "rm", "osd", "osd_debug_inject_dispatch_delay_probability"]);
     }
 
     fn clean(&self) {
