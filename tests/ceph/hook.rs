@@ -643,20 +643,17 @@ fn with_invalid_object_maps(disks: u32, size: &str) -> (Node, u32) {
     (node, vmid)
 }
 
-/// Proxmox VE holds the guest's lock during post-stop, and a start waits ten seconds for that lock.
+/// Proxmox VE holds the guest's lock during post-stop, so the hook has only seconds. If it had to
+/// kill a rebuild, the next start would wait for that client's watch and then for its lock.
 #[test]
-fn after_a_stop_the_lock_is_not_held_for_a_rebuild() {
-    let (node, vmid) = with_invalid_object_maps(6, "40G");
+fn after_a_stop_no_map_is_rebuilt_however_small_it_is() {
+    let (node, vmid) = with_invalid_object_maps(2, "1M");
     let ran = node.run(["hook", &vmid.to_string(), "post-stop"]);
-    assert_eq!(ran.code, 0, "{ran:?}");
+    assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{ran:?}");
     assert!(node.journal().is_empty(), "a rebuild was begun: {ran:?}");
-    for disk in 0..6 {
-        let spec = format!("rbd/vm-{vmid}-disk-{disk}");
-        assert!(
-            node.flags(&spec).contains(&"object map invalid".to_owned()),
-            "10,000 objects do not fit: {ran:?}"
-        );
-    }
+
+    let ran = node.run(["hook", &vmid.to_string(), "pre-start"]);
+    assert_eq!(ran.stderr.matches("done: rebuild the object map").count(), 2, "{ran:?}");
 }
 
 /// A storage with `mode: off` is not contacted, so its unreachable cluster neither delays nor

@@ -192,9 +192,8 @@ impl<'a> ImageCase<'a> {
         if !by_settings {
             return Err("the settings do not allow it (`change:`)".to_owned());
         }
-        let is_of_object_map = |action: &Action| action.may_take_long() || action.is_invalidation();
         let stopped = *self.trigger == Trigger::AfterStop;
-        if stopped && !self.disk.disk.before_hook && !actions.iter().all(is_of_object_map) {
+        if stopped && !self.disk.disk.before_hook && !actions.iter().any(Action::is_invalidation) {
             return Err("the next start does it".to_owned());
         }
         if self.is_for_the_hook(actions) {

@@ -3,9 +3,6 @@
 use crate::facts::pve::config_types::Kind;
 use std::time::Duration;
 
-/// How long object maps may be rebuilt after a stop: Proxmox VE holds the guest's lock meanwhile.
-const REBUILDS_AFTER_STOP: Duration = Duration::from_secs(2);
-
 /// Why the tool runs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Trigger {
@@ -74,7 +71,8 @@ impl Trigger {
             Self::ByHand | Self::Start { .. } | Self::LookOnly(_) => None,
             Self::BeforeStart => Some(limit),
             Self::AtBoot { rebuilds } => Some(limit.min(*rebuilds)),
-            Self::AfterStop => Some(limit.min(REBUILDS_AFTER_STOP)),
+            // The hook has only seconds then, and a rebuild that is killed delays the next start.
+            Self::AfterStop => Some(Duration::ZERO),
         }
     }
 }

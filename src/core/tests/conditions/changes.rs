@@ -142,10 +142,11 @@ fn a_report_says_what_came_of_its_change() {
 }
 
 #[test]
-fn after_a_stop_only_rebuilds_and_what_the_next_hook_cannot_reach_are_repaired() {
+fn after_a_stop_only_flags_and_what_the_next_hook_cannot_reach_are_repaired() {
     let policy = policy("").on(Trigger::AfterStop);
+    let flag = Change::InvalidateObjectMap { snapshot: None };
     for (change, before_hook, is_made) in
-        [(ENABLE, false, false), (ENABLE, true, true), (REBUILD, false, true)]
+        [(ENABLE, false, false), (ENABLE, true, true), (REBUILD, false, false), (flag, false, true)]
     {
         let mut survey = sample_survey();
         survey.disks[KRBD].disk.before_hook = before_hook;

@@ -83,7 +83,17 @@ fn suspects_are_flagged_first_and_maps_are_rebuilt_oldest_first() {
         let plans = [Trigger::ByHand, Trigger::BeforeStart].map(|it| planned(&value, it));
         assert_eq!(plans, [by_hand, before_start], "{states}");
     }
-    assert_eq!(planned(&with_maps("x."), Trigger::AfterStop), "! z image");
+}
+
+#[test]
+fn after_a_stop_maps_are_flagged_and_none_is_rebuilt() {
+    for before_hook in [false, true] {
+        for (states, after_stop) in [("x..", "! !y"), ("xxx", ""), ("..x", "")] {
+            let mut value = with_maps(states);
+            value["disks"][1]["before_hook"] = json!(before_hook);
+            assert_eq!(planned(&value, Trigger::AfterStop), after_stop, "{states}");
+        }
+    }
 }
 
 #[test]
@@ -121,7 +131,8 @@ fn the_hook_leaves_the_rebuilds_of_suspects_to_a_later_run() {
     assert_eq!(listed(&changes(&after, Trigger::BeforeStart)), "map");
     let why = warning(diagnose(&after, &policy(Trigger::BeforeStart))).remedy.unrepaired.unwrap();
     assert!(why.contains("Fast-diff is off"), "{why}");
-    assert_eq!(listed(&changes(&after, Trigger::AfterStop)), "z image");
+    after.history.clear();
+    assert_eq!(listed(&changes(&after, Trigger::BeforeStart)), "z image map");
 }
 
 #[test]
