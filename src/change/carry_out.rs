@@ -5,7 +5,7 @@ use crate::base::reading::error_text;
 use crate::change::break_stale_lock::{NotBroken, break_stale_lock};
 use crate::change::guest_lock::{GuestLock, WorkLength};
 use crate::change::image_meta::{self, RebuildRecord};
-use crate::change::invalidate_map::invalidate_unused_map;
+use crate::change::invalidate_map::UnusedImage;
 use crate::change::map_options::write_map_options;
 use crate::change::own_maps;
 use crate::change::permitted::RbdRunner;
@@ -21,6 +21,7 @@ use crate::journal::{Intent, Journal};
 use crate::plan::change_source::allow_now;
 use crate::plan::urgency::is_owed;
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change};
+use crate::rbd::findings::Advice;
 use crate::read::krbd::kmsg::{self, LogLine};
 use crate::sys::parallel::for_each;
 use crate::sys::shutdown::{self, ShutdownGuard};
@@ -28,8 +29,10 @@ use anyhow::{Error, Result};
 use nix::errno::Errno;
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::slice;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 /// How long to wait for a run that holds an image's lock only to test it.
 const LOCK_PROBE_WAIT: Duration = Duration::from_millis(100);
@@ -60,6 +63,9 @@ struct BatchState {
     locks: BatchLocks,
     /// Whether a librbd call on an image has timed out and is still running.
     is_librbd_still_at_work: AtomicBool,
+    began: Instant,
+    /// The image whose object maps are flagged, from the first flag on.
+    flagged_image: OnceLock<Arc<UnusedImage>>,
 }
 
 /// The locks of a batch's images.
@@ -121,8 +127,7 @@ fn lock_images(
 }
 
 impl Executor<'_> {
-    /// Makes the changes that the survey allows, all at once. `progress` gets the percentage of a
-    /// rebuild.
+    /// Makes the changes that the survey allows. `progress` gets the percentage of a rebuild.
     pub fn make_all(
         &self,
         locks: BatchLocks,
@@ -135,18 +140,19 @@ impl Executor<'_> {
             locked_guests: LockedGuests::take(root, self.survey, batch),
             locks,
             is_librbd_still_at_work: AtomicBool::new(false),
+            began: Instant::now(),
+            flagged_image: OnceLock::new(),
         };
         let log = kmsg::mark(root).ok().filter(|_| batch.iter().any(Action::is_kernels));
-        let results =
-            for_each(batch, usize::MAX, |action| self.change_if_allowed(action, &state, progress));
-        let panicked = |_| ActionResult::withheld("rbd-preflight itself failed; see stderr");
-        let mut reports: Vec<ActionReport> = batch
-            .iter()
-            .zip(results)
-            .map(|(action, result)| {
-                ActionReport::new(action.clone(), result.unwrap_or_else(panicked))
-            })
-            .collect();
+        let mut reports = if self.batch.sets_flags() {
+            self.make_in_order(&state, progress)
+        } else {
+            self.make_in_parallel(batch, &state, progress)
+        };
+        if self.batch.only_image().is_some() {
+            let made = reports.iter().take_while(|report| report.done()).count();
+            image_meta::remove_settled_record(self.session, self.survey, &batch[..made]);
+        }
         if state.is_librbd_still_at_work.into_inner() {
             // Hold the locks until the process exits, which also ends the librbd call.
             std::mem::forget(state.locks.images);
@@ -156,6 +162,50 @@ impl Executor<'_> {
             attribute(&log.since().unwrap_or_default(), &mapped, &mut reports);
         }
         reports
+    }
+
+    fn make_in_parallel(
+        &self,
+        actions: &[Action],
+        state: &BatchState,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Vec<ActionReport> {
+        let results =
+            for_each(actions, usize::MAX, |action| self.change_if_allowed(action, state, progress));
+        let panicked = |_| ActionResult::withheld("rbd-preflight itself failed; see stderr");
+        actions
+            .iter()
+            .zip(results)
+            .map(|(action, result)| {
+                ActionReport::new(action.clone(), result.unwrap_or_else(panicked))
+            })
+            .collect()
+    }
+
+    /// Makes the batch's changes one after another, within its time limit. The reports end with the
+    /// first change that was not made.
+    fn make_in_order(
+        &self,
+        state: &BatchState,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Vec<ActionReport> {
+        let mut reports = Vec::new();
+        for action in self.batch.actions {
+            if self.time_left(state).is_zero() || shutdown::has_begun() {
+                let no_time = ActionResult::withheld(Advice::RepairMakesIt.text());
+                reports.push(ActionReport::new(action.clone(), no_time));
+            } else {
+                reports.extend(self.make_in_parallel(slice::from_ref(action), state, progress));
+            }
+            if !reports.last().is_some_and(ActionReport::done) {
+                break;
+            }
+        }
+        reports
+    }
+
+    fn time_left(&self, state: &BatchState) -> Duration {
+        self.batch.time.limit.saturating_sub(state.began.elapsed())
     }
 
     /// Makes one change if the fresh survey allows it, and journals it before and after.
@@ -218,7 +268,7 @@ impl Executor<'_> {
             }
         }
         let result = match &action.change {
-            Change::InvalidateObjectMap { .. } => self.invalidate_map(permit),
+            Change::InvalidateObjectMap { .. } => self.invalidate_map(permit, state),
             Change::BreakLock { .. } => self.break_lock(permit, state),
             Change::AddNoshare { .. } | Change::RestoreMapOptions { .. } => {
                 self.change_map_options(permit)
@@ -245,7 +295,6 @@ impl Executor<'_> {
         if !is_done && !took_effect_despite_error(&action, &result, recheck) {
             return result;
         }
-        image_meta::remove_settled_record(self.session, survey, &action);
         ActionResult::done()
     }
 
@@ -258,13 +307,17 @@ impl Executor<'_> {
             .map_or_else(|failure| failed(&failure), |()| ActionResult::done())
     }
 
-    fn invalidate_map(&self, permit: Permit<Action>) -> ActionResult {
+    fn invalidate_map(&self, permit: Permit<Action>, state: &BatchState) -> ActionResult {
         let target = &permit.change().target;
         let storage = self.survey.storages.get(&target.storage);
         let Some((storage, facts)) = storage.zip(self.survey.image(target.identity())) else {
             return ActionResult::withheld(STORAGE_GONE);
         };
-        invalidate_unused_map(permit, facts.clone(), &storage.connection, self.batch.time.limit)
+        let image = state
+            .flagged_image
+            .get_or_init(|| Arc::new(UnusedImage::new(facts, &storage.connection)));
+        image
+            .invalidate_map(permit, self.time_left(state))
             .map_or_else(|failure| failed(&failure), |()| ActionResult::done())
     }
 

@@ -55,10 +55,10 @@ pub fn record_features_off(
     writer.write(ImageMetaKey::Features, Some(record_text(&off)), LIMIT)
 }
 
-/// Removes the record that a change has made needless, if there is one.
-pub fn remove_settled_record(session: &GuestSession, survey: &Survey, action: &Action) {
-    let key = settled_by(survey, &session.policy, action);
-    let Some((key, writer)) = key.zip(writer_for_action(survey, action)) else { return };
+/// Removes the record that these changes to one image have made needless, if there is one.
+pub fn remove_settled_record(session: &GuestSession, survey: &Survey, made: &[Action]) {
+    let Some(key) = settled_by(survey, &session.policy, made) else { return };
+    let Some(writer) = made.last().and_then(|last| writer_for_action(survey, last)) else { return };
     if let Err(failure) = writer.write(key, None, LIMIT) {
         log::warn!("the mark {} stays until a later run: {failure}", key.name());
     }

@@ -148,17 +148,21 @@ fn is_done(image: &ImageCase, change: Change) -> bool {
     image.survey.history.iter().any(same)
 }
 
-/// Whether no valid object map lacks an earlier client's writes after this change.
-pub fn is_last_repair(image: &ImageCase, change: &Change) -> bool {
-    match change {
-        Change::DisableFeatures { features } => features.contains(Features::OBJECT_MAP),
-        Change::InvalidateObjectMap { snapshot } | Change::RebuildObjectMap { snapshot } => {
-            earlier_client(image.facts).is_some()
-                && ObjectMaps::of(image.facts).is_read()
-                && maps_with_gaps(image).iter().all(|map| map.snapshot == snapshot.as_deref())
+/// Whether no valid object map lacks an earlier client's writes after these changes.
+pub fn closes_all_gaps(image: &ImageCase, made: &[Action]) -> bool {
+    let mut repaired = Vec::new();
+    for action in made {
+        match &action.change {
+            Change::DisableFeatures { features } => return features.contains(Features::OBJECT_MAP),
+            Change::InvalidateObjectMap { snapshot } | Change::RebuildObjectMap { snapshot } => {
+                repaired.push(snapshot.as_deref());
+            }
+            _ => return false,
         }
-        _ => false,
     }
+    earlier_client(image.facts).is_some()
+        && ObjectMaps::of(image.facts).is_read()
+        && maps_with_gaps(image).iter().all(|map| repaired.contains(&map.snapshot))
 }
 
 fn invalid_map(image: &ImageCase) -> Option<Finding> {

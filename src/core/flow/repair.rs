@@ -337,7 +337,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     }
 
     /// Executes a plan: all changes of map options in parallel, then all unmaps, then the other
-    /// image changes one by one, then all maps in parallel.
+    /// image changes in order, then all maps in parallel.
     fn carry_out(
         &mut self,
         planned: &[Action],
@@ -533,7 +533,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     }
 }
 
-/// Splits a plan into batches. The changes within a batch run in parallel.
+/// Splits a plan into batches, each of which is made after one survey. An image may have hundreds
+/// of object maps to flag, so its flags share a batch.
 fn batches(planned: &[Action]) -> impl Iterator<Item = Vec<Action>> {
     let (maps, rest): (Vec<Action>, Vec<Action>) =
         planned.iter().cloned().partition(Action::is_map);
@@ -541,8 +542,13 @@ fn batches(planned: &[Action]) -> impl Iterator<Item = Vec<Action>> {
         rest.into_iter().partition(Action::is_kernels);
     let (options, changes): (Vec<Action>, Vec<Action>) =
         changes.into_iter().partition(Action::is_of_map_options);
-    let one_by_one = changes.into_iter().map(|action| vec![action]);
-    [options, unmaps].into_iter().chain(one_by_one).chain([maps])
+    let in_order: Vec<Vec<Action>> =
+        changes.chunk_by(are_flags_of_one_image).map(<[Action]>::to_vec).collect();
+    [options, unmaps].into_iter().chain(in_order).chain([maps])
+}
+
+fn are_flags_of_one_image(one: &Action, other: &Action) -> bool {
+    one.is_invalidation() && other.is_invalidation() && one.target == other.target
 }
 
 /// Plans again by the fresh survey, and returns what speaks against the changes of the batch.

@@ -120,7 +120,8 @@ pub struct SurveyLimits {
     pub connect_timeout: Duration,
 }
 
-/// Changes that are made at once: one change of an image, or several maps, or several unmaps.
+/// Changes that are made after one survey: one change of an image, all flags of its object maps, or
+/// several maps, unmaps or changes of map options.
 pub struct ChangeBatch<'a> {
     pub actions: &'a [Action],
     /// Must still ask for them after a fresh survey.
@@ -138,8 +139,15 @@ impl ChangeBatch<'_> {
     pub fn only_image(&self) -> Option<&Spec> {
         match self.actions {
             [action] if !action.is_kernels() => Some(&action.target.spec),
+            [first, ..] if self.sets_flags() => Some(&first.target.spec),
             _ => None,
         }
+    }
+
+    /// Whether the batch flags object maps. That is done in order, and ends at the first failure.
+    /// The changes of any other batch are made in parallel.
+    pub fn sets_flags(&self) -> bool {
+        self.actions.iter().all(Action::is_invalidation)
     }
 }
 

@@ -2,7 +2,7 @@
 //! change, and which it removes. No I/O.
 
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::object_map::is_last_repair;
+use crate::diagnose::object_map::closes_all_gaps;
 use crate::facts::ceph::image_meta::{FeaturesOff, ImageMetaKey};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::{DiskFacts, Survey};
@@ -30,18 +30,18 @@ pub fn features_off(
     })
 }
 
-/// Returns the record that a change makes obsolete: the list of disabled features once they are
-/// re-enabled, or the record of an earlier client once no active object map misses its writes.
-/// `survey` is from before the change.
-pub fn settled_by(survey: &Survey, policy: &Policy, action: &Action) -> Option<ImageMetaKey> {
-    let disk = disk_of(survey, action)?;
+/// Returns the record that a batch of changes to one image makes obsolete: the list of disabled
+/// features once they are re-enabled, or the record of an earlier client once no active object map
+/// misses its writes. `survey` is from before these changes were `made`.
+pub fn settled_by(survey: &Survey, policy: &Policy, made: &[Action]) -> Option<ImageMetaKey> {
+    let last = made.last()?;
+    let disk = disk_of(survey, last)?;
     let records = disk.facts()?.records()?;
-    if matches!(action.change, Change::EnableFeatures { .. }) {
+    if matches!(last.change, Change::EnableFeatures { .. }) {
         return records.features.is_some().then_some(ImageMetaKey::Features);
     }
     records.client.as_ref()?;
-    is_last_repair(&ImageCase::of(survey, policy, disk)?, &action.change)
-        .then_some(ImageMetaKey::Client)
+    closes_all_gaps(&ImageCase::of(survey, policy, disk)?, made).then_some(ImageMetaKey::Client)
 }
 
 /// The records that mean nothing any more, on images that may be changed.

@@ -144,16 +144,19 @@ fn a_guest_whose_map_cannot_be_flagged_does_not_start() {
 
 #[test]
 fn the_record_stays_until_the_snapshots_are_flagged_too() {
-    let settles = |states: &str| {
+    let settles = |states: &str, count: usize| {
         let mut value = with_maps(states);
         record(&mut value, &PLAIN);
         let survey = survey(&value);
-        let first = &changes(&survey, Trigger::ByHand)[0];
-        (short(&first.change), settled_by(&survey, &policy(Trigger::ByHand), first).is_some())
+        let made = &changes(&survey, Trigger::ByHand)[..count];
+        let last = short(&made[count - 1].change);
+        (last, settled_by(&survey, &policy(Trigger::ByHand), made).is_some())
     };
-    let steps = ["...", "..x", "x.x", "xxx"].map(settles);
+    let steps = ["...", "..x", "x.x", "xxx"].map(|states| settles(states, 1));
     let expected = [("!", false), ("!z", false), ("!y", true), ("z", true)];
     assert_eq!(steps, expected.map(|(change, settles)| (change.to_owned(), settles)));
+    assert_eq!(settles("...", 2), ("!z".to_owned(), false), "the batch has ended early");
+    assert_eq!(settles("...", 3), ("!y".to_owned(), true));
 
     let mut value = with_maps("..x");
     record(&mut value, &PLAIN);

@@ -146,7 +146,7 @@ impl Tool<'_> {
         if made.as_ref().is_err_and(|result| !took_effect_despite_error(action, result, recheck)) {
             return made;
         }
-        if let Some(key) = settled_by(survey, &self.policy, action) {
+        if let Some(key) = settled_by(survey, &self.policy, std::slice::from_ref(action)) {
             self.remove_record(image, key);
         }
         Ok(())
