@@ -9,6 +9,7 @@ use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{MappingUsers, Survey};
 use crate::flow::deadlines::TimeLimit;
 use crate::flow::world::{ChangeBatch, SurveyLimits};
+use crate::journal::Journal;
 use crate::journal::run_lock::{LockName, RunLock};
 use crate::plan::change_source::ChangeSource;
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, Target};
@@ -67,11 +68,11 @@ fn seen() -> Survey {
     survey
 }
 
-struct Asks(Action);
+struct Asks(Vec<Action>);
 
 impl ChangeSource for Asks {
     fn wanted(&self, _: &Survey) -> Vec<Action> {
-        vec![self.0.clone()]
+        self.0.clone()
     }
 
     fn why_not(&self, _: &Survey, _: &Action) -> Option<String> {
@@ -108,7 +109,7 @@ pub(super) fn ended(command: &Command, status: Status, stderr: &str) -> Outcome 
 fn make(root: &Root, trigger: Trigger, action: Action, runner: &Notes) -> ActionResult {
     let session =
         GuestSession::with(root, seen().guest, &Settings::default()).with_trigger(trigger);
-    let (run, source) = (RunId("r".into()), Asks(action.clone()));
+    let (run, source) = (RunId("r".into()), Asks(vec![action.clone()]));
     let time = TimeLimit { limit: 2 * HANG, cut: false };
     let runner = permitted::RbdRunner::fake(runner);
     let recheck = SurveyLimits { end: Duration::MAX, connect_timeout: time.limit };
@@ -120,6 +121,34 @@ fn make(root: &Root, trigger: Trigger, action: Action, runner: &Notes) -> Action
     match lock_batch(&session, batch.actions, time.limit) {
         Ok(locks) => executor.make_all(locks, &|_| ()).remove(0).result,
         Err(refusal) => refusal,
+    }
+}
+
+#[test]
+fn flags_end_at_the_first_that_is_not_set_and_at_their_time_limit() {
+    let flag = |name: Option<&str>| {
+        action("a", Change::InvalidateObjectMap { snapshot: name.map(Into::into) })
+    };
+    let actions = &[flag(None), flag(Some("old")), flag(Some("new"))];
+    // Without its storage, a flag fails before it connects.
+    let survey = &Survey { storages: BTreeMap::new(), ..seen() };
+    for (limit, why, records) in [(HANG, "storage.cfg", 2), (Duration::ZERO, "no time", 0)] {
+        let (_directory, root) = node("a");
+        let session = &GuestSession::with(&root, seen().guest, &Settings::default());
+        let (source, run) = (&Asks(actions.to_vec()), RunId("r".into()));
+        let time = TimeLimit { limit, cut: false };
+        let recheck = SurveyLimits { end: Duration::MAX, connect_timeout: HANG };
+        let batch = &ChangeBatch { actions, source, run, time, puts_back: None, recheck };
+        let notes = Notes(&root, std::sync::Mutex::default());
+        let executor =
+            Executor { session, batch, survey, runner: permitted::RbdRunner::fake(&notes) };
+        let reports = executor.make_all(lock_batch(session, actions, HANG).unwrap(), &|_| ());
+        let [report] = reports.as_slice() else { panic!("{reports:?}") };
+        assert!(
+            report.action == actions[0] && report.failure().unwrap().1.contains(why),
+            "{report:?}"
+        );
+        assert_eq!(Journal::open(&root).read_all().unwrap().0.len(), records);
     }
 }
 

@@ -39,7 +39,7 @@ fn a_guest_without_rbd_disks_loads_nothing_of_ceph() {
 }
 
 /// Requests that the OSD has answered so far.
-fn answered(lab: &Lab) -> u64 {
+pub fn answered(lab: &Lab) -> u64 {
     let counters = lab.ceph(&["tell", "osd.0", "perf", "dump", "--format", "json"]);
     serde_json::from_str::<serde_json::Value>(&counters).unwrap()["osd"]["op"].as_u64().unwrap()
 }

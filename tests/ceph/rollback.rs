@@ -1,15 +1,17 @@
 //! A guest in a real QEMU reads its data after a rollback, however far a repair has come.
 
+mod snapshots;
+
 use crate::advice::paste;
 use crate::common::fault::{Fault, Spoiled};
-use crate::common::node::{DEFAULT, Node, Ran, finding};
+use crate::common::node::{DEFAULT, Node, Ran, finding, new_vmid};
 use crate::common::succeed;
 use serde_json::json;
 use std::process::Command;
 
 const NONE: [&str; 0] = [];
 
-/// A stopped VM. Its disk had data and the snapshots `old` and `new` before it got an object map.
+/// A stopped VM with a librbd disk.
 struct Vm {
     node: Node,
     vmid: String,
@@ -17,14 +19,24 @@ struct Vm {
 }
 
 impl Vm {
-    fn new() -> Self {
-        let (node, vmid, spec) = Node::with_vm_on("ceph-librbd", "rbd", "layering,deep-flatten");
+    /// The disk has data, and no object map.
+    fn on(node: Node) -> Self {
+        let vmid = new_vmid();
+        let spec = format!("rbd/vm-{vmid}-disk-0");
+        node.image(&spec, "layering,deep-flatten");
+        let disk = format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M");
+        node.vm(vmid, &format!("name: web\n{disk}\n"));
         let vm = Self { node, vmid: vmid.to_string(), spec };
         vm.qemu(&["write -P 7 4M 64k"]);
+        vm
+    }
+
+    /// The disk had data and the snapshots `old` and `new` before it got an object map.
+    fn new() -> Self {
+        let vm = Self::on(Node::new());
         vm.snap("create", "old");
         vm.snap("create", "new");
-        let maps = ["feature", "enable", &vm.spec, "exclusive-lock,object-map,fast-diff"];
-        vm.node.lab.rbd(&maps);
+        vm.enable_maps();
         vm
     }
 
@@ -37,6 +49,15 @@ impl Vm {
         vm.snap("create", "later");
         assert!(!vm.reads_its_data(), "librbd no longer has this fault");
         vm
+    }
+
+    fn enable_maps(&self) {
+        self.node.lab.rbd(&[
+            "feature",
+            "enable",
+            &self.spec,
+            "exclusive-lock,object-map,fast-diff",
+        ]);
     }
 
     fn snap(&self, verb: &str, name: &str) {

@@ -20,6 +20,15 @@ const DRAWN: [&str; 5] = [
     "rebuild-object-map",
 ];
 
+/// Steps that are rare, and that a long run still has to play.
+const RARE_STEPS: [&str; 5] = [
+    ": protect ",
+    ": roll the group back",
+    ": our twin is started",
+    ": run the commands",
+    ": cured",
+];
+
 /// Returns why the lives do not draw a change. A new kind has to be added here, and to [`DRAWN`]
 /// unless it has an excuse. `rescue` has steps of its own, after which `rescue::` reads the disk.
 fn excuse(change: &Change) -> Option<&'static str> {
@@ -80,6 +89,13 @@ fn play(seeds: Range<u64>) -> String {
     }
     let count = |text: &str| steps.matches(text).count();
     println!("    seeds {seeds:?}: {} failed, {} runs cut off", failures.len(), count(": cut "));
+    for step in RARE_STEPS {
+        println!("    {} times{step}", count(step));
+    }
+    steps
+        .lines()
+        .filter(|line| line.starts_with("excused"))
+        .for_each(|line| println!("    {line}"));
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     steps
 }
@@ -101,5 +117,8 @@ fn in_many_lives_every_change_is_cut_off_at_every_moment() {
         for moment in ["before", "during", "after"] {
             assert!(steps.contains(&format!("cut {moment} {change}")), "never {moment} {change}");
         }
+    }
+    for step in RARE_STEPS {
+        assert!(steps.contains(step), "never{step}");
     }
 }

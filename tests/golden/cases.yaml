@@ -371,6 +371,46 @@ cases:
     when: hook
     settings: { mode: check }
     survey: *older-snapshot-invalid
+  - name: object-map-invalid-in-a-protected-snapshot
+    finds: object-map-invalid
+    survey:
+      disks:
+        scsi1:
+          reading:
+            found:
+              snapshots: &protected-and-invalid
+                known:
+                  - { id: 4, name: monday, namespace: user, protected: true, flags: &flagged { known: { object_map_invalid: true, fast_diff_invalid: true } } }
+  - name: object-map-invalid-in-a-template
+    finds: object-map-invalid
+    survey: { guest: { template: true }, disks: { scsi0: { reading: { found: { snapshots: *protected-and-invalid } } } } }
+  - name: object-map-invalid-in-a-snapshot-of-a-mirrored-disk
+    finds: object-map-invalid
+    survey:
+      disks:
+        scsi0:
+          reading:
+            found: &mirrored-with-flag
+              mirroring: { known: { mode: snapshot, state: enabled, primary: true } }
+              snapshots: { known: [ { id: 4, name: monday, namespace: user, protected: false, flags: *flagged } ] }
+  - name: object-map-invalid-in-a-snapshot-of-a-group
+    finds: object-map-invalid
+    survey:
+      disks:
+        scsi0:
+          reading:
+            found:
+              flags: *flagged
+              snapshots: &of-a-group { known: [ { id: 4, name: .group.2_10a3_10b7, namespace: group, protected: false, flags: *flagged } ] }
+  - name: object-map-invalid-in-a-snapshot-of-a-mirrored-group
+    finds: object-map-invalid
+    survey: { disks: { scsi0: { reading: { found: { <<: *mirrored-with-flag, snapshots: *of-a-group } } } } }
+  - name: lock-features-missing-beside-a-snapshot-of-a-group
+    finds: lock-features-missing
+    survey: { disks: { scsi1: { reading: { found: { features: [layering, deep-flatten], snapshots: *of-a-group } } } } }
+  - name: object-map-invalid-and-mapped-before-the-hook
+    finds: object-map-invalid
+    survey: { disks: { scsi1: { before_hook: true, reading: { found: { flags: *flagged } } } } }
   - name: object-map-invalid-not-allowed
     finds: object-map-invalid
     settings: { change: { object_map: false } }
@@ -402,6 +442,12 @@ cases:
     survey: { disks: { scsi1: { reading: { found: { marks: *written-past-map } } } } }
   - name: object-map-incomplete-after-a-live-migration
     finds: object-map-incomplete
+    survey:
+      node: { running: { known: true }, kernel: { mappings: { known: [*mapping] } } }
+      disks: { scsi1: { linked_device: rbd0, reading: { found: { marks: *written-past-map-here } } } }
+  - name: object-map-incomplete-after-a-live-migration-and-only-checked
+    finds: object-map-incomplete
+    settings: { mode: check }
     survey:
       node: { running: { known: true }, kernel: { mappings: { known: [*mapping] } } }
       disks: { scsi1: { linked_device: rbd0, reading: { found: { marks: *written-past-map-here } } } }

@@ -4,7 +4,8 @@
 Plays one life of two equal disks. PROGRAM, the real rbd-preflight, only ever sees one of them, the
 disk of guest VMID on the node at $RBD_PREFLIGHT_ROOT. A model says what the image, each snapshot
 and each clone must hold. Whatever the untouched twin gets right, the other must get right too,
-except for two faults that librbd has with every valid object map (`copy` and `rolled_back`).
+except for what safety rule 16 names: two faults that librbd has with every valid object map (`copy`
+and `rolled_back`), and a rollback after a rebuild by hand (`start`).
 
 Prints each step, and exits with 1 at the first difference. tests/ceph/twins.rs runs it.
 """
@@ -43,6 +44,10 @@ class DifferenceError(Exception):
     pass
 
 
+class ExcusedError(Exception):
+    """Ends a life in a state that the safety rules excuse."""
+
+
 def resized(data: bytes, size: int) -> bytes:
     return data[:size].ljust(size, b"\0")
 
@@ -78,6 +83,8 @@ class Disk:
     def __init__(self, conf: str, pool: rados.Ioctx, name: str) -> None:
         self.conf, self.pool, self.name = conf, pool, name
         self.opened: dict[str | None, rbd.Image] = {}
+        # The image's snapshot for each snapshot of its group. librbd finds those only by ID.
+        self.group_ids: dict[str, int] = {}
 
     @contextlib.contextmanager
     def open(self, suffix: str = "") -> Iterator[rbd.Image]:
@@ -89,9 +96,18 @@ class Disk:
 
     def peek(self, snapshot: str | None = None) -> rbd.Image:
         """Opens the image read-only, and keeps it open until `forget`."""
-        if snapshot not in self.opened:
-            self.opened[snapshot] = rbd.Image(self.pool, self.name, snapshot=snapshot, read_only=True)
-        return self.opened[snapshot]
+        if snapshot in self.opened:
+            return self.opened[snapshot]
+        if snapshot in self.group_ids:
+            image = rbd.Image(self.pool, self.name, read_only=True)
+            image.set_snap_by_id(self.group_ids[snapshot])
+        else:
+            image = rbd.Image(self.pool, self.name, snapshot=snapshot, read_only=True)
+        self.opened[snapshot] = image
+        return image
+
+    def group(self) -> rbd.Group:
+        return rbd.Group(self.pool, self.name + "-group")
 
     def forget(self) -> None:
         """A client that only reads does not learn of changes."""
@@ -125,6 +141,11 @@ class Disk:
     def invalid(self, snapshots: list[str]) -> set[str | None]:
         return {name for name in [*snapshots, None] if self.peek(name).flags() & rbd.RBD_FLAG_OBJECT_MAP_INVALID}
 
+    def is_suspect(self, snapshots: list[str]) -> bool:
+        """Whether the image's map counts as valid although a snapshot's is invalid."""
+        invalid = self.invalid(snapshots)
+        return bool(invalid) and None not in invalid
+
 
 class Life:
     def __init__(self, program: str, conf: str, vmid: str, seed: int) -> None:
@@ -137,7 +158,11 @@ class Life:
         self.twin = Disk(conf, self.pool, f"twin-{vmid}")
         self.disks = [self.ours, self.twin]
         self.data = bytes(8 * OBJECT)
+        # What each snapshot holds, oldest first. That includes those of the disk's group.
         self.snapshots: dict[str, bytes] = {}
+        self.protected: str | None = None
+        # Whether our twin is suspect because of a rebuild by hand that did less harm to the other.
+        self.is_rebuilt_by_hand = False
         # Each rollback: the snapshots that were newer than its target, and what the target held.
         self.rollbacks: list[tuple[list[str], bytes]] = []
         self.clone_of: str | None = None
@@ -179,6 +204,8 @@ class Life:
                 rbd.RBD().clone(self.pool, parent, "base", self.pool, disk.name, features, ORDER)
             else:
                 rbd.RBD().create(self.pool, disk.name, len(self.data), ORDER, False, features)
+            rbd.RBD().group_create(self.pool, disk.name + "-group")
+            disk.group().add_image(self.pool, disk.name)
 
     # What guests, Proxmox VE, backup programs and administrators do.
 
@@ -231,25 +258,66 @@ class Life:
         self.on_both("grow", lambda image: image.resize(len(self.data)))
 
     def snapshot(self) -> None:
-        if len(self.snapshots) < 4:
+        if len(self.image_snapshots()) < 4:
             # The names sort against their age.
             name = f"s{99 - self.step}-{len(self.snapshots)}"
             self.snapshots[name] = self.data
             self.on_both(f"snapshot {name}", lambda image: image.create_snap(name))
 
-    def draw_snapshot(self) -> str | None:
-        return self.dice.choice(list(self.snapshots)) if self.snapshots else None
+    def snapshot_group(self) -> None:
+        if len(self.ours.group_ids) < 2:
+            name = f"g{self.step}"
+            self.snapshots[name] = self.data
+            self.say(f"snapshot the group as {name}")
+            for disk in self.disks:
+                disk.group().create_snap(name)
+                disk.group_ids[name] = max(snapshot["id"] for snapshot in disk.peek().list_snaps())
+                disk.forget()
+
+    def image_snapshots(self) -> list[str]:
+        """Returns the snapshots that `rbd snap ls` shows. Only they can be cloned or backed up."""
+        return [name for name in self.snapshots if name not in self.ours.group_ids]
+
+    def draw(self, names: list[str]) -> str | None:
+        return self.dice.choice(names) if names else None
 
     def remove_snapshot(self) -> None:
-        if (name := self.draw_snapshot()) and name != self.clone_of:
-            del self.snapshots[name]
+        name = self.draw([name for name in self.snapshots if name not in (self.clone_of, self.protected)])
+        if name in self.ours.group_ids:
+            self.say(f"remove {name} of the group")
+            for disk in self.disks:
+                disk.group().remove_snap(name)
+                del disk.group_ids[name]
+        elif name:
             self.on_both(f"remove {name}", lambda image: image.remove_snap(name))
+        self.snapshots.pop(name, None)
 
     def roll_back(self) -> None:
-        if name := self.draw_snapshot():
-            self.data, names = self.snapshots[name], list(self.snapshots)
-            self.rollbacks.append((names[names.index(name) + 1 :], self.data))
+        if not (name := self.draw(list(self.snapshots))):
+            return
+        self.data, names = self.snapshots[name], list(self.snapshots)
+        self.rollbacks.append((names[names.index(name) + 1 :], self.data))
+        if name in self.ours.group_ids:
+            self.say(f"roll the group back to {name}")
+            for disk in self.disks:
+                disk.group().rollback_to_snap(name)
+        else:
             self.on_both(f"roll back to {name}", lambda image: image.rollback_to_snap(name))
+        if self.is_rebuilt_by_hand:
+            self.say("our twin is started, because its map was rebuilt by hand")
+            self.start()
+
+    def protect(self) -> None:
+        """Protects a snapshot without cloning it. The next time, it lifts the protection."""
+        if name := self.protected:
+            self.protected = None
+            self.on_both(f"unprotect {name}", lambda image: image.unprotect_snap(name))
+        elif name := self.draw_unprotected():
+            self.protected = name
+            self.on_both(f"protect {name}", lambda image: image.protect_snap(name))
+
+    def draw_unprotected(self) -> str | None:
+        return self.draw([name for name in self.image_snapshots() if name not in (self.clone_of, self.protected)])
 
     def clone(self) -> None:
         """Clones a snapshot. The next time, it flattens that clone, compares it and removes it."""
@@ -263,7 +331,7 @@ class Life:
                 rbd.RBD().remove(self.pool, disk.name + "-clone")
             self.on_both(f"unprotect {name}", lambda image: image.unprotect_snap(name))
             self.clone_of = None
-        elif name := self.draw_snapshot():
+        elif name := self.draw_unprotected():
             self.on_both(f"clone {name}", lambda image: image.protect_snap(name))
             for disk in self.disks:
                 features = LAYERING | LOCK | MAPS
@@ -278,7 +346,7 @@ class Life:
     def copy(self) -> None:
         # `rbd cp` of a clone's snapshot omits the parent's data whenever the snapshot has a valid
         # map, as it has by default. Proxmox VE copies by reading, which is compared anyway.
-        name = None if self.has_parent else self.draw_snapshot()
+        name = None if self.has_parent else self.draw(self.image_snapshots())
         self.say(f"copy {name or 'the image'}")
         self.compare("the copy", self.held(name), lambda disk: disk.copy(name))
 
@@ -295,11 +363,16 @@ class Life:
         self.on_both("disable the maps", lambda image: image.features() & MAPS and image.update_features(MAPS, False))
 
     def rebuild_by_hand(self) -> None:
-        """Rebuilds only the image's map, unless that would do more harm to our twin than to the other."""
+        """Rebuilds only the image's map, as most instructions say. That makes a later rollback
+        unsafe, and more so for our twin if it has flagged snapshots that the other lacks."""
         self.enable_features()
         names = list(self.snapshots)
-        if self.ours.invalid(names) <= self.twin.invalid(names):
-            self.on_both("rebuild the image's map by hand", lambda image: image.rebuild_object_map())
+        is_uneven = bool(self.ours.invalid(names) - self.twin.invalid(names) - {None})
+        self.is_rebuilt_by_hand |= is_uneven
+        self.on_both("rebuild the image's map by hand", lambda image: image.rebuild_object_map())
+        # This is too rare to leave the rollback to the dice alone.
+        if is_uneven and self.dice.random() < 0.7:
+            self.roll_back()
 
     # What rbd-preflight does.
 
@@ -350,6 +423,29 @@ class Life:
             self.fence()
             self.say("its clients are gone")
 
+    def start(self) -> None:
+        """Starts our twin through the hook, which cures it by flagging its suspect map. Beside a
+        protected snapshot the hook only warns, and the administrator follows the advice."""
+        self.run(["hook", self.vmid, "pre-start"], 0)
+        if not self.ours.is_suspect(list(self.snapshots)):
+            return
+        if not (self.protected or self.clone_of):
+            raise DifferenceError("a start has left the image's map suspect")
+        if "may read zeros" not in self.output_of("check").splitlines()[0]:
+            raise DifferenceError("the first line of `check` does not warn of zeros")
+        findings = json.loads(self.output_of("check", "--json"))["findings"]
+        remedy = next(finding["remedy"] for finding in findings if finding["code"] == "object-map-invalid")
+        if not remedy["commands"] and self.ours.group_ids:
+            raise ExcusedError("the disk has both a protected snapshot and a group's, so it only gets a warning")
+        self.say("run the commands that `check` prints")
+        [command] = remedy["commands"]
+        command = command.replace("/etc/pve/", f"{self.root}/etc/pve/")
+        subprocess.run(["bash", "-c", command], stderr=subprocess.DEVNULL, check=True)
+
+    def output_of(self, command: str, *options: str) -> str:
+        arguments = [self.program, command, self.vmid, *options]
+        return subprocess.run(arguments, stdout=subprocess.PIPE, text=True, check=False).stdout
+
     # The comparison.
 
     def held(self, snapshot: str | None) -> bytes:
@@ -382,7 +478,7 @@ class Life:
         return {at for held in spanned for at in objects if held[at : at + OBJECT] != base[at : at + OBJECT]}
 
     def pairs(self) -> list[tuple[str | None, str | None]]:
-        return list(pairwise([None, *self.snapshots, None]))
+        return list(pairwise([None, *self.image_snapshots(), None]))
 
     def compare_all(self) -> None:
         for name, data in self.snapshots.items():
@@ -394,11 +490,12 @@ class Life:
 
     def cure(self) -> None:
         """Both twins read zeros after a rollback. One start has to bring the data back."""
-        if self.ours.invalid(list(self.snapshots)) - {None} and not self.clone_of:
-            self.run(["hook", self.vmid, "pre-start"], 0)
-            if self.ours.read() != self.data:
-                raise DifferenceError("a start has not cured the rollback")
-            self.say("cured")
+        if not self.ours.invalid(list(self.snapshots)) - {None}:
+            raise ExcusedError("both twins are wrong, and no flag is left that would show it")
+        self.start()
+        if self.ours.read() != self.data:
+            raise DifferenceError("a start has not cured the rollback")
+        self.say("cured")
 
     def play(self) -> None:
         self.create()
@@ -407,12 +504,17 @@ class Life:
         steps = [self.write] * 5 + [self.snapshot] * 3 + [self.roll_back] * 4 + [self.run_program] * 6
         steps += [self.discard, self.resize, self.remove_snapshot, self.clone, self.flatten, self.copy, self.crash]
         steps += [self.enable_features, self.disable_features, self.rebuild_by_hand]
+        steps += [self.snapshot_group, self.protect]
+        always_compared = (self.roll_back, self.remove_snapshot, self.rebuild_by_hand)
         for self.step in range(1, STEPS + 1):
             step = self.dice.choice(steps)
             records = len(self.records())
             step()
+            # From here on, only the program could make it suspect again, and no start may hide that.
+            if self.is_rebuilt_by_hand and not self.ours.is_suspect(list(self.snapshots)):
+                self.is_rebuilt_by_hand = False
             has_changed = len(self.records()) > records
-            if has_changed or step in (self.roll_back, self.remove_snapshot) or self.step == STEPS:
+            if has_changed or step in always_compared or self.step == STEPS:
                 if not self.compare("the image", self.data, Disk.read):
                     # Further writes would go by a wrong map, and the model would no longer hold.
                     return self.cure()
@@ -425,6 +527,8 @@ def main() -> None:
     status = 0
     try:
         Life(program, conf, vmid, int(seed)).play()
+    except ExcusedError as excuse:
+        print(f"excused: {excuse}", flush=True)
     except DifferenceError as difference:
         print(f"DIFFERENCE: {difference}", flush=True)
         status = 1

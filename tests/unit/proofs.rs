@@ -60,7 +60,29 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("cluster-health", Test("ceph/advice", "what_concerns_the_whole_cluster")),
     ("lock-features-missing", Test("ceph/advice", "features_and_object_maps_are_changed_by_hand")),
     ("object-map-invalid", Test("ceph/advice", "features_and_object_maps_are_changed_by_hand")),
+    ("NextStartRebuilds", Test("ceph/hook", "after_a_stop_no_map_is_rebuilt_however_small_it_is")),
+    (
+        "OnlyRepairRebuilds",
+        Test("ceph/rollback", "one_start_cures_a_disk_that_was_rolled_back_before"),
+    ),
     ("SuspectMaps", Test("ceph/rollback", "the_printed_commands_cure_it_too")),
+    (
+        "RebuildByHand",
+        Test("ceph/rollback/snapshots", "a_disk_that_is_mirrored_by_snapshots_comes_to_rest"),
+    ),
+    (
+        "RebuildParentByHand",
+        Test(
+            "ceph/rollback/snapshots",
+            "the_printed_commands_cure_a_disk_with_a_protected_snapshot",
+        ),
+    ),
+    ("NoRollbackForNow", Nowhere(ONLY_SHOWS)),
+    (
+        "KeepFlagsForGroup",
+        Test("ceph/rollback/snapshots", "after_a_rollback_of_its_group_the_guest_reads_its_data"),
+    ),
+    ("EnableWithoutRebuild", Test("ceph/advice", "features_and_object_maps_are_changed_by_hand")),
     (
         "object-map-incomplete",
         Test("kernel/object_map", "the_command_that_check_prints_helps_while_the_guest_runs"),

@@ -1,6 +1,7 @@
 //! Turns the findings of a check into those of a failover to this node (`check --here`).
 
 use crate::diagnose::finding::Finding;
+use crate::diagnose::object_map_advice::is_only_rebuilt_by_repair;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 
 /// Adapts a finding for a failover rehearsal. It offers no changes, and a problem that the hook
@@ -10,7 +11,8 @@ pub fn as_rehearsed(mut finding: Finding, hooked: bool) -> Finding {
     if finding.remedy.kind == RemedyKind::Automatic {
         finding.remedy.actions.clear();
         finding.remedy.commands.clear();
-        finding = match (finding.stops(), hooked) {
+        let is_done_by_hook = hooked && !is_only_rebuilt_by_repair(&finding);
+        finding = match (finding.stops(), is_done_by_hook) {
             (stops, true) => {
                 if stops {
                     finding.severity = Severity::Warning;

@@ -6,7 +6,7 @@ use crate::diagnose::image::ImageCase;
 use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::rbd::action::Change;
 use crate::rbd::features::{Changeable, Features};
-use crate::rbd::findings::{Code, Variant};
+use crate::rbd::findings::{Advice, Code, Variant};
 
 /// Features that have findings of their own.
 const OWN_CODES: Features =
@@ -107,7 +107,11 @@ fn missing(image: &ImageCase) -> Option<Finding> {
     }
     let mut changes = vec![Change::EnableFeatures { features: missing }];
     if missing.contains(Features::OBJECT_MAP) {
-        changes.extend(ObjectMaps::of(image.facts).all_rebuilds());
+        let maps = ObjectMaps::of(image.facts);
+        changes.extend(maps.all_rebuilds());
+        if maps.iter().any(|map| map.is_of_group) {
+            finding = finding.advised(&Advice::EnableWithoutRebuild);
+        }
     }
     Some(image.fix(finding, image.settings.change.features, changes))
 }

@@ -285,7 +285,7 @@ impl<'a> ImageCase<'a> {
     }
 
     /// The lines with which an administrator makes these changes.
-    fn lines_for(&self, actions: &[Action]) -> Vec<String> {
+    pub fn lines_for(&self, actions: &[Action]) -> Vec<String> {
         let target = self.target_by_hand();
         let by_hand = |action: &Action| Action { target: target.clone(), ..action.clone() };
         let mut actions: Vec<Action> = actions.iter().map(by_hand).collect();

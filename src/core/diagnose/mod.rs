@@ -54,6 +54,7 @@ pub mod mapping;
 pub mod maps_without_hook;
 mod modes;
 pub mod object_map;
+mod object_map_advice;
 pub mod objection;
 pub mod orphans;
 mod other_user;
@@ -215,7 +216,9 @@ fn before_hook(
     disk: &DiskFacts,
     findings: &[Finding],
 ) -> Option<Finding> {
-    let needs_repair = |finding: &Finding| finding.severity > Severity::Note;
+    let needs_repair = |finding: &Finding| {
+        finding.severity > Severity::Note && !object_map_advice::is_left_by_repair(finding)
+    };
     let is_forecast = matches!(policy.trigger, Trigger::ByHand | Trigger::AfterStop);
     let by_dead_client = is_forecast.then(|| maps_without_hook::hook_too_late(survey, disk));
     let finding = by_dead_client.flatten().or_else(|| {

@@ -11,6 +11,7 @@
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
+use crate::diagnose::object_map_advice::{self, may_be_repaired};
 use crate::diagnose::watchers::WatcherKind;
 use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::GuestClient;
@@ -24,7 +25,10 @@ use crate::rbd::findings::{Code, RemedyKind, Severity, Variant};
 use crate::settings::trigger::Trigger;
 
 const ONLY_FLAGGED: &str = "this start has flagged the maps, so that no client trusts them. \
-    Fast-diff is off until they are rebuilt, after a stop or by `rbd-preflight repair`";
+    Fast-diff is off until they are rebuilt";
+
+/// How many maps a finding names, besides the newest. An image may have hundreds of snapshots.
+const NAMED_MAPS: usize = 4;
 
 pub fn findings(image: &ImageCase) -> Vec<Finding> {
     if !image.facts.features.contains(Features::OBJECT_MAP) {
@@ -63,9 +67,13 @@ fn incomplete_map(image: &ImageCase) -> Option<Finding> {
             let node = client.node.clone();
             finding.told_as(Variant::IncompleteMapElsewhere { vmid, node })
         }
-        _ => {
+        _ if may_be_repaired(image) => {
             let vmid = image.survey.guest.vmid.to_string();
             finding.told_as(Variant::IncompleteMapInUse { vmid })
+        }
+        _ => {
+            let vmid = image.survey.guest.vmid.to_string();
+            finding.told_as(Variant::IncompleteMapNotRepaired { vmid })
         }
     })
 }
@@ -107,7 +115,7 @@ fn repaired_before_start(image: &ImageCase, finding: Finding) -> Option<Finding>
     }
     let finding = finding.told_as(Variant::IncompleteMapBeforeStart);
     let finding = image.fix(finding, image.settings.change.object_map, changes);
-    let finding = if finding.remedy.kind == RemedyKind::Automatic {
+    let finding = if finding.remedy.kind == RemedyKind::Automatic || !may_be_repaired(image) {
         finding
     } else {
         finding.commands([format!("rbd-preflight repair {}", image.survey.guest.vmid)])
@@ -179,6 +187,7 @@ fn invalid_map(image: &ImageCase) -> Option<Finding> {
         return Some(finding);
     }
     let finding = Finding::new(Code::ObjectMapInvalid, detail);
+    let finding = object_map_advice::for_flagged_maps(image, &maps, finding);
     if let Err(why) = maps.allow_rebuilds() {
         return Some(finding.fixed_by(RemedyKind::Manual).unrepaired(why));
     }
@@ -190,8 +199,15 @@ fn invalid_map(image: &ImageCase) -> Option<Finding> {
     Some(finding)
 }
 
+/// Lists maps that are ordered by age.
 fn names(maps: &[ObjectMap]) -> String {
-    Vec::from_iter(maps.iter().map(ObjectMap::name)).join(", ")
+    let mut names = Vec::from_iter(maps.iter().map(ObjectMap::name));
+    if names.len() > NAMED_MAPS + 2 {
+        let left_out = NAMED_MAPS..names.len() - 1;
+        let count = format!("{} more snapshots", left_out.len());
+        names.splice(left_out, [count]);
+    }
+    names.join(", ")
 }
 
 /// Whether this run has flagged maps because an older one was flagged before.
@@ -202,13 +218,19 @@ fn has_flagged_suspects(image: &ImageCase, flagged: &[ObjectMap]) -> bool {
 
 /// Valid maps that a rollback may have replaced with an invalid one, or may yet.
 fn suspect_maps(image: &ImageCase, maps: &ObjectMaps, detail: &str) -> Finding {
-    let vmid = image.survey.guest.vmid.to_string();
     let detail = format!("{detail}; newer and not flagged: {}", names(&maps.suspects()));
-    let finding = Finding::of(Variant::SuspectMaps { vmid }, detail);
-    match flag_and_rebuild(image) {
-        Ok(changes) => image.fix(finding, image.settings.change.object_map, changes),
+    let finding = Finding::of(Variant::SuspectMaps, detail);
+    let finding = match flag_and_rebuild(image) {
+        Ok(changes) => {
+            let finding = image.fix(finding, image.settings.change.object_map, changes);
+            if may_be_repaired(image) {
+                return finding;
+            }
+            finding
+        }
         Err(why) => finding.fixed_by(RemedyKind::Manual).unrepaired(why),
-    }
+    };
+    object_map_advice::for_suspects_left_alone(image, maps, finding)
 }
 
 /// Returns the changes that flag the suspect maps and then, unless a start is waiting, rebuild all
@@ -219,8 +241,8 @@ fn suspect_maps(image: &ImageCase, maps: &ObjectMaps, detail: &str) -> Finding {
 pub fn flag_and_rebuild(image: &ImageCase) -> Result<Vec<Change>, String> {
     let maps = ObjectMaps::of(image.facts);
     let mut changes = invalidations(&maps.suspects_to_flag());
-    if !changes.is_empty() && is_parent(image.facts) {
-        return Err("the image is a parent of clones".to_owned());
+    if !changes.is_empty() {
+        allow_flags(image.facts)?;
     }
     match maps.allow_rebuilds() {
         Err(why) if changes.is_empty() => return Err(why),
@@ -230,10 +252,19 @@ pub fn flag_and_rebuild(image: &ImageCase) -> Result<Vec<Change>, String> {
     Ok(changes)
 }
 
-/// Whether the image has clones, or a snapshot that is protected for them.
-fn is_parent(facts: &ImageFacts) -> bool {
-    facts.op_features.known().into_iter().flatten().any(|name| name == "clone-parent")
-        || facts.snapshots.known().into_iter().flatten().any(|snapshot| snapshot.protected)
+/// # Errors
+/// Why the image's suspect maps are left alone.
+fn allow_flags(facts: &ImageFacts) -> Result<(), String> {
+    let why = if facts.is_parent() {
+        "the image has clones or a protected snapshot"
+    } else if matches!(facts.mirroring, Reading::Known(Some(_))) {
+        // Mirror snapshots would inherit the flag, and librbd passes it on to the next snapshot
+        // whenever it removes one. So there would be new suspects after every repair.
+        "the image is mirrored"
+    } else {
+        return Ok(());
+    };
+    Err(format!("the object maps are left alone, because {why}"))
 }
 
 /// A run of this tool, on whichever node, rebuilds the object map at this moment.

@@ -3,13 +3,18 @@
 //! which delay the start.
 
 use crate::diagnose::finding::Finding;
+use crate::facts::ceph::image::ImageFacts;
+use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::action::{Action, ActionReport, Change};
-use crate::settings::policy::Policy;
+use crate::settings::GuestSettings;
+use crate::settings::policy::{Policy, time_for_changes};
 use std::time::Duration;
 
 /// Objects that a rebuild reads in a second, even on a loaded cluster of hard disks.
 const REBUILD_RATE: u64 = 500;
+/// The time that `rbd` needs to start, connect and take the lock on a busy node.
+const RBD_STARTUP: Duration = Duration::from_secs(1);
 
 const TOO_LONG: &str = "it would take too long before a start (`rebuild_deadline`)";
 
@@ -33,7 +38,7 @@ pub fn share_out(findings: &mut [Finding], survey: &Survey, policy: &Policy) {
     {
         let needed = finding.remedy.actions.iter().map(|action| needed(survey, action));
         let needed = needed.fold(Duration::ZERO, Duration::saturating_add);
-        if needed <= left && !left.is_zero() {
+        if needed <= left {
             left -= needed;
             continue;
         }
@@ -53,5 +58,28 @@ pub fn needed(survey: &Survey, action: &Action) -> Duration {
             && disk.disk.storage == action.target.storage
     });
     let facts = disk.and_then(DiskFacts::facts);
-    facts.map_or(Duration::MAX, |facts| Duration::from_secs(facts.objects / REBUILD_RATE))
+    facts.map_or(Duration::MAX, time_for_one_map)
+}
+
+fn time_for_one_map(facts: &ImageFacts) -> Duration {
+    RBD_STARTUP + Duration::from_secs(facts.objects.div_ceil(REBUILD_RATE))
+}
+
+/// Whether the hook of the guest's next start has time to rebuild this disk's flagged maps, after
+/// those of the disks before it.
+pub fn fits_next_start(survey: &Survey, settings: &GuestSettings, disk: &DiskFacts) -> bool {
+    // A change that the start does not need ends `watcher_grace` early (`Deadlines::time_for`).
+    let before_deadline =
+        time_for_changes(settings.deadline).saturating_sub(settings.watcher_grace);
+    let mut left = settings.rebuild_deadline.min(before_deadline);
+    for other in survey.disks.iter().filter(|other| !other.disk.before_hook) {
+        let Some(facts) = other.facts() else { continue };
+        let maps = u32::try_from(ObjectMaps::of(facts).rebuilds().len()).unwrap_or(u32::MAX);
+        let rest = left.checked_sub(time_for_one_map(facts).saturating_mul(maps));
+        if other.disk.key == disk.disk.key {
+            return rest.is_some();
+        }
+        left = rest.unwrap_or(left);
+    }
+    false
 }

@@ -67,7 +67,7 @@ use crate::facts::pve::guest::{Disk, Guest};
 use crate::plan::urgency::Urgency;
 use crate::rbd::action::{Action, ActionReport};
 use crate::settings::GuestSettings;
-use crate::settings::policy::Policy;
+use crate::settings::policy::{Policy, time_for_changes};
 use crate::settings::trigger::Trigger;
 use std::time::Duration;
 
@@ -88,8 +88,6 @@ pub const WOULD_ACT: Duration = Duration::from_millis(4500);
 pub const WOULD_ACT_ANSWER: Duration = Duration::from_millis(1200);
 /// How long the hook waits for the service for deferred starts while systemd restarts it.
 pub const SERVICE_RESTART: Duration = Duration::from_secs(10);
-/// The time that is reserved for the last survey, or a quarter of the time if that is less.
-const LAST_SURVEY: Duration = Duration::from_secs(12);
 /// No change is begun with less time left.
 const SHORTEST_CHANGE: Duration = Duration::from_secs(1);
 /// The time limit for one manually requested object map rebuild. Terabytes take minutes.
@@ -155,7 +153,7 @@ impl Deadlines {
     pub fn within(now: Duration, limit: Duration) -> Self {
         let end = now.saturating_add(limit);
         Self {
-            changes: end - LAST_SURVEY.min(limit / 4),
+            changes: now.saturating_add(time_for_changes(limit)),
             surveys: end,
             ceph: end,
             answer: end,
@@ -275,8 +273,8 @@ impl Deadlines {
         policy: &Policy,
     ) -> Option<TimeLimit> {
         let is_rebuild = batch.iter().any(Action::may_take_long);
+        let budget = rebuild_budget::left_after(rebuilds, policy);
         let usual = if is_rebuild {
-            let budget = rebuild_budget::left_after(rebuilds, policy);
             budget.map_or(LONGEST_REBUILD, |budget| budget.min(LONGEST_REBUILD))
         } else {
             policy.settings.command_timeout
@@ -290,11 +288,12 @@ impl Deadlines {
             Urgency::Optional(takes) if may_delay_start => {
                 (wait + policy.settings.watcher_grace, takes.max(SHORTEST_CHANGE))
             }
+            Urgency::Optional(takes) if budget.is_some() => (Duration::ZERO, takes),
+            // The estimate is for a slow cluster, so it must not keep `repair` from a large disk.
             Urgency::Optional(_) => (Duration::ZERO, Duration::ZERO),
         };
         let limit = usual.min(self.left_for_changes(now).saturating_sub(reserved));
-        let is_too_late = is_rebuild && limit.is_zero();
-        (limit >= minimum && !is_too_late).then_some(TimeLimit { limit, cut: limit < usual })
+        (limit >= minimum).then_some(TimeLimit { limit, cut: limit < usual })
     }
 }
 
@@ -392,5 +391,19 @@ mod tests {
         assert_eq!(limits(40), [Some(8), Some(30), Some(30)]);
         assert_eq!(limits(60), [None, Some(28), Some(30)]);
         assert_eq!(limits(200), [None, None, Some(30)]);
+    }
+
+    #[test]
+    fn at_boot_no_rebuild_begins_that_the_deadline_would_cut_off() {
+        let batch = [action("a", Change::RebuildObjectMap { snapshot: None })];
+        let begins = |trigger, limit, takes| {
+            let (policy, urgency) = (before_start().on(trigger), Urgency::Optional(seconds(takes)));
+            let deadlines = Deadlines::within(Duration::ZERO, limit);
+            deadlines.time_for(&batch, urgency, seconds(80), Duration::ZERO, &[], &policy).is_some()
+        };
+        let at_boot = Trigger::AtBoot { rebuilds: seconds(60) };
+        assert!(begins(at_boot.clone(), seconds(100), 8));
+        assert!(!begins(at_boot, seconds(100), 9));
+        assert!(begins(Trigger::ByHand, Duration::MAX, 100_000));
     }
 }

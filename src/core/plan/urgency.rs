@@ -45,9 +45,10 @@ pub fn urgency(
         |other: &Action| StartVerdict::of(findings).requires(|wanted| is_part(wanted, other));
     // What comes before a required change of the same image is required too.
     let mut rest = planned.iter().skip_while(|other| *other != action);
+    let takes = rebuild_budget::needed(survey, action);
     match rest.any(|other| is_same_image(other, action) && is_required(other)) {
-        true => Urgency::Required(Duration::ZERO),
-        false => Urgency::Optional(rebuild_budget::needed(survey, action)),
+        true => Urgency::Required(takes),
+        false => Urgency::Optional(takes),
     }
 }
 

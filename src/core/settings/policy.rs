@@ -169,6 +169,12 @@ impl Policy {
     }
 }
 
+/// Returns how much of a run's time limit is for changes. The rest is reserved for the last survey.
+pub fn time_for_changes(limit: Duration) -> Duration {
+    const LAST_SURVEY: Duration = Duration::from_secs(12);
+    limit - LAST_SURVEY.min(limit / 4)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1674,7 +1674,7 @@ fn rebuilds_share_one_budget() {
             .map(|action| action.target.spec.image.clone())
             .collect::<Vec<_>>()
     };
-    assert_eq!(rebuilt(&survey, 60).len(), 3);
+    assert_eq!(rebuilt(&survey, 63).len(), 3);
     assert_eq!(rebuilt(&survey, 45), ["vm-516-disk-scsi0", "vm-516-disk-scsi1"]);
     assert_eq!(rebuilt(&survey, 19), [""; 0]);
     let first = see(&survey).actions[0].clone();

@@ -203,6 +203,12 @@ impl ImageFacts {
         snapshots.find(|it| it.namespace == "user" && it.name == name).map(|it| it.id)
     }
 
+    /// Whether the image has clones, or a snapshot that is protected for them.
+    pub fn is_parent(&self) -> bool {
+        self.op_features.known().into_iter().flatten().any(|name| name == "clone-parent")
+            || self.snapshots.known().into_iter().flatten().any(|snapshot| snapshot.protected)
+    }
+
     /// Whether it is a non-primary mirror image, which only rbd-mirror may write to.
     pub fn is_non_primary(&self) -> bool {
         let mirroring = self.mirroring.known().and_then(Option::as_ref);

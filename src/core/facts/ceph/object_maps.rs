@@ -5,6 +5,10 @@
 //! `SnapshotRollbackRequest`). If the image's map counts as valid then, clients read zeros from
 //! each object that the copy lacks, and later snapshots inherit it. So no map may be valid while an
 //! older snapshot's is not. Such a map is *suspect*: the rollback may already have happened.
+//!
+//! `rbd group snap rollback` does the same with a group's snapshot, whose map `rbd` cannot rebuild.
+//! The snapshots of mirroring and those in the trash are left out, because nobody can roll an image
+//! that the tool changes back to them.
 
 use crate::facts::ceph::image::{Flags, ImageFacts};
 use crate::rbd::action::Change;
@@ -16,6 +20,8 @@ pub struct ObjectMap<'a> {
     pub snapshot: Option<&'a str>,
     /// `None` if they could not be read.
     flags: Option<Flags>,
+    /// Whether the snapshot was made by `rbd group snap create`.
+    pub is_of_group: bool,
 }
 
 impl ObjectMap<'_> {
@@ -33,15 +39,20 @@ impl ObjectMap<'_> {
     }
 
     /// Whether `IMAGE@SNAPSHOT` means this map. librbd allows any name, and `rbd` takes `image@a/b`
-    /// for the image `b` in a pool `image@a`.
+    /// for the image `b` in a pool `image@a`. It does not find a group's snapshot by name.
     pub fn can_be_named(&self) -> bool {
-        self.snapshot.is_none_or(|name| {
+        let is_plain = self.snapshot.is_none_or(|name| {
             !name.is_empty() && !name.contains(['/', '@', char::REPLACEMENT_CHARACTER])
-        })
+        });
+        is_plain && !self.is_of_group
     }
 
     pub fn name(&self) -> String {
-        self.snapshot.map_or("the image".to_owned(), |name| format!("snapshot {name}"))
+        match self.snapshot {
+            None => "the image".to_owned(),
+            Some(name) if self.is_of_group => format!("group snapshot {name}"),
+            Some(name) => format!("snapshot {name}"),
+        }
     }
 
     pub fn invalidate(&self) -> Change {
@@ -63,14 +74,17 @@ pub struct ObjectMaps<'a> {
 impl<'a> ObjectMaps<'a> {
     pub fn of(facts: &'a ImageFacts) -> Self {
         let known = facts.snapshots.known();
-        let mut snapshots =
-            Vec::from_iter(known.into_iter().flatten().filter(|it| it.namespace == "user"));
+        let mut snapshots = Vec::from_iter(known.into_iter().flatten());
+        snapshots.retain(|snapshot| ["user", "group"].contains(&snapshot.namespace.as_str()));
         snapshots.sort_by_key(|snapshot| snapshot.id);
-        let maps = snapshots
-            .into_iter()
-            .map(|it| ObjectMap { snapshot: Some(&it.name), flags: it.flags.known().copied() })
-            .chain([ObjectMap { snapshot: None, flags: facts.flags.known().copied() }]);
-        Self { maps: maps.collect(), has_all_snapshots: known.is_some() }
+        let mut maps = Vec::from_iter(snapshots.into_iter().map(|snapshot| ObjectMap {
+            snapshot: Some(&snapshot.name),
+            flags: snapshot.flags.known().copied(),
+            is_of_group: snapshot.namespace == "group",
+        }));
+        let flags = facts.flags.known().copied();
+        maps.push(ObjectMap { snapshot: None, flags, is_of_group: false });
+        Self { maps, has_all_snapshots: known.is_some() }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = ObjectMap<'a>> + '_ {
@@ -92,10 +106,9 @@ impl<'a> ObjectMaps<'a> {
         self.since_invalid().filter(ObjectMap::is_valid).collect()
     }
 
-    /// The suspects that `rbd` can rebuild afterwards, together with the map that makes them so.
+    /// The suspects that a change can name.
     pub fn suspects_to_flag(&self) -> Vec<ObjectMap<'a>> {
-        let can_begin = self.since_invalid().next().is_some_and(|map| map.can_be_named());
-        self.suspects().into_iter().filter(|map| can_begin && map.can_be_named()).collect()
+        self.suspects().into_iter().filter(ObjectMap::can_be_named).collect()
     }
 
     /// Returns a map that would have to be rebuilt before newer ones, but that `rbd` cannot name.
@@ -105,8 +118,8 @@ impl<'a> ObjectMaps<'a> {
 
     /// Returns the rebuilds of all flagged and suspect maps, in the only safe order.
     pub fn rebuilds(&self) -> Vec<Change> {
-        let suspects = self.suspects();
-        let wanted = self.iter().filter(|map| map.is_flagged() || suspects.contains(map));
+        let flagged = self.iter().take_while(|map| !map.is_invalid()).filter(ObjectMap::is_flagged);
+        let wanted = flagged.chain(self.since_invalid().filter(|map| map.flags.is_some()));
         wanted.filter(ObjectMap::can_be_named).map(|map| map.rebuild()).collect()
     }
 
@@ -123,9 +136,17 @@ impl<'a> ObjectMaps<'a> {
         if !self.is_read() {
             return Err("it is not known which of its object maps are invalid".to_owned());
         }
-        self.nameless().map_or(Ok(()), |map| {
-            Err(format!("`rbd` cannot name {}; remove or rename that snapshot first", map.name()))
-        })
+        match self.nameless() {
+            None => Ok(()),
+            Some(map) if map.is_of_group => Err(format!(
+                "`rbd` cannot rebuild the map of {}, which has to come first",
+                map.name()
+            )),
+            Some(map) => Err(format!(
+                "`rbd` cannot name {}; remove or rename that snapshot first",
+                map.name()
+            )),
+        }
     }
 
     /// # Errors

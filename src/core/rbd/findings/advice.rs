@@ -203,6 +203,30 @@ advice! {
         "attach rbd-preflight to the guest: its hook fixes that before the start";
     QemuBreaksLock Anytime
         "QEMU breaks the lock when it first writes to the disk";
+    // For object maps that are flagged invalid, or newer than one that is.
+    NextStartRebuilds ImageClosed
+        "rebuild the object map, after those of any flagged snapshots, oldest first; the next \
+            start does that";
+    OnlyRepairRebuilds { vmid, why } ImageClosed
+        "rebuild the object map, after those of any flagged snapshots, oldest first; only \
+            `rbd-preflight repair {vmid}` does that, because {why}";
+    RebuildByHand { closed } MadeSure
+        "Make sure that {closed}. Then rebuild the maps with the command below, which takes the \
+            oldest snapshot first and the image last. If it fails, run it again before you start \
+            the guest or roll back";
+    RebuildParentByHand { closed } MadeSure
+        "Stop any clones of this disk first, and make sure that {closed}. Then rebuild the maps \
+            with the command below, which takes the oldest snapshot first and the image last. If \
+            it fails, run it again before you start a guest or roll back";
+    NoRollbackForNow Anytime
+        "Do not roll this disk back or clone its snapshots while its maps cannot be rebuilt. If \
+            it has been rolled back, check the guest's data";
+    KeepFlagsForGroup Anytime
+        "Do not rebuild the image's map by hand, or a rollback of the group would make the disk \
+            read zeros. The flagged maps do no harm, but fast-diff is off until the group's \
+            snapshots are gone and the maps are rebuilt";
+    EnableWithoutRebuild ImageClosed
+        "enable them, but rebuild no object map while the image has snapshots of a group";
     // What `repair` and the hook do.
     MapAgain Anytime
         "map it again";

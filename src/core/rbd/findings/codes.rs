@@ -404,9 +404,9 @@ codes! { findings {
         "the image's object map lacks data that the guest has written: after the next start, and \
             in snapshots, backups and clones, that data reads as zeros"
         Anytime
-        "Turn the object map off now. The guest can keep running, and the hook or `rbd-preflight \
-            repair` repairs the map before the next start. Then make new backups and clones: the \
-            latest ones may contain zeros instead of the guest's data";
+        "Turn the object map off now. The guest can keep running, and works without the map. Then \
+            make new backups and clones: the latest ones may contain zeros instead of the guest's \
+            data";
     FeatureReset "feature-reset" Note
         "last resort: disable exclusive-lock, object-map and fast-diff, enable them again, and \
             rebuild the object map"

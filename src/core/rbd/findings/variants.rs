@@ -197,8 +197,12 @@ variants! {
         // The guest's device uses the map: krbd fails every write if it is switched off now.
         IncompleteMapInUse { vmid } Anytime
             remedy "Shut the guest down, run `rbd-preflight repair {vmid}`, and start it again. \
-                That rebuilds the object map, as the hook does before each start. Then make new \
+                That brings the data back, as the hook does before each start. Then make new \
                 backups and clones: the latest ones may contain zeros instead of the guest's data";
+        IncompleteMapNotRepaired { vmid } Anytime
+            remedy "Shut the guest down, and run `rbd-preflight check {vmid}` again before you \
+                start it. Then make new backups and clones: the latest ones may contain zeros \
+                instead of the guest's data";
         IncompleteMapElsewhere { vmid, node } Anytime
             remedy "run `rbd-preflight check {vmid}` on node {node}: it prints what helps while \
                 the guest runs there";
@@ -649,13 +653,12 @@ variants! {
         RebuiltNow { node } Anytime by Wait
             summary "rbd-preflight on node {node} is rebuilding the object map"
             remedy "nothing: the guest can start in the meantime";
-        SuspectMaps { vmid } GuestStopped
+        SuspectMaps GuestStopped
             summary "a snapshot's object map is invalid while newer ones are still trusted: after \
                 a rollback, even an earlier one, the disk may read zeros instead of its data"
-            remedy "Run `rbd-preflight repair {vmid}` before you roll back, or after a rollback \
-                before the guest starts. If that may not change the image, unmap it and rebuild \
-                the maps of all snapshots yourself, oldest first, and the image's last. Fast-diff \
-                is off until all maps are rebuilt";
+            remedy "Run `rbd-preflight repair` before you roll back, or after a rollback \
+                before the guest starts. It flags the newer maps too, which brings the data back, \
+                and rebuilds all that it can. A start only flags them";
     }
     InUseElsewhere {
         InUseElsewhereBy { advice } MadeSure by Wait
