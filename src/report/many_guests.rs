@@ -2,6 +2,7 @@
 
 use crate::base::plain::plain;
 use crate::base::reading::Reading;
+use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::maps_without_hook::warns_of_dead_client;
 use crate::diagnose::start_verdict::Verdict;
@@ -15,6 +16,7 @@ use crate::report::text::{count, gravest_problem, name, not_checked};
 use crate::report::{NOT_CHECKED, coloured, json};
 use crate::sys::boot::Boot;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 /// The results of checking many guests.
@@ -35,6 +37,13 @@ impl Default for GuestReports {
 pub const WORST_FIRST: [Verdict; 5] =
     [Verdict::Refused, Verdict::Blocked, Verdict::Unknown, Verdict::Repairable, Verdict::Ready];
 
+/// Stands for the verdict `ready` where a disk is at risk.
+const AT_RISK: &str = "at risk";
+
+fn is_ready_but_at_risk(report: &GuestReport) -> bool {
+    report.verdict() == Verdict::Ready && report.disk_risk().is_some()
+}
+
 /// Formats a summary and a row per guest, unreadable ones first. `quiet` omits ready guests.
 pub fn guests_text(results: &GuestReports, quiet: bool, width: Option<usize>) -> String {
     let GuestReports { reports, unread, findings } = results;
@@ -46,7 +55,9 @@ pub fn guests_text(results: &GuestReports, quiet: bool, width: Option<usize>) ->
     }
     let head =
         ["GUEST", "NAME", "STATE", "DISKS", "VERDICT", "WORST FINDING"].map(str::to_owned).to_vec();
-    let shown = reports.iter().filter(|report| !quiet || report.verdict() != Verdict::Ready);
+    let is_ready =
+        |report: &GuestReport| report.verdict() == Verdict::Ready && report.disk_risk().is_none();
+    let shown = reports.iter().filter(|report| !quiet || !is_ready(report));
     let rows = unread.iter().map(unread_row).chain(shown.map(row));
     let rows: Vec<Vec<String>> = std::iter::once(head).chain(rows).collect();
     if rows.len() > 1 {
@@ -66,7 +77,9 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
         reports.iter().filter(|report| verdicts.contains(&report.verdict())).collect()
     };
     let unchecked = reports.iter().filter(|report| report.is_unchecked()).count();
-    let startable = of(&[Verdict::Ready, Verdict::Repairable]).len() - unchecked;
+    let mut startable = of(&[Verdict::Ready, Verdict::Repairable]);
+    startable.retain(|report| !report.is_unchecked() && report.disk_risk().is_none());
+    let startable = startable.len();
     let unknown = of(&[Verdict::Unknown]).len() + unread.len();
     let why = |report: &GuestReport| {
         let reason = report.start_verdict().reasons().next().map(|reason| reason.summary.clone());
@@ -99,6 +112,12 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     }
     if !reasons.is_empty() {
         out += &format!(" Cannot start: {}.", reasons.join("; "));
+    }
+    let risks: BTreeSet<DiskRisk> = reports.iter().filter_map(GuestReport::disk_risk).collect();
+    for risk in risks {
+        let at_risk = reports.iter().filter(|report| report.disk_risk() == Some(risk));
+        let guests = listed(at_risk.map(|report| short_name(&report)));
+        out += &format!(" At risk: {guests} ({}).", risk.clause());
     }
     if !paused.is_empty() {
         let guests = listed(paused.iter().map(short_name));
@@ -136,11 +155,18 @@ fn conclusion(GuestReports { reports, unread, .. }: &GuestReports) -> String {
 /// `12 guests: 1 refused, 2 repairable, 9 ready`.
 fn summary(GuestReports { reports, unread, .. }: &GuestReports) -> String {
     let checked = || reports.iter().filter(|report| !report.is_unchecked());
-    let of = |verdict| checked().filter(|report| report.verdict() == verdict).count();
-    let verdicts = WORST_FIRST.map(|verdict| (of(verdict), verdict.to_string()));
-    let counts = [(unread.len(), "not readable".to_owned())].into_iter().chain(verdicts);
-    let counts = counts.chain([(reports.len() - checked().count(), NOT_CHECKED.to_owned())]);
-    let counts = counts.filter(|(number, _)| *number > 0);
+    let (at_risk, others): (Vec<_>, Vec<_>) =
+        checked().partition(|report| is_ready_but_at_risk(report));
+    let mut counts = vec![(unread.len(), "not readable".to_owned())];
+    for verdict in WORST_FIRST {
+        if verdict == Verdict::Repairable {
+            counts.push((at_risk.len(), AT_RISK.to_owned()));
+        }
+        let number = others.iter().filter(|report| report.verdict() == verdict).count();
+        counts.push((number, verdict.to_string()));
+    }
+    counts.push((reports.len() - checked().count(), NOT_CHECKED.to_owned()));
+    let counts = counts.into_iter().filter(|(number, _)| *number > 0);
     match reports.len() + unread.len() {
         0 => "no guests to show".to_owned(),
         guests => {
@@ -161,11 +187,15 @@ fn row(report: &GuestReport) -> Vec<String> {
     let guest = &report.survey.guest;
     let verdict = report.verdict();
     let worst = gravest_problem(report).map(|(code, words)| format!("{code}: {words}"));
-    let worst =
-        worst.into_iter().chain(not_checked(&report.findings)).collect::<Vec<_>>().join("; ");
-    let verdict = match report.is_unchecked() {
-        true => NOT_CHECKED.to_owned(),
-        false => coloured(verdict, &verdict.to_string()),
+    let risk = report.disk_risk().map(|risk| risk.clause().to_owned());
+    let worst = risk.into_iter().chain(worst).chain(not_checked(&report.findings));
+    let worst = worst.collect::<Vec<_>>().join("; ");
+    let verdict = if report.is_unchecked() {
+        NOT_CHECKED.to_owned()
+    } else if is_ready_but_at_risk(report) {
+        coloured(Verdict::Blocked, AT_RISK)
+    } else {
+        coloured(verdict, &verdict.to_string())
     };
     vec![
         name(guest.kind, guest.vmid, None),

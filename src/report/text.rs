@@ -4,6 +4,7 @@
 use crate::base::bytes::shown_size;
 use crate::base::plain::plain;
 use crate::base::reading::{Reading, error_text};
+use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::own_hookscript::{may_change_verdict, own_hookscript};
 use crate::diagnose::start_verdict::{NextStep, Verdict};
@@ -90,27 +91,50 @@ pub fn heading(report: &GuestReport, width: Option<usize>) -> String {
     let more =
         if others.len() > 1 { format!(" (and {} more)", others.len() - 1) } else { String::new() };
     let problem = gravest_problem(report).map(|(code, why)| (code, why + &more));
-    let text = match problem {
-        Some((_, why)) if verdict != Verdict::Ready => {
+    let text = match (problem, report.disk_risk()) {
+        (Some((_, why)), Some(risk)) => with_risk(report, risk, &why),
+        (Some((_, why)), None) if verdict != Verdict::Ready => {
             format!("{}: {why}", coloured(verdict, &verdict.to_string()))
         }
-        Some((Code::LastStartFailed, why)) => format!("{}, but {why}", without_obstacle(report)),
-        Some((_, why)) => format!("{}, with a warning: {why}", without_obstacle(report)),
-        None => without_obstacle(report),
+        (Some((Code::LastStartFailed, why)), None) => {
+            format!("{}, but {why}", without_obstacle(report))
+        }
+        (Some((_, why)), None) => format!("{}, with a warning: {why}", without_obstacle(report)),
+        (None, _) => without_obstacle(report),
     };
     hanging(&format!("{}: ", title(&report.survey.guest)), &text, width) + "\n"
+}
+
+/// Returns the heading's text for a guest whose disks are at risk. `why` is its gravest problem.
+fn with_risk(report: &GuestReport, risk: DiskRisk, why: &str) -> String {
+    let verdict = report.verdict();
+    let verdict_word = coloured(verdict, &verdict.to_string());
+    let clause = coloured(Verdict::Blocked, risk.clause());
+    if report.findings.iter().any(|finding| finding.severity > Severity::Warning) {
+        return format!("{verdict_word}: {why}; also, {clause}");
+    }
+    match guest_state(&report.survey) {
+        _ if verdict != Verdict::Ready => format!("{verdict_word}, but {clause}: {why}"),
+        Some(state) => format!("{state}; {clause}: {why}"),
+        None => format!("{clause}: {why}"),
+    }
+}
+
+/// Describes a guest that is not about to be started on this node.
+fn guest_state(Survey { guest, node, .. }: &Survey) -> Option<&'static str> {
+    match () {
+        () if guest.template => Some("a template"),
+        () if guest.node != node.name => Some("a guest of another node"),
+        () if node.running == Reading::Known(true) => Some("running"),
+        () => None,
+    }
 }
 
 /// Returns the heading's text if nothing blocks the start. It only vouches for the disks, because a
 /// start can fail for many reasons that are not checked.
 fn without_obstacle(report: &GuestReport) -> String {
-    let Survey { guest, node, disks, .. } = &report.survey;
-    let state = match () {
-        () if guest.template => Some("a template"),
-        () if guest.node != node.name => Some("a guest of another node"),
-        () if node.running == Reading::Known(true) => Some("running"),
-        () => None,
-    };
+    let Survey { guest, disks, .. } = &report.survey;
+    let state = guest_state(&report.survey);
     let has_warning = report.findings.iter().any(|finding| finding.severity > Severity::Note);
     let of_disks = match not_checked(&report.findings) {
         Some(words) => Some(words),
@@ -187,7 +211,14 @@ fn gravest(groups: &[Vec<&Finding>], verdict: Verdict) -> Option<usize> {
     let repaired = |finding: &Finding| {
         verdict == Verdict::Repairable && finding.remedy.kind == RemedyKind::Automatic
     };
-    groups.iter().position(|group| group[0].severity > Severity::Note || repaired(group[0]))
+    let first =
+        groups.iter().position(|group| group[0].severity > Severity::Note || repaired(group[0]))?;
+    if groups[first][0].severity > Severity::Warning {
+        return Some(first);
+    }
+    let risks = groups.iter().enumerate();
+    let risks = risks.filter_map(|(index, group)| Some((DiskRisk::of(group[0])?, index)));
+    Some(risks.min().map_or(first, |(_, index)| index))
 }
 
 /// `VM 516 "xds-dev-516" on pve1`, safe for a terminal.

@@ -48,3 +48,26 @@ fn a_wait_for_an_unreadable_image_has_a_reason() {
     let line = text::event(RunEvent::Waits(&report("image-unreadable"), Duration::from_secs(34)));
     assert_eq!(line.unwrap(), "not everything could be read: checking again for up to 34 s");
 }
+
+#[test]
+fn a_guest_whose_disk_may_hang_is_not_counted_as_ready() {
+    let reports = vec![report("placement-groups-inactive-while-the-images-can-be-read")];
+    let text = guests_text(&GuestReports { reports, ..GuestReports::default() }, true, None);
+    assert!(text.starts_with("1 guest: 1 at risk\n"), "{text}");
+    assert!(text.contains("at risk  parts of a disk may hang; placement-groups-"), "{text}");
+    assert!(text.ends_with("0 of 1 guest. At risk: web (parts of a disk may hang).\n"), "{text}");
+}
+
+#[test]
+fn the_first_line_names_a_risk_to_the_disks_before_other_warnings() {
+    let mut both = report("storage-line-dropped");
+    both.findings.extend(report("placement-groups-inactive-while-the-images-can-be-read").findings);
+    let line = text::heading(&both, None);
+    assert!(line.contains("pve1: parts of a disk may hang: placement groups "), "{line}");
+    both.findings.splice(..0, report("image-missing").findings);
+    let line = text::heading(&both, None);
+    assert!(
+        line.contains("blocked") && line.ends_with("also, parts of a disk may hang\n"),
+        "{line}"
+    );
+}

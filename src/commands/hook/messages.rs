@@ -137,8 +137,10 @@ fn tell_start(report: &GuestReport, took: Duration) {
     };
     let changes = count_changes(report);
     let seconds = took.as_secs_f32();
+    let risk = report.disk_risk().map(|risk| format!(", although {}", risk.clause()));
+    let risk = risk.unwrap_or_default();
     say(&format!(
-        "{title}: {disks} {checked}{changes}, continuing with the start ({seconds:.1} s)"
+        "{title}: {disks} {checked}{changes}, continuing with the start{risk} ({seconds:.1} s)"
     ));
 }
 

@@ -36,6 +36,7 @@ mod cluster;
 mod condition;
 pub mod connection_failure;
 pub mod device;
+pub mod disk_risk;
 mod disk_role;
 pub mod external_cluster;
 pub mod failover;

@@ -1,6 +1,7 @@
 //! A guest's report: its survey, findings, and planned or completed changes. No I/O.
 
 use crate::diagnose::diagnose;
+use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::{StartVerdict, Verdict};
 use crate::facts::survey::Survey;
@@ -32,6 +33,11 @@ impl GuestReport {
 
     pub fn verdict(&self) -> Verdict {
         self.start_verdict().verdict()
+    }
+
+    /// Returns the worst that may happen to the disks of a guest that starts anyway.
+    pub fn disk_risk(&self) -> Option<DiskRisk> {
+        DiskRisk::worst(&self.findings)
     }
 
     /// Whether nothing was found, but disks were left out for `mode: off`.

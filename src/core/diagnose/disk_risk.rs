@@ -1,0 +1,44 @@
+//! Warnings that stop no start, but mean that a disk does not work as it should.
+//!
+//! A guest with one of them is never called ready in text: the first line of `check`, its row in
+//! `check --all` and the hook's last line say what may happen. Its verdict and exit code are the
+//! same as with any other warning.
+
+use crate::diagnose::finding::Finding;
+use crate::rbd::findings::{Code, Severity, Variant};
+
+/// What may happen to a guest that starts despite a warning, the worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskRisk {
+    PartsHang,
+    WritesHang,
+}
+
+impl DiskRisk {
+    /// Returns the risk that a finding warns of, if any.
+    pub fn of(finding: &Finding) -> Option<Self> {
+        if finding.severity != Severity::Warning {
+            return None;
+        }
+        let is_told_as = |variant: Variant| finding.remedy.row == variant.row().name;
+        match finding.code {
+            Code::PlacementGroupsInactive if is_told_as(Variant::GroupsUnreported) => None,
+            Code::PlacementGroupsInactive => Some(Self::PartsHang),
+            Code::ClusterFull => Some(Self::WritesHang),
+            _ => None,
+        }
+    }
+
+    /// Returns the worst risk among the findings.
+    pub fn worst(findings: &[Finding]) -> Option<Self> {
+        findings.iter().filter_map(Self::of).min()
+    }
+
+    /// Returns a clause that makes sense without the finding.
+    pub fn clause(self) -> &'static str {
+        match self {
+            Self::PartsHang => "parts of a disk may hang",
+            Self::WritesHang => "writes to a disk may hang",
+        }
+    }
+}
