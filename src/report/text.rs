@@ -92,14 +92,19 @@ pub fn heading(report: &GuestReport, width: Option<usize>) -> String {
         if others.len() > 1 { format!(" (and {} more)", others.len() - 1) } else { String::new() };
     let problem = gravest_problem(report).map(|(code, why)| (code, why + &more));
     let text = match (problem, report.disk_risk()) {
-        (Some((_, why)), Some(risk)) => with_risk(report, risk, &why),
-        (Some((_, why)), None) if verdict != Verdict::Ready => {
+        // That finding's own summary says that the disk reads zeros.
+        (Some((code, why)), Some(risk))
+            if code != Code::ObjectMapIncomplete || verdict == Verdict::Ready =>
+        {
+            with_risk(report, risk, &why)
+        }
+        (Some((_, why)), _) if verdict != Verdict::Ready => {
             format!("{}: {why}", coloured(verdict, &verdict.to_string()))
         }
-        (Some((Code::LastStartFailed, why)), None) => {
+        (Some((Code::LastStartFailed, why)), _) => {
             format!("{}, but {why}", without_obstacle(report))
         }
-        (Some((_, why)), None) => format!("{}, with a warning: {why}", without_obstacle(report)),
+        (Some((_, why)), _) => format!("{}, with a warning: {why}", without_obstacle(report)),
         (None, _) => without_obstacle(report),
     };
     hanging(&format!("{}: ", title(&report.survey.guest)), &text, width) + "\n"

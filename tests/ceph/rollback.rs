@@ -132,6 +132,21 @@ fn one_start_cures_a_disk_that_was_rolled_back_before() {
     vm.assert_cured();
 }
 
+/// Another warning comes first here, as on a guest with several disks.
+#[test]
+fn the_first_line_of_check_says_that_a_disk_may_read_zeros() {
+    let vm = Vm::rolled_back();
+    let other = format!("vm-{}-disk-1", vm.vmid);
+    vm.node.image(&format!("rbd/{other}"), "layering,exclusive-lock");
+    vm.node.lab.rbd(&["feature", "enable", &format!("rbd/{other}"), "object-map"]);
+    let disks = format!("scsi0: ceph-librbd:{other}\nscsi1: ceph-librbd:vm-{}-disk-0\n", vm.vmid);
+    vm.node.vm(vm.vmid.parse().unwrap(), &disks);
+    let ran = vm.node.run(["check", &vm.vmid]);
+    let first_line = ran.stdout.lines().next().unwrap();
+    assert!(first_line.contains("repairable, but a disk may read zeros: scsi1"), "{ran:#?}");
+    assert!(ran.code == 0 && !ran.stdout.contains("unmap"), "{ran:#?}");
+}
+
 #[test]
 fn the_printed_commands_cure_it_too() {
     let vm = Vm::rolled_back();

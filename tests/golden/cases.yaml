@@ -436,6 +436,9 @@ cases:
   - name: object-map-incomplete-before-a-start
     finds: object-map-incomplete
     survey: { disks: { scsi1: { reading: { found: { marks: *written-past-map } } } } }
+  - name: object-map-incomplete-beside-another-refusal
+    finds: object-map-incomplete
+    survey: { disks: { scsi0: { reading: { found: { watchers: { known: [*watcher] } } } }, scsi1: { reading: { found: { marks: *written-past-map } } } } }
   - name: object-map-incomplete-and-not-allowed
     finds: object-map-incomplete
     settings: { change: { object_map: false } }

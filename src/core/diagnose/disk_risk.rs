@@ -5,11 +5,13 @@
 //! same as with any other warning.
 
 use crate::diagnose::finding::Finding;
+use crate::diagnose::object_map::may_read_zeros;
 use crate::rbd::findings::{Code, Severity, Variant};
 
 /// What may happen to a guest that starts despite a warning, the worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskRisk {
+    ReadsZeros,
     PartsHang,
     WritesHang,
 }
@@ -17,6 +19,9 @@ pub enum DiskRisk {
 impl DiskRisk {
     /// Returns the risk that a finding warns of, if any.
     pub fn of(finding: &Finding) -> Option<Self> {
+        if may_read_zeros(finding) {
+            return Some(Self::ReadsZeros);
+        }
         if finding.severity != Severity::Warning {
             return None;
         }
@@ -37,6 +42,7 @@ impl DiskRisk {
     /// Returns a clause that makes sense without the finding.
     pub fn clause(self) -> &'static str {
         match self {
+            Self::ReadsZeros => "a disk may read zeros",
             Self::PartsHang => "parts of a disk may hang",
             Self::WritesHang => "writes to a disk may hang",
         }

@@ -37,6 +37,16 @@ pub fn findings(image: &ImageCase) -> Vec<Finding> {
     incomplete_map(image).or_else(|| invalid_map(image)).into_iter().collect()
 }
 
+/// Whether a finding says that clients trust a map that may be wrong.
+pub fn may_read_zeros(finding: &Finding) -> bool {
+    match finding.code {
+        // Unless the settings ignore it, it is only a warning if the image's own map is harmless.
+        Code::ObjectMapIncomplete => finding.stops() || finding.ignored,
+        Code::ObjectMapInvalid => Variant::SuspectMaps.row().summary == Some(&finding.summary),
+        _ => false,
+    }
+}
+
 /// Valid object maps that lack what a guest has written through krbd.
 fn incomplete_map(image: &ImageCase) -> Option<Finding> {
     let mapped = image.mapped.known().map_or(&[][..], Vec::as_slice);
