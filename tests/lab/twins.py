@@ -189,7 +189,7 @@ class Life:
                 operation(image)
 
     def create(self) -> None:
-        features = LAYERING | self.dice.choice([0, 0, LOCK, LOCK | MAPS, LOCK | JOURNALING])
+        features = LAYERING | self.dice.choice([0, 0, LOCK, LOCK | MAPS, LOCK | MAPS, LOCK | JOURNALING])
         self.say(f"create {'a clone' if self.has_parent else 'an image'} with the features {features}")
         parent = f"base-{self.vmid}"
         if self.has_parent:
@@ -366,13 +366,14 @@ class Life:
         """Rebuilds only the image's map, as most instructions say. That makes a later rollback
         unsafe, and more so for our twin if it has flagged snapshots that the other lacks."""
         self.enable_features()
-        names = list(self.snapshots)
-        is_uneven = bool(self.ours.invalid(names) - self.twin.invalid(names) - {None})
-        self.is_rebuilt_by_hand |= is_uneven
+        self.is_rebuilt_by_hand |= self.is_uneven()
         self.on_both("rebuild the image's map by hand", lambda image: image.rebuild_object_map())
-        # This is too rare to leave the rollback to the dice alone.
-        if is_uneven and self.dice.random() < 0.7:
-            self.roll_back()
+
+    def is_uneven(self) -> bool:
+        """Whether our twin has a flagged snapshot whose map is valid in the other."""
+        names = list(self.snapshots)
+        has_maps = self.twin.peek().features() & MAPS
+        return bool(has_maps and self.ours.invalid(names) - self.twin.invalid(names) - {None})
 
     # What rbd-preflight does.
 
@@ -385,7 +386,7 @@ class Life:
 
     def run_program(self) -> None:
         runs = [["repair", self.vmid, "--yes"]] * 4 + [["hook", self.vmid, "pre-start"]] * 2
-        runs += [["hook", self.vmid, "post-stop"], ["start", self.vmid, "--yes", "--tries", "2"], ["undo"]]
+        runs += [["hook", self.vmid, "post-stop"], ["undo"]] + [["start", self.vmid, "--yes", "--tries", "2"]] * 2
         arguments = self.dice.choice(runs)
         if arguments == ["undo"]:
             arguments = ["undo", self.last_run, "--yes"] if self.last_run else runs[0]
@@ -439,7 +440,6 @@ class Life:
             raise ExcusedError("the disk has both a protected snapshot and a group's, so it only gets a warning")
         self.say("run the commands that `check` prints")
         [command] = remedy["commands"]
-        command = command.replace("/etc/pve/", f"{self.root}/etc/pve/")
         subprocess.run(["bash", "-c", command], stderr=subprocess.DEVNULL, check=True)
 
     def output_of(self, command: str, *options: str) -> str:
@@ -497,6 +497,15 @@ class Life:
             raise DifferenceError("a start has not cured the rollback")
         self.say("cured")
 
+    def draw_step(self, steps: list[Callable[[], None]]) -> Callable[[], None]:
+        """Favors the rare steps that could harm only our twin: a rebuild by hand, and then a rollback."""
+        step, is_favored = self.dice.choice(steps), self.dice.random() < 0.6
+        if is_favored and self.is_rebuilt_by_hand:
+            return self.roll_back
+        if is_favored and self.is_uneven():
+            return self.rebuild_by_hand
+        return step
+
     def play(self) -> None:
         self.create()
         for step in (self.write, self.write, self.snapshot, self.write, self.snapshot):
@@ -505,16 +514,15 @@ class Life:
         steps += [self.discard, self.resize, self.remove_snapshot, self.clone, self.flatten, self.copy, self.crash]
         steps += [self.enable_features, self.disable_features, self.rebuild_by_hand]
         steps += [self.snapshot_group, self.protect]
-        always_compared = (self.roll_back, self.remove_snapshot, self.rebuild_by_hand)
         for self.step in range(1, STEPS + 1):
-            step = self.dice.choice(steps)
+            step = self.draw_step(steps)
             records = len(self.records())
             step()
             # From here on, only the program could make it suspect again, and no start may hide that.
             if self.is_rebuilt_by_hand and not self.ours.is_suspect(list(self.snapshots)):
                 self.is_rebuilt_by_hand = False
             has_changed = len(self.records()) > records
-            if has_changed or step in always_compared or self.step == STEPS:
+            if has_changed or step in (self.roll_back, self.remove_snapshot) or self.step == STEPS:
                 if not self.compare("the image", self.data, Disk.read):
                     # Further writes would go by a wrong map, and the model would no longer hold.
                     return self.cure()
