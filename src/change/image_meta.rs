@@ -17,6 +17,7 @@ use crate::plan::guest_clients::{ThisBoot, before_unmap, missing_clients, missin
 use crate::plan::image_meta::{disk_of, features_off, outdated, settled_by};
 use crate::rbd::action::{Action, Change};
 use crate::rbd::features::Features;
+use crate::read::gather::with_disks_to_record;
 use crate::settings::Mode;
 use crate::settings::policy::Policy;
 use crate::sys::root::Root;
@@ -110,6 +111,7 @@ pub fn try_record_guest_clients(
     survey: &Survey,
     limit: Duration,
 ) -> anyhow::Result<()> {
+    let survey = &with_disks_to_record(&session.root, survey, limit);
     let writers = record_writers(session, survey, limit);
     let readers = missing_readers(survey)
         .into_iter()

@@ -134,6 +134,8 @@ impl GuestSession {
             limit: limit.min(patience),
             search_limit: limit.min(patience.max(SEARCH)),
             changes: self.changes,
+            is_start_by_ha: self.policy.trigger == Trigger::BeforeStart
+                && is_below_ha(&self.root, std::os::unix::process::parent_id()),
             off: &off,
         };
         let survey = survey_guest(&self.root, self.guest.vmid, &options)?;
@@ -147,15 +149,12 @@ impl GuestSession {
         self.policy.keeps_tasks_away(self.guest.kind)
     }
 
-    /// Adds what only this run knows: a failure to load the module, whether HA makes the start, and
-    /// that the task working on the guest is this run. Only then is it known which devices may be
-    /// probed.
+    /// Adds what only this run knows: a failure to load the module, and that the task working on
+    /// the guest is this run. Only then is it known which devices may be probed.
     pub fn in_situation(&self, mut survey: Survey) -> Survey {
         if let Some(Some(failure)) = self.load_failure.get() {
             survey.node.kernel.load_failure = Some(failure.clone());
         }
-        survey.node.client_evidence.is_start_by_ha = self.policy.trigger == Trigger::BeforeStart
-            && is_below_ha(&self.root, std::os::unix::process::parent_id());
         if self.is_called_by_pve() {
             survey.forget_task(self.guest.vmid);
         }

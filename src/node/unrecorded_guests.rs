@@ -7,10 +7,12 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::Survey;
 use crate::plan::guest_clients::{ThisBoot, missing_clients, missing_readers};
+use crate::read::gather::with_disks_to_record;
 use crate::read::pve::node::running;
 use crate::read::pve::our_snippet::is_ours;
 use crate::read::pve::snippet;
 use crate::read::pve::storage::StorageConfig;
+use crate::read::qemu_headers::HEADERS_TIMEOUT;
 use crate::settings::Settings;
 use crate::settings::policy::Policy;
 use crate::sys::root::Root;
@@ -33,6 +35,7 @@ pub fn should_have_records(
 }
 
 /// Whether one of the guest's images lacks a record that could be written now.
-pub fn lacks_record(survey: &Survey, boot: &ThisBoot) -> bool {
+pub fn lacks_record(root: &Root, survey: &Survey, boot: &ThisBoot) -> bool {
+    let survey = &with_disks_to_record(root, survey, HEADERS_TIMEOUT);
     !missing_clients(survey, boot).is_empty() || !missing_readers(survey).is_empty()
 }

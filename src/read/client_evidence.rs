@@ -12,7 +12,7 @@ use crate::journal::boots::own_boots;
 use crate::journal::last_start::read_start_note;
 use crate::read::ceph::watches::read_watch_timeout;
 use crate::read::node_addresses::NodeAddresses;
-use crate::read::open_purpose::{OpenImages, names_image};
+use crate::read::open_purpose::names_image;
 use crate::read::pve::node::qemu_pid;
 use crate::read::pve::task_log::Tasks;
 use crate::sys::procfs::{self, read_process_stat};
@@ -74,20 +74,24 @@ fn qemu_process(root: &Root, survey: &Survey, cookies: &[u64]) -> Option<QemuPro
     let command = root.read(format!("/proc/{pid}/cmdline")).ok()??;
     let command = String::from_utf8_lossy(&command);
     let cookies = BTreeSet::from_iter(procfs::in_memory(root, pid, cookies).ok()?);
-    let open_images = LazyCell::new(|| OpenImages::read(root, pid));
+    let identity = ProcessIdentity { pid, started, namespace: procfs::pid_namespace(root) };
+    // A disk that was hot-plugged is not on the command line. QEMU is asked for it when its client
+    // is recorded (`with_disks_to_record`), and that record counts from then on.
     let is_open = |disk: &&DiskFacts| {
-        let Some(image) = disk.spec() else { return false };
-        let mut watchers = disk.facts().and_then(|it| it.watchers.known()).into_iter().flatten();
-        // A disk that was hot-plugged is not on the command line.
-        names_image(command.split('\0'), &image)
-            || watchers.any(|watcher| cookies.contains(&watcher.cookie))
-                && open_images.as_ref().is_some_and(|open| open.has(&image))
+        disk.spec().is_some_and(|image| names_image(command.split('\0'), &image))
+            || disk.facts().is_some_and(|facts| is_watched_by_recorded(facts, &identity))
     };
-    Some(QemuProcess {
-        identity: ProcessIdentity { pid, started, namespace: procfs::pid_namespace(root) },
-        disks: by_librbd(survey).filter(is_open).map(|disk| disk.disk.key.clone()).collect(),
-        cookies,
-    })
+    let disks = by_librbd(survey).filter(is_open).map(|disk| disk.disk.key.clone()).collect();
+    Some(QemuProcess { identity, disks, cookies })
+}
+
+/// Whether the image's recorded client belongs to this process, and still watches the image.
+fn is_watched_by_recorded(facts: &ImageFacts, process: &ProcessIdentity) -> bool {
+    let record = facts.records().and_then(|records| records.client_of(&facts.id));
+    let Some(record) = record.filter(|it| it.process.as_ref() == Some(process)) else {
+        return false;
+    };
+    facts.watchers.known().is_some_and(|watchers| watchers.iter().any(|it| record.is(it)))
 }
 
 fn failed_start(

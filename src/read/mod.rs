@@ -20,6 +20,7 @@ mod open_purpose;
 mod other_pools;
 pub mod owner_search;
 pub mod pve;
+pub mod qemu_headers;
 mod qemu_ports;
 mod renamed_images;
 pub mod settings;

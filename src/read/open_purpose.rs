@@ -2,12 +2,15 @@
 //! disks can be replaced while it runs. A few other programs open only what their command line
 //! names. Anything else may write.
 
+use crate::base::reading::Failure;
 use crate::facts::client_evidence::OpenPurpose;
 use crate::rbd::spec::Spec;
+use crate::read::pve::io_error_status::ask_disks;
 use crate::read::pve::node::qemu_pid;
-use crate::read::pve::qmp::Qmp;
+use crate::read::pve::qmp::{Qmp, Question};
+use crate::read::qemu_headers::read_headers;
 use crate::sys::root::Root;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::time::Duration;
 
 const QMP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,30 +29,42 @@ const CONVERT_LONG_OPTIONS: &str = "-object";
 
 /// What a process says about the images that it has open. It may hold a key, and is never shown.
 pub enum OpenImages {
-    /// QEMU's answer to `query-named-block-nodes`.
-    BlockNodes(Vec<Value>),
+    /// The disks in a VM's drives: `inserted` of each entry of `query-block`. The target of a copy
+    /// is not among them. `commits` says that a job is writing an overlay to the image below it.
+    Drives {
+        disks: Vec<Value>,
+        commits: bool,
+    },
     CommandLine(Vec<String>),
 }
 
 impl OpenImages {
-    /// Returns `None` if the process is gone or does not answer.
-    pub fn read(root: &Root, pid: u32) -> Option<Self> {
+    /// Returns `None` if the process is gone or does not answer, and for a VM whose headers do not
+    /// answer within `limit`.
+    pub fn read(root: &Root, pid: u32, limit: Duration) -> Option<Self> {
         let words = command_line(root, pid)?;
-        let Some(vmid) = vm_of(&words) else { return Some(Self::CommandLine(words)) };
-        // Otherwise another process answers at the VM's socket.
-        qemu_pid(root, vmid).ok().filter(|current| *current == pid)?;
-        let nodes = Qmp::connect(root, vmid, QMP_TIMEOUT)
-            .and_then(|mut qmp| qmp.ask("query-named-block-nodes", json!({ "flat": true })));
-        let nodes = nodes.inspect_err(|failure| log::debug!("{failure}")).ok()?;
-        serde_json::from_value(nodes).ok().map(Self::BlockNodes)
+        if vm_of(&words).is_none() {
+            return Some(Self::CommandLine(words));
+        }
+        let drives = Self::of_vm(root, current_vm(root, pid, &words)?, limit);
+        drives.inspect_err(|failure| log::debug!("{failure}")).ok()
+    }
+
+    fn of_vm(root: &Root, vmid: u32, limit: Duration) -> Result<Self, Failure> {
+        let headers = read_headers(root, vmid, limit)?;
+        let mut qmp = Qmp::connect(root, vmid, QMP_TIMEOUT)?;
+        let commits = has_job(&mut qmp, &["commit"])?;
+        let drives = ask_disks(&mut qmp, &headers)?;
+        let disks = drives.as_array().into_iter().flatten().filter_map(|it| it.get("inserted"));
+        Ok(Self::Drives { disks: disks.cloned().collect(), commits })
     }
 
     /// Whether the process has the image open through librbd.
     pub fn has(&self, image: &Spec) -> bool {
         match self {
-            Self::BlockNodes(nodes) => {
-                let nodes = nodes.iter().filter(|node| node["drv"] == "rbd");
-                names_image(nodes.filter_map(|node| node["file"].as_str()), image)
+            Self::Drives { disks, .. } => {
+                let files = disks.iter().flat_map(files_of);
+                names_image(files.filter(|file| is_of_librbd(file)), image)
             }
             Self::CommandLine(words) => names_image(words.iter().map(String::as_str), image),
         }
@@ -58,10 +73,29 @@ impl OpenImages {
     /// Returns `None` if the process may write to the image, or does not name it.
     pub fn purpose(&self, image: &Spec) -> Option<OpenPurpose> {
         match self {
-            Self::BlockNodes(nodes) => by_block_nodes(nodes, image),
+            Self::Drives { commits: true, .. } => None,
+            Self::Drives { disks, .. } => by_drives(disks, image),
             Self::CommandLine(words) => by_command_line(words, image),
         }
     }
+}
+
+/// Whether the process is a VM's QEMU that is copying a disk, as for a live clone or a move.
+pub fn is_copying_disk(root: &Root, pid: u32, words: &[String]) -> bool {
+    let Some(vmid) = current_vm(root, pid, words) else { return false };
+    let qmp = Qmp::connect(root, vmid, QMP_TIMEOUT);
+    qmp.and_then(|mut qmp| has_job(&mut qmp, &["mirror", "backup"])).unwrap_or(false)
+}
+
+fn has_job(qmp: &mut Qmp, types: &[&str]) -> Result<bool, Failure> {
+    let jobs = qmp.ask(Question::Jobs)?;
+    let mut jobs = jobs.as_array().into_iter().flatten();
+    Ok(jobs.any(|job| job["type"].as_str().is_some_and(|kind| types.contains(&kind))))
+}
+
+/// Returns the VM at whose socket this process answers.
+fn current_vm(root: &Root, pid: u32, words: &[String]) -> Option<u32> {
+    vm_of(words).filter(|vmid| qemu_pid(root, *vmid).is_ok_and(|current| current == pid))
 }
 
 /// Returns a process's command line, which may hold a key.
@@ -84,13 +118,35 @@ pub fn vm_of(words: &[String]) -> Option<u32> {
     })
 }
 
-/// Only the lowest nodes count: `snapshot=1` puts a writable overlay on top of them.
-fn by_block_nodes(nodes: &[Value], image: &Spec) -> Option<OpenPurpose> {
-    let opens_image = |node: &&Value| {
-        matches!(node["drv"].as_str(), Some("rbd" | "host_device"))
-            && node["file"].as_str().is_some_and(|file| holds_name(file, &image.image))
-    };
-    only_reads(nodes.iter().filter(opens_image).map(|node| node["ro"] == true))
+/// Returns the names of a disk's file and of the files below it.
+fn files_of(disk: &Value) -> impl Iterator<Item = &str> {
+    let images = std::iter::successors(disk.get("image"), |image| image.get("backing-image"));
+    images.filter_map(|image| image["filename"].as_str())
+}
+
+/// Whether a file's name leads to an image that QEMU opens itself.
+fn is_of_librbd(file: &str) -> bool {
+    file.starts_with("rbd:") || file.contains(r#""driver": "rbd""#)
+}
+
+/// Whether a file's name leads to an image or a device of this name.
+fn leads_to(file: &str, image: &Spec) -> bool {
+    (is_of_librbd(file) || file.contains("/dev/")) && holds_name(file, &image.image)
+}
+
+fn by_drives(disks: &[Value], image: &Spec) -> Option<OpenPurpose> {
+    let disks = disks.iter().filter(|disk| files_of(disk).any(|file| leads_to(file, image)));
+    only_reads(disks.map(|disk| disk["ro"] == true || is_overlay_of(disk, image)))
+}
+
+/// Whether the disk's writes go to a file of its own, which has the image as its backing file.
+/// `snapshot=1` sets that up, and QEMU opens the image read-only for it.
+fn is_overlay_of(disk: &Value, image: &Spec) -> bool {
+    let Some(name) = disk["file"].as_str() else { return false };
+    let options: Option<Value> =
+        name.strip_prefix("json:").and_then(|options| serde_json::from_str(options).ok());
+    let own_file = options.map_or_else(|| name.to_owned(), |options| options["file"].to_string());
+    disk["drv"] == "qcow2" && !holds_name(&own_file, &image.image)
 }
 
 /// Takes, for each open of the image, whether it is read-only. There must be at least one.
@@ -230,6 +286,7 @@ pub fn only_reads_device(root: &Root, pid: u32, device: u32) -> bool {
 mod tests {
     use super::*;
     use OpenPurpose::{Flatten, Migration, Read};
+    use serde_json::json;
 
     fn image() -> Spec {
         Spec { pool: "vms".into(), namespace: None, image: "disk-0".into() }
@@ -285,11 +342,27 @@ mod tests {
 
     #[test]
     fn a_vm_is_a_reader_only_if_each_of_its_opens_is_read_only() {
-        let node =
-            |name: &str, ro| json!({ "drv": "rbd", "file": format!("vms/{name}"), "ro": ro });
-        let purpose = |nodes: &[Value]| by_block_nodes(nodes, &image());
-        assert_eq!(purpose(&[node("disk-0", true), node("disk-1", false)]), Some(Read));
-        assert_eq!(purpose(&[node("disk-0", true), node("disk-0", false)]), None);
-        assert_eq!(purpose(&[node("disk-1", true)]), None);
+        let file = |name: &str| {
+            format!(r#"json:{{"driver": "raw", "file": {{"driver": "rbd", "image": "{name}"}}}}"#)
+        };
+        let disk = |name: &str, driver: &str, ro: bool| {
+            let image = json!({ "filename": file(name) });
+            json!({ "drv": driver, "file": file(name), "image": image, "ro": ro })
+        };
+        let purpose = |disks: &[Value]| by_drives(disks, &image());
+        let reader = disk("disk-0", "raw", true);
+        assert_eq!(purpose(&[reader.clone(), disk("disk-1", "raw", false)]), Some(Read));
+        assert_eq!(purpose(&[reader, disk("disk-0", "raw", false)]), None);
+        assert_eq!(purpose(&[disk("disk-1", "raw", true)]), None);
+
+        let below = json!({ "filename": file("disk-0") });
+        let mut overlay = json!({ "drv": "qcow2", "file": "/var/tmp/vl.0", "ro": false,
+            "image": { "filename": "/var/tmp/vl.0", "backing-image": below } });
+        assert_eq!(purpose(std::slice::from_ref(&overlay)), Some(Read));
+        let committing = OpenImages::Drives { disks: vec![overlay.clone()], commits: true };
+        assert_eq!(committing.purpose(&image()), None);
+        overlay["drv"] = json!("throttle");
+        assert_eq!(purpose(&[overlay]), None, "a filter passes writes on");
+        assert_eq!(purpose(&[disk("disk-0", "qcow2", false)]), None, "the image is the overlay");
     }
 }

@@ -1,9 +1,11 @@
-//! Measures the cost of a start in machine-independent terms: libraries loaded and requests sent.
+//! Measures the cost of a start in machine-independent terms: libraries loaded, requests sent
+//! and programs started.
 //! `tests/scripts/bench` measures the times.
 
-use crate::common::node::{DEFAULT, Node, codes, new_vmid};
+use crate::common::link::wrapped;
+use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
 use crate::common::wait_until;
-use crate::common::{HANG, Lab};
+use crate::common::{HANG, Lab, succeed};
 use rbd_preflight::facts::survey::Survey;
 use rbd_preflight::read::gather::{GuestSurveyOptions, resurvey_node, survey_guest};
 use rbd_preflight::settings::trigger::WhichStart;
@@ -40,8 +42,47 @@ fn a_guest_without_rbd_disks_loads_nothing_of_ceph() {
 
 /// Requests that the OSD has answered so far.
 pub fn answered(lab: &Lab) -> u64 {
-    let counters = lab.ceph(&["tell", "osd.0", "perf", "dump", "--format", "json"]);
+    requests_answered(|ceph| ceph, lab)
+}
+
+/// The same for a lab that `ceph` only reaches once `wrap` has been applied to it.
+pub fn requests_answered(wrap: impl Fn(Command) -> Command, lab: &Lab) -> u64 {
+    let mut ceph = lab.command("ceph");
+    ceph.args(["tell", "osd.0", "perf", "dump", "--format", "json"]);
+    let counters = succeed(&mut wrap(ceph));
     serde_json::from_str::<serde_json::Value>(&counters).unwrap()["osd"]["op"].as_u64().unwrap()
+}
+
+/// Runs a command, and returns the names of the programs that it and its children have started.
+pub fn programs_of(node: &Node, command: &Command) -> (Ran, Vec<String>) {
+    let log = node.path("/programs");
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "--seccomp-bpf", "-z", "-e", "trace=execve", "-o"]).arg(&log);
+    let ran = Ran::of(wrapped(strace, command));
+    let log = std::fs::read_to_string(log).unwrap();
+    let paths = log.lines().filter_map(|line| line.split_once("execve(\"")?.1.split('"').next());
+    let programs = Vec::from_iter(paths.filter_map(|it| it.rsplit('/').next()).map(str::to_owned));
+    assert!(programs.iter().any(|program| program == "rbd-preflight"), "{log}");
+    (ran, programs)
+}
+
+#[test]
+fn a_healthy_start_costs_the_same_however_many_images_the_cluster_has() {
+    let (node, vmid) = (Node::on(Lab::own(&[])), new_vmid());
+    node.image(&format!("rbd/vm-{vmid}-disk-0"), DEFAULT);
+    node.vm(vmid, &format!("scsi0: ceph-librbd:vm-{vmid}-disk-0,size=8M\n"));
+    let cost = || {
+        let before = answered(&node.lab);
+        let hook = node.command(["hook", &vmid.to_string(), "pre-start"]);
+        let (ran, programs) = programs_of(&node, &hook);
+        assert_eq!(ran.code, 0, "{ran:?}");
+        (answered(&node.lab) - before, programs)
+    };
+    let alone = cost();
+    let mut create = Command::new("/usr/bin/python3");
+    create.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/many_images.py"));
+    succeed(create.args([&node.lab.conf(), "rbd", "1000", "50", "4"]));
+    assert_eq!(cost(), alone);
 }
 
 /// Returns the number of requests for one check of a guest with `disks` disks.
@@ -143,6 +184,7 @@ fn a_look_at_the_node_alone() {
         limit,
         search_limit: limit,
         changes: false,
+        is_start_by_ha: false,
         off: &|_| false,
     };
     let seen = survey_guest(&root, vmid, &options).unwrap();

@@ -2,6 +2,7 @@
 //! second writer must not. A test node's /proc shows only the processes that are linked into it.
 
 mod failover;
+mod looking;
 mod open_disks;
 
 use crate::common::guest::{TOOLS, rom};
@@ -85,7 +86,9 @@ impl<'a> Vm<'a> {
             Open::Overlay => (String::new(), Some(url + ",snapshot=on")),
             Open::Idle => ("-S".to_owned(), Some(url)),
             Open::ReadOnly => ("-S".to_owned(), Some(url + ",readonly=on")),
-            Open::ReadOnlyNode => (format!("-S -blockdev {node}"), None),
+            Open::ReadOnlyNode => {
+                (format!("-S -blockdev {node} -device virtio-blk,drive=drive-scsi0"), None)
+            }
         };
         let mut qemu = self.tool("run");
         qemu.arg(rom()).args(["drive", "none", "default"]).args(disk);

@@ -38,7 +38,7 @@ pub struct ClientEvidence {
     /// The guest's last start, if it has failed.
     pub failed_start: Option<WatchesOfLastStart>,
     /// The processes that may own a watch on the guest's images. While the guest runs, only its own
-    /// QEMU is asked.
+    /// QEMU is asked, and only for the records on its images.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub watch_owners: Vec<WatchOwner>,
     /// The VMs that only read a device of the guest's images: the mapping's number, and QEMU's
@@ -81,7 +81,7 @@ pub enum OpenPurpose {
 pub struct QemuProcess {
     /// Which process it is.
     pub identity: ProcessIdentity,
-    /// The keys of the disks whose images its command line tells it to open with librbd.
+    /// The keys of the disks whose images it is known to have opened with librbd.
     pub disks: BTreeSet<String>,
     /// The watch cookies that point into its memory. librbd's cookie is the address of the watch's
     /// object (`get_cookie` in Ceph's `src/osdc/Objecter.h`).

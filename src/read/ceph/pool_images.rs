@@ -1,4 +1,5 @@
-//! Queries a pool: whether it exists, its images and trash, and which images make `rbd ls -l` fail.
+//! Queries a pool: whether it exists, its images and trash, which images make `rbd ls -l` fail, and
+//! whether an image's header answers.
 
 use crate::base::command::Command;
 use crate::base::reading::{Errno, Failure, OrFailure, Reading};
@@ -7,14 +8,15 @@ use crate::facts::pve::connection::{Connection, arguments};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::cluster::read_cluster;
-use crate::read::ceph::ffi::Pool;
+use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::image_names;
-use crate::read::ceph::objects::header;
+use crate::read::ceph::objects::{header, image_id};
 use crate::read::ceph::session::ask;
 use crate::read::ceph::watches::listed_by_rados;
 use crate::sys::process::{self, Status};
-use libc::ENOENT;
+use libc::{ENOENT, ETIMEDOUT};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A pool or a namespace in it, and the connection by which it is reached.
@@ -148,4 +150,33 @@ pub fn find_unlisted(place: &ConnectedPool, limit: Duration) -> Option<Unlisted>
     let images: Vec<_> = unopened.map(|(spec, reading)| (spec.image, reading)).collect();
     let message = outcome.stderr_tail.lines().rfind(|line| line.starts_with("rbd: "))?.to_owned();
     (!images.is_empty()).then_some(Unlisted { message, images })
+}
+
+/// Fails unless an image's header answers within `limit`. The image is not opened.
+pub fn probe_header(connection: &Connection, image: Spec, limit: Duration) -> Result<(), Failure> {
+    let what = format!("read the header of {image}");
+    let late = Failure::errno(&what, ETIMEDOUT);
+    if limit.is_zero() {
+        return Err(late);
+    }
+    ask(connection, limit, late, move |cluster| read_header(cluster, &image).or_failure(what))
+}
+
+/// Reads the objects that librbd reads when it refreshes an image: the header, and the pool's
+/// settings (`RefreshRequest` in Ceph's `src/librbd/image`). "No such object" is an answer too.
+fn read_header(cluster: &Arc<Cluster>, image: &Spec) -> Result<(), Errno> {
+    let read = || {
+        let place = cluster.pool(&image.pool, image.namespace.as_deref())?;
+        match image_id(&place, &image.image) {
+            Ok(id) => place.stat(&header(&id))?,
+            // An image of format 1 has no ID.
+            Err(ENOENT) => return place.stat(&format!("{}.rbd", image.image)),
+            Err(errno) => return Err(errno),
+        }
+        cluster.pool(&image.pool, None)?.stat("rbd_info")
+    };
+    match read() {
+        Err(ENOENT) => Ok(()),
+        answer => answer,
+    }
 }

@@ -11,6 +11,8 @@ mod rights;
 mod silent_owners;
 mod watchers;
 
+pub use readers::with_disks_to_record;
+
 use crate::facts::ceph::pools::ListedPools;
 use crate::facts::pve::guest::Guest;
 use crate::facts::survey::{NodeFacts, Survey};
@@ -61,15 +63,17 @@ pub struct GuestSurveyOptions<'a> {
     pub search_limit: Duration,
     /// As in [`SurveyOptions`].
     pub changes: bool,
+    /// Whether the survey is for a start that HA's local resource manager makes.
+    pub is_start_by_ha: bool,
     /// Whether to leave out the disks on a storage.
     pub off: &'a (dyn Fn(&str) -> bool + Sync),
 }
 
 pub fn survey_guest(root: &Root, vmid: u32, options: &GuestSurveyOptions<'_>) -> Result<Survey> {
-    let &GuestSurveyOptions { start, pinned, only, limit, search_limit, changes, off } = options;
+    let &GuestSurveyOptions { start, pinned, only, limit, changes, off, .. } = options;
     let (guest, config) = load_pinned(root, vmid, start, pinned)?;
     let index = if only.is_none() { Index::read(root, &config)? } else { Index::default() };
-    let options = SurveyOptions {
+    let general = SurveyOptions {
         config: &config,
         index: &index,
         list: false,
@@ -78,7 +82,7 @@ pub fn survey_guest(root: &Root, vmid: u32, options: &GuestSurveyOptions<'_>) ->
         on_image: &|| (),
         off: &|_, storage| off(storage),
     };
-    let (mut surveys, ..) = gather(root, vec![guest], only, search_limit, &options)?;
+    let (mut surveys, ..) = gather(root, vec![guest], &general, Some(options))?;
     let mut survey =
         surveys.pop().context("no guest was checked; this is a bug in rbd-preflight")?;
     silent_owners::add_silent_owner_facts(root, &mut survey);
@@ -92,22 +96,26 @@ pub fn survey_guests(
     guests: Vec<Guest>,
     options: &SurveyOptions<'_>,
 ) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
-    let (mut surveys, names, fsids) = gather(root, guests, None, options.limit, options)?;
+    let (mut surveys, names, fsids) = gather(root, guests, options, None)?;
     exclusive_open::probe_exclusive_opens(root, &mut surveys);
     Ok((surveys, names, fsids))
 }
 
-/// Reads only the image `only`, if given. `search_limit` bounds the search for lock owners.
+/// `of_guest` has the further options of a survey of one guest.
 fn gather(
     root: &Root,
     guests: Vec<Guest>,
-    only: Option<&Spec>,
-    search_limit: Duration,
     options: &SurveyOptions<'_>,
+    of_guest: Option<&GuestSurveyOptions<'_>>,
 ) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
     let _shared = session::SharedSessions::begin();
     let &SurveyOptions { config, index, limit, changes, off, .. } = options;
+    let only = of_guest.and_then(|options| options.only);
+    let search_limit = of_guest.map_or(limit, |options| options.search_limit);
     let (mut surveys, pools, fsids) = images::read_images(root, guests, only, options)?;
+    for survey in &mut surveys {
+        survey.node.client_evidence.is_start_by_ha = of_guest.is_some_and(|it| it.is_start_by_ha);
+    }
     let image_users = ImageUsers { index, fsids: &fsids };
 
     // Each of these needs the first reading, and nothing that another one adds.
@@ -122,7 +130,7 @@ fn gather(
     disabled_features::add_disabled_features(root, &mut surveys);
     rights::add_rights(root, &mut surveys, limit);
     // This also needs the holders of the mappings.
-    watchers::add_watcher_facts(root, &image_users, &mut surveys);
+    watchers::add_watcher_facts(root, &image_users, &mut surveys, limit);
     qemu::add_qemu_facts(root, &mut surveys, limit);
     Ok((surveys, pools, fsids))
 }

@@ -10,14 +10,15 @@ use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::read::ceph::qemu_keyring;
 use crate::read::guest_caches::add_librbd_caches;
-use crate::read::pve::qemu_block_graph::{OpenDrives, read_block_graph};
+use crate::read::pve::qemu_block_graph::OpenDrives;
 use crate::read::pve::{io_error_status, qemu};
+use crate::read::qemu_headers::read_headers;
 use crate::read::qemu_ports;
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::root::Root;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The timeout for all queries about one VM's drives.
 const DRIVES_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +27,7 @@ pub fn add_qemu_facts(root: &Root, surveys: &mut [Survey], limit: Duration) {
     qemu_ports::add_qemu_ports(root, surveys);
     add_keyrings(root, surveys, limit);
     add_statuses(root, surveys);
-    add_unopened_disks(root, surveys, limit);
+    add_drives(root, surveys, limit);
     add_caches(root, surveys, limit);
 }
 
@@ -75,25 +76,60 @@ fn add_statuses(root: &Root, surveys: &mut [Survey]) {
     }
 }
 
-/// Asks QEMU whether it has the disks at all that look dead. Without an answer, they count as dead.
-fn add_unopened_disks(root: &Root, surveys: &mut [Survey], limit: Duration) {
-    let is_due = |survey: &&mut Survey| {
-        matches!(survey.node.qemu, Some(Reading::Known(_))) && has_dead_disk(survey)
+/// Asks for the drives of the VMs that an error has paused, or that have a disk which looks dead.
+/// If QEMU does not answer at all, those disks count as dead, and no cache mode is known.
+fn add_drives(root: &Root, surveys: &mut [Survey], limit: Duration) {
+    let is_due = |survey: &&mut Survey| match &survey.node.qemu {
+        Some(Reading::Known(qemu)) => qemu.is_paused_by_error() || has_dead_disk(survey),
+        _ => false,
     };
     let surveys: Vec<&mut Survey> = surveys.iter_mut().filter(is_due).collect();
+    let end = Instant::now() + limit;
     for_each(surveys, AT_ONCE, |survey| {
-        let drives = OpenDrives::read(root, survey.guest.vmid, limit.min(DRIVES_TIMEOUT));
-        let Some(drives) = drives else { return };
-        let disks = survey.disks.iter().filter(|disk| looks_dead(survey, disk));
-        let disks = disks.filter(|disk| is_unopened(survey, disk, &drives));
-        let unopened: BTreeSet<String> = disks.map(|disk| disk.disk.key.clone()).collect();
-        for disk in survey.disks.iter_mut().filter(|disk| unopened.contains(&disk.disk.key)) {
-            disk.unwatched_for = Lookup::Absent;
-        }
-        if let Some(Reading::Known(qemu)) = &mut survey.node.qemu {
-            qemu.unopened = unopened;
+        let vmid = survey.guest.vmid;
+        let left = end.saturating_duration_since(Instant::now());
+        // There is no point in waiting for a silent image a second time.
+        let left = if survey.is_unanswered() { Duration::ZERO } else { left };
+        let headers = read_headers(root, vmid, left);
+        let headers = headers.inspect_err(|failure| log::debug!("{failure}")).ok();
+        let drives = OpenDrives::read(root, vmid, headers.as_ref(), limit.min(DRIVES_TIMEOUT));
+        if let Some(drives) = drives {
+            apply_drives(survey, &drives);
         }
     });
+}
+
+fn apply_drives(survey: &mut Survey, drives: &OpenDrives) {
+    let mut unopened = BTreeSet::new();
+    for index in 0..survey.disks.len() {
+        let disk = &survey.disks[index];
+        if !looks_dead(survey, disk) {
+            continue;
+        }
+        if is_unopened(survey, disk, drives) {
+            unopened.insert(disk.disk.key.clone());
+            survey.disks[index].unwatched_for = Lookup::Absent;
+        } else if may_be_unopened(survey, disk, drives) {
+            survey.disks[index].unwatched_for = Lookup::Unknown;
+        }
+    }
+    let Some(Reading::Known(qemu)) = &mut survey.node.qemu else { return };
+    qemu.unopened = unopened;
+    qemu.drives = drives.states();
+    qemu.pausing.extend(drives.pausing().iter().cloned());
+    if let Some(failed) = drives.failed().filter(|_| qemu.is_paused_by_error()) {
+        qemu.failed = failed;
+    }
+}
+
+/// Whether only the question that QEMU was not asked could tell a dead disk from an edited line in
+/// the config. Calling it dead would advise a restart of a guest that may be healthy.
+fn may_be_unopened(survey: &Survey, disk: &DiskFacts, drives: &OpenDrives) -> bool {
+    let was_started_with = disk.spec().is_some_and(|image| drives.mentions(&image.image));
+    !drives.has_images()
+        && disk.disk.access == RbdDriver::Librbd
+        && fenced_owner(survey, disk).is_none()
+        && !(was_started_with && drives.has_drive(&disk.disk.key))
 }
 
 fn is_unopened(survey: &Survey, disk: &DiskFacts, drives: &OpenDrives) -> bool {
@@ -120,23 +156,6 @@ fn add_caches(root: &Root, surveys: &mut [Survey], limit: Duration) {
     };
     let mut surveys: Vec<&mut Survey> = surveys.iter_mut().filter(may_be_paused).collect();
     add_librbd_caches(root, &mut surveys, limit);
-    for_each(surveys, AT_ONCE, |survey| {
-        let vmid = survey.guest.vmid;
-        let has_dead_disk = has_dead_disk(survey);
-        let Some(Reading::Known(qemu)) = &mut survey.node.qemu else { return };
-        if qemu.is_paused_by_error() || has_dead_disk {
-            // Without an answer the list stays empty, and no disk's cache mode is known.
-            match read_block_graph(root, vmid, limit.min(DRIVES_TIMEOUT)) {
-                Ok(graph) => {
-                    qemu.drives = graph.drive_states();
-                    // The command line knows nothing of disks that were hot-plugged.
-                    let pausing = graph.drives.into_iter().filter(|drive| drive.pauses);
-                    qemu.pausing.extend(pausing.map(|drive| drive.key));
-                }
-                Err(failure) => log::debug!("{failure}"),
-            }
-        }
-    });
 }
 
 fn has_dead_disk(survey: &Survey) -> bool {

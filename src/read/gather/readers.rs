@@ -11,19 +11,26 @@ use crate::rbd::lock::Watcher;
 use crate::read::krbd::programs::Programs;
 use crate::read::open_purpose::{OpenImages, command_line, copies_head, only_reads_device};
 use crate::read::pve::backup_task::is_backup_of_stopped_vm;
+use crate::read::pve::load::load_for;
+use crate::settings::trigger::WhichStart;
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::root::Root;
 use std::collections::BTreeSet;
 use std::ops::Deref;
+use std::time::Duration;
 
 /// Needs the watchers' locations and the devices' holders.
-pub fn add_readers(root: &Root, programs: &impl Deref<Target = Programs>, survey: &mut Survey) {
+pub fn add_readers(
+    root: &Root,
+    programs: &impl Deref<Target = Programs>,
+    survey: &mut Survey,
+    limit: Duration,
+) {
     if is_expected_open(survey) {
-        survey.node.client_evidence.watch_owners = Vec::from_iter(own_qemu(root, survey));
         return;
     }
     let watch_owners = watch_owners(root, programs, survey).unwrap_or_default();
-    let device_readers = device_readers(root, survey);
+    let device_readers = device_readers(root, survey, limit);
     survey.node.copied_disks = copied_disks(root, survey, &watch_owners);
     let evidence = &mut survey.node.client_evidence;
     evidence.watch_owners = watch_owners;
@@ -44,13 +51,31 @@ fn written_disks(survey: &Survey) -> impl Iterator<Item = &DiskFacts> {
     survey.disks.iter().filter(|disk| disk.usage().may_change_data())
 }
 
-/// Asks the running guest's QEMU, if it has a read-only disk that is not recorded yet.
-fn own_qemu(root: &Root, survey: &Survey) -> Option<WatchOwner> {
-    let qemu = survey.node.client_evidence.qemu.as_ref()?;
-    let disks = survey.disks.iter().filter(|disk| !disk.usage().may_change_data());
-    let is_due = disks.flat_map(unexplained).any(|watcher| qemu.cookies.contains(&watcher.cookie));
-    let pid = qemu.identity.pid;
-    is_due.then(|| owner(survey, pid, qemu.cookies.clone(), OpenImages::read(root, pid).as_ref()))
+/// Returns the survey of a running VM with what only the records on its images need from its QEMU:
+/// which disks it only reads, and which it has opened since its start. No verdict depends on that,
+/// so no other survey asks. QEMU is not asked either if the records are complete.
+pub fn with_disks_to_record(root: &Root, survey: &Survey, limit: Duration) -> Survey {
+    let mut complete = survey.clone();
+    let evidence = &mut complete.node.client_evidence;
+    let Some(qemu) = &mut evidence.qemu else { return complete };
+    let is_watched =
+        |disk: &&DiskFacts| unexplained(disk).any(|watcher| qemu.cookies.contains(&watcher.cookie));
+    let watched = survey.disks.iter().filter(is_watched);
+    let (written, read): (Vec<_>, Vec<_>) =
+        watched.partition(|disk| disk.usage().may_change_data());
+    let added = Vec::from_iter(written.iter().filter(|disk| !qemu.disks.contains(&disk.disk.key)));
+    if added.is_empty() && read.is_empty() || survey.is_unanswered() {
+        return complete;
+    }
+    let Some(images) = OpenImages::read(root, qemu.identity.pid, limit) else { return complete };
+    for disk in added {
+        if disk.spec().is_some_and(|image| images.has(&image)) {
+            qemu.disks.insert(disk.disk.key.clone());
+        }
+    }
+    let owner = owner(survey, qemu.identity.pid, qemu.cookies.clone(), Some(&images));
+    evidence.watch_owners = vec![owner];
+    complete
 }
 
 /// Returns `None` if there is no local watch to explain, or if a process that might own one cannot
@@ -64,10 +89,26 @@ fn watch_owners(
     watches.find(|watcher| survey.node.has_client(&watcher.address))?;
     let watchers = written_disks(survey).filter_map(|disk| disk.facts()?.watchers.known());
     let cookies: Vec<u64> = watchers.flatten().map(|watcher| watcher.cookie).collect();
+    let programs: &Programs = programs;
     let answers = for_each(programs.owners(root, &cookies).ok()?, AT_ONCE, |(program, cookies)| {
-        owner(survey, program.process.pid, cookies, program.open_images(root))
+        let Process { pid, guest, .. } = program.process;
+        if guest.is_some_and(|vmid| is_configured_as_writer(root, vmid, survey)) {
+            return owner(survey, pid, cookies, None);
+        }
+        owner(survey, pid, cookies, programs.open_images(root, program))
     });
     answers.into_iter().map(Result::ok).collect()
+}
+
+/// Whether another guest's config names some of the disks, and all of them for writing. Such a
+/// guest is no reader, so its QEMU is left alone.
+fn is_configured_as_writer(root: &Root, vmid: u32, survey: &Survey) -> bool {
+    let Ok((other, _)) = load_for(root, vmid, WhichStart::Begun) else { return false };
+    let images: Vec<_> = written_disks(survey).filter_map(DiskFacts::spec).collect();
+    let open = other.disks.iter().filter(|disk| disk.is_open_while_running());
+    let shared: Vec<_> =
+        open.filter(|disk| disk.spec().is_some_and(|image| images.contains(&image))).collect();
+    !shared.is_empty() && shared.iter().all(|disk| disk.usage().may_change_data())
 }
 
 fn copied_disks(root: &Root, survey: &Survey, owners: &[WatchOwner]) -> BTreeSet<String> {
@@ -91,7 +132,7 @@ fn owner(
 
 /// The open mode alone is not enough: QEMU may open a writable disk read-only until it needs to
 /// write, as on the target of a migration.
-fn device_readers(root: &Root, survey: &Survey) -> BTreeSet<(u32, u32)> {
+fn device_readers(root: &Root, survey: &Survey, limit: Duration) -> BTreeSet<(u32, u32)> {
     let mut opens = Vec::new();
     for mapping in survey.mappings() {
         let is_written = written_disks(survey).any(|disk| survey.is_mapping_of(disk, mapping));
@@ -103,7 +144,7 @@ fn device_readers(root: &Root, survey: &Survey) -> BTreeSet<(u32, u32)> {
         }
     }
     let readers = for_each(opens, AT_ONCE, |(mapping, pid)| {
-        OpenImages::read(root, pid)?.purpose(&mapping.spec()).map(|_| (mapping.id, pid))
+        OpenImages::read(root, pid, limit)?.purpose(&mapping.spec()).map(|_| (mapping.id, pid))
     });
     readers.into_iter().flatten().flatten().collect()
 }

@@ -15,15 +15,21 @@ use crate::sys::root::Root;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
+use std::time::Duration;
 
-pub fn add_watcher_facts(root: &Root, image_users: &ImageUsers, surveys: &mut [Survey]) {
+pub fn add_watcher_facts(
+    root: &Root,
+    image_users: &ImageUsers,
+    surveys: &mut [Survey],
+    limit: Duration,
+) {
     let addresses = LazyCell::new(|| NodeAddresses::read(root));
-    let programs = LazyCell::new(|| programs::of_ceph(root));
+    let programs = LazyCell::new(|| programs::of_ceph(root, limit));
     for survey in surveys.iter_mut() {
         add_sharing_guests(image_users, survey);
         survey.node.watcher_locations =
             watcher_locations(root, &addresses, &programs, image_users, survey);
-        add_readers(root, &programs, survey);
+        add_readers(root, &programs, survey, limit);
     }
     // A watch is lost if no watcher was located on this node.
     lost_watch::add_lost_watches(root, surveys);

@@ -9,7 +9,7 @@ use crate::facts::pve::our_snippet::NAME;
 use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::spec::Spec;
 use crate::read::krbd::holders::{process, processes};
-use crate::read::open_purpose::{OpenImages, names_image, vm_of};
+use crate::read::open_purpose::{OpenImages, is_copying_disk, names_image, vm_of};
 use crate::sys::procfs::{in_memory, own_memory};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
@@ -31,6 +31,8 @@ pub struct Programs {
     found: Vec<Program>,
     /// Every process of the node could be read.
     complete: bool,
+    /// How long a VM's headers have to answer before its QEMU is asked for its images.
+    limit: Duration,
 }
 
 pub struct Program {
@@ -45,12 +47,12 @@ pub struct Program {
 }
 
 /// Finds all of them, except this tool's own processes.
-pub fn of_ceph(root: &Root) -> Programs {
+pub fn of_ceph(root: &Root, limit: Duration) -> Programs {
     let Ok(mut pids) = processes(root) else {
-        return Programs { found: Vec::new(), complete: false };
+        return Programs { found: Vec::new(), complete: false, limit };
     };
     pids.sort_unstable();
-    let mut all = Programs { found: Vec::new(), complete: true };
+    let mut all = Programs { found: Vec::new(), complete: true, limit };
     for pid in pids {
         match read_process(root, pid) {
             Ok(program) => all.found.extend(program),
@@ -118,22 +120,18 @@ impl Programs {
     ) -> WatcherLocation {
         let is_in_config =
             |program: &Program| program.process.guest.is_some_and(|vmid| guests.contains(&vmid));
-        let has_image = |program: &Program, is_owner: bool| {
-            let is_vm = may_ask && vm_of(&program.arguments).is_some();
-            match is_vm.then(|| program.open_images(root)).flatten() {
-                Some(open) => open.has(image),
-                None => program.names(image) || is_owner && is_in_config(program),
-            }
-        };
         let owners: Vec<&Program> = match may_ask {
             true => self.owners(root, &[cookie]).into_iter().flatten().map(|it| it.0).collect(),
             false => self.found.iter().filter(|program| program.may_hold(cookie)).collect(),
         };
         let mut named = owners.clone();
-        named.retain(|program| !program.is_own && has_image(program, true));
+        named.retain(|program| {
+            let is_expected = program.names(image) || is_in_config(program);
+            !program.is_own && (is_expected || may_ask && self.has_added(root, program, image))
+        });
         if owners.is_empty() {
             let all = self.found.iter().filter(|program| !program.is_own && program.names(image));
-            named = all.filter(|program| has_image(program, false)).collect();
+            named = all.filter(|it| !may_ask || self.still_has(root, it, image)).collect();
         }
         if !named.is_empty() {
             return WatcherLocation::ThisNode(Some(list(&named)));
@@ -149,6 +147,25 @@ impl Programs {
         }
         WatcherLocation::Lost { by_reboot: since_boot() < AFTER_BOOT }
     }
+
+    /// Asks a program what it has open, at most once. Returns `None` if it could not be asked.
+    pub fn open_images<'a>(&self, root: &Root, program: &'a Program) -> Option<&'a OpenImages> {
+        let read = || OpenImages::read(root, program.process.pid, self.limit);
+        program.open_images.get_or_init(read).as_ref()
+    }
+
+    /// Whether the owner of a watch is a VM that has opened the image since its start. QEMU does
+    /// not safely say which image is the target of a copy, so there the watch has to suffice.
+    fn has_added(&self, root: &Root, owner: &Program, image: &Spec) -> bool {
+        is_copying_disk(root, owner.process.pid, &owner.arguments)
+            || self.open_images(root, owner).is_some_and(|open| open.has(image))
+    }
+
+    /// Whether a program that was started with the image has it open. A VM may have given it back.
+    fn still_has(&self, root: &Root, program: &Program, image: &Spec) -> bool {
+        vm_of(&program.arguments).is_none()
+            || self.open_images(root, program).is_some_and(|open| open.has(image))
+    }
 }
 
 fn list(programs: &[&Program]) -> String {
@@ -161,11 +178,6 @@ fn list(programs: &[&Program]) -> String {
 }
 
 impl Program {
-    /// Asks the process what it has open, at most once. Returns `None` if it does not answer.
-    pub fn open_images(&self, root: &Root) -> Option<&OpenImages> {
-        self.open_images.get_or_init(|| OpenImages::read(root, self.process.pid)).as_ref()
-    }
-
     fn may_hold(&self, cookie: u64) -> bool {
         self.memory.iter().any(|piece| piece.contains(&cookie))
     }
@@ -204,7 +216,7 @@ mod tests {
 
     fn seen(processes: &[(u32, &str, &str, bool)]) -> WatcherLocation {
         let (_directory, root) = node(processes);
-        of_ceph(&root).locate(&root, &image(), COOKIE, &[100], true)
+        of_ceph(&root, Duration::ZERO).locate(&root, &image(), COOKIE, &[100], true)
     }
 
     /// Neither QEMU answers. Both were started with the image, and one has given it back.
@@ -216,7 +228,10 @@ mod tests {
         let heap = "7e0000000000-7e0000021000 rw-p 00000000 00:00 0\n";
         fs::write(root.path("/proc/8/maps"), format!("{heap}{LIBRARY}")).unwrap();
         let named = WatcherLocation::ThisNode(Some("process 8 (kvm, guest 106)".to_owned()));
-        assert_eq!(of_ceph(&root).locate(&root, &image(), COOKIE, &[100], true), named);
+        assert_eq!(
+            of_ceph(&root, Duration::ZERO).locate(&root, &image(), COOKIE, &[100], true),
+            named
+        );
     }
 
     fn is_lost(place: &WatcherLocation) -> bool {
@@ -265,7 +280,7 @@ mod tests {
         let rebuild = (184, "rbd", "rbd object-map rebuild rbd/vm-100-disk-0", true);
         let (_directory, root) = node(&[service, rebuild]);
         fs::write(root.path("/proc/184/status"), "Name:\trbd\nPPid:\t183\n").unwrap();
-        let place = of_ceph(&root).locate(&root, &image(), COOKIE, &[100], true);
+        let place = of_ceph(&root, Duration::ZERO).locate(&root, &image(), COOKIE, &[100], true);
         assert_eq!(place, WatcherLocation::ThisNode(None));
     }
 }

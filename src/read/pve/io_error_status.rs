@@ -4,38 +4,34 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::process::ProcessStat;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::read::pve::node::{qemu_command, qemu_pid};
-use crate::read::pve::qmp::Qmp;
+use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question, WOULD_READ_DISKS};
 use crate::read::pve::werror::pausing_drives;
 use crate::sys::parallel::{AT_ONCE, for_each};
 use crate::sys::root::Root;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The timeout for QEMU's reply. A QEMU that is blocked on a disk does not reply at all.
 pub const QMP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks a VM's QEMU.
+/// Asks a VM's QEMU, but nothing that waits for a disk. So the failed disks are those whose
+/// counters show a failure; [`super::qemu_block_graph::OpenDrives::failed`] is exact.
 pub fn read_io_status(root: &Root, vmid: u32) -> Result<QemuFacts, Failure> {
     let pausing = pausing_drives(&qemu_command(root, vmid)?).collect();
     let mut qmp = Qmp::connect(root, vmid, QMP_TIMEOUT)?;
-    let status =
-        qmp.ask("query-status", json!({}))?["status"].as_str().unwrap_or_default().to_owned();
-    if status != "io-error" {
-        return Ok(QemuFacts { status, pausing, ..QemuFacts::default() });
+    let status = qmp.ask(Question::Status)?["status"].as_str().unwrap_or_default().to_owned();
+    let mut facts = QemuFacts { status, pausing, ..QemuFacts::default() };
+    if !facts.is_paused_by_error() {
+        return Ok(facts);
     }
-    let block = ask_disks(&mut qmp)?;
-    let stats = qmp.ask("query-blockstats", json!({})).ok();
-    let written = stats.as_ref().map(|stats| written(&block, stats));
-    let succeeded = stats.as_ref().map(succeeded);
-    Ok(QemuFacts {
-        status,
-        failed: failed(&block),
-        pausing,
-        written,
-        succeeded,
-        ..QemuFacts::default()
-    })
+    if let Ok(stats) = qmp.ask(Question::BlockStats) {
+        let failed = drives_where(&stats, |stats| errors(stats).is_some_and(|count| count > 0));
+        facts.failed = failed.into_iter().map(|key| (key, "failed".to_owned())).collect();
+        facts.written = Some(drives_where(&stats, |stats| has_written(stats) != Some(false)));
+        facts.succeeded = Some(succeeded(&stats));
+    }
+    Ok(facts)
 }
 
 /// Returns the process of a VM's QEMU if a signal or a debugger has stopped it.
@@ -56,20 +52,21 @@ pub fn read_all(root: &Root, vmids: &[u32]) -> BTreeMap<u32, Reading<QemuFacts>>
 const DISKS: usize = 64;
 
 /// Returns the result of `query-block`.
-pub fn ask_disks(qmp: &mut Qmp) -> Result<Value, Failure> {
-    // QEMU reads every image to answer. librbd fails once for each dead client that has never
-    // written, so retry.
+pub fn ask_disks(qmp: &mut Qmp, headers: &AnsweredHeaders) -> Result<Value, Failure> {
+    // QEMU rereads each header that has changed. librbd fails once for each dead client that has
+    // never written, so retry.
     for _ in 1..DISKS {
-        if let Ok(disks) = qmp.ask("query-block", json!({})) {
-            return Ok(disks);
+        match qmp.ask(Question::Block(headers)) {
+            Err(failure) if failure.message != WOULD_READ_DISKS => {}
+            answer => return answer,
         }
     }
-    qmp.ask("query-block", json!({}))
+    qmp.ask(Question::Block(headers))
 }
 
-/// Returns the config key (`scsi0`) for an entry of `query-block`.
+/// Returns the config key (`scsi0`) for an entry of `query-block` or `query-blockstats`.
 pub fn key_of(entry: &Value) -> Option<&str> {
-    let names = [&entry["device"], &entry["inserted"]["node-name"]];
+    let names = [&entry["device"], &entry["inserted"]["node-name"], &entry["node-name"]];
     names.into_iter().find_map(|name| name.as_str()?.strip_prefix("drive-")).or(device_of(entry))
 }
 
@@ -109,25 +106,22 @@ fn succeeded(stats: &Value) -> u64 {
     counts.flatten().sum()
 }
 
-fn written(block: &Value, stats: &Value) -> BTreeSet<String> {
-    let is_written = |entry: &&Value| {
-        stats_of(stats, entry).is_some_and(|stats| has_written(stats) != Some(false))
-    };
-    let written = block.as_array().into_iter().flatten().filter(is_written);
-    written.filter_map(|entry| Some(key_of(entry)?.to_owned())).collect()
+/// The number of a disk's requests that have failed since QEMU started.
+pub fn errors(stats: &Value) -> Option<u64> {
+    let failed = stats.as_object()?.iter().filter(|(name, _)| name.starts_with("failed_"));
+    Some(failed.filter_map(|(_, count)| count.as_u64()).sum())
 }
 
-fn failed(block: &Value) -> BTreeMap<String, String> {
-    let drive = |entry: &Value| {
-        let status = entry["io-status"].as_str().filter(|status| *status != "ok")?;
-        Some((key_of(entry)?.to_owned(), status.to_owned()))
-    };
-    block.as_array().into_iter().flatten().filter_map(drive).collect()
+/// Returns the keys of the drives in `query-blockstats` whose counters meet the condition.
+fn drives_where(stats: &Value, condition: impl Fn(&Value) -> bool) -> BTreeSet<String> {
+    let drives = stats.as_array().into_iter().flatten().filter(|entry| condition(&entry["stats"]));
+    drives.filter_map(|entry| Some(key_of(entry)?.to_owned())).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn a_disk_counts_as_written_by_any_of_its_counters() {

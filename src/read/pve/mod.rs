@@ -1,6 +1,7 @@
 //! Reads Proxmox VE's state: guest configs, drive strings, storage.cfg, node and cluster files.
 
 pub mod backup_task;
+pub mod block_options;
 pub mod boot_order;
 pub mod cluster_tasks;
 pub mod config;

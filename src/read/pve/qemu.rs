@@ -7,10 +7,9 @@ use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::lossy;
 use crate::read::krbd::version;
-use crate::read::pve::qmp::Qmp;
+use crate::read::pve::qmp::{Qmp, Question};
 use crate::sys::limited_read::SizeLimit;
 use crate::sys::root::Root;
-use serde_json::json;
 use std::time::Duration;
 
 /// The first machine version that is started with `-blockdev`.
@@ -62,7 +61,7 @@ pub fn has_librbd_and_iothread(command: &[u8]) -> bool {
 
 /// Returns the version of a VM's running QEMU, which may differ from the installed one.
 pub fn running_version(root: &Root, vmid: u32) -> Result<String, Failure> {
-    let answer = Qmp::connect(root, vmid, QMP_TIMEOUT)?.ask("query-version", json!({}))?;
+    let answer = Qmp::connect(root, vmid, QMP_TIMEOUT)?.ask(Question::Version)?;
     let number = |part: &str| answer["qemu"][part].as_u64();
     match (number("major"), number("minor"), number("micro")) {
         (Some(major), Some(minor), Some(micro)) => Ok(format!("{major}.{minor}.{micro}")),

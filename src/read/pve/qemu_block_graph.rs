@@ -2,42 +2,37 @@
 
 use crate::base::reading::Failure;
 use crate::facts::pve::block_graph::{BlockJob, JOB, QemuBlockGraph, QemuDrive, Unused};
+use crate::facts::pve::qemu::DriveState;
 use crate::rbd::spec::Spec;
 use crate::read::open_purpose::holds_name;
-use crate::read::pve::io_error_status::{ask_disks, device_of, has_written, key_of, stats_of};
+use crate::read::pve::block_options::{blockdevs, innermost, json_text, rbd_image};
+use crate::read::pve::io_error_status::{
+    ask_disks, device_of, errors, has_written, key_of, stats_of,
+};
 use crate::read::pve::node::{qemu_command, qemu_file};
-use crate::read::pve::qmp::Qmp;
+use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question};
 use crate::read::pve::werror::pausing_drives;
 use crate::sys::procfs::own_memory;
 use crate::sys::root::Root;
-use serde_json::{Value, json};
+use serde_json::Value;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Queries a running VM's QEMU, within `limit`.
+/// Queries a VM's QEMU for a rescue, within `limit`. Only a paused VM shows the files of unused
+/// nodes, and the cache mode of a disk that was added with `blockdev-add`.
 pub fn read_block_graph(
     root: &Root,
     vmid: u32,
+    headers: &AnsweredHeaders,
     limit: Duration,
 ) -> Result<QemuBlockGraph, Failure> {
-    let qmp = &mut Qmp::connect(root, vmid, limit)?;
-    let mut answers = QemuAnswers::ask(|command| match command {
-        "query-block" => ask_disks(qmp),
-        _ => qmp.ask(command, json!({})),
-    })?;
     let command = qemu_command(root, vmid)?;
-    answers.pausing = pausing_drives(&command).collect();
-    answers.started_with = blockdevs(&command);
-    for device in answers.block.as_array().into_iter().flatten().filter_map(device_of) {
-        let mut stops = |property: &str| {
-            let path = format!("/machine/peripheral/{device}");
-            // Not every device has these properties.
-            qmp.ask("qom-get", json!({ "path": path, "property": property }))
-                .is_ok_and(|value| value == "stop")
-        };
-        if stops("werror") && stops("rerror") {
-            answers.pausing.push(device.to_owned());
-        }
-    }
+    let mut qmp = Qmp::connect(root, vmid, limit)?;
+    let mut answers = QemuAnswers::ask(&command, |question| qmp.ask(question))?;
+    answers.block = ask_disks(&mut qmp, headers)?;
+    answers.nodes = qmp.ask(Question::NamedBlockNodes(headers)).ok();
+    // Reading the memory map of a large VM takes seconds.
+    drop(qmp);
     let machine = answers
         .understood()
         .ok_or_else(|| Failure::new("ask QEMU for its disks", "the answer is not understood"))?;
@@ -46,40 +41,99 @@ pub fn read_block_graph(
     Ok(QemuBlockGraph { memory: own_memory(&String::from_utf8_lossy(&maps)), ..machine })
 }
 
-/// The drives of a running VM that hold a disk: the entries of `query-block`. They differ from the
-/// VM's config after an edit or a failed hot-plug.
-pub struct OpenDrives(Vec<Value>);
+/// The drives of a running VM. They differ from the VM's config after an edit or a failed hot-plug.
+pub struct OpenDrives {
+    command: Vec<u8>,
+    answers: QemuAnswers,
+}
 
 impl OpenDrives {
-    /// Returns `None` if QEMU does not answer within `limit`.
-    pub fn read(root: &Root, vmid: u32, limit: Duration) -> Option<Self> {
-        let drives = Qmp::connect(root, vmid, limit).and_then(|mut qmp| ask_disks(&mut qmp));
-        let drives = drives.inspect_err(|failure| log::debug!("{failure}")).ok()?;
-        let drives = drives.as_array()?.iter().filter(|entry| entry.get("inserted").is_some());
-        Some(Self(drives.cloned().collect()))
+    /// Returns `None` if QEMU does not answer within `limit`. Without `headers`, it is not asked
+    /// for the drives' images.
+    pub fn read(
+        root: &Root,
+        vmid: u32,
+        headers: Option<&AnsweredHeaders>,
+        limit: Duration,
+    ) -> Option<Self> {
+        let log = |failure: &Failure| log::debug!("{failure}");
+        let command = qemu_command(root, vmid).inspect_err(log).ok()?;
+        let mut qmp = Qmp::connect(root, vmid, limit).inspect_err(log).ok()?;
+        let answers = QemuAnswers::ask(&command, |question| qmp.ask(question));
+        let mut answers = answers.inspect_err(log).ok()?;
+        if let Some(headers) = headers {
+            answers.block = ask_disks(&mut qmp, headers).inspect_err(log).unwrap_or_default();
+        }
+        Some(Self { command, answers })
     }
 
-    /// Whether any drive leads to an image or a device of this name.
+    /// Whether QEMU has said which images its drives have.
+    pub fn has_images(&self) -> bool {
+        self.answers.block.is_array()
+    }
+
+    /// Whether any drive leads to an image or a device of this name. If QEMU has not said that, the
+    /// answer is whether it was started with one.
     pub fn mentions(&self, name: &str) -> bool {
-        self.0.iter().any(|entry| holds_name(&entry["inserted"].to_string(), name))
+        if !self.has_images() {
+            return holds_name(&String::from_utf8_lossy(&self.command), name);
+        }
+        self.listed().any(|entry| holds_name(&entry["inserted"].to_string(), name))
     }
 
+    /// Whether QEMU has this drive, and it is not empty.
     pub fn has_drive(&self, key: &str) -> bool {
-        self.0.iter().any(|entry| key_of(entry) == Some(key))
+        self.counted().any(|entry| key_of(entry) == Some(key))
     }
 
     /// Returns the image that a drive has open through librbd.
     pub fn image_of(&self, key: &str) -> Option<Spec> {
-        image_of(&self.0.iter().find(|entry| key_of(entry) == Some(key))?["inserted"]["file"])
+        image_of(&self.listed().find(|entry| key_of(entry) == Some(key))?["inserted"]["file"])
     }
-}
 
-/// The block nodes on QEMU's command line, each with those below it. Proxmox VE gives them there
-/// since machine version 10.0.
-fn blockdevs(command: &[u8]) -> Vec<Value> {
-    let words: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
-    let pairs = words.windows(2).filter(|pair| pair[0] == b"-blockdev");
-    pairs.filter_map(|pair| serde_json::from_slice(pair[1]).ok()).collect()
+    /// Returns the drives with a failed request that QEMU will repeat, each with its `io-status`.
+    /// Returns `None` if QEMU has not said that.
+    pub fn failed(&self) -> Option<BTreeMap<String, String>> {
+        let failed = self.answers.block.as_array()?.iter().filter_map(|entry| {
+            let status = entry["io-status"].as_str().filter(|status| *status != "ok")?;
+            Some((key_of(entry)?.to_owned(), status.to_owned()))
+        });
+        Some(failed.collect())
+    }
+
+    /// Returns the drives that pause the guest when a request fails, including hot-plugged ones.
+    pub fn pausing(&self) -> &[String] {
+        &self.answers.pausing
+    }
+
+    /// Returns the drives' states. Without their images, only their counters are known.
+    pub fn states(&self) -> Vec<DriveState> {
+        if self.has_images() {
+            return self.answers.understood().unwrap_or_default().drive_states();
+        }
+        let states = self.counted().filter_map(|entry| {
+            Some(DriveState {
+                key: key_of(entry)?.to_owned(),
+                driver: None,
+                uncached: None,
+                has_written: has_written(&entry["stats"]),
+                has_failed: false,
+            })
+        });
+        states.collect()
+    }
+
+    /// The entries of `query-block` that hold a disk.
+    fn listed(&self) -> impl Iterator<Item = &Value> {
+        let entries = self.answers.block.as_array().into_iter().flatten();
+        entries.filter(|entry| entry.get("inserted").is_some())
+    }
+
+    /// The entries of `query-blockstats` that hold a disk.
+    fn counted(&self) -> impl Iterator<Item = &Value> {
+        let entries = self.answers.stats.as_array().into_iter().flatten();
+        entries.filter(|entry| entry.get("node-name").is_some())
+    }
 }
 
 struct QemuAnswers {
@@ -89,27 +143,41 @@ struct QemuAnswers {
     started_with: Vec<Value>,
     version: Value,
     status: Value,
+    /// `null` if it was not asked for.
     block: Value,
     stats: Value,
     jobs: Value,
-    /// `None` if a librbd disk is dead, because QEMU reads from every node for this query and
-    /// fails.
+    /// `None` unless the VM is paused. It is also `None` if a librbd disk is dead, because QEMU
+    /// reads from every node for this query and fails.
     nodes: Option<Value>,
     graph: Value,
 }
 
 impl QemuAnswers {
-    fn ask(mut ask: impl FnMut(&str) -> Result<Value, Failure>) -> Result<Self, Failure> {
+    /// Asks the questions that wait for no disk. `command` is QEMU's command line.
+    fn ask(
+        command: &[u8],
+        mut ask: impl FnMut(Question<'_>) -> Result<Value, Failure>,
+    ) -> Result<Self, Failure> {
+        let stats = ask(Question::BlockStats)?;
+        let mut pausing: Vec<String> = pausing_drives(command).collect();
+        for device in stats.as_array().into_iter().flatten().filter_map(device_of) {
+            let policies = [Question::WriteErrorPolicy(device), Question::ReadErrorPolicy(device)];
+            // Not every device has these properties.
+            if policies.into_iter().all(|policy| ask(policy).is_ok_and(|value| value == "stop")) {
+                pausing.push(device.to_owned());
+            }
+        }
         Ok(Self {
-            pausing: Vec::new(),
-            started_with: Vec::new(),
-            version: ask("query-version")?,
-            status: ask("query-status")?,
-            block: ask("query-block")?,
-            stats: ask("query-blockstats")?,
-            jobs: ask("query-jobs")?,
-            nodes: ask("query-named-block-nodes").ok(),
-            graph: ask("x-debug-query-block-graph")?,
+            pausing,
+            started_with: blockdevs(command),
+            version: ask(Question::Version)?,
+            status: ask(Question::Status)?,
+            block: Value::Null,
+            stats,
+            jobs: ask(Question::Jobs)?,
+            nodes: None,
+            graph: ask(Question::BlockGraph)?,
         })
     }
 
@@ -185,8 +253,8 @@ impl QemuAnswers {
         self.name_of(&edge["child"])
     }
 
-    /// Returns a disk's cache mode when QEMU cannot list its nodes. The throttle filter's own cache
-    /// mode says nothing about the disk's.
+    /// Returns a disk's cache mode when QEMU has not listed its nodes. The throttle filter's own
+    /// cache mode says nothing about the disk's.
     fn cache<'a>(
         &'a self,
         top: &str,
@@ -235,18 +303,9 @@ fn leaf_file(leaf: &Value) -> Option<String> {
     json_text(&leaf["file"]).filter(|_| leaf["drv"] == "host_device")
 }
 
-fn errors(stats: &Value) -> Option<u64> {
-    let failed = stats.as_object()?.iter().filter(|(name, _)| name.starts_with("failed_"));
-    Some(failed.filter_map(|(_, count)| count.as_u64()).sum())
-}
-
 /// Returns the innermost node of a QEMU pseudo-filename, `json:{"driver": "raw", "file": {…}}`.
 fn last_node(file: &Value) -> Option<Value> {
-    let mut node: Value = serde_json::from_str(file.as_str()?.strip_prefix("json:")?).ok()?;
-    while node["file"].is_object() {
-        node = node["file"].take();
-    }
-    Some(node)
+    serde_json::from_str(file.as_str()?.strip_prefix("json:")?).ok().map(innermost)
 }
 
 /// The device that a file's name leads to.
@@ -259,25 +318,21 @@ fn device_file(file: &Value) -> Option<String> {
 
 /// The image that a file's name leads to.
 fn image_of(file: &Value) -> Option<Spec> {
-    let node = last_node(file).filter(|node| node["driver"] == "rbd")?;
-    let namespace = json_text(&node["namespace"]).filter(|name| !name.is_empty());
-    Some(Spec { pool: json_text(&node["pool"])?, namespace, image: json_text(&node["image"])? })
-}
-
-fn json_text(value: &Value) -> Option<String> {
-    value.as_str().map(str::to_owned)
+    rbd_image(&last_node(file)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     /// What real ones have said, less what is not looked at.
     fn machine(answers: &str, command: &[u8]) -> QemuBlockGraph {
         let answers: Value = serde_json::from_str(answers).unwrap();
-        let mut said = QemuAnswers::ask(|command| Ok(answers[command].clone())).unwrap();
-        said.pausing = pausing_drives(command).collect();
-        said.started_with = blockdevs(command);
+        let ask = |question: Question| Ok(answers[question.command()].clone());
+        let mut said = QemuAnswers::ask(command, ask).unwrap();
+        said.block = answers["query-block"].clone();
+        said.nodes = answers.get("query-named-block-nodes").cloned();
         said.understood().unwrap()
     }
 

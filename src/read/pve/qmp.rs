@@ -2,7 +2,8 @@
 //! creates for each VM (`PVE::QemuServer::Monitor`).
 //!
 //! QEMU serves one client at a time, and Proxmox VE only waits a few seconds for its turn. A
-//! connection is therefore used for a few commands and then closed.
+//! connection is therefore used for a few commands and then closed, and nothing else is read while
+//! it is open.
 
 use crate::base::reading::Failure;
 use crate::journal::permit::Permit;
@@ -20,11 +21,66 @@ use std::time::{Duration, Instant};
 const MAX_REPLY_BYTES: usize = 16 << 20;
 /// The interval between connection attempts.
 const POLL: Duration = Duration::from_millis(20);
+/// The reason why a question is not sent.
+pub const WOULD_READ_DISKS: &str = "it would read the disks of a guest that is not paused";
 
 /// A change that QEMU makes. Only `change::permitted` may implement this.
 pub trait ByQemu {
     /// Whether this QMP command is part of the change.
     fn needs(&self, command: &str) -> bool;
+}
+
+/// Proof that the headers of a VM's images have just answered. Only
+/// [`crate::read::qemu_headers::read_headers`] makes one. Use it at once.
+pub struct AnsweredHeaders(pub(in crate::read) ());
+
+/// Everything that QEMU may be asked without a permit.
+///
+/// QEMU answers in its main loop, with its global lock held. If a question makes it wait for a
+/// disk, the guest freezes until that disk answers, whether or not we are still waiting.
+/// docs/interfaces.md says what each question can wait for. Read QEMU's source before you add one.
+#[derive(Clone, Copy)]
+pub enum Question<'a> {
+    Version,
+    Status,
+    Jobs,
+    /// The drives with their counters, but without their images.
+    BlockStats,
+    /// The names of the block nodes, and how they are linked.
+    BlockGraph,
+    /// What the device with this ID does when a write fails.
+    WriteErrorPolicy(&'a str),
+    /// What it does when a read fails.
+    ReadErrorPolicy(&'a str),
+    /// The drives with their images. librbd first rereads each header that has changed.
+    Block(&'a AnsweredHeaders),
+    /// All block nodes with their files. QEMU also reads the start of each RBD image, so this is
+    /// refused unless the VM is paused.
+    NamedBlockNodes(&'a AnsweredHeaders),
+}
+
+impl Question<'_> {
+    pub fn command(self) -> &'static str {
+        match self {
+            Self::Version => "query-version",
+            Self::Status => "query-status",
+            Self::Jobs => "query-jobs",
+            Self::BlockStats => "query-blockstats",
+            Self::BlockGraph => "x-debug-query-block-graph",
+            Self::WriteErrorPolicy(_) | Self::ReadErrorPolicy(_) => "qom-get",
+            Self::Block(_) => "query-block",
+            Self::NamedBlockNodes(_) => "query-named-block-nodes",
+        }
+    }
+
+    fn arguments(self) -> Value {
+        let (device, property) = match self {
+            Self::WriteErrorPolicy(device) => (device, "werror"),
+            Self::ReadErrorPolicy(device) => (device, "rerror"),
+            _ => return json!({}),
+        };
+        json!({ "path": format!("/machine/peripheral/{device}"), "property": property })
+    }
 }
 
 /// A connection to a VM's QEMU.
@@ -63,17 +119,27 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Runs a read-only command and returns its result.
+    /// Asks a question and returns the answer.
     ///
     /// # Errors
-    /// Fails if the command is not read-only, or if QEMU returns an error or times out.
-    pub fn ask(&mut self, command: &str, arguments: Value) -> Result<Value, Failure> {
-        let is_read_only = command.starts_with("query-")
-            || matches!(command, "qom-get" | "x-debug-query-block-graph");
-        if !is_read_only {
-            return Err(Failure::new(format!("run QEMU's command {command}"), "it is no question"));
+    /// Fails if the question could freeze the guest, or if QEMU returns an error or times out.
+    pub fn ask(&mut self, question: Question<'_>) -> Result<Value, Failure> {
+        let reads_data = match question {
+            Question::NamedBlockNodes(_) => true,
+            Question::Block(_) => has_drive_without_format(&self.ask(Question::BlockGraph)?),
+            _ => false,
+        };
+        // Proxmox VE cannot resume the VM while this connection is open.
+        if reads_data && !self.is_paused()? {
+            let what = format!("run QEMU's command {}", question.command());
+            return Err(Failure::new(what, WOULD_READ_DISKS));
         }
-        self.execute(command, arguments)
+        self.execute(question.command(), question.arguments())
+    }
+
+    fn is_paused(&mut self) -> Result<bool, Failure> {
+        let status = self.ask(Question::Status)?;
+        Ok(matches!(status["status"].as_str(), Some("paused" | "io-error")))
     }
 
     /// Runs a command that is part of the permitted change.
@@ -143,6 +209,14 @@ impl Qmp {
     }
 }
 
+/// Whether a drive uses a protocol's node without `raw` above it, as after a live restore with
+/// `-drive`. `query-block` then reads the image's data too.
+fn has_drive_without_format(graph: &Value) -> bool {
+    let edges = graph["edges"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let mut drives = edges.iter().filter(|edge| edge["name"] == "root");
+    drives.any(|drive| edges.iter().all(|edge| edge["parent"] != drive["child"]))
+}
+
 /// Connects without blocking, because a blocked `connect` could not be cancelled. Fails with EAGAIN
 /// if it would block.
 fn connect_now(path: &Path) -> Result<UnixStream, Errno> {
@@ -204,8 +278,34 @@ mod tests {
             "{\"error\": {\"desc\": \"no\"}}",
         ]);
         let mut qmp = Qmp::connect(&root, 516, crate::testing::HANG).unwrap();
-        assert_eq!(qmp.ask("query-status", json!({})).unwrap()["status"], "io-error");
+        assert_eq!(qmp.ask(Question::Status).unwrap()["status"], "io-error");
         assert_eq!(qmp.execute("cont", json!({})).unwrap_err().message, "no");
+    }
+
+    #[test]
+    fn a_question_that_reads_data_is_only_sent_to_a_paused_vm() {
+        const RUNNING: &str = r#"{"return": {"status": "running"}}"#;
+        const PAUSED: &str = r#"{"return": {"status": "io-error"}}"#;
+        const ANSWER: &str = r#"{"return": []}"#;
+        const BARE: &str = r#"{"return": {"edges": [{"name": "root", "parent": 1, "child": 2}]}}"#;
+        const RAW: &str = concat!(
+            r#"{"return": {"edges": [{"name": "root", "parent": 1, "child": 2},"#,
+            r#"{"name": "file", "parent": 2, "child": 3}]}}"#
+        );
+        let headers = AnsweredHeaders(());
+        let (nodes, block) = (Question::NamedBlockNodes(&headers), Question::Block(&headers));
+        let cases: [(Question, &[&str], bool); 5] = [
+            (nodes, &[RUNNING, ANSWER], false),
+            (nodes, &[PAUSED, ANSWER], true),
+            (block, &[RAW, ANSWER], true),
+            (block, &[BARE, RUNNING, ANSWER], false),
+            (block, &[BARE, PAUSED, ANSWER], true),
+        ];
+        for (question, answers, is_sent) in cases {
+            let (_directory, root) = qemu(answers);
+            let answer = Qmp::connect(&root, 516, crate::testing::HANG).unwrap().ask(question);
+            assert_eq!(answer.ok(), is_sent.then(|| json!([])), "{answers:?}");
+        }
     }
 
     #[test]
@@ -213,7 +313,7 @@ mod tests {
         let (_directory, root) = qemu(&[]);
         // The greeting has to arrive within this time too, even on a busy machine.
         let mut qmp = Qmp::connect(&root, 516, Duration::from_secs(5)).unwrap();
-        let failure = qmp.ask("query-status", json!({})).unwrap_err();
+        let failure = qmp.ask(Question::Status).unwrap_err();
         assert!(failure.message.contains("does not answer"));
         assert!(Qmp::connect(&root, 517, Duration::from_secs(1)).is_err());
     }

@@ -57,7 +57,7 @@ fn record_all(root: &Root, wanted: impl Fn(u32) -> bool) -> Result<usize> {
     let boot = image_meta::this_boot(root);
     let recorded = for_each(&surveys, AT_ONCE, |survey| {
         let vmid = survey.guest.vmid;
-        let is_due = lacks_record(survey, &boot);
+        let is_due = lacks_record(root, survey, &boot);
         let result =
             if is_due { record_under_lock(root, vmid, &settings) } else { all_read(survey) };
         if let Err(error) = &result {

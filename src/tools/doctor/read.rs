@@ -114,7 +114,7 @@ pub fn gather(
         let lacks = |mut survey: Survey| {
             let guest = survey.guest.clone();
             survey.disks.retain(|disk| is_recorded(&guest, &disk.disk));
-            lacks_record(&survey, &boot).then_some(guest.vmid)
+            lacks_record(root, &survey, &boot).then_some(guest.vmid)
         };
         surveys.into_iter().filter_map(lacks).collect()
     });

@@ -16,6 +16,7 @@ use crate::change::session::{GuestSession, intent};
 use crate::facts::ceph::map_invalidation::InvalidateMap;
 use crate::facts::krbd::holders;
 use crate::facts::pve::block_graph::{JOB, QemuBlockGraph, QemuDrive, Unused};
+use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::connection::Connection;
 use crate::facts::run_id::{LockHolder, RunId};
 use crate::facts::survey::{DiskFacts, Survey};
@@ -30,7 +31,8 @@ use crate::read::krbd::{device, sysfs};
 use crate::read::pve::guest::drive_option;
 use crate::read::pve::node::find_guest;
 use crate::read::pve::qemu_block_graph::read_block_graph;
-use crate::read::pve::qmp::{ByQemu, Qmp};
+use crate::read::pve::qmp::{ByQemu, Qmp, Question};
+use crate::read::qemu_headers::read_headers;
 use crate::sys::retry::until;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
@@ -61,6 +63,8 @@ const RESUME_CHANGE: &str = "resume";
 pub struct RescueScene {
     pub survey: Survey,
     pub machine: QemuBlockGraph,
+    /// Why QEMU was not asked for `machine`.
+    unasked: Option<Failure>,
     earlier: Vec<NewClient>,
     invalidated: Vec<String>,
 }
@@ -80,17 +84,26 @@ impl RescueScene {
         let survey = session
             .resurvey_node(&self.survey)?
             .context("the guest's config has changed in the meantime")?;
-        Self::of(session, survey)
+        let mut scene = Self::of(session, survey)?;
+        // QEMU names the files of its unused nodes only while the VM is paused.
+        for node in scene.machine.unused.iter_mut().filter(|node| node.file.is_none()) {
+            let before = self.machine.unused.iter().find(|before| before.name == node.name);
+            node.file = before.and_then(|before| before.file.clone());
+        }
+        Ok(scene)
     }
 
     fn of(session: &GuestSession, survey: Survey) -> Result<Self> {
-        let runs = survey.node.running.known() == Some(&true);
-        let machine = match runs {
-            true => read_block_graph(&session.root, session.guest.vmid, ANSWER)?,
-            false => QemuBlockGraph::default(),
-        };
-        let earlier = earlier(&Journal::open(&session.root), session.guest.vmid)?;
-        Ok(Self { survey, machine, earlier, invalidated: Vec::new() })
+        let (root, vmid) = (&session.root, session.guest.vmid);
+        let (mut machine, mut unasked) = (QemuBlockGraph::default(), None);
+        if survey.node.running.known() == Some(&true) && session.guest.kind == Kind::Qemu {
+            match read_headers(root, vmid, ANSWER) {
+                Ok(headers) => machine = read_block_graph(root, vmid, &headers, ANSWER)?,
+                Err(failure) => unasked = Some(failure),
+            }
+        }
+        let earlier = earlier(&Journal::open(root), vmid)?;
+        Ok(Self { survey, machine, unasked, earlier, invalidated: Vec::new() })
     }
 
     /// What is left to do, or why nothing may be done.
@@ -98,7 +111,11 @@ impl RescueScene {
     /// # Errors
     /// No step is safe.
     pub fn steps(&self, session: &GuestSession) -> Result<Vec<RescueStep>, RescueRefusal> {
-        let Self { survey, machine, earlier, invalidated } = self;
+        let Self { survey, machine, unasked, earlier, invalidated } = self;
+        if let Some(failure) = unasked {
+            let why = format!("one of its images could not be read: {failure}");
+            return Err(RescueRefusal { disk: None, why, instead: Instead::Again });
+        }
         steps(&Scene { survey, machine, policy: &session.policy, earlier, invalidated })
     }
 }
@@ -555,7 +572,7 @@ impl RescueRun<'_> {
         qmp.change(permit, "cont", json!({}))?;
         let until = Instant::now() + RUNS;
         while Instant::now() < until {
-            let status = qmp.ask("query-status", json!({}))?;
+            let status = qmp.ask(Question::Status)?;
             if status["status"] != "running" {
                 let why = format!("QEMU reports {} again", status["status"]);
                 return Err(Failure::new("resume the guest", why));
@@ -576,7 +593,7 @@ fn close(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, node: &str) -> Result<(), 
 fn complete(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, job: &str) -> Result<(), Failure> {
     let mut completed = false;
     loop {
-        let jobs = qmp.ask("query-jobs", json!({}))?;
+        let jobs = qmp.ask(Question::Jobs)?;
         let own = jobs.as_array().into_iter().flatten().find(|other| other["id"] == job);
         match own.map(|own| (own["status"].as_str().unwrap_or_default(), own["error"].as_str())) {
             // A second `job-complete` would make QEMU keep the old device open.
@@ -624,6 +641,7 @@ mod tests {
         let look = RescueScene {
             survey,
             machine: QemuBlockGraph::default(),
+            unasked: None,
             earlier: Vec::new(),
             invalidated: Vec::new(),
         };
@@ -662,6 +680,7 @@ mod tests {
         let look = RescueScene {
             survey,
             machine: QemuBlockGraph::default(),
+            unasked: None,
             earlier: Vec::new(),
             invalidated: Vec::new(),
         };

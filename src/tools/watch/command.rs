@@ -7,9 +7,12 @@ use crate::base::reading::{Failure, Origin, Reading};
 use crate::commands::cli::WatchOptions as Options;
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::guest::{Disk, Guest};
+use crate::facts::pve::qemu::QemuFacts;
+use crate::read::ceph::session::SharedSessions;
 use crate::read::pve::io_error_status::{self, QMP_TIMEOUT};
 use crate::read::pve::node::node_name;
 use crate::read::pve::qemu_block_graph::OpenDrives;
+use crate::read::qemu_headers::{HEADERS_TIMEOUT, read_headers};
 use crate::read::settings::load_settings;
 use crate::report::json;
 use crate::settings::{Mode, Settings};
@@ -175,9 +178,8 @@ impl WatchService {
         let events = self.watch.clusters(time::since_boot(), looks);
         self.tell(&events);
         // Query QEMU after the clusters, whose state may explain why a guest is paused.
-        let events = self
-            .watch
-            .qemus(time::since_boot(), io_error_status::read_all(&self.root, &self.watch.guests()));
+        let qemus = self.ask_qemus();
+        let events = self.watch.qemus(time::since_boot(), qemus);
         self.tell(&events);
         if self.resume {
             let ready = self.watch.resumes(time::since_boot());
@@ -215,16 +217,44 @@ impl WatchService {
     /// Returns the disks without a watch that are only in their VM's config, and not in its QEMU.
     /// Leaving them out for one poll makes the watcher forget the client that it took for QEMU's.
     fn unopened_disks(&self) -> Vec<RunningDisk> {
-        let disks: Vec<&RunningDisk> = self.watch.unwatched_disks().collect();
+        let mut disks: Vec<&RunningDisk> = self.watch.unwatched_disks().collect();
         let vmids: BTreeSet<u32> = disks.iter().map(|disk| disk.vmid).collect();
-        let ask = |vmid: u32| Some((vmid, OpenDrives::read(&self.root, vmid, QMP_TIMEOUT)?));
+        let ask = |vmid: u32| Some((vmid, OpenDrives::read(&self.root, vmid, None, QMP_TIMEOUT)?));
         let answers: BTreeMap<u32, OpenDrives> =
             for_each(vmids, AT_ONCE, ask).into_iter().flatten().flatten().collect();
-        let is_unopened = |disk: &&RunningDisk| {
-            let drives = answers.get(&disk.vmid);
-            drives.is_some_and(|it| !it.has_drive(&disk.key) && !it.mentions(&disk.image.image))
-        };
-        disks.into_iter().filter(is_unopened).cloned().collect()
+        disks.retain(|disk| answers.get(&disk.vmid).is_some_and(|it| !it.has_drive(&disk.key)));
+        // Only for these does it matter whether another drive has the image.
+        let answers = self.drives_with_images(disks.iter().map(|disk| disk.vmid).collect());
+        disks.retain(|it| answers.get(&it.vmid).is_some_and(|all| !all.mentions(&it.image.image)));
+        disks.into_iter().cloned().collect()
+    }
+
+    /// Asks each VM's QEMU for its status, and those that an error has paused for the failed disks.
+    fn ask_qemus(&self) -> BTreeMap<u32, Reading<QemuFacts>> {
+        let mut qemus = io_error_status::read_all(&self.root, &self.watch.guests());
+        let paused =
+            qemus.iter().filter(|(_, it)| it.known().is_some_and(QemuFacts::is_paused_by_error));
+        for (vmid, drives) in self.drives_with_images(paused.map(|(vmid, _)| *vmid).collect()) {
+            if let (Some(Reading::Known(qemu)), Some(failed)) =
+                (qemus.get_mut(&vmid), drives.failed())
+            {
+                qemu.failed = failed;
+            }
+        }
+        qemus
+    }
+
+    /// Reads the drives of these VMs, with their images if their headers answer. All the headers
+    /// share one time limit, so that a silent cluster delays a poll only once.
+    fn drives_with_images(&self, vmids: BTreeSet<u32>) -> BTreeMap<u32, OpenDrives> {
+        let _shared = SharedSessions::begin();
+        let (root, end) = (&self.root, Instant::now() + HEADERS_TIMEOUT);
+        let answers = for_each(vmids, AT_ONCE, |vmid| {
+            let left = end.saturating_duration_since(Instant::now());
+            let headers = read_headers(root, vmid, left).ok();
+            Some((vmid, OpenDrives::read(root, vmid, headers.as_ref(), QMP_TIMEOUT)?))
+        });
+        answers.into_iter().flatten().flatten().collect()
     }
 
     fn read_settings(&mut self) -> Reading<Settings> {

@@ -1,6 +1,6 @@
 //! What a process has open may differ from its guest's config and from its own command line.
 
-use super::{Job, Open, Vm, new_name, node_with_image, signal, url};
+use super::{Job, Open, SETTINGS, Vm, new_name, node_with_image, signal, url, writers_record};
 use crate::common::node::{DEFAULT, alarms, finding};
 use crate::common::{HANG, succeed, wait_until};
 use crate::watch::{Watcher, watchers};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::process::Command;
 
 impl Vm<'_> {
-    fn ask(&self, command: &str, arguments: &Value) {
+    pub(super) fn ask(&self, command: &str, arguments: &Value) {
         succeed(self.tool("ask").args([command, &arguments.to_string()]));
     }
 
@@ -130,4 +130,62 @@ fn a_hot_plugged_disk_has_an_owner_and_can_be_dead() {
     let _reader = Job::start(&node, &mut nbd);
     wait_until("the reader to open the image", HANG, || !watchers(&node, &volume).is_empty());
     finding(&node.check(owner.vmid), "disk-dead");
+}
+
+#[test]
+fn the_target_of_a_live_clone_belongs_to_the_vm_that_copies() {
+    let (node, image) = node_with_image(DEFAULT);
+    let source = Vm::new(&node, &image, "").start(Open::Writing);
+    let target = new_name();
+    node.image(&target, DEFAULT);
+    let mirror = json!({ "device": "drive-scsi0", "target": url(&node, &target), "format": "raw",
+        "mode": "existing", "sync": "full" });
+    source.ask("drive-mirror", &mirror);
+    Vm::new(&node, &target, "").assert_refused(&format!("guest {})", source.vmid));
+    source.writes();
+}
+
+#[test]
+fn a_hot_plugged_disk_is_recorded_with_its_process_and_stays_so() {
+    let (node, image) = node_with_image(DEFAULT);
+    let mut vm = Vm::new(&node, &image, "");
+    vm.run_qemu(Open::Idle);
+    let added = vm.filled_image();
+    vm.hot_plug(&added);
+    assert_eq!(vm.hook("post-start").code, 0);
+    let record = writers_record(&node, &added);
+    assert!(record.contains(&format!("\"pid\":{}", vm.qemu.unwrap())), "{record}");
+    // QEMU is not asked a second time.
+    std::fs::remove_file(node.path(&format!("/run/qemu-server/{}.qmp", vm.vmid))).unwrap();
+    assert_eq!(vm.hook("post-start").code, 0);
+    assert_eq!(writers_record(&node, &added), record);
+}
+
+#[test]
+fn an_overlay_without_a_record_is_a_reader() {
+    let (node, image) = node_with_image(DEFAULT);
+    let mut overlay = Vm::new(&node, &image, ",snapshot=1\nmachine: pc-i440fx-9.2");
+    overlay.run_qemu(Open::Overlay);
+    Vm::new(&node, &image, "").start(Open::Writing);
+    overlay.writes();
+}
+
+/// Only `query-block` could tell this edited line from a dead disk.
+#[test]
+fn no_disk_is_called_dead_because_qemu_was_not_asked() {
+    let (node, image) = node_with_image(DEFAULT);
+    let vm = Vm::new(&node, &image, "").start(Open::Writing);
+    let pool = format!("silent{}", vm.vmid);
+    let other = new_name();
+    node.image(&other, DEFAULT);
+    // Nothing listens on this port.
+    node.storage(&pool, &format!("pool {pool}; monhost 127.0.0.1:1"));
+    node.append(SETTINGS, "connect_timeout: 2\n");
+    let edited = format!("scsi0: ceph-librbd:{}\n", other.trim_start_matches("rbd/"));
+    node.vm(vm.vmid, &format!("{edited}scsi1: {pool}:vm-{}-disk-1\n", vm.vmid));
+    let report = node.check(vm.vmid);
+    let is_about_edit = |code: &&str| ["disk-dead", "disk-dropped"].contains(code);
+    assert_eq!(alarms(&report).into_iter().find(is_about_edit), None, "{report:#}");
+    node.vm(vm.vmid, &edited);
+    assert_eq!(alarms(&node.check(vm.vmid)), ["disk-dropped"]);
 }

@@ -20,7 +20,9 @@ pub struct QemuPorts {
 pub struct QemuFacts {
     /// QEMU's run state: `running`, `paused`, `io-error`.
     pub status: String,
-    /// The disks with failed requests, each with its `io-status`: `failed`, `nospace`.
+    /// The disks with failed requests, each with its `io-status`: `failed`, `nospace`. While the
+    /// header of one of the VM's images does not answer, only the disks' counters are known: an
+    /// earlier failure counts too, and `nospace` is not told apart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failed: BTreeMap<String, String>,
     /// The disks that pause the VM at an I/O error.
@@ -79,6 +81,9 @@ impl QemuFacts {
 
     /// `requests have failed at scsi0, scsi1 (no space)`.
     pub fn failures(&self) -> String {
+        if self.failed.is_empty() {
+            return "a request has failed".to_owned();
+        }
         let disks = self.failed.iter().map(|(key, status)| match status.as_str() {
             "nospace" => format!("{key} (no space)"),
             _ => key.clone(),

@@ -195,10 +195,12 @@ pub fn steps(scene: &Scene<'_>) -> Result<Vec<RescueStep>, RescueRefusal> {
         let by_qemu =
             fenced.iter().filter(|disk| !disk.is_reopened).map(|disk| (disk.disk, disk.drive));
         if let Some((disk, drive)) = by_kernel.chain(by_qemu).next() {
-            // Pausing a guest is of no use if it could not be resumed.
-            let cached = no_cache(scene, &dead, &fenced).err();
-            let restart = cached.filter(|refusal| refusal.instead == Instead::Restart);
-            return Err(restart.unwrap_or_else(|| runs_on(disk, drive)));
+            // Pausing a guest is of no use if it could not be resumed. But a cache mode that is not
+            // known now may be known once it is paused.
+            return Err(match judge_caches(scene, &dead, &fenced) {
+                Err(cached) if cached.1.is_certain() => cache_refusal(cached),
+                _ => runs_on(disk, drive),
+            });
         }
     } else if dead.is_empty() && fenced.is_empty() && machine.status == "io-error" {
         no_cache(scene, &dead, &fenced)?;
@@ -296,18 +298,26 @@ fn no_cache(
     dead: &[DeadDisk<'_>],
     fenced: &[Fenced<'_>],
 ) -> Result<(), RescueRefusal> {
+    judge_caches(scene, dead, fenced).map_err(cache_refusal)
+}
+
+fn judge_caches(
+    scene: &Scene<'_>,
+    dead: &[DeadDisk<'_>],
+    fenced: &[Fenced<'_>],
+) -> Result<(), (String, CacheDoubt)> {
     let Scene { survey, machine, .. } = scene;
     let is_dead = |key: &str| {
         let by_kernel = dead.iter().filter(|disk| disk.is_lost()).map(|disk| disk.disk);
         by_kernel.chain(fenced.iter().map(|disk| disk.disk)).any(|disk| disk.disk.key == key)
     };
-    let judged =
-        rule_out_caches(survey, machine.status == "io-error", &machine.drive_states(), is_dead);
-    judged.map_err(|(key, doubt)| {
-        let is_unread = matches!(doubt, CacheDoubt::Unread(_));
-        let instead = if is_unread { Instead::Again } else { Instead::Restart };
-        RescueRefusal { disk: Some(key), why: doubt.why(), instead }
-    })
+    rule_out_caches(survey, machine.status == "io-error", &machine.drive_states(), is_dead)
+}
+
+fn cache_refusal((key, doubt): (String, CacheDoubt)) -> RescueRefusal {
+    let is_unread = matches!(doubt, CacheDoubt::Unread(_));
+    let instead = if is_unread { Instead::Again } else { Instead::Restart };
+    RescueRefusal { disk: Some(key), why: doubt.why(), instead }
 }
 
 fn again(why: impl Into<String>) -> RescueRefusal {
