@@ -1,9 +1,12 @@
 //! Searches a cluster for lock owners that do not watch the locked image. Covers every image that
-//! the storages' Ceph users may read.
+//! the storages' Ceph users may read. For a librbd owner in a start by HA, it covers only the
+//! guest's own images.
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::ceph::pools::PoolName;
-use crate::facts::lock_owner::{disks_needing_owner_search, owner_without_watch};
+use crate::facts::lock_owner::{
+    disks_needing_owner_search, owner_without_watch, searches_only_own_images,
+};
 use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{OwnerLook, Survey};
@@ -14,7 +17,7 @@ use crate::read::ceph::watches::{Search, WATCH_TIMEOUT, read_watches};
 use crate::read::fsids::Fsids;
 use crate::read::pve::connection::connection;
 use crate::read::pve::storage::StorageConfig;
-use crate::read::unwatched_since::{UnwatchedRecords, silent_for};
+use crate::read::unwatched_since::{UnwatchedRecords, silent_for, silent_for_some_locks};
 use crate::sys::root::Root;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +25,14 @@ use std::time::{Duration, Instant};
 
 /// The time spent, before a change, on images that the owner has not locked.
 const UNLOCKED_SEARCH_LIMIT: Duration = Duration::from_secs(1);
+
+/// The images that are searched for a lock's owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SearchScope {
+    /// The disks of the surveyed guest, however many images its cluster has.
+    OwnImages,
+    Cluster,
+}
 
 /// The clients of one cluster whose watches are searched for.
 struct OwnerQuery<'a> {
@@ -43,45 +54,44 @@ pub fn add_lock_owners(
     changes: bool,
 ) {
     let others = if changes { UNLOCKED_SEARCH_LIMIT } else { Duration::ZERO };
-    add_owner_looks(root, surveys, |surveys, fsid, clients| {
-        ClusterWatches::of(
-            root,
-            config,
-            fsids,
-            surveys,
-            &OwnerQuery { fsid, clients, limit, others },
-        )
+    add_owner_looks(root, surveys, |surveys, fsid, scope, clients| {
+        let query = OwnerQuery { fsid, clients, limit, others };
+        match scope {
+            SearchScope::OwnImages => ClusterWatches::of_own_images(root, surveys, &query),
+            SearchScope::Cluster => ClusterWatches::of(root, config, fsids, surveys, &query),
+        }
     });
 }
 
-/// Does the same with a custom `search`, which receives a cluster's fsid and the client IDs.
+/// Does the same with a custom `search`, which receives a cluster's fsid, the scope, and the client
+/// IDs.
 pub fn add_owner_looks(
     records: &impl UnwatchedRecords,
     surveys: &mut [Survey],
-    search: impl Fn(&[Survey], &str, &[u64]) -> ClusterWatches,
+    search: impl Fn(&[Survey], &str, SearchScope, &[u64]) -> ClusterWatches,
 ) {
     let living: BTreeSet<_> = watchers(surveys).map(|(fsid, _, address)| (fsid, address)).collect();
     records.forget(living);
-    let mut wanted: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+    let mut wanted: BTreeMap<(String, SearchScope), Vec<u64>> = BTreeMap::new();
     for survey in surveys.iter() {
         let disks = disks_needing_owner_search(survey).into_iter();
         for owner in disks.filter_map(|disk| SilentOwner::of(survey, disk)) {
-            wanted.entry(owner.fsid).or_default().push(owner.client);
+            wanted.entry((owner.fsid, owner.scope)).or_default().push(owner.client);
         }
     }
     let begun = records.since_boot();
-    let search_cluster = |(fsid, clients): (String, Vec<u64>)| {
-        let watches = search(surveys, &fsid, &clients);
-        (fsid, watches)
-    };
-    let by_fsid: BTreeMap<String, ClusterWatches> =
-        wanted.into_iter().map(search_cluster).collect();
+    let mut found = BTreeMap::new();
+    for ((fsid, scope), clients) in wanted {
+        let watches = search(surveys, &fsid, scope, &clients);
+        found.insert((fsid, scope), watches);
+    }
     for survey in surveys {
         for disk in disks_needing_owner_search(survey) {
-            let Some(SilentOwner { fsid, client, address }) = SilentOwner::of(survey, disk) else {
+            let Some(SilentOwner { fsid, scope, client, address }) = SilentOwner::of(survey, disk)
+            else {
                 continue;
             };
-            let Some(watches) = by_fsid.get(&fsid) else { continue };
+            let Some(watches) = found.get(&(fsid.clone(), scope)) else { continue };
             let open = watches.open_by(&address);
             if !open.is_empty() {
                 records.forget([(fsid.as_str(), address.as_str())]);
@@ -89,8 +99,12 @@ pub fn add_owner_looks(
             // An incomplete search does not count as a first sighting.
             let locks =
                 watches.locks_of(client).filter(|_| watches.unread.is_empty() && open.is_empty());
-            let unwatched_for =
-                locks.map(|locks| silent_for(records, (&fsid, &address), &locks, begun));
+            let unwatched_for = locks.map(|locks| match scope {
+                SearchScope::OwnImages => {
+                    silent_for_some_locks(records, (&fsid, &address), &locks, begun)
+                }
+                SearchScope::Cluster => silent_for(records, (&fsid, &address), &locks, begun),
+            });
             survey.disks[disk].lock_owner = Some(OwnerLook {
                 open,
                 looked_at: watches.images.len(),
@@ -106,6 +120,7 @@ pub fn add_owner_looks(
 /// A lock owner that does not watch the image.
 struct SilentOwner {
     fsid: String,
+    scope: SearchScope,
     /// 4127 of `client.4127`.
     client: u64,
     address: String,
@@ -117,7 +132,11 @@ impl SilentOwner {
         let owner = owner_without_watch(disk)?;
         let client = owner.client.strip_prefix("client.")?.parse().ok()?;
         let fsid = survey.cluster_facts(disk)?.fsid.clone();
-        Some(Self { fsid, client, address: owner.address.clone() })
+        let scope = match searches_only_own_images(survey, owner) {
+            true => SearchScope::OwnImages,
+            false => SearchScope::Cluster,
+        };
+        Some(Self { fsid, scope, client, address: owner.address.clone() })
     }
 }
 
@@ -162,6 +181,47 @@ pub struct ClusterWatches {
 type UnsearchedPools = BTreeMap<PoolName, Option<Failure>>;
 
 impl ClusterWatches {
+    /// Returns the watchers of the guests' own images in a cluster, which are known already.
+    fn of_surveys(surveys: &[Survey], fsid: &str) -> Self {
+        let read = read_already(surveys).filter(|(cluster, ..)| *cluster == fsid);
+        let images = read.map(|(_, spec, watchers)| (spec, watchers.map(str::to_owned).collect()));
+        Self { images: images.collect(), ..Self::default() }
+    }
+
+    /// Reads only the locks that the clients have on the guests' own images. It lists no pool, and
+    /// starts no `rados`.
+    fn of_own_images(root: &Root, surveys: &[Survey], query: &OwnerQuery<'_>) -> Self {
+        let &OwnerQuery { fsid, clients, limit, .. } = query;
+        let mut seen = Self::of_surveys(surveys, fsid);
+        let until = Instant::now() + limit;
+        for survey in surveys {
+            for index in disks_needing_owner_search(survey) {
+                let is_wanted = SilentOwner::of(survey, index)
+                    .is_some_and(|owner| owner.fsid == fsid && clients.contains(&owner.client));
+                let disk = &survey.disks[index];
+                let (true, Some(storage), Some(spec), Some(facts)) =
+                    (is_wanted, survey.storage_of(disk), disk.spec(), disk.facts())
+                else {
+                    continue;
+                };
+                let search = Search {
+                    pools: Vec::new(),
+                    everywhere: false,
+                    images: vec![(spec.clone(), facts.id.clone())],
+                    known: BTreeSet::from([spec]),
+                    clients: clients.to_vec(),
+                    others: Duration::ZERO,
+                };
+                let left = until.saturating_duration_since(Instant::now());
+                let mut closed = UnsearchedPools::from([(pool_of(&storage.section), None)]);
+                if !seen.ask(root, &storage.section, fsid, &search, left, &mut closed) {
+                    seen.unread.extend(closed.into_values().flatten().map(|it| it.to_string()));
+                }
+            }
+        }
+        seen
+    }
+
     /// Searches all images of a cluster over the connection of one of the guests' storages. Pools
     /// that its user may not list are retried through the other storages, even those this node does
     /// not use. A pool that no user may list is reported only if a storage of this node uses it.
@@ -173,9 +233,7 @@ impl ClusterWatches {
         query: &OwnerQuery<'_>,
     ) -> Self {
         let &OwnerQuery { fsid, clients, limit, others } = query;
-        let read = read_already(surveys).filter(|(cluster, ..)| *cluster == fsid);
-        let images = read.map(|(_, spec, watchers)| (spec, watchers.map(str::to_owned).collect()));
-        let mut seen = Self { images: images.collect(), ..Self::default() };
+        let mut seen = Self::of_surveys(surveys, fsid);
         let known: BTreeSet<Spec> = seen.images.keys().cloned().collect();
         let Some(node) = surveys.first().map(|survey| survey.node.name.as_str()) else {
             return seen;
@@ -203,7 +261,7 @@ impl ClusterWatches {
             let known = known.clone();
             let clients = clients.to_vec();
             let others = others.min(left / 2);
-            let search = Search { pools, everywhere, known, clients, others };
+            let search = Search { pools, everywhere, images: Vec::new(), known, clients, others };
             if seen.ask(root, storage, fsid, &search, left, &mut closed) {
                 everywhere = false;
                 users.insert(&storage.username);

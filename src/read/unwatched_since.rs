@@ -47,9 +47,34 @@ pub fn silent_for(
     locks: &str,
     now: Duration,
 ) -> Duration {
+    silent_while(records, client, locks, now, |first| first == locks)
+}
+
+/// Does the same after a search that has seen only some of the client's locks, one per line. The
+/// first sighting may have had more.
+pub fn silent_for_some_locks(
+    records: &impl UnwatchedRecords,
+    client: ClientAddress<'_>,
+    locks: &str,
+    now: Duration,
+) -> Duration {
+    silent_while(records, client, locks, now, |first| {
+        locks.lines().all(|lock| first.lines().any(|earlier| earlier == lock))
+    })
+}
+
+/// `is_unchanged` judges the locks of the first sighting.
+fn silent_while(
+    records: &impl UnwatchedRecords,
+    client: ClientAddress<'_>,
+    locks: &str,
+    now: Duration,
+    is_unchanged: impl Fn(&str) -> bool,
+) -> Duration {
     let Ok(first) = records.first_look(client) else { return Duration::ZERO };
     // Ignore a record that has expired or is dated in the future.
-    let age = first.filter(|first| first.locks == locks).and_then(|it| now.checked_sub(it.at));
+    let age =
+        first.filter(|first| is_unchanged(&first.locks)).and_then(|it| now.checked_sub(it.at));
     age.filter(|age| *age <= RECORD_LIFETIME).unwrap_or_else(|| {
         let record = UnwatchedSince { at: records.since_boot().max(now), locks: locks.to_owned() };
         records.keep(client, record).unwrap_or_else(|error| log::debug!("{error:#}"));
@@ -123,6 +148,16 @@ mod tests {
         assert_eq!(seconds(CLIENT, "a 2", 200), 0, "it was seen alive");
         let too_late = 201 + RECORD_LIFETIME.as_secs();
         assert_eq!(seconds(CLIENT, "a 2", too_late), 0, "it may have been back meanwhile");
+    }
+
+    #[test]
+    fn a_look_at_some_locks_keeps_a_first_look_that_had_them() {
+        let (_directory, root) = tree(&[("/run/x", "")]);
+        let seconds = |locks, after| silent_for_some_locks(&root, CLIENT, locks, far(after));
+        silent_for(&root, CLIENT, "a 1\nb 1", far(0));
+        assert!((98..=100).contains(&seconds("b 1", 100).as_secs()));
+        assert!((98..=100).contains(&seconds("a 1\nb 1", 100).as_secs()));
+        assert_eq!(seconds("b 12", 100), Duration::ZERO, "it has been back");
     }
 
     #[test]

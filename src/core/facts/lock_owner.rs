@@ -44,8 +44,8 @@ pub fn owner_without_watch(disk: &DiskFacts) -> Option<&Locker> {
     lock.lockers.iter().find(|locker| watcher_of(locker, watchers).is_none())
 }
 
-/// Returns the indices of the disks whose lock owner must be searched for in all images, because no
-/// cheaper check shows whether it is alive.
+/// Returns the indices of the disks whose lock owner must be searched for, because no cheaper
+/// check shows whether it is alive.
 pub fn disks_needing_owner_search(survey: &Survey) -> Vec<usize> {
     let is_unknown = |disk: &usize| {
         matches!(
@@ -54,6 +54,13 @@ pub fn disks_needing_owner_search(survey: &Survey) -> Vec<usize> {
         )
     };
     (0..survey.disks.len()).filter(|disk| !is_expected_open(survey) && is_unknown(disk)).collect()
+}
+
+/// Whether the search for a lock's owner covers only the guest's own images. In a start by HA that
+/// is enough for a librbd client: QEMU has one client for each disk, and the guest's first write
+/// would fence the owner anyway. A kernel client serves many images.
+pub fn searches_only_own_images(survey: &Survey, owner: &Locker) -> bool {
+    survey.node.client_evidence.is_start_by_ha && owner.watch().is_some() && !owner.is_kernels()
 }
 
 /// Returns the lock's owner if it died with its QEMU or its node. This needs no second reading.

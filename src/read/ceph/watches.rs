@@ -59,6 +59,8 @@ pub struct Search {
     pub pools: Vec<PoolName>,
     /// Whether all other pools of the cluster are searched as well.
     pub everywhere: bool,
+    /// Images to search besides those of the pools, each with its ID.
+    pub images: Vec<(Spec, String)>,
     /// Images whose watchers are known already.
     pub known: BTreeSet<Spec>,
     /// The clients' numbers: 4127 is `client.4127`.
@@ -163,7 +165,16 @@ impl WatchSearch {
         let timeout = watch_timeout(&self.connection, &session);
         let connected = session.fsid().map(|fsid| (fsid, timeout));
         let _ = sender.send(WatchSearchUpdate::Connected(connected));
-        let images = self.images(&session, sender, wanted);
+        let mut images = self.images(&session, sender, wanted);
+        for (spec, id) in &self.search.images {
+            match reach(&session, &spec.pool, spec.namespace.as_deref()) {
+                Ok(None) => {}
+                Ok(Some(pool)) => {
+                    images.push(ListedImage { pool, spec: spec.clone(), id: id.clone() })
+                }
+                Err(failure) => drop(sender.send(WatchSearchUpdate::Unread(failure))),
+            }
+        }
         let (found, locks) = channel();
         side_by_side(&images, wanted, |_, image| match self.lock_of(image, sender) {
             Ok(lock) => drop(found.send((image, lock))),

@@ -1,14 +1,13 @@
 //! A VM starts while a silent client of pve2 owns its disk's lock. pve2 reaches Ceph from another
-//! address. `RBD_PREFLIGHT_IDLE=1` says that the machine is idle, so that times can be compared.
+//! address. `tests/scripts/bench site` measures the times.
 
 use super::*;
 use crate::common::link::{self, Link, beside_ceph};
 use crate::common::unique;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use crate::cost::{programs_of, requests_answered};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const HA: &str = "pve-ha-lrm";
-/// How much later a guest may write with the hook than without it.
-const LONGEST_DELAY: Duration = Duration::from_secs(3);
 
 /// pve1, and pve2 behind a link. The fields are dropped in this order.
 struct TwoNodes {
@@ -28,6 +27,8 @@ enum Recovery {
     BeforeItsLrm,
     /// None of the cluster's files has pve2's address on Ceph's network, and there is no record.
     OwnNetwork,
+    /// HA has fenced pve2.
+    Fenced,
 }
 
 impl TwoNodes {
@@ -83,7 +84,11 @@ impl TwoNodes {
         let members = json!({ "nodename": "pve1", "cluster": { "quorate": 1 }, "nodelist": {
             "pve1": { "id": 1, "online": 1, "ip": "10.77.0.1" },
             "pve2": { "id": 2, "online": u8::from(is_online), "ip": address } } });
-        let state = if is_online { "online" } else { "unknown" };
+        let state = match recovery {
+            _ if is_online => "online",
+            Recovery::Fenced => "fence",
+            _ => "unknown",
+        };
         let manager = json!({ "node_status": { "pve1": "online", "pve2": state } });
         let (state, at) = if is_back { ("wait_for_agent_lock", now) } else { ("active", failed) };
         let lrm =
@@ -147,27 +152,60 @@ fn no_start_by_ha_waits_for_a_second_check_whatever_its_files_say() {
     let nodes = TwoNodes::new();
     let recoveries = [BackWithoutRecord, AfterAnotherStart, BeforeItsLrm, OwnNetwork];
     let owners = recoveries.map(|_| nodes.frozen_owner());
-    let twin = nodes.frozen_owner();
-    let time_to_write = |old: &Frozen, recovery: Option<Recovery>| {
+    for (old, recovery) in owners.iter().zip(recoveries) {
         nodes.wait_for_silence(old);
         let mut vm = Vm::new(&nodes.node, &old.0.image, "");
-        let begun = Instant::now();
-        if let Some(recovery) = recovery {
-            nodes.write_ha_files(vm.vmid, recovery);
-            assert_broken(&nodes.hook_below(HA, &vm), false);
-        }
+        nodes.write_ha_files(vm.vmid, recovery);
+        assert_broken(&nodes.hook_below(HA, &vm), false);
         vm.run_qemu_by(Open::Writing, |qemu| nodes.here(qemu));
         vm.writes();
-        begun.elapsed()
-    };
-    let alone = time_to_write(&twin, None);
-    for (old, recovery) in owners.iter().zip(recoveries) {
-        let took = time_to_write(old, Some(recovery));
-        println!(
-            "{recovery:?}: the guest wrote after {took:.2?}, without the hook after {alone:.2?}"
-        );
-        assert!(std::env::var_os("RBD_PREFLIGHT_IDLE").is_none() || took <= alone + LONGEST_DELAY);
     }
+}
+
+#[test]
+fn a_failover_costs_the_same_however_many_images_the_cluster_has() {
+    let nodes = TwoNodes::new();
+    let [alone, beside_many, by_person] = [(); 3].map(|()| nodes.frozen_owner());
+    let requests = || requests_answered(|ceph| nodes.here(ceph), &nodes.node.lab);
+    let cost = |old: &Frozen| {
+        nodes.wait_for_silence(old);
+        let vm = Vm::new(&nodes.node, &old.0.image, "");
+        let before = requests();
+        let hook = nodes.node.hook_in_task(vm.vmid, "qmstart", Some(HA));
+        let (hook, programs) = programs_of(&nodes.node, &nodes.here(hook));
+        assert_broken(&hook, false);
+        (requests() - before, programs.iter().filter(|program| *program == "rados").count())
+    };
+    let (few, rados) = cost(&alone);
+    assert_eq!(rados, 0);
+    let mut create = Command::new("/usr/bin/python3");
+    create.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/many_images.py"));
+    create.args([&nodes.node.lab.conf(), "rbd", "1000", "50", "4"]);
+    succeed(&mut nodes.here(create));
+    let (many, rados) = cost(&beside_many);
+    println!("requests to the OSD: {few} beside 2 other images, {many} beside 202");
+    // The hook's own client pings its watch, so the number varies a little.
+    assert!(rados == 0 && many <= few + 20, "{few} requests, then {many} and {rados} `rados`");
+
+    // Outside HA, the lock of every image is read.
+    nodes.wait_for_silence(&by_person);
+    let vm = Vm::new(&nodes.node, &by_person.0.image, "");
+    let before = requests();
+    Ran::of(nodes.here(nodes.node.command(["check", &vm.vmid.to_string()])));
+    assert!(requests() - before > 200);
+}
+
+/// HA believes that pve2 has reset itself, but its watchdog has failed and the guest runs on.
+#[test]
+fn a_fenced_node_that_still_watches_the_image_keeps_the_start_refused() {
+    let nodes = TwoNodes::new();
+    let alive = nodes.old_owner();
+    let vm = Vm::new(&nodes.node, &alive.image, "");
+    nodes.write_ha_files(vm.vmid, Recovery::Fenced);
+    let lock = nodes.rbd(&["lock", "ls", &alive.image]);
+    assert_refused(&nodes.hook_below(HA, &vm), "in-use-elsewhere");
+    assert_eq!((nodes.rbd(&["lock", "ls", &alive.image]), nodes.node.journal().len()), (lock, 0));
+    alive.writes();
 }
 
 #[test]

@@ -40,6 +40,7 @@
 //!   whose image has no `exclusive-lock`, and the QEMU of a backup that a person resumes.
 //! - **In a start by HA, a lock's owner with another address gets only one look.** It may be fenced
 //!   if it has no watch on any image.
+//! - **In a start by HA, a librbd owner's watches count only on the images that the run surveys.**
 //! - **Any other start may leave a silent owner to QEMU or the kernel after one look** if it only
 //!   reads, is short of time, meets a failure or a migration, or finds the image watched or mapped
 //!   here. The same goes for an owner with this node's address that is no living process of it.
@@ -456,9 +457,12 @@ impl Tool<'_> {
             let was_heard = |client: &ClientId| {
                 let mut own = ceph.watches.iter().filter(|watch| watch.handle.client == *client);
                 ceph.clients[*client].can_write()
-                    && own.any(|it| now < it.lapses_at + WATCH_TIMEOUT)
+                    && own.any(|it| {
+                        now < it.lapses_at + WATCH_TIMEOUT
+                            && self.must_see(cluster, it.handle, images)
+                    })
             };
-            let living_owner = owner.filter(|owner| !self.gets_one_look(cluster, *owner));
+            let living_owner = owner.filter(|owner| !self.gets_one_look(cluster, *owner, images));
             let living_owner = living_owner.map(|owner| owner.client).filter(was_heard);
             let is_owner_silent = owner.is_some_and(|owner| !watchers.contains(&owner));
             let features = ceph.images[image].model.features;
@@ -505,21 +509,36 @@ impl Tool<'_> {
         }
     }
 
-    fn gets_one_look(&self, cluster: &Cluster, owner: Handle) -> bool {
+    /// Whether a run that surveys these images has to find this watch of a lock's owner.
+    fn must_see(&self, cluster: &Cluster, watch: Handle, surveyed: &[ImageId]) -> bool {
+        !self.is_below_ha(cluster)
+            || cluster.ceph.clients[watch.client].program == Program::Kernel
+            || surveyed.contains(&watch.image)
+    }
+
+    /// Whether such a run has to find that a lock's owner watches only other images.
+    fn must_see_elsewhere(&self, cluster: &Cluster, owner: Handle, surveyed: &[ImageId]) -> bool {
+        let (ceph, now) = (&cluster.ceph, self.p.time());
+        let mut watches = (0..ceph.images.len()).flat_map(|image| ceph.watchers(image, now));
+        cluster.watches_only_elsewhere(owner, now)
+            && watches.any(|it| it.client == owner.client && self.must_see(cluster, it, surveyed))
+    }
+
+    fn gets_one_look(&self, cluster: &Cluster, owner: Handle, surveyed: &[ImageId]) -> bool {
         let (addresses, host) =
             (cluster.scenario.addresses, cluster.ceph.clients[owner.client].host);
         self.is_below_ha(cluster)
             && addresses[host] != addresses[self.node]
-            && !cluster.watches_only_elsewhere(owner, self.p.time())
+            && !self.must_see_elsewhere(cluster, owner, surveyed)
             && cluster.ceph.watchers(owner.image, self.p.time()).all(|it| it != owner)
     }
 
-    /// The run has just searched all images for these clients.
-    pub fn note_search(&self, cluster: &mut Cluster, clients: &[u64]) {
+    /// The run has surveyed these images, and has just searched for these clients.
+    pub fn note_search(&self, cluster: &mut Cluster, clients: &[u64], surveyed: &[ImageId]) {
         cluster.witness(self.p.pid).has_searched = true;
         for image in cluster.guest(self.vmid).disks.clone() {
             let Some(owner) = cluster.ceph.images[image].owner else { continue };
-            let is_alive = cluster.watches_only_elsewhere(owner, self.p.time());
+            let is_alive = self.must_see_elsewhere(cluster, owner, surveyed);
             let witness = cluster.witness(self.p.pid);
             if !clients.contains(&(owner.client as u64)) || !witness.is_judged() {
                 continue;
@@ -701,8 +720,9 @@ impl Tool<'_> {
         let is_unused =
             |look: &&Look| look.watchers.is_empty() && cluster.linked(self.node, image).is_none();
         // Its last watch elsewhere may have ended between that look and the search.
-        let gets_one_look =
-            cluster.ceph.images[image].owner.is_some_and(|it| self.gets_one_look(cluster, it));
+        let gets_one_look = cluster.ceph.images[image]
+            .owner
+            .is_some_and(|it| self.gets_one_look(cluster, it, &cluster.guest(self.vmid).disks));
         let owner = look.filter(is_unused).and_then(|look| look.living_owner);
         let owner = owner.filter(|_| !gets_one_look);
         let addresses = cluster.scenario.addresses;

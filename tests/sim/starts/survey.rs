@@ -23,7 +23,7 @@ use rbd_preflight::flow::world::{Clock, SurveyLimits};
 use rbd_preflight::rbd::blocklist::BlocklistEntry;
 use rbd_preflight::rbd::lock::{Lock, Locker, Watcher};
 use rbd_preflight::rbd::spec::Spec;
-use rbd_preflight::read::owner_search::{ClusterWatches, add_owner_looks};
+use rbd_preflight::read::owner_search::{ClusterWatches, SearchScope, add_owner_looks};
 use rbd_preflight::read::unwatched_since::{ClientAddress, UnwatchedRecords, UnwatchedSince};
 use rbd_preflight::read::{disabled_features, lost_watch};
 use std::collections::BTreeMap;
@@ -172,7 +172,9 @@ impl Tool<'_> {
         self.read_node(&mut survey);
         survey.node.client_evidence = self.read_evidence(&survey);
         previous_boot_clients::add_dead_clients(&mut survey);
-        let search = |_: &[Survey], _: &str, clients: &[u64]| self.search(clients, limit);
+        let search = |_: &[Survey], _: &str, scope: SearchScope, clients: &[u64]| {
+            self.search(clients, scope, &images, limit)
+        };
         add_owner_looks(self, std::slice::from_mut(&mut survey), search);
         lost_watch::add_lost_watches(self, std::slice::from_mut(&mut survey));
         let cluster = p.machine();
@@ -334,17 +336,26 @@ impl Tool<'_> {
         }
     }
 
-    /// Searches all images for the owners of locks.
-    fn search(&self, clients: &[u64], limit: Duration) -> ClusterWatches {
+    /// Searches for the owners of locks, after a survey of these images.
+    fn search(
+        &self,
+        clients: &[u64],
+        scope: SearchScope,
+        surveyed: &[ImageId],
+        limit: Duration,
+    ) -> ClusterWatches {
         let is_answered = self.p.request(self.node, self.p.time() + limit).is_ok();
         let (cluster, mut seen) = (&mut *self.p.machine(), ClusterWatches::default());
         if is_answered && self.can_read(cluster, Fact::OtherImages, None) {
-            self.note_search(cluster, clients);
+            self.note_search(cluster, clients, surveyed);
         } else {
             cluster.note_failure(self.p.pid);
             cluster.outcome.count("searches for a lock's owner that failed");
         }
         for (id, image) in cluster.ceph.images.iter().enumerate() {
+            if scope == SearchScope::OwnImages && !surveyed.contains(&id) {
+                continue;
+            }
             if !is_answered || !self.can_read(cluster, Fact::OtherImages, Some(id)) {
                 seen.unread.push(format!("{} cannot be read", spec_of(id)));
                 continue;
