@@ -1,6 +1,8 @@
 //! Images that cannot be opened although the monitors answer. rbd-preflight then asks the monitors
 //! where the images' objects are placed.
 
+mod half_broken;
+
 use crate::advice::{paste, run_all};
 use crate::common::node::{DEFAULT, Node, Ran, alarms, codes, finding, new_vmid};
 use crate::common::{HANG, Lab, link, succeed, tool, unique, wait_until};

@@ -217,7 +217,7 @@ const ALWAYS_SAFE: [&str; 7] = [
     // These repeat the check themselves.
     r"^rbd-preflight (repair|rescue|keys repair) [^&;|]*$",
     // If the problem is gone, these change nothing or are refused.
-    r"^(ceph (osd unpause|osd unset no(up|down)|mon enable-msgr2|config rm)|pvesm set \S+ --disable 0)",
+    r"^(ceph (osd unpause|osd unset(-group)? no(up|down)|mon enable-msgr2|config rm)|pvesm set \S+ --disable 0)",
     r"^(rbd (unmap [^/]|[^&;|]* (trash restore|mirror image promote|lock rm) )|pct unmount)",
     r"^(apt install|\(set -o noclobber; |key=.* >FILE\)$)",
     // This blocklists only one instance of a client.

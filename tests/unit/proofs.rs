@@ -18,6 +18,18 @@ const ONLY_SHOWS: &str = "it changes nothing";
 const STARTED_BY_THE_TOOL: Proof =
     Test("kernel/before_hook", "a_guest_that_was_already_stopped_is_named_and_started_by_the_tool");
 
+const HALF_BROKEN: &str = "ceph/placement/half_broken";
+
+const OSDS_COME_BACK: Proof = Test(HALF_BROKEN, "osds_that_are_down_or_kept_down_are_named");
+
+const GROUP_COMES_BACK: Proof =
+    Test(HALF_BROKEN, "a_lost_group_is_told_from_one_that_the_manager_does_not_hear_of");
+
+const ROOM_IS_MADE: Proof = Test(HALF_BROKEN, "the_advice_for_a_full_pool_makes_room");
+
+const MONITORS_COME_BACK: Proof =
+    Test(HALF_BROKEN, "monitors_that_do_not_start_or_are_new_are_named");
+
 /// The rows of `src/core/rbd/findings` by name: a code, a variant or a piece of advice.
 pub const PROOFS: &[(&str, Proof)] = &[
     ("image-missing", Test("ceph/advice", "a_guest_whose_saved_memory_is_gone_boots")),
@@ -118,6 +130,15 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("OsdOutOfReach", Test("ceph/placement", "a_dead_replica_that_too_few_report_is_named")),
     ("OsdsKeptUp", Test("ceph/placement", "a_dead_replica_that_nodown_keeps_up_is_named")),
     ("PausedWithNodown", Test("ceph/causes", "a_cluster_that_was_paused_is_named_at_once")),
+    ("GroupsOfOsdsDown", OSDS_COME_BACK),
+    ("GroupsLost", GROUP_COMES_BACK),
+    ("GroupsPerhapsOnRemovedOsds", Nowhere(ONLY_SHOWS)),
+    ("GroupsNotFound", Nowhere(ONLY_SHOWS)),
+    ("GroupsLackOsds", Nowhere(ONLY_SHOWS)),
+    ("OsdsFull", ROOM_IS_MADE),
+    ("QuotaReached", ROOM_IS_MADE),
+    ("OsdsFullAtLimit", Nowhere(ONLY_SHOWS)),
+    ("MonitorsPerhapsNew", MONITORS_COME_BACK),
     ("GroupsStayPeering", Nowhere(ONLY_SHOWS)),
     ("ObjectUnfound", Nowhere(ONLY_SHOWS)),
     ("ObjectUnfoundAllUp", Nowhere(ONLY_SHOWS)),
@@ -350,7 +371,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
         Test("ceph/repair", "a_lock_is_broken_once_the_line_for_unread_caps_was_run"),
     ),
     ("LockSetByHand", Test("ceph/advice", "a_lock_that_was_set_by_hand_is_removed")),
-    ("OsdsKeptDown", Test("ceph/connecting", "osds_that_are_down_or_say_nothing_are_named")),
+    ("OsdsKeptDown", OSDS_COME_BACK),
     (
         "GroupsRefused",
         Test(

@@ -5,7 +5,6 @@
 //! That happens when an OSD is out and the others have to take its groups. No restart helps.
 
 use crate::base::command::Command;
-use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::facts::ceph::cluster::{ClusterFacts, GroupsPerOsd, is_activating};
 use crate::rbd::findings::Variant;
@@ -13,8 +12,7 @@ use crate::rbd::findings::Variant;
 /// Whether groups stuck in `activating` explain why requests to a pool hang. `was_waited_for` is
 /// true if reading an image in the pool timed out.
 pub(super) fn is_stuck(facts: &ClusterFacts, pool: &str, was_waited_for: bool) -> bool {
-    let inactive = facts.inactive_pools.as_ref().and_then(Reading::known).into_iter().flatten();
-    let groups = inactive.filter(|inactive| inactive.pool == pool).flat_map(|pool| &pool.groups);
+    let groups = facts.inactive_pool(pool).into_iter().flat_map(|pool| &pool.groups);
     let reported: Vec<bool> = groups.map(|group| is_activating(group)).collect();
     if over_limit(facts).is_none() {
         return reported.contains(&true) && !reported.contains(&false);
@@ -25,7 +23,7 @@ pub(super) fn is_stuck(facts: &ClusterFacts, pool: &str, was_waited_for: bool) -
 
 /// How many of the cluster's groups are known to be `activating` while an image does not answer.
 pub(super) fn count(facts: &ClusterFacts) -> u64 {
-    facts.osds.as_ref().and_then(|osds| osds.known()?.activating).unwrap_or_default()
+    facts.known_osds().and_then(|osds| osds.activating).unwrap_or_default()
 }
 
 /// Returns the PG counts if they prove that an OSD is over its limit. A single OSD can exceed it

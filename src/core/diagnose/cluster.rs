@@ -4,7 +4,9 @@ use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::lock::needs_lock;
-use crate::diagnose::{connection_failure, pool_availability, silent_osds};
+use crate::diagnose::{
+    connection_failure, inactive_groups, osd_flags, pool_availability, silent_osds,
+};
 use crate::facts::ceph::cluster::{ClusterFacts, FULL, Health, UNAVAILABLE};
 use crate::facts::lock_owner::owner_without_watch;
 use crate::facts::pve::guest::RbdDriver;
@@ -22,7 +24,12 @@ const SLOW_OPS: &str = "SLOW_OPS";
 
 fn stops_io((code, summary): &(String, String)) -> bool {
     match code.as_str() {
-        "OSDMAP_FLAGS" => summary.contains("pause") || summary.contains("full"),
+        // Under both `noup` and `nodown`, requests wait for every OSD that has restarted.
+        "OSDMAP_FLAGS" => {
+            summary.contains("pause")
+                || summary.contains("full")
+                || summary.contains("noup") && summary.contains("nodown")
+        }
         // A monitor's slow ops are not guest I/O.
         SLOW_OPS => summary.contains("osd."),
         code => IO_STOPPERS.contains(&code),
@@ -44,8 +51,9 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
             (_, None) => Vec::new(),
             (Reading::Known(facts), _) => {
                 let full = pool_availability::full(survey, facts, &names);
-                let inactive = pool_availability::inactive(survey, facts, &names);
+                let inactive = inactive_groups::finding(survey, facts, &names);
                 let service: Vec<Finding> = pool_availability::paused(facts)
+                    .map(|paused| osd_flags::with_noup(paused, facts))
                     .into_iter()
                     .chain(full)
                     .chain(inactive)
@@ -102,13 +110,22 @@ fn answers(
             if is_reported(Code::PlacementGroupsInactive) { &[UNAVAILABLE] } else { &[] };
         let paused: &[&str] =
             if is_reported(Code::ClusterPaused) { &["OSDMAP_FLAGS"] } else { &[] };
-        let slow: &[&str] = if pool_availability::has_stuck_groups(survey, facts, storages) {
+        let slow: &[&str] = if inactive_groups::has_stuck_groups(survey, facts, storages) {
             &[SLOW_OPS]
         } else {
             &[]
         };
-        let is_spared = pool_availability::are_only_other_pools_inactive(survey, facts);
-        findings.extend(unhealthy(health, &[full, inactive, paused, slow].concat(), is_spared));
+        let is_spared = inactive_groups::are_only_other_pools_inactive(survey, facts);
+        let finding = unhealthy(health, &[full, inactive, paused, slow].concat(), is_spared);
+        // The findings about a pause, inactive groups and silent images name `noup` themselves.
+        let names_flag = facts.has_flag("nodown")
+            && !is_reported(Code::PlacementGroupsInactive)
+            && !is_reported(Code::ClusterPaused)
+            && survey.disks.iter().all(|disk| disk.failure().is_none());
+        findings.extend(finding.map(|finding| match finding.severity {
+            Severity::Warning if names_flag => osd_flags::with_noup(finding, facts),
+            _ => finding,
+        }));
     }
     if let Reading::Known(seconds @ 1..) = facts.blocklist_expire_seconds {
         let severity =
@@ -170,7 +187,13 @@ mod tests {
         let mut survey = serde_json::to_value(sample_survey()).unwrap();
         let pool = |(pool, count): (&str, usize)| {
             let groups = vec!["pg 9.0 is down".to_owned()];
-            Reading::Known(vec![InactivePool { pool: pool.to_owned(), count, groups }])
+            Reading::Known(vec![InactivePool {
+                pool: pool.to_owned(),
+                count,
+                groups,
+                cause: None,
+                is_early: false,
+            }])
         };
         let cluster = &mut survey["clusters"][0]["known"];
         cluster["inactive_pools"] = serde_json::json!(inactive.map(pool));

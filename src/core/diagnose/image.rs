@@ -9,8 +9,10 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::second_writer::why_not_written;
 use crate::diagnose::watchers::{ImageClients, WatcherKind};
 use crate::diagnose::{
-    advice, caps, connection_failure, lock_takeover, plugin, pool_availability, safety, silent_osds,
+    advice, caps, connection_failure, inactive_groups, lock_takeover, plugin, pool_availability,
+    safety, silent_osds,
 };
+use crate::facts::ceph::cluster::ClusterFacts;
 use crate::facts::ceph::image::{
     ImageElsewhere, ImageFacts, ImageReading, Namesake, REMOVING, Trashed, WriteCache,
 };
@@ -368,6 +370,13 @@ pub fn reading_findings(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> V
         }
         Some(ImageReading::ImageMissing) => or_elsewhere(missing(survey, disk, &spec), disk),
         Some(ImageReading::NameLost(id)) => name_lost(survey, disk, &spec, id),
+        Some(ImageReading::PoolMissing)
+            if survey.cluster_facts(disk).is_some_and(ClusterFacts::has_no_osd) =>
+        {
+            let advice = Advice::MonitorsPerhapsNew.text();
+            let detail = format!("no pool {}; the monitors know of no OSD", disk.disk.pool);
+            Finding::of(Variant::ClusterWithoutOsds { advice }, detail)
+        }
         Some(ImageReading::PoolMissing) => or_elsewhere(
             Finding::new(Code::PoolMissing, format!("no pool {}", disk.disk.pool)),
             disk,
@@ -417,7 +426,7 @@ fn unanswered(survey: &Survey, disk: &DiskFacts, failure: &Failure) -> Option<Fi
             lost().or_else(|| silent_osds::why_silent(cluster, &spec, failure))?
         }
         None if pool_availability::is_timeout(failure)
-            && pool_availability::is_stopped_by_groups(survey, disk) =>
+            && inactive_groups::is_stopped_by_groups(survey, disk) =>
         {
             return None;
         }
@@ -587,7 +596,7 @@ fn unread(image: &ImageCase) -> Option<Finding> {
     let unknown: Vec<&Failure> = unknown.into_iter().flatten().collect();
     let only_timeouts = unknown.iter().all(|failure| pool_availability::is_timeout(failure));
     if unknown.is_empty()
-        || only_timeouts && pool_availability::is_stopped_by_groups(image.survey, image.disk)
+        || only_timeouts && inactive_groups::is_stopped_by_groups(image.survey, image.disk)
     {
         return None;
     }

@@ -1,17 +1,20 @@
-//! Pool availability: findings about a paused cluster, full pools and inactive placement groups.
+//! Pool availability: findings about a paused cluster and full pools.
 
 use crate::base::command::Command;
+use crate::base::quote::quoted;
 use crate::base::reading::{Failure, Origin, Reading};
 use crate::diagnose::finding::Finding;
-use crate::diagnose::{activating, silent_osds};
-use crate::facts::ceph::cluster::{ClusterFacts, FULL, InactivePool, Paused, is_peering};
+use crate::facts::ceph::cluster::{ClusterFacts, FULL, Paused};
 use crate::facts::pve::guest::Role;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, RemedyKind, Variant};
 use std::collections::BTreeSet;
 
-/// Ceph cuts the list of inactive placement groups off at this length (`mon_health_max_detail`).
-const GROUPS_IN_HEALTH_DETAIL: usize = 50;
+/// By how many thousandths the advice raises the full ratio.
+const FULL_RATIO_STEP: u32 = 10;
+
+/// At this many thousandths an OSD refuses writes by itself (`osd_failsafe_full_ratio`).
+const FAILSAFE_FULL_RATIO: u32 = 970;
 
 const WOULD_HANG: &str = "the pool is full: the change would wait for room";
 
@@ -59,19 +62,46 @@ pub(super) fn full(survey: &Survey, facts: &ClusterFacts, storages: &[String]) -
             .join("; ")
     });
     let hanging = hanging_disks(survey, full, storages);
-    let ours = ours.into_iter().collect::<Vec<_>>().join(", ");
-    let mut detail = format!("full: {ours} ({})", health.unwrap_or_default());
+    let ours: Vec<&str> = ours.into_iter().collect();
+    let mut detail = format!("full: {} ({})", ours.join(", "), health.unwrap_or_default());
     if !hanging.is_empty() {
         let keys: Vec<&str> = hanging.iter().map(|disk| disk.disk.key.as_str()).collect();
         detail.push_str(&format!("; opened for writing there: {}", keys.join(", ")));
     }
-    let commands = ["ceph health detail", "ceph df", "ceph osd df"].map(Command::words);
-    let finding = Finding::new(Code::ClusterFull, detail).commands(commands);
-    Some(if hanging.is_empty() {
+    let finding = Finding::new(Code::ClusterFull, detail);
+    let finding = if hanging.is_empty() {
         finding.told_as(Variant::PoolFullAfterStart)
     } else {
         finding.fixed_by(RemedyKind::Wait)
-    })
+    };
+    let commands = ["ceph health detail", "ceph df", "ceph osd df"].map(Command::words);
+    Some(advise_on_room(finding, facts, &ours, survey.guest.vmid).commands(commands))
+}
+
+/// Says how to make room in `pools`, which depends on whether a quota or an OSD is the limit.
+fn advise_on_room(
+    mut finding: Finding,
+    facts: &ClusterFacts,
+    pools: &[&str],
+    vmid: u32,
+) -> Finding {
+    if let Some(pool) = facts.pools_over_quota.iter().find(|pool| pools.contains(&pool.as_str())) {
+        finding.detail += &format!("; pool {pool} has reached its quota");
+        return finding.told_as(Variant::QuotaReached { pool: quoted(pool) });
+    }
+    let Some(osds) = facts.known_osds().filter(|osds| !osds.full.is_empty()) else {
+        return finding;
+    };
+    finding.detail += &format!("; past the full ratio: {}", osds.full.join(", "));
+    let Some(ratio) = osds.full_ratio else { return finding };
+    let shown = |thousandths: u32| (f64::from(thousandths) / 1000.0).to_string();
+    let now = shown(ratio);
+    let raised = ratio.saturating_add(FULL_RATIO_STEP);
+    if raised >= FAILSAFE_FULL_RATIO {
+        return finding.told_as(Variant::OsdsFullAtLimit { now });
+    }
+    let raise = Command::words("ceph osd set-full-ratio").arg(shown(raised));
+    finding.told_as(Variant::OsdsFull { now, raised: shown(raised) }).steps(vmid, [raise])
 }
 
 /// The disks that a start opens for writing in a full pool.
@@ -109,115 +139,13 @@ pub(super) fn keep_off_full_pools(findings: &mut [Finding], survey: &Survey) {
     }
 }
 
-/// Reports pools of these storages with inactive placement groups. I/O to those groups hangs, but
-/// the start hangs only if one of the guest's images does not answer either.
-pub(super) fn inactive(
-    survey: &Survey,
-    facts: &ClusterFacts,
-    storages: &[String],
-) -> Option<Finding> {
-    let inactive = facts.inactive_pools.as_ref().and_then(Reading::known);
-    let reported = |pool: &str| inactive?.iter().find(|found| found.pool == pool);
-    let is_stuck = |pool: &str| is_stuck(survey, facts, pool);
-    let is_inactive = |pool: &str| reported(pool).is_some() || is_stuck(pool);
-    let mut ours = pools(survey, storages);
-    ours.retain(|pool| is_inactive(pool) && !silent_osds::lacks_osds_by_rule(facts, pool));
-    if ours.is_empty() {
-        return None;
-    }
-    let describe = |pool: &&str| match reported(pool) {
-        Some(found) => inactive_pool(found),
-        None => format!(
-            "pool {pool} does not answer; placement groups that are `activating`: {}",
-            activating::count(facts)
-        ),
-    };
-    let detail = ours.iter().map(describe).collect::<Vec<_>>().join("; ");
-    let commands = ["ceph health detail", "ceph osd tree"].map(Command::words);
-    let finding = Finding::new(Code::PlacementGroupsInactive, detail).commands(commands);
-    let mut finding = finding.fixed_by(RemedyKind::Wait);
-    let mut disks = survey.disks.iter().filter(|disk| storages.contains(&disk.disk.storage));
-    if !disks.any(|disk| is_inactive(&disk.disk.pool) && is_silent(disk)) {
-        let mut groups = ours.iter().filter_map(|pool| reported(pool)).flat_map(|it| &it.groups);
-        if !ours.iter().any(|pool| is_stuck(pool)) && groups.all(|group| is_unreported(group)) {
-            return Some(finding.told_as(Variant::GroupsUnreported));
-        }
-        finding = finding.told_as(Variant::ImagesAnswer);
-    }
-    if !ours.iter().any(|pool| is_stuck(pool)) {
-        let mut groups = ours.iter().filter_map(|pool| reported(pool)).flat_map(|it| &it.groups);
-        let are_peering = groups.all(|group| is_peering(group));
-        return Some(if are_peering {
-            finding.told_as(Variant::GroupsStayPeering)
-        } else {
-            finding
-        });
-    }
-    let mut sections = storages.iter().filter_map(|id| survey.storages.get(id));
-    let is_local = sections.any(|storage| storage.section.monhost.is_none());
-    Some(activating::explain(finding, facts, survey.guest.vmid, is_local))
-}
-
-/// Whether all inactive placement groups are known to be in pools that the guest does not use.
-pub(super) fn are_only_other_pools_inactive(survey: &Survey, facts: &ClusterFacts) -> bool {
-    let Some(Reading::Known(inactive)) = &facts.inactive_pools else { return false };
-    let is_inactive = |pool: &str| inactive.iter().any(|found| found.pool == pool);
-    let is_spared = |disk: &DiskFacts| {
-        let Some(image) = disk.facts() else { return false };
-        // A clone also reads from the pools of its parents.
-        let parents = image.parents.known();
-        !is_inactive(&disk.disk.pool)
-            && image.data_pool.iter().all(|it| it.known().is_some_and(|it| !is_inactive(&it.name)))
-            && parents.is_some_and(|all| all.iter().all(|it| !is_inactive(&it.spec.pool)))
-    };
-    let listed: usize = inactive.iter().map(|found| found.count).sum();
-    (1..GROUPS_IN_HEALTH_DETAIL).contains(&listed) && survey.disks.iter().all(is_spared)
-}
-
-/// Whether the manager has had no report about a group from any OSD. It may work all the same.
-fn is_unreported(group: &str) -> bool {
-    group.contains("current state unknown")
-}
-
-/// Whether [`inactive`] says why the OSDs of these storages have slow requests.
-pub(super) fn has_stuck_groups(survey: &Survey, facts: &ClusterFacts, storages: &[String]) -> bool {
-    pools(survey, storages).iter().any(|pool| is_stuck(survey, facts, pool))
-}
-
-/// Whether [`inactive`] stops the start for groups of the disk's pool that stay `activating`.
-pub(super) fn is_stopped_by_groups(survey: &Survey, disk: &DiskFacts) -> bool {
-    let hangs = |other: &DiskFacts| other.disk.storage == disk.disk.storage && is_silent(other);
-    survey.cluster_facts(disk).is_some_and(|facts| is_stuck(survey, facts, &disk.disk.pool))
-        && survey.disks.iter().any(hangs)
-}
-
-fn is_stuck(survey: &Survey, facts: &ClusterFacts, pool: &str) -> bool {
-    let was_waited_for = |disk: &DiskFacts| {
-        let is_here = survey.cluster_facts(disk).is_some_and(|own| own.fsid == facts.fsid);
-        is_here && disk.disk.pool == pool && disk.failure().is_some_and(is_timeout)
-    };
-    activating::is_stuck(facts, pool, survey.disks.iter().any(was_waited_for))
-}
-
 /// Whether Ceph's time limit or our own has ended a request.
 pub(super) fn is_timeout(failure: &Failure) -> bool {
     failure.is_no_answer() || failure.origin == Origin::Late
 }
 
-/// Whether a start would wait for the disk's image, which does not answer.
-fn is_silent(disk: &DiskFacts) -> bool {
-    !disk.is_dropped() && disk.failure().is_some_and(Failure::is_no_answer)
-}
-
-fn inactive_pool(found: &InactivePool) -> String {
-    let InactivePool { pool, count, groups } = found;
-    let more = count.saturating_sub(groups.len());
-    let more = if more == 0 { String::new() } else { format!(", and {more} more") };
-    format!("pool {pool}: {}{more}", groups.join(", "))
-}
-
 /// The pools that the guest's images on these storages lie in, and those of their data.
-fn pools<'a>(survey: &'a Survey, storages: &[String]) -> BTreeSet<&'a str> {
+pub(super) fn pools<'a>(survey: &'a Survey, storages: &[String]) -> BTreeSet<&'a str> {
     let disks = survey.disks.iter().filter(|disk| storages.contains(&disk.disk.storage));
     let own = disks.flat_map(|disk| [Some(&disk.disk.pool), data_pool(survey, disk)]);
     own.flatten().map(String::as_str).collect()

@@ -6,12 +6,13 @@
 //! no safeguard, because it counts a dead OSD that is still marked up.
 
 use crate::base::command::Command;
-use crate::base::reading::{Failure, Reading};
+use crate::base::reading::Failure;
 use crate::diagnose::activating;
 use crate::diagnose::finding::Finding;
+use crate::diagnose::osd_flags::{with_nodown, with_noup};
 use crate::facts::ceph::cluster::{ClusterFacts, HeaderPlacement, Osds, PoolSpread, SilentOsd};
 use crate::facts::ceph::mon_probe::ProbeAnswer;
-use crate::rbd::findings::{Code, RemedyKind, Variant};
+use crate::rbd::findings::{Advice, Code, RemedyKind, Variant};
 use crate::rbd::spec::Spec;
 use std::collections::BTreeMap;
 
@@ -23,10 +24,12 @@ pub(super) fn pools_without_osds(vmid: u32, facts: &ClusterFacts) -> Vec<Finding
             by_pool.entry(&placement.image.pool).or_insert((placement, spread));
         }
     }
-    let findings = by_pool.into_iter();
-    findings
-        .map(|(pool, (placement, spread))| too_few_osds(vmid, pool, placement, spread))
-        .collect()
+    let explain = |(pool, (placement, spread))| {
+        let finding = too_few_osds(vmid, pool, placement, spread);
+        // The advice to add OSDs could make somebody wipe the disks that have the data.
+        if facts.has_no_osd() { finding.advised(&Advice::MonitorsPerhapsNew) } else { finding }
+    };
+    by_pool.into_iter().map(explain).collect()
 }
 
 /// Whether [`pools_without_osds`] says why nothing in a pool answers.
@@ -100,8 +103,12 @@ fn listed_osds(osds: &[String]) -> String {
 /// Explains why this image does not answer, or returns `None` if its pool's placement groups
 /// already do. `failure` is the error from opening it.
 pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) -> Option<Finding> {
+    Some(with_noup(by_osds(facts, image, failure)?, facts))
+}
+
+fn by_osds(facts: &ClusterFacts, image: &Spec, failure: &Failure) -> Option<Finding> {
     let placement = facts.header_placements.iter().find(|placement| placement.image == *image);
-    let osds = facts.osds.as_ref().and_then(Reading::known);
+    let osds = facts.known_osds();
     let place = placement.map(|HeaderPlacement { object, group, osds, .. }| {
         format!("; {object} is in placement group {group}, on {}", listed_osds(osds))
     });
@@ -116,14 +123,16 @@ pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) 
         let finding = failed_probes(silent, in_group.is_some(), others, &new_finding)?;
         Some(with_nodown(finding, facts))
     };
-    let by_osds = osds
+    let found = osds
         .and_then(|osds| unfound_object(osds, placement, &new_finding))
         .or_else(|| by_probes(in_group.filter(|_| !placement.is_some_and(lacks_osds))?))
         .or_else(|| osds_down(osds?, placement, &new_finding))
         .or_else(|| by_probes(in_group.unwrap_or(others)))
         .or_else(|| osds_offer_no_mode(osds?, &new_finding));
-    if by_osds.is_some() || activating::is_stuck(facts, &image.pool, true) {
-        return by_osds;
+    let is_explained_by_groups =
+        activating::is_stuck(facts, &image.pool, true) || has_lost_groups(facts, &image.pool);
+    if found.is_some() || is_explained_by_groups {
+        return found;
     }
     if in_group.is_some() && placement.is_some_and(|placement| !placement.osds.is_empty()) {
         let mut finding =
@@ -135,6 +144,15 @@ pub(super) fn why_silent(facts: &ClusterFacts, image: &Spec, failure: &Failure) 
     }
     let evidence = "requests for the image are not answered, although the monitors answer";
     Some(Finding::of(Variant::ImageSilent, format!("{evidence}; {failure}{place}")))
+}
+
+/// Whether the finding about the pool's inactive groups stops the start, and says that their data
+/// is on no OSD.
+fn has_lost_groups(facts: &ClusterFacts, pool: &str) -> bool {
+    match (facts.inactive_pool(pool), facts.known_osds()) {
+        (Some(found), Some(osds)) => !found.is_early && osds.have_lost_groups(found.known_cause()),
+        _ => false,
+    }
 }
 
 /// Whether the image's placement group has too few OSDs to serve requests.
@@ -175,16 +193,12 @@ fn osds_down(
     placement: Option<&HeaderPlacement>,
     new_finding: &dyn Fn(&str) -> Finding,
 ) -> Option<Finding> {
-    let Osds { all, down, noup, .. } = osds;
+    let Osds { all, down, .. } = osds;
     if down.is_empty() || 2 * down.len() < *all && !placement.is_some_and(lacks_osds) {
         return None;
     }
     let finding =
         new_finding(&format!("{} of {all} OSDs are down: {}", down.len(), down.join(", ")));
-    if *noup {
-        let commands = ["ceph osd unset noup", "ceph osd tree"].map(Command::words);
-        return Some(finding.told_as(Variant::OsdsKeptDown).commands(commands));
-    }
     Some(finding.commands([Command::words("ceph osd tree")]))
 }
 
@@ -220,17 +234,6 @@ fn failed_probes(
 fn listed_probes(silent: &[SilentOsd]) -> String {
     let probes = silent.iter().map(|SilentOsd { osd, knock }| format!("{osd}: {knock}"));
     probes.collect::<Vec<_>>().join("; ")
-}
-
-/// Adds the flag `nodown`, if it is set, to a finding about OSDs that are marked up but silent.
-fn with_nodown(finding: Finding, facts: &ClusterFacts) -> Finding {
-    if !facts.health.known().is_some_and(|health| health.has_flag("nodown")) {
-        return finding;
-    }
-    let advice = finding.remedy.text.clone();
-    finding
-        .told_as(Variant::OsdsKeptUp { advice })
-        .commands([Command::words("ceph osd unset nodown")])
 }
 
 fn osds_offer_no_mode(osds: &Osds, new_finding: &dyn Fn(&str) -> Finding) -> Option<Finding> {

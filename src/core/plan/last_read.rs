@@ -210,6 +210,7 @@ fn fill_cluster<'a>(
         fsid,
         own_addresses,
         full_pools,
+        pools_over_quota,
         inactive_pools,
         groups_per_osd,
         cache_tiers,
@@ -226,6 +227,9 @@ fn fill_cluster<'a>(
     }
     if own_addresses.is_empty() {
         own_addresses.clone_from(&last.own_addresses);
+    }
+    if full_pools.as_ref().is_some_and(|pools| pools.failure().is_some()) {
+        pools_over_quota.clone_from(&last.pools_over_quota);
     }
     fill_if_asked(full_pools, &last.full_pools);
     fill_if_asked(inactive_pools, &last.inactive_pools);

@@ -13,7 +13,7 @@ use crate::read::ceph::ffi::{Cluster, Image, libraries};
 use crate::read::ceph::header_placement::read_header_placements;
 use crate::read::ceph::image::{ImagePool, read_facts};
 use crate::read::ceph::session::{lock, open};
-use crate::read::ceph::{enoent_cause, image_names, monitors, osds};
+use crate::read::ceph::{enoent_cause, image_names, inactive_groups, monitors, osds};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -117,6 +117,7 @@ impl PartialClusterFacts {
             fsid: String::new(),
             own_addresses: Vec::new(),
             full_pools: Some(late("ask the monitors for `osd pool ls detail`")),
+            pools_over_quota: Vec::new(),
             inactive_pools: Some(late("ask the monitors for `health detail`")),
             groups_per_osd: None,
             cache_tiers: BTreeMap::new(),
@@ -226,7 +227,7 @@ fn read_and_send(
     Some((open, cluster))
 }
 
-fn ask_monitors(cluster: &Cluster, sender: &Sender<ClusterReadUpdate>) {
+fn ask_monitors(cluster: &Arc<Cluster>, sender: &Sender<ClusterReadUpdate>) {
     let features = monitors::read_default_features(cluster).into();
     send_fact(sender, features, |facts| &mut facts.default_features);
     let expiry = monitors::read_blocklist_expiry(cluster);
@@ -238,9 +239,26 @@ fn ask_monitors(cluster: &Cluster, sender: &Sender<ClusterReadUpdate>) {
     let per_osd = monitors::read_groups_per_osd(cluster, &health);
     send_fact(sender, per_osd, |facts| &mut facts.groups_per_osd);
     let full = monitors::read_full_pools(cluster, &health);
-    send_fact(sender, Some(full), |facts| &mut facts.full_pools);
-    let inactive = monitors::read_inactive_pools(cluster, &health);
-    send_fact(sender, Some(inactive), |facts| &mut facts.inactive_pools);
+    let over_quota = full.known().map(|pools| pools.over_quota.clone()).unwrap_or_default();
+    send_fact(sender, over_quota, |facts| &mut facts.pools_over_quota);
+    send_fact(sender, Some(full.map(|pools| pools.all.clone())), |facts| &mut facts.full_pools);
+    let send_inactive = |pools| send_fact(sender, Some(pools), |facts| &mut facts.inactive_pools);
+    let inactive = inactive_groups::read_inactive_pools(cluster, &health, |listed| {
+        send_inactive(Reading::Known(listed));
+    });
+    let has_inactive = inactive.known().is_some_and(|pools| !pools.is_empty());
+    send_inactive(inactive);
+    if has_inactive || full.known().is_some_and(|pools| !pools.all.is_empty()) {
+        read_and_send_osds(cluster, sender);
+    }
+}
+
+/// Sends the state of the OSDs. It does not replace one that includes their probes.
+fn read_and_send_osds(cluster: &Cluster, sender: &Sender<ClusterReadUpdate>) {
+    let osds = osds::read_osds(cluster);
+    let _ = sender.send(ClusterReadUpdate::Fact(Box::new(move |collected| {
+        collected.cluster.osds.get_or_insert(osds);
+    })));
 }
 
 fn list_pools(
@@ -284,6 +302,10 @@ fn read_images(
             (spec, Arc::clone(pool))
         })
         .collect();
+    if pools.values().any(|pool| matches!(**pool, Err(libc::ENOENT))) {
+        // Monitors that were made anew know neither pools nor OSDs.
+        read_and_send_osds(cluster, sender);
+    }
     thread::scope(|scope| {
         // Prefetch in the background: the image readers need this last.
         for pool in pools.values() {

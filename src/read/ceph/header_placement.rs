@@ -19,7 +19,7 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// `osd map`.
+/// `osd map`, or `pg map`.
 #[derive(Deserialize)]
 pub(super) struct ObjectMapping {
     pgid: String,

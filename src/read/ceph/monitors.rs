@@ -3,11 +3,12 @@
 
 use crate::base::lookup::Lookup;
 use crate::base::reading::{Failure, OrFailure, Reading};
-use crate::facts::ceph::cluster::{GroupsPerOsd, Health, InactivePool, UNAVAILABLE, is_activating};
+use crate::facts::ceph::cluster::{GroupsPerOsd, Health, UNAVAILABLE};
 use crate::rbd::address::bare_address;
 use crate::rbd::blocklist::BlocklistEntry;
 use crate::rbd::features::Features;
 use crate::read::ceph::ffi::Cluster;
+use crate::read::ceph::strict_json::to_strict_json;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Result as JsonResult, Value, json};
@@ -48,8 +49,10 @@ fn parse_osd_hosts(answer: &[u8]) -> JsonResult<BTreeSet<IpAddr>> {
 #[derive(Deserialize)]
 pub struct PoolService {
     #[serde(default)]
-    pool_id: i64,
-    pool_name: String,
+    pub pool_id: i64,
+    pub pool_name: String,
+    #[serde(default)]
+    pub min_size: usize,
     /// `hashpspool,full`; one that is `full` takes no more writes (`pg_pool_t::FLAG_FULL`).
     #[serde(default)]
     flags_names: String,
@@ -72,7 +75,7 @@ impl PoolService {
     }
 }
 
-fn read_pools(cluster: &Cluster) -> Result<Vec<PoolService>, Failure> {
+pub(super) fn read_pools(cluster: &Cluster) -> Result<Vec<PoolService>, Failure> {
     let command = json!({ "prefix": "osd pool ls", "detail": "detail", "format": "json" });
     request(cluster, "ask the monitors for `osd pool ls detail`", &command, from_slice)
 }
@@ -114,55 +117,58 @@ fn parse_groups_per_osd(summary: &str, ratio: &str) -> Option<GroupsPerOsd> {
     Some(GroupsPerOsd { average: average.parse().ok()?, warning: warning.into(), limit })
 }
 
-/// How many placement groups are `activating`. Unlike `pg ls`, `status` needs no rights on the
-/// manager.
-pub fn count_activating_groups(cluster: &Cluster) -> Result<u64, Failure> {
+/// How many placement groups are in each state (`active+clean`), as the manager last told the
+/// monitors.
+pub(super) fn count_groups_by_state(cluster: &Cluster) -> Result<Vec<(String, u64)>, Failure> {
     ask_for(cluster, "status", |answer| {
         let status: Value = serde_json::from_slice(answer)?;
         let states = status["pgmap"]["pgs_by_state"].as_array().into_iter().flatten();
-        let is_activating =
-            |state: &&Value| state["state_name"].as_str().is_some_and(is_activating);
-        Ok(states.filter(is_activating).filter_map(|state| state["count"].as_u64()).sum())
+        let counted = |state: &Value| {
+            Some((state["state_name"].as_str()?.to_owned(), state["count"].as_u64()?))
+        };
+        Ok(states.filter_map(counted).collect())
     })
 }
 
-/// The pools that take no more writes. If the cluster's health names none, there are none.
-pub fn read_full_pools(cluster: &Cluster, health: &Reading<Health>) -> Reading<Vec<String>> {
+/// The pools that take no more writes.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct FullPools {
+    pub all: Vec<String>,
+    /// Those whose quota is used up.
+    pub over_quota: Vec<String>,
+}
+
+/// If the cluster's health names no full OSD or pool, this sends no request.
+pub fn read_full_pools(cluster: &Cluster, health: &Reading<Health>) -> Reading<FullPools> {
     match health {
         Reading::Unknown(failure) => Reading::Unknown(failure.clone()),
-        Reading::Known(health) if !health.is_full() => Reading::Known(Vec::new()),
+        Reading::Known(health) if !health.is_full() => Reading::Known(FullPools::default()),
         Reading::Known(_) => read_pools(cluster).map(|pools| full_pools(&pools)).into(),
     }
 }
 
-fn full_pools(pools: &[PoolService]) -> Vec<String> {
-    pools.iter().filter(|pool| pool.has_flag("full")).map(|pool| pool.pool_name.clone()).collect()
+fn full_pools(pools: &[PoolService]) -> FullPools {
+    let with_flag = |flag: &str| {
+        pools.iter().filter(|pool| pool.has_flag(flag)).map(|pool| pool.pool_name.clone()).collect()
+    };
+    FullPools { all: with_flag("full"), over_quota: with_flag("full_quota") }
 }
 
-/// Reads the pools with inactive placement groups (`health detail`, check `PG_AVAILABILITY`). Empty
-/// if the health has no such check. Unknown without a running manager, because the monitors only
-/// repeat the last manager's report.
-pub fn read_inactive_pools(
-    cluster: &Cluster,
-    health: &Reading<Health>,
-) -> Reading<Vec<InactivePool>> {
-    match health {
-        Reading::Unknown(failure) => Reading::Unknown(failure.clone()),
-        Reading::Known(health) if !health.has_manager() => {
-            let why = "no manager (ceph-mgr) is running, so the state of the placement groups is \
-                unknown";
-            Reading::Unknown(Failure::new("ask the monitors for `health`", why))
-        }
-        Reading::Known(health) if !health.has_inactive_groups() => Reading::Known(Vec::new()),
-        Reading::Known(_) => ask_for_inactive_pools(cluster).into(),
-    }
-}
-
-fn ask_for_inactive_pools(cluster: &Cluster) -> Result<Vec<InactivePool>, Failure> {
-    let pools = read_pools(cluster)?;
+/// Reads what `health detail` says of inactive placement groups, by group: `2.1f`, and `pg 2.1f is
+/// stuck inactive for 5m, current state …` (`PGMap::get_health_checks`).
+pub(super) fn read_inactive_groups(cluster: &Cluster) -> Result<Vec<(String, String)>, Failure> {
     let command = json!({ "prefix": "health", "detail": "detail", "format": "json" });
-    let what = "ask the monitors for `health detail`";
-    request(cluster, what, &command, |answer| parse_inactive(answer, &pools))
+    request(cluster, "ask the monitors for `health detail`", &command, parse_inactive_groups)
+}
+
+fn parse_inactive_groups(answer: &[u8]) -> JsonResult<Vec<(String, String)>> {
+    let RawHealth { checks, .. } = serde_json::from_slice(answer)?;
+    let details = checks.get(UNAVAILABLE).into_iter().flat_map(|check| &check.detail);
+    let with_group = |Message { message }: &Message| {
+        let (group, _) = message.strip_prefix("pg ")?.split_once(' ')?;
+        Some((group.to_owned(), message.clone()))
+    };
+    Ok(details.filter_map(with_group).collect())
 }
 
 /// Reads the placement groups (`2.1f`) with unfound objects, whose newest copy is on no OSD that is
@@ -275,7 +281,8 @@ pub fn request<T>(
     parse: impl FnOnce(&[u8]) -> JsonResult<T>,
 ) -> Result<T, Failure> {
     let answer = cluster.mon_command(&command.to_string()).or_failure(what)?;
-    parse(&answer).map_err(|error| Failure::new(what, format!("answer not understood: {error}")))
+    parse(to_strict_json(&answer).as_bytes())
+        .map_err(|error| Failure::new(what, format!("answer not understood: {error}")))
 }
 
 pub(super) fn from_slice<T: DeserializeOwned>(answer: &[u8]) -> JsonResult<T> {
@@ -299,12 +306,33 @@ struct RawBlocklistEntry {
     until: String,
 }
 
-/// The answer to `osd blocklist ls`: two JSON documents back to back, `[addresses][ranges]`; older
-/// monitors send the first one only.
+/// One JSON document in the answer to `osd blocklist ls`.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum BlocklistDocument {
+    OneList(Vec<RawBlocklistEntry>),
+    BothLists {
+        blocklist: Vec<RawBlocklistEntry>,
+        #[serde(default)]
+        range_blocklist: Vec<RawBlocklistEntry>,
+    },
+}
+
+/// Parses the answer to `osd blocklist ls`. Up to Ceph 20 it is two documents back to back,
+/// `[addresses][ranges]`, or only the first one. Later monitors send one object with both lists
+/// (Ceph PR 65681).
 pub fn parse_blocklist(answer: &[u8]) -> JsonResult<Vec<BlocklistEntry>> {
-    let documents = serde_json::Deserializer::from_slice(answer).into_iter();
-    let documents: Vec<Vec<RawBlocklistEntry>> = documents.collect::<JsonResult<_>>()?;
-    Ok(documents.into_iter().flatten().filter_map(entry).collect())
+    let mut entries = Vec::new();
+    for document in serde_json::Deserializer::from_slice(answer).into_iter() {
+        match document? {
+            BlocklistDocument::OneList(list) => entries.extend(list),
+            BlocklistDocument::BothLists { blocklist, range_blocklist } => {
+                entries.extend(blocklist);
+                entries.extend(range_blocklist);
+            }
+        }
+    }
+    Ok(entries.into_iter().filter_map(entry).collect())
 }
 
 fn entry(RawBlocklistEntry { addr, range, until }: RawBlocklistEntry) -> Option<BlocklistEntry> {
@@ -312,28 +340,6 @@ fn entry(RawBlocklistEntry { addr, range, until }: RawBlocklistEntry) -> Option<
     let address = range.or(addr)?;
     let address = address.strip_prefix("cidr:").unwrap_or_else(|| bare_address(&address));
     Some(BlocklistEntry { address: address.to_owned(), until, range: is_range })
-}
-
-/// How many health messages about inactive groups are kept per pool.
-const GROUPS_KEPT: usize = 4;
-
-/// What `health detail` says of placement groups: `pg 2.1f is stuck inactive for 5m, current state
-/// …`. The number before the dot is the pool's (`PGMap::get_health_checks`).
-fn parse_inactive(answer: &[u8], pools: &[PoolService]) -> JsonResult<Vec<InactivePool>> {
-    let RawHealth { checks, .. } = serde_json::from_slice(answer)?;
-    let mut found: BTreeMap<i64, InactivePool> = BTreeMap::new();
-    for Message { message } in checks.get(UNAVAILABLE).into_iter().flat_map(|check| &check.detail) {
-        let id = message.strip_prefix("pg ").and_then(|rest| rest.split_once('.')?.0.parse().ok());
-        let pool = id.and_then(|id: i64| pools.iter().find(|pool| pool.pool_id == id));
-        let Some(pool) = pool else { continue };
-        let new = || InactivePool { pool: pool.pool_name.clone(), count: 0, groups: Vec::new() };
-        let entry = found.entry(pool.pool_id).or_insert_with(new);
-        entry.count += 1;
-        if entry.groups.len() < GROUPS_KEPT {
-            entry.groups.push(message.clone());
-        }
-    }
-    Ok(found.into_values().collect())
 }
 
 #[derive(Deserialize)]
@@ -428,6 +434,18 @@ mod tests {
         assert!(parse_blocklist(b"[{").is_err());
     }
 
+    /// The format is the one that go-ceph's `common/admin/osd` parses.
+    #[test]
+    fn a_blocklist_may_be_one_object_with_both_lists() {
+        let addresses = r#"[{"addr":"10.0.0.1:0/5","until":"u"}]"#;
+        let ranges = r#"[{"range":"10.0.0.0:0/8","until":"u"}]"#;
+        let object = format!(r#"{{"blocklist":{addresses},"range_blocklist":{ranges},"new":1}}"#);
+        let list = parse_blocklist(object.as_bytes()).unwrap();
+        assert_eq!(list.len(), 2);
+        assert_eq!(list, parse_blocklist(format!("{addresses}{ranges}").as_bytes()).unwrap());
+        assert!(parse_blocklist(br#"{"entries":[]}"#).is_err(), "it is no empty list");
+    }
+
     #[test]
     fn health_is_status_and_checks() {
         let answer = br#"{"status":"HEALTH_WARN","checks":{"POOL_NO_REDUNDANCY":{"severity":"HEALTH_WARN","summary":{"message":"2 pool(s) have no replicas configured","count":2},"muted":false}},"mutes":[]}"#;
@@ -462,29 +480,30 @@ mod tests {
     }
 
     #[test]
-    fn inactive_groups_are_told_by_pool() {
-        let pools = r#"[{"pool_id":2,"pool_name":"rbd","flags_names":"hashpspool,full,full_quota"},
-                        {"pool_id":11,"pool_name":"other","flags_names":"hashpspool,nearfull"}]"#;
-        let pools: Vec<PoolService> = serde_json::from_str(pools).unwrap();
+    fn a_full_pool_may_be_over_its_quota() {
+        let pools = r#"[{"pool_name":"rbd","flags_names":"hashpspool,full,full_quota"},
+            {"pool_name":"big","flags_names":"full"},{"pool_name":"c","flags_names":"nearfull"}]"#;
+        let FullPools { all, over_quota } =
+            full_pools(&serde_json::from_str::<Vec<PoolService>>(pools).unwrap());
+        assert_eq!(all, ["rbd", "big"]);
+        assert_eq!(over_quota, ["rbd"]);
+    }
+
+    #[test]
+    fn health_names_inactive_groups() {
         let messages = [
             "pg 2.0 is stuck inactive for 5m, current state unknown, last acting []",
             "pg 2.1f is down, acting [3]",
-            "pg 11.a is incomplete, acting [1] (reducing pool other min_size from 2 may help; \
-                search ceph.com/docs for 'incomplete')",
-            "pg 9.a is down, acting [1]",
             "something else",
         ];
         let detail: Vec<_> = messages.iter().map(|message| json!({ "message": message })).collect();
         let answer = json!({ "status": "HEALTH_WARN", "checks": { "PG_AVAILABILITY": {
             "severity": "HEALTH_WARN", "muted": false, "detail": detail,
-            "summary": { "message": "Reduced data availability: 3 pgs inactive, 2 pgs \
-                down", "count": 5 } } } });
-        let found = parse_inactive(answer.to_string().as_bytes(), &pools).unwrap();
-        let seen: Vec<_> = found.iter().map(|pool| (pool.pool.as_str(), pool.count)).collect();
-        assert_eq!(seen, [("rbd", 2), ("other", 1)]);
-        assert_eq!(found[0].groups, messages[..2]);
-        assert_eq!(parse_inactive(br#"{"status":"HEALTH_OK","checks":{}}"#, &pools).unwrap(), []);
-        assert_eq!(full_pools(&pools), ["rbd"]);
+            "summary": { "message": "Reduced data availability: 2 pgs inactive" } } } });
+        let found = parse_inactive_groups(answer.to_string().as_bytes()).unwrap();
+        let seen = Vec::from_iter(found.iter().map(|(group, text)| (&**group, &**text)));
+        assert_eq!(seen, [("2.0", messages[0]), ("2.1f", messages[1])]);
+        assert_eq!(parse_inactive_groups(br#"{"status":"HEALTH_OK","checks":{}}"#).unwrap(), []);
     }
 
     /// The words are those of Ceph 16.2.15 and 20.2.4.

@@ -1,12 +1,12 @@
-//! Probes which OSDs answer this node. Used when the monitors answer but an image is slow to open.
+//! Reads the state of the OSDs from the OSD map, and probes which of them answer this node.
 
 use crate::base::reading::{Failure, Reading};
-use crate::facts::ceph::cluster::{Osds, SilentOsd};
+use crate::facts::ceph::cluster::{Osds, SilentOsd, is_activating};
 use crate::facts::ceph::mon_probe::Protocol;
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::mon_probe::probe_monitor;
 use crate::read::ceph::mon_reachability::PROBE_TIMEOUT;
-use crate::read::ceph::monitors::{ask, count_activating_groups};
+use crate::read::ceph::monitors::{ask, count_groups_by_state};
 use crate::sys::parallel;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,23 +15,41 @@ use std::net::SocketAddr;
 /// The maximum number of OSDs to probe.
 const MAX_PROBED_OSDS: usize = 32;
 
+/// The maximum number of removed OSDs to name.
+const MAX_REMOVED_OSDS: usize = 32;
+
 /// `osd dump`.
 #[derive(Deserialize)]
 struct OsdMap {
     osds: Vec<MapOsd>,
     #[serde(default)]
     flags: String,
+    /// One more than the highest number that an OSD has ever had.
+    #[serde(default)]
+    max_osd: u32,
+    full_ratio: Option<f64>,
+    #[serde(default)]
+    crush_node_flags: BTreeMap<String, Vec<String>>,
+    #[serde(default)]
+    device_class_flags: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Deserialize)]
 pub(super) struct MapOsd {
     pub osd: u32,
     up: u8,
+    /// `exists`, `up`, `full`, `destroyed`, `noup`.
+    #[serde(default)]
+    state: Vec<String>,
     #[serde(default)]
     public_addrs: Addresses,
 }
 
 impl MapOsd {
+    fn has_state(&self, wanted: &str) -> bool {
+        self.state.iter().any(|state| state == wanted)
+    }
+
     /// Returns the addresses at which clients reach the OSD, one for each protocol.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.public_addrs.addrvec.iter().filter_map(|one| one.addr.parse().ok()).collect()
@@ -85,32 +103,61 @@ struct OsdMetadata {
     hostname: Option<String>,
 }
 
-/// Reads the OSD map and probes the OSDs that are up; if they are many, one of each host first.
+/// Reads what the OSD map says, without probing any OSD.
+pub fn read_osds(cluster: &Cluster) -> Reading<Osds> {
+    let map = ask::<OsdMap>(cluster, "osd dump");
+    map.map(|map| summarize_osds(&map, &OsdHosts::read(cluster))).into()
+}
+
+/// Reads the OSD map and probes the OSDs that are up.
 pub fn probe_osds(cluster: &Cluster) -> Reading<Osds> {
     let map = ask::<OsdMap>(cluster, "osd dump");
     let hosts = OsdHosts::read(cluster);
     let modes = cluster.option("ms_client_mode").unwrap_or_default();
     let modes: Vec<&str> = modes.split([' ', ',']).filter(|mode| !mode.is_empty()).collect();
     let only_mode = if let [one] = modes[..] { Some(one.to_owned()) } else { None };
-    let activating = count_activating_groups(cluster).ok();
-    map.map(|map| Osds { only_mode, activating, ..summarize_osds(map, &hosts, knock_at) }).into()
+    let activating = count_groups_by_state(cluster).ok().map(|states| {
+        states.iter().filter(|(state, _)| is_activating(state)).map(|(_, count)| count).sum()
+    });
+    let with_probes = |map: OsdMap| {
+        let silent = knock_at(endpoints_to_probe(&map, &hosts));
+        Osds { silent, only_mode, activating, ..summarize_osds(&map, &hosts) }
+    };
+    map.map(with_probes).into()
 }
 
-fn summarize_osds(
-    map: OsdMap,
-    hosts: &OsdHosts,
-    knock_at: impl FnOnce(Vec<(String, SocketAddr)>) -> Vec<SilentOsd>,
-) -> Osds {
-    let name = |osd: &MapOsd| hosts.name(osd.osd);
-    let (up, down): (Vec<&MapOsd>, Vec<&MapOsd>) = map.osds.iter().partition(|osd| osd.up == 1);
+fn summarize_osds(map: &OsdMap, hosts: &OsdHosts) -> Osds {
+    let existing: Vec<&MapOsd> =
+        map.osds.iter().filter(|osd| !osd.has_state("destroyed")).collect();
+    let names = |is_meant: fn(&MapOsd) -> bool| {
+        existing.iter().filter(|osd| is_meant(osd)).map(|osd| hosts.name(osd.osd)).collect()
+    };
+    let numbers: BTreeSet<u32> = existing.iter().map(|osd| osd.osd).collect();
+    let removed = (0..map.max_osd).filter(|osd| !numbers.contains(osd));
+    let groups = map.crush_node_flags.iter().chain(&map.device_class_flags);
+    let groups = groups.filter(|(_, flags)| flags.iter().any(|flag| flag == "noup"));
+    let single = existing.iter().filter(|osd| osd.has_state("noup"));
+    let single = single.map(|osd| format!("osd.{}", osd.osd));
+    Osds {
+        all: existing.len(),
+        down: names(|osd| osd.up != 1),
+        removed: removed.take(MAX_REMOVED_OSDS).map(|osd| hosts.name(osd)).collect(),
+        full: names(|osd| osd.has_state("full")),
+        full_ratio: map.full_ratio.map(|ratio| (ratio * 1000.0).round() as u32),
+        noup: map.flags.split(',').any(|flag| flag == "noup"),
+        noup_groups: single.chain(groups.map(|(name, _)| name.clone())).collect(),
+        ..Osds::default()
+    }
+}
+
+/// Returns the OSDs that are up; if they are many, one of each host first.
+fn endpoints_to_probe(map: &OsdMap, hosts: &OsdHosts) -> Vec<(String, SocketAddr)> {
+    let up = map.osds.iter().filter(|osd| osd.up == 1);
+    let endpoints = up.filter_map(|osd| Some((hosts.name(osd.osd), *osd.addresses().first()?)));
     let mut seen = BTreeSet::new();
-    let endpoints = up.into_iter().filter_map(|osd| Some((name(osd), *osd.addresses().first()?)));
     let (first, rest): (Vec<_>, Vec<_>) =
         endpoints.partition(|(_, address)| seen.insert(address.ip()));
-    let silent = knock_at(first.into_iter().chain(rest).take(MAX_PROBED_OSDS).collect());
-    let noup = map.flags.split(',').any(|flag| flag == "noup");
-    let down = down.into_iter().map(name).collect();
-    Osds { all: map.osds.len(), down, silent, noup, only_mode: None, activating: None }
+    first.into_iter().chain(rest).take(MAX_PROBED_OSDS).collect()
 }
 
 /// Probes an OSD. It is only silent if the probe says so.
@@ -142,19 +189,29 @@ mod tests {
         });
         let places = json!([{ "id": 0, "hostname": "pve1" }, { "id": 3, "hostname": "pve3" },
             { "id": 4 }]);
-        let mut doors = Vec::new();
-        let knock_at = |all: Vec<(String, SocketAddr)>| {
-            doors = all.into_iter().map(|(osd, address)| format!("{osd}, {address}")).collect();
-            Vec::new()
-        };
-        let Osds { all, down, noup, .. } = summarize_osds(
-            from_value(map).unwrap(),
-            &OsdHosts::of(Ok(from_value(places).unwrap())),
-            knock_at,
-        );
+        let map: OsdMap = from_value(map).unwrap();
+        let hosts = OsdHosts::of(Ok(from_value(places).unwrap()));
+        let doors = endpoints_to_probe(&map, &hosts).into_iter();
+        let doors = Vec::from_iter(doors.map(|(osd, address)| format!("{osd}, {address}")));
+        let Osds { all, down, noup, .. } = summarize_osds(&map, &hosts);
         assert_eq!((all, noup), (5, true));
         assert_eq!(down, ["osd.3 on pve3", "osd.4"]);
         let first = ["osd.0 on pve1, 10.0.0.1:6800", "osd.2, 10.0.0.2:6802"];
         assert_eq!(doors, [&first[..], &["osd.1, 10.0.0.1:6801"]].concat());
+    }
+
+    #[test]
+    fn osds_that_are_full_removed_or_kept_down_are_named() {
+        let map = json!({
+            "max_osd": 4, "full_ratio": 0.949_999_988,
+            "crush_node_flags": { "pve2": ["noout"], "pve3": ["noup"] },
+            "osds": [{ "osd": 0, "up": 1, "state": ["exists", "full", "up"] },
+                { "osd": 1, "up": 0, "state": ["exists", "noup"] },
+                { "osd": 2, "up": 0, "state": ["destroyed", "exists"] }],
+        });
+        let osds = summarize_osds(&from_value(map).unwrap(), &OsdHosts::none());
+        assert_eq!((osds.all, osds.full_ratio, osds.noup), (2, Some(950), false));
+        assert_eq!([osds.full, osds.down], [["osd.0"], ["osd.1"]]);
+        assert_eq!([osds.removed, osds.noup_groups], [["osd.2", "osd.3"], ["osd.1", "pve3"]]);
     }
 }

@@ -15,6 +15,7 @@ use crate::read::ceph::deadline::{self, StillWanted};
 use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{MonitorAddress, read_own_addresses};
 use crate::read::ceph::session::{ask, open, open_own};
+use crate::read::ceph::strict_json::to_strict_json;
 use crate::sys::limited_read::read_config;
 use crate::sys::parallel::for_each;
 use crate::sys::root::Root;
@@ -156,7 +157,8 @@ pub fn request<T: DeserializeOwned>(cluster: &Cluster, command: Value) -> Result
     let what = format!("ask the monitors for `{}`", command["prefix"].as_str().unwrap_or_default());
     let answer = cluster.mon_command(&in_json(command)).or_failure(&what)?;
     // Drop the parser's error, because it could quote the reply, which may contain a key.
-    serde_json::from_slice(&answer).map_err(|_| Failure::new(what, "answer not understood"))
+    serde_json::from_str(&to_strict_json(&answer))
+        .map_err(|_| Failure::new(what, "answer not understood"))
 }
 
 fn in_json(mut command: Value) -> String {

@@ -108,6 +108,11 @@ impl Health {
     pub fn has_inactive_groups(&self) -> bool {
         self.has(UNAVAILABLE) && self.has_manager()
     }
+
+    /// Whether OSDs are down that the cluster still places data on.
+    pub fn has_osds_down(&self) -> bool {
+        self.has("OSD_DOWN")
+    }
 }
 
 /// A pool some of whose placement groups are inactive.
@@ -116,12 +121,53 @@ impl Health {
 pub struct InactivePool {
     /// The pool's name.
     pub pool: String,
-    /// How many of its groups `health detail` names; it names 50 of all pools together at most
-    /// (`mon_health_max_detail`).
+    /// How many of its groups are inactive. Without a `cause`, only those count that `health
+    /// detail` names, which are 50 of all pools together at most (`mon_health_max_detail`).
     pub count: usize,
     /// The health messages for some of them: `pg 2.1f is stuck inactive for 5m, current state
     /// unknown, last acting []`.
     pub groups: Vec<String>,
+    /// The gravest reason why one of them is inactive. `None` if the manager did not list the
+    /// state of each group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<InactiveCause>,
+    /// Whether `health detail` names none of them. It names most only after a minute
+    /// (`mon_pg_stuck_threshold`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_early: bool,
+}
+
+/// The health lists inactive placement groups up to this number (`mon_health_max_detail`).
+pub const GROUPS_IN_HEALTH_DETAIL: usize = 50;
+
+/// Why the manager takes a placement group for inactive, from the mildest reason to the gravest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum InactiveCause {
+    /// The manager has no report at all from the group's primary OSD. The group may work.
+    OsdUnheard,
+    /// No OSD reports the group, and it is not known why.
+    Unreported,
+    /// It waits for OSDs: too few of them are up, or they do not agree on its state.
+    Waiting,
+    /// The manager hears from the group's primary OSD, but not about this group. An OSD does not
+    /// create a group anew that has existed before.
+    NotOnItsOsd,
+    /// The OSDs that are up do not have its latest writes (`down`, `incomplete`).
+    Incomplete,
+}
+
+impl InactivePool {
+    /// Returns the `cause`, or as much of it as the health messages show.
+    pub fn known_cause(&self) -> InactiveCause {
+        let is_unreported = self.groups.iter().all(|group| has_state(group, "unknown"));
+        match self.cause {
+            Some(cause) => cause,
+            None if is_unreported => InactiveCause::Unreported,
+            None => InactiveCause::Waiting,
+        }
+    }
 }
 
 /// The numbers behind the health check `TOO_MANY_PGS`.
@@ -136,8 +182,8 @@ pub struct GroupsPerOsd {
     pub limit: u64,
 }
 
-/// What keeps a cluster's OSDs from answering.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// What keeps a cluster's OSDs from serving requests.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Osds {
     /// How many the cluster has.
@@ -145,12 +191,27 @@ pub struct Osds {
     /// Those that the monitors know to be down: `osd.0 on pve1`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<String>,
-    /// The OSDs that are marked up but do not answer this node. Of many, only some are probed.
+    /// Those that the cluster has had, and that were purged or destroyed: `osd.2`. One whose number
+    /// was given to a new OSD is not among them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<String>,
+    /// Those that are past the full ratio: `osd.0 on pve1`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub full: Vec<String>,
+    /// The full ratio in thousandths: 950.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_ratio: Option<u32>,
+    /// The OSDs that are marked up but do not answer this node. They are only probed if an image
+    /// was slow to open, and of many only some.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<SilentOsd>,
     /// Whether the `noup` flag keeps starting OSDs from being marked up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub noup: bool,
+    /// The OSDs, CRUSH buckets and device classes that have a `noup` flag of their own: `osd.1`,
+    /// `pve2`, `ssd`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub noup_groups: Vec<String>,
     /// The only mode in which this client connects (`ms_client_mode`: `crc`, `secure`); `None` if
     /// it takes several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -159,6 +220,20 @@ pub struct Osds {
     /// `None` if that could not be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub activating: Option<u64>,
+}
+
+impl Osds {
+    /// Whether groups that are inactive for this cause may be on OSDs that were removed.
+    pub fn may_miss_removed_ones(&self, cause: InactiveCause) -> bool {
+        cause >= InactiveCause::NotOnItsOsd && !self.removed.is_empty()
+    }
+
+    /// Whether no OSD has the current data of such groups. That an OSD does not report a group is
+    /// not enough, because the manager's last report from that OSD may be old.
+    pub fn have_lost_groups(&self, cause: InactiveCause) -> bool {
+        self.down.is_empty()
+            && (cause == InactiveCause::Incomplete || self.may_miss_removed_ones(cause))
+    }
 }
 
 /// An OSD that does not answer this node.
@@ -237,7 +312,10 @@ pub struct ClusterFacts {
     /// `None` in older surveys if the cluster's health names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_pools: Option<Reading<Vec<String>>>,
-    /// The pools with inactive placement groups (`health detail`); unknown without a running
+    /// Those of the `full_pools` whose quota is used up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pools_over_quota: Vec<String>,
+    /// The pools with inactive placement groups; unknown without a running
     /// manager. `None` in older surveys if the cluster's health names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inactive_pools: Option<Reading<Vec<InactivePool>>>,
@@ -249,7 +327,8 @@ pub struct ClusterFacts {
     /// read if a user seems to lack rights.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cache_tiers: BTreeMap<String, String>,
-    /// Why the OSDs do not answer. Only probed if an image was slow to open.
+    /// The state of the OSDs. Only read if an image was slow to open, or a pool is missing, is full
+    /// or has inactive placement groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub osds: Option<Reading<Osds>>,
     /// The placement of the images that were slow to open, where the monitors report it.
@@ -273,6 +352,26 @@ pub struct ClusterFacts {
 }
 
 impl ClusterFacts {
+    /// The state of the OSDs, if it was read.
+    pub fn known_osds(&self) -> Option<&Osds> {
+        self.osds.as_ref()?.known()
+    }
+
+    /// Whether the cluster is known to have no OSD at all.
+    pub fn has_no_osd(&self) -> bool {
+        self.known_osds().is_some_and(|osds| osds.all == 0)
+    }
+
+    /// Whether a flag of the OSD map is known to be set.
+    pub fn has_flag(&self, flag: &str) -> bool {
+        self.health.known().is_some_and(|health| health.has_flag(flag))
+    }
+
+    /// Returns what is known of a pool's inactive placement groups, if it has any.
+    pub fn inactive_pool(&self, pool: &str) -> Option<&InactivePool> {
+        self.inactive_pools.as_ref()?.known()?.iter().find(|found| found.pool == pool)
+    }
+
     /// The blocklist entry that blocks every client on this node (`ceph osd blocklist add HOST`, or
     /// a range). Assumes that the other clients use the same IP address as this tool.
     pub fn node_entry(&self) -> Option<&BlocklistEntry> {
@@ -298,6 +397,7 @@ pub fn is_peering(text: &str) -> bool {
     has_state(text, "peering")
 }
 
-fn has_state(text: &str, state: &str) -> bool {
+/// Like [`is_activating`], for any state.
+pub fn has_state(text: &str, state: &str) -> bool {
     text.split([' ', '+', ',']).any(|word| word == state)
 }

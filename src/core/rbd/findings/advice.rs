@@ -100,7 +100,9 @@ advice! {
     // By the result of connecting to a monitor's address.
     MonitorNotListening { addresses } Anytime
         "Connections to {addresses} are refused: start the monitor there (`systemctl start \
-            ceph-mon.target`), or check whether a firewall rejects them";
+            ceph-mon.target`), or check whether a firewall rejects them. If the monitor does not \
+            start, its log says why (`journalctl -u ceph-mon@ID`, and ceph-mon.ID.log in \
+            /var/log/ceph): its address may have changed, or its disk may be full";
     MonitorWithoutRoute { addresses } Anytime
         "There is no route to {addresses}: check whether that host is on, and the network to it";
     MonitorOutOfReach { addresses } Anytime
@@ -109,6 +111,20 @@ advice! {
     MonitorHangs { addresses } Anytime
         "Connections to {addresses} are accepted, but nothing is sent: check that monitor's log \
             and disk";
+    // For a cluster without any OSD.
+    MonitorsPerhapsNew Anytime
+        "Do not wipe any disk, and do not create OSDs or pools. If this cluster has had OSDs, its \
+            monitors were made anew, and their store can be rebuilt from the old OSDs: see \
+            \"Recovery using OSDs\" in Ceph's guide to troubleshooting monitors. Otherwise check \
+            that the storage's monitors are those of the right cluster";
+    // Put before the advice of a finding about OSDs.
+    OsdsKeptDown { scope, advice } MadeSure
+        "The flag `noup`{scope} keeps OSDs from joining the cluster after they start. It is \
+            normally set for maintenance; once that is over, unset the flag. If the problem \
+            remains: {advice}";
+    OsdsKeptUp { advice } MadeSure
+        "The flag `nodown` keeps Ceph from marking dead OSDs down. It is normally set for \
+            maintenance; once that is over, unset the flag. {advice}";
     // By the errno that a map failed with.
     PartOfMapMissing Anytime
         "something that the map needs is missing, such as the image, a parent of it, or its object \

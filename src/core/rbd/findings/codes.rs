@@ -285,9 +285,10 @@ codes! { findings {
         "the cluster's monitors answer, but some or all of its OSDs do not, so the image cannot \
             be read"
         Anytime
-        "Start the OSDs that are down (`systemctl start ceph-osd.target` on their hosts). If they \
-            are running already, check the network between them (`cluster_network`). A start that \
-            is still waiting continues once they are up";
+        "Start the OSDs that are down (`systemctl start ceph-osd.target` on their hosts). If one \
+            does not start, its log says why (`journalctl -u ceph-osd@ID`). If they are running \
+            already, check the network between them (`cluster_network`). A start that is still \
+            waiting continues once they are up";
     MonitorForwarded "monitor-forwarded" Blocker/Unknown was ClusterUnreachable
         "the configured monitor addresses lead to daemons that use other addresses (port \
             forwarding or NAT), so Ceph closes every connection"
@@ -347,9 +348,10 @@ codes! { findings {
         "the image's pool is full: Ceph holds back all writes, including the one that opens an \
             image, so the start hangs"
         Anytime
-        "Make room (`ceph df`, `ceph osd df`): delete what nobody needs, add OSDs, or raise the \
-            pool's quota (`ceph osd pool get-quota POOL`). A start that is still waiting \
-            continues once there is room";
+        "If the pool has reached its quota (`ceph osd pool get-quota POOL`), raise that. If OSDs \
+            are full (`ceph osd df`), add OSDs, or raise the full ratio a little (`ceph osd \
+            set-full-ratio`), delete what is not needed, and set it back. A start that is still \
+            waiting continues once there is room";
     PlacementGroupsInactive "placement-groups-inactive" Blocker
         {AwaitsCluster MayAnswerLater MayExplain MayStartAnyway}
         was ClusterUnreachable

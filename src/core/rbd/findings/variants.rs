@@ -136,6 +136,12 @@ variants! {
                 in the pool"
             remedy "{advice}";
     }
+    PoolMissing {
+        ClusterWithoutOsds { advice } Anytime
+            summary "the cluster has neither the storage's pool nor any OSD: its monitors may be \
+                new, and all data may still be on the old OSDs"
+            remedy "{advice}";
+    }
     ImageShared {
         ImageTwiceInGuest Anytime
             summary "the guest's config has this image twice"
@@ -416,7 +422,18 @@ variants! {
             remedy "nothing, if the VM is to boot from the network or from a CD. Otherwise put the \
                 disk that the system is on into the boot order";
     }
+    StorageLineDropped {
+        StorageLinePerhapsDropped Anytime
+            summary "storage.cfg has a line for one of this guest's storages that rbd-preflight \
+                does not know; a newer Proxmox VE may accept it"
+            remedy "correct the line if it is a mistake";
+    }
     ConfigLineDropped {
+        LinePerhapsDropped Anytime
+            summary "a disk's line has an option that rbd-preflight does not know; a newer Proxmox \
+                VE may accept it, so the disk is checked like any other"
+            remedy "correct the line if it is a mistake: Proxmox VE then starts the guest without \
+                the disk";
         // An hour later a task may be working on the snapshot.
         SnapshotUnfinished JustChecked
             summary "a snapshot was not completely created or deleted; Proxmox VE cannot roll back \
@@ -492,6 +509,12 @@ variants! {
             summary "this node may lack something that the guest needs: {what}";
     }
     DiskDropped {
+        DiskPerhapsDropped Anytime
+            summary "this disk's line has a value that rbd-preflight does not know; a newer \
+                Proxmox VE may accept it, and any other ignores the disk"
+            remedy "If the value is a mistake, correct the line. Otherwise upgrade rbd-preflight. \
+                Until then, it only checks this disk for a second writer, and neither maps nor \
+                repairs it";
         NotOpenInQemu Anytime
             summary "the guest is running without this disk: it is in the config, but QEMU has not \
                 opened it"
@@ -756,12 +779,50 @@ variants! {
         PoolFullAfterStart Anytime as Warning
             summary "a pool that the guest uses is full: Ceph holds back writes until there is \
                 room";
+        QuotaReached { pool } Anytime
+            remedy "Raise the pool's quota: `ceph osd pool get-quota {pool}` shows it, and `ceph \
+                osd pool set-quota {pool} max_bytes SIZE` sets it (or `max_objects`; 0 means no \
+                limit). A start that is still waiting then continues";
+        // An hour later somebody may have set another ratio.
+        OsdsFull { now, raised } JustChecked
+            remedy "Raise the full ratio from {now} to {raised} for now: until then, even \
+                deleting an image fails. Then make room at once: delete images and snapshots that \
+                are not needed, or add OSDs. Afterwards, set the ratio back to {now}";
+        OsdsFullAtLimit { now } Anytime
+            remedy "Add OSDs, or move data off the full ones (`ceph osd reweight`). Do not raise \
+                the full ratio: it is {now} already, and an OSD that runs out of space may not \
+                start again. Deleting an image fails as long as an OSD is full";
     }
     PlacementGroupsInactive {
         ImagesAnswer Anytime as Warning
-            summary "placement groups of the image's pool are inactive: the guest's images can be \
-                read, but reads and writes of the data in those groups hang until they are active \
-                again";
+            summary "placement groups with the guest's data are inactive, and reads and writes in \
+                them wait until they are active again";
+        GroupsOfOsdsDown Anytime
+            remedy "Start the OSDs that are down (`systemctl start ceph-osd.target` on their \
+                hosts). If one does not start, its log says why (`journalctl -u ceph-osd@ID`). Do \
+                not mark an OSD as lost, and do not wipe one: it may have the only copy of the \
+                data";
+        GroupsPerhapsOnRemovedOsds { advice } MadeSure
+            remedy "Do not wipe the disks of the OSDs that were removed: they may have the only \
+                copy of the data. {advice}";
+        GroupsLost Anytime
+            summary "no OSD of the cluster has the current data of some placement groups, so the \
+                guest's data in them cannot be read or written"
+            remedy "Do not wipe or reuse the disks of OSDs that were removed or replaced: they may \
+                have the only copy of the data. Copy the groups from such a disk to an OSD of the \
+                cluster (`ceph-objectstore-tool`, export and import, while that OSD is stopped). \
+                Never run `ceph osd force-create-pg` or `ceph osd lost` before that: both give up \
+                the data. If those disks cannot be read, restore the guest from a backup";
+        GroupsNotFound Anytime
+            summary "no OSD reports some placement groups with the guest's data"
+            remedy "If an OSD was removed or replaced, do not wipe its disk: it may have the only \
+                copy of these groups. `ceph pg ID query` only succeeds if an OSD has the group. If \
+                it does, check the network between that OSD and the manager";
+        GroupsLackOsds Anytime
+            remedy "If an OSD was removed, do not wipe its disk until the groups are active. A \
+                group that is `undersized` needs more OSDs: mark those in again that are out by \
+                mistake (`ceph osd in OSD`), or add new ones. For other states, `ceph pg ID \
+                query` shows what the group is waiting for";
         // An hour later somebody may have set a higher limit.
         GroupsRefused { now, raised } JustChecked
             summary "the OSDs refuse to take more placement groups: reads and writes of the data \
@@ -812,11 +873,11 @@ variants! {
             remedy "add hosts with OSDs. If this is to stay a single node, let the pool put its \
                 copies on different OSDs instead";
         GroupsUnreported Anytime as Warning
-            summary "Ceph's manager does not know the state of placement groups of the image's \
-                pool, but the guest's images can be read"
-            remedy "If all OSDs are up, they do not reach the manager, and the disks work: check \
-                that it runs, and that no firewall closes its ports (6800 and up). Otherwise bring \
-                back the OSDs that are down";
+            summary "Ceph's manager does not hear from some OSDs, so the state of their placement \
+                groups is not known; the guest's images can be opened"
+            remedy "Check that no firewall closes the manager's ports (6800 and up) to the OSDs' \
+                hosts, and that those OSDs are running. If the manager has just started, check \
+                again in a minute";
     }
     OsdsSilent {
         ObjectUnfound { until } Anytime by Wait
@@ -827,7 +888,8 @@ variants! {
         ObjectUnfoundAllUp { group } MadeSure by Wait
             summary "Ceph does not find the newest copy of an object that the image needs, \
                 although no OSD is down"
-            remedy "If an OSD has just been started, check again in a minute. Otherwise find out \
+            remedy "Do not wipe the disk of an OSD that was removed: it may have that copy. If an \
+                OSD has just been started, check again in a minute. Otherwise find out \
                 which OSD was removed last: under `might_have_unfound`, `ceph pg {group} query` \
                 lists where the object may be. If the disk of that OSD can still be read, copy \
                 the placement group from it to another OSD (`ceph-objectstore-tool`, export and \
@@ -852,17 +914,10 @@ variants! {
                 cannot reach the others. Check the network between the OSDs (`cluster_network`) \
                 and its MTU; OSDs that are cut off log `heartbeat_check: no reply`. Otherwise \
                 check the disk and the log of each OSD of the placement group";
-        OsdsKeptUp { advice } MadeSure by Wait
-            remedy "The flag `nodown` keeps Ceph from marking dead OSDs down. It is normally set \
-                for maintenance; once that is over, unset the flag. {advice}";
         ImageSilent Anytime by Wait
             summary "the cluster's monitors answer, but the image does not"
             remedy "see `ceph health detail` and `ceph osd tree` for OSDs and placement groups \
                 that do not serve requests";
-        OsdsKeptDown MadeSure by Wait
-            remedy "The flag `noup` keeps OSDs from coming up. It is normally set for \
-                maintenance. Once the maintenance is over, unset the flag, and start the OSDs \
-                that are not running";
         OsdsOfferNoMode Anytime by Manual
             remedy "Check whether the OSDs offer that mode (`ms_service_mode`). `ms_client_mode = \
                 crc secure` in the storage's ceph.conf accepts both modes, as Ceph does by default";

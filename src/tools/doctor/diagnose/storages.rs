@@ -78,8 +78,8 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
         command: route(storage).display(caps_template(user_of(storage), [&storage.section])),
         compare: template_remark(user_of(storage)),
     };
-    let reading = match &storage.cluster {
-        Reading::Known((_, reading)) => reading,
+    let (cluster, reading) = match &storage.cluster {
+        Reading::Known(known) => known,
         Reading::Unknown(failure) => return unreached(storage, name, failure),
     };
     match reading {
@@ -88,6 +88,10 @@ fn reach(storage: &StorageCheck) -> DoctorCheck {
         | ImageReading::InTrash(_)
         | ImageReading::Found(_) => {
             DoctorCheck::ok(&name, format!("{who} can access the pool {pool}"))
+        }
+        ImageReading::PoolMissing if cluster.has_no_osd() => {
+            fail(format!("the cluster has no pool {pool}, and no OSD"))
+                .remedy(&Advice::MonitorsPerhapsNew)
         }
         ImageReading::PoolMissing => {
             fail(format!("the cluster has no pool {pool}")).remedy_of(Code::PoolMissing)
