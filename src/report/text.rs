@@ -463,13 +463,7 @@ fn config_row(disk: &Disk) -> Vec<String> {
         (None, _) => disk.volid.clone(),
     };
     let role = if disk.role == Role::Disk { String::new() } else { word(&disk.role) };
-    let dropped = disk.pve_drops.as_ref().map(|dropped| {
-        format!(
-            "Proxmox VE ignores the line: \
-            {}",
-            dropped.why
-        )
-    });
+    let dropped = disk.pve_drops.as_ref().map(|dropped| dropped.describe("the line"));
     vec![disk.key.clone(), image, word(&disk.access), role, dropped.unwrap_or_default()]
 }
 

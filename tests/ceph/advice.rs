@@ -1,6 +1,8 @@
 //! The printed advice works and does no harm. Each command that a finding shows is pasted unchanged
 //! on a node that has the fault, and the finding must then be gone.
 
+mod other_releases;
+
 use super::caps::new_user;
 use crate::common::node::{DEFAULT, Node, Ran, codes, finding, new_vmid, program};
 use crate::common::{HANG, Lab, unique, wait_until};

@@ -275,6 +275,44 @@ for name in sys.argv[1:]:
     );
 }
 
+/// A user validates against the whole file, without choosing a definition.
+#[test]
+fn the_whole_schema_accepts_every_releases_reports_and_no_wrong_one() {
+    let schema: Value = serde_json::from_str(&read("docs/report.schema.json")).unwrap();
+    let of_list = json!({ "$defs": schema["$defs"], "items": { "anyOf": schema["anyOf"] } });
+    let rejected =
+        |reports: &[Value]| faults_by(&[(String::new(), of_list.clone())], "", &json!(reports));
+    let mut reports: Vec<Value> = Vec::new();
+    for release in std::fs::read_dir(path("tests/fixtures/released")).unwrap() {
+        let data = release.unwrap().path();
+        let printed = std::fs::read_dir(data.join("json")).unwrap().map(|it| it.unwrap().path());
+        for file in printed.chain([data.join("surveys/516.check.json")]) {
+            reports.push(serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap());
+        }
+    }
+    assert!(reports.len() > 50, "{}", reports.len());
+    assert_eq!(rejected(&reports), "");
+
+    let spoiled = |file: &str, place: &str| {
+        let text = read(&format!("tests/fixtures/released/0.3.0/json/{file}.json"));
+        let mut report: Value = serde_json::from_str(&text).unwrap();
+        *report.pointer_mut(place).unwrap() = json!("wrong");
+        report
+    };
+    let wrong = [
+        json!({ "schema": 1 }),
+        json!({ "schema": 1, "nodes": "wrong", "guests": [] }),
+        spoiled("repair", "/verdict"),
+        spoiled("checks", "/guests/0/findings/0/severity"),
+        spoiled("disks", "/disks/0/access"),
+        spoiled("doctor", "/checks/0/state"),
+        spoiled("leave", "/may_go_down"),
+        spoiled("start", "/started"),
+    ];
+    let faults = rejected(&wrong);
+    assert_eq!(faults.lines().count(), wrong.len(), "{faults}");
+}
+
 #[test]
 fn what_is_printed_as_json_is_as_the_schema_says() {
     let (node, vmid) = eventful();

@@ -1397,7 +1397,7 @@ cases:
   # ------------------------------------------------------------------------- what Proxmox VE or the kernel refuses, and why
   - name: placement-groups-inactive
     survey:
-      clusters: &inactive
+      clusters:
         "0":
           known:
             health: { known: { status: HEALTH_WARN, checks: [ [PG_AVAILABILITY, "Reduced data availability: 3 pgs inactive"] ] } }
@@ -1408,7 +1408,88 @@ cases:
     survey: { clusters: { "0": { known: { inactive_pools: { known: [ { pool: vms, count: 1, groups: ["pg 2.1f is down, acting [3]"] } ] } } } } }
   - name: placement-groups-inactive-only-for-the-manager
     finds: placement-groups-inactive
-    survey: { clusters: *inactive }
+    survey:
+      clusters:
+        "0":
+          known: &unknown-group
+            health: { known: { status: HEALTH_WARN, checks: [ [PG_AVAILABILITY, "Reduced data availability: 1 pg inactive"] ] } }
+            inactive_pools: { known: [ &pool-with-unknown-group { pool: vms, count: 1, cause: osd-unheard, groups: ["pg 2.1f is stuck inactive for 5m, current state unknown, last acting []"] } ] }
+            osds: { known: { all: 3 } }
+  - name: placement-groups-inactive-that-no-osd-reports
+    finds: placement-groups-inactive
+    survey: { clusters: { "0": { known: { <<: *unknown-group, inactive_pools: &not-on-its-osd { known: [ { <<: *pool-with-unknown-group, cause: not-on-its-osd } ] } } } } }
+  - name: placement-groups-inactive-since-their-osd-was-purged
+    finds: placement-groups-inactive
+    survey: { clusters: { "0": { known: &purged { <<: *unknown-group, inactive_pools: *not-on-its-osd, osds: { known: { all: 3, removed: [osd.3] } } } } } }
+  - name: placement-groups-inactive-since-the-osd-with-the-header-was-purged
+    finds: placement-groups-inactive
+    survey: { clusters: { "0": { known: *purged } }, disks: { scsi1: *no-answer-of-image } }
+  - name: placement-groups-inactive-since-osds-are-down-or-purged
+    finds: placement-groups-inactive
+    survey: { clusters: { "0": { known: { <<: *purged, osds: { known: { all: 3, down: [osd.1 on pve2], removed: [osd.3] } } } } } }
+  - name: placement-groups-inactive-since-osds-have-just-gone-down
+    finds: placement-groups-inactive
+    survey:
+      clusters:
+        "0":
+          known: &just-down
+            health: { known: { status: HEALTH_WARN, checks: [ [OSD_DOWN, 2 osds down] ] } }
+            inactive_pools: { known: [ { pool: vms, count: 5, cause: waiting, is_early: true, groups: ["pg 2.1f is undersized+degraded+peered, acting [0]"] } ] }
+            osds: { known: { all: 4, down: [osd.2 on pve3, osd.3 on pve4] } }
+  - name: placement-groups-inactive-since-a-flag-keeps-a-hosts-osds-down
+    finds: placement-groups-inactive
+    survey: { clusters: { "0": { known: { <<: *just-down, osds: { known: { all: 4, down: [osd.2 on pve3, osd.3 on pve4], noup_groups: [pve3] } } } } } }
+  - name: placement-groups-inactive-since-too-few-osds-are-left
+    finds: placement-groups-inactive
+    survey: { clusters: { "0": { known: { <<: *just-down, health: { known: { status: HEALTH_OK, checks: [] } }, osds: { known: { all: 2, removed: [osd.2, osd.3] } } } } } }
+  - name: osds-silent-since-they-restarted-under-noup-and-nodown
+    finds: osds-silent
+    survey:
+      clusters:
+        "0":
+          known:
+            health: &noup-and-nodown { known: { status: HEALTH_WARN, checks: [ [OSDMAP_FLAGS, "noup,nodown flag(s) set"] ] } }
+            osds: { known: { all: 3, noup: true } }
+            header_placements: [ { <<: *header-placement, silent: [] } ]
+      disks: { scsi1: *no-answer-of-image }
+  - name: cluster-health-under-noup-and-nodown
+    finds: cluster-health
+    survey: { clusters: { "0": { known: { health: *noup-and-nodown } } } }
+  - name: cluster-full-since-osds-are-full
+    finds: cluster-full
+    survey:
+      clusters:
+        "0":
+          known: &full-osds
+            full_pools: { known: [vms] }
+            health: { known: { status: HEALTH_ERR, checks: [ [OSD_FULL, 1 full osd(s)], [POOL_FULL, 1 pool(s) full] ] } }
+            osds: { known: { all: 3, full: [osd.1 on pve2], full_ratio: 950 } }
+  - name: cluster-full-although-the-ratio-was-raised
+    finds: cluster-full
+    survey: { clusters: { "0": { known: { <<: *full-osds, osds: { known: { all: 3, full: [osd.1 on pve2], full_ratio: 960 } } } } } }
+  - name: cluster-full-by-its-quota
+    finds: cluster-full
+    survey: { clusters: { "0": { known: { full_pools: { known: [vms] }, pools_over_quota: [vms], health: { known: { status: HEALTH_WARN, checks: [ [POOL_FULL, 1 pool(s) full] ] } } } } } }
+  - name: pool-missing-since-the-monitors-are-new
+    finds: pool-missing
+    survey: { clusters: { "0": { known: { osds: { known: { all: 0 } } } } }, disks: { scsi0: { reading: pool_missing }, scsi1: { reading: pool_missing } } }
+  - name: placement-groups-inactive-in-a-new-pool-of-new-monitors
+    finds: placement-groups-inactive
+    survey:
+      clusters:
+        "0": { known: { osds: { known: { all: 0 } }, header_placements: [ { <<: *header-placement, osds: [], spread: { <<: *spread, buckets: 0, osds: 0 } } ] } }
+      disks: { scsi1: *no-answer-of-image }
+  - name: disk-dropped-perhaps
+    finds: disk-dropped
+    survey:
+      guest: { notes: [ { disk: scsi0, may_be_newer: true, file: /etc/pve/nodes/pve1/qemu-server/516.conf, line: 9, text: "Proxmox VE 9.2 ignores scsi0, but a newer one may accept it: aio=`newmode` is not one of native, threads, io_uring" } ] }
+      disks: { scsi0: { pve_drops: { why: "aio=`newmode` is not one of native, threads, io_uring", unknown_option: false, unknown_choice: true } } }
+  - name: config-line-dropped-perhaps
+    finds: config-line-dropped
+    survey: { guest: { notes: [ { may_be_newer: true, file: /etc/pve/nodes/pve1/qemu-server/516.conf, line: 9, text: "Proxmox VE 9.2 ignores scsi0, but a newer one may accept it: unknown option future" } ] } }
+  - name: storage-line-dropped-perhaps
+    finds: storage-line-dropped
+    survey: { guest: { notes: [ { storage: ceph-krbd, may_be_newer: true, file: /etc/pve/storage.cfg, line: 12, text: "Proxmox VE 9.2 ignores content of the storage ceph-krbd, but a newer one may accept it: `images,newtype` is not valid" } ] } }
   - name: kernel-too-old
     when: hook
     survey:

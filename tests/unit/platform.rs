@@ -62,6 +62,54 @@ impl Node {
 }
 
 #[test]
+fn a_content_type_that_we_do_not_know_refuses_no_volume() {
+    let node = Node::new();
+    let storages = "rbd: vms\n\tpool rbd\n\ndir: isos\n\tpath /srv\n\tcontent iso,newtype\n";
+    node.write("/etc/pve/storage.cfg", storages);
+    node.write("/srv/template/iso/a.iso", "");
+    node.config("ide2: isos:iso/a.iso,media=cdrom\n");
+    assert_eq!(node.finding("storage-content"), None);
+    let found = node.finding("storage-line-dropped").unwrap();
+    assert!(found["summary"].as_str().unwrap().contains("a newer Proxmox VE may accept it"));
+    node.write("/etc/pve/storage.cfg", &storages.replace("newtype", "new/type"));
+    assert!(node.finding("storage-content").is_some(), "no release accepts that");
+}
+
+#[test]
+fn a_mount_option_that_we_do_not_know_stops_no_container() {
+    let node = Node::new();
+    std::fs::remove_file(node.0.path().join("etc/pve/local/qemu-server/516.conf")).unwrap();
+    node.write("/proc/net/unix", "");
+    let finding = |options: &str| {
+        let config = format!("rootfs: vms:vm-516-disk-0,mountoptions={options}\n");
+        node.write("/etc/pve/nodes/pve1/lxc/516.conf", &config);
+        node.finding("disk-dropped").unwrap()
+    };
+    let newer = finding("noatime;newoption");
+    assert_eq!(newer["severity"], "warning");
+    assert!(newer["summary"].as_str().unwrap().contains("a newer Proxmox VE may accept it"));
+    assert_eq!(finding("noatime # fast")["severity"], "blocker");
+}
+
+#[test]
+fn glusterfs_is_a_storage_type_until_its_plugin_is_gone() {
+    let node = Node::new();
+    let storages = "rbd: vms\n\tpool rbd\n\nglusterfs: gl\n\tpath /mnt/pve/gl\n\tvolume gv0\n\
+        \tcontent images,iso\n";
+    node.write("/etc/pve/storage.cfg", storages);
+    node.config("scsi1: gl:516/vm-516-disk-0.qcow2\nide2: gl:iso/a.iso,media=cdrom\n");
+    node.write("/usr/share/perl5/PVE/Storage.pm", "use PVE::Storage::GlusterfsPlugin;\n");
+    for code in ["storage-line-dropped", "storage-unknown", "storage-content"] {
+        assert_eq!(node.finding(code), None);
+    }
+    for code in ["volume-missing", "iso-missing"] {
+        assert!(node.finding(code).is_none_or(|it| it["severity"] == "note"), "it is not mounted");
+    }
+    node.write("/usr/share/perl5/PVE/Storage.pm", "use PVE::Storage::NFSPlugin;\n");
+    assert!(node.finding("storage-line-dropped").is_some());
+}
+
+#[test]
 fn a_storage_for_containers_volumes_holds_no_vms_disk() {
     let node = Node::new();
     let finds = |version: u32, content: &str| {

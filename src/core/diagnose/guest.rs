@@ -67,6 +67,13 @@ fn noted(survey: &Survey, policy: &Policy, note: &Note) -> Finding {
         (None, None) => Code::ConfigLineDropped,
     };
     let finding = Finding { disk: note.disk.clone(), ..Finding::new(code, at(note)) };
+    if note.may_be_newer {
+        return finding.told_as(match code {
+            Code::DiskDropped => Variant::DiskPerhapsDropped,
+            Code::StorageLineDropped => Variant::StorageLinePerhapsDropped,
+            _ => Variant::LinePerhapsDropped,
+        });
+    }
     if survey.guest.kind != Kind::Lxc || note.disk.as_deref() != Some("rootfs") {
         return finding;
     }

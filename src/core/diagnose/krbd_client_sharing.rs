@@ -154,7 +154,8 @@ fn requested(
     (there && disk.disk.access == RbdDriver::Krbd).then(|| ClientIdentity::of_map(&map))
 }
 
-/// PVE maps the disks of Windows guests with `rxbounce` (bug 5779; libpve-storage-perl 9.0.16).
+/// PVE maps the disks of Windows guests with `rxbounce`, since libpve-storage-perl 9.0.16 (bug
+/// 5779).
 pub fn rxbounce(survey: &Survey, disk: &DiskFacts) -> bool {
-    disk.disk.krbd_storage && survey.guest.is_windows()
+    disk.disk.krbd_storage && survey.guest.is_windows() && !survey.guest.lacks_rxbounce
 }

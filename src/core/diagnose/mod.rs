@@ -45,6 +45,7 @@ pub mod finding;
 mod guest;
 mod guest_settings;
 pub mod image;
+mod inactive_groups;
 pub mod keys;
 pub mod krbd_client_sharing;
 pub mod last_writer;
@@ -58,6 +59,7 @@ pub mod object_map;
 mod object_map_advice;
 pub mod objection;
 pub mod orphans;
+mod osd_flags;
 mod other_user;
 pub mod own_hookscript;
 mod parents;
@@ -200,13 +202,25 @@ fn of_disk(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
         finding.disk = Some(disk.disk.key.clone());
         finding.image = disk.spec().map(|spec| spec.to_string());
         if disk.is_dropped() {
-            // A disk that Proxmox VE ignores cannot block a start, and its image must not be
-            // changed for this guest.
-            finding.severity = finding.severity.min(Severity::Warning);
-            finding.remedy.leave_unrepaired("Proxmox VE does not see this disk".to_owned());
+            limit_for_dropped_disk(finding, disk);
         }
     }
     findings
+}
+
+/// A disk that Proxmox VE ignores cannot block a start, and its image must not be changed for this
+/// guest. If a newer Proxmox VE may open it all the same, a second writer still stops the start.
+fn limit_for_dropped_disk(finding: &mut Finding, disk: &DiskFacts) {
+    const SECOND_WRITER: [Code; 3] =
+        [Code::InUseElsewhere, Code::LockOwnerAlive, Code::MappingBusy];
+    if !(disk.has_unknown_choice() && SECOND_WRITER.contains(&finding.code)) {
+        finding.severity = finding.severity.min(Severity::Warning);
+    }
+    let why = match disk.has_unknown_choice() {
+        true => "Proxmox VE may not see this disk",
+        false => "Proxmox VE does not see this disk",
+    };
+    finding.remedy.leave_unrepaired(why.to_owned());
 }
 
 /// Says that the hook comes too late for a disk, if it has one of these `findings` or would share a

@@ -547,8 +547,13 @@ impl DiskFacts {
         self.disk.spec()
     }
 
-    /// Whether PVE drops the disk's line because of a mistake in it, and not of an option that a
-    /// newer PVE may know.
+    /// Whether the disk's line has a choice that may be a typo, or a newer PVE's.
+    pub fn has_unknown_choice(&self) -> bool {
+        self.disk.pve_drops.as_ref().is_some_and(|dropped| dropped.unknown_choice)
+    }
+
+    /// Whether PVE drops the disk's line because of what is or may be a mistake in it, and not of
+    /// an option that a newer PVE may know.
     pub fn is_dropped(&self) -> bool {
         self.disk.pve_drops.as_ref().is_some_and(|dropped| !dropped.unknown_option)
     }

@@ -2,6 +2,7 @@
 //! Proxmox VE.
 
 use crate::diagnose::diagnose;
+use crate::diagnose::disk_risk::DiskRisk;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::lock_takeover::allow_now;
 use crate::diagnose::start_verdict::{StartVerdict, Verdict};
@@ -489,6 +490,27 @@ fn inactive_placement_groups_stop_only_a_guest_whose_image_does_not_answer() {
     assert_eq!(seen.severity("cluster-health"), Some(Severity::Note));
 }
 
+#[test]
+fn inactive_groups_count_in_every_pool_that_a_disk_reads_from() {
+    let mut survey = healthy();
+    for storage in survey["storages"].as_object_mut().unwrap().values_mut() {
+        storage["section"]["data_pool"] = json!("templates-data");
+    }
+    let image = &mut survey["disks"][0]["reading"]["found"];
+    image["data_pool"] = json!({ "known": { "name": "data", "readable": { "known": true } } });
+    image["parents"] = json!({ "known": [{
+        "spec": { "pool": "templates", "namespace": null, "image": "base-1-disk-0" }, "id": "1",
+        "snapshot": "__base__", "trashed": false,
+        "features": { "known": ["layering", "data-pool"] },
+    }] });
+    for pool in ["rbd", "data", "templates", "templates-data", "another"] {
+        survey["clusters"][0]["known"]["inactive_pools"] = json!({ "known": [
+            { "pool": pool, "count": 1, "groups": ["pg 2.1f is down, acting [3]"] } ] });
+        let expected = (pool != "another").then_some(DiskRisk::PartsHang);
+        assert_eq!(DiskRisk::worst(&see(&survey).findings), expected, "{pool}");
+    }
+}
+
 /// The user of a second connection may be allowed to read the blocklist when the first is not.
 #[test]
 fn a_blocklist_that_one_user_may_not_read_is_read_by_another() {
@@ -921,6 +943,22 @@ fn a_line_that_pve_drops_can_only_warn() {
     assert_eq!(StartVerdict::of(&seen.findings).exit() as u8, 0);
     survey["disks"][0]["pve_drops"] = json!({ "why": "newer=1", "unknown_option": true });
     assert_eq!(see(&survey).actions.len(), 4, "a newer PVE may know the option");
+}
+
+#[test]
+fn a_line_with_an_unknown_choice_stops_a_start_only_beside_a_second_writer() {
+    let mut survey = mendable();
+    let dropped = json!({ "why": "aio=newmode", "unknown_option": false, "unknown_choice": true });
+    survey["disks"][0]["pve_drops"] = dropped;
+    for trigger in [Trigger::ByHand, Trigger::BeforeStart, Trigger::Start { reset: true }] {
+        let seen = see_with(&survey, &policy("").on(trigger));
+        assert!(seen.actions.is_empty() && !StartVerdict::of(&seen.findings).stops());
+    }
+    let watcher = json!({ "address": "10.0.0.2:0/7", "client": 4711, "cookie": 1 });
+    survey["disks"][0]["reading"]["found"]["watchers"] = json!({ "known": [watcher] });
+    assert_eq!(see(&survey).severity("in-use-elsewhere"), Some(Severity::Unsafe));
+    survey["disks"][0]["reading"] = json!("image_missing");
+    assert_eq!(see(&survey).severity("image-missing"), Some(Severity::Warning));
 }
 
 /// QEMU opens an EFI disk only with `bios: ovmf`, but Proxmox VE still maps it at a start if the

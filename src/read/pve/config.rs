@@ -154,7 +154,7 @@ fn passes_check(kind: Kind, entry: &KeyValue) -> bool {
     };
     match key {
         DriveOption::Volume(bus, _) => drive::read_drive(bus, &entry.value).rejected.is_none(),
-        DriveOption::NoSlot(..) => false,
+        DriveOption::NoSlot { .. } => false,
         DriveOption::Other if kind == Kind::Lxc => true,
         DriveOption::Other => {
             vm_setting(&entry.key, &entry.value).is_some()

@@ -50,8 +50,9 @@ const MOUNTPOINTS: u32 = 256;
 pub(crate) enum DriveOption {
     /// A volume, with its position in Proxmox VE's order.
     Volume(Bus, u32),
-    /// It looks like a volume, but PVE 9.2 has no such slot.
-    NoSlot(Bus, u32),
+    /// It looks like a volume, but PVE 9.2 has no such slot. A newer one may have it if its number
+    /// is merely too high.
+    NoSlot { bus: Bus, order: u32, is_too_high: bool },
     /// Something else.
     Other,
 }
@@ -93,11 +94,9 @@ pub(crate) fn container_key(key: &str) -> DriveOption {
 
 /// Validates a slot number: `scsi00` and `scsi31` are invalid.
 fn slot(bus: Bus, before: u32, index: &str, slots: u32) -> DriveOption {
-    match index.parse::<u32>() {
-        Ok(number) if number < slots && number.to_string() == index => {
-            DriveOption::Volume(bus, before + number)
-        }
-        _ => DriveOption::NoSlot(bus, before + slots),
+    match index.parse::<u32>().ok().filter(|number| number.to_string() == index) {
+        Some(number) if number < slots => DriveOption::Volume(bus, before + number),
+        number => DriveOption::NoSlot { bus, order: before + slots, is_too_high: number.is_some() },
     }
 }
 
@@ -134,14 +133,19 @@ pub(crate) fn read_drive(bus: Bus, value: &[u8]) -> DriveLine<'_> {
     let cdrom = found.get("media") == Some(b"cdrom");
     let read_only = found.get("ro") == Some(b"1");
     let overlay = found.get("snapshot") == Some(b"1");
-    let rejected = if !container && value.contains(&b'\r') {
+    let mut rejected = if !container && value.contains(&b'\r') {
         Some(Dropped::wrong("a carriage return".to_owned()))
     } else {
         found.rejected()
     };
-    // Conflicts are only reported for strings that pass the schema.
-    let conflict = || conflict(bus, &found).map(Dropped::wrong);
-    let unusable = if container || rejected.is_some() { None } else { conflict() };
+    let conflict = if container { None } else { conflict(bus, &found).map(Dropped::wrong) };
+    // Proxmox VE only looks for conflicts in a string that passes the schema.
+    let mut unusable = None;
+    match &rejected {
+        None => unusable = conflict,
+        Some(dropped) if dropped.may_be_newer() => rejected = conflict.or(rejected),
+        Some(_) => {}
+    }
     let size = found.get("size");
     let cache = found.get("cache");
     let aio = found.get("aio");
@@ -298,6 +302,26 @@ mod tests {
             assert!(taken(Bus::Scsi, good), "{good}");
         }
         assert!(!taken(Bus::Virtio, "media=cdrom"));
+    }
+
+    #[test]
+    fn only_a_line_that_is_well_formed_may_be_a_newer_releases() {
+        for (bus, options, expected) in [
+            (Bus::Scsi, "aio=newmode", (false, true)),
+            (Bus::Scsi, "aio=newmode,new=1", (false, true)),
+            (Bus::Tpmstate, "version=v3.0", (false, true)),
+            (Bus::Rootfs, "mountoptions=noatime;new", (false, true)),
+            (Bus::Scsi, "new=1", (true, false)),
+            (Bus::Scsi, "aio=native # fast", (false, false)),
+            (Bus::Scsi, "aio=newmode,size=8g", (false, false)),
+            (Bus::Scsi, "aio=newmode,mbps_max=5", (false, false)),
+            (Bus::Scsi, "new=1,mbps_max=5", (false, false)),
+            (Bus::Rootfs, "mountoptions=noatime;", (false, false)),
+        ] {
+            let text = format!("ceph:vm-1-disk-0,{options}");
+            let dropped = read_drive(bus, text.as_bytes()).rejected.unwrap();
+            assert_eq!((dropped.unknown_option, dropped.unknown_choice), expected, "{options}");
+        }
     }
 
     #[test]

@@ -134,7 +134,9 @@ const ROOT: Options = &[
     ("acl", property::ValueType::Boolean),
     (
         "mountoptions",
-        property::ValueType::Valid(is_mount_options, "mount options joined by semicolons"),
+        property::ValueType::EnumList(&[
+            "discard", "lazytime", "noatime", "nodev", "noexec", "nosuid",
+        ]),
     ),
     ("idmap", property::ValueType::Valid(is_idmap, "passthrough or entries like u:0:100000:65536")),
     ("ro", property::ValueType::Boolean),
@@ -164,11 +166,6 @@ static WWN_NAME: PerlPattern = PerlPattern::new(r"^0x[0-9a-fA-F]{16}$");
 fn is_mount_text(text: &[u8]) -> bool {
     static CLIMBS: PerlPattern = PerlPattern::new(r"^\.\./|/\.\.?(/|$)");
     !CLIMBS.is_match(text)
-}
-
-fn is_mount_options(text: &[u8]) -> bool {
-    const KNOWN: [&[u8]; 6] = [b"discard", b"lazytime", b"noatime", b"nodev", b"noexec", b"nosuid"];
-    text.split(|&byte| byte == b';').all(|option| KNOWN.contains(&option))
 }
 
 fn is_idmap(text: &[u8]) -> bool {

@@ -15,6 +15,7 @@ use crate::read::pve::unknown_keys::unknown_key_notes;
 use crate::read::pve::vm_setting::cicustom;
 use crate::read::pve::{boot_order, firmware, qemu};
 use crate::settings::trigger::WhichStart;
+use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
 use std::collections::{BTreeSet, HashMap};
 
@@ -58,7 +59,17 @@ pub(super) fn load_for(
     if has_overlay && qemu::by_blockdev(&guest, &qemu::installed(root)) == Some(true) {
         guest.disks.iter_mut().for_each(|disk| disk.overlay = false);
     }
+    if guest.is_windows() && guest.disks.iter().any(|disk| disk.krbd_storage) {
+        guest.lacks_rxbounce = lacks_rxbounce(root);
+    }
     Ok(guest)
+}
+
+/// Whether this node's Proxmox VE is known to map the disks of Windows guests like any others, as
+/// it does before libpve-storage-perl 9.0.16.
+fn lacks_rxbounce(root: &Root) -> bool {
+    let plugin = read_config(root.path("/usr/share/perl5/PVE/Storage/RBDPlugin.pm"));
+    plugin.is_ok_and(|source| !lossy(&source).contains("rxbounce"))
 }
 
 /// Parses a guest as Proxmox VE 9.2 sees it, noting what it would drop. Ignores pending changes.
@@ -111,6 +122,7 @@ fn of_config(source: &ConfigSource<'_>, storages: &StorageConfig, config: GuestC
         },
         detached: if source.kind == Kind::Qemu { detached(&main, &lines) } else { Vec::new() },
         ostype: setting("ostype").map(lossy),
+        lacks_rxbounce: false,
         machine: of_vm("machine").and_then(machine),
         uuid: of_vm("smbios1").and_then(uuid),
         uid: setting("meta").and_then(uid),
@@ -149,12 +161,12 @@ pub fn identity(kind: Kind, config: &[u8]) -> GuestIdentity {
     GuestIdentity { uid: main.setting(kind, "meta").and_then(uid), uuid: of_vm.and_then(uuid) }
 }
 
-/// Returns every volume that Proxmox VE starts a guest with, as `(storage, volid)`. This is a cheap
-/// way to find guests that share an image.
+/// Returns every volume that Proxmox VE may start a guest with, as `(storage, volid)`. This is a
+/// cheap way to find guests that share an image.
 pub fn volumes(kind: Kind, config: &[u8]) -> Vec<(String, String)> {
-    let drives = drives(kind, &config::parse_config(kind, "", config).main).into_iter();
-    let volume = |file: String| Some((split_volid(file.as_bytes())?.0.to_owned(), file));
-    drives.filter_map(|(_, file)| volume(file)).collect()
+    let main = config::parse_config(kind, "", config).main;
+    let lines = volume_lines(kind, &main).into_iter().filter(VolumeLine::may_count);
+    lines.filter_map(|line| Some((line.volume()?.0.to_owned(), lossy(line.drive.file)))).collect()
 }
 
 /// An option of a VM's drive, as its line in the config has it: `discard` of `scsi0`.
@@ -225,21 +237,27 @@ impl VolumeLine<'_> {
     }
 
     fn note(&self, file: &str) -> Option<Note> {
-        let (disk, text) = match self.trouble.as_ref()? {
-            LineTrouble::Dropped(dropped) => {
-                let text = format!(
-                    "Proxmox VE ignores {}: \
-                    {}",
-                    excerpt(self.key.as_bytes()),
-                    dropped.why
-                );
-                (Some(self.key.clone()).filter(|_| !dropped.unknown_option), text)
-            }
+        Some(match self.trouble.as_ref()? {
+            LineTrouble::Dropped(dropped) => Note {
+                disk: Some(self.key.clone()).filter(|_| !dropped.unknown_option),
+                may_be_newer: dropped.may_be_newer(),
+                ..Note::new(file, self.number, dropped.describe(&excerpt(self.key.as_bytes())))
+            },
             LineTrouble::Replaced(by) => {
-                (None, format!("{} is set again in line {by}, which takes precedence", self.key))
+                let text =
+                    format!("{} is set again in line {by}, which takes precedence", self.key);
+                Note::new(file, self.number, text)
             }
-        };
-        Some(Note { disk, ..Note::new(file, self.number, text) })
+        })
+    }
+
+    /// Whether this or a newer Proxmox VE starts the guest with the line.
+    fn may_count(&self) -> bool {
+        match &self.trouble {
+            None => true,
+            Some(LineTrouble::Dropped(dropped)) => dropped.may_be_newer(),
+            Some(LineTrouble::Replaced(_)) => false,
+        }
     }
 
     /// Returns this line's RBD volume, if any. A line that Proxmox VE drops is only included if it
@@ -333,9 +351,9 @@ fn volume_lines(kind: Kind, main: &GuestSection) -> Vec<VolumeLine<'_>> {
         let (bus, order, no_slot) = match key {
             DriveOption::Other => continue,
             DriveOption::Volume(bus, order) => (bus, order, None),
-            DriveOption::NoSlot(bus, order) => {
+            DriveOption::NoSlot { bus, order, is_too_high } => {
                 let why = format!("Proxmox VE 9.2 has no {}", excerpt(entry.key.as_bytes()));
-                (bus, order, Some(Dropped::wrong(why)))
+                (bus, order, Some(Dropped { unknown_choice: is_too_high, ..Dropped::wrong(why) }))
             }
         };
         let mut drive = drive::read_drive(bus, &entry.value);
@@ -346,7 +364,9 @@ fn volume_lines(kind: Kind, main: &GuestSection) -> Vec<VolumeLine<'_>> {
                 earlier.trouble = Some(LineTrouble::Replaced(entry.line));
             }
         }
-        let dropped = no_slot.or(drive.rejected.take()).or(drive.unusable.take());
+        let reasons = [no_slot, drive.rejected.take(), drive.unusable.take()];
+        // A reason that holds for every release comes first.
+        let dropped = reasons.into_iter().flatten().min_by_key(Dropped::may_be_newer);
         let trouble = dropped.map(LineTrouble::Dropped);
         let key = if entry.key == "cdrom" { "ide2".to_owned() } else { entry.key.clone() };
         lines.push(VolumeLine { order, number: entry.line, key, bus, drive, trouble });
@@ -649,9 +669,12 @@ mod tests {
         assert_eq!(guest.notes.iter().map(|note| note.line).collect::<Vec<_>>(), [1, 2, 3, 4]);
         assert_eq!(guest.refusals, []);
         let config =
-            b"scsi0: ceph:vm-1-a,future=1\nscsi1: ceph:vm-1-b\n[snap]\nscsi2: ceph:vm-1-c\n";
-        let named = [("ceph".to_owned(), "ceph:vm-1-b".to_owned())];
-        assert_eq!(volumes(Kind::Qemu, config), named);
+            b"scsi0: ceph:vm-1-a,future=1\nscsi1: ceph:vm-1-b\nscsi2: ceph:vm-1-c,size=x\n\
+            scsi3: ceph:vm-1-d,aio=new\nscsi31: ceph:vm-1-e\nscsi01: ceph:vm-1-f\n\
+            [snap]\nscsi4: ceph:vm-1-g\n";
+        let named = volumes(Kind::Qemu, config).into_iter().map(|(_, volid)| volid);
+        let expected = ["ceph:vm-1-a", "ceph:vm-1-b", "ceph:vm-1-d", "ceph:vm-1-e"];
+        assert_eq!(Vec::from_iter(named), expected, "a newer Proxmox VE may use these");
     }
 
     #[test]

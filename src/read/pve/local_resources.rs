@@ -121,14 +121,15 @@ pub fn needs(kind: Kind, config: &[u8], storages: &StorageConfig) -> Vec<Need> {
     needs
 }
 
-/// Removes and returns the lines that Proxmox VE is certain to ignore. An earlier line with the
-/// same key then counts.
+/// Removes and returns the lines that Proxmox VE ignores for a wrong value. An earlier line with
+/// the same key then counts.
 fn remove_dropped(kind: Kind, main: &mut GuestSection) -> Vec<Need> {
     let mut dropped = Vec::new();
     main.entries.retain(|entry| {
         let rejected = rejection(kind, &entry.key, &entry.value);
         let Some(rejected) = rejected.filter(|it| !it.unknown_option) else { return true };
-        dropped.push((entry.key.clone(), entry.line, rejected.why));
+        let doubt = if rejected.unknown_choice { "; a newer Proxmox VE may accept it" } else { "" };
+        dropped.push((entry.key.clone(), entry.line, rejected.why + doubt));
         false
     });
     let rest = dropped.len().saturating_sub(config::LINES_NAMED);

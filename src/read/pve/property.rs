@@ -27,6 +27,8 @@ pub(crate) enum ValueType {
     Integer(Option<f64>),
     Number,
     Enum(&'static [&'static str]),
+    /// Any number of these words, joined by semicolons.
+    EnumList(&'static [&'static str]),
     /// A validator function, and a description of what it accepts.
     Valid(fn(&[u8]) -> bool, &'static str),
 }
@@ -43,6 +45,8 @@ impl Schema {
 pub(crate) struct Properties<'v> {
     values: Vec<(&'static str, &'v [u8])>,
     unknown: Vec<&'v [u8]>,
+    /// Describes the first value that is a word, but none of its option's choices.
+    unknown_choice: Option<String>,
     wrong: Option<String>,
 }
 
@@ -62,13 +66,16 @@ impl<'v> Properties<'v> {
         if let Some(why) = &self.wrong {
             return Some(Dropped::wrong(why.clone()));
         }
+        if let Some(why) = &self.unknown_choice {
+            return Some(Dropped::for_unknown_choice(why.clone()));
+        }
         let names: Vec<String> = self.unknown.iter().take(4).map(|name| excerpt(name)).collect();
         let why = match &names[..] {
             [] => return None,
             [name] => format!("unknown option {name}"),
             _ => format!("unknown options {}", names.join(", ")),
         };
-        Some(Dropped { why, unknown_option: true })
+        Some(Dropped::for_unknown_option(why))
     }
 
     fn complain(&mut self, why: impl FnOnce() -> String) {
@@ -104,7 +111,12 @@ pub(crate) fn parse<'v>(schema: &Schema, text: &'v [u8]) -> Properties<'v> {
     for (key, value) in found.values.clone() {
         if let Some((_, of)) = schema.option(key.as_bytes()).filter(|(_, of)| !accepts(*of, value))
         {
-            found.complain(|| format!("{key}=`{}` is not {}", excerpt(value), wanted(of)));
+            let why = || format!("{key}=`{}` is not {}", excerpt(value), wanted(of));
+            if may_be_new_choice(of, value) {
+                found.unknown_choice.get_or_insert_with(why);
+            } else {
+                found.complain(why);
+            }
         }
     }
     found
@@ -151,6 +163,21 @@ fn is_name(key: &[u8]) -> bool {
     key.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
 }
 
+/// Whether a value has the form of a choice, so that a newer Proxmox VE may know it.
+fn may_be_new_choice(value_type: ValueType, value: &[u8]) -> bool {
+    match value_type {
+        ValueType::Enum(_) => is_word(value),
+        ValueType::EnumList(_) => value.split(|&byte| byte == b';').all(is_word),
+        _ => false,
+    }
+}
+
+/// Whether a value looks like Proxmox VE's choices do: `io_uring`, `v2.0`, `ct-vol`.
+pub(super) fn is_word(value: &[u8]) -> bool {
+    !value.is_empty()
+        && value.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
+}
+
 /// Old disk geometry, which PVE refuses while it reads a config.
 const LEGACY: [&[u8]; 4] = [b"cyls", b"heads", b"secs", b"trans"];
 
@@ -164,6 +191,9 @@ fn accepts(value_type: ValueType, value: &[u8]) -> bool {
         }
         ValueType::Number => NUMBER.is_match(value),
         ValueType::Enum(words) => words.iter().any(|word| word.as_bytes() == value),
+        ValueType::EnumList(words) => {
+            value.split(|&byte| byte == b';').all(|one| accepts(ValueType::Enum(words), one))
+        }
         ValueType::Valid(valid, _) => valid(value),
     }
 }
@@ -176,6 +206,7 @@ fn wanted(value_type: ValueType) -> String {
         ValueType::Integer(Some(minimum)) => format!("an integer from {minimum} on"),
         ValueType::Number => "a number".to_owned(),
         ValueType::Enum(words) => format!("one of {}", words.join(", ")),
+        ValueType::EnumList(words) => format!("a list of {}", words.join(", ")),
         ValueType::Valid(_, words) => words.to_owned(),
     }
 }

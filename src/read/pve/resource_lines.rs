@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 /// Returns why Proxmox VE 9.2 rejects such a line. With `unknown_option`, it is not certain that
 /// the installed release ignores it. `None` for a valid line, and for any other key.
 pub(super) fn rejection(kind: Kind, key: &str, value: &[u8]) -> Option<Dropped> {
-    let uncertain = |why| Dropped { why, unknown_option: true };
+    let uncertain = Dropped::for_unknown_option;
     let family = key.trim_end_matches(|c: char| c.is_ascii_digit());
     let by = |schema| property::parse(schema, value).rejected();
     let device = |slots: u32, rejected: Option<Dropped>| {

@@ -2,13 +2,14 @@
 
 use crate::base::plain::character;
 use crate::base::reading::Failure;
-use crate::facts::pve::config_types::Note;
+use crate::facts::pve::config_types::{Dropped, Note};
 use crate::facts::pve::perl::{
     PerlPattern, excerpt, is_blank, leading_digits, lossy, split_list, trim_end, trim_start,
 };
 use crate::facts::pve::storage::{DroppedLine, RbdStorage};
 use crate::facts::pve::volume::{is_lvm_name, is_storage_id};
 use crate::read::pve::hosts::{host_and_port, is_node_name, is_server};
+use crate::read::pve::property::is_word;
 use crate::read::pve::sections::{Block, blocks, property, typed};
 use crate::sys::limited_read::read_config;
 use crate::sys::root::Root;
@@ -107,7 +108,7 @@ pub struct StorageRules<'a> {
 }
 
 /// The storage types that Proxmox VE mounts automatically when one of their volumes is used.
-const MOUNTED: [&str; 3] = ["nfs", "cifs", "cephfs"];
+const MOUNTED: [&str; 4] = ["nfs", "cifs", "cephfs", GLUSTERFS];
 
 impl OtherStorage {
     /// Whether Proxmox VE mounts it automatically.
@@ -177,13 +178,32 @@ pub fn volume_type(name: &[u8]) -> &'static str {
     if STATE.is_match(name) { "vm-state" } else { "vm-vol" }
 }
 
-/// Whether this node's Proxmox VE supports volume types, or `None` if that cannot be read.
-fn knows_types(root: &Root) -> Option<bool> {
-    let source = read_config(root.path("/usr/share/perl5/PVE/Storage.pm")).ok()?;
-    static VERSION: PerlPattern =
-        PerlPattern::new(r"(?m)^\s*use\s+constant\s+APIVER\s*=>\s*(\d+)\s*;");
-    let version = VERSION.captures(&source)?.get(1)?.as_bytes();
-    Some(std::str::from_utf8(version).ok()?.parse::<u32>().ok()? >= WITH_TYPES)
+/// A storage type that is built in up to Proxmox VE 8.
+const GLUSTERFS: &str = "glusterfs";
+
+/// What differs between the releases of Proxmox VE's storage library.
+#[derive(Debug, Clone, Copy, Default)]
+struct StorageLibrary {
+    /// Whether it supports volume types, or `None` if that is not known.
+    knows_types: Option<bool>,
+    /// Whether it is known to have no plugin for GlusterFS.
+    lacks_glusterfs: bool,
+}
+
+impl StorageLibrary {
+    fn installed(root: &Root) -> Self {
+        static VERSION: PerlPattern =
+            PerlPattern::new(r"(?m)^\s*use\s+constant\s+APIVER\s*=>\s*(\d+)\s*;");
+        let Ok(source) = read_config(root.path("/usr/share/perl5/PVE/Storage.pm")) else {
+            return Self::default();
+        };
+        let version = VERSION.captures(&source).and_then(|found| found.get(1));
+        let version = version.and_then(|it| lossy(it.as_bytes()).parse::<u32>().ok());
+        Self {
+            knows_types: version.map(|version| version >= WITH_TYPES),
+            lacks_glusterfs: !lossy(&source).contains("GlusterfsPlugin"),
+        }
+    }
 }
 
 /// Reads this cluster's storage.cfg.
@@ -199,23 +219,25 @@ pub fn load(root: &Root) -> Result<StorageConfig, Failure> {
         failure
     })?;
     let text = String::from_utf8_lossy(&bytes);
-    let is_typed = volume_types().any(|kind| text.contains(kind));
-    Ok(parse_as(FILE, &bytes, if is_typed { knows_types(root) } else { None }))
+    let release_matters = volume_types().chain([GLUSTERFS]).any(|word| text.contains(word));
+    let library =
+        if release_matters { StorageLibrary::installed(root) } else { StorageLibrary::default() };
+    Ok(parse_as(FILE, &bytes, library))
 }
 
 /// Reads storage.cfg as `PVE::Storage::Plugin::parse_config` does. `file` is only for the notes.
 pub fn parse(file: &str, bytes: &[u8]) -> StorageConfig {
-    parse_as(file, bytes, None)
+    parse_as(file, bytes, StorageLibrary::default())
 }
 
-/// Parses storage.cfg for a Proxmox VE that does or does not support volume types. If that is
-/// unknown, a storage allows what either version would, so that no start is wrongly refused.
-fn parse_as(file: &str, bytes: &[u8], knows_types: Option<bool>) -> StorageConfig {
+/// Parses storage.cfg as this library does. Where its release is unknown, a storage allows what any
+/// release would, so that no start is wrongly refused.
+fn parse_as(file: &str, bytes: &[u8], library: StorageLibrary) -> StorageConfig {
     let known = BTreeMap::new();
     let foreign = BTreeMap::new();
     let mut reader = StorageReader {
         file,
-        knows_types,
+        library,
         known,
         foreign,
         behind_mark: BTreeSet::new(),
@@ -267,8 +289,7 @@ fn header_meant(line: &[u8]) -> Option<(String, String)> {
 /// discards.
 struct StorageReader<'f> {
     file: &'f str,
-    /// Whether Proxmox VE supports volume types.
-    knows_types: Option<bool>,
+    library: StorageLibrary,
     known: BTreeMap<String, Option<Storage>>,
     foreign: BTreeMap<String, String>,
     behind_mark: BTreeSet<String>,
@@ -300,6 +321,15 @@ impl StorageReader<'_> {
         self.notes.push(Note { storage, ..Note::new(self.file, line, text) });
     }
 
+    /// Notes a line that Proxmox VE ignores, or that only a newer one may accept.
+    fn note_dropped(&mut self, line: usize, storage: &str, what: &str, dropped: &Dropped) {
+        self.notes.push(Note {
+            storage: Some(storage.to_owned()),
+            may_be_newer: dropped.may_be_newer(),
+            ..Note::new(self.file, line, dropped.describe(what))
+        });
+    }
+
     fn section(&mut self, block: Block<'_>) {
         let Block { line: number, kind: name, id, body } = block;
         if !is_storage_id(id) {
@@ -319,15 +349,19 @@ impl StorageReader<'_> {
             self.behind_mark.extend(is_mark.then_some(id));
             return;
         }
-        let Some(kind) = TYPES.iter().find(|kind| kind.name == name) else {
-            let kind = excerpt(name.as_bytes());
-            let text = format!("Proxmox VE itself has no storage type {kind}; it skips {id}");
-            self.note(number, Some(&id), text);
+        let is_gone = name == GLUSTERFS && self.library.lacks_glusterfs;
+        let Some(kind) = TYPES.iter().find(|kind| kind.name == name && !is_gone) else {
+            let why = format!(
+                "its type {} is not built in, and needs a plugin",
+                excerpt(name.as_bytes())
+            );
+            let dropped = Dropped { unknown_choice: !is_gone, ..Dropped::wrong(why) };
+            self.note_dropped(number, &id, &format!("the storage {id}"), &dropped);
             self.foreign.insert(id, name);
             return;
         };
         let properties = self.properties(kind, &id, &body);
-        let mut storage = build(kind, &id, &properties, self.knows_types);
+        let mut storage = build(kind, &id, &properties, self.library.knows_types);
         if let Ok(Storage::Rbd(section)) = &mut storage {
             section.monhost_dropped = dropped_monhost(section, &body);
         }
@@ -340,7 +374,8 @@ impl StorageReader<'_> {
         }
     }
 
-    /// Returns the properties that Proxmox VE keeps. Of duplicates, the first valid one wins.
+    /// Returns the properties that Proxmox VE keeps. Of duplicates, the first valid one wins. A
+    /// `content` that only a newer Proxmox VE may accept is kept too.
     fn properties<'v>(
         &mut self,
         kind: &Type,
@@ -348,6 +383,7 @@ impl StorageReader<'_> {
         body: &[(usize, &'v [u8])],
     ) -> BTreeMap<&'v str, &'v [u8]> {
         let mut kept = BTreeMap::new();
+        let mut newer_content = None;
         for &(number, line) in body {
             let Some((name, value)) = property(line) else {
                 let (storage, text) = no_property(id, line);
@@ -355,22 +391,23 @@ impl StorageReader<'_> {
                 continue;
             };
             let valid = match std::str::from_utf8(name) {
-                Err(_) => Err("unknown".to_owned()),
-                Ok(name) if kept.contains_key(name) => Err("doubled".to_owned()),
+                Err(_) => Err(Dropped::wrong("unknown".to_owned())),
+                Ok(name) if kept.contains_key(name) => Err(Dropped::wrong("doubled".to_owned())),
                 Ok("content") if self.ignores_types(value) => {
                     let value = excerpt(value.unwrap_or_default());
-                    Err(format!("`{value}` is not valid before Proxmox VE 9.3"))
+                    Err(Dropped::wrong(format!("`{value}` is not valid before Proxmox VE 9.3")))
                 }
                 Ok(name) => check(kind, name, value).map(|value| kept.insert(name, value)),
             };
-            if let Err(why) = valid {
-                let text = format!(
-                    "Proxmox VE ignores {} of the storage {id}: \
-                    {why}",
-                    excerpt(name)
-                );
-                self.note(number, Some(id), text);
+            let Err(dropped) = valid else { continue };
+            if dropped.unknown_choice {
+                newer_content = value;
             }
+            let what = format!("{} of the storage {id}", excerpt(name));
+            self.note_dropped(number, id, &what, &dropped);
+        }
+        if let Some(value) = newer_content {
+            kept.entry("content").or_insert(value);
         }
         kept
     }
@@ -378,7 +415,7 @@ impl StorageReader<'_> {
     /// Whether this `content` names types that PVE does not know yet.
     fn ignores_types(&self, content: Option<&[u8]>) -> bool {
         let is_typed = |kind: &&[u8]| legacy_content_type(&lossy(kind)).is_some();
-        self.knows_types == Some(false)
+        self.library.knows_types == Some(false)
             && split_list(content.unwrap_or_default()).iter().any(is_typed)
     }
 
@@ -464,12 +501,18 @@ const GUESTS: &[&str] = &["images", "rootdir"];
 const IMAGES: &[&str] = &["images"];
 
 /// `PVE::Storage`'s own plugins, their `plugindata` and the `fixed` of their `options`.
-static TYPES: [Type; 14] = [
+static TYPES: [Type; 15] = [
     kind("dir", FILES_OR_NONE, GUESTS, &[("path", is_path)]),
     kind("btrfs", FILES_OR_NONE, GUESTS, &[("path", is_path)]),
     kind("nfs", FILES, IMAGES, &[("server", is_server), ("export", is_path)]),
     kind("cifs", FILES, IMAGES, &[("server", is_server), ("share", any)]),
     kind("cephfs", &["vztmpl", "iso", "backup", "snippets", "import"], &["backup"], &[]),
+    kind(
+        GLUSTERFS,
+        &["images", "vztmpl", "iso", "backup", "snippets", "import"],
+        IMAGES,
+        &[("volume", any)],
+    ),
     kind("lvm", GUESTS, IMAGES, &[("vgname", is_lvm_name)]),
     kind("lvmthin", GUESTS, GUESTS, &[("vgname", is_lvm_name), ("thinpool", is_lvm_name)]),
     kind("zfspool", GUESTS, GUESTS, &[("pool", any)]),
@@ -533,12 +576,12 @@ fn is_block_size(size: &[u8]) -> bool {
 /// A value as PVE keeps it (`PVE::SectionConfig::check_value`), or why it drops the property.
 ///
 /// Properties that affect neither the connection nor the start are kept unchecked.
-fn check<'v>(kind: &Type, name: &str, value: Option<&'v [u8]>) -> Result<&'v [u8], String> {
+fn check<'v>(kind: &Type, name: &str, value: Option<&'v [u8]>) -> Result<&'v [u8], Dropped> {
     let boolean = name == "disable" || (name == "krbd" && kind.name == "rbd");
     let value = match value {
         Some(value) => value,
         None if boolean => b"1",
-        None if is_checked(kind, name) => return Err("it has no value".to_owned()),
+        None if is_checked(kind, name) => return Err(Dropped::wrong("it has no value".to_owned())),
         None => return Ok(b""),
     };
     let valid = match name {
@@ -547,14 +590,19 @@ fn check<'v>(kind: &Type, name: &str, value: Option<&'v [u8]>) -> Result<&'v [u8
         "content" => split_list(value).into_iter().all(is_content),
         "monhost" => split_list(value).into_iter().all(is_portal),
         _ if kind.name == "rbd" && !RBD_PROPERTIES.split(' ').any(|known| known == name) => {
-            return Err("unknown".to_owned());
+            return Err(Dropped::for_unknown_option("unknown".to_owned()));
         }
         _ => kind.required.iter().all(|(required, valid)| *required != name || valid(value)),
     };
     if value.contains(&b'\r') && is_checked(kind, name) {
-        return Err("it holds a carriage return".to_owned());
+        return Err(Dropped::wrong("it holds a carriage return".to_owned()));
     }
-    valid.then_some(value).ok_or_else(|| format!("`{}` is not valid", excerpt(value)))
+    if valid {
+        return Ok(value);
+    }
+    let why = format!("`{}` is not valid", excerpt(value));
+    let unknown_choice = name == "content" && split_list(value).into_iter().all(is_word);
+    Err(Dropped { unknown_choice, ..Dropped::wrong(why) })
 }
 
 /// The valid properties of an rbd section (`PVE::Storage::RBDPlugin::options`).
@@ -655,8 +703,10 @@ fn content(
     let can_hold = |name: &str| kind.content.contains(&legacy_content_type(name).unwrap_or(name));
     let named: Vec<String> = named.into_iter().map(lossy).collect();
     let is_typed = named.iter().any(|name| legacy_content_type(name).is_some());
+    let has_unknown = named.iter().any(|name| !is_content(name.as_bytes()));
     let supported = named.into_iter().filter(|name| can_hold(name));
-    if is_typed && knows_types.is_none() {
+    // A release that does not know one of the types ignores the line.
+    if has_unknown || is_typed && knows_types.is_none() {
         return Ok(sorted(supported.chain(usual())));
     }
     let supported = sorted(supported);

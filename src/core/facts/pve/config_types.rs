@@ -47,12 +47,39 @@ pub struct Dropped {
     pub why: String,
     /// The only problem is an option unknown to this tool, which a newer Proxmox VE may accept.
     pub unknown_option: bool,
+    /// The line is well formed, but has a choice unknown to this tool, such as `aio=newmode`. That
+    /// may be a typo, or a newer Proxmox VE may accept it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unknown_choice: bool,
 }
 
 impl Dropped {
     /// Creates a reason for which every Proxmox VE version drops the line.
     pub fn wrong(why: String) -> Self {
-        Self { why, unknown_option: false }
+        Self { why, unknown_option: false, unknown_choice: false }
+    }
+
+    pub fn for_unknown_option(why: String) -> Self {
+        Self { unknown_option: true, ..Self::wrong(why) }
+    }
+
+    pub fn for_unknown_choice(why: String) -> Self {
+        Self { unknown_choice: true, ..Self::wrong(why) }
+    }
+
+    /// Whether a newer Proxmox VE may accept the line.
+    pub fn may_be_newer(&self) -> bool {
+        self.unknown_option || self.unknown_choice
+    }
+
+    /// Says that Proxmox VE ignores `what`, and why: `Proxmox VE ignores scsi0: no file`.
+    pub fn describe(&self, what: &str) -> String {
+        let why = &self.why;
+        if self.may_be_newer() {
+            format!("Proxmox VE 9.2 ignores {what}, but a newer one may accept it: {why}")
+        } else {
+            format!("Proxmox VE ignores {what}: {why}")
+        }
     }
 }
 
@@ -72,10 +99,13 @@ pub struct Note {
     /// The storage that it is about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
+    /// A newer Proxmox VE may accept the line.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_newer: bool,
 }
 
 impl Note {
     pub fn new(file: &str, line: usize, text: String) -> Self {
-        Self { file: file.to_owned(), line, text, disk: None, storage: None }
+        Self { file: file.to_owned(), line, text, disk: None, storage: None, may_be_newer: false }
     }
 }

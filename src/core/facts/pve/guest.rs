@@ -254,6 +254,10 @@ pub struct Guest {
     pub detached: Vec<String>,
     /// The guest's OS type (`win11`, `l26`).
     pub ostype: Option<String>,
+    /// This node's Proxmox VE is too old to map the disks of a Windows guest with `rxbounce`. Only
+    /// read for such a guest.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_rxbounce: bool,
     /// The VM's machine type from its config (`q35`, `pc-q35-9.2+pve1`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
@@ -291,7 +295,7 @@ impl Guest {
         self.kind.tool()
     }
 
-    /// Whether it is a Windows VM, whose disks Proxmox VE maps with `rxbounce`.
+    /// Whether it is a Windows VM.
     pub fn is_windows(&self) -> bool {
         self.kind == Kind::Qemu
             && self.ostype.as_deref().is_some_and(|ostype| WINDOWS.contains(&ostype))

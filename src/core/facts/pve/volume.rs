@@ -60,7 +60,9 @@ pub fn owner(image: &str) -> Option<u32> {
 /// name.
 pub fn content_type(storage_type: &str, name: &[u8]) -> Result<&'static str, String> {
     let (pattern, kind, plugin) = match storage_type {
-        "dir" | "nfs" | "cifs" | "cephfs" | "btrfs" => return directory_content(name),
+        "dir" | "nfs" | "cifs" | "cephfs" | "glusterfs" | "btrfs" => {
+            return directory_content(name);
+        }
         "lvm" | "lvmthin" if !is_lvm_name(name) => {
             return Err(format!("lvm name '{}' contains illegal characters", lossy(name)));
         }

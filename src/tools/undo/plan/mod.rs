@@ -184,7 +184,7 @@ impl UndoPlan<'_> {
         if let Some(dropped) =
             disk.disk.pve_drops.as_ref().filter(|dropped| !dropped.unknown_option)
         {
-            return refuse(format!("Proxmox VE does not see this disk: {}", dropped.why));
+            return refuse(dropped.describe("this disk"));
         }
         let image = ImageCase::of(survey, self.policy, disk)
             .ok_or_else(|| UndoVerdict::Unread(unread(survey, disk)))?;
