@@ -190,7 +190,7 @@ fn a_full_pool_is_what_hangs_the_start_and_is_said_so() {
     let detail = full["detail"].as_str().unwrap();
     assert!(
         detail.starts_with("full: rbd (OSD_FULL: 1 full osd(s)")
-            && detail.ends_with("writing there: scsi0"),
+            && detail.contains("writing there: scsi0; past the full ratio: osd.0 on "),
         "{full}"
     );
     assert_eq!(node.run(["check", &number]).code, 3);

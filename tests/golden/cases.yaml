@@ -1463,10 +1463,10 @@ cases:
           known: &full-osds
             full_pools: { known: [vms] }
             health: { known: { status: HEALTH_ERR, checks: [ [OSD_FULL, 1 full osd(s)], [POOL_FULL, 1 pool(s) full] ] } }
-            osds: { known: { all: 3, full: [osd.1 on pve2], full_ratio: 950 } }
+            osds: { known: { all: 3, full: [osd.1 on pve2], full_ratio: 9500 } }
   - name: cluster-full-although-the-ratio-was-raised
     finds: cluster-full
-    survey: { clusters: { "0": { known: { <<: *full-osds, osds: { known: { all: 3, full: [osd.1 on pve2], full_ratio: 960 } } } } } }
+    survey: { clusters: { "0": { known: { <<: *full-osds, osds: { known: { all: 3, full: [osd.1 on pve2], full_ratio: 9600 } } } } } }
   - name: cluster-full-by-its-quota
     finds: cluster-full
     survey: { clusters: { "0": { known: { full_pools: { known: [vms] }, pools_over_quota: [vms], health: { known: { status: HEALTH_WARN, checks: [ [POOL_FULL, 1 pool(s) full] ] } } } } } }

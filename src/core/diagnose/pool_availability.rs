@@ -10,11 +10,11 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::findings::{Code, RemedyKind, Variant};
 use std::collections::BTreeSet;
 
-/// By how many thousandths the advice raises the full ratio.
-const FULL_RATIO_STEP: u32 = 10;
+/// By how many hundredths of a percent the advice raises the full ratio.
+const FULL_RATIO_STEP: u32 = 100;
 
-/// At this many thousandths an OSD refuses writes by itself (`osd_failsafe_full_ratio`).
-const FAILSAFE_FULL_RATIO: u32 = 970;
+/// The ratio at which an OSD refuses writes by itself (`osd_failsafe_full_ratio`), in that unit.
+const FAILSAFE_FULL_RATIO: u32 = 9700;
 
 const WOULD_HANG: &str = "the pool is full: the change would wait for room";
 
@@ -94,7 +94,7 @@ fn advise_on_room(
     };
     finding.detail += &format!("; past the full ratio: {}", osds.full.join(", "));
     let Some(ratio) = osds.full_ratio else { return finding };
-    let shown = |thousandths: u32| (f64::from(thousandths) / 1000.0).to_string();
+    let shown = |ratio: u32| (f64::from(ratio) / 10_000.0).to_string();
     let now = shown(ratio);
     let raised = ratio.saturating_add(FULL_RATIO_STEP);
     if raised >= FAILSAFE_FULL_RATIO {

@@ -143,7 +143,7 @@ fn summarize_osds(map: &OsdMap, hosts: &OsdHosts) -> Osds {
         down: names(|osd| osd.up != 1),
         removed: removed.take(MAX_REMOVED_OSDS).map(|osd| hosts.name(osd)).collect(),
         full: names(|osd| osd.has_state("full")),
-        full_ratio: map.full_ratio.map(|ratio| (ratio * 1000.0).round() as u32),
+        full_ratio: map.full_ratio.map(|ratio| (ratio * 10_000.0).round() as u32),
         noup: map.flags.split(',').any(|flag| flag == "noup"),
         noup_groups: single.chain(groups.map(|(name, _)| name.clone())).collect(),
         ..Osds::default()
@@ -210,7 +210,7 @@ mod tests {
                 { "osd": 2, "up": 0, "state": ["destroyed", "exists"] }],
         });
         let osds = summarize_osds(&from_value(map).unwrap(), &OsdHosts::none());
-        assert_eq!((osds.all, osds.full_ratio, osds.noup), (2, Some(950), false));
+        assert_eq!((osds.all, osds.full_ratio, osds.noup), (2, Some(9500), false));
         assert_eq!([osds.full, osds.down], [["osd.0"], ["osd.1"]]);
         assert_eq!([osds.removed, osds.noup_groups], [["osd.2", "osd.3"], ["osd.1", "pve3"]]);
     }

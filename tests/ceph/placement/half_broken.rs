@@ -194,10 +194,14 @@ fn a_lost_group_is_told_from_one_that_the_manager_does_not_hear_of() {
     assert!(!found.to_string().contains("manager"), "{found:#}");
 
     let file = site.lab_path("group");
-    succeed(site.store_tool("osd.2", "export").args(["--pgid", &group, "--file"]).arg(&file));
-    site.daemons("host-down", &["pve2"], "osd");
-    succeed(site.store_tool("osd.1", "import").arg("--file").arg(&file));
-    site.daemons("host-up", &["pve2"], "osd");
+    // Ceph 20 opens a store read-only for a plain `export`, which the lab's stores do not support.
+    let mut export = site.store_tool("osd.2", "export-remove");
+    succeed(export.args(["--pgid", &group, "--file"]).arg(&file));
+    let is_on_first = site.ceph_json(&format!("pg map {group}"))["acting"][0] == 0;
+    let (host, store) = if is_on_first { ("pve1", "osd") } else { ("pve2", "osd.1") };
+    site.daemons("host-down", &[host], "osd");
+    succeed(site.store_tool(store, "import").arg("--file").arg(&file));
+    site.daemons("host-up", &[host], "osd");
     site.assert_recovers();
 }
 
@@ -326,6 +330,7 @@ fn monitors_that_do_not_start_or_are_new_are_named() {
         std::fs::remove_dir_all(&store).unwrap();
         succeed(Command::new("cp").arg("-R").arg(rebuilt.join("store.db")).arg(store));
     }
-    site.daemons("host-up", &hosts, "all");
+    site.daemons("host-up", &hosts, "mon");
+    site.daemons("host-up", &hosts, "osd");
     site.assert_recovers();
 }

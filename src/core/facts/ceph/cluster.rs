@@ -198,7 +198,7 @@ pub struct Osds {
     /// Those that are past the full ratio: `osd.0 on pve1`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub full: Vec<String>,
-    /// The full ratio in thousandths: 950.
+    /// The full ratio in hundredths of a percent: 9500.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_ratio: Option<u32>,
     /// The OSDs that are marked up but do not answer this node. They are only probed if an image

@@ -809,8 +809,9 @@ variants! {
             summary "no OSD of the cluster has the current data of some placement groups, so the \
                 guest's data in them cannot be read or written"
             remedy "Do not wipe or reuse the disks of OSDs that were removed or replaced: they may \
-                have the only copy of the data. Copy the groups from such a disk to an OSD of the \
-                cluster (`ceph-objectstore-tool`, export and import, while that OSD is stopped). \
+                have the only copy of the data. Export each group from such a disk with \
+                `ceph-objectstore-tool`, and import it into the first OSD that `ceph pg map ID` \
+                names, while that OSD is stopped. \
                 Never run `ceph osd force-create-pg` or `ceph osd lost` before that: both give up \
                 the data. If those disks cannot be read, restore the guest from a backup";
         GroupsNotFound Anytime
