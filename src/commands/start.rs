@@ -18,10 +18,11 @@ use crate::diagnose::own_hookscript::{
     is_followed_by_hook, is_worth_a_start, may_change_verdict, own_hookscript,
 };
 use crate::diagnose::start_verdict::Needs;
-use crate::facts::boot::{TaskKind, TaskStatus};
+use crate::facts::boot::{TaskFacts, TaskKind, TaskStatus};
 use crate::facts::krbd::messages::each_once;
 use crate::facts::pve::our_snippet::ours;
 use crate::facts::survey::Survey;
+use crate::flow::deferred_starts::node_reading::has_failed_to_start;
 use crate::flow::start::{Try, TryOptions, start_with_tries};
 use crate::flow::world::{RunEvent, StartEvent, StartWorld};
 use crate::node::files::NodeFiles;
@@ -30,6 +31,7 @@ use crate::plan::assessment::GuestReport;
 use crate::plan::start_output::StartOutput;
 use crate::plan::tries::{Begin, RetryStage, begin};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
+use crate::read::deferred_starts::silent_vms;
 use crate::read::krbd::kmsg;
 use crate::read::pve::ha::{self, StartMethod};
 use crate::read::pve::node::{find_guest, running};
@@ -74,6 +76,11 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
     let is_owner_away = findings.iter().any(|it| it.code == Code::GuestOnOtherNode && it.stops());
     match begin(&first) {
         Begin::Go => {}
+        Begin::Runs if is_silent_after_failure(&session, &Tasks::latest(root).facts()) => {
+            let why = "its last start has failed, and has left a QEMU process that does not \
+                answer. The VM cannot be started until that process exits";
+            return Err(not_started(&session, Exit::Stopped, why));
+        }
         Begin::Runs => {
             outln!("{title} is already running.");
             return Ok(Exit::Ready);
@@ -464,8 +471,12 @@ fn await_running(session: &GuestSession, until: Duration, managed: bool) -> bool
     let root = &session.root;
     let kind = session.guest.kind;
     let vmid = session.guest.vmid;
+    let tasks = Tasks::of_this_boot(root);
     loop {
-        if running(root, kind, vmid) == Reading::Known(true) || node_elsewhere(session).is_some() {
+        // HA's start has a process long before it is known to succeed.
+        let has_process = running(root, kind, vmid) == Reading::Known(true);
+        let runs = has_process && (!managed || is_start_over_and_well(session, &tasks));
+        if runs || node_elsewhere(session).is_some() {
             return true;
         }
         if since_boot() >= until || managed && ha::is_in_error_state(root, kind, vmid) {
@@ -473,6 +484,24 @@ fn await_running(session: &GuestSession, until: Duration, managed: bool) -> bool
         }
         std::thread::sleep(POLL);
     }
+}
+
+/// Whether the start that has launched the guest's process is over, and has left a running guest.
+fn is_start_over_and_well(session: &GuestSession, tasks: &Tasks) -> bool {
+    let GuestSession { root, guest, .. } = session;
+    let tasks = tasks.facts();
+    let is_under_way = |task: &TaskFacts| {
+        task.kind == TaskKind::Start(guest.vmid) && task.status == TaskStatus::Running
+    };
+    !tasks.iter().any(is_under_way)
+        && !is_silent_after_failure(session, &tasks)
+        && running(root, guest.kind, guest.vmid) == Reading::Known(true)
+}
+
+/// Whether the VM's last start has failed, and its QEMU does not answer.
+fn is_silent_after_failure(session: &GuestSession, tasks: &[TaskFacts]) -> bool {
+    let vmid = session.guest.vmid;
+    has_failed_to_start(tasks, vmid) && !silent_vms(&session.root, &[vmid]).is_empty()
 }
 
 /// Returns the other node on which HA has started the guest, if it has.

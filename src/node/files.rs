@@ -5,13 +5,13 @@ use crate::flow::deferred_starts::ledger::{HookNote, Ledger};
 use crate::flow::deferred_starts::node_reading::{NodeReading, apply_settings};
 use crate::flow::world::{BootStatus, NodeReader};
 use crate::journal::deferred_starts::{read_ledger, read_notes, service_runs};
-use crate::read::deferred_starts::read_guests;
+use crate::read::deferred_starts::{read_guests, silent_vms};
 use crate::read::pve::task_log::Tasks;
 use crate::read::settings::load_readable_settings;
 use crate::sys::root::Root;
 use anyhow::Result;
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
 
 pub struct NodeFiles {
@@ -45,7 +45,7 @@ impl NodeFiles {
     /// Returns the status of the starts at boot, or `None` if the service has not run since boot.
     pub fn boot_status(&self) -> Option<BootStatus> {
         self.ledger().ok().filter(|ledger| ledger.is_open || ledger.is_past_boot)?;
-        Some(NodeReading::read(self).ok()?.status(self.service_runs()))
+        Some(NodeReading::read_with_qemus(self).ok()?.status(self.service_runs()))
     }
 
     /// Whether the deferred-start service is going to start this guest.
@@ -74,6 +74,10 @@ impl NodeReader for NodeFiles {
                 (facts.should_run, facts.ha) = (true, Some(HaState::Active));
             }
         })
+    }
+
+    fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32> {
+        silent_vms(&self.root, vmids)
     }
 
     fn ledger(&self) -> Result<Ledger> {

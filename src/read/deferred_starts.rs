@@ -4,23 +4,24 @@ use crate::base::command::Command;
 use crate::base::reading::Reading;
 use crate::facts::boot::{ConfigLock, DiskSharer, GuestFacts, HaState, Units};
 use crate::facts::krbd::Mapping;
+use crate::facts::pve::config_types::Kind;
 use crate::facts::pve::guest::{Disk, DiskUsage, Guest};
 use crate::read::krbd::sysfs;
 use crate::read::pve::config::parse_config;
 use crate::read::pve::ha::{self, StartMethod};
 use crate::read::pve::load::Index;
 use crate::read::pve::node::{
-    GuestFile, guests_of_node, node_name, nodes, pve_has_quorum, running,
+    GuestFile, find_guest, guests_of_node, node_name, nodes, pve_has_quorum, running,
 };
 use crate::read::pve::start_trigger::BULK_START;
 use crate::read::pve::task_log::Tasks;
-use crate::read::pve::{guest, storage};
+use crate::read::pve::{guest, io_error_status, storage};
 use crate::sys::boot::is_going_down;
 use crate::sys::process::ask;
 use crate::sys::root::Root;
 use anyhow::{Context, Result};
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Time limit for systemd's answer.
@@ -102,6 +103,15 @@ pub fn read_guests(
     // Fail if /etc/pve disappeared meanwhile, so that missing guests do not look deleted.
     nodes(root)?;
     Ok(guests)
+}
+
+/// Returns those of the guests that are VMs, and whose QEMU does not answer `query-status`. It only
+/// answers once it has opened all disks.
+pub fn silent_vms(root: &Root, vmids: &[u32]) -> BTreeSet<u32> {
+    let mut vmids = vmids.to_vec();
+    vmids.retain(|vmid| !matches!(find_guest(root, *vmid), Ok(Some(it)) if it.kind == Kind::Lxc));
+    let answers = io_error_status::read_all(root, &vmids).into_iter();
+    answers.filter(|(_, answer)| answer.known().is_none()).map(|(vmid, _)| vmid).collect()
 }
 
 /// `startup: order=2,up=30`, or `startup: 2,up=30`.

@@ -59,7 +59,7 @@ pub fn closed_line(vmid: u32, closure: &Closure) -> String {
 /// `12 of 41 guests that start at boot are running; 29 wait for Ceph: …; down: 101`, with the
 /// reason that most of the waiting guests have.
 pub fn line(status: &BootStatus) -> String {
-    let BootStatus { wanted, running, waiting, down } = status;
+    let BootStatus { wanted, running, waiting, down, silent } = status;
     let mut line = format!("{running} of {wanted} guests that start at boot are running");
     let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
     for disks in waiting.values() {
@@ -77,6 +77,9 @@ pub fn line(status: &BootStatus) -> String {
         line += &format!("; {} to be started", wait(waiting.len() - for_ceph));
     }
     line.extend((!down.is_empty()).then(|| format!("; down: {}", listed(down.keys()))));
+    if !silent.is_empty() {
+        line += &format!("; QEMU does not answer after a failed start: {}", listed(silent));
+    }
     plain(&line)
 }
 

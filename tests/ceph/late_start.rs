@@ -13,6 +13,8 @@ use rbd_preflight::journal::deferred_starts::write_ledger;
 use rbd_preflight::sys::boot;
 use rbd_preflight::sys::root::Root;
 use rbd_preflight::sys::time::since_boot;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -729,6 +731,59 @@ fn a_container_starts_that_failed_before_its_hook_was_called() {
     assert!(boot.log("vzstart").contains("can't map rbd volume"));
     boot.node.lab.resume("all");
     boot.wait_for("the container to start", |boot| boot.log("vzstart").contains("TASK OK"));
+}
+
+/// Answers on a VM's monitor socket, as its QEMU does once it has opened all disks.
+fn answer_as_qemu(monitor: UnixListener) {
+    for mut client in monitor.incoming().flatten() {
+        let _ = writeln!(client, r#"{{"QMP": {{}}}}"#);
+        for _ in BufReader::new(&client).lines().map_while(Result::ok) {
+            let _ = writeln!(&client, r#"{{"return": {{"status": "running"}}}}"#);
+        }
+    }
+}
+
+/// The starts of three VMs without the hook time out, and each leaves its QEMU behind. When Ceph is
+/// back, one QEMU goes on and two exit, one of them under HA, which then gives its guest up.
+#[test]
+fn a_qemu_whose_start_has_failed_counts_only_once_it_answers() {
+    let mut boot = Boot::new();
+    let guests = ["order=1,up=0"; 3].map(|startup| boot.guest(startup));
+    let [goes_on, exits, of_ha] = guests;
+    for vmid in guests {
+        let config = boot.config(vmid, "order=1,up=0");
+        boot.node.vm(vmid, &config.replace("hookscript: local:snippets/rbd-preflight\n", ""));
+        boot.node.write(&format!("/fakes.hang/{vmid}"), "");
+    }
+    boot.node.write("/etc/pve/ha/resources.cfg", &format!("vm: {of_ha}\n\tstate started\n\n"));
+    let run_file = |vmid, ending| format!("/var/run/qemu-server/{vmid}.{ending}");
+    std::fs::create_dir_all(boot.node.path("/var/run/qemu-server")).unwrap();
+    let monitor = UnixListener::bind(boot.node.path(&run_file(goes_on, "qmp"))).unwrap();
+    boot.node.lab.pause("all");
+    boot.begin_service();
+    boot.begin_starts();
+    boot.run("ha-manager", &["set", &format!("vm:{of_ha}"), "--state", "started"]);
+    boot.wait_for("the starts to time out", |boot| {
+        boot.log("qmstart").matches("got timeout").count() == 3
+    });
+    boot.await_rounds(0);
+    boot.node.lab.resume("all");
+    let silent = format!("QEMU does not answer after a failed start: {goes_on}, {exits}, {of_ha}");
+    let status = boot.check_all();
+    assert!(status.contains("0 of 3 guests") && status.contains(&silent), "{status}");
+    boot.await_rounds(2);
+    assert!(!boot.said().contains(" is running"), "{}", boot.said());
+    assert!(guests.iter().all(|vmid| boot.runs(*vmid)), "no process may be ended");
+
+    std::thread::spawn(|| answer_as_qemu(monitor));
+    for vmid in [exits, of_ha] {
+        let pid = std::fs::read_to_string(boot.node.path(&run_file(vmid, "pid"))).unwrap();
+        succeed(Command::new("kill").arg(pid.trim()));
+    }
+    let status = format!(r#"{{"service_status":{{"vm:{of_ha}":{{"state":"error"}}}}}}"#);
+    boot.node.write("/etc/pve/ha/manager_status", &status);
+    boot.recover(&[exits, of_ha]);
+    assert!(boot.said().contains("all guests that start at boot are running (3)"));
 }
 
 /// Lets HA try to start the guest while Ceph is down, until HA gives up and the service notices.

@@ -406,6 +406,26 @@ fn a_guest_that_somebody_else_has_started_meanwhile_is_running() {
     assert!(ran.code == 0 && ran.stdout.contains("is running"), "{ran:?}");
 }
 
+/// HA itself takes such a VM for started.
+#[test]
+fn a_qemu_that_hangs_after_its_start_has_timed_out_is_no_running_vm() {
+    let (node, vmid, _) = Node::with_vm_on("ceph-librbd", "rbd", DEFAULT);
+    node.write("/etc/pve/ha/resources.cfg", &format!("vm: {vmid}\n\tstate stopped\n"));
+    node.write(&format!("/fakes.hang/{vmid}"), "");
+    let start = format!("rbd-preflight start {vmid} --yes --tries 1");
+    // The first command is still waiting for the VM when HA gives it up.
+    let line = format!(
+        "cd $RBD_PREFLIGHT_ROOT; {start} >first &
+        until ha-manager status | grep -q started; do kill -0 $! || break; sleep 0.2; done
+        {start}; echo second: $?
+        sed -i s/started/error/ etc/pve/ha/manager_status; wait $!; echo first: $?"
+    );
+    let ran = in_shell(&node, &line);
+    stop(&node, vmid);
+    assert_eq!(ran.stdout, "second: 3\nfirst: 3\n", "{ran:?}");
+    assert!(ran.stderr.contains("has left a QEMU process that does not answer"), "{ran:?}");
+}
+
 /// The stand-in does what the manager does when it places a guest on another node.
 #[test]
 fn a_guest_that_ha_has_started_on_another_node_is_running() {

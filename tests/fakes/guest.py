@@ -189,6 +189,10 @@ class Tool:
         pve.write(self.pid_file(vmid), f"{child.pid}\n")
         pve.link_process(child.pid)
         self.set_sockets(vmid, pve.LISTENING)
+        # With ROOT/fakes.hang/VMID, this one start times out, and leaves its QEMU behind.
+        if os.path.exists(hang := pve.at(f"/fakes.hang/{vmid}")):
+            os.unlink(hang)
+            raise Died(f"start failed: command '/usr/bin/kvm -id {vmid}' failed: got timeout")
 
     def set_sockets(self, vmid: int, *states: str) -> None:
         if self.kind == "pct":

@@ -16,7 +16,7 @@ use crate::rbd::action::{Action, ActionReport, ActionResult};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
 use anyhow::Result;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub trait Clock {
@@ -32,6 +32,8 @@ pub trait NodeReader {
     fn notes(&self) -> Result<BTreeMap<u32, HookNote>>;
     /// All guests of this node. An empty /etc/pve is an error.
     fn guests(&self) -> Result<BTreeMap<u32, GuestFacts>>;
+    /// Those of the guests that are VMs, and whose QEMU does not answer `query-status`.
+    fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32>;
     fn ledger(&self) -> Result<Ledger>;
     fn service_runs(&self) -> bool;
 }
@@ -196,6 +198,9 @@ pub struct BootStatus {
     pub waiting: BTreeMap<u32, DiskState>,
     /// The guests that are neither running nor waiting, each with this tool's reason, if any.
     pub down: BTreeMap<u32, Option<Closure>>,
+    /// Those of the waiting and the down guests whose failed start has left a QEMU that does not
+    /// answer.
+    pub silent: BTreeSet<u32>,
 }
 
 /// Events of deferred starts that are reported to the administrator.

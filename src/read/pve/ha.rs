@@ -54,7 +54,8 @@ pub struct HaNodeRequest {
 pub struct ServiceStatus {
     pub node: Option<String>,
     pub state: String,
-    /// 1 once a start has succeeded. The state is already `started` while HA still tries.
+    /// 1 once a start has left a process, even a QEMU that hangs. The state is already `started`
+    /// while HA still tries.
     running: Value,
     /// A command that the manager has taken and not begun: `["migrate", "pve2"]`.
     pub cmd: Option<Vec<Value>>,

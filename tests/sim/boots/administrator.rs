@@ -36,6 +36,7 @@ pub fn act(p: &Process, event: Event) {
                 p.machine().guest(vmid).should_run = false;
             }
             if lock_config(p, vmid) && std::mem::take(&mut p.machine().guest(vmid).has_process) {
+                p.machine().guest(vmid).hung_qemu = None;
                 p.machine().guest(vmid).post_stop();
             }
             end_task(p, p.pid, TaskStatus::Done);
@@ -100,7 +101,8 @@ fn power_off_inside(p: &Process, vmid: u32) {
         let is_served = machine.next_up(vmid, p.time()) == p.time();
         let guest = machine.guest(vmid);
         // A QEMU that has outlived its timeout has yet to boot its guest.
-        let has_booted = !guest.plan.outlives_timeout || guest.plan.by_ha && is_served;
+        let has_booted = guest.hung_qemu.is_none()
+            && (!guest.plan.outlives_timeout || guest.plan.by_ha && is_served);
         if !guest.has_process || guest.is_backed_up || is_starting || !has_booted {
             return;
         }
@@ -119,7 +121,8 @@ fn back_up(p: &Process, vmid: u32) {
         let machine = &mut *p.machine();
         let is_served = machine.next_up(vmid, p.time()) == p.time();
         let guest = machine.guest(vmid);
-        if guest.is_backed_up || guest.locked_by.is_some() || !is_served {
+        let is_busy = guest.is_backed_up || guest.locked_by.is_some() || guest.hung_qemu.is_some();
+        if is_busy || !is_served {
             return;
         }
         guest.history.is_disturbed = true;
@@ -166,7 +169,7 @@ fn start_all_onboot(p: &Process) {
         return;
     }
     let episode = p.time();
-    let Ok(node) = NodeReading::read(p) else { return };
+    let Ok(node) = NodeReading::read_with_qemus(p) else { return };
     let startable = node.startable(episode).into_iter();
     let chosen: Vec<u32> = startable.filter(|it| it.1.is_none()).map(|it| it.0).collect();
     {

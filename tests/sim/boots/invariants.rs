@@ -8,6 +8,7 @@
 //!    that has already run. None is handed back to HA twice. The service asks for no start while
 //!    the node has no quorum or shuts down.
 //! 3. "The guest stays down" stays true, and is said of every guest that the service gives up.
+//!    "The guest is running" is only said of one that has run.
 //! 4. No guest overtakes a deferred one of the same pool.
 //! 5. With a healthy Ceph nothing is deferred. There is one bulk start at a time. The service ends,
 //!    at the latest with `late_start`. So do the tries of a guest that keeps failing, and the wait
@@ -16,6 +17,7 @@
 //!    objected.
 //! 7. A guest's own script is skipped only while its pre-start is in effect, and only in a retry.
 
+use super::HORIZON;
 use super::machine::{Guest, Machine, Task};
 use super::scenario::{FIRST, LONG_LATE_START, OtherConfig};
 use crate::chance::{NEVER, seconds};
@@ -36,6 +38,8 @@ const STALLS: Duration = seconds(20);
 const SHORT_OUTAGE: Duration = seconds(15);
 /// A client that keeps a disk open for so many times `watcher_grace` counts as alive.
 const ALIVE_AFTER: u32 = 5;
+/// How long the service may take to notice that `late_start` is over.
+const LAST_ROUNDS: Duration = seconds(150);
 
 #[derive(Debug, Default)]
 pub struct Outcome {
@@ -269,7 +273,11 @@ impl Machine {
         match event {
             FlowEvent::Closed(closed) => {
                 for (vmid, closure) in closed {
-                    self.guest(*vmid).history.said = Some(closure.clone());
+                    let history = &mut self.guest(*vmid).history;
+                    history.said = Some(closure.clone());
+                    if *closure == Closure::HasRun && !history.has_ever_run {
+                        self.violation("3: called running, but it has never run");
+                    }
                 }
             }
             FlowEvent::Finished(status, _) => {
@@ -290,7 +298,8 @@ impl Machine {
         self.guests.iter_mut().for_each(|guest| guest.history.was_objected_to = true);
     }
 
-    pub fn record_service_begin(&mut self) {
+    pub fn record_service_begin(&mut self, due: Duration) {
+        self.service_due = due;
         self.guests.iter_mut().for_each(|guest| guest.history.in_use_since = None);
     }
 
@@ -510,7 +519,12 @@ impl Machine {
                 }
             }
         }
-        if self.service.is_some() {
+        // HA restarts a VM for as long as its pool is dead, and each start may begin a new service.
+        let is_restarted = |vmid: u32| {
+            self.guests[(vmid - FIRST) as usize].plan.by_ha && self.next_up(vmid, HORIZON) >= NEVER
+        };
+        let is_new = self.vmids().any(is_restarted) && self.service_due + LAST_ROUNDS > HORIZON;
+        if self.service.is_some() && !is_new {
             self.violation("5: the service does not end");
         }
         self.outcome

@@ -41,6 +41,8 @@ pub struct Machine {
     pub ledger: Ledger,
     // The rest is for the invariants.
     pub service_kills: u32,
+    /// When `late_start` is over for the latest service.
+    pub service_due: Duration,
     pub is_service_stopped: bool,
     pub outcome: Outcome,
 }
@@ -57,6 +59,8 @@ pub struct Guest {
     pub locked_by: Option<Pid>,
     pub is_backed_up: bool,
     pub has_process: bool,
+    /// Its QEMU, while that waits for Ceph and does not answer on its monitor.
+    pub hung_qemu: Option<Pid>,
     pub is_mapped: bool,
     /// When another config came to name its disk, as far as the node can tell.
     pub shared_since: Option<Duration>,
@@ -92,6 +96,7 @@ impl Machine {
             locked_by: None,
             is_backed_up: false,
             has_process: false,
+            hung_qemu: None,
             is_mapped: false,
             shared_since: (plan.other_config == Some(OtherConfig::OfUnknownAge))
                 .then_some(Duration::ZERO),
@@ -120,6 +125,7 @@ impl Machine {
             notes: BTreeMap::new(),
             ledger: Ledger::default(),
             service_kills: 0,
+            service_due: Duration::ZERO,
             is_service_stopped: false,
             outcome: Outcome::default(),
         }

@@ -16,6 +16,8 @@ use std::time::Duration;
 
 /// How long Proxmox VE waits for QEMU to open its disks.
 const QEMU_TIMEOUT: Duration = seconds(30);
+/// How long QEMU waits for Ceph's monitors (`client_mount_timeout`).
+const MOUNT_TIMEOUT: Duration = seconds(300);
 
 pub fn begin_task(p: &Process, kind: TaskKind, pid: Pid, starter: Starter) -> usize {
     trace!(p, "begins the task {kind:?}");
@@ -129,13 +131,18 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
     let hookscript = p.machine().hookscript.filter(|_| plan.has_hook);
     hookscript.map_or(Ok(()), |hookscript| hookscript(p, vmid, starter))?;
     p.pause_between(300, 2000);
+    // A container leaves no process behind.
+    if plan.maps_first.is_none() && p.machine().next_up(vmid, p.time()) > p.time() {
+        spawn_hung_qemu(p, vmid, false);
+    }
     if let Err(cause) = open_disks(p, vmid, QEMU_TIMEOUT) {
         if plan.outlives_timeout && plan.own_failures == 0 {
-            p.machine().guest(vmid).has_process = true;
+            spawn_hung_qemu(p, vmid, true);
             p.machine().record_start(vmid, starter, p.time());
         }
         return Err(cause);
     }
+    p.machine().guest(vmid).hung_qemu = None;
     p.machine().touch(vmid, p.time());
     p.machine().guest(vmid).has_process = true;
     if p.machine().guest(vmid).plan.own_failures > 0 {
@@ -155,6 +162,29 @@ fn start(p: &Process, vmid: u32, starter: Starter) -> Result<(), Cause> {
     p.machine().guest(vmid).post_start();
     p.machine().record_start(vmid, starter, p.time());
     Ok(())
+}
+
+/// A QEMU that waits for Ceph outlives its start task, whether that times out or is stopped. Unless
+/// it `goes_on`, it exits once it has opened its disks, or has given up on them. No post-stop
+/// follows.
+fn spawn_hung_qemu(p: &Process, vmid: u32, goes_on: bool) {
+    let pid = p.spawn(("QEMU", vmid), move |p| {
+        let served = p.machine().next_up(vmid, p.time());
+        let end = if goes_on { served } else { served.min(p.time() + MOUNT_TIMEOUT) };
+        p.pause_until(end);
+        p.pause_between(100, 15_000);
+        let machine = &mut *p.machine();
+        let guest = machine.guest(vmid);
+        if guest.hung_qemu.take_if(|qemu| *qemu == p.pid).is_some() && !goes_on {
+            guest.has_process = false;
+            if end == served {
+                guest.watched_until = Some(p.time() + WATCH_TIMEOUT);
+            }
+        }
+    });
+    let machine = &mut *p.machine();
+    let guest = machine.guest(vmid);
+    (guest.has_process, guest.hung_qemu) = (true, Some(pid));
 }
 
 /// What `commands::hook::pre_start` makes of the answer of `flow`.
@@ -226,7 +256,8 @@ pub fn open_disks(p: &Process, vmid: u32, timeout: Duration) -> Result<(), Cause
 }
 
 /// Tries twice (`max_restart: 1`, no other node), the first time within so many seconds, and then
-/// gives the guest up.
+/// gives the guest up. HA only looks for a process, so a start that leaves one counts as a success,
+/// and HA begins anew when that process exits.
 pub fn run_by_ha(p: &Process, vmid: u32, within: u64) {
     let is_due = |p: &Process| {
         while p.machine().guest(vmid).is_backed_up || !p.machine().has_quorum(p.time()) {
@@ -245,6 +276,12 @@ pub fn run_by_ha(p: &Process, vmid: u32, within: u64) {
         await_fewer(p, &[task], 1);
         if p.machine().tasks[task].status == TaskStatus::Done {
             return;
+        }
+        if p.machine().guest(vmid).hung_qemu.is_some() {
+            while p.machine().guest(vmid).hung_qemu.is_some() {
+                p.pause(seconds(10));
+            }
+            return run_by_ha(p, vmid, 10);
         }
     }
     p.pause_between(1000, 10_000);

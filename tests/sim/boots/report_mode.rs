@@ -72,6 +72,10 @@ impl NodeReader for InstantNode<'_, '_> {
         Ok(guests)
     }
 
+    fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32> {
+        self.0.machine().silent_vms(vmids)
+    }
+
     fn ledger(&self) -> Result<Ledger> {
         Ok(self.0.machine().ledger.clone())
     }

@@ -44,7 +44,7 @@ pub struct GuestPlan {
     pub script: Option<Script>,
     /// How long Proxmox VE waits for Ceph before it calls the hook, as for a container on krbd.
     pub maps_first: Option<Duration>,
-    /// Whether QEMU stays, and goes on once Ceph is back, if its start times out.
+    /// Whether a QEMU whose start has timed out goes on once Ceph is back. Otherwise it exits then.
     pub outlives_timeout: bool,
     pub other_config: Option<OtherConfig>,
     /// A client from before the power cut, which Ceph drops 30 s after the image is touched.

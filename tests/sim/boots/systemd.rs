@@ -44,6 +44,7 @@ pub fn start_service(p: &Process, after: Duration) {
     });
     let machine = &mut *p.machine();
     (machine.service, machine.is_service_by_hand) = (Some(pid), false);
+    machine.service_due = p.time() + machine.scenario.settings.late_start;
 }
 
 /// What `commands::deferred_starts` does once it has the service's lock.
@@ -63,7 +64,7 @@ pub fn run_service(p: &Process, chosen: &[u32], episode: Duration) {
         }
     }
     let due = p.time() + late_start;
-    p.machine().record_service_begin();
+    p.machine().record_service_begin(due);
     let end = service.run(p, late_start);
     p.machine().check_service_end(end, due, p.time());
     p.call(|machine| (machine.service, machine.holds_service_lock) = (None, false));

@@ -10,7 +10,7 @@ use rbd_preflight::facts::boot::{
 };
 use rbd_preflight::flow::deferred_starts::ledger::{DiskState, HookNote, Ledger};
 use rbd_preflight::flow::world::{Clock, FlowEvent, NodeReader, World};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 impl Machine {
@@ -24,6 +24,14 @@ impl Machine {
             TaskFacts { kind, begun: task.begun, status: task.status.clone() }
         };
         self.tasks.iter().map(facts).collect()
+    }
+
+    pub fn silent_vms(&mut self, vmids: &[u32]) -> BTreeSet<u32> {
+        let is_silent = |vmid: &u32| {
+            let guest = self.guest(*vmid);
+            guest.hung_qemu.is_some() || !guest.has_process
+        };
+        vmids.iter().copied().filter(is_silent).collect()
     }
 
     /// Only the service knows that a guest which HA has as disabled is being handed back.
@@ -71,6 +79,14 @@ impl NodeReader for Process<'_> {
             }
             Ok(machine.guest_facts(machine.service == Some(self.pid)))
         })
+    }
+
+    fn silent_vms(&self, vmids: &[u32]) -> BTreeSet<u32> {
+        let silent = self.call(|machine| machine.silent_vms(vmids));
+        if !silent.is_empty() {
+            self.pause(Duration::from_secs(1));
+        }
+        silent
     }
 
     fn ledger(&self) -> Result<Ledger> {

@@ -9,13 +9,21 @@ use crate::flow::deferred_starts::ledger::{
 use crate::flow::world::{BootStatus, NodeReader};
 use crate::settings::{GuestSettings, Mode};
 use anyhow::Result;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Restricts what may be done for a guest to what its settings allow.
 pub fn apply_settings(facts: &mut GuestFacts, settings: &GuestSettings) {
     facts.should_run &= settings.mode != Mode::Off;
     facts.may_be_deferred = settings.mode.acts() && !settings.late_start.is_zero();
+}
+
+/// Whether the guest's last start has failed or was stopped. A QEMU process then does not prove
+/// that the VM runs: one that waits for Ceph outlives its start, and usually exits when Ceph is
+/// back.
+pub fn has_failed_to_start(tasks: &[TaskFacts], vmid: u32) -> bool {
+    let last = tasks.iter().rfind(|task| task.kind == TaskKind::Start(vmid));
+    last.is_some_and(|task| matches!(task.status, TaskStatus::Failed(_) | TaskStatus::Stopped))
 }
 
 #[derive(Clone)]
@@ -25,6 +33,9 @@ pub struct NodeReading {
     pub guests: BTreeMap<u32, GuestFacts>,
     /// The service's ledger, with the notes and bulk starts that it has not seen yet.
     pub ledger: Ledger,
+    /// The VMs whose failed start has left a QEMU that does not answer. Only
+    /// [`NodeReading::read_with_qemus`] looks for them.
+    pub silent: BTreeSet<u32>,
 }
 
 impl NodeReading {
@@ -43,7 +54,27 @@ impl NodeReading {
             }
         }
         record_bulk_starts(&mut ledger, &tasks);
-        Ok(Self { tasks, notes, guests, ledger })
+        Ok(Self { tasks, notes, guests, ledger, silent: BTreeSet::new() })
+    }
+
+    /// Also asks each QEMU that a failed start has left behind. A hook does not do this, because a
+    /// QEMU that does not answer would delay its start.
+    pub fn read_with_qemus(reader: &impl NodeReader) -> Result<Self> {
+        let mut node = Self::read(reader)?;
+        let mut vmids = Vec::from_iter(node.guests.keys().copied());
+        vmids.retain(|vmid| node.is_left_by_failed_start(*vmid));
+        if !vmids.is_empty() {
+            node.silent = reader.silent_vms(&vmids);
+        }
+        Ok(node)
+    }
+
+    /// Whether the guest has a process, but has not been seen to run in its episode.
+    fn is_left_by_failed_start(&self, vmid: u32) -> bool {
+        self.runs(vmid)
+            && has_failed_to_start(&self.tasks, vmid)
+            && !self.has_started(vmid)
+            && self.objection(vmid) != Some(Closure::HasRun)
     }
 
     /// Returns the reason, if any, why a guest must not be started automatically.
@@ -106,8 +137,12 @@ impl NodeReading {
         self.is_running(TaskKind::Start(vmid))
     }
 
-    /// Whether a start would fail now because a task is working on the guest.
+    /// Whether a start would fail now, because of a task or of the QEMU that a failed one has left.
     pub fn is_busy(&self, vmid: u32) -> bool {
+        self.is_held_by_task(vmid) || self.silent.contains(&vmid)
+    }
+
+    fn is_held_by_task(&self, vmid: u32) -> bool {
         self.is_starting(vmid)
             || match self.guests.get(&vmid).and_then(|guest| guest.lock) {
                 Some(ConfigLock::Backup) => self.is_running(TaskKind::Backup),
@@ -115,10 +150,13 @@ impl NodeReading {
             }
     }
 
-    /// Whether the guest runs, and not just for a backup or in a start that may still fail.
+    /// Whether the guest runs, and not just for a backup, in a start that may still fail, or as a
+    /// QEMU that does not answer after a failed one.
     pub fn runs(&self, vmid: u32) -> bool {
         self.guests.get(&vmid).is_some_and(|guest| {
-            let is_sure = guest.lock != Some(ConfigLock::Backup) && !self.is_starting(vmid);
+            let is_sure = guest.lock != Some(ConfigLock::Backup)
+                && !self.is_starting(vmid)
+                && !self.silent.contains(&vmid);
             guest.has_process && (is_sure || self.has_started(vmid))
         })
     }
@@ -149,7 +187,8 @@ impl NodeReading {
                 Some(state) => state == HaState::GaveUp,
                 None => !is_booting || self.last_start(**vmid).is_some(),
             };
-            guest.should_run && has_had_turn && !guest.has_process && !self.is_busy(**vmid)
+            let is_down = !guest.has_process || self.silent.contains(vmid);
+            guest.should_run && has_had_turn && is_down && !self.is_held_by_task(**vmid)
         };
         let vmids: Vec<u32> = self.guests.iter().filter(is_startable).map(|it| *it.0).collect();
         self.ledger.open_episodes(&vmids, now);
@@ -179,6 +218,10 @@ impl NodeReading {
             let was_due = has_entry || is_left_out || self.last_start(vmid).is_some();
             if was_due && !has_run && !is_to_come && !self.runs(vmid) {
                 status.down.insert(vmid, closure);
+            }
+            let is_listed = status.waiting.contains_key(&vmid) || status.down.contains_key(&vmid);
+            if is_listed && self.silent.contains(&vmid) {
+                status.silent.insert(vmid);
             }
         }
         status

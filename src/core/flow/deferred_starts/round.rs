@@ -132,7 +132,7 @@ impl Round {
         else {
             return Ok(waiting);
         };
-        // While a task is working on the guest, the client is probably that task's.
+        // While the guest is busy, the client is probably its task's or its own QEMU's.
         let is_own_client = matches!(disks, DiskState::InUse(_)) && node.is_busy(vmid);
         if discriminant(&disks) != discriminant(&waiting.disks) || is_own_client {
             waiting.since = *now;
@@ -142,7 +142,7 @@ impl Round {
             // An attempt that is under way fails because Ceph is unavailable, so it does not count.
             waiting.asked.take_if(|asked| self.start_since(vmid, *asked).is_some());
         } else if node.runs(vmid) && self.before.runs(vmid) {
-            // A QEMU process whose start timed out continues once Ceph is back.
+            // Its start has failed, but its QEMU answers.
             return Err(Closure::HasRun);
         }
         if let Some(asked) = waiting.asked.take_if(|_| self.is_try_over(vmid)) {
@@ -188,6 +188,7 @@ impl Round {
         // Only a check that began after a start had failed can show whether Ceph was the cause.
         self.before.last_start(vmid) == self.node.last_start(vmid)
             && !self.node.is_starting(vmid)
+            && !self.node.silent.contains(&vmid)
             && self.ha(vmid).map_or(!self.is_bulk_start_running(), |ha| ha == HaState::GaveUp)
     }
 
@@ -300,6 +301,7 @@ mod tests {
                 bulk_starts: vec![(Duration::from_secs(10), Starter::Deferred)],
                 ..Ledger::default()
             },
+            silent: Default::default(),
         }
     }
 

@@ -89,7 +89,7 @@ impl Service {
 
         // Read the units before the tasks that they create.
         let units = world.units()?;
-        let node = NodeReading::read(world.node())?;
+        let node = NodeReading::read_with_qemus(world.node())?;
         if units.is_shutting_down || !units.has_quorum {
             return Ok(units.is_shutting_down.then_some(ServiceEnd::ShuttingDown));
         }
@@ -149,10 +149,15 @@ impl Service {
         if closed.iter().any(|(_, closure)| matches!(closure, Closure::Failed(_))) {
             self.end = ServiceEnd::StartsFailed;
         }
-        if status.waiting.values().any(|disks| *disks != DiskState::Ready) {
+        let is_held_up = |(vmid, disks): (&u32, &DiskState)| {
+            *disks != DiskState::Ready || status.silent.contains(vmid)
+        };
+        if status.waiting.iter().any(is_held_up) {
             let (at, last) = &self.last_status;
             let has_new_reason = last.waiting != status.waiting && now >= *at + LONG_WAIT;
-            if has_new_reason || !last.waiting.keys().eq(status.waiting.keys()) {
+            let has_other_guests =
+                !last.waiting.keys().eq(status.waiting.keys()) || last.silent != status.silent;
+            if has_new_reason || has_other_guests {
                 world.report(FlowEvent::Waiting(&status));
                 self.last_status = (now, status.clone());
             }

@@ -91,6 +91,9 @@ impl NodeReader for FakeNode {
         ensure!(self.now() >= self.readable_from);
         Ok(self.state.borrow().guests.clone())
     }
+    fn silent_vms(&self, vmids: &[u32]) -> std::collections::BTreeSet<u32> {
+        vmids.iter().copied().filter(|vmid| self.state.borrow().silent.contains(vmid)).collect()
+    }
     fn ledger(&self) -> Result<Ledger> {
         Ok(self.state.borrow().ledger.clone())
     }

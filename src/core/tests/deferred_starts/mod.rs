@@ -25,8 +25,8 @@ fn failed() -> TaskStatus {
 
 /// A node with one guest, whose start was deferred.
 fn deferred() -> NodeReading {
-    let (notes, guests) = Default::default();
-    let mut node = NodeReading { tasks: Vec::new(), notes, guests, ledger: Ledger::default() };
+    let (tasks, notes, guests, silent) = Default::default();
+    let mut node = NodeReading { tasks, notes, guests, ledger: Ledger::default(), silent };
     node.add_waiting(VMID);
     node
 }

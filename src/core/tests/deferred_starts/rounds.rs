@@ -214,8 +214,30 @@ fn a_guest_has_run_only_if_its_process_lasts_and_ceph_serves_it() {
             ("Ceph is away", |it| it.set_disks(VMID, AWAY, 0)),
             ("it runs for a backup", |it| it.node.guest().lock = Some(ConfigLock::Backup)),
             ("its start may still fail", |it| it.node.add_start(190, Running)),
+            ("its QEMU does not answer", |it| it.node.silent = [VMID].into()),
         ],
     );
+}
+
+#[test]
+fn a_guest_whose_qemu_does_not_answer_waits_without_using_up_a_try() {
+    let hung = with(tried, |it| {
+        it.node.guest().has_process = true;
+        it.node.silent.insert(VMID);
+    });
+    let mut decision = hung().decide();
+    assert!(decision.start.is_empty() && decision.failed.is_empty() && !decision.is_last);
+    assert_eq!(decision.node.status(true).silent, [VMID].into());
+    assert_eq!(waiting(&mut decision.node, VMID).failures, 0);
+    assert_eq!(hung().node.startable(secs(200)), [(VMID, None)]);
+
+    let mut it = hung();
+    waiting(&mut it.node, VMID).asked = None;
+    assert!(!it.starts());
+    it.set_disks(VMID, IN_USE, 0);
+    assert_eq!(it.closure(), None, "the client is its own QEMU");
+    it.service.is_time_over = true;
+    assert_eq!(it.closure(), Some(Closure::TimedOut));
 }
 
 #[test]
