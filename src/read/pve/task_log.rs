@@ -27,8 +27,14 @@ pub(super) const TASKS: &str = "/var/log/pve/tasks";
 const EARLIER: &str = "late-start-earlier-tasks.json";
 /// The errors of a task that was stopped. `pvesh` writes the last one for a worker that was killed
 /// (`PVE::RESTEnvironment::fork_worker`).
-const INTERRUPTED: [&str; 3] =
-    ["received interrupt", "interrupted by signal", "got unexpected control message"];
+const INTERRUPTED: [&str; 4] = [
+    "received interrupt",
+    "interrupted by signal",
+    // A start that is waiting for QEMU swallows the signal's message. -1 is no exit code, but what
+    // `PVE::Cmd::run` returns if it has none.
+    "start failed: QEMU exited with code -1",
+    "got unexpected control message",
+];
 /// How far a file's timestamp can lag behind the clock, because the kernel updates it per tick.
 const FILE_TIMES: Duration = Duration::from_millis(20);
 /// How many tasks of each type a report considers per guest.
@@ -577,6 +583,11 @@ mod tests {
                 failed("rbd-preflight: start refused (image-missing); hookscript error for 516"),
             ),
             ("qmstart:516", "TASK ERROR: received interrupt\n", TaskStatus::Stopped),
+            (
+                "qmstart:516",
+                "\nTASK ERROR: start failed: QEMU exited with code -1\n",
+                TaskStatus::Stopped,
+            ),
             ("startall:", "TASK ERROR: got unexpected control message: \n", TaskStatus::Stopped),
             ("startall:", "received interrupt\nStarting VM 517\n", TaskStatus::Stopped),
             ("startall:", "received interrupt\nTASK OK\n", TaskStatus::Stopped),
