@@ -6,6 +6,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::journal::permit::{LockedByCommand, Permit, Request};
 use crate::journal::unrecorded::DelegatedTask;
 use crate::journal::{Journal, new_run_id};
+use crate::plan::tries::OwnScriptRun;
 use crate::settings::ignore_once::{IgnoreOnce, joined};
 use crate::sys::process::Outcome;
 use anyhow::{Context, Result, ensure};
@@ -21,7 +22,12 @@ pub const START_IGNORING: &str = "start-ignoring";
 ///
 /// # Errors
 /// The program cannot be run, or a start that ignores findings cannot be recorded.
-pub fn start_guest(session: &GuestSession, managed: bool, limit: Duration) -> Result<Outcome> {
+pub fn start_guest(
+    session: &GuestSession,
+    managed: bool,
+    limit: Duration,
+    script: OwnScriptRun,
+) -> Result<Outcome> {
     let vmid = session.guest.vmid;
     let codes = &session.policy.ignore_once;
     let is_ignoring = !managed && !codes.is_empty();
@@ -29,8 +35,8 @@ pub fn start_guest(session: &GuestSession, managed: bool, limit: Duration) -> Re
     let ignore = is_ignoring.then(once);
     let start = match session.guest.kind {
         kind if managed => DelegatedTask::StartByHa { service: kind.service(vmid), limit },
-        Kind::Qemu => DelegatedTask::StartVm { vmid, limit, ignore },
-        Kind::Lxc => DelegatedTask::StartContainer { vmid, limit, ignore },
+        Kind::Qemu => DelegatedTask::StartVm { vmid, limit, ignore, script },
+        Kind::Lxc => DelegatedTask::StartContainer { vmid, limit, ignore, script },
     };
     match is_ignoring {
         true => start_recorded(session, start),

@@ -29,7 +29,7 @@ use crate::node::files::NodeFiles;
 use crate::node::guest::RealGuest;
 use crate::plan::assessment::GuestReport;
 use crate::plan::start_output::StartOutput;
-use crate::plan::tries::{Begin, RetryStage, begin};
+use crate::plan::tries::{Begin, OwnScriptRun, RetryStage, begin};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
 use crate::read::deferred_starts::silent_vms;
 use crate::read::krbd::kmsg;
@@ -48,7 +48,7 @@ use crate::sys::stdout::width;
 use crate::sys::time::since_boot;
 use anyhow::Result;
 use serde_json::json;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 /// The default deadline, after which no new attempt begins.
@@ -133,6 +133,7 @@ pub fn start_by_hand(root: &Root, options: &Start) -> Result<Exit> {
         tasks: Tasks::from_now(root),
         last: RefCell::default(),
         cause: RefCell::default(),
+        script: Cell::new(OwnScriptRun::Once),
     };
     let try_options = TryOptions { tries: options.tries, limit: limit(options), hook_decides };
     let deadline = since_boot().saturating_add(try_options.limit);
@@ -300,6 +301,8 @@ struct RealStart<'a> {
     last: RefCell<Option<GuestReport>>,
     /// Why the latest attempt has failed, in one line.
     cause: RefCell<Option<String>>,
+    /// What the latest attempt has asked of the hook.
+    script: Cell<OwnScriptRun>,
 }
 
 impl RealStart<'_> {
@@ -332,16 +335,28 @@ impl StartWorld for RealStart<'_> {
         ))
     }
 
-    fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartOutput>> {
+    fn start_guest(
+        &self,
+        survey: &Survey,
+        end: Duration,
+        script: OwnScriptRun,
+    ) -> Result<Option<StartOutput>> {
         if self.has_come_up(end) {
             return Ok(None);
+        }
+        self.script.set(script);
+        if script == OwnScriptRun::Again {
+            tell(
+                self.options,
+                "the guest's own hookscript was skipped last time, so it runs again",
+            );
         }
         // A start that was under way before ours has succeeded. After a try that has failed, the
         // process may be a leftover of that try.
         let was_second = |failure: &StartOutput| {
             self.cause.borrow().is_none() && failure.error.trim_end().ends_with(" already running")
         };
-        let failure = start(self.session, survey, end)?;
+        let failure = start(self.session, survey, end, script)?;
         Ok(failure.filter(|failure| !was_second(failure) && !self.has_come_up(end)))
     }
 
@@ -392,6 +407,15 @@ impl StartWorld for RealStart<'_> {
                 for line in each_once(&failure.kernel) {
                     tell(options, &format!("the kernel said: {line}"));
                 }
+                // A script that cannot run twice must not hide why the start had failed.
+                let is_by_rerun =
+                    self.script.get() == OwnScriptRun::Again && failure.is_by_hookscript();
+                let cause = match self.cause.take() {
+                    Some(earlier) if is_by_rerun => {
+                        format!("{earlier}; and when its own hookscript ran again: {cause}")
+                    }
+                    _ => cause,
+                };
                 self.cause.replace(Some(cause));
             }
             StartEvent::SameFailure => tell(
@@ -425,6 +449,7 @@ fn start(
     session: &GuestSession,
     survey: &Survey,
     deadline: Duration,
+    script: OwnScriptRun,
 ) -> Result<Option<StartOutput>> {
     let root = &session.root;
     let guest = &session.guest;
@@ -440,7 +465,7 @@ fn start(
         own_maps::unmap_all();
     }
     let tasks = managed.then(|| Tasks::from_now(root));
-    let outcome = start_guest(session, managed, left())?;
+    let outcome = start_guest(session, managed, left(), script)?;
     if outcome.success() {
         // The HA manager only queues the request, and may start the guest on another node.
         let until = if managed { deadline } else { since_boot() + Duration::from_secs(5) };

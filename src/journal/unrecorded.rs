@@ -1,6 +1,7 @@
 //! The changes that need no record in the journal. The lists are closed: none of them can change an
 //! image's data, features or lock, a device, a key or a config.
 
+use crate::plan::tries::OwnScriptRun;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,11 +9,11 @@ use std::time::Duration;
 /// Work that another program does, checks and logs itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DelegatedTask {
-    /// `qm start`, which may take as long as `limit`. `ignore` is for the guest's hook; a start
-    /// with it is recorded in the journal after all.
-    StartVm { vmid: u32, limit: Duration, ignore: Option<String> },
+    /// `qm start`, which may take as long as `limit`. `ignore` and `script` are for the guest's
+    /// hook; a start with `ignore` is recorded in the journal after all.
+    StartVm { vmid: u32, limit: Duration, ignore: Option<String>, script: OwnScriptRun },
     /// The same with `pct start`.
-    StartContainer { vmid: u32, limit: Duration, ignore: Option<String> },
+    StartContainer { vmid: u32, limit: Duration, ignore: Option<String>, script: OwnScriptRun },
     /// Asks HA to start one of its guests, such as `vm:100`.
     StartByHa { service: String, limit: Duration },
     /// Proxmox VE's "Bulk Start" of these guests, in a systemd unit of its own.

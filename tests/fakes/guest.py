@@ -180,7 +180,8 @@ class Tool:
     def launch(self, vmid):
         """Runs ROOT/fakes.qemu/VMID, which starts a real QEMU, or else a process that sleeps."""
         if os.path.exists(qemu := pve.at(f"/fakes.qemu/{vmid}")):
-            subprocess.run([qemu], check=True)
+            if code := subprocess.run([qemu], check=False).returncode:
+                raise Died(f"start failed: QEMU exited with code {code}")
             pve.link_process(self.pid(vmid))
             return
         dummy = [sys.executable, "-c", "import time; time.sleep(600)", "-id", str(vmid)]

@@ -9,6 +9,7 @@ use crate::facts::pve::config_types::Kind;
 use crate::journal::deferred_starts::UNIT;
 use crate::journal::permit::{ChangeGuard, LockedByCommand, Permit};
 use crate::journal::unrecorded::{DelegatedTask, SnippetFile};
+use crate::plan::tries::{OwnScriptRun, RUN_SCRIPT_AGAIN};
 use crate::rbd::action::{Action, Change};
 use crate::read::pve::our_snippet::{RELEASED, SNIPPET};
 use crate::read::pve::peer_ssh;
@@ -160,16 +161,19 @@ impl ChangeGuard<DelegatedTask> for LockedByCommand {
 
 impl ByCommand for DelegatedTask {
     fn to_command(&self, root: &Root) -> Option<Command> {
-        let start = |kind: Kind, vmid: &u32, ignore: &Option<String>| {
-            let start = Command::new(kind.tool()).args(["start", &vmid.to_string()]);
+        let start = |kind: Kind, vmid: &u32, ignore: &Option<String>, script: &OwnScriptRun| {
+            let mut start = Command::new(kind.tool()).args(["start", &vmid.to_string()]);
+            if *script == OwnScriptRun::Again {
+                start = start.env(RUN_SCRIPT_AGAIN, vmid.to_string());
+            }
             ignore.iter().fold(start, |start, value| start.env(ignore_once::VARIABLE, value))
         };
         Some(match self {
-            Self::StartVm { vmid, limit, ignore } => {
-                start(Kind::Qemu, vmid, ignore).deadline(*limit)
+            Self::StartVm { vmid, limit, ignore, script } => {
+                start(Kind::Qemu, vmid, ignore, script).deadline(*limit)
             }
-            Self::StartContainer { vmid, limit, ignore } => {
-                start(Kind::Lxc, vmid, ignore).deadline(*limit)
+            Self::StartContainer { vmid, limit, ignore, script } => {
+                start(Kind::Lxc, vmid, ignore, script).deadline(*limit)
             }
             Self::StartByHa { service, limit } => {
                 HaRequest { service: service.clone(), state: "started" }.command().deadline(*limit)

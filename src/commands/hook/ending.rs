@@ -52,6 +52,7 @@ use crate::commands::hook::unfinished::UnfinishedWork;
 use crate::diagnose::finding::Finding;
 use crate::diagnose::start_verdict::StartVerdict;
 use crate::flow::deadlines::UNTIL_SETTINGS;
+use crate::plan::start_output::SCRIPT_SKIPPED;
 use crate::rbd::findings::Code;
 use crate::report::layout::listed;
 use crate::settings::policy::Policy;
@@ -316,7 +317,7 @@ impl Ending {
     fn run_before_start(&self, script: &Script) -> Result<()> {
         let volid = &script.volid;
         if own_script::has_succeeded(&self.root, self.vmid, volid) {
-            say(&format!("{volid} is not run again: its pre-start has succeeded for this start"));
+            say(&format!("{volid} {SCRIPT_SKIPPED}"));
         } else {
             say(&format!("running the guest's earlier hookscript {volid} (pre-start)"));
             // The guest must not start before the script has agreed, even if this process is

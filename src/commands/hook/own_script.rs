@@ -7,6 +7,7 @@ use crate::facts::pve::our_snippet::ours;
 use crate::flow::deferred_starts::own_script::{ScriptSuccess, episode_of_attempt};
 use crate::journal::own_script::{read_success, remove_success, write_success};
 use crate::node::files::NodeFiles;
+use crate::plan::tries::RUN_SCRIPT_AGAIN;
 use crate::rbd::findings::Advice;
 use crate::rbd::findings::guard::rechecked;
 use crate::read::pve::load::load;
@@ -16,8 +17,12 @@ use crate::read::pve::{snippet, storage};
 use crate::sys::root::Root;
 use crate::sys::time::since_boot;
 
-/// Whether this is a retry of ours, and the script has succeeded in an earlier attempt.
+/// Whether this is a retry of ours, and the script has succeeded in an earlier attempt. That does
+/// not count in the try in which `start` wants the script to run again.
 pub fn has_succeeded(root: &Root, vmid: u32, script: &str) -> bool {
+    if std::env::var(RUN_SCRIPT_AGAIN).is_ok_and(|value| value == vmid.to_string()) {
+        return false;
+    }
     read_success(root, vmid).is_some_and(|success| {
         let parent = std::os::unix::process::parent_id();
         let by_service =

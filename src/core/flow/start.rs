@@ -10,7 +10,7 @@ use crate::flow::world::{GuestWorld, StartEvent, StartWorld};
 use crate::plan::assessment::GuestReport;
 use crate::plan::earlier_reasons::EarlierReasons;
 use crate::plan::start_output::StartOutput;
-use crate::plan::tries::{RetryStage, pause_before, retry_stage};
+use crate::plan::tries::{OwnScriptRun, RetryStage, pause_before, retry_stage};
 use crate::rbd::action::ActionReport;
 use crate::settings::policy::Policy;
 use crate::settings::trigger::Trigger;
@@ -65,6 +65,7 @@ fn try_until_it_runs(
     let mut reasons = EarlierReasons::default();
     let mut by_a_disk = None;
     let mut last_failure = None::<StartOutput>;
+    let mut script_retry = ScriptRetry::NotNeeded;
     for number in 1..=options.tries {
         let pause = if number > 1 { pause_before(number) + world.jitter() } else { Duration::ZERO };
         if world.now() + pause >= end {
@@ -118,7 +119,8 @@ fn try_until_it_runs(
             return Ok(Exit::Stopped);
         }
 
-        let Some(failure) = pve.start_guest(&report.survey, end)? else {
+        let script = script_retry.in_try(number == options.tries);
+        let Some(failure) = pve.start_guest(&report.survey, end, script)? else {
             pve.report(StartEvent::Started);
             record(None, None);
             return Ok(Exit::Ready);
@@ -130,13 +132,56 @@ fn try_until_it_runs(
         if let Some(refusal) = expected.and_then(|expected| failure.refusal_by_hook(expected)) {
             return Ok(refusal);
         }
-        if by_a_disk.is_none() && last_failure.is_some_and(|last| failure.is_final(&last)) {
+        // Further tries would skip the script again, and fail as before.
+        if script == OwnScriptRun::Again && failure.is_by_hookscript() {
+            return Ok(Exit::Stopped);
+        }
+        let is_final =
+            by_a_disk.is_none() && last_failure.is_some_and(|last| failure.is_final(&last));
+        // Our request cannot reach a start that HA makes.
+        let may_need_script =
+            failure.has_skipped_script() && by_a_disk.is_none() && !pve.is_by_ha();
+        script_retry = script_retry.after_failure(script, may_need_script, is_final);
+        if is_final && script_retry != ScriptRetry::Next {
             pve.report(StartEvent::SameFailure);
             return Ok(Exit::Stopped);
         }
         last_failure = Some(failure);
     }
     Ok(Exit::Stopped)
+}
+
+/// When `start` makes its one try that runs the guest's own hookscript again. Many scripts cannot
+/// run twice, so that try comes as late as possible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ScriptRetry {
+    NotNeeded,
+    Last,
+    /// `start` would give up otherwise.
+    Next,
+    Made,
+}
+
+impl ScriptRetry {
+    fn in_try(self, is_last_try: bool) -> OwnScriptRun {
+        match self {
+            Self::Next => OwnScriptRun::Again,
+            Self::Last if is_last_try => OwnScriptRun::Again,
+            Self::Last | Self::NotNeeded | Self::Made => OwnScriptRun::Once,
+        }
+    }
+
+    fn after_failure(self, script: OwnScriptRun, may_need_script: bool, is_final: bool) -> Self {
+        if self == Self::Made || script == OwnScriptRun::Again {
+            Self::Made
+        } else if !may_need_script {
+            Self::NotNeeded
+        } else if is_final {
+            Self::Next
+        } else {
+            Self::Last
+        }
+    }
 }
 
 /// Describes the features that this tool disabled and has not been able to re-enable. Without

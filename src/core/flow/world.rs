@@ -11,7 +11,7 @@ use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote, Ledger}
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::start_output::StartOutput;
-use crate::plan::tries::RetryStage;
+use crate::plan::tries::{OwnScriptRun, RetryStage};
 use crate::rbd::action::{Action, ActionReport, ActionResult};
 use crate::rbd::features::Features;
 use crate::rbd::spec::Spec;
@@ -103,7 +103,12 @@ pub trait StartWorld {
     fn stop_by_a_person(&self) -> Option<String>;
     /// Asks Proxmox VE or HA for the start, and waits for it until `end`. `None` if the guest runs.
     /// `survey` is the last one before it.
-    fn start_guest(&self, survey: &Survey, end: Duration) -> Result<Option<StartOutput>>;
+    fn start_guest(
+        &self,
+        survey: &Survey,
+        end: Duration,
+        script: OwnScriptRun,
+    ) -> Result<Option<StartOutput>>;
     /// Whether HA makes the start. It takes a refusal by the hook for a failure of the node.
     fn is_by_ha(&self) -> bool {
         false

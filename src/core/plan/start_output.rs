@@ -22,6 +22,9 @@ const LINES_SHOWN: usize = 12;
 /// In Proxmox VE's error if a hookscript has stopped the start.
 const HOOKSCRIPT: &str = "hookscript error for ";
 
+/// What our hook prints after the name of the guest's own hookscript if it skips that.
+pub const SCRIPT_SKIPPED: &str = "is not run again: its pre-start has succeeded for this start";
+
 type FailurePattern = LazyLock<Option<Regex>>;
 
 /// The word `rbd` in a message; not in a path, or in the name of this tool or another program.
@@ -96,6 +99,16 @@ impl StartOutput {
         let line = lines(&self.error).find(|line| line.contains(HOOKSCRIPT))?;
         let is_named = |exit: &Exit| line.ends_with(&format!("exit code {}", *exit as u8));
         Some([Exit::Stopped, Exit::Refused].into_iter().find(is_named).unwrap_or(otherwise))
+    }
+
+    /// Whether our hook has skipped the guest's own hookscript in this start.
+    pub fn has_skipped_script(&self) -> bool {
+        lines(&self.output).any(|line| line.ends_with(SCRIPT_SKIPPED))
+    }
+
+    /// Whether a hookscript has stopped the start.
+    pub fn is_by_hookscript(&self) -> bool {
+        self.error.contains(HOOKSCRIPT)
     }
 
     /// Whether another try is useless: both starts failed for the same reason, and it is not one

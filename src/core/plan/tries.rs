@@ -31,6 +31,18 @@ pub fn retry_stage(number: u32, tries: u32, by_a_disk: bool) -> RetryStage {
     }
 }
 
+/// Whether a try runs the pre-start of the guest's own hookscript.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnScriptRun {
+    /// Only if it has not succeeded in an earlier try.
+    Once,
+    /// In any case. What it has set up may have ended with an earlier try, as virtiofsd does.
+    Again,
+}
+
+/// The variable in which `start` asks the hook for [`OwnScriptRun::Again`]. Its value is the VMID.
+pub const RUN_SCRIPT_AGAIN: &str = "RBD_PREFLIGHT_RUN_SCRIPT";
+
 /// How long to wait before a try: 2 s, doubling, half a minute at most.
 pub fn pause_before(number: u32) -> Duration {
     Duration::from_secs(match number {

@@ -4,7 +4,7 @@ use super::{on_node, with_second_node};
 use crate::ceph_facts::example;
 use crate::common::guest::{TOOLS, rom};
 use crate::common::node::{DEFAULT, Node, Ran, codes, new_vmid};
-use crate::common::{HANG, executable, wait_until};
+use crate::common::{HANG, executable, succeed, wait_until};
 use std::process::Command;
 
 const SETTINGS: &str = "/etc/rbd-preflight/config.yaml";
@@ -288,6 +288,48 @@ fn the_tries_of_start_are_one_start_to_the_script() {
     let said = host.expect(0, &format!("rbd-preflight start {vmid} --yes"));
     assert!(said.contains("after 2 tries") && host.take_calls() == 1, "{said}");
     host.assert_writes(vmid);
+}
+
+/// The script starts a helper that ends with the first QEMU, as virtiofsd does.
+#[test]
+fn start_runs_a_skipped_script_again_before_it_gives_up() {
+    let host = Host::new(DEFAULT);
+    let vmid = host.attached("touch socket");
+    let qemu = format!("/fakes.qemu/{vmid}");
+    let needs_helper = "cd $RBD_PREFLIGHT_ROOT
+        rm socket 2>/dev/null || { echo 'kvm: Failed to connect to the socket'; exit 1; }
+        [ -e tried ] || { touch tried; echo 'kvm: cannot set up guest memory'; exit 1; }\n";
+    let script = host.read(&qemu).replacen("cd $RBD_PREFLIGHT_ROOT\n", needs_helper, 1);
+    executable(&host.node.path(&qemu), &script);
+    // With 6 tries it would give up after the third, which fails like the second.
+    for (tries, code, end, calls) in
+        [(2, 3, "gave up after 2 tries", 1), (3, 0, "after 3 tries", 2), (6, 0, "after 4 tries", 2)]
+    {
+        let said = host.expect(code, &format!("rbd-preflight start {vmid} --yes --tries {tries}"));
+        assert!(said.contains(end) && host.take_calls() == calls, "{said}");
+        succeed(Command::new("sh").args(["-c", SHUT_DOWN_ALL]).current_dir(host.node.path("/")));
+        std::fs::remove_file(host.node.path("/tried")).unwrap();
+    }
+}
+
+#[test]
+fn a_script_that_cannot_run_twice_hides_no_error_and_is_not_run_again_for_a_disk() {
+    let host = Host::new(DEFAULT);
+    let vmid = host.attached("mkdir set-up");
+    let record = format!("/run/rbd-preflight/pre-start,{vmid}");
+    for (error, tries, end, calls) in [
+        ("MAX 2 vcpus allowed per VM on this node", 6, "gave up after 3 tries", 2),
+        ("can't map rbd volume", 3, "gave up after 3 tries", 1),
+    ] {
+        host.node.write(&format!("/fakes.fail/{vmid}"), &format!("9\n{error}\n"));
+        let said = host.expect(3, &format!("rbd-preflight start {vmid} --yes --tries {tries}"));
+        println!("{said}");
+        let (_, answer) = said.split_once(" was not started: ").unwrap();
+        assert!(answer.starts_with(error) && answer.contains(end), "{said}");
+        assert_eq!(host.take_calls(), calls);
+        assert!(host.node.path(&record).exists(), "a deferred start relies on it");
+        std::fs::remove_dir(host.node.path("/set-up")).unwrap();
+    }
 }
 
 /// Scripts for the first boot of Fedora CoreOS do this.

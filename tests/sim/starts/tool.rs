@@ -28,6 +28,7 @@ use rbd_preflight::flow::world::{
 use rbd_preflight::plan::guest_clients::{add_reader, missing_clients, missing_readers};
 use rbd_preflight::plan::image_meta::outdated;
 use rbd_preflight::plan::start_output::StartOutput;
+use rbd_preflight::plan::tries::OwnScriptRun;
 use rbd_preflight::plan::tries::{Begin, begin};
 use rbd_preflight::rbd::action::{Action, ActionReport, ActionResult};
 use rbd_preflight::rbd::findings::Code;
@@ -377,7 +378,7 @@ impl StartWorld for Tool<'_> {
         None
     }
 
-    fn start_guest(&self, _survey: &Survey, _end: Duration) -> Result<Option<StartOutput>> {
+    fn start_guest(&self, _: &Survey, _: Duration, _: OwnScriptRun) -> Result<Option<StartOutput>> {
         let failure = pve::start(self.p, self.node, self.vmid, Starter::Person).err();
         Ok(failure.map(|error| StartOutput { error: error.to_owned(), ..Default::default() }))
     }

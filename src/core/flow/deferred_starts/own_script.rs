@@ -1,5 +1,6 @@
 //! A start that we retry is one start to the guest's own hookscript. Many scripts cannot run twice:
-//! they create a directory or mount something in pre-start, and undo that in post-stop.
+//! they create a directory or mount something in pre-start, and undo that in post-stop. Only
+//! `start` runs the script again, once, before it gives up ([`crate::flow::start`]).
 
 use crate::facts::boot::{Starter, TaskKind, TaskStatus};
 use crate::flow::deferred_starts::ledger::{EntryState, WaitingGuest};
