@@ -98,6 +98,7 @@ impl Host {
         std::os::unix::fs::symlink(format!("nodes/pve{id}"), node.path("/etc/pve/local")).unwrap();
         let tool = machine.line("/usr/sbin/corosync-quorumtool \"$@\"");
         executable(&node.path("/bin/corosync-quorumtool"), &format!("#!/bin/sh\n{tool}\n"));
+        executable(&node.path("/bin/pvesh"), "#!/bin/sh\necho []\n");
         let corosync = machine.start(&format!("corosync -f -c {}", node.path(CONF).display()));
         Self { node, qdevice: None, corosync, machine }
     }

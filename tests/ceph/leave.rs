@@ -82,6 +82,7 @@ impl Cluster {
             one.path("/bin/corosync-quorumtool"),
         )
         .unwrap();
+        symlink(format!("{LAB}/../fakes/pvesh"), one.path("/bin/pvesh")).unwrap();
         one.write("/etc/pve/rbd-preflight/x", "");
         std::fs::create_dir_all(one.path("/etc/pve/priv/lock")).unwrap();
         // The boot ID, uptime and systemd state of a running node.

@@ -459,6 +459,7 @@ fn a_letter_of_another_encoding_in_a_file_of_proxmox_ves_is_read_past() {
         let text = std::fs::read(&path).unwrap_or_default();
         std::fs::write(path, [comment, &text].concat()).unwrap();
     }
+    executable(&pair.one.path("/bin/pvesh"), "#!/bin/sh\necho []\n");
     pair.sync();
     for arguments in [["rehearse", "--json"], ["check", "--here"], ["leave", "--json"]] {
         let ran = pair.run(arguments);

@@ -4,11 +4,11 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading};
-use crate::read::pve::members::Members;
+use crate::read::pve::members::{Member, Members};
 use crate::sys::process;
 use crate::sys::root::Root;
 use serde::Deserialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(10);
@@ -38,23 +38,58 @@ impl ListedTask {
 /// on any node.
 pub fn find_lock_task(root: &Root, vmid: u32, lock: &str) -> Reading<Option<String>> {
     let members = Members::read(root).map(Option::unwrap_or_default);
-    list_tasks().and_then(|tasks| judge(&tasks, &members?, vmid, lock)).into()
+    list_tasks(LIMIT).and_then(|tasks| judge(&tasks, &members?, vmid, lock)).into()
 }
 
-/// Returns the guests that a running task is migrating away from a node.
-pub fn find_migrations(node: &str) -> Result<BTreeSet<u32>, Failure> {
-    let is_migration = |task: &ListedTask| {
-        ["qmigrate", "vzmigrate"].contains(&task.kind.as_str())
-            && task.node == node
-            && task.endtime.is_none()
-    };
-    Ok(list_tasks()?.into_iter().filter(is_migration).filter_map(|it| it.id.parse().ok()).collect())
+/// The running tasks that may move guests away from a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Migrations {
+    /// The guests that are being migrated.
+    pub guests: BTreeSet<u32>,
+    /// The bulk migrations, each as "`migrateall` on pve2". They pause between two guests.
+    pub bulk: Vec<String>,
 }
 
-fn list_tasks() -> Result<Vec<ListedTask>, Failure> {
+/// Returns the migrations from a node, and takes no longer than `limit`. The list does not say
+/// which guests the cluster's own bulk migration moves, so that counts if the node `has_guests`.
+pub fn find_migrations(
+    node: &str,
+    has_guests: bool,
+    members: &BTreeMap<String, Member>,
+    limit: Duration,
+) -> Result<Migrations, Failure> {
+    Ok(migrations(&list_tasks(limit.min(LIMIT))?, node, has_guests, members))
+}
+
+fn migrations(
+    tasks: &[ListedTask],
+    node: &str,
+    has_guests: bool,
+    members: &BTreeMap<String, Member>,
+) -> Migrations {
+    let mut found = Migrations::default();
+    for task in tasks.iter().filter(|task| task.endtime.is_none()) {
+        let is_here = task.node == node;
+        // The list keeps the tasks of a node that has gone down.
+        let is_online = members.get(&task.node).is_some_and(|member| member.online == 1);
+        let is_bulk = match task.kind.as_str() {
+            "migrateall" => is_here,
+            "bulk-migrate" => is_here || has_guests && is_online,
+            _ => false,
+        };
+        if is_bulk {
+            found.bulk.push(format!("`{}` on {}", task.kind, task.node));
+        } else if is_here && ["qmigrate", "vzmigrate"].contains(&task.kind.as_str()) {
+            found.guests.extend(task.id.parse::<u32>().ok());
+        }
+    }
+    found
+}
+
+fn list_tasks(limit: Duration) -> Result<Vec<ListedTask>, Failure> {
     let ask = Command::new("pvesh")
         .args(["get", "/cluster/tasks", "--output-format", "json"])
-        .deadline(LIMIT);
+        .deadline(limit);
     let answer = process::ask(&ask).and_then(|outcome| outcome.json());
     answer.map_err(|error| Failure::new("list the cluster's tasks", format!("{error:#}")))
 }
@@ -77,6 +112,31 @@ fn judge(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bulk_migration_counts_if_it_may_take_guests_from_the_node() {
+        let members = [("pve1", 1), ("pve2", 1), ("pve3", 0)]
+            .map(|(node, online)| (node.to_owned(), Member { online, ..Member::default() }))
+            .into();
+        for (kind, node, has_guests, counts) in [
+            ("migrateall", "pve2", false, true),
+            ("migrateall", "pve1", true, false),
+            ("bulk-migrate", "pve2", false, true),
+            ("bulk-migrate", "pve1", true, true),
+            ("bulk-migrate", "pve1", false, false),
+            ("bulk-migrate", "pve3", true, false),
+            ("startall", "pve2", true, false),
+        ] {
+            let task = ListedTask {
+                node: node.into(),
+                kind: kind.into(),
+                id: String::new(),
+                endtime: None,
+            };
+            let found = migrations(&[task], "pve2", has_guests, &members);
+            assert_eq!(found.bulk.len(), usize::from(counts), "{kind} on {node}");
+        }
+    }
 
     #[test]
     fn a_lock_is_left_behind_only_if_no_task_on_any_node_may_have_set_it() {

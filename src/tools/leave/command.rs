@@ -12,6 +12,7 @@ use crate::rbd::findings::Advice;
 use crate::rbd::spec::Spec;
 use crate::read::ceph::caps::admin;
 use crate::read::krbd::daemons::Daemons;
+use crate::read::pve::cluster_tasks::find_migrations;
 use crate::read::pve::connection::connection;
 use crate::read::pve::guest;
 use crate::read::pve::local_resources::memory;
@@ -50,6 +51,16 @@ const PARALLEL: usize = 4;
 /// The minimum pause between two surveys. After a slower survey, the pause is as long as that took.
 const PAUSE: Duration = Duration::from_secs(10);
 
+/// When `--deadline` is over, if it was given.
+#[derive(Clone, Copy)]
+struct LeaveDeadline(Option<Instant>);
+
+impl LeaveDeadline {
+    fn left(self) -> Duration {
+        self.0.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()))
+    }
+}
+
 /// Checks once, or with `--wait` repeatedly until the node can be shut down.
 pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
     if options.cancel {
@@ -58,17 +69,19 @@ pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
     let this_node = node_name(root)?;
     let node = options.node.clone().unwrap_or_else(|| this_node.clone());
     command::asked(root, std::slice::from_ref(&node))?;
-    let until = options.deadline.map(|seconds| Instant::now() + Duration::from_secs(seconds));
-    let left =
-        || until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
+    let end = options.deadline.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let deadline = LeaveDeadline(end);
     let mut previous = None;
     loop {
         let begun = Instant::now();
-        let Some(decision) = judge(root, &node, left().min(NODE_LIMIT), options.wait) else {
+        let Some(decision) = judge(root, &node, deadline, options.wait) else {
             continue;
         };
-        let pause = begun.elapsed().max(PAUSE);
-        let is_last = !options.wait || decision.exit() == Exit::Ready || left() <= pause;
+        let took = begun.elapsed();
+        let pause = took.max(PAUSE);
+        // A survey that the deadline cuts short would replace the reasons with "not known".
+        let has_time = deadline.left() > pause + took;
+        let is_last = !options.wait || decision.exit() == Exit::Ready || !has_time;
         if options.json && is_last {
             outln!("{}", json::printed(&report::json(&decision)));
         } else if !options.json && previous.as_ref() != Some(&decision) {
@@ -105,9 +118,9 @@ pub fn ask_to_leave(root: &Root, options: &Leave) -> Result<Exit> {
 
 /// Surveys the cluster and decides. With `reserve`, a yes is backed by a reservation. Returns
 /// `None` if another node got a reservation in the meantime, so the survey must be repeated.
-fn judge(root: &Root, node: &str, limit: Duration, reserve: bool) -> Option<LeaveDecision> {
+fn judge(root: &Root, node: &str, deadline: LeaveDeadline, reserve: bool) -> Option<LeaveDecision> {
     let unknown = |why: String| LeaveReason { guest: None, why: Why::Unknown(why) };
-    let (survey, reservations) = match survey_node(root, node, limit) {
+    let (survey, reservations) = match survey_node(root, node, deadline) {
         Ok(found) => found,
         Err(error) => {
             let node = node.to_owned();
@@ -171,12 +184,15 @@ fn cancel(root: &Root) -> Result<Exit> {
 fn survey_node(
     root: &Root,
     node: &str,
-    limit: Duration,
+    deadline: LeaveDeadline,
 ) -> Result<(LeaveSurvey, RebootReservations)> {
     // Read these first, so that a reservation made during the survey is noticed before we write
     // ours.
     let reservations = reboot_reservation::read_reservations(root)?;
     let nodes = command::asked(root, &[])?;
+    // Nodes are asked in batches, each of which may take the whole limit.
+    let batches = u32::try_from(nodes.len().div_ceil(PARALLEL)).unwrap_or(u32::MAX).max(1);
+    let limit = NODE_LIMIT.min(deadline.left() / batches);
     let (rows, columns) = command::rehearse_starts(root, &nodes, limit, PARALLEL)?;
     let members = Members::read(root)?.unwrap_or_default().nodes;
     let away = away(node, &members, &reservations, &columns);
@@ -187,12 +203,12 @@ fn survey_node(
         .filter_map(|file| Some((file.vmid, memory(file.kind, &file.read(root).ok()?))))
         .collect();
     let storages = storage::load(root)?;
-    let clusters = clusters(root, node, &away, &storages);
+    let clusters = clusters(root, node, &away, &storages, CEPH_LIMIT.min(deadline.left()));
     let parts = clusters.iter().filter_map(|asked| asked.part.known()?.outage.known());
     let outages: Vec<OkToStop> = parts.filter(|outage| !outage.pools.is_empty()).cloned().collect();
     let disks = match outages.is_empty() {
         true => Vec::new(),
-        false => disks(root, &outages, &rows, &files, &storages),
+        false => disks(root, &outages, &rows, &files, &storages, deadline),
     };
     let answer = columns.iter().find(|column| column.node == node).map(|column| &column.answer);
     let node_report = answer.and_then(|answer| answer.as_ref().ok());
@@ -208,18 +224,19 @@ fn survey_node(
         };
         Failure::new(format!("ask {node} which Ceph daemons run on it"), why)
     });
-    let quorum = quorum(root, node, &away, &members).into();
+    let quorum = quorum(root, node, &away, &members, deadline.left()).into();
     let has_ha_guest = rows.iter().any(|row| row.guest.ha && row.guest.node == node);
-    let ha = read_ha_plans(root, has_ha_guest.then_some(node));
-    let is_migrated = |file: &GuestFile| {
-        guest::load(root, file, &storages).is_ok_and(|guest| guest.locked() == Some("migrate"))
-    };
-    let is_locked = files.values().filter(|file| file.node == node).any(is_migrated);
+    let ha = read_ha_plans(root, has_ha_guest.then_some(node), deadline.left());
+    let has_guests = rows.iter().any(|row| row.guest.node == node);
+    let migrations = find_migrations(node, has_guests, &members, deadline.left());
+    let bulk_migrations = migrations.as_ref().map(|it| it.bulk.clone()).unwrap_or_default();
     // If HA's state cannot be read, that is reported for each of its guests.
+    let plans = ha.clone().unwrap_or_default();
     let fates =
-        read_fates(root, node, (&rows, &members), &ha.clone().unwrap_or_default(), is_locked);
+        migrations.and_then(|it| read_fates(root, node, (&rows, &members), &plans, it.guests));
     let survey = LeaveSurvey {
         fates: fates.into(),
+        bulk_migrations,
         node: node.to_owned(),
         rows,
         columns,
@@ -240,6 +257,7 @@ fn quorum(
     node: &str,
     away: &[Away],
     members: &BTreeMap<String, Member>,
+    limit: Duration,
 ) -> Result<QuorumVotes, Failure> {
     if !root.exists("/etc/pve/corosync.conf")? && members.keys().all(|other| other == node) {
         return Ok(QuorumVotes::NotNeeded);
@@ -249,12 +267,18 @@ fn quorum(
         let why = "this node has no quorum, so it may be out of date";
         return Err(Failure::new("read /etc/pve", why));
     }
-    Ok(QuorumVotes::without(node, away, members, &quorum_votes::read_votes()?))
+    Ok(QuorumVotes::without(node, away, members, &quorum_votes::read_votes(limit)?))
 }
 
 /// Reads the node's role in the Ceph cluster managed by Proxmox VE, and in each external cluster
 /// that a storage uses.
-fn clusters(root: &Root, node: &str, away: &[Away], storages: &StorageConfig) -> Vec<Asked> {
+fn clusters(
+    root: &Root,
+    node: &str,
+    away: &[Away],
+    storages: &StorageConfig,
+    limit: Duration,
+) -> Vec<Asked> {
     let own = match root.exists("/etc/pve/ceph.conf") {
         Ok(false) => None,
         Ok(true) => Some(admin(root).ok_or_else(|| {
@@ -275,7 +299,7 @@ fn clusters(root: &Root, node: &str, away: &[Away], storages: &StorageConfig) ->
     let hosts: Vec<String> = away.iter().map(|away| away.node.clone()).collect();
     let owned: Vec<bool> = connections.iter().map(|(own, _)| *own).collect();
     let parts = for_each(connections, usize::MAX, |(_, access)| {
-        access.map(|access| ok_to_stop::read_outage(&access, node, hosts.clone(), CEPH_LIMIT))
+        access.map(|access| ok_to_stop::read_outage(&access, node, hosts.clone(), limit))
     });
     let part =
         |part: Result<Result<_, _>, _>| part.and_then(|part| part).unwrap_or_else(Reading::Unknown);
@@ -289,6 +313,7 @@ fn disks(
     rows: &[RehearsalRow],
     files: &BTreeMap<u32, GuestFile>,
     storages: &StorageConfig,
+    deadline: LeaveDeadline,
 ) -> Vec<StalledDisk> {
     let mut disks = Vec::new();
     let mut wanted: HashMap<Connection, Vec<(u32, String, Spec)>> = HashMap::new();
@@ -319,7 +344,8 @@ fn disks(
     }
     for (connection, images) in wanted {
         let specs: Vec<Spec> = images.iter().map(|(_, _, spec)| spec.clone()).collect();
-        let stalls = ok_to_stop::stalls(outages, &connection, &specs, CEPH_LIMIT);
+        let stalls =
+            ok_to_stop::stalls(outages, &connection, &specs, CEPH_LIMIT.min(deadline.left()));
         let found = images.into_iter().zip(stalls);
         disks.extend(found.map(|((vmid, key, _), stalls)| StalledDisk { vmid, key, stalls }));
     }

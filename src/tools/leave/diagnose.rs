@@ -37,6 +37,8 @@ pub struct LeaveSurvey {
     pub maintenance: Reading<BTreeSet<String>>,
     /// What becomes of each guest that runs on the node or is leaving it.
     pub fates: Reading<BTreeMap<u32, GuestFate>>,
+    /// The running bulk migrations that may take guests from the node.
+    pub bulk_migrations: Vec<String>,
     /// RBD disks of possibly running guests, in clusters where some I/O would stall.
     pub disks: Vec<StalledDisk>,
     /// The memory that each guest of the node is given, in bytes.
@@ -167,6 +169,8 @@ pub enum Why {
     NoMemory(u64),
     /// A guest is on its way off the node, with this fate.
     Leaving(GuestFate),
+    /// This bulk migration may not be done with the node.
+    BulkMigration(String),
     /// Something could not be determined. Holds the explanation.
     Unknown(String),
 }
@@ -200,7 +204,11 @@ impl Why {
     fn depends_on_others(&self) -> bool {
         !matches!(
             self,
-            Self::Unknown(_) | Self::NoOtherNode(_) | Self::NoMemory(_) | Self::Leaving(_)
+            Self::Unknown(_)
+                | Self::NoOtherNode(_)
+                | Self::NoMemory(_)
+                | Self::Leaving(_)
+                | Self::BulkMigration(_)
         )
     }
 }
@@ -237,6 +245,8 @@ pub fn decide(survey: &LeaveSurvey) -> LeaveDecision {
     let mut reasons: Vec<_> = of_clusters.chain(frozen).chain(tied(survey)).collect();
     let unread = survey.fates.failure().map(|it| format!("which guests are leaving: {it}"));
     reasons.extend(unread.map(|what| LeaveReason { guest: None, why: Why::Unknown(what) }));
+    let bulk = survey.bulk_migrations.iter().cloned().map(Why::BulkMigration);
+    reasons.extend(bulk.map(|why| LeaveReason { guest: None, why }));
     let mut staying = Vec::new();
     for (vmid, fate) in survey.fates.known().into_iter().flatten() {
         let Some(row) = survey.rows.iter().find(|row| row.guest.vmid == *vmid) else { continue };
@@ -355,9 +365,11 @@ fn tied(survey: &LeaveSurvey) -> Vec<LeaveReason> {
         Some(false) => false,
     };
     // A guest that is being migrated has its place, and its lock would forbid a start anywhere.
-    let fate = |row: &RehearsalRow| survey.fates.known()?.get(&row.guest.vmid);
-    let own =
-        survey.rows.iter().filter(|row| is_own(row) && fate(row) != Some(&GuestFate::Migrating));
+    let may_be_migrating = |row: &RehearsalRow| match survey.fates.known() {
+        Some(fates) => fates.get(&row.guest.vmid) == Some(&GuestFate::Migrating),
+        None => row.guest.node == survey.node,
+    };
+    let own = survey.rows.iter().filter(|row| is_own(row) && !may_be_migrating(row));
     let mut own: Vec<(&RehearsalRow, Vec<(&Column, &Cell)>)> =
         own.map(|row| (row, others(survey, row))).collect();
     let need = |row: &RehearsalRow| survey.memory.get(&row.guest.vmid).copied().unwrap_or(0);
@@ -493,6 +505,7 @@ mod tests {
             quorum: Reading::Known(QuorumVotes::NotNeeded),
             maintenance: Reading::Known(BTreeSet::new()),
             fates: Reading::Known(BTreeMap::new()),
+            bulk_migrations: Vec::new(),
             disks: Vec::new(),
             memory,
         }

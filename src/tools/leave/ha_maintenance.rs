@@ -30,8 +30,9 @@ pub struct HaPlans {
 }
 
 /// Reads HA's state. During a round, a request is in neither the queue nor the status. So if
-/// `node` is given and no maintenance of it is in sight, this waits for the round to end.
-pub fn read_ha_plans(root: &Root, node: Option<&str>) -> Result<HaPlans, Failure> {
+/// `node` is given and no maintenance of it is in sight, this waits for the round to end, and
+/// fails if `limit` is over first.
+pub fn read_ha_plans(root: &Root, node: Option<&str>, limit: Duration) -> Result<HaPlans, Failure> {
     let modified = |file| root.path(file).metadata().and_then(|it| it.modified()).ok();
     let begun = Instant::now();
     loop {
@@ -42,6 +43,10 @@ pub fn read_ha_plans(root: &Root, node: Option<&str>) -> Result<HaPlans, Failure
         let may_miss = node.is_some_and(|node| is_in_round && !state.maintenance.contains(node));
         if !may_miss || begun.elapsed() >= ROUND {
             return Ok(state);
+        }
+        if begun.elapsed() >= limit {
+            let why = "the deadline came before the end of its round";
+            return Err(Failure::new("read what the HA manager is about to do", why));
         }
         sleep(Duration::from_millis(200));
     }
@@ -113,7 +118,16 @@ mod tests {
     use crate::testing::tree;
 
     fn read(status: &str, queue: &str) -> HaPlans {
-        read_ha_plans(&tree(&[(STATUS, status), (QUEUE, queue)]).1, None).unwrap()
+        read_ha_plans(&tree(&[(STATUS, status), (QUEUE, queue)]).1, None, ROUND).unwrap()
+    }
+
+    #[test]
+    fn a_round_that_outlasts_the_deadline_leaves_the_plans_unknown() {
+        let (_directory, root) = tree(&[(STATUS, ""), (QUEUE, "")]);
+        let status = std::fs::File::open(root.path(STATUS)).unwrap();
+        status.set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert!(read_ha_plans(&root, Some("a"), Duration::ZERO).is_err());
+        assert!(read_ha_plans(&root, None, Duration::ZERO).is_ok());
     }
 
     #[test]

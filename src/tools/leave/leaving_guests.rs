@@ -1,7 +1,6 @@
 //! Finds out which guests are on their way off a node, and what its reboot does to the others.
 
 use crate::base::reading::{Failure, Reading};
-use crate::read::pve::cluster_tasks::find_migrations;
 use crate::read::pve::ha;
 use crate::read::pve::ha_rules::Rules;
 use crate::read::pve::members::Member;
@@ -50,20 +49,15 @@ struct FateFacts<'a> {
     policy: Reading<ShutdownPolicy>,
 }
 
-/// Returns the fate of each guest that runs on the node or is leaving it. `is_locked_for_migration`
-/// is whether any of its guests has `lock: migrate`, which may be left over.
+/// Returns the fate of each guest that runs on the node or is leaving it. `migrating` has those for
+/// which a migration task runs there.
 pub fn read_fates(
     root: &Root,
     node: &str,
     (rows, members): (&[RehearsalRow], &BTreeMap<String, Member>),
     ha: &HaPlans,
-    is_locked_for_migration: bool,
+    migrating: BTreeSet<u32>,
 ) -> Result<BTreeMap<u32, GuestFate>, Failure> {
-    let migrating = match find_migrations(node) {
-        // Without a lock, no migration is past its first moments.
-        Err(_) if !is_locked_for_migration => BTreeSet::new(),
-        found => found?,
-    };
     let has_ha_guest = rows.iter().any(|row| row.guest.ha && row.guest.node == node);
     let nodes = Vec::from_iter(members.keys().cloned());
     let rules = if has_ha_guest { Rules::read(root, &nodes)? } else { Rules::default() };

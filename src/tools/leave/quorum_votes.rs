@@ -32,9 +32,9 @@ pub struct Voter {
 }
 
 /// Asks this node's corosync.
-pub fn read_votes() -> Result<Votes, Failure> {
+pub fn read_votes(limit: Duration) -> Result<Votes, Failure> {
     // `-i` avoids name lookups.
-    let ask = Command::new("corosync-quorumtool").args(["-s", "-i"]).deadline(LIMIT);
+    let ask = Command::new("corosync-quorumtool").args(["-s", "-i"]).deadline(limit.min(LIMIT));
     let what = "ask corosync for the cluster's votes";
     let answer = process::ask(&ask).map_err(|error| Failure::new(what, format!("{error:#}")))?;
     // The exit code is not 0 without quorum either, so go by the output.

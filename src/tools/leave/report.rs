@@ -18,9 +18,14 @@ pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
     let node = plain(&decision.node);
     let is_leaving = |reason: &LeaveReason| matches!(reason.why, Why::Leaving(_));
     let leaving = decision.reasons.iter().filter(|reason| is_leaving(reason)).count();
-    let only_waits =
-        decision.reasons.iter().all(|it| is_leaving(it) || matches!(it.why, Why::Unknown(_)));
+    let only_waits = decision.reasons.iter().all(|reason| {
+        matches!(reason.why, Why::Leaving(_) | Why::BulkMigration(_) | Why::Unknown(_))
+    });
+    let is_bulk = decision.reasons.iter().any(|it| matches!(it.why, Why::BulkMigration(_)));
     let mut out = match decision.may_go_down() {
+        Some(false) if only_waits && is_bulk => {
+            format!("{node} may not go down yet: a bulk migration is running\n")
+        }
         Some(false) if only_waits => {
             let verb = if leaving == 1 { "is" } else { "are" };
             format!(
@@ -189,6 +194,9 @@ fn sentence(LeaveReason { guest, why }: &LeaveReason) -> (&'static str, String) 
             ("no-memory", format!("could not run anywhere else: {left}"))
         }
         Why::Leaving(fate) => ("guest-leaving", fate_text(fate)),
+        Why::BulkMigration(task) => {
+            ("guest-leaving", format!("the task {task} may have more guests to migrate"))
+        }
         Why::Unknown(what) => ("unknown", format!("not known: {what}")),
     };
     (name, guest.as_ref().map_or_else(|| plain(&message), |title| of_guest(title, &message)))

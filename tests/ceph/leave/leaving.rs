@@ -22,8 +22,6 @@ impl<'a> Manager<'a> {
     fn new(cluster: &'a Cluster) -> Self {
         [102, 103, 104].into_iter().for_each(|vmid| cluster.running(vmid, "pve2", "memory: 16\n"));
         cluster.one.write(RESOURCES, "vm: 102\n\nvm: 103\n");
-        let pvesh = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fakes/pvesh");
-        std::os::unix::fs::symlink(pvesh, cluster.one.path("/bin/pvesh")).unwrap();
         let started = json!({ "node": "pve2", "state": "started", "running": 1 });
         let status = json!({ "master_node": "pve1",
             "node_status": { "pve1": "online", "pve2": "online", "pve3": "online" },
@@ -120,7 +118,29 @@ impl<'a> Manager<'a> {
         task["endtime"] = json!(9);
         self.cluster.one.write("/cluster-tasks", &json!([task]).to_string());
         assert!(!reasons(&self.cluster.leave("pve2")).contains(&"guest-leaving"));
+        self.cluster.one.write("/cluster-tasks", "no list");
+        self.assert_says(1, "not known: which guests are leaving");
         self.cluster.running(104, "pve2", "memory: 16\n");
+        self.assert_says(1, "not known: which guests are leaving");
+    }
+
+    /// Between two of its guests, a bulk migration is the only task, and no guest is locked.
+    fn assert_bulk_migration_is_awaited(&self) {
+        for (node, kind) in [("pve2", "migrateall"), ("pve1", "bulk-migrate")] {
+            let task = json!({ "node": node, "type": kind, "id": "", "starttime": 5 });
+            self.cluster.one.write("/cluster-tasks", &json!([task]).to_string());
+            self.assert_says(3, "pve2 may not go down yet: a bulk migration is running");
+        }
+        assert_eq!(reasons(&self.cluster.leave("pve2")), ["guest-leaving"]);
+        self.cluster.one.write("/cluster-tasks", "[]");
+    }
+
+    /// A request may be hidden in the manager's round, so there is no yes before that has ended.
+    fn assert_deadline_cuts_the_round_short(&self) {
+        self.empty_queue();
+        let ran = Ran::of(self.cluster.on("pve2", ["leave", "--wait", "--deadline", "4"]));
+        assert!(ran.code == 124 && ran.took < Duration::from_secs(10), "{ran:#?}");
+        self.write_status();
     }
 }
 
@@ -132,6 +152,8 @@ fn there_is_no_yes_before_the_last_ha_guest_has_left() {
     cluster.sync();
     ha.assert_fates();
     ha.assert_migration_is_awaited();
+    ha.assert_bulk_migration_is_awaited();
+    ha.assert_deadline_cuts_the_round_short();
 
     // `ha-manager crm-command node-maintenance enable pve2`
     ha.write(QUEUE, "enable-node-maintenance pve2\n");

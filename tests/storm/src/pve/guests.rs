@@ -49,7 +49,8 @@ pub fn qm(words: &[&str]) -> Outcome {
             }
             task::run(&format!("qm{verb}"), vmid, &[verb, vmid])
         }
-        "resume" | "suspend" | "reset" | "migrate" => task::run(&format!("qm{verb}"), vmid, words),
+        "migrate" => task::run("qmigrate", vmid, words),
+        "resume" | "suspend" | "reset" => task::run(&format!("qm{verb}"), vmid, words),
         _ => Err(Died(format!("this stand-in does not know: qm {verb}"))),
     }
 }

@@ -99,6 +99,7 @@ fn get(path: &str) -> Outcome<Value> {
             Ok(json!([{ "volid": "local:snippets/rbd-preflight", "content": "snippets",
                     "format": "snippet" }]))
         }
+        ["", "cluster", "tasks"] => super::task::running(),
         ["", "cluster", "resources"] => {
             let of_node = |node: &String| {
                 let node = node.clone();

@@ -3,7 +3,9 @@
 
 use super::{Died, Outcome, config, guests};
 use crate::layout::IN_HOST;
-use std::fs::{File, OpenOptions, create_dir_all, read_to_string};
+use nix::fcntl::{Flock, FlockArg};
+use serde_json::{Value, json};
+use std::fs::{File, OpenOptions, create_dir_all, read_dir, read_to_string};
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
@@ -19,6 +21,7 @@ pub fn run(kind: &str, id: &str, action: &[&str]) -> Outcome {
     create_dir_all(&directory)?;
     let path = format!("{directory}/{upid}");
     let log = File::create(&path)?;
+    let _listed = list_as_running(&upid)?;
     let mut worker = Command::new(format!("{IN_HOST}/bin/qm"));
     worker.arg0(format!("task {upid}")).args(action).env("STORM_TASK_LOG", &path);
     let status =
@@ -31,6 +34,35 @@ pub fn run(kind: &str, id: &str, action: &[&str]) -> Outcome {
         None if status.success() => Ok(()),
         None => Err(Died("unexpected status".to_owned())),
     }
+}
+
+/// The tasks of all hosts. One runs for as long as its file is locked, so a power cut ends it.
+fn task_list() -> String {
+    format!("{IN_HOST}/guests/tasks")
+}
+
+fn list_as_running(upid: &str) -> Outcome<Flock<File>> {
+    create_dir_all(task_list())?;
+    let file = File::create(format!("{}/{upid}", task_list()))?;
+    Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| Died(errno.to_string()))
+}
+
+/// `pvesh get /cluster/tasks`, without the tasks that have ended.
+pub fn running() -> Outcome<Value> {
+    create_dir_all(task_list())?;
+    let mut tasks = Vec::new();
+    for entry in read_dir(task_list())? {
+        let entry = entry?;
+        let upid = entry.file_name().to_string_lossy().into_owned();
+        let has_ended =
+            Flock::lock(File::open(entry.path())?, FlockArg::LockSharedNonblock).is_ok();
+        if let (false, [_, node, _, _, _, kind, id, ..]) =
+            (has_ended, &Vec::from_iter(upid.split(':'))[..])
+        {
+            tasks.push(json!({ "upid": upid, "node": node, "type": kind, "id": id }));
+        }
+    }
+    Ok(tasks.into())
 }
 
 /// When this process began, in hundredths of a second since the boot.
