@@ -255,9 +255,9 @@ pub fn open_disks(p: &Process, vmid: u32, timeout: Duration) -> Result<(), Cause
     if served <= end { Ok(()) } else { Err(Cause::CephAway { from: end - timeout, until: served }) }
 }
 
-/// Tries twice (`max_restart: 1`, no other node), the first time within so many seconds, and then
-/// gives the guest up. HA only looks for a process, so a start that leaves one counts as a success,
-/// and HA begins anew when that process exits.
+/// Tries twice (`max_restart: 1`), the first time within so many seconds, and then gives the guest
+/// up. With `max_relocate: 1` and no other node, it tries twice more first. HA only looks for a
+/// process, so a start that leaves one counts as a success, and HA begins anew when that exits.
 pub fn run_by_ha(p: &Process, vmid: u32, within: u64) {
     let is_due = |p: &Process| {
         while p.machine().guest(vmid).is_backed_up || !p.machine().has_quorum(p.time()) {
@@ -267,7 +267,8 @@ pub fn run_by_ha(p: &Process, vmid: u32, within: u64) {
         let guest = machine.guest(vmid);
         guest.is_here && guest.should_run && !guest.has_process
     };
-    for most in [within, 10] {
+    let tries = if p.machine().rng.bool() { 2 } else { 4 };
+    for most in [within, 10, 10, 10].into_iter().take(tries) {
         p.pause_between(5000, most * 1000);
         if !is_due(p) {
             return;
