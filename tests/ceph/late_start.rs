@@ -9,7 +9,7 @@ use crate::common::link::{self, Link};
 use crate::common::node::{DEFAULT, Node, Ran, new_vmid, program};
 use crate::common::{HANG, Lab, executable, succeed, tool};
 use rbd_preflight::flow::deferred_starts::ledger::Ledger;
-use rbd_preflight::journal::deferred_starts::write_ledger;
+use rbd_preflight::journal::deferred_starts::{read_ledger, write_ledger};
 use rbd_preflight::sys::boot;
 use rbd_preflight::sys::root::Root;
 use rbd_preflight::sys::time::since_boot;
@@ -766,7 +766,9 @@ fn a_qemu_whose_start_has_failed_counts_only_once_it_answers() {
     boot.wait_for("the starts to time out", |boot| {
         boot.log("qmstart").matches("got timeout").count() == 3
     });
-    boot.await_rounds(0);
+    boot.wait_for("the service to notice", |boot| {
+        read_ledger(&Root::new(boot.node.path("/"))).unwrap().entries.len() == 3
+    });
     boot.node.lab.resume("all");
     let silent = format!("QEMU does not answer after a failed start: {goes_on}, {exits}, {of_ha}");
     let status = boot.check_all();
