@@ -636,6 +636,7 @@ pub const PROOFS: &[(&str, Proof)] = &[
     ("ChooseCluster", Nowhere(ONLY_SHOWS)),
     ("RemoveKeyLine", Nowhere("an administrator edits the file")),
     ("RemoveStrongerLine", Nowhere("an administrator edits the file")),
+    ("MoveGuestsByHand", Nowhere(ONLY_SHOWS)),
     ("OneNodeAtATime", Nowhere(ONLY_SHOWS)),
     ("InstallMailer", Nowhere("apt installs a package")),
     ("StartThere", Nowhere("ssh leads to another node")),

@@ -3,7 +3,7 @@
 use crate::base::dates::shown;
 use crate::base::plain::plain;
 use crate::base::reading::Reading;
-use crate::rbd::findings::Code;
+use crate::rbd::findings::{Advice, Code};
 use crate::report::json::SCHEMA;
 use crate::report::layout::{lines, listed};
 use crate::report::text::{self, count};
@@ -12,6 +12,7 @@ use crate::tools::leave::ha_maintenance::ShutdownPolicy;
 use crate::tools::leave::leaving_guests::{GuestFate, StayReason};
 use crate::tools::leave::osd_flags::BlockingFlag;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 /// Formats the decision on one line, followed by the reasons.
 pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
@@ -51,7 +52,22 @@ pub fn leave_text(decision: &LeaveDecision, width: Option<usize>) -> String {
         let title = text::name(guest.kind, guest.vmid, title.as_deref());
         out += &format!("{title} on {node}: {}\n", Code::NotChecked.summary());
     }
+    let stuck: BTreeSet<u32> = decision.reasons.iter().filter_map(may_never_leave).collect();
+    if !stuck.is_empty() {
+        out += &format!("\n{}\n", Advice::MoveGuestsByHand { guests: listed(stuck) }.text());
+    }
     lines(&out, width)
+}
+
+/// Returns the VMID if this is about a guest that waiting may not move. HA's placement has more
+/// rules than `leave` knows, so that includes every guest which HA has not begun to move.
+fn may_never_leave(LeaveReason { guest, why }: &LeaveReason) -> Option<u32> {
+    match why {
+        Why::NoOtherNode(_) | Why::NoMemory(_) | Why::Leaving(GuestFate::AwaitsHa) => {
+            guest.as_ref().map(|(guest, _)| guest.vmid)
+        }
+        _ => None,
+    }
 }
 
 /// Says what becomes of a guest, in words that follow its name.

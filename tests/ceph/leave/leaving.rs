@@ -101,6 +101,7 @@ impl<'a> Manager<'a> {
         let rule = "node-affinity: here\n\tresources vm:103\n\tnodes pve2\n\tstrict 1\n";
         one.write("/etc/pve/ha/rules.cfg", rule);
         self.assert_says(3, "VM 103 on pve2 stays, because HA has no other node for it");
+        self.assert_says(3, "migrate it or shut it down by hand: 102, 103\n");
         assert_eq!(reasons(&self.cluster.leave("pve2")), ["no-other-node", "guest-leaving"]);
         one.write("/etc/pve/ha/rules.cfg", "");
         self.round(|it| it["disarm"] = json!({ "mode": "freeze", "state": "disarmed" }));

@@ -432,6 +432,8 @@ advice! {
         "the survey is what `rbd-preflight check {vmid} --save-survey FILE` writes";
     LeaveAndReboot Anytime
         "to reboot, use `rbd-preflight leave --wait && reboot`";
+    MoveGuestsByHand { guests } Anytime
+        "If a guest does not leave by itself, migrate it or shut it down by hand: {guests}";
     OneNodeAtATime Anytime
         "let only one node go down at a time";
     InstallProgram { command } Anytime
