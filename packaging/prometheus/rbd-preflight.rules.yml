@@ -3,9 +3,11 @@
 groups:
   - name: rbd-preflight
     rules:
-      # Of guests that run, too: they will not start again.
+      # Of guests that run, too: they will not start again. Not while a task, such as a long clone or restore, explains it.
       - alert: RbdGuestCannotStart
-        expr: max by (instance, node, vmid, verdict) (rbd_preflight_guest_verdict{verdict=~"blocked|refused"}) == 1
+        expr: >-
+          max by (instance, node, vmid, verdict) (rbd_preflight_guest_verdict{verdict=~"blocked|refused"}) == 1
+          unless on (instance, vmid) rbd_preflight_guest_findings{code="task-running"}
         for: 10m
         labels:
           severity: warning

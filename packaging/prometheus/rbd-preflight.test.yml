@@ -43,6 +43,25 @@ tests:
           - labels: '{}'
             value: 0
 
+  - name: a live clone that takes an hour, and leaves its lock behind
+    interval: 1m
+    input_series:
+      - series: 'rbd_preflight_guest_verdict{instance="a",node="pve1",vmid="517",kind="qemu",verdict="refused"}'
+        values: 1x90
+      - series: 'rbd_preflight_guest_findings{instance="a",node="pve1",vmid="517",kind="qemu",code="task-running",severity="note"}'
+        values: 1x60 stale
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RbdGuestCannotStart"}) or vector(0)
+        eval_time: 60m
+        exp_samples:
+          - labels: '{}'
+            value: 0
+      - expr: count(ALERTS{alertname="RbdGuestCannotStart",alertstate="firing"})
+        eval_time: 75m
+        exp_samples:
+          - labels: '{}'
+            value: 1
+
   - name: a node that joined without the snippet
     interval: 1m
     input_series:

@@ -2,6 +2,7 @@
 
 use crate::base::reading::{Reading, error_text};
 use crate::change::permitted::run_for_outcome;
+use crate::diagnose::safety::HARMLESS_LOCKS;
 use crate::facts::pve::config_lock;
 use crate::facts::pve::guest::{Guest, RbdDriver};
 use crate::facts::pve::our_snippet::ours;
@@ -15,7 +16,7 @@ use crate::read::gather::{GuestSurveyOptions, resurvey_node, survey_guest};
 use crate::read::pve::load::{PinnedConfig, load};
 use crate::read::pve::start_trigger::is_below_ha;
 use crate::read::pve::storage::{self, StorageConfig};
-use crate::read::pve::{cluster_tasks, snippet};
+use crate::read::pve::{active_tasks, cluster_tasks, snippet};
 use crate::read::settings::{load_settings, warn_of};
 use crate::read::{exclusive_open, krbd};
 use crate::settings::policy::Policy;
@@ -164,7 +165,12 @@ impl GuestSession {
             self.policy.trigger.foresees_pve() && survey.node.running != Reading::Known(true);
         let lock = guest.locked().filter(|lock| to_come && config_lock::is_of_task(lock));
         survey.node.lock_task =
-            lock.map(|lock| cluster_tasks::find_lock_task(&self.root, guest.vmid, lock));
+            lock.map(|lock| cluster_tasks::find_lock_task(&self.root, guest, lock));
+        // Under such a lock nothing is repaired anyway, so the tasks can only change the advice.
+        let forbids_changes = lock.is_some_and(|lock| !HARMLESS_LOCKS.contains(&lock));
+        if forbids_changes && self.policy.trigger == Trigger::ByHand {
+            active_tasks::add_running_tasks(&self.root, &mut survey);
+        }
         survey
     }
 }

@@ -6,6 +6,7 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::survey::{BeyondDisks, ModeOff, Survey};
 use crate::node::files::NodeFiles;
 use crate::plan::assessment::{GuestReport, assess};
+use crate::read::pve::active_tasks::add_running_tasks;
 use crate::read::pve::node::{GuestFile, guests_of_node};
 use crate::read::pve::storage;
 use crate::read::settings::load_readable_settings;
@@ -36,6 +37,7 @@ impl<'a> Checker<'a> {
         if is_to_start && (self.despite_mode || policy.settings.mode != Mode::Off) {
             survey.node.beyond_disks = self.beyond_disks(guest).unwrap_or_default();
         }
+        add_running_tasks(self.root, &mut survey);
         if self.despite_mode {
             survey.checked_despite = self.modes_off(survey.guest.vmid, policy);
         }

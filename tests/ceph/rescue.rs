@@ -1,6 +1,7 @@
 //! `rescue` gives a running guest with librbd disks new Ceph clients. The guest is tests/lab/guest:
 //! it writes numbered, checksummed records, flushes them, and logs every I/O error it sees.
 
+mod advice;
 mod caches;
 mod object_map;
 

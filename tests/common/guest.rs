@@ -17,7 +17,7 @@ pub fn rom() -> &'static str {
 /// How the guest is started.
 #[derive(Clone, Copy)]
 pub struct Started {
-    /// `blockdev` or `drive`.
+    /// `blockdev`, `drive` or `filtered`.
     pub form: &'static str,
     /// The cache mode of all disks, or one for each with commas between them.
     pub cache: &'static str,

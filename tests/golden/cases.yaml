@@ -789,6 +789,58 @@ cases:
         kernel: { mappings: { known: [*mapping] } }
         qemu: { known: { status: running, pausing: [scsi1], drives: *drives } }
       disks: { scsi1: { linked_device: rbd0 } }
+  - name: disk-dead-beside-one-that-has-just-lost-its-watch
+    finds: disk-dead
+    survey:
+      clusters: &fenced-kernel { "0": { known: { blocklist: { known: [*fenced] } } } }
+      node: &will-pause
+        running: { known: true }
+        kernel: { mappings: { known: [*mapping] } }
+        qemu: { known: { status: running, pausing: [scsi0, scsi1], drives: *drives } }
+      disks: { scsi0: { unwatched_for: 5 }, scsi1: { linked_device: rbd0 } }
+  - name: disk-dead-beside-one-without-a-watch
+    finds: disk-dead
+    survey: { clusters: *fenced-kernel, node: *will-pause, disks: { scsi0: { unwatched_for: 25 }, scsi1: { linked_device: rbd0 } } }
+  - name: disk-dead-of-a-paused-guest-whose-efi-disk-is-mapped
+    finds: disk-dead
+    survey:
+      clusters: *fenced-kernel
+      node: &paused-on-dead-device
+        running: { known: true }
+        kernel: { mappings: { known: [*mapping] } }
+        qemu: { known: { status: io-error, failed: { scsi1: failed }, pausing: [scsi1], drives: *drives } }
+      disks: { scsi1: { role: efi, linked_device: rbd0, reading: { found: { lock: *own-lock } } } }
+  - name: disk-dead-of-a-paused-guest-that-has-seen-errors
+    finds: disk-dead
+    survey:
+      clusters: *fenced-kernel
+      node:
+        <<: *paused-on-dead-device
+        qemu: { known: { status: io-error, failed: { scsi0: failed }, pausing: [scsi0], drives: [ *librbd-drive, { <<: *krbd-drive, has_shown_errors: true } ] } }
+      disks: { scsi1: { linked_device: rbd0, reading: { found: { lock: *own-lock } } } }
+  - name: disk-dead-of-a-paused-guest-during-its-backup
+    finds: task-running
+    survey:
+      guest: { lock: backup }
+      clusters: *fenced-kernel
+      node: { <<: *paused-on-dead-device, running_tasks: [ { kind: vzdump, vmid: null } ] }
+      disks: { scsi1: { linked_device: rbd0, reading: { found: { lock: *own-lock } } } }
+  - name: task-running-while-a-start-opens-the-disks
+    finds: task-running
+    survey:
+      node: { running: { known: true }, running_tasks: [ { kind: qmstart, vmid: 516 } ] }
+      disks: { scsi0: { unwatched_for: 0 } }
+  - name: task-running-while-a-stop-leaves-the-lock
+    finds: task-running
+    survey:
+      node: { running_tasks: [ { kind: qmstop, vmid: 516 } ] }
+      disks: { scsi0: { reading: { found: { lock: *lock } } } }
+  - name: task-running-beside-a-writer-on-another-node
+    finds: in-use-elsewhere
+    survey:
+      guest: { lock: clone }
+      node: { running_tasks: [ { kind: qmclone, vmid: 100 } ], whereabouts: { "10.0.0.12:0/1794231507": "node pve2, with guest 517" } }
+      disks: { scsi0: { reading: { found: { lock: *lock, watchers: { known: [*watcher] } } } } }
   - name: disk-dead-with-a-write-cache
     finds: disk-dead
     survey:

@@ -656,6 +656,12 @@ pub const PROOFS: &[(&str, Proof)] = &[
         ),
     ),
     ("AskRescue", Nowhere(ONLY_SHOWS)),
+    ("LeaveBackupRunning", Nowhere(ONLY_SHOWS)),
+    ("PausedDuringBackup", Test("ceph/rescue", "a_fenced_guest_goes_on_without_an_error")),
+    (
+        "WaitForTask",
+        Test("ceph/rescue/advice", "the_target_of_a_live_clone_is_told_to_wait_for_its_task"),
+    ),
     ("GroupsUnreported", Nowhere(ONLY_SHOWS)),
     ("NodeInBlocklistedRange", Test("ceph/misleading", "a_range_on_the_blocklist_is_named_as_one")),
     ("NewTpmLocksOut", Nowhere(ONLY_SHOWS)),

@@ -85,8 +85,17 @@ fn answer(blocklist: &[&str], watchers: &[(u32, &[&str])]) -> ClusterLook {
         own: vec![OWN.into()],
         blocklist: Reading::Known(blocklist.iter().map(|address| entry(address)).collect()),
         watchers: watchers.collect(),
+        silent_owners: BTreeMap::new(),
     };
     ClusterLook { cluster: PLACE.into(), answer: Reading::Known(answer) }
+}
+
+/// Returns the answer for guest 516's image, whose lock has an `owner` that does not watch it.
+fn locked_by(owner: &str, blocklist: &[&str], watchers: &[&str]) -> ClusterLook {
+    let mut look = answer(blocklist, &[(516, watchers)]);
+    let Reading::Known(said) = &mut look.answer else { unreachable!() };
+    said.silent_owners.insert(image("vm-516-disk-0"), owner.into());
+    look
 }
 
 fn no_answer() -> ClusterLook {
@@ -755,6 +764,48 @@ fn what_is_fenced_while_a_mail_is_written_is_in_the_next_one_a_minute_later() {
     assert_eq!(play.mail(60).unwrap(), ["disk-dead 516", "disk-dead 517"]);
     assert_eq!(play.mail(119), None);
     assert_eq!(play.mail(120).unwrap(), ["disk-dead 518"]);
+}
+
+#[test]
+fn a_fence_is_reported_although_its_client_was_never_seen() {
+    const NEW_QEMU: &str = "10.0.0.1:0/4001";
+    let mut never_seen = Play::default();
+    never_seen.node(0, node(&[disk(516, RbdDriver::Librbd)], &[]));
+    for mut play in [never_seen, Play::librbd()] {
+        let fenced = || locked_by(NEW_QEMU, &[NEW_QEMU], &[]);
+        assert!(play.clusters(30, fenced()).is_empty());
+        assert_eq!(play.watch.hurry(), Some(Duration::from_secs(2)));
+        assert_eq!(play.clusters(32, fenced()), ["disk-dead 516"]);
+        assert_eq!(play.watch.hurry(), Some(Duration::from_secs(11)));
+        // The client stays dead after its entry has expired.
+        assert!(play.clusters(4000, locked_by(NEW_QEMU, &[], &[])).is_empty());
+    }
+}
+
+#[test]
+fn a_starting_guest_is_not_taken_for_the_fenced_owner_of_its_lock() {
+    let mut play = Play::default();
+    play.node(0, node(&[disk(516, RbdDriver::Librbd)], &[]));
+    assert!(play.clusters(0, locked_by(ELSEWHERE, &[ELSEWHERE], &[])).is_empty());
+    for now in [2, 32] {
+        assert!(play.clusters(now, locked_by(ELSEWHERE, &[ELSEWHERE], &[QEMU])).is_empty());
+    }
+    assert_eq!(play.watch.hurry(), None);
+}
+
+#[test]
+fn the_mail_for_a_paused_guest_names_the_client_of_its_failed_disk_and_warns_of_backups() {
+    const OTHER: &str = "10.0.0.1:0/4001";
+    let other = RunningDisk { vmid: 516, key: "scsi1".into(), ..disk(517, RbdDriver::Librbd) };
+    let mut play = Play::default();
+    play.node(0, node(&[disk(516, RbdDriver::Librbd), other], &[]));
+    play.clusters(0, answer(&[], &[(516, &[QEMU]), (517, &[OTHER])]));
+    play.clusters(30, answer(&[QEMU, OTHER], &[(516, &[]), (517, &[])]));
+    play.qemu(30, Some("io-error"));
+    play.watch.note_for_mail(1_000_030);
+    let mail = Vec::from_iter(mailed_text(&mut play, 100).split_whitespace()).join(" ");
+    assert!(mail.contains("scsi0") && mail.contains(QEMU) && !mail.contains(OTHER), "{mail}");
+    assert!(mail.contains("when a backup ends, Proxmox VE powers off"), "{mail}");
 }
 
 /// Returns the text of the mail about guest 516 that is due at `now`.

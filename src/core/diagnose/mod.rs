@@ -69,6 +69,7 @@ mod pool_availability;
 mod protocol;
 pub mod rebuild_budget;
 mod running;
+mod running_task;
 pub mod safety;
 pub mod second_writer;
 mod silent_osds;
@@ -135,6 +136,7 @@ pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     maps_without_hook::offer_maps(survey, policy, &mut findings);
     findings.iter_mut().for_each(|finding| disk_role::fit_advice(survey, finding));
     findings.iter_mut().for_each(|finding| other_user::fit_advice(survey, finding));
+    running_task::fit_advice(survey, &mut findings);
     condition::put_first(survey, &mut findings);
     findings.iter_mut().for_each(|finding| finding.remedy.name_guest(survey.guest.vmid));
     findings.iter_mut().for_each(|finding| external_cluster::direct_advice(survey, finding));

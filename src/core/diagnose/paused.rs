@@ -10,7 +10,7 @@ use crate::diagnose::finding::Finding;
 use crate::diagnose::last_writer::{self, WriterDoubt};
 use crate::diagnose::write_caches::rule_out_caches;
 use crate::facts::lock_owner::{blocklist_of, owner_without_watch};
-use crate::facts::pve::guest::RbdDriver;
+use crate::facts::pve::guest::{RbdDriver, Role};
 use crate::facts::pve::qemu::QemuFacts;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
@@ -40,6 +40,8 @@ pub fn is_open_in_guest(survey: &Survey, disk: &DiskFacts) -> bool {
 /// What keeps `rescue` from saving a guest, with the disk and the reason.
 pub enum RescueObstacle {
     NeedsRestart(String),
+    /// QEMU cannot give a krbd disk another device, but a live migration may.
+    DeviceFixed(String),
     CacheUnknown(String),
 }
 
@@ -49,17 +51,43 @@ pub fn rescue_obstacle(survey: &Survey, qemu: &QemuFacts) -> Option<RescueObstac
         survey.disks.iter().any(|disk| disk.disk.key == key && !entries(survey, disk).is_empty())
     };
     let cache = rule_out_caches(survey, qemu.is_paused_by_error(), &qemu.drives, is_dead).err();
-    let late = |disk: &DiskFacts| {
-        let why = too_late(survey, qemu, disk).filter(|_| qemu.is_paused_by_error())?;
-        Some(RescueObstacle::NeedsRestart(format!("{}: {why}", disk.disk.key)))
-    };
-    survey.disks.iter().find_map(late).or_else(|| {
-        let (key, doubt) = cache?;
-        Some(match doubt.is_certain() {
-            true => RescueObstacle::NeedsRestart(format!("{key}: {}", doubt.why())),
-            false => RescueObstacle::CacheUnknown(format!("{key}: {doubt}")),
-        })
-    })
+    let about = |disk: &DiskFacts, why: &str| format!("{}: {why}", disk.disk.key);
+    for disk in &survey.disks {
+        if let Some(why) = too_late(survey, qemu, disk).filter(|_| qemu.is_paused_by_error()) {
+            return Some(RescueObstacle::NeedsRestart(about(disk, &why)));
+        }
+    }
+    let dead = Vec::from_iter(survey.disks.iter().filter(|disk| is_dead(&disk.disk.key)));
+    if let Some(disk) = dead.iter().find(|disk| has_shown_errors(qemu, disk)) {
+        return Some(RescueObstacle::NeedsRestart(about(disk, "the guest has seen its errors")));
+    }
+    match (cache, dead.iter().find(|disk| has_fixed_device(disk))) {
+        (Some((key, doubt)), _) if doubt.is_certain() => {
+            Some(RescueObstacle::NeedsRestart(format!("{key}: {}", doubt.why())))
+        }
+        (_, Some(disk)) => {
+            Some(RescueObstacle::DeviceFixed(about(disk, "it cannot be given another device")))
+        }
+        (Some((key, doubt)), None) => Some(RescueObstacle::CacheUnknown(format!("{key}: {doubt}"))),
+        (None, None) => None,
+    }
+}
+
+/// Whether a disk holds EFI variables that QEMU opens itself. QEMU reports no failed write there,
+/// and a restart would not bring such a variable back either.
+pub fn is_efi_by_librbd(disk: &DiskFacts) -> bool {
+    disk.disk.role == Role::Efi && disk.disk.access == RbdDriver::Librbd
+}
+
+fn has_shown_errors(qemu: &QemuFacts, disk: &DiskFacts) -> bool {
+    let mut drives = qemu.drives.iter();
+    disk.disk.role == Role::Disk
+        && drives.any(|drive| drive.key == disk.disk.key && drive.has_shown_errors)
+}
+
+/// Whether `rescue` refuses to switch this disk to a new device (`plan::rescue::usable`).
+fn has_fixed_device(DiskFacts { disk, .. }: &DiskFacts) -> bool {
+    disk.access == RbdDriver::Krbd && (matches!(disk.role, Role::Efi | Role::Tpm) || disk.read_only)
 }
 
 /// A guest that QEMU has paused since a disk's request failed.
@@ -71,6 +99,10 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
             let commands = [format!("qm stop {vmid}"), format!("rbd-preflight start {vmid}")];
             let detail = format!("{evidence}; {why}");
             return Finding::of(Variant::TooLateToRescue, detail).steps(vmid, commands);
+        }
+        Some(RescueObstacle::DeviceFixed(why)) => {
+            let variant = Variant::PausedBeyondRescue { vmid: vmid.to_string() };
+            return Finding::of(variant, format!("{evidence}; {why}"));
         }
         Some(RescueObstacle::CacheUnknown(why)) => {
             let variant = Variant::PausedWithUnknownCache { vmid: vmid.to_string() };
@@ -85,6 +117,9 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
     }
     let finding = Finding::new(Code::GuestPaused, evidence)
         .commands([format!("rbd-preflight rescue {vmid}")]);
+    if survey.guest.locked() == Some("backup") {
+        return finding.told_as(Variant::PausedDuringBackup { vmid: vmid.to_string() });
+    }
     let entries = survey.disks.iter().flat_map(|disk| entries(survey, disk));
     let Some(until) = entries.filter_map(rescue_until).min() else { return finding };
     finding.told_as(Variant::RescueUntil { until: shown(until) })
@@ -131,7 +166,7 @@ fn too_late(survey: &Survey, qemu: &QemuFacts, disk: &DiskFacts) -> Option<Strin
 }
 
 /// The entries of the blocklist that shut out a disk's client.
-fn entries<'a>(survey: &'a Survey, disk: &'a DiskFacts) -> Vec<&'a BlocklistEntry> {
+pub(super) fn entries<'a>(survey: &'a Survey, disk: &'a DiskFacts) -> Vec<&'a BlocklistEntry> {
     if disk.disk.cdrom || !is_open_in_guest(survey, disk) {
         return Vec::new();
     }

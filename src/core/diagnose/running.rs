@@ -4,10 +4,12 @@ use crate::base::reading::Reading;
 use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
-use crate::diagnose::paused::{RescueObstacle, fenced_owner, is_open_in_guest, rescue_obstacle};
+use crate::diagnose::paused::{
+    RescueObstacle, entries, fenced_owner, is_efi_by_librbd, is_open_in_guest, rescue_obstacle,
+};
 use crate::facts::krbd::Mapping;
-use crate::facts::pve::guest::Role;
 use crate::facts::pve::qemu::QemuFacts;
+use crate::facts::survey::Survey;
 use crate::rbd::findings::{Code, Variant};
 
 /// The disk of a guest that runs here, if it is dead or QEMU does not have it.
@@ -30,7 +32,7 @@ pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
             "{client}, on the OSD blocklist until {}: every read and write fails",
             entry.until
         );
-        return Some(saved_by_rescue(image, Finding::new(Code::DiskDead, detail)));
+        return Some(saved_by_rescue(image.survey, Finding::new(Code::DiskDead, detail)));
     }
     let seconds = *image.disk.unwatched_for.found()?;
     if let Some((owner, entry)) = fenced_owner(image.survey, image.disk) {
@@ -39,7 +41,7 @@ pub fn dead(image: &ImageCase, mapped: &[Mapping]) -> Option<Finding> {
                 the OSD blocklist until {}",
             entry.until
         );
-        return Some(saved_by_rescue(image, Finding::new(Code::DiskDead, detail)));
+        return Some(saved_by_rescue(image.survey, Finding::new(Code::DiskDead, detail)));
     }
     let detail = format!("no client of this node has watched the image for {seconds} s");
     let variant = match device::second_look_in(image.disk) {
@@ -64,21 +66,52 @@ fn without_a_watch(image: &ImageCase, mapped: &[Mapping]) -> Variant {
 }
 
 /// Advises `rescue` where possible: a guest that has not seen an I/O error can get a new device
-/// while it is paused.
-fn saved_by_rescue(image: &ImageCase, finding: Finding) -> Finding {
-    let survey = image.survey;
+/// while it is paused. All dead disks of a guest get the same advice, because `rescue` saves either
+/// all of them or none.
+fn saved_by_rescue(survey: &Survey, finding: Finding) -> Finding {
     let vmid = survey.guest.vmid;
-    let rescue = format!("rbd-preflight rescue {vmid}");
-    // QEMU does not report a failed write of an EFI variable.
-    let is_variables = image.disk.disk.role == Role::Efi && !image.by_kernel();
     let Some(qemu) = survey.node.qemu.as_ref().and_then(Reading::known) else { return finding };
-    let can_pause = qemu.pausing.contains(&image.disk.disk.key) || is_variables;
     match (qemu.is_paused_by_error(), rescue_obstacle(survey, qemu)) {
         (true, Some(RescueObstacle::NeedsRestart(_))) => finding.told_as(Variant::DeadWhilePaused),
+        (true, Some(RescueObstacle::DeviceFixed(_))) => finding.told_as(Variant::DeadBeyondRescue),
         (true, _) => finding.told_as(Variant::RescueWhilePaused),
-        (false, None | Some(RescueObstacle::CacheUnknown(_))) if can_pause => finding
-            .told_as(Variant::PauseAndRescue)
-            .steps(vmid, [format!("qm suspend {vmid}"), rescue]),
-        _ => finding,
+        (false, None | Some(RescueObstacle::CacheUnknown(_))) => match may_pause(survey, qemu) {
+            MayPause::Yes => finding.told_as(Variant::PauseAndRescue).steps(
+                vmid,
+                [format!("qm suspend {vmid}"), format!("rbd-preflight rescue {vmid}")],
+            ),
+            MayPause::KnownIn(seconds) => {
+                finding.told_as(Variant::DeadBesideLostWatch { seconds: seconds.to_string() })
+            }
+            MayPause::No => finding,
+        },
+        (false, Some(_)) => finding,
     }
+}
+
+/// Whether it is worth pausing a running guest for a rescue.
+enum MayPause {
+    Yes,
+    /// That depends on whether a disk gets its watch back within this many seconds.
+    KnownIn(u64),
+    No,
+}
+
+fn may_pause(survey: &Survey, qemu: &QemuFacts) -> MayPause {
+    let mut answer = MayPause::Yes;
+    for disk in survey.disks.iter().filter(|disk| is_open_in_guest(survey, disk)) {
+        if !entries(survey, disk).is_empty() {
+            // Any other disk may show the guest an error before the pause.
+            if !qemu.pausing.contains(&disk.disk.key) && !is_efi_by_librbd(disk) {
+                return MayPause::No;
+            }
+        } else if disk.unwatched_for.found().is_some() && !disk.disk.cdrom {
+            // Without the lock of a fenced client, nothing shows that nobody else has written.
+            match device::second_look_in(disk) {
+                Some(seconds) => answer = MayPause::KnownIn(seconds),
+                None => return MayPause::No,
+            }
+        }
+    }
+    answer
 }

@@ -17,7 +17,7 @@ use crate::rbd::spec::Spec;
 
 /// `lock:` values under which a start is ordinary: vzdump of a stopped guest, resume from
 /// hibernation.
-pub(super) const HARMLESS_LOCKS: [&str; 2] = ["backup", "suspended"];
+pub const HARMLESS_LOCKS: [&str; 2] = ["backup", "suspended"];
 
 /// # Errors
 /// Why nothing of this guest may be changed.

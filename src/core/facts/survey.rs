@@ -25,6 +25,7 @@ use crate::facts::pve::start_requirements::{
     FailedStartTask, MissingResource, OfflineFile, StuckProcess,
 };
 use crate::facts::pve::storage::RbdStorage;
+use crate::facts::pve::task::RunningTask;
 use crate::facts::run_id::LockHolder;
 use crate::facts::watcher_location::WatcherLocation;
 use crate::rbd::action::ActionReport;
@@ -137,6 +138,10 @@ pub struct NodeFacts {
     /// for one guest that does not start with its lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_task: Option<Reading<Option<String>>>,
+    /// This node's tasks that were working on the guest during the survey. Only read by `check`,
+    /// and by `repair` for a guest whose config is locked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub running_tasks: Vec<RunningTask>,
     /// The release of this node's `rbd`, `20.2.4`. Only read if one of its kernel clients is dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rbd_release: Option<Reading<String>>,

@@ -113,6 +113,7 @@ fn fill_node(node: &mut NodeFacts, last: &NodeFacts) {
         client_evidence: _,
         // Never read before a start.
         beyond_disks: _,
+        running_tasks: _,
     } = node;
     if running.failure().is_some() {
         add(qemu, &last.qemu);

@@ -331,6 +331,11 @@ fn what_is_not_safe_is_refused() {
                 error: None,
             }];
         }),
+        ("runs a job", Instead::LeaveBackup, |case| {
+            case.survey["guest"]["lock"] = json!("backup");
+            let (id, status) = ("backup".to_owned(), "running".to_owned());
+            case.machine.jobs = vec![BlockJob { id, status, error: None }];
+        }),
         ("is not allowed to put clients on the blocklist", Instead::Again, |case| {
             case.survey["storages"]["ceph-krbd"]["caps"] = json!({ "known": { "mon": "allow r" } });
         }),

@@ -36,6 +36,7 @@ pub fn node_facts(
     NodeFacts {
         ha_error: ha::is_in_error_state(root, guest.kind, guest.vmid),
         lock_task: None,
+        running_tasks: Vec::new(),
         left_behind: match owner_away {
             Some(_) => left_behind(root, config, guest, name),
             None => Vec::new(),

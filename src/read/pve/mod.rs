@@ -1,5 +1,6 @@
 //! Reads Proxmox VE's state: guest configs, drive strings, storage.cfg, node and cluster files.
 
+pub mod active_tasks;
 pub mod backup_task;
 pub mod block_options;
 pub mod boot_order;

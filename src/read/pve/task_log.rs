@@ -310,7 +310,7 @@ pub struct Task {
     at: Duration,
     /// `qmstart`, `vzstop`, `startall`, …
     pub kind: String,
-    vmid: Option<u32>,
+    pub vmid: Option<u32>,
     pid: u32,
     path: PathBuf,
 }
@@ -339,7 +339,8 @@ impl<'n> TaskName<'n> {
 }
 
 impl Task {
-    fn of(log: &Path) -> Option<Self> {
+    /// Parses the name of a task's log, which is its UPID.
+    pub fn of(log: &Path) -> Option<Self> {
         let TaskName { begun, at, kind, vmid, pid } = TaskName::parse(log.file_name()?.to_str()?)?;
         let pid = u32::from_str_radix(pid, 16).ok()?;
         Some(Self { begun, at, kind: kind.to_owned(), vmid, pid, path: log.to_owned() })
@@ -399,6 +400,11 @@ impl Task {
             return Some(TaskStatus::Stopped);
         }
         log.quote_error().map(TaskStatus::Failed).or(log.is_done().then_some(TaskStatus::Done))
+    }
+
+    /// Whether its worker may still be running.
+    pub fn is_running(&self, root: &Root) -> bool {
+        matches!(self.worker(root), Worker::AtWork)
     }
 
     /// Returns the state of its worker, which a later process with the same PID is not.

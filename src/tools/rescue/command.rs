@@ -79,6 +79,7 @@ fn refused(vmid: u32, refusal: &RescueRefusal) -> anyhow::Error {
             Advice::SuspendFirst { command: rechecked(&source, [format!("qm suspend {vmid}")]) }
         }
         Instead::Again => Advice::RescueAgain,
+        Instead::LeaveBackup => Advice::LeaveBackupRunning,
     };
     let instead = advice.text();
     ExitCodeError::error(Exit::Refused, format!("{disk}{why}. {instead}"))

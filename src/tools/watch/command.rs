@@ -28,6 +28,7 @@ use crate::tools::watch::facts::{ClusterLook, RunningDisk};
 use crate::tools::watch::follow_kmsg::{Follower, KernelLogEvent};
 use crate::tools::watch::mailer::{MailClock, Mailer};
 use crate::tools::watch::metrics_file::MetricsFile;
+use crate::tools::watch::other_programs::OtherPrograms;
 use crate::tools::watch::persistent_connection::PersistentConnection;
 use crate::tools::watch::read::{self, Running};
 use crate::tools::watch::report;
@@ -72,6 +73,7 @@ pub fn watch_disks(root: &Root, options: &Options) -> Result<Exit> {
         watch,
         post,
         kept: BTreeMap::new(),
+        other_programs: OtherPrograms::default(),
         settings: None,
         metrics,
     };
@@ -117,6 +119,7 @@ struct WatchService {
     watch: Watch,
     /// The persistent connections, keyed by the description of the cluster access.
     kept: BTreeMap<String, KeptAccess>,
+    other_programs: OtherPrograms,
     /// The last settings that loaded successfully.
     settings: Option<Settings>,
     metrics: Option<MetricsFile>,
@@ -174,7 +177,10 @@ impl WatchService {
 
     fn look(&mut self) {
         self.look_at_node(&self.unopened_disks());
-        let looks = self.ask_clusters();
+        let mut looks = self.ask_clusters();
+        for look in &mut looks {
+            self.other_programs.leave_out(&self.root, &self.watch, look);
+        }
         let events = self.watch.clusters(time::since_boot(), looks);
         self.tell(&events);
         // Query QEMU after the clusters, whose state may explain why a guest is paused.

@@ -7,6 +7,7 @@ pub mod follow_kmsg;
 pub mod mail_text;
 pub mod mailer;
 pub mod metrics_file;
+mod other_programs;
 pub mod persistent_connection;
 pub mod read;
 pub mod report;

@@ -2,8 +2,8 @@
 
 use crate::base::reading::{Failure, OrFailure, Reading};
 use crate::facts::pve::connection::Connection;
-use crate::rbd::blocklist::BlocklistEntry;
-use crate::rbd::lock::Watcher;
+use crate::rbd::blocklist::{BlocklistEntry, entry_of};
+use crate::rbd::lock::{Watcher, watcher_of};
 use crate::rbd::spec::Spec;
 use crate::read::ceph::connect::describe_connection;
 use crate::read::ceph::deadline::{self, StillWanted};
@@ -11,6 +11,7 @@ use crate::read::ceph::ffi::Cluster;
 use crate::read::ceph::monitors::{read_blocklist, read_own_addresses};
 use crate::read::ceph::session::open_own;
 use libc::{ESHUTDOWN, ETIMEDOUT};
+use std::collections::BTreeMap;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -30,6 +31,23 @@ pub struct WatchersAnswer {
     pub own: Vec<String>,
     pub blocklist: Reading<Vec<BlocklistEntry>>,
     pub watchers: Vec<(Spec, Reading<Vec<Watcher>>)>,
+    /// For each of those images whose lock has an owner that does not watch it, that owner's address.
+    pub silent_owners: BTreeMap<Spec, String>,
+}
+
+impl WatchersAnswer {
+    /// Returns the owner of an image's lock if it is on the blocklist and has lost its watch.
+    pub fn fenced_owner(&self, image: &Spec) -> Option<&str> {
+        let owner = self.silent_owners.get(image)?;
+        entry_of(owner, self.blocklist.known()?).map(|_| owner.as_str())
+    }
+}
+
+/// The clients of one image.
+struct Clients {
+    watchers: Vec<Watcher>,
+    /// The address of the lock's owner, unless that is one of the watchers.
+    silent_owner: Option<String>,
 }
 
 /// How long to wait for a worker before a new connection is made. All of Ceph's own timeouts have
@@ -52,7 +70,7 @@ enum KeptSession {
 
 enum WatchersUpdate {
     Connected(Result<WatchersAnswer, Failure>),
-    Watchers(Spec, Reading<Vec<Watcher>>),
+    Watchers(Spec, Result<Clients, Failure>),
 }
 
 impl PersistentConnection {
@@ -83,10 +101,12 @@ impl PersistentConnection {
         };
         let hear = |news| match news {
             WatchersUpdate::Connected(first) => answer = first,
-            WatchersUpdate::Watchers(image, watchers) => {
-                if let Ok(answer) = &mut answer {
-                    answer.watchers.push((image, watchers));
+            WatchersUpdate::Watchers(image, clients) => {
+                let Ok(answer) = &mut answer else { return };
+                if let Ok(Clients { silent_owner: Some(owner), .. }) = &clients {
+                    answer.silent_owners.insert(image.clone(), owner.clone());
                 }
+                answer.watchers.push((image, clients.map(|clients| clients.watchers).into()));
             }
         };
         if let Err(failure) = deadline::run_with_deadline(deadline, work, hear) {
@@ -138,9 +158,9 @@ fn work(
         if !wanted.still() {
             return None;
         }
-        let watchers = watchers(&cluster, &ask);
-        let errno = watchers.as_ref().err().and_then(|failure| failure.errno);
-        let _ = sender.send(WatchersUpdate::Watchers(ask.image, watchers.into()));
+        let clients = read_clients(&cluster, &ask);
+        let errno = clients.as_ref().err().and_then(|failure| failure.errno);
+        let _ = sender.send(WatchersUpdate::Watchers(ask.image, clients));
         if [Some(ETIMEDOUT), Some(ESHUTDOWN)].contains(&errno) {
             // Either the OSDs do not answer, and the next image would time out too, or this client
             // is blocklisted and this connection is useless.
@@ -162,14 +182,16 @@ fn begin(
     }
     let fsid = cluster.fsid()?;
     let own = read_own_addresses(&cluster);
-    Ok((cluster, WatchersAnswer { fsid, own, blocklist, watchers: Vec::new() }))
+    let (watchers, silent_owners) = (Vec::new(), BTreeMap::new());
+    Ok((cluster, WatchersAnswer { fsid, own, blocklist, watchers, silent_owners }))
 }
 
 /// Reads an image's watchers. This opens the image, because the librados C API cannot list them.
-fn watchers(
+/// The open reads its lock anyway.
+fn read_clients(
     cluster: &Arc<Cluster>,
     WatchersQuestion { image, id }: &WatchersQuestion,
-) -> Result<Vec<Watcher>, Failure> {
+) -> Result<Clients, Failure> {
     let Spec { pool, namespace, .. } = image;
     let found = cluster.pool(pool, namespace.as_deref());
     let pool = found.or_failure(format_args!("look into the pool {pool}"))?;
@@ -177,7 +199,11 @@ fn watchers(
         Some(id) => pool.open_by_id(id)?,
         None => pool.open(&image.image)?,
     };
-    open.watchers().or_failure(format_args!("list the watchers of {image}"))
+    let watchers = open.watchers().or_failure(format_args!("list the watchers of {image}"))?;
+    let lock = open.lock().ok().filter(|lock| lock.set_by_hand().is_none());
+    let mut owners = lock.into_iter().flat_map(|lock| lock.lockers);
+    let silent_owner = owners.find(|owner| watcher_of(owner, &watchers).is_none());
+    Ok(Clients { silent_owner: silent_owner.map(|owner| owner.address), watchers })
 }
 
 #[cfg(test)]

@@ -78,7 +78,13 @@ impl QemuDrive {
             uncached: self.uncached,
             has_written: self.has_written,
             has_failed: self.has_failed,
+            has_shown_errors: self.has_shown_errors(),
         }
+    }
+
+    /// Whether requests have failed, and the guest has seen the errors.
+    pub fn has_shown_errors(&self) -> bool {
+        self.errors > 0 && !self.pauses
     }
 }
 

@@ -14,4 +14,5 @@ pub mod qemu;
 pub mod snippet;
 pub mod start_requirements;
 pub mod storage;
+pub mod task;
 pub mod volume;

@@ -60,6 +60,9 @@ pub struct DriveState {
     /// A request has failed, and QEMU will repeat it when the VM is resumed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
+    /// Requests have failed, and the guest has seen the errors.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_shown_errors: bool,
 }
 
 impl QemuFacts {

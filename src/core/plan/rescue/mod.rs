@@ -106,6 +106,8 @@ pub enum Instead {
     Suspend,
     /// Retry once the obstacle has cleared or been fixed.
     Again,
+    /// The obstacle is a backup, whose end will power the guest off. Stopping it does that at once.
+    LeaveBackup,
 }
 
 impl RescueStep {
@@ -246,7 +248,7 @@ fn of_paused(
     let mut steps = Vec::new();
     // This comes first, because a live migration would lose the same writes.
     no_cache(scene, dead, fenced)?;
-    of_machine(scene.machine)?;
+    of_machine(scene)?;
     dead.iter().try_for_each(|disk| allowed(scene, disk))?;
     fenced.iter().try_for_each(|disk| disk.allowed(scene))?;
     for disk in dead.iter().filter(|disk| disk.is_lost()) {
@@ -341,7 +343,7 @@ fn is_running_vm(survey: &Survey) -> Result<(), RescueRefusal> {
     Err(again(why))
 }
 
-fn of_machine(machine: &QemuBlockGraph) -> Result<(), RescueRefusal> {
+fn of_machine(Scene { survey, machine, .. }: &Scene<'_>) -> Result<(), RescueRefusal> {
     let status = machine.status.as_str();
     if !matches!(status, "io-error" | "paused") {
         return Err(again(format!(
@@ -355,7 +357,12 @@ fn of_machine(machine: &QemuBlockGraph) -> Result<(), RescueRefusal> {
         return Err(RescueRefusal { disk: None, why, instead: Instead::Migrate });
     }
     let job = machine.jobs.iter().find(|job| !job.id.starts_with(JOB));
-    job.map_or(Ok(()), |job| Err(again(format!("QEMU runs a job on one of its disks: {}", job.id))))
+    let Some(job) = job else { return Ok(()) };
+    // qmeventd ends a QEMU in `io-error` after its backup, but not one that was paused by hand.
+    let is_doomed = status == "io-error" && survey.guest.locked() == Some("backup");
+    let instead = if is_doomed { Instead::LeaveBackup } else { Instead::Again };
+    let why = format!("QEMU runs a job on one of its disks: {}", job.id);
+    Err(RescueRefusal { disk: None, why, instead })
 }
 
 /// The guest runs although a disk is dead.
@@ -369,7 +376,7 @@ fn runs_on(disk: &DiskFacts, drive: Option<&QemuDrive>) -> RescueRefusal {
 
 /// What the guest was told of failed requests; `None` if it was told nothing.
 fn errors_seen_by_guest(drive: &QemuDrive) -> Option<String> {
-    (drive.errors > 0 && !drive.pauses).then(|| {
+    drive.has_shown_errors().then(|| {
         format!(
             "{} of its requests have failed, and the guest has seen the errors: it may have lost \
                 its last writes, since QEMU was not started with `werror=stop,rerror=stop` for \

@@ -202,6 +202,8 @@ advice! {
     // A `lock:` in the guest's config. An hour later a new task may have set the same one.
     WaitForLockTask { what, task } Anytime
         "{what}. Wait for the task {task} to end";
+    WaitForTask { task } Anytime
+        "wait for the task {task} to end, and check again";
     UnmountContainer { vmid } MadeSure
         "`pct mount` has mounted the container's file systems on its node. Once nobody needs them \
             there, `pct unmount {vmid}` unmounts them and removes the lock";
@@ -310,6 +312,9 @@ advice! {
         "It needs a restart: `{command}`";
     SuspendFirst { command } JustChecked
         "`{command}` pauses it; then run this command again";
+    LeaveBackupRunning Anytime
+        "Do not stop the backup: when it ends, Proxmox VE powers off a guest that is still paused \
+            by an I/O error. If that happens, start the guest again.";
     RescueAgain Anytime
         "Run this command again once that is fixed";
     // Shown instead of a report if the guest's config is gone.
@@ -487,7 +492,8 @@ advice! {
         "`rbd-preflight attach --update` tries again";
     AfterPauseOnError Anytime
         "After an I/O error such a guest stays paused until `rbd-preflight rescue VMID` resumes \
-            it. HA considers it running, and does not start it elsewhere. The watcher reports it: \
+            it. HA considers it running, and does not start it elsewhere. If a backup of the guest \
+            ends while it is paused, Proxmox VE powers it off. The watcher reports the pause: \
             `systemctl enable --now rbd-preflight-watch.service`. For a guest that is running now, \
             this takes effect after a stop and start or a live migration; a reboot inside the \
             guest is not enough.";

@@ -556,14 +556,16 @@ codes! { findings {
         "the guest is paused because of an I/O error, and stays paused until it is resumed"
         Anytime
         "Give dead disks a new Ceph client and resume the guest. QEMU repeats the failed request, \
-            so the guest sees no error"
+            so the guest sees no error. Do that before the guest's next backup, whose end would \
+            power it off"
         alarm "af96408feed94d89a57ef618e30e61d9"
         "guest is paused after an I/O error"
         "a read or write of a disk failed, and QEMU paused the guest: it has seen no error, and \
             stays paused until it is resumed"
         "the guest runs again, or was stopped"
         "`rbd-preflight rescue VMID` gives dead disks a new Ceph client and resumes the guest, or \
-            says what prevents that";
+            says what prevents that. Run it before the guest's next backup: when a backup ends, \
+            Proxmox VE powers off a guest that is still paused";
     DiskDead "disk-dead" Blocker {RisksData}
         "the guest is running, but this disk is dead"
         JustChecked
@@ -680,6 +682,10 @@ codes! { findings {
         MadeSure
         "Wait for the task that locked it. If no such task of the guest is running on any node, \
             the lock was left behind: remove it with `qm unlock VMID` or `pct unlock VMID`";
+    TaskRunning "task-running" Note {NeedsNothing}
+        "a task of Proxmox VE is working on the guest, so what is found now may not last"
+        Anytime
+        "nothing to do";
     GuestTemplate "guest-template" Note {NeedsNothing}
         "the guest is a template; its images are never changed"
         Anytime

@@ -260,20 +260,31 @@ variants! {
         // An hour later the guest may run again.
         TooLateToRescue JustChecked
             remedy "If the guest is still paused, stop it and start it again. Do not resume it, \
-                and do not back it up: a backup resumes it too";
+                and do not back it up: a backup resumes it too, or powers it off";
         PausedWithUnknownCache { vmid } Anytime
             remedy "Do not resume the guest by hand or back it up: if this disk has a write cache, \
                 writes may be lost. `rbd-preflight rescue {vmid} --dry-run` checks again, and says \
                 whether the guest can be saved";
+        PausedBeyondRescue { vmid } Anytime
+            remedy "Do not resume the guest or back it up. `rescue` cannot give that disk a new \
+                client, but `rbd-preflight rescue {vmid} --dry-run` says whether a live migration \
+                can still save the guest";
+        PausedDuringBackup { vmid } Anytime
+            remedy "Do not stop the backup: when it ends, Proxmox VE powers off a guest that is \
+                still paused by an I/O error. Try `rbd-preflight rescue {vmid}` now, although it \
+                refuses while QEMU runs the backup's job. If the guest is powered off, it has lost \
+                only what it had not flushed, and `rbd-preflight start {vmid}` starts it again";
         PausedWithoutSpace Anytime
             summary "the guest is paused because a disk's storage has no space left"
             remedy "Make room on that storage (`pvesm status`, `ceph df`). Then resume the guest, \
-                if this check still says the same: QEMU repeats the failed write";
+                if this check still says the same: QEMU repeats the failed write. Do not back it \
+                up before that, because the end of a backup powers it off";
         RescueUntil { until } Anytime
             remedy "Give dead disks a new Ceph client and resume the guest. QEMU repeats the \
-                failed request, so the guest sees no error. This is possible until {until}. After \
-                that, stop the guest and start it again: if it is resumed, even by a backup, it \
-                may write without a lock";
+                failed request, so the guest sees no error. Do that before the guest's next \
+                backup, whose end would power it off. It is possible until {until}. After that, \
+                stop the guest and start it again: if it is resumed, even by a backup, it may \
+                write without a lock";
     }
     DiskDead {
         WatchLostJustNow { seconds } Anytime as Warning by Wait
@@ -293,6 +304,12 @@ variants! {
             summary "the guest is paused, and this disk is dead"
             remedy "stop the guest and start it again: it is too late to save it while it is \
                 paused";
+        DeadBeyondRescue Anytime
+            summary "the guest is paused, and this disk is dead"
+            remedy "follow the advice for `guest-paused`";
+        DeadBesideLostWatch { seconds } Anytime
+            remedy "check again in {seconds} s: the guest can be saved only if its other disks get \
+                their watches back";
         RescueWhilePaused Anytime
             summary "the guest is paused, and this disk is dead"
             remedy "`rescue` gives the disk a new client while the guest is paused";

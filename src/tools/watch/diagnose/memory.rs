@@ -74,11 +74,19 @@ pub struct FailureCause {
     at: Duration,
     pub errno: Option<i32>,
     pub seen: String,
+    /// The disk that it is about, if it is about one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<String>,
 }
 
 impl FailureCause {
     pub fn new(now: Duration, trouble: &Trouble) -> Self {
-        Self { at: now, errno: trouble.errno, seen: trouble.seen.clone() }
+        Self {
+            at: now,
+            errno: trouble.errno,
+            seen: trouble.seen.clone(),
+            disk: trouble.disk.clone(),
+        }
     }
 }
 
@@ -131,6 +139,8 @@ pub struct KnownImage {
     pub missing_since: Option<Duration>,
     /// The kernel client that was looked for then; `None` for one of QEMU's.
     pub looked_for: Option<String>,
+    /// The blocklisted owner of its lock, while no QEMU of this node watches it.
+    pub fenced_owner: Option<String>,
 }
 
 /// State that a later run cannot rediscover: a blocklisted client stays dead after its entry
@@ -357,24 +367,35 @@ impl Memory {
                 }
                 cluster.take(now, &answer);
                 self.mark_fenced(&look.cluster);
-                for (image, watchers) in answer.watchers {
+                for (image, watchers) in &answer.watchers {
                     let known =
                         self.images.entry((look.cluster.clone(), image.clone())).or_default();
                     known.tried = Some(now);
                     if let Reading::Known(watchers) = watchers {
-                        self.take_watchers(now, &look.cluster, image, &watchers);
+                        let owner = answer.fenced_owner(image);
+                        self.take_watchers(now, &look.cluster, image.clone(), watchers, owner);
                     }
                 }
+                // An image may have got its lock's owner as its client.
+                self.mark_fenced(&look.cluster);
             }
         }
     }
 
-    fn take_watchers(&mut self, now: Duration, cluster: &str, image: Spec, watchers: &[Watcher]) {
+    fn take_watchers(
+        &mut self,
+        now: Duration,
+        cluster: &str,
+        image: Spec,
+        watchers: &[Watcher],
+        fenced_owner: Option<&str>,
+    ) {
         let Some(disk) =
             self.disks.iter().find(|disk| disk.cluster == cluster && disk.image == image)
         else {
             return;
         };
+        let is_librbd = disk.access == RbdDriver::Librbd;
         let hosts = self.hosts(cluster);
         let client = self.mapping_of(disk).map(|mapping| mapping.client_address.clone());
         let is_ours = |address: &&str| match &client {
@@ -398,7 +419,14 @@ impl Memory {
             None => known.missing_since.filter(|_| known.looked_for == client).or(Some(now)),
         };
         known.looked_for = client;
-        if ours.is_some() {
+        let fenced_owner = fenced_owner.filter(|_| is_librbd && ours.is_none()).map(str::to_owned);
+        // As in `check`, that owner is QEMU's client, even if it was never seen watching. But a
+        // QEMU that is starting has no watch yet, so it takes two looks.
+        let is_confirmed = fenced_owner.is_some() && fenced_owner == known.fenced_owner;
+        known.fenced_owner = fenced_owner;
+        if is_confirmed {
+            known.watched_by.clone_from(&known.fenced_owner);
+        } else if ours.is_some() {
             known.watched_by = ours;
         }
     }

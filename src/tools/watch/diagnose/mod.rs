@@ -15,6 +15,7 @@ use crate::facts::krbd::messages::KernelLine;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::pve::qemu::QemuFacts;
 use crate::rbd::findings::Code;
+use crate::rbd::spec::Spec;
 use crate::tools::watch::diagnose::mail::Mails;
 use crate::tools::watch::diagnose::memory::{KilledClients, Memory};
 use crate::tools::watch::diagnose::trouble::{Trouble, TroubleEvent, TroubleKey};
@@ -120,12 +121,22 @@ impl Watch {
         ready.into_iter().filter(|vmid| self.resumes.begin(now, *vmid)).collect()
     }
 
-    /// The librbd disks that have lost the watch that they had. It may have been another program's.
+    /// The librbd disks that have lost the watch that they had, or that a fenced client has locked.
+    /// That client may have been another program's.
     pub fn unwatched_disks(&self) -> impl Iterator<Item = &RunningDisk> {
         self.memory.disks.iter().filter(|disk| {
             let image = self.memory.image(disk).filter(|_| disk.access == RbdDriver::Librbd);
-            image.is_some_and(|it| it.watched_by.is_some() && it.missing_since.is_some())
+            image.is_some_and(|it| {
+                it.fenced_owner.is_some() || it.watched_by.is_some() && it.missing_since.is_some()
+            })
         })
+    }
+
+    /// The guests whose QEMUs have this image open through librbd.
+    pub fn librbd_users(&self, cluster: &str, image: &Spec) -> Vec<u32> {
+        let disks = self.memory.disks.iter().filter(|disk| disk.access == RbdDriver::Librbd);
+        let disks = disks.filter(|disk| disk.cluster == cluster && disk.image == *image);
+        disks.map(|disk| disk.vmid).collect()
     }
 
     /// The guests with disks that are watched.
@@ -201,7 +212,11 @@ impl Watch {
         // The kernel logs the error before QEMU pauses the guest.
         let errors = self.memory.devices.values().filter_map(|device| device.error.as_ref());
         let failed = errors.into_iter().any(|error| Some(error.first) > self.memory.qemus_asked);
-        match (silent || unasked || failed, missing) {
+        let may_be_fenced = disks().any(|disk| {
+            self.memory.image(disk).is_some_and(|image| image.fenced_owner.is_some())
+                && !self.told.contains_key(&TroubleKey::disk(Code::DiskDead, disk))
+        });
+        match (silent || unasked || failed || may_be_fenced, missing) {
             (true, _) => Some(RECHECK_DELAY),
             (false, true) => Some(LOST_WATCH_POLL_INTERVAL),
             (false, false) => None,
@@ -230,7 +245,7 @@ impl Watch {
     /// Compares the current problems with those already reported, and returns the changes.
     fn tell(&mut self, now: Duration) -> Vec<TroubleEvent> {
         let wrong = troubles::now(&self.memory, now);
-        self.memory.take_causes(now, troubles::causes(now, &wrong));
+        self.memory.take_causes(now, troubles::causes(&self.memory, now, &wrong));
         let begun = wrong.iter().filter(|(key, _)| !self.told.contains_key(key));
         let ended = self.told.iter().filter(|(key, _)| !wrong.contains_key(key));
         let mut events: Vec<TroubleEvent> = ended

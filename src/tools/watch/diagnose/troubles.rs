@@ -46,7 +46,7 @@ pub fn now(memory: &Memory, now: Duration) -> Wrong {
     for disk in &memory.disks {
         lost_watch(memory, disk, &mut wrong);
     }
-    let causes = causes(now, &wrong);
+    let causes = causes(memory, now, &wrong);
     for (vmid, qemu) in &memory.paused {
         let trouble = paused(memory, *vmid, qemu, &causes);
         wrong.insert(TroubleKey::paused(*vmid), trouble);
@@ -64,16 +64,25 @@ fn add_report_only(memory: &Memory, trouble: &mut Trouble) {
     }
 }
 
-/// Returns, for each guest, the most certain of the current problems that could pause it.
-pub fn causes(now: Duration, wrong: &Wrong) -> BTreeMap<u32, FailureCause> {
-    let of_code = |code| wrong.values().filter(move |trouble| trouble.code == code);
-    let causes =
-        [Code::IoErrors, Code::ClusterSilent, Code::DiskDead].into_iter().flat_map(of_code);
-    let of_guests = |trouble: &Trouble| {
-        let cause = FailureCause::new(now, trouble);
-        trouble.guests.iter().map(move |vmid| (*vmid, cause.clone())).collect::<Vec<_>>()
-    };
-    causes.flat_map(of_guests).collect()
+/// Returns, for each guest, the most certain of the current problems that could pause it. Among
+/// equals, that is one of a disk whose request has failed.
+pub fn causes(memory: &Memory, now: Duration, wrong: &Wrong) -> BTreeMap<u32, FailureCause> {
+    let mut causes: BTreeMap<u32, FailureCause> = BTreeMap::new();
+    for code in [Code::DiskDead, Code::ClusterSilent, Code::IoErrors] {
+        let mut troubles = Vec::from_iter(wrong.values().filter(|trouble| trouble.code == code));
+        troubles.sort_by_key(|trouble| !is_of_failed_disk(memory, trouble));
+        for trouble in troubles {
+            for vmid in &trouble.guests {
+                causes.entry(*vmid).or_insert_with(|| FailureCause::new(now, trouble));
+            }
+        }
+    }
+    causes
+}
+
+fn is_of_failed_disk(memory: &Memory, trouble: &Trouble) -> bool {
+    let qemu = trouble.guests.first().and_then(|vmid| memory.paused.get(vmid));
+    qemu.zip(trouble.disk.as_ref()).is_some_and(|(qemu, disk)| qemu.failed.contains_key(disk))
 }
 
 /// Reports a guest paused by an I/O error, with a current or recent problem as the cause. The guest
@@ -85,14 +94,22 @@ fn paused(
     causes: &BTreeMap<u32, FailureCause>,
 ) -> Trouble {
     let cause = causes.get(&vmid).or_else(|| memory.causes.get(&vmid));
+    let disk_of_cause = cause.and_then(|cause| cause.disk.as_ref());
+    let disks = memory.disks.iter().filter(|disk| disk.vmid == vmid);
+    let failed = disks.filter(|disk| qemu.failed.contains_key(&disk.key));
+    let disk = failed.min_by_key(|disk| Some(&disk.key) != disk_of_cause);
     let why = cause.map_or("the cause is not known", |cause| cause.seen.as_str());
-    let seen = format!("{}: {why}", qemu.failures());
+    let seen = match disk_of_cause {
+        Some(other) if !qemu.failed.contains_key(other) => {
+            format!("{}; of {other}: {why}", qemu.failures())
+        }
+        _ => format!("{}: {why}", qemu.failures()),
+    };
     let trouble = Trouble {
         errno: cause.and_then(|cause| cause.errno),
         ..Trouble::new(Code::GuestPaused, seen)
     };
-    let mut disks = memory.disks.iter().filter(|disk| disk.vmid == vmid);
-    match disks.find(|disk| qemu.failed.contains_key(&disk.key)) {
+    match disk {
         Some(disk) => trouble.of_disk(disk),
         None => Trouble { guests: [vmid].into(), ..trouble },
     }
@@ -139,7 +156,11 @@ fn listed(memory: &Memory, place: &str, cluster: &KnownCluster, wrong: &mut Wron
     let fsid = cluster.fsid.clone().unwrap_or_default();
     let used = |address: &str| {
         memory.mappings.iter().any(|mapping| mapping.client_address == address)
-            || memory.images.values().any(|image| image.watched_by.as_deref() == Some(address))
+            || memory.images.values().any(|image| {
+                [&image.watched_by, &image.fenced_owner]
+                    .map(Option::as_deref)
+                    .contains(&Some(address))
+            })
     };
     let guests =
         || memory.disks.iter().filter(|disk| disk.cluster == place).map(|disk| disk.vmid).collect();
