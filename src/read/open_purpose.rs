@@ -8,9 +8,9 @@ use crate::rbd::spec::Spec;
 use crate::read::pve::io_error_status::ask_disks;
 use crate::read::pve::node::qemu_pid;
 use crate::read::pve::qmp::{Qmp, Question};
+use crate::read::pve::qmp_answers::{BlockDeviceInfo, BlockNode, JobInfo};
 use crate::read::qemu_headers::read_headers;
 use crate::sys::root::Root;
-use serde_json::Value;
 use std::time::Duration;
 
 const QMP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ pub enum OpenImages {
     /// The disks in a VM's drives: `inserted` of each entry of `query-block`. The target of a copy
     /// is not among them. `commits` says that a job is writing an overlay to the image below it.
     Drives {
-        disks: Vec<Value>,
+        disks: Vec<BlockDeviceInfo>,
         commits: bool,
     },
     CommandLine(Vec<String>),
@@ -55,15 +55,15 @@ impl OpenImages {
         let mut qmp = Qmp::connect(root, vmid, QMP_TIMEOUT)?;
         let commits = has_job(&mut qmp, &["commit"])?;
         let drives = ask_disks(&mut qmp, &headers)?;
-        let disks = drives.as_array().into_iter().flatten().filter_map(|it| it.get("inserted"));
-        Ok(Self::Drives { disks: disks.cloned().collect(), commits })
+        let disks = drives.into_iter().filter_map(|drive| drive.inserted).collect();
+        Ok(Self::Drives { disks, commits })
     }
 
     /// Whether the process has the image open through librbd.
     pub fn has(&self, image: &Spec) -> bool {
         match self {
             Self::Drives { disks, .. } => {
-                let files = disks.iter().flat_map(files_of);
+                let files = disks.iter().flat_map(BlockDeviceInfo::files);
                 names_image(files.filter(|file| is_of_librbd(file)), image)
             }
             Self::CommandLine(words) => names_image(words.iter().map(String::as_str), image),
@@ -88,9 +88,8 @@ pub fn is_copying_disk(root: &Root, pid: u32, words: &[String]) -> bool {
 }
 
 fn has_job(qmp: &mut Qmp, types: &[&str]) -> Result<bool, Failure> {
-    let jobs = qmp.ask(Question::Jobs)?;
-    let mut jobs = jobs.as_array().into_iter().flatten();
-    Ok(jobs.any(|job| job["type"].as_str().is_some_and(|kind| types.contains(&kind))))
+    let jobs: Vec<JobInfo> = qmp.ask(Question::Jobs)?;
+    Ok(jobs.iter().any(|job| types.contains(&job.kind.as_str())))
 }
 
 /// Returns the VM at whose socket this process answers.
@@ -118,12 +117,6 @@ pub fn vm_of(words: &[String]) -> Option<u32> {
     })
 }
 
-/// Returns the names of a disk's file and of the files below it.
-fn files_of(disk: &Value) -> impl Iterator<Item = &str> {
-    let images = std::iter::successors(disk.get("image"), |image| image.get("backing-image"));
-    images.filter_map(|image| image["filename"].as_str())
-}
-
 /// Whether a file's name leads to an image that QEMU opens itself.
 fn is_of_librbd(file: &str) -> bool {
     file.starts_with("rbd:") || file.contains(r#""driver": "rbd""#)
@@ -134,19 +127,20 @@ fn leads_to(file: &str, image: &Spec) -> bool {
     (is_of_librbd(file) || file.contains("/dev/")) && holds_name(file, &image.image)
 }
 
-fn by_drives(disks: &[Value], image: &Spec) -> Option<OpenPurpose> {
-    let disks = disks.iter().filter(|disk| files_of(disk).any(|file| leads_to(file, image)));
-    only_reads(disks.map(|disk| disk["ro"] == true || is_overlay_of(disk, image)))
+fn by_drives(disks: &[BlockDeviceInfo], image: &Spec) -> Option<OpenPurpose> {
+    let disks = disks.iter().filter(|disk| disk.files().any(|file| leads_to(file, image)));
+    only_reads(disks.map(|disk| disk.ro || is_overlay_of(&disk.node, image)))
 }
 
 /// Whether the disk's writes go to a file of its own, which has the image as its backing file.
 /// `snapshot=1` sets that up, and QEMU opens the image read-only for it.
-fn is_overlay_of(disk: &Value, image: &Spec) -> bool {
-    let Some(name) = disk["file"].as_str() else { return false };
-    let options: Option<Value> =
-        name.strip_prefix("json:").and_then(|options| serde_json::from_str(options).ok());
-    let own_file = options.map_or_else(|| name.to_owned(), |options| options["file"].to_string());
-    disk["drv"] == "qcow2" && !holds_name(&own_file, &image.image)
+fn is_overlay_of(node: &BlockNode, image: &Spec) -> bool {
+    let is_image = |name: &str| holds_name(name, &image.image);
+    let writes_to_image = match node.options() {
+        Some(options) => options.below().is_none_or(|file| file.has_value(&is_image)),
+        None => node.file.is_empty() || is_image(&node.file),
+    };
+    node.drv == "qcow2" && !writes_to_image
 }
 
 /// Takes, for each open of the image, whether it is read-only. There must be at least one.
@@ -286,7 +280,7 @@ pub fn only_reads_device(root: &Root, pid: u32, device: u32) -> bool {
 mod tests {
     use super::*;
     use OpenPurpose::{Flatten, Migration, Read};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     fn image() -> Spec {
         Spec { pool: "vms".into(), namespace: None, image: "disk-0".into() }
@@ -349,7 +343,14 @@ mod tests {
             let image = json!({ "filename": file(name) });
             json!({ "drv": driver, "file": file(name), "image": image, "ro": ro })
         };
-        let purpose = |disks: &[Value]| by_drives(disks, &image());
+        let parsed = |disks: &[Value]| -> Vec<BlockDeviceInfo> {
+            let mut disks = disks.to_vec();
+            for disk in &mut disks {
+                (disk["node-name"], disk["detect_zeroes"]) = (json!("node"), json!("on"));
+            }
+            serde_json::from_value(json!(disks)).unwrap()
+        };
+        let purpose = |disks: &[Value]| by_drives(&parsed(disks), &image());
         let reader = disk("disk-0", "raw", true);
         assert_eq!(purpose(&[reader.clone(), disk("disk-1", "raw", false)]), Some(Read));
         assert_eq!(purpose(&[reader, disk("disk-0", "raw", false)]), None);
@@ -359,7 +360,8 @@ mod tests {
         let mut overlay = json!({ "drv": "qcow2", "file": "/var/tmp/vl.0", "ro": false,
             "image": { "filename": "/var/tmp/vl.0", "backing-image": below } });
         assert_eq!(purpose(std::slice::from_ref(&overlay)), Some(Read));
-        let committing = OpenImages::Drives { disks: vec![overlay.clone()], commits: true };
+        let committing =
+            OpenImages::Drives { disks: parsed(std::slice::from_ref(&overlay)), commits: true };
         assert_eq!(committing.purpose(&image()), None);
         overlay["drv"] = json!("throttle");
         assert_eq!(purpose(&[overlay]), None, "a filter passes writes on");

@@ -300,7 +300,7 @@ fn a_guest_whose_disk_others_may_have_changed_is_not_resumed() {
 #[test]
 fn what_is_not_safe_is_refused() {
     type Change = fn(&mut Case);
-    let cases: [(&str, Instead, Change); 23] = [
+    let cases: [(&str, Instead, Change); 24] = [
         ("is not running", Instead::Again, |case| {
             case.survey["node"]["running"] = json!({ "known": false })
         }),

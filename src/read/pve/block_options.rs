@@ -1,12 +1,12 @@
 //! Parses the options with which QEMU opens its disks, on its command line and in its file names.
 
 use crate::rbd::spec::Spec;
-use serde_json::Value;
+use crate::read::pve::qmp_answers::NodeOptions;
 
 /// Returns the images that QEMU's command line tells it to open with librbd.
 pub fn started_images(command: &[u8]) -> Vec<Spec> {
     let mut images: Vec<Spec> =
-        blockdevs(command).into_iter().filter_map(|node| rbd_image(&innermost(node))).collect();
+        blockdevs(command).iter().filter_map(|node| node.innermost().image()).collect();
     // `file=rbd:POOL/NAMESPACE/IMAGE@SNAPSHOT:conf=…`, where the namespace is optional.
     for option in String::from_utf8_lossy(command).split(['\0', ',']) {
         let Some(path) = option.strip_prefix("file=rbd:") else { continue };
@@ -23,29 +23,8 @@ pub fn started_images(command: &[u8]) -> Vec<Spec> {
 
 /// The block nodes on QEMU's command line, each with those below it. Proxmox VE gives them there
 /// since machine version 10.0.
-pub(super) fn blockdevs(command: &[u8]) -> Vec<Value> {
+pub(super) fn blockdevs(command: &[u8]) -> Vec<NodeOptions> {
     let words: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
     let pairs = words.windows(2).filter(|pair| pair[0] == b"-blockdev");
     pairs.filter_map(|pair| serde_json::from_slice(pair[1]).ok()).collect()
-}
-
-/// Returns the node at the bottom of a chain of `file` options.
-pub(super) fn innermost(mut node: Value) -> Value {
-    while node["file"].is_object() {
-        node = node["file"].take();
-    }
-    node
-}
-
-/// Returns the image of a node, if its driver is `rbd`.
-pub(super) fn rbd_image(node: &Value) -> Option<Spec> {
-    if node["driver"] != "rbd" {
-        return None;
-    }
-    let namespace = json_text(&node["namespace"]).filter(|name| !name.is_empty());
-    Some(Spec { pool: json_text(&node["pool"])?, namespace, image: json_text(&node["image"])? })
-}
-
-pub(super) fn json_text(value: &Value) -> Option<String> {
-    value.as_str().map(str::to_owned)
 }

@@ -4,6 +4,8 @@
 
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading};
+use crate::facts::pve::guest::Guest;
+use crate::facts::pve::task::RunningTask;
 use crate::read::pve::members::{Member, Members};
 use crate::sys::process;
 use crate::sys::root::Root;
@@ -26,19 +28,23 @@ struct ListedTask {
 }
 
 impl ListedTask {
-    /// Whether it may have set this lock on the guest. A clone task carries the VMID of the source.
-    fn may_lock(&self, vmid: u32, lock: &str) -> bool {
-        let is_clone = lock == "clone" && self.kind.ends_with("clone");
-        let is_bulk_backup = self.kind == "vzdump" && self.id.parse::<u32>().is_err();
-        self.endtime.is_none() && (is_clone || is_bulk_backup || self.id == vmid.to_string())
+    /// Whether it may have set this lock on a guest, whose config is on `node`. A task for several
+    /// guests, or for a clone's source, locks only guests of its own node.
+    fn may_lock(&self, vmid: u32, node: &str, lock: &str) -> bool {
+        let task = RunningTask { kind: self.kind.clone(), vmid: self.id.parse().ok() };
+        self.endtime.is_none()
+            && task.works_on(vmid, Some(lock))
+            && (task.vmid == Some(vmid) || self.node == node)
     }
 }
 
 /// Describes the running task that may have set a guest's lock, or returns `None` if there is none
 /// on any node.
-pub fn find_lock_task(root: &Root, vmid: u32, lock: &str) -> Reading<Option<String>> {
+pub fn find_lock_task(root: &Root, guest: &Guest, lock: &str) -> Reading<Option<String>> {
     let members = Members::read(root).map(Option::unwrap_or_default);
-    list_tasks(LIMIT).and_then(|tasks| judge(&tasks, &members?, vmid, lock)).into()
+    list_tasks(LIMIT)
+        .and_then(|tasks| judge(&tasks, &members?, guest.vmid, &guest.node, lock))
+        .into()
 }
 
 /// The running tasks that may move guests away from a node.
@@ -98,9 +104,10 @@ fn judge(
     tasks: &[ListedTask],
     members: &Members,
     vmid: u32,
+    node: &str,
     lock: &str,
 ) -> Result<Option<String>, Failure> {
-    if let Some(task) = tasks.iter().find(|task| task.may_lock(vmid, lock)) {
+    if let Some(task) = tasks.iter().find(|task| task.may_lock(vmid, node, lock)) {
         return Ok(Some(format!("`{}` on {}", task.kind, task.node)));
     }
     match members.nodes.iter().find(|(_, member)| member.online != 1) {
@@ -147,7 +154,7 @@ mod tests {
             let tasks: Vec<ListedTask> = serde_json::from_str(&format!("[{task}]")).unwrap();
             let members =
                 format!(r#"{{"nodelist":{{"pve1":{{"online":1}},"pve2":{{"online":{online}}}}}}}"#);
-            judge(&tasks, &Members::parse(members.as_bytes()).unwrap(), 516, lock)
+            judge(&tasks, &Members::parse(members.as_bytes()).unwrap(), 516, "pve2", lock)
         };
         let runs = |kind: &str| Ok(Some(format!("`{kind}` on pve2")));
         let (migration, ended) =
@@ -162,5 +169,12 @@ mod tests {
         assert_eq!(found(&task("vzdump", "517", ""), 1, "backup"), Ok(None));
         assert_eq!(found(&task("qmclone", "100", ""), 1, "clone"), runs("qmclone"));
         assert_eq!(found(&task("qmclone", "100", ""), 1, "migrate"), Ok(None));
+        let beside_backup = |other: String| format!("{},{other}", task("vzdump", "", ""));
+        let rollback = beside_backup(task("qmrollback", "516", ""));
+        assert_eq!(found(&rollback, 1, "rollback"), runs("qmrollback"));
+        assert_eq!(found(&beside_backup(task("qmclone", "100", "")), 1, "clone"), runs("qmclone"));
+        assert_eq!(found(&beside_backup(task("vncproxy", "516", "")), 1, "rollback"), Ok(None));
+        let elsewhere = task("vzdump", "", "").replace("pve2", "pve1");
+        assert_eq!(found(&elsewhere, 1, "backup"), Ok(None));
     }
 }

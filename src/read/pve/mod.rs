@@ -31,6 +31,7 @@ mod property;
 pub mod qemu;
 pub mod qemu_block_graph;
 pub mod qmp;
+pub mod qmp_answers;
 mod resource_lines;
 pub(crate) mod sections;
 pub mod snippet;

@@ -8,6 +8,7 @@ use crate::facts::pve::guest::Guest;
 use crate::facts::pve::perl::lossy;
 use crate::read::krbd::version;
 use crate::read::pve::qmp::{Qmp, Question};
+use crate::read::pve::qmp_answers::VersionInfo;
 use crate::sys::limited_read::SizeLimit;
 use crate::sys::root::Root;
 use std::time::Duration;
@@ -61,12 +62,8 @@ pub fn has_librbd_and_iothread(command: &[u8]) -> bool {
 
 /// Returns the version of a VM's running QEMU, which may differ from the installed one.
 pub fn running_version(root: &Root, vmid: u32) -> Result<String, Failure> {
-    let answer = Qmp::connect(root, vmid, QMP_TIMEOUT)?.ask(Question::Version)?;
-    let number = |part: &str| answer["qemu"][part].as_u64();
-    match (number("major"), number("minor"), number("micro")) {
-        (Some(major), Some(minor), Some(micro)) => Ok(format!("{major}.{minor}.{micro}")),
-        _ => Err(Failure::new("read QEMU's version", format!("not understood: {answer}"))),
-    }
+    let VersionInfo { qemu } = Qmp::connect(root, vmid, QMP_TIMEOUT)?.ask(Question::Version)?;
+    Ok(format!("{}.{}.{}", qemu.major, qemu.minor, qemu.micro))
 }
 
 /// The release of the QEMU that is installed here.

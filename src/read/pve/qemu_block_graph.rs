@@ -5,15 +5,18 @@ use crate::facts::pve::block_graph::{BlockJob, JOB, QemuBlockGraph, QemuDrive, U
 use crate::facts::pve::qemu::DriveState;
 use crate::rbd::spec::Spec;
 use crate::read::open_purpose::holds_name;
-use crate::read::pve::block_options::{blockdevs, innermost, json_text, rbd_image};
-use crate::read::pve::io_error_status::{
-    ask_disks, device_of, errors, has_written, key_of, stats_of,
-};
+use crate::read::pve::block_options::blockdevs;
+use crate::read::pve::io_error_status::ask_disks;
 use crate::read::pve::node::{qemu_command, qemu_file};
 use crate::read::pve::qmp::{AnsweredHeaders, Qmp, Question};
+use crate::read::pve::qmp_answers::{
+    BlockGraph, BlockInfo, BlockNode, BlockStats, CacheInfo, JobInfo, NodeOptions, StatusInfo,
+    VersionInfo,
+};
 use crate::read::pve::werror::pausing_drives;
 use crate::sys::procfs::own_memory;
 use crate::sys::root::Root;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,16 +32,16 @@ pub fn read_block_graph(
     let command = qemu_command(root, vmid)?;
     let mut qmp = Qmp::connect(root, vmid, limit)?;
     let mut answers = QemuAnswers::ask(&command, |question| qmp.ask(question))?;
-    answers.block = ask_disks(&mut qmp, headers)?;
+    answers.block = Some(ask_disks(&mut qmp, headers)?);
     answers.nodes = qmp.ask(Question::NamedBlockNodes(headers)).ok();
     // Reading the memory map of a large VM takes seconds.
     drop(qmp);
-    let machine = answers
-        .understood()
-        .ok_or_else(|| Failure::new("ask QEMU for its disks", "the answer is not understood"))?;
     // Without the memory map, no Ceph client can be attributed to this QEMU.
     let maps = qemu_file(root, vmid, "smaps").unwrap_or_default();
-    Ok(QemuBlockGraph { memory: own_memory(&String::from_utf8_lossy(&maps)), ..machine })
+    Ok(QemuBlockGraph {
+        memory: own_memory(&String::from_utf8_lossy(&maps)),
+        ..answers.block_graph()
+    })
 }
 
 /// The drives of a running VM. They differ from the VM's config after an edit or a failed hot-plug.
@@ -62,14 +65,14 @@ impl OpenDrives {
         let answers = QemuAnswers::ask(&command, |question| qmp.ask(question));
         let mut answers = answers.inspect_err(log).ok()?;
         if let Some(headers) = headers {
-            answers.block = ask_disks(&mut qmp, headers).inspect_err(log).unwrap_or_default();
+            answers.block = ask_disks(&mut qmp, headers).inspect_err(log).ok();
         }
         Some(Self { command, answers })
     }
 
     /// Whether QEMU has said which images its drives have.
     pub fn has_images(&self) -> bool {
-        self.answers.block.is_array()
+        self.answers.block.is_some()
     }
 
     /// Whether any drive leads to an image or a device of this name. If QEMU has not said that, the
@@ -78,26 +81,26 @@ impl OpenDrives {
         if !self.has_images() {
             return holds_name(&String::from_utf8_lossy(&self.command), name);
         }
-        self.listed().any(|entry| holds_name(&entry["inserted"].to_string(), name))
+        let disks = self.listed().filter_map(|drive| drive.inserted.as_ref());
+        disks.flat_map(|disk| disk.files()).any(|file| holds_name(file, name))
     }
 
     /// Whether QEMU has this drive, and it is not empty.
     pub fn has_drive(&self, key: &str) -> bool {
-        self.counted().any(|entry| key_of(entry) == Some(key))
+        self.counted().any(|drive| drive.key() == Some(key))
     }
 
     /// Returns the image that a drive has open through librbd.
     pub fn image_of(&self, key: &str) -> Option<Spec> {
-        image_of(&self.listed().find(|entry| key_of(entry) == Some(key))?["inserted"]["file"])
+        self.listed().find(|drive| drive.key() == Some(key))?.inserted.as_ref()?.node.image()
     }
 
     /// Returns the drives with a failed request that QEMU will repeat, each with its `io-status`.
     /// Returns `None` if QEMU has not said that.
     pub fn failed(&self) -> Option<BTreeMap<String, String>> {
-        let failed = self.answers.block.as_array()?.iter().filter_map(|entry| {
-            let status = entry["io-status"].as_str().filter(|status| *status != "ok")?;
-            Some((key_of(entry)?.to_owned(), status.to_owned()))
-        });
+        let drives = self.answers.block.as_ref()?.iter();
+        let failed =
+            drives.filter_map(|drive| Some((drive.key()?.to_owned(), drive.failure()?.to_owned())));
         Some(failed.collect())
     }
 
@@ -109,30 +112,30 @@ impl OpenDrives {
     /// Returns the drives' states. Without their images, only their counters are known.
     pub fn states(&self) -> Vec<DriveState> {
         if self.has_images() {
-            return self.answers.understood().unwrap_or_default().drive_states();
+            return self.answers.block_graph().drive_states();
         }
-        let states = self.counted().filter_map(|entry| {
+        let states = self.counted().filter_map(|drive| {
+            let key = drive.key()?.to_owned();
             Some(DriveState {
-                key: key_of(entry)?.to_owned(),
                 driver: None,
                 uncached: None,
-                has_written: has_written(&entry["stats"]),
+                has_written: drive.stats.has_written(),
                 has_failed: false,
+                has_shown_errors: drive.stats.failed() > 0 && !self.pausing().contains(&key),
+                key,
             })
         });
         states.collect()
     }
 
-    /// The entries of `query-block` that hold a disk.
-    fn listed(&self) -> impl Iterator<Item = &Value> {
-        let entries = self.answers.block.as_array().into_iter().flatten();
-        entries.filter(|entry| entry.get("inserted").is_some())
+    /// The entries of `query-block`.
+    fn listed(&self) -> impl Iterator<Item = &BlockInfo> {
+        self.answers.block.iter().flatten()
     }
 
     /// The entries of `query-blockstats` that hold a disk.
-    fn counted(&self) -> impl Iterator<Item = &Value> {
-        let entries = self.answers.stats.as_array().into_iter().flatten();
-        entries.filter(|entry| entry.get("node-name").is_some())
+    fn counted(&self) -> impl Iterator<Item = &BlockStats> {
+        self.answers.stats.iter().filter(|drive| drive.node_name.is_some())
     }
 }
 
@@ -140,17 +143,17 @@ struct QemuAnswers {
     /// The drives that pause the guest when a request fails.
     pausing: Vec<String>,
     /// The block nodes that QEMU was started with.
-    started_with: Vec<Value>,
-    version: Value,
-    status: Value,
-    /// `null` if it was not asked for.
-    block: Value,
-    stats: Value,
-    jobs: Value,
+    started_with: Vec<NodeOptions>,
+    version: VersionInfo,
+    status: StatusInfo,
+    /// `None` if it was not asked for.
+    block: Option<Vec<BlockInfo>>,
+    stats: Vec<BlockStats>,
+    jobs: Vec<JobInfo>,
     /// `None` unless the VM is paused. It is also `None` if a librbd disk is dead, because QEMU
     /// reads from every node for this query and fails.
-    nodes: Option<Value>,
-    graph: Value,
+    nodes: Option<Vec<BlockNode>>,
+    graph: BlockGraph,
 }
 
 impl QemuAnswers {
@@ -159,9 +162,9 @@ impl QemuAnswers {
         command: &[u8],
         mut ask: impl FnMut(Question<'_>) -> Result<Value, Failure>,
     ) -> Result<Self, Failure> {
-        let stats = ask(Question::BlockStats)?;
+        let stats: Vec<BlockStats> = answer(&mut ask, Question::BlockStats)?;
         let mut pausing: Vec<String> = pausing_drives(command).collect();
-        for device in stats.as_array().into_iter().flatten().filter_map(device_of) {
+        for device in stats.iter().filter_map(|drive| drive.names.guest_device()) {
             let policies = [Question::WriteErrorPolicy(device), Question::ReadErrorPolicy(device)];
             // Not every device has these properties.
             if policies.into_iter().all(|policy| ask(policy).is_ok_and(|value| value == "stop")) {
@@ -171,154 +174,98 @@ impl QemuAnswers {
         Ok(Self {
             pausing,
             started_with: blockdevs(command),
-            version: ask(Question::Version)?,
-            status: ask(Question::Status)?,
-            block: Value::Null,
+            version: answer(&mut ask, Question::Version)?,
+            status: answer(&mut ask, Question::Status)?,
+            block: None,
             stats,
-            jobs: ask(Question::Jobs)?,
+            jobs: answer(&mut ask, Question::Jobs)?,
             nodes: None,
-            graph: ask(Question::BlockGraph)?,
+            graph: answer(&mut ask, Question::BlockGraph)?,
         })
     }
 
-    fn understood(&self) -> Option<QemuBlockGraph> {
-        let version = &self.version["qemu"];
-        let jobs = self.jobs.as_array()?.iter().map(|job| {
-            let id = json_text(&job["id"])?;
-            let status = json_text(&job["status"])?;
-            Some(BlockJob { id, status, error: json_text(&job["error"]) })
+    /// Returns all that is known but the process's memory.
+    fn block_graph(&self) -> QemuBlockGraph {
+        let jobs = self.jobs.iter().map(|job| BlockJob {
+            id: job.id.clone(),
+            status: job.status.clone(),
+            error: job.error.clone(),
         });
-        let nodes =
-            self.graph["nodes"].as_array()?.iter().filter(|node| node["type"] == "block-driver");
-        Some(QemuBlockGraph {
-            version: (version["major"].as_u64()?, version["minor"].as_u64()?),
-            status: json_text(&self.status["status"])?,
-            drives: self.block.as_array()?.iter().filter_map(|entry| self.drive(entry)).collect(),
-            jobs: jobs.collect::<Option<_>>()?,
-            nodes: nodes.filter_map(|node| json_text(&node["name"])).collect(),
-            unused: self.unused(),
+        let unused = self.graph.unused().map(|name| Unused {
+            name: name.to_owned(),
+            file: self.leaf(name).and_then(device_of_leaf),
+        });
+        QemuBlockGraph {
+            version: (self.version.qemu.major, self.version.qemu.minor),
+            status: self.status.status.clone(),
+            drives: self.block.iter().flatten().filter_map(|drive| self.drive(drive)).collect(),
+            jobs: jobs.collect(),
+            nodes: self.graph.names().map(str::to_owned).collect(),
+            unused: unused.collect(),
             memory: Vec::new(),
-        })
+        }
     }
 
-    /// A drive of `query-block`; `None` for an empty one, and for what Proxmox VE did not name.
-    fn drive(&self, entry: &Value) -> Option<QemuDrive> {
-        let inserted = entry.get("inserted")?;
-        let top = json_text(&inserted["node-name"])?;
-        let key = key_of(entry)?.to_owned();
-        let stats = stats_of(&self.stats, entry)?;
-        let filter = inserted["drv"] == "throttle";
-        let below = if filter { Some(self.child(&top, "file")?) } else { None };
-        let leaf = self.leaf(&top);
-        let file = leaf.map_or_else(|| device_file(&inserted["file"]), leaf_file);
-        let cache = match leaf {
-            Some(leaf) => Some(&leaf["cache"]),
-            None => self.cache(&top, below.as_deref(), inserted),
+    /// Returns `None` for an empty drive, and for one that is no disk of the guest.
+    fn drive(&self, drive: &BlockInfo) -> Option<QemuDrive> {
+        let inserted = drive.inserted.as_ref()?;
+        let top = &inserted.node;
+        let key = drive.key()?.to_owned();
+        let stats = &self.stats.iter().find(|other| other.names == drive.names)?.stats;
+        let below = if top.drv == "throttle" { Some(self.graph.below(&top.name)?) } else { None };
+        let (file, cache) = match self.leaf(&top.name) {
+            Some(leaf) => (device_of_leaf(leaf), Some(leaf.cache)),
+            None => (top.device(), self.cache(top, below)),
+        };
+        let uncached = match cache {
+            Some(cache) => Some(cache.is_uncached()),
+            // A rescue opens its nodes without a cache.
+            None if below.is_some_and(|node| node.starts_with(JOB)) => Some(true),
+            None => None,
         };
         Some(QemuDrive {
             pauses: self.pausing.contains(&key),
             key,
-            uncached: match cache {
-                Some(cache) => Some(cache["direct"] == true && cache["no-flush"] == false),
-                // The node was opened by a rescue.
-                None => below.as_ref().filter(|node| node.starts_with(JOB)).map(|_| true),
-            },
-            below,
+            top: top.name.clone(),
+            below: below.map(str::to_owned),
             file,
-            image: image_of(&inserted["file"]),
-            size: inserted["image"]["virtual-size"].as_u64().unwrap_or_default(),
-            detect_zeroes: json_text(&inserted["detect_zeroes"])?,
-            read_only: inserted["ro"].as_bool()?,
-            errors: errors(stats)?,
-            has_written: has_written(stats),
-            has_failed: entry["io-status"].as_str().is_some_and(|status| status != "ok"),
-            top,
+            image: top.image(),
+            uncached,
+            size: inserted.image.as_ref().map_or(0, |image| image.virtual_size),
+            detect_zeroes: inserted.detect_zeroes.clone(),
+            read_only: inserted.ro,
+            errors: stats.failed(),
+            has_written: stats.has_written(),
+            has_failed: drive.failure().is_some(),
         })
-    }
-
-    /// Returns the nodes that have no parent.
-    fn unused(&self) -> Vec<Unused> {
-        let nodes = self.graph["nodes"].as_array();
-        let edges = self.graph["edges"].as_array();
-        let is_used = |id: &Value| edges.into_iter().flatten().any(|edge| edge["child"] == *id);
-        let nodes = nodes.into_iter().flatten().filter(|node| node["type"] == "block-driver");
-        let unused = nodes.filter(|node| !is_used(&node["id"]));
-        let names = unused.filter_map(|node| json_text(&node["name"]));
-        names.map(|name| Unused { file: self.leaf(&name).and_then(leaf_file), name }).collect()
-    }
-
-    /// Returns the child of `parent` in the role `part`.
-    fn child(&self, parent: &str, part: &str) -> Option<String> {
-        let edge = self.edges(parent).find(|edge| edge["name"] == part)?;
-        self.name_of(&edge["child"])
     }
 
     /// Returns a disk's cache mode when QEMU has not listed its nodes. The throttle filter's own
     /// cache mode says nothing about the disk's.
-    fn cache<'a>(
-        &'a self,
-        top: &str,
-        below: Option<&str>,
-        inserted: &'a Value,
-    ) -> Option<&'a Value> {
-        let Some(below) = below else { return Some(&inserted["cache"]) };
-        let filter = self.started_with.iter().find(|node| node["node-name"] == *top)?;
-        Some(&filter["file"]).filter(|node| node["node-name"] == *below).map(|node| &node["cache"])
+    fn cache(&self, top: &BlockNode, below: Option<&str>) -> Option<CacheInfo> {
+        let Some(below) = below else { return Some(top.cache) };
+        let mut started_with = self.started_with.iter();
+        let node = started_with.find(|node| node.node_name.as_ref() == Some(&top.name))?.below()?;
+        if node.node_name.as_deref() == Some(below) { Some(node.cache) } else { None }
     }
 
-    /// Returns the node that receives the guest's writes. A backup puts a filter above it, whose
-    /// other child is the backup's target.
-    fn leaf(&self, top: &str) -> Option<&Value> {
-        let mut node = top.to_owned();
-        // Proxmox VE never builds a chain anywhere near this long.
-        for _ in 0..32 {
-            let below: Vec<&Value> = self.edges(&node).collect();
-            match below[..] {
-                [] => {
-                    let mut nodes = self.nodes.as_ref()?.as_array()?.iter();
-                    return nodes.find(|entry| entry["node-name"] == *node);
-                }
-                [edge] => node = self.name_of(&edge["child"])?,
-                _ => node = self.child(&node, "file")?,
-            }
-        }
-        None
+    /// Returns the node that receives the writes to `top`, if QEMU has listed its nodes.
+    fn leaf(&self, top: &str) -> Option<&BlockNode> {
+        let leaf = self.graph.leaf(top)?;
+        self.nodes.as_ref()?.iter().find(|node| node.name == leaf)
     }
+}
 
-    fn edges(&self, parent: &str) -> impl Iterator<Item = &Value> {
-        let nodes = self.graph["nodes"].as_array().into_iter().flatten();
-        let is_it = |node: &&Value| node["type"] == "block-driver" && node["name"] == *parent;
-        let id = nodes.filter(is_it).map(|node| &node["id"]).next();
-        let edges = self.graph["edges"].as_array().into_iter().flatten();
-        edges.filter(move |edge| id == Some(&edge["parent"]))
-    }
-
-    fn name_of(&self, id: &Value) -> Option<String> {
-        json_text(&self.graph["nodes"].as_array()?.iter().find(|node| node["id"] == *id)?["name"])
-    }
+fn answer<T: DeserializeOwned>(
+    ask: &mut impl FnMut(Question<'_>) -> Result<Value, Failure>,
+    question: Question<'_>,
+) -> Result<T, Failure> {
+    question.parse(ask(question)?)
 }
 
 /// The device that the last node of a chain has open.
-fn leaf_file(leaf: &Value) -> Option<String> {
-    json_text(&leaf["file"]).filter(|_| leaf["drv"] == "host_device")
-}
-
-/// Returns the innermost node of a QEMU pseudo-filename, `json:{"driver": "raw", "file": {…}}`.
-fn last_node(file: &Value) -> Option<Value> {
-    serde_json::from_str(file.as_str()?.strip_prefix("json:")?).ok().map(innermost)
-}
-
-/// The device that a file's name leads to.
-fn device_file(file: &Value) -> Option<String> {
-    let Some(node) = last_node(file) else {
-        return json_text(file).filter(|name| name.starts_with("/dev/"));
-    };
-    json_text(&node["filename"]).filter(|_| node["driver"] == "host_device")
-}
-
-/// The image that a file's name leads to.
-fn image_of(file: &Value) -> Option<Spec> {
-    rbd_image(&last_node(file)?)
+fn device_of_leaf(leaf: &BlockNode) -> Option<String> {
+    if leaf.drv == "host_device" { Some(leaf.file.clone()) } else { None }
 }
 
 #[cfg(test)]
@@ -331,9 +278,33 @@ mod tests {
         let answers: Value = serde_json::from_str(answers).unwrap();
         let ask = |question: Question| Ok(answers[question.command()].clone());
         let mut said = QemuAnswers::ask(command, ask).unwrap();
-        said.block = answers["query-block"].clone();
-        said.nodes = answers.get("query-named-block-nodes").cloned();
-        said.understood().unwrap()
+        said.block = serde_json::from_value(answers["query-block"].clone()).unwrap();
+        said.nodes = serde_json::from_value(answers["query-named-block-nodes"].clone()).unwrap();
+        said.block_graph()
+    }
+
+    /// Recorded from Proxmox's QEMU 10.0 with `-drive`, after a live `qm disk move` and a fence.
+    const MOVED_LIVE: &str = include_str!("../../../tests/fixtures/qemu/zeroinit.json");
+
+    #[test]
+    fn a_disk_below_the_filter_that_a_live_move_leaves() {
+        let machine = machine(MOVED_LIVE, b"");
+        let drive = machine.drive("scsi1").unwrap();
+        assert_eq!(drive.image.as_ref().unwrap().to_string(), "rbd/vm-102-disk-5");
+        assert_eq!((drive.uncached, drive.has_written), (Some(true), Some(true)));
+    }
+
+    /// Proxmox VE adds `drive-scsi1-fleecing` for a backup, without a device of the guest.
+    #[test]
+    fn a_fleecing_drive_is_no_disk_of_the_guest() {
+        let mut answers: Value = serde_json::from_str(MOVED_LIVE).unwrap();
+        for question in ["query-block", "query-blockstats"] {
+            let mut fleecing = answers[question][0].clone();
+            (fleecing["device"], fleecing["qdev"]) = (json!("drive-scsi1-fleecing"), Value::Null);
+            answers[question].as_array_mut().unwrap().push(fleecing);
+        }
+        let drives = machine(&answers.to_string(), b"").drives;
+        assert_eq!(Vec::from_iter(drives.iter().map(|drive| drive.key.as_str())), ["scsi1"]);
     }
 
     #[test]

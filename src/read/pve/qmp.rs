@@ -7,9 +7,11 @@
 
 use crate::base::reading::Failure;
 use crate::journal::permit::Permit;
+use crate::read::pve::qmp_answers::{BlockGraph, StatusInfo};
 use crate::sys::root::Root;
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
@@ -23,6 +25,8 @@ const MAX_REPLY_BYTES: usize = 16 << 20;
 const POLL: Duration = Duration::from_millis(20);
 /// The reason why a question is not sent.
 pub const WOULD_READ_DISKS: &str = "it would read the disks of a guest that is not paused";
+/// The reason why an answer is of no use.
+pub const NOT_UNDERSTOOD: &str = "the answer is not understood";
 
 /// A change that QEMU makes. Only `change::permitted` may implement this.
 pub trait ByQemu {
@@ -71,6 +75,13 @@ impl Question<'_> {
             Self::Block(_) => "query-block",
             Self::NamedBlockNodes(_) => "query-named-block-nodes",
         }
+    }
+
+    /// Reads an answer into one of the types in [`super::qmp_answers`].
+    pub fn parse<T: DeserializeOwned>(self, answer: Value) -> Result<T, Failure> {
+        let what = format!("run QEMU's command {}", self.command());
+        // The parser's own message could quote a file's name, which may hold a key.
+        serde_json::from_value(answer).map_err(|_| Failure::new(what, NOT_UNDERSTOOD))
     }
 
     fn arguments(self) -> Value {
@@ -123,10 +134,12 @@ impl Qmp {
     ///
     /// # Errors
     /// Fails if the question could freeze the guest, or if QEMU returns an error or times out.
-    pub fn ask(&mut self, question: Question<'_>) -> Result<Value, Failure> {
+    pub fn ask<T: DeserializeOwned>(&mut self, question: Question<'_>) -> Result<T, Failure> {
         let reads_data = match question {
             Question::NamedBlockNodes(_) => true,
-            Question::Block(_) => has_drive_without_format(&self.ask(Question::BlockGraph)?),
+            Question::Block(_) => {
+                self.ask::<BlockGraph>(Question::BlockGraph)?.has_drive_without_format()
+            }
             _ => false,
         };
         // Proxmox VE cannot resume the VM while this connection is open.
@@ -134,12 +147,12 @@ impl Qmp {
             let what = format!("run QEMU's command {}", question.command());
             return Err(Failure::new(what, WOULD_READ_DISKS));
         }
-        self.execute(question.command(), question.arguments())
+        question.parse(self.execute(question.command(), question.arguments())?)
     }
 
     fn is_paused(&mut self) -> Result<bool, Failure> {
-        let status = self.ask(Question::Status)?;
-        Ok(matches!(status["status"].as_str(), Some("paused" | "io-error")))
+        let StatusInfo { status } = self.ask(Question::Status)?;
+        Ok(["paused", "io-error"].contains(&status.as_str()))
     }
 
     /// Runs a command that is part of the permitted change.
@@ -209,14 +222,6 @@ impl Qmp {
     }
 }
 
-/// Whether a drive uses a protocol's node without `raw` above it, as after a live restore with
-/// `-drive`. `query-block` then reads the image's data too.
-fn has_drive_without_format(graph: &Value) -> bool {
-    let edges = graph["edges"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let mut drives = edges.iter().filter(|edge| edge["name"] == "root");
-    drives.any(|drive| edges.iter().all(|edge| edge["parent"] != drive["child"]))
-}
-
 /// Connects without blocking, because a blocked `connect` could not be cancelled. Fails with EAGAIN
 /// if it would block.
 fn connect_now(path: &Path) -> Result<UnixStream, Errno> {
@@ -278,7 +283,7 @@ mod tests {
             "{\"error\": {\"desc\": \"no\"}}",
         ]);
         let mut qmp = Qmp::connect(&root, 516, crate::testing::HANG).unwrap();
-        assert_eq!(qmp.ask(Question::Status).unwrap()["status"], "io-error");
+        assert_eq!(qmp.ask::<StatusInfo>(Question::Status).unwrap().status, "io-error");
         assert_eq!(qmp.execute("cont", json!({})).unwrap_err().message, "no");
     }
 
@@ -313,7 +318,7 @@ mod tests {
         let (_directory, root) = qemu(&[]);
         // The greeting has to arrive within this time too, even on a busy machine.
         let mut qmp = Qmp::connect(&root, 516, Duration::from_secs(5)).unwrap();
-        let failure = qmp.ask(Question::Status).unwrap_err();
+        let failure = qmp.ask::<StatusInfo>(Question::Status).unwrap_err();
         assert!(failure.message.contains("does not answer"));
         assert!(Qmp::connect(&root, 517, Duration::from_secs(1)).is_err());
     }

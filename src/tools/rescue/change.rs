@@ -32,6 +32,7 @@ use crate::read::pve::guest::drive_option;
 use crate::read::pve::node::find_guest;
 use crate::read::pve::qemu_block_graph::read_block_graph;
 use crate::read::pve::qmp::{ByQemu, Qmp, Question};
+use crate::read::pve::qmp_answers::{JobInfo, StatusInfo};
 use crate::read::qemu_headers::read_headers;
 use crate::sys::retry::until;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -572,9 +573,9 @@ impl RescueRun<'_> {
         qmp.change(permit, "cont", json!({}))?;
         let until = Instant::now() + RUNS;
         while Instant::now() < until {
-            let status = qmp.ask(Question::Status)?;
-            if status["status"] != "running" {
-                let why = format!("QEMU reports {} again", status["status"]);
+            let StatusInfo { status } = qmp.ask(Question::Status)?;
+            if status != "running" {
+                let why = format!("QEMU reports \"{status}\" again");
                 return Err(Failure::new("resume the guest", why));
             }
             std::thread::sleep(POLL);
@@ -593,9 +594,9 @@ fn close(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, node: &str) -> Result<(), 
 fn complete(permit: &Permit<impl ByQemu>, qmp: &mut Qmp, job: &str) -> Result<(), Failure> {
     let mut completed = false;
     loop {
-        let jobs = qmp.ask(Question::Jobs)?;
-        let own = jobs.as_array().into_iter().flatten().find(|other| other["id"] == job);
-        match own.map(|own| (own["status"].as_str().unwrap_or_default(), own["error"].as_str())) {
+        let jobs: Vec<JobInfo> = qmp.ask(Question::Jobs)?;
+        let own = jobs.iter().find(|other| other.id == job);
+        match own.map(|own| (own.status.as_str(), own.error.as_deref())) {
             // A second `job-complete` would make QEMU keep the old device open.
             Some(("ready", _)) if !std::mem::replace(&mut completed, true) => {
                 qmp.change(permit, "job-complete", json!({ "id": job }))?;

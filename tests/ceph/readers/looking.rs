@@ -241,7 +241,7 @@ impl<'a> Bystander<'a> {
             let is_last = is_done.load(Ordering::Relaxed);
             let begun = Instant::now();
             let qmp = Qmp::connect(&root, self.vm.vmid, SILENCE);
-            let status = qmp.and_then(|mut qmp| qmp.ask(Question::Status));
+            let status = qmp.and_then(|mut qmp| qmp.ask::<serde_json::Value>(Question::Status));
             let status = status.unwrap_or_else(|failure| panic!("{state}: {failure}"));
             assert_eq!(status["status"], "running", "{state}");
             longest = longest.max(begun.elapsed());
