@@ -90,6 +90,12 @@ fn has_fixed_device(DiskFacts { disk, .. }: &DiskFacts) -> bool {
     disk.access == RbdDriver::Krbd && (matches!(disk.role, Role::Efi | Role::Tpm) || disk.read_only)
 }
 
+/// Whether a backup is under way. `rescue` refuses during its job, and its end powers off a guest
+/// that is paused.
+pub fn is_being_backed_up(survey: &Survey) -> bool {
+    survey.guest.locked() == Some("backup")
+}
+
 /// A guest that QEMU has paused since a disk's request failed.
 pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
     let vmid = survey.guest.vmid;
@@ -115,11 +121,11 @@ pub fn finding(survey: &Survey, qemu: &QemuFacts) -> Finding {
         // A new client would find no more room than the old one.
         return Finding::of(Variant::PausedWithoutSpace, evidence);
     }
+    if is_being_backed_up(survey) {
+        return Finding::of(Variant::PausedDuringBackup { vmid: vmid.to_string() }, evidence);
+    }
     let finding = Finding::new(Code::GuestPaused, evidence)
         .commands([format!("rbd-preflight rescue {vmid}")]);
-    if survey.guest.locked() == Some("backup") {
-        return finding.told_as(Variant::PausedDuringBackup { vmid: vmid.to_string() });
-    }
     let entries = survey.disks.iter().flat_map(|disk| entries(survey, disk));
     let Some(until) = entries.filter_map(rescue_until).min() else { return finding };
     finding.told_as(Variant::RescueUntil { until: shown(until) })

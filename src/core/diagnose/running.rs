@@ -5,7 +5,8 @@ use crate::diagnose::device::{self, DeviceState};
 use crate::diagnose::finding::Finding;
 use crate::diagnose::image::ImageCase;
 use crate::diagnose::paused::{
-    RescueObstacle, entries, fenced_owner, is_efi_by_librbd, is_open_in_guest, rescue_obstacle,
+    RescueObstacle, entries, fenced_owner, is_being_backed_up, is_efi_by_librbd, is_open_in_guest,
+    rescue_obstacle,
 };
 use crate::facts::krbd::Mapping;
 use crate::facts::pve::qemu::QemuFacts;
@@ -74,7 +75,9 @@ fn saved_by_rescue(survey: &Survey, finding: Finding) -> Finding {
     match (qemu.is_paused_by_error(), rescue_obstacle(survey, qemu)) {
         (true, Some(RescueObstacle::NeedsRestart(_))) => finding.told_as(Variant::DeadWhilePaused),
         (true, Some(RescueObstacle::DeviceFixed(_))) => finding.told_as(Variant::DeadBeyondRescue),
+        (true, _) if is_being_backed_up(survey) => finding.told_as(Variant::DeadBeyondRescue),
         (true, _) => finding.told_as(Variant::RescueWhilePaused),
+        (false, _) if is_being_backed_up(survey) => finding,
         (false, None | Some(RescueObstacle::CacheUnknown(_))) => match may_pause(survey, qemu) {
             MayPause::Yes => finding.told_as(Variant::PauseAndRescue).steps(
                 vmid,

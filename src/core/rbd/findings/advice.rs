@@ -252,8 +252,8 @@ advice! {
         "map it again, with a kernel client of its own (noshare)";
     // For guests that run on a blocklisted kernel client. An hour later they may have recovered.
     RestartOnDeadClient JustChecked
-        "Guests that run on the dead client cannot write. Run `rbd-preflight rescue VMID` for \
-            those that are paused, and shut down and restart the others";
+        "Guests that run on the dead client cannot write. Run `rbd-preflight check VMID` for \
+            each: it says whether the guest can be rescued, or needs a restart";
     StartMetadataServer Anytime
         "Start a metadata server of the CephFS (`ceph fs status` in its cluster shows them). \
             Proxmox VE then mounts the storage by itself";
