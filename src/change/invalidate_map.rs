@@ -1,7 +1,8 @@
 //! Flags an object map invalid, straight in the image's header. `rbd object-map check` would take
 //! the lock from the guest, and a rebuild would keep a guest with a large disk waiting for minutes.
 //!
-//! Each call returns at most a second after its time limit. A write that arrives later does no harm.
+//! Each call returns at most a second after its time limit. A write that arrives later does no
+//! harm.
 
 use crate::base::reading::{Failure, OrFailure};
 use crate::facts::ceph::image::ImageFacts;

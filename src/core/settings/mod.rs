@@ -117,7 +117,8 @@ pub struct GuestSettings {
     pub command_timeout: Duration,
     /// How long the cluster may take to answer a connection.
     pub connect_timeout: Duration,
-    /// Time limit for rebuilding object maps before a start, and at boot for all guests; zero: never.
+    /// Time limit for rebuilding object maps before a start, and at boot for all guests.
+    /// Zero turns these rebuilds off.
     pub rebuild_deadline: Duration,
     /// How long to wait for a watcher that may be dead (an OSD drops it after a little over 30 s).
     pub watcher_grace: Duration,

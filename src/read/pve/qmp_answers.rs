@@ -62,7 +62,7 @@ pub struct BlockDeviceInfo {
     pub node: BlockNode,
     pub ro: bool,
     pub detect_zeroes: String,
-    pub image: Option<ImageInfo>,
+    pub image: Option<BlockImageInfo>,
 }
 
 /// An entry of `query-named-block-nodes`.
@@ -87,10 +87,10 @@ pub struct CacheInfo {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
-pub struct ImageInfo {
+pub struct BlockImageInfo {
     filename: String,
     pub virtual_size: u64,
-    backing_image: Option<Box<ImageInfo>>,
+    backing_image: Option<Box<BlockImageInfo>>,
 }
 
 /// An entry of `query-blockstats`.
@@ -153,12 +153,12 @@ pub struct NodeOptions {
     #[serde(default)]
     pub cache: CacheInfo,
     #[serde(flatten)]
-    others: BTreeMap<String, OptionValue>,
+    others: BTreeMap<String, BlockOptionValue>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(untagged)]
-enum OptionValue {
+enum BlockOptionValue {
     Text(String),
     Object(NodeOptions),
     Other(IgnoredAny),
@@ -321,8 +321,8 @@ impl NodeOptions {
         let mut children = Vec::new();
         for (role, value) in &self.others {
             match value {
-                OptionValue::Object(child) if role == "file" => return Some(child),
-                OptionValue::Object(child) if child.driver.is_some() => children.push(child),
+                BlockOptionValue::Object(child) if role == "file" => return Some(child),
+                BlockOptionValue::Object(child) if child.driver.is_some() => children.push(child),
                 _ => {}
             }
         }
@@ -336,16 +336,16 @@ impl NodeOptions {
     /// Whether any option of this node, or of a node below it, has a value that `is_it` accepts.
     pub fn has_value(&self, is_it: &impl Fn(&str) -> bool) -> bool {
         self.others.values().any(|value| match value {
-            OptionValue::Text(text) => is_it(text),
-            OptionValue::Object(child) => child.has_value(is_it),
-            OptionValue::Other(_) => false,
+            BlockOptionValue::Text(text) => is_it(text),
+            BlockOptionValue::Object(child) => child.has_value(is_it),
+            BlockOptionValue::Other(_) => false,
         })
     }
 
     fn text(&self, option: &str) -> Option<String> {
         match self.others.get(option)? {
-            OptionValue::Text(text) => Some(text.clone()),
-            OptionValue::Object(_) | OptionValue::Other(_) => None,
+            BlockOptionValue::Text(text) => Some(text.clone()),
+            BlockOptionValue::Object(_) | BlockOptionValue::Other(_) => None,
         }
     }
 

@@ -31,7 +31,7 @@ pub struct WatchersAnswer {
     pub own: Vec<String>,
     pub blocklist: Reading<Vec<BlocklistEntry>>,
     pub watchers: Vec<(Spec, Reading<Vec<Watcher>>)>,
-    /// For each of those images whose lock has an owner that does not watch it, that owner's address.
+    /// The address of each lock's owner that does not watch its image.
     pub silent_owners: BTreeMap<Spec, String>,
 }
 
