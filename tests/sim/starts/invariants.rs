@@ -735,7 +735,7 @@ impl Tool<'_> {
         })
     }
 
-    /// Invariant 10: only a search of all images is a first look at a lock's owner.
+    /// Invariant 10: only a complete search is a first look at a lock's owner.
     pub fn check_second_look(&self, wait: Duration) {
         self.p.machine().witness(self.p.pid).has_looked_twice = true;
         let has_searched = self.p.machine().witness(self.p.pid).has_searched;

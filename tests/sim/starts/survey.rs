@@ -346,7 +346,13 @@ impl Tool<'_> {
     ) -> ClusterWatches {
         let is_answered = self.p.request(self.node, self.p.time() + limit).is_ok();
         let (cluster, mut seen) = (&mut *self.p.machine(), ClusterWatches::default());
-        if is_answered && self.can_read(cluster, Fact::OtherImages, None) {
+        let is_complete = match scope {
+            SearchScope::OwnImages => {
+                surveyed.iter().all(|id| self.can_read(cluster, Fact::OtherImages, Some(*id)))
+            }
+            SearchScope::Cluster => self.can_read(cluster, Fact::OtherImages, None),
+        };
+        if is_answered && is_complete {
             self.note_search(cluster, clients, surveyed);
         } else {
             cluster.note_failure(self.p.pid);
