@@ -528,7 +528,7 @@ fn what_was_withheld_busy_or_out_of_time_stops_nothing() {
         stopping.map(|f| f.code).collect()
     };
     let (mut withheld, mut left) = (0, 0);
-    for state in images().into_iter().step_by(13).flat_map(everywhere) {
+    for state in images().into_iter().step_by(7).flat_map(everywhere) {
         let policy = &policies[state.context as usize];
         let survey = state.survey(&[]);
         let findings = diagnose(&survey, policy);
