@@ -25,9 +25,8 @@ impl DiskRisk {
         if finding.severity != Severity::Warning {
             return None;
         }
-        let is_told_as = |variant: Variant| finding.remedy.row == variant.row().name;
         match finding.code {
-            Code::PlacementGroupsInactive if is_told_as(Variant::GroupsUnreported) => None,
+            Code::PlacementGroupsInactive if finding.is_told_as(&Variant::GroupsUnreported) => None,
             Code::PlacementGroupsInactive => Some(Self::PartsHang),
             Code::ClusterFull => Some(Self::WritesHang),
             _ => None,

@@ -57,7 +57,7 @@ fn is_data_lost(finding: &Finding) -> bool {
     let codes =
         [Code::ImageMissing, Code::ImageInTrash, Code::DataPoolMissing, Code::ParentMissing];
     // A cloud-init image that is yet to be created has advice of its own.
-    let is_uncreated = finding.remedy.row == Variant::CloudInitDataPoolMissing.row().name;
+    let is_uncreated = finding.is_told_as(&Variant::CloudInitDataPoolMissing);
     codes.contains(&finding.code) && finding.remedy.kind != RemedyKind::None && !is_uncreated
 }
 

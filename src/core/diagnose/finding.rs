@@ -125,6 +125,11 @@ impl Finding {
         Self::new(variant.row().code, detail).told_as(variant)
     }
 
+    /// Whether the finding has this variant's advice, with whatever values in it.
+    pub fn is_told_as(&self, variant: &Variant) -> bool {
+        self.remedy.row == variant.row().name
+    }
+
     /// Applies a variant's wording, keeping the detail and the commands added so far.
     pub fn told_as(mut self, variant: Variant) -> Self {
         let row = variant.row();

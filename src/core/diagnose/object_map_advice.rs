@@ -23,7 +23,7 @@ pub fn may_be_repaired(image: &ImageCase) -> bool {
 pub fn is_left_by_repair(finding: &Finding) -> bool {
     finding.code == Code::ObjectMapInvalid
         && !is_only_rebuilt_by_repair(finding)
-        && finding.remedy.row != Variant::SuspectMaps.row().name
+        && !finding.is_told_as(&Variant::SuspectMaps)
 }
 
 /// Whether a finding is about flagged maps that `repair` rebuilds, but the hook does not.

@@ -35,14 +35,13 @@ pub(super) fn fit_advice(survey: &Survey, findings: &mut Vec<Finding>) {
 fn explains(survey: &Survey, task: &RunningTask, finding: &Finding) -> bool {
     let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
     let Some(disk) = disk else { return false };
-    let is_told_as = |variant: Variant| finding.remedy.row == variant.row().name;
     match finding.code {
         Code::InUseElsewhere => has_all_clients(survey, task, disk),
         Code::MappingBusy | Code::MappingLeftover => has_all_holders(survey, task, disk),
-        Code::LockStale => !is_told_as(Variant::LockOfFencedOwner),
+        Code::LockStale => !finding.is_told_as(&Variant::LockOfFencedOwner),
         // No task explains a client that is fenced, or has been without its watch for long.
-        Code::DiskDead => is_told_as(Variant::WatchLostJustNow { seconds: String::new() }),
-        _ => is_told_as(Variant::NotOpenInQemu),
+        Code::DiskDead => finding.is_told_as(&Variant::WatchLostJustNow { seconds: String::new() }),
+        _ => finding.is_told_as(&Variant::NotOpenInQemu),
     }
 }
 

@@ -5,7 +5,7 @@
 use crate::base::command::Command;
 use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::guest::Guest;
-use crate::facts::pve::task::RunningTask;
+use crate::facts::pve::task::{MIGRATIONS, RunningTask};
 use crate::read::pve::members::{Member, Members};
 use crate::sys::process;
 use crate::sys::root::Root;
@@ -85,7 +85,7 @@ fn migrations(
         };
         if is_bulk {
             found.bulk.push(format!("`{}` on {}", task.kind, task.node));
-        } else if is_here && ["qmigrate", "vzmigrate"].contains(&task.kind.as_str()) {
+        } else if is_here && MIGRATIONS.contains(&task.kind.as_str()) {
             found.guests.extend(task.id.parse::<u32>().ok());
         }
     }

@@ -5,6 +5,7 @@
 
 use crate::base::reading::{Failure, Reading};
 use crate::facts::pve::config_types::Kind;
+use crate::facts::pve::task::MIGRATIONS;
 use crate::read::pve::node::find_guest;
 use crate::sys::private_dir::lock_within;
 use crate::sys::root::Root;
@@ -67,7 +68,7 @@ impl Waiting {
     }
 
     pub fn is_migration(&self) -> bool {
-        matches!(self.task_type(), Some("qmigrate" | "vzmigrate"))
+        self.task_type().is_some_and(|kind| MIGRATIONS.contains(&kind))
     }
 
     fn task_type(&self) -> Option<&str> {

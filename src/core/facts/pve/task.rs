@@ -6,6 +6,9 @@ use std::fmt;
 /// The types of task that leave a guest's disks alone. A console may stay open for days.
 const CONSOLES: [&str; 4] = ["vncproxy", "vncshell", "spiceproxy", "termproxy"];
 
+/// The types of task that migrate one VM or container.
+pub const MIGRATIONS: [&str; 2] = ["qmigrate", "vzmigrate"];
+
 /// A task of Proxmox VE that has not ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -31,7 +34,7 @@ impl RunningTask {
     }
 
     pub fn is_migration(&self) -> bool {
-        ["qmigrate", "vzmigrate"].contains(&self.kind.as_str())
+        MIGRATIONS.contains(&self.kind.as_str())
     }
 }
 
