@@ -514,7 +514,7 @@ fn long_lines(text: &str) -> impl Iterator<Item = &str> {
 fn code_and_comments_are_written_as_agreed() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
-    ["src", "tests", "examples", "fuzz/fuzz_targets"]
+    ["src", "tests", "packaging", "fuzz/fuzz_targets"]
         .iter()
         .for_each(|directory| sources(&root.join(directory), &mut files));
     let unclear = Regex::new(r"(?m)(//[/!]? |[.;:] )Who \w+s\b|\b[Ww]hoever\b").unwrap();

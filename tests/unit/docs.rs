@@ -27,7 +27,7 @@ fn read(name: &str) -> String {
 
 /// The generator that the package build uses.
 #[allow(dead_code)] // its `main`
-#[path = "../../examples/docgen.rs"]
+#[path = "../../packaging/docgen.rs"]
 mod docgen;
 
 /// Returns the name and text of each document for readers, at the top level and in docs/.
