@@ -143,7 +143,7 @@ impl Executor<'_> {
             began: Instant::now(),
             flagged_image: OnceLock::new(),
         };
-        let log = kmsg::mark(root).ok().filter(|_| batch.iter().any(Action::is_kernels));
+        let log = kmsg::mark(root).ok().filter(|_| batch.iter().any(Action::is_map_or_unmap));
         let mut reports = if self.batch.sets_flags() {
             self.make_in_order(&state, progress)
         } else {
@@ -413,7 +413,7 @@ pub(super) fn attribute(
     reports: &mut [ActionReport],
 ) {
     let images: Vec<String> = reports.iter().map(|r| r.action.target.spec.image.clone()).collect();
-    for report in reports.iter_mut().filter(|r| r.action.is_kernels() && !r.done()) {
+    for report in reports.iter_mut().filter(|r| r.action.is_map_or_unmap() && !r.done()) {
         let own_image = &report.action.target.spec.image;
         let device = match report.action.change {
             Change::Unmap { device } => Some(device),

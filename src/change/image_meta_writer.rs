@@ -21,8 +21,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often another run may be first to write the list of readers.
-const MOST_RIVALS: u32 = 100;
+/// How often a write of the list of readers is retried because another run has changed it first.
+const MAX_WRITE_CONFLICTS: u32 = 100;
 
 pub fn record_text(record: &impl Serialize) -> String {
     serde_json::to_string(record).unwrap_or_default()
@@ -111,7 +111,7 @@ impl OpenImageMetaWriter {
     pub fn add_reader(&self, reader: GuestReader) -> Result<(), Failure> {
         let (object, key) = (header(&self.writer.id), ImageMetaKey::Readers.name());
         let operation = format!("mark {}", self.writer.spec);
-        for _ in 0..MOST_RIVALS {
+        for _ in 0..MAX_WRITE_CONFLICTS {
             let stored = metadata(&self.pool, &object, key).or_failure(&operation)?;
             let stored = stored.unwrap_or_default();
             let mut readers = serde_json::from_str(&stored).unwrap_or_default();

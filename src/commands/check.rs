@@ -200,7 +200,7 @@ fn of_guest(
     let end = time::since_boot() + deadline;
     let mut report = assess(session.survey_within(deadline)?, &session.policy);
     let end = end.min(time::since_boot() + DEVICE_CLOSE_WAIT);
-    while report.findings.iter().any(Finding::is_a_moment) && time::since_boot() + PAUSE < end {
+    while report.findings.iter().any(Finding::is_held_briefly) && time::since_boot() + PAUSE < end {
         std::thread::sleep(PAUSE);
         // If the config has changed in the meantime, keep the report on the old config.
         let Some(survey) = session.resurvey_node(&report.survey)? else { break };

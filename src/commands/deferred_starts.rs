@@ -98,7 +98,7 @@ fn choose_guests(files: &NodeFiles, now: Duration, yes: bool) -> Result<Vec<u32>
     let mut chosen = Vec::new();
     for (vmid, objection) in NodeReading::read_with_qemus(files)?.startable(now) {
         match objection {
-            Some(closure) => say("", &closed_line(vmid, &closure)),
+            Some(close_reason) => say("", &closed_line(vmid, &close_reason)),
             None => chosen.push(vmid),
         }
     }

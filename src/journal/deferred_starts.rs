@@ -9,7 +9,9 @@
 //! The files of an earlier release's service, which has no ledger, are read too. It writes into the
 //! notes, deletes a note when it is done with the guest, and lists who waits in `late-start.json`.
 
-use crate::flow::deferred_starts::ledger::{Closure, EntryState, HookNote, Ledger, LedgerEntry};
+use crate::flow::deferred_starts::ledger::{
+    CloseReason, EntryState, HookNote, Ledger, LedgerEntry,
+};
 use crate::journal::run_files::{read_json, write_json};
 use crate::sys::private_dir::{PrivateDir, RUN, lock_within};
 use crate::sys::root::Root;
@@ -117,7 +119,8 @@ fn ledger_of_old_files(root: &Root) -> Result<Ledger> {
             String::new(),
         );
         if old.handed_back {
-            entry.state = EntryState::Closed { closure: Closure::Failed(None), is_reported: true };
+            entry.state =
+                EntryState::Closed { close_reason: CloseReason::Failed(None), is_reported: true };
         }
         ledger.entries.insert(vmid, entry);
         ledger.asked = ledger.asked.max(old.asked.map(Duration::from_millis));

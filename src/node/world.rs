@@ -106,9 +106,9 @@ impl World for RealWorld {
         let root = &self.files.root;
         let say = self.say;
         match event {
-            FlowEvent::NotDeferred(vmid, closure) => say(&format!(
+            FlowEvent::NotDeferred(vmid, close_reason) => say(&format!(
                 "guest {vmid} will not be started later if its disks are not ready now: {}",
-                why_not_started(closure)
+                why_not_started(close_reason)
             )),
             FlowEvent::Waiting(status) => say(&line(status)),
             FlowEvent::WaitingLong(status) => {
@@ -125,7 +125,9 @@ impl World for RealWorld {
                 error.unwrap_or("Proxmox VE made no attempt")
             )),
             FlowEvent::Closed(closed) => {
-                closed.iter().for_each(|(vmid, closure)| say(&closed_line(*vmid, closure)));
+                closed
+                    .iter()
+                    .for_each(|(vmid, close_reason)| say(&closed_line(*vmid, close_reason)));
                 let given_up: Vec<_> = closed.iter().filter(|it| it.1.needs_attention()).collect();
                 if !given_up.is_empty() {
                     mail_root(root, |node, to| given_up_mail(node, to, &given_up));

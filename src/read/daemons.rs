@@ -83,7 +83,7 @@ fn concerned<'a>(survey: &Survey, disk: &'a DiskFacts) -> Option<&'a str> {
     let facts = disk.facts()?;
     let daemons = disk.mirror_daemons.as_ref().and_then(Reading::known);
     let other = |watcher: &&Watcher| {
-        !survey.is_kernels(&watcher.address)
+        !survey.is_own_kernel_client(&watcher.address)
             && !daemons
                 .is_some_and(|daemons| daemons.iter().any(|daemon| daemon.client == watcher.client))
     };

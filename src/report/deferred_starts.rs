@@ -2,7 +2,7 @@
 
 use crate::base::plain::plain;
 use crate::diagnose::finding::Finding;
-use crate::flow::deferred_starts::ledger::{Closure, DiskState};
+use crate::flow::deferred_starts::ledger::{CloseReason, DiskState};
 use crate::flow::world::BootStatus;
 use crate::rbd::findings::{Advice, Code};
 use crate::report::layout::{first_clause, listed};
@@ -27,32 +27,32 @@ pub fn starts_later() -> &'static str {
 }
 
 /// Returns why a guest will not be started, as a clause to follow a colon.
-pub fn why_not_started(closure: &Closure) -> String {
-    plain(&match closure {
-        Closure::HasRun => "it has been started in the meantime".to_owned(),
-        Closure::Gone => "it was removed, or moved to another node".to_owned(),
-        Closure::Unwanted => "it is no longer set to start automatically".to_owned(),
-        Closure::GuestStopped => "it was stopped, restored or rolled back".to_owned(),
-        Closure::StartStopped => "its start task was stopped".to_owned(),
-        Closure::BulkStartStopped => "the bulk start was stopped".to_owned(),
-        Closure::SharesDisk(other) => {
+pub fn why_not_started(close_reason: &CloseReason) -> String {
+    plain(&match close_reason {
+        CloseReason::HasRun => "it has been started in the meantime".to_owned(),
+        CloseReason::Gone => "it was removed, or moved to another node".to_owned(),
+        CloseReason::Unwanted => "it is no longer set to start automatically".to_owned(),
+        CloseReason::GuestStopped => "it was stopped, restored or rolled back".to_owned(),
+        CloseReason::StartStopped => "its start task was stopped".to_owned(),
+        CloseReason::BulkStartStopped => "the bulk start was stopped".to_owned(),
+        CloseReason::SharesDisk(other) => {
             format!("guest {other} has one of its disks too, and may be used to work on it")
         }
-        Closure::Mapped(id) => {
+        CloseReason::Mapped(id) => {
             format!("one of its disks is mapped at /dev/rbd{id}, not by Proxmox VE")
         }
-        Closure::InUse => "another client keeps one of its disks open".to_owned(),
-        Closure::Failed(Some(error)) => format!("its start keeps failing: {error}"),
-        Closure::Failed(None) => "Proxmox VE was asked to start it, and did not".to_owned(),
-        Closure::TimedOut => "the time for deferred starts is over (`late_start`)".to_owned(),
+        CloseReason::InUse => "another client keeps one of its disks open".to_owned(),
+        CloseReason::Failed(Some(error)) => format!("its start keeps failing: {error}"),
+        CloseReason::Failed(None) => "Proxmox VE was asked to start it, and did not".to_owned(),
+        CloseReason::TimedOut => "the time for deferred starts is over (`late_start`)".to_owned(),
     })
 }
 
 /// Describes the outcome for a guest that is no longer waiting.
-pub fn closed_line(vmid: u32, closure: &Closure) -> String {
-    match closure {
-        Closure::HasRun => format!("guest {vmid} is running"),
-        _ => format!("guest {vmid} stays down: {}", why_not_started(closure)),
+pub fn closed_line(vmid: u32, close_reason: &CloseReason) -> String {
+    match close_reason {
+        CloseReason::HasRun => format!("guest {vmid} is running"),
+        _ => format!("guest {vmid} stays down: {}", why_not_started(close_reason)),
     }
 }
 
@@ -134,7 +134,7 @@ pub fn finished_mail(node: &str, to: &str, summary: &str) -> String {
 }
 
 /// The mail about guests that the service has given up on.
-pub fn given_up_mail(node: &str, to: &str, guests: &[&(u32, Closure)]) -> String {
+pub fn given_up_mail(node: &str, to: &str, guests: &[&(u32, CloseReason)]) -> String {
     let subject = match guests {
         [(vmid, _)] => format!("guest {vmid} stays down"),
         _ => format!("{} guests stay down", guests.len()),
@@ -173,7 +173,7 @@ mod tests {
         let mut status = BootStatus { wanted: 4, running: 1, ..BootStatus::default() };
         assert_eq!(status_lines(&status), [""; 0]);
         status.waiting.insert(101, DiskState::Ready);
-        status.down.extend([(102, None), (103, Some(Closure::InUse))]);
+        status.down.extend([(102, None), (103, Some(CloseReason::InUse))]);
         let expected = [
             "1 of 4 guests that start at boot are running; 1 waits to be started; down: 102, 103",
             "guest 103 stays down: another client keeps one of its disks open",

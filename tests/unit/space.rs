@@ -313,7 +313,7 @@ fn settle(start: State, policy: &Policy) -> (State, Verdict, usize) {
             return (state, StartVerdict::of(&findings).verdict(), round);
         }
         // Same order as in `change`: map options first, then unmaps, and maps last.
-        actions.sort_by_key(|it| (it.is_map(), !it.is_of_map_options(), !it.is_kernels()));
+        actions.sort_by_key(|it| (it.is_map(), !it.is_of_map_options(), !it.is_map_or_unmap()));
         for action in &actions {
             let broken = state.breaks_a_rule(&action.change);
             assert!(

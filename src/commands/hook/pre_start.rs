@@ -83,7 +83,9 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
         HookAnswer::Deferred(why) => {
             format!("start deferred: {why}; {UNIT} starts the guest as soon as its disks are ready")
         }
-        HookAnswer::CalledOff(closure) => format!("not started: {}", why_not_started(&closure)),
+        HookAnswer::CalledOff(close_reason) => {
+            format!("not started: {}", why_not_started(&close_reason))
+        }
         HookAnswer::ServiceStopped => format!("not started: {UNIT} was stopped"),
     };
     log::info!("guest {vmid}: {refusal}");

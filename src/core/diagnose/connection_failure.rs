@@ -228,13 +228,13 @@ impl Attempt<'_> {
             return Some(finding);
         }
         let finding = self.unreachable();
-        if !self.knocks().iter().any(MonProbe::is_right) {
+        if !self.probes().iter().any(MonProbe::is_right) {
             let network =
                 self.reachability.and_then(|reachability| reachability.network_without_us.clone());
             if let Some(network) = network {
                 return Some(finding.told_as(Variant::NoAddressInNetwork { network }));
             }
-            let Some(advice) = what_to_check(self.knocks().iter()) else {
+            let Some(advice) = what_to_check(self.probes().iter()) else {
                 return Some(finding.fixed_by(RemedyKind::Wait));
             };
             let alone = self.reachability.is_some_and(|reachability| reachability.hosts.len() == 1);
@@ -244,18 +244,18 @@ impl Attempt<'_> {
                 false => Variant::MonitorsSilent { advice },
             }));
         }
-        Some(finding.told_as(match closed_for_msgr2(self.knocks()).as_slice() {
+        Some(finding.told_as(match closed_for_msgr2(self.probes()).as_slice() {
             [] => Variant::MonitorsWithoutQuorum,
             closed => Variant::Msgr2Rejected { addresses: addresses(closed) },
         }))
     }
 
-    fn knocks(&self) -> &[MonProbe] {
-        self.reachability.map_or(&[], |reachability| &reachability.knocks)
+    fn probes(&self) -> &[MonProbe] {
+        self.reachability.map_or(&[], |reachability| &reachability.probes)
     }
 
     fn unreachable(&self) -> Finding {
-        let probes = self.knocks().iter().map(|knock| format!("; {knock}")).collect::<String>();
+        let probes = self.probes().iter().map(|probe| format!("; {probe}")).collect::<String>();
         let named = self.reachability.and_then(|reachability| reachability.named.as_ref());
         let by = named
             .map(|MonitorNames { by, text }| format!("; monitors: {text} ({by})"))
@@ -265,10 +265,10 @@ impl Attempt<'_> {
 
     /// Returns the finding, if any, by which the monitor probes explain why none answers.
     fn seen_at_monitors(&self) -> Option<Finding> {
-        let knocks = self.knocks();
+        let probes = self.probes();
         let finding = self.unreachable();
-        if all_wrong(knocks) {
-            let forwarded = knocks.iter().any(|knock| knock.goes_by.is_some());
+        if all_wrong(probes) {
+            let forwarded = probes.iter().any(|probe| probe.goes_by.is_some());
             let code = if forwarded { Code::MonitorForwarded } else { Code::MonitorPortWrong };
             return Some(Finding::new(code, finding.detail));
         }
@@ -277,15 +277,15 @@ impl Attempt<'_> {
         {
             return Some(finding);
         }
-        let mut dropped = closed_for_msgr2(knocks);
-        dropped.retain(|knock| !is_refused(knock));
+        let mut dropped = closed_for_msgr2(probes);
+        dropped.retain(|probe| !is_refused(probe));
         if !dropped.is_empty() {
             return Some(finding.told_as(Variant::Msgr2Dropped { addresses: addresses(&dropped) }));
         }
-        if let Some(finding) = without_majority(knocks, &finding.detail) {
+        if let Some(finding) = without_majority(probes, &finding.detail) {
             return Some(finding);
         }
-        if !knocks.iter().any(|knock| knock.is_right() && knock.seen_as.is_some()) {
+        if !probes.iter().any(|probe| probe.is_right() && probe.seen_as.is_some()) {
             return None;
         }
         // NAT of this node alone does no harm, and then the monitors are silent for another reason.
@@ -311,8 +311,8 @@ impl Attempt<'_> {
         }
         let detail = format!("the monitors reject client.{user} with its key: {}", self.failure);
         // Monitors without a majority let no client in, so this answer is not from their cluster.
-        if let Some(few) = without_majority(self.knocks(), &detail) {
-            let advice = what_to_check(self.knocks().iter()).unwrap_or_default();
+        if let Some(few) = without_majority(self.probes(), &detail) {
+            let advice = what_to_check(self.probes().iter()).unwrap_or_default();
             let detail = format!("storage {}: {}", self.storages, few.detail);
             return Some(Finding::of(Variant::RejectedByMinority { advice }, detail));
         }
@@ -338,7 +338,7 @@ impl Attempt<'_> {
 /// Reports an MTU problem: large packets are lost. A monitor's banner is small, but cluster maps
 /// and image data are not.
 pub(super) fn packets_lost(reachability: &MonReachability, detail: &str) -> Option<Finding> {
-    let host = reachability.knocks.iter().find(|knock| knock.is_right())?.address.ip();
+    let host = reachability.probes.iter().find(|probe| probe.is_right())?.address.ip();
     let size = reachability.lost?;
     let detail =
         format!("{detail}; packets of {size} bytes do not reach {host}, but small ones do");
@@ -351,11 +351,11 @@ pub(super) fn packets_lost(reachability: &MonReachability, detail: &str) -> Opti
 
 /// Reports that the responding monitors are too few for a quorum. Each is counted by one address
 /// only, because a monitor without msgr2 listens on a single port.
-fn without_majority(knocks: &[MonProbe], detail: &str) -> Option<Finding> {
-    let spoken = knocks.iter().find(|knock| knock.is_right())?.asked;
-    let all: Vec<&MonProbe> = knocks.iter().filter(|knock| knock.asked == spoken).collect();
+fn without_majority(probes: &[MonProbe], detail: &str) -> Option<Finding> {
+    let spoken = probes.iter().find(|probe| probe.is_right())?.asked;
+    let all: Vec<&MonProbe> = probes.iter().filter(|probe| probe.asked == spoken).collect();
     let is_missing =
-        |knock: &&&MonProbe| matches!(knock.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
+        |probe: &&&MonProbe| matches!(probe.answer, ProbeAnswer::Silence | ProbeAnswer::Failed(_));
     let missing: Vec<&MonProbe> = all.iter().filter(is_missing).copied().collect();
     let answering = all.len() - missing.len();
     let all = all.len();
@@ -367,35 +367,35 @@ fn without_majority(knocks: &[MonProbe], detail: &str) -> Option<Finding> {
 
 /// The closed ports of monitors that answer in msgr1, if no monitor answers in msgr2. Ceph's
 /// libraries do not go back to msgr1 where a monitor has both.
-fn closed_for_msgr2(knocks: &[MonProbe]) -> Vec<&MonProbe> {
-    if knocks.iter().any(|knock| knock.answer == ProbeAnswer::Ceph(Protocol::V2)) {
+fn closed_for_msgr2(probes: &[MonProbe]) -> Vec<&MonProbe> {
+    if probes.iter().any(|probe| probe.answer == ProbeAnswer::Ceph(Protocol::V2)) {
         return Vec::new();
     }
-    knocks.iter().filter(|knock| is_closed_beside_msgr1(knock, knocks)).collect()
+    probes.iter().filter(|probe| is_closed_beside_msgr1(probe, probes)).collect()
 }
 
-fn is_refused(knock: &MonProbe) -> bool {
-    matches!(&knock.answer, ProbeAnswer::Failed(why) if why.is_one_of(&[libc::ECONNREFUSED]))
+fn is_refused(probe: &MonProbe) -> bool {
+    matches!(&probe.answer, ProbeAnswer::Failed(why) if why.is_one_of(&[libc::ECONNREFUSED]))
 }
 
-fn addresses(knocks: &[&MonProbe]) -> String {
-    knocks.iter().map(|knock| knock.address.to_string()).collect::<Vec<_>>().join(" and ")
+fn addresses(probes: &[&MonProbe]) -> String {
+    probes.iter().map(|probe| probe.address.to_string()).collect::<Vec<_>>().join(" and ")
 }
 
 /// What to check about addresses that do not answer, by the error of each.
-fn what_to_check<'a>(knocks: impl Iterator<Item = &'a MonProbe>) -> Option<String> {
+fn what_to_check<'a>(probes: impl Iterator<Item = &'a MonProbe>) -> Option<String> {
     const NO_ROUTE: [Errno; 3] = [libc::EHOSTUNREACH, libc::ENETUNREACH, libc::EHOSTDOWN];
     let [mut refused, mut unrouted, mut dropped, mut hanging] = [const { Vec::new() }; 4];
-    for knock in knocks {
-        match &knock.answer {
-            _ if is_refused(knock) => refused.push(knock),
-            ProbeAnswer::Failed(failure) if failure.is_one_of(&NO_ROUTE) => unrouted.push(knock),
-            ProbeAnswer::Failed(_) => dropped.push(knock),
-            ProbeAnswer::Silence => hanging.push(knock),
+    for probe in probes {
+        match &probe.answer {
+            _ if is_refused(probe) => refused.push(probe),
+            ProbeAnswer::Failed(failure) if failure.is_one_of(&NO_ROUTE) => unrouted.push(probe),
+            ProbeAnswer::Failed(_) => dropped.push(probe),
+            ProbeAnswer::Silence => hanging.push(probe),
             ProbeAnswer::Ceph(_) | ProbeAnswer::Other => {}
         }
     }
-    let of = |knocks: Vec<&MonProbe>| (!knocks.is_empty()).then(|| addresses(&knocks));
+    let of = |probes: Vec<&MonProbe>| (!probes.is_empty()).then(|| addresses(&probes));
     let advice = [
         of(refused).map(|addresses| Advice::MonitorNotListening { addresses }),
         of(unrouted).map(|addresses| Advice::MonitorWithoutRoute { addresses }),
@@ -408,19 +408,19 @@ fn what_to_check<'a>(knocks: impl Iterator<Item = &'a MonProbe>) -> Option<Strin
 
 /// Whether nothing at the monitors' addresses speaks the expected protocol, and none of them could
 /// be just a slow monitor.
-fn all_wrong(knocks: &[MonProbe]) -> bool {
+fn all_wrong(probes: &[MonProbe]) -> bool {
     // A monitor that advertises a different address in one protocol does so in the other too.
-    let forwarded = |knock: &MonProbe| {
-        let mut forwarded = knocks.iter().filter(|other| other.goes_by.is_some());
-        forwarded.any(|other| other.address.ip() == knock.address.ip())
+    let forwarded = |probe: &MonProbe| {
+        let mut forwarded = probes.iter().filter(|other| other.goes_by.is_some());
+        forwarded.any(|other| other.address.ip() == probe.address.ip())
     };
-    let wrong = |knock: &MonProbe| match &knock.answer {
-        ProbeAnswer::Ceph(_) if forwarded(knock) => true,
-        ProbeAnswer::Ceph(_) => !knock.is_right(),
+    let wrong = |probe: &MonProbe| match &probe.answer {
+        ProbeAnswer::Ceph(_) if forwarded(probe) => true,
+        ProbeAnswer::Ceph(_) => !probe.is_right(),
         ProbeAnswer::Other => true,
         ProbeAnswer::Silence | ProbeAnswer::Failed(_) => false,
     };
-    knocks.iter().any(wrong) && knocks.iter().all(|knock| wrong(knock) || is_refused(knock))
+    probes.iter().any(wrong) && probes.iter().all(|probe| wrong(probe) || is_refused(probe))
 }
 
 /// Reports a `monhost` line that Proxmox VE ignores, so that it connects to this node's own cluster
@@ -473,12 +473,12 @@ mod tests {
     }
 
     fn reachability(found: Value, answers: &[Value]) -> Value {
-        let knock =
+        let probe =
             |answer: &Value| json!({ "address": "10.0.0.1:3300", "asked": "v2", "answer": answer });
         json!({
             "conf": { "known": { "path": "c" } }, "named": { "by": "c, line 2", "text": "m" },
             "hosts": [{ "name": "m", "protocol": "any", "found": found }],
-            "knocks": answers.iter().map(knock).collect::<Vec<_>>(),
+            "knocks": answers.iter().map(probe).collect::<Vec<_>>(),
         })
     }
 

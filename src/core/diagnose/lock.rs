@@ -199,7 +199,7 @@ fn advice_to_stop_clients(image: &ImageCase, others: &[&Watcher]) -> String {
             Some(WatcherLocation::Node { name, guests }) if guests.is_empty() => {
                 Advice::LookForMapping { host: name.clone(), vmid: vmid.to_string() }
             }
-            None if watcher.is_kernels() => {
+            None if watcher.is_kernel_client() => {
                 Advice::LookForMapping { host: "its host".to_owned(), vmid: vmid.to_string() }
             }
             Some(WatcherLocation::Node { .. }) | None => continue,

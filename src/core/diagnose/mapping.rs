@@ -246,15 +246,15 @@ fn with_holder_advice(image: &ImageCase, mapping: &Mapping, finding: Finding) ->
     if openers.is_empty() || openers.iter().any(in_kernel) {
         return finding.told_as(Variant::HeldInKernel);
     }
-    if passes(survey, &unexcused_holders(image, mapping)) {
+    if are_holders_temporary(survey, &unexcused_holders(image, mapping)) {
         return finding.told_as(Variant::HeldForAMoment);
     }
-    released(survey.guest.vmid, finding, openers)
+    with_release_commands(survey.guest.vmid, finding, openers)
 }
 
 /// Adds commands that remove the devices stacked on this one. Each fails while its device is in
 /// use, so the newest is removed first.
-fn released(vmid: u32, mut finding: Finding, holders: &[Holder]) -> Finding {
+fn with_release_commands(vmid: u32, mut finding: Finding, holders: &[Holder]) -> Finding {
     let mut built: Vec<(&str, &str, DeviceMaker)> =
         holders.iter().filter_map(built_on_it).collect();
     built.sort_by_key(|(device, ..)| Reverse(device.trim_start_matches("dm-").parse::<u32>().ok()));
@@ -297,7 +297,7 @@ fn holders<'a>(survey: &'a Survey, mapping: &Mapping) -> Option<&'a [Holder]> {
 }
 
 /// Whether all of these holders may be gone in a moment.
-fn passes(survey: &Survey, holders: &[Holder]) -> bool {
+fn are_holders_temporary(survey: &Survey, holders: &[Holder]) -> bool {
     let mut users = holders.iter().filter(|holder| !holder.is_built_on_it()).peekable();
     users.peek().is_some()
         && users.all(|holder| holder.may_pass() || is_old_process(survey, holder))

@@ -18,7 +18,7 @@ pub fn findings(image: &ImageCase) -> Vec<Finding> {
         parents.iter().filter_map(|parent| unopened(image, parent)).collect();
     if image.by_kernel() {
         findings.extend(parents.iter().filter_map(|parent| unsupported(image, parent)));
-        findings.extend(parents.iter().filter_map(|parent| crowded(image, parent)));
+        findings.extend(parents.iter().filter_map(|parent| too_many_snapshots(image, parent)));
         if parents.len() > MAX_CHAIN {
             let detail = format!("{} ancestors; the kernel supports {MAX_CHAIN}", parents.len());
             findings.push(flattened(image, Finding::new(Code::ParentChainTooDeep, detail)));
@@ -52,7 +52,7 @@ fn unsupported(image: &ImageCase, parent: &Parent) -> Option<Finding> {
 }
 
 /// The kernel reads the list of a parent's snapshots as it reads the image's own.
-fn crowded(image: &ImageCase, parent: &Parent) -> Option<Finding> {
+fn too_many_snapshots(image: &ImageCase, parent: &Parent) -> Option<Finding> {
     let count = parent.snapshots.filter(|count| *count > SNAPSHOTS)?;
     let detail =
         format!("parent {} has {count} snapshots; the kernel supports {SNAPSHOTS}", parent.spec);

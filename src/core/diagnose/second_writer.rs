@@ -148,7 +148,8 @@ fn listable_host(survey: &Survey, disk: &DiskFacts, watcher: &Watcher) -> Option
     let mut recorded = records.client.iter().map(|client| &client.address).chain(readers);
     let is_node = survey.node.watcher_locations.contains_key(&watcher.address)
         || recorded.any(|address| host_of(address) == Some(host));
-    let may_write = lacks_exclusive_lock(disk) || owns_lock || watcher.is_kernels() || is_node;
+    let may_write =
+        lacks_exclusive_lock(disk) || owns_lock || watcher.is_kernel_client() || is_node;
     (!may_write).then_some(host)
 }
 

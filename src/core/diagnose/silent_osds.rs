@@ -214,13 +214,13 @@ fn failed_probes(
     let further = others.iter().filter(|other| silent.iter().all(|one| one.osd != other.osd));
     let all: Vec<SilentOsd> = silent.iter().chain(further).cloned().collect();
     let finding = (!silent.is_empty()).then(|| new_finding(&listed_probes(&all)))?;
-    let ([SilentOsd { osd, knock }], true) = (silent, is_of_group) else {
+    let ([SilentOsd { osd, probe }], true) = (silent, is_of_group) else {
         return Some(finding.told_as(Variant::OsdsOutOfReach));
     };
     let number = osd.trim_start_matches("osd.").split(' ').next().unwrap_or_default();
     let osd = osd.clone();
     let number = number.to_owned();
-    Some(match knock.answer {
+    Some(match probe.answer {
         ProbeAnswer::Silence if all.len() == 1 => {
             let ask = Command::words("ceph osd ok-to-stop").arg(&number);
             finding.told_as(Variant::WaitsForOsd { osd, number }).commands([ask])
@@ -232,7 +232,7 @@ fn failed_probes(
 }
 
 fn listed_probes(silent: &[SilentOsd]) -> String {
-    let probes = silent.iter().map(|SilentOsd { osd, knock }| format!("{osd}: {knock}"));
+    let probes = silent.iter().map(|SilentOsd { osd, probe }| format!("{osd}: {probe}"));
     probes.collect::<Vec<_>>().join("; ")
 }
 

@@ -131,7 +131,7 @@ impl Finding {
     }
 
     /// Whether it blocks the start only while a process has the device open, which may be brief.
-    pub fn is_a_moment(&self) -> bool {
+    pub fn is_held_briefly(&self) -> bool {
         matches!(self.code, Code::MappingBusy | Code::MappingOtherImage)
             && self.stops()
             && self.waits()
@@ -161,7 +161,7 @@ impl<'a> StartVerdict<'a> {
     pub fn needs(self) -> Needs {
         let needs = |reason: &Finding| match reason.remedy.kind {
             RemedyKind::Automatic => Needs::Repair,
-            _ if self.passes(reason) => Needs::Time,
+            _ if self.is_transient(reason) => Needs::Time,
             RemedyKind::Manual if reason.remedy.unrepaired.is_none() => Needs::Administrator,
             _ => Needs::OtherCircumstances,
         };
@@ -255,12 +255,12 @@ impl<'a> StartVerdict<'a> {
 
     /// The reasons against the start that do not pass by themselves.
     pub fn lasting(self) -> impl Iterator<Item = &'a Finding> {
-        self.reasons().filter(move |reason| !self.passes(reason))
+        self.reasons().filter(move |reason| !self.is_transient(reason))
     }
 
     /// Whether a blocker is transient. That includes a repair withheld on a disk with another
     /// transient blocker, which is most likely why it was withheld.
-    fn passes(self, reason: &Finding) -> bool {
+    fn is_transient(self, reason: &Finding) -> bool {
         let same_disk = |other: &Finding| reason.disk.is_some() && other.disk == reason.disk;
         let unrepaired = reason.remedy.unrepaired.is_some();
         reason.waits()
@@ -344,7 +344,7 @@ impl<'a> StartVerdict<'a> {
             WaitReason::Answer
         } else if self.reasons().any(|reason| reason.remedy.unrepaired_for_now) {
             WaitReason::Repair
-        } else if !self.reasons().filter(|reason| reason.waits()).all(Finding::is_a_moment) {
+        } else if !self.reasons().filter(|reason| reason.waits()).all(Finding::is_held_briefly) {
             WaitReason::Watcher
         } else if has_old_process(survey) {
             WaitReason::OldProcess

@@ -51,7 +51,7 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
     let unowned = start.unowned_cookies.known()?;
     let has_no_process = |watch: &Watcher| {
         node.has_own_client(&watch.address)
-            && !survey.is_kernels(&watch.address)
+            && !survey.is_own_kernel_client(&watch.address)
             && USER_SPACE.contains(&watch.cookie)
             && unowned.contains(&watch.cookie)
     };

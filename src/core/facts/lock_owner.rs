@@ -60,7 +60,9 @@ pub fn disks_needing_owner_search(survey: &Survey) -> Vec<usize> {
 /// is enough for a librbd client: QEMU has one client for each disk, and the guest's first write
 /// would fence the owner anyway. A kernel client serves many images.
 pub fn searches_only_own_images(survey: &Survey, owner: &Locker) -> bool {
-    survey.node.client_evidence.is_start_by_ha && owner.watch().is_some() && !owner.is_kernels()
+    survey.node.client_evidence.is_start_by_ha
+        && owner.watch().is_some()
+        && !owner.is_kernel_client()
 }
 
 /// Returns the lock's owner if it died with its QEMU or its node. This needs no second reading.

@@ -74,7 +74,7 @@ fn is_of_this_machine(survey: &Survey, disk: &DiskFacts, recorded: &GuestClient)
 fn is_address_in_use(survey: &Survey, recorded: &GuestClient) -> bool {
     let is_other = |it: &Watcher| same_client(&it.address, &recorded.address) && !recorded.is(it);
     let watchers = survey.disks.iter().filter_map(|disk| disk.facts()?.watchers.known());
-    survey.is_kernels(&recorded.address) || watchers.flatten().any(is_other)
+    survey.is_own_kernel_client(&recorded.address) || watchers.flatten().any(is_other)
 }
 
 /// Whether a process of this boot is certain to have exited with all its threads.

@@ -444,7 +444,7 @@ impl Survey {
     }
 
     /// Whether the address is that of a kernel client of this node.
-    pub fn is_kernels(&self, address: &str) -> bool {
+    pub fn is_own_kernel_client(&self, address: &str) -> bool {
         self.mappings().any(|mapping| same_client(&mapping.client_address, address))
     }
 

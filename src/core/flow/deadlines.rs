@@ -281,7 +281,7 @@ impl Deadlines {
         };
         // An `rbd` that is killed keeps its image in use for `watcher_grace`. So a change that the
         // start does not need ends that long before the last survey.
-        let may_delay_start = policy.trigger.starts() && !batch.iter().all(Action::is_kernels);
+        let may_delay_start = policy.trigger.starts() && !batch.iter().all(Action::is_map_or_unmap);
         let (reserved, minimum) = match urgency {
             Urgency::Owed => return Some(TimeLimit { limit: usual, cut: false }),
             Urgency::Required(minimum) => (Duration::ZERO, minimum),

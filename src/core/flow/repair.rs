@@ -539,7 +539,7 @@ fn batches(planned: &[Action]) -> impl Iterator<Item = Vec<Action>> {
     let (maps, rest): (Vec<Action>, Vec<Action>) =
         planned.iter().cloned().partition(Action::is_map);
     let (unmaps, changes): (Vec<Action>, Vec<Action>) =
-        rest.into_iter().partition(Action::is_kernels);
+        rest.into_iter().partition(Action::is_map_or_unmap);
     let (options, changes): (Vec<Action>, Vec<Action>) =
         changes.into_iter().partition(Action::is_of_map_options);
     let in_order: Vec<Vec<Action>> =
@@ -567,7 +567,7 @@ fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {
 fn may_have_left_watcher(report: &GuestReport) -> bool {
     let was_tried =
         |it: &ActionReport| it.done() || matches!(it.result, ActionResult::Failed { .. });
-    report.actions.iter().any(|it| !it.action.is_kernels() && was_tried(it))
+    report.actions.iter().any(|it| !it.action.is_map_or_unmap() && was_tried(it))
 }
 
 /// Returns the finding codes of the reasons to refuse the start and of failed reads.

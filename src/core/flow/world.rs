@@ -7,7 +7,7 @@ use crate::facts::boot::{GuestFacts, TaskFacts, Units};
 use crate::facts::run_id::RunId;
 use crate::facts::survey::Survey;
 use crate::flow::deadlines::TimeLimit;
-use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote, Ledger};
+use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, HookNote, Ledger};
 use crate::plan::assessment::GuestReport;
 use crate::plan::change_source::ChangeSource;
 use crate::plan::start_output::StartOutput;
@@ -145,7 +145,7 @@ impl ChangeBatch<'_> {
     /// Returns the image if it is the only one that must be surveyed to validate the batch.
     pub fn only_image(&self) -> Option<&Spec> {
         match self.actions {
-            [action] if !action.is_kernels() => Some(&action.target.spec),
+            [action] if !action.is_map_or_unmap() => Some(&action.target.spec),
             [first, ..] if self.sets_flags() => Some(&first.target.spec),
             _ => None,
         }
@@ -202,7 +202,7 @@ pub struct BootStatus {
     /// The guests that the service is going to start, each with the state of its disks.
     pub waiting: BTreeMap<u32, DiskState>,
     /// The guests that are neither running nor waiting, each with this tool's reason, if any.
-    pub down: BTreeMap<u32, Option<Closure>>,
+    pub down: BTreeMap<u32, Option<CloseReason>>,
     /// Those of the waiting and the down guests whose failed start has left a QEMU that does not
     /// answer.
     pub silent: BTreeSet<u32>,
@@ -212,7 +212,7 @@ pub struct BootStatus {
 #[derive(Debug, Clone, Copy)]
 pub enum FlowEvent<'a> {
     /// The hook cannot guarantee a later start of its guest.
-    NotDeferred(u32, &'a Closure),
+    NotDeferred(u32, &'a CloseReason),
     /// The set of waiting guests, or a reason for waiting, has changed.
     Waiting(&'a BootStatus),
     /// Guests have been waiting for so long that root gets a mail.
@@ -222,7 +222,7 @@ pub enum FlowEvent<'a> {
     /// A try has failed, and there will be another.
     TryFailed(u32, Option<&'a str>),
     /// Root gets a mail about those that need attention.
-    Closed(&'a [(u32, Closure)]),
+    Closed(&'a [(u32, CloseReason)]),
     /// No guest waits any more. The flag says whether root was told that they did.
     Finished(&'a BootStatus, bool),
     Error(&'a anyhow::Error),

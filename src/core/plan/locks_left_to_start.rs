@@ -42,7 +42,7 @@ pub fn leave_locks(survey: &Survey, findings: &mut [Finding]) {
         } else if !needs_lock(survey, disk) {
             *lock = without_changes(lock).told_as(Variant::LockLeftByReader);
         } else if disk.disk.access == RbdDriver::Librbd
-            && owner_without_watch(disk).is_some_and(|owner| owner.is_kernels())
+            && owner_without_watch(disk).is_some_and(|owner| owner.is_kernel_client())
         {
             // A fence costs a kernel client all of its images, and the guest may never write.
             leave_to_qemu(lock);

@@ -67,7 +67,7 @@ impl NeededChanges {
                 && (obstacle.remedy.kind == RemedyKind::Automatic || !obstacle.stops())
         };
         // What an image needs only shows once it is unmapped.
-        self.are_enough = !self.changes.iter().any(Action::is_kernels)
+        self.are_enough = !self.changes.iter().any(Action::is_map_or_unmap)
             && obstacles(survey, findings, policy).iter().all(is_removed);
     }
 

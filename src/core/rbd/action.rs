@@ -188,7 +188,7 @@ impl Action {
     }
 
     /// Whether the change affects this node's kernel mappings rather than the image.
-    pub fn is_kernels(&self) -> bool {
+    pub fn is_map_or_unmap(&self) -> bool {
         matches!(self.change, Change::Map { .. } | Change::Unmap { .. })
     }
 

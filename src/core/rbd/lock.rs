@@ -61,7 +61,7 @@ impl Locker {
     }
 
     /// Whether the owner is a kernel client, which all of its node's mapped images may share.
-    pub fn is_kernels(&self) -> bool {
+    pub fn is_kernel_client(&self) -> bool {
         self.watch().is_some_and(|cookie| cookie >= FIRST_KERNEL_COOKIE)
     }
 }
@@ -86,7 +86,7 @@ impl Watcher {
     }
 
     /// Whether the client is krbd, on any host.
-    pub fn is_kernels(&self) -> bool {
+    pub fn is_kernel_client(&self) -> bool {
         self.cookie >= FIRST_KERNEL_COOKIE
     }
 }

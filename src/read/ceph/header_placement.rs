@@ -12,7 +12,7 @@ use crate::read::ceph::ffi::{Cluster, Pool};
 use crate::read::ceph::mon_reachability::PROBE_TIMEOUT;
 use crate::read::ceph::monitors::{self, ask, from_slice, request};
 use crate::read::ceph::objects::header;
-use crate::read::ceph::osds::{MapOsd, OsdHosts, knock};
+use crate::read::ceph::osds::{MapOsd, OsdHosts, probe_osd};
 use crate::sys::parallel::{AT_ONCE, for_each};
 use serde::Deserialize;
 use serde_json::json;
@@ -94,7 +94,7 @@ impl ClusterLayout {
         let osds = self.osds.iter().filter(|osd| wanted.contains(&osd.osd));
         let endpoints = osds.filter_map(|osd| Some((osd.osd, *osd.addresses().first()?)));
         let endpoints: Vec<_> = endpoints.collect();
-        let probe = |(osd, address)| (osd, knock(self.hosts.name(osd), address));
+        let probe = |(osd, address)| (osd, probe_osd(self.hosts.name(osd), address));
         for_each(endpoints, usize::MAX, probe).into_iter().flatten().collect()
     }
 
@@ -176,7 +176,7 @@ pub fn read_header_placements(
 /// The OSDs of a group that did not answer their probe; `None` if one of them has no probe.
 fn silent_among(acting: &[u32], probes: &BTreeMap<u32, SilentOsd>) -> Option<Vec<SilentOsd>> {
     let all: Vec<&SilentOsd> = acting.iter().map(|osd| probes.get(osd)).collect::<Option<_>>()?;
-    Some(all.into_iter().filter(|osd| !osd.knock.is_right()).cloned().collect())
+    Some(all.into_iter().filter(|osd| !osd.probe.is_right()).cloned().collect())
 }
 
 pub(super) fn map_object(

@@ -29,10 +29,10 @@ const MAX_GREETING_BYTES: usize = 256;
 /// Connects and reads the greeting. Waits up to `patience` each for the connection and for the
 /// banner, and a third of that for the rest.
 pub fn probe_monitor(address: SocketAddr, asked: Protocol, patience: Duration) -> MonProbe {
-    let knock = |answer| MonProbe { address, asked, answer, goes_by: None, seen_as: None };
+    let probe_with = |answer| MonProbe { address, asked, answer, goes_by: None, seen_as: None };
     let mut stream = match TcpStream::connect_timeout(&address, patience) {
         Ok(stream) => stream,
-        Err(error) => return knock(ProbeAnswer::Failed(failure(address, &error))),
+        Err(error) => return probe_with(ProbeAnswer::Failed(failure(address, &error))),
     };
     let _ = stream.set_read_timeout(Some(patience));
     let answer = spoken(&read_up_to(&mut stream, BANNER));
@@ -48,7 +48,7 @@ pub fn probe_monitor(address: SocketAddr, asked: Protocol, patience: Duration) -
     MonProbe {
         goes_by: goes_by.filter(|goes_by| *goes_by != address),
         seen_as: seen_as.filter(|_| own.is_some() && seen_as != own),
-        ..knock(answer)
+        ..probe_with(answer)
     }
 }
 

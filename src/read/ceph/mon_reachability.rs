@@ -52,7 +52,7 @@ pub fn beside<T>(
 ) -> (T, Option<MonReachability>) {
     let (done, late) = channel::<()>();
     let wait = limit.saturating_sub(PROBE_BUDGET);
-    let knock = move || match late.recv_timeout(wait) {
+    let probe = move || match late.recv_timeout(wait) {
         Err(RecvTimeoutError::Timeout) if wait >= PROBE_BUDGET => Some(find_path(connection, true)),
         Ok(()) | Err(_) => None,
     };
@@ -61,15 +61,15 @@ pub fn beside<T>(
         drop(done);
         result
     };
-    let (knocked, result) = parallel::beside(knock, read);
-    let knocked = knocked.ok().flatten();
+    let (probed, result) = parallel::beside(probe, read);
+    let probed = probed.ok().flatten();
     let reachability = failed(&result).and_then(|failure| match failure.origin {
         Origin::Outside | Origin::Conf => {
             let silent = failure.is_one_of(&NO_ANSWER);
-            let mut reachability = knocked.unwrap_or_else(|| find_path(connection, silent));
+            let mut reachability = probed.unwrap_or_else(|| find_path(connection, silent));
             let refused = failure.is_one_of(&REFUSED);
             // The one monitor that answers may be another cluster's.
-            if refused && reachability.hosts.len() > 1 && reachability.knocks.is_empty() {
+            if refused && reachability.hosts.len() > 1 && reachability.probes.is_empty() {
                 reachability = find_path(connection, true);
             }
             Some(MonReachability {
@@ -77,16 +77,16 @@ pub fn beside<T>(
                 ..reachability
             })
         }
-        Origin::Late => Some(knocked.unwrap_or_else(|| find_path(connection, true))),
+        Origin::Late => Some(probed.unwrap_or_else(|| find_path(connection, true))),
         // The failure occurred before the monitors were involved.
         Origin::Own | Origin::Library | Origin::Keyring => None,
     });
     (result, reachability)
 }
 
-/// Checks the monitors' reachability; with `knock` it also probes their addresses. Takes up to
-/// [`PROBE_BUDGET`], or longer if `ip` or `ping` hang: see [`find_dropped_packet_size`].
-fn find_path(connection: &Connection, knock: bool) -> MonReachability {
+/// Checks the monitors' reachability; with `should_probe` it also probes their addresses. Takes up
+/// to [`PROBE_BUDGET`], or longer if `ip` or `ping` hang: see [`find_dropped_packet_size`].
+fn find_path(connection: &Connection, should_probe: bool) -> MonReachability {
     let path = connection.conf.clone().unwrap_or_else(|| DEFAULT_CONF.to_owned());
     let text = read_config(&path);
     let words = String::from_utf8_lossy(text.as_deref().unwrap_or_default()).into_owned();
@@ -103,9 +103,9 @@ fn find_path(connection: &Connection, knock: bool) -> MonReachability {
         Err(error) => Reading::Unknown(Failure::path("read", path, &error)),
     };
     let hosts = named.as_ref().map(|named| resolve(monitors(&named.text))).unwrap_or_default();
-    let (knocks, lost) = if knock { knock_at(&hosts) } else { (Vec::new(), None) };
-    let network_without_us = knock.then(|| network_without_us(&words, &hosts)).flatten();
-    MonReachability { conf, named, hosts, knocks, lost, network_without_us, without_key: None }
+    let (probes, lost) = if should_probe { probe_hosts(&hosts) } else { (Vec::new(), None) };
+    let network_without_us = should_probe.then(|| network_without_us(&words, &hosts)).flatten();
+    MonReachability { conf, named, hosts, probes, lost, network_without_us, without_key: None }
 }
 
 /// Returns the hosts of a storage's monitors. Resolving their names takes [`PROBE_TIMEOUT`] at
@@ -239,7 +239,7 @@ fn lookup(name: &str) -> ResolvedHost {
 }
 
 /// Probes all addresses in parallel, while testing whether MTU-sized packets reach the first.
-fn knock_at(hosts: &[Host]) -> (Vec<MonProbe>, Option<u32>) {
+fn probe_hosts(hosts: &[Host]) -> (Vec<MonProbe>, Option<u32>) {
     let endpoints = hosts.iter().flat_map(|host| {
         let at = match &host.found {
             ResolvedHost::At(addresses) => addresses.as_slice(),
@@ -258,16 +258,16 @@ fn knock_at(hosts: &[Host]) -> (Vec<MonProbe>, Option<u32>) {
     let unnamed: Vec<_> = unnamed.filter(|endpoint| !endpoints.contains(endpoint)).collect();
     endpoints.extend(&unnamed);
     let first = endpoints.first().map(|(address, _)| address.ip());
-    let knock = |(address, asked)| probe_monitor(address, asked, PROBE_TIMEOUT);
+    let probe = |(address, asked)| probe_monitor(address, asked, PROBE_TIMEOUT);
     let large = move || find_dropped_packet_size(first?);
-    let (lost, knocks) =
-        parallel::beside(large, || parallel::for_each(endpoints, usize::MAX, knock));
-    let is_named = |knock: &MonProbe| !unnamed.contains(&(knock.address, knock.asked));
-    let (mut knocks, unnamed): (Vec<_>, Vec<_>) = knocks.into_iter().flatten().partition(is_named);
+    let (lost, probes) =
+        parallel::beside(large, || parallel::for_each(endpoints, usize::MAX, probe));
+    let is_named = |probe: &MonProbe| !unnamed.contains(&(probe.address, probe.asked));
+    let (mut probes, unnamed): (Vec<_>, Vec<_>) = probes.into_iter().flatten().partition(is_named);
     let closed: Vec<MonProbe> =
-        unnamed.into_iter().filter(|knock| is_closed_beside_msgr1(knock, &knocks)).collect();
-    knocks.extend(closed);
-    (knocks, lost.ok().flatten())
+        unnamed.into_iter().filter(|probe| is_closed_beside_msgr1(probe, &probes)).collect();
+    probes.extend(closed);
+    (probes, lost.ok().flatten())
 }
 
 #[cfg(test)]

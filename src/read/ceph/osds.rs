@@ -120,7 +120,7 @@ pub fn probe_osds(cluster: &Cluster) -> Reading<Osds> {
         states.iter().filter(|(state, _)| is_activating(state)).map(|(_, count)| count).sum()
     });
     let with_probes = |map: OsdMap| {
-        let silent = knock_at(endpoints_to_probe(&map, &hosts));
+        let silent = probe_endpoints(endpoints_to_probe(&map, &hosts));
         Osds { silent, only_mode, activating, ..summarize_osds(&map, &hosts) }
     };
     map.map(with_probes).into()
@@ -161,15 +161,15 @@ fn endpoints_to_probe(map: &OsdMap, hosts: &OsdHosts) -> Vec<(String, SocketAddr
 }
 
 /// Probes an OSD. It is only silent if the probe says so.
-pub(super) fn knock(osd: String, address: SocketAddr) -> SilentOsd {
-    SilentOsd { osd, knock: probe_monitor(address, Protocol::Any, PROBE_TIMEOUT) }
+pub(super) fn probe_osd(osd: String, address: SocketAddr) -> SilentOsd {
+    SilentOsd { osd, probe: probe_monitor(address, Protocol::Any, PROBE_TIMEOUT) }
 }
 
-fn knock_at(endpoints: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {
-    let all = parallel::for_each(endpoints, usize::MAX, |(osd, address)| knock(osd, address))
+fn probe_endpoints(endpoints: Vec<(String, SocketAddr)>) -> Vec<SilentOsd> {
+    let all = parallel::for_each(endpoints, usize::MAX, |(osd, address)| probe_osd(osd, address))
         .into_iter()
         .flatten();
-    all.filter(|osd| !osd.knock.is_right()).collect()
+    all.filter(|osd| !osd.probe.is_right()).collect()
 }
 
 #[cfg(test)]
@@ -178,7 +178,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn osds_are_told_with_their_hosts_and_one_of_each_host_is_knocked_at_first() {
+    fn osds_are_told_with_their_hosts_and_one_of_each_host_is_probed_first() {
         let osd = |osd: u32, up: u8, host: u8| {
             let addr = format!("10.0.0.{host}:680{osd}");
             json!({ "osd": osd, "up": up, "public_addrs": { "addrvec": [{ "addr": addr }] } })

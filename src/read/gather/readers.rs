@@ -43,7 +43,8 @@ pub fn add_readers(
 fn unexplained(disk: &DiskFacts) -> impl Iterator<Item = &Watcher> {
     disk.facts().into_iter().flat_map(|facts| {
         let watchers = facts.watchers.known().into_iter().flatten();
-        watchers.filter(|watcher| !watcher.is_kernels() && !is_recorded_reader(facts, watcher))
+        watchers
+            .filter(|watcher| !watcher.is_kernel_client() && !is_recorded_reader(facts, watcher))
     })
 }
 

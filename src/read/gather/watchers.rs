@@ -68,7 +68,7 @@ fn watcher_locations(
     let watchers = owner_search::watchers(std::slice::from_ref(survey));
     let found = watchers.filter_map(|(fsid, spec, address)| {
         if is_here(survey, addresses, fsid, address) {
-            let place = match survey.is_kernels(address) {
+            let place = match survey.is_own_kernel_client(address) {
                 true => WatcherLocation::ThisNode(Some(ITS_KERNEL.to_owned())),
                 false => {
                     let guests: Vec<u32> =

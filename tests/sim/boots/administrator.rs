@@ -8,7 +8,7 @@ use super::scenario::Event;
 use super::systemd::{await_quorum, kill_service, run_service, start_service};
 use crate::chance::seconds;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
-use rbd_preflight::flow::deferred_starts::ledger::{Closure, EntryState, Ledger, LedgerEntry};
+use rbd_preflight::flow::deferred_starts::ledger::{CloseReason, EntryState, Ledger, LedgerEntry};
 use rbd_preflight::flow::deferred_starts::node_reading::NodeReading;
 
 pub fn act(p: &Process, event: Event) {
@@ -189,7 +189,7 @@ fn start_all_onboot(p: &Process) {
 fn keep_only_notes(machine: &mut Machine) {
     let old = &machine.ledger;
     let is_given_up = |entry: &LedgerEntry| match &entry.state {
-        EntryState::Closed { closure, .. } => *closure != Closure::HasRun,
+        EntryState::Closed { close_reason, .. } => *close_reason != CloseReason::HasRun,
         EntryState::Waiting(_) => false,
     };
     let was_handed_back = machine.guests.iter().any(|guest| guest.history.handed_back.is_some());

@@ -24,7 +24,7 @@ use crate::chance::{NEVER, seconds};
 use crate::scheduler::Pid;
 use rbd_preflight::facts::boot::{Starter, TaskKind, TaskStatus};
 use rbd_preflight::flow::deferred_starts::hook::HookAnswer;
-use rbd_preflight::flow::deferred_starts::ledger::{Closure, DiskState};
+use rbd_preflight::flow::deferred_starts::ledger::{CloseReason, DiskState};
 use rbd_preflight::flow::deferred_starts::service::ServiceEnd;
 use rbd_preflight::flow::world::FlowEvent;
 use rbd_preflight::settings::GuestSettings;
@@ -125,7 +125,7 @@ pub struct History {
     tries: u32,
     pub deferred_qemu_exits: u32,
     pub handed_back: Option<Duration>,
-    said: Option<Closure>,
+    said: Option<CloseReason>,
     /// Since when each check of the service has found its disk in use, with nothing else going on.
     in_use_since: Option<Duration>,
     /// Whether a short `late_start` has ended before it ran.
@@ -272,10 +272,10 @@ impl Machine {
     pub fn record_report(&mut self, event: FlowEvent<'_>) {
         match event {
             FlowEvent::Closed(closed) => {
-                for (vmid, closure) in closed {
+                for (vmid, close_reason) in closed {
                     let history = &mut self.guest(*vmid).history;
-                    history.said = Some(closure.clone());
-                    if *closure == Closure::HasRun && !history.has_ever_run {
+                    history.said = Some(close_reason.clone());
+                    if *close_reason == CloseReason::HasRun && !history.has_ever_run {
                         self.violation("3: called running, but it has never run");
                     }
                 }
@@ -444,7 +444,7 @@ impl Machine {
         let asked = bulk.map_or(begun, |task| task.begun).saturating_sub(STALLS);
         if plan.has_hook {
             self.check_is_wanted(&history, history.checked, "started");
-        } else if history.said != Some(Closure::BulkStartStopped) && history.started < asked {
+        } else if history.said != Some(CloseReason::BulkStartStopped) && history.started < asked {
             self.check_is_wanted(&history, asked, "started");
         }
         if let (None, Some(deferred_at)) = (self.outcome.delay, history.deferred_at) {

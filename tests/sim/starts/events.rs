@@ -206,8 +206,8 @@ fn happen(p: &Process, event: Event) {
             let ceph = &mut p.machine().ceph;
             ceph.lapse(p.time(), |handle, _| handle.image == image);
             for watch in ceph.watches.iter_mut().filter(|watch| watch.handle.image == image) {
-                let is_kernels = ceph.clients[watch.handle.client].program == Program::Kernel;
-                watch.is_lost_for_good |= for_good && is_kernels;
+                let is_kernel_client = ceph.clients[watch.handle.client].program == Program::Kernel;
+                watch.is_lost_for_good |= for_good && is_kernel_client;
             }
         }
         Event::Unreadable { host, fact, image, lasts } => {

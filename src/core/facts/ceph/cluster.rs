@@ -243,7 +243,8 @@ pub struct SilentOsd {
     /// `osd.0 on pve1`.
     pub osd: String,
     /// The result of probing its address.
-    pub knock: MonProbe,
+    #[serde(rename = "knock")]
+    pub probe: MonProbe,
 }
 
 /// The placement (`osd map`) of an image that does not open although the monitors answer.

@@ -17,8 +17,8 @@ pub struct MonReachability {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<Host>,
     /// The probe results for their addresses. Only probed if a connection got no answer.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub knocks: Vec<MonProbe>,
+    #[serde(rename = "knocks", default, skip_serializing_if = "Vec::is_empty")]
+    pub probes: Vec<MonProbe>,
     /// This node's MTU, if packets of that size do not reach the first monitor but small ones do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<u32>,
@@ -208,12 +208,12 @@ impl Host {
 }
 
 /// Whether a monitor's port for msgr2 takes no connection, although its host answers in msgr1.
-pub fn is_closed_beside_msgr1(knock: &MonProbe, all: &[MonProbe]) -> bool {
+pub fn is_closed_beside_msgr1(probe: &MonProbe, all: &[MonProbe]) -> bool {
     let speaks_msgr1 = |other: &MonProbe| {
-        other.address.ip() == knock.address.ip() && other.asked == Protocol::V1 && other.is_right()
+        other.address.ip() == probe.address.ip() && other.asked == Protocol::V1 && other.is_right()
     };
-    knock.asked == Protocol::V2
-        && matches!(knock.answer, ProbeAnswer::Failed(_))
+    probe.asked == Protocol::V2
+        && matches!(probe.answer, ProbeAnswer::Failed(_))
         && all.iter().any(speaks_msgr1)
 }
 

@@ -2,7 +2,7 @@
 
 use crate::facts::boot::Starter;
 use crate::flow::deadlines::{PMXCFS_WAIT, SERVICE_RESTART};
-use crate::flow::deferred_starts::ledger::{Closure, DiskState, HookNote};
+use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, HookNote};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::flow::repair::Patience;
 use crate::flow::world::{FlowEvent, NodeReader, World};
@@ -17,7 +17,7 @@ pub enum HookAnswer<R> {
     ByDisks(R),
     /// The start is refused for this reason, and the service starts the guest later.
     Deferred(String),
-    CalledOff(Closure),
+    CalledOff(CloseReason),
     /// The service asked for this start, and has been stopped since.
     ServiceStopped,
 }
@@ -69,11 +69,11 @@ fn start_at_boot<R>(
     let node = read_node(world).ok().filter(|node| !node.ledger.is_past_boot)?;
     match node.objection(vmid) {
         None => defer(world, vmid, reason.clone()),
-        Some(stop @ (Closure::GuestStopped | Closure::BulkStartStopped)) => {
+        Some(stop @ (CloseReason::GuestStopped | CloseReason::BulkStartStopped)) => {
             Some(HookAnswer::CalledOff(stop))
         }
         // Without the hook, Proxmox VE would try this start and give Ceph 30 s, so do the same.
-        Some(objection @ (Closure::SharesDisk(_) | Closure::Mapped(_))) => {
+        Some(objection @ (CloseReason::SharesDisk(_) | CloseReason::Mapped(_))) => {
             world.report(FlowEvent::NotDeferred(vmid, &objection));
             matches!(check(Patience::OneCheck).0, DiskState::Away(_)).then_some(())?;
             // The service finds the same objection and notifies root.

@@ -64,7 +64,11 @@ pub struct LedgerEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryState {
     Waiting(WaitingGuest),
-    Closed { closure: Closure, is_reported: bool },
+    Closed {
+        #[serde(rename = "closure")]
+        close_reason: CloseReason,
+        is_reported: bool,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +111,7 @@ impl DiskState {
 
 /// The reason why the service does not start a guest, or has stopped trying.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Closure {
+pub enum CloseReason {
     HasRun,
     /// It was removed, or moved to another node.
     Gone,
@@ -128,10 +132,10 @@ pub enum Closure {
     TimedOut,
 }
 
-impl Closure {
+impl CloseReason {
     /// Whether the guest is down without a user having asked for that for this particular guest.
     pub fn needs_attention(&self) -> bool {
-        use Closure::{Gone, GuestStopped, HasRun, StartStopped, Unwanted};
+        use CloseReason::{Gone, GuestStopped, HasRun, StartStopped, Unwanted};
         !matches!(self, HasRun | Gone | Unwanted | GuestStopped | StartStopped)
     }
 }

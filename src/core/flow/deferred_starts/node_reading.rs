@@ -4,7 +4,7 @@ use crate::facts::boot::{
     ConfigLock, GuestFacts, HaState, Starter, TaskFacts, TaskKind, TaskStatus,
 };
 use crate::flow::deferred_starts::ledger::{
-    Closure, EntryState, HookNote, Ledger, LedgerEntry, WaitingGuest,
+    CloseReason, EntryState, HookNote, Ledger, LedgerEntry, WaitingGuest,
 };
 use crate::flow::world::{BootStatus, NodeReader};
 use crate::settings::{GuestSettings, Mode};
@@ -74,22 +74,26 @@ impl NodeReading {
         self.runs(vmid)
             && has_failed_to_start(&self.tasks, vmid)
             && !self.has_started(vmid)
-            && self.objection(vmid) != Some(Closure::HasRun)
+            && self.objection(vmid) != Some(CloseReason::HasRun)
     }
 
     /// Returns the reason, if any, why a guest must not be started automatically.
-    pub fn objection(&self, vmid: u32) -> Option<Closure> {
+    pub fn objection(&self, vmid: u32) -> Option<CloseReason> {
         let entry = self.ledger.entries.get(&vmid);
-        if let Some(LedgerEntry { state: EntryState::Closed { closure, .. }, .. }) = entry {
-            return Some(closure.clone());
+        if let Some(LedgerEntry { state: EntryState::Closed { close_reason, .. }, .. }) = entry {
+            return Some(close_reason.clone());
         }
-        let Some(guest) = self.guests.get(&vmid) else { return Some(Closure::Gone) };
+        let Some(guest) = self.guests.get(&vmid) else { return Some(CloseReason::Gone) };
         let episode = self.episode(vmid);
         let by_task = |task: &TaskFacts| match (task.kind, &task.status) {
-            (TaskKind::Start(id), TaskStatus::Done) if id == vmid => Some(Closure::HasRun),
-            (TaskKind::Start(id), TaskStatus::Stopped) if id == vmid => Some(Closure::StartStopped),
-            (TaskKind::Stop(id), _) if id == vmid => Some(Closure::GuestStopped),
-            _ if guest.ha.is_none() && self.ends_episodes(task) => Some(Closure::BulkStartStopped),
+            (TaskKind::Start(id), TaskStatus::Done) if id == vmid => Some(CloseReason::HasRun),
+            (TaskKind::Start(id), TaskStatus::Stopped) if id == vmid => {
+                Some(CloseReason::StartStopped)
+            }
+            (TaskKind::Stop(id), _) if id == vmid => Some(CloseReason::GuestStopped),
+            _ if guest.ha.is_none() && self.ends_episodes(task) => {
+                Some(CloseReason::BulkStartStopped)
+            }
             _ => None,
         };
         let is_wanted =
@@ -98,9 +102,9 @@ impl NodeReading {
         let mut tasks = self.tasks.iter().filter(|task| task.begun >= episode);
         tasks
             .find_map(by_task)
-            .or((!is_wanted).then_some(Closure::Unwanted))
-            .or(sharer.map(|sharer| Closure::SharesDisk(sharer.vmid)))
-            .or(guest.mapped.map(Closure::Mapped))
+            .or((!is_wanted).then_some(CloseReason::Unwanted))
+            .or(sharer.map(|sharer| CloseReason::SharesDisk(sharer.vmid)))
+            .or(guest.mapped.map(CloseReason::Mapped))
     }
 
     /// Whether a task is the boot's "Start all" or our own bulk start, and was stopped.
@@ -180,7 +184,7 @@ impl NodeReading {
     /// Returns the guests that should run but are stopped, unless Proxmox VE or HA is about to
     /// start them. Each comes with the objection that would remain if a user requested its start
     /// `now`.
-    pub fn startable(mut self, now: Duration) -> Vec<(u32, Option<Closure>)> {
+    pub fn startable(mut self, now: Duration) -> Vec<(u32, Option<CloseReason>)> {
         let is_booting = self.is_bulk_start_running(Starter::Boot);
         let is_startable = |(vmid, guest): &(&u32, &GuestFacts)| {
             let has_had_turn = match guest.ha {
@@ -210,14 +214,14 @@ impl NodeReading {
             let has_entry = self.ledger.entries.contains_key(&vmid);
             let is_left_out =
                 is_boot_cut_short && guest.ha.is_none() && self.last_start(vmid).is_none();
-            let closure = self.objection(vmid).filter(|_| has_entry || is_left_out);
-            let has_run = self.has_started(vmid) || closure == Some(Closure::HasRun);
+            let close_reason = self.objection(vmid).filter(|_| has_entry || is_left_out);
+            let has_run = self.has_started(vmid) || close_reason == Some(CloseReason::HasRun);
             let is_to_come = status.waiting.contains_key(&vmid)
                 || self.is_starting(vmid)
                 || guest.ha == Some(HaState::Active);
             let was_due = has_entry || is_left_out || self.last_start(vmid).is_some();
             if was_due && !has_run && !is_to_come && !self.runs(vmid) {
-                status.down.insert(vmid, closure);
+                status.down.insert(vmid, close_reason);
             }
             let is_listed = status.waiting.contains_key(&vmid) || status.down.contains_key(&vmid);
             if is_listed && self.silent.contains(&vmid) {

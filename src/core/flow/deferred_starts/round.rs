@@ -3,7 +3,7 @@
 
 use crate::facts::boot::{HaState, Starter, TaskFacts, TaskStatus, Units};
 use crate::flow::deferred_starts::ledger::{
-    Closure, DiskState, EntryState, LedgerEntry, WaitingGuest,
+    CloseReason, DiskState, EntryState, LedgerEntry, WaitingGuest,
 };
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use std::collections::BTreeMap;
@@ -63,7 +63,7 @@ impl Round {
             let EntryState::Waiting(waiting) = entry.state else { continue };
             let state = match self.advance(vmid, waiting, &mut failed) {
                 Ok(waiting) => EntryState::Waiting(waiting),
-                Err(closure) => EntryState::Closed { closure, is_reported: false },
+                Err(close_reason) => EntryState::Closed { close_reason, is_reported: false },
             };
             self.node.ledger.entries.insert(vmid, LedgerEntry { state, ..entry });
         }
@@ -115,14 +115,14 @@ impl Round {
         vmid: u32,
         mut waiting: WaitingGuest,
         failed: &mut Vec<(u32, Option<String>)>,
-    ) -> Result<WaitingGuest, Closure> {
+    ) -> Result<WaitingGuest, CloseReason> {
         let Self { node, now, .. } = self;
         match node.objection(vmid) {
             None => {}
             // The objection came too late, as when a bulk start is stopped after QEMU's launch.
-            Some(_) if node.has_started(vmid) => return Err(Closure::HasRun),
-            Some(closure) if self.may_still_start(vmid, &closure) => return Ok(waiting),
-            Some(closure) => return Err(closure),
+            Some(_) if node.has_started(vmid) => return Err(CloseReason::HasRun),
+            Some(close_reason) if self.may_still_start(vmid, &close_reason) => return Ok(waiting),
+            Some(close_reason) => return Err(close_reason),
         }
         let is_on_ceph = node.guests.get(&vmid).is_some_and(|guest| guest.is_on_ceph);
         let checked_state =
@@ -143,7 +143,7 @@ impl Round {
             waiting.asked.take_if(|asked| self.start_since(vmid, *asked).is_some());
         } else if node.runs(vmid) && self.before.runs(vmid) {
             // Its start has failed, but its QEMU answers.
-            return Err(Closure::HasRun);
+            return Err(CloseReason::HasRun);
         }
         if let Some(asked) = waiting.asked.take_if(|_| self.is_try_over(vmid)) {
             let failure = self.failure(vmid, asked);
@@ -153,27 +153,27 @@ impl Round {
             if let Some(error) = failure {
                 waiting.failures += 1;
                 if waiting.failures >= TRIES || self.ha(vmid).is_some() {
-                    return Err(Closure::Failed(error));
+                    return Err(CloseReason::Failed(error));
                 }
                 failed.push((vmid, error));
             }
         }
         let is_alive = self.checked >= waiting.since + self.service.watcher_grace * ALIVE_AFTER;
         match waiting.disks {
-            DiskState::InUse(_) if is_alive => Err(Closure::InUse),
-            _ if self.service.is_time_over => Err(Closure::TimedOut),
+            DiskState::InUse(_) if is_alive => Err(CloseReason::InUse),
+            _ if self.service.is_time_over => Err(CloseReason::TimedOut),
             _ => Ok(waiting),
         }
     }
 
     /// Whether a start is under way that may succeed despite an objection. The guests of a stopped
     /// bulk start wait for each other's starts, so that root gets one mail about all of them.
-    fn may_still_start(&self, vmid: u32, objection: &Closure) -> bool {
+    fn may_still_start(&self, vmid: u32, objection: &CloseReason) -> bool {
         let Self { node, .. } = self;
         let is_any_starting = || node.ledger.entries.keys().any(|other| node.is_starting(*other));
         node.is_starting(vmid)
             || self.is_bulk_start_running()
-            || *objection == Closure::BulkStartStopped && is_any_starting()
+            || *objection == CloseReason::BulkStartStopped && is_any_starting()
     }
 
     fn ha(&self, vmid: u32) -> Option<HaState> {
@@ -305,7 +305,7 @@ mod tests {
         }
     }
 
-    fn closures(node: NodeReading) -> Vec<Option<Closure>> {
+    fn close_reasons(node: NodeReading) -> Vec<Option<CloseReason>> {
         let now = Duration::from_secs(20);
         let units = Units {
             has_quorum: true,
@@ -321,24 +321,24 @@ mod tests {
         };
         let disks = BTreeMap::new();
         let round = Round { before: node.clone(), checked: now, disks, units, node, now, service };
-        let closure = |entry: LedgerEntry| match entry.state {
-            EntryState::Closed { closure, .. } => Some(closure),
+        let close_reason = |entry: LedgerEntry| match entry.state {
+            EntryState::Closed { close_reason, .. } => Some(close_reason),
             EntryState::Waiting(_) => None,
         };
-        round.decide().node.ledger.entries.into_values().map(closure).collect()
+        round.decide().node.ledger.entries.into_values().map(close_reason).collect()
     }
 
     #[test]
     fn a_guest_whose_start_outlives_the_stopped_bulk_start_is_not_said_to_stay_down() {
-        let expected = [Some(Closure::HasRun), Some(Closure::BulkStartStopped)];
-        assert_eq!(closures(after_a_stop(TaskStatus::Done)), expected);
+        let expected = [Some(CloseReason::HasRun), Some(CloseReason::BulkStartStopped)];
+        assert_eq!(close_reasons(after_a_stop(TaskStatus::Done)), expected);
     }
 
     #[test]
     fn the_guests_of_a_stopped_bulk_start_are_given_up_together() {
-        assert_eq!(closures(after_a_stop(TaskStatus::Running)), [None, None]);
+        assert_eq!(close_reasons(after_a_stop(TaskStatus::Running)), [None, None]);
         let failed = after_a_stop(TaskStatus::Failed("not started".to_owned()));
-        assert_eq!(closures(failed), [const { Some(Closure::BulkStartStopped) }; 2]);
+        assert_eq!(close_reasons(failed), [const { Some(CloseReason::BulkStartStopped) }; 2]);
     }
 
     #[test]
@@ -346,7 +346,7 @@ mod tests {
         let mut node = after_a_stop(TaskStatus::Done);
         node.ledger.entries.clear();
         node.ledger.bulk_starts[0].1 = Starter::Boot;
-        assert_eq!(node.status(true).down, [(102, Some(Closure::BulkStartStopped))].into());
+        assert_eq!(node.status(true).down, [(102, Some(CloseReason::BulkStartStopped))].into());
         node.tasks[0].status = TaskStatus::Running;
         assert_eq!(node.status(true).down, BTreeMap::new());
     }

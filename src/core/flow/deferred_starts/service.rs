@@ -1,7 +1,7 @@
 //! The main loop of the deferred start service: opens the ledger and runs [`Round`]s until no guest
 //! is waiting.
 
-use crate::flow::deferred_starts::ledger::{Closure, DiskState, EntryState};
+use crate::flow::deferred_starts::ledger::{CloseReason, DiskState, EntryState};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::flow::deferred_starts::round::{Round, ServiceFacts};
 use crate::flow::world::{BootStatus, FlowEvent, NodeReader, World};
@@ -135,10 +135,10 @@ impl Service {
         let ledger = &mut node.ledger;
         let mut closed = Vec::new();
         for (vmid, entry) in &mut ledger.entries {
-            if let EntryState::Closed { closure, is_reported: is_reported @ false } =
+            if let EntryState::Closed { close_reason, is_reported: is_reported @ false } =
                 &mut entry.state
             {
-                closed.push((*vmid, closure.clone()));
+                closed.push((*vmid, close_reason.clone()));
                 *is_reported = true;
             }
         }
@@ -146,7 +146,7 @@ impl Service {
             world.report(FlowEvent::Closed(&closed));
             self.has_reported = true;
         }
-        if closed.iter().any(|(_, closure)| matches!(closure, Closure::Failed(_))) {
+        if closed.iter().any(|(_, close_reason)| matches!(close_reason, CloseReason::Failed(_))) {
             self.end = ServiceEnd::StartsFailed;
         }
         let is_held_up = |(vmid, disks): (&u32, &DiskState)| {

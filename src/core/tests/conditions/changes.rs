@@ -114,7 +114,7 @@ fn before_a_refused_start_only_our_own_changes_are_taken_back() {
 fn each_change_is_of_its_own_kind() {
     let kinds = |change| {
         let it = action("a", change);
-        [it.is_map(), it.is_kernels(), it.is_of_map_options(), it.may_take_long()]
+        [it.is_map(), it.is_map_or_unmap(), it.is_of_map_options(), it.may_take_long()]
     };
     assert_eq!(kinds(MAP), [true, true, false, false]);
     assert_eq!(kinds(UNMAP), [false, true, false, false]);

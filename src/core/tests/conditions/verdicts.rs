@@ -34,7 +34,7 @@ fn a_withheld_repair_needs_time_only_beside_a_passing_reason_on_its_disk() {
 fn a_devices_holder_is_brief_only_if_the_start_waits_for_it() {
     holds_unless(
         || finding(Code::MappingBusy, Wait),
-        Finding::is_a_moment,
+        Finding::is_held_briefly,
         &[
             ("it stays", |it| it.remedy.kind = Manual),
             ("it stops nothing", |it| it.severity = Severity::Warning),

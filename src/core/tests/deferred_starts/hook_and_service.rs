@@ -218,11 +218,11 @@ fn a_start_is_deferred_only_if_the_service_will_make_it() {
 fn a_start_that_cannot_be_deferred_is_called_off_only_for_a_stop_or_while_ceph_is_away() {
     let mut node = FakeNode::without_ceph();
     node.state().guest().mapped = Some(0);
-    assert_eq!(node.hook(Starter::Boot), HookAnswer::CalledOff(Closure::Mapped(0)));
+    assert_eq!(node.hook(Starter::Boot), HookAnswer::CalledOff(CloseReason::Mapped(0)));
     node.disks = DiskState::InUse(String::new());
     assert_eq!(node.hook(Starter::Boot), HookAnswer::ByDisks(()));
     node.state().add_stop();
-    assert_eq!(node.hook(Starter::Boot), HookAnswer::CalledOff(Closure::GuestStopped));
+    assert_eq!(node.hook(Starter::Boot), HookAnswer::CalledOff(CloseReason::GuestStopped));
 }
 
 #[test]

@@ -5,7 +5,7 @@ mod hook_and_service;
 mod rounds;
 
 use crate::facts::boot::{DiskSharer, GuestFacts, Starter, TaskFacts, TaskKind, TaskStatus, Units};
-use crate::flow::deferred_starts::ledger::{Closure, EntryState, Ledger, LedgerEntry};
+use crate::flow::deferred_starts::ledger::{CloseReason, EntryState, Ledger, LedgerEntry};
 use crate::flow::deferred_starts::node_reading::NodeReading;
 use crate::tests::values::{assert_each, holds_unless};
 use std::time::Duration;
@@ -83,7 +83,7 @@ fn a_guest_starts_unattended_only_if_nobody_has_intervened_in_its_episode() {
         &[
             ("it was given up", |it| {
                 it.entry().state =
-                    EntryState::Closed { closure: Closure::InUse, is_reported: true };
+                    EntryState::Closed { close_reason: CloseReason::InUse, is_reported: true };
             }),
             ("it is gone", |it| it.guests.clear()),
             ("it has run", |it| it.add_start(50, Done)),

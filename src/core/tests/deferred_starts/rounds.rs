@@ -29,9 +29,9 @@ impl Inputs {
         Round { before, checked: now, disks, units: self.units, node, now, service }.decide()
     }
 
-    fn closure(&self) -> Option<Closure> {
+    fn close_reason(&self) -> Option<CloseReason> {
         match &self.decide().node.entry().state {
-            EntryState::Closed { closure, .. } => Some(closure.clone()),
+            EntryState::Closed { close_reason, .. } => Some(close_reason.clone()),
             EntryState::Waiting(_) => None,
         }
     }
@@ -182,11 +182,11 @@ fn a_failed_try_is_repeated_twice_after_a_pause_but_never_for_ha() {
     let error = Some("no".to_owned());
     assert_eq!(tried().decide().failed, [(VMID, error.clone())]);
     assert_eq!(waiting(&mut asked().decide().node, VMID).since, secs(230));
-    assert_eq!(with(tried, |it| waiting(&mut it.node, VMID).failures = 1)().closure(), None);
+    assert_eq!(with(tried, |it| waiting(&mut it.node, VMID).failures = 1)().close_reason(), None);
     assert_each(
         tried,
-        Inputs::closure,
-        Some(Closure::Failed(error.clone())),
+        Inputs::close_reason,
+        Some(CloseReason::Failed(error.clone())),
         &[
             ("the third try", |it| waiting(&mut it.node, VMID).failures = 2),
             ("HA has tried", |it| it.node.guest().ha = Some(GaveUp)),
@@ -204,7 +204,7 @@ fn a_guest_has_run_only_if_its_process_lasts_and_ceph_serves_it() {
     let running = with(ready, |it| it.node.guest().has_process = true);
     holds_unless(
         running,
-        |it| it.closure() == Some(Closure::HasRun),
+        |it| it.close_reason() == Some(CloseReason::HasRun),
         &[
             ("it has just appeared", |it| it.earlier = |node| node.guest().has_process = false),
             ("it has just gone", |it| {
@@ -235,14 +235,14 @@ fn a_guest_whose_qemu_does_not_answer_waits_without_using_up_a_try() {
     waiting(&mut it.node, VMID).asked = None;
     assert!(!it.starts());
     it.set_disks(VMID, IN_USE, 0);
-    assert_eq!(it.closure(), None, "the client is its own QEMU");
+    assert_eq!(it.close_reason(), None, "the client is its own QEMU");
     it.service.is_time_over = true;
-    assert_eq!(it.closure(), Some(Closure::TimedOut));
+    assert_eq!(it.close_reason(), Some(CloseReason::TimedOut));
 }
 
 #[test]
 fn a_guest_is_not_given_up_while_it_may_still_start() {
-    let is_given_up = |it: &Inputs| it.closure().is_some();
+    let is_given_up = |it: &Inputs| it.close_reason().is_some();
     holds_unless(
         with(ready, |it| it.set_disks(VMID, IN_USE, 50)),
         is_given_up,

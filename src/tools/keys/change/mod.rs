@@ -227,11 +227,16 @@ fn lead_qemu(
 }
 
 /// Whether a copy of the user's key can be moved away: nothing reads it, at least once an earlier
-/// step has pointed the storage's ceph.conf at the storage's own keyring (`is_led_away`).
-pub fn may_put_away(storage: &KeyStorage<'_>, user: &str, copy: &str, is_led_away: bool) -> bool {
+/// step has pointed the storage's ceph.conf at the storage's own keyring (`is_conf_redirected`).
+pub fn may_put_away(
+    storage: &KeyStorage<'_>,
+    user: &str,
+    copy: &str,
+    is_conf_redirected: bool,
+) -> bool {
     // Proxmox VE reads client.admin's keyring whatever a ceph.conf says.
     user != ADMIN
-        && !readers::may_be_read(storage, user, copy, is_led_away)
+        && !readers::may_be_read(storage, user, copy, is_conf_redirected)
         && is_spare(storage, user, copy)
 }
 

@@ -88,11 +88,16 @@ fn readers(storage: &KeyStorage<'_>, user: &str) -> Result<Vec<KeyringReader>> {
     Ok(all)
 }
 
-/// Whether anything may read the user's key in the file. With `is_led_away`, those that have the
-/// storage's ceph.conf are about to get another keyring.
-pub fn may_be_read(storage: &KeyStorage<'_>, user: &str, file: &str, is_led_away: bool) -> bool {
+/// Whether anything may read the user's key in the file. With `is_conf_redirected`, the readers
+/// that use the storage's ceph.conf do not count, because it is about to name another keyring.
+pub fn may_be_read(
+    storage: &KeyStorage<'_>,
+    user: &str,
+    file: &str,
+    is_conf_redirected: bool,
+) -> bool {
     let Ok(all) = readers(storage, user) else { return true };
-    let mut left = all.iter().filter(|reader| !(is_led_away && reader.has_conf_of(storage)));
+    let mut left = all.iter().filter(|reader| !(is_conf_redirected && reader.has_conf_of(storage)));
     left.any(|reader| reader.connection.user == user && reader.reads(file) != Some(false))
 }
 
