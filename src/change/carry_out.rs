@@ -27,7 +27,7 @@ use crate::sys::parallel::for_each;
 use crate::sys::shutdown::{self, ShutdownGuard};
 use anyhow::{Error, Result};
 use nix::errno::Errno;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::slice;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -92,17 +92,21 @@ pub fn lock_batch(
 ) -> Result<BatchLocks, ActionResult> {
     shutdown::on_signal(own_maps::end);
     let _signals = shutdown::delay_shutdown();
-    let images = lock_images(session, actions, patience).map_err(|error| {
-        let why = error_text(&error);
-        if error.is::<Busy>() { ActionResult::Busy { why } } else { ActionResult::withheld(why) }
-    })?;
+    let images = match lock_images(session, actions, patience) {
+        Ok(images) => images,
+        Err(error) if error.is::<Busy>() => {
+            return Err(ActionResult::Busy { why: error_text(&error) });
+        }
+        Err(error) => return Err(ActionResult::withheld(error_text(&error))),
+    };
+    // Writing map options is in no task's way, and `pct stop` may still hold the guest's lock.
+    if session.is_called_by_pve() || actions.iter().all(Action::is_of_map_options) {
+        return Ok(BatchLocks { _guest: None, images, _signals });
+    }
     let is_long = actions.iter().any(Action::may_take_long);
     let work = if is_long { WorkLength::Long } else { WorkLength::Short };
-    let lock_guest = || GuestLock::take(&session.root, session.guest.vmid, work);
-    // Writing map options is in no task's way, and `pct stop` may still hold the guest's lock.
-    let needs_guest = !session.is_called_by_pve() && !actions.iter().all(Action::is_of_map_options);
-    let _guest = needs_guest.then(lock_guest).transpose()?;
-    Ok(BatchLocks { _guest, images, _signals })
+    let guest_lock = GuestLock::take(&session.root, session.guest.vmid, work)?;
+    Ok(BatchLocks { _guest: Some(guest_lock), images, _signals })
 }
 
 /// A start does not wait for an object map rebuild. Maps proceed during the rebuild, since librbd
@@ -110,19 +114,26 @@ pub fn lock_batch(
 fn lock_images(
     session: &GuestSession,
     actions: &[Action],
-    patience: Duration,
+    mut patience: Duration,
 ) -> Result<LockedImages> {
     let root = &session.root;
     let starts = session.policy.trigger.starts();
     let holder = LockHolder { pid: std::process::id(), vmid: Some(session.guest.vmid) };
-    let is_rebuilt =
-        |action: &Action| starts && run_lock::rebuilding(root, action.target.identity()).is_some();
-    let (beside_rebuild, to_lock): (Vec<Action>, Vec<Action>) =
-        actions.iter().cloned().partition(|action| action.is_map() && is_rebuilt(action));
-    let waits = actions.iter().all(|action| action.is_map() || !is_rebuilt(action));
-    let names = to_lock.iter().flat_map(lock_names);
-    let locks =
-        RunLock::acquire_all(root, names, holder, if waits { patience } else { LOCK_PROBE_WAIT })?;
+    let mut beside_rebuild = Vec::new();
+    let mut names = Vec::new();
+    for action in actions {
+        let meets_rebuild =
+            starts && run_lock::rebuilding(root, action.target.identity()).is_some();
+        if meets_rebuild && action.is_map() {
+            beside_rebuild.push(action.clone());
+            continue;
+        }
+        if meets_rebuild {
+            patience = LOCK_PROBE_WAIT;
+        }
+        names.extend(lock_names(action));
+    }
+    let locks = RunLock::acquire_all(root, names, holder, patience)?;
     Ok(LockedImages { locks, beside_rebuild })
 }
 
@@ -143,7 +154,8 @@ impl Executor<'_> {
             began: Instant::now(),
             flagged_image: OnceLock::new(),
         };
-        let log = kmsg::mark(root).ok().filter(|_| batch.iter().any(Action::is_map_or_unmap));
+        let is_for_kernel = batch.iter().any(Action::is_map_or_unmap);
+        let kernel_log = if is_for_kernel { kmsg::mark(root).ok() } else { None };
         let mut reports = if self.batch.sets_flags() {
             self.make_in_order(&state, progress)
         } else {
@@ -157,9 +169,9 @@ impl Executor<'_> {
             // Hold the locks until the process exits, which also ends the librbd call.
             std::mem::forget(state.locks.images);
         }
-        if let Some(mut log) = log {
+        if let Some(mut kernel_log) = kernel_log {
             let mapped = self.survey.mappings().map(|mapping| mapping.id).collect();
-            attribute(&log.since().unwrap_or_default(), &mapped, &mut reports);
+            attribute(&kernel_log.since().unwrap_or_default(), &mapped, &mut reports);
         }
         reports
     }
@@ -172,14 +184,15 @@ impl Executor<'_> {
     ) -> Vec<ActionReport> {
         let results =
             for_each(actions, usize::MAX, |action| self.change_if_allowed(action, state, progress));
-        let panicked = |_| ActionResult::withheld("rbd-preflight itself failed; see stderr");
-        actions
-            .iter()
-            .zip(results)
-            .map(|(action, result)| {
-                ActionReport::new(action.clone(), result.unwrap_or_else(panicked))
-            })
-            .collect()
+        let mut reports = Vec::new();
+        for (action, result) in actions.iter().zip(results) {
+            let result = match result {
+                Ok(result) => result,
+                Err(_panic) => ActionResult::withheld("rbd-preflight itself failed; see stderr"),
+            };
+            reports.push(ActionReport::new(action.clone(), result));
+        }
+        reports
     }
 
     /// Makes the batch's changes one after another, within its time limit. The reports end with the
@@ -303,22 +316,26 @@ impl Executor<'_> {
             return ActionResult::withheld(STORAGE_GONE);
         };
         let limit = self.batch.time.limit.min(self.batch.recheck.connect_timeout);
-        write_map_options(permit, &storage.connection, limit)
-            .map_or_else(|failure| failed(&failure), |()| ActionResult::done())
+        match write_map_options(permit, &storage.connection, limit) {
+            Ok(()) => ActionResult::done(),
+            Err(failure) => failed(&failure),
+        }
     }
 
     fn invalidate_map(&self, permit: Permit<Action>, state: &BatchState) -> ActionResult {
         let target = &permit.change().target;
         let storage = self.survey.storages.get(&target.storage);
-        let Some((storage, facts)) = storage.zip(self.survey.image(target.identity())) else {
+        let facts = self.survey.image(target.identity());
+        let (Some(storage), Some(facts)) = (storage, facts) else {
             return ActionResult::withheld(STORAGE_GONE);
         };
         let image = state
             .flagged_image
             .get_or_init(|| Arc::new(UnusedImage::new(facts, &storage.connection)));
-        image
-            .invalidate_map(permit, self.time_left(state))
-            .map_or_else(|failure| failed(&failure), |()| ActionResult::done())
+        match image.invalidate_map(permit, self.time_left(state)) {
+            Ok(()) => ActionResult::done(),
+            Err(failure) => failed(&failure),
+        }
     }
 
     /// Breaks the lock that a dead client has left on an image.
@@ -348,11 +365,15 @@ impl Executor<'_> {
 
     fn intent(&self, survey: &Survey, action: &Action) -> Intent {
         let facts = survey.image(action.target.identity());
-        let before =
-            facts.map(|f| json!({ "features": f.features, "flags": f.flags, "lock": f.lock }));
+        let before = match facts {
+            Some(facts) => {
+                json!({ "features": facts.features, "flags": facts.flags, "lock": facts.lock })
+            }
+            None => Value::Null,
+        };
         Intent {
             image: Some(action.target.spec.to_string()),
-            before: before.unwrap_or_default(),
+            before,
             undoes: self.batch.source.undoes().cloned(),
             puts_back: self.batch.puts_back,
             ..intent(&survey.guest, json!(action), action.command_line())
@@ -363,8 +384,11 @@ impl Executor<'_> {
 /// Returns the run locks that a change needs: one for its image, and another for a rebuild.
 fn lock_names(action: &Action) -> Vec<LockName> {
     let image = action.target.identity();
-    let rebuild = action.may_take_long().then(|| LockName::rebuild(image));
-    LockName::image(image).into_iter().chain(rebuild).collect()
+    let mut names = Vec::from_iter(LockName::image(image));
+    if action.may_take_long() {
+        names.push(LockName::rebuild(image));
+    }
+    names
 }
 
 /// Whether a change took effect although its command failed.
@@ -412,21 +436,36 @@ pub(super) fn attribute(
     mapped_before: &BTreeSet<u32>,
     reports: &mut [ActionReport],
 ) {
-    let images: Vec<String> = reports.iter().map(|r| r.action.target.spec.image.clone()).collect();
-    for report in reports.iter_mut().filter(|r| r.action.is_map_or_unmap() && !r.done()) {
-        let own_image = &report.action.target.spec.image;
-        let device = match report.action.change {
-            Change::Unmap { device } => Some(device),
-            _ => None,
-        };
-        let is_unrelated = |line: &&LogLine| match messages::parse(&line.text)
-            .map(|line| line.about)
-        {
-            Some(LogSubject::Image(image)) => image != *own_image && images.contains(&image),
-            Some(LogSubject::Disk(disk)) => Some(disk) != device && mapped_before.contains(&disk),
-            _ => false,
-        };
-        report.kernel_log =
-            log.iter().filter(|line| !is_unrelated(line)).map(|line| line.text.clone()).collect();
+    let images_of_batch: Vec<String> =
+        reports.iter().map(|report| report.action.target.spec.image.clone()).collect();
+    for report in reports {
+        if report.done() || !report.action.is_map_or_unmap() {
+            continue;
+        }
+        report.kernel_log = log
+            .iter()
+            .filter(|line| !is_about_other(line, &report.action, &images_of_batch, mapped_before))
+            .map(|line| line.text.clone())
+            .collect();
+    }
+}
+
+/// Whether a line of the kernel log names another image of the batch, or a device that was mapped
+/// before and that `action` does not unmap.
+fn is_about_other(
+    line: &LogLine,
+    action: &Action,
+    images_of_batch: &[String],
+    mapped_before: &BTreeSet<u32>,
+) -> bool {
+    let Some(message) = messages::parse(&line.text) else { return false };
+    match message.about {
+        LogSubject::Image(image) => {
+            image != action.target.spec.image && images_of_batch.contains(&image)
+        }
+        LogSubject::Disk(device) => {
+            action.change != Change::Unmap { device } && mapped_before.contains(&device)
+        }
+        _ => false,
     }
 }

@@ -25,7 +25,7 @@ use std::time::Duration;
 /// Adds the evidence to each survey. No cluster is asked for longer than `limit`.
 pub fn add_client_evidence(root: &Root, surveys: &mut [Survey], limit: Duration) {
     let boots = LazyCell::new(|| own_boots(root));
-    let places = LazyCell::new(|| NodeAddresses::read(root));
+    let node_addresses = LazyCell::new(|| NodeAddresses::read(root));
     let node = LazyCell::new(|| ClientEvidence {
         machine: boot::machine(root),
         boot: boot::id(root),
@@ -33,32 +33,42 @@ pub fn add_client_evidence(root: &Root, surveys: &mut [Survey], limit: Duration)
         ..ClientEvidence::default()
     });
     for survey in surveys {
-        let images = || survey.disks.iter().filter_map(DiskFacts::facts).filter(may_have_client);
-        if images().next().is_none() {
+        let images: Vec<&ImageFacts> = survey
+            .disks
+            .iter()
+            .filter_map(DiskFacts::facts)
+            .filter(|facts| may_have_client(facts))
+            .collect();
+        if images.is_empty() {
             continue;
         }
-        let records = images().filter_map(|facts| facts.records()?.client_of(&facts.id));
+        let records = images.iter().filter_map(|facts| facts.records()?.client_of(&facts.id));
         let mut evidence = node.clone();
         for GuestClient { boot, address, process, .. } in records {
-            evidence.own_boots.extend(boots.contains(boot).then(|| boot.clone()));
-            let is_own = places.is_on_interface(address) == Some(true);
-            evidence.own_addresses.extend(is_own.then(|| address.clone()));
+            if boots.contains(boot) {
+                evidence.own_boots.insert(boot.clone());
+            }
+            if node_addresses.is_on_interface(address) == Some(true) {
+                evidence.own_addresses.insert(address.clone());
+            }
             if let Some(ProcessIdentity { pid, .. }) = *process {
                 evidence.processes.insert(pid, read_process_stat(root, pid).into());
             }
         }
         let watchers = by_librbd(survey).filter_map(|disk| disk.facts()?.watchers.known());
         let cookies: Vec<u64> = watchers.flatten().map(|watcher| watcher.cookie).collect();
-        match survey.node.running.known().filter(|_| !cookies.is_empty()) {
-            Some(true) => evidence.qemu = qemu_process(root, survey, &cookies),
-            Some(false) => evidence.failed_start = failed_start(root, survey, &cookies, limit),
-            None => {}
+        if !cookies.is_empty() {
+            match survey.node.running.known() {
+                Some(true) => evidence.qemu = qemu_process(root, survey, &cookies),
+                Some(false) => evidence.failed_start = failed_start(root, survey, &cookies, limit),
+                None => {}
+            }
         }
         survey.node.client_evidence = evidence;
     }
 }
 
-fn may_have_client(facts: &&ImageFacts) -> bool {
+fn may_have_client(facts: &ImageFacts) -> bool {
     facts.watchers.known().is_none_or(|watchers| !watchers.is_empty())
         || facts.lock.known().is_none_or(|lock| !lock.lockers.is_empty())
 }
@@ -75,13 +85,18 @@ fn qemu_process(root: &Root, survey: &Survey, cookies: &[u64]) -> Option<QemuPro
     let command = String::from_utf8_lossy(&command);
     let cookies = BTreeSet::from_iter(procfs::in_memory(root, pid, cookies).ok()?);
     let identity = ProcessIdentity { pid, started, namespace: procfs::pid_namespace(root) };
-    // A disk that was hot-plugged is not on the command line. QEMU is asked for it when its client
-    // is recorded (`with_disks_to_record`), and that record counts from then on.
-    let is_open = |disk: &&DiskFacts| {
-        disk.spec().is_some_and(|image| names_image(command.split('\0'), &image))
-            || disk.facts().is_some_and(|facts| is_watched_by_recorded(facts, &identity))
-    };
-    let disks = by_librbd(survey).filter(is_open).map(|disk| disk.disk.key.clone()).collect();
+    let mut disks = BTreeSet::new();
+    for disk in by_librbd(survey) {
+        let is_on_command_line =
+            disk.spec().is_some_and(|image| names_image(command.split('\0'), &image));
+        // A disk that was hot-plugged is not on the command line. QEMU is asked for it when its
+        // client is recorded (`with_disks_to_record`), and that record counts from then on.
+        let is_recorded =
+            disk.facts().is_some_and(|facts| is_watched_by_recorded(facts, &identity));
+        if is_on_command_line || is_recorded {
+            disks.insert(disk.disk.key.clone());
+        }
+    }
     Some(QemuProcess { identity, disks, cookies })
 }
 
@@ -102,16 +117,22 @@ fn failed_start(
 ) -> Option<WatchesOfLastStart> {
     let note = read_start_note(root, survey.guest.vmid)?;
     let failed_at = Tasks::of_this_boot(root).start_failed_at(survey.guest.vmid, note.at)?;
-    let storages = by_librbd(survey).filter_map(|disk| survey.storage_of(disk));
-    let mut timeouts = storages.map(|storage| read_watch_timeout(&storage.connection, limit));
-    let shortest = timeouts.try_fold(Duration::MAX, |shortest, timeout| Ok(shortest.min(timeout?)));
     Some(WatchesOfLastStart {
         note,
         failed_at,
-        watch_timeout: shortest.into(),
+        watch_timeout: shortest_watch_timeout(survey, limit).into(),
         unowned_cookies: unowned(root, cookies).into(),
         now: time::since_boot(),
     })
+}
+
+/// Returns the shortest `osd_client_watch_timeout` among the storages of the guest's librbd disks.
+fn shortest_watch_timeout(survey: &Survey, limit: Duration) -> Result<Duration, Failure> {
+    let mut shortest = Duration::MAX;
+    for storage in by_librbd(survey).filter_map(|disk| survey.storage_of(disk)) {
+        shortest = shortest.min(read_watch_timeout(&storage.connection, limit)?);
+    }
+    Ok(shortest)
 }
 
 /// Returns the watch cookies that do not point into the memory of any process.

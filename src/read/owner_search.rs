@@ -7,13 +7,11 @@ use crate::facts::ceph::pools::PoolName;
 use crate::facts::lock_owner::{
     disks_needing_owner_search, owner_without_watch, searches_only_own_images,
 };
-use crate::facts::pve::connection::Connection;
 use crate::facts::pve::storage::RbdStorage;
 use crate::facts::survey::{OwnerLook, Survey};
 use crate::rbd::address::same_client;
-use crate::rbd::lock::Watcher;
 use crate::rbd::spec::Spec;
-use crate::read::ceph::watches::{Search, WATCH_TIMEOUT, read_watches};
+use crate::read::ceph::watches::{Search, WATCH_TIMEOUT, Watches, read_watches};
 use crate::read::fsids::Fsids;
 use crate::read::pve::connection::connection;
 use crate::read::pve::storage::StorageConfig;
@@ -87,33 +85,42 @@ pub fn add_owner_looks(
     }
     for survey in surveys {
         for disk in disks_needing_owner_search(survey) {
-            let Some(SilentOwner { fsid, scope, client, address }) = SilentOwner::of(survey, disk)
-            else {
-                continue;
-            };
-            let Some(watches) = found.get(&(fsid.clone(), scope)) else { continue };
-            let open = watches.open_by(&address);
-            if !open.is_empty() {
-                records.forget([(fsid.as_str(), address.as_str())]);
-            }
-            // An incomplete search does not count as a first sighting.
-            let locks =
-                watches.locks_of(client).filter(|_| watches.unread.is_empty() && open.is_empty());
-            let unwatched_for = locks.map(|locks| match scope {
-                SearchScope::OwnImages => {
-                    silent_for_some_locks(records, (&fsid, &address), &locks, begun)
-                }
-                SearchScope::Cluster => silent_for(records, (&fsid, &address), &locks, begun),
-            });
-            survey.disks[disk].lock_owner = Some(OwnerLook {
-                open,
-                looked_at: watches.images.len(),
-                unread: watches.unread.clone(),
-                skipped: Arc::clone(&watches.skipped),
-                unwatched_for: unwatched_for.unwrap_or_default().as_secs(),
-                watch_timeout: watches.watch_timeout.unwrap_or(WATCH_TIMEOUT).as_secs(),
-            });
+            let Some(owner) = SilentOwner::of(survey, disk) else { continue };
+            let Some(watches) = found.get(&(owner.fsid.clone(), owner.scope)) else { continue };
+            survey.disks[disk].lock_owner = Some(record_search(records, &owner, watches, begun));
         }
+    }
+}
+
+/// Returns what a search that began at `begun` says of an owner, and updates the node's record of
+/// since when that owner has been silent.
+fn record_search(
+    records: &impl UnwatchedRecords,
+    owner: &SilentOwner,
+    watches: &ClusterWatches,
+    begun: Duration,
+) -> OwnerLook {
+    let client = (owner.fsid.as_str(), owner.address.as_str());
+    let open = watches.open_by(&owner.address);
+    let mut unwatched_for = Duration::ZERO;
+    if !open.is_empty() {
+        records.forget([client]);
+    } else if watches.unread.is_empty() {
+        // Only a complete search shows that the owner is silent.
+        if let Some(locks) = watches.locks_of(owner.client) {
+            unwatched_for = match owner.scope {
+                SearchScope::OwnImages => silent_for_some_locks(records, client, &locks, begun),
+                SearchScope::Cluster => silent_for(records, client, &locks, begun),
+            };
+        }
+    }
+    OwnerLook {
+        open,
+        looked_at: watches.images.len(),
+        unread: watches.unread.clone(),
+        skipped: Arc::clone(&watches.skipped),
+        unwatched_for: unwatched_for.as_secs(),
+        watch_timeout: watches.watch_timeout.unwrap_or(WATCH_TIMEOUT).as_secs(),
     }
 }
 
@@ -132,9 +139,10 @@ impl SilentOwner {
         let owner = owner_without_watch(disk)?;
         let client = owner.client.strip_prefix("client.")?.parse().ok()?;
         let fsid = survey.cluster_facts(disk)?.fsid.clone();
-        let scope = match searches_only_own_images(survey, owner) {
-            true => SearchScope::OwnImages,
-            false => SearchScope::Cluster,
+        let scope = if searches_only_own_images(survey, owner) {
+            SearchScope::OwnImages
+        } else {
+            SearchScope::Cluster
         };
         Some(Self { fsid, scope, client, address: owner.address.clone() })
     }
@@ -198,9 +206,12 @@ impl ClusterWatches {
             for index in disks_needing_owner_search(survey) {
                 let is_wanted = SilentOwner::of(survey, index)
                     .is_some_and(|owner| owner.fsid == fsid && clients.contains(&owner.client));
+                if !is_wanted {
+                    continue;
+                }
                 let disk = &survey.disks[index];
-                let (true, Some(storage), Some(spec), Some(facts)) =
-                    (is_wanted, survey.storage_of(disk), disk.spec(), disk.facts())
+                let (Some(storage), Some(spec), Some(facts)) =
+                    (survey.storage_of(disk), disk.spec(), disk.facts())
                 else {
                     continue;
                 };
@@ -213,9 +224,9 @@ impl ClusterWatches {
                     others: Duration::ZERO,
                 };
                 let left = until.saturating_duration_since(Instant::now());
-                let mut closed = UnsearchedPools::from([(pool_of(&storage.section), None)]);
-                if !seen.ask(root, &storage.section, fsid, &search, left, &mut closed) {
-                    seen.unread.extend(closed.into_values().flatten().map(|it| it.to_string()));
+                let mut unsearched = UnsearchedPools::from([(pool_of(&storage.section), None)]);
+                if !seen.ask(root, &storage.section, fsid, &search, left, &mut unsearched) {
+                    seen.unread.extend(unsearched.into_values().flatten().map(|it| it.to_string()));
                 }
             }
         }
@@ -239,30 +250,35 @@ impl ClusterWatches {
             return seen;
         };
         let until = Instant::now() + limit;
-        let own = |id: &str| surveys.iter().any(|survey| survey.storages.contains_key(id));
         let mut storages: Vec<&RbdStorage> =
             config.rbd.iter().filter(|storage| fsids.of(&storage.id) == Some(fsid)).collect();
-        storages.sort_by_key(|storage| (!own(&storage.id), !storage.is_on(node)));
+        // The guests' own storages come first, and then the others that this node uses.
+        storages.sort_by_key(|storage| {
+            let is_own = surveys.iter().any(|survey| survey.storages.contains_key(&storage.id));
+            (!is_own, !storage.is_on(node))
+        });
         let here = storages.iter().filter(|storage| storage.is_on(node));
         let needed: BTreeSet<PoolName> = here.map(|storage| pool_of(storage)).collect();
-        let mut closed: UnsearchedPools = needed.iter().map(|pool| (pool.clone(), None)).collect();
+        let mut unsearched: UnsearchedPools =
+            needed.iter().map(|pool| (pool.clone(), None)).collect();
+        // All pools are searched until one storage has led to the cluster.
         let mut everywhere = true;
         let mut users = BTreeSet::new();
         for storage in storages {
             let may_know_more =
-                closed.contains_key(&pool_of(storage)) || !users.contains(&storage.username);
-            if !everywhere && (closed.is_empty() || !may_know_more) {
+                unsearched.contains_key(&pool_of(storage)) || !users.contains(&storage.username);
+            if !everywhere && (unsearched.is_empty() || !may_know_more) {
                 continue;
             }
             let left = until.saturating_duration_since(Instant::now());
             // A storage that this node does not use may not answer.
             let left = if storage.is_on(node) { left } else { left / 2 };
-            let pools = closed.keys().cloned().collect();
+            let pools = unsearched.keys().cloned().collect();
             let known = known.clone();
             let clients = clients.to_vec();
             let others = others.min(left / 2);
             let search = Search { pools, everywhere, images: Vec::new(), known, clients, others };
-            if seen.ask(root, storage, fsid, &search, left, &mut closed) {
+            if seen.ask(root, storage, fsid, &search, left, &mut unsearched) {
                 everywhere = false;
                 users.insert(&storage.username);
             }
@@ -270,17 +286,18 @@ impl ClusterWatches {
         if everywhere {
             seen.unread.push("no storage led to the cluster's pools".to_owned());
         }
-        let unread = closed.into_iter().filter_map(|(pool, failure)| match failure {
-            Some(failure) if failure.is_refusal() && !needed.contains(&pool) => None,
-            Some(failure) => Some(failure.to_string()),
-            None => Some(format!("the pool {} was not looked into", pool.0)),
-        });
-        seen.unread.extend(unread);
+        for (pool, failure) in unsearched {
+            match failure {
+                Some(failure) if failure.is_refusal() && !needed.contains(&pool) => {}
+                Some(failure) => seen.unread.push(failure.to_string()),
+                None => seen.unread.push(format!("the pool {} was not looked into", pool.0)),
+            }
+        }
         seen
     }
 
     /// Searches over one storage's connection and returns whether it reached the cluster. Pools
-    /// that its user may not list are added to `closed`.
+    /// that its user may not list are added to `unsearched`.
     fn ask(
         &mut self,
         root: &Root,
@@ -288,26 +305,18 @@ impl ClusterWatches {
         fsid: &str,
         search: &Search,
         limit: Duration,
-        closed: &mut UnsearchedPools,
+        unsearched: &mut UnsearchedPools,
     ) -> bool {
-        let read = |connection: Connection| read_watches(&connection, search, limit);
-        let failure = match connection(root, storage).map_or_else(Reading::Unknown, read) {
+        let reading = match connection(root, storage) {
+            Ok(connection) => read_watches(&connection, search, limit),
+            Err(failure) => Reading::Unknown(failure),
+        };
+        let failure = match reading {
             Reading::Known(watches) if watches.fsid == fsid => {
-                search.pools.iter().for_each(|pool| drop(closed.remove(pool)));
-                let refused = watches.closed.into_iter();
-                closed.extend(refused.map(|(pool, failure)| (pool, Some(failure))));
-                self.watch_timeout = self.watch_timeout.max(watches.watch_timeout);
-                self.unread.extend(watches.unread.iter().map(Failure::to_string));
-                self.locks.extend(watches.locks);
-                let addresses =
-                    |watchers: Vec<Watcher>| watchers.into_iter().map(|one| one.address).collect();
-                let images = watches.images.into_iter();
-                self.images.extend(images.map(|(spec, watchers)| (spec, addresses(watchers))));
-                let skipped = Arc::make_mut(&mut self.skipped);
-                skipped.extend(watches.others.iter().map(Spec::to_string));
-                for spec in self.images.keys() {
-                    skipped.remove(&spec.to_string());
+                for pool in &search.pools {
+                    unsearched.remove(pool);
                 }
+                self.add(watches, unsearched);
                 return true;
             }
             Reading::Known(watches) => {
@@ -316,22 +325,46 @@ impl ClusterWatches {
             }
             Reading::Unknown(failure) => failure,
         };
-        for why in closed.values_mut().filter(|why| why.is_none()) {
+        for why in unsearched.values_mut().filter(|why| why.is_none()) {
             *why = Some(failure.clone());
         }
         false
     }
 
+    /// Adds what one search has found.
+    fn add(&mut self, watches: Watches, unsearched: &mut UnsearchedPools) {
+        for (pool, failure) in watches.closed {
+            unsearched.insert(pool, Some(failure));
+        }
+        self.watch_timeout = self.watch_timeout.max(watches.watch_timeout);
+        self.unread.extend(watches.unread.iter().map(Failure::to_string));
+        self.locks.extend(watches.locks);
+        for (spec, watchers) in watches.images {
+            let addresses = watchers.into_iter().map(|watcher| watcher.address).collect();
+            self.images.insert(spec, addresses);
+        }
+        let skipped = Arc::make_mut(&mut self.skipped);
+        skipped.extend(watches.others.iter().map(Spec::to_string));
+        for spec in self.images.keys() {
+            skipped.remove(&spec.to_string());
+        }
+    }
+
+    /// Returns the images that the client at this address watches.
     fn open_by(&self, address: &str) -> Vec<String> {
-        let has_it = |by: &[String]| by.iter().any(|watcher| same_client(watcher, address));
-        let open = self.images.iter().filter(|(_, watchers)| has_it(watchers));
-        open.map(|(spec, _)| spec.to_string()).collect()
+        let mut open = Vec::new();
+        for (spec, watchers) in &self.images {
+            if watchers.iter().any(|watcher| same_client(watcher, address)) {
+                open.push(spec.to_string());
+            }
+        }
+        open
     }
 
     /// Returns all locks of a client, one per line, or `None` if none was found.
     fn locks_of(&self, client: u64) -> Option<String> {
         let locks = self.locks.iter().filter(|(owner, _)| *owner == client);
         let locks: Vec<&str> = locks.map(|(_, lock)| lock.as_str()).collect();
-        (!locks.is_empty()).then(|| locks.join("\n"))
+        if locks.is_empty() { None } else { Some(locks.join("\n")) }
     }
 }

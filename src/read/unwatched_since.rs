@@ -72,14 +72,18 @@ fn silent_while(
     is_unchanged: impl Fn(&str) -> bool,
 ) -> Duration {
     let Ok(first) = records.first_look(client) else { return Duration::ZERO };
-    // Ignore a record that has expired or is dated in the future.
-    let age =
-        first.filter(|first| is_unchanged(&first.locks)).and_then(|it| now.checked_sub(it.at));
-    age.filter(|age| *age <= RECORD_LIFETIME).unwrap_or_else(|| {
-        let record = UnwatchedSince { at: records.since_boot().max(now), locks: locks.to_owned() };
-        records.keep(client, record).unwrap_or_else(|error| log::debug!("{error:#}"));
-        Duration::ZERO
-    })
+    if let Some(first) = first {
+        // A record that has expired, or is dated in the future, does not count.
+        let is_valid = first.at <= now && now - first.at <= RECORD_LIFETIME;
+        if is_valid && is_unchanged(&first.locks) {
+            return now - first.at;
+        }
+    }
+    let record = UnwatchedSince { at: records.since_boot().max(now), locks: locks.to_owned() };
+    if let Err(error) = records.keep(client, record) {
+        log::debug!("{error:#}");
+    }
+    Duration::ZERO
 }
 
 impl UnwatchedRecords for Root {
@@ -93,11 +97,7 @@ impl UnwatchedRecords for Root {
         if let Some(file) = directory.try_file(&file_of(client), OFlag::O_RDONLY)? {
             file.take(MAX_FILE_BYTES).read_to_string(&mut text)?;
         }
-        // A truncated file counts as no record.
-        Ok(text.split_once('\n').and_then(|(at, locks)| {
-            let at = Duration::from_millis(at.parse().ok()?);
-            Some(UnwatchedSince { at, locks: locks.strip_suffix('\n')?.to_owned() })
-        }))
+        Ok(parse_record(&text))
     }
 
     fn keep(&self, client: ClientAddress<'_>, record: UnwatchedSince) -> Result<()> {
@@ -107,15 +107,29 @@ impl UnwatchedRecords for Root {
     }
 
     fn forget<'a>(&self, clients: impl IntoIterator<Item = ClientAddress<'a>>) {
-        let forget = || {
-            // Without the directory there was no first look.
-            let Some(directory) = PrivateDir::open(&self.path(RUN))? else { return Ok(()) };
-            clients.into_iter().try_for_each(|client| directory.remove(&file_of(client)))
-        };
-        if let Err(error) = forget() {
+        if let Err(error) = remove_records(self, clients) {
             log::debug!("cannot forget that clients were not seen: {error:#}");
         }
     }
+}
+
+/// Parses the time in milliseconds, and the lines of the locks. A truncated file is no record.
+fn parse_record(text: &str) -> Option<UnwatchedSince> {
+    let (at, locks) = text.split_once('\n')?;
+    let at = Duration::from_millis(at.parse().ok()?);
+    Some(UnwatchedSince { at, locks: locks.strip_suffix('\n')?.to_owned() })
+}
+
+fn remove_records<'a>(
+    root: &Root,
+    clients: impl IntoIterator<Item = ClientAddress<'a>>,
+) -> Result<()> {
+    // Without the directory there was no first look.
+    let Some(directory) = PrivateDir::open(&root.path(RUN))? else { return Ok(()) };
+    for client in clients {
+        directory.remove(&file_of(client))?;
+    }
+    Ok(())
 }
 
 fn file_of((fsid, address): ClientAddress<'_>) -> String {

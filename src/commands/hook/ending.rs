@@ -158,24 +158,32 @@ impl Ending {
         read_first: impl FnOnce() -> Option<T>,
         own_work: impl FnOnce(Option<T>) -> Result<Exit>,
     ) -> Exit {
-        let run = |script: Script| {
-            let read = read_first();
-            self.run_before_start(&script).map(|()| read)
-        };
-        match self.own_script.script().and_then(|script| script.map_or(Ok(None), run)) {
-            Ok(read) => self.finish(self.supervise(|| own_work(read))),
+        match self.run_own_script_first(read_first) {
+            Ok(read) => {
+                let exit = self.supervise(|| own_work(read));
+                self.finish(exit)
+            }
             Err(error) => {
                 let exit = self.fail_for_own_script(&error);
-                let advice = own_script::advice_if_missing(&self.root, self.vmid);
-                advice.iter().for_each(|advice| say(&advice.text()));
+                if let Some(advice) = own_script::advice_if_missing(&self.root, self.vmid) {
+                    say(&advice.text());
+                }
                 exit
             }
         }
     }
 
+    /// Runs the guest's own script, if it has one, and returns what `read_first` has read before.
+    fn run_own_script_first<T>(&self, read_first: impl FnOnce() -> Option<T>) -> Result<Option<T>> {
+        let Some(script) = self.own_script.script()? else { return Ok(None) };
+        let read = read_first();
+        self.run_before_start(&script)?;
+        Ok(read)
+    }
+
     /// Runs the hook's own work and the guest's own script in any other phase.
     pub fn run(&self, own_work: impl FnOnce() -> Result<Exit>) -> Exit {
-        if self.is_of_stop() {
+        if self.is_stop_phase() {
             let exit = self.with_own_script(Script::run_to_success);
             self.supervise(own_work);
             return exit;
@@ -192,14 +200,14 @@ impl Ending {
         let verdict = StartVerdict::of(reasons);
         let exit = verdict.exit_of_hook(policy);
         self.update(|state| {
-            state.refusal = matches!(exit, Exit::Stopped | Exit::Refused).then_some(exit);
+            state.refusal = as_refusal(exit);
             state.risks = verdict.risks_to_data();
         });
     }
 
     /// Records the final refusal, which from now on even a crash does not lift.
     pub fn refuse(&self, exit: Exit) -> Exit {
-        self.state().refusal = matches!(exit, Exit::Stopped | Exit::Refused).then_some(exit);
+        self.state().refusal = as_refusal(exit);
         self.verdict_fd.confirm_exit_code();
         exit
     }
@@ -207,13 +215,18 @@ impl Ending {
     /// Changes the state, and tells the snippet if a crash now means something else.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state();
-        let before = (state.outlasts_crash(), state.risks.clone());
+        let outlasted_crash = state.outlasts_crash();
+        let earlier_risks = state.risks.clone();
         change(&mut state);
-        match state.outlasts_crash() {
-            now if now == before.0 && state.risks == before.1 => {}
-            false => self.verdict_fd.withdraw(),
-            true if state.risks.is_empty() => self.verdict_fd.confirm_exit_code(),
-            true => self.verdict_fd.confirm_for_risks(&listed(&state.risks)),
+        if state.outlasts_crash() == outlasted_crash && state.risks == earlier_risks {
+            return;
+        }
+        if !state.outlasts_crash() {
+            self.verdict_fd.withdraw();
+        } else if state.risks.is_empty() {
+            self.verdict_fd.confirm_exit_code();
+        } else {
+            self.verdict_fd.confirm_for_risks(&listed(&state.risks));
         }
     }
 
@@ -264,10 +277,13 @@ impl Ending {
     fn supervise(&self, own_work: impl FnOnce() -> Result<Exit>) -> Exit {
         self.state().begun = since_boot();
         self.set_deadline(since_boot() + UNTIL_SETTINGS);
-        let result = catch_unwind(AssertUnwindSafe(own_work)).unwrap_or_else(|_| {
-            Err(anyhow!("rbd-preflight itself failed, see the lines above; please report them"))
-        });
-        result.unwrap_or_else(|error| self.after_fault(&error))
+        match catch_unwind(AssertUnwindSafe(own_work)) {
+            Ok(Ok(exit)) => exit,
+            Ok(Err(error)) => self.after_fault(&error),
+            Err(_panic) => self.after_fault(&anyhow!(
+                "rbd-preflight itself failed, see the lines above; please report them"
+            )),
+        }
     }
 
     /// Ends the process from the watchdog's thread, while the hook's own work is stuck.
@@ -280,13 +296,16 @@ impl Ending {
             Fallback::Report => tell_would_act_unknown(self.vmid, "the check ran out of time"),
             _ => say(&format!("gave up after {} s", (since_boot() - begun).as_secs())),
         }
-        let blocks = fallback == Fallback::Start(OnError::Block);
-        let exit = if blocks { Exit::Deadline } else { Exit::Ready };
-        let exit = self.standing_refusal().unwrap_or(exit);
+        let exit = match self.standing_refusal() {
+            Some(refusal) => refusal,
+            None if fallback == Fallback::Start(OnError::Block) => Exit::Deadline,
+            None => Exit::Ready,
+        };
         shutdown::begin();
-        exit_process(if self.is_of_stop() { exit } else { self.finish(exit) })
+        exit_process(if self.is_stop_phase() { exit } else { self.finish(exit) })
     }
 
+    /// Refuses the start and says so, if an earlier check has found a reason that is not yet gone.
     fn standing_refusal(&self) -> Option<Exit> {
         let exit = self.state().refusal?;
         say("start refused: the problems above are still there, or could not be checked again");
@@ -309,7 +328,7 @@ impl Ending {
         exit
     }
 
-    fn is_of_stop(&self) -> bool {
+    fn is_stop_phase(&self) -> bool {
         matches!(self.phase, HookPhase::PreStop | HookPhase::PostStop)
     }
 
@@ -334,13 +353,17 @@ impl Ending {
     }
 
     fn with_own_script(&self, run: impl FnOnce(&Script) -> Result<()>) -> Exit {
-        let result = self.own_script.script().and_then(|script| {
-            let Some(script) = script else { return Ok(()) };
-            // From here on, the snippet must not run the script a second time.
-            self.verdict_fd.confirm_exit_code();
-            run(&script)
-        });
-        result.map_or_else(|error| self.fail_for_own_script(&error), |()| Exit::Ready)
+        let script = match self.own_script.script() {
+            Ok(Some(script)) => script,
+            Ok(None) => return Exit::Ready,
+            Err(error) => return self.fail_for_own_script(&error),
+        };
+        // From here on, the snippet must not run the script a second time.
+        self.verdict_fd.confirm_exit_code();
+        match run(&script) {
+            Ok(()) => Exit::Ready,
+            Err(error) => self.fail_for_own_script(&error),
+        }
     }
 
     /// A hookscript that cannot run fails the task, as it would without us.
@@ -352,5 +375,13 @@ impl Ending {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the exit code if it means that a finding stops the start.
+fn as_refusal(exit: Exit) -> Option<Exit> {
+    match exit {
+        Exit::Stopped | Exit::Refused => Some(exit),
+        _ => None,
     }
 }

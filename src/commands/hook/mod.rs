@@ -20,6 +20,7 @@ use crate::change::hook::phase::HookPhase;
 use crate::change::session::GuestSession;
 use crate::commands::cli::Hook;
 use crate::commands::hook::ending::{Ending, Fallback};
+use crate::facts::pve::guest::Guest;
 use crate::flow::deadlines::PMXCFS_WAIT;
 use crate::rbd::findings::Code;
 use crate::read::pve::load::{PinnedConfig, load_pinned};
@@ -45,10 +46,13 @@ pub fn run_hook(root: &Root, options: &Hook) -> Exit {
     }
     match options.phase {
         HookPhase::PreStart => {
-            let patience = wait_for_pmxcfs(root, &call);
+            let pmxcfs_wait = wait_for_pmxcfs(root, &call);
             ending.run_pre_start(
                 || PinnedConfig::of_vm(root, options.vmid, call.start()),
-                |pinned| check_guest(root, &HookCall { patience, pinned, ..call.clone() }, &ending),
+                |pinned| {
+                    let call = HookCall { pmxcfs_wait, pinned, ..call.clone() };
+                    check_guest(root, &call, &ending)
+                },
             )
         }
         HookPhase::PostStop => ending.run(|| check_guest(root, &call, &ending)),
@@ -68,7 +72,8 @@ struct HookCall<'a> {
     task: Option<String>,
     migrated_from: Option<String>,
     /// How long the hook's own work may wait for /etc/pve.
-    patience: Duration,
+    pmxcfs_wait: Duration,
+    /// A VM's config from before its own script ran, which is the one that Proxmox VE starts.
     pinned: Option<PinnedConfig>,
 }
 
@@ -76,7 +81,7 @@ impl<'a> HookCall<'a> {
     fn read(root: &Root, options: &'a Hook) -> Self {
         let migrated_from = std::env::var("PVE_MIGRATED_FROM").ok();
         let task = task_of_hook(root);
-        Self { options, task, migrated_from, patience: Duration::ZERO, pinned: None }
+        Self { options, task, migrated_from, pmxcfs_wait: Duration::ZERO, pinned: None }
     }
 
     fn trigger(&self, lock: Option<&str>) -> Option<Trigger> {
@@ -100,53 +105,80 @@ impl<'a> HookCall<'a> {
 /// guest's own script is worth the wait in any mode, since the start fails if it is not found.
 fn wait_for_pmxcfs(root: &Root, call: &HookCall<'_>) -> Duration {
     let end = since_boot() + PMXCFS_WAIT;
-    let is_ordinary = call.trigger(None) == Some(Trigger::BeforeStart);
-    let is_needed = || call.options.own_script.is_some() || is_ordinary && call.may_wait(root);
-    if !root.has_pmxcfs() && is_needed() {
-        let _ = until_ok(PMXCFS_WAIT, || root.has_pmxcfs().then_some(()).ok_or(()));
+    let is_ordinary_start = call.trigger(None) == Some(Trigger::BeforeStart);
+    if !root.has_pmxcfs() {
+        let has_own_script = call.options.own_script.is_some();
+        if has_own_script || (is_ordinary_start && call.may_wait(root)) {
+            // If /etc/pve stays away, the step that needs it reports the error.
+            let _ = until_ok(PMXCFS_WAIT, || if root.has_pmxcfs() { Ok(()) } else { Err(()) });
+        }
     }
-    if is_ordinary { end.saturating_sub(since_boot()) } else { Duration::ZERO }
+    if is_ordinary_start { end.saturating_sub(since_boot()) } else { Duration::ZERO }
 }
 
 /// Handles the pre-start or post-stop phase.
 fn check_guest(root: &Root, call: &HookCall<'_>, ending: &Ending) -> Result<Exit> {
-    let options = call.options;
     let begun = since_boot();
-    let Some((mut session, settings)) = open_session(root, call, ending)? else {
+    let Some((session, settings)) = open_session(root, call, ending)? else {
         return Ok(Exit::Ready);
     };
-    let acts = session.policy.settings.mode.acts();
     match session.policy.trigger {
         Trigger::AfterStop => {
-            post_stop::take_for_stopped(&mut session);
-            let report_only = would_act::session_of(&session, &settings);
-            if acts {
-                post_stop::repair_after_stop(&session, begun, ending);
-            }
-            if let Some(report_only) = report_only {
-                let begun = if acts { since_boot() } else { begun };
-                would_act::tell_after_stop(report_only, begun, ending);
-            }
+            check_after_stop(session, &settings, begun, ending);
             Ok(Exit::Ready)
         }
         Trigger::LookOnly(_) => other_phases::warn_of_living_guest(&session, begun, ending),
-        _ => {
-            let parent = std::os::unix::process::parent_id();
-            session.policy.starter = starter(root, options.vmid, parent);
-            session.policy.ignore_once = ignored_once(options.vmid);
-            let report_only = would_act::session_of(&session, &settings);
-            let mut exit = Exit::Ready;
-            if acts {
-                let _lock = container_lock::hold_for_start(&session);
-                let result = pre_start::decide_on_start(&session, begun, ending);
-                exit = result.unwrap_or_else(|error| ending.after_fault(&error));
+        _ => Ok(check_before_start(session, &settings, begun, ending)),
+    }
+}
+
+/// Decides on the start. If it may go on, also checks the disks that have `mode: report`.
+fn check_before_start(
+    mut session: GuestSession,
+    settings: &Settings,
+    mut begun: Duration,
+    ending: &Ending,
+) -> Exit {
+    let vmid = session.guest.vmid;
+    session.policy.starter = starter(&session.root, vmid, std::os::unix::process::parent_id());
+    session.policy.ignore_once = ignored_once(vmid);
+    let report_only = would_act::session_of(&session, settings);
+    if session.policy.settings.mode.acts() {
+        let exit = {
+            let _lock = container_lock::hold_for_start(&session);
+            match pre_start::decide_on_start(&session, begun, ending) {
+                Ok(exit) => exit,
+                Err(error) => ending.after_fault(&error),
             }
-            if let Some(report_only) = report_only.filter(|_| exit == Exit::Ready) {
-                let begun = if acts { since_boot() } else { begun };
-                would_act::tell_before_start(report_only, begun, ending);
-            }
-            Ok(exit)
+        };
+        if exit != Exit::Ready {
+            return exit;
         }
+        // The disks with `mode: report` have a time limit of their own.
+        begun = since_boot();
+    }
+    if let Some(report_only) = report_only {
+        would_act::tell_before_start(report_only, begun, ending);
+    }
+    Exit::Ready
+}
+
+/// Repairs what the next pre-start would come too late for, and then checks the disks that have
+/// `mode: report`.
+fn check_after_stop(
+    mut session: GuestSession,
+    settings: &Settings,
+    mut begun: Duration,
+    ending: &Ending,
+) {
+    post_stop::take_for_stopped(&mut session);
+    let report_only = would_act::session_of(&session, settings);
+    if session.policy.settings.mode.acts() {
+        post_stop::repair_after_stop(&session, begun, ending);
+        begun = since_boot();
+    }
+    if let Some(report_only) = report_only {
+        would_act::tell_after_stop(report_only, begun, ending);
     }
 }
 
@@ -157,18 +189,16 @@ fn open_session(
     call: &HookCall<'_>,
     ending: &Ending,
 ) -> Result<Option<(GuestSession, Settings)>> {
-    let &HookCall { options, patience, .. } = call;
+    let vmid = call.options.vmid;
     let Some(trigger) = call.trigger(None) else { return Ok(None) };
-    let start = call.start();
 
-    let load = || load_pinned(root, options.vmid, start, call.pinned.as_ref());
-    let retry = |error| if call.may_wait(root) { until_ok(patience, load) } else { Err(error) };
-    let guest = match load().or_else(retry) {
-        Ok((guest, _)) if guest.disks.is_empty() => return Ok(None),
-        Ok((guest, _)) => guest,
+    let guest = match load_guest(root, call) {
+        Ok(guest) if guest.disks.is_empty() => return Ok(None),
+        Ok(guest) => guest,
         Err(error) => {
             // The guest's disks are unknown, but its own settings still apply.
-            let settings = load_readable_settings(root).0.for_guest(options.vmid, [""; 0]);
+            let no_storages: [&str; 0] = [];
+            let settings = load_readable_settings(root).0.for_guest(vmid, no_storages);
             if settings.mode == Mode::Off {
                 return Ok(None);
             }
@@ -176,37 +206,59 @@ fn open_session(
             return Err(error);
         }
     };
+    // The lock in the guest's config can show that this is a migration or a restore.
     let Some(trigger) = call.trigger(guest.locked()) else { return Ok(None) };
 
-    let (settings, settings_error) = load_settings_beside_guest(root, options.vmid, patience);
+    let (settings, settings_error) = load_settings_beside_guest(root, vmid, call.pmxcfs_wait);
     let mut session = GuestSession::with(root, guest, &settings).with_trigger(trigger);
-    session.policy.start = start;
+    session.policy.start = call.start();
     session.pinned.clone_from(&call.pinned);
     session.policy.is_acting = session.policy.trigger.is_by_pve();
     // This includes `mode: off` in the last valid version of a file that is now unreadable.
     let is_off = session.policy.settings.mode == Mode::Off;
     if !is_off {
         ending.set_fallback(Fallback::of(&session.policy));
-        settings_error.map_or(Ok(()), Err)?;
+        if let Some(error) = settings_error {
+            return Err(error);
+        }
     }
     if session.policy.trigger != Trigger::AfterStop {
         messages::tell_settings_problems(&session.settings_problems);
     }
-    Ok((!is_off).then_some((session, settings)))
+    if is_off {
+        return Ok(None);
+    }
+    Ok(Some((session, settings)))
+}
+
+/// Loads the guest's config. If that fails, it retries for as long as the call may wait for
+/// /etc/pve.
+fn load_guest(root: &Root, call: &HookCall<'_>) -> Result<Guest> {
+    let load = || load_pinned(root, call.options.vmid, call.start(), call.pinned.as_ref());
+    let mut loaded = load();
+    if loaded.is_err() && call.may_wait(root) {
+        loaded = until_ok(call.pmxcfs_wait, load);
+    }
+    let (guest, _storages) = loaded?;
+    Ok(guest)
 }
 
 /// Returns the codes to ignore if this start was requested by `start --ignore`.
 fn ignored_once(vmid: u32) -> Vec<Code> {
-    let given = std::env::var(ignore_once::VARIABLE).ok().and_then(|text| IgnoreOnce::parse(&text));
+    let Ok(text) = std::env::var(ignore_once::VARIABLE) else { return Vec::new() };
+    let Some(request) = IgnoreOnce::parse(&text) else { return Vec::new() };
     // Process ancestry comes from the real /proc, whatever `--root` says.
     let system = Root::new("/");
-    let parent = std::os::unix::process::parent_id();
-    let given = given.filter(|given| given.is_for(vmid, above(&system, parent)));
-    let codes = given.map(|given| given.codes).unwrap_or_default();
-    for code in codes.iter().filter(|code| code.risks_data()) {
-        messages::say(&format!("{code} is not ignored: that can put data at risk"));
+    let ancestors = above(&system, std::os::unix::process::parent_id());
+    if !request.is_for(vmid, ancestors) {
+        return Vec::new();
     }
-    codes
+    for code in &request.codes {
+        if code.risks_data() {
+            messages::say(&format!("{code} is not ignored: that can put data at risk"));
+        }
+    }
+    request.codes
 }
 
 /// Loads the settings, retrying until the guest's config is visible too. An unmounted /etc/pve
@@ -214,12 +266,15 @@ fn ignored_once(vmid: u32) -> Vec<Code> {
 fn load_settings_beside_guest(
     root: &Root,
     vmid: u32,
-    patience: Duration,
+    pmxcfs_wait: Duration,
 ) -> (Settings, Option<anyhow::Error>) {
     let mut last = None;
-    let _ = until_ok(patience, || {
+    let _ = until_ok(pmxcfs_wait, || {
         last = Some(load_readable_settings(root));
-        find_guest(root, vmid).ok().flatten().ok_or(())
+        match find_guest(root, vmid) {
+            Ok(Some(_)) => Ok(()),
+            Ok(None) | Err(_) => Err(()),
+        }
     });
     last.unwrap_or_else(|| load_readable_settings(root))
 }

@@ -19,6 +19,7 @@ use crate::flow::world::{Clock, RunEvent};
 use crate::journal::deferred_starts::UNIT;
 use crate::node::guest::RealGuest;
 use crate::node::world::{RealWorld, disk_state};
+use crate::plan::assessment::GuestReport;
 use crate::report::deferred_starts::{starts_later, why_not_started};
 use crate::report::text;
 use crate::settings::Mode;
@@ -32,10 +33,10 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     let starter = policy.starter;
     let deadlines = Deadlines::of_hook(begun, policy);
     ending.set_deadline(deadlines.watchdog);
-    let ceph = (deadlines.ceph - begun).as_secs();
-    let total = (deadlines.answer - begun).as_secs();
     log::info!(
-        "guest {vmid}: started by {starter}; the hook has {total} s, {ceph} s of them for Ceph"
+        "guest {vmid}: started by {starter}; the hook has {} s, {} s of them for Ceph",
+        (deadlines.answer - begun).as_secs(),
+        (deadlines.ceph - begun).as_secs()
     );
 
     // The blockers that were printed last.
@@ -55,26 +56,17 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     let world = RealWorld::new(&session.root, say);
     let answer = decide_start(&world, vmid, starter, &mut |patience| {
         let report = run.repair(patience);
-        (report.as_ref().map_or(DiskState::Ready, disk_state), report)
+        let disks = match &report {
+            Ok(report) => disk_state(report),
+            // A check that has failed is no reason to defer the start.
+            Err(_) => DiskState::Ready,
+        };
+        (disks, report)
     });
     let refusal = match answer {
         HookAnswer::ByDisks(report) => {
-            let report = report?;
-            let exit = report.start_verdict().exit_of_hook(policy);
-            if exit == Exit::Ready {
-                ending.set_reasons(&[], policy);
-            } else {
-                ending.refuse(exit);
-            }
-            let answer = if exit == Exit::Ready { "the start goes on" } else { "start refused" };
-            log::info!("guest {vmid}: {answer}");
-            tell_decision(session, &report, exit, &printed.borrow(), world.now() - begun);
-            if exit == Exit::Ready {
-                if policy.settings.mode == Mode::Repair {
-                    image_meta::record_guest_clients(session, &report.survey);
-                }
-                note_start(&session.root, &report.survey);
-            }
+            let elapsed = world.now() - begun;
+            let exit = allow_or_refuse(session, &report?, &printed.borrow(), elapsed, ending);
             if exit != Exit::Ready && starter == Starter::Person && world.files.starts_later(vmid) {
                 say(starts_later());
             }
@@ -92,4 +84,32 @@ pub fn decide_on_start(session: &GuestSession, begun: Duration, ending: &Ending)
     let exit = ending.refuse(Exit::Stopped);
     say(&format!("{}: {refusal}", text::title(&session.guest)));
     Ok(exit)
+}
+
+/// Lets the start go on or refuses it, according to the last check. `printed` has the blockers that
+/// the task log shows already.
+fn allow_or_refuse(
+    session: &GuestSession,
+    report: &GuestReport,
+    printed: &str,
+    elapsed: Duration,
+    ending: &Ending,
+) -> Exit {
+    let policy = &session.policy;
+    let vmid = session.guest.vmid;
+    let exit = report.start_verdict().exit_of_hook(policy);
+    if exit != Exit::Ready {
+        ending.refuse(exit);
+        log::info!("guest {vmid}: start refused");
+        tell_decision(session, report, exit, printed, elapsed);
+        return exit;
+    }
+    ending.set_reasons(&[], policy);
+    log::info!("guest {vmid}: the start goes on");
+    tell_decision(session, report, exit, printed, elapsed);
+    if policy.settings.mode == Mode::Repair {
+        image_meta::record_guest_clients(session, &report.survey);
+    }
+    note_start(&session.root, &report.survey);
+    exit
 }

@@ -22,12 +22,10 @@ pub fn allow(survey: &Survey, disk: &DiskFacts) -> Result<(), String> {
         return Err(format!("it is not known whether a live client owns its lock: {failure}"));
     }
     // If there is no lock, or its owner watches the image, the rules for watchers apply instead.
-    let Some((owner, life)) = owner_without_watch(disk).zip(lock_owner_liveness(survey, disk))
-    else {
-        return Ok(());
-    };
+    let Some(owner) = owner_without_watch(disk) else { return Ok(()) };
+    let Some(liveness) = lock_owner_liveness(survey, disk) else { return Ok(()) };
     let who = format!("the owner of its lock, {} at {},", owner.client, owner.address);
-    match life {
+    match liveness {
         LockOwnerLiveness::Alive(open) => Err(format!("{who} is alive: {}", open.join(", "))),
         LockOwnerLiveness::Unknown(why) => Err(format!("{who} may be alive: {why}")),
         LockOwnerLiveness::Fenced | LockOwnerLiveness::Dead | LockOwnerLiveness::NotYet(_) => {
@@ -43,8 +41,8 @@ pub fn allow_now(survey: &Survey, action: &Action) -> Result<(), Objection> {
         // These take no lock over.
         return Ok(());
     }
-    let is_target = |disk: &&DiskFacts| survey.is_of(disk, action.target.identity()) == Same::Yes;
-    let Some(disk) = survey.disks.iter().find(is_target) else {
+    let image = action.target.identity();
+    let Some(disk) = survey.disks.iter().find(|disk| survey.is_of(disk, image) == Same::Yes) else {
         return Err(Objection::No("a fresh check does not find the image".to_owned()));
     };
     allow(survey, disk).map_err(Objection::No)?;

@@ -98,89 +98,133 @@ use std::borrow::Cow;
 pub fn diagnose(survey: &Survey, policy: &Policy) -> Vec<Finding> {
     let mut findings = start_requirements::findings(survey);
     findings.extend(modes::findings(survey, policy));
-    let survey = &*looked_at(survey, policy);
+    let survey = &*without_skipped_disks(survey, policy);
     findings.extend(guest::findings(survey, policy));
     findings.extend(guest_settings::findings(survey));
     findings.extend(keys::findings(survey));
     findings.extend(cluster::findings(survey));
     findings.extend(protocol::of_qemu(survey, &policy.trigger));
-    findings.extend(blocklisted_clients::findings(survey, &allow_here(survey, policy)));
+    findings.extend(blocklisted_clients::findings(survey, &allow_unmapping(survey, policy)));
     for disk in &survey.disks {
         findings.extend(of_disk(survey, policy, disk));
     }
+
+    // Decide which findings stop the start, and which repairs are made.
     for finding in &mut findings {
-        let by_settings = || is_ignored(survey, policy, finding);
-        if finding.severity > Severity::Warning
-            && (by_settings() || policy.ignores_once(finding.code))
-        {
-            finding.ignored_once = !by_settings();
-            finding.severity = Severity::Warning;
-            finding.ignored = true;
-        }
+        demote_if_ignored(survey, policy, finding);
     }
     pool_availability::keep_off_full_pools(&mut findings, survey);
     rebuild_budget::share_out(&mut findings, survey, policy);
-    for finding in findings.iter_mut().filter(|finding| finding.remedy.unrepaired.is_some()) {
-        let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
-        // A client that does not stop the start still forbids its repairs, and may be dead.
-        let is_watched = |disk| second_writer::has_excused_watch(survey, &policy.settings, disk);
-        finding.remedy.unrepaired_for_now =
-            safety::may_allow_later(survey, disk) || disk.is_some_and(is_watched);
-    }
-    if StartVerdict::of(&findings).needs() > Needs::Repair {
-        // A guest that will not start needs no disk mapped.
-        for finding in findings.iter_mut().filter(|finding| finding.code == Code::NotMapped) {
-            finding.remedy.leave_unrepaired("not needed until the guest can start".to_owned());
+    for finding in &mut findings {
+        if finding.remedy.unrepaired.is_some() {
+            finding.remedy.unrepaired_for_now = may_be_repaired_later(survey, policy, finding);
         }
     }
+    withhold_needless_maps(&mut findings);
     maps_without_hook::offer_maps(survey, policy, &mut findings);
-    findings.iter_mut().for_each(|finding| disk_role::fit_advice(survey, finding));
-    findings.iter_mut().for_each(|finding| other_user::fit_advice(survey, finding));
+
+    // Fit the advice to the guest's situation.
+    for finding in &mut findings {
+        disk_role::fit_advice(survey, finding);
+        other_user::fit_advice(survey, finding);
+    }
     running_task::fit_advice(survey, &mut findings);
     condition::put_first(survey, &mut findings);
-    findings.iter_mut().for_each(|finding| finding.remedy.name_guest(survey.guest.vmid));
-    findings.iter_mut().for_each(|finding| external_cluster::direct_advice(survey, finding));
+    for finding in &mut findings {
+        finding.remedy.name_guest(survey.guest.vmid);
+        external_cluster::direct_advice(survey, finding);
+    }
+
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     findings
 }
 
 /// Returns the survey without skipped storages and without disks that a start does not need.
-fn looked_at<'a>(survey: &'a Survey, policy: &Policy) -> Cow<'a, Survey> {
-    let off = |storage: &str| modes::skips_storage(survey, policy, storage);
-    let needed = |disk: &DiskFacts| disk.disk.is_needed_at_start();
-    let named = survey.disks.iter().map(|disk| &disk.disk.storage);
-    let refused = survey.guest.refusals.iter().map(|refusal| &refusal.storage);
-    if survey.disks.iter().all(needed) && !named.chain(refused).any(|storage| off(storage)) {
+fn without_skipped_disks<'a>(survey: &'a Survey, policy: &Policy) -> Cow<'a, Survey> {
+    let is_skipped = |storage: &str| modes::skips_storage(survey, policy, storage);
+    let keeps_all_disks = survey
+        .disks
+        .iter()
+        .all(|disk| disk.disk.is_needed_at_start() && !is_skipped(&disk.disk.storage));
+    let keeps_all_refusals =
+        survey.guest.refusals.iter().all(|refusal| !is_skipped(&refusal.storage));
+    if keeps_all_disks && keeps_all_refusals {
         return Cow::Borrowed(survey);
     }
-    let mut survey = survey.clone();
-    let (kept, idle): (Vec<_>, Vec<_>) = survey.disks.into_iter().partition(needed);
-    let is_on = |disks: &[DiskFacts], id: &str| disks.iter().any(|disk| disk.disk.storage == id);
-    survey.storages.retain(|id, _| !off(id) && (is_on(&kept, id) || !is_on(&idle, id)));
-    survey.disks = kept;
-    survey.disks.retain(|disk| !off(&disk.disk.storage));
-    survey.guest.refusals.retain(|refusal| !off(&refusal.storage));
-    Cow::Owned(survey)
+    let mut kept = survey.clone();
+    kept.storages.retain(|id, _| !is_skipped(id) && !has_only_unneeded_disks(survey, id));
+    kept.disks.retain(|disk| disk.disk.is_needed_at_start() && !is_skipped(&disk.disk.storage));
+    kept.guest.refusals.retain(|refusal| !is_skipped(&refusal.storage));
+    Cow::Owned(kept)
+}
+
+/// Whether the guest has disks on a storage, and a start needs none of them.
+fn has_only_unneeded_disks(survey: &Survey, storage: &str) -> bool {
+    let disks: Vec<&DiskFacts> =
+        survey.disks.iter().filter(|disk| disk.disk.storage == storage).collect();
+    !disks.is_empty() && !disks.iter().any(|disk| disk.disk.is_needed_at_start())
+}
+
+/// Turns a finding into a warning if the settings or `start --ignore` name its code.
+fn demote_if_ignored(survey: &Survey, policy: &Policy, finding: &mut Finding) {
+    if finding.severity <= Severity::Warning {
+        return;
+    }
+    let by_settings = is_ignored_by_settings(survey, policy, finding);
+    if by_settings || policy.ignores_once(finding.code) {
+        finding.ignored_once = !by_settings;
+        finding.severity = Severity::Warning;
+        finding.ignored = true;
+    }
 }
 
 /// Whether the settings ignore a finding: those of its disk's storage, of every storage on its
 /// cluster, or of the guest.
-fn is_ignored(survey: &Survey, policy: &Policy, finding: &Finding) -> bool {
-    let by = |storage: Option<&str>| policy.ignored(storage).contains(&finding.code);
-    let disk = survey.disks.iter().find(|disk| Some(&disk.disk.key) == finding.disk.as_ref());
-    let by_all = |storages: &[String]| {
-        !storages.is_empty() && storages.iter().all(|storage| by(Some(storage)))
-    };
-    match disk {
-        Some(disk) => by(Some(&disk.disk.storage)),
-        None => by(None) || by_all(&finding.storages),
+fn is_ignored_by_settings(survey: &Survey, policy: &Policy, finding: &Finding) -> bool {
+    let code = &finding.code;
+    if let Some(disk) = disk_of(survey, finding) {
+        return policy.ignored(Some(&disk.disk.storage)).contains(code);
     }
+    if policy.ignored(None).contains(code) {
+        return true;
+    }
+    !finding.storages.is_empty()
+        && finding.storages.iter().all(|storage| policy.ignored(Some(storage)).contains(code))
+}
+
+/// Whether the reason for which a finding's repair is withheld may go away by itself.
+fn may_be_repaired_later(survey: &Survey, policy: &Policy, finding: &Finding) -> bool {
+    let disk = disk_of(survey, finding);
+    if safety::may_allow_later(survey, disk) {
+        return true;
+    }
+    // A client that does not stop the start still forbids its repairs, and may be dead.
+    disk.is_some_and(|disk| second_writer::has_excused_watch(survey, &policy.settings, disk))
+}
+
+/// A guest that will not start needs no disk mapped.
+fn withhold_needless_maps(findings: &mut [Finding]) {
+    if StartVerdict::of(findings).needs() <= Needs::Repair {
+        return;
+    }
+    for finding in findings {
+        if finding.code == Code::NotMapped {
+            finding.remedy.leave_unrepaired("not needed until the guest can start".to_owned());
+        }
+    }
+}
+
+fn disk_of<'a>(survey: &'a Survey, finding: &Finding) -> Option<&'a DiskFacts> {
+    let key = finding.disk.as_ref()?;
+    survey.disks.iter().find(|disk| disk.disk.key == *key)
 }
 
 /// # Errors
 /// Why leftover mappings on this node must not be touched.
-fn allow_here(survey: &Survey, policy: &Policy) -> Result<(), String> {
-    survey.storages.keys().try_for_each(|storage| policy.allow(storage))?;
+fn allow_unmapping(survey: &Survey, policy: &Policy) -> Result<(), String> {
+    for storage in survey.storages.keys() {
+        policy.allow(storage)?;
+    }
     safety::allow_guest(survey)
 }
 
@@ -199,7 +243,7 @@ fn of_disk(survey: &Survey, policy: &Policy, disk: &DiskFacts) -> Vec<Finding> {
         findings.extend(maps_without_hook::findings(&image, policy));
         findings.extend(protocol::finding(&image, maps));
     }
-    findings.extend(before_hook(survey, policy, disk, &findings));
+    findings.extend(hook_comes_too_late(survey, policy, disk, &findings));
     for finding in &mut findings {
         finding.disk = Some(disk.disk.key.clone());
         finding.image = disk.spec().map(|spec| spec.to_string());
@@ -218,32 +262,40 @@ fn limit_for_dropped_disk(finding: &mut Finding, disk: &DiskFacts) {
     if !(disk.has_unknown_choice() && SECOND_WRITER.contains(&finding.code)) {
         finding.severity = finding.severity.min(Severity::Warning);
     }
-    let why = match disk.has_unknown_choice() {
-        true => "Proxmox VE may not see this disk",
-        false => "Proxmox VE does not see this disk",
+    let why = if disk.has_unknown_choice() {
+        "Proxmox VE may not see this disk"
+    } else {
+        "Proxmox VE does not see this disk"
     };
     finding.remedy.leave_unrepaired(why.to_owned());
 }
 
 /// Says that the hook comes too late for a disk, if it has one of these `findings` or would share a
 /// dead kernel client.
-fn before_hook(
+fn hook_comes_too_late(
     survey: &Survey,
     policy: &Policy,
     disk: &DiskFacts,
     findings: &[Finding],
 ) -> Option<Finding> {
-    let needs_repair = |finding: &Finding| {
-        finding.severity > Severity::Note && !object_map_advice::is_left_by_repair(finding)
+    let by_dead_client = match policy.trigger {
+        // Only these runs come before Proxmox VE's own map, and can warn of it.
+        Trigger::ByHand | Trigger::AfterStop => maps_without_hook::hook_too_late(survey, disk),
+        _ => None,
     };
-    let is_forecast = matches!(policy.trigger, Trigger::ByHand | Trigger::AfterStop);
-    let by_dead_client = is_forecast.then(|| maps_without_hook::hook_too_late(survey, disk));
-    let finding = by_dead_client.flatten().or_else(|| {
-        let is_too_late = disk.disk.before_hook && findings.iter().any(needs_repair);
-        is_too_late.then(|| Finding::new(Code::CloudinitBeforeHook, ""))
-    })?;
+    let finding = match by_dead_client {
+        Some(finding) => finding,
+        None if disk.disk.before_hook && findings.iter().any(needs_repair) => {
+            Finding::new(Code::CloudinitBeforeHook, "")
+        }
+        None => return None,
+    };
     Some(match maps_without_hook::start_by_hand(&survey.guest, policy) {
         Some(advice) => finding.advised(&advice),
         None => finding,
     })
+}
+
+fn needs_repair(finding: &Finding) -> bool {
+    finding.severity > Severity::Note && !object_map_advice::is_left_by_repair(finding)
 }

@@ -130,6 +130,17 @@ impl Finding {
         self.remedy.kind == RemedyKind::Wait
     }
 
+    fn is_failed_reading(&self) -> bool {
+        self.severity == Severity::Unknown
+    }
+
+    /// Whether `start --ignore` can get a guest past this finding: the start may well succeed, and
+    /// no data is at risk.
+    fn may_be_ignored(&self) -> bool {
+        let may_start = self.is_failed_reading() || self.code.has(Trait::MayStartAnyway);
+        may_start && !self.code.risks_data()
+    }
+
     /// Whether it blocks the start only while a process has the device open, which may be brief.
     pub fn is_held_briefly(&self) -> bool {
         matches!(self.code, Code::MappingBusy | Code::MappingOtherImage)
@@ -147,29 +158,50 @@ impl<'a> StartVerdict<'a> {
     }
 
     pub fn verdict(self) -> Verdict {
-        let left = self.0.iter().filter(|finding| !finding.is_repaired());
-        match Verdict::by_gravest(left.map(|finding| finding.severity).max()) {
-            Verdict::Ready if self.0.iter().any(Finding::is_repaired) => Verdict::Repairable,
+        let unrepaired = self.0.iter().filter(|finding| !finding.is_repaired());
+        let gravest = unrepaired.map(|finding| finding.severity).max();
+        match Verdict::by_gravest(gravest) {
+            Verdict::Ready if self.has_repairs() => Verdict::Repairable,
             verdict => verdict,
         }
+    }
+
+    fn has_repairs(self) -> bool {
+        self.0.iter().any(Finding::is_repaired)
     }
 
     pub fn stops(self) -> bool {
         self.0.iter().any(Finding::stops)
     }
 
+    /// Returns what it takes to remove the hardest of the reasons against the start.
     pub fn needs(self) -> Needs {
-        let needs = |reason: &Finding| match reason.remedy.kind {
-            RemedyKind::Automatic => Needs::Repair,
-            _ if self.is_transient(reason) => Needs::Time,
-            RemedyKind::Manual if reason.remedy.unrepaired.is_none() => Needs::Administrator,
-            _ => Needs::OtherCircumstances,
-        };
-        self.stopping().map(needs).max().unwrap_or(Needs::Nothing)
+        self.stopping().map(|reason| self.needed_for(reason)).max().unwrap_or(Needs::Nothing)
+    }
+
+    fn needed_for(self, reason: &Finding) -> Needs {
+        if reason.is_repaired() {
+            Needs::Repair
+        } else if self.is_transient(reason) {
+            Needs::Time
+        } else if reason.remedy.kind == RemedyKind::Manual && reason.remedy.unrepaired.is_none() {
+            Needs::Administrator
+        } else {
+            Needs::OtherCircumstances
+        }
     }
 
     fn stopping(self) -> impl Iterator<Item = &'a Finding> {
         self.0.iter().filter(|finding| finding.stops())
+    }
+
+    fn failed_readings(self) -> impl Iterator<Item = &'a Finding> {
+        self.0.iter().filter(|finding| finding.is_failed_reading())
+    }
+
+    /// Yields all findings about the disk of `reason`, or none if it is not about a disk.
+    fn of_same_disk(self, reason: &Finding) -> impl Iterator<Item = &'a Finding> {
+        self.0.iter().filter(move |other| other.disk.is_some() && other.disk == reason.disk)
     }
 
     /// The exit code of `check`.
@@ -187,20 +219,27 @@ impl<'a> StartVerdict<'a> {
     /// say otherwise, a failed read never blocks a start, and a cluster that is not ready yet does
     /// not block an automated one ([`Self::awaits_cluster`]).
     pub fn exit_of_hook(self, policy: &Policy) -> Exit {
-        match self.exit_by_reasons() {
-            _ if policy.settings.on_error == OnError::Block => self.exit(),
-            Some(Exit::Stopped) if policy.starter != Starter::Person && self.awaits_cluster() => {
-                Exit::Ready
-            }
-            refusal => refusal.unwrap_or(Exit::Ready),
+        if policy.settings.on_error == OnError::Block {
+            return self.exit();
         }
+        let Some(refusal) = self.exit_by_reasons() else { return Exit::Ready };
+        let is_automated = policy.starter != Starter::Person;
+        if refusal == Exit::Stopped && is_automated && self.awaits_cluster() {
+            return Exit::Ready;
+        }
+        refusal
     }
 
     /// Returns the exit code for refusing the start now, or `None` if nothing blocks it. A blocking
     /// finding takes precedence over a failed read.
     pub fn exit_by_reasons(self) -> Option<Exit> {
-        let exit = if self.verdict() == Verdict::Refused { Exit::Refused } else { Exit::Stopped };
-        self.stops().then_some(exit)
+        if !self.stops() {
+            None
+        } else if self.verdict() == Verdict::Refused {
+            Some(Exit::Refused)
+        } else {
+            Some(Exit::Stopped)
+        }
     }
 
     /// Returns the codes of the blockers that put data at risk. They outlast a crash of the hook.
@@ -210,16 +249,19 @@ impl<'a> StartVerdict<'a> {
 
     /// The reasons against the start in one line: `scsi0: in-use-elsewhere`.
     pub fn reasons_in_short(self) -> String {
-        let place = |reason: &Finding| reason.disk.clone().unwrap_or_else(|| "guest".to_owned());
-        Vec::from_iter(self.reasons().map(|it| format!("{}: {}", place(it), it.code))).join(", ")
+        let mut reasons = Vec::new();
+        for reason in self.reasons() {
+            let subject = reason.disk.as_deref().unwrap_or("guest");
+            reasons.push(format!("{subject}: {}", reason.code));
+        }
+        reasons.join(", ")
     }
 
     /// Whether the only blocker is a cluster that does not serve the disks yet. Proxmox VE waits
     /// for the cluster when it maps them, whereas a refused start is not retried at boot or by the
     /// HA manager.
     pub fn awaits_cluster(self) -> bool {
-        let awaits = |reason: &Finding| reason.code.has(Trait::AwaitsCluster);
-        self.stops() && self.stopping().all(awaits)
+        self.stops() && self.stopping().all(|reason| reason.code.has(Trait::AwaitsCluster))
     }
 
     /// Whether Ceph does not serve the disks yet, and may soon.
@@ -242,7 +284,7 @@ impl<'a> StartVerdict<'a> {
 
     /// The reasons against the start, and the readings that failed.
     pub fn reasons_and_failures(self) -> impl Iterator<Item = &'a Finding> {
-        self.reasons().chain(self.0.iter().filter(|finding| finding.severity == Severity::Unknown))
+        self.reasons().chain(self.failed_readings())
     }
 
     /// The warnings that may be the cause of what stops the start.
@@ -261,28 +303,29 @@ impl<'a> StartVerdict<'a> {
     /// Whether a blocker is transient. That includes a repair withheld on a disk with another
     /// transient blocker, which is most likely why it was withheld.
     fn is_transient(self, reason: &Finding) -> bool {
-        let same_disk = |other: &Finding| reason.disk.is_some() && other.disk == reason.disk;
-        let unrepaired = reason.remedy.unrepaired.is_some();
-        reason.waits()
-            || unrepaired
-                && (reason.remedy.unrepaired_for_now
-                    || self.stopping().any(|other| other.waits() && same_disk(other)))
+        if reason.waits() {
+            return true;
+        }
+        if reason.remedy.unrepaired.is_none() {
+            return false;
+        }
+        reason.remedy.unrepaired_for_now
+            || self.of_same_disk(reason).any(|other| other.stops() && other.waits())
     }
 
     /// Returns the codes that must be ignored for the guest to start, including those already given
     /// to `start --ignore`. Returns `None` if one of them would make the start fail anyway, or put
     /// data at risk.
     pub fn codes_to_ignore(self, on_error: OnError) -> Option<BTreeSet<Code>> {
-        let is_unknown = |finding: &Finding| finding.severity == Severity::Unknown;
-        let counts = |finding: &&Finding| !is_unknown(finding) || on_error == OnError::Block;
-        let reasons: Vec<&Finding> = self.reasons_and_failures().filter(counts).collect();
-        let may_start = |reason: &&Finding| {
-            (is_unknown(reason) || reason.code.has(Trait::MayStartAnyway))
-                && !reason.code.risks_data()
-        };
-        let is_offered = !reasons.is_empty() && reasons.iter().all(may_start);
-        let all = reasons.into_iter().chain(self.0.iter().filter(|finding| finding.ignored_once));
-        is_offered.then(|| all.map(|finding| finding.code).collect())
+        let mut reasons: Vec<&Finding> = self.reasons().collect();
+        if on_error == OnError::Block {
+            reasons.extend(self.failed_readings());
+        }
+        if reasons.is_empty() || !reasons.iter().all(|reason| reason.may_be_ignored()) {
+            return None;
+        }
+        reasons.extend(self.0.iter().filter(|finding| finding.ignored_once));
+        Some(reasons.iter().map(|reason| reason.code).collect())
     }
 
     /// Returns the findings for which Proxmox VE itself refuses the start, regardless of repairs.
@@ -292,22 +335,26 @@ impl<'a> StartVerdict<'a> {
 
     /// The reasons for which the start that follows this run will be refused, whatever is repaired.
     pub fn reasons_after_repair(self, trigger: &Trigger) -> Vec<&'a Finding> {
-        let is_fixed = |reason: &Finding| match reason.remedy.kind {
+        if !trigger.comes_before_a_start() {
+            return Vec::new();
+        }
+        self.stopping().filter(|reason| !self.is_gone_by_start(reason, trigger)).collect()
+    }
+
+    fn is_gone_by_start(self, reason: &Finding, trigger: &Trigger) -> bool {
+        match reason.remedy.kind {
             RemedyKind::Automatic => true,
             // At boot, the start comes later, so there is time for this to clear.
             RemedyKind::Wait => matches!(trigger, Trigger::AtBoot { .. }),
             RemedyKind::Manual | RemedyKind::Hint | RemedyKind::None => {
                 self.is_unmapped_first(reason)
             }
-        };
-        let refuses = |reason: &&Finding| reason.stops() && !is_fixed(reason);
-        self.0.iter().filter(|_| trigger.comes_before_a_start()).filter(refuses).collect()
+        }
     }
 
     /// Whether the repair is withheld while the disk is mapped, and an unmap is planned.
     fn is_unmapped_first(self, reason: &Finding) -> bool {
-        let same_disk = |other: &&Finding| other.disk.is_some() && other.disk == reason.disk;
-        let mut actions = self.0.iter().filter(same_disk).flat_map(|other| &other.remedy.actions);
+        let mut actions = self.of_same_disk(reason).flat_map(|other| &other.remedy.actions);
         reason.remedy.unrepaired.is_some()
             && actions.any(|action| matches!(action.change, Change::Unmap { .. }))
     }
@@ -319,32 +366,27 @@ impl<'a> StartVerdict<'a> {
 
     /// What the hook waits for; `None` if waiting changes nothing.
     pub fn wait_reason(self, survey: &Survey) -> Option<WaitReason> {
-        let mut failed = self.0.iter().filter(|finding| finding.severity == Severity::Unknown);
         match self.verdict() {
-            Verdict::Refused | Verdict::Blocked => {
-                (self.needs() <= Needs::Time).then(|| self.first_wait_reason(survey))
+            Verdict::Refused | Verdict::Blocked if self.needs() <= Needs::Time => {
+                Some(self.first_wait_reason(survey))
             }
-            Verdict::Unknown => {
-                let may_succeed = survey.is_unanswered()
-                    || !failed.all(|finding| finding.code.has(Trait::OfThisNode));
-                may_succeed.then_some(WaitReason::Reading)
-            }
-            Verdict::Repairable | Verdict::Ready => None,
+            Verdict::Unknown if self.may_read_later(survey) => Some(WaitReason::Reading),
+            _ => None,
         }
     }
 
+    /// Whether a failed reading may succeed the next time. It will not if this node lacks something.
+    fn may_read_later(self, survey: &Survey) -> bool {
+        survey.is_unanswered()
+            || self.failed_readings().any(|finding| !finding.code.has(Trait::OfThisNode))
+    }
+
     fn first_wait_reason(self, survey: &Survey) -> WaitReason {
-        // After a failed read, it is not known whether the client is gone.
-        let unread = |reason: &Finding| {
-            let same_disk = |other: &&Finding| reason.disk.is_some() && other.disk == reason.disk;
-            reason.waits()
-                && self.0.iter().filter(same_disk).any(|other| other.code == Code::ImageUnreadable)
-        };
-        if self.reasons().any(|reason| reason.code.has(Trait::MayAnswerLater) || unread(reason)) {
+        if self.reasons().any(|reason| self.needs_answer(reason)) {
             WaitReason::Answer
         } else if self.reasons().any(|reason| reason.remedy.unrepaired_for_now) {
             WaitReason::Repair
-        } else if !self.reasons().filter(|reason| reason.waits()).all(Finding::is_held_briefly) {
+        } else if self.reasons().any(|reason| reason.waits() && !reason.is_held_briefly()) {
             WaitReason::Watcher
         } else if has_old_process(survey) {
             WaitReason::OldProcess
@@ -353,15 +395,30 @@ impl<'a> StartVerdict<'a> {
         }
     }
 
+    /// Whether only an answer from Ceph can remove a reason.
+    fn needs_answer(self, reason: &Finding) -> bool {
+        if reason.code.has(Trait::MayAnswerLater) {
+            return true;
+        }
+        // After a failed read, it is not known whether the client is gone.
+        reason.waits() && self.of_same_disk(reason).any(|other| other.code == Code::ImageUnreadable)
+    }
+
     /// What to do after a check; `None` if there is nothing to do.
     pub fn next_step(self) -> Option<NextStep> {
-        match (self.verdict(), self.0.iter().any(Finding::is_repaired)) {
-            (Verdict::Unknown, false) => Some(NextStep::Unknown),
-            (Verdict::Ready, _) => None,
-            (_, false) if self.reasons().all(Finding::waits) => None,
-            (_, false) => Some(NextStep::Administrator),
-            (_, true) if self.needs() > Needs::Repair => Some(NextStep::RepairAndMore),
-            (_, true) => Some(NextStep::Repair),
+        let verdict = self.verdict();
+        if verdict == Verdict::Ready {
+            None
+        } else if self.has_repairs() && self.needs() > Needs::Repair {
+            Some(NextStep::RepairAndMore)
+        } else if self.has_repairs() {
+            Some(NextStep::Repair)
+        } else if verdict == Verdict::Unknown {
+            Some(NextStep::Unknown)
+        } else if self.reasons().all(Finding::waits) {
+            None
+        } else {
+            Some(NextStep::Administrator)
         }
     }
 }

@@ -15,11 +15,13 @@
 //! - Its cookie lies in the memory of no process on this node.
 
 use crate::base::reading::Reading;
+use crate::facts::client_evidence::WatchesOfLastStart;
 use crate::facts::last_start::{EarlierWatch, StartNote};
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::features::Features;
 use crate::rbd::lock::Watcher;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -47,51 +49,82 @@ fn left_at(survey: &Survey, disk: &DiskFacts, watch: &Watcher) -> Option<Duratio
     // A client needs the lock to write.
     let has_no_writer =
         facts.features.contains(Features::EXCLUSIVE_LOCK) && facts.lock.known()?.lockers.is_empty();
-    let _ = node.kernel.mappings.known()?;
-    let unowned = start.unowned_cookies.known()?;
-    let has_no_process = |watch: &Watcher| {
-        node.has_own_client(&watch.address)
-            && !survey.is_own_kernel_client(&watch.address)
-            && USER_SPACE.contains(&watch.cookie)
-            && unowned.contains(&watch.cookie)
-    };
-    if !is_stopped_here || !has_no_writer || !has_no_process(watch) {
+    if !is_stopped_here || !has_no_writer || !has_no_process(survey, start, watch) {
         return None;
     }
-    let before = start.note.images.get(&image_key(survey, disk)?)?;
-    let earlier = |watch: &Watcher| before.iter().find(|it| it.watcher.has_same_client(watch));
-    let failed_at = match earlier(watch) {
+    let before_start = start.note.images.get(&image_key(survey, disk)?)?;
+    let failed_at = match earlier_watch(before_start, watch) {
         // Only a living client renews its watch.
         Some(earlier) if earlier.watcher.cookie != watch.cookie => return None,
         // Two starts in a row failed. The second does not extend the first watch's timeout.
         Some(earlier) => earlier.left_at?,
         None => {
+            let new_watches = facts
+                .watchers
+                .known()?
+                .iter()
+                .filter(|other| earlier_watch(before_start, other).is_none())
+                .filter(|other| has_no_process(survey, start, other));
             // QEMU opens an image once, so one of two new watches is another client's.
-            let is_new = |watch: &&Watcher| earlier(watch).is_none() && has_no_process(watch);
-            (facts.watchers.known()?.iter().filter(is_new).count() == 1)
-                .then_some(start.failed_at)?
+            if new_watches.count() != 1 {
+                return None;
+            }
+            start.failed_at
         }
     };
-    (start.now.checked_sub(failed_at)? <= *start.watch_timeout.known()?).then_some(failed_at)
+    let age = start.now.checked_sub(failed_at)?;
+    if age > *start.watch_timeout.known()? {
+        // Ceph would have dropped a dead client's watch by now.
+        return None;
+    }
+    Some(failed_at)
+}
+
+/// Whether a watch is known to come from a librbd client of this node whose process is gone.
+fn has_no_process(survey: &Survey, start: &WatchesOfLastStart, watch: &Watcher) -> bool {
+    // Without the list of mappings, the watch could be the kernel's.
+    if survey.node.kernel.mappings.known().is_none() {
+        return false;
+    }
+    let Some(unowned_cookies) = start.unowned_cookies.known() else { return false };
+    survey.node.has_own_client(&watch.address)
+        && !survey.is_own_kernel_client(&watch.address)
+        && USER_SPACE.contains(&watch.cookie)
+        && unowned_cookies.contains(&watch.cookie)
+}
+
+/// Returns the watch that the same client had before the start.
+fn earlier_watch<'a>(
+    before_start: &'a [EarlierWatch],
+    watch: &Watcher,
+) -> Option<&'a EarlierWatch> {
+    before_start.iter().find(|earlier| earlier.watcher.has_same_client(watch))
 }
 
 /// The name of a disk's image in a [`StartNote`]; `None` unless QEMU opens it with librbd.
 fn image_key(survey: &Survey, disk: &DiskFacts) -> Option<String> {
-    let image = survey.identity(disk).filter(|_| disk.disk.access == RbdDriver::Librbd)?;
+    if disk.disk.access != RbdDriver::Librbd {
+        return None;
+    }
+    let image = survey.identity(disk)?;
     Some(format!("{}/{}/{}", image.fsid, image.pool, image.id?))
 }
 
 /// Returns the record of a start that is allowed at `at`, measured since boot.
 pub fn start_note(survey: &Survey, at: Duration) -> StartNote {
-    let of_disk = |disk: &DiskFacts| {
-        let earlier = |watcher: &Watcher| EarlierWatch {
+    let mut note = StartNote { at, images: BTreeMap::new() };
+    for disk in &survey.disks {
+        let Some(key) = image_key(survey, disk) else { continue };
+        let Some(watchers) = disk.facts().and_then(|facts| facts.watchers.known()) else {
+            continue;
+        };
+        let watches = watchers.iter().map(|watcher| EarlierWatch {
             watcher: watcher.clone(),
             left_at: left_at(survey, disk, watcher),
-        };
-        let watches = disk.facts()?.watchers.known()?.iter().map(earlier).collect();
-        Some((image_key(survey, disk)?, watches))
-    };
-    StartNote { at, images: survey.disks.iter().filter_map(of_disk).collect() }
+        });
+        note.images.insert(key, watches.collect());
+    }
+    note
 }
 
 #[cfg(test)]

@@ -46,6 +46,10 @@ pub enum ClientDoubt {
 }
 
 impl WatcherKind {
+    fn blocks_start(&self) -> bool {
+        !matches!(self, Self::Kernel | Self::LeftByFailedStart(_)) && !self.lets_map()
+    }
+
     /// Whether the image may be mapped while this client has it open.
     fn lets_map(&self) -> bool {
         matches!(self, Self::OwnRun(_) | Self::Rebuild(_) | Self::MirrorDaemon | Self::Manager)
@@ -93,10 +97,7 @@ impl<'a> ImageClients<'a> {
 
     /// Returns the clients that block a start. Empty if the watchers could not be read.
     pub fn in_the_way(&self) -> impl Iterator<Item = &User<'a>> {
-        let is_harmless = |who: &WatcherKind| {
-            matches!(who, WatcherKind::Kernel | WatcherKind::LeftByFailedStart(_))
-        };
-        self.0.iter().flatten().filter(move |user| !is_harmless(&user.who) && !user.who.lets_map())
+        self.0.iter().flatten().filter(|user| user.who.blocks_start())
     }
 
     /// The watches of one kind of user.
@@ -120,37 +121,48 @@ struct Evidence<'a, 'b> {
 impl Evidence<'_, '_> {
     /// Classifies a watcher by its address.
     fn who(&self, watcher: &Watcher) -> WatcherKind {
-        // A kernel client has one address for all its mappings.
-        let kernel = self.mapped.iter().any(|mapping| mapping.client_address == watcher.address);
-        let daemons =
-            self.disk.mirror_daemons.as_ref().and_then(Reading::known).into_iter().flatten();
-        // rbd-mirror's watches on the pool and on the image have different cookies. A lock owner
-        // always counts as a writer.
-        let mirror = daemons
-            .into_iter()
-            .any(|daemon| (daemon.client, &daemon.address) == (watcher.client, &watcher.address))
-            && !self.facts.is_locked_by(watcher);
-        let managers = self.disk.manager.as_ref().and_then(|manager| manager.clients.known());
-        let manager =
-            managers.into_iter().flatten().any(|client| same_client(client, &watcher.address));
-        let dead = || {
-            let blocklist = blocklist_of(self.survey, self.disk);
-            blocklist.is_some_and(|list| entry_of(&watcher.address, list).is_some())
-        };
         let records = self.facts.records();
         if let Some(rebuild) =
             records.and_then(|records| records.rebuild_by(&self.facts.id, watcher))
         {
             return WatcherKind::Rebuild(rebuild.node.clone());
         }
-        match () {
-            () if kernel => WatcherKind::Kernel,
-            () if mirror => WatcherKind::MirrorDaemon,
-            () if manager => WatcherKind::Manager,
-            () if dead() => WatcherKind::Dead,
-            () => left_by_failed_start(self.survey, self.disk, watcher)
-                .map_or(WatcherKind::Other, WatcherKind::LeftByFailedStart),
+        // A kernel client has one address for all its mappings.
+        if self.mapped.iter().any(|mapping| mapping.client_address == watcher.address) {
+            return WatcherKind::Kernel;
         }
+        if self.is_mirror_daemon(watcher) {
+            return WatcherKind::MirrorDaemon;
+        }
+        if self.is_manager(watcher) {
+            return WatcherKind::Manager;
+        }
+        let blocklist = blocklist_of(self.survey, self.disk);
+        if blocklist.is_some_and(|list| entry_of(&watcher.address, list).is_some()) {
+            return WatcherKind::Dead;
+        }
+        match left_by_failed_start(self.survey, self.disk, watcher) {
+            Some(age) => WatcherKind::LeftByFailedStart(age),
+            None => WatcherKind::Other,
+        }
+    }
+
+    fn is_mirror_daemon(&self, watcher: &Watcher) -> bool {
+        let Some(Reading::Known(daemons)) = &self.disk.mirror_daemons else { return false };
+        // A lock's owner always counts as a writer.
+        if self.facts.is_locked_by(watcher) {
+            return false;
+        }
+        // rbd-mirror's watches on the pool and on the image have different cookies.
+        daemons
+            .iter()
+            .any(|daemon| daemon.client == watcher.client && daemon.address == watcher.address)
+    }
+
+    fn is_manager(&self, watcher: &Watcher) -> bool {
+        let Some(manager) = &self.disk.manager else { return false };
+        let Some(clients) = manager.clients.known() else { return false };
+        clients.iter().any(|client| same_client(client, &watcher.address))
     }
 
     /// Identifies the client of another run of this tool on this node: the one named in the image
@@ -161,37 +173,42 @@ impl Evidence<'_, '_> {
         {
             return;
         }
-        let here = |user: &User| {
+        let mut unexplained_here = users.iter_mut().filter(|user| {
             user.who == WatcherKind::Other && self.survey.node.has_own_client(&user.watcher.address)
-        };
-        let mut all = users.iter_mut().filter(|user| here(user));
-        if let (Some(user), None) = (all.next(), all.next()) {
+        });
+        if let (Some(user), None) = (unexplained_here.next(), unexplained_here.next()) {
             user.who = WatcherKind::OwnRun(*run);
         }
     }
 
     /// Marks unexplained clients that may be rbd-mirror or the manager.
     fn doubt(&self, users: &mut [User]) {
-        let task = self.disk.manager.as_ref().and_then(|manager| {
-            let failure = manager.clients.failure()?;
-            Some(ClientDoubt::Manager(manager.task.known()?.clone()?, failure.clone()))
-        });
-        let daemon = match &self.disk.mirror_daemons {
-            Some(Reading::Unknown(failure)) => Some(ClientDoubt::Mirror(failure.clone())),
-            _ => None,
-        };
-        let mut others: Vec<&mut User> = users
+        let mut unexplained: Vec<&mut User> = users
             .iter_mut()
             .filter(|user| matches!(user.who, WatcherKind::Other | WatcherKind::Dead))
             .collect();
         // The manager opens images with a single client.
-        let task = task.filter(|_| others.len() == 1);
-        for user in &mut others {
-            let daemon = daemon.clone().filter(|_| !self.facts.is_locked_by(user.watcher));
-            if let Some(doubt) = daemon.or_else(|| task.clone()) {
+        let manager_doubt = if unexplained.len() == 1 { self.manager_doubt() } else { None };
+        let mirror_failure = self.disk.mirror_daemons.as_ref().and_then(Reading::failure);
+        for user in &mut unexplained {
+            let doubt = match mirror_failure {
+                Some(failure) if !self.facts.is_locked_by(user.watcher) => {
+                    Some(ClientDoubt::Mirror(failure.clone()))
+                }
+                _ => manager_doubt.clone(),
+            };
+            if let Some(doubt) = doubt {
                 user.who = WatcherKind::Unsure(doubt);
             }
         }
+    }
+
+    /// Returns a doubt if the manager has a task for the image, and its clients could not be read.
+    fn manager_doubt(&self) -> Option<ClientDoubt> {
+        let manager = self.disk.manager.as_ref()?;
+        let failure = manager.clients.failure()?;
+        let task = manager.task.known()?.as_ref()?;
+        Some(ClientDoubt::Manager(task.clone(), failure.clone()))
     }
 }
 

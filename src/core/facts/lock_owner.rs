@@ -47,13 +47,16 @@ pub fn owner_without_watch(disk: &DiskFacts) -> Option<&Locker> {
 /// Returns the indices of the disks whose lock owner must be searched for, because no cheaper
 /// check shows whether it is alive.
 pub fn disks_needing_owner_search(survey: &Survey) -> Vec<usize> {
-    let is_unknown = |disk: &usize| {
-        matches!(
-            lock_owner_liveness(survey, &survey.disks[*disk]),
-            Some(LockOwnerLiveness::Unknown(_))
-        )
-    };
-    (0..survey.disks.len()).filter(|disk| !is_expected_open(survey) && is_unknown(disk)).collect()
+    if is_expected_open(survey) {
+        return Vec::new();
+    }
+    let mut indices = Vec::new();
+    for (index, disk) in survey.disks.iter().enumerate() {
+        if let Some(LockOwnerLiveness::Unknown(_)) = lock_owner_liveness(survey, disk) {
+            indices.push(index);
+        }
+    }
+    indices
 }
 
 /// Whether the search for a lock's owner covers only the guest's own images. In a start by HA that
@@ -82,30 +85,46 @@ pub fn lock_owner_liveness(survey: &Survey, disk: &DiskFacts) -> Option<LockOwne
     if lost_owner(disk).is_some() {
         return Some(LockOwnerLiveness::Dead);
     }
-    let look = disk.lock_owner.as_ref();
-    let mut open = open_here(survey, owner);
-    let elsewhere = look.into_iter().flat_map(|look| &look.open);
-    open.extend(elsewhere.map(|spec| format!("it has {spec} open")));
-    Some(match (open.is_empty(), blocklist, look) {
-        (false, Some(_), _) => LockOwnerLiveness::Alive(open),
-        (false, None, _) => {
-            let open = open.join(", ");
-            LockOwnerLiveness::Unknown(format!(
-                "{open}; it is not known whether it is on the blocklist"
-            ))
-        }
-        (true, _, Some(look)) => match (by_other_images(look), survey.cluster_facts(disk)) {
-            (LockOwnerLiveness::NotYet(_), Some(cluster))
-                if needs_only_one_check(survey, cluster, owner) =>
-            {
-                LockOwnerLiveness::Dead
-            }
-            (liveness, _) => liveness,
-        },
-        (true, _, None) => {
-            LockOwnerLiveness::Unknown("its other images were not checked".to_owned())
-        }
-    })
+    let signs_of_life = signs_of_life(survey, disk, owner);
+    if signs_of_life.is_empty() {
+        return Some(liveness_of_silent_owner(survey, disk, owner));
+    }
+    // A client that was fenced a moment ago still has its devices and its watches.
+    if blocklist.is_none() {
+        let signs = signs_of_life.join(", ");
+        let why = format!("{signs}; it is not known whether it is on the blocklist");
+        return Some(LockOwnerLiveness::Unknown(why));
+    }
+    Some(LockOwnerLiveness::Alive(signs_of_life))
+}
+
+/// Judges an owner that has shown no sign of life.
+fn liveness_of_silent_owner(
+    survey: &Survey,
+    disk: &DiskFacts,
+    owner: &Locker,
+) -> LockOwnerLiveness {
+    let Some(search) = &disk.lock_owner else {
+        return LockOwnerLiveness::Unknown("its other images were not checked".to_owned());
+    };
+    let needs_one_check = survey
+        .cluster_facts(disk)
+        .is_some_and(|cluster| needs_only_one_check(survey, cluster, owner));
+    match by_other_images(search) {
+        LockOwnerLiveness::NotYet(_) if needs_one_check => LockOwnerLiveness::Dead,
+        liveness => liveness,
+    }
+}
+
+/// Decides liveness from a search that has found no watch of the owner.
+fn by_other_images(search: &OwnerLook) -> LockOwnerLiveness {
+    if let Some(first) = search.unread.first() {
+        return LockOwnerLiveness::Unknown(format!("not all images could be checked: {first}"));
+    }
+    match search.watch_timeout.saturating_sub(search.unwatched_for) {
+        0 => LockOwnerLiveness::Dead,
+        seconds_left => LockOwnerLiveness::NotYet(seconds_left),
+    }
 }
 
 /// Whether HA makes this start, and the owner is known to be on another host. HA starts only a few
@@ -117,35 +136,35 @@ pub fn needs_only_one_check(survey: &Survey, cluster: &ClusterFacts, owner: &Loc
         && !cluster.is_of_this_node(&owner.address)
 }
 
-/// Decides liveness from the search of other guests' images.
-fn by_other_images(look: &OwnerLook) -> LockOwnerLiveness {
-    match (look.unread.first(), look.watch_timeout.saturating_sub(look.unwatched_for)) {
-        (Some(first), _) => {
-            LockOwnerLiveness::Unknown(format!("not all images could be checked: {first}"))
-        }
-        (None, 0) => LockOwnerLiveness::Dead,
-        (None, left) => LockOwnerLiveness::NotYet(left),
-    }
-}
-
 /// The OSD blocklist of a disk's cluster, if it could be read.
 pub fn blocklist_of<'a>(survey: &'a Survey, disk: &DiskFacts) -> Option<&'a [BlocklistEntry]> {
     survey.cluster_facts(disk)?.blocklist.known().map(Vec::as_slice)
 }
 
-/// Lists what the owner has open, according to this node's kernel and the guest's other images.
-fn open_here(survey: &Survey, owner: &Locker) -> Vec<String> {
-    let own =
-        survey.mappings().filter(|mapping| same_client(&mapping.client_address, &owner.address));
-    let here = own.map(|Mapping { image, id, .. }| {
-        format!("it is this node's kernel client and has {image} mapped at /dev/rbd{id}")
-    });
-    let watching = survey.disks.iter().filter_map(|disk| {
-        let mut watchers = disk.facts()?.watchers.known()?.iter();
-        let watches = watchers.any(|watcher| same_client(&watcher.address, &owner.address));
-        watches.then(|| format!("it has {} open", disk.disk.volid))
-    });
-    here.chain(watching).collect()
+/// Lists what the owner has open, according to this node's kernel, the guest's other images and the
+/// search of the cluster.
+fn signs_of_life(survey: &Survey, disk: &DiskFacts, owner: &Locker) -> Vec<String> {
+    let mut signs = Vec::new();
+    for Mapping { image, id, client_address, .. } in survey.mappings() {
+        if same_client(client_address, &owner.address) {
+            signs.push(format!(
+                "it is this node's kernel client and has {image} mapped at /dev/rbd{id}"
+            ));
+        }
+    }
+    for other_disk in &survey.disks {
+        let Some(facts) = other_disk.facts() else { continue };
+        let Some(watchers) = facts.watchers.known() else { continue };
+        if watchers.iter().any(|watcher| same_client(&watcher.address, &owner.address)) {
+            signs.push(format!("it has {} open", other_disk.disk.volid));
+        }
+    }
+    if let Some(search) = &disk.lock_owner {
+        for image in &search.open {
+            signs.push(format!("it has {image} open"));
+        }
+    }
+    signs
 }
 
 #[cfg(test)]

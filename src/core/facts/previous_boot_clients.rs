@@ -18,7 +18,6 @@ use crate::facts::process::ProcessIdentity;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::rbd::address::same_client;
-use crate::rbd::lock::Watcher;
 
 /// Moves provably dead clients out of the watcher lists. Any remaining watcher may be alive.
 pub fn add_dead_clients(survey: &mut Survey) {
@@ -40,16 +39,10 @@ fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
         return None;
     }
     let qemu = if recorded.boot == *evidence.boot.as_ref()? {
-        let may_be_kernels = disk.disk.access != RbdDriver::Librbd
-            || survey.node.kernel.mappings.failure().is_some();
-        Some(
-            recorded
-                .process
-                .as_ref()
-                .filter(|qemu| !may_be_kernels && is_gone(evidence, qemu))?
-                .pid,
-        )
+        // Within one boot, a client is only known to be dead if its QEMU has exited.
+        Some(exited_qemu(survey, disk, recorded)?.pid)
     } else if evidence.own_boots.contains(&recorded.boot) {
+        // The node has rebooted since, so it does not matter which process had the client.
         None
     } else {
         return None;
@@ -58,30 +51,58 @@ fn lost_client(survey: &Survey, disk: &DiskFacts) -> Option<LostClient> {
     Some(LostClient { client: recorded.client, address: recorded.address.clone(), watches, qemu })
 }
 
+/// Returns the QEMU process of a recorded librbd client, if that process is certain to be gone.
+fn exited_qemu<'a>(
+    survey: &Survey,
+    disk: &DiskFacts,
+    recorded: &'a GuestClient,
+) -> Option<&'a ProcessIdentity> {
+    // A kernel client outlives QEMU. Without the list of mappings, this client could be one.
+    if disk.disk.access != RbdDriver::Librbd || survey.node.kernel.mappings.failure().is_some() {
+        return None;
+    }
+    recorded.process.as_ref().filter(|qemu| is_gone(&survey.node.client_evidence, qemu))
+}
+
 fn is_of_this_machine(survey: &Survey, disk: &DiskFacts, recorded: &GuestClient) -> bool {
     let evidence = &survey.node.client_evidence;
+    let is_same_machine = recorded.machine.is_some() && recorded.machine == evidence.machine;
+    if recorded.node != survey.node.name || !is_same_machine {
+        return false;
+    }
+    if evidence.own_addresses.contains(&recorded.address) {
+        return true;
+    }
     // Behind NAT, the cluster knows this node by the address of the tool's own client. Other
     // machines have that address too, so the client must have been found in QEMU or in the kernel.
-    let is_certain = recorded.process.is_some() || disk.disk.access == RbdDriver::Krbd;
+    let was_found_here = recorded.process.is_some() || disk.disk.access == RbdDriver::Krbd;
     let mut clusters = survey.clusters.iter().filter_map(Reading::known);
-    let is_here = evidence.own_addresses.contains(&recorded.address)
-        || (is_certain && clusters.any(|cluster| cluster.is_of_this_node(&recorded.address)));
-    let is_same_machine = recorded.machine.is_some() && recorded.machine == evidence.machine;
-    recorded.node == survey.node.name && is_same_machine && is_here
+    was_found_here && clusters.any(|cluster| cluster.is_of_this_node(&recorded.address))
 }
 
 /// Whether a kernel mapping or another client uses the address. Blocklisting works by address.
 fn is_address_in_use(survey: &Survey, recorded: &GuestClient) -> bool {
-    let is_other = |it: &Watcher| same_client(&it.address, &recorded.address) && !recorded.is(it);
-    let watchers = survey.disks.iter().filter_map(|disk| disk.facts()?.watchers.known());
-    survey.is_own_kernel_client(&recorded.address) || watchers.flatten().any(is_other)
+    if survey.is_own_kernel_client(&recorded.address) {
+        return true;
+    }
+    survey
+        .disks
+        .iter()
+        .filter_map(|disk| disk.facts()?.watchers.known())
+        .flatten()
+        .any(|watcher| same_client(&watcher.address, &recorded.address) && !recorded.is(watcher))
 }
 
 /// Whether a process of this boot is certain to have exited with all its threads.
 fn is_gone(evidence: &ClientEvidence, process: &ProcessIdentity) -> bool {
-    let now = evidence.processes.get(&process.pid).and_then(Reading::known);
-    process.namespace == evidence.pid_namespace
-        && now.is_some_and(|now| {
-            now.is_none_or(|it| it.started != process.started || it.has_exited())
-        })
+    // In another PID namespace, the same number means another process.
+    if process.namespace != evidence.pid_namespace {
+        return false;
+    }
+    match evidence.processes.get(&process.pid) {
+        Some(Reading::Known(None)) => true,
+        // With another start time, the PID has been reused.
+        Some(Reading::Known(Some(now))) => now.started != process.started || now.has_exited(),
+        Some(Reading::Unknown(_)) | None => false,
+    }
 }

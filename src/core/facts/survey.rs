@@ -237,12 +237,18 @@ impl StorageFacts {
     /// node: those Proxmox VE uses, minus any that only repeat the node's defaults.
     pub fn arguments_by_hand(&self) -> Vec<String> {
         let all = rbd_arguments(&self.section, &self.connection);
-        let is_needed = |pair: &&[String]| match pair[0].as_str() {
-            "-p" | "--namespace" => true,
-            "-n" if self.connection.user != ADMIN => true,
-            _ => !self.reached_by_default,
-        };
-        all.chunks(2).filter(is_needed).flatten().cloned().collect()
+        let mut needed = Vec::new();
+        for option_and_value in all.chunks(2) {
+            let is_needed = match option_and_value[0].as_str() {
+                "-p" | "--namespace" => true,
+                "-n" if self.connection.user != ADMIN => true,
+                _ => !self.reached_by_default,
+            };
+            if is_needed {
+                needed.extend_from_slice(option_and_value);
+            }
+        }
+        needed
     }
 }
 
@@ -385,8 +391,9 @@ impl Survey {
     /// Returns this node's kernel mappings of the disk's image. Snapshot mappings are read-only and
     /// are ignored.
     pub fn mapped(&self, disk: &DiskFacts) -> Reading<Vec<Mapping>> {
-        let is_disk = |m: &&Mapping| self.is_mapping_of(disk, m);
-        self.node.kernel.mappings.map(|all| all.iter().filter(is_disk).cloned().collect())
+        self.node.kernel.mappings.map(|all| {
+            all.iter().filter(|mapping| self.is_mapping_of(disk, mapping)).cloned().collect()
+        })
     }
 
     pub fn is_mapping_of(&self, disk: &DiskFacts, mapping: &Mapping) -> bool {
@@ -409,16 +416,20 @@ impl Survey {
     /// were mapped under its name or Proxmox VE's device link points to them. This can happen
     /// because `rbd rename` does not check whether an image is mapped.
     pub fn wrong_devices<'a>(&'a self, disk: &'a DiskFacts) -> impl Iterator<Item = &'a Mapping> {
-        let own = self.identity(disk);
-        let linked = disk.linked_number();
+        self.mappings().filter(move |mapping| self.is_wrong_device(disk, mapping))
+    }
+
+    fn is_wrong_device(&self, disk: &DiskFacts, mapping: &Mapping) -> bool {
         // If the image was not read, its ID is unknown and no mapping can be ruled wrong.
-        let read =
-            disk.facts().is_some() || disk.reading.as_ref().is_some_and(ImageReading::is_gone);
-        self.mappings().filter(move |mapping| {
-            let theirs = ImageIdentity { id: None, ..mapping.identity() };
-            let by_name = mapping.snapshot.is_none() && own.is_some_and(|own| own.may_be(theirs));
-            read && (by_name || linked == Some(mapping.id)) && !self.is_mapping_of(disk, mapping)
-        })
+        let is_gone = disk.reading.as_ref().is_some_and(ImageReading::is_gone);
+        if disk.facts().is_none() && !is_gone {
+            return false;
+        }
+        let mapped_name = ImageIdentity { id: None, ..mapping.identity() };
+        let has_disks_name = mapping.snapshot.is_none()
+            && self.identity(disk).is_some_and(|image| image.may_be(mapped_name));
+        let is_linked = disk.linked_number() == Some(mapping.id);
+        (has_disks_name || is_linked) && !self.is_mapping_of(disk, mapping)
     }
 
     /// Yields this node's kernel mappings, or nothing if they could not be read.
@@ -428,14 +439,17 @@ impl Survey {
 
     /// Yields the mappings whose kernel client is blocklisted, each with its blocklist entry.
     pub fn dead_mappings(&self) -> impl Iterator<Item = (&Mapping, &BlocklistEntry)> {
-        self.mappings().filter_map(|mapping| {
-            // Two users may reach one cluster, and only one of them may read the blocklist.
-            let here =
-                self.clusters.iter().filter_map(Reading::known).filter(|c| c.fsid == mapping.fsid);
-            let lists = here.filter_map(|cluster| cluster.blocklist.known());
-            let entry = lists.filter_map(|list| entry_of(&mapping.client_address, list)).next()?;
-            Some((mapping, entry))
-        })
+        self.mappings().filter_map(|mapping| Some((mapping, self.entry_of_mapping(mapping)?)))
+    }
+
+    fn entry_of_mapping(&self, mapping: &Mapping) -> Option<&BlocklistEntry> {
+        // Two users may reach one cluster, and only one of them may read the blocklist.
+        self.clusters
+            .iter()
+            .filter_map(Reading::known)
+            .filter(|cluster| cluster.fsid == mapping.fsid)
+            .filter_map(|cluster| cluster.blocklist.known())
+            .find_map(|blocklist| entry_of(&mapping.client_address, blocklist))
     }
 
     /// Returns the blocklist entry of a device's kernel client, if the device is dead.
@@ -481,20 +495,26 @@ impl Survey {
     /// less than `connect_timeout`, since its timeouts do not prove that a cluster is down.
     #[must_use]
     pub fn timeouts_are_ours(mut self) -> Self {
-        let of_clusters = self.clusters.iter_mut().filter_map(|cluster| match cluster {
-            Reading::Unknown(failure) => Some(failure),
-            Reading::Known(_) => None,
-        });
-        let of_images = self.disks.iter_mut().filter_map(|disk| match &mut disk.reading {
-            Some(ImageReading::Unknown(failure)) => Some(failure),
-            _ => None,
-        });
-        for failure in of_clusters.chain(of_images).filter(|failure| failure.is_no_answer()) {
-            failure.origin = Origin::Late;
-            failure.message = "there was not enough time left to wait for an answer".to_owned();
-            failure.errno = None;
+        for cluster in &mut self.clusters {
+            if let Reading::Unknown(failure) = cluster {
+                blame_own_deadline(failure);
+            }
+        }
+        for disk in &mut self.disks {
+            if let Some(ImageReading::Unknown(failure)) = &mut disk.reading {
+                blame_own_deadline(failure);
+            }
         }
         self
+    }
+}
+
+/// Rewrites a failure that says "no answer", so that it is not held against the cluster.
+fn blame_own_deadline(failure: &mut Failure) {
+    if failure.is_no_answer() {
+        failure.origin = Origin::Late;
+        failure.message = "there was not enough time left to wait for an answer".to_owned();
+        failure.errno = None;
     }
 }
 

@@ -35,9 +35,9 @@
 //! # For how long in all
 //!
 //! Until `deadline` after the hook began. If it is not a person who starts the guest (HA, the boot,
-//! a backup), the four middle rows may go on for `watcher_grace` after that: 160 s in all. The
-//! target of a migration gets 5 s, changes nothing and always goes on ([`Deadlines::of_hook`]). The
-//! same holds for disks with `mode: report` ([`WOULD_ACT`]).
+//! a backup), the waits for a client, a process or a repair may take `watcher_grace` longer, which
+//! makes 160 s in all. On the target of a migration, the hook has 5 s, changes nothing and never
+//! refuses ([`Deadlines::of_hook`]). The same holds for disks with `mode: report` ([`WOULD_ACT`]).
 //!
 //! # What happens at the deadline
 //!
@@ -198,7 +198,7 @@ impl Deadlines {
         }
     }
 
-    /// The same after a start.
+    /// Returns the same two values for the hook after a start.
     pub fn after_start(begun: Duration, policy: &Policy, guest: &Guest) -> (Self, Duration) {
         let usual = Self::within(begun, AFTER_START);
         let longer = begun + AFTER_START.max(policy.settings.check_deadline);
@@ -208,8 +208,8 @@ impl Deadlines {
         }
     }
 
-    /// The same before a stop. Without the record that the hook writes then, the guest would read
-    /// zeros after its next start, so it has as long as a check.
+    /// Returns the same two values for the hook before a stop. It has as long as a check, because
+    /// without the record that it writes then, the guest would read zeros after its next start.
     pub fn before_stop(begun: Duration, policy: &Policy) -> (Self, Duration) {
         let usual = Self::within(begun, policy.settings.check_deadline);
         (usual, usual.watchdog)
@@ -222,8 +222,10 @@ impl Deadlines {
         policy: &Policy,
         guest: &Guest,
     ) -> Option<Duration> {
-        let has_such_disk = guest.disks.iter().any(Disk::is_mapped_without_hook);
-        has_such_disk.then(|| self.watchdog.max(begun + policy.settings.deadline))
+        if !guest.disks.iter().any(Disk::is_mapped_without_hook) {
+            return None;
+        }
+        Some(self.watchdog.max(begun + policy.settings.deadline))
     }
 
     /// Lets surveys go on until `end`. Changes and the watchdog keep their times.
@@ -235,7 +237,8 @@ impl Deadlines {
     /// Ceph has answered, so the checks that follow may take until the run has to answer.
     pub fn ceph_has_answered(&mut self, now: Duration) {
         let rest = Self::within(now, self.answer.saturating_sub(now));
-        (self.changes, self.surveys) = (rest.changes, rest.surveys);
+        self.changes = rest.changes;
+        self.surveys = rest.surveys;
     }
 
     /// When the wait for a cause ends at the latest.
@@ -274,10 +277,10 @@ impl Deadlines {
     ) -> Option<TimeLimit> {
         let is_rebuild = batch.iter().any(Action::may_take_long);
         let budget = rebuild_budget::left_after(rebuilds, policy);
-        let usual = if is_rebuild {
-            budget.map_or(LONGEST_REBUILD, |budget| budget.min(LONGEST_REBUILD))
-        } else {
-            policy.settings.command_timeout
+        let usual = match budget {
+            _ if !is_rebuild => policy.settings.command_timeout,
+            Some(budget) => budget.min(LONGEST_REBUILD),
+            None => LONGEST_REBUILD,
         };
         // An `rbd` that is killed keeps its image in use for `watcher_grace`. So a change that the
         // start does not need ends that long before the last survey.
@@ -293,7 +296,10 @@ impl Deadlines {
             Urgency::Optional(_) => (Duration::ZERO, Duration::ZERO),
         };
         let limit = usual.min(self.left_for_changes(now).saturating_sub(reserved));
-        (limit >= minimum).then_some(TimeLimit { limit, cut: limit < usual })
+        if limit < minimum {
+            return None;
+        }
+        Some(TimeLimit { limit, cut: limit < usual })
     }
 }
 

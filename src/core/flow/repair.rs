@@ -29,7 +29,7 @@ use crate::plan::change_source::{ChangeSource, RepairFindings, allow_now};
 use crate::plan::earlier_reasons::{EarlierReasons, postpone_repair};
 use crate::plan::locks_left_to_start::leave_locks;
 use crate::plan::order::{plan, until_next_survey};
-use crate::plan::urgency::{Urgency, put_back, urgency};
+use crate::plan::urgency::{self, Urgency, put_back};
 use crate::rbd::action::{Action, ActionReport, ActionResult, Change, is_same_image};
 use crate::rbd::features::Features;
 use crate::rbd::findings::{Advice, Code, RemedyKind, Severity};
@@ -109,11 +109,25 @@ impl CheckProgress {
     ) -> GuestReport {
         // A change that was never tried has not failed, so a start checks again before it gives up.
         if self.has_untried_change && policy.trigger.starts() {
-            for remedy in findings.iter_mut().map(|finding| &mut finding.remedy) {
-                remedy.unrepaired_for_now = remedy.unrepaired.is_some();
+            for finding in &mut findings {
+                finding.remedy.unrepaired_for_now = finding.remedy.unrepaired.is_some();
             }
         }
         GuestReport { survey, findings, actions: self.changes }
+    }
+}
+
+/// The diagnosis that a plan was made from. It decides how urgent each change is.
+#[derive(Clone, Copy)]
+struct PlanBasis<'a> {
+    survey: &'a Survey,
+    findings: &'a [Finding],
+    planned: &'a [Action],
+}
+
+impl PlanBasis<'_> {
+    fn urgency_of(self, action: &Action, history: &[ActionReport]) -> Urgency {
+        urgency::urgency(self.survey, self.findings, self.planned, action, history)
     }
 }
 
@@ -157,57 +171,67 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// report of the last check.
     pub fn repair(&mut self, patience: Patience) -> Result<GuestReport> {
         let world = self.world;
-        let policy = self.policy;
         self.prepare_node();
         if patience == Patience::OneCheck {
-            self.connect_timeout = self.connect_timeout.max(policy.settings.check_deadline);
+            self.connect_timeout = self.connect_timeout.max(self.policy.settings.check_deadline);
         }
         let begun = world.now();
-        let mut checks = 0;
-        let mut last = None::<GuestReport>;
-        let mut waiting = None;
+        let mut report = self.check(Some(begun), None)?;
+        let mut checks = 1;
+        let mut current_wait = None;
         loop {
-            // One check: survey, diagnose, plan and change, until nothing is left to change.
-            let mut check = CheckProgress::default();
-            let report = loop {
-                let survey = match self.survey((checks == 0).then_some(begun)) {
-                    Ok(survey) => Survey { history: check.changes.clone(), ..survey },
-                    Err(error) => break self.keep_refusal(last, error)?,
-                };
-                let findings = self.diagnose(&survey);
-                let planned = plan(&findings, policy);
-                world.report(RunEvent::Diagnosed(&survey, &findings));
-                world.report(RunEvent::Planned(&planned));
-                let urgency = |action: &Action, done: &[ActionReport]| {
-                    urgency(&survey, &findings, &planned, action, done)
-                };
-                let has_time = self.may_change() || self.adds_noshare(&planned);
-                if planned.is_empty() || check.plans == MAX_PLANS || !has_time {
-                    self.remove_outdated_records(&survey);
-                    break check.into_report(survey, findings, policy);
-                }
-                self.announce(&findings, &mut check);
-                let due = until_next_survey(&planned);
-                self.carry_out(&due, &RepairFindings(policy), urgency, &mut check);
-                // The survey before a change may have found a reason that is worth waiting for.
-                if policy.trigger.starts() {
-                    last = Some(GuestReport { survey, findings, actions: check.changes.clone() });
-                }
-            };
-            checks += 1;
-
-            match self.wait_or_answer(&report, patience, checks, waiting) {
+            let wait = match self.wait_or_answer(&report, patience, checks, current_wait) {
+                AfterCheck::Wait(wait) => wait,
                 AfterCheck::Answer(why) => {
                     log_end(&report, &why, world.now() - begun);
                     return Ok(report);
                 }
-                AfterCheck::Wait(wait) => {
-                    world.sleep(wait.pause);
-                    if !report.survey.is_unanswered() {
-                        self.deadlines.ceph_has_answered(world.now());
-                    }
-                    (last, waiting) = (Some(report), Some(wait));
-                }
+            };
+            world.sleep(wait.pause);
+            if !report.survey.is_unanswered() {
+                self.deadlines.ceph_has_answered(world.now());
+            }
+            current_wait = Some(wait);
+            report = self.check(None, Some(report))?;
+            checks += 1;
+        }
+    }
+
+    /// Makes one check: surveys, diagnoses, plans and changes, until nothing is left to change.
+    ///
+    /// `first_check_began` is set only for the run's first check. `last_report` is the result of
+    /// the previous check, which still counts if a survey fails.
+    fn check(
+        &mut self,
+        first_check_began: Option<Duration>,
+        mut last_report: Option<GuestReport>,
+    ) -> Result<GuestReport> {
+        let policy = self.policy;
+        let mut check = CheckProgress::default();
+        loop {
+            let survey = match self.survey(first_check_began) {
+                Ok(survey) => Survey { history: check.changes.clone(), ..survey },
+                Err(error) => return self.keep_refusal(last_report, error),
+            };
+            let findings = self.diagnose(&survey);
+            let planned = plan(&findings, policy);
+            self.world.report(RunEvent::Diagnosed(&survey, &findings));
+            self.world.report(RunEvent::Planned(&planned));
+
+            let has_time = self.may_change() || self.adds_noshare(&planned);
+            if planned.is_empty() || check.plans == MAX_PLANS || !has_time {
+                self.remove_outdated_records(&survey);
+                return Ok(check.into_report(survey, findings, policy));
+            }
+
+            self.announce(&findings, &mut check);
+            let due = until_next_survey(&planned);
+            let basis = PlanBasis { survey: &survey, findings: &findings, planned: &planned };
+            self.carry_out(&due, &RepairFindings(policy), Some(basis), &mut check);
+            // The survey before a change may have found a reason that is worth waiting for.
+            if policy.trigger.starts() {
+                let actions = check.changes.clone();
+                last_report = Some(GuestReport { survey, findings, actions });
             }
         }
     }
@@ -223,7 +247,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Makes those of the `planned` changes that `source` still asks for after a fresh survey.
     pub fn make(&mut self, planned: &[Action], source: &dyn ChangeSource) -> Vec<ActionReport> {
         let mut check = CheckProgress::default();
-        self.carry_out(planned, source, |_, _| Urgency::Required(Duration::ZERO), &mut check);
+        self.carry_out(planned, source, None, &mut check);
         check.changes
     }
 
@@ -248,21 +272,25 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
     }
 
-    /// Surveys the guest. `begun` is the start time of the run and is set only for its first check,
-    /// in which the hook retries while /etc/pve is unreadable.
-    fn survey(&mut self, begun: Option<Duration>) -> Result<Survey> {
-        let begun = begun.filter(|_| self.policy.trigger == Trigger::BeforeStart);
-        let until =
-            begun.map_or(Duration::ZERO, |begun| self.deadlines.ceph.min(begun + PMXCFS_WAIT));
-        loop {
-            match self.survey_once() {
-                Err(_) if self.world.now() + FIRST_PAUSE < until => self.world.sleep(FIRST_PAUSE),
-                result => return result,
+    /// Surveys the guest. In its first check, the hook retries while /etc/pve is unreadable.
+    fn survey(&mut self, first_check_began: Option<Duration>) -> Result<Survey> {
+        let retry_until = match first_check_began {
+            Some(began) if self.policy.trigger == Trigger::BeforeStart => {
+                self.deadlines.ceph.min(began + PMXCFS_WAIT)
             }
+            _ => Duration::ZERO,
+        };
+        loop {
+            let result = self.survey_once();
+            if result.is_ok() || self.world.now() + FIRST_PAUSE >= retry_until {
+                return result;
+            }
+            self.world.sleep(FIRST_PAUSE);
         }
     }
 
     fn survey_once(&mut self) -> Result<Survey> {
+        // Mapping does not change an image, so after the maps only the node is read again.
         if let Some(last) = self.last_survey.take_if(|last| last.is_mapped) {
             let survey = self.survey_node(Some(&last), AFTER_MAPS)?;
             self.last_survey = Some(TimedSurvey { is_mapped: false, ..last });
@@ -280,16 +308,21 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         Ok(survey)
     }
 
-    /// Reads only the node again, if the survey of the images is younger than `age`.
-    fn survey_node(&self, last: Option<&TimedSurvey>, age: Duration) -> Result<Option<Survey>> {
-        let Some(last) = last.filter(|last| self.world.now() < last.at + age) else {
+    /// Reads only the node again. Returns `None` if the images have to be read too, for example
+    /// because their survey is older than `max_age`.
+    fn survey_node(&self, last: Option<&TimedSurvey>, max_age: Duration) -> Result<Option<Survey>> {
+        let Some(last) = last else { return Ok(None) };
+        if self.world.now() >= last.at + max_age {
             return Ok(None);
-        };
-        // The watcher of a device that has been unmapped since would look like another client.
-        let has_all_devices = |survey: &Survey| {
-            last.survey.mappings().all(|old| survey.mappings().any(|mapping| mapping == old))
-        };
-        Ok(self.world.survey_node(&last.survey)?.filter(has_all_devices))
+        }
+        let Some(survey) = self.world.survey_node(&last.survey)? else { return Ok(None) };
+        for earlier in last.survey.mappings() {
+            // The watcher of a device that has been unmapped since would look like another client.
+            if !survey.mappings().any(|mapping| mapping == earlier) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(survey))
     }
 
     fn survey_limits(&self, is_owed: bool) -> SurveyLimits {
@@ -300,18 +333,22 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     /// Handles a failed check. It does not prove that the reasons to refuse the start are gone, so
     /// this returns the `last` report with the unresolved reasons, or the error if there are none.
     fn keep_refusal(&self, last: Option<GuestReport>, error: Error) -> Result<GuestReport> {
-        let Some(last) = last.filter(|_| !self.reasons.reasons().is_empty()) else {
-            return Err(error);
-        };
-        self.world.report(RunEvent::NotChecked(&error));
+        let Some(last) = last else { return Err(error) };
         let mut reasons = self.reasons.reasons();
+        if reasons.is_empty() {
+            return Err(error);
+        }
+        self.world.report(RunEvent::NotChecked(&error));
         for reason in &mut reasons {
             postpone_repair(reason);
             // A repair that the last check could not try is still worth waiting for.
-            let is_same = |it: &&Finding| it.code == reason.code && it.disk == reason.disk;
-            let earlier = last.findings.iter().find(is_same);
-            reason.remedy.unrepaired_for_now |=
-                earlier.is_some_and(|it| it.remedy.unrepaired_for_now);
+            let earlier = last
+                .findings
+                .iter()
+                .find(|finding| finding.code == reason.code && finding.disk == reason.disk);
+            if earlier.is_some_and(|earlier| earlier.remedy.unrepaired_for_now) {
+                reason.remedy.unrepaired_for_now = true;
+            }
         }
         Ok(last.with_reasons(reasons))
     }
@@ -337,45 +374,58 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
     }
 
     /// Executes a plan: all changes of map options in parallel, then all unmaps, then the other
-    /// image changes in order, then all maps in parallel.
+    /// image changes in order, then all maps in parallel. Without a `basis`, the caller has asked
+    /// for these very changes, so each of them is required.
     fn carry_out(
         &mut self,
         planned: &[Action],
         source: &dyn ChangeSource,
-        urgency: impl Fn(&Action, &[ActionReport]) -> Urgency,
+        basis: Option<PlanBasis<'_>>,
         check: &mut CheckProgress,
     ) {
         let world = self.world;
         check.plans += 1;
         // Block signals so that the process cannot exit between disabling and re-enabling features.
         let disables_features = planned.iter().any(|action| put_back(planned, action).is_some());
-        let _signals = disables_features.then(|| world.hold_signals());
+        let _signals = if disables_features { Some(world.hold_signals()) } else { None };
         let mut failed: Vec<Action> = Vec::new();
         for mut actions in batches(planned) {
             // Later changes to an image assume that the earlier ones succeeded.
             actions.retain(|action| !failed.iter().any(|other| is_same_image(other, action)));
             let Some(first) = actions.first() else { continue };
-            let urgency = urgency(first, &check.changes);
+            let urgency = match basis {
+                Some(basis) => basis.urgency_of(first, &check.changes),
+                None => Urgency::Required(Duration::ZERO),
+            };
             if urgency != Urgency::Owed && !self.may_change() {
                 continue;
             }
-            let has_failed =
-                |report: &&ActionReport| !report.done() && actions.contains(&report.action);
-            let failures = check.changes.iter().filter(has_failed).count();
-            // A pause is pointless before a change that there is no time for.
-            if failures > 0 && self.time_for(&actions, urgency, Duration::ZERO).is_some() {
-                let pause = pause_after(failures) + world.jitter();
-                world.sleep(pause.min(self.deadlines.left_for_changes(world.now())));
-            }
+            self.pause_before_retry(&actions, urgency, &check.changes);
             let puts_back = put_back(planned, first);
             let reports = self.change_when_due(&actions, source, urgency, puts_back, check);
-            failed.extend(
-                reports.iter().filter(|report| !report.done()).map(|report| report.action.clone()),
-            );
+            for report in &reports {
+                if !report.done() {
+                    failed.push(report.action.clone());
+                }
+            }
             check.changes.extend(reports);
             self.reasons.drop_repaired(&check.changes);
             world.report(RunEvent::Reasons(&self.reasons.reasons()));
         }
+    }
+
+    /// Backs off if one of these changes has failed before in this check.
+    fn pause_before_retry(&self, actions: &[Action], urgency: Urgency, history: &[ActionReport]) {
+        let failures = history
+            .iter()
+            .filter(|report| !report.done() && actions.contains(&report.action))
+            .count();
+        // A pause is pointless before a change that there is no time for.
+        if failures == 0 || self.time_for(actions, urgency, Duration::ZERO).is_none() {
+            return;
+        }
+        let pause = pause_after(failures) + self.world.jitter();
+        self.world.sleep(pause.min(self.deadlines.left_for_changes(self.world.now())));
     }
 
     /// Makes the changes of one batch, after any second look that they need and time allows.
@@ -415,55 +465,84 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         self.deadlines.time_for(actions, urgency, now, wait, &self.rebuilds, self.policy)
     }
 
-    /// Locks the images and the guest, surveys them again, and makes the changes that the new
-    /// survey allows. If one of them needs a second look and the run `may_wait`, none is made.
+    /// Makes one attempt at a batch, and reports the results.
     fn change(
         &mut self,
         batch: &ChangeBatch<'_>,
         may_wait: bool,
         check: &mut CheckProgress,
     ) -> BatchOutcome {
-        let world = self.world;
         let actions = batch.actions;
         let are_maps = actions.iter().all(Action::is_map);
-        // The OSD itself checks that the map options are still as they were read.
-        let needs_images = !are_maps && !actions.iter().all(Action::is_of_map_options);
-        let mut last = self.last_survey.take().filter(|_| !needs_images);
-        let reports = match world.lock(actions, RUN_LOCK_WAIT.min(batch.time.limit)) {
-            Err(refusal) => report_all(actions, &refusal),
-            Ok(locks) => match self.survey_for(batch, &mut last) {
-                Err(error) => {
-                    check.has_untried_change = true;
-                    report_all(actions, &ActionResult::withheld(error_text(&error)))
-                }
-                Ok(mut survey) => {
-                    // The task that holds the guest's lock is this run, or has called it.
-                    survey.forget_task(survey.guest.vmid);
-                    survey.history.clone_from(&check.changes);
-                    // Update the reasons to refuse now, in case no later survey succeeds.
-                    self.diagnose(&survey);
-                    let objections = objections(batch, &survey);
-                    if let Some(wait) = self.wait_for(&objections).filter(|_| may_wait) {
-                        return BatchOutcome::NotYet(wait);
-                    }
-                    check.has_untried_change |= !objections.is_empty();
-                    world.change(locks, batch, &survey)
-                }
-            },
+        let mut last_survey = self.last_survey.take();
+        // Maps can go by a recent survey of the images. So can map options, because the OSD itself
+        // checks that they are still as they were read. Any other change needs a new one.
+        if !are_maps && !actions.iter().all(Action::is_of_map_options) {
+            last_survey = None;
+        }
+        let reports = match self.change_under_locks(batch, may_wait, &mut last_survey, check) {
+            BatchOutcome::Ended(reports) => reports,
+            BatchOutcome::NotYet(wait) => return BatchOutcome::NotYet(wait),
         };
         if are_maps && reports.iter().all(ActionReport::done) {
-            self.last_survey = last.map(|last| TimedSurvey { is_mapped: true, ..last });
+            self.last_survey = last_survey.map(|last| TimedSurvey { is_mapped: true, ..last });
         }
-        self.rebuilds.extend(reports.iter().filter(|it| it.action.may_take_long()).cloned());
-        reports.iter().for_each(|report| world.report(RunEvent::Changed(report)));
+        for report in &reports {
+            if report.action.may_take_long() {
+                self.rebuilds.push(report.clone());
+            }
+            self.world.report(RunEvent::Changed(report));
+        }
         BatchOutcome::Ended(reports)
     }
 
+    /// Locks the images and the guest, surveys them again, and makes the changes that the new
+    /// survey allows. If one of them needs a second look and the run `may_wait`, none is made.
+    fn change_under_locks(
+        &mut self,
+        batch: &ChangeBatch<'_>,
+        may_wait: bool,
+        last_survey: &mut Option<TimedSurvey>,
+        check: &mut CheckProgress,
+    ) -> BatchOutcome {
+        let locks = match self.world.lock(batch.actions, RUN_LOCK_WAIT.min(batch.time.limit)) {
+            Ok(locks) => locks,
+            Err(refusal) => return BatchOutcome::Ended(report_all(batch.actions, &refusal)),
+        };
+        let mut survey = match self.survey_for(batch, last_survey) {
+            Ok(survey) => survey,
+            Err(error) => {
+                check.has_untried_change = true;
+                let withheld = ActionResult::withheld(error_text(&error));
+                return BatchOutcome::Ended(report_all(batch.actions, &withheld));
+            }
+        };
+        // The task that holds the guest's lock is this run, or has called it.
+        survey.forget_task(survey.guest.vmid);
+        survey.history.clone_from(&check.changes);
+        // Update the reasons to refuse now, in case no later survey succeeds.
+        self.diagnose(&survey);
+
+        let objections = objections(batch, &survey);
+        if may_wait {
+            if let Some(wait) = self.time_until_second_look(&objections) {
+                return BatchOutcome::NotYet(wait);
+            }
+        }
+        if !objections.is_empty() {
+            check.has_untried_change = true;
+        }
+        BatchOutcome::Ended(self.world.change(locks, batch, &survey))
+    }
+
     /// Returns the time until the last second look that is due before the deadline, if any is.
-    fn wait_for(&self, objections: &[Objection]) -> Option<Duration> {
-        let seconds = objections.iter().filter_map(Objection::due_in);
-        let waits = seconds.map(|seconds| Duration::from_secs(seconds) + ROUNDING);
-        waits.filter(|wait| self.deadlines.has_time(self.world.now() + *wait)).max()
+    fn time_until_second_look(&self, objections: &[Objection]) -> Option<Duration> {
+        objections
+            .iter()
+            .filter_map(Objection::due_in)
+            .map(|seconds| Duration::from_secs(seconds) + ROUNDING)
+            .filter(|wait| self.deadlines.has_time(self.world.now() + *wait))
+            .max()
     }
 
     /// The fresh survey that each change needs. It may use the time reserved for the last survey.
@@ -478,7 +557,8 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         }
         let survey = self.world.survey(batch.only_image(), batch.recheck)?;
         if let Some(last) = last {
-            (last.at, last.survey) = (self.world.now(), survey.clone());
+            last.at = self.world.now();
+            last.survey = survey.clone();
         }
         Ok(survey)
     }
@@ -490,7 +570,7 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         report: &GuestReport,
         patience: Patience,
         checks: u32,
-        before: Option<CurrentWait>,
+        previous_wait: Option<CurrentWait>,
     ) -> AfterCheck {
         let start_verdict = report.start_verdict();
         let now = self.world.now();
@@ -503,11 +583,17 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
         if patience != Patience::Deadline && start_verdict.may_be_ready_later(&report.survey) {
             return AfterCheck::Answer(format!("a start at boot does not wait for {reason}"));
         }
-        let pause = before.map_or(FIRST_PAUSE, |it| longest_pause(reason).min(it.pause * 2));
+        let pause = match previous_wait {
+            Some(previous) => longest_pause(reason).min(previous.pause * 2),
+            None => FIRST_PAUSE,
+        };
         // Each cause is timed from when it was first seen, since an earlier rebuild may have been
-        // slow.
-        let ongoing = before.filter(|before| before.reason == reason);
-        let since = ongoing.filter(|_| !may_have_left_watcher(report)).map_or(now, |it| it.since);
+        // slow. A change that may have left a watcher starts the time anew.
+        let ongoing = previous_wait.filter(|previous| previous.reason == reason);
+        let since = match ongoing {
+            Some(ongoing) if !may_have_left_watcher(report) => ongoing.since,
+            _ => now,
+        };
         let longest = longest_wait(reason, checks, &self.policy.settings);
         let until = (since + longest).min(self.deadlines.end_of_wait(reason));
         if now + pause >= until {
@@ -528,23 +614,32 @@ impl<'a, W: GuestWorld> RepairRun<'a, W> {
 
     /// Whether the plan adds `noshare`, which is worth doing until the process ends.
     fn adds_noshare(&self, planned: &[Action]) -> bool {
-        let adds = |action: &Action| matches!(action.change, Change::AddNoshare { .. });
-        planned.iter().any(adds) && !self.world.is_ending()
+        planned.iter().any(|action| matches!(action.change, Change::AddNoshare { .. }))
+            && !self.world.is_ending()
     }
 }
 
 /// Splits a plan into batches, each of which is made after one survey. An image may have hundreds
 /// of object maps to flag, so its flags share a batch.
-fn batches(planned: &[Action]) -> impl Iterator<Item = Vec<Action>> {
-    let (maps, rest): (Vec<Action>, Vec<Action>) =
-        planned.iter().cloned().partition(Action::is_map);
-    let (unmaps, changes): (Vec<Action>, Vec<Action>) =
-        rest.into_iter().partition(Action::is_map_or_unmap);
-    let (options, changes): (Vec<Action>, Vec<Action>) =
-        changes.into_iter().partition(Action::is_of_map_options);
-    let in_order: Vec<Vec<Action>> =
-        changes.chunk_by(are_flags_of_one_image).map(<[Action]>::to_vec).collect();
-    [options, unmaps].into_iter().chain(in_order).chain([maps])
+fn batches(planned: &[Action]) -> Vec<Vec<Action>> {
+    let mut map_options = Vec::new();
+    let mut unmaps = Vec::new();
+    let mut image_changes = Vec::new();
+    let mut maps = Vec::new();
+    for action in planned.iter().cloned() {
+        match action.change {
+            Change::Map { .. } => maps.push(action),
+            Change::Unmap { .. } => unmaps.push(action),
+            _ if action.is_of_map_options() => map_options.push(action),
+            _ => image_changes.push(action),
+        }
+    }
+    let mut batches = vec![map_options, unmaps];
+    for batch in image_changes.chunk_by(are_flags_of_one_image) {
+        batches.push(batch.to_vec());
+    }
+    batches.push(maps);
+    batches
 }
 
 fn are_flags_of_one_image(one: &Action, other: &Action) -> bool {
@@ -554,8 +649,13 @@ fn are_flags_of_one_image(one: &Action, other: &Action) -> bool {
 /// Plans again by the fresh survey, and returns what speaks against the changes of the batch.
 fn objections(batch: &ChangeBatch<'_>, survey: &Survey) -> Vec<Objection> {
     let wanted = batch.source.wanted(survey);
-    let object = |action| allow_now(batch.source, &wanted, survey, action).err();
-    batch.actions.iter().filter_map(object).collect()
+    let mut objections = Vec::new();
+    for action in batch.actions {
+        if let Err(objection) = allow_now(batch.source, &wanted, survey, action) {
+            objections.push(objection);
+        }
+    }
+    objections
 }
 
 fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {
@@ -565,9 +665,10 @@ fn report_all(actions: &[Action], result: &ActionResult) -> Vec<ActionReport> {
 /// Whether a change of an image was tried. An `rbd` that is killed leaves its watcher behind for
 /// 30 s, also if its change has taken effect.
 fn may_have_left_watcher(report: &GuestReport) -> bool {
-    let was_tried =
-        |it: &ActionReport| it.done() || matches!(it.result, ActionResult::Failed { .. });
-    report.actions.iter().any(|it| !it.action.is_map_or_unmap() && was_tried(it))
+    report.actions.iter().any(|change| {
+        let was_tried = change.done() || matches!(change.result, ActionResult::Failed { .. });
+        was_tried && !change.action.is_map_or_unmap()
+    })
 }
 
 /// Returns the finding codes of the reasons to refuse the start and of failed reads.
@@ -580,8 +681,10 @@ fn log_end(report: &GuestReport, reason: &str, elapsed: Duration) {
     let vmid = report.survey.guest.vmid;
     let verdict = report.verdict();
     let seconds = elapsed.as_secs_f32();
-    let codes = Some(codes(report)).filter(|codes| !codes.is_empty());
-    let codes = codes.map_or(String::new(), |codes| format!(" [{codes}]"));
+    let mut codes = codes(report);
+    if !codes.is_empty() {
+        codes = format!(" [{codes}]");
+    }
     log::info!("guest {vmid}: the check ends as {verdict} after {seconds:.1} s: {reason}{codes}");
 }
 

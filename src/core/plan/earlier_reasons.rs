@@ -35,17 +35,19 @@ impl EarlierReasons {
     /// Returns the findings of a new survey, and the earlier reasons that still stand.
     pub fn judge(&mut self, survey: &Survey, policy: &Policy) -> Vec<Finding> {
         let mut findings = diagnose(survey, policy);
-        let is_found_again = |reason: &EarlierReason| {
-            findings.iter().any(|finding| finding.stops() && is_same(finding, &reason.finding))
-        };
+        // The earlier reasons that this survey does not find, and does not show to be gone either.
         let mut standing: Vec<EarlierReason> = Vec::new();
-        let earlier = std::mem::take(&mut self.0).into_iter();
-        for reason in earlier.filter(|reason| !is_found_again(reason)) {
-            let is_new = |reason: &EarlierReason| {
-                !is_found_again(reason)
-                    && !standing.iter().any(|other| is_same(&other.finding, &reason.finding))
-            };
-            standing.extend(reason.recheck(survey, policy).filter(is_new));
+        for reason in std::mem::take(&mut self.0) {
+            if reason.is_among(&findings) {
+                continue;
+            }
+            let Some(reason) = reason.recheck(survey, policy) else { continue };
+            // It may have turned into another state of the same problem, which is known already.
+            let is_known = reason.is_among(&findings)
+                || standing.iter().any(|other| is_same(&other.finding, &reason.finding));
+            if !is_known {
+                standing.push(reason);
+            }
         }
         findings.retain(|new| !standing.iter().any(|reason| reason.covers(survey, new)));
 
@@ -78,20 +80,24 @@ pub fn postpone_repair(reason: &mut Finding) {
 }
 
 impl EarlierReason {
+    /// Whether one of the findings is this reason, and still stops the start.
+    fn is_among(&self, findings: &[Finding]) -> bool {
+        findings.iter().any(|finding| finding.stops() && is_same(finding, &self.finding))
+    }
+
     /// Returns the reason as it is after a survey that does not find it; `None` if it is gone.
     fn recheck(self, survey: &Survey, policy: &Policy) -> Option<Self> {
         if self.was_repaired(&survey.history) {
             return None;
         }
         let Self { mut finding, mut seen } = self;
-        // Proxmox VE starts the guest with the config that it read before it called the hook.
-        let has_disk = |survey: &Survey| {
-            survey.disks.iter().any(|disk| Some(&disk.disk.key) == finding.disk.as_ref())
-        };
-        if survey.guest.node == survey.node.name && has_disk(survey) == has_disk(&seen) {
+        // Proxmox VE starts the guest with the config that it read before it called the hook. So a
+        // config that has moved since, or has lost the disk, does not remove the reason.
+        let is_still_here = survey.guest.node == survey.node.name;
+        if is_still_here && has_disk_of(survey, &finding) == has_disk_of(&seen, &finding) {
             seen = as_last_read(survey, &seen);
             let mut findings = diagnose(&seen, policy).into_iter();
-            finding = findings.find(|found| found.stops() && succeeds(found, &finding))?;
+            finding = findings.find(|found| found.stops() && continues(found, &finding))?;
         }
         postpone_repair(&mut finding);
         Some(Self { finding, seen })
@@ -100,11 +106,8 @@ impl EarlierReason {
     /// Whether this run has made all changes that remove the cause. The last reading is then out of
     /// date.
     fn was_repaired(&self, history: &[ActionReport]) -> bool {
-        let is_done = |action: &Action| {
-            history.iter().any(|report| report.done() && is_part(action, &report.action))
-        };
         let actions = &self.finding.remedy.actions;
-        !actions.is_empty() && actions.iter().all(is_done)
+        !actions.is_empty() && actions.iter().all(|action| was_made(action, history))
     }
 
     /// Whether a new finding is redundant: it is this reason with a lower severity because less
@@ -118,15 +121,23 @@ impl EarlierReason {
     }
 }
 
+fn has_disk_of(survey: &Survey, finding: &Finding) -> bool {
+    survey.disks.iter().any(|disk| Some(&disk.disk.key) == finding.disk.as_ref())
+}
+
+fn was_made(action: &Action, history: &[ActionReport]) -> bool {
+    history.iter().any(|report| report.done() && is_part(action, &report.action))
+}
+
 fn is_same(one: &Finding, other: &Finding) -> bool {
     one.code == other.code && has_same_subject(one, other)
 }
 
 /// Whether a finding is an earlier reason, or another state of the same device or clients.
-fn succeeds(finding: &Finding, reason: &Finding) -> bool {
-    let has_both = |codes: &&[Code]| codes.contains(&finding.code) && codes.contains(&reason.code);
-    (finding.code == reason.code || STATES.iter().any(has_both))
-        && has_same_subject(finding, reason)
+fn continues(finding: &Finding, reason: &Finding) -> bool {
+    let is_other_state =
+        STATES.iter().any(|codes| codes.contains(&finding.code) && codes.contains(&reason.code));
+    (finding.code == reason.code || is_other_state) && has_same_subject(finding, reason)
 }
 
 /// Whether two findings are about the same disk or cluster, or both about the guest.

@@ -12,6 +12,7 @@ use crate::facts::ceph::image::ImageFacts;
 use crate::facts::ceph::image_meta::{GuestClient, GuestReader};
 use crate::facts::ceph::object_maps::ObjectMaps;
 use crate::facts::client_evidence::OpenPurpose;
+use crate::facts::process::ProcessIdentity;
 use crate::facts::pve::guest::RbdDriver;
 use crate::facts::survey::{DiskFacts, Survey};
 use crate::facts::watcher_location::WatcherLocation;
@@ -31,43 +32,73 @@ pub fn missing_clients<'a>(
     survey: &'a Survey,
     boot: &ThisBoot,
 ) -> Vec<(&'a DiskFacts, GuestClient)> {
-    let record = |disk: &'a DiskFacts| {
-        let facts = disk.facts()?;
-        let client = match disk.disk.access {
-            RbdDriver::Krbd => kernel_client(survey, disk, facts, boot),
-            RbdDriver::Librbd => qemu_client(survey, disk, facts, boot),
-        }?;
-        let is_recorded = facts.records()?.client.as_ref() == Some(&client);
-        let yields = survey.guest.locked() == Some("backup") && has_other_writer(facts, &client);
-        (!is_recorded && !yields).then_some((disk, client))
+    let mut missing = Vec::new();
+    for disk in &survey.disks {
+        if let Some(client) = missing_client(survey, disk, boot) {
+            missing.push((disk, client));
+        }
+    }
+    missing
+}
+
+fn missing_client(survey: &Survey, disk: &DiskFacts, boot: &ThisBoot) -> Option<GuestClient> {
+    if !disk.usage().may_change_data() {
+        return None;
+    }
+    let facts = disk.facts()?;
+    let client = match disk.disk.access {
+        RbdDriver::Krbd => kernel_client(survey, disk, facts, boot)?,
+        RbdDriver::Librbd => qemu_client(survey, disk, facts, boot)?,
     };
-    survey.disks.iter().filter(|disk| disk.usage().may_change_data()).filter_map(record).collect()
+    if facts.records()?.client.as_ref() == Some(&client) {
+        return None;
+    }
+    // The QEMU of a backup only reads, so it must not replace a writer's record.
+    if survey.guest.locked() == Some("backup") && has_other_writer(facts, &client) {
+        return None;
+    }
+    Some(client)
 }
 
 /// Whether the recorded client is another one, and still watches the image or owns its lock.
 fn has_other_writer(facts: &ImageFacts, own: &GuestClient) -> bool {
-    let recorded = facts.records().and_then(|records| records.client_of(&facts.id));
-    recorded.filter(|recorded| recorded.client != own.client).is_some_and(|recorded| {
-        let mut lockers = facts.lock.known().into_iter().flat_map(|lock| &lock.lockers);
-        facts.watchers.known().is_none_or(|all| all.iter().any(|watcher| recorded.is(watcher)))
-            || lockers.any(|locker| same_client(&locker.address, &recorded.address))
-    })
+    let Some(records) = facts.records() else { return false };
+    let Some(recorded) = records.client_of(&facts.id) else { return false };
+    if recorded.client == own.client {
+        return false;
+    }
+    let may_watch = match facts.watchers.known() {
+        Some(watchers) => watchers.iter().any(|watcher| recorded.is(watcher)),
+        None => true,
+    };
+    let owns_lock = facts.lock.known().is_some_and(|lock| {
+        lock.lockers.iter().any(|locker| same_client(&locker.address, &recorded.address))
+    });
+    may_watch || owns_lock
 }
 
 /// The disks that the running VM has opened read-only and whose image does not say so yet, each
 /// with its record.
 pub fn missing_readers(survey: &Survey) -> Vec<(&DiskFacts, GuestReader)> {
-    let runs = survey.node.running == Reading::Known(true);
-    let disks = survey.disks.iter().filter(|disk| runs && !disk.usage().may_change_data());
-    disks.filter_map(|disk| Some((disk, missing_reader(survey, disk)?))).collect()
+    if survey.node.running != Reading::Known(true) {
+        return Vec::new();
+    }
+    let read_only = survey.disks.iter().filter(|disk| !disk.usage().may_change_data());
+    read_only.filter_map(|disk| Some((disk, missing_reader(survey, disk)?))).collect()
 }
 
 fn missing_reader(survey: &Survey, disk: &DiskFacts) -> Option<GuestReader> {
+    let facts = disk.facts()?;
     // The metadata of a non-primary image belongs to rbd-mirror.
-    let facts = disk.facts().filter(|facts| !facts.is_non_primary())?;
-    let watchers = facts.watchers.known()?;
-    let reads = |watcher: &&Watcher| purpose_of(survey, disk, watcher) == Some(OpenPurpose::Read);
-    let watch = watchers.iter().find(reads).filter(|own| !is_recorded_reader(facts, own))?.clone();
+    if facts.is_non_primary() {
+        return None;
+    }
+    let mut watchers = facts.watchers.known()?.iter();
+    let watch =
+        watchers.find(|it| purpose_of(survey, disk, it) == Some(OpenPurpose::Read))?.clone();
+    if is_recorded_reader(facts, &watch) {
+        return None;
+    }
     Some(GuestReader { image: facts.id.clone(), node: survey.node.name.clone(), watch })
 }
 
@@ -110,24 +141,18 @@ fn qemu_client(
     facts: &ImageFacts,
     boot: &ThisBoot,
 ) -> Option<GuestClient> {
+    if survey.node.running != Reading::Known(true) {
+        return None;
+    }
     let watchers = facts.watchers.known()?;
-    // A disk that was added later may not be open in QEMU, and a cookie may lie in it by chance.
-    let qemu = survey.node.client_evidence.qemu.as_ref();
-    let qemu = qemu.filter(|qemu| qemu.disks.contains(&disk.disk.key));
-    let is_in_qemu = |it: &&Watcher| qemu.is_some_and(|qemu| qemu.cookies.contains(&it.cookie));
-    let in_qemu: Vec<&Watcher> = watchers.iter().filter(is_in_qemu).collect();
-    // Another machine can have this node's address, and would not die with this boot.
-    let is_here = |watcher: &Watcher| {
-        let location = survey.node.watcher_locations.get(&watcher.address);
-        matches!(location, Some(WatcherLocation::ThisNode(_)))
+    let (watcher, process) = match only_watcher_in_qemu(survey, disk, watchers) {
+        Some((watcher, process)) => (watcher, Some(process.clone())),
+        None => (only_watcher_if_here(survey, watchers)?, None),
     };
-    let (watcher, process) = match (&in_qemu[..], &watchers[..]) {
-        ([watcher], _) => (*watcher, qemu.map(|qemu| qemu.identity.clone())),
-        (_, [watcher]) if is_here(watcher) => (watcher, None),
-        _ => return None,
-    };
-    let runs = survey.node.running == Reading::Known(true);
-    (runs && survey.node.has_client(&watcher.address)).then(|| GuestClient {
+    if !survey.node.has_client(&watcher.address) {
+        return None;
+    }
+    Some(GuestClient {
         image: facts.id.clone(),
         node: survey.node.name.clone(),
         machine: boot.machine.clone(),
@@ -139,10 +164,42 @@ fn qemu_client(
     })
 }
 
+/// Returns the watcher whose cookie is in QEMU's memory, if there is exactly one, with that process.
+fn only_watcher_in_qemu<'a>(
+    survey: &'a Survey,
+    disk: &DiskFacts,
+    watchers: &'a [Watcher],
+) -> Option<(&'a Watcher, &'a ProcessIdentity)> {
+    let qemu = survey.node.client_evidence.qemu.as_ref()?;
+    // A disk that was added later may not be open in QEMU, and a cookie may lie in it by chance.
+    if !qemu.disks.contains(&disk.disk.key) {
+        return None;
+    }
+    let in_qemu: Vec<&Watcher> =
+        watchers.iter().filter(|watcher| qemu.cookies.contains(&watcher.cookie)).collect();
+    match in_qemu[..] {
+        [watcher] => Some((watcher, &qemu.identity)),
+        _ => None,
+    }
+}
+
+/// Returns the image's only watcher, if it is on this very machine. Another machine can have this
+/// node's address, and would not die with this boot.
+fn only_watcher_if_here<'a>(survey: &Survey, watchers: &'a [Watcher]) -> Option<&'a Watcher> {
+    let [watcher] = watchers else { return None };
+    match survey.node.watcher_locations.get(&watcher.address) {
+        Some(WatcherLocation::ThisNode(_)) => Some(watcher),
+        _ => None,
+    }
+}
+
 /// The features that all clients have used since the object map was last rebuilt: what an earlier
 /// one has not added to the map is still missing from it.
 fn used_since_rebuild(facts: &ImageFacts, now: Features) -> Features {
-    without_object_map(facts).map_or(now, |earlier| earlier & now)
+    match without_object_map(facts) {
+        Some(earlier) => earlier & now,
+        None => now,
+    }
 }
 
 /// The features of an earlier client that kept no object map, while the image or one of its
@@ -151,7 +208,7 @@ fn without_object_map(facts: &ImageFacts) -> Option<Features> {
     let earlier = facts.records()?.client_of(&facts.id)?;
     let is_in_use = facts.features.contains(Features::OBJECT_MAP)
         && !ObjectMaps::of(facts).iter().all(|map| map.is_invalid());
-    earlier.features.filter(|_| is_in_use && earlier.keeps_no_object_map())
+    if is_in_use && earlier.keeps_no_object_map() { earlier.features } else { None }
 }
 
 /// What a device shows of its client before it is unmapped, if the next start needs to know it.
@@ -162,10 +219,13 @@ pub fn before_unmap(survey: &Survey, device: u32, boot: &ThisBoot) -> Option<Gue
     let recorded = facts.records().and_then(|records| records.client.as_ref());
     let mut record = kernel_client(survey, disk, facts, boot)?;
     // A reader keeps the writer's record, but something else may have written through its device.
-    if let Some(writer) =
-        recorded.filter(|it| !disk.usage().may_change_data() && it.image == facts.id)
-    {
-        record = GuestClient { features: record.features, ..writer.clone() };
+    if let Some(writer) = recorded {
+        if !disk.usage().may_change_data() && writer.image == facts.id {
+            record = GuestClient { features: record.features, ..writer.clone() };
+        }
     }
-    (bypasses_object_map(facts, mapping) && recorded != Some(&record)).then_some(record)
+    if !bypasses_object_map(facts, mapping) || recorded == Some(&record) {
+        return None;
+    }
+    Some(record)
 }

@@ -15,7 +15,7 @@ use crate::facts::survey::{DiskFacts, Survey};
 use crate::plan::urgency::is_owed;
 use crate::rbd::action::{Action, ActionReport, Change};
 use crate::rbd::findings::{Advice, Code, RemedyKind, Variant};
-use std::mem::discriminant;
+use std::mem::{Discriminant, discriminant};
 
 const AFTER_FAILOVER: &str = "HA is recovering the guest, which does not need this to start";
 
@@ -25,37 +25,58 @@ pub fn leave_locks(survey: &Survey, findings: &mut [Finding]) {
     let is_failover = survey.disks.iter().any(|disk| has_failover_lock(survey, disk))
         || survey.history.iter().any(|report| is_of_failover_lock(survey, report));
     for disk in &survey.disks {
-        let is_of_disk = |finding: &&mut Finding| finding.disk.as_ref() == Some(&disk.disk.key);
-        let (mut locks, mut others): (Vec<_>, Vec<_>) =
-            findings.iter_mut().filter(is_of_disk).partition(|it| it.code == Code::LockStale);
+        let (mut locks, mut others): (Vec<_>, Vec<_>) = findings
+            .iter_mut()
+            .filter(|finding| finding.disk.as_ref() == Some(&disk.disk.key))
+            .partition(|finding| finding.code == Code::LockStale);
         if is_failover {
             postpone_repairs(survey, &mut others);
         }
-        let Some(lock) = locks.pop().filter(|it| !it.remedy.actions.is_empty()) else { continue };
-        let mut other_changes = others.iter().flat_map(|finding| &finding.remedy.actions);
-        if !has_failover_lock(survey, disk) {
-            if other_changes.all(Action::is_invalidation) && has_exited_here(survey, disk, lock) {
-                leave_to_qemu(lock);
-            }
-        } else if other_changes.any(takes_lock) {
-            // That repair would fence the owner anyway.
-        } else if !needs_lock(survey, disk) {
-            *lock = without_changes(lock).told_as(Variant::LockLeftByReader);
-        } else if disk.disk.access == RbdDriver::Librbd
-            && owner_without_watch(disk).is_some_and(|owner| owner.is_kernel_client())
+        let Some(lock) = locks.pop() else { continue };
+        if lock.remedy.actions.is_empty() {
+            continue;
+        }
+        let other_changes: Vec<&Action> =
+            others.iter().flat_map(|finding| &finding.remedy.actions).collect();
+        if has_failover_lock(survey, disk) {
+            leave_failover_lock(survey, disk, lock, &other_changes);
+        } else if other_changes.iter().all(|action| action.is_invalidation())
+            && has_exited_here(survey, disk, lock)
         {
-            // A fence costs a kernel client all of its images, and the guest may never write.
             leave_to_qemu(lock);
         }
     }
 }
 
+/// Leaves the lock of a node that has failed, unless the start needs it broken.
+fn leave_failover_lock(
+    survey: &Survey,
+    disk: &DiskFacts,
+    lock: &mut Finding,
+    other_changes: &[&Action],
+) {
+    if other_changes.iter().any(|action| takes_lock(action)) {
+        // That repair would fence the owner anyway.
+        return;
+    }
+    if !needs_lock(survey, disk) {
+        *lock = without_changes(lock).told_as(Variant::LockLeftByReader);
+        return;
+    }
+    let is_kernel_client = owner_without_watch(disk).is_some_and(|owner| owner.is_kernel_client());
+    if disk.disk.access == RbdDriver::Librbd && is_kernel_client {
+        // A fence costs a kernel client all of its images, and the guest may never write.
+        leave_to_qemu(lock);
+    }
+}
+
 /// Whether HA makes the start, and the lock's owner is on another host and shows no sign of life.
 fn has_failover_lock(survey: &Survey, disk: &DiskFacts) -> bool {
+    let Some(owner) = owner_without_watch(disk) else { return false };
+    let Some(cluster) = survey.cluster_facts(disk) else { return false };
     let liveness = lock_owner_liveness(survey, disk);
-    let owner = owner_without_watch(disk).zip(survey.cluster_facts(disk));
     matches!(liveness, Some(LockOwnerLiveness::Dead | LockOwnerLiveness::Fenced))
-        && owner.is_some_and(|(owner, cluster)| needs_only_one_check(survey, cluster, owner))
+        && needs_only_one_check(survey, cluster, owner)
 }
 
 /// Whether this change has broken such a lock, or has tried to.
@@ -68,20 +89,31 @@ fn is_of_failover_lock(survey: &Survey, ActionReport { action, .. }: &ActionRepo
 /// Drops the changes of one image that the start does not need. Changes of one kind are made
 /// together or not at all: features are changed in one command, and object maps in one order.
 fn postpone_repairs(survey: &Survey, findings: &mut [&mut Finding]) {
-    let required = findings.iter().filter(|it| it.stops()).flat_map(|it| &it.remedy.actions);
-    let required: Vec<_> = required.map(|action| discriminant(&action.change)).collect();
-    let is_kept = |action: &Action| {
-        !takes_lock(action)
-            || is_owed(survey, action)
-            || required.contains(&discriminant(&action.change))
-    };
-    for remedy in findings.iter_mut().map(|finding| &mut finding.remedy) {
-        if remedy.actions.iter().any(is_kept) {
-            remedy.actions.retain(is_kept);
-        } else {
-            remedy.leave_unrepaired(AFTER_FAILOVER.into());
+    let mut required_kinds = Vec::new();
+    for finding in findings.iter().filter(|finding| finding.stops()) {
+        for action in &finding.remedy.actions {
+            required_kinds.push(discriminant(&action.change));
         }
     }
+    for finding in findings {
+        let mut kept = finding.remedy.actions.clone();
+        kept.retain(|action| !may_be_postponed(survey, action, &required_kinds));
+        if kept.is_empty() {
+            finding.remedy.leave_unrepaired(AFTER_FAILOVER.into());
+        } else {
+            finding.remedy.actions = kept;
+        }
+    }
+}
+
+fn may_be_postponed(
+    survey: &Survey,
+    action: &Action,
+    required_kinds: &[Discriminant<Change>],
+) -> bool {
+    takes_lock(action)
+        && !is_owed(survey, action)
+        && !required_kinds.contains(&discriminant(&action.change))
 }
 
 /// Whether this is a repair for which `rbd` takes the image's lock.

@@ -15,22 +15,11 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     if policy.trigger.forbids().is_some() {
         return Vec::new();
     }
-    let reasons = StartVerdict::of(findings).reasons_after_repair(&policy.trigger);
-    let refused = !reasons.is_empty();
-    let may_pass = reasons.iter().all(|reason| reason.remedy.kind == RemedyKind::Wait);
-    // Leftover devices are still unmapped if all reasons are transient, since the start may be
-    // waiting for exactly that, and it changes no image.
-    let is_allowed_unmap =
-        |action: &Action| may_pass && matches!(action.change, Change::Unmap { .. });
+    // Each entry has the changes of one image.
     let mut images: Vec<Vec<Action>> = Vec::new();
-    let wanted = findings.iter().flat_map(|finding| {
-        let all = !refused || puts_back(finding) || finding.code == Code::NoshareAdded;
-        finding.remedy.actions.iter().filter(move |action| all || is_allowed_unmap(action))
-    });
-    for action in wanted {
-        let same = |of: &&mut Vec<Action>| is_same_image(&of[0], action);
-        match images.iter_mut().find(same) {
-            Some(image) => add(image, action),
+    for action in wanted_changes(findings, policy) {
+        match images.iter_mut().find(|changes| is_same_image(&changes[0], action)) {
+            Some(changes) => add(changes, action),
             None => images.push(vec![action.clone()]),
         }
     }
@@ -42,30 +31,61 @@ pub fn plan(findings: &[Finding], policy: &Policy) -> Vec<Action> {
     images.into_iter().flatten().collect()
 }
 
+/// Returns the changes that are worth making. Few are if the start will be refused anyway.
+fn wanted_changes<'a>(findings: &'a [Finding], policy: &Policy) -> Vec<&'a Action> {
+    let reasons = StartVerdict::of(findings).reasons_after_repair(&policy.trigger);
+    let is_refused = !reasons.is_empty();
+    let are_transient = reasons.iter().all(|reason| reason.remedy.kind == RemedyKind::Wait);
+    let mut wanted = Vec::new();
+    for finding in findings {
+        let actions = finding.remedy.actions.iter();
+        if !is_refused || only_restores_features(finding) || finding.code == Code::NoshareAdded {
+            wanted.extend(actions);
+        } else if are_transient {
+            // The start may be waiting for a leftover device, and an unmap changes no image.
+            wanted.extend(actions.filter(|action| matches!(action.change, Change::Unmap { .. })));
+        }
+    }
+    wanted
+}
+
 /// Returns the part of a plan that is made before the next survey. An image whose object map gets
 /// flagged is mapped by the next plan, after its rebuilds: a mapped image cannot be rebuilt.
 pub fn until_next_survey(planned: &[Action]) -> Vec<Action> {
-    let is_flagged = |action: &Action| {
-        planned.iter().any(|other| other.is_invalidation() && is_same_image(other, action))
-    };
-    planned.iter().filter(|action| !(action.is_map() && is_flagged(action))).cloned().collect()
+    let mut due = planned.to_vec();
+    due.retain(|action| !(action.is_map() && flags_object_map_of(planned, action)));
+    due
+}
+
+/// Whether the plan flags an object map of the image that `action` is for.
+fn flags_object_map_of(planned: &[Action], action: &Action) -> bool {
+    planned.iter().any(|other| other.is_invalidation() && is_same_image(other, action))
 }
 
 /// Whether a finding only re-enables the features that this run disabled.
-fn puts_back(finding: &Finding) -> bool {
-    let takes_off = |action: &Action| matches!(action.change, Change::DisableFeatures { .. });
-    finding.code == Code::FeatureReset && !finding.remedy.actions.iter().any(takes_off)
+fn only_restores_features(finding: &Finding) -> bool {
+    let mut actions = finding.remedy.actions.iter();
+    finding.code == Code::FeatureReset
+        && !actions.any(|action| matches!(action.change, Change::DisableFeatures { .. }))
 }
 
 /// Drops rebuilds of an object map that the same plan disables permanently, since `rbd` would fail
 /// with 22 (EINVAL).
 fn drop_needless_rebuilds(image: &mut Vec<Action>) {
-    let has_map = |features: &Features| features.contains(Features::OBJECT_MAP);
-    let disables_map =
-        |a: &Action| matches!(&a.change, Change::DisableFeatures { features } if has_map(features));
-    let enables_map =
-        |a: &Action| matches!(&a.change, Change::EnableFeatures { features } if has_map(features));
-    if image.iter().any(disables_map) && !image.iter().any(enables_map) {
+    let mut disables_map = false;
+    let mut enables_map = false;
+    for action in image.iter() {
+        match action.change {
+            Change::DisableFeatures { features } if features.contains(Features::OBJECT_MAP) => {
+                disables_map = true;
+            }
+            Change::EnableFeatures { features } if features.contains(Features::OBJECT_MAP) => {
+                enables_map = true;
+            }
+            _ => {}
+        }
+    }
+    if disables_map && !enables_map {
         image.retain(|action| !matches!(action.change, Change::RebuildObjectMap { .. }));
     }
 }

@@ -73,7 +73,7 @@ pub fn survey_guest(root: &Root, vmid: u32, options: &GuestSurveyOptions<'_>) ->
     let &GuestSurveyOptions { start, pinned, only, limit, changes, off, .. } = options;
     let (guest, config) = load_pinned(root, vmid, start, pinned)?;
     let index = if only.is_none() { Index::read(root, &config)? } else { Index::default() };
-    let general = SurveyOptions {
+    let general_options = SurveyOptions {
         config: &config,
         index: &index,
         list: false,
@@ -82,7 +82,7 @@ pub fn survey_guest(root: &Root, vmid: u32, options: &GuestSurveyOptions<'_>) ->
         on_image: &|| (),
         off: &|_, storage| off(storage),
     };
-    let (mut surveys, ..) = gather(root, vec![guest], &general, Some(options))?;
+    let (mut surveys, ..) = gather(root, vec![guest], &general_options, Some(options))?;
     let mut survey =
         surveys.pop().context("no guest was checked; this is a bug in rbd-preflight")?;
     silent_owners::add_silent_owner_facts(root, &mut survey);
@@ -96,25 +96,28 @@ pub fn survey_guests(
     guests: Vec<Guest>,
     options: &SurveyOptions<'_>,
 ) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
-    let (mut surveys, names, fsids) = gather(root, guests, options, None)?;
+    let (mut surveys, pools, fsids) = gather(root, guests, options, None)?;
     exclusive_open::probe_exclusive_opens(root, &mut surveys);
-    Ok((surveys, names, fsids))
+    Ok((surveys, pools, fsids))
 }
 
-/// `of_guest` has the further options of a survey of one guest.
+/// Reads the guests' images, and then adds the facts that depend on what was found there.
+/// `guest_options` is set if the survey is of one guest.
 fn gather(
     root: &Root,
     guests: Vec<Guest>,
     options: &SurveyOptions<'_>,
-    of_guest: Option<&GuestSurveyOptions<'_>>,
+    guest_options: Option<&GuestSurveyOptions<'_>>,
 ) -> Result<(Vec<Survey>, ListedPools, Fsids)> {
     let _shared = session::SharedSessions::begin();
     let &SurveyOptions { config, index, limit, changes, off, .. } = options;
-    let only = of_guest.and_then(|options| options.only);
-    let search_limit = of_guest.map_or(limit, |options| options.search_limit);
+    let (only, search_limit, is_start_by_ha) = match guest_options {
+        Some(guest) => (guest.only, guest.search_limit, guest.is_start_by_ha),
+        None => (None, limit, false),
+    };
     let (mut surveys, pools, fsids) = images::read_images(root, guests, only, options)?;
     for survey in &mut surveys {
-        survey.node.client_evidence.is_start_by_ha = of_guest.is_some_and(|it| it.is_start_by_ha);
+        survey.node.client_evidence.is_start_by_ha = is_start_by_ha;
     }
     let image_users = ImageUsers { index, fsids: &fsids };
 

@@ -14,6 +14,7 @@ const HISTORY_RESET_TASKS: [&str; 4] = ["create", "restore", "destroy", "migrate
 
 /// Returns the last start of a stopped guest on this node if it failed, or `None` if its log is
 /// unreadable.
+/// A start that failed inside a backup has no start task, so it is not found.
 pub fn failed_start_task(root: &Root, tasks: &Tasks, file: &GuestFile) -> Option<FailedStartTask> {
     let is_last = |task: &&Task| task.is_start(file.vmid) || is_new_beginning(task);
     let task = tasks.latest_of(file.vmid).find(is_last).filter(|task| task.is_start(file.vmid))?;

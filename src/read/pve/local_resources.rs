@@ -412,6 +412,7 @@ pub fn lacks(
     let judge = ResourceChecker { vmid, home, place, there };
     let lack = |need: &Need| {
         let (mut severity, mut text) = judge.find(&need.what).err()?;
+        // If Proxmox VE ignores the line, the guest starts without what the line asks for.
         if let (Severity::Blocker, Some(doubt)) = (severity, &need.doubt) {
             severity = Severity::Warning;
             text += &format!("; but Proxmox VE may ignore this line: {doubt}");

@@ -705,7 +705,8 @@ fn content(
     let is_typed = named.iter().any(|name| legacy_content_type(name).is_some());
     let has_unknown = named.iter().any(|name| !is_content(name.as_bytes()));
     let supported = named.into_iter().filter(|name| can_hold(name));
-    // A release that does not know one of the types ignores the line.
+    // A release that does not know one of the types ignores the line, and a newer one may accept
+    // it. So the storage may hold both the line's other types and the default ones.
     if has_unknown || is_typed && knows_types.is_none() {
         return Ok(sorted(supported.chain(usual())));
     }

@@ -9,7 +9,7 @@ use crate::tests::values::*;
 #[test]
 fn a_reason_is_its_code_and_its_disk_or_cluster() {
     let reason = || Finding { storages: parse("[a, b]"), ..Finding::new(Code::LockDying, "") };
-    for rule in [is_same, succeeds] {
+    for rule in [is_same, continues] {
         holds_unless(
             reason,
             |it| rule(it, &reason()),
@@ -21,7 +21,7 @@ fn a_reason_is_its_code_and_its_disk_or_cluster() {
         );
         assert!(rule(&Finding { storages: parse("[b]"), ..reason() }, &reason()));
     }
-    assert!(succeeds(&Finding { code: Code::InUseElsewhere, ..reason() }, &reason()));
+    assert!(continues(&Finding { code: Code::InUseElsewhere, ..reason() }, &reason()));
 }
 
 #[test]
