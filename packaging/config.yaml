@@ -6,30 +6,35 @@
 #
 # `check`, `doctor` and the task log of each start report every mistake in the settings, with its file and line.
 # - A line that the tool does not understand is usually skipped with a warning.
-# - If the line might mean "do not touch", as `mode: chek` or `repairs: off` might, the tool stops repairing until you
-# correct it. In the section of a guest or a storage, this affects only that guest or storage.
-# - Write remarks as `#` comments. A line such as `note: no backup` stops repairs, because it contains "no".
-# - While a file is not valid YAML, the tool repairs nothing, and takes its other settings from the file's last valid
-# version.
+# - If such a line might mean "do not touch", the tool stops repairing until you correct it. In the section of a guest
+# or a storage, this affects only that guest or storage.
+# - A line might mean "do not touch" if it gives `mode` or `change` a wrong value, as in `mode: chek`. An unknown line
+# also counts if it has a word such as `off`, `no`, `not`, `never`, `only`, `disable`, `exclude` or `skip`. Text that is
+# not ASCII usually counts too, because it might say the same in another language.
+# - Write remarks as `#` comments. The tool does not know a key such as `note`, so `note: no backup` stops repairs
+# because of the word `no`. Do not rely on a remark to forbid changes, though. Write `mode: check` for that.
+# - While a file is not valid YAML, the tool repairs nothing, and uses the file's last valid version. It still obeys a
+# `mode: off` or an `ignore` in the broken file. If there is no valid version, it uses the lines that it can read.
 
 # What the hook and the services may do:
 # - `off`: They do nothing.
 # - `report`: The hook checks the disks for at most 5 seconds, and only logs what it would have done. It changes
-# nothing, and lets the guest start even with `on_error: block`.
+# nothing, defers no start, and lets the guest start even with `on_error: block`.
 # - `check`: No disk is changed, but the hook refuses a start that would fail or put data at risk. If Ceph comes up late
 # after a boot, the tool still brings the guests back (see `late_start`).
 # - `repair`: The tool works as with `check`, and also fixes what is safe to fix.
 #mode: repair
 
-# What happens to a start if the tool cannot finish its check, for example because the hook is stuck, or a settings
-# file is unreadable or larger than 1 MiB.
+# What happens to a start if the tool cannot finish its check, for example because the hook is stuck, librbd is missing,
+# or a settings file is unreadable or larger than 1 MiB.
 # - `allow`: The guest starts as it would without the tool.
 # - `block`: The guest does not start.
 #on_error: allow
 
-# The time limit for the whole hook. If Ceph is still unavailable by then, a start by hand fails, and a start by HA
-# continues. For a start at boot, see `late_start`. If Ceph has only just come back, a start at boot or by HA can take
-# up to `watcher_grace` longer.
+# The time limit for the whole hook. If Ceph is still unavailable by then, the hook refuses a start by hand. If HA is
+# starting the guest, the hook lets Proxmox VE try the start anyway, as it would without the tool. For a start at boot,
+# see `late_start`. In a start at boot or by HA, the hook can exceed this limit by up to `watcher_grace` (see below).
+# That happens if Ceph comes back just before the limit, and the hook then has to wait for Ceph to drop a dead client.
 #deadline: 120
 
 # The time limit for a single check, by hand or in the hook.
@@ -50,8 +55,8 @@
 #watcher_grace: 40
 
 # If Ceph is not ready at boot, the tool defers a guest's start until Ceph serves its disks. This is how long after the
-# boot it keeps trying. 0 turns deferred starts off. A start at boot then waits for Ceph until `deadline` and continues,
-# so the guest may stay down.
+# boot it keeps trying. 0 turns deferred starts off. At boot, the hook then waits for Ceph until `deadline`, and lets
+# Proxmox VE try the start. If Ceph is still not ready, that start fails, and the tool does not retry it.
 #late_start: 86400
 
 # Whether the hook maps a guest's krbd disks before the start. The hook maps all of them at once, and retries if a map
@@ -68,8 +73,8 @@
 # - `features`: turn image features on or off.
 # - `journaling`: turn journaling off if it keeps the kernel from mapping an image that is not mirrored.
 # - `object_map`: rebuild invalid object maps.
-# - `locks`: break the lock of a dead client. `false` does not protect such a lock, because `rbd map`, QEMU and the
-# other repairs still break it when they need it.
+# - `locks`: break the lock of a dead client, as a repair of its own. With `false`, the tool skips only this step. The
+# lock is still broken as soon as `rbd map`, QEMU or one of the other repairs needs the image.
 #change:
 #  features: true
 #  journaling: true
@@ -80,9 +85,10 @@
 # still never changes an image that is in use.
 # - Never list a code that protects data, such as `in-use-elsewhere`. The tool would obey, and start the guest despite
 # the risk. These codes are in findings.md, under "What `start --ignore` refuses".
-# - Lists are not merged. A guest's list replaces the general list, and a list in the node's file replaces the lists in
-# the cluster's file.
-# - Some codes also cover more specific ones. For example, `cluster-auth-failed` covers `keyring-missing`.
+# - Lists are not merged, so only one list applies. Within a file, a guest's list replaces the general list. The node's
+# file takes precedence, so even its general list replaces a guest's list in the cluster's file.
+# - Some codes also cover more specific ones. For example, `cluster-auth-failed` covers `keyring-missing`, and
+# `cluster-unreachable` covers `monitor-name-unresolved`.
 #ignore: []
 
 # The disks that several VMs write to on purpose, with a cluster file system, such as `[scsi1]`. Put this setting under
@@ -91,12 +97,14 @@
 # without `krbd`, because Proxmox VE turns that feature on when it maps an image.
 #shared_disks: []
 
-# The IP addresses of hosts that only read images, such as a backup server. A client on such a host does not stop a
-# start, even if it is about to write. This only applies to images with the feature exclusive-lock. The client still
-# stops a start in these cases:
-# - It owns the image's lock.
-# - It is a kernel client.
-# - The host is a node of this cluster, or the image's records show that a guest runs there.
+# The IP addresses of hosts that only read images, such as a backup server. The guest may then start while a client on
+# such a host has its disk open. List only hosts that never write, because the tool cannot tell whether a client is
+# about to write. The client still stops a start in these cases:
+# - The image lacks the feature exclusive-lock.
+# - The client owns the image's lock.
+# - The client is a kernel client.
+# - The host is a node of this Proxmox VE cluster, or the hook has noted on the image that a guest uses it from that
+# host.
 #readers: []
 
 # Settings for the disks on one storage. You can use `mode`, `features`, `change` and `ignore` here. If a guest has
